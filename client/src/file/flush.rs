@@ -13,7 +13,7 @@ use weft_core::refusal::Refusal;
 use weft_core::span::Span;
 
 use super::map::Map;
-use super::plan;
+use super::plan::{self, Planning};
 use super::state::{FileState, Inner, Pending, has_rights, over};
 use crate::error::{Error, Result};
 use crate::lease::Uploading;
@@ -22,6 +22,11 @@ impl FileState {
     /// Makes everything written before durable and committed. Goes on to its end even if nobody waits for it any more,
     /// so that commits stay in order.
     pub(super) async fn flush(self: &Arc<Self>) -> Result<()> {
+        self.flush_by(plan::at_flush).await
+    }
+
+    /// The same, where `planning` says what becomes chunks.
+    pub(super) async fn flush_by(self: &Arc<Self>, planning: Planning) -> Result<()> {
         if self.lock().is_clean() && self.commit.try_lock().is_ok() {
             return Ok(());
         }
@@ -30,7 +35,7 @@ impl FileState {
             let _alone = state.commit.lock().await;
             // Whoever had the lock before may have committed what this one came for.
             let clean = state.lock().is_clean();
-            if clean { Ok(()) } else { state.flush_alone().await }
+            if clean { Ok(()) } else { state.flush_alone(planning).await }
         })
         .await
     }
@@ -55,7 +60,7 @@ impl FileState {
                 // Until the error is noted, too: whoever empties the file next has nothing to do with it.
                 let _alone = state.commit.lock().await;
                 if state.is_dirty()
-                    && let Err(error) = state.flush_alone().await
+                    && let Err(error) = state.flush_alone(plan::at_flush).await
                 {
                     tracing::warn!(volume = %state.volume.id, ino = %state.ino, %error, "flush in the background");
                     // What is left is tried again, and lost with the last who has the file open.
@@ -82,14 +87,14 @@ impl FileState {
             if state.lock().is_clean() {
                 return Ok(());
             }
-            let mut flushed = state.flush_alone().await;
+            let mut flushed = state.flush_alone(plan::at_flush).await;
             if let Err(error) = &flushed
                 && is_refused_right(error)
             {
                 // Of the attributes that rode along: the bytes go without them now.
                 state.shared.note_lost(state.volume.id, state.ino, error);
                 state.change(|inner| inner.fail(error.clone()));
-                flushed = state.flush_alone().await;
+                flushed = state.flush_alone(plan::at_flush).await;
             }
             if let Err(error) = &flushed
                 && error.refusal().is_some()
@@ -127,7 +132,7 @@ impl FileState {
     }
 
     /// With the commit lock held.
-    async fn flush_alone(self: &Arc<Self>) -> Result<()> {
+    async fn flush_alone(self: &Arc<Self>, planning: Planning) -> Result<()> {
         if let Err(error) = self.session.check() {
             if self.is_dirty() {
                 self.change(|inner| inner.lose(error.clone()));
@@ -138,7 +143,7 @@ impl FileState {
         // What is written from now on lies over it and waits for the next flush, so that this one leaves out no byte that
         // somebody overwrites meanwhile.
         let uploads = self.change(|inner| {
-            let plan = plan::at_flush(&inner.dirty.runs());
+            let plan = planning(&inner.dirty.runs());
             let uploads: Vec<_> = plan.chunks.iter().map(|spans| inner.dirty.upload(spans)).collect();
             inner.dirty.seal(&plan.inline);
             inner.committing = inner.dirty.take();
@@ -246,7 +251,7 @@ impl FileState {
                 });
             };
             if (size > 0 || !opened && state.has_new_rights())
-                && let Err(error) = state.flush_alone().await
+                && let Err(error) = state.flush_alone(plan::at_flush).await
             {
                 put_back(cut);
                 return Err(error);
@@ -326,7 +331,7 @@ impl FileState {
         finish(async move {
             let _alone = state.commit.lock().await;
             if state.is_dirty() {
-                state.flush_alone().await?;
+                state.flush_alone(plan::at_flush).await?;
             }
             match state.apply(&cred, &Op::Setattr { ino: state.ino, set }).await? {
                 Outcome::Attr(attr) => Ok(state.observe(attr)),

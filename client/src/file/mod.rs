@@ -39,6 +39,7 @@ use crate::meta::Failed;
 use crate::session::{Session, is_end};
 use crate::volume::Volume;
 use map::Map;
+use plan::Planning;
 use read::Reader;
 pub(crate) use state::FileState;
 pub(crate) use table::FileTable;
@@ -310,9 +311,13 @@ impl File {
     /// Of this flush, or that bytes written earlier were given up in the background (told once to each handle). What
     /// could not be written is kept and tried again by the next flush, unless the file or the session is gone.
     pub async fn flush(&self) -> Result<()> {
+        self.flush_by(plan::at_flush).await
+    }
+
+    async fn flush_by(&self, planning: Planning) -> Result<()> {
         let (volume, ino) = self.handle.state.key();
         let shared = &self.handle.volume.client.shared;
-        if let Err(error) = self.flush_here().await {
+        if let Err(error) = self.flush_here(planning).await {
             // What is noted for whoever asks next is told with it.
             shared.take_lost(volume, ino);
             return Err(error);
@@ -321,9 +326,9 @@ impl File {
     }
 
     /// Below a write lease, up to where the commit is held back.
-    async fn flush_here(&self) -> Result<()> {
+    async fn flush_here(&self, planning: Planning) -> Result<()> {
         let begun = Instant::now();
-        let result = self.handle.state.flush().await;
+        let result = self.handle.state.flush_by(planning).await;
         let troubles = {
             let mut inner = self.handle.state.lock();
             if result.is_err() {
@@ -341,12 +346,12 @@ impl File {
         }
     }
 
-    /// The same as [`File::flush`].
+    /// [`File::flush`] for whoever writes little and waits each time, as a data base does: up to 16 KiB take one request.
     ///
     /// # Errors
     /// As [`File::flush`].
     pub async fn sync(&self) -> Result<()> {
-        self.flush().await
+        self.flush_by(plan::at_sync).await
     }
 
     /// The file's attributes with the size and times of what this client has written and not committed.
@@ -409,7 +414,7 @@ impl File {
         self.report_failures()?;
         let lost = self.handle.volume.client.shared.tell_lost(volume, ino);
         match self.handle.state.flushes_at_once() {
-            true => self.flush_here().await.and(lost),
+            true => self.flush_here(plan::at_flush).await.and(lost),
             false => {
                 self.handle.state.flush_behind(Some(uploading));
                 lost

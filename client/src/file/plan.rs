@@ -6,6 +6,9 @@ use weft_core::span::Span;
 
 /// More small bytes than this in one flush share chunks instead of riding in commits.
 pub(super) const MOST_INLINE: u64 = 128 << 10;
+/// Where somebody waits for no more than this, all of it rides in the commit: a few pages of a data base or of its journal take one
+/// trip, not two. Files that are only closed are many and stay, so they leave the records to what is smaller.
+const MOST_AWAITED: u64 = 16 << 10;
 /// Bytes in the extents of one commit at the most; well below the bound of a command.
 const COMMIT_BYTES: usize = 1 << 20;
 
@@ -31,6 +34,17 @@ pub(super) fn at_flush(runs: &[Span]) -> FlushPlan {
     }
     plan
 }
+
+/// The same at an `fsync`.
+pub(super) fn at_sync(runs: &[Span]) -> FlushPlan {
+    match runs.iter().map(|run| run.len()).sum::<u64>() <= MOST_AWAITED {
+        true => FlushPlan { chunks: Vec::new(), inline: runs.to_vec() },
+        false => at_flush(runs),
+    }
+}
+
+/// One of the two.
+pub(super) type Planning = fn(&[Span]) -> FlushPlan;
 
 /// Stretches packed into as few chunks as hold them in order.
 pub(super) fn packed(runs: &[Span]) -> Vec<Vec<Span>> {

@@ -229,7 +229,7 @@ impl State {
     }
 
     async fn commit(&self, node: NodeId, open: &OpenFile) -> Answer<()> {
-        let result = open.file.flush().await;
+        let result = open.file.sync().await;
         self.inodes.changed(node);
         self.claim_own_changes(node);
         Ok(result?)

@@ -47,6 +47,26 @@ fn a_small_write_and_a_flush_cost_one_commit_and_no_chunk() {
 }
 
 #[test]
+fn a_few_pages_are_synced_by_one_request_and_closed_into_a_chunk() {
+    run(async {
+        let fake = Fake::new(1);
+        let (_client, volume) = root(&fake).await;
+        let (_other, theirs) = root(&fake).await;
+        for (len, syncs, puts) in [(16 << 10, true, 0), ((16 << 10) + 1, true, 1), (5000, false, 1)] {
+            let file = new_file(&volume, &len.to_string()).await;
+            let (before, data) = (fake.counts(), (0..len).map(|at| (at % 251) as u8).collect::<Bytes>());
+            file.write_at(100, data.clone()).await.expect("written");
+            if syncs { file.sync().await } else { file.close().await }.expect("durable");
+            let after = fake.counts();
+            assert_eq!((after.applies - before.applies, after.puts - before.puts), (1, puts), "{len} bytes");
+            let file = theirs.open(&Cred::root(), file.ino(), true, false).await.expect("opened");
+            assert_eq!(file.read_at(100, 1 << 20).await.expect("read"), data);
+        }
+        fake.check();
+    });
+}
+
+#[test]
 fn flushes_that_wait_for_each_other_share_commits() {
     run(async {
         let fake = Fake::new(1);

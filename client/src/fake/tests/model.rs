@@ -136,7 +136,7 @@ impl World {
                 assert_eq!(self.first.truncate(size).await?.size, size);
             }
             Step::Flush => {
-                self.second.flush().await?;
+                self.second.sync().await?;
                 assert_eq!(self.other.getattr(&cred, self.ino).await?.size, self.model.len() as u64);
             }
             Step::Reopen => {
