@@ -15,6 +15,9 @@ use super::RecordStore;
 
 /// Bytes a kept record costs besides key and value.
 const COST: usize = 128;
+/// Longer records are not kept for being written. They are bytes of files, which are read by scans, and each would take the place of
+/// a dozen inodes.
+const LONG: usize = 512;
 
 /// A store with a bounded cache before it.
 pub(super) struct Hot {
@@ -71,7 +74,7 @@ impl RecordStore for Hot {
         let mut cache = self.cache.lock();
         cache.version += 1;
         match &result {
-            Ok(()) => changes.iter().for_each(|(key, change)| cache.put(key.clone(), change.clone())),
+            Ok(()) => changes.iter().for_each(|(key, change)| cache.written(key, change.as_ref())),
             Err(_) => cache.clear(),
         }
         result
@@ -160,6 +163,12 @@ impl Cache {
         let slot = &mut self.slots[*self.by_key.get(key)?];
         slot.touched = true;
         Some(slot.value.clone())
+    }
+
+    fn written(&mut self, key: &Bytes, value: Option<&Bytes>) {
+        if value.is_none_or(|value| value.len() <= LONG) || self.by_key.contains_key(key) {
+            self.put(key.clone(), value.cloned());
+        }
     }
 
     fn put(&mut self, key: Bytes, value: Option<Bytes>) {
