@@ -46,7 +46,7 @@ impl Inner {
         }
         self.stats.recalled += 1;
         if self.local.root_of(dir).is_none() {
-            self.stirred.rest(dir, now);
+            self.stirred.wanted(dir, now);
         }
         self.end(dir);
     }

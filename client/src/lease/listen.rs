@@ -13,6 +13,8 @@ use crate::trial::Trial;
 
 /// The least time between two requests, where they are answered at once.
 const PAUSE: Duration = Duration::from_millis(20);
+/// The same where something was given up between them: whoever wanted that may want the next one.
+const BRIEF: Duration = Duration::from_millis(1);
 /// How long giving up may take before it is asked again what else is wanted back.
 const GIVING_UP: Duration = Duration::from_millis(100);
 /// How long one request is tried, unless a term runs out before.
@@ -110,7 +112,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                     let given_up = leases.until(&shared, |inner| !giving_up.iter().any(|dir| inner.is_ending(*dir)));
                     let _ = tokio::time::timeout(GIVING_UP, given_up).await;
                 }
-                tokio::time::sleep_until(sent + PAUSE).await;
+                tokio::time::sleep_until(sent + if giving_up.is_empty() { PAUSE } else { BRIEF }).await;
             }
             Err(Failed { error, .. }) => {
                 crate::session::note_end(&leases.session, &error);

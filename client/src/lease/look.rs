@@ -37,11 +37,19 @@ const MOST_AHEAD: usize = 256;
 const NEXT: usize = 32;
 /// A directory with more entries is not listed ahead.
 const MOST_LISTED: u64 = 16 << 10;
+/// So many questions cost as much as a lease that is soon wanted back; twice as many for each time that it was refused, up to so often.
+const LEASE_COSTS: u64 = 12;
+const MOST_REFUSALS: u32 = 8;
+/// So many cost as much as a listing, and one more for so many names in it.
+const LISTING_COSTS: u64 = 4;
+const NAMES_A_QUESTION: u64 = 32;
 /// Places remembered where something was looked for.
 const MOST_LOOKED: usize = 4096;
 /// How long a question waits for a lease.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long a read waits for one that is just being given up.
+/// How long it waits for what others have asked.
+const JOINED: Duration = Duration::from_millis(50);
+/// How long a read waits for a lease that is just being given up.
 const GIVEN_UP: Duration = Duration::from_millis(50);
 /// For so long a read asks for no lease after it was refused twice in a row. The first time it may be because of somebody who
 /// works there alone, and who gives way to what the read asks next.
@@ -67,7 +75,7 @@ pub(super) struct Reads {
     seekers: usize,
     /// Directories to which somebody comes who lists one after the other: they are to be listed ahead, or were.
     next: BTreeSet<Ino>,
-    /// Directories of which somebody has asked for the names. Whoever wants them too waits for that answer.
+    /// Directories of which somebody has asked for much. Whoever wants something there waits for that answer.
     coming: BTreeSet<Ino>,
     /// Directories that are being listed ahead, or can't be.
     listing: BTreeSet<Ino>,
@@ -211,6 +219,18 @@ impl Inner {
             }
             return Step::Answer(answer.map(|answer| self.local.correct(answer)));
         }
+        let within = match query {
+            Query::Lookup { parent: dir, .. }
+            | Query::Getattr { ino: dir }
+            | Query::Readdir { dir, after: None, .. } => Some(*dir),
+            Query::Open { ino, .. } => self.reads.seen.home(*ino),
+            _ => None,
+        };
+        match within {
+            Some(dir) if self.is_coming(dir, now) => return Step::Join(dir),
+            Some(dir) if self.is_lease_due(dir, now) => return Step::Share(vec![dir]),
+            _ => {}
+        }
         let wanted = match query {
             Query::Lookup { parent, name } => match self.reads.seen.named(*parent, name) {
                 Some(Dirent::Inode { ino, kind: Kind::Directory }) => self.beside(ino, now),
@@ -219,9 +239,6 @@ impl Inner {
                     Vec::new()
                 }
             },
-            Query::Readdir { dir, after: None, with_attrs: true, .. } if self.reads.coming.contains(dir) => {
-                return Step::Join(*dir);
-            }
             // Whoever wants all names with what they stand for comes back for that: it pays to wait for a lease.
             Query::Readdir { dir, after: None, with_attrs: true, .. } => self.list(cred, *dir, now),
             Query::Readdir { dir, after: None, .. } => {
@@ -241,14 +258,46 @@ impl Inner {
         if wanted.is_empty() { Step::Away } else { Step::Share(wanted) }
     }
 
-    /// Somebody looks for names in a directory: from the second time on all of them are learnt. Not while this client makes names
-    /// there, and looks for each before: a listing on its way would be worth nothing after the next one, and be asked for again.
+    /// Somebody looks for names in a directory: from the second time on all of them are learnt. Where names come and go, a listing
+    /// may be worth nothing after the next change: it is asked for once the looks since the last one have cost as much.
     fn look_for_names(&mut self, cred: &Cred, dir: Ino, now: Instant) {
         let seen = &self.reads.seen;
         let unknown = if seen.has(dir) { !seen.is_listed(dir) } else { self.may_share(dir, now) };
-        if unknown && !self.stirred.is_stirred(dir, now) && self.reads.again(dir, For::Names) {
+        let lists = match self.stirred.is_stirred(dir, now) {
+            _ if !unknown => false,
+            false => self.reads.again(dir, For::Names),
+            true if seen.has(dir) => {
+                self.stirred.missed(dir, LISTING_COSTS + seen.last_size(dir).unwrap_or(0) / NAMES_A_QUESTION)
+            }
+            true => false,
+        };
+        if lists {
             self.reads.list_ahead(cred, dir);
         }
+    }
+
+    /// A question goes to the group. Whether those since the last change have cost as much as the lease on a directory that has none
+    /// because it changes.
+    fn is_lease_due(&mut self, dir: Ino, now: Instant) -> bool {
+        let changes = self.stirred.is_stirred(dir, now) || self.stirred.rests(dir, now);
+        let refusals = self.reads.refused.get(&dir).map_or(0, |(times, _)| *times);
+        changes && self.can_share(dir) && self.stirred.missed(dir, LEASE_COSTS << refusals.min(MOST_REFUSALS))
+    }
+
+    /// Whether something is on its way after which questions about a directory may need no request.
+    fn is_coming(&self, dir: Ino, now: Instant) -> bool {
+        self.reads.coming.contains(&dir) || self.reads.taking.contains(&dir) && self.stirred.is_stirred(dir, now)
+    }
+
+    /// The leased directory of which the answer to a question tells what others are likely to ask meanwhile. Where one changes, all who
+    /// are on their way through it miss the same.
+    fn tells_of(&self, query: &Query, now: Instant) -> Option<Ino> {
+        let dir = match query {
+            Query::Readdir { dir, after: None, with_attrs: true, .. } | Query::Contents { dir, .. } => *dir,
+            Query::Lookup { parent: dir, .. } | Query::Getattr { ino: dir } if self.stirred.rests(*dir, now) => *dir,
+            _ => return None,
+        };
+        self.reads.seen.has(dir).then_some(dir)
     }
 
     /// Somebody looks at a directory in a leased one that has no lease itself: with the second one come those beside it.
@@ -402,8 +451,8 @@ impl Inner {
         }
     }
 
-    /// The same of the names in it. Not while this client changes them at the group: whoever believes them may have locked the
-    /// directory for that, could not forget them before it is done, and others might wait for that in turn.
+    /// The same of the names in it. Not while they are changed at the group: whoever believes them may have locked the directory
+    /// for a change, could not forget them before it is done, and others might wait for that in turn.
     fn sure_of_names(&self, dir: Ino, asked: Instant, now: Instant) -> Duration {
         if self.stirred.is_stirred(dir, now) { Duration::ZERO } else { self.sure(dir, asked, now) }
     }
@@ -413,8 +462,8 @@ impl Inner {
 struct Asking<'a> {
     leases: &'a VolumeLeases,
     asked: Option<Asked>,
-    /// The directory whose names come with the answer.
-    lists: Option<Ino>,
+    /// The directory in which others wait for the answer.
+    tells_of: Option<Ino>,
 }
 
 impl Drop for Asking<'_> {
@@ -422,7 +471,7 @@ impl Drop for Asking<'_> {
         if let Some(asked) = self.asked.take() {
             self.leases.inner.lock().reads.seen.drop_question(asked);
         }
-        if let Some(dir) = self.lists {
+        if let Some(dir) = self.tells_of {
             self.leases.inner.lock().reads.coming.remove(&dir);
             self.leases.changed.notify_waiters();
         }
@@ -447,17 +496,12 @@ impl VolumeLeases {
     /// Asks the group, and keeps what it answers of what is leased.
     pub(super) async fn ask(&self, shared: &Shared, cred: &Cred, query: &Query) -> Result<Answer> {
         let mut asking = {
-            let reads = &mut self.inner.lock().reads;
+            let mut inner = self.inner.lock();
+            let (tells_of, reads) = (inner.tells_of(query, Instant::now()), &mut inner.reads);
             // More than is kept would be forgotten again.
             let keeps = !reads.seen.is_empty() && reads.seen.bytes() <= 2 * MOST_KNOWN;
-            let lists = match query {
-                Query::Readdir { dir, after: None, with_attrs: true, .. } if keeps && reads.seen.has(*dir) => {
-                    Some(*dir)
-                }
-                _ => None,
-            };
-            reads.coming.extend(lists);
-            Asking { leases: self, asked: keeps.then(|| reads.seen.ask()), lists }
+            let tells_of = tells_of.filter(|dir| keeps && reads.coming.insert(*dir));
+            Asking { leases: self, asked: keeps.then(|| reads.seen.ask()), tells_of }
         };
         let answer = shared.query_at_server(&self.session, cred, self.volume, query).await?;
         let mut inner = self.inner.lock();
@@ -559,10 +603,10 @@ impl VolumeLeases {
         taken
     }
 
-    /// Returns when the names of a directory are here for which somebody has asked.
+    /// Returns when what is on its way of a directory is here.
     pub(super) async fn join(&self, shared: &Shared, dir: Ino) {
-        let here = self.until(shared, |inner| !inner.reads.coming.contains(&dir));
-        let _ = tokio::time::timeout(PATIENCE, here).await;
+        let here = self.until(shared, |inner| !inner.is_coming(dir, Instant::now()));
+        let _ = tokio::time::timeout(JOINED, here).await;
     }
 
     /// See [`Shared::hold`].

@@ -43,7 +43,7 @@ pub(super) enum Step<T> {
     Take(Ino),
     /// Takes read leases on these first.
     Share(Vec<Ino>),
-    /// Waits for the names of this directory, for which somebody has asked.
+    /// Waits for what somebody has asked of this directory.
     Join(Ino),
     /// Removes this directory, which has a write lease, behind what is held back below it.
     Remove(Ino),

@@ -1,6 +1,6 @@
 //! Which directories this client changes again and again at the server, though others may know what is in them: those are
-//! worth a write lease. And which of them others want to change: those are left alone for a while. Decides with the time it is
-//! given.
+//! worth a write lease. And which of them others want to change: those are left alone for a while, unless
+//! this client looks there far more often than anybody changes something. Decides with the time it is given.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,9 +29,18 @@ pub(super) struct Stirred {
 
 struct Dir {
     changes: u32,
+    /// Looks at the server since anybody was known to change it.
+    misses: u64,
     last: Instant,
     rest: Duration,
     rests_until: Instant,
+    stirred_until: Instant,
+}
+
+impl Dir {
+    fn stir(&mut self, now: Instant) {
+        (self.misses, self.stirred_until) = (0, now + LATELY);
+    }
 }
 
 impl Stirred {
@@ -40,6 +49,26 @@ impl Stirred {
         let dir = self.dir(dir, now);
         dir.changes += 1;
         dir.last = now;
+        dir.stir(now);
+    }
+
+    /// Somebody else wants to change a directory on which there is a read lease.
+    pub(super) fn wanted(&mut self, dir: Ino, now: Instant) {
+        self.rest(dir, now);
+        self.dir(dir, now).stir(now);
+    }
+
+    /// A look into a directory that changes goes to the server. Whether something pays now that `costs` as much as so many of them.
+    /// Whoever buys it then pays at most twice what it would if it knew when the next change comes (the ski rental problem: Karlin et
+    /// al., Competitive snoopy caching, 1988).
+    pub(super) fn missed(&mut self, dir: Ino, costs: u64) -> bool {
+        let Some(dir) = self.dirs.get_mut(&dir) else { return false };
+        dir.misses += 1;
+        let pays = dir.misses >= costs;
+        if pays {
+            dir.misses = 0;
+        }
+        pays
     }
 
     /// Whether a lease should be asked for. `full`: another one must go for it.
@@ -48,9 +77,9 @@ impl Stirred {
         self.dirs.get(&dir).is_some_and(|dir| dir.changes >= enough && now >= dir.rests_until)
     }
 
-    /// Whether a directory was changed just now.
+    /// Whether a directory was changed just now, by this client or by others.
     pub(super) fn is_stirred(&self, dir: Ino, now: Instant) -> bool {
-        self.dirs.get(&dir).is_some_and(|dir| dir.changes > 0 && now.saturating_duration_since(dir.last) < LATELY)
+        self.dirs.get(&dir).is_some_and(|dir| now < dir.stirred_until)
     }
 
     /// Whether a directory is left alone.
@@ -62,6 +91,11 @@ impl Stirred {
     pub(super) fn rest(&mut self, dir: Ino, now: Instant) {
         let dir = self.dir(dir, now);
         dir.changes = 0;
+        if now < dir.rests_until {
+            // It is the same unrest.
+            dir.rests_until = dir.rests_until.max(now + FIRST_REST);
+            return;
+        }
         if now.saturating_duration_since(dir.rests_until) > dir.rest * QUIET {
             dir.rest = FIRST_REST;
         }
@@ -74,7 +108,8 @@ impl Stirred {
             let oldest = self.dirs.iter().min_by_key(|(_, dir)| dir.last).map(|(ino, _)| *ino);
             oldest.and_then(|oldest| self.dirs.remove(&oldest));
         }
-        self.dirs.entry(ino).or_insert(Dir { changes: 0, last: now, rest: FIRST_REST, rests_until: now })
+        let new = Dir { changes: 0, misses: 0, last: now, rest: FIRST_REST, rests_until: now, stirred_until: now };
+        self.dirs.entry(ino).or_insert(new)
     }
 }
 
@@ -113,6 +148,16 @@ mod tests {
         assert!(!stirred.is_stirred(DIR, now));
         stirred.changed(DIR, now);
         assert!(stirred.is_stirred(DIR, now) && !stirred.is_stirred(DIR, now + LATELY));
+    }
+
+    #[test]
+    fn what_happens_during_a_rest_does_not_double_it() {
+        let (mut stirred, mut now) = (Stirred::default(), Instant::now());
+        for _ in 0..100 {
+            now += FIRST_REST / 2;
+            stirred.wanted(DIR, now);
+        }
+        assert!(stirred.is_stirred(DIR, now) && stirred.rests(DIR, now) && !stirred.rests(DIR, now + FIRST_REST));
     }
 
     #[test]

@@ -197,8 +197,12 @@ fn take_back(kernel: &dyn Invalidate, told: &[(Instant, What)], open: &BTreeSet<
             tracing::debug!(?what, %error, "have the kernel forget what it was told");
         }
     };
+    let mut done = BTreeSet::new();
     for (_, what) in told {
-        if let What::Attributes(node) = what {
+        // Where names are not believed, attributes were told with each step of each path.
+        if let What::Attributes(node) = what
+            && done.insert(*node)
+        {
             warn(kernel.attributes(*node), what);
         }
     }
@@ -297,7 +301,8 @@ mod tests {
     fn names_are_taken_back_last_and_late_ones_twice() {
         let (kernel, now) = (Kernel::default(), Instant::now());
         let before = now.checked_sub(Duration::from_millis(500)).expect("the machine runs for longer");
-        let told = [(before, name("old")), (now, name("new")), (now, What::Attributes(NodeId(7)))];
+        let attributes = (now, What::Attributes(NodeId(7)));
+        let told = [(before, name("old")), (now, name("new")), attributes.clone(), attributes];
         take_back(&kernel, &told, &BTreeSet::from([NodeId(8)]));
         assert_eq!(*kernel.0.lock(), ["attributes 7", "pages 8", "old in 5", "new in 5", "new in 5"]);
     }

@@ -14,7 +14,7 @@ use super::files::name;
 use super::leases::{at, new_dir, put};
 use super::model::run;
 use crate::fake::{Fake, Trouble};
-use crate::{Attr, Client, Cred, Kind, RenameMode, SetAttr, Volume};
+use crate::{Attr, Client, Cred, Kind, Refusal, RenameMode, SetAttr, Volume, XattrMode, XattrName};
 
 async fn reading(fake: &Fake, writes: bool) -> (Client, Volume) {
     let client = fake.client_with(|options| (options.write_leases, options.read_leases) = (writes, true)).await;
@@ -104,6 +104,69 @@ fn the_first_way_through_a_directory_takes_few_questions() {
         }
         let asked = fake.counts().queries - before;
         assert!(asked < FILES as u64 / 2, "{asked} questions, where each file alone takes some");
+        fake.check();
+    });
+}
+
+#[test]
+fn where_others_change_names_a_lease_is_taken_again_by_who_looks_often_and_by_nobody_else() {
+    run(async {
+        const ROUNDS: u64 = 10;
+        let fake = Fake::new(88);
+        let maker = fake.client().await.volume("root").await.expect("there");
+        let dir = new_dir(&maker).await;
+        for file in 0..100 {
+            put(&maker, dir, &format!("{file}"), 10).await.expect("made");
+        }
+        for (looks, leases) in [(2, 0), (100, ROUNDS)] {
+            let (client, volume) = reading(&fake, false).await;
+            volume.readdir(&Cred::root(), dir, None, 1000, true).await.expect("listed");
+            let before = fake.counts().queries;
+            for round in 0..ROUNDS {
+                let new = format!("{looks}-{round}");
+                let ino = put(&maker, dir, &new, 10).await.expect("made");
+                // It makes names itself, too.
+                put(&volume, dir, &format!("own {new}"), 10).await.expect("made");
+                for file in 0..looks {
+                    // As a kernel does.
+                    volume.getattr(&Cred::root(), dir).await.expect("there");
+                    at_name(&volume, dir, name(&format!("{file}"))).await;
+                }
+                assert_eq!(at_name(&volume, dir, name(&new)).await, ino);
+                assert!(volume.sure_of_names(dir, Instant::now()).is_zero(), "they would have to be taken back");
+            }
+            let asked = fake.counts().queries - before;
+            assert!(asked <= 30 * ROUNDS, "{asked} questions");
+            assert_eq!(client.lease_stats().shared, 1 + leases);
+            client.close().await.expect("closed");
+        }
+        fake.check();
+    });
+}
+
+#[test]
+fn paths_go_on_through_a_directory_in_which_a_name_was_moved_until_its_rights_change() {
+    run(async {
+        let (fake, root, user) = (Fake::new(89), Cred::root(), Cred { uid: 7, gid: 7, ..Cred::default() });
+        let maker = fake.client().await.volume("root").await.expect("there");
+        let dir = new_dir(&maker).await;
+        for file in ["stays", "goes"] {
+            put(&maker, dir, file, 10).await.expect("made");
+        }
+        let (_client, volume) = reading(&fake, false).await;
+        volume.readdir(&root, dir, None, 100, true).await.expect("listed");
+        volume.rename(&root, dir, name("goes"), dir, name("went"), RenameMode::Replace).await.expect("moved");
+        let before = fake.counts();
+        volume.lookup(&user, dir, name("stays")).await.expect("there");
+        assert_eq!(fake.counts(), before);
+
+        // Its outcome does not tell the directory's attributes, so none are known behind it.
+        let closed: Vec<u8> =
+            [[2, 0, 0, 0], [1, 0, 7, 0], [255; 4], [4, 0, 0, 0], [255; 4], [32, 0, 0, 0], [255; 4]].concat();
+        let list = XattrName::parse("system.posix_acl_access").expect("a name");
+        volume.set_xattr(&root, dir, list, closed.into(), XattrMode::Set).await.expect("closed to others");
+        let refused = volume.lookup(&user, dir, name("stays")).await.expect_err("it is closed");
+        assert_eq!(refused.refusal(), Some(&Refusal::Denied));
         fake.check();
     });
 }

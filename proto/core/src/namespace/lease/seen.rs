@@ -11,6 +11,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+
 use super::memory::Memory;
 use super::{from_attr, some_head};
 use crate::codec::{self, Head};
@@ -27,6 +29,7 @@ use crate::namespace::outcome::Outcome;
 use crate::namespace::query::{self, Answer, Found, ListedEntry, Query};
 use crate::namespace::records;
 use crate::refusal::Refusal;
+use crate::view::Overlay;
 
 /// See the module.
 #[derive(Debug)]
@@ -56,6 +59,8 @@ struct Dir {
     files: BTreeSet<Ino>,
     subdirs: BTreeSet<Ino>,
     listed: Listed,
+    /// Its record from before names were changed. Who may search it is still so, and its times and counts are not.
+    rights: Option<Bytes>,
     /// The last time that it was of use.
     used: u64,
     /// The last time that a change of this session began that is about it.
@@ -183,6 +188,13 @@ impl Seen {
         self.is_listed(dir).then(|| self.inode(dir)).flatten().map(|inode| inode.size)
     }
 
+    /// How many there were when that was last known, whether the names are or not.
+    pub fn last_size(&self, dir: Ino) -> Option<u64> {
+        let key = keys::inode(self.volume, dir);
+        let record = self.memory.records.get(&key).or(self.dirs.get(&dir)?.rights.as_ref())?;
+        records::born(&key, record).ok().map(|inode: Inode| inode.size)
+    }
+
     /// Whether it is known of a directory that it has files alone, so that a write lease could be had on it.
     pub fn is_of_files(&self, dir: Ino) -> bool {
         let all = self.is_listed(dir) && self.below(dir, dir).next().is_none();
@@ -231,9 +243,17 @@ impl Seen {
             _ => return None,
         };
         let home = self.home(ino)?;
-        // What is not known here may be there all the same.
-        self.inode(ino)?;
-        let found = query::answer_from(&self.memory.records, &self.head, (self.volume, ClientId(0)), cred, query);
+        let (mut known, key) = (Overlay::new(&self.memory.records), keys::inode(self.volume, ino));
+        match query {
+            _ if self.memory.records.contains_key(&key) => {}
+            // Paths go on through a directory in which other names change.
+            Query::Lookup { name, .. } if self.named(ino, name).is_some() => {
+                known.put(key, self.dirs.get(&ino)?.rights.clone()?);
+            }
+            // What is not known here may be there all the same.
+            _ => return None,
+        }
+        let found = query::answer_from(&known, &self.head, (self.volume, ClientId(0)), cred, query);
         let answer = match found {
             Ok(answer) => Ok(answer),
             Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Err(refusal),
@@ -315,6 +335,7 @@ impl Seen {
         {
             aside = Some(Aside { dir, inode, listed: known.listed.clone(), changed });
         }
+        let of_names = about.iter().any(|subject| matches!(subject, Subject::Names(_)));
         for subject in &about {
             *self.changing.entry(*subject).or_default() += 1;
             let (Subject::Inode(ino) | Subject::Names(ino)) = *subject;
@@ -322,8 +343,12 @@ impl Seen {
                 dir.changed = changed;
                 match subject {
                     Subject::Names(_) => dir.listed = Listed::Not,
-                    // It may be moved.
-                    Subject::Inode(_) => dir.parent = None,
+                    Subject::Inode(_) => {
+                        // It may be moved.
+                        dir.parent = None;
+                        let record = self.memory.records.get(&keys::inode(self.volume, ino)).cloned();
+                        dir.rights = record.or(dir.rights.take()).filter(|_| of_names);
+                    }
                 }
             }
             if *subject == Subject::Inode(ino) {
