@@ -123,7 +123,14 @@ pub async fn run_groups(groups: Arc<Groups>, standing: Arc<Standing>, mut stop: 
             let (map, standing) = (map.clone(), standing.clone());
             steps.insert(record.id, tokio::spawn(async move { look_after(&group, &map, &standing).await }));
         }
-        if !next_look(began, &mut stop).await {
+        let is_news = |new: &SiteMap| new.version > map.version && new.volumes.iter().any(|volume| !volume.ready);
+        let goes_on = tokio::select! {
+            biased;
+            goes_on = next_look(began, &mut stop) => goes_on,
+            // Somebody waits for a new volume.
+            true = standing.map.watch_until(LOOK, is_news) => true,
+        };
+        if !goes_on {
             return steps.values().for_each(JoinHandle::abort);
         }
     }
