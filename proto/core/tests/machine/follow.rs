@@ -246,7 +246,13 @@ fn what_does_not_fit_together_is_found_before_it_is_shown() {
     let mut group = Group::new();
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
     begin(&mut group, first, at(1));
-    lay(&mut group, first, told.expect("it is there").deltas);
+    let mut deltas = told.expect("it is there").deltas;
+    let last = deltas.split_off(deltas.len() - 1);
+    lay(&mut group, first, deltas.clone());
+    assert_ne!(weight(&group), 0, "a name is missing in the first of all");
+    while step(&mut group, MirrorStep::Undo) == Ok(Outcome::Stepped { more: true }) {}
+    begin(&mut group, first, at(1));
+    lay(&mut group, first, [deltas, last].concat());
     assert_eq!(weight(&group), 0);
     publish(&mut group, first, "first");
 
