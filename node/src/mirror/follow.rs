@@ -25,6 +25,7 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
 use super::Mirrors;
+use super::ahead::Ahead;
 use super::chunks::{Missed, Uploader};
 use super::link::{Link, There, unexpected};
 use super::serve::step;
@@ -411,6 +412,9 @@ impl Follow {
         if let Some(rate) = target.terms.bytes_per_s() {
             planner = planner.within(rate.saturating_mul(AHEAD_S));
         }
+        // Over a limited link, the pages of a second.
+        let most = target.terms.bytes_per_s().map_or(u64::MAX, |rate| rate / BYTES as u64);
+        let mut ahead = Ahead::new((transfer.volume, transfer.from, transfer.to.epoch), most);
         let neighbours = self.neighbours(target);
         let mut pages: VecDeque<Here> = VecDeque::new();
         let mut sources: BTreeMap<ChunkId, There> = BTreeMap::new();
@@ -438,10 +442,12 @@ impl Follow {
                     }
                     Todo::Ask(place) => {
                         let Some(there) = there else { return Err(gone()) };
-                        let ask =
-                            Ask::Page { volume: transfer.volume, from: transfer.from, to: transfer.to.epoch, place };
                         let pace = pace.clone();
-                        under_way.push(Box::pin(async move { Came::Page(there.ask_at(&ask, &pace).await) }));
+                        let page = ahead.page(place, move |ask| {
+                            let (there, pace) = (there.clone(), pace.clone());
+                            async move { there.ask_at(&ask, &pace).await }
+                        });
+                        under_way.push(Box::pin(async move { Came::Page(page.await) }));
                     }
                     Todo::Fetch(Want { chunk: origin, .. }) => {
                         let (Some(there), Some(from)) = (there, sources.get(&origin).copied()) else {
@@ -495,18 +501,21 @@ impl Follow {
                 }
                 Came::Page(Ok(Told::Page(page))) => {
                     let (wanted, saved_bytes) = self.wanted(transfer, &page, &mut sources)?;
+                    tracing::debug!(volume = %self.volume, deltas = page.deltas.len(), chunks = wanted.len(), "a page came");
                     planner.page(page.next.clone(), wanted);
                     pages.push_back(Here { page, saved_bytes });
                     None
                 }
                 Came::Page(Ok(Told::Elsewhere { node, addr })) => {
                     planner.no_page();
+                    ahead.clear();
                     self.lead = Some((node, addr));
                     Some(Refusal::Unknown { why: "another node has the records of that volume".into() })
                 }
                 Came::Page(Ok(_)) => return Err(unexpected()),
                 Came::Page(Err(refusal)) => {
                     planner.no_page();
+                    ahead.clear();
                     Some(refusal)
                 }
                 Came::Copied(origin, copy) => {
@@ -535,6 +544,7 @@ impl Follow {
                             self.copied.remove(&copy.chunk);
                         }
                     }
+                    tracing::debug!(volume = %self.volume, left = pages.len(), "a page is in the records");
                     planner.laid();
                     None
                 }
@@ -713,6 +723,7 @@ impl Follow {
         let Point { id, .. } = transfer.to;
         let name = transfer.name.clone().ok_or_else(gone)?;
         step(&self.group, self.volume, MirrorStep::Publish { id, name }).await?;
+        tracing::debug!(volume = %self.volume, "a transfer is shown");
         // What is not named by now never will be.
         self.stored.clear();
         self.copied.clear();

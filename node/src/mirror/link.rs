@@ -218,9 +218,9 @@ fn told(bytes: &[u8]) -> Result<Told, Refusal> {
         Told::Refused(refusal) => Err(refusal),
         // Once is enough.
         Told::Packed { .. } => Err(unexpected()),
-        Told::Page(page) => {
+        Told::Page(ref page) | Told::Later { ref page, .. } => {
             page.deltas.iter().try_for_each(Delta::check)?;
-            Ok(Told::Page(page))
+            Ok(told)
         }
         told => Ok(told),
     }
@@ -246,6 +246,9 @@ mod tests {
         let (good, bad) = (page(Ino(7)), page(Ino::ROOT));
         assert_eq!(told(&encode_told(&good)), Ok(good));
         assert!(matches!(told(&encode_told(&bad)), Err(Refusal::Invalid { .. })));
+        let Told::Page(page) = bad else { unreachable!("it was made as one") };
+        let later = Told::Later { at: Default::default(), page };
+        assert!(matches!(told(&encode_told(&later)), Err(Refusal::Invalid { .. })));
     }
 
     #[test]

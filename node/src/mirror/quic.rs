@@ -23,8 +23,8 @@ use crate::parts::{DatagramSocket, Dice, Received};
 const IDLE: Duration = Duration::from_secs(30);
 /// So often something is sent where there is nothing to say, which also keeps the way through a NAT open.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// Streams that the other side may have open.
-const STREAMS: u32 = 1024;
+/// Streams that the other side may have open. Those that ended within the last trip still count.
+const STREAMS: u32 = 2048;
 /// Bytes of one stream on their way. More make a receiver that lost something give up.
 const STREAM_WINDOW: u32 = 2 << 20;
 /// Bytes of a connection on their way where the rate of the link is not known, and the least and the most where it is.

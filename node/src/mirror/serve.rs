@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quinn::{RecvStream, SendStream, VarInt, WriteError};
 use tokio::sync::Semaphore;
 use weft_core::entry::Command;
-use weft_core::ids::{Epoch, VolumeId};
+use weft_core::ids::VolumeId;
 use weft_core::limits::{BLOCK, MAX_CHUNK, MAX_COMMIT_EXTENTS};
 use weft_core::machine::{self, ChunkState};
 use weft_core::mirror::delta::{self, Page, Place};
@@ -24,6 +24,7 @@ use weft_core::site::Volume;
 use weft_core::site::peers::PeerSite;
 use weft_proto::trust::{Crowd, Doorman, Places, Young};
 
+use super::ahead::{Difference, Ends};
 use super::face::{Face, HANDSHAKE};
 use super::link::{Link, distrust};
 use super::pack::{self, pack};
@@ -95,36 +96,44 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<Face>) {
 /// Answers over a connection until it ends.
 pub(super) async fn serve(mirrors: Arc<Mirrors>, link: Link) {
     let (places, bytes) = (Arc::new(Semaphore::new(AT_ONCE)), Arc::new(Semaphore::new(BYTES_AT_ONCE)));
-    let mut answers = Beside::default();
+    let (mut answers, ends) = (Beside::default(), Ends::default());
     while let Ok((send, receive)) = link.conn.accept_bi().await {
         let Ok(place) = places.clone().acquire_owned().await else { return };
-        let (mirrors, link, bytes) = (mirrors.clone(), link.clone(), bytes.clone());
+        let (mirrors, link, bytes, ends) = (mirrors.clone(), link.clone(), bytes.clone(), ends.clone());
         answers.spawn(async move {
-            answer(&mirrors, &link, &bytes, send, receive).await;
+            answer(&mirrors, &link, &ends, &bytes, send, receive).await;
             drop(place);
         });
     }
 }
 
-async fn answer(mirrors: &Mirrors, link: &Link, bytes: &Semaphore, mut send: SendStream, mut receive: RecvStream) {
+async fn answer(
+    mirrors: &Mirrors,
+    link: &Link,
+    ends: &Ends,
+    bytes: &Semaphore,
+    mut send: SendStream,
+    mut receive: RecvStream,
+) {
     let Ok(Ok(asked)) = tokio::time::timeout(ASKED_WITHIN, receive.read_to_end(MAX_ASK)).await else { return };
     let asked = decode_ask(&asked);
     let of_chunk = matches!(asked, Ok(Ask::Chunk { .. }));
-    // Pages go ahead of chunks, since they say which are wanted next; of those the first that was asked for goes first. Sharing
+    // Pages go ahead of chunks, since they say which are wanted next; of either kind the first that was asked for goes first. Sharing
     // the link they would all be done at once, and it would stand still while they are stored.
     let place = i32::try_from(send.id().index()).unwrap_or(i32::MAX);
-    if send.set_priority(if of_chunk { -place } else { 1 }).is_err() {
+    let (priority, weight) = match &asked {
+        Ok(Ask::Chunk { len, .. }) => (-place, (*len).min(MAX_CHUNK)),
+        Ok(Ask::Later { .. }) => (i32::MAX - 1 - place, PAGE),
+        Ok(Ask::Page { .. }) => (i32::MAX, PAGE),
+        _ => (i32::MAX, 0),
+    };
+    if send.set_priority(priority).is_err() {
         return;
     }
-    let weight = match &asked {
-        Ok(Ask::Chunk { len, .. }) => (*len).min(MAX_CHUNK),
-        Ok(Ask::Page { .. }) => PAGE,
-        _ => 0,
-    };
     // Until all is sent.
     let Ok(_held) = bytes.acquire_many(weight).await else { return };
     let told = match asked {
-        Ok(ask) => match mirrors.answer(link, ask).await {
+        Ok(ask) => match mirrors.answer(link, ends, ask).await {
             Ok(answer) => answer,
             Err(refusal) => (Told::Refused(refusal), Bytes::new()),
         },
@@ -133,7 +142,7 @@ async fn answer(mirrors: &Mirrors, link: &Link, bytes: &Semaphore, mut send: Sen
     let (told, data) = told;
     let mut head = encode_told(&told);
     // Names and attributes are much alike, and whoever has millions of small files is told of little else.
-    if let Told::Page(_) = told
+    if let Told::Page(_) | Told::Later { .. } = told
         && let Some(pieces) = pack(head.clone())
     {
         head = encode_told(&Told::Packed { len: head.len() as u32, pieces });
@@ -171,7 +180,7 @@ impl Mirrors {
         Ok(())
     }
 
-    async fn answer(&self, link: &Link, ask: Ask) -> Result<(Told, Bytes), Refusal> {
+    async fn answer(&self, link: &Link, ends: &Ends, ask: Ask) -> Result<(Told, Bytes), Refusal> {
         let strange = || Refusal::NotTrusted { why: "this site trusts yours no more".into() };
         let peer = self.peer(link.site).ok_or_else(strange)?;
         let told = match ask {
@@ -192,12 +201,13 @@ impl Mirrors {
                 }
             }
             Ask::Page { volume, from, to, place } => {
-                let volume = self.numbered(&peer, volume)?;
-                // Any replica has it. Whoever has none knows another.
-                match self.group(&volume).or_else(|_| self.led(&volume)) {
-                    Ok(group) => Told::Page(page(&group, volume.id, (from, to), place).await?),
-                    Err(elsewhere) => elsewhere?,
+                match self.page(&peer, ends, (volume, from, to), (place, 0)).await? {
+                    Told::Later { page, .. } => Told::Page(page),
+                    elsewhere => elsewhere,
                 }
+            }
+            Ask::Later { volume, from, to, place, skip } => {
+                self.page(&peer, ends, (volume, from, to), (place, skip)).await?
             }
             Ask::Chunk { volume, chunk, pg, len, from, packs } => {
                 let volume = self.numbered(&peer, volume)?;
@@ -229,6 +239,18 @@ impl Mirrors {
             }
         };
         Ok((told, Bytes::new()))
+    }
+
+    /// The page so many behind a place.
+    async fn page(&self, peer: &PeerSite, ends: &Ends, of: Difference, which: (Place, u32)) -> Result<Told, Refusal> {
+        let volume = self.numbered(peer, of.0)?;
+        // Any replica has it. Whoever has none knows another.
+        let group = match self.group(&volume).or_else(|_| self.led(&volume)) {
+            Ok(group) => group,
+            Err(elsewhere) => return elsewhere,
+        };
+        let found = ends.page(of, which, |place| gather(&group, of, place)).await?;
+        Ok(found.map_or(Told::Done, |(at, page)| Told::Later { at, page }))
     }
 
     fn named(&self, peer: &PeerSite, name: &str) -> Result<Volume, Refusal> {
@@ -325,10 +347,10 @@ pub(super) async fn step(group: &Group, volume: VolumeId, step: MirrorStep) -> R
 }
 
 /// Some of a difference, gathered a little at a time, since nothing is applied meanwhile.
-async fn page(group: &Group, volume: VolumeId, between: (Epoch, Epoch), mut place: Place) -> Result<Page, Refusal> {
+async fn gather(group: &Group, (volume, from, to): Difference, mut place: Place) -> Result<Page, Refusal> {
     let mut all = Page::default();
     for _ in 0..TURNS {
-        let page = group.read_local(|view| delta::page(view, volume, between, &place, RECORDS))??;
+        let page = group.read_local(|view| delta::page(view, volume, (from, to), &place, RECORDS))??;
         all.deltas.extend(page.deltas);
         all.origins.extend(page.origins);
         all.next = page.next;

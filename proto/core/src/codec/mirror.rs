@@ -72,6 +72,7 @@ code_enum!(Ask {
     4 => Chunk { volume, chunk, pg, len, from, packs },
     5 => Release { volume, token, keep },
     6 => Changed { volume, since },
+    7 => Later { volume, from, to, place, skip },
 });
 code_enum!(Told {
     1 => Hello(hello),
@@ -83,6 +84,7 @@ code_enum!(Told {
     7 => Elsewhere { node, addr },
     8 => Refused(refusal),
     9 => Packed { len, pieces },
+    10 => Later { at, page },
 });
 code_struct!(Hello { protocol, site, name, node, addr, serves });
 code_struct!(Offer { volume, token, follower, have });

@@ -20,6 +20,8 @@ pub const ALPN: &[u8] = b"weft-mirror/2";
 pub const MAX_ASK: usize = 256 << 10;
 /// Bytes of an answer at the most, but for those of a chunk.
 pub const MAX_TOLD: usize = 16 << 20;
+/// Pages that a question passes over at the most.
+pub const MAX_SKIP: u32 = 8;
 
 /// A question.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +40,19 @@ pub enum Ask {
         to: Epoch,
         /// From where on.
         place: Place,
+    },
+    /// The same of a page that comes later. `Later`, or `Done` where there are fewer.
+    Later {
+        /// Of which volume.
+        volume: VolumeId,
+        /// The earlier snapshot.
+        from: Epoch,
+        /// The later one.
+        to: Epoch,
+        /// From where on pages are counted.
+        place: Place,
+        /// How many come before it, up to [`MAX_SKIP`].
+        skip: u32,
     },
     /// The bytes of a chunk. `Chunk`, and then the bytes.
     Chunk {
@@ -81,6 +96,13 @@ pub enum Told {
     Offered(Offered),
     /// Some of a difference.
     Page(Page),
+    /// The same, for whoever does not know where it begins.
+    Later {
+        /// There.
+        at: Place,
+        /// The page.
+        page: Page,
+    },
     /// Sums of the blocks that follow, seeded as on the site that sends them.
     Chunk {
         /// One for each block.

@@ -97,14 +97,14 @@ impl Planner {
     pub fn page(&mut self, next: Option<Place>, wanted: Vec<Want>) {
         self.asked = false;
         self.next = next;
-        self.pages.push_back(wanted.iter().map(|want| want.chunk).collect());
+        let mut lacking = BTreeSet::new();
         for want in wanted {
-            let known =
-                self.under_way.contains_key(&want.chunk) || self.queue.iter().any(|other| other.chunk == want.chunk);
-            if !known {
+            // What an earlier page lacks waits for its turn, or is on its way.
+            if lacking.insert(want.chunk) && !self.pages.iter().any(|earlier| earlier.contains(&want.chunk)) {
                 self.queue.push_back(want);
             }
         }
+        self.pages.push_back(lacking);
     }
 
     /// A chunk is here.

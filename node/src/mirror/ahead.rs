@@ -1,0 +1,200 @@
+//! Pages that are asked for before it is known where they begin.
+//!
+//! Where a page ends shows when it has come. One after the other, a volume of small files would travel at a megabyte a trip, and at a
+//! third of that where some is lost. So a mirror asks for the second, third, .. page behind the place that it knows ([`Ahead`]), and the
+//! source remembers where the last ones ended ([`Ends`]). Nothing but speed depends on either: such a page says where it begins, and
+//! is taken only if the one before it ended there.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::RemoteHandle;
+use tokio::sync::Mutex;
+use weft_core::ids::{Epoch, VolumeId};
+use weft_core::mirror::delta::{Page, Part, Place};
+use weft_core::mirror::frame::{Ask, MAX_SKIP, Told};
+use weft_core::refusal::Refusal;
+
+/// Ends of pages that are remembered for one connection, and bytes of a place that is: no key is longer, but others may say anything.
+const REMEMBERED: usize = 256;
+const LONGEST: usize = 1024;
+
+/// A volume, and the two snapshots of it that are compared.
+pub(super) type Difference = (VolumeId, Epoch, Epoch);
+
+/// The pages behind the one that a mirror waits for. Dropped, they are wanted no more.
+pub(super) struct Ahead {
+    of: Difference,
+    most: u32,
+    /// Whether there is reason to expect several. Most differences are one page.
+    is_long: bool,
+    asked: VecDeque<RemoteHandle<Result<Told, Refusal>>>,
+}
+
+impl Ahead {
+    /// Asks for `most` pages ahead, or as many as may be.
+    pub(super) fn new(of: Difference, most: u64) -> Ahead {
+        Ahead { of, most: most.min(MAX_SKIP.into()) as u32, is_long: of.1 == Epoch(0), asked: VecDeque::new() }
+    }
+
+    /// The answer about the page at a place, by `ask` unless that was asked before.
+    pub(super) fn page<A, F>(&mut self, place: Place, ask: A) -> impl Future<Output = Result<Told, Refusal>> + use<A, F>
+    where
+        A: Fn(Ask) -> F,
+        F: Future<Output = Result<Told, Refusal>> + Send + 'static,
+    {
+        let ((volume, from, to), early) = (self.of, self.asked.pop_front());
+        if std::mem::replace(&mut self.is_long, true) {
+            for skip in self.asked.len() as u32 + 1..=self.most {
+                let (asking, answer) = ask(Ask::Later { volume, from, to, place: place.clone(), skip }).remote_handle();
+                // It is read as it comes: left in the connection it would keep out what is waited for.
+                tokio::spawn(asking);
+                self.asked.push_back(answer);
+            }
+        }
+        async move {
+            if let Some(early) = early
+                && let Ok(Told::Later { at, page }) = early.await
+                && at == place
+            {
+                return Ok(Told::Page(page));
+            }
+            ask(Ask::Page { volume, from, to, place }).await
+        }
+    }
+
+    /// The page that was waited for did not come.
+    pub(super) fn clear(&mut self) {
+        self.asked.clear();
+    }
+}
+
+/// Where the pages ended that were gathered last for one connection. Cloning shares them.
+#[derive(Clone, Default)]
+pub(super) struct Ends(Arc<Mutex<VecDeque<End>>>);
+
+struct End {
+    of: Difference,
+    at: Place,
+    next: Option<Place>,
+}
+
+impl Ends {
+    /// The page that comes `skip` pages behind a place, and where it begins; `None`: there are fewer. One is gathered at a time, so that
+    /// each finds the end of the one before it.
+    ///
+    /// # Errors
+    /// `TooLarge`: more than [`MAX_SKIP`]. Those of `gather`.
+    pub(super) async fn page<F: Future<Output = Result<Page, Refusal>>>(
+        &self,
+        of: Difference,
+        (mut at, mut skip): (Place, u32),
+        gather: impl Fn(Place) -> F,
+    ) -> Result<Option<(Place, Page)>, Refusal> {
+        if skip > MAX_SKIP {
+            return Err(Refusal::TooLarge { what: "pages to skip".into(), size: skip.into(), limit: MAX_SKIP.into() });
+        }
+        let mut ends = self.0.lock().await;
+        loop {
+            let next = match ends.iter().find(|end| skip > 0 && end.of == of && end.at == at) {
+                Some(end) => end.next.clone(),
+                None => {
+                    let page = gather(at.clone()).await?;
+                    if size(&at) <= LONGEST {
+                        ends.truncate(REMEMBERED - 1);
+                        ends.push_front(End { of, at: at.clone(), next: page.next.clone() });
+                    }
+                    if skip == 0 {
+                        return Ok(Some((at, page)));
+                    }
+                    page.next
+                }
+            };
+            let Some(next) = next else { return Ok(None) };
+            (at, skip) = (next, skip - 1);
+        }
+    }
+}
+
+fn size(place: &Place) -> usize {
+    match &place.part {
+        Part::Attributes { after } => place.key.len() + after.len(),
+        Part::Nothing | Part::Map { .. } => place.key.len(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+    use std::time::Duration;
+
+    use weft_core::ids::Ino;
+    use weft_core::mirror::Delta;
+
+    use super::*;
+
+    const OF: Difference = (VolumeId(1), Epoch(0), Epoch(2));
+    const TRIP: Duration = Duration::from_millis(50);
+    const RECORDS: u8 = 90;
+
+    /// Gets all records from a source whose n-th page has `len(n)` of them, and whose memory is as good as `ends` makes it. Says how
+    /// many trips that took, and how many pages were gathered.
+    async fn get_all(len: fn(u32) -> u8, ends: impl Fn() -> Ends, knows_later: bool) -> (u32, u32) {
+        let gathered = Arc::new(AtomicU32::new(0));
+        let ask = |ask| {
+            let (ends, gathered) = (ends(), gathered.clone());
+            let gather = move |at: Place| {
+                let first = at.key.first().copied().unwrap_or(0);
+                let end = RECORDS.min(first + len(gathered.fetch_add(1, Ordering::Relaxed)));
+                let deltas = (first..end).map(|n| Delta::Gone { ino: Ino(n.into()) }).collect();
+                let next = (end < RECORDS).then(|| Place { key: vec![end].into(), ..Place::default() });
+                std::future::ready(Ok(Page { deltas, next, ..Page::default() }))
+            };
+            async move {
+                let told = match ask {
+                    Ask::Page { place, .. } => {
+                        ends.page(OF, (place, 0), gather).await?.map(|(_, page)| Told::Page(page))
+                    }
+                    Ask::Later { place, skip, .. } if knows_later => {
+                        ends.page(OF, (place, skip), gather).await?.map(|(at, page)| Told::Later { at, page })
+                    }
+                    _ => return Err(Refusal::Invalid { why: "no such question".into() }),
+                };
+                tokio::time::sleep(TRIP).await;
+                Ok(told.unwrap_or(Told::Done))
+            }
+        };
+        let (mut ahead, began) = (Ahead::new(OF, u64::MAX), tokio::time::Instant::now());
+        let (mut all, mut next) = (Vec::new(), Some(Place::default()));
+        while let Some(place) = next {
+            let Ok(Told::Page(page)) = ahead.page(place, ask).await else { panic!("no page") };
+            all.extend(page.deltas);
+            next = page.next;
+        }
+        assert_eq!(all, Vec::from_iter((0..RECORDS).map(|n| Delta::Gone { ino: Ino(n.into()) })));
+        (began.elapsed().div_duration_f64(TRIP).round() as u32, gathered.load(Ordering::Relaxed))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_pages_share_a_trip_and_each_is_gathered_once() {
+        let (ends, pages) = (Ends::default(), u32::from(RECORDS));
+        assert_eq!(get_all(|_| 1, || ends.clone(), true).await, (pages.div_ceil(MAX_SKIP + 1), pages));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn all_comes_once_and_in_order_from_a_source_that_forgets_and_cuts_its_pages_anew() {
+        get_all(|nth| 1 + (nth * 7 % 5) as u8, Ends::default, true).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_source_of_an_earlier_version_is_asked_page_by_page() {
+        assert_eq!(get_all(|_| 1, Ends::default, false).await, (RECORDS.into(), RECORDS.into()));
+    }
+
+    #[tokio::test]
+    async fn no_question_has_pages_gathered_without_end() {
+        let far = Ends::default().page(OF, (Place::default(), MAX_SKIP + 1), async |_| Ok(Page::default())).await;
+        assert!(matches!(far, Err(Refusal::TooLarge { .. })));
+    }
+}
