@@ -25,10 +25,12 @@ if len(sys.argv) > 3:
     peer = (host, int(port))
 link = socket.socket(fileno=os.dup(0))
 link.settimeout(None)
+# What is lost is the relay's to say: here nothing is, because this process had to wait for a processor.
+link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8 << 20)
 tun = os.open("/dev/net/tun", os.O_RDWR)
 fcntl.ioctl(tun, TUNSETIFF, struct.pack("16sH22x", name.encode(), TUN_WITHOUT_HEADERS))
 subprocess.run(["ip", "address", "add", address, "dev", name], check=True)
-subprocess.run(["ip", "link", "set", name, "mtu", "1400", "up"], check=True)
+subprocess.run(["ip", "link", "set", name, "mtu", "1400", "txqueuelen", "8000", "up"], check=True)
 
 
 def take():

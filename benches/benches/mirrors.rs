@@ -31,6 +31,8 @@ const ROAD: Road = Road {
 };
 /// Packets in a thousand that are lost: one table for each.
 const LOST: [u32; 2] = [0, 10];
+/// Files that all lie in the records, small ones of which most are chunks, and one large file.
+const VOLUMES: [&str; 3] = ["even", "small", "large"];
 /// Files in one folder.
 const PER_FOLDER: u64 = 500;
 /// One in so many is changed.
@@ -204,14 +206,16 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
     fs::create_dir_all(&mount).expect("make the mount point");
     centre.start(weft(), &["mount", text_of(&mount)], None);
     wait_for("the mount", || is_mount(&mount));
-    centre.weft(&["volume", "create", "small"]);
-    centre.weft(&["volume", "create", "large"]);
+    for name in VOLUMES {
+        centre.weft(&["volume", "create", name]);
+    }
     let small = (0..files).map(|n| format!("small/d{}/{n}", n / PER_FOLDER)).collect();
     let source = Source { plain, mount, small };
-    say(&format!("writing {files} small files and one of {mib} MiB"));
+    say(&format!("writing twice {files} small files and one of {mib} MiB"));
     for (n, path) in source.small.iter().enumerate() {
         let n = n as u64;
         source.write(path, &noise(n, 200 + n * 7919 % 16_000));
+        source.write(&path.replace("small", "even"), &noise(files + n, 4096));
     }
     source.write("large/file", &noise(1 << 40, mib * MIB));
     centre.weft(&["sync", text_of(&source.mount)]);
@@ -239,7 +243,8 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
             say(&format!("{what}, {lost} of 1000 lost: rsync {rsync:.1} s, weft {weft:.1} s"));
             rows.push(Row { what, lost, rsync, weft });
         };
-        row(format!("{files} small files"), rsync("small"), mirror("small"));
+        row(format!("{files} files of 4 KiB"), rsync("even"), mirror("even"));
+        row(format!("{files} files of up to 16 kB"), rsync("small"), mirror("small"));
         let small = format!("small{round}");
         edge.weft(&["mirror", "pause", &small]);
         source.change(round as u64 + 1);
@@ -251,7 +256,7 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
         edge.weft(&["mirror", "pause", &small]);
         row(format!("one file of {mib} MiB"), rsync("large"), mirror("large"));
         // What a mirror of the same site has would not be sent in the next round.
-        for name in ["small", "large"] {
+        for name in VOLUMES {
             edge.weft(&["mirror", "delete", &format!("{name}{round}")]);
         }
     }

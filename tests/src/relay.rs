@@ -15,6 +15,8 @@ use rand::{Rng, SeedableRng};
 const QUEUE: Duration = Duration::from_millis(300);
 /// Bytes of the largest datagram that gets through, as over Ethernet.
 const LARGEST: usize = 1472;
+/// Bytes that the kernel is to hold while a thread waits for a processor: no more is to be lost than the road says.
+const HELD: usize = 8 << 20;
 /// How much later the second of two that are the same comes.
 const AGAIN: Duration = Duration::from_millis(30);
 /// How often a thread looks whether it is over.
@@ -160,6 +162,7 @@ impl Drop for Relay {
 fn socket() -> Arc<UdpSocket> {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port for datagrams");
     socket.set_read_timeout(Some(LOOK)).expect("a time limit");
+    rustix::net::sockopt::set_socket_recv_buffer_size(&socket, HELD).expect("room for datagrams");
     Arc::new(socket)
 }
 
