@@ -1,7 +1,10 @@
 //! Listing directories. An open directory holds a stretch of entries fetched in one question and hands them to the
 //! kernel in the pieces that it asks for.
+//!
+//! Once the end of the directory was fetched no name is added. POSIX would allow it; but of names that are made in order the reader
+//! would get later ones, and miss an earlier one that sorts before its place. A table's log with such a gap counts as broken.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -97,7 +100,7 @@ impl State {
         }
         let mut added = false;
         let mut refetched = 0;
-        loop {
+        while !(state.end && state.fetched.is_empty()) {
             if !self.current(&dir, state, plus) {
                 if added {
                     // What is there is worth sending; the kernel comes back for the rest.
@@ -105,13 +108,7 @@ impl State {
                 }
                 self.fetch(&dir, &place, state, plus).await?;
             }
-            let Some(entry) = state.fetched.front() else {
-                if state.end {
-                    return Ok(());
-                }
-                state.drop_fetched();
-                continue;
-            };
+            let Some(entry) = state.fetched.front() else { continue };
             let next = if state.at < BEHIND_PARENT { BEHIND_PARENT } else { state.cursor.next() };
             // What changes faster than it can be asked for is shown without attributes: a lookup will tell them.
             let with_attributes = plus && refetched < TRIES;
@@ -119,7 +116,7 @@ impl State {
                 Shown::Item(shown) => shown,
                 Shown::Old => {
                     refetched += 1;
-                    state.drop_fetched();
+                    state.asked = None;
                     continue;
                 }
                 Shown::Gone => {
@@ -140,13 +137,14 @@ impl State {
                 state.at = state.cursor.issue(name);
             }
         }
+        Ok(())
     }
 
     /// Whether what was fetched may still be shown: not older than the kernel may believe anything, asked with
     /// attributes if they are wanted, and no name of the directory changed through this mount since.
     fn current(&self, dir: &OpenDir, state: &DirState, plus: bool) -> bool {
         let Some(asked) = state.asked else { return false };
-        (!state.fetched.is_empty() || state.end)
+        !state.fetched.is_empty()
             && (asked.plus || !plus)
             && asked.at.elapsed() < self.ttl.max(Duration::from_millis(100))
             && self.inodes.names_unchanged_since(dir.node, asked.tick)
@@ -154,12 +152,14 @@ impl State {
 
     async fn fetch(&self, dir: &OpenDir, place: &Place<Volume>, state: &mut DirState, plus: bool) -> Answer<()> {
         let mut asked = Asked { at: Instant::now(), tick: self.inodes.now(), plus };
+        let left: Option<BTreeSet<Name>> = state.end.then(|| state.fetched.drain(..).map(|entry| entry.name).collect());
         state.drop_fetched();
         match place.volume.readdir(&dir.cred, place.ino, state.after.clone(), FETCH, plus).await {
             Ok(listing) => {
                 asked.at = listing.asked;
                 state.parent = Some(listing.dir.parent);
                 state.fetched = listing.entries.into();
+                state.fetched.retain(|entry| left.as_ref().is_none_or(|left| left.contains(&entry.name)));
                 state.end = listing.end;
             }
             // A directory that was removed while open is empty.

@@ -56,6 +56,27 @@ async fn a_listing_is_whole_while_what_it_lists_is_removed() {
     rig.stop().await;
 }
 
+/// As the log of a Delta table grows: each entry is written under a name that sorts behind the one that it gets.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_listing_has_no_later_name_without_an_earlier_one() {
+    let Some(rig) = Rig::start(1).await else { return };
+    // With the second, the kernel has not been given all when the names come.
+    for behind in [0, 900] {
+        let dir = rig.path(0).join(behind.to_string());
+        fs::create_dir(&dir).unwrap();
+        let names: Vec<String> =
+            ["1".into(), "2#".into()].into_iter().chain((0..behind).map(|n| format!("2#{n:0100}"))).collect();
+        names.iter().for_each(|name| drop(File::create(dir.join(name)).unwrap()));
+        let mut listing = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let mut seen: Vec<String> = listing.by_ref().take(2).collect();
+        fs::rename(dir.join("2#"), dir.join("2")).unwrap();
+        File::create(dir.join("3")).unwrap();
+        seen.extend(listing);
+        assert_eq!(seen, names);
+    }
+    rig.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_place_in_a_listing_can_be_returned_to() {
     let Some(rig) = Rig::start(1).await else { return };
