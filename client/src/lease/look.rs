@@ -48,7 +48,7 @@ const MOST_LOOKED: usize = 4096;
 /// How long a question waits for a lease.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// How long it waits for what others have asked.
-const JOINED: Duration = Duration::from_millis(50);
+const JOINED: Duration = Duration::from_millis(20);
 /// How long a read waits for a lease that is just being given up.
 const GIVEN_UP: Duration = Duration::from_millis(50);
 /// For so long a read asks for no lease after it was refused twice in a row. The first time it may be because of somebody who
@@ -272,6 +272,7 @@ impl Inner {
             true => false,
         };
         if lists {
+            self.stirred.bought(dir);
             self.reads.list_ahead(cred, dir);
         }
     }
@@ -286,7 +287,9 @@ impl Inner {
 
     /// Whether something is on its way after which questions about a directory may need no request.
     fn is_coming(&self, dir: Ino, now: Instant) -> bool {
-        self.reads.coming.contains(&dir) || self.reads.taking.contains(&dir) && self.stirred.is_stirred(dir, now)
+        // One that is being given up can be had again after that.
+        let lease = self.reads.taking.contains(&dir) || self.closing.contains(&dir);
+        self.reads.coming.contains(&dir) || lease && self.stirred.is_stirred(dir, now)
     }
 
     /// The leased directory of which the answer to a question tells what others are likely to ask meanwhile. Where one changes, all who
@@ -560,6 +563,7 @@ impl VolumeLeases {
             }
             inner.make_room(dirs.len());
             inner.reads.taking.extend(&dirs);
+            dirs.iter().for_each(|dir| inner.stirred.bought(*dir));
         }
         self.work.notify_one();
         let (sent, op) = (Instant::now(), Op::Share { dirs: dirs.clone() });
@@ -603,7 +607,7 @@ impl VolumeLeases {
         taken
     }
 
-    /// Returns when what is on its way of a directory is here.
+    /// Returns when what is on its way of a directory is here, or has taken too long.
     pub(super) async fn join(&self, shared: &Shared, dir: Ino) {
         let here = self.until(shared, |inner| !inner.is_coming(dir, Instant::now()));
         let _ = tokio::time::timeout(JOINED, here).await;

@@ -24,6 +24,9 @@ use crate::trial::Trial;
 
 /// Whoever removes so many files, and then their directory, pays no more for that than with a write lease.
 const FEW: u64 = 2;
+/// How often a question waits for what others have asked: for a lease to go, to come, and for what is in there. That may not be all, or
+/// not for everybody.
+const MOST_JOINED: usize = 3;
 /// Changes held back before new ones wait.
 const MOST_HELD: usize = 4096;
 /// The same in bytes.
@@ -124,7 +127,7 @@ impl VolumeLeases {
         asked: &mut Instant,
     ) -> Result<Answer> {
         let trial = Trial::new(&shared.options);
-        let (mut shared_some, mut joined) = (false, false);
+        let (mut shared_some, mut joined) = (false, 0);
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -146,8 +149,10 @@ impl VolumeLeases {
                 Step::Wait => self.wait(&trial, changed).await?,
                 // Once: those of the next ones are taken with the next question.
                 Step::Share(dirs) if !std::mem::replace(&mut shared_some, true) => self.share(shared, cred, dirs).await,
-                // Once: what comes may not be all of them, or not for everybody.
-                Step::Join(dir) if !std::mem::replace(&mut joined, true) => self.join(shared, dir).await,
+                Step::Join(dir) if joined < MOST_JOINED => {
+                    joined += 1;
+                    self.join(shared, dir).await;
+                }
                 Step::Away | Step::Break(_) | Step::Take(_) | Step::Share(_) | Step::Join(_) | Step::Remove(_) => {
                     let answer = self.ask(shared, cred, query).await;
                     // What somebody waits for goes first.

@@ -64,11 +64,12 @@ impl Stirred {
     pub(super) fn missed(&mut self, dir: Ino, costs: u64) -> bool {
         let Some(dir) = self.dirs.get_mut(&dir) else { return false };
         dir.misses += 1;
-        let pays = dir.misses >= costs;
-        if pays {
-            dir.misses = 0;
-        }
-        pays
+        dir.misses >= costs
+    }
+
+    /// What paid is asked for: looks are counted anew.
+    pub(super) fn bought(&mut self, dir: Ino) {
+        self.dirs.entry(dir).and_modify(|dir| dir.misses = 0);
     }
 
     /// Whether a lease should be asked for. `full`: another one must go for it.
