@@ -333,10 +333,12 @@ fn frames() -> Vec<Bytes> {
     let page = Page { deltas, origins: vec![(id, id)], next: Some(place.clone()) };
     vec![
         encode_ask(&Ask::Offer(offer)),
-        encode_ask(&Ask::Page { volume: VolumeId(1), from: Epoch(1), to: Epoch(2), place }),
+        encode_ask(&Ask::Page { volume: VolumeId(1), from: Epoch(1), to: Epoch(2), place: place.clone() }),
         encode_ask(&Ask::Chunk { volume: VolumeId(1), chunk: id, pg: PgId(3), len: 9, from: 0, packs: true }),
-        encode_told(&Told::Page(page)),
+        encode_told(&Told::Page(page.clone())),
         encode_told(&Told::Chunk { sums: vec![1, 2, 3], packed: true }),
+        encode_ask(&Ask::Later { volume: VolumeId(1), from: Epoch(1), to: Epoch(2), place: place.clone(), skip: 3 }),
+        encode_told(&Told::Later { at: place, page }),
     ]
 }
 
