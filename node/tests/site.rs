@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::Instant;
-use weft_core::ids::NodeId;
+use weft_core::ids::{GroupId, NodeId};
 use weft_core::site::{MemberState, NodeStatus, Pg, SiteMap};
 use weft_node::chunk::index::MemoryIndexes;
 use weft_node::disk::MemDisk;
@@ -15,6 +15,9 @@ use weft_node::parts::Parts;
 use weft_node::real::{OsDice, RealClock, Udp};
 use weft_node::records::memory::MemoryRecords;
 use weft_node::settings::Settings;
+use weft_node::site::map::MapCell;
+use weft_node::site::peers::Peers;
+use weft_node::site::route::Route;
 use weft_node::site::setup;
 use weft_proto::convert::Envelope;
 use weft_proto::link::{self, Tcp};
@@ -147,6 +150,26 @@ async fn three(machines: &[Machine; 3]) -> [Node; 3] {
 
 async fn stop(nodes: impl IntoIterator<Item = Node>) {
     futures::future::join_all(nodes.into_iter().map(Node::shutdown)).await;
+}
+
+#[tokio::test]
+async fn who_was_away_finds_a_leader_that_joined_meanwhile() {
+    let machines = [Machine::new(), Machine::new(), Machine::new()];
+    let nodes = three(&machines).await;
+    let mut leader = None;
+    until("a leader", async || {
+        leader = nodes[0].groups().and_then(|groups| groups.group(GroupId::SYSTEM)?.leader());
+        leader.is_some()
+    })
+    .await;
+    let (mut old, map) = (SiteMap { version: 1, ..SiteMap::clone(&nodes[0].map().get()) }, MapCell::default());
+    old.nodes.retain(|node| Some(node.id) != leader);
+    map.offer(old);
+    let route = Route::new(NodeId(9), None, map.clone(), Peers::new(Arc::new(Tcp), map), Vec::new());
+    let ids = pb::ClientIdsRequest { envelope: Some(Envelope::default().to_wire()), count: 1 };
+    let asked = route.ask(PATIENCE, &ids, |mut to, request| Box::pin(async move { to.client_ids(request).await }));
+    assert_eq!(asked.await.map(|reply| reply.count), Ok(1));
+    stop(nodes).await;
 }
 
 #[tokio::test]

@@ -8,9 +8,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
+use weft_core::codec;
 use weft_core::ids::{GroupId, NodeId};
 use weft_core::refusal::Refusal;
+use weft_proto::convert::Envelope;
 use weft_proto::link::MESSAGE_LIMIT;
+use weft_proto::pb::MapRequest;
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::status;
 
@@ -87,6 +90,9 @@ impl Route {
                         return Ok(answer);
                     }
                     Err(Refusal::NotLeader { group, leader }) => {
+                        if leader.is_some_and(|leader| self.map.node(leader).is_none()) {
+                            self.learn_map(&addr, end.saturating_duration_since(Instant::now()).min(ATTEMPT)).await;
+                        }
                         let fresh = leader.is_some() && leader != node && leader != *self.hint.lock();
                         *self.hint.lock() = leader;
                         last = Refusal::NotLeader { group, leader };
@@ -115,6 +121,21 @@ impl Route {
                 return Err(last);
             }
             tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Takes the map of a node that names a leader who joined while this one was away. Maps come from the leader otherwise, and
+    /// without this one it can neither be found nor is it let in.
+    async fn learn_map(&self, addr: &str, time: Duration) {
+        let own = self.map.get();
+        let question = MapRequest { envelope: Some(Envelope::default().to_wire()), have_version: own.version };
+        let reply =
+            self.ask_one(addr, time, &question, |mut to, request| Box::pin(async move { to.map(request).await }));
+        match reply.await.map(|reply| codec::decode_sitemap(&reply.map)) {
+            // In plain text anybody may have that address by now.
+            Ok(Ok(map)) if map.site == own.site => self.map.offer(map),
+            Ok(_) => tracing::debug!(addr, "it has no newer map of this site"),
+            Err(refusal) => tracing::debug!(addr, %refusal, "ask for the site map"),
         }
     }
 
