@@ -12,9 +12,10 @@ use parking_lot::Mutex;
 use weft_core::view::{Changes, View, ViewError};
 
 use super::RecordStore;
+use super::ranges::{Found, Range, Ranges};
 
 /// Bytes a kept record costs besides key and value.
-const COST: usize = 128;
+pub(super) const COST: usize = 128;
 /// Longer records are not kept for being written. They are bytes of files, which are read by scans, and each would take the place of
 /// a dozen inodes.
 const LONG: usize = 512;
@@ -28,7 +29,7 @@ pub(super) struct Hot {
 }
 
 impl Hot {
-    /// Puts a cache of about `bytes` before a store.
+    /// Puts a cache of about `bytes` before a store, and a quarter more for whole ranges.
     pub(super) fn before(store: Arc<dyn RecordStore>, bytes: usize) -> Arc<dyn RecordStore> {
         Arc::new(Hot { store, cache: Arc::new(Mutex::new(Cache::new(bytes))), writing: Mutex::new(()) })
     }
@@ -61,6 +62,24 @@ impl View for Hot {
         to: &[u8],
         each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
+        if from >= to {
+            return Ok(());
+        }
+        let (found, version) = {
+            let mut cache = self.cache.lock();
+            (cache.ranges.find(from, to), cache.version)
+        };
+        match found {
+            Found::Kept(records) => return records.scan(from, to, each),
+            Found::Wanted(limit) => {
+                let range = Range::read(&*self.store, from, to, limit)?;
+                let mut cache = self.cache.lock();
+                if let Some(range) = range.filter(|_| cache.version == version) {
+                    cache.ranges.keep(range);
+                }
+            }
+            Found::Nothing => {}
+        }
         self.store.scan(from, to, each)
     }
 }
@@ -74,7 +93,10 @@ impl RecordStore for Hot {
         let mut cache = self.cache.lock();
         cache.version += 1;
         match &result {
-            Ok(()) => changes.iter().for_each(|(key, change)| cache.written(key, change.as_ref())),
+            Ok(()) => {
+                changes.iter().for_each(|(key, change)| cache.written(key, change.as_ref()));
+                cache.ranges.written(changes);
+            }
             Err(_) => cache.clear(),
         }
         result
@@ -140,6 +162,7 @@ struct Cache {
     slots: Vec<Slot>,
     by_key: HashMap<Bytes, usize>,
     hand: usize,
+    ranges: Ranges,
 }
 
 struct Slot {
@@ -156,7 +179,15 @@ impl Slot {
 
 impl Cache {
     fn new(limit: usize) -> Cache {
-        Cache { version: 0, limit, used: 0, slots: Vec::new(), by_key: HashMap::new(), hand: 0 }
+        Cache {
+            version: 0,
+            limit,
+            used: 0,
+            slots: Vec::new(),
+            by_key: HashMap::new(),
+            hand: 0,
+            ranges: Ranges::new(limit / 4),
+        }
     }
 
     fn get(&mut self, key: &[u8]) -> Option<Option<Bytes>> {
@@ -213,6 +244,7 @@ impl Cache {
     fn clear(&mut self) {
         self.slots.clear();
         self.by_key.clear();
+        self.ranges.clear();
         self.used = 0;
     }
 }

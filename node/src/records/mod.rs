@@ -7,6 +7,7 @@
 mod cache;
 pub mod fjall;
 pub mod memory;
+mod ranges;
 pub mod sled;
 mod sums;
 #[cfg(test)]
