@@ -325,7 +325,7 @@ impl Mirrors {
         let (newest, base) = (point(&latest), base.as_ref().map(point));
         let mut needs: Vec<Point> = base.into_iter().chain([newest]).collect();
         needs.dedup_by_key(|point| point.id);
-        if held != needs {
+        if !needs.iter().all(|point| held.contains(point)) {
             let follower = Follower {
                 token: offer.token,
                 site: peer.site,
@@ -335,6 +335,10 @@ impl Mirrors {
                 heard: self.clock.now(),
             };
             step(group, volume.id, MirrorStep::Hold(Box::new(follower))).await?;
+        }
+        if let Some(base) = base.filter(|base| held.iter().any(|point| point.epoch < base.epoch)) {
+            // It could not say so when it got that one.
+            step(group, volume.id, MirrorStep::Release { token: offer.token, keep: base.id }).await?;
         }
         let (name, bytes) = (latest.name, latest.bytes);
         Ok(Offered { volume: volume.id, base: base.unwrap_or_default(), latest: newest, name, bytes })

@@ -187,7 +187,7 @@ pub struct Follower {
     pub site_name: String,
     /// The volume there.
     pub volume: String,
-    /// Snapshots that it needs: the last one that it has, and the one that it is getting.
+    /// Snapshots that it may need, in order: the last one that it has, and those that it was offered since.
     pub held: Vec<Point>,
     /// When it was heard of last.
     pub heard: Timestamp,

@@ -30,6 +30,8 @@ use crate::view::{View, ViewError};
 const UNDONE_AT_ONCE: usize = 256;
 /// Snapshots that one step lets go.
 const SWEPT_AT_ONCE: usize = 64;
+/// Snapshots held for a mirror that asks again and again and gets none.
+const MOST_HELD: usize = 8;
 /// Numbers of inodes that a volume leaves out when it is promoted: its source may give out the next ones until it hears of
 /// that.
 const GAP: u64 = 1 << 24;
@@ -37,9 +39,10 @@ const GAP: u64 = 1 << 24;
 /// A piece of work of a mirror.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MirrorStep {
-    /// A mirror on another site needs these snapshots of this volume, and no others. `Done`.
+    /// A mirror on another site may need these snapshots of this volume, beside those from before: the question can be a late one, of
+    /// a node that leads there no more. `Done`.
     Hold(Box<Follower>),
-    /// Another site's mirror has this snapshot and needs no other; 0: it needs none any more. `Done`.
+    /// Another site's mirror has this snapshot and needs no earlier one; 0: it needs none any more. `Done`.
     Release {
         /// Which mirror.
         token: u64,
@@ -108,7 +111,8 @@ pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> 
         MirrorStep::Hold(follower) => hold(tx, &mut book, follower)?,
         MirrorStep::Release { token, keep } => {
             for follower in book.followers.iter_mut().filter(|follower| follower.token == *token) {
-                follower.held.retain(|point| point.id == *keep);
+                let earlier = follower.held.iter().rposition(|point| point.id == *keep);
+                follower.held.drain(..earlier.unwrap_or(0));
                 follower.heard = tx.now;
             }
             book.followers.retain(|follower| follower.token != *token || *keep != 0);
@@ -165,13 +169,21 @@ fn hold(tx: &mut Tx<'_>, book: &mut Book, follower: &Follower) -> Result<Outcome
     if book.target.as_ref().is_some_and(|target| !target.follows() && followed(target)) {
         book.target = None;
     }
+    let before = book.followers.iter().filter(|known| known.token == follower.token).flat_map(|known| &known.held);
+    let mut held: Vec<Point> = before.chain(&follower.held).copied().collect();
+    held.sort_by_key(|point| point.epoch);
+    held.dedup();
+    if held.len() > MOST_HELD {
+        // It has one of the first, and is getting one of the last.
+        held.drain(MOST_HELD / 2..held.len() - MOST_HELD / 2);
+    }
     // A volume is one mirror at a time: what it was before is over, even if nobody could say so.
     let same = |known: &Follower| (known.site, &known.volume) == (follower.site, &follower.volume);
     book.followers.retain(|known| known.token != follower.token && !same(known));
     if book.followers.len() >= MAX_FOLLOWERS {
         return Err(Refusal::NoSpace { why: format!("{MAX_FOLLOWERS} mirrors follow this volume") }.into());
     }
-    book.followers.push(Follower { heard: tx.now, ..follower.clone() });
+    book.followers.push(Follower { held, heard: tx.now, ..follower.clone() });
     Ok(Outcome::Done)
 }
 

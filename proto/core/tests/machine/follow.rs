@@ -210,6 +210,7 @@ fn a_snapshot_that_was_taken_and_never_held_goes() {
     assert_eq!(snapshots(&group), [called(2), called(3), "mirror-on-the-wall".into()]);
     let last = take(&mut group, &called(5), 5 << 32);
     hold(&mut group, 1, "data", &[last]);
+    assert_eq!(step(&mut group, MirrorStep::Release { token: 1, keep: 5 }), Ok(Outcome::Done));
     assert_eq!(snapshots(&group), [called(5), "mirror-on-the-wall".into()], "what people name is theirs");
 }
 
@@ -225,6 +226,35 @@ fn how_far_a_mirror_lies_behind_is_told_by_its_own_clock() {
     publish(&mut group, to, "first");
     let target = target(&group);
     assert_eq!((target.current, target.lag_s(at(130)), target.lag_snapshots()), (at(100), 30, 0));
+}
+
+#[test]
+fn late_questions_and_releases_take_nothing_from_a_mirror() {
+    let mut group = Group::new();
+    let release =
+        |group: &mut Group, keep| assert_eq!(step(group, MirrorStep::Release { token: 7, keep }), Ok(Outcome::Done));
+    let offer = |group: &mut Group, base: Option<Point>, id| {
+        let new = take(group, &format!("mirror-{id}"), id);
+        hold(group, 7, "copy", &Vec::from_iter(base.into_iter().chain([new])));
+        new
+    };
+    let first = offer(&mut group, None, 1);
+    offer(&mut group, Some(first), 2);
+    // Of a former leader, while the second is on its way, and when its own base is gone.
+    offer(&mut group, Some(first), 3);
+    release(&mut group, 2);
+    offer(&mut group, None, 4);
+    release(&mut group, 1);
+    assert_eq!(snapshots(&group), ["mirror-2", "mirror-3", "mirror-4"]);
+
+    for id in 5..=30 {
+        offer(&mut group, None, id);
+    }
+    let kept = snapshots(&group);
+    assert!(kept.len() == 8 && kept.contains(&"mirror-2".into()), "{kept:?}");
+    release(&mut group, 30);
+    assert_eq!(snapshots(&group), ["mirror-30"]);
+    group.check();
 }
 
 /// What all changes weigh since what is shown.

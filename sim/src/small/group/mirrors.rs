@@ -286,6 +286,9 @@ impl World<'_> {
             heard: Timestamp::default(),
         };
         self.apply(from, step(MirrorStep::Hold(Box::new(follower))))?.map_err(unexpected)?;
+        if let Some(base) = base {
+            self.apply(from, step(MirrorStep::Release { token: target.token, keep: base.id }))?.map_err(unexpected)?;
+        }
         let base = base.unwrap_or_default();
         if !target.known.is_empty() {
             self.apply(at, step(MirrorStep::Agree { id: base.id }))?.map_err(unexpected)?;
