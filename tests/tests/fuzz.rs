@@ -338,7 +338,7 @@ fn frames() -> Vec<Bytes> {
         encode_told(&Told::Page(page.clone())),
         encode_told(&Told::Chunk { sums: vec![1, 2, 3], packed: true }),
         encode_ask(&Ask::Later { volume: VolumeId(1), from: Epoch(1), to: Epoch(2), place: place.clone(), skip: 3 }),
-        encode_told(&Told::Later { at: place, page }),
+        encode_told(&Told::Later { at: place, page: page.into() }),
     ]
 }
 

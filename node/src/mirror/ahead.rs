@@ -58,7 +58,7 @@ impl Ahead {
                 && let Ok(Told::Later { at, page }) = early.await
                 && at == place
             {
-                return Ok(Told::Page(page));
+                return Ok(Told::Page(*page));
             }
             ask(Ask::Page { volume, from, to, place }).await
         }
@@ -156,9 +156,10 @@ mod tests {
                     Ask::Page { place, .. } => {
                         ends.page(OF, (place, 0), gather).await?.map(|(_, page)| Told::Page(page))
                     }
-                    Ask::Later { place, skip, .. } if knows_later => {
-                        ends.page(OF, (place, skip), gather).await?.map(|(at, page)| Told::Later { at, page })
-                    }
+                    Ask::Later { place, skip, .. } if knows_later => ends
+                        .page(OF, (place, skip), gather)
+                        .await?
+                        .map(|(at, page)| Told::Later { at, page: page.into() }),
                     _ => return Err(Refusal::Invalid { why: "no such question".into() }),
                 };
                 tokio::time::sleep(TRIP).await;

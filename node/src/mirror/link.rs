@@ -218,10 +218,8 @@ fn told(bytes: &[u8]) -> Result<Told, Refusal> {
         Told::Refused(refusal) => Err(refusal),
         // Once is enough.
         Told::Packed { .. } => Err(unexpected()),
-        Told::Page(ref page) | Told::Later { ref page, .. } => {
-            page.deltas.iter().try_for_each(Delta::check)?;
-            Ok(told)
-        }
+        Told::Page(ref page) => page.deltas.iter().try_for_each(Delta::check).and(Ok(told)),
+        Told::Later { ref page, .. } => page.deltas.iter().try_for_each(Delta::check).and(Ok(told)),
         told => Ok(told),
     }
 }
@@ -247,7 +245,7 @@ mod tests {
         assert_eq!(told(&encode_told(&good)), Ok(good));
         assert!(matches!(told(&encode_told(&bad)), Err(Refusal::Invalid { .. })));
         let Told::Page(page) = bad else { unreachable!("it was made as one") };
-        let later = Told::Later { at: Default::default(), page };
+        let later = Told::Later { at: Default::default(), page: page.into() };
         assert!(matches!(told(&encode_told(&later)), Err(Refusal::Invalid { .. })));
     }
 

@@ -202,7 +202,7 @@ impl Mirrors {
             }
             Ask::Page { volume, from, to, place } => {
                 match self.page(&peer, ends, (volume, from, to), (place, 0)).await? {
-                    Told::Later { page, .. } => Told::Page(page),
+                    Told::Later { page, .. } => Told::Page(*page),
                     elsewhere => elsewhere,
                 }
             }
@@ -250,7 +250,7 @@ impl Mirrors {
             Err(elsewhere) => return elsewhere,
         };
         let found = ends.page(of, which, |place| gather(&group, of, place)).await?;
-        Ok(found.map_or(Told::Done, |(at, page)| Told::Later { at, page }))
+        Ok(found.map_or(Told::Done, |(at, page)| Told::Later { at, page: page.into() }))
     }
 
     fn named(&self, peer: &PeerSite, name: &str) -> Result<Volume, Refusal> {

@@ -101,7 +101,7 @@ pub enum Told {
         /// There.
         at: Place,
         /// The page.
-        page: Page,
+        page: Box<Page>,
     },
     /// Sums of the blocks that follow, seeded as on the site that sends them.
     Chunk {
