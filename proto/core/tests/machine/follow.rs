@@ -210,7 +210,7 @@ fn a_snapshot_that_was_taken_and_never_held_goes() {
     assert_eq!(snapshots(&group), [called(2), called(3), "mirror-on-the-wall".into()]);
     let last = take(&mut group, &called(5), 5 << 32);
     hold(&mut group, 1, "data", &[last]);
-    assert_eq!(step(&mut group, MirrorStep::Release { token: 1, keep: 5 }), Ok(Outcome::Done));
+    assert_eq!(step(&mut group, MirrorStep::Release { token: 1, keep: last.id }), Ok(Outcome::Done));
     assert_eq!(snapshots(&group), [called(5), "mirror-on-the-wall".into()], "what people name is theirs");
 }
 
