@@ -219,7 +219,7 @@ async fn for_how_long_a_log_takes_nothing_is_told_until_it_does() {
     cluster.settle().await;
 }
 
-/// Flips a bit of the log, so many bytes before the end of what is written in its last segment.
+/// Flips bits of the log, so many bytes before the end of what is written in its last segment.
 async fn flip_in_log(node: &TestNode, before_end: &[usize]) {
     let folder = Path::new(forsake::LOG_FOLDER);
     let names = node.disk.list(folder).await.expect("the log's folder");
@@ -229,7 +229,8 @@ async fn flip_in_log(node: &TestNode, before_end: &[usize]) {
         Some((path, 4096 + end))
     });
     let (path, end) = ends.max().expect("a segment with records");
-    before_end.iter().for_each(|before| node.disk.rot(&path, end - before, 4));
+    // One of the two may be in the padding of a record, which nobody reads.
+    before_end.iter().flat_map(|before| [end - before, end - before - 8]).for_each(|at| node.disk.rot(&path, at, 4));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
