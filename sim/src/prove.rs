@@ -102,10 +102,10 @@ const CASES: &[Case] = &[
     case(Variant::RepliesForgotten, By::Whole("wipe,crash", 12), 12, 60),
     Case { variant: Broken::Disks, by: By::Whole("crash", 6), first: 11, most: 20 },
     case(Variant::ReadAlone, By::Whole("isolate", 10), 10, 30),
-    case(Variant::TermCutShort, By::Whole("cut-client", 12), 23, 60),
-    case(Variant::GrantAfterRecall, By::Whole("crash", 12), 5, 60),
+    case(Variant::TermCutShort, By::Whole("cut-client", 12), 41, 60),
+    case(Variant::GrantAfterRecall, By::Whole("crash", 12), 10, 60),
     case(Variant::LeaseRemembered, By::Whole("crash", 6), 5, 30),
-    case(Variant::HeldReordered, By::Whole("crash", 6), 1, 30),
+    case(Variant::HeldReordered, By::Whole("crash", 6), 7, 30),
     // Under the first of these seeds, and two of ten after it, there are locks.
     case(Variant::LocksKept, By::Whole("crash", 6), 4, 13),
     case(Variant::WipedVotes, By::Whole("wipe", 6), 9, 10),
