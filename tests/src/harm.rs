@@ -3,6 +3,7 @@
 use std::ffi::CString;
 use std::fs::File;
 use std::mem::MaybeUninit;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use rand::Rng;
 use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
 
 /// Flips so many bits among what was written to the files below a folder.
 ///
@@ -29,28 +31,31 @@ pub fn flip(folder: &Path, times: usize, rng: &mut SmallRng) {
     }
     // The order of a folder is by chance.
     files.sort();
+    // Where nothing was written nothing rots, and a log is mostly room for what is to come.
+    let files = files.iter().map(|path| (path, written_blocks(path)));
+    let files: Vec<_> = files.filter(|(_, blocks)| !blocks.is_empty()).collect();
     let mut flipped = 0;
-    for _ in 0..times * 10_000 {
-        let file = File::options().read(true).write(true).open(&files[rng.random_range(0..files.len())]);
-        let file = file.expect("open a file");
-        let len = file.metadata().expect("its length").len();
-        if len == 0 {
-            continue;
-        }
-        let at = rng.random_range(0..len);
+    while flipped < times {
+        let chosen = files.choose(rng);
+        let (path, blocks) = chosen.unwrap_or_else(|| panic!("nothing was written below {}", folder.display()));
+        let file = File::options().read(true).write(true).open(path).expect("open a file");
+        let at = rng.random_range(blocks.choose(rng).expect("a block").clone());
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).expect("read a byte");
-        // Where nothing was written nothing rots.
         if byte[0] != 0 {
             byte[0] ^= 1 << rng.random_range(0..8);
             file.write_all_at(&byte, at).expect("flip a bit");
             flipped += 1;
-            if flipped == times {
-                return;
-            }
         }
     }
-    panic!("{} of {times} bits flipped below {}: too little was written there", flipped, folder.display());
+}
+
+/// The blocks of a file that have more in them than zeros.
+fn written_blocks(path: &Path) -> Vec<Range<u64>> {
+    const ZEROS: [u8; 512] = [0; 512];
+    let bytes = std::fs::read(path).expect("read a file");
+    let blocks = bytes.chunks(ZEROS.len()).zip((0..).step_by(ZEROS.len()));
+    blocks.filter(|(block, _)| !ZEROS.starts_with(block)).map(|(block, at)| at..at + block.len() as u64).collect()
 }
 
 /// Bytes of the blocks that a folder takes with all that is in it, as du counts. Nothing if it is missing.
@@ -112,5 +117,22 @@ impl Drop for Ballast {
     fn drop(&mut self) {
         // It goes with the whole folder otherwise.
         let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+
+    use super::*;
+
+    #[test]
+    fn the_little_that_was_written_to_a_large_file_is_found() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let file = File::create(folder.path().join("log")).expect("create");
+        file.write_all_at(&[0xff; 4], 32 << 20).expect("write");
+        flip(folder.path(), 1, &mut SmallRng::seed_from_u64(1));
+        let bytes = std::fs::read(folder.path().join("log")).expect("read");
+        assert_eq!(bytes[32 << 20..].iter().map(|byte| byte.count_zeros()).sum::<u32>(), 1);
     }
 }
