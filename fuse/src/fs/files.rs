@@ -158,7 +158,11 @@ impl State {
     ) -> Answer<Vec<Bytes>> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         self.inodes.reads(node);
-        let leased = open.file.hold().await;
+        let leased = tokio::select! {
+            biased;
+            leased = open.file.hold() => leased,
+            () = self.told.pages.let_through(node) => false,
+        };
         let bytes = open.file.read_parts(offset, len as usize).await?;
         if !leased {
             self.drop_pages_later(node);

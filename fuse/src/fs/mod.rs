@@ -10,6 +10,7 @@ mod dirs;
 mod files;
 mod locks;
 mod names;
+mod pages;
 mod snapshots;
 mod stale;
 mod told;

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use weft_client::{Attr, Forget, Ino, Kind, Volume, VolumeId};
 
 use super::State;
+use super::pages::Pages;
 use crate::inodes::Place;
 use crate::request::{Attributes, Created, Entry, Invalidate, NodeId, Opened, Ttl};
 
@@ -39,6 +40,7 @@ pub(super) struct Told {
     recent: Mutex<VecDeque<Belief>>,
     /// Files without a lease of which the kernel has pages that are to go.
     unleased: Mutex<BTreeSet<NodeId>>,
+    pub(super) pages: Pages,
 }
 
 struct Belief {
@@ -169,7 +171,7 @@ impl State {
     }
 
     /// Has the kernel forget what others want to change.
-    pub(super) async fn forget(&self, forget: Forget, kernel: Arc<dyn Invalidate>) {
+    pub(super) async fn forget(self: Arc<Self>, forget: Forget, kernel: Arc<dyn Invalidate>) {
         let dirs: BTreeSet<Ino> = forget.dirs.iter().copied().collect();
         let told = self.told.forget(forget.volume, &dirs, &forget.removed);
         let open = self.handles.all_files().into_iter().filter(|open| {
@@ -181,7 +183,7 @@ impl State {
             return;
         }
         let done = tokio::task::spawn_blocking(move || {
-            take_back(&*kernel, &told, &open);
+            take_back(&*kernel, &self.told.pages, &told, &open);
             // It is forgotten.
             drop(forget);
         });
@@ -190,7 +192,7 @@ impl State {
 }
 
 /// Names come last: for them the kernel may wait for a request that waits for others in turn.
-fn take_back(kernel: &dyn Invalidate, told: &[(Instant, What)], open: &BTreeSet<NodeId>) {
+fn take_back(kernel: &dyn Invalidate, pages: &Pages, told: &[(Instant, What)], open: &BTreeSet<NodeId>) {
     let started = Instant::now();
     let warn = |result: std::io::Result<()>, what: &dyn std::fmt::Debug| {
         if let Err(error) = result {
@@ -207,7 +209,7 @@ fn take_back(kernel: &dyn Invalidate, told: &[(Instant, What)], open: &BTreeSet<
         }
     }
     for node in open {
-        warn(kernel.inode(*node), node);
+        warn(pages.drop_all(*node, || kernel.inode(*node)), node);
     }
     let names = |since: Option<Instant>| {
         let some = told.iter().filter(move |(at, _)| since.is_none_or(|since| *at >= since));
@@ -303,7 +305,7 @@ mod tests {
         let before = now.checked_sub(Duration::from_millis(500)).expect("the machine runs for longer");
         let attributes = (now, What::Attributes(NodeId(7)));
         let told = [(before, name("old")), (now, name("new")), attributes.clone(), attributes];
-        take_back(&kernel, &told, &BTreeSet::from([NodeId(8)]));
+        take_back(&kernel, &Pages::default(), &told, &BTreeSet::from([NodeId(8)]));
         assert_eq!(*kernel.0.lock(), ["attributes 7", "pages 8", "old in 5", "new in 5", "new in 5"]);
     }
 }
