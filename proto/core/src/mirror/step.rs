@@ -169,7 +169,11 @@ fn hold(tx: &mut Tx<'_>, book: &mut Book, follower: &Follower) -> Result<Outcome
     if book.target.as_ref().is_some_and(|target| !target.follows() && followed(target)) {
         book.target = None;
     }
-    let before = book.followers.iter().filter(|known| known.token == follower.token).flat_map(|known| &known.held);
+    // A volume is one mirror at a time. Tokens don't tell which of two is the later, so the one takes over what the other held.
+    let same = |known: &Follower| {
+        known.token == follower.token || (known.site, &known.volume) == (follower.site, &follower.volume)
+    };
+    let before = book.followers.iter().filter(|known| same(known)).flat_map(|known| &known.held);
     let mut held: Vec<Point> = before.chain(&follower.held).copied().collect();
     held.sort_by_key(|point| point.epoch);
     held.dedup();
@@ -177,9 +181,7 @@ fn hold(tx: &mut Tx<'_>, book: &mut Book, follower: &Follower) -> Result<Outcome
         // It has one of the first, and is getting one of the last.
         held.drain(MOST_HELD / 2..held.len() - MOST_HELD / 2);
     }
-    // A volume is one mirror at a time: what it was before is over, even if nobody could say so.
-    let same = |known: &Follower| (known.site, &known.volume) == (follower.site, &follower.volume);
-    book.followers.retain(|known| known.token != follower.token && !same(known));
+    book.followers.retain(|known| !same(known));
     if book.followers.len() >= MAX_FOLLOWERS {
         return Err(Refusal::NoSpace { why: format!("{MAX_FOLLOWERS} mirrors follow this volume") }.into());
     }

@@ -119,6 +119,19 @@ fn a_volume_is_one_mirror_at_a_time() {
 }
 
 #[test]
+fn a_late_question_of_a_former_mirror_takes_nothing_from_the_present_one() {
+    let mut group = Group::new();
+    let base = take(&mut group, "mirror-1", 1);
+    hold(&mut group, 8, "copy", &[base]);
+    let later = take(&mut group, "mirror-2", 2);
+    hold(&mut group, 7, "copy", &[later]);
+    assert_eq!(snapshots(&group), ["mirror-1", "mirror-2"]);
+    hold(&mut group, 8, "copy", &[base, later]);
+    assert_eq!(step(&mut group, MirrorStep::Release { token: 8, keep: later.id }), Ok(Outcome::Done));
+    assert_eq!(snapshots(&group), ["mirror-2"]);
+}
+
+#[test]
 fn who_follows_is_not_what_was_followed_because_it_is_of_that_site() {
     let mut group = Group::new();
     group.create("file");
