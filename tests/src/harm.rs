@@ -39,7 +39,8 @@ pub fn flip(folder: &Path, times: usize, rng: &mut SmallRng) {
         let chosen = files.choose(rng);
         let (path, blocks) = chosen.unwrap_or_else(|| panic!("nothing was written below {}", folder.display()));
         let file = File::options().read(true).write(true).open(path).expect("open a file");
-        let at = rng.random_range(blocks.choose(rng).expect("a block").clone());
+        let block = blocks.choose(rng).expect("a block");
+        let at = rng.random_range(block.clone());
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).expect("read a byte");
         if byte[0] != 0 {
