@@ -147,8 +147,8 @@ pub enum Operation {
     Releasedir { handle: HandleId, reply: Reply<()> },
     /// Use of the volume.
     Statfs { reply: Reply<Statfs> },
-    /// Sets an extended attribute; `flags` as of `setxattr`.
-    Setxattr { name: Bytes, value: Bytes, flags: i32, reply: Reply<()> },
+    /// Sets an extended attribute; `flags` as of `setxattr`. `kill_sgid`: by somebody whose access lists end set-group-id.
+    Setxattr { name: Bytes, value: Bytes, flags: i32, kill_sgid: bool, reply: Reply<()> },
     /// An extended attribute's value.
     Getxattr { name: Bytes, size: u32, reply: Reply<Xattr> },
     /// All names, each ended by NUL.

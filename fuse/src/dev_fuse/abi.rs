@@ -76,11 +76,15 @@ pub(super) mod init {
     pub(crate) const CACHE_SYMLINKS: u64 = 1 << 23;
     pub(crate) const EXPLICIT_INVAL_DATA: u64 = 1 << 25;
     pub(crate) const HANDLE_KILLPRIV_V2: u64 = 1 << 28;
+    pub(crate) const SETXATTR_EXT: u64 = 1 << 29;
     /// There are more than 32 flags.
     pub(crate) const INIT_EXT: u64 = 1 << 30;
     /// Said by the kernel alone: it knows [`super::EXPIRE_ONLY`].
     pub(crate) const HAS_EXPIRE_ONLY: u64 = 1 << 35;
 }
+
+/// Of a SETXATTR: whoever sets this access list may not keep set-group-id.
+pub(super) const SETXATTR_ACL_KILL_SGID: u32 = 1 << 0;
 
 /// Which fields of a SETATTR count.
 pub(super) mod setattr {

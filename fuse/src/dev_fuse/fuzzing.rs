@@ -15,6 +15,8 @@ use crate::request::Handler;
 pub fn serve(request: &[u8], device: &Arc<File>, handler: &Arc<dyn Handler>, runtime: &Handle) -> bool {
     let Ok((header, fields)) = Header::parse(request) else { return false };
     let calls = Calls::new(runtime.clone());
-    serve::serve(header, fields, &calls.begin(header.call(), device), handler);
+    // Of kernels that offer everything, and of those that offer nothing.
+    let offered = if header.unique % 2 == 0 { u64::MAX } else { 0 };
+    serve::serve(header, fields, offered, &calls.begin(header.call(), device), handler);
     true
 }

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes};
 use weft_core::namespace::op::SetTime;
 use weft_core::time::Timestamp;
 
-use super::abi::{self, opcode, setattr};
+use super::abi::{self, init, opcode, setattr};
 use super::answers;
 use super::calls::Call;
 use super::fields::{Fields, Header, TooShort};
@@ -18,11 +18,11 @@ use crate::request::{
     Process, Reply, Request, SetAttributes, Xattr,
 };
 
-/// Hands one request to the handler, or answers what needs none.
-pub(super) fn serve(header: Header, fields: Fields<'_>, call: &Arc<Call>, handler: &Arc<dyn Handler>) {
+/// Hands one request to the handler, or answers what needs none. `offered`: the flags of the kernel's INIT.
+pub(super) fn serve(header: Header, fields: Fields<'_>, offered: u64, call: &Arc<Call>, handler: &Arc<dyn Handler>) {
     let process = Process { uid: header.uid, gid: header.gid, pid: header.pid };
     let answer = Answer { call: call.clone(), handler: handler.clone() };
-    match operation(header, fields, answer) {
+    match operation(header, fields, offered, answer) {
         Ok(Some((node, operation))) => {
             handler.handle(Request { process, node: NodeId(node), operation });
             if header.opcode != opcode::FORGET {
@@ -57,7 +57,12 @@ fn forget(process: Process, mut fields: Fields<'_>, handler: &Arc<dyn Handler>) 
 }
 
 /// What is asked, and of which node; `None`: nothing that is known here.
-fn operation(header: Header, mut fields: Fields<'_>, answer: Answer) -> Result<Option<(u64, Operation)>, TooShort> {
+fn operation(
+    header: Header,
+    mut fields: Fields<'_>,
+    offered: u64,
+    answer: Answer,
+) -> Result<Option<(u64, Operation)>, TooShort> {
     let f = &mut fields;
     let mut node = header.node;
     let operation = match header.opcode {
@@ -158,8 +163,10 @@ fn operation(header: Header, mut fields: Fields<'_>, answer: Answer) -> Result<O
         opcode::FSYNCDIR => Operation::Fsyncdir { reply: answer.empty() },
         opcode::SETXATTR => {
             let (len, flags) = (f.u32()?, f.i32()?);
+            let (more, _padding) = if offered & init::SETXATTR_EXT != 0 { (f.u32()?, f.u32()?) } else { (0, 0) };
+            let kill_sgid = more & abi::SETXATTR_ACL_KILL_SGID != 0;
             let (name, value) = (f.name()?, f.data(len as usize)?);
-            Operation::Setxattr { name, value, flags, reply: answer.empty() }
+            Operation::Setxattr { name, value, flags, kill_sgid, reply: answer.empty() }
         }
         opcode::GETXATTR => {
             let size = f.u32()?;

@@ -24,9 +24,8 @@ pub(crate) const PAGE: u32 = 4096;
 const BUFFER: usize = MAX_REQUEST as usize + 128 * 1024;
 
 /// What is asked of the kernel. Not asked for: `ATOMIC_O_TRUNC` (it truncates running programs), the writeback cache
-/// (it ignores sizes that the server knows better), `SETXATTR_EXT` (its one flag says what the servers decide by the same
-/// rule: whose access lists clear set-group-id).
-const WANTED: [(u64, &str); 14] = [
+/// (it ignores sizes that the server knows better).
+const WANTED: [(u64, &str); 15] = [
     (init::ASYNC_READ, "ASYNC_READ"),
     (init::BIG_WRITES, "BIG_WRITES"),
     (init::ASYNC_DIO, "ASYNC_DIO"),
@@ -44,6 +43,7 @@ const WANTED: [(u64, &str); 14] = [
     // Access lists are honoured, which then decide whether the umask counts: the servers apply it.
     (init::POSIX_ACL, "POSIX_ACL"),
     (init::DONT_MASK, "DONT_MASK"),
+    (init::SETXATTR_EXT, "SETXATTR_EXT"),
     // Locks hold over all mounts.
     (init::POSIX_LOCKS, "POSIX_LOCKS"),
     (init::FLOCK_LOCKS, "FLOCK_LOCKS"),
@@ -54,8 +54,8 @@ pub(crate) struct Session {
     device: Arc<File>,
     handler: Arc<dyn Handler>,
     calls: Arc<Calls>,
-    /// Whether names can be taken back without what lies below them.
-    expires: bool,
+    /// What the kernel can do.
+    offered: u64,
 }
 
 impl Session {
@@ -68,15 +68,14 @@ impl Session {
                 return Err(io::Error::other("the kernel took the mount away before it began"));
             };
             if let Some(offered) = agree(&device, &buffer[..len])? {
-                let expires = offered & init::HAS_EXPIRE_ONLY != 0;
-                return Ok(Session { device, handler, calls: Calls::new(runtime), expires });
+                return Ok(Session { device, handler, calls: Calls::new(runtime), offered });
             }
         }
     }
 
     /// What tells the kernel to drop what it caches.
     pub(crate) fn notifier(&self) -> Notifier {
-        Notifier { device: self.device.clone(), expires: self.expires }
+        Notifier { device: self.device.clone(), expires: self.offered & init::HAS_EXPIRE_ONLY != 0 }
     }
 
     /// Serves the kernel by so many loops until the mount ends.
@@ -90,7 +89,7 @@ impl Session {
             .enumerate()
             .map(|(number, device)| {
                 let (handler, calls) = (self.handler.clone(), self.calls.clone());
-                let work = move || run_loop(&device, &handler, &calls);
+                let work = move || run_loop(&device, self.offered, &handler, &calls);
                 std::thread::Builder::new().name(format!("weft-fuse-{number}")).spawn(work)
             })
             .collect::<io::Result<_>>()?;
@@ -103,7 +102,7 @@ impl Session {
     }
 }
 
-fn run_loop(device: &Arc<File>, handler: &Arc<dyn Handler>, calls: &Arc<Calls>) -> io::Result<()> {
+fn run_loop(device: &Arc<File>, offered: u64, handler: &Arc<dyn Handler>, calls: &Arc<Calls>) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER];
     while let Some(len) = read(device, &mut buffer)? {
         let Ok((header, fields)) = Header::parse(&buffer[..len]) else {
@@ -118,7 +117,7 @@ fn run_loop(device: &Arc<File>, handler: &Arc<dyn Handler>, calls: &Arc<Calls>) 
                 calls.begin(header.call(), device).answer(&[]);
                 return Ok(());
             }
-            _ => serve(header, fields, &calls.begin(header.call(), device), handler),
+            _ => serve(header, fields, offered, &calls.begin(header.call(), device), handler),
         }
     }
     Ok(())
@@ -203,6 +202,7 @@ fn another(device: &File) -> io::Result<File> {
 /// Drops what the kernel has cached.
 pub(crate) struct Notifier {
     device: Arc<File>,
+    /// Whether names can be taken back without what lies below them.
     expires: bool,
 }
 

@@ -270,8 +270,8 @@ impl Handler for FileSystem {
             Operation::Statfs { reply } => {
                 self.run(reply, async move { fs.statfs(process, node).await });
             }
-            Operation::Setxattr { name, value, flags, reply } => {
-                self.run(reply, async move { fs.set_xattr(process, node, name, value, flags).await });
+            Operation::Setxattr { name, value, flags, kill_sgid, reply } => {
+                self.run(reply, async move { fs.set_xattr(process, node, name, value, (flags, kill_sgid)).await });
             }
             Operation::Getxattr { name, size, reply } => {
                 self.run(reply, async move { fs.get_xattr(process, node, name, size).await });

@@ -1,10 +1,13 @@
 //! Extended attributes.
 
 use bytes::{Bytes, BytesMut};
-use weft_client::{XattrMode, XattrName};
+use weft_client::{SetAttr, XattrMode, XattrName};
 
 use super::{Answer, State};
 use crate::request::{Errno, NodeId, Process, Xattr};
+
+const ACCESS_LIST: &[u8] = b"system.posix_acl_access";
+const SGID: u16 = libc::S_ISGID as u16;
 
 impl State {
     pub(super) async fn set_xattr(
@@ -13,7 +16,7 @@ impl State {
         node: NodeId,
         name: Bytes,
         value: Bytes,
-        flags: i32,
+        (flags, kill_sgid): (i32, bool),
     ) -> Answer<()> {
         let place = self.place(node)?;
         let mode = match flags {
@@ -22,8 +25,16 @@ impl State {
             libc::XATTR_REPLACE => XattrMode::Replace,
             _ => return Err(Errno(libc::EINVAL)),
         };
-        let name = parse(name)?;
-        let result = place.volume.set_xattr(&self.cred(process), place.ino, name, value, mode).await;
+        let cred = self.cred(process);
+        // Of others the servers see to it. That root has no CAP_FSETID only the kernel knows.
+        if kill_sgid && cred.uid == 0 && name == ACCESS_LIST {
+            let mode = place.volume.getattr(&cred, place.ino).await?.mode;
+            if mode & SGID != 0 {
+                let set = SetAttr { mode: Some(mode & !SGID), ..SetAttr::default() };
+                self.made(node, &place.volume.setattr(&cred, place.ino, set).await?);
+            }
+        }
+        let result = place.volume.set_xattr(&cred, place.ino, parse(name)?, value, mode).await;
         self.inodes.changed(node);
         result?;
         Ok(())

@@ -132,3 +132,20 @@ async fn an_access_list_set_from_outside_the_group_ends_set_group_id() {
     }
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_access_list_by_root_ends_set_group_id_where_it_lacks_the_capability() {
+    let Some(rig) = Rig::start(1).await else { return };
+    let dir = rig.path(0).join("dir");
+    fs::create_dir(&dir).unwrap();
+    chown(&dir, Some(0), Some(4321)).unwrap();
+    set_mode(&dir, 0o2770);
+    for (without, entry, left) in
+        [("-kill", "u:1:r", 0o2770), ("-fsetid", "d:u:2:r", 0o2770), ("-fsetid", "u:3:r", 0o770)]
+    {
+        let args = ["--bounding-set", without, "--inh-caps", without, "setfacl", "-m", entry];
+        assert!(Command::new("setpriv").args(args).arg(&dir).status().unwrap().success());
+        assert_eq!(mode(&dir), left, "{entry} with {without}");
+    }
+    rig.stop().await;
+}
