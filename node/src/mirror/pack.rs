@@ -21,7 +21,8 @@ const PACKED: u32 = 1 << 31;
 
 /// Whether packing pays, as far as the beginning tells.
 pub(super) fn pays(data: &[u8]) -> bool {
-    squeeze(&data[..data.len().min(TRIAL)]).is_some()
+    let trial = &data[..data.len().min(TRIAL)];
+    squeeze(trial).is_some_and(|packed| packed.len() <= trial.len() - trial.len() / ONE_IN)
 }
 
 /// A piece as it goes over a link: what it is, and its bytes.
@@ -34,9 +35,10 @@ pub(super) fn piece(data: Bytes) -> [Bytes; 2] {
     [Bytes::copy_from_slice(&head.to_be_bytes()), data]
 }
 
-/// All pieces of something, if packing it pays.
+/// All pieces of a page, if they are any shorter: between small files that can't be packed lie attributes that can.
 pub(super) fn pack(data: Bytes) -> Option<Bytes> {
-    pays(&data).then(|| pieces(data))
+    let len = data.len();
+    Some(pieces(data)).filter(|pieces| pieces.len() < len)
 }
 
 /// All pieces of something, one behind the other.
@@ -62,7 +64,7 @@ pub(super) fn unpack(pieces: &[u8], len: u32) -> Result<Bytes, Refusal> {
 
 fn squeeze(data: &[u8]) -> Option<Bytes> {
     let packed = zstd::bulk::compress(data, LEVEL).ok()?;
-    (packed.len() <= data.len() - data.len() / ONE_IN).then(|| packed.into())
+    (packed.len() < data.len()).then(|| packed.into())
 }
 
 fn garbled() -> Refusal {
