@@ -2,7 +2,7 @@
 //!
 //! What a mirror does next is decided in `weft_core::mirror`; here it is done. `quic` carries datagrams of the seam, `link` is a
 //! connection, `face` what this node shows and whom it believes, `serve` answers, `follow` gets what is new for one volume,
-//! `ahead` has several pages on their way at a time,
+//! `ahead` has several pages on their way at a time, `window` as many bytes as the link takes,
 //! `chunks` moves bytes between another site and the chunk servers of this one, `pack` makes them fewer on their way.
 //!
 //! Everything that must outlive a node is in the records of the volume's group: whoever leads it goes on from there. A site that
@@ -17,6 +17,7 @@ pub(crate) mod link;
 mod pack;
 mod quic;
 mod serve;
+mod window;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -8,7 +8,6 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quinn::congestion::BbrConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{
@@ -17,6 +16,7 @@ use quinn::{
 };
 use ring::hmac::Key;
 
+use super::window::Bbr;
 use crate::parts::{DatagramSocket, Dice, Received};
 
 /// A connection over which nothing came for so long is dead.
@@ -190,7 +190,7 @@ fn transport(bytes_per_s: Option<u64>) -> TransportConfig {
     sizes.upper_bound(LARGEST_DATAGRAM);
     config
         .mtu_discovery_config(Some(sizes))
-        .congestion_controller_factory(Arc::new(BbrConfig::default()))
+        .congestion_controller_factory(Arc::new(Bbr))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW.min(window as u32)))
         .receive_window(VarInt::from_u32(window as u32))
         .send_window(window)

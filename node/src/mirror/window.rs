@@ -1,0 +1,246 @@
+//! How much a connection has on its way: twice what the link holds, by BBR's model of it (Cardwell et al., "BBR: Congestion-Based
+//! Congestion Control", 2016). Its rate is the best that was delivered in the last round trips, its trip the shortest of the last
+//! seconds, and what is lost now and then says nothing. quinn paces by the window, so there is no cycle of pacing gains.
+//!
+//! Why not the BBR that quinn has: `docs/decisions/0026-the-window-follows-what-is-delivered.md`.
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quinn::congestion::{Controller, ControllerFactory};
+use quinn_proto::RttEstimator;
+
+/// Bytes on their way at the least while the rate is not found, and datagrams from then on.
+const FIRST: u64 = 240_000;
+const LEAST_DATAGRAMS: u64 = 4;
+/// The window, in what the link holds: while the rate is not found, and from then on.
+const STARTUP_GAIN: f64 = 2.885;
+const GAIN: f64 = 2.0;
+/// The rate is found when it has not grown by so much in so many rounds.
+const GROWTH: f64 = 1.25;
+const FLAT_ROUNDS: u8 = 3;
+/// Rounds for which a rate counts, and how long they may take: a link that has become slow makes them long.
+const RATE_ROUNDS: usize = 10;
+const RATE_COUNTS: Duration = Duration::from_secs(5);
+/// How long a trip counts.
+const TRIP_COUNTS: Duration = Duration::from_secs(10);
+/// No trip is taken for shorter: so long the other end may wait for a processor.
+const SHORTEST: Duration = Duration::from_millis(10);
+
+/// Gives each connection a [`Window`].
+pub(super) struct Bbr;
+
+impl ControllerFactory for Bbr {
+    fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
+        Box::new(Window::new(now, mtu))
+    }
+}
+
+/// It lasts until something is acknowledged that was sent in it.
+#[derive(Clone)]
+struct Round {
+    began: Instant,
+    /// Bytes a second, at the best.
+    rate: f64,
+    /// There was not always something to send: the link may take more.
+    app_limited: bool,
+}
+
+#[derive(Clone)]
+struct Window {
+    mtu: u16,
+    /// Bytes acknowledged within the last trip: when, and their sum.
+    acks: VecDeque<(Instant, u64)>,
+    delivered: u64,
+    round: Round,
+    /// Of the last rounds that count, each with the trips of those since; and the best of them.
+    rates: VecDeque<(f64, Duration)>,
+    rate: f64,
+    flat_rounds: u8,
+    /// The shortest trip, and when it was seen.
+    trip: Option<(Duration, Instant)>,
+    /// That is measured anew in this round, for which queues are to run empty.
+    probing: bool,
+}
+
+impl Window {
+    fn new(now: Instant, mtu: u16) -> Window {
+        Window {
+            mtu,
+            acks: VecDeque::new(),
+            delivered: 0,
+            round: Round { began: now, rate: 0.0, app_limited: false },
+            rates: VecDeque::new(),
+            rate: 0.0,
+            flat_rounds: 0,
+            trip: None,
+            probing: false,
+        }
+    }
+
+    fn shortest(&self) -> Duration {
+        self.trip.map_or(SHORTEST, |(trip, _)| trip.max(SHORTEST))
+    }
+
+    fn acked(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool) {
+        while let Some((_, bytes)) = self.acks.pop_front_if(|(at, _)| *at <= sent) {
+            self.delivered -= bytes;
+        }
+        self.acks.push_back((now, bytes));
+        self.delivered += bytes;
+        // Over a whole trip: acknowledgements come in bursts.
+        let trip = now.saturating_duration_since(sent).max(Duration::from_micros(1));
+        self.round.rate = self.round.rate.max(self.delivered as f64 / trip.as_secs_f64());
+        self.round.app_limited |= app_limited;
+        let ends_round = sent >= self.round.began;
+        let probed = self.probing && ends_round;
+        if probed && trip > self.shortest().mul_f64(GAIN) {
+            // Another way, of which the old rate says nothing.
+            *self = Window::new(now, self.mtu);
+        }
+        if probed || self.trip.is_none() || trip <= self.shortest() {
+            self.trip = Some((trip, now));
+        }
+        if ends_round {
+            self.next_round(now, trip);
+        }
+    }
+
+    fn next_round(&mut self, now: Instant, trip: Duration) {
+        let over = std::mem::replace(&mut self.round, Round { began: now, rate: 0.0, app_limited: false });
+        if !over.app_limited && self.flat_rounds < FLAT_ROUNDS {
+            self.flat_rounds = if over.rate >= GROWTH * self.rate { 0 } else { self.flat_rounds + 1 };
+        }
+        if !over.app_limited || over.rate > self.rate {
+            self.rates.truncate(RATE_ROUNDS - 1);
+            self.rates.iter_mut().for_each(|(_, age)| *age += trip);
+            self.rates.retain(|(_, age)| *age < RATE_COUNTS);
+            self.rates.push_front((over.rate, Duration::ZERO));
+            self.rate = self.rates.iter().map(|(rate, _)| *rate).fold(0.0, f64::max);
+        }
+        self.probing = self.trip.is_some_and(|(_, seen)| now >= seen + TRIP_COUNTS);
+    }
+}
+
+impl Controller for Window {
+    fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, _: &RttEstimator) {
+        self.acked(now, sent, bytes, app_limited);
+    }
+
+    fn on_congestion_event(&mut self, now: Instant, _: Instant, is_persistent: bool, _: u64) {
+        // Nothing got through for several trips: what comes back may be another link.
+        if is_persistent {
+            *self = Window::new(now, self.mtu);
+        }
+    }
+
+    fn on_mtu_update(&mut self, mtu: u16) {
+        self.mtu = mtu;
+    }
+
+    fn window(&self) -> u64 {
+        let least = LEAST_DATAGRAMS * u64::from(self.mtu);
+        if self.probing {
+            return least;
+        }
+        let (gain, least) = if self.flat_rounds < FLAT_ROUNDS { (STARTUP_GAIN, FIRST) } else { (GAIN, least) };
+        let holds = self.rate.max(self.round.rate) * self.shortest().as_secs_f64();
+        // quinn paces no larger one.
+        ((gain * holds) as u64).clamp(least, u32::MAX.into())
+    }
+
+    fn initial_window(&self) -> u64 {
+        FIRST
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(self.clone())
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MTU: u16 = 1250;
+
+    /// A sender before a queue without end, in a time of its own.
+    struct Way {
+        window: Window,
+        now: Instant,
+        /// When the link has passed on all that it was given.
+        free: Instant,
+        /// When each was sent, and when the sender hears of it.
+        flying: VecDeque<(Instant, Instant)>,
+    }
+
+    impl Way {
+        fn new() -> Way {
+            let now = tokio::time::Instant::now().into_std();
+            Way { window: Window::new(now, MTU), now, free: now, flying: VecDeque::new() }
+        }
+
+        /// Sends all that it may, of which one in a hundred is lost: how much of the link it used, and the longest trip in milliseconds.
+        fn run(&mut self, secs: u64, mbit: f64, trip_ms: u64) -> (f64, u128) {
+            let each = Duration::from_secs_f64(f64::from(MTU) * 8e-6 / mbit);
+            let (end, mut passed, mut longest) = (self.now + Duration::from_secs(secs), 0, 0);
+            while self.now < end {
+                while (self.flying.len() as u64) < self.window.window() / u64::from(MTU) {
+                    self.free = self.free.max(self.now) + each;
+                    self.flying.push_back((self.now, self.free + Duration::from_millis(trip_ms)));
+                }
+                let (sent, heard) = self.flying.pop_front().expect("a window is never shut");
+                self.now = self.now.max(heard);
+                (passed, longest) = (passed + 1, longest.max((heard - sent).as_millis()));
+                match passed % 100 {
+                    0 => self.window.on_congestion_event(self.now, sent, false, MTU.into()),
+                    _ => self.window.acked(self.now, sent, MTU.into(), false),
+                }
+            }
+            ((each * passed).as_secs_f64() / secs as f64, longest)
+        }
+    }
+
+    #[test]
+    fn a_link_is_full_after_a_few_trips() {
+        let (used, _) = Way::new().run(1, 200.0, 50);
+        assert!(used > 0.85, "{used}");
+    }
+
+    #[test]
+    fn a_link_stays_full_and_its_queue_short_whatever_becomes_of_it() {
+        let mut way = Way::new();
+        for (mbit, trip_ms) in [(100.0, 50), (10.0, 50), (10.0, 600), (50.0, 20), (1.0, 200)] {
+            way.run(40, mbit, trip_ms);
+            let (used, longest) = way.run(40, mbit, trip_ms);
+            // Measuring the trip anew leaves the link empty for two of them.
+            assert!(
+                used > 0.97 - 2.0 * trip_ms as f64 / TRIP_COUNTS.as_millis() as f64,
+                "{used} of {mbit} Mbit/s at {trip_ms} ms"
+            );
+            // Nothing paces here: after that a whole window meets the queue at once.
+            assert!(longest < u128::from(trip_ms) * 7 / 2, "{longest} ms of {trip_ms} at {mbit} Mbit/s");
+        }
+    }
+
+    #[test]
+    fn the_rate_outlasts_a_rest_and_no_cut() {
+        let mut way = Way::new();
+        way.run(2, 200.0, 50);
+        let before = way.window.window();
+        for _ in 0..3 * RATE_ROUNDS {
+            let sent = way.now + Duration::from_secs(5);
+            way.now = sent + Duration::from_millis(50);
+            way.window.acked(way.now, sent, 30, true);
+        }
+        assert!(before > 8 * FIRST && way.window.window() > before * 9 / 10);
+        way.window.on_congestion_event(way.now, way.now, true, before);
+        assert_eq!(way.window.window(), FIRST);
+    }
+}
