@@ -77,7 +77,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
         let target = match follow.target() {
             Ok(Some(target)) => target,
             Ok(None) => {
-                if let Some(last) = &last {
+                if let Some(last) = last.as_ref().filter(|last| !follow.is_followed_by(last)) {
                     // One that is away can be told by hand: `weft mirror delete` there.
                     let _ = tokio::time::timeout(PARTING, follow.release(last, 0)).await;
                 }
@@ -160,6 +160,13 @@ struct Follow {
 impl Follow {
     fn target(&self) -> Result<Option<Target>, Refusal> {
         Ok(self.group.read_local(|view| mirror::book(view, self.volume))?.target)
+    }
+
+    /// Whether the former source follows this volume now, or may. It lets go by itself then: told so after the two have changed places
+    /// once more, it would lose what both have.
+    fn is_followed_by(&self, former: &Target) -> bool {
+        let book = self.group.read_local(|view| mirror::book(view, self.volume));
+        book.map_or(true, |book| book.followers.iter().any(|follower| former.is(follower)))
     }
 
     /// The volume follows another one than before, or the same one anew. What is known of the former source says

@@ -212,6 +212,11 @@ impl Target {
         !matches!(self.state, State::Promoted(_))
     }
 
+    /// Whether the volume that is followed, or was, is that of a follower.
+    pub fn is(&self, follower: &Follower) -> bool {
+        (self.site, &self.volume) == (follower.site, &follower.volume)
+    }
+
     /// One more transfer is complete.
     fn remember(&mut self, done: Done) {
         if self.history.len() >= MAX_HISTORY {

@@ -125,6 +125,10 @@ pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> 
             let Some(target) = book.target.as_mut().filter(|target| target.follows() || says) else {
                 return Err(invalid("the volume follows none"));
             };
+            if let MirrorStep::Agree { .. } = step {
+                // The two have changed places: what both have is the base from now on.
+                book.followers.retain(|follower| !target.is(follower));
+            }
             follow(tx, target, &mut book.made, step)?
         }
     };
@@ -162,10 +166,8 @@ fn hold(tx: &mut Tx<'_>, book: &mut Book, follower: &Follower) -> Result<Outcome
     adopt(tx, book, oldest)?;
     // Whoever is followed by what it followed is its source from now on. Not by a question that has been on its way since the two
     // changed places the last time but one: it knows nothing of the snapshot that both have now, which would go.
-    let followed = |target: &Target| {
-        (target.site, &target.volume) == (follower.site, &follower.volume)
-            && follower.held.iter().any(|point| point.id == target.base.id)
-    };
+    let followed =
+        |target: &Target| target.is(follower) && follower.held.iter().any(|point| point.id == target.base.id);
     if book.target.as_ref().is_some_and(|target| !target.follows() && followed(target)) {
         book.target = None;
     }

@@ -132,6 +132,17 @@ fn a_late_question_of_a_former_mirror_takes_nothing_from_the_present_one() {
 }
 
 #[test]
+fn an_old_source_lets_go_of_its_mirror_when_both_have_agreed() {
+    let mut group = Group::new();
+    let (common, later) = (take(&mut group, "mirror-1", 1), take(&mut group, "mirror-2", 2));
+    hold(&mut group, 1, "data", &[common, later]);
+    assert_eq!(follow(&mut group), Ok(Outcome::Done));
+    assert_eq!(step(&mut group, MirrorStep::Agree { id: common.id }), Ok(Outcome::Done));
+    assert_eq!(book(&group).followers, []);
+    assert_eq!(snapshots(&group), ["mirror-1"]);
+}
+
+#[test]
 fn who_follows_is_not_what_was_followed_because_it_is_of_that_site() {
     let mut group = Group::new();
     group.create("file");
