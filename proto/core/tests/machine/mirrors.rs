@@ -125,17 +125,21 @@ fn mirrored(group: &Group, ino: Ino) -> Vec<Extent> {
     }
 }
 
-/// The source had a mirror with this snapshot, and follows that now.
-fn reverse(group: &mut Group, both: &Snapshot) {
-    let follower = Follower {
-        token: 8,
+/// The volume of the other site, as a mirror of this one, asks for a snapshot to be held.
+fn hold(token: u64, of: &Snapshot) -> MirrorStep {
+    MirrorStep::Hold(Box::new(Follower {
+        token,
         site: SiteId(2),
         site_name: "other".into(),
         volume: "source".into(),
-        held: vec![point(both)],
+        held: vec![point(of)],
         heard: Timestamp::default(),
-    };
-    assert_eq!(step(group, VOLUME, MirrorStep::Hold(Box::new(follower))), Ok(Outcome::Done));
+    }))
+}
+
+/// The source had a mirror with this snapshot, and follows that now.
+fn reverse(group: &mut Group, both: &Snapshot) {
+    assert_eq!(step(group, VOLUME, hold(8, both)), Ok(Outcome::Done));
     follow(group, VOLUME);
 }
 
@@ -282,8 +286,6 @@ fn a_late_question_of_a_former_mirror_leaves_what_both_sites_have() {
     let promote = Command::Op { volume: VOLUME, op: Op::Mirror(MirrorOp::Promote) };
     assert_eq!(group.own(promote).reply, Ok(Outcome::Done));
     let book = |group: &Group| mirror::book(&group.records, VOLUME).expect("a map");
-    let follower = book(&group).followers.remove(0);
-    let hold = |token, of| MirrorStep::Hold(Box::new(Follower { token, held: vec![point(of)], ..follower.clone() }));
 
     assert_eq!(step(&mut group, VOLUME, hold(3, &former)), Ok(Outcome::Done));
     assert_eq!(book(&group).target.map(|target| target.base.id), Some(both.id));
