@@ -457,7 +457,7 @@ impl Inner {
     /// The same of the names in it. Not while they are changed at the group: whoever believes them may have locked the directory
     /// for a change, could not forget them before it is done, and others might wait for that in turn.
     fn sure_of_names(&self, dir: Ino, asked: Instant, now: Instant) -> Duration {
-        if self.stirred.is_stirred(dir, now) { Duration::ZERO } else { self.sure(dir, asked, now) }
+        if self.stirred.is_changing(dir, now) { Duration::ZERO } else { self.sure(dir, asked, now) }
     }
 }
 

@@ -19,6 +19,8 @@ const LONGEST_REST: Duration = Duration::from_secs(64);
 const QUIET: u32 = 4;
 /// For so long a change is the last thing that happened.
 const LATELY: Duration = Duration::from_secs(1);
+/// So many changes of this client alone, each [`LATELY`] after the other, say that more will follow.
+const IN_A_ROW: u32 = 3;
 /// Directories remembered.
 const MOST: usize = 256;
 
@@ -35,10 +37,13 @@ struct Dir {
     rest: Duration,
     rests_until: Instant,
     stirred_until: Instant,
+    /// Changes since it was last left alone.
+    in_a_row: u32,
 }
 
 impl Dir {
-    fn stir(&mut self, now: Instant) {
+    fn stir(&mut self, changes: u32, now: Instant) {
+        self.in_a_row = if now < self.stirred_until { self.in_a_row.saturating_add(changes) } else { changes };
         (self.misses, self.stirred_until) = (0, now + LATELY);
     }
 }
@@ -49,13 +54,13 @@ impl Stirred {
         let dir = self.dir(dir, now);
         dir.changes += 1;
         dir.last = now;
-        dir.stir(now);
+        dir.stir(1, now);
     }
 
     /// Somebody else wants to change a directory on which there is a read lease.
     pub(super) fn wanted(&mut self, dir: Ino, now: Instant) {
         self.rest(dir, now);
-        self.dir(dir, now).stir(now);
+        self.dir(dir, now).stir(IN_A_ROW, now);
     }
 
     /// A look into a directory that changes goes to the server. Whether something pays now that `costs` as much as so many of them.
@@ -81,6 +86,11 @@ impl Stirred {
     /// Whether a directory was changed just now, by this client or by others.
     pub(super) fn is_stirred(&self, dir: Ino, now: Instant) -> bool {
         self.dirs.get(&dir).is_some_and(|dir| now < dir.stirred_until)
+    }
+
+    /// Whether more changes are likely to follow: others made one just now, or this client several.
+    pub(super) fn is_changing(&self, dir: Ino, now: Instant) -> bool {
+        self.dirs.get(&dir).is_some_and(|dir| now < dir.stirred_until && dir.in_a_row >= IN_A_ROW)
     }
 
     /// Whether a directory is left alone.
@@ -109,7 +119,15 @@ impl Stirred {
             let oldest = self.dirs.iter().min_by_key(|(_, dir)| dir.last).map(|(ino, _)| *ino);
             oldest.and_then(|oldest| self.dirs.remove(&oldest));
         }
-        let new = Dir { changes: 0, misses: 0, last: now, rest: FIRST_REST, rests_until: now, stirred_until: now };
+        let new = Dir {
+            changes: 0,
+            misses: 0,
+            last: now,
+            rest: FIRST_REST,
+            rests_until: now,
+            stirred_until: now,
+            in_a_row: 0,
+        };
         self.dirs.entry(ino).or_insert(new)
     }
 }
@@ -149,6 +167,22 @@ mod tests {
         assert!(!stirred.is_stirred(DIR, now));
         stirred.changed(DIR, now);
         assert!(stirred.is_stirred(DIR, now) && !stirred.is_stirred(DIR, now + LATELY));
+    }
+
+    #[test]
+    fn more_changes_are_expected_after_one_of_others_or_several_of_this_client() {
+        let (mut stirred, mut now) = (Stirred::default(), Instant::now());
+        for _ in 0..2 {
+            for _ in 0..IN_A_ROW {
+                assert!(!stirred.is_changing(DIR, now));
+                now += LATELY / 2;
+                stirred.changed(DIR, now);
+            }
+            assert!(stirred.is_changing(DIR, now));
+            now += LATELY;
+        }
+        stirred.wanted(DIR, now);
+        assert!(stirred.is_changing(DIR, now) && !stirred.is_changing(DIR, now + LATELY));
     }
 
     #[test]
