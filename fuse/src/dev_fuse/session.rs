@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use super::abi::{self, init, opcode};
 use super::calls::{Calls, send};
 use super::fields::Header;
+use super::linger::Linger;
 use super::serve::serve;
 use crate::request::{Handler, Invalidate, NodeId};
 
@@ -84,12 +85,13 @@ impl Session {
         for _ in 1..loops {
             devices.push(Arc::new(another(&self.device)?));
         }
+        let linger = Arc::new(Linger::default());
         let threads: Vec<_> = devices
             .into_iter()
             .enumerate()
             .map(|(number, device)| {
-                let (handler, calls) = (self.handler.clone(), self.calls.clone());
-                let work = move || run_loop(&device, self.offered, &handler, &calls);
+                let (handler, calls, linger) = (self.handler.clone(), self.calls.clone(), linger.clone());
+                let work = move || run_loop(&device, self.offered, &handler, &calls, &linger);
                 std::thread::Builder::new().name(format!("weft-fuse-{number}")).spawn(work)
             })
             .collect::<io::Result<_>>()?;
@@ -102,9 +104,15 @@ impl Session {
     }
 }
 
-fn run_loop(device: &Arc<File>, offered: u64, handler: &Arc<dyn Handler>, calls: &Arc<Calls>) -> io::Result<()> {
+fn run_loop(
+    device: &Arc<File>,
+    offered: u64,
+    handler: &Arc<dyn Handler>,
+    calls: &Arc<Calls>,
+    linger: &Linger,
+) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER];
-    while let Some(len) = read(device, &mut buffer)? {
+    while let Some(len) = linger.next(device, || read(device, &mut buffer))? {
         let Ok((header, fields)) = Header::parse(&buffer[..len]) else {
             return Err(io::Error::other(format!("the kernel sent a request of {len} bytes")));
         };
