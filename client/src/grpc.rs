@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tonic::transport::Channel;
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
 use weft_core::codec;
 use weft_core::ids::{ClientId, GroupId, Incarnation, Ino, NodeId, SiteId, VolumeId};
 use weft_core::namespace::op::Op;
@@ -78,10 +78,13 @@ impl Grpc {
             .max_encoding_message_size(MESSAGE_LIMIT))
     }
 
-    fn chunk(&self, addr: &str) -> Result<ChunkClient<Channel>, Refusal> {
+    fn data(&self, addr: &str) -> Result<Channel, Refusal> {
         let node = self.node(addr)?;
-        let channel = node.data[node.turn.fetch_add(1, Ordering::Relaxed) % node.data.len()].clone();
-        Ok(ChunkClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT).max_encoding_message_size(MESSAGE_LIMIT))
+        Ok(node.data[node.turn.fetch_add(1, Ordering::Relaxed) % node.data.len()].clone())
+    }
+
+    fn chunk(&self, addr: &str) -> Result<ChunkClient<Channel>, Refusal> {
+        Ok(ChunkClient::new(self.data(addr)?).max_decoding_message_size(MESSAGE_LIMIT))
     }
 }
 
@@ -299,7 +302,7 @@ impl Servers for Grpc {
             to_node: put.to.node.0,
             to_incarnation: put.to.incarnation.0,
         };
-        Ok(answer(addr, wait, self.chunk(addr)?.put(weft_proto::sized(request))).await?.copies)
+        Ok(answer(addr, wait, weft_proto::put(self.data(addr)?, Request::new(request))).await?.copies)
     }
 
     async fn get(&self, addr: &str, call: Call, get: GetChunk) -> Result<Vec<Piece>, Refusal> {

@@ -30,14 +30,14 @@ pub(crate) async fn forward(
     request: &pb::PutRequest,
     within: Duration,
 ) -> Result<(), Refusal> {
-    let mut client = peer(peers, to)?;
+    let channel = peers.node(to.node)?;
     let mut request = request.clone();
     request.forward = false;
     request.to_node = to.node.0;
     request.to_incarnation = to.incarnation.0;
-    let mut request = weft_proto::sized(request);
+    let mut request = tonic::Request::new(request);
     request.metadata_mut().insert(FORWARDED, MetadataValue::from_static("1"));
-    let why = match tokio::time::timeout(within, client.put(request)).await {
+    let why = match tokio::time::timeout(within, weft_proto::put(channel, request)).await {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(status)) => match from_status(&status) {
             refusal @ (Refusal::StalePlacement { .. }

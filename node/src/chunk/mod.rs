@@ -42,7 +42,6 @@ mod tend;
 
 pub use catchup::Tally;
 pub(crate) use fetch::{Pace, whole};
-pub(crate) use forward::peer;
 pub use lanes::Admission;
 pub use recover::Mended;
 pub use server::{ChunkHealth, ChunkServer, HeartbeatFacts};

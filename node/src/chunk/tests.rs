@@ -94,6 +94,7 @@ struct One {
     server: Arc<ChunkServer>,
     map: MapCell,
     disk: MemDisk,
+    channel: tonic::transport::Channel,
     client: ChunkClient<tonic::transport::Channel>,
     serving: JoinHandle<()>,
 }
@@ -132,11 +133,12 @@ impl Three {
                 let both = link::server().add_service(service).add_service(meta);
                 both.serve_with_incoming(link::incoming(accept)).await.unwrap();
             });
-            let client = ChunkClient::new(link::channel(tcp, &addr).unwrap())
+            let channel = link::channel(tcp, &addr).unwrap();
+            let client = ChunkClient::new(channel.clone())
                 .max_decoding_message_size(MESSAGE_LIMIT)
                 .max_encoding_message_size(MESSAGE_LIMIT);
             addrs.push(addr);
-            nodes.push(One { server, map, disk, client, serving });
+            nodes.push(One { server, map, disk, channel, client, serving });
         }
         let mut three = Three { nodes, addrs, names, version: 0, epoch: 0 };
         three.members([Serving; 3]);
@@ -403,9 +405,8 @@ async fn who_finds_no_room_for_a_put_is_told_so_before_it_is_read() {
 async fn small_puts_share_the_room_of_a_large_one() {
     let three = Three::start_with(narrow()).await;
     let sized = |counter| {
-        let mut client = three.nodes[0].client.clone();
-        let request = weft_proto::sized(three.put(counter, 5000));
-        async move { client.put(request).await.map_err(|status| from_status(&status)).map(|_| ()) }
+        let put = weft_proto::put(three.nodes[0].channel.clone(), tonic::Request::new(three.put(counter, 5000)));
+        async move { put.await.map_err(|status| from_status(&status)).map(|_| ()) }
     };
     let answers = futures::future::join_all((0..30).map(sized)).await;
     assert!(answers.iter().all(Result::is_ok), "{answers:?}");

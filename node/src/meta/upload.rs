@@ -10,7 +10,6 @@ use weft_core::site::{MemberState, Pg, SiteMap, fewest};
 use weft_proto::status::from_status;
 use weft_proto::{PROTOCOL, pb};
 
-use crate::chunk::peer;
 use crate::chunk::service::ChunkService;
 use crate::parts::Dice;
 use crate::site::peers::Peers;
@@ -68,7 +67,10 @@ pub(crate) async fn upload(
         if let Some(own) = own.filter(|own| own.is(to)) {
             return own.put_here(request).await;
         }
-        peer(peers, to)?.put(weft_proto::sized(request)).await.map(drop).map_err(|status| from_status(&status))
+        weft_proto::put(peers.node(to.node)?, tonic::Request::new(request))
+            .await
+            .map(drop)
+            .map_err(|status| from_status(&status))
     };
     match tokio::time::timeout(WITHIN, stored).await {
         Ok(stored) => stored.map(|()| pg.id.0),

@@ -5,24 +5,16 @@ pub mod convert;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod link;
+mod put;
 pub mod status;
 pub mod trust;
+
+pub use put::put;
 
 /// The generated messages, clients and servers.
 #[allow(missing_docs, clippy::all, unreachable_pub)]
 pub mod pb {
     tonic::include_proto!("weft.v1");
-}
-
-/// Bytes that gRPC puts before each message.
-const MESSAGE_HEAD: usize = 5;
-
-/// A request whose headers say how long it is, so that a server can refuse it unread.
-pub fn sized<T: prost::Message>(message: T) -> tonic::Request<T> {
-    let len = message.encoded_len() + MESSAGE_HEAD;
-    let mut request = tonic::Request::new(message);
-    request.metadata_mut().insert("content-length", len.into());
-    request
 }
 
 /// The protocol version spoken here: in every envelope, refused when different.

@@ -1,0 +1,68 @@
+//! Sending a chunk without copying it.
+//!
+//! tonic encodes a message into one buffer. But fields of a message may come in any order: so all others are encoded, and the
+//! chunk's bytes follow as the last one, from where they lie.
+
+use std::convert::Infallible;
+
+use bytes::{BufMut, Bytes};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use tonic::body::Body;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+use tower::ServiceExt;
+
+use crate::pb::chunk_client::ChunkClient;
+use crate::pb::{PutReply, PutRequest};
+
+/// The number of `PutRequest.data`.
+const DATA: u32 = 6;
+
+/// Calls `Chunk.Put`. The headers say how long the request is, so that a server can refuse it unread.
+///
+/// # Errors
+/// The server's refusal, or that it can't be reached.
+pub async fn put(channel: Channel, request: Request<PutRequest>) -> Result<Response<PutReply>, Status> {
+    let (mut metadata, extensions, message) = request.into_parts();
+    let parts = parts(message);
+    metadata.insert("content-length", parts.iter().map(Bytes::len).sum::<usize>().into());
+    let send = tower::service_fn(move |request: http::Request<Body>| {
+        let frames = parts.clone().map(|part| Ok::<_, Infallible>(Frame::data(part)));
+        channel.clone().oneshot(request.map(|_| Body::new(StreamBody::new(futures::stream::iter(frames)))))
+    });
+    ChunkClient::new(send).put(Request::from_parts(metadata, extensions, PutRequest::default())).await
+}
+
+/// The body of the call: all that comes before the chunk's bytes, and these.
+fn parts(mut message: PutRequest) -> [Bytes; 2] {
+    let data = std::mem::take(&mut message.data);
+    let mut fields = message.encode_to_vec();
+    encode_key(DATA, WireType::LengthDelimited, &mut fields);
+    encode_varint(data.len() as u64, &mut fields);
+    // What gRPC puts before each message: that it is not compressed, and its length.
+    let mut head = vec![0];
+    head.put_u32((fields.len() + data.len()) as u32);
+    head.extend(fields);
+    [head.into(), data]
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Buf;
+
+    use super::*;
+
+    #[test]
+    fn the_parts_are_the_message_and_share_its_bytes() {
+        let data = Bytes::from(vec![7; 70_000]);
+        let message = PutRequest { pg: 3, data: data.clone(), sums: vec![1, 2], to_node: 9, ..PutRequest::default() };
+        let [head, tail] = parts(message.clone());
+        assert_eq!(tail.as_ptr(), data.as_ptr());
+        let mut body = head.chain(tail);
+        assert_eq!((body.get_u8(), body.get_u32() as usize), (0, message.encoded_len()));
+        assert_eq!(PutRequest::decode(body), Ok(message));
+    }
+}
