@@ -37,6 +37,15 @@ pub fn weft() -> &'static Path {
         }
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../Cargo.toml");
         let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+        // Build scripts watch what cargo tells a test of its own package: with that all that uses ring would be built again.
+        for (name, _) in std::env::vars_os() {
+            if ["CARGO_MANIFEST_", "CARGO_PKG_"]
+                .iter()
+                .any(|of_package| name.as_encoded_bytes().starts_with(of_package.as_bytes()))
+            {
+                build.env_remove(name);
+            }
+        }
         // That test needs the binary, so this makes it.
         build.args(["test", "--workspace", "--test", "commands", "--no-run", "--quiet", "--locked", "--manifest-path"]);
         build.arg(manifest);
