@@ -185,9 +185,7 @@ impl State {
         }
         let mut at = offset;
         if flags & libc::O_APPEND != 0 {
-            // A write of up to a mebibyte may come in two parts, the first as long as its pages allow.
-            let more = len > MAX_REQUEST - PAGE;
-            at = open.file.append_part(data, more).await?;
+            at = open.file.append_part(data, may_go_on(offset, len, open.direct)).await?;
             if at != offset {
                 // Others have appended: the kernel has the bytes in the wrong place.
                 tracing::debug!(node = node.0, at, offset, "the file's end was elsewhere than the kernel thought");
@@ -302,6 +300,13 @@ impl State {
     }
 }
 
+/// Whether a request may be only a part of a write of up to a mebibyte. The kernel ends one where it has as many pages as it takes, and,
+/// unless it goes past the page cache, behind a first page that it fills in part.
+fn may_go_on(offset: u64, len: u32, direct: bool) -> bool {
+    let fills_a_page = len < PAGE && offset % u64::from(PAGE) + u64::from(len) == u64::from(PAGE);
+    len > MAX_REQUEST - PAGE || !direct && fills_a_page
+}
+
 /// Whether a file opened so may be read and written.
 fn rights(flags: i32) -> (bool, bool) {
     match flags & libc::O_ACCMODE {
@@ -335,6 +340,13 @@ mod tests {
         assert_eq!(rights(libc::O_RDONLY | libc::O_NONBLOCK), (true, false));
         assert_eq!(rights(libc::O_WRONLY | libc::O_APPEND), (false, true));
         assert_eq!(rights(libc::O_RDWR), (true, true));
+    }
+
+    #[test]
+    fn parts_of_a_write_end_with_a_page_or_with_the_request() {
+        assert!(may_go_on(5000, 3192, false) && may_go_on(0, MAX_REQUEST - 1, true));
+        assert!(!may_go_on(5000, 3192, true) && !may_go_on(5000, 3191, false));
+        assert!(!may_go_on(4096, 4096, false) && !may_go_on(5000, 3192 + 4096, false), "it would have gone on");
     }
 
     #[test]

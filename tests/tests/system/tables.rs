@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use weft_tests::tools::python_packages;
-use weft_tests::{Fabric, PATIENCE, ends, number, say, wait_for};
+use weft_tests::{Fabric, PATIENCE, ends, number, say};
 
 const PACKAGES: [&str; 5] =
     ["deltalake==1.6.6", "arro3-core==0.9.1", "deprecated==1.3.1", "wrapt==2.5.2", "typing_extensions==4.16.0"];
@@ -131,7 +131,7 @@ fn every_snapshot_of_a_table_is_one_of_its_versions_while_two_mounts_write_to_it
     finish(writers);
     snapshot();
     let last = 4 * commits;
-    wait_for("both mounts to show all commits", || python.read(&tables) == [(last, last + 1); 2]);
+    assert_eq!(python.read(&tables), [(last, last + 1); 2], "both mounts show all commits");
 
     let shown = |root: &Path| -> Vec<(u64, u64)> {
         let tables: Vec<PathBuf> =

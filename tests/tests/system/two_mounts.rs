@@ -268,7 +268,7 @@ fn a_warm_tree_takes_no_request() {
 
 #[test]
 fn two_mounts_append_to_one_file() {
-    const EACH: usize = 1_000;
+    const EACH: usize = 1_500;
     let mut fabric = Fabric::start(3);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     File::create(a.path.join("log")).expect("make the file");
@@ -276,7 +276,9 @@ fn two_mounts_append_to_one_file() {
         .iter()
         .enumerate()
         .map(|(who, mount)| {
-            let mut log = OpenOptions::new().append(true).open(mount.path.join("log")).expect("open the log");
+            // Of one that may read too the kernel parts lines where its pages end.
+            let mut log =
+                OpenOptions::new().append(true).read(who == 0).open(mount.path.join("log")).expect("open the log");
             std::thread::spawn(move || {
                 for nth in 0..EACH {
                     let line = format!("{who} {nth} {}\n", "x".repeat((nth * 37) % 3000));
@@ -389,11 +391,42 @@ fn a_stopped_mount_holds_nobody_up_and_serves_nothing_stale() {
     assert!(!here.join("one").exists());
     // Held back and sent before it was stopped: nothing is lost.
     open.sync_all().expect("sync");
-    wait_for("the kernel to forget", || fs::read(there.join("two")).is_ok_and(|bytes| bytes == b"2"));
+    assert_eq!(fs::read(there.join("two")).expect("read"), b"2");
     let counted = |name: &str| (0..3).filter_map(|node| fabric.metric(node, name)).sum::<u64>();
     for name in ["leases_given", "leases_recalled", "leases_expired", "lease_waits"] {
         assert!(counted(&format!("weft_{name}_total")) > 0, "{name}");
     }
+    a.unmount();
+    b.unmount();
+}
+
+#[test]
+fn nor_does_one_that_was_stopped_while_it_read() {
+    let mut fabric = Fabric::start(3);
+    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+    let (here, there) = (a.path.join("dir"), b.path.join("dir"));
+    fs::create_dir(&there).expect("make a directory");
+    ["named", "open"].iter().for_each(|name| fs::write(there.join(name), b"old").expect("write"));
+    let open = File::open(here.join("open")).expect("open");
+    let read = || {
+        let mut bytes = [0; 3];
+        std::os::unix::fs::FileExt::read_exact_at(&open, &mut bytes, 0).expect("read");
+        bytes
+    };
+    wait_for("all to be known without a question", || {
+        let before = fabric.requests("Meta/Query");
+        let old = &read() == b"old" && fs::read(here.join("named")).expect("read") == b"old";
+        old && !here.join("new").exists() && fabric.requests("Meta/Query") == before
+    });
+    let pid = a.child().expect("a process").id();
+    signal(pid, libc::SIGSTOP);
+    ["named", "open", "new"].iter().for_each(|name| fs::write(there.join(name), b"new").expect("write"));
+    signal(pid, libc::SIGCONT);
+    assert_eq!(fs::read(here.join("named")).expect("read"), b"new");
+    assert!(here.join("new").exists());
+    // Nobody could take the kernel's pages of it meanwhile.
+    wait_for("the pages of an open file to go", || &read() == b"new");
+    drop(open);
     a.unmount();
     b.unmount();
 }
