@@ -274,7 +274,7 @@ impl Metrics {
         let mirror_lag_snapshots =
             of_mirror("mirror_lag_snapshots", "Snapshots of a mirror's source that it is getting");
         let mirror_waiting = of_mirror("mirror_waiting", "1 while something stands in a mirror's way");
-        let mirror_sent_bytes = of_mirror("mirror_sent_bytes", "Bytes of chunks sent to a mirror in its last transfer");
+        let mirror_sent_bytes = of_mirror("mirror_sent_bytes", "Bytes of files sent to a mirror in its last transfer");
         let mut level = |name: &str, help: &str| {
             let level = Level::default();
             registry.register(name, help, level.clone());

@@ -89,8 +89,11 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
                 continue;
             }
         };
-        if let Some(former) = last.take().filter(|last| last.token != target.token) {
-            follow.leave(&former, &target).await;
+        match last.take() {
+            Some(former) if former.token != target.token => follow.leave(&former, &target).await,
+            // The windows of a link are made for a limit.
+            Some(before) if before.terms.limit_kbit != target.terms.limit_kbit => follow.link = None,
+            _ => {}
         }
         if let Some(uploader) = &follow.uploader {
             uploader.mind(&follow.group);
@@ -266,12 +269,12 @@ impl Follow {
                 let common = self.group.read_local(|view| of_id(view, self.volume, since));
                 let called = |snapshot: Snapshot| String::from_utf8_lossy(snapshot.name.as_bytes()).into_owned();
                 let common = common.ok().flatten().map(called).unwrap_or_default();
-                let own = self.name().unwrap_or_default();
+                let (own, theirs) = (self.name().unwrap_or_default(), &target.volume);
                 format!(
                     "{source} was changed too since this volume was promoted: see `weft snapshot diff \
-                     {own}@{common}` here and `weft snapshot diff {}@{common}` there. `weft mirror reverse` of the one \
-                     that gives way keeps what only it has in a snapshot",
-                    target.volume
+                     {own}@{common}` here and `weft snapshot diff {theirs}@{common}` there. The one that gives way keeps what \
+                     only it has in a snapshot: `weft mirror reverse {theirs}` there, or `weft mirror reverse {own} --from \
+                     {source}` here"
                 )
             }
             false => String::new(),
@@ -300,10 +303,10 @@ impl Follow {
         }
         let map = self.mirrors.map.get();
         let space = map.volumes.iter().find(|known| known.id == volume).map(|known| known.space).unwrap_or_default();
-        let mut place = Some(Place::default());
+        let (mut place, pace) = (Some(Place::default()), Pace::new(target.terms.bytes_per_s().unwrap_or(0)));
         while let Some(at) = place {
             let ask = Ask::Page { volume: theirs, from: Epoch(0), to: base.epoch, place: at };
-            let Told::Page(page) = self.ask(target, &ask).await? else { return Err(unexpected()) };
+            let Told::Page(page) = self.ask_at(target, &ask, &pace).await? else { return Err(unexpected()) };
             let doubts = self.group.read_local(|view| verify::compare(view, (volume, epoch), &page, &mut check))??;
             for Doubt { ino, bytes, chunk, pg, len, at } in doubts {
                 let (data, _) = self.mirrors.read(ChunkKey { pg, space, chunk }, len).await?;
@@ -350,6 +353,10 @@ impl Follow {
             return Ok(());
         }
         let Offered { volume, latest, name, bytes, .. } = offered;
+        let here = match common.id {
+            0 => None,
+            id => self.group.read_local(|view| of_id(view, self.volume, id))?,
+        };
         let transfer = Transfer {
             to: latest,
             name: Some(name),
@@ -359,7 +366,7 @@ impl Follow {
             complete: false,
             undo: false,
             began: now,
-            bytes,
+            bytes: bytes.saturating_sub(here.map_or(0, |here| here.bytes)),
             tally: Tally::default(),
         };
         let begin = MirrorStep::Begin { base: target.base.id, transfer: Box::new(transfer) };
@@ -385,12 +392,17 @@ impl Follow {
 
     /// Asks whoever leads the source's group.
     async fn ask(&mut self, target: &Target, ask: &Ask) -> Result<Told, Refusal> {
+        self.ask_at(target, ask, &Pace::new(0)).await
+    }
+
+    /// The same, where the answer is to come no faster than so.
+    async fn ask_at(&mut self, target: &Target, ask: &Ask, pace: &Pace) -> Result<Told, Refusal> {
         for _ in 0..HOPS {
             let link = match self.link.take().filter(|link| !link.is_over()) {
                 Some(link) => link,
                 None => reach(&self.mirrors, target, self.lead.as_ref()).await?,
             };
-            match link.ask(ask).await {
+            match link.ask_at(ask, pace).await {
                 Ok(Told::Elsewhere { node, addr }) => {
                     // Where it called from here, that node may have called as well.
                     let called = self.mirrors.callers.lock().get(&(target.site, node)).cloned();
@@ -662,7 +674,7 @@ impl Follow {
             tally: Tally::default(),
         };
         let (mut entries, mut last) = (Vec::new(), entry());
-        let (mut records, mut bytes, mut sent) = (0, 0, BTreeMap::new());
+        let (mut records, mut bytes, mut inline_bytes, mut sent) = (0, 0, 0, BTreeMap::new());
         for delta in &here.page.deltas {
             let mut delta = delta.clone();
             let mut copies = BTreeMap::new();
@@ -683,7 +695,10 @@ impl Follow {
                                 }
                                 (*chunk, *pg) = (copy.chunk, copy.pg);
                             }
-                            ExtentBody::Inline(inline) => bytes += inline.len(),
+                            ExtentBody::Inline(inline) => {
+                                bytes += inline.len();
+                                inline_bytes += inline.len() as u64;
+                            }
                             ExtentBody::Zero => {}
                         }
                     }
@@ -708,7 +723,7 @@ impl Follow {
         last.tally = Tally {
             deltas: here.page.deltas.len() as u64,
             chunks: sent.len() as u64,
-            sent_bytes,
+            sent_bytes: sent_bytes + inline_bytes,
             saved_bytes: here.saved_bytes + new_bytes - sent_bytes,
         };
         entries.push(last);

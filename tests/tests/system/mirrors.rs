@@ -145,6 +145,38 @@ fn a_mirror_survives_what_links_and_machines_do() {
 }
 
 #[test]
+fn a_reverse_or_a_promote_by_mistake_is_taken_back() {
+    let mut north = Fabric::start(1);
+    let mut south = north.start_beside();
+    trust(&south, &north, "north", &north.nodes[0].addr);
+    trust(&north, &south, "south", &south.nodes[0].addr);
+    north.weft(&["volume", "create", "data"]);
+    let (there, here) = (north.mount(), south.mount());
+    let (source, mirror) = (there.path.join("data"), here.path.join("copy"));
+    fs::write(source.join("first"), b"both have it").expect("write");
+    south.weft(&["mirror", "create", "--from", "north:data", "--to", "copy", "--continuous", "--wait"]);
+    assert_eq!(status(&south, "copy")["history"][0]["sent_bytes"], 12, "small files count too");
+
+    // Nobody has promoted the mirror.
+    north.weft(&["mirror", "reverse", "data"]);
+    north.weft(&["mirror", "promote", "data"]);
+    fs::write(source.join("second"), b"the source again").expect("write");
+    caught_up(&south, "copy");
+    same(&source, &mirror);
+
+    // The source was not lost after all.
+    assert!(south.weft(&["mirror", "promote", "copy"]).contains("weft mirror reverse data"));
+    [&source, &mirror].iter().for_each(|root| fs::write(root.join("own"), root.as_os_str().as_bytes()).expect("write"));
+    wait_for("word of it", || south.weft(&["mirror", "list"]).contains("both changed"));
+    let advice = ["mirror", "reverse", "copy", "--from", "north:data"];
+    assert!(south.weft(&["mirror", "status", "copy"]).contains(&advice.join(" ")));
+    assert!(!south.try_weft(&advice[..3]).status.success(), "it may have been meant for the other site");
+    south.weft(&[&advice[..], &["--continuous"]].concat());
+    caught_up(&south, "copy");
+    same(&source, &mirror);
+}
+
+#[test]
 fn a_site_with_certificates_lets_in_whom_it_trusts() {
     let mut north = Fabric::start_secure(1);
     let south = north.start_beside();

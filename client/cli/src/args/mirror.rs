@@ -82,7 +82,7 @@ Examples:
     #[command(after_help = "\
 Example:
   weft mirror verify photos
-Files are the same if they have the same chunks, so no bytes are sent. That the chunks themselves are whole, `weft fsck --deep`
+Files are the same if they have the same chunks, so no chunk is sent. That the chunks themselves are whole, `weft fsck --deep`
 finds out on each site.")]
     Verify {
         /// The volume
@@ -96,7 +96,7 @@ finds out on each site.")]
 Example:
   weft mirror promote photos
 What was on its way is taken back. When the other site is there again, `weft mirror reverse photos` on it brings its volume up
-to date from here.")]
+to date from here. Asked of a volume that was reversed and has not begun to follow yet, it takes that back.")]
     Promote {
         /// The volume
         volume: String,
@@ -110,7 +110,7 @@ What only this site has stays in a snapshot named unsent-.., to be looked throug
     Reverse {
         /// The volume
         volume: String,
-        /// What it is to follow, where it had several mirrors
+        /// What it is to follow: where it had several mirrors, or was promoted and is to give way to its source after all
         #[arg(long, value_name = "SITE:VOLUME")]
         from: Option<FarVolume>,
         /// Make a volume to work in of what only this site has, if it has anything
@@ -122,10 +122,21 @@ What only this site has stays in a snapshot named unsent-.., to be looked throug
         #[arg(long)]
         wait: bool,
     },
-    /// End a mirror: what it shows now is a volume like any other. Asked of a source, it forgets those who follow it
+    /// End a mirror: what it shows now is a volume like any other. Asked of a source, it forgets who follows it
+    #[command(after_help = "\
+Examples:
+  weft mirror delete photos
+  weft mirror delete photos --to branch:photos      on the source, of a site that will never come back
+A mirror that its source has forgotten can't go on: it has to begin anew, with another volume.")]
     Delete {
         /// The volume
         volume: String,
+        /// Forget this mirror of it, and nothing else
+        #[arg(long, value_name = "SITE:VOLUME")]
+        to: Option<FarVolume>,
+        /// Forget all that it follows and that follows it, where these are several
+        #[arg(long, conflicts_with = "to")]
+        all: bool,
     },
 }
 
@@ -134,6 +145,12 @@ What only this site has stays in a snapshot named unsent-.., to be looked throug
 pub(crate) struct FarVolume {
     pub(crate) site: String,
     pub(crate) volume: String,
+}
+
+impl std::fmt::Display for FarVolume {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}:{}", self.site, self.volume)
+    }
 }
 
 impl std::str::FromStr for FarVolume {

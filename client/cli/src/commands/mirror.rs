@@ -57,7 +57,7 @@ struct ShownTransfer {
     chunks: u64,
     sent_bytes: u64,
     saved_bytes: u64,
-    /// As far as that can be known.
+    /// At the least: what takes the place of other bytes shows only as it is told.
     left_bytes: u64,
     bytes_per_s: u64,
 }
@@ -137,8 +137,12 @@ fn in_its_way(target: &Target) -> Option<String> {
     }
 }
 
-fn from(target: &Target) -> String {
-    format!("{}:{}", target.site_name, target.volume)
+fn from(target: &Target) -> FarVolume {
+    FarVolume { site: target.site_name.clone(), volume: target.volume.clone() }
+}
+
+fn to(follower: &Follower) -> FarVolume {
+    FarVolume { site: follower.site_name.clone(), volume: follower.volume.clone() }
 }
 
 impl ShownMirror {
@@ -160,7 +164,7 @@ impl ShownMirror {
         };
         ShownMirror {
             volume: volume.to_string(),
-            from: from(target),
+            from: from(target).to_string(),
             state,
             whole: target.base.id != 0,
             lag_s: target.lag_s(now()),
@@ -181,15 +185,13 @@ impl ShownTransfer {
     fn new(transfer: &Transfer) -> ShownTransfer {
         let tally = transfer.tally;
         let took = u64::try_from(now().secs - transfer.began.secs).unwrap_or(0).max(1);
-        // What an earlier snapshot had is not sent again, but how much that is shows only as it is told.
-        let all = if transfer.from.0 == 0 { transfer.bytes } else { 0 };
         ShownTransfer {
             began: transfer.began.secs,
             changes: tally.deltas,
             chunks: tally.chunks,
             sent_bytes: tally.sent_bytes,
             saved_bytes: tally.saved_bytes,
-            left_bytes: all.saturating_sub(tally.sent_bytes + tally.saved_bytes),
+            left_bytes: transfer.bytes.saturating_sub(tally.sent_bytes + tally.saved_bytes),
             bytes_per_s: tally.sent_bytes / took,
         }
     }
@@ -208,9 +210,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
             if json {
                 status(&client, &to, true).await?;
             } else if !wait {
-                let FarVolume { site, volume } = from;
                 output::line(format!(
-                    "volume {to} follows {site}:{volume} from now on; how far it is: weft mirror status {to}"
+                    "volume {to} follows {from} from now on; how far it is: weft mirror status {to}"
                 ))?;
             }
         }
@@ -237,16 +238,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
             ask(&client, &volume, "change", MirrorOp::Change { terms: terms_of(terms, before) }).await?;
             output::line(format!("mirror {volume} works by that from now on"))?;
         }
-        MirrorCommand::Promote { volume } => {
-            let target = book(&client, &volume).await?.1.target;
-            ask(&client, &volume, "promote", MirrorOp::Promote).await?;
-            let was = target.map(|target| (from(&target), humane::time(target.base.made))).unwrap_or_default();
-            output::line(format!(
-                "volume {volume} is one like any other, as {} was at {}\n\
-                 when that site is there again, on it: weft mirror reverse {volume}",
-                was.0, was.1
-            ))?;
-        }
+        MirrorCommand::Promote { volume } => promote(&client, &volume).await?,
         MirrorCommand::Reverse { volume, from, clone, terms, wait } => {
             reverse(&client, &volume, from, terms, clone.as_deref()).await?;
             if wait {
@@ -254,10 +246,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
             }
         }
         MirrorCommand::Verify { volume, json } => verify(&client, &volume, json).await?,
-        MirrorCommand::Delete { volume } => {
-            ask(&client, &volume, "delete", MirrorOp::Forget).await?;
-            output::line(format!("volume {volume} has nothing to do with mirrors any more"))?;
-        }
+        MirrorCommand::Delete { volume, to, all } => delete(&client, &volume, to, all).await?,
     }
     close(&client).await
 }
@@ -364,33 +353,92 @@ async fn reverse(
 ) -> Result<(), Failure> {
     // A name that none can have is told before anything is done.
     let clone = clone.map(|clone| own_place(clone).map(|at| (clone, at))).transpose()?;
-    let (volume, Book { target, followers, .. }) = book(client, name).await?;
-    if let Some(target) = target.filter(|target| !target.follows()) {
-        return Err(Failure::new(format!("{name} was promoted here: the others follow it, not the other way round"))
-            .hint(format!("on site {}: weft mirror reverse {}", target.site_name, target.volume)));
-    }
-    let fits = |follower: &&Follower| {
-        let (site, volume) = (&follower.site_name, &follower.volume);
-        wanted.as_ref().is_none_or(|wanted| (&wanted.site, &wanted.volume) == (site, volume))
-    };
-    let found: Vec<&Follower> = followers.iter().filter(fits).collect();
-    let [follower] = found[..] else {
-        let names: Vec<String> =
-            followers.iter().map(|follower| format!("{}:{}", follower.site_name, follower.volume)).collect();
-        let what = if names.is_empty() { "no other site has a mirror of it".into() } else { names.join(", ") };
-        return Err(Failure::new(format!("which volume is {name} to follow: {what}"))
-            .hint("name it with --from SITE:VOLUME; `weft mirror create` makes a new mirror"));
-    };
-    let peer = peer(client, &follower.site_name).await?;
-    let kept = follow(&volume, &peer, follower.volume.clone(), terms, "unsent").await?;
+    let (volume, book) = book(client, name).await?;
+    let source = to_follow(name, &book, wanted)?;
+    let kept = follow(&volume, &peer(client, &source.site).await?, source.volume.clone(), terms, "unsent").await?;
     output::line(format!(
-        "volume {name} follows {}:{} from now on; what only it has is in its snapshot unsent-..: weft snapshot list {name}",
-        follower.site_name, follower.volume
+        "volume {name} follows {source} from now on; what only it has is in its snapshot unsent-..: weft snapshot list {name}"
     ))?;
     match clone {
         Some((clone, at)) => salvage(client, &volume, kept, clone, &at).await,
         None => Ok(()),
     }
+}
+
+/// What a volume is to follow when it is reversed: its mirror. One that was promoted gives way only if that is said by name, since
+/// the command may have been meant for the other site.
+fn to_follow(name: &str, book: &Book, wanted: Option<FarVolume>) -> Result<FarVolume, Failure> {
+    match book.target.as_ref().map(|target| (target.follows(), from(target))) {
+        Some((true, source)) => return Err(Failure::new(format!("{name} follows {source} already"))),
+        Some((false, source)) if wanted.as_ref() == Some(&source) => return Ok(source),
+        Some((false, source)) => {
+            return Err(Failure::new(format!(
+                "{name} was promoted here: the others follow it, not the other way round"
+            ))
+            .hint(format!(
+                "on site {}: weft mirror reverse {}; or, if this one is to give way, here with --from {source}",
+                source.site, source.volume
+            )));
+        }
+        None => {}
+    }
+    let fits = |follower: &FarVolume| wanted.as_ref().is_none_or(|wanted| wanted == follower);
+    match &book.followers.iter().map(to).filter(fits).collect::<Vec<_>>()[..] {
+        [follower] => Ok(follower.clone()),
+        _ => Err(Failure::new(format!("which volume is {name} to follow: {}", followers(book)))
+            .hint("name it with --from SITE:VOLUME; `weft mirror create` makes a new mirror")),
+    }
+}
+
+/// Who follows a volume, in words.
+fn followers(book: &Book) -> String {
+    let names: Vec<String> = book.followers.iter().map(|follower| to(follower).to_string()).collect();
+    if names.is_empty() {
+        "no other site has a mirror of it".into()
+    } else {
+        format!("it has mirrors at {}", names.join(", "))
+    }
+}
+
+async fn promote(client: &Client, name: &str) -> Result<(), Failure> {
+    let target = book(client, name).await?.1.target;
+    ask(client, name, "promote", MirrorOp::Promote).await?;
+    match target.filter(|target| target.base.id != 0) {
+        Some(target) => output::line(format!(
+            "volume {name} is one like any other, as {} was at {}\n\
+             when that site is there again, on it: weft mirror reverse {}",
+            from(&target),
+            humane::time(target.base.made),
+            target.volume
+        )),
+        None => output::line(format!("volume {name} is as it was before it was to follow")),
+    }
+}
+
+async fn delete(client: &Client, name: &str, only: Option<FarVolume>, all: bool) -> Result<(), Failure> {
+    let op = to_forget(name, &book(client, name).await?.1, only.as_ref(), all)?;
+    ask(client, name, "delete", op).await?;
+    output::line(match only {
+        Some(only) => format!("volume {name} keeps nothing for {only} any more"),
+        None => format!("volume {name} has nothing to do with mirrors any more"),
+    })
+}
+
+/// What `delete` comes to. A mirror that its source has forgotten can't go on, so none is forgotten along with another by mistake.
+fn to_forget(name: &str, book: &Book, only: Option<&FarVolume>, all: bool) -> Result<MirrorOp, Failure> {
+    if let Some(only) = only {
+        return match book.followers.iter().find(|follower| to(follower) == *only) {
+            Some(follower) => Ok(MirrorOp::Dismiss { site: follower.site, volume: follower.volume.clone() }),
+            None => Err(Failure::new(format!("{only} does not follow {name}: {}", followers(book)))),
+        };
+    }
+    let follows = book.target.as_ref().is_some_and(Target::follows);
+    if all || book.followers.len() + usize::from(follows) <= 1 {
+        return Ok(MirrorOp::Forget);
+    }
+    let own = if follows { format!("; `weft mirror promote {name}` ends its own mirror alone") } else { String::new() };
+    Err(Failure::new(format!("what is {name} to forget: {}", followers(book)))
+        .hint(format!("one of them with --to SITE:VOLUME, everything with --all{own}")))
 }
 
 /// Makes a volume of what only this site has.
@@ -502,7 +550,7 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
         all.mirrors.extend(book.target.iter().map(|target| ShownMirror::new(&known.name, target)));
         all.followers.extend(book.followers.iter().map(|follower| ShownFollower {
             volume: known.name.clone(),
-            to: format!("{}:{}", follower.site_name, follower.volume),
+            to: to(follower).to_string(),
             heard: follower.heard.secs,
         }));
     }
@@ -514,7 +562,11 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
         Table::new([("VOLUME", Left), ("", Left), ("OTHER SITE", Left), ("STATE", Left), ("BEHIND", Right)]);
     for mirror in all.mirrors {
         let behind = if mirror.whole { humane::millis(mirror.lag_s * 1000) } else { "all".into() };
-        let state = if mirror.trouble.is_some() && mirror.state == "running" { "waiting" } else { mirror.state };
+        let state = match (mirror.state, mirror.trouble) {
+            ("running", Some(_)) => "waiting",
+            ("promoted", Some(_)) => "both changed",
+            (state, _) => state,
+        };
         table.row([mirror.volume, "<-".into(), mirror.from, state.into(), behind]);
     }
     for follower in all.followers {
@@ -584,6 +636,28 @@ mod tests {
         let night = Terms { every_s: 0, limit_kbit: 50_000, window: (1320, 365), waits: true };
         let words = "continuously, at 22:00-06:05 UTC, 50000 kbit/s at the most, when the other site has called";
         assert_eq!(by_its_terms(&night), words);
+    }
+
+    #[test]
+    fn of_several_mirrors_none_is_forgotten_or_followed_without_being_named() {
+        let follower = |volume: &str| Follower {
+            token: 1,
+            site: weft_core::ids::SiteId(2),
+            site_name: "edge".into(),
+            volume: volume.into(),
+            held: Vec::new(),
+            heard: Timestamp::default(),
+        };
+        let (mut book, lost) = (Book { followers: vec![follower("lost")], ..Book::default() }, follower("lost"));
+        assert_eq!(to_forget("data", &book, None, false).ok(), Some(MirrorOp::Forget));
+        assert_eq!(to_follow("data", &book, None).ok(), Some(to(&lost)));
+        book.followers.push(follower("alive"));
+        assert!(to_forget("data", &book, None, false).is_err() && to_follow("data", &book, None).is_err());
+        assert!(to_forget("data", &book, Some(&to(&follower("other"))), false).is_err());
+        assert_eq!(to_forget("data", &book, None, true).ok(), Some(MirrorOp::Forget));
+        assert_eq!(to_follow("data", &book, Some(to(&lost))).ok(), Some(to(&lost)));
+        let one = to_forget("data", &book, Some(&to(&lost)), false).ok();
+        assert_eq!(one, Some(MirrorOp::Dismiss { site: lost.site, volume: lost.volume }));
     }
 
     #[test]

@@ -40,6 +40,7 @@ code_enum!(MirrorOp {
     4 => Promote,
     5 => Forget,
     6 => Verify,
+    7 => Dismiss { site, volume },
 });
 code_enum!(MirrorStep {
     1 => Hold(follower),

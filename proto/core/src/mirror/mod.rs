@@ -135,7 +135,7 @@ pub struct Transfer {
     pub undo: bool,
     /// When it began, by the clock of this site: before the source was asked for it.
     pub began: Timestamp,
-    /// Bytes that the volume holds in the later snapshot.
+    /// Bytes by which the volume grows with it: so many come at the least, or were here.
     pub bytes: u64,
     /// What it took so far.
     pub tally: Tally,
@@ -148,7 +148,7 @@ pub struct Tally {
     pub deltas: u64,
     /// Chunks that were sent.
     pub chunks: u64,
-    /// Their bytes.
+    /// Their bytes, and those of files that lie in the records.
     pub sent_bytes: u64,
     /// Bytes of chunks that were here already.
     pub saved_bytes: u64,

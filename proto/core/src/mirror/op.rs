@@ -50,10 +50,18 @@ pub enum MirrorOp {
     },
     /// What it shows is compared with the source, when nothing else is under way. `Done`.
     Verify,
-    /// The volume is one like any other from now on, as it was shown last. `Done`.
+    /// The volume is one like any other from now on, as it was shown last. One that has not yet agreed with its new source on
+    /// what both have is as before it was to follow. `Done`.
     Promote,
     /// The same, and nothing is remembered of its mirrors; also those that follow it need none of its snapshots. `Done`.
     Forget,
+    /// One of those that follow it needs none of its snapshots any more. `Done`.
+    Dismiss {
+        /// Its site.
+        site: SiteId,
+        /// Its volume there.
+        volume: String,
+    },
 }
 
 /// Refuses what would change a volume that is shown as another site has it. Locks are not refused: what nobody changes
@@ -127,6 +135,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             }
         },
         MirrorOp::Promote => match &mut book.target {
+            Some(target) if !target.known.is_empty() => turn_back(tx, &mut book),
             Some(target) if target.base.id == 0 && target.follows() => {
                 let why = "nothing has arrived whole yet: `weft mirror delete` makes it a volume of its own";
                 Err(Refusal::Invalid { why: why.into() }.into())
@@ -139,6 +148,10 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             Some(target) => end(tx, target),
             None => Ok(()),
         },
+        MirrorOp::Dismiss { site, volume } => {
+            book.followers.retain(|follower| (follower.site, &follower.volume) != (*site, volume));
+            Ok(())
+        }
     };
     match &done {
         Ok(()) => {
@@ -182,6 +195,18 @@ fn end(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> {
         target.transfer = Some(Transfer::undoing(tx.now));
     }
     Err(Fail::Unfinished(Refusal::Undoing { volume: tx.volume }))
+}
+
+/// Ends a mirror that has changed nothing yet, and keeps what the volume has in common with others.
+fn turn_back(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
+    let Some(mut target) = book.target.take() else { return Err(none()) };
+    promote(tx, &mut target)?;
+    // The source of the other one again, or promoted as it was.
+    if !book.followers.iter().any(|follower| target.is(follower)) {
+        target.base = target.known.drain(..).max_by_key(|point| point.epoch).unwrap_or_default();
+        book.target = Some(target);
+    }
+    Ok(())
 }
 
 /// Snapshots that others have too, or had, and that are still here: who follow this volume, and what it followed.

@@ -224,6 +224,49 @@ fn what_ends_soon_after_it_began_to_follow_stays_as_it_was_shown() {
 }
 
 #[test]
+fn a_source_that_was_to_follow_too_early_is_the_source_again() {
+    let mut group = Group::new();
+    let common = take(&mut group, "mirror-1", 1);
+    hold(&mut group, 1, "data", &[common]);
+    let (late, before) = (group.create("late").ino, book(&group));
+    assert_eq!(follow(&mut group), Ok(Outcome::Done));
+    assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));
+    assert_eq!((book(&group), group.attr(late).nlink), (before, 1));
+    assert_eq!(snapshots(&group), ["mirror-1", "unsent"]);
+    group.create("later");
+    group.check();
+}
+
+#[test]
+fn a_promoted_volume_that_was_to_follow_again_keeps_what_both_have() {
+    let mut group = Group::new();
+    assert_eq!(follow(&mut group), Ok(Outcome::Done));
+    let common = Point { id: 5, epoch: Epoch(9), made: at(1) };
+    begin(&mut group, common, at(1));
+    lay(&mut group, common, Vec::new());
+    publish(&mut group, common, "mirror-5");
+    assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));
+    let base = target(&group).base;
+    let (site_name, volume, terms) = ("other".into(), "data".into(), Terms::default());
+    let again = MirrorOp::Follow { token: 8, site: OTHER, site_name, volume, terms, keep: name("unsent") };
+    assert_eq!(ask(&mut group, &again), Ok(Outcome::Done));
+    assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));
+    assert_eq!((target(&group).follows(), target(&group).base), (false, base));
+    assert_eq!(snapshots(&group), ["mirror-5"]);
+}
+
+#[test]
+fn a_mirror_that_is_dismissed_takes_nothing_from_the_others() {
+    let mut group = Group::new();
+    for (id, volume) in [(1, "lost"), (2, "alive")] {
+        let base = take(&mut group, &format!("mirror-{id}"), id);
+        hold(&mut group, id, volume, &[base]);
+    }
+    assert_eq!(ask(&mut group, &MirrorOp::Dismiss { site: OTHER, volume: "lost".into() }), Ok(Outcome::Done));
+    assert_eq!((book(&group).followers.len(), snapshots(&group)), (1, vec!["mirror-2".into()]));
+}
+
+#[test]
 fn a_snapshot_that_was_taken_and_never_held_goes() {
     let mut group = Group::new();
     let called = |nth: u64| mirror::snapshot_name(at(0), nth << 32).to_string();
