@@ -169,7 +169,8 @@ fn a_reverse_or_a_promote_by_mistake_is_taken_back() {
     [&source, &mirror].iter().for_each(|root| fs::write(root.join("own"), root.as_os_str().as_bytes()).expect("write"));
     wait_for("word of it", || south.weft(&["mirror", "list"]).contains("both changed"));
     let advice = ["mirror", "reverse", "copy", "--from", "north:data"];
-    assert!(south.weft(&["mirror", "status", "copy"]).contains(&advice.join(" ")));
+    let said = south.weft(&["mirror", "status", "copy"]);
+    assert!(said.contains(&advice.join(" ")) && said.trim_end().ends_with("own"), "{said}");
     assert!(!south.try_weft(&advice[..3]).status.success(), "it may have been meant for the other site");
     south.weft(&[&advice[..], &["--continuous"]].concat());
     caught_up(&south, "copy");

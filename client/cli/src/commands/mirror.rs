@@ -16,6 +16,7 @@ use crate::table::{Align, Table};
 use crate::{humane, output, system};
 
 use super::site::unknown;
+use super::snapshot::show_differences;
 use super::volume::{own_place, placed};
 
 /// How often a mirror is looked at that somebody waits for.
@@ -576,7 +577,7 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
 }
 
 async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
-    let (_, book) = book(client, name).await?;
+    let (volume, book) = book(client, name).await?;
     let Some(target) = book.target else {
         return Err(
             Failure::new(format!("{name} follows no volume")).hint("`weft mirror list` shows the mirrors there are")
@@ -623,7 +624,18 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
         let took = humane::millis(took * 1000);
         row(&humane::time(done.shown), format!("{changes} changes, {sent} sent, {saved} were here, in {took}"));
     }
-    output::bytes(table.render().as_bytes())
+    output::bytes(table.render().as_bytes())?;
+    if !target.follows() && target.trouble.is_some() { changed_here(&volume, &target).await } else { Ok(()) }
+}
+
+/// Shows what was changed in a promoted volume since the snapshot that both sites have.
+async fn changed_here(volume: &Volume, target: &Target) -> Result<(), Failure> {
+    let (doing, cred) = ("compare the volume with what both sites have", system::cred());
+    let snapshots = volume.snapshots(&cred).await.doing(doing)?;
+    // Somebody may have unprotected and deleted it.
+    let Some(common) = snapshots.iter().find(|snapshot| snapshot.epoch == target.base.epoch) else { return Ok(()) };
+    output::line("\nchanged here since:")?;
+    show_differences(volume.diff(&cred, common, None), doing, false).await
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `weft snapshot create|list|show|diff|rollback|schedule|delete|protect`.
 
 use serde::Serialize;
-use weft_client::{Client, Cred, Difference, Error, How, Kind, Refusal, Schedule, Snapshot, Volume};
+use weft_client::{Client, Cred, Difference, Differences, Error, How, Kind, Refusal, Schedule, Snapshot, Volume};
 
 use super::clone::roll_back;
 use crate::args::{ConnectArgs, Keep, SnapshotCommand, SnapshotName};
@@ -284,11 +284,15 @@ async fn diff(client: &Client, from: &SnapshotName, to: Option<&SnapshotName>, j
         Some(to) => Some(volume.snapshot(&cred, to.name.clone()).await.doing(&doing)?),
         None => None,
     };
-    let mut told = volume.diff(&cred, &older, later.as_ref());
+    show_differences(volume.diff(&cred, &older, later.as_ref()), &doing, json).await
+}
+
+/// Prints them as they are told.
+pub(super) async fn show_differences(mut told: Differences, doing: &str, json: bool) -> Result<(), Failure> {
     let mut array = output::JsonArray::new();
     let mut table =
         Table::new([("CHANGE", Align::Left), ("BEFORE", Align::Right), ("SIZE", Align::Right), ("PATH", Align::Left)]);
-    while let Some(page) = told.page().await.doing(&doing)? {
+    while let Some(page) = told.page().await.doing(doing)? {
         let page: Vec<_> = page.iter().map(ShownDifference::new).collect();
         if json {
             array.add(&page)?;
