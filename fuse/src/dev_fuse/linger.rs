@@ -9,9 +9,9 @@
 //! - One loop lingers at a time. Giving way may last a whole turn of another thread, and meanwhile the kernel wakes one that sleeps.
 
 use std::fs::File;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// For so long a loop looks out. Callers that have to be woken themselves are back in half of it.
@@ -21,44 +21,21 @@ const IN_VAIN: u32 = 4;
 
 /// What the loops of a mount know of the pauses between requests.
 #[derive(Default)]
-pub(super) struct Linger {
-    /// Pauses for which it is still tried.
-    tries: AtomicU32,
-    is_taken: AtomicBool,
-}
+pub(super) struct Linger(Mutex<Pauses>);
 
 impl Linger {
     /// Waits for the next request by `read`, which sleeps while there is none.
     pub(super) fn next<T>(&self, device: &File, read: impl FnOnce() -> T) -> T {
         let since = Instant::now();
-        if self.begin() {
+        if self.0.lock().begin(since) {
             while !is_readable(device) && since.elapsed() < MOMENT {
                 std::thread::yield_now();
             }
-            self.end(since.elapsed());
+            self.0.lock().end(since.elapsed());
         }
         let request = read();
-        self.note(since.elapsed());
+        self.0.lock().asked(Instant::now());
         request
-    }
-
-    /// Whether this loop is to linger.
-    fn begin(&self) -> bool {
-        self.tries.load(Ordering::Relaxed) > 0 && !self.is_taken.swap(true, Ordering::Relaxed)
-    }
-
-    fn end(&self, after: Duration) {
-        if after >= MOMENT {
-            let _ = self.tries.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |tries| tries.checked_sub(1));
-        }
-        self.is_taken.store(false, Ordering::Relaxed);
-    }
-
-    /// A request came after a pause.
-    fn note(&self, pause: Duration) {
-        if pause < MOMENT {
-            self.tries.store(IN_VAIN, Ordering::Relaxed);
-        }
     }
 }
 
@@ -67,21 +44,52 @@ fn is_readable(device: &File) -> bool {
     poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&Timespec::default())) != Ok(0)
 }
 
+#[derive(Default)]
+struct Pauses {
+    /// When any loop was last through with a request: loops that sleep are woken in turns.
+    since: Option<Instant>,
+    /// Pauses for which it is still tried.
+    tries: u32,
+    is_taken: bool,
+}
+
+impl Pauses {
+    /// A loop is through with a request: whether it is to linger.
+    fn begin(&mut self, now: Instant) -> bool {
+        self.since = Some(now);
+        self.tries > 0 && !std::mem::replace(&mut self.is_taken, true)
+    }
+
+    fn end(&mut self, after: Duration) {
+        self.tries = self.tries.saturating_sub(u32::from(after >= MOMENT));
+        self.is_taken = false;
+    }
+
+    /// A loop has the next request.
+    fn asked(&mut self, now: Instant) {
+        if self.since.is_some_and(|since| now.saturating_duration_since(since) < MOMENT) {
+            self.tries = IN_VAIN;
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn one_loop_lingers_and_only_while_pauses_are_short() {
-        let linger = Linger::default();
-        linger.note(MOMENT);
-        assert!(!linger.begin(), "a mount that is asked now and then just sleeps");
-        linger.note(MOMENT / 2);
-        for _ in 0..IN_VAIN {
-            assert!(linger.begin());
-            assert!(!linger.begin(), "the others sleep");
-            linger.end(MOMENT);
+        let (mut pauses, mut now) = (Pauses::default(), Instant::now());
+        for pause in [10 * MOMENT, MOMENT, MOMENT / 2] {
+            assert!(!pauses.begin(now), "a mount that is asked now and then just sleeps");
+            now += pause;
+            pauses.asked(now);
         }
-        assert!(!linger.begin());
+        for _ in 0..IN_VAIN {
+            assert!(pauses.begin(now));
+            assert!(!pauses.begin(now), "the others sleep");
+            pauses.end(MOMENT);
+        }
+        assert!(!pauses.begin(now));
     }
 }
