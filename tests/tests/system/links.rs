@@ -113,7 +113,7 @@ fn what_changes_little_takes_little() {
     noise(root.join("d0/large"), 1, mib * MIB);
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "copy", "--continuous", "--wait"]);
 
-    // What one change takes: statements told, bytes of chunks sent, and time.
+    // What one change takes: statements told, bytes of files sent, and time.
     let takes = |what: &str, change: &dyn Fn()| {
         south.weft(&["mirror", "pause", "copy"]);
         let before = status(&south, "copy")["history"].as_array().expect("a list").last().cloned();
@@ -127,7 +127,7 @@ fn what_changes_little_takes_little() {
         let count = |of: &serde_json::Value, name: &str| of[name].as_u64().expect("a number");
         let (told, sent) =
             done.fold((0, 0), |(told, sent), done| (told + count(done, "changes"), sent + count(done, "sent_bytes")));
-        say(&format!("{what}: {told} statements, {sent} bytes of chunks, {took:?}"));
+        say(&format!("{what}: {told} statements, {sent} bytes of files, {took:?}"));
         (told, sent)
     };
     let changed = files / 100;
