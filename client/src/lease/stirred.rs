@@ -19,7 +19,7 @@ const LONGEST_REST: Duration = Duration::from_secs(64);
 const QUIET: u32 = 4;
 /// For so long a change is the last thing that happened.
 const LATELY: Duration = Duration::from_secs(1);
-/// So many changes of this client alone, each [`LATELY`] after the other, say that more will follow.
+/// So many changes of this client alone, each within [`LATELY`] of the last, say that more will follow.
 const IN_A_ROW: u32 = 3;
 /// Directories remembered.
 const MOST: usize = 256;

@@ -6,6 +6,7 @@
 //!
 //! # What always holds
 //! - It takes no processor that somebody else wants: it gives way after each look.
+//! - Where processors are busy it is left off: none has to be woken there, and who gives way is served last.
 //! - One loop lingers at a time. Giving way may last a whole turn of another thread, and meanwhile the kernel wakes one that sleeps.
 
 use std::fs::File;
@@ -18,6 +19,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 const MOMENT: Duration = Duration::from_micros(100);
 /// So many pauses in a row that are longer end it, until there is a short one.
 const IN_VAIN: u32 = 4;
+/// Whoever had the processor for so long meanwhile has other work than to ask. Nobody lingers for so many times as long then.
+const BUSY: Duration = Duration::from_millis(1);
+const LEFT_OFF: u32 = 32;
 
 /// What the loops of a mount know of the pauses between requests.
 #[derive(Default)]
@@ -31,7 +35,7 @@ impl Linger {
             while !is_readable(device) && since.elapsed() < MOMENT {
                 std::thread::yield_now();
             }
-            self.0.lock().end(since.elapsed());
+            self.0.lock().end(since, Instant::now());
         }
         let request = read();
         self.0.lock().asked(Instant::now());
@@ -50,6 +54,7 @@ struct Pauses {
     since: Option<Instant>,
     /// Pauses for which it is still tried.
     tries: u32,
+    not_before: Option<Instant>,
     is_taken: bool,
 }
 
@@ -57,10 +62,14 @@ impl Pauses {
     /// A loop is through with a request: whether it is to linger.
     fn begin(&mut self, now: Instant) -> bool {
         self.since = Some(now);
-        self.tries > 0 && !std::mem::replace(&mut self.is_taken, true)
+        self.tries > 0 && self.not_before <= Some(now) && !std::mem::replace(&mut self.is_taken, true)
     }
 
-    fn end(&mut self, after: Duration) {
+    fn end(&mut self, begun: Instant, now: Instant) {
+        let after = now.saturating_duration_since(begun);
+        if after >= BUSY {
+            self.not_before = Some(now + after.min(BUSY * LEFT_OFF) * LEFT_OFF);
+        }
         self.tries = self.tries.saturating_sub(u32::from(after >= MOMENT));
         self.is_taken = false;
     }
@@ -88,8 +97,17 @@ mod tests {
         for _ in 0..IN_VAIN {
             assert!(pauses.begin(now));
             assert!(!pauses.begin(now), "the others sleep");
-            pauses.end(MOMENT);
+            pauses.end(now, now + MOMENT);
         }
         assert!(!pauses.begin(now));
+    }
+
+    #[test]
+    fn nobody_lingers_for_a_while_where_others_keep_the_processor() {
+        let (mut pauses, begun) = (Pauses { tries: IN_VAIN, ..Pauses::default() }, Instant::now());
+        assert!(pauses.begin(begun));
+        let now = begun + 3 * BUSY;
+        pauses.end(begun, now);
+        assert!(!pauses.begin(now + 2 * LEFT_OFF * BUSY) && pauses.begin(now + 3 * LEFT_OFF * BUSY));
     }
 }
