@@ -317,8 +317,8 @@ async fn many_appenders_on_the_real_disk_are_answered_in_order() {
     }
     assert_eq!(indexes(&log.group(GroupId(3))).await, (0..500).collect::<Vec<_>>());
     log.flush().await.unwrap();
-    drop(log);
-    // The upkeep may hold the old log for a moment; its files are the same.
+    // Else its upkeep may still be making a segment, in the folder that is opened anew.
+    log.over().await;
     let (log, groups) = SegmentLog::open_with(disk(), Path::new("log"), dice, settings).await.unwrap();
     assert_eq!(groups.len(), 4);
     let entries = log.group(GroupId(2)).read(0..500, usize::MAX).await.unwrap();

@@ -277,7 +277,7 @@ async fn a_log_that_rots_under_a_running_leader_is_given_up() {
 }
 
 /// `false`: somebody else took the lead before the log was needed, as happens on a busy machine, and answers from one that is
-/// whole; or who was behind has the right records though nobody met the damage.
+/// whole.
 async fn rot_under_a_leader() -> bool {
     let patient = RaftSettings { cache_mib: 0, election_min_ms: 4000, election_max_ms: 8000, ..quick() };
     let mut cluster = Cluster::three(patient).await;
@@ -292,20 +292,18 @@ async fn rot_under_a_leader() -> bool {
     }
     // At once: a running node gives the log up as soon as it meets one of them.
     flip_in_log(&cluster.nodes[leader], &[250, 400, 550, 700]).await;
-    // Whoever needs the entry finds out.
-    cluster.start(behind).await;
+    // The leader reads them for each try to reach the one who is behind. That one stays away: it might get what was read before.
     let lost = || cluster.groups(leader).lost_logs() == 1;
     let is_lost = eventually("the log to be given up", || async {
-        let another = !lost() && cluster.leader().await != leader;
-        let unmet = cluster.nodes[behind].stores.records(GROUP) == cluster.nodes[leader].stores.records(GROUP);
+        let another = cluster.group((leader + 2) % 3).leading();
         // It may have lost the lead with the log.
-        if lost() { Some(true) } else { (another || unmet).then_some(false) }
+        if lost() { Some(true) } else { another.then_some(false) }
     })
     .await;
     if !is_lost {
         return false;
     }
-    cluster.tell_map();
+    cluster.start(behind).await;
     cluster.members(&[0, 1, 2]).await;
     assert_eq!(cluster.take(1).await, first + 21, "nothing that was answered is lost");
     cluster.settle().await;
