@@ -2,6 +2,7 @@
 //! and core types, and connections tuned for both small calls and chunks. The only crate that knows prost.
 
 pub mod convert;
+mod cork;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod link;

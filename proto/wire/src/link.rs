@@ -12,6 +12,7 @@ use tonic::transport::{Channel, Endpoint, Server, server::Connected};
 
 use weft_core::limits::MAX_MESSAGE;
 
+use crate::cork::Corked;
 use crate::trust::{Name, Peer, Whom};
 
 /// A byte stream to another process.
@@ -186,17 +187,21 @@ pub fn channel(dial: Arc<dyn Dial>, addr: &str) -> Result<Channel, tonic::transp
 /// The same, to one node and no other.
 pub fn channel_to(dial: Arc<dyn Dial>, addr: &str, whom: Whom) -> Result<Channel, tonic::transport::Error> {
     let addr = addr.to_string();
-    Ok(Endpoint::from_shared(format!("http://{addr}"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keep_alive_interval(KEEPALIVE_EVERY)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .keep_alive_while_idle(true)
-        .connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
-            let (dial, addr) = (dial.clone(), addr.clone());
-            async move { Ok::<_, io::Error>(hyper_util::rt::TokioIo::new(dial.dial_to(&addr, whom).await?)) }
-        })))
+    Ok(
+        Endpoint::from_shared(format!("http://{addr}"))?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .http2_keep_alive_interval(KEEPALIVE_EVERY)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .keep_alive_while_idle(true)
+            .connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
+                let (dial, addr) = (dial.clone(), addr.clone());
+                async move {
+                    Ok::<_, io::Error>(hyper_util::rt::TokioIo::new(Corked::new(dial.dial_to(&addr, whom).await?)))
+                }
+            })),
+    )
 }
 
 /// A gRPC server with the same windows, frames and keep-alive.

@@ -1,0 +1,120 @@
+//! The frames of one request leave in one write.
+//!
+//! An HTTP/2 client flushes after the headers, after the message, and after the empty frame that ends it, each of which another
+//! task has made. Each write costs both sides a system call and the server a wake-up, which is more than most requests do. So short
+//! writes are gathered until the tasks that are ready to run have had their turn and added nothing.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Bytes that are gathered at the most. Longer writes are not copied.
+const MOST: usize = 32 << 10;
+
+/// A stream for one who flushes each time that it is woken, as a connection of `h2` does: a flush may leave the writing to the next
+/// one, and wakes its task for that.
+pub(crate) struct Corked<S> {
+    stream: S,
+    gathered: BytesMut,
+    /// Whether something was added since the last flush.
+    grown: bool,
+}
+
+impl<S: AsyncWrite + Unpin> Corked<S> {
+    pub(crate) fn new(stream: S) -> Corked<S> {
+        Corked { stream, gathered: BytesMut::new(), grown: false }
+    }
+
+    fn poll_gathered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.gathered.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.gathered))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.gathered.advance(written),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let len: usize = bufs.iter().map(|buf| buf.len()).sum();
+        if self.gathered.len() + len > MOST {
+            ready!(self.poll_gathered(cx))?;
+            return Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        }
+        bufs.iter().for_each(|buf| self.gathered.extend_from_slice(buf));
+        self.grown = true;
+        Poll::Ready(Ok(len))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if std::mem::take(&mut self.grown) {
+            cx.waker().wake_by_ref();
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.poll_gathered(cx))?;
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_gathered(cx))?;
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    fn done(work: impl Future<Output = io::Result<()>>) {
+        work.now_or_never().expect("memory never waits").expect("nor fails");
+    }
+
+    #[test]
+    fn short_writes_leave_with_the_first_flush_before_which_nothing_was_added() {
+        let mut corked = Corked::new(Vec::new());
+        for frame in [&b"headers "[..], b"message ", b"end"] {
+            done(corked.write_all(frame));
+            done(corked.flush());
+            assert!(corked.stream.is_empty());
+        }
+        done(corked.flush());
+        assert_eq!(corked.stream, b"headers message end");
+    }
+
+    #[test]
+    fn nothing_overtakes_what_is_gathered_and_the_end_loses_none_of_it() {
+        let (mut corked, long) = (Corked::new(Vec::new()), vec![7; MOST]);
+        for part in [b"first", &long[..], b"last"] {
+            done(corked.write_all(part));
+        }
+        assert_eq!(corked.stream, [b"first", &long[..]].concat());
+        done(corked.shutdown());
+        assert!(corked.stream.ends_with(b"last"));
+    }
+}
