@@ -16,6 +16,7 @@ use weft_core::ids::GroupId;
 use weft_core::view::{Changes, View, ViewError};
 
 use super::cache::Hot;
+use super::gather::Gathering;
 use super::sums::{seal, unseal};
 use super::{RecordStore, RecordStores, blocking, remove_folder, verify};
 
@@ -140,7 +141,7 @@ impl RecordStores for FjallRecords {
             Ok(store)
         })
         .await?;
-        Ok(Hot::before(Arc::new(store), self.hot_bytes))
+        Ok(Hot::before(Arc::new(Gathering::before(store)), self.hot_bytes))
     }
 
     async fn wipe(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {

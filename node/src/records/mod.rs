@@ -6,6 +6,7 @@
 
 mod cache;
 pub mod fjall;
+mod gather;
 pub mod memory;
 mod ranges;
 pub mod sled;

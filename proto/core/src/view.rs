@@ -88,6 +88,29 @@ impl<'a> Overlay<'a> {
 
 impl View for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        Laid { base: self.base, changes: &self.changes }.get(key)
+    }
+
+    fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
+    ) -> Result<(), ViewError> {
+        Laid { base: self.base, changes: &self.changes }.scan(from, to, each)
+    }
+}
+
+/// A view with changes laid over it that somebody else keeps.
+pub struct Laid<'a> {
+    /// What lies below.
+    pub base: &'a dyn View,
+    /// What differs from that.
+    pub changes: &'a Changes,
+}
+
+impl View for Laid<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         match self.changes.get(key) {
             Some(change) => Ok(change.clone()),
             None => self.base.get(key),

@@ -1,0 +1,176 @@
+//! Small batches are gathered before a store gets them. Most of what one entry changes the next one changes again (position, clock,
+//! session, a volume's head, the inode that is written to), and whoever waits for an entry should not wait for the store.
+//!
+//! What is gathered is lost in a crash like all that was not persisted: a tail of whole batches.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+use weft_core::view::{Changes, Laid, View, ViewError};
+
+use super::RecordStore;
+
+/// Changes, and bytes of their values, from which on they go to the store: nobody reads meanwhile.
+const MOST_CHANGES: usize = 256;
+const MOST_BYTES: usize = 128 << 10;
+
+/// A store with the last changes before it.
+pub(super) struct Gathering<S: RecordStore> {
+    store: S,
+    gathered: RwLock<Gathered>,
+}
+
+#[derive(Default)]
+struct Gathered {
+    changes: Changes,
+    /// Of all values that came, also those that were replaced since.
+    bytes: usize,
+}
+
+impl<S: RecordStore> Gathering<S> {
+    pub(super) fn before(store: S) -> Gathering<S> {
+        Gathering { store, gathered: RwLock::default() }
+    }
+
+    fn hand_on(&self, gathered: &mut Gathered) -> Result<(), ViewError> {
+        if !gathered.changes.is_empty() {
+            self.store.write(&gathered.changes)?;
+            *gathered = Gathered::default();
+        }
+        Ok(())
+    }
+
+    /// The store, with all that was written before.
+    fn settled(&self) -> Result<&S, ViewError> {
+        self.hand_on(&mut self.gathered.write())?;
+        Ok(&self.store)
+    }
+
+    fn read<T>(&self, ask: impl FnOnce(&dyn View) -> T) -> T {
+        // Whoever scans may ask for more meanwhile.
+        let gathered = self.gathered.read_recursive();
+        ask(&Laid { base: &self.store, changes: &gathered.changes })
+    }
+}
+
+impl<S: RecordStore> Drop for Gathering<S> {
+    fn drop(&mut self) {
+        if let Err(error) = self.settled() {
+            // The log has them.
+            tracing::debug!(%error, "write the last records of a store that is closed");
+        }
+    }
+}
+
+impl<S: RecordStore> View for Gathering<S> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.read(|view| view.get(key))
+    }
+
+    fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
+    ) -> Result<(), ViewError> {
+        self.read(|view| view.scan(from, to, each))
+    }
+}
+
+impl<S: RecordStore> RecordStore for Gathering<S> {
+    fn write(&self, changes: &Changes) -> Result<(), ViewError> {
+        let mut gathered = self.gathered.write();
+        let bytes: usize = changes.values().flatten().map(Bytes::len).sum();
+        if changes.len() >= MOST_CHANGES || bytes >= MOST_BYTES {
+            self.hand_on(&mut gathered)?;
+            return self.store.write(changes);
+        }
+        gathered.changes.extend(changes.iter().map(|(key, change)| (key.clone(), change.clone())));
+        gathered.bytes += bytes;
+        match gathered.changes.len() >= MOST_CHANGES || gathered.bytes >= MOST_BYTES {
+            true => self.hand_on(&mut gathered),
+            false => Ok(()),
+        }
+    }
+
+    fn snapshot(&self) -> Result<Arc<dyn View + Send + Sync>, ViewError> {
+        self.settled()?.snapshot()
+    }
+
+    fn persist_blocking(&self) -> Result<(), ViewError> {
+        self.settled()?.persist_blocking()
+    }
+
+    fn tidy_blocking(&self) -> Result<(), ViewError> {
+        self.settled()?.tidy_blocking()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    /// Keeps the batches that it gets.
+    #[derive(Default)]
+    struct Batches(Mutex<Vec<Changes>>);
+
+    impl Batches {
+        fn records(&self) -> BTreeMap<Bytes, Bytes> {
+            let all: Changes = self.0.lock().iter().flatten().map(|(key, to)| (key.clone(), to.clone())).collect();
+            all.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
+        }
+    }
+
+    impl View for Batches {
+        fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+            View::get(&self.records(), key)
+        }
+
+        fn scan(
+            &self,
+            from: &[u8],
+            to: &[u8],
+            each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
+        ) -> Result<(), ViewError> {
+            self.records().scan(from, to, each)
+        }
+    }
+
+    impl RecordStore for Batches {
+        fn write(&self, changes: &Changes) -> Result<(), ViewError> {
+            self.0.lock().push(changes.clone());
+            Ok(())
+        }
+
+        fn snapshot(&self) -> Result<Arc<dyn View + Send + Sync>, ViewError> {
+            Ok(Arc::new(self.records()))
+        }
+
+        fn persist_blocking(&self) -> Result<(), ViewError> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn the_store_gets_whole_batches_in_order_and_few_of_them() {
+        let gathering = Gathering::before(Batches::default());
+        let number = |n: usize| Bytes::from(n.to_string());
+        for n in 1..=1000 {
+            let value = Bytes::from(vec![0; if n == 700 { MOST_BYTES } else { 10 }]);
+            gathering.write(&[(number(n), Some(value)), (number(0), Some(number(n)))].into()).unwrap();
+            assert_eq!(gathering.get(&number(0)), Ok(Some(number(n))));
+            let there = gathering.store.records();
+            assert_eq!(there.get(&number(0)), there.len().checked_sub(1).map(number).as_ref(), "as after one of them");
+            assert!(n < there.len() + MOST_CHANGES);
+        }
+        gathering.persist_blocking().unwrap();
+        assert_eq!(gathering.store.records().len(), 1001);
+        assert!(gathering.store.0.lock().len() < 10);
+    }
+}
