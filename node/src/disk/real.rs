@@ -340,7 +340,9 @@ impl DiskFile for RealFile {
     fn will_read(&self, offset: u64, len: u64) {
         let file = self.file.clone();
         // It waits for memory at times. Nobody waits for it.
-        tokio::task::spawn_blocking(move || sys::will_read(&file, offset, len));
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn_blocking(move || sys::will_read(&file, offset, len));
+        }
     }
 
     fn write_durable(&self, offset: u64, parts: Vec<Bytes>, done: WriteDone) {
