@@ -19,7 +19,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteMap;
-use weft_proto::convert::{self, Envelope};
+use weft_proto::convert::{self, Envelope, Watching};
 use weft_proto::link::{self, Dial, MESSAGE_LIMIT};
 use weft_proto::pb;
 use weft_proto::pb::chunk_client::ChunkClient;
@@ -271,6 +271,7 @@ impl Servers for Grpc {
         call: Call,
         group: GroupId,
         held: Vec<(VolumeId, Ino)>,
+        watching: &Watching,
     ) -> Result<Recalls, Refusal> {
         let wait = call.wait;
         let request = pb::RecallsRequest {
@@ -278,13 +279,14 @@ impl Servers for Grpc {
             group: group.0,
             held: held.into_iter().map(|(volume, ino)| convert::inode_ref(volume, ino)).collect(),
             locks: false,
+            watching: Some(convert::watching(watching)),
         };
         parse_recalls(answer(addr, wait, self.meta(addr)?.recalls(request)).await?)
     }
 
     async fn lock_recalls(&self, addr: &str, call: Call, group: GroupId) -> Result<Recalls, Refusal> {
         let (wait, envelope) = (call.wait, Some(envelope(call).to_wire()));
-        let request = pb::RecallsRequest { envelope, group: group.0, held: Vec::new(), locks: true };
+        let request = pb::RecallsRequest { envelope, group: group.0, held: Vec::new(), locks: true, watching: None };
         parse_recalls(answer(addr, wait, self.meta(addr)?.recalls(request)).await?)
     }
 
@@ -370,7 +372,8 @@ fn parse_recalls(reply: pb::RecallsReply) -> Result<Recalls, Refusal> {
     };
     let lease = Duration::from_millis(u64::from(reply.lease_ms));
     let (recalled, lost) = (refs(reply.recalled)?, refs(reply.lost)?);
-    Ok(Recalls { lease, recalled, lost, lost_shared: reply.lost_shared })
+    let notices = reply.notices.into_iter().map(convert::parse_notice).collect::<Result<_, _>>()?;
+    Ok(Recalls { lease, recalled, lost, lost_shared: reply.lost_shared, notices })
 }
 
 fn parse_map(bytes: &[u8]) -> Result<SiteMap, Refusal> {

@@ -8,11 +8,13 @@ use bytes::Bytes;
 use weft_core::entry::Cred;
 use weft_core::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgEpoch, PgId, ReplicaId, Seq, SpaceId, VolumeId};
 use weft_core::namespace::clone::Origin;
+use weft_core::namespace::lease::{Notice, NoticeId};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteMap;
+use weft_proto::convert::Watching;
 
 use crate::status::NodeReport;
 
@@ -116,6 +118,8 @@ pub(crate) struct Recalls {
     pub(crate) lost: Vec<(VolumeId, Ino)>,
     /// How often the session lost all its read leases.
     pub(crate) lost_shared: u64,
+    /// All that are open in the watched volume.
+    pub(crate) notices: Vec<(NoticeId, Notice)>,
 }
 
 /// One attempt at the node of an address. A transport's failure or time-out is [`Refusal::Unknown`].
@@ -171,13 +175,15 @@ pub(crate) trait Servers: Send + Sync + 'static {
         not_open: Vec<(VolumeId, Ino)>,
         named_below: u64,
     ) -> Result<(Vec<(VolumeId, Ino)>, Bytes), Refusal>;
-    /// Keeps the leases of the session, of which the write leases are named; answered when one is wanted back, or after a while.
+    /// Keeps the leases of the session, of which the write leases are named; answered when one is wanted back or other notices are
+    /// open, or after a while.
     async fn recalls(
         &self,
         addr: &str,
         call: Call,
         group: GroupId,
         held: Vec<(VolumeId, Ino)>,
+        watching: &Watching,
     ) -> Result<Recalls, Refusal>;
     /// The same for a session that holds locks of files: answered when it is to give way, or after a while. Nothing is said
     /// to be lost: the session is ended then.

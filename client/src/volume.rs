@@ -214,21 +214,30 @@ impl Volume {
         first.and(self.client.shared.settle_leases(self.info.id).await)
     }
 
-    /// For how long nobody else changes what was asked at `asked` or later about a directory, or about files that last got a name
-    /// there ([`Attr::parent`]), unless [`Client::forgets`] says so before: up to a second, and no time at all without a lease.
+    /// For how long nobody else changes what was asked at `asked` or later about a directory, unless [`Client::forgets`] says so
+    /// before: up to a second, and no time at all without a lease.
     pub fn sure_for(&self, dir: Ino, asked: Instant) -> Duration {
+        self.sure((dir, dir), asked)
+    }
+
+    /// The same of any inode. A file is leased with the directory where it last got a name ([`Attr::parent`]).
+    pub fn sure_of(&self, attr: &Attr, asked: Instant) -> Duration {
+        self.sure((if attr.kind == Kind::Directory { attr.ino } else { attr.parent }, attr.ino), asked)
+    }
+
+    fn sure(&self, leased: (Ino, Ino), asked: Instant) -> Duration {
         match self.sight {
-            Sight::Live => self.client.shared.sure(self.info.id, dir, asked),
+            Sight::Live => self.client.shared.sure(self.info.id, leased, asked),
             // Its attributes are those of the root directory.
-            Sight::List => self.client.shared.sure(self.info.id, Ino::ROOT, asked),
+            Sight::List => self.client.shared.sure(self.info.id, (Ino::ROOT, Ino::ROOT), asked),
             Sight::At(_) => BELIEVED,
         }
     }
 
-    /// The same of the names in a directory.
-    pub fn sure_of_names(&self, dir: Ino, asked: Instant) -> Duration {
+    /// The same of the name that an inode has in a directory.
+    pub fn sure_of_name(&self, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
         match self.sight {
-            Sight::Live => self.client.shared.sure_of_names(self.info.id, dir, asked),
+            Sight::Live => self.client.shared.sure_of_name(self.info.id, dir, attr, asked),
             // A snapshot that is deleted may be shown for as long.
             Sight::List | Sight::At(_) => BELIEVED,
         }

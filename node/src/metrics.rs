@@ -86,6 +86,8 @@ pub struct LeaseLevels {
     pub given: u64,
     /// Wanted back.
     pub recalled: u64,
+    /// Changes over which some were kept.
+    pub noticed: u64,
     /// Taken from clients that were silent.
     pub expired: u64,
     /// Requests that waited for leases of others.
@@ -209,6 +211,7 @@ struct Counted {
     bytes_compacted: Counter,
     leases_given: Counter,
     leases_recalled: Counter,
+    lease_notices: Counter,
     leases_expired: Counter,
     lease_waits: Counter,
     lease_waited_ms: Counter,
@@ -324,6 +327,7 @@ impl Metrics {
         let bytes_compacted = counter("bytes_compacted", "Bytes moved from records into chunks");
         let leases_given = counter("leases_given", "Leases on directories given to clients");
         let leases_recalled = counter("leases_recalled", "Leases on directories wanted back for others");
+        let lease_notices = counter("lease_notices", "Changes that holders of leases were told of instead of a recall");
         let leases_expired = counter("leases_expired", "Leases on directories taken from silent clients");
         let lease_waits = counter("lease_waits", "Requests that waited for leases of others");
         let lease_waited_ms = counter("lease_waited_ms", "Milliseconds that they waited");
@@ -374,6 +378,7 @@ impl Metrics {
             bytes_compacted,
             leases_given,
             leases_recalled,
+            lease_notices,
             leases_expired,
             lease_waits,
             lease_waited_ms,
@@ -456,6 +461,7 @@ impl Metrics {
         let leases = &node.leases;
         self.0.leases_given.inner().store(leases.given, Ordering::Relaxed);
         self.0.leases_recalled.inner().store(leases.recalled, Ordering::Relaxed);
+        self.0.lease_notices.inner().store(leases.noticed, Ordering::Relaxed);
         self.0.leases_expired.inner().store(leases.expired, Ordering::Relaxed);
         self.0.lease_waits.inner().store(leases.waits, Ordering::Relaxed);
         self.0.lease_waited_ms.inner().store(leases.waited_ms, Ordering::Relaxed);

@@ -104,6 +104,7 @@ const CASES: &[Case] = &[
     case(Variant::ReadAlone, By::Whole("isolate", 10), 10, 30),
     case(Variant::TermCutShort, By::Whole("cut-client", 12), 41, 60),
     case(Variant::GrantAfterRecall, By::Whole("crash", 12), 10, 60),
+    case(Variant::NoticeUnheeded, By::Whole("crash", 12), 16, 60),
     case(Variant::LeaseRemembered, By::Whole("crash", 6), 5, 30),
     case(Variant::HeldReordered, By::Whole("crash", 6), 7, 30),
     // Under the first of these seeds, and two of ten after it, there are locks.

@@ -134,6 +134,8 @@ counters! {
         read_leases,
         /// Leases wanted back by others.
         recalls,
+        /// Changes of others over which read leases were kept.
+        notices,
         /// Write leases lost by silence, or with what was held back under them.
         lost_leases,
         /// Changes answered under them.

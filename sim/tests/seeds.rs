@@ -6,7 +6,7 @@ use common::{first_seed, weft_sim};
 
 /// What a hundred seeds must have done, or they prove nothing. Left out is what only happens when many things come
 /// together.
-const FIRED: [&str; 39] = [
+const FIRED: [&str; 40] = [
     "crashes",
     "start_crashes",
     "kills",
@@ -39,6 +39,7 @@ const FIRED: [&str; 39] = [
     "contended",
     "read_leases",
     "recalls",
+    "notices",
     "held",
     "secured",
     "turns",

@@ -13,6 +13,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 use weft_core::site::{self, SiteMap};
+use weft_proto::convert::Watching;
 
 use super::{Fake, State};
 use crate::servers::{Call, GetChunk, Limits, Located, NewVolume, NodeOrder, Piece, PutChunk, Recalls, Servers};
@@ -196,9 +197,10 @@ impl Servers for Fake {
         call: Call,
         _group: GroupId,
         held: Vec<(VolumeId, Ino)>,
+        watching: &Watching,
     ) -> Result<Recalls, Refusal> {
         tokio::time::sleep(Duration::from_millis(1)).await;
-        self.do_recalls(addr, call, held)
+        self.do_recalls(addr, call, held, watching)
     }
 
     async fn lock_recalls(&self, addr: &str, call: Call, _group: GroupId) -> Result<Recalls, Refusal> {

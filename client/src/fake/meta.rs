@@ -1,5 +1,6 @@
 //! The group and the site: the real machine behind a leader that loses requests and answers.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use weft_core::limits::LEASE_MS;
 use weft_core::machine;
 use weft_core::namespace::clone::{self, Origin};
 use weft_core::namespace::inode::Attr;
-use weft_core::namespace::lease::{self, Asker};
+use weft_core::namespace::lease::{self, Announcement, Asker, LeaseInfo, NoticeId};
 use weft_core::namespace::lock;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -19,11 +20,43 @@ use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 use weft_core::view::View;
+use weft_proto::convert::Watching;
 
 use super::{Fake, GROUP, NODES, State};
 use crate::servers::{Call, Recalls};
 
+/// How often a change comes again before those who do not heed its notice are asked for their leases.
+const PATIENCE: u32 = 8;
+
+/// A change that waits until its notice is heeded.
+pub(super) struct Announced {
+    id: NoticeId,
+    volume: VolumeId,
+    plan: Announcement,
+    tries: u32,
+}
+
 impl State {
+    /// What to put into the log for a client's change; `None`: it is to come again when watchers have heeded its notice.
+    fn announce(&mut self, caller: &Caller, volume: VolumeId, op: &Op) -> Option<Command> {
+        let (command, key) = (Command::Op { volume, op: op.clone() }, (caller.client, caller.seq));
+        let entry = Entry { time: Timestamp::default(), caller: Some(caller.clone()), command };
+        let watching = |lease: &LeaseInfo| self.watched.get(&(lease.client, volume));
+        let watches = |lease: &LeaseInfo| watching(lease).is_some_and(|watching| watching.dirs.contains(&lease.dir));
+        let plan = lease::announce(&self.records, GROUP, &entry, watches).expect("a map in memory does not fail");
+        let before = self.announced.remove(&key);
+        let tries = before.as_ref().map_or(0, |before| before.tries + 1);
+        let Some(plan) = plan.filter(|_| tries < PATIENCE) else { return Some(entry.command) };
+        let new = NoticeId { term: 1, leader: NodeId(1), number: self.counts.applies };
+        let id = before.filter(|before| before.plan == plan).map_or(new, |before| before.id);
+        let heeds = |lease| watching(lease).is_some_and(|watching| watching.open.contains(&(id, true)));
+        if plan.notice.is_empty() || plan.leases.iter().all(heeds) {
+            return Some(plan.command(volume, op));
+        }
+        self.announced.insert(key, Announced { id, volume, plan, tries });
+        None
+    }
+
     /// Applies an entry as the leader's log would.
     pub(super) fn log(&mut self, caller: Option<Caller>, command: Command) -> Result<Outcome, Refusal> {
         self.time += 1_000_000;
@@ -173,7 +206,8 @@ impl Fake {
             acked_below: call.acked_below,
             cred: call.cred,
         };
-        let reply = state.log(Some(caller), Command::Op { volume, op: op.clone() });
+        let command = state.announce(&caller, volume, op).ok_or(Refusal::Busy { retry_after_ms: 3 })?;
+        let reply = state.log(Some(caller), command);
         if let Op::Held { give_up, .. } = op {
             state
                 .recalled
@@ -197,7 +231,13 @@ impl Fake {
         state.answer(answer)
     }
 
-    pub(super) fn do_recalls(&self, addr: &str, call: Call, held: Vec<(VolumeId, Ino)>) -> Result<Recalls, Refusal> {
+    pub(super) fn do_recalls(
+        &self,
+        addr: &str,
+        call: Call,
+        held: Vec<(VolumeId, Ino)>,
+        watching: &Watching,
+    ) -> Result<Recalls, Refusal> {
         let mut state = self.state.lock();
         state.arrive(addr, GROUP)?;
         let leases = lease::lease_list(&state.records).expect("a map in memory");
@@ -212,7 +252,13 @@ impl Fake {
         let own = state.recalled.iter().filter(|(client, ..)| *client == call.client);
         let recalled = own.map(|(_, volume, dir, _)| (*volume, *dir)).collect();
         let lease = Duration::from_millis(LEASE_MS.into());
-        state.answer(Ok(Recalls { lease, recalled, lost, lost_shared }))
+        state.watched.insert((call.client, watching.volume), watching.clone());
+        let is_told = |open: &&Announced| {
+            open.volume == watching.volume && open.plan.leases.iter().any(|lease| lease.client == call.client)
+        };
+        let open = state.announced.values().filter(is_told).map(|open| (open.id, open.plan.notice.clone()));
+        let notices = open.collect::<BTreeMap<_, _>>().into_iter().collect();
+        state.answer(Ok(Recalls { lease, recalled, lost, lost_shared, notices }))
     }
 
     pub(super) fn do_lock_recalls(&self, addr: &str, call: Call) -> Result<Recalls, Refusal> {
@@ -230,7 +276,7 @@ impl Fake {
             }
         }
         let lease = Duration::from_millis(LEASE_MS.into());
-        state.answer(Ok(Recalls { lease, recalled, lost: Vec::new(), lost_shared: 0 }))
+        state.answer(Ok(Recalls { lease, recalled, lost: Vec::new(), lost_shared: 0, notices: Vec::new() }))
     }
 
     pub(super) fn session(&self, addr: &str, call: Call, open: bool) -> Result<(), Refusal> {

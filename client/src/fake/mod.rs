@@ -17,11 +17,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use weft_core::checksum::block_sums;
 use weft_core::ids::{
-    ChunkId, ClientId, GroupId, Incarnation, Ino, NodeId, PgEpoch, PgId, ReplicaId, SiteId, SlotId, SpaceId, TenantId,
-    ViewId, VolumeId,
+    ChunkId, ClientId, GroupId, Incarnation, Ino, NodeId, PgEpoch, PgId, ReplicaId, Seq, SiteId, SlotId, SpaceId,
+    TenantId, ViewId, VolumeId,
 };
 use weft_core::site::{Group, MemberState, Node, NodeStatus, Pg, PgMember, SiteMap, Volume};
 use weft_core::time::Timestamp;
+use weft_proto::convert::Watching;
 
 use crate::parts::{ClientParts, Clock, Dice, Tcp};
 use crate::servers::Located;
@@ -54,6 +55,9 @@ struct State {
     not_open: Vec<(VolumeId, Ino)>,
     /// Leases that somebody wants back from whom, and whether to change something.
     recalled: BTreeSet<(ClientId, VolumeId, Ino, bool)>,
+    /// What each client watches, and the changes that wait for some of them.
+    watched: BTreeMap<(ClientId, VolumeId), Watching>,
+    announced: BTreeMap<(ClientId, Seq), meta::Announced>,
     /// Who is to give way with locks of which files.
     in_the_way: BTreeSet<(ClientId, VolumeId, Ino)>,
     /// Nodes whose disks take nothing.
@@ -161,6 +165,8 @@ impl Fake {
                 ask: Vec::new(),
                 not_open: Vec::new(),
                 recalled: BTreeSet::new(),
+                watched: BTreeMap::new(),
+                announced: BTreeMap::new(),
                 in_the_way: BTreeSet::new(),
                 full: BTreeSet::new(),
                 key: 0,

@@ -370,7 +370,7 @@ impl FileState {
         };
         match (checked, home) {
             (Some(at), Some(home)) if self.shared.options.read_leases => {
-                !self.shared.sure(self.volume.id, home, at).is_zero()
+                !self.shared.sure(self.volume.id, (home, self.ino), at).is_zero()
             }
             (Some(at), _) => at.elapsed() <= self.shared.options.map_ttl,
             (None, _) => false,
@@ -380,13 +380,15 @@ impl FileState {
     /// Whether others can't change the file without this client hearing of it before.
     pub(super) fn is_held(&self) -> bool {
         self.is_past()
-            || self.home().is_some_and(|home| !self.shared.sure(self.volume.id, home, Instant::now()).is_zero())
+            || self
+                .home()
+                .is_some_and(|home| !self.shared.sure(self.volume.id, (home, self.ino), Instant::now()).is_zero())
     }
 
     /// Has the lease taken under which that is so. Whether it is there.
     pub(super) async fn hold(&self, cred: &Cred) -> bool {
         match self.home() {
-            Some(home) => self.shared.hold(&self.session, cred, self.volume.id, home).await,
+            Some(home) => self.shared.hold(&self.session, cred, self.volume.id, (home, self.ino)).await,
             None => false,
         }
     }

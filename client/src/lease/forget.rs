@@ -7,6 +7,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use weft_core::ids::{Ino, VolumeId};
+use weft_core::namespace::lease::Notice;
 
 /// For so long something may be believed at the most.
 pub(crate) const BELIEVED: Duration = Duration::from_secs(1);
@@ -23,6 +24,10 @@ pub struct Forget {
     pub dirs: Vec<Ino>,
     /// Those of them that were removed by this client, with all names in them: of those nobody has to be told.
     pub removed: Vec<Ino>,
+    /// Inodes of which only what `stat` shows is to be forgotten, and the bytes: their directories stay leased.
+    pub changed: Vec<Ino>,
+    /// Those of them whose names are to be forgotten too.
+    pub unnamed: Vec<Ino>,
     _forgotten: oneshot::Sender<()>,
 }
 
@@ -45,11 +50,21 @@ impl Listeners {
         dirs: &[Ino],
         removed: &[Ino],
     ) -> Option<impl Future<Output = ()> + Send + use<>> {
+        self.send(volume, [dirs, removed, &[], &[]])
+    }
+
+    /// The same of what a change of others is about.
+    pub(super) fn tell_of(&self, volume: VolumeId, notice: &Notice) -> Option<impl Future<Output = ()> + Send + use<>> {
+        self.send(volume, [&[], &[], &[&notice.dirs[..], &notice.files].concat(), notice.unnamed()])
+    }
+
+    fn send(&self, volume: VolumeId, lists: [&[Ino]; 4]) -> Option<impl Future<Output = ()> + Send + use<>> {
         let mut told = Vec::new();
         self.0.lock().retain(|listener| {
             let (forgotten, wait) = oneshot::channel();
-            let (dirs, removed) = (dirs.to_vec(), removed.to_vec());
-            let listens = listener.send(Forget { volume, dirs, removed, _forgotten: forgotten }).is_ok();
+            let [dirs, removed, changed, unnamed] = lists.map(<[Ino]>::to_vec);
+            let listens =
+                listener.send(Forget { volume, dirs, removed, changed, unnamed, _forgotten: forgotten }).is_ok();
             if listens {
                 told.push(wait);
             }

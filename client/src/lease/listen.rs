@@ -1,10 +1,13 @@
-//! Keeps the leases and hears when one is wanted back.
+//! Keeps the leases, and hears when one is wanted back or something under it is about to change.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::time::Instant;
 use weft_core::ids::Ino;
+use weft_core::namespace::lease::{Notice, NoticeId};
+use weft_proto::convert::Watching;
 
 use super::VolumeLeases;
 use crate::client::Shared;
@@ -17,6 +20,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 const BRIEF: Duration = Duration::from_millis(1);
 /// How long giving up may take before it is asked again what else is wanted back.
 const GIVING_UP: Duration = Duration::from_millis(100);
+/// The same of heeding a notice.
+const HEEDING: Duration = Duration::from_millis(5);
 /// How long one request is tried, unless a term runs out before.
 const TRY: Duration = Duration::from_secs(2);
 
@@ -25,6 +30,29 @@ impl VolumeLeases {
     fn want_back(self: &Arc<Self>, dir: Ino) {
         self.inner.lock().wanted_back(dir, Instant::now());
         self.tell();
+    }
+
+    /// Puts aside what open notices are about, and no longer what the others were. Whether that is other than before.
+    fn hear(self: &Arc<Self>, notices: Vec<(NoticeId, Notice)>) -> bool {
+        let (new, differ) = {
+            let (inner, now) = (&mut *self.inner.lock(), Instant::now());
+            let differ = !inner.watches.open().iter().map(|(id, _)| id).eq(notices.iter().map(|(id, _)| id));
+            let (new, stirred) = inner.watches.hear(&mut inner.reads.seen, notices, now);
+            stirred.into_iter().for_each(|dir| inner.stirred.wanted(dir, now));
+            inner.stats.noticed += new.len() as u64;
+            (new, differ)
+        };
+        for (id, notice) in new {
+            let (leases, forgotten) = (self.clone(), self.listeners.tell_of(self.volume, &notice));
+            tokio::spawn(async move {
+                if let Some(forgotten) = forgotten {
+                    forgotten.await;
+                }
+                leases.inner.lock().watches.heeded(id);
+                leases.news.notify_one();
+            });
+        }
+        differ
     }
 
     /// Listens, unless somebody does.
@@ -42,35 +70,46 @@ impl VolumeLeases {
 
 /// Runs while there are leases.
 async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
+    // Whether the leader was last told of watches: it is to hear of their end.
+    let mut watched = false;
     loop {
         let Some(shared) = shared.upgrade() else { return };
         if shared.open().is_err() || leases.session.ended() {
             leases.inner.lock().listening = false;
             return;
         }
-        let (roots, end) = {
+        // This request says it.
+        let _ = leases.news.notified().now_or_never();
+        let (roots, watching, end) = {
             let (mut inner, now) = (leases.inner.lock(), Instant::now());
             let roots = inner.local.roots();
-            if roots.is_empty() && inner.taking.is_none() && !inner.reads.any() && inner.gone.is_empty() {
+            let watching =
+                Watching { volume: leases.volume, dirs: inner.watches.dirs(now), open: inner.watches.open() };
+            let has_any = !watching.dirs.is_empty();
+            let watches = std::mem::replace(&mut watched, has_any) || has_any || !watching.open.is_empty();
+            if roots.is_empty() && inner.taking.is_none() && !inner.reads.any() && inner.gone.is_empty() && !watches {
                 inner.listening = false;
                 return;
             }
-            (roots, inner.next_end(now).unwrap_or(now + 2 * TRY))
+            (roots, watching, inner.next_end(now).unwrap_or(now + 2 * TRY))
         };
         let held: Vec<_> = roots.iter().map(|root| (leases.volume, *root)).collect();
         let mut trial = Trial::within(&shared.options, TRY);
         let sent = parking_lot::Mutex::new(Instant::now());
         let answered = shared.at_leader(leases.session.group, &mut trial, |addr, wait| {
             let (call, held) = (shared.session_call(&leases.session, wait), held.clone());
-            let (servers, group) = (shared.servers.clone(), leases.session.group);
+            let (servers, group, watching) = (shared.servers.clone(), leases.session.group, &watching);
             // The last attempt is the one that is answered.
             *sent.lock() = Instant::now();
-            async move { servers.recalls(&addr, call, group, held).await }
+            async move { servers.recalls(&addr, call, group, held, watching).await }
         });
-        let answered = match tokio::time::timeout_at(end, answered).await {
-            Ok(answered) => answered,
-            Err(_) => Err(Failed { error: trial.over("a term runs out"), ambiguous: true }),
+        let answered = tokio::select! {
+            biased;
+            answered = tokio::time::timeout_at(end, answered) => answered,
+            () = leases.news.notified() => continue,
         };
+        let answered =
+            answered.unwrap_or_else(|_| Err(Failed { error: trial.over("a term runs out"), ambiguous: true }));
         let sent = sent.into_inner();
         match answered {
             Ok(recalls) => {
@@ -104,15 +143,28 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                     }
                     inner.heard(recalls.lost_shared, sent + recalls.lease);
                 }
+                let has_notices = leases.hear(recalls.notices);
                 leases.changed.notify_waiters();
                 // Also while a batch is under way.
                 leases.tell();
                 leases.work.notify_one();
+                if has_notices && giving_up.is_empty() {
+                    // Somebody waits for the next request.
+                    if leases.inner.lock().watches.open().iter().any(|(_, heeded)| !heeded) {
+                        let _ = tokio::time::timeout(HEEDING, leases.news.notified()).await;
+                    }
+                    continue;
+                }
                 if !giving_up.is_empty() {
                     let given_up = leases.until(&shared, |inner| !giving_up.iter().any(|dir| inner.is_ending(*dir)));
-                    let _ = tokio::time::timeout(GIVING_UP, given_up).await;
+                    tokio::select! {
+                        biased;
+                        _ = tokio::time::timeout(GIVING_UP, given_up) => {}
+                        () = leases.news.notified() => continue,
+                    }
                 }
-                tokio::time::sleep_until(sent + if giving_up.is_empty() { PAUSE } else { BRIEF }).await;
+                let pause = if giving_up.is_empty() { PAUSE } else { BRIEF };
+                let _ = tokio::time::timeout_at(sent + pause, leases.news.notified()).await;
             }
             Err(Failed { error, .. }) => {
                 crate::session::note_end(&leases.session, &error);

@@ -14,7 +14,7 @@ use weft_core::entry::Cred;
 use weft_core::ids::{Ino, SpaceId, VolumeId};
 use weft_core::limits::{LEASE_MS, MAX_LEASES_AT_ONCE, MAX_READDIR, MAX_SHARED};
 use weft_core::name::Name;
-use weft_core::namespace::inode::{Dirent, Kind};
+use weft_core::namespace::inode::{Attr, Dirent, Kind};
 use weft_core::namespace::lease::{Asked, Change, Seen};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -54,6 +54,8 @@ const GIVEN_UP: Duration = Duration::from_millis(50);
 /// For so long a read asks for no lease after it was refused twice in a row. The first time it may be because of somebody who
 /// works there alone, and who gives way to what the read asks next.
 const REFUSED: Duration = Duration::from_secs(1);
+/// A file that was left alone for so long is not one of those that get another name or go as soon as they are written.
+const SETTLED: Duration = Duration::from_millis(250);
 
 /// What a session has under read leases in a volume.
 pub(super) struct Reads {
@@ -208,6 +210,14 @@ impl Inner {
         if !self.reads.on {
             return Step::Away;
         }
+        let within = match query {
+            Query::Lookup { parent: dir, .. }
+            | Query::Getattr { ino: dir }
+            | Query::Readdir { dir, after: None, .. } => Some(*dir),
+            Query::Open { ino, .. } => self.reads.seen.home(*ino),
+            _ => None,
+        };
+        within.into_iter().for_each(|dir| self.watches.used(dir));
         if self.reads.are_held(now)
             && let Some(answer) = self.reads.seen.answer(cred, query)
         {
@@ -219,13 +229,6 @@ impl Inner {
             }
             return Step::Answer(answer.map(|answer| self.local.correct(answer)));
         }
-        let within = match query {
-            Query::Lookup { parent: dir, .. }
-            | Query::Getattr { ino: dir }
-            | Query::Readdir { dir, after: None, .. } => Some(*dir),
-            Query::Open { ino, .. } => self.reads.seen.home(*ino),
-            _ => None,
-        };
         match within {
             Some(dir) if self.is_coming(dir, now) => return Step::Join(dir),
             Some(dir) if self.is_lease_due(dir, now) => return Step::Share(vec![dir]),
@@ -289,7 +292,7 @@ impl Inner {
     fn is_coming(&self, dir: Ino, now: Instant) -> bool {
         // One that is being given up can be had again after that.
         let lease = self.reads.taking.contains(&dir) || self.closing.contains(&dir);
-        self.reads.coming.contains(&dir) || lease && self.stirred.is_stirred(dir, now)
+        self.reads.coming.contains(&dir) || lease && self.stirred.is_stirred(dir, now) || self.watches.is_changing(dir)
     }
 
     /// The leased directory of which the answer to a question tells what others are likely to ask meanwhile. Where one changes, all who
@@ -441,8 +444,13 @@ impl Inner {
         }
     }
 
-    /// For how long nobody else changes what was asked at `asked` about a directory or its files, unless it is said before.
-    pub(super) fn sure(&self, dir: Ino, asked: Instant, now: Instant) -> Duration {
+    /// For how long nobody else changes what was asked at `asked` about a directory or one of its files, unless it is said before.
+    fn sure(&self, (dir, ino): (Ino, Ino), asked: Instant, now: Instant) -> Duration {
+        if self.watches.may_change(ino, asked) { Duration::ZERO } else { self.leased_for(dir, asked, now) }
+    }
+
+    /// For how long a directory stays leased that has been so since `asked`.
+    fn leased_for(&self, dir: Ino, asked: Instant, now: Instant) -> Duration {
         let (lease, until) = match self.local.root_of(dir) {
             Some(root) => (root, self.held_until.get(&root).copied()),
             None => (dir, self.reads.until.filter(|_| self.reads.seen.has(dir))),
@@ -454,10 +462,21 @@ impl Inner {
         }
     }
 
-    /// The same of the names in it. Not while they are changed at the group: whoever believes them may have locked the directory
-    /// for a change, could not forget them before it is done, and others might wait for that in turn.
-    fn sure_of_names(&self, dir: Ino, asked: Instant, now: Instant) -> Duration {
-        if self.stirred.is_changing(dir, now) { Duration::ZERO } else { self.sure(dir, asked, now) }
+    /// The same of the name that an inode has in it, `settled` if that was left alone lately. Not where it is likely to be wanted back while names
+    /// are changed at the group: whoever believes it may have locked the directory for a change, could not forget it before that is
+    /// done, and others might wait for that in turn.
+    fn sure_of_name(&self, dir: Ino, (attr, settled): (&Attr, bool), asked: Instant, now: Instant) -> Duration {
+        let is_dir = attr.kind == Kind::Directory;
+        let stays = match self.watches.has(dir) {
+            true => is_dir || settled,
+            false => !self.stirred.is_changing(dir, now),
+        };
+        match stays {
+            false => Duration::ZERO,
+            // No notice takes the name of a directory.
+            true if is_dir => self.leased_for(dir, asked, now),
+            true => self.sure((dir, attr.ino), asked, now),
+        }
     }
 }
 
@@ -502,7 +521,9 @@ impl VolumeLeases {
             let mut inner = self.inner.lock();
             let (tells_of, reads) = (inner.tells_of(query, Instant::now()), &mut inner.reads);
             // More than is kept would be forgotten again.
-            let keeps = !reads.seen.is_empty() && reads.seen.bytes() <= 2 * MOST_KNOWN;
+            let has_room = !reads.seen.is_empty() && reads.seen.bytes() <= 2 * MOST_KNOWN;
+            // With its names alone a directory would pass for known, and each of its files be asked for by itself.
+            let keeps = has_room && !matches!(query, Query::Readdir { with_attrs: false, .. });
             let tells_of = tells_of.filter(|dir| keeps && reads.coming.insert(*dir));
             Asking { leases: self, asked: keeps.then(|| reads.seen.ask()), tells_of }
         };
@@ -563,7 +584,16 @@ impl VolumeLeases {
             }
             inner.make_room(dirs.len());
             inner.reads.taking.extend(&dirs);
-            dirs.iter().for_each(|dir| inner.stirred.bought(*dir));
+            let now = Instant::now();
+            for dir in &dirs {
+                inner.stirred.bought(*dir);
+                if inner.stirred.is_stirred(*dir, now)
+                    && inner.stirred.rests(*dir, now)
+                    && inner.watches.begin(*dir, now)
+                {
+                    self.news.notify_one();
+                }
+            }
         }
         self.work.notify_one();
         let (sent, op) = (Instant::now(), Op::Share { dirs: dirs.clone() });
@@ -614,10 +644,10 @@ impl VolumeLeases {
     }
 
     /// See [`Shared::hold`].
-    async fn hold(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino) -> bool {
+    async fn hold(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, (dir, ino): (Ino, Ino)) -> bool {
         let is_held = || {
             let now = Instant::now();
-            !self.inner.lock().sure(dir, now, now).is_zero()
+            !self.inner.lock().sure((dir, ino), now, now).is_zero()
         };
         if !shared.options.read_leases {
             return is_held();
@@ -723,10 +753,10 @@ impl Shared {
         session: &Arc<Session>,
         cred: &Cred,
         volume: VolumeId,
-        dir: Ino,
+        file: (Ino, Ino),
     ) -> bool {
         match self.leases.of(self, session, volume) {
-            Ok(leases) => leases.hold(self, cred, dir).await,
+            Ok(leases) => leases.hold(self, cred, file).await,
             Err(_) => false,
         }
     }
@@ -747,17 +777,20 @@ impl Shared {
         }
     }
 
-    /// For how long nobody else changes what was asked at `asked` about a directory or its files, unless those who listen are
-    /// told before.
-    pub(crate) fn sure(&self, volume: VolumeId, dir: Ino, asked: Instant) -> Duration {
+    /// For how long nobody else changes what was asked at `asked` about an inode that is leased with a directory, unless those
+    /// who listen are told before.
+    pub(crate) fn sure(&self, volume: VolumeId, (dir, ino): (Ino, Ino), asked: Instant) -> Duration {
         let leases = self.leases.find(volume).filter(|leases| !leases.session.ended());
-        leases.map_or(Duration::ZERO, |leases| leases.inner.lock().sure(dir, asked, Instant::now()))
+        leases.map_or(Duration::ZERO, |leases| leases.inner.lock().sure((dir, ino), asked, Instant::now()))
     }
 
-    /// The same of the names in it.
-    pub(crate) fn sure_of_names(&self, volume: VolumeId, dir: Ino, asked: Instant) -> Duration {
+    /// The same of the name that an inode has in a directory.
+    pub(crate) fn sure_of_name(&self, volume: VolumeId, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
+        let settled = attr.ctime.after(SETTLED) <= self.parts.clock.now();
         let leases = self.leases.find(volume).filter(|leases| !leases.session.ended());
-        leases.map_or(Duration::ZERO, |leases| leases.inner.lock().sure_of_names(dir, asked, Instant::now()))
+        leases.map_or(Duration::ZERO, |leases| {
+            leases.inner.lock().sure_of_name(dir, (attr, settled), asked, Instant::now())
+        })
     }
 }
 

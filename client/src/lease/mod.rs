@@ -1,6 +1,7 @@
 //! Leases: what this client answers on its own.
 //!
-//! Under read leases it keeps what it was answered ([`look`]). Under write leases it changes things and sends that in batches.
+//! Under read leases it keeps what it was answered ([`look`]), also over changes of others that it is told of ([`watch`]). Under
+//! write leases it changes things and sends that in batches.
 //! It takes one with the first thing that it makes in a directory of its own; in a directory of files that was there before,
 //! after some changes ([`stirred`]), or at once where it has the read lease and knows what is in it. What is below is then its
 //! own: requests about it are answered here by [`weft_core::namespace::lease::Local`], changes are held back in order and sent
@@ -23,6 +24,7 @@ mod stirred;
 mod take;
 #[cfg(test)]
 mod tests;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -45,6 +47,7 @@ pub(crate) use self::forget::{BELIEVED, Listeners};
 use self::look::Reads;
 use self::push::Verdict;
 use self::stirred::Stirred;
+use self::watch::Watches;
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::meta::Failed;
@@ -66,6 +69,8 @@ pub struct LeaseStats {
     pub shared: u64,
     /// Leases wanted back by others.
     pub recalled: u64,
+    /// Changes of others over which read leases were kept.
+    pub noticed: u64,
     /// Write leases lost by silence, with what was held back under them.
     pub lost: u64,
     /// Read leases lost by silence.
@@ -109,6 +114,8 @@ pub(crate) struct VolumeLeases {
     changed: Notify,
     /// Rung when there is something to send.
     work: Notify,
+    /// Rung when the leader has to hear of a watch or a notice.
+    news: Notify,
 }
 
 struct Inner {
@@ -149,6 +156,7 @@ struct Inner {
     /// Directories that this session made and nobody has made anything in, as far as is known, and when it made them.
     fresh: VecDeque<(Ino, Instant)>,
     stirred: Stirred,
+    watches: Watches,
     /// The group's time at a moment, and the last time given to a change.
     clock: Option<(Timestamp, Instant)>,
     last: Timestamp,
@@ -204,6 +212,7 @@ impl Leases {
             direct: tokio::sync::RwLock::new(()),
             changed: Notify::new(),
             work: Notify::new(),
+            news: Notify::new(),
         });
         volumes.insert(volume, made.clone());
         drop(volumes);
@@ -224,10 +233,11 @@ impl Leases {
         let mut sum = LeaseStats::default();
         for leases in self.all() {
             let stats = leases.inner.lock().stats;
-            let LeaseStats { taken, shared, recalled, lost, expired, answered, held, batches } = stats;
+            let LeaseStats { taken, shared, recalled, noticed, lost, expired, answered, held, batches } = stats;
             sum.taken += taken;
             sum.shared += shared;
             sum.recalled += recalled;
+            sum.noticed += noticed;
             sum.lost += lost;
             sum.expired += expired;
             sum.answered += answered;
@@ -512,6 +522,7 @@ impl Inner {
             taking: None,
             fresh: VecDeque::new(),
             stirred: Stirred::default(),
+            watches: Watches::default(),
             clock: None,
             last: Timestamp::default(),
             held_until: BTreeMap::new(),

@@ -60,7 +60,7 @@ impl State {
     /// others change it, and the kernel reads no page again that it has.
     async fn opened(&self, node: NodeId, file: File, attr: &Attr, flags: i32, asked: Instant) -> Opened {
         let (_, writable) = rights(flags);
-        let held = !file.volume().sure_for(attr.parent, asked).is_zero();
+        let held = !file.volume().sure_of(attr, asked).is_zero();
         self.claim_own_changes(node);
         let known = self.inodes.known(node, attr.version);
         if !known.attributes {
@@ -158,13 +158,15 @@ impl State {
     ) -> Answer<Vec<Bytes>> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         self.inodes.reads(node);
+        let home = open.file.home();
         let leased = tokio::select! {
             biased;
             leased = open.file.hold() => leased,
             () = self.told.pages.let_through(node) => false,
         };
         let bytes = open.file.read_parts(offset, len as usize).await?;
-        if !leased {
+        // Where others have moved the file, it was the former directory that is leased.
+        if !leased || open.file.home() != home {
             self.drop_pages_later(node);
         }
         Ok(bytes)

@@ -19,7 +19,7 @@ mod xattrs;
 pub(crate) use dirs::DirState;
 
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -64,6 +64,8 @@ struct State {
     snapshots: SnapshotViews,
     stale: StaleOpens,
     told: Told,
+    /// For as long as it is told what to forget.
+    kernel: OnceLock<Weak<dyn Invalidate>>,
     ttl: Duration,
     tasks: Tasks,
 }
@@ -83,6 +85,7 @@ impl FileSystem {
                 snapshots: SnapshotViews::default(),
                 stale: StaleOpens::default(),
                 told: Told::default(),
+                kernel: OnceLock::new(),
                 ttl,
                 tasks: Tasks::new(runtime, threads),
             }),
@@ -92,6 +95,7 @@ impl FileSystem {
 
     /// From now on the kernel forgets what the client says is to be forgotten.
     pub(crate) fn forget(&self, mut forgets: UnboundedReceiver<Forget>, kernel: Arc<dyn Invalidate>, runtime: &Handle) {
+        self.state.kernel.get_or_init(|| Arc::downgrade(&kernel));
         let state = Arc::downgrade(&self.state);
         let task = runtime.spawn(async move {
             while let Some(forget) = forgets.recv().await {
@@ -140,6 +144,8 @@ impl FileSystem {
         T: Send + 'static,
         F: Future<Output = Answer<T>> + Send + 'static,
     {
+        // It takes kilobytes, which would be copied with each future that it is put into.
+        let work = Box::pin(work);
         self.state.tasks.run(async move { reply.send(work.await) });
     }
 
@@ -149,7 +155,7 @@ impl FileSystem {
         T: Believed + Send + 'static,
         F: Future<Output = Answer<T>> + Send + 'static,
     {
-        let fs = self.state.clone();
+        let (fs, work) = (self.state.clone(), Box::pin(work));
         self.state.tasks.run(async move {
             let begun = fs.told.begin();
             let mut answer = work.await;
@@ -332,7 +338,7 @@ impl State {
         asked: Instant,
     ) -> Answer<Entry> {
         let mut entry = self.entry(&place.volume, attr, None, asked).await?;
-        entry.ttl.name = self.name_ttl(dir, place, name, asked);
+        entry.ttl.name = self.name_ttl((dir, name), place, &entry.attr, asked);
         Ok(entry)
     }
 

@@ -144,19 +144,22 @@ impl State {
             return Err(Errno(libc::EXDEV));
         }
         let (name, new_name) = (parse_name(name)?, parse_name(new_name)?);
-        let cred = self.cred(process);
-        let renamed = source.volume.rename(&cred, source.ino, name.clone(), target.ino, new_name, mode).await?;
+        let (cred, asked) = (self.cred(process), Instant::now());
+        let renamed = source.volume.rename(&cred, source.ino, name.clone(), target.ino, new_name.clone(), mode).await?;
+        // First: a look for the former name that ends from now on has it believed for no time.
+        self.inodes.renamed(parent);
+        self.inodes.renamed(new_parent);
+        self.moved_to((new_parent, new_name.to_bytes()), &target, &renamed.attr, asked);
         let mut moved = vec![self.sibling(&source, renamed.attr.ino)];
         if let Some(replaced) = &renamed.replaced {
             self.inodes.renamed(self.sibling(&source, replaced.ino));
         }
         if mode == RenameMode::Exchange
-            && let Ok(Found::Inode(other)) = source.volume.lookup(&cred, source.ino, name).await
+            && let Ok(Found::Inode(other)) = source.volume.lookup(&cred, source.ino, name.clone()).await
         {
+            self.moved_to((parent, name.to_bytes()), &source, &other, asked);
             moved.push(self.sibling(&source, other.ino));
         }
-        self.inodes.renamed(parent);
-        self.inodes.renamed(new_parent);
         for node in moved {
             self.inodes.changed(node);
             if parent != new_parent {

@@ -51,7 +51,7 @@ impl State {
         let (attr, asked) = self.root_attr(cred, &volume).await?;
         let mut entry = self.entry(&volume, attr, Some(parent), asked).await?;
         // Nobody takes it back: a snapshot that is deleted may be found for as long.
-        entry.ttl.name = volume.sure_of_names(Ino::ROOT, asked).min(self.ttl);
+        entry.ttl.name = volume.sure_of_name(Ino::ROOT, &entry.attr, asked).min(self.ttl);
         Ok(Some(entry))
     }
 

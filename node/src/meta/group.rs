@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 use tokio::time::Instant;
 use weft_core::codec;
 use weft_core::entry::{Caller, Command, Entry};
@@ -24,6 +25,7 @@ use super::claims::{Claim, Claims};
 use super::leases::{LeaseCounts, LeaseTable};
 use super::locks::LockLine;
 use super::machine::Machine;
+use super::notices::Notices;
 use super::raft::{Consensus, GroupStatus};
 use super::reads::Reads;
 use super::sessions::{InodeKey, SessionTable};
@@ -61,6 +63,7 @@ pub struct Group {
     leases: Mutex<LeaseTable>,
     lease_counts: LeaseCounts,
     claims: Claims,
+    notices: Arc<Notices>,
     /// Who was heard of those who hold locks of files, and what is wanted back of them.
     lockers: Mutex<LeaseTable>,
     locks: Mutex<LockLine>,
@@ -93,6 +96,7 @@ impl Group {
             leases: Mutex::default(),
             lease_counts: LeaseCounts::default(),
             claims: Claims::default(),
+            notices: Arc::default(),
             lockers: Mutex::default(),
             locks: Mutex::default(),
             opened: Instant::now(),
@@ -180,7 +184,7 @@ impl Group {
         loop {
             let result = match self.foresee(&entry).await? {
                 Some(refusal) => Err(refusal),
-                None => self.propose_once(&mut entry, deadline).await,
+                None => self.propose_announced(&mut entry, deadline).await,
             };
             if result.is_ok() && matches!(entry.command, Command::Op { op: Op::Mirror(_), .. }) {
                 self.ordered.notify_waiters();
@@ -273,11 +277,22 @@ impl Group {
     }
 
     pub(super) async fn propose_once(&self, entry: &mut Entry, deadline: Instant) -> Result<Outcome, Refusal> {
+        let (_slot, bytes) = self.admit(entry)?;
+        let result = match tokio::time::timeout_at(deadline, self.consensus.propose(bytes)).await {
+            Ok(result) => result,
+            Err(_) => Err(Refusal::Unknown { why: "the entry was not applied in time".into() }),
+        };
+        self.wake_lockers(entry);
+        result
+    }
+
+    /// Gives an entry its time and a place among those that are under way; its bytes.
+    pub(super) fn admit(&self, entry: &mut Entry) -> Result<(SemaphorePermit<'_>, Bytes), Refusal> {
         if !self.leading() {
             return Err(Refusal::NotLeader { group: self.id, leader: self.leader() });
         }
         let busy = Refusal::Busy { retry_after_ms: RETRY_AFTER_MS };
-        let _slot = self.slots.try_acquire().map_err(|_| busy)?;
+        let slot = self.slots.try_acquire().map_err(|_| busy)?;
         entry.time = self.stamp();
         let bytes = codec::encode_entry(entry);
         if bytes.len() > MAX_COMMAND {
@@ -287,12 +302,7 @@ impl Group {
                 limit: MAX_COMMAND as u64,
             });
         }
-        let result = match tokio::time::timeout_at(deadline, self.consensus.propose(bytes)).await {
-            Ok(result) => result,
-            Err(_) => Err(Refusal::Unknown { why: "the entry was not applied in time".into() }),
-        };
-        self.wake_lockers(entry);
-        result
+        Ok((slot, bytes))
     }
 
     /// The wall clock, but never going back.
@@ -424,6 +434,10 @@ impl Group {
 
     pub(super) fn claims(&self) -> &Claims {
         &self.claims
+    }
+
+    pub(super) fn notices(&self) -> &Arc<Notices> {
+        &self.notices
     }
 
     /// Stops the replica.

@@ -12,7 +12,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
+use weft_core::ids::{Ino, VolumeId};
 use weft_core::limits::LEASE_MS;
+use weft_core::namespace::lease::LeaseInfo;
 
 use super::sessions::{InodeKey, SessionKey};
 use crate::metrics::LeaseLevels;
@@ -29,6 +31,8 @@ pub struct LeaseTable {
     /// Since when this replica leads without a break.
     since: Option<Instant>,
     holders: BTreeMap<SessionKey, Holder>,
+    /// Directories of which sessions want notices instead of recalls.
+    watched: BTreeMap<VolumeId, BTreeMap<SessionKey, Vec<Ino>>>,
 }
 
 /// What became of leases in a group while this node led it, for its metrics.
@@ -36,6 +40,7 @@ pub struct LeaseTable {
 pub(crate) struct LeaseCounts {
     given: AtomicU64,
     recalled: AtomicU64,
+    noticed: AtomicU64,
     expired: AtomicU64,
     waits: AtomicU64,
     waited_us: AtomicU64,
@@ -65,6 +70,11 @@ impl LeaseCounts {
         self.recalled.fetch_add(count as u64, Ordering::Relaxed);
     }
 
+    /// Some were kept over a change, of which their holders were told.
+    pub(crate) fn noticed(&self) {
+        self.noticed.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// One was taken from a silent holder.
     pub(crate) fn expired(&self) {
         self.expired.fetch_add(1, Ordering::Relaxed);
@@ -81,6 +91,7 @@ impl LeaseCounts {
         let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
         levels.given += of(&self.given);
         levels.recalled += of(&self.recalled);
+        levels.noticed += of(&self.noticed);
         levels.expired += of(&self.expired);
         levels.waits += of(&self.waits);
         levels.waited_ms += of(&self.waited_us) / 1000;
@@ -180,16 +191,38 @@ impl LeaseTable {
         Wanted { recalled: list(&holder.recalled), taken: list(&holder.taken), bell: holder.bell.clone() }
     }
 
+    /// A session says which directories of a volume it watches.
+    pub(crate) fn watch(&mut self, key: SessionKey, volume: VolumeId, dirs: Vec<Ino>) {
+        if !dirs.is_empty() {
+            self.watched.entry(volume).or_default().insert(key, dirs);
+        } else if let Some(sessions) = self.watched.get_mut(&volume) {
+            sessions.remove(&key);
+        }
+    }
+
+    /// Whether anybody watches anything in a volume.
+    pub(crate) fn is_watched(&self, volume: VolumeId) -> bool {
+        self.watched.get(&volume).is_some_and(|sessions| !sessions.is_empty())
+    }
+
+    /// Whether the holder of a lease watches its directory.
+    pub(crate) fn watches(&self, lease: &LeaseInfo) -> bool {
+        let dirs = self.watched.get(&lease.volume).and_then(|sessions| sessions.get(&(lease.client, lease.space)));
+        dirs.is_some_and(|dirs| dirs.contains(&lease.dir))
+    }
+
     /// Forgets sessions that are not open any more.
     pub(crate) fn retain(&mut self, open: &[SessionKey]) {
         let open: BTreeSet<SessionKey> = open.iter().copied().collect();
         self.holders.retain(|key, _| open.contains(key));
+        self.watched.values_mut().for_each(|sessions| sessions.retain(|key, _| open.contains(key)));
+        self.watched.retain(|_, sessions| !sessions.is_empty());
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_core::ids::{ClientId, Ino, SpaceId, VolumeId};
+    use weft_core::ids::{ClientId, SpaceId};
 
     use super::*;
 

@@ -23,6 +23,7 @@ mod locks;
 pub mod log;
 mod machine;
 mod marks;
+mod notices;
 mod orphans;
 mod raft;
 mod reads;

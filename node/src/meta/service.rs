@@ -249,6 +249,10 @@ impl MetaService {
         }
         // Before the records are read: from here on nothing is taken for its silence, and what was just before is told.
         hear(&group, group.leases(), key, envelope.cred.principal)?;
+        let watching = convert::parse_watching(wire.watching.unwrap_or_default())?;
+        let heeded: Vec<_> = watching.open.iter().filter(|(_, heeded)| *heeded).map(|(id, _)| *id).collect();
+        group.notices().heed(key.0, &heeded);
+        let failed = group.notices().failed();
         let still = |view: &dyn View, list: &[InodeKey]| -> Result<Vec<InodeKey>, ViewError> {
             let mut own = Vec::new();
             for (volume, dir) in list {
@@ -264,6 +268,11 @@ impl MetaService {
             Ok(open.map(|()| (own, times_lost)))
         });
         let (own, times_lost) = in_time(limit, ask).await??;
+        failed.into_iter().for_each(|id| group.notices().end(id));
+        // Nothing is kept for sessions or volumes that are not there.
+        if watching.dirs.is_empty() || group.read_local(|view| lease::may_watch(view, watching.volume, key.1))? {
+            group.leases().lock().watch(key, watching.volume, watching.dirs);
+        }
         let mut lost: Vec<_> = held.iter().filter(|dir| !own.contains(dir)).copied().collect();
         let until = came + LISTEN.min(limit / 2);
         loop {
@@ -285,13 +294,16 @@ impl MetaService {
                 group.read_local(|view| Ok((still(view, &recalled)?, lease::times_lost(view, key.0, key.1)?)))?;
             recalled.retain(|dir| !lost.contains(dir));
             let left = until.saturating_duration_since(Instant::now());
-            let is_news = !recalled.is_empty() || !lost.is_empty() || lost_shared != times_lost;
+            let notices = group.notices().open(key.0, watching.volume);
+            let are_known = notices.iter().map(|(id, _)| id).eq(watching.open.iter().map(|(id, _)| id));
+            let is_news = !recalled.is_empty() || !lost.is_empty() || lost_shared != times_lost || !are_known;
             if is_news || left.is_zero() || !group.leading() {
                 let refs = |list: Vec<InodeKey>| {
                     list.into_iter().map(|(volume, ino)| convert::inode_ref(volume, ino)).collect()
                 };
-                let (recalled, lost) = (refs(recalled), refs(lost));
-                return Ok(pb::RecallsReply { lease_ms: LEASE_MS, recalled, lost, lost_shared });
+                let (recalled, lost, notices) =
+                    (refs(recalled), refs(lost), notices.iter().map(convert::notice).collect());
+                return Ok(pb::RecallsReply { lease_ms: LEASE_MS, recalled, lost, lost_shared, notices });
             }
             let _ = tokio::time::timeout(left, rings).await;
         }

@@ -69,6 +69,8 @@ variants! {
     GrantAfterRecall = "grant-after-recall",
     /// A new leader takes leases at once, though their holders spoke to the one before it.
     GraceSkipped = "grace-skipped",
+    /// A change is made before those who keep their read leases over it have heeded its notice.
+    NoticeUnheeded = "notice-unheeded",
     /// Of what is held back about the bytes of files, the last goes out before the one before it.
     HeldReordered = "held-reordered",
     /// Whoever died keeps its locks: its session is not ended for the sake of those who want them.

@@ -2,6 +2,7 @@
 
 use crate::ids::{ClientId, Ino, PrincipalId, Seq, SpaceId, TenantId, VolumeId};
 use crate::namespace::clone::Origin;
+use crate::namespace::lease::Notice;
 use crate::namespace::op::Op;
 use crate::namespace::step::Step;
 use crate::namespace::volume::AttachVolume;
@@ -130,6 +131,18 @@ pub enum Command {
         volume: VolumeId,
         /// The change.
         op: Op,
+    },
+    /// The same, of which holders of read leases were told before. Where it would change anything else than they were told, their
+    /// leases are in its way as ever.
+    Announced {
+        /// The volume.
+        volume: VolumeId,
+        /// The change.
+        op: Box<Op>,
+        /// What they have put aside.
+        notice: Notice,
+        /// Who has.
+        told: Vec<ClientId>,
     },
     /// Takes a write lease away from a holder that was silent for too long. What it still holds back is refused.
     Revoke {

@@ -260,6 +260,11 @@ pub(crate) fn lease(volume: VolumeId, dir: Ino) -> Bytes {
     Key::of(LEASES).u64(volume.0).u64(dir.0).done()
 }
 
+/// Whether a key is that of a [`lease`].
+pub(crate) fn is_lease(key: &[u8]) -> bool {
+    key.first() == Some(&LEASES)
+}
+
 /// All leases.
 pub(crate) fn leases() -> (Bytes, Bytes) {
     prefixed(&[LEASES])

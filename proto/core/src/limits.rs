@@ -123,3 +123,8 @@ pub const MAX_CONTENTS: usize = 512 << 10;
 pub const MAX_CONTENTS_NAMES: usize = 512;
 /// Orphans and cuts that one list of pending steps names.
 pub const MAX_PENDING: usize = 8192;
+
+/// Directories of a volume that one session watches: it is told of changes there, and keeps its read lease.
+pub const MAX_WATCHED: usize = 64;
+/// Changes of a group that such sessions were told of and that are not over. For more their leases are wanted back.
+pub const MAX_NOTICES: usize = 256;

@@ -43,6 +43,13 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
     let now = entry.time.max(last.unwrap_or(entry.time));
     let (reply, mut out) = match (&entry.command, &entry.caller) {
         (Command::Op { volume, op }, Some(caller)) => apply_called(view, now, *volume, op, caller)?,
+        (Command::Announced { volume, op, notice, told }, Some(caller)) => {
+            let beside = lease::Beside { view, told };
+            match apply_called(&beside, now, *volume, op, caller)? {
+                (reply, out) if notice.covers(op, &reply) => (reply, Overlay::with(view, out.into_changes())),
+                _ => apply_called(view, now, *volume, op, caller)?,
+            }
+        }
         (Command::Op { volume, op }, None) => step_on(view, now, *volume, |tx| ops::run(tx, op))?,
         (command, _) => apply_own(view, group, now, command)?,
     };
@@ -132,6 +139,9 @@ fn apply_own<'a>(
         }
         Command::Step(Step::Compact { volume, ino, chunk, pg, pieces }) => {
             return step_on(view, now, *volume, |tx| compact::swap(tx, *ino, *chunk, *pg, pieces));
+        }
+        Command::Announced { .. } => {
+            Err(Refusal::Invalid { why: "only changes of clients are announced".into() }.into())
         }
         Command::Op { .. } => unreachable!("operations are told apart before"),
     };

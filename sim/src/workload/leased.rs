@@ -6,6 +6,7 @@
 //! then the next `sync` says so. After that, whatever it was answered since the last `sync` that did not fail counts as
 //! unknown: changes may have happened or not, and what it read may have been its own.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -15,13 +16,16 @@ use weft_core::refusal::Refusal;
 
 use super::files::Worker;
 use super::shared::Peer;
-use super::{Shared, connect_as, contend};
+use super::{Shared, connect, connect_as, contend};
 use crate::world;
 
 /// Worker numbers of these clients begin here, and again at each further multiple with each new directory of their own.
 pub(super) const FIRST: u64 = 1000;
 /// The newest arenas, in which they contend.
 const OPEN_ARENAS: usize = 3;
+/// Steps of another client during which one of them does nothing but look, and the most looks meanwhile.
+const WATCHED_STEPS: usize = 24;
+const MOST_LOOKS: usize = 400;
 
 /// A directory that clients contend in, and their calls.
 pub struct Arena {
@@ -70,6 +74,7 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Resu
         memory.faults.leases += stats.taken;
         memory.faults.read_leases += stats.shared;
         memory.faults.recalls += stats.recalled;
+        memory.faults.notices += stats.noticed;
         memory.faults.lost_leases += stats.lost;
         memory.faults.held += stats.held;
         memory.finished += 1;
@@ -87,7 +92,8 @@ impl Leased {
             5..8 => self.new_place().await,
             8..14 => drop(self.settle().await),
             14..22 => self.peer.step().await,
-            22..58 => self.contend().await,
+            22..56 => self.contend().await,
+            56..58 => self.watch().await,
             _ => {
                 if self.worker.dir != Ino::ROOT {
                     self.worker.on_files().await;
@@ -138,6 +144,32 @@ impl Leased {
         }
         let calls = contend::step(&mut self.rng, &self.volume, place, &self.shared).await;
         self.unsettled.extend(calls.into_iter().map(|call| (arena, call)));
+    }
+
+    /// Looks into the newest arena all the time while another client works there: often enough to be given notices.
+    async fn watch(&mut self) {
+        // What it reads from now on can't be lost.
+        self.settle().await;
+        let newest = self.shared.borrow().arenas.iter().map(|arena| arena.dir).enumerate().next_back();
+        let (Some((arena, dir)), Ok((other, volume))) = (newest, connect().await) else { return };
+        let (place, shared) = (contend::Place { dir, arena: Some(arena) }, &self.shared);
+        let (mut rng, is_over) = (SmallRng::seed_from_u64(self.rng.random()), Cell::new(false));
+        let works = async {
+            for _ in 0..WATCHED_STEPS {
+                contend::step(&mut rng, &volume, place, shared).await;
+            }
+            is_over.set(true);
+        };
+        let looks = async {
+            for _ in (0..MOST_LOOKS).take_while(|_| !is_over.get()) {
+                contend::look(&mut self.rng, &self.volume, place, shared).await;
+                tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..4))).await;
+            }
+        };
+        futures::future::join(works, looks).await;
+        if let Err(error) = other.close().await {
+            tracing::info!(%error, "close client");
+        }
     }
 
     /// Leaves its directory for good, with the files there that may have been hurt.

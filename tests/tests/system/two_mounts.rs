@@ -220,6 +220,76 @@ fn whatever_a_mount_knows_it_sees_the_others_changes_when_they_return() {
 }
 
 #[test]
+fn a_name_that_a_mount_gave_by_a_rename_is_taken_back_like_any_other() {
+    let mut fabric = Fabric::start(3);
+    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+    for dir in ["dir/below", "elsewhere"] {
+        fs::create_dir_all(b.path.join(dir)).expect("make a directory");
+    }
+    // Where it is leased too, and where it is not.
+    for (from, to) in [("dir/one", "dir/moved"), ("dir/other", "elsewhere/moved")] {
+        fs::write(b.path.join(from), from).expect("write");
+        // Names are not believed where somebody has just changed them.
+        names(&a.path.join("dir"));
+        std::thread::sleep(Duration::from_millis(1300));
+        names(&a.path.join("dir"));
+        assert!(a.path.join(from).exists());
+        fs::rename(a.path.join(from), a.path.join(to)).expect("rename");
+        fs::rename(b.path.join(to), b.path.join(to).with_extension("again")).expect("rename");
+        assert!(!a.path.join(to).exists(), "{to}");
+    }
+    a.unmount();
+    b.unmount();
+}
+
+#[test]
+fn a_mount_that_keeps_looking_where_another_changes_things_keeps_its_lease_and_sees_each_change() {
+    const FILES: usize = 90;
+    let mut fabric = Fabric::start(3);
+    let (mut writer, mut reader) = (fabric.mount(), fabric.mount_with(None, &["--stats"]));
+    let (here, there) = (writer.path.join("dir"), reader.path.join("dir"));
+    fs::create_dir(&here).expect("make a directory");
+    (0..FILES).for_each(|file| fs::write(here.join(file.to_string()), "old").expect("write"));
+    // The names of files that were left alone for a while are believed.
+    std::thread::sleep(Duration::from_millis(500));
+    let mut open = Vec::new();
+    for file in 0..FILES {
+        (file..FILES).for_each(|left| assert_eq!(fs::metadata(there.join(left.to_string())).expect("there").len(), 3));
+        let (name, other) = (file.to_string(), format!("{file}.new"));
+        let read = File::open(there.join(&name)).expect("open");
+        let mapped = Mapped::new(&read, 1);
+        assert!(mapped.is_all(b'o') && !there.join(&other).exists());
+        let before = fs::metadata(&there).expect("there").modified().expect("a time");
+        match file % 3 {
+            0 => fs::remove_file(here.join(&name)).expect("remove"),
+            1 => fs::rename(here.join(&name), here.join(&other)).expect("rename"),
+            _ => {
+                let mut write = OpenOptions::new().write(true).open(here.join(&name)).expect("open");
+                write.write_all(b"newer").and_then(|()| write.sync_all()).expect("write");
+                assert!(mapped.is_all(b'n'), "{file}");
+                assert_eq!(fs::metadata(there.join(&name)).expect("there").len(), 5, "{file}");
+                exclusive(&here.join(&other)).expect("make a file");
+            }
+        }
+        assert_eq!((there.join(&name).exists(), there.join(&other).exists()), (file % 3 == 2, file % 3 != 0), "{file}");
+        assert_ne!(fs::metadata(&there).expect("there").modified().expect("a time"), before, "{file}");
+        assert_eq!(names(&there), names(&here), "{file}");
+        open.push((mapped, read));
+    }
+    // An open file that leaves the directory leaves its lease, too.
+    let (moved, away) = (open.pop().expect("the last one is there"), writer.path.join("away"));
+    fs::rename(here.join((FILES - 1).to_string()), &away).expect("rename");
+    assert!(moved.0.is_all(b'n'));
+    OpenOptions::new().write(true).open(&away).and_then(|mut file| file.write_all(b"x")).expect("write");
+    wait_for("what was written to a file that was moved", || moved.0.is_all(b'x'));
+    drop((open, moved));
+    reader.unmount();
+    writer.unmount();
+    let said = fabric.mount_log();
+    assert!(said.contains("kept over ") && !said.contains("kept over 0 "), "{said}");
+}
+
+#[test]
 fn a_warm_tree_takes_no_request() {
     let mut fabric = Fabric::start(3);
     let mut maker = fabric.mount();

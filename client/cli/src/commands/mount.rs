@@ -91,10 +91,11 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
 
 /// What became of leases.
 fn told(stats: &LeaseStats) -> String {
-    let LeaseStats { taken, shared, recalled, lost, expired, answered, held, batches } = stats;
+    let LeaseStats { taken, shared, recalled, noticed, lost, expired, answered, held, batches } = stats;
     format!(
-        "leases: {shared} for reading and {taken} for writing taken, {recalled} wanted back by others, {} lost by silence; \
-         {answered} questions answered without a request, {held} changes sent in {batches} requests",
+        "leases: {shared} for reading and {taken} for writing taken, {recalled} wanted back by others, {} lost by silence, \
+         kept over {noticed} changes of others; {answered} questions answered without a request, {held} changes sent in \
+         {batches} requests",
         lost + expired
     )
 }

@@ -109,7 +109,7 @@ fn the_first_way_through_a_directory_takes_few_questions() {
 }
 
 #[test]
-fn where_others_change_names_a_lease_is_taken_again_by_who_looks_often_and_by_nobody_else() {
+fn where_others_change_names_a_lease_is_taken_again_and_kept_by_who_looks_often_and_by_nobody_else() {
     run(async {
         const ROUNDS: u64 = 10;
         let fake = Fake::new(88);
@@ -118,7 +118,7 @@ fn where_others_change_names_a_lease_is_taken_again_by_who_looks_often_and_by_no
         for file in 0..100 {
             put(&maker, dir, &format!("{file}"), 10).await.expect("made");
         }
-        for (looks, leases) in [(2, 0), (100, ROUNDS)] {
+        for (looks, leases) in [(2, 0), (100, 1)] {
             let (client, volume) = reading(&fake, false).await;
             volume.readdir(&Cred::root(), dir, None, 1000, true).await.expect("listed");
             let before = fake.counts().queries;
@@ -133,14 +133,51 @@ fn where_others_change_names_a_lease_is_taken_again_by_who_looks_often_and_by_no
                     at_name(&volume, dir, name(&format!("{file}"))).await;
                 }
                 assert_eq!(at_name(&volume, dir, name(&new)).await, ino);
-                assert!(volume.sure_of_names(dir, Instant::now()).is_zero(), "they would have to be taken back");
             }
             let asked = fake.counts().queries - before;
             assert!(asked <= 30 * ROUNDS, "{asked} questions");
             assert_eq!(client.lease_stats().shared, 1 + leases);
+            assert_eq!(client.lease_stats().noticed >= ROUNDS, leases > 0);
             client.close().await.expect("closed");
         }
         fake.check();
+    });
+}
+
+#[test]
+fn who_watches_forgets_what_a_change_is_about_before_it_is_made_and_nothing_else() {
+    run(async {
+        let (fake, root) = (Fake::new(90), Cred::root());
+        let other = fake.client().await.volume("root").await.expect("there");
+        let dir = new_dir(&other).await;
+        let (goes, stays) = (put(&other, dir, "goes", 10).await, put(&other, dir, "stays", 10).await);
+        let [goes, stays] = [goes, stays].map(|ino| fake.stat(other.id(), ino.expect("made")));
+        let (client, volume) = reading(&fake, false).await;
+        volume.readdir(&root, dir, None, 100, true).await.expect("listed");
+        put(&other, dir, "first", 10).await.expect("made");
+        for _ in 0..50 {
+            volume.readdir(&root, dir, None, 100, true).await.expect("listed");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        let (mut forgets, asked) = (client.forgets(), Instant::now());
+        let is_sure = |attr| !volume.sure_of(attr, asked).is_zero();
+        assert!(is_sure(&goes) && is_sure(&stays));
+
+        let removed = tokio::spawn(async move { other.unlink(&Cred::root(), dir, name("goes")).await });
+        let forget = forgets.recv().await.expect("it is told");
+        assert_eq!(
+            (&forget.dirs[..], &forget.changed[..], &forget.unnamed[..]),
+            (&[][..], &[dir, goes.ino][..], &[goes.ino][..])
+        );
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        assert_eq!(fake.stat(volume.id(), goes.ino).nlink, 1, "it is not forgotten yet");
+        drop(forget);
+        removed.await.expect("no panic").expect("removed");
+        assert!(!is_sure(&goes) && is_sure(&stays) && volume.sure_for(dir, asked).is_zero());
+        let before = fake.counts().queries;
+        assert_eq!((at_name(&volume, dir, name("stays")).await, fake.counts().queries), (stays.ino, before));
+        let gone = volume.lookup(&root, dir, name("goes")).await.expect_err("it is gone");
+        assert_eq!((gone.refusal(), client.lease_stats().recalled), (Some(&Refusal::NoEntry), 1));
     });
 }
 
@@ -339,7 +376,8 @@ fn who_goes_on_believing_an_answer_forgets_it_before_others_change_it() {
         volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(volume.sure_for(dir, Instant::now()), Duration::from_secs(1));
-        assert_eq!(volume.sure_of_names(dir, Instant::now()), Duration::from_secs(1));
+        let file = volume.getattr(&Cred::root(), at_name(&volume, dir, name("file")).await).await.expect("there");
+        assert_eq!(volume.sure_of_name(dir, &file, Instant::now()), Duration::from_secs(1));
         assert!(volume.sure_for(dir, early).is_zero(), "others may have changed it before the lease was there");
 
         let start = Instant::now();

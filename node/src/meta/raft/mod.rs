@@ -25,7 +25,9 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
+use openraft::impls::ProgressResponder;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::vote::RaftLeaderId;
 use openraft::{ChangeMembers, Config, ReadPolicy, ServerState, SnapshotPolicy};
 use tokio::sync::{oneshot, watch};
 use weft_core::ids::{GroupId, NodeId, ReplicaId};
@@ -37,7 +39,7 @@ use log::LogStore;
 pub(crate) use network::{Network, kind};
 pub(crate) use pace::Pace;
 use states::{Image, States};
-use types::{Address, LogId, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use types::{Address, LeaderId, LogId, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 use super::log::GroupLog;
 use super::machine::Machine;
@@ -210,6 +212,30 @@ impl Consensus {
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(self.not_leader(&forward)),
             Err(error) => Err(Refusal::Unknown { why: error.to_string() }),
         }
+    }
+
+    /// The same, only while this replica leads in that term: what came of the entry, or why that is not known. Then it either never
+    /// got into the log, or the term is over.
+    pub(crate) fn propose_in(
+        &self,
+        term: u64,
+        entry: Bytes,
+    ) -> impl Future<Output = Result<Result<Outcome, Refusal>, Refusal>> + use<> {
+        let (raft, leader) = (self.raft.clone(), LeaderId::new(term, self.me));
+        async move {
+            let unknown = |why: String| Refusal::Unknown { why };
+            let (responder, written) = ProgressResponder::complete_only();
+            let sent = raft.write(Payload(entry)).with_leader(leader).responder(responder).await;
+            sent.map_err(|error| unknown(error.to_string()))?;
+            let written = written.await.map_err(|error| unknown(error.to_string()))?;
+            let reply = written.map_err(|error| unknown(error.to_string()))?.data;
+            reply.ok_or_else(|| unknown("the entry was applied without a reply".into()))
+        }
+    }
+
+    /// Which replica this is.
+    pub(crate) fn me(&self) -> ReplicaId {
+        self.me
     }
 
     /// Returns once everything that was answered before the call is applied here, and nobody else can have answered

@@ -11,6 +11,7 @@ use weft_core::ids::{ClientId, Ino, PrincipalId, Seq, SiteId, SpaceId, VolumeId}
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Attr, Extent, ExtentBody};
 use weft_core::namespace::lease;
+use weft_core::namespace::lease::NoticeId;
 use weft_core::namespace::lock::{Lock, LockKind, LockSet};
 use weft_core::namespace::op::{Commit, Op, SetAttr};
 use weft_core::namespace::outcome::Outcome;
@@ -18,7 +19,7 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 use weft_core::span::Span;
-use weft_proto::convert::{self, Envelope};
+use weft_proto::convert::{self, Envelope, Watching};
 use weft_proto::link::{self, Tcp};
 use weft_proto::pb::meta_client::MetaClient;
 use weft_proto::{pb, status};
@@ -160,8 +161,20 @@ impl TestClient {
     /// All that it is told of its leases, or of its locks.
     pub(super) async fn listen(&self, locks: bool) -> Result<pb::RecallsReply, Refusal> {
         let envelope = || Some(self.envelope(0));
-        let wire = || pb::RecallsRequest { envelope: envelope(), group: GROUP.0, held: Vec::new(), locks };
+        let wire = || pb::RecallsRequest { envelope: envelope(), group: GROUP.0, locks, ..Default::default() };
         self.until_known(|mut at| async move { at.recalls(wire()).await }).await
+    }
+
+    /// The notices that are open once they are others than it knows, or after a while, and what is wanted back.
+    pub(super) async fn watch(&self, dir: Ino, open: &[(NoticeId, bool)]) -> (Vec<NoticeId>, Vec<pb::InodeRef>) {
+        let watching = || Some(convert::watching(&Watching { volume: VOLUME, dirs: vec![dir], open: open.into() }));
+        let envelope = || Some(self.envelope(0));
+        let wire =
+            || pb::RecallsRequest { envelope: envelope(), group: GROUP.0, watching: watching(), ..Default::default() };
+        let reply =
+            self.until_known(|mut at| async move { at.recalls(wire()).await }).await.expect("the session lives");
+        let ids = reply.notices.into_iter().map(|notice| convert::parse_notice(notice).expect("a notice").0);
+        (ids.collect(), reply.recalled)
     }
 
     pub(super) async fn mkdir(&self, name: &str) -> Ino {

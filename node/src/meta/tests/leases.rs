@@ -5,16 +5,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weft_core::entry::Command;
-use weft_core::ids::Ino;
+use weft_core::codec;
+use weft_core::entry::{Command, Cred, Entry};
+use weft_core::ids::{ClientId, Ino};
 use weft_core::limits::MAX_CUT_NOW;
 use weft_core::machine;
 use weft_core::namespace::inode::{Extent, ExtentBody};
 use weft_core::namespace::lease::{self, Asker};
 use weft_core::namespace::op::{Commit, Op, SetAttr};
 use weft_core::namespace::outcome::Outcome;
+use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
+use weft_core::time::Timestamp;
 use weft_proto::pb;
 
 use super::clients::{SPACE, TestClient, VOLUME, attach, this};
@@ -138,6 +141,62 @@ async fn nobody_begins_to_read_where_somebody_waits_to_change() {
     assert_eq!((late, given_up), (shared(&[], 0), Ok(Outcome::Held { refused: Vec::new() })));
     assert!(matches!(made, Ok(Outcome::Created { .. })), "{made:?}");
     assert_eq!(other.apply(share(&[dir])).await, shared(&[dir], 0), "now it may");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_watches_keeps_the_lease_over_a_change_unless_it_does_not_heed_the_notice() {
+    let (cluster, group) = alone().await;
+    let (reader, writer) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
+    let dir = writer.mkdir("dir").await;
+    let names = || match group
+        .read_local(|view| machine::query(view, VOLUME, ClientId(0), &Cred::root(), &Query::Getattr { ino: dir }))
+    {
+        Ok(Ok(Answer::Attr(attr))) => attr.size,
+        other => panic!("{other:?}"),
+    };
+    // Whether the lease is kept over a new name.
+    let is_kept = async |name: &str, heeds: bool| {
+        assert_eq!(reader.apply(share(&[dir])).await, shared(&[dir], 0));
+        assert_eq!(reader.watch(dir, &[]).await, (Vec::new(), Vec::new()));
+        let (before, mut open) = (names(), Vec::new());
+        let watches = async {
+            loop {
+                let (notices, recalled) = reader.watch(dir, &open).await;
+                if !recalled.is_empty() {
+                    assert_eq!(names(), before);
+                    reader.apply(Op::Held { items: Vec::new(), give_up: vec![dir] }).await.expect("given up");
+                    return;
+                }
+                match (notices.is_empty(), open.is_empty()) {
+                    (false, true) => assert_eq!(names(), before, "it is not heeded yet"),
+                    (true, _) if names() > before => return,
+                    _ => {}
+                }
+                open = notices.into_iter().map(|id| (id, heeds)).collect();
+            }
+        };
+        let create = Op::Create { parent: dir, name: this(name), mode: 0o644, exclusive: true };
+        let (made, ()) = tokio::join!(writer.apply(create), watches);
+        assert!(matches!(made, Ok(Outcome::Created { fresh: true, .. })), "{made:?}");
+        leased(&group) == [dir]
+    };
+    assert!(!is_kept("unheeded", false).await);
+    // On a busy machine it may be heeded too late.
+    let mut tries = 0;
+    while !is_kept(&tries.to_string(), true).await {
+        tries += 1;
+        assert!(tries < 10);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_was_heeded_in_one_term_is_proposed_in_no_other() {
+    let (_cluster, group) = alone().await;
+    let term = eventually("the lead", || async { group.led_term() }).await;
+    let entry = codec::encode_entry(&Entry { time: Timestamp::default(), caller: None, command: Command::Mark(1) });
+    let refused = group.consensus().propose_in(term - 1, entry.clone()).await;
+    assert!(matches!(refused, Err(Refusal::Unknown { .. })), "{refused:?}");
+    assert_eq!(group.consensus().propose_in(term, entry).await, Ok(Ok(Outcome::Done)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,6 +9,7 @@ use crate::ids::{
 use crate::name::{Name, XattrName};
 use crate::namespace::compact::Piece;
 use crate::namespace::inode::{Extent, ExtentBody, Kind, SlotRef};
+use crate::namespace::lease::Notice;
 use crate::namespace::lock::{Lock, LockKind, LockSet};
 use crate::namespace::op::{AllocateMode, Commit, Held, Op, RenameMode, SetAttr, SetTime, XattrMode};
 use crate::namespace::step::Step;
@@ -98,12 +99,14 @@ code_enum!(Command {
     7 => RaiseFeatureLevel(level),
     8 => SetQuota { volume, max_bytes, max_inodes },
     9 => Revoke { volume, dir, client },
+    10 => Announced { volume, op, notice, told },
     50 => Mark(mark),
     70 => NameNoneBelow { client, space, counter },
     80 => OwnSession { client, space, owner },
     130 => CloneVolume { volume, from },
     131 => SetSoftLimits { volume, bytes, inodes },
 });
+code_struct!(Notice { dirs, files });
 code_struct!(AttachVolume { volume, space, mode, uid, gid });
 code_enum!(Step {
     1 => ReapOrphans { volume, inos },

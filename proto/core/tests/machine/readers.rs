@@ -7,7 +7,7 @@ use weft_core::limits::{MAX_CUT_NOW, MAX_LEASES_AT_ONCE, MAX_SHARED, MAX_SHARERS
 use weft_core::machine;
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::Kind;
-use weft_core::namespace::lease::{self, Asker, LeaseInfo, Seen};
+use weft_core::namespace::lease::{self, Announcement, Asker, Change, LeaseInfo, Notice, Seen};
 use weft_core::namespace::lock::LockSet;
 use weft_core::namespace::op::{Op, RenameMode, SetAttr};
 use weft_core::namespace::outcome::Outcome;
@@ -35,11 +35,26 @@ impl Reader {
 
     /// Asks for a change once.
     fn once(&mut self, group: &mut Group, op: &Op) -> Result<Outcome, Refusal> {
+        let entry = self.next(group, op);
+        group.apply(&entry).reply
+    }
+
+    /// The same, past the leases of those who were told.
+    fn announced(&mut self, group: &mut Group, op: &Op, plan: &Announcement) -> Result<Outcome, Refusal> {
+        let entry = Entry { command: plan.command(VOLUME, op), ..self.next(group, op) };
+        group.apply(&entry).reply
+    }
+
+    /// Whom to tell of a change, where everybody watches everything.
+    fn plan(&mut self, group: &Group, op: &Op) -> Option<Announcement> {
+        lease::announce(&group.records, GROUP, &self.next(group, op), |_| true).expect("a map")
+    }
+
+    fn next(&mut self, group: &Group, op: &Op) -> Entry {
         self.seq += 1;
         let (seq, acked_below) = (Seq(self.seq), Seq(self.seq.saturating_sub(8)));
         let caller = Caller { client: self.client, space: SPACE, seq, acked_below, cred: Cred::root() };
-        let entry = group.request(caller, op.clone());
-        group.apply(&entry).reply
+        group.request(caller, op.clone())
     }
 
     fn share(&mut self, group: &mut Group, dirs: &[Ino]) -> Vec<Ino> {
@@ -94,6 +109,13 @@ fn make(group: &mut Group, readers: &mut [Reader], who: usize, op: &Op) -> Resul
             other.give_up(group, dir);
         }
     }
+}
+
+/// Has those heed a notice who are to be told of it: who they are, and what they have put aside.
+fn heed(readers: &mut [Reader], plan: &Announcement) -> Vec<(usize, Change)> {
+    let is_told = |reader: &Reader| plan.leases.iter().any(|lease| lease.client == reader.client);
+    let told = readers.iter_mut().enumerate().filter(|(_, reader)| is_told(reader));
+    told.map(|(who, reader)| (who, reader.seen.heed(&plan.notice))).collect()
 }
 
 fn made(reply: Result<Outcome, Refusal>) -> Ino {
@@ -156,6 +178,58 @@ fn nobody_changes_what_others_keep() {
         assert_eq!(readers[who].once(&mut group, &changes[0]), refused);
     }
     assert!(readers[0].once(&mut group, &changes[0]).is_ok(), "the last one is in its own way no more");
+}
+
+#[test]
+fn who_is_told_of_a_change_keeps_the_lease_and_all_that_is_not_changed() {
+    let (mut group, mut readers, [dir, file, _]) = shared();
+    let other = made(readers[0].once(&mut group, &create(dir, "other")));
+    readers[1].share(&mut group, &[dir]);
+    readers[1].ask(&group, &Query::Readdir { dir, after: None, limit: 100, with_attrs: true }).0.expect("listed");
+    let unlink = Op::Unlink { parent: dir, name: name("file") };
+    let plan = readers[0].plan(&group, &unlink).expect("it can be told");
+    assert_eq!(plan.notice, Notice { dirs: vec![dir], files: vec![file] });
+    let aside = heed(&mut readers, &plan);
+    let look = |of| Query::Lookup { parent: dir, name: name(of) };
+    for _ in 0..2 {
+        assert!(!readers[1].ask(&group, &look("file")).1, "nor is it learnt again");
+    }
+    assert!(readers[0].announced(&mut group, &unlink, &plan).is_ok());
+    aside.into_iter().for_each(|(who, change)| readers[who].seen.made(change));
+    assert_eq!(lease::has(&group.records, VOLUME, dir, READERS[1]), Ok(true));
+    for (query, is_kept) in [(look("file"), false), (look("other"), true), (Query::Getattr { ino: other }, true)] {
+        assert_eq!(readers[1].ask(&group, &query), (group.query(query.clone()), is_kept), "{query:?}");
+    }
+}
+
+#[test]
+fn a_notice_lets_no_other_change_pass_and_passes_no_other_lease() {
+    let (mut group, mut readers, [dir, _, below]) = shared();
+    readers[1].share(&mut group, &[dir]);
+    let (unlink, refused) =
+        (Op::Unlink { parent: dir, name: name("file") }, Err(Refusal::Leased { volume: VOLUME, dir }));
+    let plan = readers[0].plan(&group, &unlink).expect("it can be told");
+    let entry = readers[0].next(&group, &unlink);
+    assert_eq!(lease::announce(&group.records, GROUP, &entry, |_| false), Ok(None), "nobody watches");
+
+    readers[2].share(&mut group, &[dir]);
+    assert_eq!(readers[0].announced(&mut group, &unlink, &plan), refused, "one has come who was not told");
+    readers[2].give_up(&mut group, dir);
+    for op in [&unlink, &create(dir, "file")] {
+        readers[1].once(&mut group, op).expect("it is in nobody's way");
+    }
+    assert_eq!(readers[0].announced(&mut group, &unlink, &plan), refused, "the name stands for another file");
+
+    let rename = |of, mode| Op::Rename { parent: dir, name: name(of), new_parent: dir, new_name: name("new"), mode };
+    let chmod = Op::Setattr { ino: dir, set: SetAttr { mode: Some(0), ..SetAttr::default() } };
+    for op in [rename("below", RenameMode::Replace), rename("file", RenameMode::Whiteout), chmod] {
+        assert_eq!(readers[0].plan(&group, &op), None, "{op:?}");
+        assert_eq!(readers[0].announced(&mut group, &op, &plan), refused, "{op:?}");
+    }
+    readers[1].once(&mut group, &Op::Lease { dir: below, numbers: 1 }).expect("leased");
+    assert_eq!(readers[0].plan(&group, &create(below, "new")), None, "who writes there has more to do than to forget");
+    let reply = readers[0].announced(&mut group, &create(below, "new"), &plan);
+    assert_eq!(reply, Err(Refusal::Leased { volume: VOLUME, dir: below }));
 }
 
 #[test]
@@ -429,7 +503,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     /// The same changes, made by several clients who share leases, and in a group where nobody has any: whatever one of them
-    /// is asked, from memory or not, the answer is the same. Some answers of the group arrive late.
+    /// is asked, from memory or not, the answer is the same. Some changes are made past leases, after a notice. Some answers
+    /// of the group arrive late.
     #[test]
     fn with_leases_or_without_every_answer_is_the_same(
         rolls in prop::collection::vec((roll(), 0usize..3, 0usize..3, any::<u8>()), 1..80),
@@ -447,7 +522,16 @@ proptest! {
             let asked = op(roll, &dirs, &files, at as u64);
             let expected = others[*who].once(&mut plain, &asked);
             let begun = readers[*who].seen.begin(&asked);
-            let reply = make(&mut group, &mut readers, *who, &asked);
+            let reply = match readers[*who].plan(&group, &asked).filter(|_| dice & 32 == 0) {
+                Some(plan) => {
+                    for (told, change) in heed(&mut readers, &plan) {
+                        questions(&dirs, &files, *dice).iter().for_each(|query| drop(readers[told].ask(&group, query)));
+                        late.push(Box::new(move |readers| readers[told].seen.made(change)));
+                    }
+                    readers[*who].announced(&mut group, &asked, &plan)
+                }
+                None => make(&mut group, &mut readers, *who, &asked),
+            };
             prop_assert_eq!(&reply, &expected, "{:?}", asked);
             let (who, made, outcome) = (*who, asked.clone(), reply.clone().ok());
             late.push(Box::new(move |readers| readers[who].seen.end(begun, &made, outcome.as_ref())));

@@ -11,6 +11,7 @@ mod envelope;
 mod extent;
 mod ids;
 mod lock;
+mod notice;
 mod query;
 mod snapshot;
 #[cfg(test)]
@@ -22,6 +23,7 @@ pub use attr::{attr, parse_attr, parse_time, time};
 pub use envelope::{Envelope, parse_envelope};
 pub use extent::{extent, parse_extent};
 pub use ids::{chunk_ref, inode_ref, parse_chunk_ref, parse_inode_ref, parse_replica, parse_volume_name, replica};
+pub use notice::{Watching, notice, parse_notice, parse_watching, watching};
 pub use query::{ParsedQuery, parse_query, parse_query_reply, query_reply, query_request};
 
 use weft_core::refusal::Refusal;

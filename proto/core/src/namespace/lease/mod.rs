@@ -11,16 +11,20 @@
 //!   What a holder knows and changes on its own is [`Local`]; it runs the very operations that the group runs later, with
 //!   inode numbers reserved with the lease, so that both come to the same.
 //! - A *read lease* is shared by several, who may keep what they were answered about the directory, the names in it and its
-//!   files ([`Seen`]). Only changes are refused, and only to who is not the last one to share it.
+//!   files ([`Seen`]). Only changes are refused, and only to who is not the last one to share it, unless the others were
+//!   given a [`Notice`].
 
 mod local;
 mod memory;
+mod notice;
 mod seen;
 mod table;
 
 use bytes::Bytes;
 
 pub use self::local::{Local, Tried, Way};
+pub(crate) use self::notice::Beside;
+pub use self::notice::{Announcement, Notice, NoticeId, announce, may_watch};
 pub use self::seen::{Asked, Change, Seen};
 pub(crate) use self::table::{enter, first_alone, first_of_all, holding, leave, writes};
 pub use self::table::{has, in_the_way, lease_list, leases_in, leases_on, times_lost, write_leases};

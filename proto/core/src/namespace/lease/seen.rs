@@ -4,7 +4,7 @@
 //! Others can't change what is kept without recalling the lease. The session's own changes go to the group past it: what one is
 //! about is put aside when it begins ([`Seen::begin`]), nothing is learnt of that from questions that were asked before it
 //! ended, and what it came to is learnt with its outcome where that tells all ([`Seen::end`]), like an answer to a question that
-//! was asked when it began.
+//! was asked when it began. So it is with changes of others of which the session is told before ([`Seen::heed`]).
 //!
 //! A file is known by its only name, in the directory that it is leased with. One with several names, or whose name is not where
 //! it last got one, is left to the group.
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::memory::Memory;
-use super::{from_attr, some_head};
+use super::{Notice, from_attr, some_head};
 use crate::codec::{self, Head};
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
@@ -88,7 +88,7 @@ enum Subject {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Asked(u64);
 
-/// A change on its way to the group. [`Seen::end`], [`Seen::removed`] or [`Seen::leave`] ends it.
+/// A change on its way to the group. [`Seen::end`], [`Seen::removed`], [`Seen::made`] or [`Seen::leave`] ends it.
 #[derive(Debug)]
 pub struct Change {
     about: BTreeSet<Subject>,
@@ -325,18 +325,50 @@ impl Seen {
         let about = self.about(op);
         // Which of several that are on their way at a time comes last only the group knows.
         let others: BTreeSet<Subject> = self.changing.keys().copied().collect();
-        self.clock += 1;
-        self.changed = self.clock;
-        let changed = self.changed;
         let mut aside = None;
         if let Some(dir) = dir_of_one_name(op)
             && let Some(inode) = self.inode(dir)
             && let Some(known) = self.dirs.get(&dir)
         {
-            aside = Some(Aside { dir, inode, listed: known.listed.clone(), changed });
+            aside = Some(Aside { dir, inode, listed: known.listed.clone(), changed: 0 });
         }
+        let changed = self.put_aside(&about);
+        let aside = aside.map(|aside| Aside { changed, ..aside });
+        for (dir, name) in names_lost(op) {
+            self.memory.put(keys::dirent(self.volume, dir, name), None);
+        }
+        let asked = tells_attributes(op).then(|| {
+            self.clock += 1;
+            self.asked.insert(self.clock, others);
+            Asked(self.clock)
+        });
+        Change { about, aside, asked }
+    }
+
+    /// Somebody else is about to make a change: what that is about is not known until it is [`Seen::made`].
+    pub fn heed(&mut self, notice: &Notice) -> Change {
+        let dirs = notice.dirs.iter().flat_map(|dir| [Subject::Names(*dir), Subject::Inode(*dir)]);
+        let about = dirs.chain(notice.files.iter().map(|file| Subject::Inode(*file))).collect();
+        self.put_aside(&about);
+        for file in notice.unnamed() {
+            self.forget_file(*file);
+            notice.dirs.iter().for_each(|dir| self.forget_names(*dir, *file));
+        }
+        Change { about, aside: None, asked: None }
+    }
+
+    /// Such a change was made, or never will be.
+    pub fn made(&mut self, change: Change) {
+        self.over(&change.about);
+    }
+
+    /// A change begins. Returns the time by which it is known.
+    fn put_aside(&mut self, about: &BTreeSet<Subject>) -> u64 {
+        self.clock += 1;
+        self.changed = self.clock;
+        let changed = self.changed;
         let of_names = about.iter().any(|subject| matches!(subject, Subject::Names(_)));
-        for subject in &about {
+        for subject in about {
             *self.changing.entry(*subject).or_default() += 1;
             let (Subject::Inode(ino) | Subject::Names(ino)) = *subject;
             if let Some(dir) = self.dirs.get_mut(&ino) {
@@ -356,16 +388,8 @@ impl Seen {
                 self.forget_map(ino);
             }
         }
-        for (dir, name) in names_lost(op) {
-            self.memory.put(keys::dirent(self.volume, dir, name), None);
-        }
-        self.spoil(&about);
-        let asked = tells_attributes(op).then(|| {
-            self.clock += 1;
-            self.asked.insert(self.clock, others);
-            Asked(self.clock)
-        });
-        Change { about, aside, asked }
+        self.spoil(about);
+        changed
     }
 
     /// Nobody knows whether the change was made, or will be: nothing is ever learnt again of what it is about.
@@ -626,6 +650,20 @@ impl Seen {
         }
         self.memory.remove_all(keys::file_extents(self.volume, ino));
         self.memory.put(keys::inode(self.volume, ino), None);
+    }
+
+    /// Forgets the names that a file has in a directory.
+    fn forget_names(&mut self, dir: Ino, file: Ino) {
+        let (from, to) = keys::dirents(self.volume, dir, None);
+        let is_other = |key: &Bytes, record: &Bytes| match records::born(key, record) {
+            Ok(Dirent::Inode { ino, .. }) => ino != file,
+            Ok(Dirent::Junction(_)) => true,
+            Err(_) => false,
+        };
+        let names = self.memory.records.range(from..to).filter(|(key, record)| !is_other(key, record));
+        for key in names.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.memory.put(key, None);
+        }
     }
 
     fn forget_map(&mut self, ino: Ino) {

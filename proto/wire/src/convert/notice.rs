@@ -1,0 +1,75 @@
+//! What holders of read leases are told of changes, and what they say to that.
+
+use weft_core::ids::{Ino, NodeId, VolumeId};
+use weft_core::limits::{MAX_NOTICES, MAX_WATCHED};
+use weft_core::namespace::lease::{Notice, NoticeId};
+use weft_core::refusal::Refusal;
+
+use super::ids::parse_ino;
+use super::{garbled, need};
+use crate::pb;
+
+/// Where a session wants notices instead of recalls, and which it has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Watching {
+    /// In which volume.
+    pub volume: VolumeId,
+    /// The directories.
+    pub dirs: Vec<Ino>,
+    /// The notices that it does not know to be over, in order, each with whether it is heeded.
+    pub open: Vec<(NoticeId, bool)>,
+}
+
+/// Puts it on the wire.
+pub fn watching(Watching { volume, dirs, open }: &Watching) -> pb::Watching {
+    let open = open.iter().map(|(of, heeded)| pb::OpenNotice { id: Some(id(*of)), heeded: *heeded }).collect();
+    pb::Watching { volume: volume.0, dirs: numbers(dirs), open }
+}
+
+/// Takes it.
+///
+/// # Errors
+/// A list is too long, a notice has no id, an inode number has more than 40 bits.
+pub fn parse_watching(wire: pb::Watching) -> Result<Watching, Refusal> {
+    let lists = [("watched directories", wire.dirs.len(), MAX_WATCHED), ("notices", wire.open.len(), MAX_NOTICES)];
+    if let Some((what, size, limit)) = lists.into_iter().find(|(_, size, limit)| size > limit) {
+        return Err(Refusal::TooLarge { what: format!("the list of {what}"), size: size as u64, limit: limit as u64 });
+    }
+    let open = wire.open.into_iter().map(|open| Ok((parse_id(open.id)?, open.heeded)));
+    let open = open.collect::<Result<_, Refusal>>()?;
+    Ok(Watching { volume: VolumeId(wire.volume), dirs: parse_numbers(wire.dirs)?, open })
+}
+
+/// Puts a notice on the wire.
+pub fn notice((of, notice): &(NoticeId, Notice)) -> pb::Notice {
+    pb::Notice { id: Some(id(*of)), dirs: numbers(&notice.dirs), files: numbers(&notice.files) }
+}
+
+/// Takes one from an answer.
+///
+/// # Errors
+/// `Unknown`: it can't be understood.
+pub fn parse_notice(wire: pb::Notice) -> Result<(NoticeId, Notice), Refusal> {
+    let parse = || {
+        let (dirs, files) = (parse_numbers(wire.dirs)?, parse_numbers(wire.files)?);
+        Ok((parse_id(wire.id)?, Notice { dirs, files }))
+    };
+    parse().map_err(garbled)
+}
+
+fn id(NoticeId { term, leader, number }: NoticeId) -> pb::NoticeId {
+    pb::NoticeId { term, leader: leader.0, number }
+}
+
+fn parse_id(wire: Option<pb::NoticeId>) -> Result<NoticeId, Refusal> {
+    let pb::NoticeId { term, leader, number } = need(wire, "the id of a notice")?;
+    Ok(NoticeId { term, leader: NodeId(leader), number })
+}
+
+fn numbers(inos: &[Ino]) -> Vec<u64> {
+    inos.iter().map(|ino| ino.0).collect()
+}
+
+fn parse_numbers(wire: Vec<u64>) -> Result<Vec<Ino>, Refusal> {
+    wire.into_iter().map(parse_ino).collect()
+}
