@@ -64,6 +64,8 @@ struct Node<V> {
     renamed: u64,
     /// The content version of the attributes that the kernel was last told.
     told: Option<u64>,
+    /// Of a directory: how many names it had then.
+    names: u64,
     /// The content version of the pages that the kernel may hold; `None`: it holds none.
     cached: Option<u64>,
     /// The kernel was given bytes since [`InodeTable::take_read`] was last asked.
@@ -80,6 +82,7 @@ impl<V: Clone> InodeTable<V> {
             changed: 0,
             renamed: 0,
             told: None,
+            names: 0,
             cached: None,
             read: false,
         };
@@ -110,6 +113,7 @@ impl<V: Clone> InodeTable<V> {
             changed: 0,
             renamed: 0,
             told: None,
+            names: 0,
             cached: None,
             read: false,
         });
@@ -207,6 +211,18 @@ impl<V: Clone> InodeTable<V> {
         if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
             found.told = Some(version);
         }
+    }
+
+    /// The kernel is being told that a directory has so many names.
+    pub(crate) fn has_names(&self, node: NodeId, names: u64) {
+        if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
+            found.names = names;
+        }
+    }
+
+    /// How many it was last told of.
+    pub(crate) fn names(&self, node: NodeId) -> u64 {
+        self.inner.lock().nodes.get(&node.0).map_or(0, |found| found.names)
     }
 
     /// From now on the kernel may hold pages of this version, and of no other.

@@ -84,6 +84,8 @@ impl State {
         let mut state = dir.state.lock().await;
         let state = &mut *state;
         state.seek(offset);
+        let plus =
+            plus && !(offset == START && self.bare.will_do(dir.node, self.inodes.names(dir.node), Instant::now()));
         if state.at == START {
             let item = dot(b".", BEHIND_SELF, self.shown_ino(dir.node));
             if !listing.add(&item) {

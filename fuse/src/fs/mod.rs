@@ -5,6 +5,7 @@
 //! up, handles it has open, what it may still believe ([`told`]).
 
 mod attrs;
+mod bare;
 mod capacity;
 mod dirs;
 mod files;
@@ -28,9 +29,10 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use weft_client::{Cred, Forget, Name, Volume};
+use weft_client::{Cred, Forget, Kind, Name, Volume};
 use weft_core::namespace::inode::Attr;
 
+use self::bare::Bare;
 use self::capacity::Capacity;
 use self::snapshots::SnapshotViews;
 use self::stale::StaleOpens;
@@ -64,6 +66,7 @@ struct State {
     snapshots: SnapshotViews,
     stale: StaleOpens,
     told: Told,
+    bare: Bare,
     /// For as long as it is told what to forget.
     kernel: OnceLock<Weak<dyn Invalidate>>,
     ttl: Duration,
@@ -85,6 +88,7 @@ impl FileSystem {
                 snapshots: SnapshotViews::default(),
                 stale: StaleOpens::default(),
                 told: Told::default(),
+                bare: Bare::default(),
                 kernel: OnceLock::new(),
                 ttl,
                 tasks: Tasks::new(runtime, threads),
@@ -355,6 +359,9 @@ impl State {
             self.inodes.cached(node, attr.version);
         }
         self.inodes.told(node, attr.version);
+        if attr.kind == Kind::Directory {
+            self.inodes.has_names(node, attr.size);
+        }
     }
 }
 

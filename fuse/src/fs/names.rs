@@ -20,6 +20,9 @@ impl State {
             let (asked, at) = (self.inodes.now(), Instant::now());
             match place.volume.lookup(cred, place.ino, parsed.clone()).await? {
                 Found::Inode(attr) => {
+                    if attr.kind != Kind::Directory {
+                        self.bare.file_looked_up(parent, at);
+                    }
                     let node = self.sibling(&place, attr.ino);
                     let unchanged = self.inodes.unchanged_since(node, asked);
                     if unchanged || left == 0 {
