@@ -6,7 +6,7 @@ use common::{first_seed, weft_sim};
 
 /// What a hundred seeds must have done, or they prove nothing. Left out is what only happens when many things come
 /// together.
-const FIRED: [&str; 40] = [
+const FIRED: [&str; 37] = [
     "crashes",
     "start_crashes",
     "kills",
@@ -44,9 +44,6 @@ const FIRED: [&str; 40] = [
     "secured",
     "turns",
     "snapshots",
-    "site_cuts",
-    "published",
-    "mirrored",
 ];
 
 /// A counter of the summary.
@@ -65,6 +62,17 @@ fn a_hundred_seeds_with_faults_are_lawful() {
     assert!(silent.is_empty(), "there were no {silent:?}: {said}");
     // A history that was given up before a verdict proves nothing. Hardly any is.
     assert!(count(&said, "undecided") < 10, "{said}");
+}
+
+/// Of the hundred so few have several sites that in some ranges no mirror is looked at.
+#[test]
+fn seeds_with_two_sites_are_lawful() {
+    let first = first_seed().to_string();
+    let (lawful, said) = weft_sim(&["run", "--seeds", "16", "--from", &first, "--seconds", "10", "--sites", "2"]);
+    assert!(lawful, "{said}");
+    for name in ["site_cuts", "published", "mirrored"] {
+        assert!(count(&said, name) > 0, "{name} is 0: {said}");
+    }
 }
 
 #[test]
