@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use weft_tests::tools::tool;
 use weft_tests::{Fabric, say};
@@ -82,8 +83,8 @@ fn pjdfstest_finds_no_fault() {
     mount.unmount();
 }
 
-/// In the mount's root each change waits for a majority. Below a folder of its own the mount goes on by itself, with what
-/// it holds back laid over what is stored.
+/// Odd seeds run in the mount's root, where each change waits for a majority. Even ones run below a folder of its own, where
+/// the mount goes on by itself, with what it holds back laid over what is stored.
 #[test]
 fn fsx_finds_no_fault() {
     fsx(Fabric::start(3), 1000);
@@ -97,15 +98,17 @@ fn fsx_in_memory_finds_no_fault() {
 }
 
 fn fsx(mut fabric: Fabric, ops: u64) {
+    /// Seeds that run side by side.
+    const AT_ONCE: usize = 4;
     let program = tool("fsx", "0.3.2");
-    let (seeds, ops) = (number("WEFT_FSX_SEEDS", 1), number("WEFT_FSX_OPS", ops).to_string());
+    let (seeds, ops) = (number("WEFT_FSX_SEEDS", 2), number("WEFT_FSX_OPS", ops).to_string());
     let mut mount = fabric.mount();
     let config = fabric.folder().join("fsx.toml");
     fs::write(&config, FSX).expect("write the configuration");
     let own = mount.path.join("own");
     fs::create_dir(&own).expect("a folder");
-    for (seed, folder) in (1..=seeds).flat_map(|seed| [(seed, &mount.path), (seed, &own)]) {
-        let file = folder.join(format!("fsx{seed}"));
+    let run = |seed: u64| {
+        let file = if seed % 2 == 1 { &mount.path } else { &own }.join(format!("fsx{seed}"));
         let output = Command::new(&program)
             .args(["-f", text(&config), "-S", &seed.to_string(), "-N", &ops, "-P", text(fabric.folder())])
             .arg(&file)
@@ -117,6 +120,13 @@ fn fsx(mut fabric: Fabric, ops: u64) {
         assert!(output.status.success(), "{}, {ops} operations:\n{said}\n{errors}\n{log}", file.display());
         say(&format!("fsx: seed {seed}, {ops} operations on {} without a fault", file.display()));
         fs::remove_file(&file).expect("remove the file");
-    }
+    };
+    let next = AtomicU64::new(1);
+    let left = || std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed <= seeds);
+    std::thread::scope(|threads| {
+        for _ in 0..AT_ONCE {
+            threads.spawn(|| left().for_each(run));
+        }
+    });
     mount.unmount();
 }
