@@ -102,6 +102,8 @@ pub enum OpenMode {
     Read,
     /// It must exist; reads and writes.
     Write,
+    /// The same for a log: each write lies behind all before it, and may turn the bytes up to the next 4 KiB into zeroes.
+    Append,
     /// Made if missing, with this many zero bytes really written (not only allocated), and durable as such, so that
     /// later durable writes within it change no file-system metadata. Reads and writes.
     Create {
@@ -120,7 +122,7 @@ impl OpenMode {
     /// The length at least of a file that is made if it is missing.
     pub fn makes(self) -> Option<u64> {
         match self {
-            OpenMode::Read | OpenMode::Write => None,
+            OpenMode::Read | OpenMode::Write | OpenMode::Append => None,
             OpenMode::Create { len } | OpenMode::Reserve { len } => Some(len),
         }
     }

@@ -12,6 +12,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::direct::Direct;
 use super::ring::{self, Ring};
 use super::writer::{Job, Writer};
 use super::{sys, within};
@@ -23,7 +24,7 @@ const UNFINISHED: &str = ".weft-tmp";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Zeroes written between two flushes while a file is made, so that other files' flushes don't wait long behind it.
 const FILL: u64 = 4 << 20;
-/// Zeroes written by one call. Linux keeps what one call wrote in folios as large as it can, and looks at every block of a
+/// Zeroes written into the page cache by one call. Linux keeps what one call wrote in folios as large as it can, and looks at every block of a
 /// folio at each small write into it: in files filled by calls of megabytes a durable write costs half as much again.
 const ZEROES: usize = 64 << 10;
 
@@ -61,14 +62,14 @@ impl Disk for RealDisk {
         blocking(move || {
             let file = match mode {
                 OpenMode::Read => OpenOptions::new().read(true).open(&path),
-                OpenMode::Write => OpenOptions::new().read(true).write(true).open(&path),
+                OpenMode::Write | OpenMode::Append => OpenOptions::new().read(true).write(true).open(&path),
                 OpenMode::Create { len } => create(&path, len, fill_zeroes),
                 OpenMode::Reserve { len } => create(&path, len, reserve),
             };
             let file = Arc::new(file.map_err(|error| named(&path, error))?);
             let len = Arc::new(AtomicU64::new(file.metadata()?.len()));
             let name = path.display().to_string();
-            let writer = Writer::new(file.clone(), name, len.clone());
+            let writer = Writer::new(file.clone(), name, len.clone(), mode == OpenMode::Append);
             let readonly = mode == OpenMode::Read;
             Ok(Arc::new(RealFile { file, len, writer, ring, readonly, cached_reads: AtomicBool::new(true) })
                 as Arc<dyn DiskFile>)
@@ -232,9 +233,14 @@ fn reserve(file: &File, at: u64, end: u64) -> io::Result<()> {
 }
 
 fn fill_zeroes(file: &File, mut at: u64, end: u64) -> io::Result<()> {
-    let zeroes = [0; ZEROES];
+    let (zeroes, mut direct) = ([0; ZEROES], Direct::default());
     while at < end {
         let flushed = end.min(at + FILL);
+        let parts = std::iter::repeat_n(&zeroes[..], (flushed - at) as usize / ZEROES);
+        let len = (parts.len() * ZEROES) as u64;
+        if direct.suits(at, len) && direct.write(file, parts, at, false)? {
+            at += len;
+        }
         while at < flushed {
             let len = zeroes.len().min((flushed - at) as usize);
             file.write_all_at(&zeroes[..len], at)?;

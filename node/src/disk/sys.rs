@@ -10,7 +10,7 @@ use std::path::Path;
 use crate::parts::Space;
 
 /// Slices one vectored call may take (`IOV_MAX` on Linux).
-pub(super) const MAX_SLICES: usize = 1024;
+const MAX_SLICES: usize = 1024;
 
 fn offset_of(offset: u64) -> io::Result<libc::off_t> {
     libc::off_t::try_from(offset).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))
@@ -41,8 +41,24 @@ pub(super) fn will_read(file: &File, offset: u64, len: u64) {
     }
 }
 
-/// Writes once, at most [`MAX_SLICES`] slices; with `durable`, what was written is on media when it returns.
-pub(super) fn write_once(file: &File, slices: &[IoSlice<'_>], offset: u64, durable: bool) -> io::Result<usize> {
+/// Writes slices that are not empty one behind the other; with `durable`, they are on media when it returns.
+pub(super) fn write_all(file: &File, mut slices: &mut [IoSlice<'_>], mut at: u64, durable: bool) -> io::Result<()> {
+    while !slices.is_empty() {
+        match write_once(file, slices, at, durable) {
+            Ok(0) => return Err(io::Error::from(io::ErrorKind::WriteZero)),
+            Ok(written) => {
+                at += written as u64;
+                IoSlice::advance_slices(&mut slices, written);
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Writes at most [`MAX_SLICES`] of them.
+fn write_once(file: &File, slices: &[IoSlice<'_>], offset: u64, durable: bool) -> io::Result<usize> {
     let count = slices.len().min(MAX_SLICES) as libc::c_int;
     let flags = if durable { libc::RWF_DSYNC } else { 0 };
     // SAFETY: `IoSlice` has the layout of `iovec`, and the slices borrow valid bytes for the whole call.

@@ -118,7 +118,7 @@ async fn unfinished_files_are_not_listed_and_are_overwritten() {
 async fn a_full_device_is_an_error_and_no_panic() {
     // Writing to /dev/full fails with ENOSPC; the file stays usable, since nothing unflushed was lost.
     let file = Arc::new(std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap());
-    let writer = super::writer::Writer::new(file, "/dev/full".into(), Arc::default());
+    let writer = super::writer::Writer::new(file, "/dev/full".into(), Arc::default(), false);
     for _ in 0..2 {
         let (sent, wait) = tokio::sync::oneshot::channel();
         let done = Box::new(move |result| sent.send(result).unwrap());
@@ -137,7 +137,7 @@ async fn after_a_failed_flush_the_file_keeps_failing() {
     // A pipe can be written but not flushed: fdatasync answers EINVAL.
     let (_reader, pipe) = io::pipe().unwrap();
     let file = Arc::new(std::fs::File::from(std::os::fd::OwnedFd::from(pipe)));
-    let writer = super::writer::Writer::new(file, "pipe".into(), Arc::default());
+    let writer = super::writer::Writer::new(file, "pipe".into(), Arc::default(), false);
     let mut answers = Vec::new();
     for _ in 0..2 {
         let (sent, wait) = tokio::sync::oneshot::channel();
@@ -146,6 +146,32 @@ async fn after_a_failed_flush_the_file_keeps_failing() {
     }
     assert!(answers[0].starts_with("pipe: flush:"), "{answers:?}");
     assert_eq!(answers[0], answers[1]);
+}
+
+#[tokio::test]
+async fn a_log_has_what_was_appended_to_it_wherever_that_begins_and_ends() {
+    const LEN: usize = (3 << 20) + 100;
+    let (_folder, disk) = real();
+    let path = Path::new("log");
+    let former = disk.open(path, OpenMode::Create { len: LEN as u64 }).await.unwrap();
+    assert!(former.read(0, LEN).await.unwrap() == vec![0; LEN]);
+    write_durable(&*former, 0, vec![Bytes::from(vec![0xff; LEN])]).await.unwrap();
+    let bytes: Bytes = (0..LEN).map(|at| (at % 251) as u8 + 1).collect();
+    let mut at = 0;
+    // A file that is opened anew knows nothing of its last block, like a thread that had ended.
+    for ends in [[1, 2, 4095, 4096], [4097, 12_288, 12_288, 20_000], [20_001, (2 << 20) + 7, LEN - 50, LEN]] {
+        let log = disk.open(path, OpenMode::Append).await.unwrap();
+        for end in ends {
+            let middle = usize::midpoint(at, end);
+            write_durable(&*log, at as u64, vec![bytes.slice(at..middle), bytes.slice(middle..end)]).await.unwrap();
+            at = end;
+            // Into the page cache, where the next write must not leave it as it is.
+            let all = log.read(0, LEN).await.unwrap();
+            assert!(all[..end] == bytes[..end], "up to {end}");
+            assert!(all[end.next_multiple_of(4096).min(LEN)..].iter().all(|byte| *byte == 0xff), "behind {end}");
+        }
+    }
+    assert_eq!(disk.open(path, OpenMode::Read).await.unwrap().len(), LEN as u64);
 }
 
 #[tokio::test]

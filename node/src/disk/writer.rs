@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
-use super::direct::Direct;
+use super::direct::{Direct, SHORTEST};
 use super::sys;
 use crate::parts::WriteDone;
 
@@ -40,11 +40,15 @@ impl Job {
         }
     }
 
-    fn bytes(&self) -> u64 {
+    fn parts(&self) -> &[Bytes] {
         match self {
-            Job::Write { parts, .. } => parts.iter().map(|part| part.len() as u64).sum(),
-            Job::Sync { .. } | Job::Punch { .. } => 0,
+            Job::Write { parts, .. } => parts,
+            Job::Sync { .. } | Job::Punch { .. } => &[],
         }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.parts().iter().map(|part| part.len() as u64).sum()
     }
 
     fn wants_flush(&self) -> bool {
@@ -56,6 +60,7 @@ pub(super) struct Writer {
     file: Arc<File>,
     name: String,
     len: Arc<AtomicU64>,
+    is_log: bool,
     queue: Mutex<Queue>,
     wake: Condvar,
 }
@@ -88,9 +93,9 @@ impl Failed {
 }
 
 impl Writer {
-    /// For an open file. `len` is raised to the end of each finished write.
-    pub(super) fn new(file: Arc<File>, name: String, len: Arc<AtomicU64>) -> Arc<Writer> {
-        Arc::new(Writer { file, name, len, queue: Mutex::default(), wake: Condvar::new() })
+    /// For an open file. `len` is raised to the end of each finished write. `is_log`: it was opened to append.
+    pub(super) fn new(file: Arc<File>, name: String, len: Arc<AtomicU64>, is_log: bool) -> Arc<Writer> {
+        Arc::new(Writer { file, name, len, is_log, queue: Mutex::default(), wake: Condvar::new() })
     }
 
     /// Queues a job and wakes or starts the thread.
@@ -122,7 +127,7 @@ impl Writer {
     }
 
     fn run(&self) {
-        let mut direct = Direct::Untried;
+        let mut direct = if self.is_log { Direct::of_log(self.len.load(Ordering::Acquire)) } else { Direct::default() };
         let mut queue = self.queue.lock();
         loop {
             while queue.jobs.is_empty() {
@@ -167,13 +172,10 @@ impl Writer {
         }
         let flush = jobs.iter().any(Job::wants_flush);
         let runs = runs_of(jobs);
-        let past_cache = |jobs: &[Job], direct: &Direct| match jobs {
-            [Job::Write { offset, .. }, ..] => direct.suits(*offset, jobs.iter().map(Job::bytes).sum()),
-            _ => false,
-        };
         let one_write = runs.len() == 1 && jobs.iter().all(|job| matches!(job, Job::Write { .. }));
-        if flush && !*dirty && one_write && !past_cache(jobs, direct) {
-            match self.write_run(jobs, true) {
+        // A long run may take several calls, and each would flush.
+        if flush && !*dirty && one_write && jobs.iter().map(Job::bytes).sum::<u64>() < SHORTEST {
+            match self.write_run(jobs, direct, true) {
                 Ok(()) => return jobs.iter().map(|_| Ok(())).collect(),
                 // A full disk is not a broken one, and not every file system knows the flag. What of the run reached
                 // the page cache is written again below, so a flush that succeeds then covers all of it.
@@ -191,8 +193,7 @@ impl Writer {
             let result = match jobs {
                 [Job::Sync { .. }] => Ok(()),
                 [Job::Punch { offset, len, .. }] => self.punch(*offset, *len),
-                jobs if past_cache(jobs, direct) => self.write_direct(jobs, direct),
-                _ => self.write_run(jobs, false),
+                _ => self.write_run(jobs, direct, false),
             };
             *dirty |= !matches!(jobs, [Job::Sync { .. }]);
             results.extend(jobs.iter().map(|_| match &result {
@@ -218,49 +219,15 @@ impl Writer {
         results
     }
 
-    /// Writes jobs that lie one behind the other.
-    fn write_run(&self, jobs: &[Job], durable: bool) -> io::Result<()> {
-        let (mut slices, mut at, mut total) = (Vec::new(), 0, 0u64);
-        for (n, job) in jobs.iter().enumerate() {
-            if let Job::Write { offset, parts, .. } = job {
-                if n == 0 {
-                    at = *offset;
-                }
-                for part in parts.iter().filter(|part| !part.is_empty()) {
-                    total += part.len() as u64;
-                    slices.push(IoSlice::new(part));
-                }
-            }
+    /// Writes jobs that lie one behind the other, past the page cache where that suits.
+    fn write_run(&self, jobs: &[Job], direct: &mut Direct, durable: bool) -> io::Result<()> {
+        let [Job::Write { offset, .. }, ..] = *jobs else { return Ok(()) };
+        let len = jobs.iter().map(Job::bytes).sum();
+        let parts = || jobs.iter().flat_map(Job::parts).filter(|part| !part.is_empty()).map(|part| &part[..]);
+        if !(direct.suits(offset, len) && direct.write(&self.file, parts(), offset, durable)?) {
+            sys::write_all(&self.file, &mut parts().map(IoSlice::new).collect::<Vec<_>>(), offset, durable)?;
         }
-        let end = at + total;
-        let mut rest = &mut slices[..];
-        while !rest.is_empty() {
-            match sys::write_once(&self.file, rest, at, durable) {
-                Ok(0) => return Err(io::Error::from(io::ErrorKind::WriteZero)),
-                Ok(written) => {
-                    at += written as u64;
-                    IoSlice::advance_slices(&mut rest, written);
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        self.len.fetch_max(end, Ordering::AcqRel);
-        Ok(())
-    }
-
-    /// Writes jobs that lie one behind the other past the page cache, or where that can't be done, into it.
-    fn write_direct(&self, jobs: &[Job], direct: &mut Direct) -> io::Result<()> {
-        let [Job::Write { offset, .. }, ..] = jobs else { return self.write_run(jobs, false) };
-        let parts = jobs.iter().flat_map(|job| match job {
-            Job::Write { parts, .. } => &parts[..],
-            Job::Sync { .. } | Job::Punch { .. } => &[],
-        });
-        if !direct.write(&self.file, parts.map(|part| &part[..]), *offset)? {
-            return self.write_run(jobs, false);
-        }
-        let end = offset + jobs.iter().map(Job::bytes).sum::<u64>();
-        self.len.fetch_max(end, Ordering::AcqRel);
+        self.len.fetch_max(offset + len, Ordering::AcqRel);
         Ok(())
     }
 

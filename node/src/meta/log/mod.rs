@@ -286,16 +286,6 @@ impl SegmentLog {
     }
 }
 
-/// Bytes of a segment that are fetched at a time before short records come there.
-const AHEAD: u64 = 256 << 10;
-
-/// What to fetch when a frame is written. The system reads a page that it does not have before a part of it is written, and the
-/// writer would wait for that; long frames are mostly whole pages.
-fn ahead_of(offset: u64, len: u64) -> Option<u64> {
-    let stretch = (offset + len) / AHEAD;
-    (len < AHEAD / 8 && offset / AHEAD != stretch).then_some((stretch + 1) * AHEAD)
-}
-
 /// Puts what recovery found of a group into the ledger.
 fn restore(ledger: &mut Ledger, group: u32, found: recover::FoundGroup) {
     let mut kept = |index, payload: Bytes, at| {
@@ -405,9 +395,6 @@ impl Shared {
             let shared = self.clone();
             let done = Box::new(move |result| shared.landed(frame.flight, result));
             let (file, offset) = (&frame.segment.file, u64::from(frame.at.offset()));
-            if let Some(next) = ahead_of(offset, frame.bytes.len() as u64) {
-                file.will_read(next, AHEAD);
-            }
             match broken::is(Variant::LogUnflushed) {
                 false => file.write_durable(offset, vec![frame.bytes], done),
                 true => file.write(offset, vec![frame.bytes], done),

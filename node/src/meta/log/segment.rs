@@ -71,7 +71,7 @@ pub(super) async fn prepare(
     drop(file);
     let path = Name::Segment(header.segment).path(folder);
     disk.rename(&from, &path).await?;
-    let file = disk.open(&path, OpenMode::Write).await?;
+    let file = disk.open(&path, OpenMode::Append).await?;
     Ok(Segment { number: header.segment, salt: header.salt, file })
 }
 
