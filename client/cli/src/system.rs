@@ -15,6 +15,8 @@ pub(crate) fn tune_buffers(small: bool) {
         const FROM_HEAP_AT_LEAST: i32 = 32 << 20;
         /// Free memory at the heap's end that is kept.
         const KEPT: i32 = 256 << 20;
+        /// Addresses that a heap takes in advance. Otherwise that of other threads grows by a system call for each page.
+        const STEP: i32 = 64 << 20;
         const ARENAS: i32 = 2;
         // SAFETY: mallopt only sets numbers inside the allocator; no other thread runs yet.
         unsafe {
@@ -22,6 +24,9 @@ pub(crate) fn tune_buffers(small: bool) {
                 libc::mallopt(libc::M_MMAP_THRESHOLD, FROM_HEAP_AT_LEAST);
             }
             libc::mallopt(libc::M_TRIM_THRESHOLD, if small { LITTLE } else { KEPT });
+            if !small {
+                libc::mallopt(libc::M_TOP_PAD, STEP);
+            }
             libc::mallopt(libc::M_ARENA_MAX, ARENAS);
         }
     }
