@@ -75,8 +75,8 @@ pub(super) struct Reads {
     /// What is to be asked ahead, and on whose behalf: about where somebody is, then about where he comes next.
     ahead: VecDeque<(Cred, Ahead)>,
     seekers: usize,
-    /// Directories to which somebody comes who lists one after the other: they are to be listed ahead, or were.
-    next: BTreeSet<Ino>,
+    /// Directories to which somebody comes who lists one after the other: they are to be listed ahead, or were, and whether with attributes.
+    next: BTreeMap<Ino, bool>,
     /// Directories of which somebody has asked for much. Whoever wants something there waits for that answer.
     coming: BTreeSet<Ino>,
     /// Directories that are being listed ahead, or can't be.
@@ -89,6 +89,8 @@ pub(super) struct Reads {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum For {
     Names,
+    /// All of them, without attributes.
+    Listing,
     /// What `stat` shows of the directories in it.
     Directories,
     /// Names in the directories in it.
@@ -127,7 +129,7 @@ impl Reads {
             looked: BTreeSet::new(),
             ahead: VecDeque::new(),
             seekers: 0,
-            next: BTreeSet::new(),
+            next: BTreeMap::new(),
             coming: BTreeSet::new(),
             listing: BTreeSet::new(),
             files: BTreeMap::new(),
@@ -185,8 +187,10 @@ impl Reads {
         }
     }
 
-    fn list_next(&mut self, cred: &Cred, dir: Ino) {
-        if self.ahead.len() < MOST_AHEAD && !self.coming.contains(&dir) && self.next.insert(dir) {
+    fn list_next(&mut self, cred: &Cred, dir: Ino, with_attrs: bool) {
+        let is_more = self.next.get(&dir).is_none_or(|with| with_attrs && !with);
+        if self.ahead.len() < MOST_AHEAD && !self.coming.contains(&dir) && is_more {
+            self.next.insert(dir, with_attrs);
             self.ahead.push_back((cred.clone(), Ahead::Next(dir)));
         }
     }
@@ -222,10 +226,10 @@ impl Inner {
             && let Some(answer) = self.reads.seen.answer(cred, query)
         {
             self.stats.answered += 1;
-            if let Query::Readdir { dir, after: None, with_attrs: true, .. } = query
-                && self.reads.next.remove(dir)
+            if let Query::Readdir { dir, after: None, with_attrs, .. } = query
+                && self.reads.next.remove(dir).is_some()
             {
-                self.go_on(cred, *dir, now);
+                self.go_on(cred, *dir, *with_attrs, now);
             }
             return Step::Answer(answer.map(|answer| self.local.correct(answer)));
         }
@@ -242,12 +246,7 @@ impl Inner {
                     Vec::new()
                 }
             },
-            // Whoever wants all names with what they stand for comes back for that: it pays to wait for a lease.
-            Query::Readdir { dir, after: None, with_attrs: true, .. } => self.list(cred, *dir, now),
-            Query::Readdir { dir, after: None, .. } => {
-                self.look_for_names(cred, *dir, now);
-                Vec::new()
-            }
+            Query::Readdir { dir, after: None, with_attrs, .. } => self.list(cred, *dir, *with_attrs, now),
             Query::Getattr { ino }
             | Query::Access { ino, .. }
             | Query::GetXattr { ino, .. }
@@ -265,7 +264,7 @@ impl Inner {
     /// may be worth nothing after the next change: it is asked for once the looks since the last one have cost as much.
     fn look_for_names(&mut self, cred: &Cred, dir: Ino, now: Instant) {
         let seen = &self.reads.seen;
-        let unknown = if seen.has(dir) { !seen.is_listed(dir) } else { self.may_share(dir, now) };
+        let unknown = if seen.has(dir) { !seen.is_listed_with(dir, true) } else { self.may_share(dir, now) };
         let lists = match self.stirred.is_stirred(dir, now) {
             _ if !unknown => false,
             false => self.reads.again(dir, For::Names),
@@ -299,7 +298,7 @@ impl Inner {
     /// are on their way through it miss the same.
     fn tells_of(&self, query: &Query, now: Instant) -> Option<Ino> {
         let dir = match query {
-            Query::Readdir { dir, after: None, with_attrs: true, .. } | Query::Contents { dir, .. } => *dir,
+            Query::Readdir { dir, after: None, .. } | Query::Contents { dir, .. } => *dir,
             Query::Lookup { parent: dir, .. } | Query::Getattr { ino: dir } if self.stirred.rests(*dir, now) => *dir,
             _ => return None,
         };
@@ -317,34 +316,36 @@ impl Inner {
     }
 
     /// Somebody lists a directory: whoever does so with a second one in the same directory goes on with the others.
-    fn list(&mut self, cred: &Cred, dir: Ino, now: Instant) -> Vec<Ino> {
+    fn list(&mut self, cred: &Cred, dir: Ino, with_attrs: bool, now: Instant) -> Vec<Ino> {
         self.reads.next.remove(&dir);
         let above = self.reads.seen.above(dir).filter(|above| self.reads.again(*above, For::Lists));
         if !self.reads.seen.has(dir) {
             return match above {
                 Some(above) => self.unleased(above, dir, now),
-                None if self.may_share(dir, now) => vec![dir],
+                // Whoever wants all names with what they stand for comes back for that: it pays to wait for a lease.
+                None if self.may_share(dir, now) && (with_attrs || self.reads.again(dir, For::Listing)) => vec![dir],
                 None => Vec::new(),
             };
         }
         if let Some(above) = above {
-            let others = self.reads.seen.below(above, dir).filter(|next| *next != dir && self.is_unlisted(*next));
+            let others =
+                self.reads.seen.below(above, dir).filter(|next| *next != dir && self.is_unlisted(*next, with_attrs));
             let next: Vec<Ino> = others.take(NEXT).collect();
-            next.into_iter().for_each(|next| self.reads.list_next(cred, next));
+            next.into_iter().for_each(|next| self.reads.list_next(cred, next, with_attrs));
         }
         // Names are known, but not what all of the directories among them are.
-        match self.reads.seen.is_listed(dir) && self.reads.again(dir, For::Directories) {
+        match with_attrs && self.reads.seen.is_listed_with(dir, true) && self.reads.again(dir, For::Directories) {
             true => self.unleased(dir, Ino(0), now),
             false => Vec::new(),
         }
     }
 
     /// Somebody comes to a directory that was listed ahead of him: those behind it are listed as far ahead, and leased before.
-    fn go_on(&mut self, cred: &Cred, dir: Ino, now: Instant) {
+    fn go_on(&mut self, cred: &Cred, dir: Ino, with_attrs: bool, now: Instant) {
         let Some(above) = self.reads.seen.above(dir) else { return };
-        let near = self.reads.seen.below(above, dir).take(1 + NEXT).filter(|next| self.is_unlisted(*next));
+        let near = self.reads.seen.below(above, dir).take(1 + NEXT).filter(|next| self.is_unlisted(*next, with_attrs));
         let near: Vec<Ino> = near.collect();
-        near.into_iter().for_each(|next| self.reads.list_next(cred, next));
+        near.into_iter().for_each(|next| self.reads.list_next(cred, next, with_attrs));
         let far = self.reads.seen.below(above, dir).nth(2 * NEXT);
         let is_queued = self.reads.ahead.iter().any(|(_, ahead)| matches!(ahead, Ahead::Leases(_)));
         if !is_queued && far.is_some_and(|far| far > dir && self.is_unleased(far, now)) {
@@ -353,10 +354,10 @@ impl Inner {
         }
     }
 
-    /// Whether a directory has a read lease, and not all names in it are known.
-    fn is_unlisted(&self, dir: Ino) -> bool {
+    /// Whether a directory has a read lease, and no such listing of it is known.
+    fn is_unlisted(&self, dir: Ino, with_attrs: bool) -> bool {
         let seen = &self.reads.seen;
-        seen.has(dir) && !seen.is_listed(dir) && self.local.root_of(dir).is_none()
+        seen.has(dir) && !seen.is_listed_with(dir, with_attrs) && self.local.root_of(dir).is_none()
     }
 
     /// Directories in a leased one that have no lease yet, beginning with one of them.
@@ -521,9 +522,7 @@ impl VolumeLeases {
             let mut inner = self.inner.lock();
             let (tells_of, reads) = (inner.tells_of(query, Instant::now()), &mut inner.reads);
             // More than is kept would be forgotten again.
-            let has_room = !reads.seen.is_empty() && reads.seen.bytes() <= 2 * MOST_KNOWN;
-            // With its names alone a directory would pass for known, and each of its files be asked for by itself.
-            let keeps = has_room && !matches!(query, Query::Readdir { with_attrs: false, .. });
+            let keeps = !reads.seen.is_empty() && reads.seen.bytes() <= 2 * MOST_KNOWN;
             let tells_of = tells_of.filter(|dir| keeps && reads.coming.insert(*dir));
             Asking { leases: self, asked: keeps.then(|| reads.seen.ask()), tells_of }
         };
@@ -698,8 +697,13 @@ impl VolumeLeases {
         loop {
             match next {
                 (_, Ahead::Leases(dirs)) => drop(self.take_shared(shared, dirs).await),
-                (_, Ahead::Next(dir)) if !self.inner.lock().reads.next.contains(&dir) => {}
-                (cred, Ahead::Names(dir) | Ahead::Next(dir)) => self.learn_names(shared, &cred, dir).await,
+                (cred, Ahead::Names(dir)) => self.learn_names(shared, &cred, dir, true).await,
+                (cred, Ahead::Next(dir)) => {
+                    let wanted = self.inner.lock().reads.next.get(&dir).copied();
+                    if let Some(with_attrs) = wanted {
+                        self.learn_names(shared, &cred, dir, with_attrs).await;
+                    }
+                }
                 (cred, Ahead::Files(dir, after)) => self.learn_files(shared, &cred, dir, after).await,
             }
             let reads = &mut self.inner.lock().reads;
@@ -714,13 +718,13 @@ impl VolumeLeases {
     }
 
     /// Learns all names in a directory, unless they are too many, after taking the lease if there is none.
-    async fn learn_names(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino) {
+    async fn learn_names(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino, with_attrs: bool) {
         if !self.inner.lock().reads.seen.has(dir) {
             self.share(shared, cred, vec![dir]).await;
         }
         let mut after = None;
         while self.inner.lock().reads.seen.has(dir) {
-            let page = Query::Readdir { dir, after, limit: MAX_READDIR, with_attrs: true };
+            let page = Query::Readdir { dir, after, limit: MAX_READDIR, with_attrs };
             match self.ask(shared, cred, &page).await {
                 Ok(Answer::Entries { end: true, .. }) => break,
                 Ok(Answer::Entries { entries, dir, .. }) if dir.size <= MOST_LISTED && !entries.is_empty() => {

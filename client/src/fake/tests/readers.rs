@@ -247,14 +247,14 @@ fn who_lists_one_directory_after_the_other_waits_for_none_and_each_is_asked_for_
             dirs.push(maker.mkdir(&cred, top, name(&format!("{n}")), 0o755).await.expect("made").ino);
         }
         // Whoever hurries comes to directories that are still on their way.
-        for hurries in [true, false] {
+        for (hurries, with_attrs) in [(true, true), (false, true), (true, false), (false, false)] {
             let (_client, volume) = reading(&fake, false).await;
             let before = fake.counts().queries;
             volume.readdir(&cred, top, None, 1000, true).await.expect("listed");
             let mut waited = Duration::ZERO;
             for (nth, dir) in dirs.iter().enumerate() {
                 let start = Instant::now();
-                volume.readdir(&cred, *dir, None, 1000, true).await.expect("listed");
+                volume.readdir(&cred, *dir, None, 1000, with_attrs).await.expect("listed");
                 if nth > 1 {
                     waited += start.elapsed();
                 }
@@ -266,6 +266,32 @@ fn who_lists_one_directory_after_the_other_waits_for_none_and_each_is_asked_for_
             assert!(asked <= DIRS + 3, "{asked} questions");
             assert!(hurries || waited.is_zero(), "{waited:?}");
         }
+        fake.check();
+    });
+}
+
+#[test]
+fn names_without_attributes_are_kept_too_and_who_misses_those_gets_them_all_at_once() {
+    run(async {
+        let (fake, cred) = (Fake::new(88), Cred::root());
+        let (maker, made) = reading(&fake, false).await;
+        let dir = new_dir(&made).await;
+        for n in 0..40 {
+            put(&made, dir, &format!("{n}"), 10).await.expect("made");
+        }
+        maker.close().await.expect("closed");
+        let (_client, volume) = reading(&fake, false).await;
+        let before = fake.counts().queries;
+        for _ in 0..10 {
+            assert_eq!(volume.readdir(&cred, dir, None, 1000, false).await.expect("listed").entries.len(), 40);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!(fake.counts().queries - before, 2, "once without a lease, and once under it");
+        for n in 0..40 {
+            volume.lookup(&cred, dir, name(&format!("{n}"))).await.expect("there");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!(fake.counts().queries - before, 5, "two looks, and a listing");
         fake.check();
     });
 }

@@ -59,6 +59,8 @@ struct Dir {
     files: BTreeSet<Ino>,
     subdirs: BTreeSet<Ino>,
     listed: Listed,
+    /// Whether that listing was without attributes. Only a hint: they may be known all the same, or missing for other reasons.
+    is_bare: bool,
     /// Its record from before names were changed. Who may search it is still so, and its times and counts are not.
     rights: Option<Bytes>,
     /// The last time that it was of use.
@@ -183,6 +185,11 @@ impl Seen {
         self.dirs.get(&dir).is_some_and(|dir| dir.listed == Listed::All)
     }
 
+    /// The same, by a listing that had attributes if they are wanted.
+    pub fn is_listed_with(&self, dir: Ino, attrs: bool) -> bool {
+        self.dirs.get(&dir).is_some_and(|dir| dir.listed == Listed::All && !(attrs && dir.is_bare))
+    }
+
     /// How many names there are in a directory, if all are known.
     pub fn names(&self, dir: Ino) -> Option<u64> {
         self.is_listed(dir).then(|| self.inode(dir)).flatten().map(|inode| inode.size)
@@ -294,9 +301,12 @@ impl Seen {
             (Query::Lookup { .. }, Answer::Found(Found::Inode(attr))) | (Query::Getattr { .. }, Answer::Attr(attr)) => {
                 self.put_attr(None, attr, &spoilt);
             }
-            (Query::Readdir { dir, after, .. }, Answer::Entries { entries, end, dir: attr }) => {
+            (Query::Readdir { dir, after, with_attrs, .. }, Answer::Entries { entries, end, dir: attr }) => {
                 self.put_attr(None, attr, &spoilt);
                 if names(self, *dir) {
+                    if after.is_none() && !self.is_listed_with(*dir, true) {
+                        self.dirs.entry(*dir).and_modify(|known| known.is_bare = !with_attrs);
+                    }
                     self.list(*dir, after.as_ref(), entries, *end, &spoilt);
                 }
             }
