@@ -35,7 +35,7 @@ const SEEKERS: usize = 4;
 const MOST_AHEAD: usize = 256;
 /// Directories listed ahead of somebody who lists one after the other.
 const NEXT: usize = 32;
-/// A directory with more entries is not listed ahead.
+/// A directory with more entries is not listed ahead, and its names alone are not kept.
 const MOST_LISTED: u64 = 16 << 10;
 /// So many questions cost as much as a lease that is soon wanted back; twice as many for each time that it was refused, up to so often.
 const LEASE_COSTS: u64 = 12;
@@ -354,6 +354,12 @@ impl Inner {
         }
     }
 
+    /// Whether a directory is to be listed ahead with attributes or without; `None`: not any more.
+    fn still_next(&self, dir: Ino) -> Option<bool> {
+        let with_attrs = *self.reads.next.get(&dir)?;
+        (self.is_unlisted(dir, with_attrs) && !self.reads.coming.contains(&dir)).then_some(with_attrs)
+    }
+
     /// Whether a directory has a read lease, and no such listing of it is known.
     fn is_unlisted(&self, dir: Ino, with_attrs: bool) -> bool {
         let seen = &self.reads.seen;
@@ -528,7 +534,9 @@ impl VolumeLeases {
         };
         let answer = shared.query_at_server(&self.session, cred, self.volume, query).await?;
         let mut inner = self.inner.lock();
-        if let Some(asked) = asking.asked.take() {
+        let is_bare = matches!(query, Query::Readdir { with_attrs: false, .. });
+        let is_too_much = is_bare && matches!(&answer, Answer::Entries { dir, .. } if dir.size > MOST_LISTED);
+        if let Some(asked) = asking.asked.take_if(|_| !is_too_much) {
             inner.reads.seen.learn(asked, query, &answer);
             if inner.reads.seen.bytes() > MOST_KNOWN {
                 inner.make_room(0);
@@ -699,7 +707,7 @@ impl VolumeLeases {
                 (_, Ahead::Leases(dirs)) => drop(self.take_shared(shared, dirs).await),
                 (cred, Ahead::Names(dir)) => self.learn_names(shared, &cred, dir, true).await,
                 (cred, Ahead::Next(dir)) => {
-                    let wanted = self.inner.lock().reads.next.get(&dir).copied();
+                    let wanted = self.inner.lock().still_next(dir);
                     if let Some(with_attrs) = wanted {
                         self.learn_names(shared, &cred, dir, with_attrs).await;
                     }

@@ -287,11 +287,21 @@ fn names_without_attributes_are_kept_too_and_who_misses_those_gets_them_all_at_o
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         assert_eq!(fake.counts().queries - before, 2, "once without a lease, and once under it");
-        for n in 0..40 {
-            volume.lookup(&cred, dir, name(&format!("{n}"))).await.expect("there");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        assert_eq!(fake.counts().queries - before, 5, "two looks, and a listing");
+        let look_at_all = async |volume: &Volume| {
+            let before = fake.counts().queries;
+            for n in 0..40 {
+                volume.lookup(&cred, dir, name(&format!("{n}"))).await.expect("there");
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            assert_eq!(fake.counts().queries - before, 3, "two looks, and a listing");
+        };
+        look_at_all(&volume).await;
+        // As a kernel lists.
+        let (_client, volume) = reading(&fake, false).await;
+        let first = volume.readdir(&cred, dir, None, 10, true).await.expect("listed").entries;
+        let after = first.last().map(|last| last.name.clone());
+        assert!(volume.readdir(&cred, dir, after, 1000, false).await.expect("listed").end);
+        look_at_all(&volume).await;
         fake.check();
     });
 }

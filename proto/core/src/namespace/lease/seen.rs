@@ -59,7 +59,8 @@ struct Dir {
     files: BTreeSet<Ino>,
     subdirs: BTreeSet<Ino>,
     listed: Listed,
-    /// Whether that listing was without attributes. Only a hint: they may be known all the same, or missing for other reasons.
+    /// Whether some of that listing was without attributes, and none with them has ended since.
+    /// Only a hint: they may be known all the same, or missing for other reasons.
     is_bare: bool,
     /// Its record from before names were changed. Who may search it is still so, and its times and counts are not.
     rights: Option<Bytes>,
@@ -204,7 +205,7 @@ impl Seen {
 
     /// Whether it is known of a directory that it has files alone, so that a write lease could be had on it.
     pub fn is_of_files(&self, dir: Ino) -> bool {
-        let all = self.is_listed(dir) && self.below(dir, dir).next().is_none();
+        let all = self.is_listed_with(dir, true) && self.below(dir, dir).next().is_none();
         let few = |inode: Inode| inode.nlink == 2 && inode.xattr_list == 0 && inode.size <= MAX_LEASED_ENTRIES.into();
         all && dir != Ino::ROOT && self.inode(dir).is_some_and(few)
     }
@@ -304,7 +305,7 @@ impl Seen {
             (Query::Readdir { dir, after, with_attrs, .. }, Answer::Entries { entries, end, dir: attr }) => {
                 self.put_attr(None, attr, &spoilt);
                 if names(self, *dir) {
-                    if after.is_none() && !self.is_listed_with(*dir, true) {
+                    if (*end || !with_attrs) && !self.is_listed_with(*dir, true) {
                         self.dirs.entry(*dir).and_modify(|known| known.is_bare = !with_attrs);
                     }
                     self.list(*dir, after.as_ref(), entries, *end, &spoilt);
