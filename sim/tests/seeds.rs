@@ -68,7 +68,7 @@ fn a_hundred_seeds_with_faults_are_lawful() {
 #[test]
 fn seeds_with_two_sites_are_lawful() {
     let first = first_seed().to_string();
-    let (lawful, said) = weft_sim(&["run", "--seeds", "16", "--from", &first, "--seconds", "10", "--sites", "2"]);
+    let (lawful, said) = weft_sim(&["run", "--seeds", "12", "--from", &first, "--seconds", "20", "--sites", "2"]);
     assert!(lawful, "{said}");
     for name in ["site_cuts", "published", "mirrored"] {
         assert!(count(&said, name) > 0, "{name} is 0: {said}");
