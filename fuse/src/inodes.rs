@@ -70,6 +70,8 @@ struct Node<V> {
     cached: Option<u64>,
     /// The kernel was given bytes since [`InodeTable::take_read`] was last asked.
     read: bool,
+    /// Where an append past the kernel's pages begins that is under way.
+    appending: Option<u64>,
 }
 
 impl<V: Clone> InodeTable<V> {
@@ -85,6 +87,7 @@ impl<V: Clone> InodeTable<V> {
             names: 0,
             cached: None,
             read: false,
+            appending: None,
         };
         let nodes = HashMap::from([(NodeId::ROOT.0, root)]);
         InodeTable { root_view: view, inner: Mutex::new(Inner { nodes, now: 0, forgotten: 0, losses: 0 }) }
@@ -116,6 +119,7 @@ impl<V: Clone> InodeTable<V> {
             names: 0,
             cached: None,
             read: false,
+            appending: None,
         });
         found.lookups += 1;
         if above.is_some() {
@@ -242,6 +246,18 @@ impl<V: Clone> InodeTable<V> {
     /// Whether the kernel may have pages that were read since this was asked last.
     pub(crate) fn take_read(&self, node: NodeId) -> bool {
         self.inner.lock().nodes.get_mut(&node.0).is_some_and(|found| std::mem::take(&mut found.read))
+    }
+
+    /// An append past the kernel's pages begins there; `None`: it is over, and no page from before it is left.
+    pub(crate) fn appends(&self, node: NodeId, from: Option<u64>) {
+        if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
+            found.appending = from;
+        }
+    }
+
+    /// Where the one begins that is under way.
+    pub(crate) fn appending(&self, node: NodeId) -> Option<u64> {
+        self.inner.lock().nodes.get(&node.0)?.appending
     }
 
     /// The content is of this version now, and every change since `ours_since` was made through this mount, so that the

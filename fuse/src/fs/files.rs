@@ -187,7 +187,9 @@ impl State {
         }
         let mut at = offset;
         if flags & libc::O_APPEND != 0 {
-            at = open.file.append_part(data, may_go_on(offset, len, open.direct)).await?;
+            self.inodes.appends(node, open.direct.then_some(offset));
+            let appended = open.file.append_part(data, may_go_on(offset, len, open.direct)).await;
+            at = appended.inspect_err(|_| self.inodes.appends(node, None))?;
             if at != offset {
                 // Others have appended: the kernel has the bytes in the wrong place.
                 tracing::debug!(node = node.0, at, offset, "the file's end was elsewhere than the kernel thought");
@@ -201,6 +203,7 @@ impl State {
             // what whoever follows the file would be shown.
             self.notices.drop_tail(node, at.min(offset)).await;
         }
+        self.inodes.appends(node, None);
         if !open.file.is_held() {
             self.drop_pages_later(node);
         }

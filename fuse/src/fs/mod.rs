@@ -358,6 +358,10 @@ impl State {
             self.notices.drop_pages(node).await;
             self.inodes.cached(node, attr.version);
         }
+        if let Some(from) = self.inodes.appending(node) {
+            // The size may count those bytes already, while a page has zeroes in their place.
+            self.notices.drop_tail(node, from).await;
+        }
         self.inodes.told(node, attr.version);
         if attr.kind == Kind::Directory {
             self.inodes.has_names(node, attr.size);

@@ -59,20 +59,22 @@ async fn who_follows_a_file_reads_what_is_appended_to_it_and_nothing_else() {
     let path = rig.path(0).join("log");
     let mut log = OpenOptions::new().append(true).create(true).open(&path).unwrap();
     let mut follower = File::open(&path).unwrap();
-    let writer = std::thread::spawn(move || {
-        for line in 0..LINES {
-            log.write_all(format!("line {line}\n").as_bytes()).unwrap();
+    let wanted: String = (0..LINES).map(|line| format!("line {line}\n")).collect();
+    // Also a failure waits for the writer: a process can't end while one of its threads waits for its own mount.
+    std::thread::scope(|threads| {
+        let writer = threads.spawn(move || {
+            for line in 0..LINES {
+                log.write_all(format!("line {line}\n").as_bytes()).unwrap();
+            }
+        });
+        let mut got = Vec::new();
+        while got.len() < wanted.len() {
+            let finished = writer.is_finished();
+            follower.read_to_end(&mut got).unwrap();
+            assert!(wanted.as_bytes().starts_with(&got), "something else is among the first {} bytes", got.len());
+            assert!(!finished || got.len() == wanted.len(), "{} of {} bytes are there", got.len(), wanted.len());
         }
     });
-    let wanted: String = (0..LINES).map(|line| format!("line {line}\n")).collect();
-    let mut got = Vec::new();
-    while got.len() < wanted.len() {
-        let finished = writer.is_finished();
-        follower.read_to_end(&mut got).unwrap();
-        assert!(wanted.as_bytes().starts_with(&got), "something else is among the first {} bytes", got.len());
-        assert!(!finished || got.len() == wanted.len(), "{} of {} bytes are there", got.len(), wanted.len());
-    }
-    writer.join().unwrap();
     rig.stop().await;
 }
 
