@@ -84,6 +84,7 @@ pub use weft_core::entry::Cred;
 pub use weft_core::ids::{Epoch, GroupId, Incarnation, Ino, NodeId, ReplicaId, SlotId, SpaceId, ViewId, VolumeId};
 pub use weft_core::mirror::{self as mirrors, Book, MirrorOp};
 pub use weft_core::name::{Name, XattrName};
+pub use weft_core::namespace::atime::Access;
 pub use weft_core::namespace::inode::{Attr, Dirent, Extent, ExtentBody, Kind, SlotRef};
 pub use weft_core::namespace::lock::{Lock, LockKind};
 pub use weft_core::namespace::op::{AllocateMode, RenameMode, SetAttr, SetTime, XattrMode};

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{Ino, ViewId, VolumeId};
 use weft_core::name::{Name, XattrName};
+use weft_core::namespace::atime::Access;
 use weft_core::namespace::inode::{Attr, Dirent, Kind, SlotRef};
 use weft_core::namespace::op::{AllocateMode, Op, RenameMode, SetAttr, XattrMode};
 use weft_core::namespace::outcome::Outcome;
@@ -346,6 +347,13 @@ impl Volume {
             return state.setattr(cred, set).await;
         }
         self.attr(cred, Op::Setattr { ino, set }).await
+    }
+
+    /// Says that files were read and directories listed, [`weft_core::limits::MAX_ACCESSES`] at the most: their times of access
+    /// move as with `relatime`. Reading by itself moves none. Whoever has a lease, this client too, may go on answering with the
+    /// former times.
+    pub async fn accessed(&self, cred: &Cred, reads: Vec<Access>) -> Result<()> {
+        self.apply(cred, Op::Accessed { reads }).await.map(drop)
     }
 
     /// Sets the size, and attributes with it.

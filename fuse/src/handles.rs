@@ -13,6 +13,8 @@ use crate::request::{HandleId, NodeId};
 pub(crate) struct OpenFile {
     pub(crate) node: NodeId,
     pub(crate) file: File,
+    /// Who opened it, if what is read through it moves the time of access.
+    pub(crate) reader: Option<Cred>,
     pub(crate) writable: bool,
     /// What is written through it goes past the kernel's pages.
     pub(crate) direct: bool,
@@ -25,6 +27,8 @@ pub(crate) struct OpenDir {
     pub(crate) node: NodeId,
     /// Who opened it: what is read through it is read on their behalf.
     pub(crate) cred: Cred,
+    /// Whether listing it moves the time of access.
+    pub(crate) noted: bool,
     /// One reader at a time: a position is shared by all who hold the descriptor.
     pub(crate) state: tokio::sync::Mutex<DirState>,
 }

@@ -229,6 +229,11 @@ impl<V: Clone> InodeTable<V> {
         self.inner.lock().nodes.get(&node.0).map_or(0, |found| found.names)
     }
 
+    /// Whether the kernel may hold pages of a file: it was open since the kernel has known it.
+    pub(crate) fn has_pages(&self, node: NodeId) -> bool {
+        self.inner.lock().nodes.get(&node.0).is_some_and(|found| found.cached.is_some())
+    }
+
     /// From now on the kernel may hold pages of this version, and of no other.
     pub(crate) fn cached(&self, node: NodeId, version: u64) {
         if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {

@@ -19,7 +19,7 @@ use crate::request::{Handler, Invalidate};
 /// Name of the file system in `/proc/mounts`, as source and behind `fuse.`.
 const NAME: &str = "weft";
 /// How long the kernel may believe names and attributes at the most.
-const MAX_TTL: Duration = Duration::from_secs(1);
+pub(crate) const MAX_TTL: Duration = Duration::from_secs(1);
 /// How long [`Mounted::unmount`] waits for the kernel after the mount is detached. Files still open keep it longer.
 const GRACE: Duration = Duration::from_secs(5);
 
@@ -33,6 +33,8 @@ pub struct MountOptions {
     pub allow_other: Option<bool>,
     /// Nothing can be changed through it. Default no.
     pub read_only: bool,
+    /// Reading leaves times of access as they are. Default no: they move as with `relatime`.
+    pub no_atime: bool,
     /// Threads that take requests from the kernel. Default 2; more help on large machines.
     pub loops: usize,
     /// Kibibytes that the kernel reads ahead. Default 4096; only the superuser can set it, others get the kernel's 128.
@@ -41,7 +43,14 @@ pub struct MountOptions {
 
 impl Default for MountOptions {
     fn default() -> MountOptions {
-        MountOptions { ttl: MAX_TTL, allow_other: None, read_only: false, loops: 2, read_ahead_kib: 4096 }
+        MountOptions {
+            ttl: MAX_TTL,
+            allow_other: None,
+            read_only: false,
+            no_atime: false,
+            loops: 2,
+            read_ahead_kib: 4096,
+        }
     }
 }
 
@@ -129,7 +138,7 @@ pub fn mount(
     runtime: Handle,
 ) -> Result<Mounted, MountError> {
     let (notices, waiting) = Notices::new();
-    let fs = Arc::new(FileSystem::new(volume, options.ttl.min(MAX_TTL), notices, runtime.clone(), options.loops));
+    let fs = Arc::new(FileSystem::new(volume, &options, notices, runtime.clone()));
     let forgets = client.forgets();
     let attached = Attached::new(fs.clone(), path, &options, waiting, Box::new(client), runtime.clone())?;
     fs.forget(forgets, attached.kernel.clone(), &runtime);
@@ -327,7 +336,7 @@ fn is_root() -> bool {
 
 fn config(options: &MountOptions, root: bool) -> AttachOptions {
     let allow_other = options.allow_other.unwrap_or(root);
-    AttachOptions { name: NAME, allow_other, read_only: options.read_only }
+    AttachOptions { name: NAME, allow_other, read_only: options.read_only, no_atime: options.no_atime }
 }
 
 fn explain(error: io::Error, path: &Path, config: &AttachOptions) -> MountError {
@@ -411,7 +420,7 @@ mod tests {
                 Operation::Getattr { reply, .. } => {
                     reply.send(Ok(Attributes { st_ino: 77, attr, ttl: Duration::from_secs(1) }));
                 }
-                Operation::Opendir { reply } => reply.send(Ok(opened)),
+                Operation::Opendir { reply, .. } => reply.send(Ok(opened)),
                 Operation::Readdir { offset, mut listing, .. } => {
                     let items = [dot(b".", 1), dot(b"..", 2)];
                     items.iter().skip(offset as usize).all(|item| listing.add(item));

@@ -137,7 +137,7 @@ pub enum Operation {
         reply: Reply<u64>,
     },
     /// Opens a directory.
-    Opendir { reply: Reply<Opened> },
+    Opendir { flags: i32, reply: Reply<Opened> },
     /// Entries behind an offset, as many as the listing takes. With `plus` each taken entry but `.` and `..` counts
     /// one lookup of its node.
     Readdir { handle: HandleId, offset: u64, plus: bool, listing: Box<dyn Listing> },

@@ -26,6 +26,8 @@ pub(crate) struct AttachOptions {
     pub(crate) allow_other: bool,
     /// Nothing can be changed through it.
     pub(crate) read_only: bool,
+    /// Reading leaves times of access as they are.
+    pub(crate) no_atime: bool,
 }
 
 /// Mounts on a directory: set-user-id programs and devices of the mount mean nothing to the kernel. Returns the device
@@ -55,6 +57,7 @@ fn by_call(path: &Path, options: &AttachOptions) -> io::Result<File> {
     }
     let mut flags = MountFlags::NOSUID | MountFlags::NODEV;
     flags.set(MountFlags::RDONLY, options.read_only);
+    flags.set(MountFlags::NOATIME, options.no_atime);
     let target = CString::new(path.as_os_str().as_bytes())?;
     let kind = format!("fuse.{}", options.name);
     rustix::mount::mount(options.name, target.as_c_str(), kind.as_str(), flags, CString::new(data)?.as_c_str())?;
@@ -69,6 +72,9 @@ fn by_helper(path: &Path, options: &AttachOptions) -> io::Result<File> {
     }
     if options.read_only {
         said.push_str(",ro");
+    }
+    if options.no_atime {
+        said.push_str(",noatime");
     }
     let child = Command::new("fusermount3")
         .args(["-o", &said, "--"])

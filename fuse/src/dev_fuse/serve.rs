@@ -151,7 +151,7 @@ fn operation(
             Operation::SetLock { handle, lock, wait, interrupted, reply: answer.empty() }
         }
         opcode::FSYNC => Operation::Fsync { handle: handle(f)?, reply: answer.empty() },
-        opcode::OPENDIR => Operation::Opendir { reply: answer.opened(true) },
+        opcode::OPENDIR => Operation::Opendir { flags: f.i32()?, reply: answer.opened(true) },
         opcode::READDIR | opcode::READDIRPLUS => {
             let plus = header.opcode == opcode::READDIRPLUS;
             let (handle, offset, room) = (handle(f)?, f.u64()?, f.u32()? as usize);

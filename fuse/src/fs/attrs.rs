@@ -38,6 +38,9 @@ impl State {
         let SetAttributes { mode, uid, gid, size, atime, mtime, ctime } = set;
         let set = SetAttr { mode, uid, gid, atime, mtime, ctime };
         let open = handle.and_then(|handle| self.handles.file(handle)).filter(|open| open.writable);
+        if set.atime.is_some() {
+            self.atimes.forget(place.volume.view(), place.ino).await;
+        }
         let asked = Instant::now();
         let attr = match (size, open) {
             (Some(size), Some(open)) => open.file.truncate_with(&cred, size, set).await?,

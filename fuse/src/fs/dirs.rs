@@ -65,9 +65,9 @@ impl DirState {
 }
 
 impl State {
-    pub(super) fn opendir(&self, process: Process, node: NodeId) -> Answer<Opened> {
-        self.place(node)?;
-        let dir = OpenDir { node, cred: self.cred(process), state: tokio::sync::Mutex::default() };
+    pub(super) fn opendir(&self, process: Process, node: NodeId, flags: i32) -> Answer<Opened> {
+        let noted = self.notes_reads(&self.place(node)?.volume, flags);
+        let dir = OpenDir { node, cred: self.cred(process), noted, state: tokio::sync::Mutex::default() };
         let handle = self.handles.open_dir(dir);
         Ok(Opened { handle, keep_cache: false, no_flush: false, direct: false })
     }
@@ -158,6 +158,9 @@ impl State {
         state.drop_fetched();
         match place.volume.readdir(&dir.cred, place.ino, state.after.clone(), FETCH, plus).await {
             Ok(listing) => {
+                if dir.noted {
+                    self.atimes.note(&place.volume, &dir.cred, &listing.dir);
+                }
                 asked.at = listing.asked;
                 state.parent = Some(listing.dir.parent);
                 state.fetched = listing.entries.into();
@@ -244,6 +247,7 @@ impl State {
             },
             Some(_) => Ttl { name: Duration::ZERO, attr: self.attr_ttl(child, &volume, &attr, asked_now) },
         };
+        let attr = self.atimes.show(volume.view(), attr);
         let place = Place { volume, ino: attr.ino };
         let looked_up = Some(LookedUp { node: child, place, above, version: attr.version });
         Ok(Shown::Item(Box::new(ShownItem {

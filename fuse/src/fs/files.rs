@@ -1,6 +1,6 @@
 //! Open files: reading, writing and what makes written data durable.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -51,14 +51,21 @@ impl State {
             // The kernel came by a name that stands for another file by now, or for none: it looks again. Who has a lock must not find what was replaced or removed under it before.
             return Err(Errno(libc::ESTALE));
         }
-        Ok(self.opened(node, file, &attr, flags, asked).await)
+        Ok(self.opened(node, file, &attr, (cred, flags), asked).await)
     }
 
     /// Gives an open file its handle. The kernel keeps its pages if they are of this version, and asks for the size
     /// again if it was told that of another one: who opens after a close elsewhere sees what was written there. But it keeps
     /// them only where the file has been leased since before the version was asked for, at `asked`: else nobody says when
     /// others change it, and the kernel reads no page again that it has.
-    async fn opened(&self, node: NodeId, file: File, attr: &Attr, flags: i32, asked: Instant) -> Opened {
+    async fn opened(
+        &self,
+        node: NodeId,
+        file: File,
+        attr: &Attr,
+        (cred, flags): (Cred, i32),
+        asked: Instant,
+    ) -> Opened {
         let (_, writable) = rights(flags);
         let held = !file.volume().sure_of(attr, asked).is_zero();
         self.claim_own_changes(node);
@@ -66,15 +73,43 @@ impl State {
         if !known.attributes {
             self.notices.drop_attributes(node).await;
         }
+        let (keep_cache, reader) = (known.pages && held, self.notes_reads(file.volume(), flags).then_some(cred));
+        // Of what it reads from pages that it has the kernel says nothing: the open stands for that.
+        if let Some(cred) = reader.as_ref().filter(|_| keep_cache && self.inodes.has_pages(node))
+            && self.atimes.note(file.volume(), cred, attr)
+        {
+            self.drop_attributes_now(node);
+        }
         self.inodes.cached(node, attr.version);
         // The end may not be where the kernel believes it is, and its pages would then show the bytes elsewhere.
         let direct = flags & libc::O_ACCMODE == libc::O_WRONLY && flags & libc::O_APPEND != 0;
         Opened {
             // Where locks are taken, each close counts.
             no_flush: !writable && !file.was_locked(),
-            handle: self.handles.open_file(OpenFile { node, file, writable, direct, lockers: Default::default() }),
-            keep_cache: known.pages && held,
+            handle: self.handles.open_file(OpenFile {
+                node,
+                file,
+                reader,
+                writable,
+                direct,
+                lockers: Default::default(),
+            }),
+            keep_cache,
             direct,
+        }
+    }
+
+    /// Attributes alone are dropped without any lock, so that takes no other thread.
+    fn drop_attributes_now(&self, node: NodeId) {
+        if let Some(Err(error)) = self.kernel.get().and_then(Weak::upgrade).map(|kernel| kernel.attributes(node)) {
+            tracing::debug!(node = node.0, %error, "tell the kernel to drop attributes");
+        }
+    }
+
+    /// Bytes of an open file were read. After a READ the kernel asks for the time of access by itself.
+    fn note_read(&self, open: &OpenFile) {
+        if let Some((cred, attr)) = open.reader.as_ref().and_then(|cred| Some((cred, open.file.last_attr()?))) {
+            self.atimes.note(open.file.volume(), cred, &attr);
         }
     }
 
@@ -109,7 +144,7 @@ impl State {
             Err(error) => return Err(error.into()),
         };
         let entry = self.named((parent, &name), &place, attr.clone(), asked).await?;
-        let opened = self.opened(entry.node, file, &attr, flags, asked).await;
+        let opened = self.opened(entry.node, file, &attr, (cred, flags), asked).await;
         Ok(Created { entry, opened })
     }
 
@@ -125,7 +160,7 @@ impl State {
         let (cred, asked) = (Cred { umask, ..self.cred(process) }, Instant::now());
         let (file, attr) = place.volume.create_nameless(&cred, place.ino, permissions(mode)).await?;
         let entry = self.entry(&place.volume, attr.clone(), None, asked).await?;
-        let opened = self.opened(entry.node, file, &attr, flags, asked).await;
+        let opened = self.opened(entry.node, file, &attr, (cred, flags), asked).await;
         Ok(Created { entry, opened })
     }
 
@@ -169,6 +204,7 @@ impl State {
         if !leased || open.file.home() != home {
             self.drop_pages_later(node);
         }
+        self.note_read(&open);
         Ok(bytes)
     }
 
@@ -301,6 +337,7 @@ impl State {
         let (copied, attr) =
             volume.copy_range(&cred, ino, source.offset, to.file.volume(), to.file.ino(), target.offset, len).await?;
         self.made(target_node, &attr);
+        self.note_read(&from);
         Ok(copied)
     }
 }

@@ -4,6 +4,7 @@
 //! (`default_permissions`) and again by the servers. Nothing here is kept beyond what the kernel holds: inodes it has looked
 //! up, handles it has open, what it may still believe ([`told`]).
 
+mod atimes;
 mod attrs;
 mod bare;
 mod capacity;
@@ -32,6 +33,7 @@ use tokio::time::Instant;
 use weft_client::{Cred, Forget, Kind, Name, Volume};
 use weft_core::namespace::inode::Attr;
 
+use self::atimes::Atimes;
 use self::bare::Bare;
 use self::capacity::Capacity;
 use self::snapshots::SnapshotViews;
@@ -40,6 +42,7 @@ use self::told::{Believed, Told};
 use crate::cred::Creds;
 use crate::handles::Handles;
 use crate::inodes::{InodeTable, Place, st_ino};
+use crate::mount::{MAX_TTL, MountOptions};
 use crate::notices::Notices;
 use crate::request::{Attributes, Entry, Errno, Handler, Invalidate, NodeId, Operation, Process, Reply, Request, Ttl};
 use crate::tasks::Tasks;
@@ -67,6 +70,9 @@ struct State {
     stale: StaleOpens,
     told: Told,
     bare: Bare,
+    atimes: Arc<Atimes>,
+    /// Whether reads move times of access.
+    relatime: bool,
     /// For as long as it is told what to forget.
     kernel: OnceLock<Weak<dyn Invalidate>>,
     ttl: Duration,
@@ -74,9 +80,8 @@ struct State {
 }
 
 impl FileSystem {
-    /// A file system whose root is the root of `volume`. The kernel may believe what it is told for `ttl`, and
-    /// asks on so many threads.
-    pub(crate) fn new(volume: Volume, ttl: Duration, notices: Notices, runtime: Handle, threads: usize) -> FileSystem {
+    /// A file system whose root is the root of `volume`.
+    pub(crate) fn new(volume: Volume, options: &MountOptions, notices: Notices, runtime: Handle) -> FileSystem {
         let view = volume.view();
         FileSystem {
             state: Arc::new(State {
@@ -89,9 +94,11 @@ impl FileSystem {
                 stale: StaleOpens::default(),
                 told: Told::default(),
                 bare: Bare::default(),
+                atimes: Arc::default(),
+                relatime: !options.no_atime && !options.read_only,
                 kernel: OnceLock::new(),
-                ttl,
-                tasks: Tasks::new(runtime, threads),
+                ttl: options.ttl.min(MAX_TTL),
+                tasks: Tasks::new(runtime, options.loops),
             }),
             forgetting: Mutex::default(),
         }
@@ -140,6 +147,7 @@ impl FileSystem {
         self.idle().await;
         let result = self.sync_all().await;
         self.state.handles.clear();
+        self.state.atimes.finish().await;
         result
     }
 
@@ -257,7 +265,7 @@ impl Handler for FileSystem {
                 let target = (target, files::Spot { handle: target_handle, offset: target_offset });
                 self.run(reply, async move { fs.copy_range(process, source, target, len).await });
             }
-            Operation::Opendir { reply } => reply.send(fs.opendir(process, node)),
+            Operation::Opendir { flags, reply } => reply.send(fs.opendir(process, node, flags)),
             Operation::Readdir { handle, offset, plus, mut listing } => {
                 self.state.tasks.run(async move {
                     let begun = fs.told.begin();
@@ -330,7 +338,7 @@ impl State {
         self.inodes.looked_up(node, &place, above);
         self.settle(node, &attr).await;
         let ttl = Ttl { name: Duration::ZERO, attr: self.attr_ttl(node, volume, &attr, asked) };
-        Ok(Entry { node, attr, ttl })
+        Ok(Entry { node, attr: self.atimes.show(volume.view(), attr), ttl })
     }
 
     /// The same for an inode of the volume of the directory that has the name.
@@ -347,7 +355,13 @@ impl State {
     }
 
     fn attributes(&self, place: &Place<Volume>, attr: Attr, ttl: Duration) -> Attributes {
-        Attributes { st_ino: st_ino(place.volume.view(), place.ino), attr, ttl }
+        let view = place.volume.view();
+        Attributes { st_ino: st_ino(view, place.ino), attr: self.atimes.show(view, attr), ttl }
+    }
+
+    /// Whether what is read through an open with these flags moves the time of access.
+    fn notes_reads(&self, volume: &Volume, flags: i32) -> bool {
+        self.relatime && volume.is_live() && flags & libc::O_NOATIME == 0 && flags & libc::O_ACCMODE != libc::O_WRONLY
     }
 
     /// Before the kernel is told attributes: pages that it holds of another version are dropped, so that nobody sees

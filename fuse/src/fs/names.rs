@@ -7,6 +7,8 @@ use weft_client::{Attr, Cred, Found, Kind, RenameMode, Volume};
 use super::{Answer, State, TRIES, parse_name};
 use crate::request::{Entry, Errno, NodeId, Process, Ttl};
 
+const WHITEOUT_NO_REPLACE: u32 = libc::RENAME_WHITEOUT | libc::RENAME_NOREPLACE;
+
 impl State {
     pub(super) async fn lookup(&self, cred: &Cred, parent: NodeId, name: Bytes) -> Answer<Entry> {
         let place = self.place(parent)?;
@@ -140,6 +142,7 @@ impl State {
             libc::RENAME_NOREPLACE => RenameMode::NoReplace,
             libc::RENAME_EXCHANGE => RenameMode::Exchange,
             libc::RENAME_WHITEOUT => RenameMode::Whiteout,
+            WHITEOUT_NO_REPLACE => RenameMode::WhiteoutNoReplace,
             _ => return Err(Errno(libc::EINVAL)),
         };
         let (source, target) = (self.place(parent)?, self.place(new_parent)?);

@@ -1,6 +1,7 @@
 //! The mount on the real kernel, with a site in memory behind it. Needs root and `/dev/fuse`: without them nothing is tried,
 //! but where `CI` is set that is a fault.
 
+mod atime;
 mod clones;
 mod coherence;
 mod files;

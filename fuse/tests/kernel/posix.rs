@@ -350,6 +350,12 @@ async fn renames_keep_their_flags_apart() {
     assert_eq!(fs::read(&b).unwrap(), b"a");
     assert_eq!(errno(rename(libc::RENAME_WHITEOUT | libc::RENAME_EXCHANGE)), libc::EINVAL);
     fs::remove_file(&a).unwrap();
+    fs::write(&a, b"again").unwrap();
+    assert_eq!(errno(rename(libc::RENAME_WHITEOUT | libc::RENAME_NOREPLACE)), libc::EEXIST);
+    fs::remove_file(&b).unwrap();
+    rename(libc::RENAME_WHITEOUT | libc::RENAME_NOREPLACE).unwrap();
+    assert!(fs::metadata(&a).unwrap().file_type().is_char_device());
+    assert_eq!(fs::read(&b).unwrap(), b"again");
     rig.stop().await;
 }
 
@@ -428,21 +434,6 @@ async fn locks_of_both_kinds_keep_others_out_and_are_freed_with_their_holder() {
     assert_eq!(waiting.wait().unwrap().signal(), Some(libc::SIGTERM));
     drop(holder);
     assert!(flock("--nonblock") && fcntl().unwrap().success());
-    rig.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_time_of_access_changes_when_it_is_set_and_not_by_reading() {
-    let Some(rig) = Rig::start(1).await else { return };
-    let path = rig.path(0).join("file");
-    fs::write(&path, b"x").unwrap();
-    let before = fs::metadata(&path).unwrap();
-    fs::read(&path).unwrap();
-    let after = fs::metadata(&path).unwrap();
-    assert_eq!((before.atime(), before.mtime(), before.ctime()), (after.atime(), after.mtime(), after.ctime()));
-    sh(&format!("touch -a -d @1000000000.123456789 {}", path.display()));
-    let set = fs::metadata(&path).unwrap();
-    assert_eq!((set.atime(), set.atime_nsec()), (1_000_000_000, 123_456_789));
     rig.stop().await;
 }
 

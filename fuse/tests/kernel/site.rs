@@ -109,7 +109,6 @@ impl Site {
     }
 
     /// Where it answers.
-    #[allow(dead_code)]
     pub(crate) fn addr(&self) -> &str {
         &self.addr
     }

@@ -44,6 +44,7 @@ const VOLUME: u8 = 0x10;
 const LOCKS: u8 = 0x20;
 const WRITE_LEASES: u8 = 0x21;
 const HELD_LEASES: u8 = 0x22;
+const ATIMES: u8 = 0x23;
 
 const INODE: u8 = 0x01;
 const DIRENT: u8 = 0x02;
@@ -185,8 +186,13 @@ pub(crate) fn all_dropped() -> (Bytes, Bytes) {
 
 /// Everything that a volume has in tables of its own, and what waits to be done for it, table by table. Its leases are
 /// gone before.
-pub(crate) fn all_of_volume(volume: VolumeId) -> [(Bytes, Bytes); 5] {
-    [VOLUME, ORPHANS, CUTS, SMALL, LOCKS].map(|table| prefixed(&Key::of(table).u64(volume.0).done()))
+pub(crate) fn all_of_volume(volume: VolumeId) -> [(Bytes, Bytes); 6] {
+    [VOLUME, ORPHANS, CUTS, SMALL, LOCKS, ATIMES].map(|table| prefixed(&Key::of(table).u64(volume.0).done()))
+}
+
+/// When an inode that snapshots may see was changed last, and when it was read since.
+pub(crate) fn atime(volume: VolumeId, ino: Ino) -> Bytes {
+    Key::of(ATIMES).u64(volume.0).u64(ino.0).done()
 }
 
 /// An inode that has no name any more.

@@ -109,6 +109,8 @@ pub const MAX_LEASES_AT_ONCE: usize = 128;
 /// For so long the holder of leases goes on by itself, counted from the sending of the last request that was
 /// answered with them still held, in milliseconds.
 pub const LEASE_MS: u32 = 5_000;
+/// Reads that one entry tells of: few, since nothing else is applied meanwhile. More are refused.
+pub const MAX_ACCESSES: usize = 256;
 /// Inode numbers given with one answer to a request for a write lease.
 pub const MAX_LEASE_NUMBERS: u32 = 65_536;
 /// Held-back changes in one entry.

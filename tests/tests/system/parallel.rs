@@ -78,7 +78,7 @@ impl Model {
                         self.names.insert(from, target);
                         self.names.insert(to, moved);
                     }
-                    (RenameMode::Whiteout, _) => panic!("nobody asked for a whiteout"),
+                    (RenameMode::Whiteout | RenameMode::WhiteoutNoReplace, _) => panic!("nobody asked for a whiteout"),
                     (RenameMode::Replace | RenameMode::NoReplace, _) => {
                         self.drop_name(&to);
                         self.names.remove(&from);

@@ -23,6 +23,10 @@ pub(crate) struct MountArgs {
     /// Refuse every change
     #[arg(long)]
     pub(crate) read_only: bool,
+    /// Leave times of access as they are. Otherwise a read moves one that is no later than the last change, or a day old
+    /// (relatime)
+    #[arg(long)]
+    pub(crate) noatime: bool,
     /// When what is made and written below new directories is durable: `relaxed`, at fsync, `weft sync`, unmount, or by
     /// itself within a second and in order; `strict`, at every answer
     #[arg(long, value_enum, default_value_t = Durability::Relaxed)]

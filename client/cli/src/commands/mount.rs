@@ -47,6 +47,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
         let client = connect_with(connecting, credential(to)?.map(Shown::followed).as_ref()).await?;
         let options = MountOptions {
             read_only: args.read_only,
+            no_atime: args.noatime,
             allow_other: args.allow_other.then_some(true),
             ..MountOptions::default()
         };

@@ -7,6 +7,7 @@ use crate::ids::{
     SlotId, SpaceId, TenantId, ViewId, VolumeId,
 };
 use crate::name::{Name, XattrName};
+use crate::namespace::atime::Access;
 use crate::namespace::compact::Piece;
 use crate::namespace::inode::{Extent, ExtentBody, Kind, SlotRef};
 use crate::namespace::lease::Notice;
@@ -142,6 +143,7 @@ code_enum!(Op {
     19 => Held { items, give_up },
     20 => Share { dirs },
     90 => Tmpfile { parent, mode },
+    91 => Accessed { reads },
     100 => Lock { ino, held, alone },
     120 => TakeSnapshot { name, id, also },
     121 => DropSnapshot { name },
@@ -206,8 +208,9 @@ impl Code for LockSet {
     }
 }
 
-code_enum!(RenameMode { 1 => Replace, 2 => NoReplace, 3 => Exchange, 4 => Whiteout });
+code_enum!(RenameMode { 1 => Replace, 2 => NoReplace, 3 => Exchange, 4 => Whiteout, 5 => WhiteoutNoReplace });
 code_struct!(SetAttr { mode, uid, gid, atime, mtime, ctime });
+code_struct!(Access { ino, was, time });
 code_enum!(SetTime { 1 => Now, 2 => To(time) });
 code_struct!(Commit { ino, extents, size_at_least, mtime, set, clear_suid });
 code_enum!(AllocateMode { 1 => Reserve, 2 => ReserveKeepSize, 3 => PunchHole, 4 => ZeroRange, 5 => ZeroRangeKeepSize });

@@ -3,6 +3,7 @@
 //! [`crate::machine::apply`] is the only door for change; one file per operation under `ops/`. [`query`] answers
 //! questions. Nothing here keeps state: everything is in the records of the view.
 
+pub mod atime;
 pub mod audit;
 pub mod clone;
 pub mod compact;

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::atime::Access;
 use super::inode::{Extent, Kind, SlotRef};
 pub use super::lease::Held;
 use super::lock::LockSet;
@@ -34,6 +35,8 @@ pub enum Op {
     Rename { parent: Ino, name: Name, new_parent: Ino, new_name: Name, mode: RenameMode },
     /// Sets attributes. `Attr`.
     Setattr { ino: Ino, set: SetAttr },
+    /// Says that files were read and directories listed, at most [`crate::limits::MAX_ACCESSES`]. `Done`.
+    Accessed { reads: Vec<Access> },
     /// Sets the size, and attributes with it. `opened`: the caller holds the file open for writing (ftruncate, or an
     /// open with `O_TRUNC`), so the check was made at open and mode bits are not asked again. `Attr`.
     Truncate { ino: Ino, size: u64, set: SetAttr, opened: bool },
@@ -88,6 +91,7 @@ impl Op {
             | Op::Mknod { .. }
             | Op::Symlink { .. }
             | Op::Link { .. }
+            | Op::Accessed { .. }
             | Op::CopyRange { .. }
             | Op::SetXattr { .. }
             | Op::MakeJunction { .. }
@@ -126,6 +130,8 @@ pub enum RenameMode {
     /// An existing target is replaced, and the old name stands for a character device 0:0 from then on
     /// (`RENAME_WHITEOUT`): how a union of folders remembers that a name of a lower one is gone.
     Whiteout,
+    /// The same, but an existing target refuses (`RENAME_NOREPLACE | RENAME_WHITEOUT`).
+    WhiteoutNoReplace,
 }
 
 /// Attributes to set; `None` leaves one as it is.

@@ -11,7 +11,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Attr, Dirent, Inode, Kind};
 use crate::namespace::layers::Layers;
 use crate::namespace::lease::Wish;
-use crate::namespace::{lease, records, snapshot};
+use crate::namespace::{atime, lease, records, snapshot};
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{Overlay, View, ViewError};
@@ -102,6 +102,14 @@ impl Tx<'_> {
     pub(crate) fn inode(&self, ino: Ino) -> Result<Inode, Fail> {
         let inode = records::inode(&self.out, self.volume, ino)?;
         self.guard(ino, &inode)?;
+        Ok(self.as_read(ino, inode)?)
+    }
+
+    /// An inode's record with the time of its last read, wherever that lies.
+    pub(crate) fn as_read(&self, ino: Ino, mut inode: Inode) -> Result<Inode, ViewError> {
+        if atime::lie_apart(&self.head) {
+            atime::take_in(&self.out, self.volume, ino, &mut inode)?;
+        }
         Ok(inode)
     }
 
@@ -165,7 +173,7 @@ impl Tx<'_> {
         let inode = records::inode(&self.out, self.volume, ino)?;
         self.guard_for(ino, &inode, changes)?;
         match inode.kind {
-            Kind::File => Ok(inode),
+            Kind::File => Ok(self.as_read(ino, inode)?),
             Kind::Directory => Err(Refusal::IsDirectory { ino }.into()),
             _ => Err(Refusal::Invalid { why: "not a regular file".into() }.into()),
         }
@@ -195,7 +203,7 @@ impl Tx<'_> {
             Some(Dirent::Inode { ino, .. }) => {
                 let inode = records::named_inode(&self.out, self.volume, ino)?;
                 self.guard_in(parent, ino, &inode)?;
-                Ok((ino, inode))
+                Ok((ino, self.as_read(ino, inode)?))
             }
         }
     }
@@ -262,7 +270,7 @@ impl Tx<'_> {
 
     fn change_directory(&mut self, ino: Ino, change: impl FnOnce(&mut Inode)) -> Result<(), Fail> {
         // Whoever adds or removes a name has asked for the directory before.
-        let mut dir = records::inode(&self.out, self.volume, ino)?;
+        let mut dir = self.as_read(ino, records::inode(&self.out, self.volume, ino)?)?;
         change(&mut dir);
         dir.version += 1;
         dir.mtime = self.now;

@@ -28,7 +28,7 @@ fn right(group: &Group) {
     assert_eq!(audit.take_wrong(), Vec::<String>::new());
 }
 
-fn take(group: &mut Group, volume: VolumeId, text: &str) -> Snapshot {
+pub(crate) fn take(group: &mut Group, volume: VolumeId, text: &str) -> Snapshot {
     let op = Op::TakeSnapshot { name: name(text), id: 1, also: Vec::new() };
     match on(group, volume, op).reply {
         Ok(Outcome::Snapshot(taken)) => *taken,
@@ -36,19 +36,19 @@ fn take(group: &mut Group, volume: VolumeId, text: &str) -> Snapshot {
     }
 }
 
-fn clone_of(group: &mut Group, of: VolumeId, snapshot: &Snapshot, volume: VolumeId) -> Applied {
+pub(crate) fn clone_of(group: &mut Group, of: VolumeId, snapshot: &Snapshot, volume: VolumeId) -> Applied {
     group.own(Command::CloneVolume { volume, from: Origin { volume: of, epoch: snapshot.epoch } })
 }
 
 /// Asks for a change of a volume.
-fn on(group: &mut Group, volume: VolumeId, op: Op) -> Applied {
+pub(crate) fn on(group: &mut Group, volume: VolumeId, op: Op) -> Applied {
     group.seq += 1;
     let mut entry = group.request(group.caller(group.seq), op.clone());
     entry.command = Command::Op { volume, op };
     group.apply(&entry)
 }
 
-fn ask(group: &Group, volume: VolumeId, query: Query) -> Result<Answer, Refusal> {
+pub(crate) fn ask(group: &Group, volume: VolumeId, query: Query) -> Result<Answer, Refusal> {
     machine::query(&group.records, volume, ClientId(0), &Cred::root(), &query).expect("a map in memory does not fail")
 }
 

@@ -1,6 +1,7 @@
 //! The machine of a group: sessions, bounds, steps, spaces.
 
 mod acl;
+mod atime;
 mod bounds;
 mod clones;
 mod compact;

@@ -17,7 +17,7 @@ const USER: u32 = 65534;
 const OTHER: u32 = 65533;
 
 impl Group {
-    fn as_user(&mut self, uid: u32, gids: &[u32], op: Op) -> Result<Outcome, Refusal> {
+    pub(crate) fn as_user(&mut self, uid: u32, gids: &[u32], op: Op) -> Result<Outcome, Refusal> {
         self.seq += 1;
         self.time += 1;
         let cred = Cred { uid, gid: gids[0], gids: gids[1..].to_vec(), ..Cred::default() };

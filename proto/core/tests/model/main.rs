@@ -268,9 +268,15 @@ impl Pair {
             7 => Op::Unlink { parent, name },
             8 => Op::Rmdir { parent, name },
             9..=11 => {
-                let modes = [RenameMode::Replace, RenameMode::Whiteout, RenameMode::NoReplace, RenameMode::Exchange];
+                let modes = [
+                    RenameMode::Replace,
+                    RenameMode::Whiteout,
+                    RenameMode::NoReplace,
+                    RenameMode::Exchange,
+                    RenameMode::WhiteoutNoReplace,
+                ];
                 let new_parent = if roll.bits & 8 == 0 { parent } else { self.dir(roll.inodes[2]) };
-                Op::Rename { parent, name, new_parent, new_name, mode: modes[usize::from(roll.bits % 4)] }
+                Op::Rename { parent, name, new_parent, new_name, mode: modes[usize::from(roll.bits % 5)] }
             }
             12 | 13 => Op::Setattr { ino, set: set_attr(roll) },
             14 => Op::Truncate { ino: file, size: offset, set: SetAttr::default(), opened: roll.bits & 1 == 0 },

@@ -194,8 +194,8 @@ impl Tree {
 
     fn try_op(&mut self, client: ClientId, cred: &Cred, op: &Op) -> Answer {
         match op {
-            Op::Lease { .. } | Op::Share { .. } | Op::Held { .. } | Op::Lock { .. } => {
-                panic!("leases and locks have tests of their own")
+            Op::Lease { .. } | Op::Share { .. } | Op::Held { .. } | Op::Lock { .. } | Op::Accessed { .. } => {
+                panic!("leases, locks and times of access have tests of their own")
             }
             Op::TakeSnapshot { .. }
             | Op::DropSnapshot { .. }
@@ -491,7 +491,7 @@ impl Tree {
         let ino = *self.nodes[&from.0].entries.get(from.1).ok_or(Refusal::NoEntry)?;
         self.search(cred, to.0)?;
         let there = self.nodes[&to.0].entries.get(to.1).copied();
-        if let (Some(there), RenameMode::NoReplace) = (there, mode) {
+        if let (Some(there), RenameMode::NoReplace | RenameMode::WhiteoutNoReplace) = (there, mode) {
             return Err(Refusal::Exists { ino: Ino(there) });
         }
         if there.is_none() && mode == RenameMode::Exchange {
@@ -548,7 +548,7 @@ impl Tree {
         }
         self.node(ino).parent = to.0;
         self.node(ino).ctime = now;
-        if mode == RenameMode::Whiteout {
+        if matches!(mode, RenameMode::Whiteout | RenameMode::WhiteoutNoReplace) {
             let whiteout = self.make(cred, from.0, Kind::CharDevice, 0);
             self.name(from.0, from.1, whiteout)?;
         }

@@ -5,6 +5,7 @@ use weft_core::codec;
 use weft_core::ids::{GroupId, VolumeId};
 use weft_core::limits::{MAX_COMMIT_EXTENTS, MAX_FILE, MAX_SYMLINK, MAX_XATTR_VALUE};
 use weft_core::name::{Name, XattrName};
+use weft_core::namespace::atime::Access;
 use weft_core::namespace::op::{AllocateMode, Commit, Op, RenameMode, XattrMode};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
@@ -194,6 +195,7 @@ fn wire_op(op: &Op) -> WireOp {
         Op::RemoveJunction { parent, name } => {
             WireOp::RemoveJunction(pb::RemoveJunction { parent: parent.0, name: name.to_bytes() })
         }
+        Op::Accessed { reads } => WireOp::Accessed(pb::Accessed { reads: reads.iter().map(access).collect() }),
         Op::Lease { dir, numbers } => WireOp::Lease(pb::Lease { dir: dir.0, numbers: *numbers }),
         Op::Lock { ino, held, alone } => {
             WireOp::Locks(pb::StateLocks { ino: ino.0, held: held.iter().map(lock).collect(), alone: *alone })
@@ -287,6 +289,9 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
         WireOp::RemoveJunction(pb::RemoveJunction { parent, name }) => {
             Op::RemoveJunction { parent: parse_ino(parent)?, name: Name::parse(name)? }
         }
+        WireOp::Accessed(pb::Accessed { reads }) => {
+            Op::Accessed { reads: reads.into_iter().map(parse_access).collect::<Result<_, _>>()? }
+        }
         WireOp::Lease(pb::Lease { dir, numbers }) => Op::Lease { dir: parse_ino(dir)?, numbers },
         WireOp::Locks(pb::StateLocks { ino, held, alone }) => {
             Op::Lock { ino: parse_ino(ino)?, held: parse_lock_set(held)?, alone }
@@ -331,6 +336,18 @@ fn parse_commit(wire: pb::Commit) -> Result<Commit, Refusal> {
     })
 }
 
+fn access(read: &Access) -> pb::AccessTime {
+    pb::AccessTime { ino: read.ino.0, was: Some(time(read.was)), time: Some(time(read.time)) }
+}
+
+fn parse_access(wire: pb::AccessTime) -> Result<Access, Refusal> {
+    Ok(Access {
+        ino: parse_ino(wire.ino)?,
+        was: parse_time(need(wire.was, "was")?)?,
+        time: parse_time(need(wire.time, "time")?)?,
+    })
+}
+
 fn parse_size(size: u64) -> Result<u64, Refusal> {
     if size > MAX_FILE { Err(Refusal::FileTooBig { size }) } else { Ok(size) }
 }
@@ -351,6 +368,7 @@ fn rename_mode(mode: RenameMode) -> pb::RenameMode {
         RenameMode::NoReplace => pb::RenameMode::NoReplace,
         RenameMode::Exchange => pb::RenameMode::Exchange,
         RenameMode::Whiteout => pb::RenameMode::Whiteout,
+        RenameMode::WhiteoutNoReplace => pb::RenameMode::WhiteoutNoReplace,
     }
 }
 
@@ -360,6 +378,7 @@ fn parse_rename_mode(wire: i32) -> Result<RenameMode, Refusal> {
         Ok(pb::RenameMode::NoReplace) => Ok(RenameMode::NoReplace),
         Ok(pb::RenameMode::Exchange) => Ok(RenameMode::Exchange),
         Ok(pb::RenameMode::Whiteout) => Ok(RenameMode::Whiteout),
+        Ok(pb::RenameMode::WhiteoutNoReplace) => Ok(RenameMode::WhiteoutNoReplace),
         Err(_) => Err(invalid(format!("{wire} is no way to rename"))),
     }
 }

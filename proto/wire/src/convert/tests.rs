@@ -8,6 +8,7 @@ use prost::Message;
 use weft_core::ids::{ChunkId, ClientId, Epoch, GroupId, Ino, PgId, SlotId, SpaceId, VolumeId};
 use weft_core::limits::{MAX_CHUNK, MAX_COMMIT_EXTENTS, MAX_FILE, MAX_MAP, MAX_READDIR, MAX_SNAPSHOTS_LISTED};
 use weft_core::name::{Name, XattrName};
+use weft_core::namespace::atime::Access;
 use weft_core::namespace::inode::{Attr, Dirent, Extent, ExtentBody, Kind, SlotRef};
 use weft_core::namespace::lock::{Lock, LockKind, LockSet, Obstacle};
 use weft_core::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, SetTime, XattrMode};
@@ -135,6 +136,7 @@ fn op() -> impl Strategy<Value = Op> {
         Just(RenameMode::NoReplace),
         Just(RenameMode::Exchange),
         Just(RenameMode::Whiteout),
+        Just(RenameMode::WhiteoutNoReplace),
     ];
     let allocate_mode = prop_oneof![
         Just(AllocateMode::Reserve),
@@ -207,6 +209,8 @@ fn op() -> impl Strategy<Value = Op> {
         (name(), any::<bool>()).prop_map(|(name, on)| Op::ProtectSnapshot { name, on }),
         schedule().prop_map(|schedule| Op::ScheduleSnapshots { schedule }),
         Just(Op::SettleClone),
+        vec((ino(), timestamp(), timestamp()).prop_map(|(ino, was, time)| Access { ino, was, time }), 0..3)
+            .prop_map(|reads| Op::Accessed { reads }),
         vec(ino(), 0..4).prop_map(|dirs| Op::Share { dirs }),
     ]
 }

@@ -231,7 +231,8 @@ impl Local {
                     false => Way::Break(roots),
                 };
             }
-            Op::Lease { .. }
+            Op::Accessed { .. }
+            | Op::Lease { .. }
             | Op::Share { .. }
             | Op::Held { .. }
             | Op::TakeSnapshot { .. }

@@ -99,7 +99,7 @@ impl Asker {
 pub fn may_hold(op: &Op) -> bool {
     match op {
         // It makes an inode, which only creations have a number for.
-        Op::Rename { mode: RenameMode::Whiteout, .. } => false,
+        Op::Rename { mode: RenameMode::Whiteout | RenameMode::WhiteoutNoReplace, .. } => false,
         Op::Mkdir { .. }
         | Op::Create { .. }
         | Op::Mknod { .. }
@@ -114,6 +114,7 @@ pub fn may_hold(op: &Op) -> bool {
         | Op::SetXattr { .. }
         | Op::RemoveXattr { .. } => true,
         Op::Allocate { .. }
+        | Op::Accessed { .. }
         | Op::Tmpfile { .. }
         | Op::CopyRange { .. }
         | Op::MakeJunction { .. }

@@ -511,6 +511,7 @@ impl Seen {
             | Op::RemoveXattr { ino, .. } => [Subject::Inode(*ino)].into(),
             // A mirror's volume shows something else once nobody has a lease in it.
             Op::Tmpfile { .. }
+            | Op::Accessed { .. }
             | Op::Lock { .. }
             | Op::Lease { .. }
             | Op::Share { .. }

@@ -23,7 +23,7 @@ pub(super) fn take(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<Outcome, F
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "a lease outside a session".into() }.into());
     };
-    let inode = records::inode(&tx.out, tx.volume, dir)?;
+    let inode = tx.as_read(dir, records::inode(&tx.out, tx.volume, dir)?)?;
     let before = lease::leases_on(&tx.out, tx.volume, dir)?;
     if before.iter().any(|lease| lease.client != client) {
         return Err(Refusal::Leased { volume: tx.volume, dir }.into());

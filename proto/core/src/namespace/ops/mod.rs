@@ -1,5 +1,6 @@
 //! The operations of clients, one file each, and the door to them.
 
+mod accessed;
 pub(crate) mod acl;
 mod allocate;
 mod commit;
@@ -46,6 +47,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
             rename::rename(tx, (*parent, name), (*new_parent, new_name), *mode)
         }
         Op::Setattr { ino, set } => setattr::setattr(tx, *ino, set),
+        Op::Accessed { reads } => accessed::accessed(tx, reads),
         Op::Truncate { ino, size, set, opened } => truncate::truncate(tx, *ino, *size, set, *opened),
         Op::Commit(commit) => commit::commit(tx, commit),
         Op::Allocate { ino, mode, offset, len } => allocate::allocate(tx, *ino, *mode, *offset, *len),

@@ -20,7 +20,7 @@ pub(super) fn rename(
     let target_dir = tx.directory(target.0)?;
     let (ino, inode) = tx.occupant(source.0, &source_dir, source.1)?;
     let replaced = match (tx.look(target.0, &target_dir, target.1)?, mode) {
-        (Some(taken), RenameMode::NoReplace) => return Err(exists(taken).into()),
+        (Some(taken), RenameMode::NoReplace | RenameMode::WhiteoutNoReplace) => return Err(exists(taken).into()),
         (Some(Dirent::Junction(_)), _) => return Err(junction_busy().into()),
         (Some(Dirent::Inode { ino, .. }), _) => Some((ino, tx.inode(ino)?)),
         (None, RenameMode::Exchange) => return Err(Refusal::NoEntry.into()),
@@ -67,7 +67,7 @@ pub(super) fn rename(
     }
     tx.add_name(target.0, target.1, entry(ino, &inode))?;
     let attr = moved_to(tx, ino, inode, target.0);
-    if mode == RenameMode::Whiteout {
+    if matches!(mode, RenameMode::Whiteout | RenameMode::WhiteoutNoReplace) {
         let (whiteout, inode) = tx.new_inode(source.0, &source_dir, Kind::CharDevice, 0)?;
         tx.put_inode(whiteout, &inode);
         tx.add_name(source.0, source.1, entry(whiteout, &inode))?;

@@ -19,7 +19,7 @@ use crate::namespace::lease::{self, Wish};
 use crate::namespace::lock::{self, Waiting};
 use crate::namespace::ops::{acl, xattr};
 use crate::namespace::records::{self, attr};
-use crate::namespace::{snapshot, usage};
+use crate::namespace::{atime, snapshot, usage};
 use crate::refusal::Refusal;
 use crate::span::Span;
 use crate::view::{View, ViewError};
@@ -42,13 +42,14 @@ pub(crate) fn answer(
     if head.shown > snapshot::NONE {
         return snapshot::answer_shown(view, volume, cred, &head, query);
     }
+    let ask = Ask { view, volume, client, cred, atimes_apart: atime::lie_apart(&head) };
     match head.origin {
-        None => answer_from(view, &head, (volume, client), cred, query),
-        Some(_) => answer_from(&Layers::now(view, volume, &head)?, &head, (volume, client), cred, query),
+        None => answer_by(&ask, &head, query),
+        Some(_) => answer_by(&Ask { view: &Layers::now(view, volume, &head)?, ..ask }, &head, query),
     }
 }
 
-/// Answers from records among which are all that the volume sees.
+/// Answers from records that say all: those that a snapshot sees, or a client keeps.
 pub(crate) fn answer_from(
     view: &dyn View,
     head: &Head,
@@ -56,7 +57,11 @@ pub(crate) fn answer_from(
     cred: &Cred,
     query: &Query,
 ) -> Result<Answer, Fail> {
-    let ask = Ask { view, volume, client, cred };
+    answer_by(&Ask { view, volume, client, cred, atimes_apart: false }, head, query)
+}
+
+fn answer_by(ask: &Ask<'_>, head: &Head, query: &Query) -> Result<Answer, Fail> {
+    let Ask { view, volume, client, cred, .. } = *ask;
     match query {
         Query::Lookup { parent, name } => ask.lookup(*parent, name),
         Query::Getattr { ino } => Ok(Answer::Attr(attr(volume, *ino, &ask.inode(*ino)?))),
@@ -99,12 +104,21 @@ struct Ask<'a> {
     volume: VolumeId,
     client: ClientId,
     cred: &'a Cred,
+    /// Whether times of access are looked for beside the inodes.
+    atimes_apart: bool,
 }
 
 impl Ask<'_> {
     fn inode(&self, ino: Ino) -> Result<Inode, Fail> {
         let inode = records::inode(self.view, self.volume, ino)?;
         self.guard(ino, &inode)?;
+        self.as_read(ino, inode)
+    }
+
+    fn as_read(&self, ino: Ino, mut inode: Inode) -> Result<Inode, Fail> {
+        if self.atimes_apart {
+            atime::take_in(self.view, self.volume, ino, &mut inode)?;
+        }
         Ok(inode)
     }
 
@@ -114,7 +128,7 @@ impl Ask<'_> {
         if !lease::is_covered(dir, &inode) {
             self.guard(ino, &inode)?;
         }
-        Ok(inode)
+        self.as_read(ino, inode)
     }
 
     /// Of what another client works on under a write lease, only that client knows the state.

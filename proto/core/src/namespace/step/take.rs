@@ -9,6 +9,7 @@ use crate::ids::{ChunkId, Ino, SpaceId};
 use crate::keys;
 use crate::limits::{STEP_ORPHANS, STEP_RECORDS};
 use crate::mirror::copies;
+use crate::namespace::atime;
 use crate::namespace::fail::Fail;
 use crate::namespace::garbage;
 use crate::namespace::inode::{Extent, Inode};
@@ -65,6 +66,9 @@ pub(crate) fn reap_one(tx: &mut Tx<'_>, ino: Ino, room: &mut usize) -> Result<bo
     tx.out.remove(keys::inode(tx.volume, ino));
     tx.out.remove(keys::cut(tx.volume, ino));
     tx.out.remove(keys::small(tx.volume, ino));
+    if atime::lie_apart(&tx.head) {
+        tx.out.remove(keys::atime(tx.volume, ino));
+    }
     tx.head.inodes -= 1;
     Ok(false)
 }

@@ -1,0 +1,32 @@
+//! Moves the times of access of what a client has read.
+
+use crate::access::{self, EXECUTE, READ};
+use crate::limits::MAX_ACCESSES;
+use crate::namespace::atime::{self, Access};
+use crate::namespace::fail::Fail;
+use crate::namespace::inode::Kind;
+use crate::namespace::outcome::Outcome;
+use crate::namespace::records;
+use crate::namespace::tx::Tx;
+use crate::refusal::Refusal;
+
+/// What is gone, or closed to the caller by now, is left out. No lease is asked about: those who have one go on showing the
+/// time that they know.
+pub(super) fn accessed(tx: &mut Tx<'_>, reads: &[Access]) -> Result<Outcome, Fail> {
+    if reads.len() > MAX_ACCESSES {
+        let (size, limit) = (reads.len() as u64, MAX_ACCESSES as u64);
+        return Err(Refusal::TooLarge { what: "the list of accesses".into(), size, limit }.into());
+    }
+    for read in reads {
+        let Some(inode) = records::inode_if(&tx.out, tx.volume, read.ino)? else { continue };
+        let inode = tx.as_read(read.ino, inode)?;
+        let may = |mask| access::may(tx.cred, &inode, mask).is_ok();
+        // Who runs a program reads it.
+        let readable = may(READ) || inode.kind == Kind::File && may(EXECUTE);
+        let read = Access { time: read.time.min(tx.now), ..*read };
+        if readable && inode.nlink > 0 && read.moves(&tx.attr(read.ino, &inode)) {
+            atime::put(tx, read.ino, inode, read.time);
+        }
+    }
+    Ok(Outcome::Done)
+}

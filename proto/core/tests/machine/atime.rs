@@ -1,0 +1,180 @@
+//! Times of access: when a read moves them, and that nothing else knows of it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use weft_core::entry::{Caller, Command};
+use weft_core::ids::{ClientId, Ino, VolumeId};
+use weft_core::limits::MAX_ACCESSES;
+use weft_core::mirror;
+use weft_core::namespace::atime::Access;
+use weft_core::namespace::inode::Attr;
+use weft_core::namespace::op::{Op, RenameMode, SetAttr, SetTime};
+use weft_core::namespace::outcome::Outcome;
+use weft_core::namespace::query::{Answer, Query};
+use weft_core::namespace::step::Step;
+use weft_core::refusal::Refusal;
+use weft_core::time::Timestamp;
+
+use crate::clones::{ask, clone_of, on, take};
+use crate::group::{Group, VOLUME, commit, inline, name};
+
+const DAY_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
+
+/// A read that happens now, and is not told yet.
+fn read(group: &mut Group, ino: Ino) -> Access {
+    group.time += 1;
+    Access { ino, was: group.attr(ino).atime, time: Timestamp::from_nanos(group.time) }
+}
+
+fn told(read: Access) -> Op {
+    Op::Accessed { reads: vec![read] }
+}
+
+/// Tells of a read; whether that is the time of access from then on. Nothing else of the inode may change.
+fn moves(group: &mut Group, read: Access) -> bool {
+    let before = group.attr(read.ino);
+    assert_eq!(group.ask(told(read)), Ok(Outcome::Done));
+    let after = group.attr(read.ino);
+    assert!(after == before || after == Attr { atime: read.time, ..before }, "{after:?}");
+    after.atime == read.time
+}
+
+fn moves_now(group: &mut Group, ino: Ino) -> bool {
+    let read = read(group, ino);
+    moves(group, read)
+}
+
+fn set(ino: Ino, set: SetAttr) -> Op {
+    Op::Setattr { ino, set }
+}
+
+fn chmod(ino: Ino, mode: u16) -> Op {
+    set(ino, SetAttr { mode: Some(mode), ..SetAttr::default() })
+}
+
+/// A file in a volume that never had a snapshot, and one that a snapshot sees.
+fn both() -> [(Group, Ino); 2] {
+    [false, true].map(|seen| {
+        let mut group = Group::new();
+        let file = group.create("f").ino;
+        if seen {
+            take(&mut group, VOLUME, "then");
+        }
+        (group, file)
+    })
+}
+
+fn atimes_apart(records: &BTreeMap<Bytes, Bytes>) -> usize {
+    records.keys().filter(|key| key[0] == 0x23).count()
+}
+
+#[test]
+fn a_read_moves_the_time_once_after_each_change_and_once_a_day() {
+    for (mut group, file) in both() {
+        let rename = Op::Rename {
+            parent: Ino::ROOT,
+            name: name("f"),
+            new_parent: Ino::ROOT,
+            new_name: name("g"),
+            mode: RenameMode::Replace,
+        };
+        assert!(moves_now(&mut group, file) && moves_now(&mut group, Ino::ROOT));
+        for change in [commit(file, vec![inline(0, b"x")]), chmod(file, 0o600), rename] {
+            assert!(!moves_now(&mut group, file));
+            let atimes = |group: &Group| [file, Ino::ROOT].map(|ino| group.attr(ino).atime);
+            let before = atimes(&group);
+            assert!(group.ask(change).is_ok());
+            assert_eq!(atimes(&group), before, "a change keeps them");
+            assert!(moves_now(&mut group, file));
+        }
+        group.time += DAY_NS - 100;
+        assert!(!moves_now(&mut group, file));
+        group.time += 100;
+        assert!(moves_now(&mut group, file));
+        group.check();
+    }
+}
+
+#[test]
+fn a_read_that_is_told_late_counts_unless_the_time_was_set_since() {
+    for (mut group, file) in both() {
+        let late = read(&mut group, file);
+        assert!(group.ask(chmod(file, 0o600)).is_ok());
+        assert!(moves(&mut group, late));
+
+        let (late, then) = (read(&mut group, file), Timestamp::from_nanos(5));
+        assert!(group.ask(set(file, SetAttr { atime: Some(SetTime::To(then)), ..SetAttr::default() })).is_ok());
+        assert!(!moves(&mut group, late));
+        assert_eq!(group.attr(file).atime, then);
+
+        // Whoever has a lease may not know of the last read that another one told.
+        let unaware = Access { was: Timestamp::from_nanos(4), ..read(&mut group, file) };
+        assert!(moves(&mut group, unaware));
+    }
+}
+
+#[test]
+fn nobody_moves_it_back_or_ahead_or_without_the_right_to_read() {
+    let mut group = Group::new();
+    let file = group.create("f").ino;
+    let early = Access { time: Timestamp::from_nanos(1), ..read(&mut group, file) };
+    assert!(!moves(&mut group, early));
+    for (mode, may) in [(0o600, false), (0o602, false), (0o604, true), (0o601, true)] {
+        assert!(group.ask(chmod(file, mode)).is_ok());
+        let ahead = Access { time: Timestamp { secs: 1 << 40, nanos: 0 }, ..read(&mut group, file) };
+        let gone = Access { ino: Ino(999), ..ahead };
+        assert_eq!(group.as_user(1000, &[1000], Op::Accessed { reads: vec![gone, ahead] }), Ok(Outcome::Done));
+        assert_eq!(group.attr(file).atime, if may { Timestamp::from_nanos(group.time) } else { ahead.was }, "{mode:o}");
+    }
+    let many = Op::Accessed { reads: vec![early; MAX_ACCESSES + 1] };
+    assert!(matches!(group.ask(many), Err(Refusal::TooLarge { .. })));
+}
+
+#[test]
+fn no_lease_is_in_the_way() {
+    let (mut group, other) = (Group::new(), ClientId(78));
+    let file = group.create("f").ino;
+    group.open(other);
+    for (seq, lease) in [(1, Op::Share { dirs: vec![Ino::ROOT] }), (2, Op::Lease { dir: Ino::ROOT, numbers: 8 })] {
+        let entry = group.request(Caller { client: other, ..group.caller(seq) }, lease);
+        assert!(group.apply(&entry).reply.is_ok());
+        assert!(matches!(group.ask(chmod(file, 0o600)), Err(Refusal::Leased { .. })));
+        group.time += DAY_NS;
+        assert!(moves_now(&mut group, file));
+    }
+}
+
+#[test]
+fn snapshots_clones_and_mirrors_know_nothing_of_reads() {
+    const CLONE: VolumeId = VolumeId(2);
+    let mut group = Group::new();
+    let made = group.create("f");
+    let (file, getattr) = (made.ino, Query::Getattr { ino: made.ino });
+    let snapshot = take(&mut group, VOLUME, "then");
+    assert!(clone_of(&mut group, VOLUME, &snapshot, CLONE).reply.is_ok());
+    let of_volumes = |group: &Group| -> Vec<(Bytes, Bytes)> {
+        group.records.clone().into_iter().filter(|(key, _)| key[0] == 0x10).collect()
+    };
+    let before = of_volumes(&group);
+
+    assert!(moves_now(&mut group, file));
+    let at = Query::At { epoch: snapshot.epoch, query: Box::new(getattr.clone()) };
+    assert_eq!(group.query(at), Ok(Answer::Attr(made.clone())));
+    assert_eq!(ask(&group, CLONE, getattr.clone()), Ok(Answer::Attr(Attr { volume: CLONE, ..made.clone() })));
+    assert_eq!(mirror::step::changed(&group.records, VOLUME, snapshot.id), Ok(false));
+
+    let in_clone = Access { was: made.atime, ..read(&mut group, file) };
+    assert_eq!(on(&mut group, CLONE, told(in_clone)).reply, Ok(Outcome::Done));
+    assert_eq!(ask(&group, CLONE, getattr), Ok(Answer::Attr(Attr { volume: CLONE, atime: in_clone.time, ..made })));
+    assert_ne!(group.attr(file).atime, in_clone.time);
+    assert_eq!((of_volumes(&group), atimes_apart(&group.records)), (before, 2));
+
+    // They go with their inodes and their volumes.
+    assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("f") }).is_ok());
+    assert!(group.own(Command::Step(Step::ReapOrphans { volume: VOLUME, inos: vec![file] })).reply.is_ok());
+    assert_eq!(atimes_apart(&group.records), 1);
+    while group.own(Command::Step(Step::DropVolume { volume: CLONE })).reply == Ok(Outcome::Stepped { more: true }) {}
+    assert_eq!(atimes_apart(&group.records), 0);
+    group.check();
+}
