@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_client::{Dirent, Ino, Kind, ListedEntry, Name, Refusal, Volume};
 
+use super::names::cross;
 use super::{Answer, State, TRIES};
 use crate::cursor::{BEHIND_PARENT, BEHIND_SELF, Cursor, START};
 use crate::handles::OpenDir;
@@ -214,12 +215,8 @@ impl State {
                 },
             },
             Dirent::Junction(slot) => {
-                let found = match place.volume.follow(slot).await {
-                    Ok(volume) => self.root_attr(&dir.cred, &volume).await.map(|(attr, _)| (volume, attr)),
-                    Err(error) => Err(error.into()),
-                };
-                match found {
-                    Ok((volume, attr)) => (volume, attr, Some(dir.node)),
+                match cross(&dir.cred, &place.volume, slot).await {
+                    Ok((volume, attr, _)) => (volume, attr, Some(dir.node)),
                     Err(errno) => {
                         // A volume that can't be reached does not make the directory above it unreadable.
                         tracing::debug!(?slot, ?errno, "follow a junction");

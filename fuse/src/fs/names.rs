@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weft_client::{Attr, Cred, Found, Kind, RenameMode, Volume};
+use weft_client::{Attr, Cred, Found, Ino, Kind, Refusal, RenameMode, SlotRef, Volume};
 
 use super::{Answer, State, TRIES, parse_name};
 use crate::request::{Entry, Errno, NodeId, Process, Ttl};
@@ -36,18 +36,11 @@ impl State {
                     }
                 }
                 Found::Junction(slot) => {
-                    let volume = place.volume.follow(slot).await?;
-                    let (attr, at) = self.root_attr(cred, &volume).await?;
+                    let (volume, attr, at) = cross(cred, &place.volume, slot).await?;
                     return self.entry(&volume, attr, Some(parent), at).await;
                 }
             }
         }
-    }
-
-    /// Attributes of a volume's root, as who crosses a junction to it sees them, and when they were asked for.
-    pub(super) async fn root_attr(&self, cred: &Cred, volume: &Volume) -> Answer<(Attr, Instant)> {
-        let asked = Instant::now();
-        Ok((volume.getattr(cred, weft_client::Ino::ROOT).await?, asked))
     }
 
     pub(super) async fn readlink(&self, process: Process, node: NodeId) -> Answer<Bytes> {
@@ -175,6 +168,23 @@ impl State {
             }
         }
         Ok(())
+    }
+}
+
+/// The volume behind a junction, the attributes of its root, and when they were asked for.
+pub(super) async fn cross(cred: &Cred, from: &Volume, slot: SlotRef) -> Answer<(Volume, Attr, Instant)> {
+    let follow = async || -> weft_client::Result<_> {
+        let (volume, asked) = (from.follow(slot).await?, Instant::now());
+        let attr = volume.getattr(cred, Ino::ROOT).await?;
+        Ok((volume, attr, asked))
+    };
+    match follow().await {
+        // It was deleted within the second for which the site map is believed. Another one may have taken its place before.
+        Err(error) if matches!(error.refusal(), Some(Refusal::NoVolume { .. })) => {
+            from.client().refresh_map().await?;
+            Ok(follow().await?)
+        }
+        found => Ok(found?),
     }
 }
 

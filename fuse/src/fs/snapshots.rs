@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use weft_client::{Cred, Dirent, Epoch, Ino, ListedEntry, Name, ViewId, Volume, VolumeId};
 
 use super::{Answer, State};
@@ -48,7 +49,8 @@ impl State {
     ) -> Answer<Option<Entry>> {
         let Some(volume) = place.volume.behind(cred, place.ino, name).await? else { return Ok(None) };
         let volume = volume.shown_as(self.snapshots.of(volume.id(), volume.epoch())?);
-        let (attr, asked) = self.root_attr(cred, &volume).await?;
+        let asked = Instant::now();
+        let attr = volume.getattr(cred, Ino::ROOT).await?;
         let mut entry = self.entry(&volume, attr, Some(parent), asked).await?;
         // Nobody takes it back: a snapshot that is deleted may be found for as long.
         entry.ttl.name = volume.sure_of_name(Ino::ROOT, &entry.attr, asked).min(self.ttl);

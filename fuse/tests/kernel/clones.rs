@@ -73,3 +73,20 @@ async fn a_clone_is_written_apart_and_takes_the_place_of_its_origin() {
     comes_to_read(&there.join("other/dir/b"), "origin").await;
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_path_leads_somewhere_though_the_volume_that_was_there_is_deleted_at_once() {
+    let Some(rig) = Rig::start(2).await else { return };
+    let (client, cred) = (&rig.clients[0], Cred::root());
+    let other = client.volume("other").await.unwrap();
+    let taken = other.take_snapshot(&cred, name("v1"), &[]).await.unwrap();
+    let former = client.clone_volume(&other, &taken, "former", Some(b"/data")).await.unwrap();
+    other.create(&cred, Ino::ROOT, name("file"), 0o644, true).await.unwrap();
+    rig.clients[1].refresh_map().await.unwrap();
+    assert!(!rig.path(1).join("data/file").exists());
+
+    client.promote(&other, "former").await.unwrap();
+    rig.site.delete(former.id());
+    fs::metadata(rig.path(1).join("data/file")).unwrap();
+    rig.stop().await;
+}

@@ -160,6 +160,15 @@ impl Site {
         self.shared.apply(None, Command::Op { volume: VolumeId(1), op }).expect("a change of the root volume");
     }
 
+    /// Has the group know a volume no more.
+    pub(crate) fn delete(&self, volume: VolumeId) {
+        while let Err(refusal) = self.shared.apply(None, Command::Step(Step::DropVolume { volume })) {
+            let Refusal::Leased { dir, .. } = refusal else { panic!("{refusal}") };
+            self.shared.want_back(volume, dir, Asker::GROUP);
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    }
+
     /// Chunks that are stored.
     pub(crate) fn chunks(&self) -> usize {
         self.shared.chunks.lock().len()
