@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::Either;
+use futures::future::{BoxFuture, Either};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -104,7 +104,12 @@ impl Node {
     ///
     /// # Errors
     /// Settings, folder, port or a part are unusable. Nothing goes on in the background then.
-    pub async fn start(mut settings: Settings, mut parts: Parts) -> Result<Node, StartError> {
+    pub fn start(settings: Settings, parts: Parts) -> BoxFuture<'static, Result<Node, StartError>> {
+        // An `async fn` is compiled by whoever awaits it, and with this one all of the node: again for each program and test.
+        Box::pin(Node::start_unboxed(settings, parts))
+    }
+
+    async fn start_unboxed(mut settings: Settings, mut parts: Parts) -> Result<Node, StartError> {
         settings.check("settings")?;
         let folder = Folder(&*parts.disk);
         let identity = folder.identity().await?.ok_or(FolderError::Fresh)?;

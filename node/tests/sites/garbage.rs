@@ -1,13 +1,11 @@
 //! What is removed gives its room back while a node is missing: its record waits for that node, the disks of the others
 //! do not.
 
-mod common;
-
 use bytes::Bytes;
 use weft_client::{Client, ClientParts, ConnectOptions, Cred, Ino, Name};
 use weft_core::site::MemberState;
 
-use common::{Machine, machine_with, until};
+use crate::common::{Machine, machine_with, until};
 
 async fn node(peer: Option<&str>) -> Machine {
     machine_with(peer, |settings| settings.chunks.keep_freed_s = 1).await

@@ -1,7 +1,5 @@
 //! A check of a site of three nodes in one process, and what it finds after somebody tampered with their stores.
 
-mod common;
-
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
@@ -15,7 +13,7 @@ use weft_core::view::Changes;
 use weft_node::chunk::index::ChunkKey;
 use weft_node::parts::Disk;
 
-use common::{Machine, PATIENCE, machine, store_of};
+use crate::common::{Machine, PATIENCE, machine, store_of};
 
 async fn check(client: &Client, deep: bool) -> FsckReport {
     client.fsck(&FsckOptions { deep, ..FsckOptions::default() }, &|_| ()).await.expect("a check")

@@ -21,14 +21,11 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Machine {
     pub(crate) node: Node,
-    #[allow(dead_code, reason = "not every test looks at its disks")]
     pub(crate) disk: MemDisk,
-    #[allow(dead_code, reason = "not every test looks at its records")]
     pub(crate) records: MemoryRecords,
 }
 
 /// A node that makes a site, or joins one.
-#[allow(dead_code, reason = "not every test leaves the settings as they are")]
 pub(crate) async fn machine(peer: Option<&str>) -> Machine {
     machine_with(peer, |_| ()).await
 }
@@ -66,7 +63,6 @@ pub(crate) async fn machine_at(peer: Option<&str>, clock: Arc<dyn Clock>, change
 }
 
 /// Looks until it is so.
-#[allow(dead_code, reason = "not every test waits for one thing at a time")]
 pub(crate) async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
     let since = Instant::now();
     while !done().await {
@@ -76,7 +72,6 @@ pub(crate) async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
 }
 
 /// What a node's replica of a group has.
-#[allow(dead_code, reason = "not every test looks at its records")]
 pub(crate) fn store_of(machine: &Machine, group: GroupId) -> Arc<dyn RecordStore> {
     machine.records.group(group).expect("a replica")
 }

@@ -1,5 +1,4 @@
 //! A site of three nodes in one process: real gRPC over loopback, disks and record stores in memory.
-#![allow(clippy::disallowed_methods, reason = "tests stand outside")]
 
 use std::sync::Arc;
 use std::time::Duration;

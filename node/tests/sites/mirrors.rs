@@ -1,7 +1,4 @@
 //! Two sites in one process that mirror volumes to each other: real gRPC and QUIC over loopback, disks and records in memory.
-#![allow(clippy::disallowed_methods, reason = "tests stand outside")]
-
-mod common;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -27,7 +24,7 @@ use weft_node::real::RealClock;
 use weft_node::trust::authority;
 use weft_proto::trust::{BetweenSites, Held, Name as Named, NodeName, new_key};
 
-use common::{Machine, machine, machine_at, until};
+use crate::common::{Machine, machine, machine_at, until};
 
 const MIB: usize = 1 << 20;
 

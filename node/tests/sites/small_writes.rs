@@ -1,7 +1,5 @@
 //! A file of many small writes in a site of three nodes: its bytes leave the records, and nobody who reads it notices.
 
-mod common;
-
 use bytes::Bytes;
 use weft_client::fsck::{FsckOptions, Verdict};
 use weft_client::{Client, ClientParts, ConnectOptions, Cred, File, Ino, Name, Volume};
@@ -10,7 +8,7 @@ use weft_core::machine;
 use weft_core::namespace::inode::{Extent, ExtentBody};
 use weft_core::namespace::query::{Answer, Query};
 
-use common::{Machine, machine_with, store_of, until};
+use crate::common::{Machine, machine_with, store_of, until};
 
 const LINES: usize = 300;
 
