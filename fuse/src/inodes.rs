@@ -70,6 +70,8 @@ struct Node<V> {
     cached: Option<u64>,
     /// The kernel was given bytes since [`InodeTable::take_read`] was last asked.
     read: bool,
+    /// It was ever given some, or wrote whole pages.
+    paged: bool,
     /// Where an append past the kernel's pages begins that is under way.
     appending: Option<u64>,
 }
@@ -87,6 +89,7 @@ impl<V: Clone> InodeTable<V> {
             names: 0,
             cached: None,
             read: false,
+            paged: false,
             appending: None,
         };
         let nodes = HashMap::from([(NodeId::ROOT.0, root)]);
@@ -119,6 +122,7 @@ impl<V: Clone> InodeTable<V> {
             names: 0,
             cached: None,
             read: false,
+            paged: false,
             appending: None,
         });
         found.lookups += 1;
@@ -229,9 +233,16 @@ impl<V: Clone> InodeTable<V> {
         self.inner.lock().nodes.get(&node.0).map_or(0, |found| found.names)
     }
 
-    /// Whether the kernel may hold pages of a file: it was open since the kernel has known it.
-    pub(crate) fn has_pages(&self, node: NodeId) -> bool {
-        self.inner.lock().nodes.get(&node.0).is_some_and(|found| found.cached.is_some())
+    /// Whether the kernel has had pages of a file, which it reads from without asking.
+    pub(crate) fn had_pages(&self, node: NodeId) -> bool {
+        self.inner.lock().nodes.get(&node.0).is_some_and(|found| found.paged)
+    }
+
+    /// The kernel wrote whole pages of a file, and keeps them.
+    pub(crate) fn wrote_pages(&self, node: NodeId) {
+        if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
+            found.paged = true;
+        }
     }
 
     /// From now on the kernel may hold pages of this version, and of no other.
@@ -244,7 +255,7 @@ impl<V: Clone> InodeTable<V> {
     /// The kernel is about to be given bytes of a file. To be said before they are read.
     pub(crate) fn reads(&self, node: NodeId) {
         if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
-            found.read = true;
+            (found.read, found.paged) = (true, true);
         }
     }
 

@@ -56,6 +56,11 @@ pub(super) enum Step<T> {
 impl VolumeLeases {
     pub(super) async fn apply(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, op: &Op) -> Result<Outcome, Failed> {
         let sure = |error| Failed { error, ambiguous: false };
+        if matches!(op, Op::Accessed { .. }) {
+            // It changes nothing that a lease covers. The inodes must be there.
+            self.pushed(shared).await.map_err(sure)?;
+            return shared.apply_at_server(&self.session, cred, self.volume, op).await;
+        }
         let trial = Trial::new(&shared.options);
         let mut refused = false;
         loop {

@@ -9,11 +9,15 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use weft_client::{Access, Attr, Cred, Ino, Timestamp, ViewId, Volume};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use weft_client::{Access, Attr, Cred, Ino, Refusal, Timestamp, ViewId, Volume};
 use weft_core::limits::MAX_ACCESSES;
 
 /// For so long reads are gathered.
 const GATHERED: Duration = Duration::from_secs(5);
+/// So many of one reader are sent without waiting for more.
+const ENOUGH: usize = 16 << 10;
 /// For so long the end of a mount waits for them to be sent.
 const AT_END: Duration = Duration::from_secs(3);
 /// So many reads are shown at the least, and twice as many at the most. No more wait to be sent: further ones are not noted.
@@ -23,18 +27,20 @@ const MOST: usize = 64 << 10;
 #[derive(Default)]
 pub(super) struct Atimes {
     inner: Mutex<Inner>,
-    /// Held while a request is under way.
-    sending: tokio::sync::Mutex<()>,
+    /// Rung when a request is over, enough have been gathered, or the mount ends.
+    changed: Notify,
 }
 
 #[derive(Default)]
 struct Inner {
     shown: Shown,
-    /// By volume and user.
-    waiting: BTreeMap<(ViewId, u32), Waiting>,
-    /// A task will send what waits.
-    due: bool,
+    /// Each has a task that sends them, so that a volume that does not answer holds up no other.
+    unsent: BTreeMap<Reader, Unsent>,
+    ending: bool,
 }
+
+/// In which volume, and with what rights: user, group, further groups.
+type Reader = (ViewId, u32, u32, Vec<u32>);
 
 /// The last reads that were noted.
 #[derive(Default)]
@@ -43,10 +49,11 @@ struct Shown {
     older: HashMap<(ViewId, Ino), Access>,
 }
 
-struct Waiting {
-    volume: Volume,
-    cred: Cred,
-    reads: BTreeMap<Ino, Access>,
+#[derive(Default)]
+struct Unsent {
+    waiting: BTreeMap<Ino, Access>,
+    /// In the request that is under way.
+    on_way: Vec<Access>,
 }
 
 impl Atimes {
@@ -59,20 +66,19 @@ impl Atimes {
         }
         let (view, mut inner) = (volume.view(), self.inner.lock());
         let atime = inner.shown.time(view, attr);
-        let room = inner.waiting.values().map(|waiting| waiting.reads.len()).sum::<usize>() < MOST;
-        if !room || !(Access { was: atime, ..read }).moves(&Attr { atime, ..attr.clone() }) {
+        if !(Access { was: atime, ..read }).moves(&Attr { atime, ..attr.clone() })
+            || inner.unsent.values().map(|unsent| unsent.waiting.len()).sum::<usize>() >= MOST
+        {
             return false;
         }
         inner.shown.insert(view, read);
-        let first = || Waiting { volume: volume.clone(), cred: cred.clone(), reads: BTreeMap::new() };
-        inner.waiting.entry((view, cred.uid)).or_insert_with(first).reads.insert(attr.ino, read);
-        if !std::mem::replace(&mut inner.due, true) {
-            let atimes = self.clone();
-            tokio::spawn(async move {
-                tokio::time::sleep(GATHERED).await;
-                atimes.inner.lock().due = false;
-                atimes.send().await;
-            });
+        let unsent = inner.unsent.entry((view, cred.uid, cred.gid, cred.gids.clone())).or_insert_with_key(|reader| {
+            tokio::spawn(self.clone().send(reader.clone(), volume.clone(), cred.clone()));
+            Unsent::default()
+        });
+        unsent.waiting.insert(attr.ino, read);
+        if unsent.waiting.len() == ENOUGH {
+            self.changed.notify_waiters();
         }
         true
     }
@@ -84,53 +90,84 @@ impl Atimes {
 
     /// The time of an inode is about to be set: no read from before moves it, not even where it is set to what it was.
     pub(super) async fn forget(&self, view: ViewId, ino: Ino) {
-        {
-            let mut inner = self.inner.lock();
-            for (_, waiting) in inner.waiting.range_mut((view, 0)..=(view, u32::MAX)) {
-                waiting.reads.remove(&ino);
+        self.until(|inner| {
+            inner.shown.remove(view, ino);
+            let mut on_way = false;
+            for (_, unsent) in inner.unsent.iter_mut().filter(|(reader, _)| reader.0 == view) {
+                unsent.waiting.remove(&ino);
+                on_way |= unsent.on_way.iter().any(|read| read.ino == ino);
             }
-            if !inner.shown.remove(view, ino) {
-                return;
-            }
-        }
-        drop(self.sending.lock().await);
+            !on_way
+        })
+        .await;
     }
 
-    /// Sends what waits, at the end of the mount. A site that does not answer is not waited for because of that.
-    pub(super) async fn finish(self: &Arc<Self>) {
-        let atimes = self.clone();
-        if tokio::time::timeout(AT_END, tokio::spawn(async move { atimes.send().await })).await.is_err() {
+    /// Has what waits sent, at the end of the mount. A site that does not answer is not waited for because of that.
+    pub(super) async fn finish(&self) {
+        self.inner.lock().ending = true;
+        self.changed.notify_waiters();
+        if timeout(AT_END, self.until(|inner| inner.unsent.is_empty())).await.is_err() {
             tracing::debug!("times of access were not sent");
         }
     }
 
-    /// Sends as much as waits now: whoever goes on reading does not keep this going with a request for each file.
-    async fn send(&self) {
-        let requests = |(key, waiting): (&_, &Waiting)| (*key, waiting.reads.len().div_ceil(MAX_ACCESSES).max(1));
-        let all: Vec<_> = self.inner.lock().waiting.iter().map(requests).collect();
-        for key in all.into_iter().flat_map(|(key, requests)| std::iter::repeat_n(key, requests)) {
-            let _alone = self.sending.lock().await;
-            let Some((volume, cred, reads)) = self.inner.lock().take(key) else { continue };
-            if let Err(error) = volume.accessed(&cred, reads).await {
-                tracing::debug!(volume = %volume.id(), %error, "send times of access");
+    /// Sends what a reader has read, until there is no more.
+    async fn send(self: Arc<Self>, reader: Reader, volume: Volume, cred: Cred) {
+        loop {
+            let is_urgent = |inner: &mut Inner| inner.ending || inner.of(&reader).waiting.len() >= ENOUGH;
+            // Urgent or not, they go now.
+            let _ = timeout(GATHERED, self.until(is_urgent)).await;
+            // As many as wait now: whoever goes on reading does not keep this going with a request for each file.
+            let waiting = self.inner.lock().of(&reader).waiting.len();
+            for _ in 0..waiting.div_ceil(MAX_ACCESSES) {
+                let reads = self.inner.lock().of(&reader).take();
+                let sent = volume.accessed(&cred, reads).await;
+                self.inner.lock().over(&reader, sent);
+                self.changed.notify_waiters();
+            }
+            let mut inner = self.inner.lock();
+            if inner.of(&reader).waiting.is_empty() {
+                inner.unsent.remove(&reader);
+                self.changed.notify_waiters();
+                return;
             }
         }
-        // Somebody else may have taken the last ones.
-        drop(self.sending.lock().await);
+    }
+
+    async fn until(&self, mut is_so: impl FnMut(&mut Inner) -> bool) {
+        loop {
+            let changed = self.changed.notified();
+            if is_so(&mut self.inner.lock()) {
+                return;
+            }
+            changed.await;
+        }
     }
 }
 
 impl Inner {
-    /// As many reads of a user in a volume as one request holds, if any wait.
-    fn take(&mut self, key: (ViewId, u32)) -> Option<(Volume, Cred, Vec<Access>)> {
-        let waiting = self.waiting.get_mut(&key)?;
-        let some = std::iter::from_fn(|| waiting.reads.pop_first()).take(MAX_ACCESSES);
-        let reads: Vec<Access> = some.map(|(_, read)| read).collect();
-        let taken = (!reads.is_empty()).then(|| (waiting.volume.clone(), waiting.cred.clone(), reads));
-        if waiting.reads.is_empty() {
-            self.waiting.remove(&key);
+    fn of(&mut self, reader: &Reader) -> &mut Unsent {
+        self.unsent.get_mut(reader).expect("only its task removes it")
+    }
+
+    /// A request is over. What did not arrive is not shown any more, so that the next read counts; but a mirror would refuse that too.
+    fn over(&mut self, reader: &Reader, sent: weft_client::Result<()>) {
+        let reads = std::mem::take(&mut self.of(reader).on_way);
+        if let Some(error) = sent.err().filter(|error| error.refusal() != Some(&Refusal::Mirrored)) {
+            tracing::debug!(%error, "send times of access");
+            for read in reads {
+                self.shown.remove(reader.0, read.ino);
+            }
         }
-        taken
+    }
+}
+
+impl Unsent {
+    /// As many as one request holds: they are on their way from now on.
+    fn take(&mut self) -> Vec<Access> {
+        let first = std::iter::from_fn(|| self.waiting.pop_first()).take(MAX_ACCESSES);
+        self.on_way = first.map(|(_, read)| read).collect();
+        self.on_way.clone()
     }
 }
 
@@ -148,9 +185,9 @@ impl Shown {
         self.newer.insert((view, read.ino), read);
     }
 
-    /// Says whether it was there.
-    fn remove(&mut self, view: ViewId, ino: Ino) -> bool {
-        self.newer.remove(&(view, ino)).is_some() | self.older.remove(&(view, ino)).is_some()
+    fn remove(&mut self, view: ViewId, ino: Ino) {
+        self.newer.remove(&(view, ino));
+        self.older.remove(&(view, ino));
     }
 }
 
@@ -164,7 +201,8 @@ mod tests {
         for ino in (0..all).map(Ino) {
             shown.insert(view, Access { ino, was: Timestamp::default(), time: Timestamp::default() });
         }
-        let kept: Vec<u64> = (0..all).filter(|ino| shown.remove(view, Ino(*ino))).collect();
+        let mut kept: Vec<u64> = shown.older.values().chain(shown.newer.values()).map(|read| read.ino.0).collect();
+        kept.sort_unstable();
         assert_eq!(kept, (2 * MOST as u64..all).collect::<Vec<_>>());
     }
 }

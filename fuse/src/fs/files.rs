@@ -75,7 +75,7 @@ impl State {
         }
         let (keep_cache, reader) = (known.pages && held, self.notes_reads(file.volume(), flags).then_some(cred));
         // Of what it reads from pages that it has the kernel says nothing: the open stands for that.
-        if let Some(cred) = reader.as_ref().filter(|_| keep_cache && self.inodes.has_pages(node))
+        if let Some(cred) = reader.as_ref().filter(|_| keep_cache && attr.size > 0 && self.inodes.had_pages(node))
             && self.atimes.note(file.volume(), cred, attr)
         {
             self.drop_attributes_now(node);
@@ -106,11 +106,10 @@ impl State {
         }
     }
 
-    /// Bytes of an open file were read. After a READ the kernel asks for the time of access by itself.
-    fn note_read(&self, open: &OpenFile) {
-        if let Some((cred, attr)) = open.reader.as_ref().and_then(|cred| Some((cred, open.file.last_attr()?))) {
-            self.atimes.note(open.file.volume(), cred, &attr);
-        }
+    /// Bytes of an open file were read. Says whether that moves its time of access.
+    fn note_read(&self, open: &OpenFile) -> bool {
+        let Some(cred) = &open.reader else { return false };
+        open.file.last_attr().is_some_and(|attr| self.atimes.note(open.file.volume(), cred, &attr))
     }
 
     pub(super) async fn create(
@@ -204,6 +203,7 @@ impl State {
         if !leased || open.file.home() != home {
             self.drop_pages_later(node);
         }
+        // The kernel asks for that time by itself after a read.
         self.note_read(&open);
         Ok(bytes)
     }
@@ -220,6 +220,9 @@ impl State {
         let len = data.len() as u32;
         if kill_suid {
             open.file.forgo_privilege();
+        }
+        if len >= PAGE && !open.direct {
+            self.inodes.wrote_pages(node);
         }
         let mut at = offset;
         if flags & libc::O_APPEND != 0 {
@@ -337,7 +340,9 @@ impl State {
         let (copied, attr) =
             volume.copy_range(&cred, ino, source.offset, to.file.volume(), to.file.ino(), target.offset, len).await?;
         self.made(target_node, &attr);
-        self.note_read(&from);
+        if self.note_read(&from) {
+            self.drop_attributes_now(from.node);
+        }
         Ok(copied)
     }
 }

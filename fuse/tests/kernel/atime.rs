@@ -49,7 +49,7 @@ async fn the_first_read_after_a_change_moves_the_time_of_access() {
     let Some(rig) = Rig::start(2).await else { return };
     let (root, path) = (rig.path(0), rig.path(0).join("file"));
     fs::write(rig.path(1).join("file"), [1; 8192]).unwrap();
-    assert!(!moves(&path, || drop(File::open(&path).unwrap())), "it has no pages of it");
+    assert!(!moves(&path, || (0..3).for_each(|_| drop(File::open(&path).unwrap()))), "it has no pages of it");
     assert!(read_moves(&path) && !read_moves(&path));
     // The kernel keeps these pages, and asks for none.
     fs::write(&path, [2; 8192]).unwrap();

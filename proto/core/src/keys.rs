@@ -190,7 +190,7 @@ pub(crate) fn all_of_volume(volume: VolumeId) -> [(Bytes, Bytes); 6] {
     [VOLUME, ORPHANS, CUTS, SMALL, LOCKS, ATIMES].map(|table| prefixed(&Key::of(table).u64(volume.0).done()))
 }
 
-/// When an inode that snapshots may see was changed last, and when it was read since.
+/// When an inode that snapshots may see was read, since it was changed last.
 pub(crate) fn atime(volume: VolumeId, ino: Ino) -> Bytes {
     Key::of(ATIMES).u64(volume.0).u64(ino.0).done()
 }

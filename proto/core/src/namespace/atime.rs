@@ -44,19 +44,26 @@ pub(crate) fn lie_apart(head: &Head) -> bool {
     head.epoch > Epoch(1)
 }
 
+/// By what an inode's record is known to be the same still. Its time of change alone may stay while the group's clock stands still.
+type Stamp = (Timestamp, Timestamp);
+
+fn stamp(inode: &Inode) -> Stamp {
+    (inode.ctime, inode.atime)
+}
+
 /// Gives an inode the time that lies apart from it, unless it was changed since.
 pub(crate) fn take_in(view: &dyn View, volume: VolumeId, ino: Ino, inode: &mut Inode) -> Result<(), ViewError> {
-    let apart: Option<(Timestamp, Timestamp)> = records::get(view, &keys::atime(volume, ino))?;
-    if let Some((_, atime)) = apart.filter(|(ctime, _)| *ctime == inode.ctime) {
+    let apart: Option<(Stamp, Timestamp)> = records::get(view, &keys::atime(volume, ino))?;
+    if let Some((_, atime)) = apart.filter(|(of, _)| *of == stamp(inode)) {
         inode.atime = atime;
     }
     Ok(())
 }
 
-/// Keeps the time at which an inode was read.
+/// Keeps the time at which an inode was read; `inode` is its record as it lies there.
 pub(crate) fn put(tx: &mut Tx<'_>, ino: Ino, inode: Inode, atime: Timestamp) {
     if lie_apart(&tx.head) {
-        tx.out.put(keys::atime(tx.volume, ino), codec::encode(&(inode.ctime, atime)));
+        tx.out.put(keys::atime(tx.volume, ino), codec::encode(&(stamp(&inode), atime)));
     } else {
         tx.put_inode(ino, &Inode { atime, ..inode });
     }

@@ -111,6 +111,11 @@ fn a_read_that_is_told_late_counts_unless_the_time_was_set_since() {
         // Whoever has a lease may not know of the last read that another one told.
         let unaware = Access { was: Timestamp::from_nanos(4), ..read(&mut group, file) };
         assert!(moves(&mut group, unaware));
+
+        // As where the clock stands still.
+        let (atime, ctime) = (Some(SetTime::To(Timestamp::default())), Some(SetTime::To(group.attr(file).ctime)));
+        assert!(group.ask(set(file, SetAttr { atime, ctime, ..SetAttr::default() })).is_ok());
+        assert_eq!(group.attr(file).atime, Timestamp::default());
     }
 }
 
@@ -134,14 +139,15 @@ fn nobody_moves_it_back_or_ahead_or_without_the_right_to_read() {
 #[test]
 fn no_lease_is_in_the_way() {
     let (mut group, other) = (Group::new(), ClientId(78));
-    let file = group.create("f").ino;
+    let made = group.ask(Op::Mkdir { parent: Ino::ROOT, name: name("d"), mode: 0o755 });
+    let Ok(Outcome::Created { attr: Attr { ino: dir, .. }, .. }) = made else { panic!("{made:?}") };
     group.open(other);
-    for (seq, lease) in [(1, Op::Share { dirs: vec![Ino::ROOT] }), (2, Op::Lease { dir: Ino::ROOT, numbers: 8 })] {
+    for (seq, lease) in [(1, Op::Share { dirs: vec![dir] }), (2, Op::Lease { dir, numbers: 8 })] {
         let entry = group.request(Caller { client: other, ..group.caller(seq) }, lease);
         assert!(group.apply(&entry).reply.is_ok());
-        assert!(matches!(group.ask(chmod(file, 0o600)), Err(Refusal::Leased { .. })));
+        assert!(matches!(group.ask(chmod(dir, 0o700)), Err(Refusal::Leased { .. })));
         group.time += DAY_NS;
-        assert!(moves_now(&mut group, file));
+        assert!(moves_now(&mut group, dir));
     }
 }
 

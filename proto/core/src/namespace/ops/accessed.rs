@@ -18,14 +18,14 @@ pub(super) fn accessed(tx: &mut Tx<'_>, reads: &[Access]) -> Result<Outcome, Fai
         return Err(Refusal::TooLarge { what: "the list of accesses".into(), size, limit }.into());
     }
     for read in reads {
-        let Some(inode) = records::inode_if(&tx.out, tx.volume, read.ino)? else { continue };
-        let inode = tx.as_read(read.ino, inode)?;
+        let Some(record) = records::inode_if(&tx.out, tx.volume, read.ino)? else { continue };
+        let inode = tx.as_read(read.ino, record.clone())?;
         let may = |mask| access::may(tx.cred, &inode, mask).is_ok();
         // Who runs a program reads it.
         let readable = may(READ) || inode.kind == Kind::File && may(EXECUTE);
         let read = Access { time: read.time.min(tx.now), ..*read };
         if readable && inode.nlink > 0 && read.moves(&tx.attr(read.ino, &inode)) {
-            atime::put(tx, read.ino, inode, read.time);
+            atime::put(tx, read.ino, record, read.time);
         }
     }
     Ok(Outcome::Done)
