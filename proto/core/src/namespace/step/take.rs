@@ -20,7 +20,7 @@ use crate::namespace::records::{self, damaged};
 use crate::namespace::session;
 use crate::namespace::snapshot::NONE;
 use crate::namespace::tx::Tx;
-use crate::view::{Overlay, ViewError};
+use crate::view::{Overlay, View, ViewError};
 
 /// Removes some of what orphans have, and each orphan itself once nothing of that is left.
 pub(crate) fn reap(tx: &mut Tx<'_>, inos: &[Ino]) -> Result<Outcome, Fail> {
@@ -66,7 +66,7 @@ pub(crate) fn reap_one(tx: &mut Tx<'_>, ino: Ino, room: &mut usize) -> Result<bo
     tx.out.remove(keys::inode(tx.volume, ino));
     tx.out.remove(keys::cut(tx.volume, ino));
     tx.out.remove(keys::small(tx.volume, ino));
-    if atime::lie_apart(&tx.head) {
+    if atime::lie_apart(&tx.head) && tx.out.get(&keys::atime(tx.volume, ino))?.is_some() {
         tx.out.remove(keys::atime(tx.volume, ino));
     }
     tx.head.inodes -= 1;
