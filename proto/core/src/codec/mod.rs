@@ -210,4 +210,6 @@ fn version(from: &mut Reader<'_>) -> Result<(), CodecError> {
 }
 
 #[cfg(test)]
+mod fixtures;
+#[cfg(test)]
 mod tests;

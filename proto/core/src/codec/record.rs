@@ -58,7 +58,7 @@ code_struct!(Nameless { below, inodes, bytes });
 
 /// What most volumes have nothing of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Rare {
+pub(super) struct Rare {
     soft_bytes: u64,
     soft_inodes: u64,
     nameless: Option<Nameless>,

@@ -1,4 +1,4 @@
-//! Round trips of every type with bytes, whatever bytes come in, and the fixtures of released versions.
+//! Round trips of every type with bytes, and decoding of arbitrary bytes.
 
 use std::fmt::Debug;
 
@@ -14,16 +14,14 @@ use crate::entry::{Command, Entry};
 use crate::ids::Epoch;
 use crate::mirror::Book;
 use crate::mirror::frame::{Ask, Told};
-use crate::namespace::clone::Settling;
-use crate::namespace::inode::{Dirent, Extent, ExtentBody, Inode};
+use crate::namespace::inode::{Dirent, Extent, Inode};
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
-use crate::namespace::snapshot::{Dying, Kept, Schedule, Snapshot};
 use crate::namespace::step::Step;
 use crate::refusal::Refusal;
 use crate::site::records::SiteHead;
 use crate::site::trust::{Token, TrustCommand, TrustNews, TrustRecord, User};
-use crate::site::{Group, Node, Pg, PgPast, SiteCommand, SiteMap, Volume};
+use crate::site::{SiteCommand, SiteMap};
 
 /// Numbers that follow from a seed.
 pub(crate) struct Dice(u64);
@@ -158,121 +156,4 @@ fn a_count_beyond_the_bytes_reserves_nothing() {
     let bytes = [&[VERSION][..], &u32::MAX.to_be_bytes(), &[0; 16]].concat();
     assert_eq!(decode::<Vec<u64>>(&bytes), Err(CodecError::Short));
     assert_eq!(decode::<Bytes>(&bytes), Err(CodecError::Short));
-}
-
-/// Fixtures: a line of hex and a line of what it means, for every kind of value. They are never changed, only added
-/// to: what was written once must be read for ever.
-mod fixtures {
-    use super::*;
-
-    const ENTRIES: &str = include_str!("../../fixtures/v1/entries.txt");
-    const REPLIES: &str = include_str!("../../fixtures/v1/replies.txt");
-    const SITE: &str = include_str!("../../fixtures/v1/site.txt");
-    const RECORDS: &str = include_str!("../../fixtures/v1/records.txt");
-
-    #[test]
-    fn entries_read_as_ever() {
-        check::<Entry>(ENTRIES, 30);
-    }
-
-    #[test]
-    fn replies_read_as_ever() {
-        check::<Result<Outcome, Refusal>>(REPLIES, 50);
-    }
-
-    #[test]
-    fn site_maps_read_as_ever() {
-        check::<SiteMap>(SITE, 3);
-    }
-
-    #[test]
-    fn records_read_as_ever() {
-        let mut parts = RECORDS.split("\n\n");
-        let mut part = || parts.next().expect("one part for each kind of record");
-        check::<Head>(part(), 1);
-        check::<Session>(part(), 1);
-        check::<StoredReply>(part(), 1);
-        check::<ChunkRef>(part(), 1);
-        check::<SiteHead>(part(), 1);
-        check::<Inode>(part(), 1);
-        check::<Dirent>(part(), 2);
-        check::<Extent>(part(), 3);
-        check::<Node>(part(), 1);
-        check::<Group>(part(), 1);
-        check::<Volume>(part(), 1);
-        check::<Pg>(part(), 1);
-        check::<PgPast>(part(), 1);
-        check::<Locks>(part(), 1);
-        check::<Snapshot>(part(), 1);
-        check::<Kept>(part(), 1);
-        check::<Dying>(part(), 1);
-        check::<Schedule>(part(), 1);
-        check::<Settling>(part(), 1);
-        check::<Lease>(part(), 1);
-        check::<Holder>(part(), 1);
-        check::<Holding>(part(), 1);
-    }
-
-    fn check<T: Code + Debug>(text: &str, at_least: usize) {
-        let lines: Vec<&str> = text.lines().filter(|line| !line.is_empty()).collect();
-        assert!(lines.len() / 2 >= at_least, "fixtures are missing");
-        for pair in lines.chunks(2) {
-            let hex = pair[0].as_bytes().chunks(2).map(|digits| {
-                let digits = std::str::from_utf8(digits).expect("hex digits are ASCII");
-                u8::from_str_radix(digits, 16).expect("hex digits")
-            });
-            let bytes: Vec<u8> = hex.collect();
-            let value = decode::<T>(&bytes).unwrap_or_else(|err| panic!("{err}: {}", pair[1]));
-            assert_eq!(format!("{value:?}"), pair[1]);
-            assert_eq!(&encode(&value)[..], &bytes[..]);
-        }
-    }
-
-    /// Writes the fixtures of a new version: `cargo test -p weft-core -- --ignored write_fixtures`.
-    #[test]
-    #[ignore = "writes into the source tree"]
-    #[allow(clippy::disallowed_methods, reason = "a tool for whoever adds a version, never part of a test run")]
-    fn write_fixtures() {
-        let dice = &mut Dice::new(1);
-        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/v1");
-        let write = |name: &str, text: String| std::fs::write(format!("{dir}/{name}"), text).expect("fixtures written");
-        write("entries.txt", text(&entries(dice)));
-        write("replies.txt", text(&<Result<Outcome, Refusal>>::each(dice)));
-        write("site.txt", text(&[SiteMap::default(), SiteMap::any(dice), SiteMap::any(dice)]));
-        let records = [
-            text(&[Head::any(dice)]),
-            text(&[Session::any(dice)]),
-            text(&[StoredReply::any(dice)]),
-            text(&[ChunkRef::any(dice)]),
-            text(&[SiteHead::any(dice)]),
-            text(&[Inode::any(dice)]),
-            text(&Dirent::each(dice)),
-            text(&extents(dice)),
-            text(&[Node::any(dice)]),
-            text(&[Group::any(dice)]),
-            text(&[Volume::any(dice)]),
-            text(&[Pg::any(dice)]),
-            text(&[PgPast::any(dice)]),
-            text(&[Locks::any(dice)]),
-            text(&[Snapshot::any(dice)]),
-            text(&[Kept::any(dice)]),
-            text(&[Dying::any(dice)]),
-            text(&[Schedule::any(dice)]),
-            text(&[Settling::any(dice)]),
-            text(&[Lease::any(dice)]),
-            text(&[Holder::any(dice)]),
-            text(&[Holding::any(dice)]),
-        ];
-        write("records.txt", records.join("\n"));
-    }
-
-    fn extents(dice: &mut Dice) -> Vec<Extent> {
-        let bodies = ExtentBody::each(dice).into_iter();
-        bodies.map(|body| Extent { offset: Code::any(dice), len: Code::any(dice), body }).collect()
-    }
-
-    fn text<T: Code + Debug>(values: &[T]) -> String {
-        let hex = |value: &T| encode(value).iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        values.iter().map(|value| format!("{}\n{value:?}\n", hex(value))).collect()
-    }
 }

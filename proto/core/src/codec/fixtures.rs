@@ -1,0 +1,255 @@
+//! Format fixtures: bytes that a released version wrote, for every encoded type, enum variant and key.
+//!
+//! A line of `fixtures/values.txt` is `TYPE HEX VALUE`, a line of `fixtures/keys.txt` is `NAME HEX`. Lines are only
+//! ever added; CI rejects a change that edits or removes one. After adding a type, a variant or a key, run
+//! `WEFT_ADD_FIXTURES=1 cargo test -p weft-core --lib fixtures` to append what is missing.
+#![allow(clippy::disallowed_methods, reason = "these tests read and extend files in the source tree")]
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::record::Rare;
+use super::tests::Dice;
+use super::wire::Code;
+use super::{
+    ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply, decode, encode, encode_born,
+    encode_gone,
+};
+use crate::access::Acl;
+use crate::access::capability::Capability;
+use crate::access::principal::Principal;
+use crate::entry::{Caller, Command, Cred, Entry};
+use crate::ids::*;
+use crate::keys;
+use crate::mirror::delta::{Delta, Page, Part, Place};
+use crate::mirror::frame::{Ask, Hello, Offer, Offered, Told};
+use crate::mirror::step::{Laid, MirrorStep};
+use crate::mirror::{Book, Check, Done, Follower, MirrorOp, Point, State, Tally, Target, Terms, Transfer, Trouble};
+use crate::name::{Name, XattrName};
+use crate::namespace::atime::Access;
+use crate::namespace::clone::{Origin, Settling};
+use crate::namespace::compact::Piece;
+use crate::namespace::inode::*;
+use crate::namespace::lease::Notice;
+use crate::namespace::lock::{Lock, LockKind, LockSet};
+use crate::namespace::op::{AllocateMode, Commit, Held, Op, RenameMode, SetAttr, SetTime, XattrMode};
+use crate::namespace::outcome::Outcome;
+use crate::namespace::snapshot::{Dying, Kept, Schedule, Snapshot};
+use crate::namespace::step::Step;
+use crate::namespace::volume::AttachVolume;
+use crate::refusal::Refusal;
+use crate::site::peers::{PeerCommand, PeerSite};
+use crate::site::records::SiteHead;
+use crate::site::trust::{
+    Authority, ChunkKey, Secret, Token, TrustCommand, TrustNews, TrustOutcome, TrustRecord, User,
+};
+use crate::site::{
+    Group, Labels, MemberState, Node, NodeJoin, NodeStatus, Pg, PgMember, PgPast, SiteCommand, SiteMap, SiteOutcome,
+    Volume,
+};
+use crate::span::Span;
+use crate::time::Timestamp;
+
+type Reply = Result<Outcome, Refusal>;
+
+/// One encoded type, with its generic functions instantiated.
+struct Format {
+    name: &'static str,
+    /// Decodes bytes; returns the value's `Debug` text and its encoding.
+    decode: fn(&[u8]) -> (String, Bytes),
+    /// Encodings of one value of each variant.
+    samples: fn(&mut Dice) -> Vec<Bytes>,
+}
+
+fn format<T: Code + Debug>(name: &'static str) -> Format {
+    Format {
+        name,
+        decode: |bytes| {
+            let value = decode::<T>(bytes).unwrap_or_else(|error| panic!("{} no longer decodes: {error}", hex(bytes)));
+            (format!("{value:?}"), encode(&value))
+        },
+        samples: |dice| T::each(dice).iter().map(encode).collect(),
+    }
+}
+
+macro_rules! formats {
+    ($($name:ident)*) => { vec![$(format::<$name>(stringify!($name))),*] };
+}
+
+fn formats() -> Vec<Format> {
+    formats! {
+        Access Acl AllocateMode Ask AttachVolume Attr Authority Book Caller Check ChunkId ChunkKey ChunkRef Command
+        Commit Cred Delta Dirent Done Dying Entry Extent ExtentBody Follower Group Head Held Hello Holder Holding
+        Inode Kept Kind Labels Laid Lease Lock LockKind LockSet Locks MemberState MirrorOp MirrorStep Name Nameless
+        Node NodeJoin NodeStatus Notice Offer Offered Op Origin Outcome Page Part PeerCommand PeerSite Pg PgMember
+        PgPast Piece Place Point Principal Rare Refusal RenameMode ReplicaId Reply Schedule Secret Session SetAttr
+        SetTime Settling SiteCommand SiteHead SiteMap SiteOutcome SlotRef Snapshot Span State Step StoredReply Tally
+        Target Terms Timestamp Token Told Transfer Trouble TrustCommand TrustNews TrustOutcome TrustRecord User
+        Volume XattrMode XattrName
+    }
+}
+
+/// Every key, built from distinct ids, and the record framings that are not a type of their own.
+fn keys() -> Vec<(&'static str, Bytes)> {
+    let (volume, ino, space, client, epoch) = (VolumeId(1), Ino(2), SpaceId(3), ClientId(4), Epoch(5));
+    let chunk = ChunkId { client, counter: 6 };
+    let name = Name::parse("name").expect("a valid name");
+    let xattr = XattrName::parse("user.name").expect("a valid name");
+    let inode = keys::inode(volume, ino);
+    let (user, tenant) = (PrincipalId(7), TenantId(8));
+    let capability = Capability { key: 9, user, client, space, tenant, rights: 1, qos: 10, until: 11 };
+    macro_rules! built {
+        ($($key:ident($($arg:expr),*))*) => { vec![$((stringify!($key), keys::$key($($arg),*))),*] };
+    }
+    let mut all = built! {
+        atime(volume, ino) changed(epoch, &inode) chunk(space, chunk) clock() clone(volume, epoch, VolumeId(7))
+        copy(space, chunk) cut(volume, ino) dirent(volume, ino, &name) dropped(volume) dying(volume, epoch)
+        extent(volume, ino, 7, 8) feature_level() freed(space, chunk) head(volume)
+        held_lease(space, client, volume, ino) holding(space, client) inode(volume, ino) kept(volume)
+        lease(volume, ino) locks(volume, ino, client) mirror(volume) moved(&inode, VolumeId(7)) origin(space, chunk)
+        orphan(volume, ino) own(volume) past(&inode, epoch) reply(space, client, 7) schedule(volume)
+        session(space, client) settling(volume) site() site_face() site_group(GroupId(7)) site_node(NodeId(7))
+        site_past(PgId(7)) site_peer(SiteId(7)) site_pg(PgId(7)) site_token(7) site_trust() site_user(user)
+        site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
+        write_lease(volume, ino) xattr(volume, ino, &xattr)
+    };
+    all.push(("versioned_record", encode_born(epoch, &Dirent::Inode { ino, kind: Kind::File })));
+    all.push(("tombstone", encode_gone(epoch)));
+    all.push(("capability", Bytes::copy_from_slice(&capability.encode())));
+    all
+}
+
+#[test]
+fn stored_values_decode_and_encode_to_the_same_bytes() {
+    let formats = formats();
+    for line in read("fixtures/values.txt").lines() {
+        let [name, bytes, value] = line.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!("bad line: {line}") };
+        check(formats.iter().find(|format| format.name == name).expect(name), bytes, value);
+    }
+}
+
+/// The files under `v1` hold pairs of lines, hex and value, in one paragraph for each type.
+#[test]
+fn first_fixtures_decode_and_encode_to_the_same_bytes() {
+    let records = formats! {
+        Head Session StoredReply ChunkRef SiteHead Inode Dirent Extent Node Group Volume Pg PgPast Locks Snapshot Kept
+        Dying Schedule Settling Lease Holder Holding
+    };
+    let files =
+        [("entries", formats!(Entry)), ("replies", formats!(Reply)), ("site", formats!(SiteMap)), ("records", records)];
+    for (file, formats) in files {
+        let text = read(&format!("fixtures/v1/{file}.txt"));
+        assert_eq!(text.split("\n\n").count(), formats.len(), "{file}");
+        for (paragraph, format) in text.split("\n\n").zip(&formats) {
+            paragraph.lines().collect::<Vec<_>>().chunks(2).for_each(|pair| check(format, pair[0], pair[1]));
+        }
+    }
+}
+
+#[test]
+fn every_type_and_variant_has_a_fixture() {
+    let stored = read("fixtures/values.txt");
+    let mut missing = Vec::new();
+    for format in formats() {
+        let variants = (format.samples)(&mut Dice::new(0)).len();
+        // The tag of an enum follows the version byte. A reply has the tag of its `Result` in between.
+        let tag_digits = if variants == 1 {
+            0
+        } else if format.name == "Reply" {
+            6
+        } else {
+            4
+        };
+        // Optional fields and lists are often empty, so a struct gets more samples.
+        for seed in 1..=if variants == 1 { 3 } else { 1 } {
+            for bytes in (format.samples)(&mut Dice::new(seed)) {
+                let start = format!("{} {}", format.name, &hex(&bytes)[..tag_digits]);
+                if !stored.lines().any(|line| line.starts_with(&start)) {
+                    missing.push(format!("{} {} {}", format.name, hex(&bytes), (format.decode)(&bytes).0));
+                }
+            }
+        }
+    }
+    add("fixtures/values.txt", &missing);
+}
+
+#[test]
+fn keys_keep_their_bytes() {
+    let stored = read("fixtures/keys.txt");
+    let mut missing: Vec<String> = keys().iter().map(|(name, key)| format!("{name} {}", hex(key))).collect();
+    for line in stored.lines() {
+        let at = missing.iter().position(|built| built == line);
+        missing.remove(at.unwrap_or_else(|| panic!("this key changed or is gone: {line}")));
+    }
+    add("fixtures/keys.txt", &missing);
+}
+
+/// A type or key that the lists above lack would silently have no fixture.
+#[test]
+fn the_lists_name_every_encoded_type_and_key() {
+    let sources = |dir: &str| -> String {
+        let files =
+            std::fs::read_dir(source(dir)).expect("a source directory").map(|file| file.expect("a file").path());
+        let files = files.filter(|path| !["fixtures.rs", "wire.rs"].iter().any(|skipped| path.ends_with(skipped)));
+        files.map(|path| std::fs::read_to_string(path).expect("a source file")).collect()
+    };
+    let word = |text: &str| tokens(text).next().expect("a name").to_string();
+
+    let codec = sources("src/codec");
+    let declared = ["\ncode_struct!(", "\ncode_enum!(", "\nimpl Code for "].map(|start| codec.split(start).skip(1));
+    let declared: BTreeSet<String> = declared.into_iter().flatten().map(word).collect();
+    // `Result` is listed as `Reply`.
+    let listed = formats().into_iter().map(|format| format.name).chain(["Result"]);
+    let listed: BTreeSet<String> = listed.map(String::from).collect();
+    assert!(declared.len() > 90, "the scan found only {declared:?}");
+    assert_eq!(declared.difference(&listed).collect::<Vec<_>>(), Vec::<&String>::new(), "add these to `formats`");
+
+    let key_sources = read("src/keys.rs") + &sources("src/keys");
+    let builders = key_sources.lines().filter_map(|line| line.strip_prefix("pub(crate) fn "));
+    let builders: BTreeSet<String> = builders.filter(|line| line.ends_with("-> Bytes {")).map(word).collect();
+    let listed: BTreeSet<String> = keys().into_iter().map(|(name, _)| name.to_string()).collect();
+    assert!(builders.len() > 40, "the scan found only {builders:?}");
+    assert_eq!(builders.difference(&listed).collect::<Vec<_>>(), Vec::<&String>::new(), "add these to `keys`");
+}
+
+/// The bytes must survive a round trip, and still mean the recorded value. The type may have gained fields since, so the
+/// recorded text only has to be a subsequence of today's; that still catches swapped fields and swapped tags.
+fn check(format: &Format, digits: &str, recorded: &str) {
+    let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hex digits");
+    let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
+    let (value, encoded) = (format.decode)(&bytes);
+    assert_eq!(hex(&encoded), digits, "{recorded} is encoded differently");
+    let mut today = tokens(&value);
+    assert!(tokens(recorded).all(|token| today.any(|other| other == token)), "{recorded}\nnow decodes as\n{value}");
+}
+
+fn tokens(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|token| !token.is_empty())
+}
+
+/// Appends missing fixtures if that was asked for, and fails otherwise.
+fn add(file: &str, missing: &[String]) {
+    if missing.is_empty() {
+        return;
+    }
+    let lines = missing.join("\n");
+    assert!(std::env::var_os("WEFT_ADD_FIXTURES").is_some(), "{file} lacks these; set WEFT_ADD_FIXTURES=1:\n{lines}");
+    let mut file = std::fs::OpenOptions::new().append(true).open(source(file)).expect("open the fixtures");
+    file.write_all(format!("{lines}\n").as_bytes()).expect("append to the fixtures");
+}
+
+fn source(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(source(path)).expect(path)
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
