@@ -341,13 +341,7 @@ impl Inner {
 
 /// The directory in which an operation makes something new.
 pub(super) fn parent_of_new(op: &Op) -> Option<Ino> {
-    match op {
-        Op::Mkdir { parent, .. }
-        | Op::Create { parent, .. }
-        | Op::Mknod { parent, .. }
-        | Op::Symlink { parent, .. } => Some(*parent),
-        _ => None,
-    }
+    op.footprint().creates_in()
 }
 
 /// The one directory in which an operation makes, moves or removes a name, where that says that more will follow.

@@ -8,6 +8,7 @@ pub mod audit;
 pub mod clone;
 pub mod compact;
 pub(crate) mod fail;
+pub mod footprint;
 pub mod garbage;
 pub mod inode;
 pub(crate) mod layers;

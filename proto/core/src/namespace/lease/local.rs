@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::memory::Memory;
-use super::{Held, Place, from_attr, may_hold, some_head};
+use super::{Held, Place, from_attr, some_head};
 use crate::codec::{self, Head};
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
@@ -12,6 +12,7 @@ use crate::keys;
 use crate::limits::{MAX_HELD_WEIGHT, MAX_LEASES_AT_ONCE};
 use crate::name::XattrName;
 use crate::namespace::fail::Fail;
+use crate::namespace::footprint::WriteLeaseRule;
 use crate::namespace::inode::{Attr, Extent, ExtentBody, Inode, Kind};
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
@@ -201,76 +202,42 @@ impl Local {
 
     /// How a change is to be made.
     pub fn way(&self, op: &Op) -> Way {
-        let touched: Vec<Ino> = match op {
-            Op::Mkdir { parent, .. }
-            | Op::Create { parent, .. }
-            | Op::Tmpfile { parent, .. }
-            | Op::Mknod { parent, .. }
-            | Op::Symlink { parent, .. }
-            | Op::Unlink { parent, .. }
-            | Op::Rmdir { parent, .. }
-            | Op::MakeJunction { parent, .. }
-            | Op::RemoveJunction { parent, .. } => vec![*parent],
-            Op::Link { ino, parent, .. } => vec![*ino, *parent],
-            Op::Rename { parent, new_parent, .. } => vec![*parent, *new_parent],
-            Op::Setattr { ino, .. }
-            | Op::Truncate { ino, .. }
-            | Op::Allocate { ino, .. }
-            | Op::Lock { ino, .. }
-            | Op::SetXattr { ino, .. }
-            | Op::RemoveXattr { ino, .. } => vec![*ino],
-            Op::Commit(commit) => vec![commit.ino],
-            Op::CopyRange { source_volume, source, target, .. } => {
-                let source = (*source_volume == self.volume).then_some(*source);
-                let leased: Vec<Ino> =
-                    source.into_iter().chain([*target]).filter(|ino| self.root_of(*ino).is_some()).collect();
-                let roots: Vec<Ino> = leased.iter().filter_map(|ino| self.root_of(*ino)).collect();
-                return match leased.iter().all(|ino| self.is_file(*ino) && self.is_new(*ino)) {
-                    _ if roots.is_empty() => Way::Away,
-                    true => Way::Through(roots),
-                    false => Way::Break(roots),
-                };
-            }
-            Op::Accessed { .. }
-            | Op::Lease { .. }
-            | Op::Share { .. }
-            | Op::Held { .. }
-            | Op::TakeSnapshot { .. }
-            | Op::DropSnapshot { .. }
-            | Op::ProtectSnapshot { .. }
-            | Op::ScheduleSnapshots { .. }
-            | Op::SettleClone
-            | Op::Mirror(_) => return Way::Away,
-        };
-        let roots: BTreeSet<Option<Ino>> = touched.iter().map(|ino| self.root_of(*ino)).collect();
+        let footprint = op.footprint();
+        if let WriteLeaseRule::Copy { volume, source } = footprint.write_lease {
+            return self.way_to_copy((volume == self.volume).then_some(source).into_iter().chain(footprint.changes));
+        }
+        let touched = footprint.dirs().chain(footprint.inode());
+        let roots: BTreeSet<Option<Ino>> = touched.map(|ino| self.root_of(ino)).collect();
         let mut roots = roots.into_iter();
-        match (roots.next().flatten(), roots.next()) {
-            (None, None) => Way::Away,
-            (Some(root), None) => match op {
-                // What others know stays where they are sent to from it, and its bytes are written at the server.
-                Op::Rename { parent, new_parent, .. } if parent != new_parent && self.is_adopted(root) => {
-                    Way::Break(vec![root])
-                }
-                // A lock too: whoever has one commits before it lets go, which the lease would keep it from.
-                Op::Link { ino, .. }
-                | Op::Truncate { ino, .. }
-                | Op::Commit(crate::namespace::op::Commit { ino, .. })
-                | Op::Allocate { ino, .. }
-                | Op::Lock { ino, .. }
-                    if self.is_old(*ino) =>
-                {
-                    Way::Break(vec![root])
-                }
-                Op::Truncate { ino, .. } | Op::Commit(crate::namespace::op::Commit { ino, .. })
-                    if self.is_file(*ino) && !self.knows_map(*ino) =>
-                {
-                    Way::Through(vec![root])
-                }
-                Op::Allocate { ino, .. } | Op::Lock { ino, .. } if self.is_file(*ino) => Way::Through(vec![root]),
-                op if may_hold(op) => Way::Here(root),
-                _ => Way::Break(vec![root]),
-            },
-            (one, other) => Way::Break(one.into_iter().chain(other.flatten()).collect()),
+        let root = match (roots.next().flatten(), roots.next()) {
+            (None, None) => return Way::Away,
+            (Some(root), None) => root,
+            (one, other) => return Way::Break(one.into_iter().chain(other.flatten()).collect()),
+        };
+        // Other clients may know the inodes of an adopted directory: those stay in it, and the group writes their bytes.
+        if footprint.crosses_directories() && self.is_adopted(root) {
+            return Way::Break(vec![root]);
+        }
+        match (footprint.write_lease, footprint.inode()) {
+            (WriteLeaseRule::WriteBack, _) => Way::Here(root),
+            (_, Some(ino)) if self.is_old(ino) => Way::Break(vec![root]),
+            (WriteLeaseRule::WriteBackIfMapped, Some(ino)) if self.is_file(ino) && !self.knows_map(ino) => {
+                Way::Through(vec![root])
+            }
+            (WriteLeaseRule::WriteBackIfNew | WriteLeaseRule::WriteBackIfMapped, _) => Way::Here(root),
+            (WriteLeaseRule::WriteThrough, Some(ino)) if self.is_file(ino) => Way::Through(vec![root]),
+            (WriteLeaseRule::WriteThrough | WriteLeaseRule::Copy { .. } | WriteLeaseRule::Release, _) => {
+                Way::Break(vec![root])
+            }
+        }
+    }
+
+    fn way_to_copy(&self, files: impl Iterator<Item = Ino>) -> Way {
+        let (leased, roots): (Vec<Ino>, Vec<Ino>) = files.filter_map(|ino| Some((ino, self.root_of(ino)?))).unzip();
+        match leased.iter().all(|ino| self.is_file(*ino) && self.is_new(*ino)) {
+            _ if roots.is_empty() => Way::Away,
+            true => Way::Through(roots),
+            false => Way::Break(roots),
         }
     }
 
@@ -309,7 +276,7 @@ impl Local {
 
     /// Makes a change for which [`Local::way`] said so.
     pub fn apply(&mut self, root: Ino, now: Timestamp, cred: &Cred, op: &Op) -> Tried {
-        let makes = matches!(op, Op::Mkdir { .. } | Op::Create { .. } | Op::Mknod { .. } | Op::Symlink { .. });
+        let makes = op.footprint().creates_in().is_some();
         let new_ino = makes.then(|| self.numbers.first().map(|(from, _)| *from)).flatten();
         let item = Held { root, new_ino, time: now, cred: cred.clone(), op: op.clone() };
         // With no more room than is left behind the fullest batch, so that what is done here can be done there.

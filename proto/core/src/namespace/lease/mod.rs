@@ -34,8 +34,9 @@ use crate::ids::{ClientId, Epoch, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::limits::{MAX_CHANGES, MAX_CUT_NOW};
 use crate::namespace::fail::Fail;
+use crate::namespace::footprint::WriteLeaseRule;
 use crate::namespace::inode::{Attr, Inode, Kind};
-use crate::namespace::op::{Op, RenameMode};
+use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::tx::{HeldTx, Tx, within_quota};
 use crate::namespace::{ops, records};
@@ -97,39 +98,8 @@ impl Asker {
 
 /// Whether an operation may be held back at all.
 pub fn may_hold(op: &Op) -> bool {
-    match op {
-        // It makes an inode, which only creations have a number for.
-        Op::Rename { mode: RenameMode::Whiteout | RenameMode::WhiteoutNoReplace, .. } => false,
-        Op::Mkdir { .. }
-        | Op::Create { .. }
-        | Op::Mknod { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::Rename { .. }
-        | Op::Setattr { .. }
-        | Op::Truncate { .. }
-        | Op::Commit(_)
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. } => true,
-        Op::Allocate { .. }
-        | Op::Accessed { .. }
-        | Op::Tmpfile { .. }
-        | Op::CopyRange { .. }
-        | Op::MakeJunction { .. }
-        | Op::RemoveJunction { .. }
-        | Op::Lease { .. }
-        | Op::Share { .. }
-        | Op::Held { .. }
-        | Op::Lock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::DropSnapshot { .. }
-        | Op::ProtectSnapshot { .. }
-        | Op::ScheduleSnapshots { .. }
-        | Op::SettleClone
-        | Op::Mirror(_) => false,
-    }
+    use WriteLeaseRule::{WriteBack, WriteBackIfMapped, WriteBackIfNew};
+    matches!(op.footprint().write_lease, WriteBack | WriteBackIfNew | WriteBackIfMapped)
 }
 
 /// What somebody wants to do with something that may be leased.

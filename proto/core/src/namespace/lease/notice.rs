@@ -16,7 +16,7 @@ use crate::entry::{Caller, Command, Entry};
 use crate::ids::{ClientId, GroupId, Ino, NodeId, SpaceId, VolumeId};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
-use crate::namespace::op::{Op, RenameMode};
+use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
 use crate::refusal::Refusal;
@@ -67,7 +67,7 @@ impl Notice {
     /// What an operation changed that came to `reply`; `None` if no notice can say that.
     fn of(op: &Op, reply: &Result<Outcome, Refusal>) -> Option<Notice> {
         let (dirs, changed) = match (op, reply) {
-            _ if !is_told_of(op) => return None,
+            _ if !op.footprint().invalidates => return None,
             // It has done a part.
             (_, Err(Refusal::CutPending { .. })) => return None,
             (_, Err(_) | Ok(Outcome::Created { fresh: false, .. })) => (vec![], vec![]),
@@ -89,23 +89,6 @@ impl Notice {
         let files = changed.into_iter().map(|attr| (attr.kind != Kind::Directory).then_some(attr.ino));
         Some(Notice { dirs, files: files.collect::<Option<_>>()? })
     }
-}
-
-/// Whether the outcome of an operation tells all that it changed.
-fn is_told_of(op: &Op) -> bool {
-    matches!(
-        op,
-        Op::Mkdir { .. }
-            | Op::Create { .. }
-            | Op::Mknod { .. }
-            | Op::Symlink { .. }
-            | Op::Link { .. }
-            | Op::Unlink { .. }
-            | Op::Rename { mode: RenameMode::Replace | RenameMode::NoReplace, .. }
-            | Op::Commit(_)
-            | Op::Truncate { .. }
-            | Op::Setattr { .. }
-    )
 }
 
 /// A change, and whom to tell of it before it is made.
@@ -139,7 +122,7 @@ pub fn announce(
     let (Command::Op { op, .. }, Some(Caller { client, .. })) = (&entry.command, &entry.caller) else {
         return Ok(None);
     };
-    if !is_told_of(op) {
+    if !op.footprint().invalidates {
         return Ok(None);
     }
     let (mut leases, mut told) = (Vec::new(), Vec::new());

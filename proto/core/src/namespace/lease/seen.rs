@@ -22,8 +22,9 @@ use crate::keys;
 use crate::limits::MAX_LEASED_ENTRIES;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
+use crate::namespace::footprint::{CacheUpdate, Footprint};
 use crate::namespace::inode::{Attr, Dirent, Extent, Inode, Kind};
-use crate::namespace::op::{Commit, Op};
+use crate::namespace::op::Op;
 use crate::namespace::ops::acl;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::query::{self, Answer, Found, ListedEntry, Query};
@@ -333,11 +334,12 @@ impl Seen {
 
     /// A change goes to the group: what it is about is not known until it is back.
     pub fn begin(&mut self, op: &Op) -> Change {
-        let about = self.about(op);
+        let footprint = op.footprint();
+        let about = self.about(&footprint);
         // Which of several that are on their way at a time comes last only the group knows.
         let others: BTreeSet<Subject> = self.changing.keys().copied().collect();
         let mut aside = None;
-        if let Some(dir) = dir_of_one_name(op)
+        if let (CacheUpdate::Created | CacheUpdate::Removed, Some(dir)) = (footprint.cache, footprint.dirs[0])
             && let Some(inode) = self.inode(dir)
             && let Some(known) = self.dirs.get(&dir)
         {
@@ -345,10 +347,10 @@ impl Seen {
         }
         let changed = self.put_aside(&about);
         let aside = aside.map(|aside| Aside { changed, ..aside });
-        for (dir, name) in names_lost(op) {
+        for (dir, name) in footprint.unlinks() {
             self.memory.put(keys::dirent(self.volume, dir, name), None);
         }
-        let asked = tells_attributes(op).then(|| {
+        let asked = (footprint.cache == CacheUpdate::Attributes).then(|| {
             self.clock += 1;
             self.asked.insert(self.clock, others);
             Asked(self.clock)
@@ -483,50 +485,10 @@ impl Seen {
         }
     }
 
-    fn about(&self, op: &Op) -> BTreeSet<Subject> {
-        let names = |dirs: &[Ino]| -> BTreeSet<Subject> {
-            dirs.iter().flat_map(|dir| [Subject::Names(*dir), Subject::Inode(*dir)]).collect()
-        };
-        let mut about = match op {
-            Op::Mkdir { parent, .. }
-            | Op::Create { parent, .. }
-            | Op::Mknod { parent, .. }
-            | Op::Symlink { parent, .. }
-            | Op::Unlink { parent, .. }
-            | Op::Rmdir { parent, .. }
-            | Op::MakeJunction { parent, .. }
-            | Op::RemoveJunction { parent, .. } => names(&[*parent]),
-            Op::Rename { parent, new_parent, .. } => names(&[*parent, *new_parent]),
-            Op::Link { ino, parent, .. } => {
-                let mut about = names(&[*parent]);
-                about.insert(Subject::Inode(*ino));
-                about
-            }
-            Op::Setattr { ino, .. }
-            | Op::Truncate { ino, .. }
-            | Op::Allocate { ino, .. }
-            | Op::Commit(Commit { ino, .. })
-            | Op::CopyRange { target: ino, .. }
-            | Op::SetXattr { ino, .. }
-            | Op::RemoveXattr { ino, .. } => [Subject::Inode(*ino)].into(),
-            // A mirror's volume shows something else once nobody has a lease in it.
-            Op::Tmpfile { .. }
-            | Op::Accessed { .. }
-            | Op::Lock { .. }
-            | Op::Lease { .. }
-            | Op::Share { .. }
-            | Op::Held { .. }
-            | Op::TakeSnapshot { .. }
-            | Op::DropSnapshot { .. }
-            | Op::ProtectSnapshot { .. }
-            | Op::ScheduleSnapshots { .. }
-            | Op::SettleClone
-            | Op::Mirror(_) => BTreeSet::new(),
-        };
-        for (dir, name) in names_lost(op) {
-            about.extend(self.behind(dir, name));
-        }
-        about
+    fn about(&self, footprint: &Footprint<'_>) -> BTreeSet<Subject> {
+        let dirs = footprint.dirs().flat_map(|dir| [Subject::Names(dir), Subject::Inode(dir)]);
+        let unlinked = footprint.unlinks().flat_map(|(dir, name)| self.behind(dir, name));
+        dirs.chain(footprint.changes.map(Subject::Inode)).chain(unlinked).collect()
     }
 
     /// What a name may stand for, of what is known.
@@ -692,35 +654,6 @@ impl Seen {
 fn is_spoilt(attr: &Attr, spoilt: &BTreeSet<Subject>) -> bool {
     let of_file = attr.kind != Kind::Directory;
     spoilt.contains(&Subject::Inode(attr.ino)) || of_file && spoilt.contains(&Subject::Names(attr.parent))
-}
-
-/// The directory in which a change makes or removes one name, if that is all it does.
-fn dir_of_one_name(op: &Op) -> Option<Ino> {
-    match op {
-        Op::Mkdir { parent, .. }
-        | Op::Create { parent, .. }
-        | Op::Mknod { parent, .. }
-        | Op::Symlink { parent, .. }
-        | Op::Unlink { parent, .. }
-        | Op::Rmdir { parent, .. } => Some(*parent),
-        _ => None,
-    }
-}
-
-/// Whether the outcome of a change tells the attributes of all that it changed.
-fn tells_attributes(op: &Op) -> bool {
-    matches!(op, Op::Setattr { .. } | Op::Truncate { .. } | Op::Allocate { .. } | Op::Commit(_) | Op::CopyRange { .. })
-}
-
-/// Names that a change takes from what they stand for.
-fn names_lost(op: &Op) -> Vec<(Ino, &Name)> {
-    match op {
-        Op::Unlink { parent, name } | Op::Rmdir { parent, name } | Op::RemoveJunction { parent, name } => {
-            vec![(*parent, name)]
-        }
-        Op::Rename { parent, name, new_parent, new_name, .. } => vec![(*parent, name), (*new_parent, new_name)],
-        _ => Vec::new(),
-    }
 }
 
 /// What a change of names does to the times of a directory: the entry's time, which the child got too.
