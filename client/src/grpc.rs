@@ -14,6 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use weft_core::codec;
 use weft_core::ids::{ClientId, GroupId, Incarnation, Ino, NodeId, SiteId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
@@ -387,6 +388,8 @@ fn report(wire: pb::NodeStatusReply) -> NodeReport {
         node: NodeId(wire.node),
         incarnation: Incarnation(wire.incarnation),
         version: wire.version,
+        max_level: FeatureLevel(wire.max_level),
+        level: FeatureLevel(wire.level),
         groups: wire
             .groups
             .into_iter()
@@ -405,6 +408,7 @@ fn report(wire: pb::NodeStatusReply) -> NodeReport {
                 changing: group.changing,
                 voter_lives: group.voter_incarnations.into_iter().map(Incarnation).collect(),
                 rebuilding: group.rebuilding,
+                level: FeatureLevel(group.level),
             })
             .collect(),
         total_bytes: wire.total_bytes,

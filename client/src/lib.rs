@@ -65,6 +65,7 @@ mod status;
 mod topology;
 mod trial;
 mod trust;
+mod upgrade;
 mod volume;
 
 pub use chunks::may_wait;
@@ -78,14 +79,16 @@ pub use parts::{ClientParts, Credential, CredentialError, Distrust};
 pub use path::{Resolved, ResolvedParent};
 pub use status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
 pub use trust::{NewUser, User, Whoami};
+pub use upgrade::{Upgrade, cluster_level};
 pub use volume::{Listing, Renamed, Volume};
 
 pub use weft_core::entry::Cred;
 pub use weft_core::ids::{Epoch, GroupId, Incarnation, Ino, NodeId, ReplicaId, SlotId, SpaceId, ViewId, VolumeId};
+pub use weft_core::level::{Blocker, FeatureLevel};
 pub use weft_core::mirror::{self as mirrors, Book, MirrorOp};
 pub use weft_core::name::{Name, XattrName};
 pub use weft_core::namespace::atime::Access;
-pub use weft_core::namespace::inode::{Attr, Dirent, Extent, ExtentBody, Kind, SlotRef};
+pub use weft_core::namespace::inode::{Attr, Digest, Dirent, Extension, Extent, ExtentBody, Kind, SlotRef};
 pub use weft_core::namespace::lock::{Lock, LockKind};
 pub use weft_core::namespace::op::{AllocateMode, RenameMode, SetAttr, SetTime, XattrMode};
 pub use weft_core::namespace::query::{Found, ListedEntry, VolumeUse};

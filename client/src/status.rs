@@ -1,6 +1,7 @@
 //! What a node says of itself.
 
 use weft_core::ids::{GroupId, Incarnation, NodeId};
+use weft_core::level::FeatureLevel;
 
 /// What a node knows of itself and of the groups it is in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -11,6 +12,10 @@ pub struct NodeReport {
     pub incarnation: Incarnation,
     /// The version of its program.
     pub version: String,
+    /// The highest feature level that its program supports.
+    pub max_level: FeatureLevel,
+    /// The feature level of its data directory: the cluster's, as far as it knows.
+    pub level: FeatureLevel,
     /// The meta groups of which it holds a replica.
     pub groups: Vec<GroupReport>,
     /// Bytes of the disk under its chunks.
@@ -118,4 +123,6 @@ pub struct GroupReport {
     pub voter_lives: Vec<Incarnation>,
     /// Whether its records were lost and are being rebuilt from those of the leader.
     pub rebuilding: bool,
+    /// The feature level that this replica has applied.
+    pub level: FeatureLevel,
 }

@@ -193,7 +193,7 @@ impl Shared {
     }
 
     /// One question to the node of an address.
-    async fn ask_site<T, F>(
+    pub(crate) async fn ask_site<T, F>(
         &self,
         addr: &str,
         call: &Call,
@@ -222,7 +222,7 @@ fn credential(reply: pb::TrustReply, key: NewKey) -> Result<(User, Credential)> 
     Ok((parse_user(user)?, credential))
 }
 
-fn envelope(call: &Call) -> Option<pb::Envelope> {
+pub(crate) fn envelope(call: &Call) -> Option<pb::Envelope> {
     let deadline_ms = u32::try_from(call.wait.as_millis()).unwrap_or(u32::MAX);
     Some(Envelope { deadline_ms, cred: Cred::root(), ..Envelope::default() }.to_wire())
 }

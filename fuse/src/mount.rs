@@ -407,6 +407,7 @@ mod tests {
                 acl: None,
                 default_acl: None,
                 xattr_list: 0,
+                extension: None,
             };
             let dot = |name: &'static [u8], next| DirItem {
                 name: Bytes::from_static(name),

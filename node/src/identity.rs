@@ -7,14 +7,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use weft_core::ids::{Incarnation, NodeId, ReplicaId, SiteId};
+use weft_core::level::FeatureLevel;
 
 use crate::parts::Disk;
 use crate::trust::found::FOUNDING_FILE;
 use crate::trust::keeper::TRUST_FILE;
 
-/// The layout of a data folder as this version writes it: another one with every change after which a file, a record or
-/// an entry that is there already would be read wrongly.
-pub const FORMAT: u32 = 5;
+/// The newest format of a data directory that this version reads. Each feature level has one.
+pub const FORMAT: u32 = OLDEST_FORMAT + FeatureLevel::MAX.0;
+/// The oldest format that this version reads: that of feature level 0.
+pub const OLDEST_FORMAT: u32 = 5;
 
 const FORMAT_FILE: &str = "format";
 const IDENTITY_FILE: &str = "identity";
@@ -85,12 +87,21 @@ pub enum FolderError {
     },
     /// An earlier version wrote it, of which the records are no longer read.
     #[error(
-        "the data folder has format {found}, and this version reads format {FORMAT} only: copy the files out with the version \
-         that wrote it, and begin with an empty folder; nothing was changed"
+        "the data folder has format {found}, and this version reads formats from {OLDEST_FORMAT} on: copy the files out with \
+         the version that wrote it, and begin with an empty folder; nothing was changed"
     )]
     Past {
         /// Its format.
         found: u64,
+    },
+    /// The cluster uses features that this version lacks.
+    #[error(
+        "the cluster is at feature level {level}, and this version supports levels up to {max}: install a newer weft",
+        max = FeatureLevel::MAX
+    )]
+    UnsupportedLevel {
+        /// The cluster's level.
+        level: FeatureLevel,
     },
     /// It is nobody's yet.
     #[error(
@@ -167,18 +178,35 @@ impl Drop for FolderLock {
 pub struct Folder<'a>(pub &'a dyn Disk);
 
 impl Folder<'_> {
+    /// The feature level that the directory's format stands for; `None` if it is fresh.
+    ///
+    /// # Errors
+    /// This version does not read the format, the file is corrupt, or the disk failed.
+    pub async fn level(&self) -> Result<Option<FeatureLevel>, FolderError> {
+        let Some(format) = self.read(FORMAT_FILE).await? else { return Ok(None) };
+        let found = format.number("format")?;
+        match u32::try_from(found).unwrap_or(u32::MAX) {
+            ..OLDEST_FORMAT => Err(FolderError::Past { found }),
+            found @ OLDEST_FORMAT..=FORMAT => Ok(Some(FeatureLevel(found - OLDEST_FORMAT))),
+            found => Err(FolderError::Future { found }),
+        }
+    }
+
+    /// Writes the format of a feature level, durably.
+    pub(crate) async fn set_level(&self, level: FeatureLevel) -> Result<(), FolderError> {
+        if level > FeatureLevel::MAX {
+            return Err(FolderError::UnsupportedLevel { level });
+        }
+        self.write(FORMAT_FILE, &[("format", (OLDEST_FORMAT + level.0).to_string())]).await
+    }
+
     /// Whose the folder is; `None` if it is fresh.
     ///
     /// # Errors
     /// A later version wrote it, a file is damaged, the disk failed.
     pub async fn identity(&self) -> Result<Option<Identity>, FolderError> {
-        let Some(format) = self.read(FORMAT_FILE).await? else { return Ok(None) };
-        let found = format.number("format")?;
-        if found > u64::from(FORMAT) {
-            return Err(FolderError::Future { found: u32::try_from(found).unwrap_or(u32::MAX) });
-        }
-        if found < u64::from(FORMAT) {
-            return Err(FolderError::Past { found });
+        if self.level().await?.is_none() {
+            return Ok(None);
         }
         let Some(fields) = self.read(IDENTITY_FILE).await? else { return Ok(None) };
         let small = |key| {
@@ -210,12 +238,20 @@ impl Folder<'_> {
         }
     }
 
-    /// Makes the folder this identity's. Last step of joining.
+    /// Makes the directory this identity's, at the highest feature level. The last step of creating a cluster.
     ///
     /// # Errors
     /// The disk failed.
     pub async fn set_identity(&self, identity: &Identity) -> Result<(), FolderError> {
-        self.write(FORMAT_FILE, &[("format", FORMAT.to_string())]).await?;
+        self.set_identity_at(identity, FeatureLevel::MAX).await
+    }
+
+    /// Makes the directory this identity's, at the feature level of its cluster. The last step of joining.
+    ///
+    /// # Errors
+    /// This version does not support the level, or the disk failed.
+    pub async fn set_identity_at(&self, identity: &Identity, level: FeatureLevel) -> Result<(), FolderError> {
+        self.set_level(level).await?;
         let fields = [
             ("site", identity.site.0.to_string()),
             ("site_name", identity.site_name.clone()),

@@ -10,6 +10,7 @@ pub mod disk;
 pub mod fsck;
 pub mod http;
 pub mod identity;
+mod level;
 pub mod meta;
 pub mod metrics;
 pub mod mirror;

@@ -600,6 +600,7 @@ const CALLS: &[&str] = &[
     "Site/RemoveNode",
     "Site/Renew",
     "Site/Trust",
+    "Site/Upgrade",
     "Site/Whoami",
 ];
 

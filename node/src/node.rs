@@ -20,6 +20,7 @@ use crate::chunk::ChunkServer;
 use crate::fsck::FsckService;
 use crate::http;
 use crate::identity::{Bootstrap, Folder, FolderError, Identity};
+use crate::level::LevelFence;
 use crate::meta::compact::{self, NewClient};
 use crate::meta::{Groups, MetaService, RaftService};
 use crate::metrics::Metrics;
@@ -150,6 +151,10 @@ impl Node {
             ),
             false => None,
         };
+        let fence = match &groups {
+            Some(groups) => groups.fence().clone(),
+            None => LevelFence::open(parts.disk.clone()).await?,
+        };
         let chunk = match settings.chunk {
             true => match ChunkServer::open(&parts, &settings.chunks, &identity, map.clone(), peers.clone()).await {
                 Ok(chunk) => Some(chunk),
@@ -183,6 +188,7 @@ impl Node {
             lead: lead.clone(),
             map: map.clone(),
             standing: standing.clone(),
+            fence,
             keeper: keeper.clone(),
         };
 

@@ -365,6 +365,7 @@ fn replies() -> Vec<Vec<u8>> {
         acl: None,
         default_acl: None,
         xattr_list: 0,
+        extension: None,
     };
     let extents = vec![Extent { offset: 0, len: 5, body: ExtentBody::Zero }];
     let dirent = Dirent::Inode { ino: Ino(3), kind: Kind::File };

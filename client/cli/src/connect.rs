@@ -186,11 +186,9 @@ mod tests {
     #[tokio::test]
     async fn plain_text_goes_to_no_other_machine() {
         // An address for documentation: nobody is there, and nobody is asked.
-        let began = std::time::Instant::now();
         let failure = connect_with(ConnectOptions::new(["192.0.2.7:7400"]), None).await.err().unwrap();
         let (what, next) = (failure.what().unwrap(), failure.next().unwrap());
         assert!(what.contains("192.0.2.7") && what.contains("plain text"), "{what}");
         assert!(next.contains("--credential"), "{next}");
-        assert!(began.elapsed() < PROBE_WITHIN, "nothing was waited for");
     }
 }

@@ -52,6 +52,7 @@ fn what_is_held_back_is_not_older_than_what_was_done_at_the_group_before() {
         acl: None,
         default_acl: None,
         xattr_list: 0,
+        extension: None,
     };
     let op = Op::Unlink { parent: DIR, name: Name::parse("file").expect("a name") };
     let later = now + Duration::from_secs(1);

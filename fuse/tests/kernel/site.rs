@@ -554,6 +554,10 @@ impl site_server::Site for Node {
     async fn renew(&self, _: Request<pb::RenewRequest>) -> Result<Response<pb::RenewReply>, Status> {
         Err(Status::unimplemented("this site is in plain text"))
     }
+
+    async fn upgrade(&self, _: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradeReply>, Status> {
+        Err(Status::unimplemented("this site has no feature levels"))
+    }
 }
 
 #[tonic::async_trait]

@@ -71,7 +71,7 @@ async fn a_folder_of_another_format_is_refused_with_what_to_do() {
     let disk = SmallFiles::default();
     let folder = Folder(&disk);
     folder.set_identity(&somebody()).await.unwrap();
-    for other in [FORMAT - 1, FORMAT + 1] {
+    for other in [OLDEST_FORMAT - 1, FORMAT + 1] {
         folder.write(FORMAT_FILE, &[("format", other.to_string())]).await.unwrap();
         let error = folder.identity().await.unwrap_err().to_string();
         assert!(error.contains(&format!("format {other}")) && error.contains("version that wrote it"), "{error}");

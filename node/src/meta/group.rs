@@ -11,7 +11,9 @@ use tokio::time::Instant;
 use weft_core::codec;
 use weft_core::entry::{Caller, Command, Entry};
 use weft_core::ids::{GroupId, NodeId, ReplicaId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_COMMAND;
+use weft_core::machine;
 use weft_core::mirror::MirrorStep;
 use weft_core::namespace::lease::Asker;
 use weft_core::namespace::op::Op;
@@ -291,6 +293,7 @@ impl Group {
         if !self.leading() {
             return Err(Refusal::NotLeader { group: self.id, leader: self.leader() });
         }
+        self.check_level(&entry.command)?;
         let busy = Refusal::Busy { retry_after_ms: RETRY_AFTER_MS };
         let slot = self.slots.try_acquire().map_err(|_| busy)?;
         entry.time = self.stamp();
@@ -303,6 +306,35 @@ impl Group {
             });
         }
         Ok((slot, bytes))
+    }
+
+    /// Keeps out of the log what some replica might not decode: such a replica would stop at that entry for good.
+    fn check_level(&self, command: &Command) -> Result<(), Refusal> {
+        if let Command::RaiseFeatureLevel(level) = *command
+            && FeatureLevel(level) > FeatureLevel::MAX
+        {
+            return Err(Refusal::Unsupported { what: format!("feature level {level}") });
+        }
+        let needed = command.level();
+        if needed == FeatureLevel::BASE || needed <= self.level()? {
+            return Ok(());
+        }
+        self.cluster_level().require(needed)?;
+        // The cluster has the level, and this group is about to follow.
+        Err(Refusal::Busy { retry_after_ms: RETRY_AFTER_MS })
+    }
+
+    /// The feature level that this replica has applied.
+    ///
+    /// # Errors
+    /// `DiskFailed`.
+    pub fn level(&self) -> Result<FeatureLevel, Refusal> {
+        self.read_local(machine::feature_level).map(FeatureLevel)
+    }
+
+    /// The cluster's feature level as far as this node knows; never below [`Group::level`].
+    pub fn cluster_level(&self) -> FeatureLevel {
+        self.machine.fence().level()
     }
 
     /// The wall clock, but never going back.

@@ -26,6 +26,7 @@ use super::raft::{Consensus, Network, Pace};
 use super::room::Room;
 use super::{snapshots, spool};
 use crate::identity::Identity;
+use crate::level::LevelFence;
 use crate::parts::{Dice, Disk, Parts};
 use crate::settings::{RaftSettings, Settings};
 use crate::site::map::MapCell;
@@ -49,6 +50,7 @@ pub struct Groups {
     room: Room,
     compacted: Compacted,
     identity: Identity,
+    fence: Arc<LevelFence>,
     addr: String,
     records: PathBuf,
     map: MapCell,
@@ -81,6 +83,7 @@ impl Groups {
         map: MapCell,
         _peers: Peers,
     ) -> io::Result<Arc<Groups>> {
+        let fence = LevelFence::open(parts.disk.clone()).await.map_err(io::Error::other)?;
         let records = settings.data.join(RECORDS_FOLDER);
         let opened = forsake::open(parts, &settings.raft, &records, identity.replica(), &map.get()).await?;
         let Opened { log, groups: recovered, lost } = opened;
@@ -94,6 +97,7 @@ impl Groups {
             room,
             compacted: Compacted::default(),
             identity: identity.clone(),
+            fence,
             addr: addr.clone(),
             records,
             peers: Peers::new(parts.dial.clone(), map.clone()),
@@ -166,6 +170,7 @@ impl Groups {
                 changing: status.changing,
                 rebuilding: status.rebuilding,
                 voter_incarnations: status.voters.iter().map(|id| id.incarnation.0).collect(),
+                level: group.level().unwrap_or_default().0,
             }
         };
         self.all().into_iter().map(status).collect()
@@ -203,6 +208,10 @@ impl Groups {
 
     pub(crate) fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    pub(crate) fn fence(&self) -> &Arc<LevelFence> {
+        &self.fence
     }
 
     /// Who this node is in its meta groups.
@@ -360,7 +369,8 @@ impl Groups {
     /// Opens a group that is not open, while nobody else opens or closes one.
     async fn open_locked(self: &Arc<Self>, id: GroupId) -> io::Result<Arc<Group>> {
         spool::clear(&*self.parts.disk, &spool_folder(id)).await?;
-        let (machine, position) = Machine::open(id, self.parts.records.clone(), self.records.clone()).await?;
+        let (machine, position) =
+            Machine::open(id, self.parts.records.clone(), self.records.clone(), self.fence.clone()).await?;
         let network = Network {
             site: self.identity.site,
             group: id,

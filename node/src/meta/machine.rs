@@ -17,6 +17,7 @@ use weft_core::codec;
 use weft_core::entry::Command;
 use weft_core::ids::GroupId;
 use weft_core::keys;
+use weft_core::level::FeatureLevel;
 use weft_core::machine;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
@@ -24,6 +25,7 @@ use weft_core::view::{Changes, Overlay, View, ViewError};
 
 use super::marks::Marks;
 use super::spool::Spool;
+use crate::level::LevelFence;
 use crate::records::{RecordStore, RecordStores};
 
 /// The record that says how far the others have come; `weft_core::keys` leaves its first byte to us.
@@ -42,6 +44,7 @@ pub(crate) struct Machine {
     group: GroupId,
     stores: Arc<dyn RecordStores>,
     folder: PathBuf,
+    fence: Arc<LevelFence>,
     store: RwLock<Arc<dyn RecordStore>>,
     /// Whether something was written since the last persist began.
     dirty: AtomicBool,
@@ -63,6 +66,7 @@ impl Machine {
         group: GroupId,
         stores: Arc<dyn RecordStores>,
         folder: PathBuf,
+        fence: Arc<LevelFence>,
     ) -> io::Result<(Arc<Machine>, Option<Bytes>)> {
         let opened = match stores.open(&folder, group).await {
             Ok(store) => store.get(POSITION).map(|position| (store, position)),
@@ -78,10 +82,15 @@ impl Machine {
                 (stores.open(&folder, group).await.map_err(failed)?, None)
             }
         };
+        // Weft 0.1 applies a raise without recording it in the format file. Unreadable records are handled by the caller.
+        if let Ok(level) = machine::feature_level(&*store) {
+            fence.raise(FeatureLevel(level)).await.map_err(io::Error::other)?;
+        }
         let machine = Machine {
             group,
             stores,
             folder,
+            fence,
             store: RwLock::new(store),
             dirty: AtomicBool::new(false),
             applied: watch::Sender::new(0),
@@ -122,12 +131,15 @@ impl Machine {
     /// the last being all.
     ///
     /// # Errors
-    /// The store failed or an entry can't be read: the replica must stop.
-    pub(crate) fn apply(
+    /// The store failed, an entry can't be read, or it raises the feature level above this build's: the replica must stop.
+    pub(crate) async fn apply(
         &self,
         entries: Vec<Option<Bytes>>,
         mut position_after: impl FnMut(usize) -> (u64, Bytes),
     ) -> io::Result<Vec<Reply>> {
+        if let Some(level) = entries.iter().flatten().filter_map(|entry| codec::raised_level(entry)).max() {
+            self.fence.raise(level).await.map_err(io::Error::other)?;
+        }
         let store = self.live();
         let base: &dyn View = &*store;
         let mut overlay = Overlay::new(base);
@@ -181,6 +193,11 @@ impl Machine {
     pub(crate) fn read<T>(&self, ask: impl FnOnce(&dyn View) -> T) -> T {
         let store = self.store.read();
         ask(&**store)
+    }
+
+    /// The feature level of the node's data directory.
+    pub(crate) fn fence(&self) -> &LevelFence {
+        &self.fence
     }
 
     /// How the records stood at marks.
@@ -242,9 +259,11 @@ impl Machine {
         self.wipe().await?;
         let store = self.live();
         for at in 0..spool.pieces() {
-            let changes: Changes = spool
-                .read(at)
-                .await?
+            let records = spool.read(at).await?;
+            if let Some(level) = records.iter().find_map(|(key, value)| machine::feature_level_in(key, value)) {
+                self.fence.raise(level).await.map_err(io::Error::other)?;
+            }
+            let changes: Changes = records
                 .into_iter()
                 .filter(|(key, _)| &key[..] != POSITION)
                 .filter(|(key, _)| !(broken::is(Variant::RepliesForgotten) && keys::is_reply(key)))

@@ -123,6 +123,7 @@ impl MetaService {
     }
 
     async fn change(&self, who: Who, wire: pb::ApplyRequest) -> Result<pb::ApplyReply, Refusal> {
+        let client_level = convert::sender_level(wire.envelope.as_ref());
         let mut parsed = convert::parse_apply(wire)?;
         in_session(&parsed.envelope)?;
         let taken_out = admit_held(&who, &mut parsed.op);
@@ -158,7 +159,7 @@ impl MetaService {
             && let Some(reply) = in_time(limit, room::refused(&self.groups, &group, &caller)).await?
         {
             note(&reply);
-            return Ok(convert::apply_reply(&reply?));
+            return Ok(convert::apply_reply(&reply?.for_level(client_level)));
         }
         // Before it is proposed: what is taken must not look as if its holder had been silent for long.
         match parsed.op {
@@ -181,7 +182,7 @@ impl MetaService {
             Ok(Outcome::Shared { dirs, .. }) => group.lease_counts().given(dirs.len()),
             _ => {}
         }
-        Ok(convert::apply_reply(&with_denied(outcome?, taken_out)))
+        Ok(convert::apply_reply(&with_denied(outcome?, taken_out).for_level(client_level)))
     }
 
     async fn ask(&self, who: Who, wire: pb::QueryRequest) -> Result<pb::QueryReply, Refusal> {
@@ -323,7 +324,7 @@ impl MetaService {
         group.sessions().lock().seen((envelope.client, envelope.space), Instant::now());
         let keepalive_ms = u32::try_from(self.groups.settings().keepalive_ms).unwrap_or(u32::MAX);
         let capability = self.capability(&who, &envelope);
-        Ok(pb::OpenSessionReply { keepalive_ms, capability })
+        Ok(pb::OpenSessionReply { keepalive_ms, capability, level: group.level()?.0 })
     }
 
     async fn end(&self, who: Who, wire: pb::EndSessionRequest) -> Result<pb::EndSessionReply, Refusal> {

@@ -9,7 +9,7 @@ use ring::hmac::{HMAC_SHA256, Key, sign};
 use rustls::pki_types::CertificateDer;
 use tonic::Request;
 use weft_core::ids::SiteId;
-use weft_core::mirror::frame::{ALPN, Ask, Hello, PROTOCOL, Told};
+use weft_core::mirror::frame::{ALPN, Ask, Hello, PROTOCOL, Told, alpn_names};
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
@@ -66,7 +66,7 @@ impl Mirrors {
                 quic::endpoint(socket, &self.dice, self.own_key(&held)).map_err(failed)?
             }
         };
-        let shown = BetweenSites::new(&held, ALPN, self.now()).map_err(|why| Refusal::from(&why))?;
+        let shown = self.tls(&held).map_err(|why| Refusal::from(&why))?;
         endpoint.set_server_config(Some(quic::server(shown.server).map_err(failed)?));
         let face = Arc::new(Face { endpoint, held, until });
         *self.face.lock() = Some(face.clone());
@@ -104,6 +104,13 @@ impl Mirrors {
         Ok(Credential::of(certificate.own.to_vec(), key.private, others, certificate.until))
     }
 
+    /// TLS settings that offer the protocol of every feature level.
+    fn tls(&self, held: &Held) -> Result<BetweenSites, Distrust> {
+        let mut tls = BetweenSites::new(held, ALPN, self.now())?;
+        (tls.client.alpn_protocols, tls.server.alpn_protocols) = (alpn_names(), alpn_names());
+        Ok(tls)
+    }
+
     fn now(&self) -> Now {
         let clock = self.clock.clone();
         Arc::new(move || clock.now().secs.max(0).unsigned_abs())
@@ -139,7 +146,7 @@ impl Mirrors {
         let unreachable = |why: &dyn std::fmt::Display| Refusal::Unknown { why: format!("connect to {addr}: {why}") };
         let face = self.face.lock().clone().ok_or_else(|| unreachable(&"this node shows nothing yet"))?;
         let to = self.datagrams.find(addr).await.map_err(|error| unreachable(&error))?;
-        let shown = BetweenSites::new(&face.held, ALPN, self.now()).map_err(|why| unreachable(&why))?;
+        let shown = self.tls(&face.held).map_err(|why| unreachable(&why))?;
         let config = quic::client(shown.client, bytes_per_s).map_err(|error| unreachable(&error))?;
         let connecting = face.endpoint.connect_with(config, to, SERVER_NAME).map_err(|error| unreachable(&error))?;
         let conn = match tokio::time::timeout(HANDSHAKE, connecting).await {

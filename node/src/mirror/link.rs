@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, ConnectionError, RecvStream, TransportErrorCode, VarInt};
 use weft_core::checksum::first_bad_block;
 use weft_core::ids::{ChunkId, NodeId, PgId, SiteId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::{BLOCK, MAX_CHUNK};
 use weft_core::mirror::Delta;
-use weft_core::mirror::frame::{Ask, MAX_TOLD, Told, decode_told, encode_ask};
+use weft_core::mirror::frame::{Ask, MAX_TOLD, Told, alpn_level, decode_told, encode_ask};
 use weft_core::refusal::Refusal;
 
 use super::pack::{Unpacker, unpack};
@@ -69,6 +71,12 @@ pub(super) fn broken(error: &ConnectionError) -> Refusal {
 }
 
 impl Link {
+    /// The highest feature level that both ends support.
+    pub(super) fn level(&self) -> FeatureLevel {
+        let handshake = self.conn.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+        handshake.and_then(|data| data.protocol).map_or(FeatureLevel::BASE, |name| alpn_level(&name))
+    }
+
     /// Whether it is over.
     pub(super) fn is_over(&self) -> bool {
         self.conn.close_reason().is_some()

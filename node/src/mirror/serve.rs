@@ -139,7 +139,7 @@ async fn answer(
         },
         Err(error) => (Told::Refused(Refusal::Invalid { why: format!("the question: {error}") }), Bytes::new()),
     };
-    let (told, data) = told;
+    let (told, data) = (told.0.for_level(link.level()), told.1);
     let mut head = encode_told(&told);
     // Names and attributes are much alike, and whoever has millions of small files is told of little else.
     if let Told::Page(_) | Told::Later { .. } = told

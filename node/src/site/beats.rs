@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId, ReplicaId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::site::plan::{Presence, Report};
 use weft_core::site::{Labels, MemberState, NodeStatus, PgMember, SiteCommand, SiteMap};
 
@@ -55,6 +56,8 @@ pub struct Beat {
     pub lost_logs: u32,
     /// SHA-256 of the authority that signed its certificate; empty in a site in plain text.
     pub authority: Bytes,
+    /// The highest feature level that its binary supports.
+    pub max_level: FeatureLevel,
 }
 
 /// How a node stands.

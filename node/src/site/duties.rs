@@ -137,6 +137,9 @@ pub async fn run_groups(groups: Arc<Groups>, standing: Arc<Standing>, mut stop: 
 }
 
 async fn look_after(group: &Group, map: &SiteMap, standing: &Standing) {
+    if let Err(refusal) = super::upgrade::catch_up(group).await {
+        tracing::debug!(group = %group.id(), %refusal, "raise the group's feature level");
+    }
     for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && !volume.ready) {
         if standing.has_attached(volume.id) || standing.has_dropped(volume.id) {
             continue;

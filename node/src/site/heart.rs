@@ -10,6 +10,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use weft_core::codec;
 use weft_core::ids::{GroupId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_core::site::{Labels, MemberState, NodeStatus, trust};
 use weft_proto::convert::Envelope;
@@ -148,6 +149,8 @@ impl Standing {
             disk_failed: self.disk_failed().unwrap_or_default(),
             rebuilt_index: levels.rebuilt_index,
             set_aside: levels.set_aside,
+            max_level: FeatureLevel::MAX.0,
+            level: 0,
         }
     }
 
@@ -359,6 +362,7 @@ async fn beat(service: &SiteService, sent: Instant) -> Result<(), Refusal> {
         lost_logs: standing.groups.as_ref().map_or(0, |groups| groups.lost_logs()),
         packed: standing.groups.as_ref().is_some_and(|groups| groups.is_packed()),
         log_failed_ms: standing.groups.as_ref().map_or(0, |groups| groups.log_failed_ms()),
+        max_level: FeatureLevel::MAX.0,
         ..pb::HeartbeatRequest::default()
     };
     if let Some(chunk) = &standing.chunk {
@@ -379,6 +383,9 @@ async fn beat(service: &SiteService, sent: Instant) -> Result<(), Refusal> {
     // The node asks itself as it would ask another: its own service finds the leader.
     let reply = service.heartbeat(tonic::Request::new(request)).await.map_err(|status| status::from_status(&status))?;
     let reply = reply.into_inner();
+    if let Err(error) = service.fence.raise(FeatureLevel(reply.level)).await {
+        tracing::error!(%error, "record the cluster's feature level");
+    }
     if !reply.map.is_empty() {
         let newest = codec::decode_sitemap(&reply.map)
             .map_err(|error| Refusal::Invalid { why: format!("site map from the leader: {error}") })?;

@@ -13,6 +13,7 @@ pub mod peers;
 pub mod route;
 pub mod service;
 pub mod setup;
+mod upgrade;
 
 use weft_core::refusal::Refusal;
 

@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use tonic::{Request, Response, Status};
 use weft_core::codec;
 use weft_core::ids::{ClientId, Epoch, Incarnation, NodeId, PgEpoch, PgId, ReplicaId, SiteId, TenantId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_NAME;
 use weft_core::namespace::clone::Origin;
 use weft_core::refusal::Refusal;
@@ -22,6 +23,8 @@ use super::heart::Standing;
 use super::lead::Lead;
 use super::map::MapCell;
 use super::route::{Ask, PASSED, Route};
+use super::upgrade;
+use crate::level::LevelFence;
 use crate::meta::Group;
 use crate::settings::{check_addr, check_label};
 use crate::trust::{Keeper, desk, gate};
@@ -37,6 +40,7 @@ pub struct SiteService {
     pub(crate) lead: Arc<Lead>,
     pub(crate) map: MapCell,
     pub(crate) standing: Arc<Standing>,
+    pub(crate) fence: Arc<LevelFence>,
     /// `None` in a site in plain text.
     pub(crate) keeper: Option<Arc<Keeper>>,
 }
@@ -87,7 +91,8 @@ enveloped!(
     DrainNodeRequest,
     RemoveNodeRequest,
     TrustRequest,
-    RenewRequest
+    RenewRequest,
+    UpgradeRequest
 );
 
 /// How the leader answers.
@@ -237,7 +242,7 @@ impl Site for SiteService {
         request: Request<pb::NodeStatusRequest>,
     ) -> Result<Response<pb::NodeStatusReply>, Status> {
         parse_envelope(request.into_inner().envelope).map_err(|refusal| status::to_status(&refusal))?;
-        let mut report = self.standing.report().await;
+        let mut report = pb::NodeStatusReply { level: self.fence.level().0, ..self.standing.report().await };
         if let Some(keeper) = &self.keeper {
             (report.certificate_until, report.authority_until) = (keeper.until(), keeper.authority_until());
         }
@@ -264,6 +269,11 @@ impl Site for SiteService {
         speaks_for_itself(&request, request.get_ref().node, request.get_ref().incarnation)?;
         self.at_leader(request, desk::renew, |mut to, request| Box::pin(async move { to.renew(request).await })).await
     }
+
+    async fn upgrade(&self, request: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradeReply>, Status> {
+        self.at_leader(request, upgrade::upgrade, |mut to, request| Box::pin(async move { to.upgrade(request).await }))
+            .await
+    }
 }
 
 fn join<'a>(
@@ -283,13 +293,15 @@ fn join<'a>(
             meta: request.meta,
             chunk: request.chunk,
         };
+        // Before the token is checked, which uses it up.
+        upgrade::admit_node(group.cluster_level(), FeatureLevel(request.max_level))?;
         let certified = desk::check_token(lead, group, &request).await?;
         let (node, site, site_name) = lead.join(group, join).await?;
         let certificate = match certified {
             true => Some(desk::certify_joined(lead, group, node, site, &request).await?),
             false => None,
         };
-        Ok(pb::JoinReply { node: node.0, site: site.0, site_name, certificate })
+        Ok(pb::JoinReply { node: node.0, site: site.0, site_name, certificate, level: group.cluster_level().0 })
     })
 }
 
@@ -308,6 +320,9 @@ fn heartbeat<'a>(
         for label in [&labels.host, &labels.rack, &labels.zone] {
             check_label(label).map_err(|why| Refusal::Invalid { why: format!("label {why}") })?;
         }
+        // An old binary can slip in while a raise is under way. Without a lease it is given no data.
+        let max_level = FeatureLevel(request.max_level);
+        upgrade::admit_node(group.cluster_level(), max_level)?;
         let from = ReplicaId { node: NodeId(request.node), incarnation: Incarnation(request.incarnation) };
         let epochs = request.complete_epochs.into_iter().map(PgEpoch);
         let beat = Beat {
@@ -327,13 +342,15 @@ fn heartbeat<'a>(
             free_bytes: request.free_bytes,
             lost_logs: request.lost_logs,
             authority: request.authority,
+            max_level,
         };
         let granted = lead.heartbeat(group, from, beat).await?;
         let lease_ms = u32::try_from(granted.lease.as_millis()).unwrap_or(u32::MAX);
         let failed = |error: weft_core::view::ViewError| Refusal::DiskFailed { why: error.to_string() };
         let news = trust::news(&*group.local_view()?).map_err(failed)?;
         let trust = if news.version > request.have_trust { codec::encode_trust(&news) } else { bytes::Bytes::new() };
-        Ok(pb::HeartbeatReply { lease_ms, map: newer(&granted.map, request.have_map), trust })
+        let level = group.cluster_level().0;
+        Ok(pb::HeartbeatReply { lease_ms, map: newer(&granted.map, request.have_map), trust, level })
     })
 }
 

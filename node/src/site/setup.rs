@@ -8,6 +8,7 @@ use tonic::Request;
 use weft_core::broken::{self, Variant};
 use weft_core::codec;
 use weft_core::ids::{Incarnation, NodeId, SiteId};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_REPLICATION;
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
@@ -201,6 +202,7 @@ pub async fn join_with(
         token: token.map_or(0, |token| token.id),
         token_secret: token.map(|token| token.secret.to_vec().into()).unwrap_or_default(),
         public_key: key.public.into(),
+        max_level: FeatureLevel::MAX.0,
     };
     let end = Instant::now() + JOIN;
     let reply = loop {
@@ -242,6 +244,6 @@ pub async fn join_with(
         Ok(Err(status)) => tracing::warn!(peer, %status, "ask for the site map"),
         Err(_) => tracing::warn!(peer, "ask for the site map: no answer in time"),
     }
-    folder.set_identity(&identity).await?;
+    folder.set_identity_at(&identity, FeatureLevel(reply.level)).await?;
     Ok(identity)
 }

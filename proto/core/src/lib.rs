@@ -14,6 +14,7 @@ pub mod entry;
 pub mod fuzzing;
 pub mod ids;
 pub mod keys;
+pub mod level;
 pub mod limits;
 pub mod machine;
 pub mod mirror;

@@ -26,6 +26,8 @@ pub const MAX_XATTR_VALUE: usize = 65_536;
 pub const MAX_XATTR_LIST: usize = 65_536;
 /// Entries of one POSIX access list: a longer one is refused as invalid.
 pub const MAX_ACL: usize = 128;
+/// Policy labels on one inode.
+pub const MAX_LABELS: usize = 16;
 /// Extents in one commit. The client cuts longer lists into several commits.
 pub const MAX_COMMIT_EXTENTS: usize = 512;
 /// Records one command changes at the most. What would exceed it is cut in one record and finished in steps. Only a

@@ -6,6 +6,7 @@ use crate::codec::{self, ChunkRef, Head, Session};
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::ids::{ChunkId, ClientId, GroupId, Ino, PgId, PrincipalId, Seq, SpaceId, VolumeId};
 use crate::keys;
+use crate::level::FeatureLevel;
 use crate::limits::{MAX_CHANGES, MAX_KEPT, MAX_PENDING};
 use crate::mirror;
 use crate::namespace::fail::Fail;
@@ -251,6 +252,11 @@ pub fn query(
 /// The store failed.
 pub fn feature_level(view: &dyn View) -> Result<u32, ViewError> {
     Ok(records::get(view, &keys::feature_level())?.unwrap_or(0))
+}
+
+/// The feature level that a record stores, if `key` is the key of that record.
+pub fn feature_level_in(key: &[u8], value: &[u8]) -> Option<FeatureLevel> {
+    (key == keys::feature_level()).then(|| codec::decode(value).ok())?
 }
 
 /// The group's time: that of the last entry that changed anything.

@@ -1,6 +1,7 @@
 //! Refusals are answers: what was asked can't be, and why, with the values needed to act on it.
 
 use crate::ids::{ClientId, GroupId, Ino, NodeId, PgEpoch, PgId, Seq, SlotId, SpaceId, VolumeId};
+use crate::level::FeatureLevel;
 
 /// Why a request was refused. One table in `weft-proto` turns it into a gRPC status, [`Refusal::errno`] into errno.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -297,6 +298,14 @@ pub enum Refusal {
         /// What the answerer speaks.
         ours: u32,
     },
+    /// EOPNOTSUPP: the cluster's feature level is too low for this request. Nothing was changed.
+    #[error("this needs feature level {needed}, and the cluster is at level {current}: run `weft cluster upgrade`")]
+    UpgradeRequired {
+        /// The level that the request needs.
+        needed: FeatureLevel,
+        /// The level of the cluster.
+        current: FeatureLevel,
+    },
     /// The message exceeds a limit.
     #[error("{what} is too large: {size}, at most {limit}")]
     TooLarge {
@@ -407,7 +416,7 @@ impl Refusal {
             Refusal::Denied | Refusal::NotTrusted { .. } => EACCES,
             Refusal::NotPermitted => EPERM,
             Refusal::FileTooBig { .. } => EFBIG,
-            Refusal::Unsupported { .. } => EOPNOTSUPP,
+            Refusal::Unsupported { .. } | Refusal::UpgradeRequired { .. } => EOPNOTSUPP,
             Refusal::NoXattr => ENODATA,
             Refusal::XattrNameTooLong { .. } => ERANGE,
             Refusal::XattrTooBig { .. } | Refusal::TooLarge { .. } => E2BIG,

@@ -2,11 +2,15 @@
 //!
 //! The code is for strangers and proxies; the exact refusal rides in the details, encoded by weft-core. For clients in
 //! other languages three trailers say what matters most as plain text: [`ERRNO`], [`LEADER`], [`RETRY_AFTER`].
+//!
+//! The details always hold a refusal that every release can decode. If that is only an approximation, the exact one
+//! follows in another trailer, so a server needs no knowledge of the caller's version.
 
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 use weft_core::codec;
+use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_MESSAGE;
 use weft_core::refusal::Refusal;
 
@@ -16,6 +20,8 @@ pub const ERRNO: &str = "weft-errno";
 pub const LEADER: &str = "weft-leader";
 /// Trailer with the milliseconds after which to try again.
 pub const RETRY_AFTER: &str = "weft-retry-after-ms";
+/// Trailer with a refusal that is newer than feature level 0.
+const EXACT: &str = "weft-refusal-bin";
 
 /// Longer details might not fit into the headers that a peer accepts.
 const MAX_DETAILS: usize = 2048;
@@ -25,20 +31,23 @@ const RETRY_AFTER_MS: u32 = 100;
 
 /// A refusal as it is sent.
 pub fn to_status(refusal: &Refusal) -> Status {
-    let details = codec::encode_refusal(refusal);
+    let compatible = refusal.clone().for_level(FeatureLevel::BASE);
+    let details = codec::encode_refusal(&compatible);
     if details.len() > MAX_DETAILS {
         return to_status(&Refusal::Invalid { why: clip(&refusal.to_string(), MAX_TEXT).to_string() });
     }
-    let text = refusal.to_string();
-    Status::with_details_and_metadata(code(refusal), clip(&text, MAX_TEXT), details, trailers(refusal))
+    let mut trailers = trailers(refusal);
+    if compatible != *refusal {
+        trailers.insert_bin(EXACT, MetadataValue::from_bytes(&codec::encode_refusal(refusal)));
+    }
+    Status::with_details_and_metadata(code(refusal), clip(&refusal.to_string(), MAX_TEXT), details, trailers)
 }
 
 /// The refusal that a status stands for. What did not come from Weft itself, such as a broken connection, leaves open
 /// what happened and is [`Refusal::Unknown`]; a push back without details is [`Refusal::Busy`].
 pub fn from_status(status: &Status) -> Refusal {
-    if !status.details().is_empty()
-        && let Ok(refusal) = codec::decode_refusal(status.details())
-    {
+    let exact = status.metadata().get_bin(EXACT).and_then(|value| value.to_bytes().ok());
+    if let Some(refusal) = exact.iter().map(|bytes| &bytes[..]).chain([status.details()]).find_map(decode) {
         return refusal;
     }
     let text = || {
@@ -69,6 +78,10 @@ pub fn from_status(status: &Status) -> Refusal {
         | Code::DataLoss
         | Code::Unauthenticated => Refusal::Unknown { why: text() },
     }
+}
+
+fn decode(bytes: &[u8]) -> Option<Refusal> {
+    codec::decode_refusal(bytes).ok()
 }
 
 /// The table.
@@ -103,6 +116,7 @@ fn code(refusal: &Refusal) -> Code {
         | Refusal::TooManyLocks { .. }
         | Refusal::SeqTooLow { .. }
         | Refusal::WrongVersion { .. }
+        | Refusal::UpgradeRequired { .. }
         | Refusal::WrongRecipient { .. } => Code::FailedPrecondition,
         Refusal::NameTooLong { .. }
         | Refusal::BadName
@@ -154,6 +168,8 @@ mod tests {
     use super::*;
     use weft_core::ids::{GroupId, Ino, NodeId, PgEpoch, PgId, VolumeId};
 
+    const UPGRADE: Refusal = Refusal::UpgradeRequired { needed: FeatureLevel(2), current: FeatureLevel(1) };
+
     fn some() -> Vec<Refusal> {
         vec![
             Refusal::NoEntry,
@@ -165,6 +181,7 @@ mod tests {
             Refusal::Unknown { why: "lost".into() },
             Refusal::StalePlacement { pg: PgId(1), epoch: PgEpoch(2) },
             Refusal::DiskFailed { why: "EIO".into() },
+            UPGRADE,
         ]
     }
 
@@ -179,6 +196,15 @@ mod tests {
             let read = Status::from_header_map(&headers).expect("a status");
             assert_eq!(from_status(&read), refusal);
         }
+    }
+
+    #[test]
+    fn a_client_that_cannot_decode_a_refusal_gets_an_older_one() {
+        let older = Refusal::Unsupported { what: UPGRADE.to_string() };
+        let mut status = to_status(&UPGRADE);
+        assert_eq!(decode(status.details()).as_ref(), Some(&older), "Weft 0.1 reads only the details");
+        status.metadata_mut().insert_bin(EXACT, MetadataValue::from_bytes(&[codec::VERSION, 0xff]));
+        assert_eq!(from_status(&status), older, "a tag of a later version");
     }
 
     #[test]

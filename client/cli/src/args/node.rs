@@ -212,6 +212,19 @@ Examples:
         #[arg(long)]
         json: bool,
     },
+    /// Enable the features of a new version, once every node runs it
+    #[command(after_help = "\
+Example:
+  weft cluster status      every node shows the new version
+  weft cluster upgrade
+First restart the nodes with the new binary, one at a time. Until this command runs, nothing is written in a new
+format and the previous binary can be put back. Afterwards it refuses the data directories; old mounts keep working.
+If a node is too old or not running, nothing changes, the node is named, and the exit code is 1.")]
+    Upgrade {
+        /// As JSON
+        #[arg(long)]
+        json: bool,
+    },
 }
 
 /// `weft fsck`.

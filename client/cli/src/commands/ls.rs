@@ -234,6 +234,7 @@ mod tests {
             acl: None,
             default_acl: None,
             xattr_list: 0,
+            extension: None,
         }
     }
 

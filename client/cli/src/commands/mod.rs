@@ -19,6 +19,7 @@ mod snapshot;
 mod stat;
 pub(crate) mod status;
 mod sync;
+mod upgrade;
 mod usage;
 mod user;
 mod volume;
@@ -77,6 +78,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         }
         Command::User(command) => until_interrupted(user::run(&connect, command)).await,
         Command::Cluster(ClusterCommand::Status { json }) => until_interrupted(status::run(&connect, json)).await,
+        Command::Cluster(ClusterCommand::Upgrade { json }) => until_interrupted(upgrade::run(&connect, json)).await,
         Command::Mount(args) => mount::run(&connect, args).await,
         Command::Sync { path } => until_interrupted(sync::run(path)).await,
         Command::Volume(command) => until_interrupted(volume::run(&connect, command)).await,

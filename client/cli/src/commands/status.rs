@@ -1,9 +1,7 @@
 //! `weft cluster status`: nodes, groups, leaders, placement, space, and whether all is well.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use futures::future::join_all;
 use serde::Serialize;
 use weft_client::site::{MemberState, NodeStatus, SiteMap};
 use weft_client::{CatchUp, ChunkHealth, Client, GroupReport, Incarnation, NodeId, NodeReport, ReplicaId, Whoami};
@@ -16,8 +14,6 @@ use crate::failure::{Doing, Failure};
 use crate::table::{Align, Table};
 use crate::{humane, output, system};
 
-/// A node that says nothing for so long counts as silent.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// Replicas that a group has where there are enough meta nodes.
 const USUAL_VOTERS: usize = 3;
 
@@ -27,6 +23,10 @@ pub(crate) struct Status {
     name: String,
     site: String,
     map_version: u64,
+    /// The cluster's feature level; `null` if no node answers.
+    feature_level: Option<u32>,
+    /// The level that `weft cluster upgrade` would raise it to; `null` unless every node supports a higher one.
+    upgrade_to: Option<u32>,
     /// Nothing is wrong: every node up and answering, every group led with all its voters, all placement served.
     pub(crate) healthy: bool,
     /// What is wrong.
@@ -61,6 +61,8 @@ struct ShownNode {
 #[derive(Serialize)]
 struct ShownReport {
     version: String,
+    /// The highest feature level that its binary supports.
+    max_feature_level: u32,
     uptime_ms: u64,
     /// Seconds since 1970; 0: plain text.
     certificate_until: i64,
@@ -207,12 +209,7 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
 /// Asks the site for its map and every node for itself.
 pub(crate) async fn ask(client: &Client) -> Result<Status, Failure> {
     let map = client.refresh_map().await.doing("ask for the site map")?;
-    let reports = join_all(map.nodes.iter().map(|node| async {
-        let report = tokio::time::timeout(ANSWER_WITHIN, client.node_status(node.id)).await;
-        (node.id, report.ok().and_then(Result::ok))
-    }));
-    let reports = reports.await.into_iter().filter_map(|(node, report)| Some((node, report?))).collect();
-    let mut status = status(&map, &reports);
+    let mut status = status(&map, &client.node_reports(&map).await);
     status.soon = users_ending(client).await;
     Ok(status)
 }
@@ -260,6 +257,9 @@ fn status(map: &SiteMap, reports: &BTreeMap<NodeId, NodeReport>) -> Status {
     let groups: Vec<ShownGroup> = map.groups.iter().map(|group| shown_group(group, reports)).collect();
     let placement: Vec<ShownPg> = map.pgs.iter().map(shown_pg).collect();
     let (mut problems, mut notes) = (Vec::new(), Vec::new());
+    let feature_level = weft_client::cluster_level(reports).map(|level| level.0);
+    let supported =
+        nodes.iter().map(|node| node.report.as_ref().map(|report| report.max_feature_level)).min().flatten();
     for node in &nodes {
         if node.draining && node.holds == 0 {
             // Whether it is there makes no difference any more.
@@ -271,6 +271,10 @@ fn status(map: &SiteMap, reports: &BTreeMap<NodeId, NodeReport>) -> Status {
             problems.push(format!("node {} at {} does not answer", node.id, node.addr));
         }
         if let Some(report) = &node.report {
+            if Some(report.max_feature_level) < feature_level {
+                problems
+                    .push(format!("node {} is too old for the cluster's feature level: install a newer weft", node.id));
+            }
             chunk_problems(node.id, &report.chunk_health, &mut problems);
             notes.extend(node.mended(report));
             certificate_problem(node.id, report.certificate_until, system::now_s(), &mut problems);
@@ -289,6 +293,8 @@ fn status(map: &SiteMap, reports: &BTreeMap<NodeId, NodeReport>) -> Status {
         name: map.name.clone(),
         site: format!("{:06x}", map.site.0),
         map_version: map.version,
+        feature_level,
+        upgrade_to: supported.filter(|_| supported > feature_level),
         healthy: problems.is_empty(),
         problems,
         notes,
@@ -459,6 +465,7 @@ fn shown_node(map: &SiteMap, node: &weft_client::site::Node, report: Option<&Nod
         },
         report: report.map(|report| ShownReport {
             version: report.version.clone(),
+            max_feature_level: report.max_level.0,
             uptime_ms: report.uptime_ms,
             certificate_until: report.certificate_until,
             authority_until: report.authority_until,
@@ -596,6 +603,10 @@ fn text(status: &Status) -> String {
     for soon in &status.soon {
         out += &format!("  (soon: {soon})\n");
     }
+    if let Some(level) = status.feature_level {
+        let offer = status.upgrade_to.map(|to| format!(" (every node supports {to}: run `weft cluster upgrade`)"));
+        out += &format!("feature level {level}{}\n", offer.unwrap_or_default());
+    }
     out += &format!("\n{}", node_table(status).render());
     out += &format!("\n{}", group_table(status).render());
     out += &format!("\n{}", placement_table(status).render());
@@ -611,6 +622,7 @@ fn node_table(status: &Status) -> Table {
         ("STATUS", Left),
         ("UP FOR", Right),
         ("VERSION", Left),
+        ("MAX LEVEL", Right),
         ("FREE", Right),
         ("OF", Right),
         ("CHUNKS", Right),
@@ -639,6 +651,7 @@ fn node_table(status: &Status) -> Table {
             },
             said(|report| humane::millis(report.uptime_ms)),
             said(|report| report.version.clone()),
+            said(|report| report.max_feature_level.to_string()),
             said(|report| humane::bytes(report.free_bytes)),
             said(|report| humane::bytes(report.total_bytes)),
             said(|report| report.chunks.to_string()),

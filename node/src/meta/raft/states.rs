@@ -103,7 +103,8 @@ impl States {
             }
             upto = count;
             (position.applied.map_or(0, |applied| applied.index), codec::encode(&position))
-        })?;
+        });
+        let replies = replies.await?;
         assert!(position.applied == Some(last), "the machine asks for the position behind its last entry");
         let members_changed = position.membership != self.position.membership;
         self.position = position;

@@ -21,7 +21,7 @@ pub fn need(path: &str) -> Need {
         "Site/Join" => Need::Nothing,
         "Site/Map" | "Site/ClientIds" | "Site/NodeStatus" | "Site/Whoami" => Need::User,
         "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" => Need::TenantAdmin,
-        "Site/DrainNode" | "Site/RemoveNode" | "Site/Trust" => Need::Admin,
+        "Site/DrainNode" | "Site/RemoveNode" | "Site/Trust" | "Site/Upgrade" => Need::Admin,
         "Meta/Apply" | "Meta/Query" | "Meta/OpenSession" | "Meta/EndSession" | "Meta/KeepAlive" | "Meta/Recalls" => {
             Need::User
         }
@@ -57,6 +57,7 @@ mod tests {
         assert_eq!(need("/weft.v1.Site/Join"), Need::Nothing);
         assert_eq!(need("/weft.v1.Meta/Apply"), Need::User);
         assert_eq!(need("/weft.v1.Site/Trust"), Need::Admin);
+        assert_eq!(need("/weft.v1.Site/Upgrade"), Need::Admin);
         assert_eq!(need("/weft.v1.Fsck/Records"), Need::Admin, "it shows what is of all tenants");
         assert_eq!(need("/weft.v1.Site/CreateVolume"), Need::TenantAdmin);
     }

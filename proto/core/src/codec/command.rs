@@ -1,11 +1,12 @@
 //! Entries and every command in them.
 
-use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_new, code_struct};
+use super::wire::{Code, CodecError, Reader, Tagged, Writer, code_enum, code_new, code_struct};
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::ids::{
     ChunkId, ClientId, Epoch, GroupId, Incarnation, Ino, NodeId, PgEpoch, PgId, PrincipalId, ReplicaId, Seq, SiteId,
     SlotId, SpaceId, TenantId, ViewId, VolumeId,
 };
+use crate::level::FeatureLevel;
 use crate::name::{Name, XattrName};
 use crate::namespace::atime::Access;
 use crate::namespace::compact::Piece;
@@ -35,6 +36,7 @@ code_new!(
     Seq,
     PrincipalId,
     TenantId,
+    FeatureLevel,
 );
 code_struct!(ReplicaId { node, incarnation });
 code_struct!(ChunkId { client, counter });
@@ -165,8 +167,8 @@ impl Code for Held {
     fn take(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let (root, new_ino) = Code::take(from)?;
         let (time, cred) = Code::take(from)?;
-        // Before it is taken: lists in lists could be deeper than the stack.
-        if from.peek().is_some_and(|tag| tag >= LEASE_TAG) {
+        // Checked before decoding: nested batches could overflow the stack.
+        if from.peek() == Some(Op::Held { items: Vec::new(), give_up: Vec::new() }.tag()) {
             return Err(CodecError::Invalid("held-back change"));
         }
         Ok(Held { root, new_ino, time, cred, op: Code::take(from)? })
@@ -178,9 +180,6 @@ impl Code for Held {
         Held { root: Code::any(dice), new_ino: Code::any(dice), time: Code::any(dice), cred: Code::any(dice), op }
     }
 }
-
-/// Operations from this tag on are about leases and are not held back themselves.
-const LEASE_TAG: u8 = 18;
 
 code_enum!(LockKind { 1 => Range, 2 => Whole, 3 => End });
 code_struct!(Span { start, end });

@@ -3,7 +3,11 @@
 //! A line of `fixtures/values.txt` is `TYPE HEX VALUE`, a line of `fixtures/keys.txt` is `NAME HEX`. Lines are only
 //! ever added; CI rejects a change that edits or removes one. After adding a type, a variant or a key, run
 //! `WEFT_ADD_FIXTURES=1 cargo test -p weft-core --lib fixtures` to append what is missing.
-#![allow(clippy::disallowed_methods, reason = "these tests read and extend files in the source tree")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "these tests read and extend files in the source tree"
+)]
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -83,8 +87,9 @@ macro_rules! formats {
 fn formats() -> Vec<Format> {
     formats! {
         Access Acl AllocateMode Ask AttachVolume Attr Authority Book Caller Check ChunkId ChunkKey ChunkRef Command
-        Commit Cred Delta Dirent Done Dying Entry Extent ExtentBody Follower Group Head Held Hello Holder Holding
-        Inode Kept Kind Labels Laid Lease Lock LockKind LockSet Locks MemberState MirrorOp MirrorStep Name Nameless
+        Commit Cred Delta Digest Dirent Done Dying Entry Extension Extent ExtentBody Follower Group Head Held Hello
+        Holder Holding Inode Kept Kind Labels Laid Lease Lock LockKind LockSet Locks MemberState
+        MirrorOp MirrorStep Name Nameless
         Node NodeJoin NodeStatus Notice Offer Offered Op Origin Outcome Page Part PeerCommand PeerSite Pg PgMember
         PgPast Piece Place Point Principal Rare Refusal RenameMode ReplicaId Reply Schedule Secret Session SetAttr
         SetTime Settling SiteCommand SiteHead SiteMap SiteOutcome SlotRef Snapshot Span State Step StoredReply Tally
@@ -200,7 +205,8 @@ fn the_lists_name_every_encoded_type_and_key() {
     let word = |text: &str| tokens(text).next().expect("a name").to_string();
 
     let codec = sources("src/codec");
-    let declared = ["\ncode_struct!(", "\ncode_enum!(", "\nimpl Code for "].map(|start| codec.split(start).skip(1));
+    let starts = ["\ncode_struct!(", "\ncode_enum!(", "\ncode_extensible!(", "\nimpl Code for "];
+    let declared = starts.map(|start| codec.split(start).skip(1));
     let declared: BTreeSet<String> = declared.into_iter().flatten().map(word).collect();
     // `Result` is listed as `Reply`.
     let listed = formats().into_iter().map(|format| format.name).chain(["Result"]);

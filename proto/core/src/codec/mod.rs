@@ -8,6 +8,7 @@
 //! `reply`, `site` what is written with them.
 
 mod command;
+mod inode;
 mod mirror;
 mod record;
 mod reply;
@@ -21,19 +22,22 @@ use bytes::Bytes;
 pub(crate) use record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply};
 pub(crate) use snapshot::{birth, encode_gone, is_gone};
 pub use wire::CodecError;
-use wire::{Code, Reader, Writer};
+use wire::{Code, Reader, Tagged, Writer};
 
-use crate::entry::Entry;
+use crate::entry::{Caller, Command, Entry};
 use crate::ids::Epoch;
+use crate::level::FeatureLevel;
 use crate::mirror::{Book, MirrorOp};
 use crate::namespace::lease::Held;
+use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::site::SiteMap;
 use crate::site::peers::PeerSite;
 use crate::site::trust::TrustNews;
+use crate::time::Timestamp;
 
-/// The version that this code writes. Lower ones stay readable.
+/// The version byte. Frozen: formats grow by new tags and keys under a [`FeatureLevel`].
 pub const VERSION: u8 = 1;
 
 /// Bytes of a log entry.
@@ -47,6 +51,19 @@ pub fn encode_entry(entry: &Entry) -> Bytes {
 /// [`CodecError`] for bytes that no [`encode_entry`] wrote.
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, CodecError> {
     decode(bytes)
+}
+
+/// The level to which an encoded log entry raises its group; `None` for every other entry. Only the header is decoded.
+pub fn raised_level(entry: &[u8]) -> Option<FeatureLevel> {
+    let mut from = Reader::new(entry);
+    version(&mut from).ok()?;
+    <(Timestamp, Option<Caller>)>::take(&mut from).ok()?;
+    (from.u8().ok()? == Command::RaiseFeatureLevel(0).tag()).then(|| FeatureLevel::take(&mut from).ok())?
+}
+
+/// The tag with which an operation is encoded.
+pub(crate) fn op_tag(op: &Op) -> u8 {
+    op.tag()
 }
 
 /// Bytes of what came of an entry.
@@ -212,4 +229,4 @@ fn version(from: &mut Reader<'_>) -> Result<(), CodecError> {
 #[cfg(test)]
 mod fixtures;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -6,7 +6,7 @@ use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
 use crate::access::Acl;
 use crate::ids::{ClientId, Epoch, Ino, PgId, PrincipalId, Seq, SpaceId};
 use crate::namespace::clone::Origin;
-use crate::namespace::inode::{Dirent, Inode};
+use crate::namespace::inode::Dirent;
 use crate::namespace::lock::LockSet;
 
 /// The head of a volume: what its operations share.
@@ -211,29 +211,6 @@ pub(crate) struct ChunkRef {
 
 code_struct!(ChunkRef { count, pg, len });
 
-code_struct!(Inode {
-    kind,
-    mode,
-    uid,
-    gid,
-    nlink,
-    size,
-    allocated,
-    small,
-    rdev,
-    atime,
-    mtime,
-    ctime,
-    btime,
-    xattr_list,
-    generation,
-    cut_at,
-    version,
-    parent,
-    target,
-    acl,
-    default_acl,
-});
 code_enum!(Dirent { 1 => Inode { ino, kind }, 2 => Junction(slot) });
 
 /// As the extended attribute has it, with its entries in order.

@@ -1,7 +1,6 @@
 //! Outcomes and refusals.
 
-use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
-use crate::namespace::inode::Attr;
+use super::wire::{Code, CodecError, Reader, Writer, code_enum};
 use crate::namespace::outcome::Outcome;
 use crate::refusal::Refusal;
 
@@ -49,28 +48,6 @@ code_enum!(Outcome {
     11 => Shared { dirs, lost },
     100 => Locked { attr, alone },
     120 => Snapshot(taken),
-});
-code_struct!(Attr {
-    volume,
-    ino,
-    kind,
-    mode,
-    uid,
-    gid,
-    nlink,
-    size,
-    allocated,
-    rdev,
-    atime,
-    mtime,
-    ctime,
-    btime,
-    generation,
-    version,
-    parent,
-    acl,
-    default_acl,
-    xattr_list,
 });
 
 code_enum!(Refusal {
@@ -130,6 +107,7 @@ code_enum!(Refusal {
     121 => SnapshotExists { name },
     122 => ReadOnly,
     130 => Cloned { clone },
+    140 => UpgradeRequired { needed, current },
     200 => Mirrored,
     201 => Undoing { volume },
 });

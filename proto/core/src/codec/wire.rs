@@ -148,6 +148,27 @@ pub(crate) trait Code: Sized {
     }
 }
 
+/// An enum whose encoding starts with a tag byte.
+pub(crate) trait Tagged {
+    /// The tag of this variant.
+    fn tag(&self) -> u8;
+}
+
+impl<const N: usize> Code for [u8; N] {
+    fn put(&self, out: &mut Writer) {
+        out.raw(self);
+    }
+
+    fn take(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        from.array()
+    }
+
+    #[cfg(test)]
+    fn any(dice: &mut super::tests::Dice) -> Self {
+        std::array::from_fn(|_| u8::any(dice))
+    }
+}
+
 macro_rules! code_int {
     ($($int:ty),*) => {$(
         impl Code for $int {
@@ -350,6 +371,14 @@ macro_rules! code_enum {
     ($name:ident {
         $( $tag:literal => $variant:ident $( { $($field:ident),* $(,)? } )? $( ( $($item:ident),* ) )? ),* $(,)?
     }) => {
+        impl $crate::codec::wire::Tagged for $name {
+            fn tag(&self) -> u8 {
+                match self {
+                    $( $name::$variant { .. } => $tag, )*
+                }
+            }
+        }
+
         impl $crate::codec::wire::Code for $name {
             fn put(&self, out: &mut $crate::codec::wire::Writer) {
                 match self {

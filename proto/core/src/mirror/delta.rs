@@ -459,7 +459,8 @@ impl Between<'_> {
         // With another generation all of its former map is gone, and no mark says so.
         let whole = was.is_none_or(|was| was.generation != is.generation);
         let lists = [&is.acl, &is.default_acl].into_iter().flatten().map(|acl| acl.to_value().len());
-        let bytes = 100 + is.target.len() + lists.sum::<usize>();
+        let labels = is.extension.iter().flat_map(|extension| &extension.labels).map(String::len);
+        let bytes = 100 + is.target.len() + lists.chain(labels).sum::<usize>();
         page.push(Delta::Inode { ino, inode: Box::new(is) }, bytes);
         if whole { self.rest(ino, Part::Map { from: 0, to: MAX_FILE }, page) } else { Ok(None) }
     }

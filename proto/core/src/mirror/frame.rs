@@ -8,13 +8,14 @@ use bytes::Bytes;
 use super::delta::{Page, Place};
 use crate::codec::{self, CodecError};
 use crate::ids::{ChunkId, Epoch, NodeId, PgId, SiteId, VolumeId};
+use crate::level::FeatureLevel;
 use crate::name::Name;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 
-/// The version of what is spoken here. Another one is refused, in the handshake and in words.
+/// The version in a [`Hello`]. Frozen: peers compare it for equality, and negotiate newer features by [`alpn_names`].
 pub const PROTOCOL: u32 = 2;
-/// What both say in the TLS handshake.
+/// The TLS protocol name of feature level 0.
 pub const ALPN: &[u8] = b"weft-mirror/2";
 /// Bytes of a question at the most.
 pub const MAX_ASK: usize = 256 << 10;
@@ -184,6 +185,21 @@ impl Offered {
     }
 }
 
+/// The TLS protocol names to offer, one for each feature level, highest first. The handshake then picks the highest level
+/// that both nodes support.
+pub fn alpn_names() -> Vec<Vec<u8>> {
+    (0..=FeatureLevel::MAX.0).rev().map(alpn_name).collect()
+}
+
+/// The feature level that a negotiated TLS protocol name stands for.
+pub fn alpn_level(name: &[u8]) -> FeatureLevel {
+    FeatureLevel((0..=FeatureLevel::MAX.0).find(|level| alpn_name(*level) == name).unwrap_or(0))
+}
+
+fn alpn_name(level: u32) -> Vec<u8> {
+    format!("weft-mirror/{}", PROTOCOL + level).into_bytes()
+}
+
 /// Bytes of a question.
 pub fn encode_ask(ask: &Ask) -> Bytes {
     codec::encode(ask)
@@ -208,4 +224,17 @@ pub fn encode_told(told: &Told) -> Bytes {
 /// [`CodecError`] for bytes that no [`encode_told`] wrote.
 pub fn decode_told(bytes: &[u8]) -> Result<Told, CodecError> {
     codec::decode(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_level_has_a_protocol_name_and_the_released_one_comes_last() {
+        let names = alpn_names();
+        assert_eq!(names[names.len() - 2..], [b"weft-mirror/3", ALPN]);
+        assert_eq!(alpn_level(&names[0]), FeatureLevel::MAX);
+        assert_eq!(alpn_level(ALPN), FeatureLevel::BASE);
+    }
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::access::Acl;
 use crate::ids::{ChunkId, Ino, PgId, SlotId, SpaceId, VolumeId};
+use crate::limits::{MAX_LABELS, MAX_NAME};
 use crate::time::Timestamp;
 
 /// What an inode is.
@@ -71,6 +72,40 @@ pub struct Inode {
     pub acl: Option<Acl>,
     /// A directory's default list.
     pub default_acl: Option<Acl>,
+    /// Fields that most inodes lack. Needs [`crate::level::FeatureLevel::EXTENSIONS`].
+    pub extension: Option<Box<Extension>>,
+}
+
+/// The optional fields of an inode. They are stored, snapshotted, cloned and mirrored with it. No operation sets them at
+/// feature level 1.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Extension {
+    /// Bit flags.
+    pub flags: u32,
+    /// Names of access policies: at most [`MAX_LABELS`], each of 1 to [`MAX_NAME`] bytes.
+    pub labels: Vec<String>,
+    /// A digest of the content.
+    pub digest: Option<Digest>,
+}
+
+impl Extension {
+    /// Whether no field is set. An empty extension is stored as none.
+    pub fn is_empty(&self) -> bool {
+        *self == Extension::default()
+    }
+
+    /// Whether it may be stored: not empty, and within the limits.
+    pub fn is_valid(&self) -> bool {
+        let fits = |label: &String| (1..=MAX_NAME).contains(&label.len());
+        !self.is_empty() && self.labels.len() <= MAX_LABELS && self.labels.iter().all(fits)
+    }
+}
+
+/// A digest of a file's content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Digest {
+    /// SHA-256.
+    Sha256([u8; 32]),
 }
 
 /// What a name in a directory stands for.
@@ -170,4 +205,6 @@ pub struct Attr {
     pub default_acl: Option<Acl>,
     /// As in [`Inode::xattr_list`]: 0 spares whoever knows it all questions about attributes.
     pub xattr_list: u32,
+    /// As in [`Inode::extension`].
+    pub extension: Option<Box<Extension>>,
 }

@@ -122,5 +122,6 @@ pub(crate) fn attr(volume: VolumeId, ino: Ino, inode: &Inode) -> Attr {
         acl: inode.acl.clone(),
         default_acl: inode.default_acl.clone(),
         xattr_list: inode.xattr_list,
+        extension: inode.extension.clone(),
     }
 }

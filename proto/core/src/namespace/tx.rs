@@ -372,6 +372,7 @@ pub(crate) fn blank(kind: Kind, now: Timestamp) -> Inode {
         ctime: now,
         btime: now,
         xattr_list: 0,
+        extension: None,
         generation: 0,
         cut_at: None,
         version: 1,

@@ -149,6 +149,7 @@ mod tests {
             acl: None,
             default_acl: None,
             xattr_list: 0,
+            extension: None,
         }
     }
 

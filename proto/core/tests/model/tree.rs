@@ -189,6 +189,7 @@ impl Tree {
             acl: None,
             default_acl: None,
             xattr_list: node.xattrs.keys().map(|name| name.len() as u32 + 1).sum(),
+            extension: None,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use weft_core::access::Acl;
 use weft_core::ids::{SlotId, SpaceId, VolumeId};
-use weft_core::namespace::inode::{Attr, Kind, SlotRef};
+use weft_core::namespace::inode::{Attr, Digest, Extension, Kind, SlotRef};
 use weft_core::namespace::op::{SetAttr, SetTime};
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
@@ -34,6 +34,7 @@ pub fn attr(attr: &Attr) -> pb::Attr {
         acl: attr.acl.as_ref().map(Acl::to_value),
         default_acl: attr.default_acl.as_ref().map(Acl::to_value),
         xattr_list: attr.xattr_list,
+        extension: attr.extension.as_deref().map(extension),
     }
 }
 
@@ -64,7 +65,26 @@ pub fn parse_attr(wire: Option<pb::Attr>) -> Result<Attr, Refusal> {
         acl: wire.acl.map(parse_acl).transpose()?,
         default_acl: wire.default_acl.map(parse_acl).transpose()?,
         xattr_list: wire.xattr_list,
+        extension: wire.extension.map(|wire| parse_extension(*wire)).transpose()?.flatten(),
     })
+}
+
+fn extension(extension: &Extension) -> Box<pb::InodeExtension> {
+    let sha256 = extension.digest.map(|Digest::Sha256(sum)| sum.to_vec().into()).unwrap_or_default();
+    Box::new(pb::InodeExtension { flags: extension.flags, labels: extension.labels.clone(), sha256 })
+}
+
+/// An extension whose fields are all of a newer version is empty here, and counts as none.
+fn parse_extension(wire: pb::InodeExtension) -> Result<Option<Box<Extension>>, Refusal> {
+    let digest = match &wire.sha256[..] {
+        [] => None,
+        sum => Some(Digest::Sha256(sum.try_into().map_err(|_| invalid("a SHA-256 digest has 32 bytes"))?)),
+    };
+    match (Extension { flags: wire.flags, labels: wire.labels, digest }) {
+        extension if extension.is_empty() => Ok(None),
+        extension if extension.is_valid() => Ok(Some(Box::new(extension))),
+        _ => Err(invalid("an inode has too many labels, or one that is empty or too long")),
+    }
 }
 
 fn parse_acl(wire: bytes::Bytes) -> Result<Acl, Refusal> {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use weft_core::entry::{Caller, Cred};
 use weft_core::ids::{ClientId, PrincipalId, Seq, SpaceId, TenantId};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_GIDS;
 use weft_core::refusal::Refusal;
 
@@ -74,6 +75,7 @@ impl Envelope {
             qos: self.qos,
             map_version: self.map_version,
             capability: self.capability,
+            max_level: FeatureLevel::MAX.0,
         }
     }
 }

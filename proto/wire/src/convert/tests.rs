@@ -9,7 +9,7 @@ use weft_core::ids::{ChunkId, ClientId, Epoch, GroupId, Ino, PgId, SlotId, Space
 use weft_core::limits::{MAX_CHUNK, MAX_COMMIT_EXTENTS, MAX_FILE, MAX_MAP, MAX_READDIR, MAX_SNAPSHOTS_LISTED};
 use weft_core::name::{Name, XattrName};
 use weft_core::namespace::atime::Access;
-use weft_core::namespace::inode::{Attr, Dirent, Extent, ExtentBody, Kind, SlotRef};
+use weft_core::namespace::inode::{Attr, Digest, Dirent, Extension, Extent, ExtentBody, Kind, SlotRef};
 use weft_core::namespace::lock::{Lock, LockKind, LockSet, Obstacle};
 use weft_core::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, SetTime, XattrMode};
 use weft_core::namespace::outcome::Outcome;
@@ -447,13 +447,16 @@ fn extent_value() -> impl Strategy<Value = Extent> {
 fn attr_value() -> impl Strategy<Value = Attr> {
     let ids = (any::<u64>(), ino(), ino(), kind_value());
     let times = (timestamp(), timestamp(), timestamp(), timestamp());
-    (ids, mode(), any::<[u32; 6]>(), any::<[u64; 3]>(), times).prop_map(
+    let extension = (1u32.., vec("[a-z]{1,9}", 0..3), any::<Option<[u8; 32]>>())
+        .prop_map(|(flags, labels, sum)| Box::new(Extension { flags, labels, digest: sum.map(Digest::Sha256) }));
+    (ids, mode(), any::<[u32; 6]>(), any::<[u64; 3]>(), times, proptest::option::of(extension)).prop_map(
         |(
             (volume, ino, parent, kind),
             mode,
             [uid, gid, nlink, rdev, generation, xattr_list],
             [size, allocated, version],
             (atime, mtime, ctime, btime),
+            extension,
         )| Attr {
             volume: VolumeId(volume),
             ino,
@@ -475,6 +478,7 @@ fn attr_value() -> impl Strategy<Value = Attr> {
             acl: None,
             default_acl: None,
             xattr_list,
+            extension,
         },
     )
 }

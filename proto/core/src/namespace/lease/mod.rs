@@ -288,5 +288,6 @@ fn from_attr(attr: &Attr) -> Inode {
         target: Bytes::new(),
         acl: attr.acl.clone(),
         default_acl: attr.default_acl.clone(),
+        extension: attr.extension.clone(),
     }
 }

@@ -31,6 +31,8 @@ pub(super) fn take(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<Outcome, F
     if before.iter().all(|lease| lease.shared) {
         let leasable = inode.kind == Kind::Directory && inode.nlink == 2 && dir != Ino::ROOT;
         let leasable = leasable && inode.size <= MAX_LEASED_ENTRIES.into();
+        // A holder runs the operations itself, and an old one would ignore the rules of an extension.
+        let leasable = leasable && inode.extension.is_none();
         if !leasable || inode.xattr_list > 0 || tx.head.max_bytes > 0 || tx.head.max_inodes > 0 {
             let what = "a lease on what is no directory of files alone, or in a volume with limits";
             return Err(Refusal::Unsupported { what: what.into() }.into());

@@ -1,0 +1,64 @@
+//! `weft cluster upgrade`: raises the cluster's feature level.
+
+use serde::Serialize;
+use weft_client::{Blocker, SiteMap};
+
+use crate::args::ConnectArgs;
+use crate::connect::{close, connect};
+use crate::failure::{Doing, Failure};
+use crate::output;
+
+#[derive(Serialize)]
+struct ShownUpgrade {
+    previous_level: u32,
+    /// The cluster's level now.
+    level: u32,
+    target_level: u32,
+    blockers: Vec<ShownBlocker>,
+}
+
+#[derive(Serialize)]
+struct ShownBlocker {
+    node: u32,
+    addr: String,
+    /// `null` if the node does not answer.
+    max_level: Option<u32>,
+}
+
+pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
+    let client = connect(to).await?;
+    let upgrade = client.upgrade().await.doing("upgrade the cluster")?;
+    let (previous, target, map) = (upgrade.previous.0, upgrade.target.0, client.site_map());
+    close(&client).await?;
+    let blockers: Vec<_> = upgrade.blockers.iter().map(|blocker| shown(&map, blocker)).collect();
+    let level = if blockers.is_empty() { target } else { previous };
+    let shown = ShownUpgrade { previous_level: previous, level, target_level: target, blockers };
+    if json {
+        output::json(&shown)?;
+    }
+    if !shown.blockers.is_empty() {
+        return Err(blocked(&shown));
+    }
+    match (json, level > previous) {
+        (true, _) => Ok(()),
+        (false, true) => output::bytes(format!("raised the feature level from {previous} to {level}\n").as_bytes()),
+        (false, false) => output::bytes(format!("the cluster is already at feature level {level}\n").as_bytes()),
+    }
+}
+
+fn shown(map: &SiteMap, blocker: &Blocker) -> ShownBlocker {
+    let addr = map.nodes.iter().find(|node| node.id == blocker.node).map_or("?", |node| &node.addr).to_string();
+    ShownBlocker { node: blocker.node.0, addr, max_level: blocker.max_level.map(|level| level.0) }
+}
+
+fn blocked(upgrade: &ShownUpgrade) -> Failure {
+    let nodes = upgrade.blockers.iter().map(|ShownBlocker { node, addr, max_level }| match max_level {
+        Some(level) => format!("node {node} at {addr} supports only level {level}"),
+        None => format!("node {node} at {addr} does not answer"),
+    });
+    let (level, target, nodes) = (upgrade.level, upgrade.target_level, nodes.collect::<Vec<_>>().join("; "));
+    Failure::new(format!("cannot raise the feature level from {level} to {target}: {nodes}")).hint(
+        "start these nodes with the new weft, one at a time, and run this again; `weft node remove` drops a node that \
+         is gone for good",
+    )
+}

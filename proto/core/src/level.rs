@@ -1,0 +1,341 @@
+//! Feature levels: what a cluster may write, and what a peer can decode.
+//!
+//! Invariant: a command enters a group's log only if the group's level is at least [`Command::level`], and a level is
+//! raised only when every node supports it. Until then the previous release can be put back on any node.
+//!
+//! The matches here have no wildcard, so a new command, operation or refusal does not compile until it has a level.
+
+use std::fmt;
+
+use crate::codec;
+use crate::entry::Command;
+use crate::ids::NodeId;
+use crate::mirror::delta::Delta;
+use crate::mirror::frame::Told;
+use crate::mirror::{MirrorOp, MirrorStep};
+use crate::namespace::op::{Held, Op};
+use crate::namespace::outcome::Outcome;
+use crate::namespace::step::Step;
+use crate::refusal::Refusal;
+use crate::site::SiteCommand;
+use crate::site::peers::PeerCommand;
+use crate::site::trust::TrustCommand;
+
+/// A set of features. Each level includes all lower ones. `docs/internals/formats.md` lists them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FeatureLevel(pub u32);
+
+impl FeatureLevel {
+    /// Weft 0.1. Its nodes and clients report no level, which protobuf reads as 0.
+    pub const BASE: FeatureLevel = FeatureLevel(0);
+    /// Inode extensions, any operation in a write-back batch, and [`Refusal::UpgradeRequired`].
+    pub const EXTENSIONS: FeatureLevel = FeatureLevel(1);
+    /// The highest level that this build supports.
+    pub const MAX: FeatureLevel = FeatureLevel::EXTENSIONS;
+
+    /// Checks that a cluster at this level may use a feature of level `needed`.
+    ///
+    /// # Errors
+    /// [`Refusal::UpgradeRequired`].
+    pub fn require(self, needed: FeatureLevel) -> Result<(), Refusal> {
+        if needed <= self { Ok(()) } else { Err(Refusal::UpgradeRequired { needed, current: self }) }
+    }
+}
+
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0)
+    }
+}
+
+/// A node that keeps the cluster from moving to a higher level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Blocker {
+    /// The node.
+    pub node: NodeId,
+    /// The highest level that it supports; `None` if it is not running or cannot be reached.
+    pub max_level: Option<FeatureLevel>,
+}
+
+/// The nodes that are not known to support `target`, given the highest level that each one reports.
+pub fn blockers(target: FeatureLevel, nodes: impl IntoIterator<Item = (NodeId, Option<FeatureLevel>)>) -> Vec<Blocker> {
+    let behind = nodes.into_iter().filter(|(_, max_level)| max_level.is_none_or(|max_level| max_level < target));
+    behind.map(|(node, max_level)| Blocker { node, max_level }).collect()
+}
+
+const BASE: FeatureLevel = FeatureLevel::BASE;
+
+/// Weft 0.1 cannot decode a write-back batch that holds an operation with a higher tag.
+const MAX_BASE_HELD_TAG: u8 = 17;
+
+impl Command {
+    /// The level that a group must have before this command is proposed.
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            Command::Site(command) => command.level(),
+            Command::Op { op, .. } => op.level(),
+            Command::Announced { op, .. } => op.level(),
+            Command::Step(step) => step.level(),
+            Command::OpenSession { .. }
+            | Command::OwnSession { .. }
+            | Command::EndSession { .. }
+            | Command::NameNoneBelow { .. }
+            | Command::AttachVolume(_)
+            | Command::CloneVolume { .. }
+            | Command::SetQuota { .. }
+            | Command::SetSoftLimits { .. }
+            | Command::Revoke { .. }
+            | Command::RaiseFeatureLevel(_)
+            | Command::Mark(_) => BASE,
+        }
+    }
+}
+
+impl Op {
+    /// The level that a group must have before this operation is proposed.
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            Op::Held { items, .. } => highest(items.iter().map(Held::level)),
+            Op::Mkdir { .. }
+            | Op::Create { .. }
+            | Op::Tmpfile { .. }
+            | Op::Mknod { .. }
+            | Op::Symlink { .. }
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::Rename { .. }
+            | Op::Setattr { .. }
+            | Op::Accessed { .. }
+            | Op::Truncate { .. }
+            | Op::Commit(_)
+            | Op::Allocate { .. }
+            | Op::CopyRange { .. }
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::MakeJunction { .. }
+            | Op::RemoveJunction { .. }
+            | Op::Lease { .. }
+            | Op::Share { .. }
+            | Op::Lock { .. }
+            | Op::TakeSnapshot { .. }
+            | Op::DropSnapshot { .. }
+            | Op::ProtectSnapshot { .. }
+            | Op::SettleClone
+            | Op::ScheduleSnapshots { .. }
+            | Op::Mirror(
+                MirrorOp::Follow { .. }
+                | MirrorOp::Pause { .. }
+                | MirrorOp::Change { .. }
+                | MirrorOp::Promote
+                | MirrorOp::Forget
+                | MirrorOp::Verify
+                | MirrorOp::Dismiss { .. },
+            ) => BASE,
+        }
+    }
+}
+
+impl Held {
+    fn level(&self) -> FeatureLevel {
+        let nesting = if codec::op_tag(&self.op) > MAX_BASE_HELD_TAG { FeatureLevel::EXTENSIONS } else { BASE };
+        nesting.max(self.op.level())
+    }
+}
+
+impl Step {
+    fn level(&self) -> FeatureLevel {
+        match self {
+            Step::Mirror { step, .. } => step.level(),
+            Step::ReapOrphans { .. }
+            | Step::FinishCut { .. }
+            | Step::ForgetFreed { .. }
+            | Step::DropVolume { .. }
+            | Step::Compact { .. }
+            | Step::FreePast { .. }
+            | Step::Settle { .. } => BASE,
+        }
+    }
+}
+
+impl MirrorStep {
+    fn level(&self) -> FeatureLevel {
+        match self {
+            MirrorStep::Lay(laid) => highest(laid.deltas.iter().map(Delta::level)),
+            MirrorStep::Hold(_)
+            | MirrorStep::Release { .. }
+            | MirrorStep::Agree { .. }
+            | MirrorStep::Begin { .. }
+            | MirrorStep::Publish { .. }
+            | MirrorStep::Undo
+            | MirrorStep::Checked(_)
+            | MirrorStep::Say { .. } => BASE,
+        }
+    }
+}
+
+impl Delta {
+    fn level(&self) -> FeatureLevel {
+        match self {
+            Delta::Inode { inode, .. } if inode.extension.is_some() => FeatureLevel::EXTENSIONS,
+            Delta::Inode { .. }
+            | Delta::Gone { .. }
+            | Delta::Name { .. }
+            | Delta::Stretch { .. }
+            | Delta::Attribute { .. } => BASE,
+        }
+    }
+}
+
+impl SiteCommand {
+    fn level(&self) -> FeatureLevel {
+        match self {
+            SiteCommand::Init { .. }
+            | SiteCommand::Join(_)
+            | SiteCommand::UpdateNode { .. }
+            | SiteCommand::NodeStatus { .. }
+            | SiteCommand::SetGroup { .. }
+            | SiteCommand::SetPgs { .. }
+            | SiteCommand::CreateVolume { .. }
+            | SiteCommand::VolumeReady { .. }
+            | SiteCommand::ClientIds { .. }
+            | SiteCommand::DrainNode { .. }
+            | SiteCommand::RemoveNode { .. }
+            | SiteCommand::DeleteVolume { .. }
+            | SiteCommand::VolumeGone { .. }
+            | SiteCommand::AcceptLoss { .. }
+            | SiteCommand::CloneVolume { .. }
+            | SiteCommand::PromoteVolume { .. }
+            | SiteCommand::Peer(PeerCommand::Face(_) | PeerCommand::Trust(_) | PeerCommand::Forget(_))
+            | SiteCommand::Trust(
+                TrustCommand::Found { .. }
+                | TrustCommand::AddUser { .. }
+                | TrustCommand::RevokeUser { .. }
+                | TrustCommand::AddToken(_)
+                | TrustCommand::UseToken { .. }
+                | TrustCommand::AddKey { .. }
+                | TrustCommand::AddAuthority(_)
+                | TrustCommand::DropAuthorities
+                | TrustCommand::RenewUser { .. },
+            ) => BASE,
+        }
+    }
+}
+
+impl Refusal {
+    /// The closest refusal that a peer of level `peer` can decode, with the same errno.
+    ///
+    /// A client takes a refusal that it cannot decode for a lost reply: it retries until its deadline and then fails
+    /// with EIO.
+    #[must_use]
+    pub fn for_level(self, peer: FeatureLevel) -> Refusal {
+        match self {
+            Refusal::UpgradeRequired { .. } if peer < FeatureLevel::EXTENSIONS => {
+                Refusal::Unsupported { what: self.to_string() }
+            }
+            Refusal::UpgradeRequired { .. }
+            | Refusal::NoEntry
+            | Refusal::NoInode { .. }
+            | Refusal::Exists { .. }
+            | Refusal::NotDirectory { .. }
+            | Refusal::IsDirectory { .. }
+            | Refusal::NotEmpty { .. }
+            | Refusal::Loop { .. }
+            | Refusal::TooDeep
+            | Refusal::TooManyLinks { .. }
+            | Refusal::NameTooLong { .. }
+            | Refusal::BadName
+            | Refusal::Denied
+            | Refusal::NotPermitted
+            | Refusal::FileTooBig { .. }
+            | Refusal::Invalid { .. }
+            | Refusal::Unsupported { .. }
+            | Refusal::NoXattr
+            | Refusal::XattrExists
+            | Refusal::XattrNameTooLong { .. }
+            | Refusal::XattrTooBig { .. }
+            | Refusal::TooManyXattrs { .. }
+            | Refusal::QuotaExceeded
+            | Refusal::NoSpace { .. }
+            | Refusal::CrossVolume
+            | Refusal::InUse { .. }
+            | Refusal::CutPending { .. }
+            | Refusal::SessionEnded { .. }
+            | Refusal::NoSession { .. }
+            | Refusal::SeqTooLow { .. }
+            | Refusal::WindowFull { .. }
+            | Refusal::ChunkNotYours { .. }
+            | Refusal::NoVolume { .. }
+            | Refusal::VolumeExists { .. }
+            | Refusal::NoSlot { .. }
+            | Refusal::NotLeader { .. }
+            | Refusal::NotServed { .. }
+            | Refusal::Busy { .. }
+            | Refusal::Unknown { .. }
+            | Refusal::WrongVersion { .. }
+            | Refusal::TooLarge { .. }
+            | Refusal::WrongRecipient { .. }
+            | Refusal::StalePlacement { .. }
+            | Refusal::MayNotAcknowledge { .. }
+            | Refusal::NoChunk
+            | Refusal::BadSum { .. }
+            | Refusal::DiskFailed { .. }
+            | Refusal::Leased { .. }
+            | Refusal::NoLease { .. }
+            | Refusal::NotTrusted { .. }
+            | Refusal::Locked { .. }
+            | Refusal::Deadlock
+            | Refusal::TooManyLocks { .. }
+            | Refusal::NoSnapshot { .. }
+            | Refusal::SnapshotExists { .. }
+            | Refusal::ReadOnly
+            | Refusal::Cloned { .. }
+            | Refusal::Mirrored
+            | Refusal::Undoing { .. } => self,
+        }
+    }
+}
+
+impl Outcome {
+    /// The same outcome with every nested refusal mapped by [`Refusal::for_level`].
+    #[must_use]
+    pub fn for_level(self, peer: FeatureLevel) -> Outcome {
+        let Outcome::Held { refused } = self else { return self };
+        Outcome::Held { refused: refused.into_iter().map(|(at, refusal)| (at, refusal.for_level(peer))).collect() }
+    }
+}
+
+impl Told {
+    /// The answer to send to a mirror of level `peer`: a refusal in place of a page that it could not decode.
+    #[must_use]
+    pub fn for_level(self, peer: FeatureLevel) -> Told {
+        let deltas = match self {
+            Told::Refused(refusal) => return Told::Refused(refusal.for_level(peer)),
+            Told::Page(ref page) => &page.deltas,
+            Told::Later { ref page, .. } => &page.deltas,
+            Told::Hello(_)
+            | Told::Offered(_)
+            | Told::Chunk { .. }
+            | Told::Done
+            | Told::Changed(_)
+            | Told::Elsewhere { .. }
+            | Told::Packed { .. } => return self,
+        };
+        let needed = highest(deltas.iter().map(Delta::level));
+        if needed <= peer {
+            return self;
+        }
+        let what = format!(
+            "the source volume uses feature level {needed}, and this site's nodes support level {peer}: install a newer \
+             weft on them and run `weft cluster upgrade`"
+        );
+        Told::Refused(Refusal::Unsupported { what })
+    }
+}
+
+fn highest(levels: impl Iterator<Item = FeatureLevel>) -> FeatureLevel {
+    levels.max().unwrap_or(BASE)
+}
+
+#[cfg(test)]
+mod tests;
