@@ -1,10 +1,20 @@
-//! The laws can fail: each promise that is broken on purpose is found. More of it with `weft-sim prove`.
+//! The invariant checks can fail: they find each seeded bug.
 
 use std::process::Command;
 
-#[test]
-fn seeds_find_every_broken_promise() {
-    let output = Command::new(env!("CARGO_BIN_EXE_weft-sim")).arg("prove").output().expect("run weft-sim");
+fn prove(args: &[&str]) {
+    let output = Command::new(env!("CARGO_BIN_EXE_weft-sim")).arg("prove").args(args).output().expect("run weft-sim");
     let text = [&output.stdout[..], &output.stderr[..]].concat();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
+}
+
+#[test]
+fn seeds_find_a_broken_promise() {
+    prove(&["--variant", "deletion-feigned"]);
+}
+
+#[test]
+#[ignore = "long tier: minutes of CPU time"]
+fn seeds_find_every_broken_promise() {
+    prove(&[]);
 }

@@ -1,4 +1,4 @@
-//! A few seeds with every change; many with `weft-sim run`.
+//! Whole clusters under faults: a few seeds in the quick tier, and many in the long one.
 
 mod common;
 
@@ -54,8 +54,9 @@ fn count(said: &str, name: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "long tier: minutes of CPU time"]
 fn a_hundred_seeds_with_faults_are_lawful() {
-    let first = first_seed().to_string();
+    let first = first_seed();
     let (lawful, said) = weft_sim(&["run", "--seeds", "100", "--from", &first, "--seconds", "10"]);
     assert!(lawful, "{said}");
     let silent: Vec<&str> = FIRED.into_iter().filter(|name| count(&said, name) == 0).collect();
@@ -66,8 +67,9 @@ fn a_hundred_seeds_with_faults_are_lawful() {
 
 /// Of the hundred so few have several sites that in some ranges no mirror is looked at.
 #[test]
+#[ignore = "long tier: minutes of CPU time"]
 fn seeds_with_two_sites_are_lawful() {
-    let first = first_seed().to_string();
+    let first = first_seed();
     let (lawful, said) = weft_sim(&["run", "--seeds", "12", "--from", &first, "--seconds", "20", "--sites", "2"]);
     assert!(lawful, "{said}");
     for name in ["site_cuts", "published", "mirrored"] {
@@ -76,15 +78,36 @@ fn seeds_with_two_sites_are_lawful() {
 }
 
 #[test]
-fn a_seed_repeats_itself_event_for_event() {
-    // The last one has two sites.
-    for seed in ["11", "12", "5"] {
-        let (same, said) = weft_sim(&["twice", seed, "--seconds", "6"]);
-        assert!(same, "{said}");
-    }
+fn a_few_seeds_with_faults_keep_the_invariants() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "4", "--from", &first_seed(), "--seconds", "8", "--sites", "1"]);
+    assert!(ok && count(&said, "acknowledged") > 0, "{said}");
 }
 
 #[test]
+fn a_seed_with_a_mirror_keeps_the_invariants() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--seconds", "8", "--sites", "2"]);
+    assert!(ok, "{said}");
+}
+
+fn repeats(seed: &str, seconds: &str) {
+    let (same, said) = weft_sim(&["twice", seed, "--seconds", seconds]);
+    assert!(same, "{said}");
+}
+
+#[test]
+fn a_seed_repeats_itself_event_for_event() {
+    repeats("11", "3");
+}
+
+#[test]
+#[ignore = "long tier: half a minute of CPU time"]
+fn longer_seeds_repeat_themselves_event_for_event() {
+    // The last one has two sites.
+    ["11", "12", "5"].into_iter().for_each(|seed| repeats(seed, "6"));
+}
+
+#[test]
+#[ignore = "long tier: minutes of CPU time"]
 fn seeds_that_found_something_are_lawful() {
     let (lawful, said) = weft_sim(&["run", "--known"]);
     assert!(lawful, "{said}");

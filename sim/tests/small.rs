@@ -5,6 +5,7 @@ mod common;
 use weft_sim::small::{Tally, one};
 
 #[test]
+#[ignore = "long tier: a minute of CPU time"]
 fn seeds_are_lawful_and_much_happens_in_them() {
     let happened: Vec<Tally> =
         (1..=12).map(|seed| one(seed).unwrap_or_else(|broken| panic!("seed {seed}: {broken}"))).collect();
@@ -44,14 +45,15 @@ fn seeds_are_lawful_and_much_happens_in_them() {
 
 #[test]
 fn a_seed_repeats_itself() {
-    for seed in [3, 4] {
-        assert_eq!(one(seed), one(seed));
-    }
+    let [first, second] = [3, 3].map(|seed| std::thread::spawn(move || one(seed))).map(|run| run.join().unwrap());
+    assert!(first.is_ok(), "{first:?}");
+    assert_eq!(first, second);
 }
 
 #[test]
+#[ignore = "long tier: bounded by time, so its seeds depend on speed"]
 fn two_minutes_of_other_seeds_are_lawful() {
-    let from = common::first_seed().to_string();
+    let from = common::first_seed();
     let (lawful, said) = common::weft_sim(&["small", "--minutes", "2", "--from", &from]);
     assert!(lawful, "{said}");
 }

@@ -66,6 +66,23 @@ pub fn used(path: &Path) -> u64 {
     meta.blocks() * 512 + below.sum::<u64>()
 }
 
+/// Drops the kernel's cached pages of a file, or of all files below a directory, so that the next read reaches the mount.
+///
+/// # Panics
+/// Something cannot be opened.
+pub fn evict(path: &Path) {
+    if path.is_symlink() {
+        return;
+    }
+    if path.is_dir() {
+        return std::fs::read_dir(path).expect("list").for_each(|entry| evict(&entry.expect("an entry").path()));
+    }
+    let file = File::open(path).unwrap_or_else(|error| panic!("open {}: {error}", path.display()));
+    // SAFETY: it only reads its arguments.
+    let failed = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+    assert_eq!(failed, 0, "evict {}", path.display());
+}
+
 /// What a process takes of memory, and what it took at the most, in bytes.
 ///
 /// # Panics

@@ -3,28 +3,28 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 mod harm;
 mod relay;
 mod sick_disk;
+mod support;
 
-pub use harm::{Ballast, flip, resident, resident_own, used};
+pub use harm::{Ballast, evict, flip, resident, resident_own, used};
 pub use relay::{Relay, Road};
 pub use sick_disk::SickDisk;
+pub use support::{PATIENCE, capture_logs, free_port, until};
 
 #[path = "../fuzz/bodies/mod.rs"]
 pub mod fuzz;
 pub mod tools;
 
-/// Nothing here takes longer on a slow and busy machine; whatever does, hangs. A disk that stalled for most of two minutes
-/// has been seen.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+/// Whether this is an optimised build, as the long tier and the benchmarks use. Only there may a test judge by time.
+pub const OPTIMISED: bool = !cfg!(debug_assertions);
 
 /// The `weft` binary beside the running test, built if it is not there or not current: as a part of the whole workspace, as the
 /// tests themselves are, since by itself it would have its libraries compiled once more. Or the one that `WEFT_BINARY`
@@ -34,6 +34,13 @@ pub fn weft() -> &'static Path {
     BINARY.get_or_init(|| {
         if let Some(binary) = std::env::var_os("WEFT_BINARY") {
             return binary.into();
+        }
+        let test = std::env::current_exe().expect("path of the test");
+        let folder = test.ancestors().nth(2).expect("target folder");
+        // The tests of one run are separate processes, and one build is enough for all of them.
+        let built = std::env::var_os("WEFT_TEST_RUN").map(|run| Path::new(&run).join("built"));
+        if built.as_ref().is_some_and(|built| built.exists()) {
+            return folder.join("weft");
         }
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../Cargo.toml");
         let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -49,12 +56,13 @@ pub fn weft() -> &'static Path {
         // That test needs the binary, so this makes it.
         build.args(["test", "--workspace", "--test", "commands", "--no-run", "--quiet", "--locked", "--manifest-path"]);
         build.arg(manifest);
-        if !cfg!(debug_assertions) {
-            build.arg("--release");
+        if OPTIMISED {
+            build.arg("--profile").arg(folder.file_name().expect("the profile's directory"));
         }
         assert!(build.status().expect("run cargo").success(), "build the weft binary");
-        let test = std::env::current_exe().expect("path of the test");
-        let folder = test.ancestors().nth(2).expect("target folder");
+        if let Some(built) = built {
+            File::create(built).expect("note the build");
+        }
         folder.join("weft")
     })
 }
@@ -85,20 +93,10 @@ pub fn own_files() {
     assert_eq!(result, 0, "unshare the open files: {}", std::io::Error::last_os_error());
 }
 
-/// One fabric at a time: the machine has two cores, and mounts and disks are shared.
+/// One cluster at a time in a process: `tests/runner.sh` says why.
 pub fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// An even port that was free a moment ago, another at each call. It lies below those that the kernel gives to whoever takes any:
-/// one of them may be gone when its node starts, or starts again.
-pub fn free_port() -> u16 {
-    static TRIED: AtomicU32 = AtomicU32::new(0);
-    // Processes that run side by side begin far apart.
-    let next = || 10_000 + 2 * ((std::process::id() * 997 + TRIED.fetch_add(1, Ordering::Relaxed)) % 10_000) as u16;
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    std::iter::repeat_with(next).take(10_000).find(is_free).expect("a free port")
 }
 
 /// Waits until `done` is true.
@@ -121,15 +119,17 @@ pub struct NodeProcess {
     pub http: String,
     /// Its folder, with `node.toml`, `data/` and `log`.
     pub folder: PathBuf,
+    /// The program that its next start runs.
+    pub binary: PathBuf,
     child: Option<Child>,
 }
 
 impl NodeProcess {
-    fn new(folder: PathBuf) -> NodeProcess {
+    fn new(folder: PathBuf, binary: &Path) -> NodeProcess {
         std::fs::create_dir_all(&folder).expect("make the node's folder");
         let addr = format!("127.0.0.1:{}", free_port());
         let http = format!("127.0.0.1:{}", free_port());
-        let node = NodeProcess { addr, http, folder, child: None };
+        let node = NodeProcess { addr, http, folder, binary: binary.into(), child: None };
         node.configure("");
         node
     }
@@ -155,7 +155,7 @@ impl NodeProcess {
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "the node runs already");
         let log = File::options().create(true).append(true).open(self.folder.join("log")).expect("open the log");
-        let child = Command::new(weft())
+        let child = Command::new(&self.binary)
             .arg("node")
             .arg("--config")
             .arg(self.config())
@@ -281,6 +281,8 @@ pub fn is_mount(path: &Path) -> bool {
 pub struct Fabric {
     /// From 0; stopped ones too.
     pub nodes: Vec<NodeProcess>,
+    /// The program that runs commands and new mounts.
+    pub binary: PathBuf,
     folder: tempfile::TempDir,
     mounts: usize,
     /// File systems made for nodes.
@@ -300,12 +302,25 @@ impl Fabric {
     /// The same, each node on a file system of its own with so many MiB, or else on that of the temporary folder; `more`
     /// are further lines of their configuration.
     pub fn start_on(disks: &[Option<u64>], more: &str) -> Fabric {
-        Fabric::make(disks, more, false, Some(alone()))
+        Fabric::make(weft(), disks, more, false, Some(alone()))
     }
 
     /// The same with certificates: every connection is mutual TLS, and [`Fabric::weft`] asks as the administrator.
     pub fn start_secure(nodes: usize) -> Fabric {
-        Fabric::make(&vec![None; nodes], "", true, Some(alone()))
+        Fabric::make(weft(), &vec![None; nodes], "", true, Some(alone()))
+    }
+
+    /// The same at feature level 0, as if Weft 0.1 had created the cluster.
+    pub fn start_at_level_0(nodes: usize) -> Fabric {
+        let fabric = Fabric::init(weft(), &vec![None; nodes], "", true, Some(alone()));
+        let format = format!("format 5\ncrc32 {:08x}\n", crc32fast::hash(b"format 5\n"));
+        std::fs::write(fabric.nodes[0].folder.join("data/format"), format).expect("write the format");
+        fabric.boot()
+    }
+
+    /// The same, with another build of `weft` for nodes, commands and mounts.
+    pub fn start_secure_with(binary: &Path, nodes: usize) -> Fabric {
+        Fabric::make(binary, &vec![None; nodes], "", true, Some(alone()))
     }
 
     /// Another site of one node, beside this one.
@@ -315,17 +330,43 @@ impl Fabric {
 
     /// The same on a file system of its own with so many MiB, if any; `more` are further lines of its configuration.
     pub fn start_beside_on(&self, disk: Option<u64>, more: &str) -> Fabric {
-        Fabric::make(&[disk], more, self.credential.is_some(), None)
+        Fabric::make(weft(), &[disk], more, self.credential.is_some(), None)
     }
 
     /// Another site of as many nodes beside this one: in plain text if this one has certificates, with them if it has none.
     pub fn start_other_kind(&self) -> Fabric {
-        Fabric::make(&vec![None; self.nodes.len()], "", self.credential.is_none(), None)
+        Fabric::make(weft(), &vec![None; self.nodes.len()], "", self.credential.is_none(), None)
     }
 
-    fn make(disks: &[Option<u64>], more: &str, secure: bool, _alone: Option<MutexGuard<'static, ()>>) -> Fabric {
-        let folder = tempfile::Builder::new().prefix("weft-test-").tempdir().expect("a folder");
-        let mut fabric = Fabric { nodes: Vec::new(), folder, mounts: 0, disks: Vec::new(), credential: None, _alone };
+    fn make(
+        binary: &Path,
+        disks: &[Option<u64>],
+        more: &str,
+        secure: bool,
+        alone: Option<MutexGuard<'static, ()>>,
+    ) -> Fabric {
+        Fabric::init(binary, disks, more, secure, alone).boot()
+    }
+
+    /// Configures the nodes, and runs `weft cluster init` for the first.
+    fn init(
+        binary: &Path,
+        disks: &[Option<u64>],
+        more: &str,
+        secure: bool,
+        _alone: Option<MutexGuard<'static, ()>>,
+    ) -> Fabric {
+        // Short, because the path of a socket below it has at most 108 bytes.
+        let folder = tempfile::Builder::new().prefix("w").tempdir().expect("a folder");
+        let mut fabric = Fabric {
+            nodes: Vec::new(),
+            binary: binary.into(),
+            folder,
+            mounts: 0,
+            disks: Vec::new(),
+            credential: None,
+            _alone,
+        };
         if secure {
             fabric.credential = Some(fabric.folder.path().join("admin.credential"));
         }
@@ -337,7 +378,7 @@ impl Fabric {
                 run("mount", &["-t", "tmpfs", "-o", &size, "weft-test", folder.to_str().expect("a plain path")]);
                 fabric.disks.push(folder.clone());
             }
-            let node = NodeProcess::new(folder);
+            let node = NodeProcess::new(folder, binary);
             node.configure(more);
             fabric.nodes.push(node);
         }
@@ -349,13 +390,18 @@ impl Fabric {
             init.push("--plain");
         }
         fabric.weft(&init);
-        fabric.nodes[0].start();
-        for node in 1..fabric.nodes.len() {
-            fabric.join(node);
-            fabric.nodes[node].start();
-        }
-        fabric.wait_whole();
         fabric
+    }
+
+    /// Starts the first node, and joins and starts the others.
+    fn boot(mut self) -> Fabric {
+        self.nodes[0].start();
+        for node in 1..self.nodes.len() {
+            self.join(node);
+            self.nodes[node].start();
+        }
+        self.wait_whole();
+        self
     }
 
     /// Makes a node's folder, as a member of the fabric of which another node runs.
@@ -391,7 +437,7 @@ impl Fabric {
 
     /// `weft` as the administrator, who is somebody only where the fabric has certificates.
     fn command(&self) -> Command {
-        let mut command = Command::new(weft());
+        let mut command = Command::new(&self.binary);
         command.env("WEFT_CONNECT", self.connect()).env("XDG_CONFIG_HOME", self.folder.path().join("none"));
         match &self.credential {
             Some(credential) => command.env("WEFT_CREDENTIAL", credential),
@@ -539,7 +585,8 @@ impl Fabric {
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
     }
 
-    fn metrics(&self, node: usize) -> Option<String> {
+    /// A node's page of metrics, if it answers.
+    pub fn metrics(&self, node: usize) -> Option<String> {
         let http = &self.nodes[node].http;
         let mut page = TcpStream::connect(http).ok()?;
         write!(page, "GET /metrics HTTP/1.1\r\nhost: {http}\r\nconnection: close\r\n\r\n").ok()?;

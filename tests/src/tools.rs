@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::say;
+use crate::{OPTIMISED, say};
 
 /// Held while something is installed: tests run side by side, also as processes of their own.
 fn alone(tools: &Path) -> File {
@@ -22,7 +22,9 @@ fn alone(tools: &Path) -> File {
 pub fn tool(name: &str, version: &str) -> PathBuf {
     let test = std::env::current_exe().expect("path of the test");
     let target = test.ancestors().nth(3).expect("target folder");
-    let root = target.join("tools").join(format!("{name}-{version}"));
+    // The quick tier spends far more time on building a tool than on running it.
+    let profile = if OPTIMISED { "release" } else { "dev" };
+    let root = target.join("tools").join(format!("{name}-{version}-{profile}"));
     let program = root.join("bin").join(name);
     let _alone = alone(&target.join("tools"));
     if program.exists() {
@@ -30,13 +32,14 @@ pub fn tool(name: &str, version: &str) -> PathBuf {
     }
     say(&format!("installing {name} {version} into {}, once", root.display()));
     let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
-        .args(["install", "--quiet", "--locked", "--version", version, "--root"])
+        .args(["install", "--quiet", "--locked", "--profile", profile, "--version", version, "--root"])
         .arg(&root)
         .arg("--target-dir")
         .arg(target.join("tools/build"))
         .arg(name)
         // The repository's settings are no concern of it.
         .current_dir(target)
+        .env("CARGO_PROFILE_DEV_DEBUG", "false")
         .stdin(Stdio::null())
         .output()
         .expect("run cargo");

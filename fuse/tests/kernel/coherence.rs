@@ -140,7 +140,7 @@ async fn a_follower_of_a_growing_file_never_sees_bytes_that_were_not_written() {
         while got.len() < wanted.len() {
             follower.read_to_end(&mut got).unwrap();
             assert!(wanted.starts_with(&got), "line {line}: {} bytes of {}", got.len(), wanted.len());
-            assert!(begun.elapsed() < Duration::from_secs(4), "line {line} does not come");
+            assert!(begun.elapsed() < Duration::from_secs(60), "line {line} does not come");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

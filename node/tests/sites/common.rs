@@ -1,12 +1,12 @@
 //! Nodes of a site in one process: real gRPC over loopback, disks and records in memory.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::Instant;
 use weft_core::ids::GroupId;
+use weft_core::level::FeatureLevel;
 use weft_node::chunk::index::MemoryIndexes;
 use weft_node::disk::MemDisk;
+use weft_node::identity::Folder;
 use weft_node::node::Node;
 use weft_node::parts::{Clock, Parts};
 use weft_node::real::{OsDice, RealClock, Udp};
@@ -16,8 +16,8 @@ use weft_node::settings::Settings;
 use weft_node::site::setup;
 use weft_proto::link::Tcp;
 
-/// Nothing takes longer, even on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) use crate::support::{PATIENCE, until};
+use crate::support::{capture_logs, free_port};
 
 pub(crate) struct Machine {
     pub(crate) node: Node,
@@ -37,9 +37,18 @@ pub(crate) async fn machine_with(peer: Option<&str>, change: fn(&mut Settings)) 
 
 /// The same where it is another time.
 pub(crate) async fn machine_at(peer: Option<&str>, clock: Arc<dyn Clock>, change: fn(&mut Settings)) -> Machine {
-    let socket = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let port = socket.local_addr().expect("an address").port();
-    drop(socket);
+    machine_of_level(peer, clock, change, FeatureLevel::MAX).await
+}
+
+/// The same, where a new cluster starts at a given feature level.
+pub(crate) async fn machine_of_level(
+    peer: Option<&str>,
+    clock: Arc<dyn Clock>,
+    change: fn(&mut Settings),
+    level: FeatureLevel,
+) -> Machine {
+    capture_logs();
+    let port = free_port();
     let (disk, records) = (MemDisk::new(), MemoryRecords::default());
     let mut settings = Settings { listen: format!("127.0.0.1:{port}"), http: String::new(), ..Settings::default() };
     settings.chunks.reserve_mib = 0;
@@ -56,19 +65,13 @@ pub(crate) async fn machine_at(peer: Option<&str>, clock: Arc<dyn Clock>, change
         indexes: Arc::new(MemoryIndexes),
     };
     match peer {
-        None => drop(setup::init(&settings, "test", 1, 3, &parts).await.expect("init")),
+        None => {
+            let identity = setup::init(&settings, "test", 1, 3, &parts).await.expect("init");
+            Folder(&disk).set_identity_at(&identity, level).await.expect("set the level");
+        }
         Some(peer) => drop(setup::join(&settings, peer, &parts).await.expect("join")),
     }
     Machine { node: Node::start(settings, parts).await.expect("start the node"), disk, records }
-}
-
-/// Looks until it is so.
-pub(crate) async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let since = Instant::now();
-    while !done().await {
-        assert!(since.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// What a node's replica of a group has.

@@ -7,3 +7,7 @@ mod garbage;
 mod mirrors;
 mod site;
 mod small_writes;
+#[path = "../../../tests/src/support.rs"]
+#[allow(unreachable_pub, reason = "it is public in its own crate")]
+mod support;
+mod upgrade;

@@ -402,7 +402,7 @@ async fn a_transfer_goes_on_by_way_of_a_node_that_has_none_of_the_records() {
     let card = north.client.site_card().await.expect("what others need to trust the site");
     let card = PeerSite { name: "north".into(), addrs: without, ..card };
     south.trust(&card).await;
-    south.follow_by(Terms { limit_kbit: 4000, ..Terms::default() }, &mirror, &north, "data", "empty").await;
+    south.follow_by(Terms { limit_kbit: 400, ..Terms::default() }, &mirror, &north, "data", "empty").await;
     until("a transfer", async || target(&mirror).await.transfer.is_some()).await;
 
     // All that was known of the other site is forgotten, but not the transfer.

@@ -1,10 +1,8 @@
 //! A site of three nodes in one process: real gRPC over loopback, disks and record stores in memory.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::Instant;
 use weft_core::ids::{GroupId, NodeId};
 use weft_core::site::{MemberState, NodeStatus, Pg, SiteMap};
 use weft_node::chunk::index::MemoryIndexes;
@@ -24,12 +22,7 @@ use weft_proto::pb;
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::status;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// A port that was free a moment ago.
-fn free_port() -> u16 {
-    std::net::TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a free port").port()
-}
+use crate::support::{PATIENCE, capture_logs, free_port, until};
 
 /// A node's machine: what survives a stop of its process.
 struct Machine {
@@ -39,7 +32,7 @@ struct Machine {
 
 impl Machine {
     fn new() -> Machine {
-        let _ = tracing_subscriber::fmt().with_env_filter(tracing_subscriber::EnvFilter::from_default_env()).try_init();
+        capture_logs();
         let mut settings = Settings {
             listen: format!("127.0.0.1:{}", free_port()),
             http: "127.0.0.1:0".into(),
@@ -82,14 +75,6 @@ async fn wait_for(what: &str, node: &Node, mut done: impl FnMut(&SiteMap) -> boo
     let mut maps = node.map().watch();
     let seen = tokio::time::timeout(PATIENCE, maps.wait_for(|map| done(map))).await;
     assert!(seen.is_ok(), "waited {PATIENCE:?} for {what}; the map is {}", summary(&node.map().get()));
-}
-
-async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let since = Instant::now();
-    while !done().await {
-        assert!(since.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 fn client(addr: &str) -> SiteClient<tonic::transport::Channel> {

@@ -3,11 +3,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::Instant;
 use weft_client::{Client, ClientParts, ConnectOptions, Cred, Credential, Error, Name, NewUser, Refusal};
 use weft_core::access::principal::IdRanges;
 use weft_core::ids::{ClientId, GroupId, SiteId, SpaceId};
@@ -27,7 +25,8 @@ use weft_proto::pb::meta_client::MetaClient;
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::{pb, status};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) use crate::support::{PATIENCE, until};
+use crate::support::{capture_logs, free_port};
 
 /// The system's clock, so many seconds ahead.
 #[derive(Clone, Default)]
@@ -55,7 +54,8 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new() -> Machine {
-        let port = std::net::TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).unwrap().port();
+        capture_logs();
+        let port = free_port();
         let mut settings = Settings {
             listen: format!("127.0.0.1:{port}"),
             http: "127.0.0.1:0".into(),
@@ -92,14 +92,6 @@ impl Machine {
 pub(crate) async fn read(disk: &dyn Disk, file: &str) -> String {
     let bytes = disk.read_small(std::path::Path::new(file)).await.unwrap_or_default();
     String::from_utf8_lossy(&bytes).into_owned()
-}
-
-pub(crate) async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let since = Instant::now();
-    while !done().await {
-        assert!(since.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 pub(crate) async fn connect(node: &Node, credential: &Credential) -> Result<Client, Error> {

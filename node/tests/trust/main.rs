@@ -8,4 +8,7 @@ mod links;
 mod refusals;
 mod secrets;
 mod site;
+#[path = "../../../tests/src/support.rs"]
+#[allow(unreachable_pub, reason = "it is public in its own crate")]
+mod support;
 mod tenants;

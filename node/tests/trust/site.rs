@@ -63,6 +63,7 @@ async fn a_token_makes_a_new_node_and_none_that_there_is() {
         token: token.id,
         token_secret: token.secret.to_vec().into(),
         public_key: vec![7u8; 32].into(),
+        max_level: weft_client::FeatureLevel::MAX.0,
     };
     let said = refusal(site.join(ask).await);
     assert!(matches!(&said, Refusal::NotTrusted { why } if why.contains("node 1")), "{said}");
@@ -92,6 +93,7 @@ async fn wrong_tokens_leave_nothing_in_the_log() {
             chunk: true,
             token: token.id,
             token_secret: vec![n as u8; 16].into(),
+            max_level: weft_client::FeatureLevel::MAX.0,
             ..pb::JoinRequest::default()
         };
         let said = refusal(site.join(ask).await).to_string();

@@ -86,6 +86,8 @@ pub fn again(bytes: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         TrustReply,
         RenewRequest,
         RenewReply,
+        UpgradeRequest,
+        UpgradeReply,
         PutRequest,
         PutReply,
         GetRequest,

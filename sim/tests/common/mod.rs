@@ -9,11 +9,7 @@ pub(crate) fn weft_sim(args: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// Other seeds with every change, the same for the same sources wherever they are tested: from the hash of the commit's
-/// tree. Without git, always the same.
-pub(crate) fn first_seed() -> u64 {
-    let tree = Command::new("git").args(["rev-parse", "HEAD^{tree}"]).current_dir(env!("CARGO_MANIFEST_DIR")).output();
-    let hash = tree.ok().filter(|tree| tree.status.success()).map(|tree| tree.stdout).unwrap_or_default();
-    let digits = std::str::from_utf8(&hash).ok().and_then(|hash| hash.get(..8));
-    digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(1)
+/// The first seed to run. Fixed, unless the long tier has drawn one into `WEFT_SEED`.
+pub(crate) fn first_seed() -> String {
+    std::env::var("WEFT_SEED").unwrap_or_else(|_| "1".into())
 }

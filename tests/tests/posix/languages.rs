@@ -75,6 +75,7 @@ with zipfile.ZipFile(sys.argv[1], "w") as wheel:
 
 /// `WEFT_FILES=3000` for more modules.
 #[test]
+#[ignore = "long tier: creates a virtual environment with pip"]
 fn python_compiles_and_installs_on_the_mount() {
     let mut fabric = Fabric::start(3);
     let mut mount = fabric.mount();

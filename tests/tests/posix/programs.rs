@@ -11,7 +11,7 @@ use crate::{number, text};
 
 /// `WEFT_FILES=3000` for more of them.
 fn files() -> usize {
-    number("WEFT_FILES", 200) as usize
+    number("WEFT_FILES", 80) as usize
 }
 
 /// By the eyes of rsync: contents by their sums, times, modes, owners, hard links, access lists, attributes.
@@ -87,7 +87,7 @@ fn assert_listed_alike(a: &Path, b: &Path) {
 fn fio_reads_what_it_wrote_in_blocks_of_any_size() {
     let mut fabric = Fabric::start(3);
     let mut mount = fabric.mount();
-    let size = format!("--size={}m", number("WEFT_FIO_MIB", 16));
+    let size = format!("--size={}m", number("WEFT_FIO_MIB", 8));
     // The first in the mount's root, the others in a folder of its own.
     let blocks = "--bssplit=512/10:4k/30:12k/20:64k/30:256k/10";
     let pages = "--bssplit=4k/40:12k/30:64k/30";
@@ -131,7 +131,7 @@ fn git_works_on_the_mount() {
 /// `WEFT_TRANSACTIONS=1000` for more of them.
 #[test]
 fn a_database_survives_a_kill_of_the_mount() {
-    let transactions = number("WEFT_TRANSACTIONS", 200) as usize;
+    let transactions = number("WEFT_TRANSACTIONS", 40) as usize;
     let mut fabric = Fabric::start(3);
     let mut mount = fabric.mount();
     let inserts = |from: usize, to: usize| {

@@ -66,7 +66,7 @@ fn pjdfstest_finds_no_fault() {
     let other = fabric.folder().join("other-file-system");
     fs::create_dir(&other).expect("a folder");
     open_to_all(&other);
-    let inside = mount.path.join("pjdfstest");
+    let inside = mount.path.join("p");
     fs::create_dir(&inside).expect("a folder");
     let output = Command::new(program)
         .args(["-c", text(&config), "-s", text(&other), "-p", text(&inside)])
@@ -87,12 +87,12 @@ fn pjdfstest_finds_no_fault() {
 /// the mount goes on by itself, with what it holds back laid over what is stored.
 #[test]
 fn fsx_finds_no_fault() {
-    fsx(Fabric::start(3), 1000);
+    fsx(Fabric::start(3), 300);
 }
 
-/// The same where no disk is waited for, so that it comes far. 100,000 operations of 10 seeds:
-/// `WEFT_FSX_SEEDS=10 WEFT_FSX_OPS=100000 cargo test --release -p weft-tests --test posix fsx_in_memory -- --nocapture`
+/// The same where no disk is waited for, so that it comes far. `.ci/long fsx` runs it at full length.
 #[test]
+#[ignore = "long tier: many operations"]
 fn fsx_in_memory_finds_no_fault() {
     fsx(Fabric::start_on(&[Some(4096)], ""), 5000);
 }

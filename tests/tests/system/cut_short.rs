@@ -13,7 +13,7 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
-use weft_tests::{Fabric, ends, number, say, wait_for, weft};
+use weft_tests::{Fabric, ends, evict, number, say, wait_for, weft};
 
 /// What is given up leaves the disks soon.
 const SETTINGS: &str = "[chunks]\nkeep_freed_s = 1\nwalk_s = 10\n";
@@ -77,7 +77,7 @@ fn cut_short(fabric: &mut Fabric, rng: &mut SmallRng, args: &[&str], done: impl 
 
 #[test]
 fn work_on_snapshots_and_clones_goes_on_after_kills_of_everything() {
-    let (rounds, files) = (number("WEFT_ROUNDS", 1), number("WEFT_FILES", 200));
+    let (rounds, files) = (number("WEFT_ROUNDS", 1), number("WEFT_FILES", 40));
     let mut rng = SmallRng::seed_from_u64(number("WEFT_SEED", 1));
     let mut fabric = Fabric::start_on(&[None; 3], SETTINGS);
     let mut mount = fabric.mount();
@@ -116,7 +116,8 @@ fn work_on_snapshots_and_clones_goes_on_after_kills_of_everything() {
             let used = &info(fabric, fork_name)["used"];
             used["snapshots"] == 0 && used["kept_bytes"] == 0
         });
-        fs::write("/proc/sys/vm/drop_caches", "3").expect("drop the caches");
+        evict(&data);
+        evict(&fork);
         assert!(as_promoted(), "nothing of it has changed a file");
         fabric.weft(&["volume", "delete", fork_name, "--yes"]);
         wait_for("the origin to go", || !has_volume(&fabric, fork_name));

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use weft_tests::{Fabric, own_files, say};
+use weft_tests::{Fabric, OPTIMISED, own_files, say};
 
 /// Flips a byte in the middle of the first `needle` near the beginning of each file of a folder. Says how often.
 fn flip(folder: &Path, needle: &[u8]) -> usize {
@@ -75,7 +75,7 @@ fn rot_on_one_node_is_found_and_the_file_is_named() {
 #[test]
 fn a_site_is_checked_while_others_work() {
     const CHECKS: usize = 3;
-    const FILES: u64 = 500;
+    const FILES: u64 = if OPTIMISED { 500 } else { 100 };
     let mut fabric = Fabric::start(3);
     let mut mount = fabric.mount();
     let (done, written) = (AtomicBool::new(false), AtomicU64::new(0));

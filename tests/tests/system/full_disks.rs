@@ -5,7 +5,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use weft_tests::{Ballast, Fabric, wait_for};
+use weft_tests::{Ballast, Fabric, evict, wait_for};
 
 /// Room is kept for the log and the records, so little is left for chunks.
 const SETTINGS: &str = "[chunks]\nsegment_mib = 16\nreserve_mib = 400\n";
@@ -54,7 +54,7 @@ fn writes_go_past_a_server_that_is_full() {
     });
     write_all(&fabric, &mount.path, files..files + 8);
     files += 8;
-    fs::write("/proc/sys/vm/drop_caches", "3").expect("drop the caches");
+    evict(&mount.path);
     check(&mount.path, 0..files);
     for n in 0..files {
         fs::remove_file(mount.path.join(format!("f{n}"))).expect("remove");
@@ -86,7 +86,7 @@ fn one_full_disk_of_three_stops_nobody() {
     });
     write_all(&fabric, &mount.path, files..files + 4);
     files += 4;
-    fs::write("/proc/sys/vm/drop_caches", "3").expect("drop the caches");
+    evict(&mount.path);
     check(&mount.path, 0..files);
     fs::remove_file(mount.path.join("f0")).expect("remove");
     drop(ballast);
@@ -158,7 +158,7 @@ fn full_servers_refuse_clearly_and_go_on_when_there_is_room() {
     assert!(files > 4, "only {files} files");
     // Not acknowledged: it may be there in part, and must not be taken for whole.
     fs::remove_file(mount.path.join(format!("f{files}"))).expect("remove what was refused");
-    fs::write("/proc/sys/vm/drop_caches", "3").expect("drop the caches");
+    evict(&mount.path);
     check(&mount.path, 0..files);
     // Names need no chunks.
     fs::create_dir(mount.path.join("folder")).expect("make a folder");

@@ -34,6 +34,7 @@ fn chunks(fabric: &Fabric) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "long tier: writes 750 MB; node/tests/sites/garbage.rs is the quick one"]
 fn after_everything_is_removed_the_disks_are_as_empty_as_before() {
     let mut fabric = Fabric::start(3);
     for node in &mut fabric.nodes {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use weft_tests::{Fabric, own_files, say, wait_for};
+use weft_tests::{Fabric, OPTIMISED, own_files, say, wait_for};
 
 const APPENDERS: u64 = 4;
 const NAMERS: u64 = 4;
@@ -25,11 +25,12 @@ const NAMERS: u64 = 4;
 const FILES: usize = 100;
 /// Bytes of a record.
 const RECORD: usize = 64;
-/// Time for the workers between two faults.
-const WORK: Duration = Duration::from_secs(2);
-/// What a call on the mount may take. Programs that are not optimised, on a machine that does much else besides, get more:
-/// still less than the minute after which a call fails.
-const LONGEST: Duration = Duration::from_secs(if cfg!(debug_assertions) { 45 } else { 10 });
+/// Records that each appender writes before and after a fault.
+const WORK: u64 = if OPTIMISED { 300 } else { 20 };
+/// What a call on the mount may take. The quick tier does not judge by time.
+const LONGEST: Duration = if OPTIMISED { Duration::from_secs(10) } else { Duration::MAX };
+/// The longest time for which a node stays down, in milliseconds.
+const DOWN_MS: u64 = if OPTIMISED { 6000 } else { 1500 };
 
 /// What all workers share with the one who breaks things.
 #[derive(Default)]
@@ -238,7 +239,7 @@ fn strike(fabric: &mut Fabric, rng: &mut SmallRng, fault: Fault) {
     let any = rng.random_range(0..fabric.nodes.len());
     let victim = if rng.random_bool(0.5) { leader(fabric, rng) } else { any };
     say(&format!("{fault:?} node {}", victim + 1));
-    let pause = Duration::from_millis(rng.random_range(0..6000));
+    let pause = Duration::from_millis(rng.random_range(0..DOWN_MS));
     match fault {
         Fault::Kill => {
             fabric.nodes[victim].kill();
@@ -261,6 +262,15 @@ fn strike(fabric: &mut Fabric, rng: &mut SmallRng, fault: Fault) {
             fabric.wipe(victim);
         }
     }
+}
+
+/// Waits until every appender has had more records acknowledged, or a worker has failed.
+fn let_them_work(logs: &[(PathBuf, Arc<AtomicU64>)], workers: &[JoinHandle<()>]) {
+    let acked = || logs.iter().map(|(_, acked)| acked.load(Ordering::Acquire));
+    let before: Vec<u64> = acked().collect();
+    wait_for("the appenders", || {
+        workers.iter().any(JoinHandle::is_finished) || acked().zip(&before).all(|(now, before)| now >= before + WORK)
+    });
 }
 
 /// A worker ends with a panic if anything is not as promised.
@@ -303,13 +313,16 @@ fn kills_without_end_lose_nothing() {
             round if round <= FAULTS.len() as u64 => FAULTS[round as usize - 1],
             _ => FAULTS[rng.random_range(0..FAULTS.len())],
         };
-        std::thread::sleep(WORK);
+        let_them_work(&logs, &workers);
         strike(&mut fabric, &mut rng, fault);
-        std::thread::sleep(WORK);
-        fs::write("/proc/sys/vm/drop_caches", "3").expect("drop the caches");
-        for (writer, (name, acked)) in logs.iter().enumerate() {
-            check_records(&shared, &other.path.join(name), writer as u64, acked.load(Ordering::Acquire));
+        let_them_work(&logs, &workers);
+        // A new mount has nothing cached, so it shows what the nodes have.
+        let acked: Vec<u64> = logs.iter().map(|(_, acked)| acked.load(Ordering::Acquire)).collect();
+        let mut fresh = fabric.mount();
+        for (writer, (name, _)) in logs.iter().enumerate() {
+            check_records(&shared, &fresh.path.join(name), writer as u64, acked[writer]);
         }
+        fresh.unmount();
         shared.round.store(round, Ordering::Release);
         wait_for("all workers to look through their files", || {
             let alive = workers.iter().all(|worker| !worker.is_finished());

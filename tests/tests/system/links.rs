@@ -1,5 +1,5 @@
 //! Mirrors over links that are far, slow and bad, while either side is killed and disks fill up: how much is sent, and
-//! that only whole snapshots are shown. Short with every change; `docs/internals/long-tests.md` has the full lengths.
+//! that only whole snapshots are shown. Short with every change; `docs/internals/testing.md` has the full lengths.
 
 use std::fs;
 use std::io::{self, Write};
@@ -99,7 +99,7 @@ fn a_far_link_is_used_well_and_carries_chunks_once() {
 
 #[test]
 fn what_changes_little_takes_little() {
-    let (files, mib) = (number("WEFT_FILES", 3000), number("WEFT_MIB", 16));
+    let (files, mib) = (number("WEFT_FILES", 1000), number("WEFT_MIB", 16));
     let (mut north, south, _relay) = apart(FAR, None, "");
     let mount = north.mount();
     let root = mount.path.join("data");

@@ -180,7 +180,7 @@ fn a_stopped_mount_loses_its_locks_and_what_it_would_write_under_them() {
 /// `WEFT_TRANSACTIONS=200` for more of them.
 #[test]
 fn a_data_base_is_shared_by_two_mounts() {
-    let each = number("WEFT_TRANSACTIONS", 25);
+    let each = number("WEFT_TRANSACTIONS", 6);
     let mut fabric = Fabric::start(3);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     let base = |mount: &Mount| mount.path.join("base.db");

@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod clones;
+mod compat;
 mod cut_short;
 mod damage;
 mod edge;

@@ -81,7 +81,7 @@ async fn clients(addrs: Vec<String>, count: usize) -> Vec<(Arc<Client>, weft_cli
 
 #[test]
 fn memory_is_bounded_under_many_open_files_and_clients() {
-    let (files, count) = (load("WEFT_FILES", 2000), load("WEFT_CLIENTS", 100));
+    let (files, count) = (load("WEFT_FILES", 500), load("WEFT_CLIENTS", 16));
     more_files();
     let mut fabric = Fabric::start(3);
     let mut mount = fabric.mount();

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use weft_tests::{Fabric, number, say};
+use weft_tests::{Fabric, PATIENCE, number, say};
 
 use crate::snapshots::Stops;
 
@@ -94,7 +94,7 @@ fn look(places: &Places<'_>) -> u64 {
 fn snapshots_five_times_a_second_are_each_one_moment_of_many_files() {
     // Two of a writer at the least, so that the one of a finished round is not written in the next.
     let files = number("WEFT_FILES", 400).next_multiple_of(WRITERS).max(2 * WRITERS);
-    let length = Duration::from_secs(number("WEFT_SECONDS", 4));
+    let length = Duration::from_secs(number("WEFT_SECONDS", 2));
     let mut fabric = Fabric::start(3);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     let began = Instant::now();
@@ -129,7 +129,9 @@ fn snapshots_five_times_a_second_are_each_one_moment_of_many_files() {
             scope.spawn(move || write(here, there, stop));
         }
         let began = Instant::now();
-        while began.elapsed() < length {
+        let advanced = |seen: &[Vec<u64>]| seen.last().is_some_and(|last| seen[0].iter().zip(last).all(|(a, b)| a < b));
+        while began.elapsed() < length || !advanced(&seen) {
+            assert!(began.elapsed() < length + PATIENCE, "the writers make no progress: {seen:?}");
             let asked = Instant::now();
             fabric.weft(&["snapshot", "create", &format!("root@s{}", seen.len())]);
             longest = longest.max(asked.elapsed());
@@ -138,8 +140,6 @@ fn snapshots_five_times_a_second_are_each_one_moment_of_many_files() {
         }
     });
     say(&format!("{} snapshots, each taken within {longest:.1?}", seen.len()));
-    let (first, last) = (&seen[0], &seen[seen.len() - 1]);
-    assert!(first.iter().zip(last).all(|(first, last)| first < last), "all wrote in between: {first:?}, {last:?}");
     // Nothing that came later has changed them.
     for nth in (0..seen.len()).step_by(seen.len().div_ceil(10)) {
         assert_eq!(look_at(nth), seen[nth], "snapshot {nth}");

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use weft_tests::{Fabric, wait_for};
+use weft_tests::{Fabric, evict, wait_for};
 
 #[test]
 fn any_one_node_may_be_down() {
@@ -33,7 +33,7 @@ fn any_one_node_may_be_down() {
     for node in 0..3 {
         fabric.nodes[node].kill();
         // What the kernel has cached proves nothing.
-        fs::write("/proc/sys/vm/drop_caches", "3").expect("drop the caches");
+        evict(&root);
         for round in 0..=node {
             check(round);
         }

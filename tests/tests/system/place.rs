@@ -1,10 +1,9 @@
 //! Nodes that are emptied and taken away, and nodes that die for good: others take over what they held.
 
-use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
-use weft_tests::{Fabric, make_tree, run, wait_for};
+use weft_tests::{Fabric, evict, make_tree, run, wait_for};
 
 fn write_tree(fabric: &mut Fabric) -> (std::path::PathBuf, weft_tests::Mount) {
     let source = fabric.folder().join("source");
@@ -17,7 +16,7 @@ fn write_tree(fabric: &mut Fabric) -> (std::path::PathBuf, weft_tests::Mount) {
 
 fn compare(source: &Path, mount: &weft_tests::Mount) {
     // What the kernel has cached proves nothing.
-    fs::write("/proc/sys/vm/drop_caches", "3").expect("drop the caches");
+    evict(&mount.path.join("copy"));
     run("diff", &["-r", text(source), text(&mount.path.join("copy"))]);
 }
 

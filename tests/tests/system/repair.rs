@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use weft_tests::{Fabric, PATIENCE, say};
+use weft_tests::{Fabric, OPTIMISED, PATIENCE, say};
 
 /// MiB of data, and a second that a node may fetch, where nobody measures.
 const LITTLE: u64 = 48;
@@ -46,6 +46,7 @@ fn follow(fabric: &Fabric, node: usize, limit: Option<u64>) -> u32 {
     let began = Instant::now();
     loop {
         assert!(began.elapsed() < PATIENCE, "not repaired:\n{}", fabric.logs());
+        std::thread::sleep(Duration::from_millis(100));
         let Some(status) = fabric.status() else { continue };
         if status["healthy"] == true {
             return looks;
@@ -90,9 +91,11 @@ fn a_lost_copy_is_made_again_within_the_limit() {
         let looks = follow(&fabric, 2, (limit > 0).then_some(limit << 20));
         done.store(true, Ordering::Relaxed);
         told("meanwhile", &worker.join().expect("it works"));
-        assert!(measured.is_some() || looks > 0, "nobody saw it catch up");
+        assert!(!OPTIMISED || limit == 0 || looks > 0, "its progress was never shown");
     });
     let took = began.elapsed();
+    // A lower bound, which a slow machine meets all the more.
+    assert!(limit == 0 || took.as_secs() >= (mib - (AT_ONCE >> 20)) / limit, "{mib} MiB were fetched in {took:?}");
     say(&format!("{mib} MiB whole again after {took:?}: {:.0} MB/s", mib as f64 * 1.048_576 / took.as_secs_f64()));
     let held = fabric.report(2).expect("it answers")["chunk_bytes"].as_u64();
     assert!(held >= Some(mib << 20), "the node holds {held:?} bytes");

@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
-use weft_tests::{Fabric, PATIENCE, make_tree, number, run, say, wait_for};
+use weft_tests::{Fabric, OPTIMISED, PATIENCE, make_tree, number, run, say, wait_for};
 
-const KILL_EVERY: Duration = Duration::from_secs(5);
+const KILL_EVERY: Duration = Duration::from_secs(if OPTIMISED { 5 } else { 3 });
 /// How long whoever was killed is away.
 const AWAY: Duration = Duration::from_secs(1);
 /// After a minute a call fails that no majority answers. One that takes longer waits for somebody who waits for it.
@@ -145,10 +145,10 @@ fn text(path: &Path) -> &str {
 
 #[test]
 fn two_mounts_against_each_other_end_with_everything_once_whoever_leads() {
-    let length = Duration::from_secs(number("WEFT_SECONDS", 11));
+    let length = Duration::from_secs(number("WEFT_SECONDS", 4));
     let mut fabric = Fabric::start(3);
     let (source, archive) = (fabric.folder().join("source"), fabric.folder().join("archive.tar"));
-    make_tree(&source, number("WEFT_FILES", 100) as usize, 13).expect("make a tree");
+    make_tree(&source, number("WEFT_FILES", 30) as usize, 13).expect("make a tree");
     run("tar", &["-C", text(&source), "-cf", text(&archive), "."]);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     let mounts = [a.path.clone(), b.path.clone()];

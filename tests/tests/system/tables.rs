@@ -2,15 +2,14 @@
 //! taken. No commit is lost, and each snapshot shows the table at one of its versions, with all files that belong to it, also
 //! after the live table has thrown them out.
 //!
-//! A few commits with every change. The full length, and the time that it takes on the disk under `TMPDIR` beside that on two
-//! mounts: `WEFT_COMMITS=25 WEFT_TIMED=1 cargo test --release -p weft-tests --test system tables -- --nocapture`.
+//! `.ci/long delta` runs it. With `WEFT_TIMED=1` it also compares the time on two mounts with that on the disk under `TMPDIR`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use weft_tests::tools::python_packages;
-use weft_tests::{Fabric, PATIENCE, ends, number, say};
+use weft_tests::{Fabric, PATIENCE, ends, evict, number, say};
 
 const PACKAGES: [&str; 5] =
     ["deltalake==1.6.6", "arro3-core==0.9.1", "deprecated==1.3.1", "wrapt==2.5.2", "typing_extensions==4.16.0"];
@@ -95,6 +94,7 @@ fn finish(writers: impl IntoIterator<Item = Child>) {
 }
 
 #[test]
+#[ignore = "long tier: installs deltalake"]
 fn every_snapshot_of_a_table_is_one_of_its_versions_while_two_mounts_write_to_it() {
     let commits = number("WEFT_COMMITS", 4);
     let python = Python(python_packages(&PACKAGES));
@@ -150,7 +150,7 @@ fn every_snapshot_of_a_table_is_one_of_its_versions_while_two_mounts_write_to_it
     let gone = python.said(VACUUM, &tables[1..]);
     assert_eq!(gone.trim(), (last + 1).to_string(), "a file for each row is thrown out");
     assert_eq!(python.read(&tables[1..])[0].1, last + 1, "the live table has all rows in another file");
-    std::fs::write("/proc/sys/vm/drop_caches", "3").expect("drop the caches");
+    evict(&b.path.join(".snapshot"));
     assert_eq!(shown(&b.path), versions, "snapshots have all files of then");
     a.unmount();
     b.unmount();

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use weft_tests::{Fabric, make_tree, own_files, run, wait_for};
+use weft_tests::{Fabric, OPTIMISED, make_tree, own_files, run, wait_for};
 
-const FILES: usize = 3000;
+const FILES: usize = if OPTIMISED { 3000 } else { 300 };
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("a plain path")

@@ -321,16 +321,16 @@ fn a_warm_tree_takes_no_request() {
         }
         assert_eq!(files, 600);
     };
-    for _ in 0..4 {
-        walk();
-        // Until the kernel believes nothing any more.
-        std::thread::sleep(Duration::from_millis(1500));
-    }
-    let asked = |fabric: &Fabric| ["Meta/Query", "Meta/Apply"].map(|rpc| fabric.requests(rpc));
-    let before = asked(&fabric);
-    assert!(before[0] > 0, "they are counted");
+    let asked = || ["Meta/Query", "Meta/Apply"].map(|rpc| fabric.requests(rpc));
     walk();
-    assert_eq!(asked(&fabric), before);
+    assert!(asked()[0] > 0, "they are counted");
+    wait_for("a walk without a request", || {
+        // Longer than the kernel caches anything, so that the mount has to answer.
+        std::thread::sleep(Duration::from_millis(1500));
+        let before = asked();
+        walk();
+        asked() == before
+    });
     mount.unmount();
     let said = fabric.mount_log();
     assert!(said.contains("questions answered without a request"), "{said}");
@@ -451,7 +451,7 @@ fn a_stopped_mount_holds_nobody_up_and_serves_nothing_stale() {
     let mut open = File::create(here.join("two")).expect("create");
     open.write_all(b"2").expect("write");
     let pid = a.child().expect("a process").id();
-    std::thread::sleep(Duration::from_secs(2));
+    open.sync_all().expect("sync");
     signal(pid, libc::SIGSTOP);
     fs::write(there.join("three"), b"3").expect("write in the other's directory");
     fs::rename(there.join("one"), there.join("uno")).expect("rename");
@@ -459,7 +459,7 @@ fn a_stopped_mount_holds_nobody_up_and_serves_nothing_stale() {
     signal(pid, libc::SIGCONT);
     assert_eq!(names(&here), ["three", "two", "uno"]);
     assert!(!here.join("one").exists());
-    // Held back and sent before it was stopped: nothing is lost.
+    // It was written back before the stop, so losing the lease is no error.
     open.sync_all().expect("sync");
     assert_eq!(fs::read(there.join("two")).expect("read"), b"2");
     let counted = |name: &str| (0..3).filter_map(|node| fabric.metric(node, name)).sum::<u64>();

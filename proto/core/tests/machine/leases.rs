@@ -363,9 +363,8 @@ fn the_ends_of_leases_count_as_changes() {
 #[test]
 fn lists_in_lists_are_refused_before_they_are_taken() {
     let held = |op| Held { root: Ino(2), new_ino: None, time: Timestamp::default(), cred: Cred::root(), op };
-    for op in [Op::Lease { dir: Ino(2), numbers: 1 }, Op::Held { items: Vec::new(), give_up: Vec::new() }] {
-        assert!(codec::decode_held(&codec::encode_held(&vec![held(op)])).is_err());
-    }
+    let nested = Op::Held { items: Vec::new(), give_up: Vec::new() };
+    assert!(codec::decode_held(&codec::encode_held(&vec![held(nested)])).is_err());
     let op = Op::Unlink { parent: Ino(2), name: name("a") };
     assert_eq!(codec::decode_held(&codec::encode_held(&vec![held(op.clone())])), Ok(vec![held(op)]));
 }

@@ -1,0 +1,45 @@
+//! Ports, logs and waiting, for every test that runs nodes. The node crate's tests include this file by its path.
+
+use std::net::{TcpListener, UdpSocket};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
+use std::time::{Duration, Instant};
+
+/// How long a test waits for a condition. Only a hang takes this long, even on a slow and busy machine.
+pub const PATIENCE: Duration = Duration::from_secs(if cfg!(debug_assertions) { 180 } else { 1800 });
+
+/// An even loopback port that, with the next one, is this process's until it exits, also while its node is down.
+///
+/// It lies below the kernel's ephemeral range, and an abstract socket of the same name keeps other tests away.
+pub fn free_port() -> u16 {
+    let reserve = |port: &u16| {
+        let name = SocketAddr::from_abstract_name(format!("weft-test-port-{port}")).expect("a short name");
+        let Ok(reservation) = UnixListener::bind_addr(&name) else { return false };
+        std::mem::forget(reservation);
+        let is_free =
+            |port| TcpListener::bind(("127.0.0.1", port)).is_ok() && UdpSocket::bind(("127.0.0.1", port)).is_ok();
+        is_free(*port) && is_free(port + 1)
+    };
+    // Starting apart keeps a test off the ports that the previous one's peers may still be calling.
+    let first = std::process::id() % 10_000 * 997;
+    (first..first + 10_000).map(|n| 10_000 + 2 * (n % 10_000) as u16).find(reserve).expect("a free port")
+}
+
+/// Prints what the nodes in this process log, as `RUST_LOG` says or from `info` on. It is shown if the test fails.
+pub fn capture_logs() {
+    let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "warn,weft=info".into());
+    // An earlier call has installed it already.
+    let _ = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_test_writer().try_init();
+}
+
+/// Waits until `done` is true.
+///
+/// # Panics
+/// It takes longer than [`PATIENCE`].
+pub async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
+    let since = Instant::now();
+    while !done().await {
+        assert!(since.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
