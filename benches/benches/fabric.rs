@@ -1,7 +1,7 @@
 //! Work on a mount of three nodes, each kind beside what it is measured by: SQLite and a warm tree beside bindfs, a snapshot and a
 //! clone beside their volume, a writer while a snapshot is deleted beside the same writer before.
 //!
-//! `cargo bench -p weft-benches --bench fabric` needs root, `fuse3`, `bindfs` and `sqlite3`. With `-- bindfs`, `-- layers` or
+//! `cargo bench --profile dist -p weft-benches --bench fabric` needs root, `fuse3`, `bindfs` and `sqlite3`. With `-- bindfs`, `-- layers` or
 //! `-- deleting` it runs one part.
 
 use std::fs::{self, File};

@@ -1,5 +1,5 @@
 //! What a created file costs the machine of a group: one entry after the other, held back and made in batches, and at the
-//! holder of a write lease. Records lie in memory, so it is the machine alone. `cargo bench -p weft-benches`.
+//! holder of a write lease. Records lie in memory, so it is the machine alone. `cargo bench --profile dist -p weft-benches`.
 
 use std::collections::BTreeMap;
 

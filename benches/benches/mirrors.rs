@@ -1,7 +1,7 @@
 //! A mirror against `rsync`: the same files over the same relay, 200 Mbit/s and 50 ms there and back, without loss and
 //! with one packet in a hundred lost. And a mirror on one machine, where nothing but the two nodes bounds it.
 //!
-//! `WEFT_FILES=20000 WEFT_MIB=1024 cargo bench -p weft-benches --bench mirrors` takes five minutes where TCP
+//! `WEFT_FILES=20000 WEFT_MIB=1024 cargo bench --profile dist -p weft-benches --bench mirrors` takes five minutes where TCP
 //! uses BBR, else most of an hour: with a hundredth lost, Cubic moves a megabyte or two a second. Without the variables it is
 //! a tenth of that.
 //! Needs root, `/dev/net/tun`, `ip`, `python3` and `rsync`.

@@ -1,5 +1,5 @@
 //! What snapshots and clones cost the machine of a group over a fjall store, which holds a million files: taking one, what
-//! differs, reading through one, deleting one. `cargo bench -p weft-benches --bench snapshots`; `WEFT_FILES` makes it another
+//! differs, reading through one, deleting one. `cargo bench --profile dist -p weft-benches --bench snapshots`; `WEFT_FILES` makes it another
 //! number of files.
 
 use std::sync::Arc;

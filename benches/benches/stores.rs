@@ -1,6 +1,6 @@
 //! What the stores below a node do: the machine over a fjall store, appends to the Raft log, chunks put and read, in
 //! process and over gRPC. Everything on the disk under `TMPDIR`: compare with its own `fdatasync`, measured beside.
-//! `cargo bench -p weft-benches --bench stores`.
+//! `cargo bench --profile dist -p weft-benches --bench stores`.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
