@@ -331,6 +331,13 @@ impl Inner {
         self.last
     }
 
+    /// Takes the group's `time` from a reply to a request that was `sent` and came back `now`. A late reply must not set
+    /// the clock back: changes would all get the same timestamp until it had caught up.
+    pub(super) fn set_clock(&mut self, time: Timestamp, sent: Instant, now: Instant) {
+        let running = self.clock.map_or(time, |(earlier, at)| earlier.after(now.saturating_duration_since(at)));
+        self.clock = Some((running.min(time.after(now.saturating_duration_since(sent))).max(time), now));
+    }
+
     pub(super) fn hold(&mut self, item: Held, weight: usize, now: Instant) {
         let bytes = 256 + bytes_of(&item.op);
         self.queued_bytes += bytes;

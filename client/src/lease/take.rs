@@ -119,7 +119,7 @@ impl VolumeLeases {
                         inner.closing.insert(dir);
                     }
                     // Behind the group's time by the way of the answer, and never before what was said already.
-                    inner.clock = Some((now, now_here));
+                    inner.set_clock(now, sent, now_here);
                     inner.stats.taken += 1;
                 }
                 (Ok(_), _) => {}

@@ -59,4 +59,8 @@ fn what_is_held_back_is_not_older_than_what_was_done_at_the_group_before() {
     inner.note(&op, &Outcome::Removed { attr }, later);
     assert_eq!(inner.time(later), time(102));
     assert_eq!(inner.time(now + Duration::from_secs(5)), time(105));
+
+    // A reply that took three seconds does not stop the clock.
+    inner.set_clock(time(102), now + Duration::from_secs(2), now + Duration::from_secs(5));
+    assert_eq!(inner.time(now + Duration::from_secs(6)), time(106));
 }
