@@ -213,7 +213,11 @@ pub async fn join_with(
             Ok(Err(status)) => status::from_status(&status),
             Err(_) => Refusal::Unknown { why: "no answer in time".into() },
         };
-        let passing = matches!(refusal, Refusal::Busy { .. } | Refusal::Unknown { .. } | Refusal::NotLeader { .. });
+        // `NotServed`: the first node listens a moment before it has created the cluster.
+        let passing = matches!(
+            refusal,
+            Refusal::Busy { .. } | Refusal::Unknown { .. } | Refusal::NotLeader { .. } | Refusal::NotServed { .. }
+        );
         if !passing || Instant::now() + ATTEMPT / 4 >= end {
             return Err(refused(refusal));
         }
