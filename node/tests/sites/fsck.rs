@@ -13,7 +13,7 @@ use weft_core::view::Changes;
 use weft_node::chunk::index::ChunkKey;
 use weft_node::parts::Disk;
 
-use crate::common::{Machine, PATIENCE, machine, machine_with, store_of};
+use crate::common::{Machine, PATIENCE, machine_with, store_of};
 
 async fn check(client: &Client, deep: bool) -> FsckReport {
     client.fsck(&FsckOptions { deep, ..FsckOptions::default() }, &|_| ()).await.expect("a check")
@@ -53,9 +53,9 @@ fn one(report: &FsckReport) -> &DamagedChunk {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_somebody_did_to_a_site_is_found_and_named() {
-    let first = machine(None).await;
-    let second = machine(Some(first.node.addr())).await;
-    let third = machine(Some(first.node.addr())).await;
+    let first = machine_with(None, no_scrub).await;
+    let second = machine_with(Some(first.node.addr()), no_scrub).await;
+    let third = machine_with(Some(first.node.addr()), no_scrub).await;
     let client = Client::connect(ConnectOptions::new([first.node.addr()]), ClientParts::real()).await.expect("connect");
     let since = Instant::now();
     let clean = loop {
@@ -190,8 +190,6 @@ async fn what_somebody_did_to_a_site_is_found_and_named() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_servers_know_to_be_lost_is_named_without_rereading() {
-    // The scrubber would find the damage before the reader does.
-    let no_scrub = |settings: &mut weft_node::settings::Settings| settings.chunks.scrub_mib_s = 0;
     let first = machine_with(None, no_scrub).await;
     let second = machine_with(Some(first.node.addr()), no_scrub).await;
     let third = machine_with(Some(first.node.addr()), no_scrub).await;
@@ -234,4 +232,9 @@ async fn what_the_servers_know_to_be_lost_is_named_without_rereading() {
     for machine in [first, second, third] {
         machine.node.shutdown().await;
     }
+}
+
+/// The scrubber would race the tests to the damage that they plant.
+fn no_scrub(settings: &mut weft_node::settings::Settings) {
+    settings.chunks.scrub_mib_s = 0;
 }

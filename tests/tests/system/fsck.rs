@@ -27,7 +27,8 @@ fn flip(folder: &Path, needle: &[u8]) -> usize {
 
 #[test]
 fn rot_on_one_node_is_found_and_the_file_is_named() {
-    let mut fabric = Fabric::start(3);
+    // The scrubber would race the check to the damage.
+    let mut fabric = Fabric::start_on(&[None; 3], "[chunks]\nscrub_mib_s = 0\n");
     let content: Vec<u8> = (0..200_000u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
     let file = fabric.folder().join("content");
     fs::write(&file, &content).expect("write a file");
