@@ -20,6 +20,7 @@ use weft_core::time::Timestamp;
 use weft_core::view::{Changes, View, ViewError};
 use weft_proto::link::{self, Listen, Tcp};
 
+use super::support::{capture_logs, free_port};
 use crate::chunk::index::MemoryIndexes;
 use crate::disk::MemDisk;
 use crate::identity::Identity;
@@ -188,6 +189,7 @@ pub(super) struct Cluster {
 impl Cluster {
     /// So many nodes, none of which holds a group.
     pub(super) async fn new(count: u32, raft: RaftSettings) -> Cluster {
+        capture_logs();
         let clock = TestClock::default();
         let mut cluster = Cluster { nodes: Vec::new(), clock: clock.clone(), raft, map: MapCell::default() };
         for node in 1..=count {
@@ -202,7 +204,9 @@ impl Cluster {
                 stores: TestStores::default(),
                 disk: MemDisk::new(),
                 clock: clock.clone(),
-                addr: "127.0.0.1:0".into(),
+                // Reserved also while the node is stopped: all clusters here have the same ids, so a node of another test
+                // that got this port would join this cluster's group.
+                addr: format!("127.0.0.1:{}", free_port()),
                 running: None,
             });
         }
@@ -239,7 +243,6 @@ impl Cluster {
         let node = &mut self.nodes[at];
         assert!(node.running.is_none());
         let accept = Tcp.listen(&node.addr).await.expect("the address is free");
-        node.addr = accept.local_addr().expect("a bound address");
         let parts = node.parts();
         let settings = Settings { advertise: node.addr.clone(), raft: self.raft.clone(), ..Settings::default() };
         let peers = Peers::new(parts.dial.clone(), self.map.clone());

@@ -8,3 +8,6 @@ mod members;
 mod proposals;
 mod recovery;
 mod snapshots;
+#[allow(dead_code, unreachable_pub, reason = "shared with other test crates")]
+#[path = "../../../../tests/src/support.rs"]
+mod support;
