@@ -38,14 +38,18 @@ export WEFT_TEST_RUN
 chmod 755 "$WEFT_TEST_RUN"
 trap 'kill $(jobs -p) 2>/dev/null; wait; rm -rf "$WEFT_TEST_RUN"' EXIT
 
-# Ends a test's process group and removes its directory. Forcing the unmount aborts calls that hang in a mount.
-clean_up() {
-    local group=$1 dir=$2 point
+# Ends a test's process group, and removes its mounts of a type. Forcing the unmount aborts calls that hang in a mount.
+abort() {
+    local group=$1 dir=$2 type=$3 point
     kill -KILL -- "-$group" 2>/dev/null
-    for point in $(awk -v dir="$dir/" 'index($2 "/", dir) == 1 { print $2 }' /proc/self/mounts | sort -r); do
+    for point in $(awk -v dir="$dir/" -v type="^$type" 'index($2 "/", dir) == 1 && $3 ~ type { print $2 }' /proc/self/mounts | sort -r); do
         umount --force --lazy --no-canonicalize "$point" 2>/dev/null
     done
-    rm -rf --one-file-system "$dir"
+}
+
+clean_up() {
+    abort "$1" "$2" ""
+    rm -rf --one-file-system "$2"
 }
 
 run_test() {
@@ -65,8 +69,9 @@ run_test() {
     if [[ $first == "$timer" ]]; then
         verdict=FAILED
         echo "timed out after $limit s" >>"$out"
-        # Mounts may hang, so they are left out by name.
-        find "$dir" -maxdepth 3 -name 'mnt*' -prune -o -name data -prune -o \( -name log -o -name '*.log' \) -print0 |
+        # Looking into a mount that hangs would hang too.
+        abort "$test" "$dir" fuse
+        find "$dir" -maxdepth 3 -name data -prune -o \( -name log -o -name '*.log' \) -print0 |
             timeout 10 xargs -0 -r tail -v -n 40 >>"$out" 2>&1
     fi
     kill "$timer" 2>/dev/null

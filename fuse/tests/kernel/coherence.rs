@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use weft_client::Ino;
 
 use crate::Rig;
-use crate::model::Mapped;
+use crate::mapped::Mapped;
 
 /// All that is in a folder: names, modes, lengths and bytes.
 fn shown(at: &Path) -> Vec<(String, u32, u64, Vec<u8>)> {
@@ -56,9 +56,9 @@ async fn who_has_a_file_mapped_sees_what_others_wrote() {
     let open = OpenOptions::new().read(true).write(true).open(rig.path(1).join("file")).unwrap();
     let mut mapped = Mapped::new(&open, 10_000);
     for round in 1..20u8 {
-        assert!(mapped.bytes().iter().all(|byte| *byte == round - 1), "before round {round}");
+        assert!(mapped.read(0..10_000).iter().all(|byte| *byte == round - 1), "before round {round}");
         fs::write(rig.path(0).join("file"), vec![round; 10_000]).unwrap();
-        assert!(mapped.bytes().iter().all(|byte| *byte == round), "round {round}");
+        assert!(mapped.read(0..10_000).iter().all(|byte| *byte == round), "round {round}");
     }
     drop(mapped);
     rig.stop().await;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::Rig;
-use crate::model::Mapped;
+use crate::mapped::Mapped;
 
 fn both(path: &Path) -> File {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).unwrap()
@@ -85,14 +85,14 @@ async fn mapped_pages_are_written() {
     let file = both(&path);
     file.set_len(100_000).unwrap();
     let mut mapped = Mapped::new(&file, 100_000);
-    mapped.bytes()[5000..5005].copy_from_slice(b"hello");
+    mapped.write(5000, b"hello");
     mapped.sync();
     let mut found = [0; 5];
     file.read_exact_at(&mut found, 5000).unwrap();
     assert_eq!(&found, b"hello");
     // The descriptor is closed before the mapping.
     drop(file);
-    mapped.bytes()[99_995..].copy_from_slice(b"world");
+    mapped.write(99_995, b"world");
     drop(mapped);
     let bytes = fs::read(&path).unwrap();
     assert_eq!((bytes.len(), &bytes[5000..5005], &bytes[99_995..]), (100_000, &b"hello"[..], &b"world"[..]));

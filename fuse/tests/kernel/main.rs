@@ -6,6 +6,7 @@ mod clones;
 mod coherence;
 mod files;
 mod locks;
+mod mapped;
 mod model;
 mod names;
 mod posix;

@@ -6,42 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 
 use crate::Rig;
-
-/// A shared mapping of a file.
-pub(crate) struct Mapped {
-    at: *mut libc::c_void,
-    len: usize,
-}
-
-impl Mapped {
-    pub(crate) fn new(file: &File, len: usize) -> Mapped {
-        let access = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: a new mapping of an open descriptor, at an address that the kernel chooses.
-        let at = unsafe { libc::mmap(std::ptr::null_mut(), len, access, libc::MAP_SHARED, file.as_raw_fd(), 0) };
-        assert_ne!(at, libc::MAP_FAILED, "{}", std::io::Error::last_os_error());
-        Mapped { at, len }
-    }
-
-    pub(crate) fn bytes(&mut self) -> &mut [u8] {
-        // SAFETY: the mapping has `len` bytes, lives as long as `self`, and nobody else has a reference into it.
-        unsafe { std::slice::from_raw_parts_mut(self.at.cast(), self.len) }
-    }
-
-    pub(crate) fn sync(&mut self) {
-        // SAFETY: the mapping is ours.
-        assert_eq!(unsafe { libc::msync(self.at, self.len, libc::MS_SYNC) }, 0);
-    }
-}
-
-impl Drop for Mapped {
-    fn drop(&mut self) {
-        // Unmapping writes what is dirty and holds the lock on this process's memory meanwhile, which the mount, a part of the
-        // same process, needs as soon as it asks for more memory: the two would wait for each other for ever.
-        self.sync();
-        // SAFETY: the mapping is ours, and no reference into it outlives `self`.
-        unsafe { libc::munmap(self.at, self.len) };
-    }
-}
+use crate::mapped::Mapped;
 
 /// SplitMix64.
 struct Dice(u64);
@@ -133,8 +98,8 @@ async fn a_file_is_an_array_of_bytes() {
                     let end = (at + len).min(model.len());
                     let bytes = dice.bytes(end - at);
                     let mut mapped = Mapped::new(&file, model.len());
-                    assert!(mapped.bytes()[at..end] == model[at..end], "{after}");
-                    mapped.bytes()[at..end].copy_from_slice(&bytes);
+                    assert!(mapped.read(at..end) == model[at..end], "{after}");
+                    mapped.write(at, &bytes);
                     model[at..end].copy_from_slice(&bytes);
                     if dice.below(2) == 0 {
                         mapped.sync();
