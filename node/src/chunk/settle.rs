@@ -144,7 +144,7 @@ fn enter_one(state: &mut State, inner: &Inner, life: Life, entry: Entry) -> bool
 }
 
 fn write_failed(state: &mut State, life: Life, error: &io::Error) -> Refusal {
-    if error.kind() == io::ErrorKind::StorageFull {
+    if crate::disk::is_full(error.kind()) {
         // What follows in this segment may still succeed; what is new goes elsewhere.
         state.full = true;
         if state.active.as_ref().is_some_and(|active| active.header.life == life) {

@@ -33,3 +33,8 @@ fn within(root: &Path, path: &Path) -> io::Result<PathBuf> {
 
 #[cfg(test)]
 mod tests;
+
+/// Whether an error means that the disk, or this process's quota on it, is full. That passes, unlike a failure.
+pub(crate) fn is_full(kind: std::io::ErrorKind) -> bool {
+    matches!(kind, std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
+}

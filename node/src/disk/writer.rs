@@ -179,7 +179,7 @@ impl Writer {
                 Ok(()) => return jobs.iter().map(|_| Ok(())).collect(),
                 // A full disk is not a broken one, and not every file system knows the flag. What of the run reached
                 // the page cache is written again below, so a flush that succeeds then covers all of it.
-                Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::Unsupported) => {}
+                Err(error) if super::is_full(error.kind()) || error.kind() == io::ErrorKind::Unsupported => {}
                 Err(error) => {
                     let broken = Failed::new(&self.name, &error);
                     *failed = Some(broken.clone());

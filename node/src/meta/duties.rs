@@ -41,8 +41,10 @@ pub(super) async fn persist(node: Weak<Groups>) {
         let Some(groups) = node.upgrade() else { return };
         for group in groups.all() {
             group.machine().marks().forget();
-            if let Err(error) = group.machine().persist_if_dirty().await {
-                tracing::error!(group = %group.id(), %error, "make records durable");
+            match group.machine().persist_if_dirty().await {
+                Ok(()) if group.machine().failure().is_none() => groups.note_records_work(group.id()),
+                Ok(()) => {}
+                Err(error) => tracing::error!(group = %group.id(), %error, "make records durable"),
             }
         }
     }

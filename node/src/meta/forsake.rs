@@ -30,6 +30,7 @@ use super::machine::POSITION;
 use super::raft;
 use crate::identity::{Folder, FolderError, LogLife};
 use crate::parts::{Disk, Parts};
+use crate::records::OpenError;
 use crate::settings::RaftSettings;
 use crate::site::route::client;
 
@@ -116,8 +117,11 @@ async fn sole_holder(parts: &Parts, records: &Path, node: NodeId, map: &SiteMap)
     for group in map.groups.iter().filter(|group| group.replicas.iter().any(|replica| replica.node == node)) {
         let mut holders: Vec<NodeId> = group.replicas.iter().map(|replica| replica.node).collect();
         // Where they can't be read they stay as they are: nobody may have another copy.
-        let store = parts.records.open(records, group.id).await;
-        let position = store.and_then(|store| store.get(POSITION)).ok().flatten();
+        let position = match parts.records.try_open(records, group.id).await {
+            Ok(store) => store.get(POSITION).ok().flatten(),
+            Err(OpenError::Corrupt(_)) => None,
+            Err(error) => return Err(io::Error::other(format!("{}: {error}", records.display()))),
+        };
         if let Some(voters) = position.and_then(|position| raft::voters_at(position).ok()) {
             holders.retain(|holder| voters.iter().any(|voter| voter.node == *holder));
         }

@@ -491,6 +491,7 @@ impl Group {
         tokio::select! {
             biased;
             why = ended => why,
+            why = self.machine.until_failed() => why,
             () = self.doubt.notified() => "a record can't be read".to_string(),
         }
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::task::JoinSet;
@@ -22,12 +23,13 @@ use super::garbage;
 use super::group::Group;
 use super::log::SegmentLog;
 use super::machine::Machine;
-use super::raft::{Consensus, Network, Pace};
+use super::raft::{self, Consensus, Network, Pace};
 use super::room::Room;
 use super::{snapshots, spool};
 use crate::identity::Identity;
 use crate::level::LevelFence;
 use crate::parts::{Dice, Disk, Parts};
+use crate::records::OpenError;
 use crate::settings::{RaftSettings, Settings};
 use crate::site::map::MapCell;
 use crate::site::peers::Peers;
@@ -40,7 +42,7 @@ const SPOOL_FOLDER: &str = "incoming";
 const LOG_OVER: Duration = Duration::from_secs(10);
 /// First and longest pause before a replica that stopped by itself is opened again.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
-const REOPEN_AFTER_MAX: Duration = Duration::from_secs(30);
+const REOPEN_AFTER_MAX: Duration = Duration::from_secs(8);
 
 /// All meta groups of a node.
 pub struct Groups {
@@ -59,6 +61,8 @@ pub struct Groups {
     log: RwLock<Arc<SegmentLog>>,
     /// Since when the log takes nothing, as of the last heartbeat.
     log_failed_since: Mutex<Option<Instant>>,
+    /// Why the records of groups cannot be written or opened, until they work again.
+    records_failed: Mutex<BTreeMap<GroupId, String>>,
     /// How many damaged logs were given up before this one.
     lost_logs: AtomicU32,
     /// How often records were found damaged and rebuilt, since the start.
@@ -104,6 +108,7 @@ impl Groups {
             map,
             log: RwLock::new(log),
             log_failed_since: Mutex::default(),
+            records_failed: Mutex::default(),
             lost_logs: AtomicU32::new(lost),
             rebuilt: AtomicU64::new(0),
             open: Mutex::default(),
@@ -229,6 +234,20 @@ impl Groups {
         self.log.read().failed()
     }
 
+    /// Why the record store does not work now. It is reopened until it does.
+    pub fn records_failed(&self) -> Option<String> {
+        self.records_failed.lock().values().next().cloned()
+    }
+
+    /// Keeps the first cause, because later failures follow from it.
+    fn note_records_failed(&self, id: GroupId, why: String) {
+        self.records_failed.lock().entry(id).or_insert(why);
+    }
+
+    pub(super) fn note_records_work(&self, id: GroupId) {
+        self.records_failed.lock().remove(&id);
+    }
+
     /// For how many milliseconds the log has taken nothing, since its disk failed; 0: it does. Asked for each
     /// heartbeat.
     pub(crate) fn log_failed_ms(&self) -> u64 {
@@ -344,11 +363,7 @@ impl Groups {
         if !self.room.fits_log(self.parts.disk.space().await?.free_bytes, u64::from(self.settings.segment_mib) << 20) {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk has no room for the log"));
         }
-        let all = std::mem::take(&mut *self.open.lock());
-        for group in all.values() {
-            group.close().await;
-        }
-        drop(all);
+        self.close_all().await;
         let failed = self.log.read().clone();
         if tokio::time::timeout(LOG_OVER, failed.over()).await.is_err() {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the disk still holds writes of the log that failed"));
@@ -366,11 +381,45 @@ impl Groups {
         Ok(())
     }
 
+    /// Stops all replicas and drops their stores. Each one's `watch_over` opens it again.
+    async fn close_all(&self) {
+        let all = std::mem::take(&mut *self.open.lock());
+        for group in all.values() {
+            group.close().await;
+            group.machine().release();
+        }
+    }
+
+    /// A group that could not be rebuilt if the record database were emptied: its log is purged, and no other node holds it.
+    fn sole_copy(&self, opening: GroupId) -> io::Result<Option<GroupId>> {
+        let (map, log) = (self.map.get(), self.log.read().clone());
+        for id in map.groups.iter().map(|group| group.id).chain([opening]) {
+            let Some(voters) = raft::voters_at_purge(&log.group(id))? else { continue };
+            let listed = map.groups.iter().filter(|group| group.id == id).flat_map(|group| &group.replicas);
+            if voters.iter().chain(listed).all(|holder| holder.node == self.identity.node) {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn open_machine(&self, id: GroupId) -> io::Result<(Arc<Machine>, Option<Bytes>)> {
+        let sole_copy = self.sole_copy(id)?;
+        let open =
+            || Machine::open(id, self.parts.records.clone(), self.records.clone(), self.fence.clone(), sole_copy);
+        let mut opened = open().await;
+        if matches!(opened, Err(OpenError::Poisoned)) {
+            // All groups share the database.
+            self.close_all().await;
+            opened = open().await;
+        }
+        opened.inspect_err(|error| self.note_records_failed(id, error.to_string())).map_err(io::Error::other)
+    }
+
     /// Opens a group that is not open, while nobody else opens or closes one.
     async fn open_locked(self: &Arc<Self>, id: GroupId) -> io::Result<Arc<Group>> {
         spool::clear(&*self.parts.disk, &spool_folder(id)).await?;
-        let (machine, position) =
-            Machine::open(id, self.parts.records.clone(), self.records.clone(), self.fence.clone()).await?;
+        let (machine, position) = self.open_machine(id).await?;
         let network = Network {
             site: self.identity.site,
             group: id,
@@ -401,6 +450,7 @@ impl Groups {
         }
         self.open.lock().remove(&id);
         stopped.close().await;
+        stopped.machine().release();
         self.mend_log().await?;
         match self.group(id) {
             Some(_) => Ok(()),
@@ -413,6 +463,9 @@ impl Groups {
 fn watch_over(node: Weak<Groups>, group: Arc<Group>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let why = group.follow().await;
+        if let (Some(groups), Some(failure)) = (node.upgrade(), group.machine().failure()) {
+            groups.note_records_failed(group.id(), failure);
+        }
         let mut pause = REOPEN_AFTER;
         loop {
             tracing::error!(group = %group.id(), why, ?pause, "the replica stopped: opening it again");

@@ -5,6 +5,7 @@
 //! of openraft: positions are bytes here.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +27,7 @@ use weft_core::view::{Changes, Overlay, View, ViewError};
 use super::marks::Marks;
 use super::spool::Spool;
 use crate::level::LevelFence;
-use crate::records::{RecordStore, RecordStores};
+use crate::records::{OpenError, RecordStore, RecordStores};
 
 /// The record that says how far the others have come; `weft_core::keys` leaves its first byte to us.
 pub const POSITION: &[u8] = b"\x00position";
@@ -53,38 +54,45 @@ pub(crate) struct Machine {
     marks: Marks,
     /// Whether records were found damaged or lost and were thrown away.
     lost: AtomicBool,
+    /// A group whose records exist only in this database, which must therefore not be emptied.
+    sole_copy: Option<GroupId>,
+    /// The first failure to write the store.
+    failure: watch::Sender<Option<String>>,
     /// How far it was when it was last looked at, and how often in a row it was no further.
     rest: Mutex<(u64, u32)>,
 }
 
 impl Machine {
-    /// Opens a group's records, and says how far they have come. Records that can't be read are thrown away.
+    /// Opens a group's records, and says how far they have come. Corrupt records are set aside, unless the database holds
+    /// the `sole_copy` of a group.
     ///
     /// # Errors
-    /// The store can't be opened even when empty.
+    /// The records cannot be used, and were left as they are.
     pub(crate) async fn open(
         group: GroupId,
         stores: Arc<dyn RecordStores>,
         folder: PathBuf,
         fence: Arc<LevelFence>,
-    ) -> io::Result<(Arc<Machine>, Option<Bytes>)> {
-        let opened = match stores.open(&folder, group).await {
-            Ok(store) => store.get(POSITION).map(|position| (store, position)),
-            Err(error) => Err(error),
+        sole_copy: Option<GroupId>,
+    ) -> Result<(Arc<Machine>, Option<Bytes>), OpenError> {
+        let unavailable = |error: &dyn std::fmt::Display| {
+            OpenError::Unavailable(format!("{}: {error}; fix the cause and start the node again", folder.display()))
         };
-        let mut lost = false;
-        let (store, position) = match opened {
-            Ok(opened) => opened,
-            Err(error) => {
-                lost = true;
-                tracing::error!(%group, %error, "the record store is damaged: rebuilding it");
-                stores.wipe(&folder, group).await.map_err(failed)?;
-                (stores.open(&folder, group).await.map_err(failed)?, None)
+        let (store, lost) = match stores.try_open(&folder, group).await {
+            Ok(store) => (store, false),
+            Err(OpenError::Poisoned) => return Err(OpenError::Poisoned),
+            Err(OpenError::Unavailable(why)) => return Err(unavailable(&why)),
+            Err(OpenError::Corrupt(why)) => {
+                refuse_loss(&folder, &why, sole_copy).map_err(OpenError::Corrupt)?;
+                tracing::error!(%group, why, "the record store is damaged: rebuilding it");
+                stores.set_aside(&folder, group).await.map_err(|error| unavailable(&error))?;
+                (stores.try_open(&folder, group).await?, true)
             }
         };
+        let position = store.get(POSITION).map_err(|error| unavailable(&error))?;
         // Weft 0.1 applies a raise without recording it in the format file. Unreadable records are handled by the caller.
         if let Ok(level) = machine::feature_level(&*store) {
-            fence.raise(FeatureLevel(level)).await.map_err(io::Error::other)?;
+            fence.raise(FeatureLevel(level)).await.map_err(|error| OpenError::Unavailable(error.to_string()))?;
         }
         let machine = Machine {
             group,
@@ -96,6 +104,8 @@ impl Machine {
             applied: watch::Sender::new(0),
             marks: Marks::default(),
             lost: AtomicBool::new(lost),
+            sole_copy,
+            failure: watch::Sender::new(None),
             rest: Mutex::default(),
         };
         Ok((Arc::new(machine), position))
@@ -112,13 +122,43 @@ impl Machine {
         Ok(())
     }
 
-    /// [`Machine::wipe`] of records that are damaged or lack something.
+    /// Empties records that are unusable for the reason `why`, to be rebuilt. Their files are kept if `keep` is set.
     ///
     /// # Errors
-    /// The store failed.
-    pub(crate) async fn throw_away(&self) -> io::Result<()> {
+    /// The database holds the only copy of a group; the store failed.
+    pub(crate) async fn throw_away(&self, why: &str, keep: bool) -> io::Result<()> {
+        refuse_loss(&self.folder, why, self.sole_copy).map_err(io::Error::other)?;
         self.lost.store(true, Ordering::Relaxed);
+        if keep {
+            self.stores.set_aside(&self.folder, self.group).await.map_err(failed)?;
+        }
         self.wipe().await
+    }
+
+    /// Drops the store of a replica that has stopped, so that the database can close while tasks still hold this.
+    pub(crate) fn release(&self) {
+        self.marks.clear();
+        let store = std::mem::replace(&mut *self.store.write(), Arc::new(Released));
+        drop(store);
+        self.applied.send_modify(|_| {});
+    }
+
+    /// The first failure to write the store.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.borrow().clone()
+    }
+
+    /// Returns when a write to the store has failed.
+    pub(crate) async fn until_failed(&self) -> String {
+        let mut failure = self.failure.subscribe();
+        failure.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
+    }
+
+    fn write_failed(&self, error: ViewError) -> io::Error {
+        self.failure.send_modify(|first| {
+            first.get_or_insert_with(|| error.to_string());
+        });
+        failed(error)
     }
 
     /// Whether records were found damaged or lost, and were thrown away, when this was opened.
@@ -172,7 +212,7 @@ impl Machine {
                 }
                 let changes = std::mem::replace(&mut overlay, Overlay::new(base)).into_changes();
                 // Those who read are shut out for the moment of the write, so that they see whole batches.
-                self.store.write().write(&changes).map_err(failed)?;
+                self.store.write().write(&changes).map_err(|error| self.write_failed(error))?;
                 self.dirty.store(true, Ordering::Release);
                 if let Some(mark) = marked {
                     // Before it is told that the entry was applied.
@@ -224,7 +264,7 @@ impl Machine {
     pub(crate) async fn persist(&self) -> io::Result<()> {
         self.dirty.store(false, Ordering::Release);
         let store = self.live();
-        self.stores.persist(store).await.map_err(failed)
+        self.stores.persist(store).await.map_err(|error| self.write_failed(error))
     }
 
     /// [`Machine::persist`] if anything was written since the last time.
@@ -281,4 +321,44 @@ impl Machine {
 
 fn failed(error: ViewError) -> io::Error {
     io::Error::other(error)
+}
+
+fn refuse_loss(folder: &std::path::Path, why: &str, sole_copy: Option<GroupId>) -> Result<(), String> {
+    let Some(group) = sole_copy else { return Ok(()) };
+    Err(format!(
+        "the records in {} are damaged or incomplete ({why}), and no other node holds metadata group {group}; they were \
+         left as they are: restore the data folder from a copy",
+        folder.display()
+    ))
+}
+
+/// Stands in for the store after [`Machine::release`].
+struct Released;
+
+fn released<T>() -> Result<T, ViewError> {
+    Err(ViewError("the replica has stopped".into()))
+}
+
+impl View for Released {
+    fn get(&self, _: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        released()
+    }
+
+    fn scan(&self, _: &[u8], _: &[u8], _: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>) -> Result<(), ViewError> {
+        released()
+    }
+}
+
+impl RecordStore for Released {
+    fn write(&self, _: &Changes) -> Result<(), ViewError> {
+        released()
+    }
+
+    fn snapshot(&self) -> Result<Arc<dyn View + Send + Sync>, ViewError> {
+        released()
+    }
+
+    fn persist_blocking(&self) -> Result<(), ViewError> {
+        released()
+    }
 }

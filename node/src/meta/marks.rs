@@ -38,6 +38,11 @@ impl Marks {
         self.0.lock().iter().find(|marked| marked.mark == mark).map(|marked| marked.view.clone())
     }
 
+    /// Drops all marks.
+    pub(crate) fn clear(&self) {
+        self.0.lock().clear();
+    }
+
     /// Lets go what was kept long enough. Whoever reads it still goes on.
     pub(crate) fn forget(&self) {
         self.0.lock().retain(|marked| marked.since.elapsed() < KEEP);

@@ -18,7 +18,7 @@ use weft_core::view::{Changes, View, ViewError};
 use super::cache::Hot;
 use super::gather::Gathering;
 use super::sums::{seal, unseal};
-use super::{RecordStore, RecordStores, blocking, remove_folder, verify};
+use super::{OpenError, RecordStore, RecordStores, aside, blocking, guarded};
 
 /// Bytes a group gathers in memory before they go to disk, unless somebody says otherwise. Up to five times this per
 /// busy group, for a while. [`FjallStore::send_gathered`] says when it is time: fjall's own bound is never reached.
@@ -93,27 +93,39 @@ fn error(doing: &str) -> impl FnOnce(fjall::Error) -> ViewError {
     move |error| ViewError(format!("{doing}: {error}"))
 }
 
-fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes: u64) -> Result<Arc<Db>, ViewError> {
+fn open_error(doing: &str) -> impl FnOnce(fjall::Error) -> OpenError {
+    move |error| match error {
+        fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => OpenError::of_io(doing, &error),
+        fjall::Error::Locked => OpenError::locked(),
+        fjall::Error::Poisoned => OpenError::Poisoned,
+        error => OpenError::Corrupt(format!("{doing}: {error}")),
+    }
+}
+
+fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes: u64) -> Result<Arc<Db>, OpenError> {
     let mut open = open.lock();
     if let Some(db) = open.get(path).and_then(Weak::upgrade) {
+        // fjall has no other way to ask whether an earlier failure has poisoned it.
+        db.database.persist(PersistMode::Buffer).map_err(|_| OpenError::Poisoned)?;
         return Ok(db);
     }
     let mut tries = 0;
     let db = loop {
-        let opened = super::guarded(|| {
+        let opened = guarded(|| {
             Database::builder(path)
                 .cache_size(cache_bytes)
                 .max_journaling_size(JOURNAL_BYTES)
                 .manual_journal_persist(true)
                 .worker_threads(WORKERS)
                 .open()
-        })?;
+        })
+        .map_err(OpenError::corrupt)?;
         match opened {
             Err(fjall::Error::Locked) if tries < LOCK_TRIES => {
                 tries += 1;
                 std::thread::sleep(LOCK_WAIT);
             }
-            opened => break opened.map_err(error("open the database"))?,
+            opened => break opened.map_err(open_error("open the database"))?,
         }
     };
     let db = Arc::new(Db { database: db, path: path.to_path_buf() });
@@ -121,45 +133,60 @@ fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes:
     Ok(db)
 }
 
-fn keyspace(db: &Db, group: GroupId) -> Result<Keyspace, ViewError> {
+fn keyspace(db: &Db, group: GroupId) -> Result<Keyspace, OpenError> {
     let options = || KeyspaceCreateOptions::default().max_memtable_size(u64::MAX).manual_journal_persist(true);
-    super::guarded(|| db.database.keyspace(&format!("group-{group}"), options))?.map_err(error("open a keyspace"))
+    let opened = guarded(|| db.database.keyspace(&format!("group-{group}"), options)).map_err(OpenError::corrupt)?;
+    opened.map_err(open_error("open a keyspace"))
+}
+
+fn delete_keyspace(db: &Db, group: GroupId) -> Result<(), ViewError> {
+    let keyspace = keyspace(db, group)?;
+    guarded(|| db.database.delete_keyspace(keyspace))?.map_err(error("delete a keyspace"))
+}
+
+/// Reads every record once, so that corruption is found at a start and not in the middle of an operation.
+fn verify(db: &Db, keyspace: &Keyspace) -> Result<(), OpenError> {
+    for record in db.database.snapshot().range(keyspace, ..&BEHIND_ALL[..]) {
+        let (key, stored) = record.into_inner().map_err(open_error("scan"))?;
+        unseal(&key, &stored).map_err(OpenError::corrupt)?;
+    }
+    Ok(())
 }
 
 #[async_trait::async_trait]
 impl RecordStores for FjallRecords {
     async fn open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError> {
+        Ok(self.try_open(folder, group).await?)
+    }
+
+    async fn try_open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
         let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
         let memtable_bytes = self.memtable_bytes;
-        let store = blocking(move || {
+        let open = move || {
             let db = database(&open, &path, cache_bytes)?;
             let keyspace = keyspace(&db, group)?;
+            verify(&db, &keyspace)?;
             // What was removed before is not known; it goes with what is removed next.
-            let removed = AtomicU64::new(0);
-            let store = FjallStore { keyspace, db, memtable_bytes, gathered: Mutex::default(), removed };
-            verify(&store)?;
-            Ok(store)
-        })
-        .await?;
+            Ok(FjallStore { keyspace, db, memtable_bytes, gathered: Mutex::default(), removed: AtomicU64::new(0) })
+        };
+        let store = blocking(move || Ok(open())).await.map_err(OpenError::corrupt)??;
         Ok(Hot::before(Arc::new(Gathering::before(store)), self.hot_bytes))
     }
 
     async fn wipe(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
         let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
-        blocking(move || {
-            let wiped = database(&open, &path, cache_bytes).and_then(|db| {
-                let keyspace = keyspace(&db, group)?;
-                super::guarded(|| db.database.delete_keyspace(keyspace))?.map_err(error("delete a keyspace"))
-            });
-            let Err(error) = wiped else { return Ok(()) };
-            // The database as a whole is bad. All groups' records go; each is rebuilt when it is opened.
-            let mut open = open.lock();
-            if open.get(&path).is_some_and(|db| db.strong_count() > 0) {
-                return Err(error);
+        blocking(move || delete_keyspace(&*database(&open, &path, cache_bytes)?, group)).await
+    }
+
+    async fn set_aside(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
+        let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
+        blocking(move || match database(&open, &path, cache_bytes) {
+            Err(OpenError::Corrupt(_)) => aside::move_database(&path),
+            db => {
+                let db = db?;
+                aside::copy_database(&path)?;
+                delete_keyspace(&db, group)
             }
-            tracing::error!(%error, folder = %path.display(), "throw away the record database");
-            open.remove(&path);
-            remove_folder(&path)
         })
         .await
     }

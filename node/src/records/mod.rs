@@ -4,6 +4,7 @@
 //! as of some earlier batch, whose applied log id is in it; the log is replayed from there.
 #![allow(clippy::disallowed_methods, reason = "the real stores lie behind the seam, and wait for the disk themselves")]
 
+mod aside;
 mod cache;
 pub mod fjall;
 mod gather;
@@ -59,13 +60,59 @@ pub trait RecordStore: View + Send + Sync + 'static {
     }
 }
 
+/// Why a store cannot be opened.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OpenError {
+    /// Its files were read, and their content is wrong.
+    #[error("{0}")]
+    Corrupt(String),
+    /// The system refused: a lock, permissions, a limit or an I/O error. The files may be intact.
+    #[error("{0}")]
+    Unavailable(String),
+    /// A write has failed. The database works again once all its stores were dropped.
+    #[error("a write to the record database has failed, and it is not closed yet")]
+    Poisoned,
+}
+
+impl OpenError {
+    /// Libraries report a missing or malformed part of a database as an I/O error too.
+    fn of_io(doing: &str, error: &std::io::Error) -> OpenError {
+        use std::io::ErrorKind::{InvalidData, InvalidInput, NotFound, UnexpectedEof};
+        match error.kind() {
+            InvalidData | InvalidInput | NotFound | UnexpectedEof => OpenError::Corrupt(format!("{doing}: {error}")),
+            _ => OpenError::Unavailable(format!("{doing}: {error}")),
+        }
+    }
+
+    fn locked() -> OpenError {
+        OpenError::Unavailable("another process holds the lock of the database".into())
+    }
+
+    fn corrupt(ViewError(why): ViewError) -> OpenError {
+        OpenError::Corrupt(why)
+    }
+}
+
+impl From<OpenError> for ViewError {
+    fn from(error: OpenError) -> ViewError {
+        ViewError(error.to_string())
+    }
+}
+
 /// All groups' stores of one node: one database for all of them.
 #[async_trait::async_trait]
 pub trait RecordStores: Send + Sync + 'static {
-    /// Opens a group's store, empty if it is new. The folder is that of the whole database. A store that can't be
-    /// opened or fails its checksums is an error; the caller then calls `wipe` and rebuilds it from a snapshot of the
-    /// group.
+    /// Opens a group's store, empty if it is new, and verifies its checksums. The folder is that of the whole database.
     async fn open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError>;
+    /// As `open`, with the kind of the failure. A store that depends on files must tell the kinds apart.
+    async fn try_open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
+        self.open(folder, group).await.map_err(|ViewError(why)| OpenError::Corrupt(why))
+    }
+    /// Empties a group's corrupt store. A store on disk keeps its files in a directory beside `folder`; if the database as
+    /// a whole is corrupt, the records of all groups move there.
+    async fn set_aside(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
+        self.wipe(folder, group).await
+    }
     /// Throws a group's records away.
     async fn wipe(&self, folder: &Path, group: GroupId) -> Result<(), ViewError>;
     /// Makes everything written to the store before this call durable, off the caller's thread.
@@ -90,11 +137,6 @@ pub fn collect(view: &dyn View, from: &[u8], limit: usize) -> Result<Vec<(Bytes,
     Ok(found)
 }
 
-/// Reads every record once, so that damage is found at a start and not in the middle of an operation.
-fn verify(store: &dyn View) -> Result<(), ViewError> {
-    store.scan(&[], &[0xff; 64], &mut |_, _| ControlFlow::Continue(()))
-}
-
 /// Runs a blocking call off the caller's thread.
 async fn blocking<T: Send + 'static>(
     call: impl FnOnce() -> Result<T, ViewError> + Send + 'static,
@@ -107,13 +149,4 @@ async fn blocking<T: Send + 'static>(
 /// Runs a call of a library that answers some damage with a panic.
 fn guarded<T>(work: impl FnOnce() -> T) -> Result<T, ViewError> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).map_err(|_| ViewError("the database panicked".into()))
-}
-
-fn remove_folder(path: &Path) -> Result<(), ViewError> {
-    match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(ViewError(format!("remove {}: {error}", path.display())))
-        }
-        _ => Ok(()),
-    }
 }

@@ -15,7 +15,7 @@ use weft_core::view::{Changes, ViewError};
 use super::cache::Hot;
 use super::sums::{seal, unseal};
 use super::versions::{Plain, Versions};
-use super::{RecordStore, RecordStores, blocking, guarded, remove_folder, verify};
+use super::{OpenError, RecordStore, RecordStores, aside, blocking, guarded};
 
 /// How often sled writes what it holds to disk by itself. Without it no space is ever reused.
 const FLUSH_EVERY_MS: u64 = 500;
@@ -46,17 +46,28 @@ fn call<T>(doing: &str, work: impl FnOnce() -> ::sled::Result<T>) -> Result<T, V
     guarded(work)?.map_err(|error| ViewError(format!("{doing}: {error}")))
 }
 
-fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes: u64) -> Result<Arc<Db>, ViewError> {
+/// As [`call`], for the steps of opening a store.
+fn open_step<T>(doing: &str, work: impl FnOnce() -> ::sled::Result<T>) -> Result<T, OpenError> {
+    guarded(work).map_err(OpenError::corrupt)?.map_err(|error| match error {
+        // sled has no error of its own for this.
+        ::sled::Error::Io(error) if error.to_string().contains("could not acquire lock") => OpenError::locked(),
+        ::sled::Error::Io(error) => OpenError::of_io(doing, &error),
+        error => OpenError::Corrupt(format!("{doing}: {error}")),
+    })
+}
+
+fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes: u64) -> Result<Arc<Db>, OpenError> {
     let mut open = open.lock();
     if let Some(db) = open.get(path).and_then(Weak::upgrade) {
+        // After a failed write, every flush fails.
+        call("flush", || db.0.flush()).map_err(|_| OpenError::Poisoned)?;
         return Ok(db);
     }
     let mut tries = 0;
     let db = loop {
         let config = ::sled::Config::new().path(path).cache_capacity(cache_bytes);
-        let opened = call("open the database", || config.flush_every_ms(Some(FLUSH_EVERY_MS)).open());
-        match opened {
-            Err(ViewError(why)) if tries < LOCK_TRIES && why.contains("could not acquire lock") => {
+        match open_step("open the database", || config.flush_every_ms(Some(FLUSH_EVERY_MS)).open()) {
+            Err(error) if tries < LOCK_TRIES && error == OpenError::locked() => {
                 tries += 1;
                 std::thread::sleep(LOCK_WAIT);
             }
@@ -72,35 +83,51 @@ fn name(group: GroupId) -> String {
     format!("group-{group}")
 }
 
+fn drop_tree(db: &Db, group: GroupId) -> Result<(), ViewError> {
+    call("drop a tree", || db.0.drop_tree(name(group))).map(drop)
+}
+
+/// Reads every record once, so that corruption is found at a start and not in the middle of an operation.
+fn verify(tree: &::sled::Tree) -> Result<(), OpenError> {
+    let mut records = tree.iter();
+    while let Some((key, stored)) = open_step("scan", || records.next().transpose())? {
+        unseal(&key, &stored).map_err(OpenError::corrupt)?;
+    }
+    Ok(())
+}
+
 #[async_trait::async_trait]
 impl RecordStores for SledRecords {
     async fn open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError> {
+        Ok(self.try_open(folder, group).await?)
+    }
+
+    async fn try_open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
         let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
-        let store = blocking(move || {
+        let open = move || {
             let db = database(&open, &path, cache_bytes)?;
-            let tree = call("open a tree", || db.0.open_tree(name(group)))?;
-            let store = Versions::new(SledStore { tree, _db: db });
-            verify(&store)?;
-            Ok(store)
-        })
-        .await?;
+            let tree = open_step("open a tree", || db.0.open_tree(name(group)))?;
+            verify(&tree)?;
+            Ok(Versions::new(SledStore { tree, _db: db }))
+        };
+        let store = blocking(move || Ok(open())).await.map_err(OpenError::corrupt)??;
         Ok(Hot::before(Arc::new(store), self.hot_bytes))
     }
 
     async fn wipe(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
         let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
-        blocking(move || {
-            let wiped = database(&open, &path, cache_bytes)
-                .and_then(|db| call("drop a tree", || db.0.drop_tree(name(group))).map(|_| ()));
-            let Err(error) = wiped else { return Ok(()) };
-            // The database as a whole is bad. All groups' records go; each is rebuilt when it is opened.
-            let mut open = open.lock();
-            if open.get(&path).is_some_and(|db| db.strong_count() > 0) {
-                return Err(error);
+        blocking(move || drop_tree(&*database(&open, &path, cache_bytes)?, group)).await
+    }
+
+    async fn set_aside(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
+        let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
+        blocking(move || match database(&open, &path, cache_bytes) {
+            Err(OpenError::Corrupt(_)) => aside::move_database(&path),
+            db => {
+                let db = db?;
+                aside::copy_database(&path)?;
+                drop_tree(&db, group)
             }
-            tracing::error!(%error, folder = %path.display(), "throw away the record database");
-            open.remove(&path);
-            remove_folder(&path)
         })
         .await
     }

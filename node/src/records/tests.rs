@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use weft_core::ids::GroupId;
 use weft_core::view::{Changes, View};
 
-use super::{FjallRecords, MemoryRecords, RecordStore, RecordStores, SledRecords, collect};
+use super::{FjallRecords, MemoryRecords, OpenError, RecordStore, RecordStores, SledRecords, collect};
 
 /// How many places are garbled, one by one.
 const ROUNDS: usize = 4;
@@ -53,6 +53,11 @@ impl Stores {
 
     async fn persist(&self, store: &Arc<dyn RecordStore>) {
         self.stores.persist(store.clone()).await.unwrap();
+    }
+
+    async fn set_aside(&self, group: GroupId) {
+        self.stores.set_aside(&self.folder, group).await.unwrap();
+        assert!(self.folder.with_file_name("records-damaged/1").read_dir().unwrap().count() > 0, "the files are kept");
     }
 
     async fn wipe(&self, group: GroupId) {
@@ -224,8 +229,8 @@ async fn garble(kind: &Kind) -> (usize, usize) {
             }
             Err(_) => bad += 1,
         }
-        // Whatever it was, a wipe makes it usable again.
-        stores.wipe(GROUP).await;
+        // Whatever it was, the store is usable again afterwards.
+        stores.set_aside(GROUP).await;
         let store = stores.open(GROUP).await;
         assert_eq!(all(&*store), [], "{}", kind.name);
         store.write(&changes([("a", Some("1"))])).unwrap();
@@ -320,7 +325,9 @@ async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_bat
         let stores = kind.start();
         let Ok(store) = stores.stores.open(&stores.folder, GROUP).await else {
             noticed += 1;
-            stores.wipe(GROUP).await;
+            let refused = stores.stores.try_open(&stores.folder, GROUP).await.err();
+            assert!(matches!(refused, Some(OpenError::Corrupt(_))), "{} at {at}: {refused:?}", file.display());
+            stores.set_aside(GROUP).await;
             assert_eq!(all(&*stores.open(GROUP).await), []);
             continue;
         };
@@ -530,4 +537,19 @@ async fn what_removed_records_took_is_given_back() {
     assert_eq!(collect(&*store, b"", 100).unwrap().len(), 12);
     drop(store);
     assert_eq!(collect(&*stores.open(GROUP).await, b"", 100).unwrap().len(), 12);
+}
+
+#[tokio::test]
+async fn a_locked_database_is_unavailable_and_stays_as_it_is() {
+    for kind in kinds().into_iter().filter(|kind| kind.name != "memory") {
+        let (holder, other) = (kind.start(), kind.start());
+        let store = holder.open(GROUP).await;
+        store.write(&changes([("a", Some("1"))])).unwrap();
+        holder.persist(&store).await;
+        let refused = other.stores.try_open(&other.folder, GROUP).await.err();
+        assert!(matches!(refused, Some(OpenError::Unavailable(_))), "{}: {refused:?}", kind.name);
+        assert!(other.stores.wipe(&other.folder, GROUP).await.is_err(), "{}", kind.name);
+        drop(store);
+        assert_eq!(all(&*other.open(GROUP).await), pairs([("a", "1")]), "{}", kind.name);
+    }
 }

@@ -157,7 +157,8 @@ impl Standing {
     /// How the node's disk failed, if it did.
     fn disk_failed(&self) -> Option<String> {
         let chunks = self.chunk.as_ref().and_then(|chunk| chunk.store().facts().failed);
-        chunks.or_else(|| self.groups.as_ref().and_then(|groups| groups.log_failed()))
+        chunks
+            .or_else(|| self.groups.as_ref().and_then(|groups| groups.log_failed().or_else(|| groups.records_failed())))
     }
 
     /// Users whose credential ends soon, as far as this node keeps them.
@@ -283,6 +284,9 @@ impl crate::http::Pages for Standing {
     }
 
     fn health(&self) -> Result<String, String> {
+        if let Some(why) = self.groups.as_ref().and_then(|groups| groups.records_failed()) {
+            return Err(format!("the metadata records cannot be written: {why}"));
+        }
         if self.map.get().version == 0 {
             return Err("no site map yet: no other node has answered".into());
         }
@@ -420,7 +424,7 @@ pub async fn follow_group(groups: Arc<Groups>, map: MapCell, mut stop: watch::Re
             continue;
         };
         let mut applied = group.watch_applied();
-        loop {
+        while groups.group(GroupId::SYSTEM).is_some_and(|open| Arc::ptr_eq(&open, &group)) {
             applied.borrow_and_update();
             if let Err(refusal) = super::refresh(&group, &map) {
                 tracing::warn!(%refusal, "read the site map");

@@ -22,6 +22,7 @@ mod moments;
 mod node_down;
 mod parallel;
 mod place;
+mod records;
 mod repair;
 mod rot;
 mod sick_disk;

@@ -256,11 +256,7 @@ impl SegmentLog {
     /// The write that failed, after which none succeeds; `None` also where there was only no room.
     pub fn failed(&self) -> Option<String> {
         let ledger = self.shared.ledger.lock();
-        ledger
-            .broken
-            .as_ref()
-            .filter(|failed| failed.kind != io::ErrorKind::StorageFull)
-            .map(|failed| failed.why.clone())
+        ledger.broken.as_ref().filter(|failed| !crate::disk::is_full(failed.kind)).map(|failed| failed.why.clone())
     }
 
     /// Waits until everything appended before is durable and marked so. Further appends remain possible.

@@ -90,6 +90,15 @@ pub(crate) fn voters_at(position: Bytes) -> io::Result<Vec<ReplicaId>> {
     Ok(position.membership.membership().voter_ids().collect())
 }
 
+/// The voters of a group as of the beginning of its log; `None` if the log still begins with the first entry.
+///
+/// # Errors
+/// The purge mark is corrupt.
+pub(crate) fn voters_at_purge(log: &GroupLog) -> io::Result<Option<Vec<ReplicaId>>> {
+    let mark = log.state().purge.map(|(_, mark)| codec::decode::<codec::PurgeMark>(mark)).transpose()?;
+    Ok(mark.map(|mark| mark.membership.membership().voter_ids().collect()))
+}
+
 /// One group's replica.
 pub(crate) struct Consensus {
     group: GroupId,
@@ -129,6 +138,7 @@ impl Consensus {
         let mut position = match position.map(codec::decode::<Position>).transpose() {
             Ok(position) => position.unwrap_or_default(),
             Err(error) => {
+                machine.throw_away(&error.to_string(), true).await?;
                 tracing::error!(%group, %error, "the record store is damaged: rebuilding it");
                 Position::default()
             }
@@ -138,21 +148,21 @@ impl Consensus {
             tracing::warn!(%group, "the records are of a log that is gone: throwing them away");
             position = Position::default();
         }
-        if position.applied.is_none() {
-            // A crash may have left a part of a snapshot.
-            machine.wipe().await?;
-        }
         let mut rebuild = None;
         let mut rebuilt = None;
         if let Some(mark) = log.purged()
             && position.applied.is_none_or(|applied| applied < mark.log_id)
         {
+            // Without a position there is at most a part of a snapshot, which is not worth keeping.
+            machine.throw_away("they end before the Raft log begins", position.applied.is_some()).await?;
             tracing::error!(%group, from = %mark.log_id, "records are lost that the log no longer holds: waiting for a snapshot");
-            machine.throw_away().await?;
             let (done, wait) = oneshot::channel();
             rebuild = Some(Rebuild { from: mark.log_id, done });
             rebuilt = Some(wait);
             position = Position { applied: Some(mark.log_id), membership: mark.membership };
+        } else if position.applied.is_none() {
+            // A crash may have left a part of a snapshot.
+            machine.wipe().await?;
         } else if let Some(applied) = position.applied
             && log.id_at(applied.index).await?.is_some_and(|at| at != applied)
         {

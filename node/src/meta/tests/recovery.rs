@@ -199,6 +199,21 @@ async fn no_replica_starts_on_a_log_that_failed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_exceeded_disk_quota_is_not_a_failed_disk() {
+    let cluster = Cluster::three(quick()).await;
+    let full = (cluster.leader().await + 1) % 3;
+    cluster.nodes[full].disk.fail_writes(Some(std::io::ErrorKind::QuotaExceeded));
+    eventually("the replica to stop", || async {
+        cluster.take(1).await;
+        cluster.groups(full).group(GROUP).is_none().then_some(())
+    })
+    .await;
+    assert_eq!(cluster.groups(full).log_failed(), None);
+    cluster.nodes[full].disk.fail_writes(None);
+    cluster.settle().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn for_how_long_a_log_takes_nothing_is_told_until_it_does() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
