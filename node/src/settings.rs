@@ -2,6 +2,7 @@
 //! its default and when to touch it; the same words are the documentation of the Rust field and of the TOML file.
 
 mod file;
+pub mod values;
 
 use std::path::{Path, PathBuf};
 
@@ -106,7 +107,7 @@ settings! {
         chunk: bool = true,
         /// Addresses of other nodes of the site, `host:port`, asked when the folder remembers none that answers.
         /// Default empty: the folder remembers the site map by itself. Set it when nodes changed their addresses
-        /// while this one was down.
+        /// while this one was down, also when all did at once.
         peers: Vec<String> = Vec::new(),
         /// Where metadata records are kept: "fjall" (default) or "sled" on disk, "memory" for tests (rebuilt from
         /// the log at each start). Touch it only on an empty folder.
@@ -408,9 +409,15 @@ impl Settings {
         Labels { host: if host.is_empty() { of_addr() } else { host }, rack, zone }
     }
 
-    /// Where others reach a node that really listens on `bound`.
+    /// Where others reach a node that really listens on `bound`. A DNS name stays a name, since its address may change.
     pub fn advertised(&self, bound: &str) -> String {
-        if self.advertise.is_empty() { bound.to_string() } else { self.advertise.clone() }
+        match (self.listen.rsplit_once(':'), bound.rsplit_once(':')) {
+            _ if !self.advertise.is_empty() => self.advertise.clone(),
+            (Some((name, _)), Some((_, port))) if self.listen.parse::<std::net::SocketAddr>().is_err() => {
+                format!("{name}:{port}")
+            }
+            _ => bound.to_string(),
+        }
     }
 }
 

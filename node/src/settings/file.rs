@@ -1,9 +1,11 @@
 //! Settings as TOML text: reading with errors that name key and line, printing with words about every key.
 
 use std::fmt::Write;
+use std::ops::Range;
 
 use toml::de::{DeTable, DeValue};
 
+use super::values::{self, DEFAULT_PORT};
 use super::{ChunkSettings, LabelSettings, RaftSettings, RecordSettings, Role, Settings, SettingsError};
 
 /// A key and the words about it.
@@ -21,12 +23,12 @@ const TABLES: &[(&str, &[Key])] = &[
 ];
 
 pub(super) fn parse(text: &str, file: &str) -> Result<Settings, SettingsError> {
-    let syntax = |error: toml::de::Error| SettingsError::Syntax {
+    let syntax = |text: &str, error: toml::de::Error| SettingsError::Syntax {
         file: file.to_string(),
         line: error.span().map_or(1, |span| line_of(text, span.start)),
         why: error.message().to_string(),
     };
-    let table = DeTable::parse(text).map_err(syntax)?;
+    let table = DeTable::parse(text).map_err(|error| syntax(text, error))?;
     for (key, value) in table.get_ref() {
         let unknown = |key: String, at: usize, nearest: Option<String>| SettingsError::UnknownKey {
             key,
@@ -52,15 +54,48 @@ pub(super) fn parse(text: &str, file: &str) -> Result<Settings, SettingsError> {
             }
         }
     }
-    let settings: Settings = toml::from_str(text).map_err(syntax)?;
+    let mut numeric = text.to_string();
+    let mut quantities = quantities(table.get_ref());
+    quantities.sort_by_key(|(span, _)| std::cmp::Reverse(span.start));
+    for (span, number) in quantities {
+        let line = line_of(text, span.start);
+        let number = number.map_err(|why| SettingsError::Syntax { file: file.to_string(), line, why })?;
+        numeric.replace_range(span, &number.to_string());
+    }
+    let mut settings: Settings = toml::from_str(&numeric).map_err(|error| syntax(&numeric, error))?;
+    add_ports(&mut settings);
     // What the text leaves out was read as for a server.
     let role = settings.role;
     Ok(Settings { role: Role::Server, ..settings }.for_role(role))
 }
 
+/// Where values such as `"5min"` are in the text, each as a number in the unit of its key.
+fn quantities(table: &DeTable<'_>) -> Vec<(Range<usize>, Result<u64, String>)> {
+    let mut found = Vec::new();
+    for (key, value) in table {
+        match value.get_ref() {
+            DeValue::Table(inner) => found.extend(quantities(inner)),
+            DeValue::String(text) => {
+                found.extend(values::in_unit_of(key.get_ref(), text).map(|number| (value.span(), number)))
+            }
+            _ => {}
+        }
+    }
+    found
+}
+
+fn add_ports(settings: &mut Settings) {
+    settings.listen = values::with_port(&settings.listen, DEFAULT_PORT);
+    let port = settings.listen.rsplit(':').next().and_then(|port| port.parse().ok());
+    settings.advertise = values::with_port(&settings.advertise, port.filter(|port| *port != 0).unwrap_or(DEFAULT_PORT));
+    settings.http = values::with_port(&settings.http, DEFAULT_PORT + 1);
+    settings.peers = settings.peers.iter().map(|peer| values::with_port(peer, DEFAULT_PORT)).collect();
+}
+
 pub(super) fn print(settings: &Settings) -> String {
     let table = toml::Table::try_from(settings).expect("settings are plain values with string keys");
     let mut out = String::from("# Settings of a Weft node. Every key may be left out; its default holds then.\n");
+    out.push_str("# A key that ends in a unit also takes a quoted value with another one: \"5min\", \"1 GiB\".\n");
     for key in Settings::KEYS {
         if let Some(value) = table.get(key.name).filter(|value| !value.is_table()) {
             print_key(&mut out, key, value);

@@ -61,7 +61,7 @@ fn values_that_make_no_sense_are_refused() {
     let error = |text: &str| Settings::parse(text, "weft.toml").unwrap_err().to_string();
     assert!(error("meta = 3").starts_with("weft.toml line 1: "), "{}", error("meta = 3"));
     assert!(error("a =").starts_with("weft.toml line 1: "));
-    assert_eq!(error("listen = \"here\""), "setting listen in weft.toml: \"here\" is not host:port");
+    assert_eq!(error("listen = \"here:x\""), "setting listen in weft.toml: \"here:x\" is not host:port");
     assert_eq!(
         error("meta = false\nchunk = false"),
         "setting meta in weft.toml: a node needs a role: meta, chunk or both"
@@ -87,4 +87,24 @@ fn what_other_machines_would_reach_is_told() {
         assert_eq!(at(local, "node1.example:7400").as_deref(), Some("node1.example:7400"));
     }
     assert_eq!(at("0.0.0.0:7400", "").as_deref(), Some("0.0.0.0:7400"));
+}
+
+#[test]
+fn values_may_have_units_and_addresses_may_lack_ports() {
+    let text = "listen = 'node1:7500'\nadvertise = 'outside'\npeers = ['node2',]\nrepair_after_s = '1h30m'\n\
+                lease_ms = '5 s'\n[chunks]\nreserve_mib = '2Gi'\nscrub_mib_s = '16 MiB/s'\n";
+    let settings = Settings::parse(text, "weft.toml").unwrap();
+    assert_eq!((&settings.advertise[..], &settings.peers[0][..]), ("outside:7500", "node2:7400"));
+    assert_eq!((settings.repair_after_s, settings.lease_ms), (5400, 5000));
+    assert_eq!((settings.chunks.reserve_mib, settings.chunks.scrub_mib_s), (2048, 16));
+    let refused = Settings::parse("meta = true\nlease_ms = 'soon'", "weft.toml").unwrap_err().to_string();
+    assert!(refused.starts_with("weft.toml line 2: \"soon\" is not a duration"), "{refused}");
+}
+
+#[test]
+fn a_dns_name_is_advertised_as_a_name() {
+    let advertised =
+        |listen: &str| Settings { listen: listen.into(), ..Settings::default() }.advertised("10.0.0.1:7500");
+    assert_eq!(advertised("node1.example:0"), "node1.example:7500");
+    assert_eq!(advertised("10.0.0.1:0"), "10.0.0.1:7500");
 }
