@@ -46,9 +46,9 @@ impl Trial {
         self.left().min(self.attempt).max(Duration::from_millis(10))
     }
 
-    /// The same for what moves a whole chunk.
+    /// The same for moving a whole chunk. It grows with the time spent, so that a slow link succeeds in the end.
     pub(crate) fn long_wait(&self) -> Duration {
-        self.left().min(self.attempt * 2).max(Duration::from_millis(10))
+        self.left().min(self.started.elapsed().max(self.attempt * 2)).max(Duration::from_millis(10))
     }
 
     /// Until the deadline.
@@ -74,5 +74,19 @@ impl Trial {
     /// The error of a passed deadline.
     pub(crate) fn over(&self, why: &str) -> Error {
         Error::Unknown { waited_ms: self.started.elapsed().as_millis() as u64, why: why.to_string() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_timeout_of_a_chunk_doubles_the_time_spent() {
+        let trial = Trial::new(&ConnectOptions::new(["node:7400"]));
+        for seconds in [6, 6, 12, 24, 12] {
+            assert_eq!(trial.long_wait().as_secs(), seconds);
+            tokio::time::advance(trial.long_wait()).await;
+        }
     }
 }

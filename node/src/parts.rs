@@ -60,6 +60,10 @@ pub trait Datagrams: Send + Sync + 'static {
     async fn bind(&self, addr: &str) -> io::Result<Arc<dyn DatagramSocket>>;
     /// Where datagrams for `addr`, `host:port`, go.
     async fn find(&self, addr: &str) -> io::Result<SocketAddr>;
+    /// The same for all addresses of a name.
+    async fn find_all(&self, addr: &str) -> io::Result<Vec<SocketAddr>> {
+        Ok(vec![self.find(addr).await?])
+    }
 }
 
 /// A socket for datagrams, in the shape in which QUIC takes sockets: it never blocks, and says when to try again.

@@ -1,12 +1,14 @@
 //! The real parts of a node: this machine's clock, randomness, disk and network.
 #![allow(clippy::disallowed_methods, reason = "this is what lies behind the seams")]
 
+use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use rand::TryRngCore;
 use rand::rngs::OsRng;
@@ -96,7 +98,12 @@ struct UdpDatagrams {
     socket: UdpSocket,
     /// Has the kernel cut and join datagrams where it can (GSO, GRO).
     state: UdpSocketState,
+    /// On a wildcard socket: the local address that each peer last used. A peer discards replies from any other.
+    reply_from: Option<Mutex<BTreeMap<SocketAddr, IpAddr>>>,
 }
+
+/// Peers whose local address is remembered. Each one's next datagram restores it.
+const MAX_PEERS: usize = 4096;
 
 #[async_trait::async_trait]
 impl Datagrams for Udp {
@@ -105,12 +112,17 @@ impl Datagrams for Udp {
         let state = UdpSocketState::new((&socket).into())?;
         state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER)?;
         state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER)?;
-        Ok(Arc::new(UdpDatagrams { socket, state }))
+        let reply_from = socket.local_addr()?.ip().is_unspecified().then(Mutex::default);
+        Ok(Arc::new(UdpDatagrams { socket, state, reply_from }))
     }
 
     async fn find(&self, addr: &str) -> io::Result<SocketAddr> {
         let mut found = tokio::net::lookup_host(addr).await?;
         found.next().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address"))
+    }
+
+    async fn find_all(&self, addr: &str) -> io::Result<Vec<SocketAddr>> {
+        Ok(tokio::net::lookup_host(addr).await?.collect())
     }
 }
 
@@ -125,8 +137,16 @@ impl DatagramSocket for UdpDatagrams {
 
     fn try_send(&self, to: SocketAddr, datagrams: &[u8], each: usize) -> io::Result<()> {
         let segment_size = (each < datagrams.len()).then_some(each);
-        let transmit = Transmit { destination: to, ecn: None, contents: datagrams, segment_size, src_ip: None };
-        self.socket.try_io(Interest::WRITABLE, || self.state.try_send((&self.socket).into(), &transmit))
+        let src_ip = self.reply_from.as_ref().and_then(|peers| peers.lock().get(&to).copied());
+        let transmit = Transmit { destination: to, ecn: None, contents: datagrams, segment_size, src_ip };
+        let sent = self.socket.try_io(Interest::WRITABLE, || self.state.try_send((&self.socket).into(), &transmit));
+        if let (Err(error), Some(peers)) = (&sent, &self.reply_from)
+            && error.kind() != io::ErrorKind::WouldBlock
+        {
+            // The machine may have lost that address.
+            peers.lock().remove(&to);
+        }
+        sent
     }
 
     fn poll_send_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -141,7 +161,14 @@ impl DatagramSocket for UdpDatagrams {
             match self.socket.try_io(Interest::READABLE, receive) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
-                    let [RecvMeta { len, stride: each, addr: from, .. }] = meta;
+                    let [RecvMeta { len, stride: each, addr: from, dst_ip, .. }] = meta;
+                    if let (Some(peers), Some(local)) = (&self.reply_from, dst_ip) {
+                        let mut peers = peers.lock();
+                        if peers.len() >= MAX_PEERS {
+                            peers.clear();
+                        }
+                        peers.insert(from, local);
+                    }
                     return Poll::Ready(result.map(|_| Received { len, each, from }));
                 }
             }

@@ -1,6 +1,7 @@
 //! What this node shows to other sites, and whom it believes. In a site with certificates that is what it shows to everybody; in
 //! one in plain text a certificate that the site gives it for this alone.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -134,6 +135,21 @@ impl Mirrors {
         Hello { protocol: PROTOCOL, site: map.site, name: map.name.clone(), node, addr, serves }
     }
 
+    /// The endpoint and address for a connection to `addr`: the listening socket if that can reach one of its addresses,
+    /// otherwise a new socket that lasts as long as the connection.
+    async fn route_to(&self, face: &Face, addr: &str) -> std::io::Result<(Endpoint, SocketAddr)> {
+        let (local, found) = (face.endpoint.local_addr()?, self.datagrams.find_all(addr).await?);
+        let reaches =
+            |to: &&SocketAddr| to.is_ipv4() == local.is_ipv4() && (to.ip().is_loopback() || !local.ip().is_loopback());
+        if let Some(to) = found.iter().find(reaches) {
+            return Ok((face.endpoint.clone(), *to));
+        }
+        let to = found.iter().min_by_key(|to| to.is_ipv4() != local.is_ipv4());
+        let to = *to.ok_or_else(|| std::io::Error::other("the name has no address"))?;
+        let socket = self.datagrams.bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
+        Ok((quic::endpoint(socket, &self.dice, self.own_key(&face.held))?, to))
+    }
+
     /// Connects to a node of another site, over a link of so many bytes per second. `serves`: what that asks over the same
     /// connection will be answered.
     pub(super) async fn dial(
@@ -145,10 +161,10 @@ impl Mirrors {
     ) -> Result<Link, Refusal> {
         let unreachable = |why: &dyn std::fmt::Display| Refusal::Unknown { why: format!("connect to {addr}: {why}") };
         let face = self.face.lock().clone().ok_or_else(|| unreachable(&"this node shows nothing yet"))?;
-        let to = self.datagrams.find(addr).await.map_err(|error| unreachable(&error))?;
+        let (endpoint, to) = self.route_to(&face, addr).await.map_err(|error| unreachable(&error))?;
         let shown = self.tls(&face.held).map_err(|why| unreachable(&why))?;
         let config = quic::client(shown.client, bytes_per_s).map_err(|error| unreachable(&error))?;
-        let connecting = face.endpoint.connect_with(config, to, SERVER_NAME).map_err(|error| unreachable(&error))?;
+        let connecting = endpoint.connect_with(config, to, SERVER_NAME).map_err(|error| unreachable(&error))?;
         let conn = match tokio::time::timeout(HANDSHAKE, connecting).await {
             Ok(conn) => conn.map_err(|error| unreachable(&broken(&error)))?,
             Err(_) => return Err(unreachable(&"no answer")),

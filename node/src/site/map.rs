@@ -1,19 +1,27 @@
 //! The newest site map this node has seen, shared by everything in the process.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
-use weft_core::ids::{NodeId, PgId};
+use weft_core::ids::{NodeId, PgId, ReplicaId};
 use weft_core::site::{Node, Pg, SiteMap};
 
 /// Holds the newest site map. Cloning shares it.
 #[derive(Clone)]
-pub struct MapCell(Arc<watch::Sender<Arc<SiteMap>>>);
+pub struct MapCell(Arc<watch::Sender<Arc<SiteMap>>>, Arc<Mutex<BTreeMap<NodeId, Moved>>>);
+
+/// A node's own word on its address. The map changes only by a commit, which needs a quorum that can reach each other.
+struct Moved {
+    from: String,
+    to: String,
+}
 
 impl Default for MapCell {
     fn default() -> Self {
-        MapCell(Arc::new(watch::Sender::new(Arc::new(SiteMap::default()))))
+        MapCell(Arc::new(watch::Sender::new(Arc::new(SiteMap::default()))), Arc::default())
     }
 }
 
@@ -50,6 +58,21 @@ impl MapCell {
     /// A node's record.
     pub fn node(&self, id: NodeId) -> Option<Node> {
         self.get().nodes.iter().find(|node| node.id == id).cloned()
+    }
+
+    /// A node has said that it is at `addr`. That holds until the map changes the node's address.
+    pub(crate) fn heard_at(&self, replica: ReplicaId, addr: &str) {
+        let Some(node) = self.node(replica.node).filter(|node| node.replica() == replica) else { return };
+        let mut moved = self.1.lock();
+        match node.addr == addr {
+            true => moved.remove(&node.id),
+            false => moved.insert(node.id, Moved { from: node.addr, to: addr.to_string() }),
+        };
+    }
+
+    /// Where to reach a node that is recorded at `addr`.
+    pub(crate) fn locate(&self, id: NodeId, addr: &str) -> String {
+        self.1.lock().get(&id).filter(|moved| moved.from == addr).map_or(addr, |moved| &moved.to).to_string()
     }
 
     /// A placement group's record.

@@ -53,7 +53,7 @@ impl Peers {
     /// # Errors
     /// It is not an address.
     pub fn node_at(&self, id: NodeId, addr: &str) -> Result<Channel, Refusal> {
-        self.open(addr, Some(id))
+        self.open(&self.map.locate(id, addr), Some(id))
     }
 
     fn open(&self, addr: &str, node: Option<NodeId>) -> Result<Channel, Refusal> {

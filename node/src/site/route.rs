@@ -1,6 +1,7 @@
 //! The way from any node to the leader of the system group.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -42,12 +43,14 @@ pub struct Route {
     known: Vec<String>,
     /// Who answered last.
     hint: Mutex<Option<NodeId>>,
+    /// Requests to addresses in the map that got no reply since the leader last answered.
+    misses: AtomicUsize,
 }
 
 impl Route {
     /// From node `own`; `groups` if it holds meta replicas.
     pub fn new(own: NodeId, groups: Option<Arc<Groups>>, map: MapCell, peers: Peers, known: Vec<String>) -> Route {
-        Route { own, groups, map, peers, known, hint: Mutex::new(None) }
+        Route { own, groups, map, peers, known, hint: Mutex::new(None), misses: AtomicUsize::new(0) }
     }
 
     /// This node's replica of the system group.
@@ -87,10 +90,12 @@ impl Route {
                 match self.ask_one(&addr, left.min(ATTEMPT), question, ask).await {
                     Ok(answer) => {
                         *self.hint.lock() = node;
+                        self.misses.store(0, Ordering::Relaxed);
                         return Ok(answer);
                     }
                     Err(Refusal::NotLeader { group, leader }) => {
-                        if leader.is_some_and(|leader| self.map.node(leader).is_none()) {
+                        // A node at an address that the map lacks may know where the leader has moved.
+                        if leader.is_some_and(|leader| node.is_none() || self.map.node(leader).is_none()) {
                             self.learn_map(&addr, end.saturating_duration_since(Instant::now()).min(ATTEMPT)).await;
                         }
                         let fresh = leader.is_some() && leader != node && leader != *self.hint.lock();
@@ -105,6 +110,7 @@ impl Route {
                         break;
                     }
                     Err(lost @ (Refusal::Unknown { .. } | Refusal::NotServed { .. })) => {
+                        self.misses.fetch_add(usize::from(node.is_some()), Ordering::Relaxed);
                         let mut hint = self.hint.lock();
                         if *hint == node {
                             *hint = None;
@@ -164,10 +170,19 @@ impl Route {
         let mut found: Vec<(Option<NodeId>, String)> = Vec::new();
         for node in first.into_iter().flatten().chain(replicas).filter(|node| *node != self.own) {
             if let Some(record) = map.nodes.iter().find(|record| record.id == node) {
-                found.push((Some(node), record.addr.clone()));
+                found.push((Some(node), self.map.locate(node, &record.addr)));
             }
         }
-        found.extend(self.known.iter().map(|addr| (None, addr.clone())));
+        let mut known: Vec<_> = self.known.iter().map(|addr| (None, addr.clone())).collect();
+        // Old addresses that drop packets would use up the time of every question. So after a miss, each of the
+        // configured ones that the map lacks comes first in turn.
+        known.retain(|(_, addr)| found.iter().all(|(_, mapped)| mapped != addr));
+        if let Some(turn) = self.misses.load(Ordering::Relaxed).checked_sub(1)
+            && !known.is_empty()
+        {
+            found.insert(0, known.remove(turn % known.len()));
+        }
+        found.extend(known);
         let mut seen = std::collections::BTreeSet::new();
         found.retain(|(_, addr)| seen.insert(addr.clone()));
         found

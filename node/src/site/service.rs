@@ -186,6 +186,14 @@ impl Site for SiteService {
 
     async fn heartbeat(&self, request: Request<pb::HeartbeatRequest>) -> Result<Response<pb::HeartbeatReply>, Status> {
         speaks_for_itself(&request, request.get_ref().node, request.get_ref().incarnation)?;
+        // A node that finds no leader asks every address that it knows, so nodes that have moved find each other.
+        let beat = request.get_ref();
+        if check_addr(&beat.addr).is_ok() {
+            self.map.heard_at(
+                ReplicaId { node: NodeId(beat.node), incarnation: Incarnation(beat.incarnation) },
+                &beat.addr,
+            );
+        }
         self.at_leader(request, heartbeat, |mut to, request| Box::pin(async move { to.heartbeat(request).await })).await
     }
 

@@ -19,6 +19,7 @@ mod many;
 mod memory;
 mod mirrors;
 mod moments;
+mod network;
 mod node_down;
 mod parallel;
 mod place;

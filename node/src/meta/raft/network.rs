@@ -57,6 +57,8 @@ pub(crate) mod kind {
 const ERROR_PAUSE: Duration = Duration::from_millis(50);
 /// A stream with requests out that brings no answer for so long is given up.
 const STALL: Duration = Duration::from_secs(2);
+/// The slowest link on which a probe with entries still succeeds: 2 Mbit/s.
+const SLOWEST_BYTES_PER_MS: u64 = 250;
 /// Bytes of records in one piece of a snapshot.
 const PIECE_BYTES: usize = 512 << 10;
 /// A snapshot of which the receiver takes nothing for so long is given up.
@@ -136,7 +138,10 @@ impl Link {
         request: &Q,
         option: &RPCOption,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let reply = self.call(kind, codec::encode(request), option.hard_ttl()).await.map_err(unreachable)?;
+        // openraft allows one heartbeat interval, even for a probe that carries megabytes of entries.
+        let body = codec::encode(request);
+        let limit = option.hard_ttl() + Duration::from_millis(body.len() as u64 / SLOWEST_BYTES_PER_MS);
+        let reply = self.call(kind, body, limit).await.map_err(unreachable)?;
         codec::decode(reply).map_err(unreachable)
     }
 
