@@ -12,6 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
@@ -215,6 +216,8 @@ struct Counted {
     leases_expired: Counter,
     lease_waits: Counter,
     lease_waited_ms: Counter,
+    lease_waited_s: Counter<f64, AtomicU64>,
+    lease_left_s: Gauge<f64, AtomicU64>,
     chunk_bytes_given_back: Counter,
     bad_sums: Counter,
     lost_logs: Counter,
@@ -256,6 +259,14 @@ impl Metrics {
         registry.register("requests", "Requests answered, by call and outcome", requests.clone());
         let seconds = Family::new_with_constructor(latency as fn() -> Histogram);
         registry.register("request_seconds", "Time to the first byte of the answer, by call", seconds.clone());
+        registry.register("build", "Version of this node", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
+        let (lease_left_s, lease_waited_s) = (Gauge::default(), Counter::default());
+        registry.register(
+            "lease_left_seconds",
+            "Time for which chunks may still be acknowledged",
+            lease_left_s.clone(),
+        );
+        registry.register("lease_waited_seconds", "Time that requests waited for leases", lease_waited_s.clone());
         let mut of_group = |name: &str, help: &str| {
             let family = Levels::default();
             registry.register(name, help, family.clone());
@@ -288,7 +299,7 @@ impl Metrics {
         let chunk_bytes = level("chunk_bytes", "Bytes of chunks kept here");
         let chunks = level("chunks", "Chunks kept here");
         let full = level("chunk_full", "1 while no new chunks are taken for want of space");
-        let disk_failed = level("disk_failed", "1 after a failed write, until the node is started again");
+        let disk_failed = level("disk_failed", "1 while chunks, the Raft log or the records cannot be written");
         let rebuilt_index = level("chunk_index_rebuilt", "1 if the last start made the chunk index anew");
         let set_aside =
             level("chunk_segments_set_aside", "Chunk segments found with damaged headers at the last start");
@@ -382,6 +393,8 @@ impl Metrics {
             leases_expired,
             lease_waits,
             lease_waited_ms,
+            lease_waited_s,
+            lease_left_s,
             chunk_bytes_given_back,
             bad_sums,
             lost_logs,
@@ -434,7 +447,7 @@ impl Metrics {
         let of_mirrors = [mirror_lag_s, mirror_lag_snapshots, mirror_waiting, mirror_sent_bytes];
         of_mirrors.iter().for_each(|family| family.clear());
         for mirror in mirrors {
-            let of = OfVolume { volume: mirror.volume.clone() };
+            let of = OfVolume { volume: escape_label(&mirror.volume) };
             mirror_lag_s.get_or_create(&of).set(number(mirror.lag_s));
             mirror_lag_snapshots.get_or_create(&of).set(number(mirror.lag_snapshots));
             mirror_waiting.get_or_create(&of).set(i64::from(mirror.waiting));
@@ -465,6 +478,8 @@ impl Metrics {
         self.0.leases_expired.inner().store(leases.expired, Ordering::Relaxed);
         self.0.lease_waits.inner().store(leases.waits, Ordering::Relaxed);
         self.0.lease_waited_ms.inner().store(leases.waited_ms, Ordering::Relaxed);
+        self.0.lease_waited_s.inner().store((leases.waited_ms as f64 / 1000.0).to_bits(), Ordering::Relaxed);
+        self.0.lease_left_s.set(node.lease_left_ms as f64 / 1000.0);
         self.0.chunk_bytes_given_back.inner().store(node.chunk_bytes_given_back, Ordering::Relaxed);
         self.0.bad_sums.inner().store(node.bad_sums, Ordering::Relaxed);
         self.0.lost_logs.inner().store(u64::from(node.lost_logs), Ordering::Relaxed);
@@ -568,6 +583,11 @@ where
     }
 }
 
+/// prometheus-client writes label values as they are.
+fn escape_label(value: &str) -> String {
+    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+}
+
 /// The calls that are counted under their names.
 const CALLS: &[&str] = &[
     "Chunk/Delete",
@@ -577,6 +597,14 @@ const CALLS: &[&str] = &[
     "Chunk/Locate",
     "Chunk/Put",
     "Chunk/Suspect",
+    "Fsck/Audit",
+    "Fsck/ChunkStates",
+    "Fsck/Digest",
+    "Fsck/FilesOf",
+    "Fsck/Mark",
+    "Fsck/NamedChunks",
+    "Fsck/Sick",
+    "Fsck/Verify",
     "Meta/Apply",
     "Meta/EndSession",
     "Meta/Garbage",
@@ -660,6 +688,14 @@ mod tests {
         ] {
             assert!(page.contains(line), "{line} is not in\n{page}");
         }
+    }
+
+    #[tokio::test]
+    async fn label_values_are_escaped() {
+        let mirror = MirrorLevels { volume: "a\"b\\c\nd".into(), lag_s: 9, ..MirrorLevels::default() };
+        let page = Metrics::new().page(NodeLevels::default(), &[], &[mirror]);
+        assert!(page.contains(r#"weft_mirror_lag_seconds{volume="a\"b\\c\nd"} 9"#), "{page}");
+        assert!(page.contains("weft_build_info{version="), "{page}");
     }
 
     #[test]
