@@ -12,6 +12,10 @@ use weft_core::ids::Ino;
 const ENOUGH: u32 = 3;
 /// The same where another lease must be given up for it.
 const ENOUGH_TO_CHANGE: u32 = 32;
+/// A write lease begins with a listing. Up to this size that is always worth it.
+const SMALL_DIR_ENTRIES: u64 = 16 << 10;
+/// In a larger directory, listing this many entries costs about as much as one change at the server.
+const ENTRIES_PER_CHANGE: u64 = 1024;
 /// How long a directory is left to the server after its lease was wanted back or was of no use; doubled each time.
 const FIRST_REST: Duration = Duration::from_secs(1);
 const LONGEST_REST: Duration = Duration::from_secs(64);
@@ -31,6 +35,8 @@ pub(super) struct Stirred {
 
 struct Dir {
     changes: u32,
+    /// The number of changes that repays its listing, as of its last write lease.
+    listing_cost: u64,
     /// Looks at the server since anybody was known to change it.
     misses: u64,
     last: Instant,
@@ -80,7 +86,18 @@ impl Stirred {
     /// Whether a lease should be asked for. `full`: another one must go for it.
     pub(super) fn is_worth(&self, dir: Ino, full: bool, now: Instant) -> bool {
         let enough = if full { ENOUGH_TO_CHANGE } else { ENOUGH };
-        self.dirs.get(&dir).is_some_and(|dir| dir.changes >= enough && now >= dir.rests_until)
+        let repaid = |dir: &Dir| u64::from(dir.changes) >= dir.listing_cost.max(enough.into());
+        self.dirs.get(&dir).is_some_and(|dir| repaid(dir) && now >= dir.rests_until)
+    }
+
+    /// Notes the size of a directory, and says whether the changes so far have cost as much as listing it.
+    pub(super) fn repays_listing(&mut self, dir: Ino, entries: u64, now: Instant) -> bool {
+        if entries <= SMALL_DIR_ENTRIES {
+            return true;
+        }
+        let dir = self.dir(dir, now);
+        dir.listing_cost = entries / ENTRIES_PER_CHANGE;
+        u64::from(dir.changes) >= dir.listing_cost
     }
 
     /// Whether a directory was changed just now, by this client or by others.
@@ -121,6 +138,7 @@ impl Stirred {
         }
         let new = Dir {
             changes: 0,
+            listing_cost: 0,
             misses: 0,
             last: now,
             rest: FIRST_REST,
@@ -159,6 +177,17 @@ mod tests {
         now += (QUIET + 1) * LONGEST_REST;
         stirred.rest(DIR, now);
         assert!(stirred.rests(DIR, now) && !stirred.rests(DIR, now + FIRST_REST), "it was quiet for long");
+    }
+
+    #[test]
+    fn a_large_directory_is_listed_only_after_changes_that_cost_as_much() {
+        let (mut stirred, now) = (Stirred::default(), Instant::now());
+        assert!(stirred.repays_listing(DIR, SMALL_DIR_ENTRIES, now));
+        for _ in 0..100 {
+            assert!(!stirred.repays_listing(DIR, 100 * ENTRIES_PER_CHANGE, now) && !stirred.is_worth(DIR, false, now));
+            stirred.changed(DIR, now);
+        }
+        assert!(stirred.is_worth(DIR, false, now) && stirred.repays_listing(DIR, 100 * ENTRIES_PER_CHANGE, now));
     }
 
     #[test]

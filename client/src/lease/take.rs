@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::Ino;
-use weft_core::limits::{LEASE_MS, MAX_LEASED_ENTRIES};
+use weft_core::limits::{LEASE_MS, MAX_READDIR};
 use weft_core::namespace::inode::{Attr, Kind};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -82,7 +82,15 @@ impl VolumeLeases {
             (Instant::now(), Op::Lease { dir, numbers })
         };
         let taken = shared.apply_at_server(&self.session, &Cred::root(), self.volume, &op).await;
+        // The size of a directory may not have been known before.
+        let premature = match &taken {
+            Ok(Outcome::Leased { dir: attr, .. }) if adopts => {
+                !self.inner.lock().stirred.repays_listing(dir, attr.size, Instant::now())
+            }
+            _ => false,
+        };
         let entries = match &taken {
+            _ if premature => None,
             Ok(Outcome::Leased { dir: attr, .. }) if adopts && attr.size > 0 => self.entries(shared, cred, dir).await,
             _ => Some(Vec::new()),
         };
@@ -113,7 +121,9 @@ impl VolumeLeases {
                         None => false,
                     };
                     if !adopted {
-                        inner.stirred.rest(dir, now_here);
+                        if !premature {
+                            inner.stirred.rest(dir, now_here);
+                        }
                         inner.lower(dir);
                         // Not all is known that is there: nothing is answered, also where it can't become a read lease.
                         inner.closing.insert(dir);
@@ -139,21 +149,25 @@ impl VolumeLeases {
 
     /// What is in a directory that was leased just now, if it can be had: as it is kept, where there was a read lease until then.
     async fn entries(&self, shared: &Shared, cred: &Cred, dir: Ino) -> Option<Vec<ListedEntry>> {
-        let all = Query::Readdir { dir, after: None, limit: MAX_LEASED_ENTRIES, with_attrs: true };
-        {
-            let mut inner = self.inner.lock();
-            if inner.reads.are_held(Instant::now())
-                && let Some(Ok(Answer::Entries { entries, end: true, .. })) = inner.reads.seen.answer(cred, &all)
-            {
-                return Some(entries);
-            }
-        }
-        match shared.query_at_server(&self.session, cred, self.volume, &all).await {
-            Ok(Answer::Entries { entries, end: true, .. }) => Some(entries),
-            Ok(_) => None,
-            Err(error) => {
-                tracing::debug!(volume = %self.volume, %dir, %error, "list what was leased");
-                None
+        let mut all: Vec<ListedEntry> = Vec::new();
+        loop {
+            let after = all.last().map(|entry| entry.name.clone());
+            let page = Query::Readdir { dir, after, limit: MAX_READDIR, with_attrs: true };
+            let cached = {
+                let mut inner = self.inner.lock();
+                inner.reads.are_held(Instant::now()).then(|| inner.reads.seen.answer(cred, &page)).flatten()
+            };
+            let answer = match cached {
+                Some(Ok(answer)) => Ok(answer),
+                _ => shared.query_at_server(&self.session, cred, self.volume, &page).await,
+            };
+            let answer = answer
+                .inspect_err(|error| tracing::debug!(volume = %self.volume, %dir, %error, "list what was leased"));
+            let Ok(Answer::Entries { entries, end, .. }) = answer else { return None };
+            let last = end || entries.is_empty();
+            all.extend(entries);
+            if last {
+                return Some(all);
             }
         }
     }

@@ -30,8 +30,10 @@ impl FeatureLevel {
     pub const BASE: FeatureLevel = FeatureLevel(0);
     /// Inode extensions, any operation in a write-back batch, and [`Refusal::UpgradeRequired`].
     pub const EXTENSIONS: FeatureLevel = FeatureLevel(1);
+    /// Write leases on directories of up to [`crate::limits::MAX_LARGE_LEASED_ENTRIES`] entries.
+    pub const LARGE_LEASES: FeatureLevel = FeatureLevel(2);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::EXTENSIONS;
+    pub const MAX: FeatureLevel = FeatureLevel::LARGE_LEASES;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///

@@ -100,6 +100,8 @@ pub const MAX_COPY_PIECES: usize = 512;
 pub const OPEN_MAP: u32 = 256;
 /// Entries of a directory that can be leased with what is in it: one answer to a readdir.
 pub const MAX_LEASED_ENTRIES: u32 = MAX_READDIR;
+/// The same from [`crate::level::FeatureLevel::LARGE_LEASES`] on: as many as the holder's memory takes.
+pub const MAX_LARGE_LEASED_ENTRIES: u32 = 128 << 10;
 /// Write leases of one session at the most: asking for another is refused, and the client works without.
 pub const MAX_LEASES: usize = 64;
 /// Read leases of one session at the most: no further one is given, and the client asks each time.

@@ -290,6 +290,20 @@ fn only_new_directories_are_leased_and_so_many() {
 }
 
 #[test]
+fn a_large_directory_is_leased_only_from_its_feature_level_on() {
+    use weft_core::level::FeatureLevel;
+    let (mut group, _, dir) = leased(1);
+    assert!(group.ask(Op::Held { items: Vec::new(), give_up: vec![dir] }).is_ok());
+    for n in 0..=weft_core::limits::MAX_LEASED_ENTRIES {
+        assert!(group.ask(create(dir, &n.to_string())).is_ok());
+    }
+    for (level, leased) in [(FeatureLevel::EXTENSIONS, false), (FeatureLevel::LARGE_LEASES, true)] {
+        assert!(group.own(Command::RaiseFeatureLevel(level.0)).reply.is_ok());
+        assert_eq!(group.ask(Op::Lease { dir, numbers: 1 }).is_ok(), leased, "level {level}");
+    }
+}
+
+#[test]
 fn numbers_must_be_reserved_and_are_used_once() {
     let (mut group, mut local, dir) = leased(4);
     let (_, item) = held(&mut local, dir, 5_000, &create(dir, "a"));

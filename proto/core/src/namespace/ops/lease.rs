@@ -2,9 +2,12 @@
 
 use crate::codec::Holder;
 use crate::ids::Ino;
+use crate::level::FeatureLevel;
 use crate::limits::{
-    MAX_HELD, MAX_LEASE_NUMBERS, MAX_LEASED_ENTRIES, MAX_LEASES, MAX_LEASES_AT_ONCE, MAX_SHARED, MAX_SHARERS,
+    MAX_HELD, MAX_LARGE_LEASED_ENTRIES, MAX_LEASE_NUMBERS, MAX_LEASED_ENTRIES, MAX_LEASES, MAX_LEASES_AT_ONCE,
+    MAX_SHARED, MAX_SHARERS,
 };
+use crate::machine;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
 use crate::namespace::layers::Layers;
@@ -30,7 +33,10 @@ pub(super) fn take(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<Outcome, F
     }
     if before.iter().all(|lease| lease.shared) {
         let leasable = inode.kind == Kind::Directory && inode.nlink == 2 && dir != Ino::ROOT;
-        let leasable = leasable && inode.size <= MAX_LEASED_ENTRIES.into();
+        // The level is a record of the group, so every replica and every replay of the log decides alike.
+        let large = FeatureLevel(machine::feature_level(tx.group)?) >= FeatureLevel::LARGE_LEASES;
+        let max_entries = if large { MAX_LARGE_LEASED_ENTRIES } else { MAX_LEASED_ENTRIES };
+        let leasable = leasable && inode.size <= max_entries.into();
         // A holder runs the operations itself, and an old one would ignore the rules of an extension.
         let leasable = leasable && inode.extension.is_none();
         if !leasable || inode.xattr_list > 0 || tx.head.max_bytes > 0 || tx.head.max_inodes > 0 {
