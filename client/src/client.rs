@@ -277,6 +277,18 @@ impl Client {
         self.shared.leases.listeners.listen()
     }
 
+    /// Makes everything that this client has written or changed durable, in every volume.
+    ///
+    /// # Errors
+    /// As [`Volume::sync`].
+    pub async fn sync(&self) -> Result<()> {
+        let mut result = Ok(());
+        for file in self.shared.files.all() {
+            result = result.and(file.settle().await);
+        }
+        result.and(self.shared.settle_all_leases().await)
+    }
+
     /// Flushes every file, ends the client's sessions, and stops its tasks. Later calls fail with [`Error::Closed`].
     ///
     /// # Errors

@@ -21,6 +21,9 @@ const LOOK: Duration = Duration::from_secs(2);
 const TELL: Duration = Duration::from_secs(86_400);
 const DAY_S: i64 = 86_400;
 
+/// Reads a credential file.
+pub type LoadCredential = fn(&Path) -> Result<Credential, CredentialError>;
+
 impl ClientParts {
     /// As [`ClientParts::with_credential`], with a credential that was read from a file: when a later one of the same user
     /// lies there, that is shown from then on. Must be called in a tokio runtime, where the file is looked at every two
@@ -29,13 +32,21 @@ impl ClientParts {
     /// # Errors
     /// The credential is not good now.
     pub fn following(credential: &Credential, file: &Path) -> Result<ClientParts, Distrust> {
+        ClientParts::following_with(credential, file, Credential::load)
+    }
+
+    /// As [`ClientParts::following`], with another way to read the file, such as [`Credential::load_group_readable`].
+    ///
+    /// # Errors
+    /// The credential is not good now.
+    pub fn following_with(credential: &Credential, file: &Path, load: LoadCredential) -> Result<ClientParts, Distrust> {
         let (parts, dial, trust) = ClientParts::secure(credential)?;
-        tokio::spawn(follow(Arc::downgrade(&dial), trust, credential.clone(), file.to_path_buf()));
+        tokio::spawn(follow(Arc::downgrade(&dial), trust, credential.clone(), file.to_path_buf(), load));
         Ok(parts)
     }
 }
 
-async fn follow(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file: PathBuf) {
+async fn follow(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file: PathBuf, load: LoadCredential) {
     let (mut seen, mut told) = (None, None::<Instant>);
     while used.strong_count() > 0 {
         let now = SystemClock.now().secs;
@@ -44,7 +55,7 @@ async fn follow(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file
             let (file, days) = (file.display(), (held.until - now).div_euclid(DAY_S));
             tracing::warn!(%file, days, "this credential expires soon: ask for a new one (weft user renew)");
         }
-        match look(file.clone(), seen).await {
+        match look(file.clone(), seen, load).await {
             Ok(None) => {}
             Ok(Some((mark, read))) => {
                 seen = Some(mark);
@@ -72,10 +83,14 @@ fn mark(of: &Metadata) -> Mark {
 }
 
 /// Reads the file if it is another than before. On a thread of its own: the file may lie on a disk that hangs.
-async fn look(file: PathBuf, seen: Option<Mark>) -> io::Result<Option<(Mark, Result<Credential, CredentialError>)>> {
+async fn look(
+    file: PathBuf,
+    seen: Option<Mark>,
+    load: LoadCredential,
+) -> io::Result<Option<(Mark, Result<Credential, CredentialError>)>> {
     let looked = tokio::task::spawn_blocking(move || {
         let now = mark(&std::fs::metadata(&file)?);
-        Ok((seen != Some(now)).then(|| (now, Credential::load(&file))))
+        Ok((seen != Some(now)).then(|| (now, load(&file))))
     });
     looked.await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }

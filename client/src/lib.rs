@@ -70,6 +70,7 @@ mod volume;
 
 pub use chunks::may_wait;
 pub use client::Client;
+pub use credential::LoadCredential;
 pub use diff::{Difference, Differences, How};
 pub use error::{Error, Result};
 pub use file::File;

@@ -27,7 +27,7 @@ pub struct ConnectOptions {
     /// How long what was read of a file's map and attributes is trusted without asking again. Default 1 s. With
     /// [`ConnectOptions::read_leases`] nothing is trusted without a lease.
     pub map_ttl: Duration,
-    /// After how long without writes a file's written data is committed by itself. Default 1 s.
+    /// How long written data is held before it is committed by itself. Default 1 s.
     pub flush_after: Duration,
     /// Connections for chunk data to each node. Default 2.
     pub data_connections: usize,

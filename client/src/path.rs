@@ -57,6 +57,14 @@ impl Client {
         self.walk(cred, path, true).await
     }
 
+    /// As [`Client::resolve_follow`], with the root of `volume` as `/`.
+    ///
+    /// # Errors
+    /// As [`Client::resolve`].
+    pub async fn resolve_in(&self, volume: Volume, cred: &Cred, path: &[u8]) -> Result<Resolved> {
+        self.walk_from(volume, cred, path, true).await
+    }
+
     /// Walks to the directory of a path's last name, which need not exist.
     ///
     /// # Errors
@@ -73,7 +81,11 @@ impl Client {
     }
 
     async fn walk(&self, cred: &Cred, path: &[u8], follow_last: bool) -> Result<Resolved> {
-        let root = self.root_of(cred, self.volume(ROOT_VOLUME).await?).await?;
+        self.walk_from(self.volume(ROOT_VOLUME).await?, cred, path, follow_last).await
+    }
+
+    async fn walk_from(&self, volume: Volume, cred: &Cred, path: &[u8], follow_last: bool) -> Result<Resolved> {
+        let root = self.root_of(cred, volume).await?;
         let mut trail = vec![root];
         let mut left: VecDeque<Bytes> = components(path);
         let mut followed = 0;

@@ -113,13 +113,13 @@ impl FileState {
         error.refusal().is_some()
     }
 
-    /// Flushes in the background what has been left alone for a while.
+    /// Flushes in the background what has been held for a while, so that readers elsewhere can follow a busy writer.
     pub(crate) fn flush_if_idle(self: &Arc<Self>) {
         let after = self.shared.options.flush_after;
         let due = {
             let inner = self.lock();
             let since = |at: Option<Instant>| at.map(|at| at.elapsed()).unwrap_or_default();
-            !inner.is_clean() && (since(inner.last_write) >= after || since(inner.dirty_since) >= after * 10)
+            !inner.is_clean() && (since(inner.last_write) >= after || since(inner.dirty_since) >= after)
         };
         if due && self.commit.try_lock().is_ok() {
             self.flush_in_background();
@@ -305,7 +305,7 @@ impl FileState {
     pub(crate) async fn setattr(self: &Arc<Self>, cred: &Cred, mut set: SetAttr) -> Result<Attr> {
         let spoken = self.shared.speak(cred)?;
         let cred = &*spoken;
-        let now = self.shared.parts.clock.now();
+        let now = self.shared.write_time(self.volume.id, self.ino);
         let rode = self.change(|inner| {
             let (owner, size) = inner.attr.as_ref().map(|attr| (attr.uid, attr.size))?;
             let granted = cred.uid == 0 || cred.uid == owner && set.uid.is_none() && set.gid.is_none();
@@ -388,7 +388,8 @@ fn committed(inner: &mut Inner, asked: Instant, attr: Attr, extents: Vec<Extent>
     let known = inner.attr.as_ref().map_or(0, |known| known.version);
     // A newer version is known already: what is known of it includes this commit.
     if attr.version > known {
-        if attr.version != known + 1 {
+        // A commit without data leaves the version as it is, so a higher one is another client's.
+        if attr.version != known + 1 || extents.is_empty() {
             inner.map.forget();
             inner.ours_since = attr.version;
         }

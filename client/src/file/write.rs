@@ -50,7 +50,7 @@ impl FileState {
 
     /// Takes bytes for which there is room, at an offset or at the end as it is known here; returns where.
     fn take(self: &Arc<Self>, cred: &Cred, at: Option<u64>, data: Bytes) -> Result<u64> {
-        let now = self.shared.parts.clock.now();
+        let now = self.shared.write_time(self.volume.id, self.ino);
         let (offset, uploads, many) = self.change(|inner| {
             let offset = at.unwrap_or_else(|| inner.size());
             let len = data.len() as u64;

@@ -29,6 +29,7 @@ mod watch;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -160,6 +161,8 @@ struct Inner {
     /// The group's time at a moment, and the last time given to a change.
     clock: Option<(Timestamp, Instant)>,
     last: Timestamp,
+    /// How far the group's time may be ahead of `clock`: the round trip of the request that set it.
+    clock_error: Duration,
     /// Until when each lease is held without hearing from the group.
     held_until: BTreeMap<Ino, Instant>,
     listening: bool,
@@ -358,6 +361,24 @@ impl Shared {
         leases.is_some_and(|leases| leases.inner.lock().local.is_new(ino))
     }
 
+    /// The time of a write to a file. Under a write lease its commit is stamped by the lease's clock and can keep no later
+    /// time, so both must agree.
+    pub(crate) fn write_time(&self, volume: VolumeId, ino: Ino) -> Timestamp {
+        let local = self.parts.clock.now();
+        let Some(leases) = self.options.write_leases.then(|| self.leases.find(volume)).flatten() else { return local };
+        let mut inner = leases.inner.lock();
+        if inner.local.is_new(ino) { inner.reconcile_time(local, Instant::now()) } else { local }
+    }
+
+    /// Makes all held-back changes durable, in every volume.
+    pub(crate) async fn settle_all_leases(&self) -> Result<()> {
+        let mut result = Ok(());
+        for leases in self.leases.all() {
+            result = result.and(leases.settle(self).await);
+        }
+        result
+    }
+
     /// A file below a lease is closed, and its bytes may go on being stored behind the answer: whoever wants the lease
     /// back waits for them. `None` if it is not below one, or below one that is being given up.
     pub(crate) fn begin_upload(&self, volume: VolumeId, ino: Ino) -> Option<Uploading> {
@@ -525,6 +546,7 @@ impl Inner {
             watches: Watches::default(),
             clock: None,
             last: Timestamp::default(),
+            clock_error: Duration::ZERO,
             held_until: BTreeMap::new(),
             listening: false,
             in_flight: Vec::new(),

@@ -331,11 +331,20 @@ impl Inner {
         self.last
     }
 
+    /// The time closest to `local` that the group's clock may show `now`. No later change gets an earlier one.
+    pub(super) fn reconcile_time(&mut self, local: Timestamp, now: Instant) -> Timestamp {
+        let latest =
+            self.clock.map_or(local, |(time, at)| time.after(now.saturating_duration_since(at) + self.clock_error));
+        self.last = self.time(now).max(local.min(latest));
+        self.last
+    }
+
     /// Takes the group's `time` from a reply to a request that was `sent` and came back `now`. A late reply must not set
     /// the clock back: changes would all get the same timestamp until it had caught up.
     pub(super) fn set_clock(&mut self, time: Timestamp, sent: Instant, now: Instant) {
         let running = self.clock.map_or(time, |(earlier, at)| earlier.after(now.saturating_duration_since(at)));
         self.clock = Some((running.min(time.after(now.saturating_duration_since(sent))).max(time), now));
+        self.clock_error = now.saturating_duration_since(sent);
     }
 
     pub(super) fn hold(&mut self, item: Held, weight: usize, now: Instant) {

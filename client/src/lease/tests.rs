@@ -64,3 +64,17 @@ fn what_is_held_back_is_not_older_than_what_was_done_at_the_group_before() {
     inner.set_clock(time(102), now + Duration::from_secs(2), now + Duration::from_secs(5));
     assert_eq!(inner.time(now + Duration::from_secs(6)), time(106));
 }
+
+#[test]
+fn a_write_is_stamped_with_a_time_that_its_commit_can_keep() {
+    let at = |millis| Timestamp { secs: 100, nanos: 0 }.after(Duration::from_millis(millis));
+    let sent = Instant::now();
+    let now = sent + Duration::from_millis(20);
+    // The local clock is behind the group's, within the round trip of it, or ahead.
+    for (local, stamp) in [(0, 500), (510, 510), (9000, 520)] {
+        let mut inner = inner();
+        inner.set_clock(at(500), sent, now);
+        assert_eq!(inner.reconcile_time(at(local), now), at(stamp));
+        assert_eq!(inner.time(now), at(stamp));
+    }
+}

@@ -312,7 +312,7 @@ fn what_is_written_all_the_time_is_committed_every_now_and_then() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let commits = fake.counts().commits - before;
-        assert!((3..=5).contains(&commits), "{commits} commits in 5 s, where each is due after one");
+        assert!((15..=20).contains(&commits), "{commits} commits in 5 s, where one is due at each 250 ms tick");
     });
 }
 
@@ -584,5 +584,22 @@ fn an_answer_from_before_a_commit_does_not_take_back_what_was_committed() {
         file.flush().await.expect("durable");
         assert_eq!(state.observe(before).size, 11, "committed meanwhile");
         client.close().await.expect("closed");
+    });
+}
+
+#[test]
+fn a_truncate_does_not_hide_the_write_of_another_client() {
+    run(async {
+        let fake = Fake::new(1);
+        let ((_one, here), (_other, there)) = (root(&fake).await, root(&fake).await);
+        let writer = new_file(&here, "file").await;
+        writer.write_at(0, Bytes::from("old")).await.unwrap();
+        writer.flush().await.unwrap();
+        let reader = there.open(&Cred::root(), writer.ino(), true, true).await.unwrap();
+        assert_eq!(reader.read_at(0, 9).await.unwrap(), "old");
+        writer.write_at(0, Bytes::from("new")).await.unwrap();
+        writer.flush().await.unwrap();
+        reader.truncate(4).await.unwrap();
+        assert_eq!(reader.read_at(0, 9).await.unwrap(), "new\0");
     });
 }

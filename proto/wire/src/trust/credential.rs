@@ -65,11 +65,23 @@ impl Credential {
     /// # Errors
     /// Others can read the file; it can't be read, or is no credential.
     pub fn load(path: &Path) -> Result<Credential, CredentialError> {
+        Credential::load_unless(path, 0o077)
+    }
+
+    /// As [`Credential::load`], but the file's group may read it too (mode 440 or 640).
+    ///
+    /// # Errors
+    /// As [`Credential::load`].
+    pub fn load_group_readable(path: &Path) -> Result<Credential, CredentialError> {
+        Credential::load_unless(path, 0o037)
+    }
+
+    fn load_unless(path: &Path, forbidden_mode: u32) -> Result<Credential, CredentialError> {
         let name = path.display().to_string();
         let failed = |source| CredentialError::File { path: name.clone(), source };
         let mut file = File::open(path).map_err(failed)?;
         let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o777;
-        if mode & 0o077 != 0 {
+        if mode & forbidden_mode != 0 {
             return Err(CredentialError::Open { path: name, mode });
         }
         let mut text = Zeroizing::new(String::new());
@@ -183,6 +195,10 @@ mod tests {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
         let refused = Credential::load(&path).unwrap_err().to_string();
         assert!(refused.contains("640") && refused.contains("chmod 600"), "{refused}");
+        for (mode, usable) in [(0o440, true), (0o640, true), (0o660, false), (0o444, false)] {
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+            assert_eq!(Credential::load_group_readable(&path).is_ok(), usable, "{mode:o}");
+        }
         std::fs::remove_dir_all(&folder).unwrap();
     }
 
