@@ -28,19 +28,50 @@ struct Groups {
     gids: Vec<u32>,
 }
 
+impl Process {
+    /// Whether the caller's supplementary groups matter but cannot be read, because it is in another pid namespace.
+    pub(crate) fn is_hidden(self) -> bool {
+        self.pid == 0 && self.uid != 0
+    }
+
+    /// Whether setting an ACL leaves set-group-id on a file of this group: the caller is in it or has `CAP_FSETID`.
+    pub(crate) fn keeps_sgid(self, gid: u32) -> bool {
+        const CAP_FSETID: u64 = 1 << 4;
+        let Ok(status) = std::fs::read_to_string(format!("/proc/{}/status", self.pid)) else { return true };
+        let capabilities =
+            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+        self.gid == gid || parse_groups(&status).contains(&gid) || capabilities.is_none_or(|all| all & CAP_FSETID != 0)
+    }
+}
+
 impl Creds {
     /// The credentials of a process. The superuser needs no groups.
     pub(crate) fn of(&self, process: Process) -> Cred {
         let Process { uid, gid, pid } = process;
-        let gids = if uid == 0 || pid == 0 { Vec::new() } else { self.groups(process) };
+        let gids = if uid == 0 { Vec::new() } else { self.groups(process) };
         Cred { uid, gid, gids, pid, ..Cred::default() }
+    }
+
+    /// Counts a hidden caller as a member of these groups, together with those assumed just before.
+    pub(crate) fn assume(&self, process: Process, gids: impl Iterator<Item = u32>) {
+        let (mut known, now) = (self.known.lock(), Instant::now());
+        let groups = known.entry((0, process.uid, process.gid)).or_insert(Groups { read: now, gids: Vec::new() });
+        if now.duration_since(groups.read) >= BELIEVED {
+            groups.gids.clear();
+        }
+        groups.read = now;
+        for gid in gids {
+            groups.gids.retain(|known| *known != gid);
+            groups.gids.insert(0, gid);
+        }
+        groups.gids.truncate(MAX_GIDS);
     }
 
     fn groups(&self, process: Process) -> Vec<u32> {
         let key = (process.pid, process.uid, process.gid);
         let now = Instant::now();
         if let Some(groups) = self.known.lock().get(&key)
-            && now.duration_since(groups.read) < BELIEVED
+            && (process.is_hidden() || now.duration_since(groups.read) < BELIEVED)
         {
             return groups.gids.clone();
         }

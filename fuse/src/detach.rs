@@ -33,7 +33,8 @@ pub(crate) fn detach_lazily(path: &Path) -> io::Result<()> {
     unmount(path, true)
 }
 
-fn unmount(path: &Path, lazy: bool) -> io::Result<()> {
+/// Unmounts; unless `lazy`, fails with `EBUSY` while the mount is in use.
+pub(crate) fn unmount(path: &Path, lazy: bool) -> io::Result<()> {
     let target = CString::new(path.as_os_str().as_bytes())?;
     let flags = libc::UMOUNT_NOFOLLOW | if lazy { libc::MNT_DETACH } else { 0 };
     // SAFETY: `target` is a string ended by NUL that lives through the call.

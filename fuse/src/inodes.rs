@@ -6,9 +6,12 @@
 //! might go on believing it.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use weft_core::ids::{Ino, ViewId};
+use weft_core::namespace::inode::{Attr, Kind};
 
 use crate::request::NodeId;
 
@@ -40,7 +43,7 @@ pub(crate) struct Known {
 
 /// All of them. `V` is what it takes to reach a volume.
 pub(crate) struct InodeTable<V> {
-    root_view: ViewId,
+    root: (ViewId, Ino),
     inner: Mutex<Inner<V>>,
 }
 
@@ -68,37 +71,68 @@ struct Node<V> {
     names: u64,
     /// The content version of the pages that the kernel may hold; `None`: it holds none.
     cached: Option<u64>,
-    /// The kernel was given bytes since [`InodeTable::take_read`] was last asked.
-    read: bool,
+    /// The kernel's size of it, as far as is known.
+    size: Option<u64>,
+    /// The content version with which the kernel was last given a new size.
+    resized: Option<u64>,
+    /// When it was sent a new size that it may not have applied yet.
+    size_sent: Option<Instant>,
+    /// Requests in flight whose reply may change the size: the offset of a read, or `None` for a GETATTR.
+    refreshes: Vec<Option<u64>>,
+    /// Owner, group and mode, as the kernel was last told.
+    rights: (u32, u32, u16),
+    /// Whether it was looked up under a name that ends in `-shm`.
+    shm: bool,
+    /// The kernel has no cached page from this offset on.
+    pages_end: u64,
     /// It was ever given some, or wrote whole pages.
     paged: bool,
     /// Where an append past the kernel's pages begins that is under way.
     appending: Option<u64>,
+    /// The offset of the page that an append in flight keeps locked.
+    locked_page: Option<u64>,
 }
 
-impl<V: Clone> InodeTable<V> {
-    /// A table with the mount's root, which is never forgotten.
-    pub(crate) fn new(volume: V, view: ViewId) -> InodeTable<V> {
-        let root = Node {
-            place: Place { volume, ino: Ino::ROOT },
-            lookups: 1,
+impl<V> Node<V> {
+    fn new(place: Place<V>) -> Node<V> {
+        Node {
+            place,
+            lookups: 0,
             above: None,
             changed: 0,
             renamed: 0,
             told: None,
             names: 0,
             cached: None,
-            read: false,
+            size: None,
+            resized: None,
+            size_sent: None,
+            refreshes: Vec::new(),
+            rights: (0, 0, 0),
+            shm: false,
+            pages_end: 0,
             paged: false,
             appending: None,
-        };
-        let nodes = HashMap::from([(NodeId::ROOT.0, root)]);
-        InodeTable { root_view: view, inner: Mutex::new(Inner { nodes, now: 0, forgotten: 0, losses: 0 }) }
+            locked_page: None,
+        }
+    }
+}
+
+impl<V: Clone> InodeTable<V> {
+    /// A table with the mount's root, which is never forgotten.
+    pub(crate) fn new(volume: V, view: ViewId, ino: Ino) -> InodeTable<V> {
+        let nodes = HashMap::from([(NodeId::ROOT.0, Node::new(Place { volume, ino }))]);
+        InodeTable { root: (view, ino), inner: Mutex::new(Inner { nodes, now: 0, forgotten: 0, losses: 0 }) }
+    }
+
+    /// Reads or changes a node; the default if the kernel does not know it.
+    fn with<T: Default>(&self, node: NodeId, work: impl FnOnce(&mut Node<V>) -> T) -> T {
+        self.inner.lock().nodes.get_mut(&node.0).map(work).unwrap_or_default()
     }
 
     /// The kernel's number for an inode.
     pub(crate) fn node(&self, view: ViewId, ino: Ino) -> NodeId {
-        if view == self.root_view && ino == Ino::ROOT { NodeId::ROOT } else { NodeId(st_ino(view, ino)) }
+        if (view, ino) == self.root { NodeId::ROOT } else { NodeId(st_ino(view, ino)) }
     }
 
     /// Where a node lives; `None` if the kernel has no right to ask for it.
@@ -112,19 +146,7 @@ impl<V: Clone> InodeTable<V> {
             return;
         }
         let mut inner = self.inner.lock();
-        let found = inner.nodes.entry(node.0).or_insert_with(|| Node {
-            place: place.clone(),
-            lookups: 0,
-            above: None,
-            changed: 0,
-            renamed: 0,
-            told: None,
-            names: 0,
-            cached: None,
-            read: false,
-            paged: false,
-            appending: None,
-        });
+        let found = inner.nodes.entry(node.0).or_insert_with(|| Node::new(place.clone()));
         found.lookups += 1;
         if above.is_some() {
             found.above = above;
@@ -201,7 +223,7 @@ impl<V: Clone> InodeTable<V> {
         }
         inner.losses = losses;
         for node in inner.nodes.values_mut() {
-            node.told = None;
+            (node.told, node.resized) = (None, None);
             // No version: pages are dropped before the kernel is told anything.
             node.cached = node.cached.map(|_| u64::MAX);
         }
@@ -214,11 +236,88 @@ impl<V: Clone> InodeTable<V> {
         Known { attributes: found.told == Some(version), pages: found.cached.is_none_or(|cached| cached == version) }
     }
 
-    /// The kernel is being told attributes of this version.
-    pub(crate) fn told(&self, node: NodeId, version: u64) {
-        if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
-            found.told = Some(version);
-        }
+    /// The kernel is being told these attributes.
+    pub(crate) fn told(&self, node: NodeId, attr: &Attr) {
+        self.with(node, |found| {
+            (found.told, found.size) = (Some(attr.version), Some(attr.size));
+            found.rights = (attr.uid, attr.gid, attr.mode);
+        });
+    }
+
+    /// Whether attributes that the kernel is about to be told change its size of the file. If so, that is noted.
+    pub(crate) fn resize(&self, node: NodeId, attr: &Attr) -> bool {
+        self.with(node, |found| {
+            let differs = attr.kind == Kind::File && found.size.is_some_and(|size| size != attr.size);
+            if differs {
+                (found.resized, found.size_sent) = (Some(attr.version), Some(Instant::now()));
+            }
+            differs
+        })
+    }
+
+    /// The kernel reads up to `end`. Returns how far it expects to get bytes.
+    pub(crate) fn begin_read(&self, node: NodeId, end: u64) -> u64 {
+        self.caches_pages(node, end);
+        self.with(node, |found| found.size.unwrap_or(0).min(end))
+    }
+
+    /// A short read is about to tell the kernel that the file ends at `end` at the latest.
+    pub(crate) fn shrink(&self, node: NodeId, end: u64) {
+        self.with(node, |found| {
+            (found.size, found.size_sent) = (found.size.map(|size| size.min(end)), Some(Instant::now()))
+        });
+    }
+
+    /// The kernel has extended the file to at least `end` by itself.
+    pub(crate) fn extend(&self, node: NodeId, end: u64) {
+        self.with(node, |found| found.size = found.size.map(|size| size.max(end)));
+    }
+
+    /// Whether the kernel may hold pages of another version, and was not left to drop them with a new size.
+    pub(crate) fn needs_invalidation(&self, node: NodeId, version: u64) -> bool {
+        self.with(node, |found| found.cached.is_some_and(|cached| cached != version) && found.resized != Some(version))
+    }
+
+    /// A request whose reply may change the size begins or ends.
+    pub(crate) fn refreshing(&self, node: NodeId, read_at: Option<u64>, begins: bool) {
+        self.with(node, |found| {
+            if begins {
+                found.refreshes.push(read_at);
+            } else if let Some(index) = found.refreshes.iter().position(|other| *other == read_at) {
+                found.refreshes.swap_remove(index);
+            }
+        });
+    }
+
+    /// Whether such a read is in flight below `offset`.
+    pub(crate) fn reads_below(&self, node: NodeId, offset: u64) -> bool {
+        self.with(node, |found| found.refreshes.iter().flatten().any(|other| *other < offset))
+    }
+
+    /// Whether such a request is in flight, or a new size was sent `within` that time.
+    pub(crate) fn is_refreshing(&self, node: NodeId, within: Duration) -> bool {
+        self.with(node, |found| !found.refreshes.is_empty() || found.size_sent.is_some_and(|at| at.elapsed() < within))
+    }
+
+    /// The inode's group, if its members have more rights than others.
+    pub(crate) fn privileged_group(&self, node: NodeId) -> Option<u32> {
+        let (_, gid, mode) = self.with(node, |found| found.rights);
+        let (group, others) = (mode >> 3 & 0o7, mode & 0o7);
+        (group != others && group & others == others).then_some(gid)
+    }
+
+    /// Whether `mode` differs from the inode's only by cleared set-id bits, and `uid` has no right to a chmod.
+    pub(crate) fn only_clears_set_id(&self, node: NodeId, uid: u32, mode: u16) -> bool {
+        let (owner, _, old) = self.with(node, |found| found.rights);
+        uid != 0 && uid != owner && mode != old && mode & !old == 0 && (old ^ mode) & !0o6000 == 0
+    }
+
+    pub(crate) fn mark_shm(&self, node: NodeId) {
+        self.with(node, |found| found.shm = true);
+    }
+
+    pub(crate) fn is_shm(&self, node: NodeId) -> bool {
+        self.with(node, |found| found.shm)
     }
 
     /// The kernel is being told that a directory has so many names.
@@ -238,13 +337,6 @@ impl<V: Clone> InodeTable<V> {
         self.inner.lock().nodes.get(&node.0).is_some_and(|found| found.paged)
     }
 
-    /// The kernel wrote whole pages of a file, and keeps them.
-    pub(crate) fn wrote_pages(&self, node: NodeId) {
-        if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
-            found.paged = true;
-        }
-    }
-
     /// From now on the kernel may hold pages of this version, and of no other.
     pub(crate) fn cached(&self, node: NodeId, version: u64) {
         if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
@@ -252,16 +344,17 @@ impl<V: Clone> InodeTable<V> {
         }
     }
 
-    /// The kernel is about to be given bytes of a file. To be said before they are read.
-    pub(crate) fn reads(&self, node: NodeId) {
-        if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
-            (found.read, found.paged) = (true, true);
-        }
+    /// The kernel is about to cache pages of a file up to `end`.
+    pub(crate) fn caches_pages(&self, node: NodeId, end: u64) {
+        // It has applied the last size too.
+        self.with(node, |found| {
+            (found.pages_end, found.paged, found.size_sent) = (found.pages_end.max(end), true, None)
+        });
     }
 
-    /// Whether the kernel may have pages that were read since this was asked last.
-    pub(crate) fn take_read(&self, node: NodeId) -> bool {
-        self.inner.lock().nodes.get_mut(&node.0).is_some_and(|found| std::mem::take(&mut found.read))
+    /// Whether the kernel may have cached pages after `offset`. If so, the caller must invalidate all pages.
+    pub(crate) fn take_pages_after(&self, node: NodeId, offset: u64) -> bool {
+        self.with(node, |found| found.pages_end > offset && std::mem::take(&mut found.pages_end) > 0)
     }
 
     /// An append past the kernel's pages begins there; `None`: it is over, and no page from before it is left.
@@ -269,6 +362,14 @@ impl<V: Clone> InodeTable<V> {
         if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
             found.appending = from;
         }
+    }
+
+    pub(crate) fn set_locked_page(&self, node: NodeId, offset: Option<u64>) {
+        self.with(node, |found| found.locked_page = offset);
+    }
+
+    pub(crate) fn locked_page(&self, node: NodeId) -> Option<u64> {
+        self.with(node, |found| found.locked_page)
     }
 
     /// Where the one begins that is under way.
@@ -310,7 +411,15 @@ mod tests {
     use super::*;
 
     fn table() -> InodeTable<&'static str> {
-        InodeTable::new("root", ViewId(1))
+        InodeTable::new("root", ViewId(1), Ino::ROOT)
+    }
+
+    /// A table that knows one file.
+    fn with_file() -> (InodeTable<&'static str>, NodeId) {
+        let table = table();
+        let node = table.node(ViewId(1), Ino(7));
+        table.looked_up(node, &place(7), None);
+        (table, node)
     }
 
     fn place(ino: u64) -> Place<&'static str> {
@@ -394,7 +503,7 @@ mod tests {
         let node = table.node(ViewId(1), Ino(7));
         table.looked_up(node, &place(7), None);
         assert_eq!(table.known(node, 3), Known { attributes: false, pages: true });
-        table.told(node, 3);
+        table.with(node, |found| found.told = Some(3));
         table.cached(node, 3);
         assert_eq!(table.known(node, 3), Known { attributes: true, pages: true });
         assert_eq!(table.known(node, 4), Known { attributes: false, pages: false });
@@ -405,7 +514,7 @@ mod tests {
         let table = table();
         let node = table.node(ViewId(1), Ino(7));
         table.looked_up(node, &place(7), None);
-        table.told(node, 3);
+        table.with(node, |found| found.told = Some(3));
         table.cached(node, 2);
         table.own_changes(node, 3, 5);
         assert_eq!(table.known(node, 5), Known { attributes: true, pages: false });
@@ -416,15 +525,31 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_is_asked_for_once() {
-        let table = table();
-        let node = table.node(ViewId(1), Ino(7));
-        table.reads(node);
-        assert!(!table.take_read(node), "the kernel does not know it");
-        table.looked_up(node, &place(7), None);
-        assert!(!table.take_read(node));
-        table.reads(node);
-        assert!(table.take_read(node) && !table.take_read(node));
+    fn cached_pages_are_reported_once() {
+        let (table, node) = with_file();
+        assert!(!table.take_pages_after(node, 0));
+        table.caches_pages(node, 8192);
+        assert!(!table.take_pages_after(node, 8192));
+        assert!(table.take_pages_after(node, 4096) && !table.take_pages_after(node, 0));
+    }
+
+    #[test]
+    fn a_group_is_inferred_only_where_it_adds_rights() {
+        let (table, node) = with_file();
+        for (mode, inferred) in [(0o770, true), (0o775, true), (0o755, false), (0o707, false), (0o734, false)] {
+            table.with(node, |found| found.rights = (0, 500, mode));
+            assert_eq!(table.privileged_group(node), inferred.then_some(500), "{mode:o}");
+        }
+    }
+
+    #[test]
+    fn an_old_kernels_clearing_of_set_id_bits_is_told_from_a_chmod() {
+        let (table, node) = with_file();
+        table.with(node, |found| found.rights = (10, 10, 0o6777));
+        assert!(table.only_clears_set_id(node, 11, 0o777) && table.only_clears_set_id(node, 11, 0o2777));
+        for (uid, mode) in [(10, 0o777), (0, 0o777), (11, 0o6777), (11, 0o755), (11, 0o1777)] {
+            assert!(!table.only_clears_set_id(node, uid, mode), "uid {uid}, mode {mode:o}");
+        }
     }
 
     #[test]

@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use weft_client::{Client, Volume};
+use weft_client::{Client, Ino, Volume};
 
 use crate::detach::{Detach, detach};
-use crate::dev_fuse::{self, AttachOptions, Session};
 use crate::fs::FileSystem;
 use crate::mountinfo;
+use crate::mountpoint::{self, NAME};
 use crate::notices::{Notices, Waiting};
 use crate::request::{Handler, Invalidate};
+use crate::transport::{Session, SessionOptions};
 
-/// Name of the file system in `/proc/mounts`, as source and behind `fuse.`.
-const NAME: &str = "weft";
 /// How long the kernel may believe names and attributes at the most.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(1);
 /// How long [`Mounted::unmount`] waits for the kernel after the mount is detached. Files still open keep it longer.
@@ -54,6 +53,24 @@ impl Default for MountOptions {
     }
 }
 
+/// Which directory of a volume is mounted, and how the mount table lists it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MountSource {
+    /// The directory that becomes the mount's root. Default: the volume's root.
+    pub root: Ino,
+    /// The first field in `/proc/mounts`. Default `weft`.
+    pub name: String,
+    /// Whether programs on the mount cannot be run. Default no.
+    pub no_exec: bool,
+}
+
+impl Default for MountSource {
+    fn default() -> MountSource {
+        MountSource { root: Ino::ROOT, name: NAME.into(), no_exec: false }
+    }
+}
+
 /// Why a mount failed, and what to do about it.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
@@ -79,7 +96,7 @@ pub enum MountError {
     },
     /// Weft is mounted there.
     #[error(
-        "a weft file system is mounted on {path} already: unmount it with `fusermount3 -u {path}`, or choose another directory"
+        "a weft file system is mounted on {path} already: unmount it with `weft unmount {path}`, or choose another directory"
     )]
     AlreadyMounted {
         /// The path.
@@ -137,10 +154,25 @@ pub fn mount(
     options: MountOptions,
     runtime: Handle,
 ) -> Result<Mounted, MountError> {
+    mount_source(client, volume, &MountSource::default(), path, options, runtime)
+}
+
+/// As [`mount`], for any directory of the volume.
+///
+/// # Errors
+/// As [`mount`].
+pub fn mount_source(
+    client: Client,
+    volume: Volume,
+    source: &MountSource,
+    path: &Path,
+    options: MountOptions,
+    runtime: Handle,
+) -> Result<Mounted, MountError> {
     let (notices, waiting) = Notices::new();
-    let fs = Arc::new(FileSystem::new(volume, &options, notices, runtime.clone()));
+    let fs = Arc::new(FileSystem::new(volume, source.root, &options, notices, runtime.clone()));
     let forgets = client.forgets();
-    let attached = Attached::new(fs.clone(), path, &options, waiting, Box::new(client), runtime.clone())?;
+    let attached = Attached::new(fs.clone(), path, (&options, source), waiting, Box::new(client), runtime.clone())?;
     fs.forget(forgets, attached.kernel.clone(), &runtime);
     tracing::debug!(path = %attached.path.display(), ?options, "mounted");
     Ok(Mounted { attached, fs })
@@ -190,40 +222,31 @@ impl Attached {
     fn new(
         handler: Arc<dyn Handler>,
         path: &Path,
-        options: &MountOptions,
+        (options, source): (&MountOptions, &MountSource),
         waiting: Waiting,
         kept: Box<dyn Send>,
         runtime: Handle,
     ) -> Result<Attached, MountError> {
-        let path = check_path(path)?;
+        let path = mountpoint::prepare(path)?;
         check_device()?;
         let root = is_root();
         if !root && !helper_installed() {
             return Err(MountError::NoHelper);
         }
-        let config = config(options, root);
-        let device = dev_fuse::attach(&path, &config, root).map_err(|error| explain(error, &path, &config))?;
-        let session = match Session::new(device, handler, runtime) {
-            Ok(session) => session,
-            Err(error) => {
-                if let Err(error) = crate::detach::detach_lazily(&path) {
-                    tracing::debug!(path = %path.display(), %error, "unmount");
-                }
-                return Err(explain(error, &path, &config));
-            }
-        };
-        let loops = options.loops.max(1);
+        let config = config(options, source, root);
+        let session =
+            Session::mount(&path, &config, handler, runtime).map_err(|error| explain(error, &path, &config))?;
         let io = |what| {
             let path = path.display().to_string();
             move |source| MountError::Io { what, path, source }
         };
-        let kernel: Arc<dyn Invalidate> = Arc::new(session.notifier());
+        let kernel = session.notifier();
         waiting.start(kernel.clone()).map_err(io("start the notice thread of"))?;
         let (tell, ended) = watch::channel(None);
         std::thread::Builder::new()
             .name("weft-mount".into())
             .spawn(move || {
-                let result = match session.run(loops) {
+                let result = match session.run() {
                     // Somebody took the connection away (a lazy or forced unmount): the mount ended all the same.
                     Err(error) if error.raw_os_error() == Some(libc::ECONNABORTED) => {
                         tracing::warn!(%error, "the mount was taken away");
@@ -288,34 +311,6 @@ impl Drop for Attached {
     }
 }
 
-/// The absolute path of a directory on which nothing of ours is mounted.
-fn check_path(path: &Path) -> Result<PathBuf, MountError> {
-    let shown = path.display().to_string();
-    let found = match std::fs::metadata(path) {
-        Ok(found) => found,
-        Err(error) => {
-            return Err(match error.raw_os_error() {
-                Some(libc::ENOENT) => MountError::Missing { path: shown },
-                Some(libc::ENOTDIR) => MountError::NotDirectory { path: shown },
-                Some(libc::ENOTCONN | libc::ECONNABORTED) => MountError::Stale { path: shown },
-                _ => MountError::Io { what: "look at", path: shown, source: error },
-            });
-        }
-    };
-    if !found.is_dir() {
-        return Err(MountError::NotDirectory { path: shown });
-    }
-    let absolute = path.canonicalize().map_err(|source| MountError::Io {
-        what: "find the absolute path of",
-        path: shown.clone(),
-        source,
-    })?;
-    if mountinfo::read().iter().any(|mount| mount.path == absolute && mount.kind == format!("fuse.{NAME}")) {
-        return Err(MountError::AlreadyMounted { path: shown });
-    }
-    Ok(absolute)
-}
-
 fn check_device() -> Result<(), MountError> {
     match std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") {
         Ok(_) => Ok(()),
@@ -326,7 +321,7 @@ fn check_device() -> Result<(), MountError> {
 fn helper_installed() -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).chain(["/sbin", "/bin", "/usr/bin"].map(PathBuf::from));
-    folders.into_iter().any(|folder| folder.join("fusermount3").exists() || folder.join("fusermount").exists())
+    folders.into_iter().any(|folder| folder.join("fusermount3").exists())
 }
 
 fn is_root() -> bool {
@@ -334,12 +329,19 @@ fn is_root() -> bool {
     unsafe { libc::geteuid() == 0 }
 }
 
-fn config(options: &MountOptions, root: bool) -> AttachOptions {
-    let allow_other = options.allow_other.unwrap_or(root);
-    AttachOptions { name: NAME, allow_other, read_only: options.read_only, no_atime: options.no_atime }
+fn config(options: &MountOptions, source: &MountSource, root: bool) -> SessionOptions {
+    SessionOptions {
+        source: source.name.clone(),
+        subtype: NAME,
+        allow_other: options.allow_other.unwrap_or(root),
+        read_only: options.read_only,
+        no_atime: options.no_atime,
+        no_exec: source.no_exec,
+        threads: options.loops.max(1),
+    }
 }
 
-fn explain(error: io::Error, path: &Path, config: &AttachOptions) -> MountError {
+fn explain(error: io::Error, path: &Path, config: &SessionOptions) -> MountError {
     let text = error.to_string();
     if config.allow_other && (text.contains("user_allow_other") || text.contains("allow_other")) {
         return MountError::AllowOther;
@@ -367,19 +369,6 @@ mod tests {
 
     use super::*;
     use crate::request::{Attributes, DirItem, Errno, HandleId, Opened, Operation, Request, Statfs};
-
-    #[test]
-    fn a_path_that_cannot_be_mounted_on_says_what_to_do() {
-        let folder = tempfile::tempdir().unwrap();
-        let missing = folder.path().join("missing");
-        let told = check_path(&missing).unwrap_err().to_string();
-        assert!(told.contains("mkdir -p"), "{told}");
-        let file = folder.path().join("file");
-        std::fs::write(&file, "").unwrap();
-        assert!(matches!(check_path(&file), Err(MountError::NotDirectory { .. })));
-        assert!(matches!(check_path(&file.join("below")), Err(MountError::NotDirectory { .. })));
-        assert_eq!(check_path(folder.path()).unwrap(), folder.path().canonicalize().unwrap());
-    }
 
     /// A root directory with nothing in it but `.` and `..`.
     struct Empty;
@@ -438,7 +427,8 @@ mod tests {
 
     fn attach(path: &Path) -> Result<Attached, MountError> {
         let (_, waiting) = Notices::new();
-        Attached::new(Arc::new(Empty), path, &MountOptions::default(), waiting, Box::new(()), Handle::current())
+        let options = (&MountOptions::default(), &MountSource::default());
+        Attached::new(Arc::new(Empty), path, options, waiting, Box::new(()), Handle::current())
     }
 
     fn mountable() -> bool {
@@ -484,11 +474,11 @@ mod tests {
 
     #[test]
     fn other_users_are_let_in_by_root_alone_unless_said() {
-        let options = MountOptions::default();
-        assert!(config(&options, true).allow_other);
-        assert!(!config(&options, false).allow_other);
+        let (options, source) = (MountOptions::default(), MountSource::default());
+        assert!(config(&options, &source, true).allow_other);
+        assert!(!config(&options, &source, false).allow_other);
         let told = MountOptions { allow_other: Some(true), ..options };
-        let config = config(&told, false);
+        let config = config(&told, &source, false);
         assert!(config.allow_other);
         let refused = io::Error::other("fusermount3: option allow_other only allowed if 'user_allow_other' is set");
         assert!(matches!(explain(refused, Path::new("/mnt"), &config), MountError::AllowOther));

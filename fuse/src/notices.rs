@@ -22,8 +22,12 @@ pub(crate) struct Waiting(Receiver<Notice>);
 struct Notice {
     node: NodeId,
     what: What,
-    done: oneshot::Sender<()>,
+    condition: Option<Condition>,
+    /// Gets whether the condition held.
+    done: oneshot::Sender<bool>,
 }
+
+type Condition = Box<dyn FnOnce(&dyn Invalidate) -> bool + Send>;
 
 #[derive(Clone, Copy, Debug)]
 enum What {
@@ -56,12 +60,13 @@ impl Notices {
         self.send(node, What::Tail(from)).await;
     }
 
-    /// The same of all pages without waiting for it, so that the answer to any write may do it.
-    pub(crate) fn drop_pages_soon(&self, node: NodeId) {
-        if let Some(queue) = &*self.queue.lock() {
-            // After the end of the mount there are no caches left.
-            let _ = queue.send(Notice { node, what: What::Everything, done: oneshot::channel().0 });
-        }
+    /// As `drop_pages`, if `now` agrees at the last moment. Returns false if it did not.
+    pub(crate) async fn drop_pages_if(
+        &self,
+        node: NodeId,
+        now: impl FnOnce(&dyn Invalidate) -> bool + Send + 'static,
+    ) -> bool {
+        self.send_if(node, What::Everything, Some(Box::new(now))).await
     }
 
     /// Ends the thread once what waits is sent.
@@ -70,12 +75,14 @@ impl Notices {
     }
 
     async fn send(&self, node: NodeId, what: What) {
+        self.send_if(node, what, None).await;
+    }
+
+    async fn send_if(&self, node: NodeId, what: What, condition: Option<Condition>) -> bool {
         // After the end of the mount there are no caches left to speak to.
-        let Some(queue) = self.queue.lock().clone() else { return };
+        let Some(queue) = self.queue.lock().clone() else { return true };
         let (done, wait) = oneshot::channel();
-        if queue.send(Notice { node, what, done }).is_ok() {
-            let _ = wait.await;
-        }
+        queue.send(Notice { node, what, condition, done }).is_err() || wait.await.unwrap_or(true)
     }
 }
 
@@ -86,7 +93,11 @@ impl Waiting {
     }
 
     fn send(self, kernel: &dyn Invalidate) {
-        for Notice { node, what, done } in self.0 {
+        for Notice { node, what, condition, done } in self.0 {
+            if condition.is_some_and(|holds| !holds(kernel)) {
+                let _ = done.send(false);
+                continue;
+            }
             let result = match what {
                 What::Attributes => kernel.attributes(node),
                 What::Tail(from) => kernel.tail(node, from),
@@ -96,7 +107,7 @@ impl Waiting {
                 tracing::debug!(node = node.0, ?what, %error, "tell the kernel to drop what it cached");
             }
             // Whoever asked may have been cancelled.
-            let _ = done.send(());
+            let _ = done.send(true);
         }
     }
 }
@@ -131,6 +142,7 @@ mod tests {
         let told = Arc::new(Told::default());
         waiting.start(told.clone()).unwrap();
         notices.drop_attributes(NodeId(5)).await;
+        assert!(!notices.drop_pages_if(NodeId(7), |_| false).await);
         notices.drop_pages(NodeId(6)).await;
         assert_eq!(*told.0.lock(), [(5, false), (6, true)]);
     }

@@ -1,5 +1,5 @@
-//! What the kernel asks of a mount, as owned values: the narrow door between a transport (FUSE through `/dev/fuse`
-//! today) and the file system behind it. A request can be moved to another thread and answered whenever its answer
+//! What the kernel asks of a mount, as owned values: the narrow door between a transport (FUSE through
+//! fuser) and the file system behind it. A request can be moved to another thread and answered whenever its answer
 //! is known; a reply handle that is dropped unanswered says `EIO`, so that no caller ever waits for nothing.
 
 use std::fmt;
@@ -65,6 +65,10 @@ pub trait Invalidate: Send + Sync + 'static {
     fn inode(&self, node: NodeId) -> std::io::Result<()>;
     /// Drops attributes, and cached pages from the one on in which the byte at `from` lies.
     fn tail(&self, node: NodeId, from: u64) -> std::io::Result<()>;
+    /// Drops attributes, and at least the cached pages that hold the bytes `from..to`.
+    fn range(&self, node: NodeId, from: u64, _to: u64) -> std::io::Result<()> {
+        self.tail(node, from)
+    }
     /// Drops attributes alone.
     fn attributes(&self, node: NodeId) -> std::io::Result<()>;
     /// Has a name in a directory looked up again before it is used.
@@ -72,6 +76,10 @@ pub trait Invalidate: Send + Sync + 'static {
     /// # Errors
     /// Unsupported: the kernel could only drop what lies below as well, with what is mounted there.
     fn name(&self, dir: NodeId, name: &[u8]) -> std::io::Result<()>;
+    /// Whether the kernel has queued requests that were not received yet.
+    fn has_requests(&self) -> bool {
+        false
+    }
 }
 
 /// What to do, with the handle for the answer.

@@ -25,9 +25,7 @@ use weft_proto::convert::{Envelope, apply_reply, apply_request, query_reply, que
 use weft_proto::fuzzing::encode;
 use weft_tests::fuzz::frugal::{Counting, most_used};
 use weft_tests::fuzz::mutate::mutate;
-use weft_tests::fuzz::{
-    BODIES, Body, access, chunk, codec, folder, fuse, log, machine, pieces, raft, settings, trust, wire,
-};
+use weft_tests::fuzz::{BODIES, Body, access, chunk, codec, folder, log, machine, pieces, raft, settings, trust, wire};
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
@@ -130,11 +128,6 @@ fn credentials_and_tokens_take_any_text() {
 #[test]
 fn a_data_folder_takes_any_bytes() {
     run("folder", folder::body);
-}
-
-#[test]
-fn the_mount_takes_any_request() {
-    run("fuse", fuse::body);
 }
 
 /// The fuzzers are a package of their own, which needs another toolchain and builds libFuzzer: too dear for every change.
@@ -240,14 +233,6 @@ fn write_corpus() {
     }
     for (nth, text) in FOLDER_SAMPLES.iter().enumerate() {
         write("folder", format!("file-{nth}"), text.as_bytes());
-    }
-    for (opcode, fields) in kernel_requests() {
-        let mut request = Vec::new();
-        request.extend((40 + fields.len() as u32).to_ne_bytes());
-        request.extend(opcode.to_ne_bytes());
-        request.resize(40, 0);
-        request.extend(fields);
-        write("fuse", format!("request-{opcode:02}"), &request);
     }
 }
 
@@ -444,27 +429,3 @@ const FOLDER_SAMPLES: [&str; 6] = [
     "format 1\n",
     "format 2\ncrc32 00000000\n",
 ];
-
-/// One request of each kind that is served, with fields that are mostly zero.
-fn kernel_requests() -> Vec<(u32, Vec<u8>)> {
-    let fields = |bytes: usize, rest: &[u8]| [&vec![0; bytes][..], rest].concat();
-    let (one, two) = (&b"name\0"[..], &b"name\0other\0"[..]);
-    let mut write = fields(40, b"some data");
-    write[16] = 9;
-    let mut set = fields(8, b"user.a\0value");
-    set[0] = 5;
-    let mut forget = fields(8, &[1; 32]);
-    forget[0] = 2;
-    let mut found = vec![(16, write), (21, set), (42, forget)];
-    found.extend([(1, one), (10, one), (11, one), (24, one), (6, two)].map(|(kind, names)| (kind, fields(0, names))));
-    found.extend(
-        [(8, 16, one), (9, 8, one), (12, 8, two), (13, 8, one), (22, 8, one), (35, 16, one), (45, 16, two)]
-            .map(|(kind, bytes, names)| (kind, fields(bytes, names))),
-    );
-    let plain =
-        [(2, 8), (3, 16), (4, 88), (5, 0), (14, 8), (15, 40), (17, 0), (18, 24), (20, 16), (23, 8), (25, 24), (27, 8)];
-    let more =
-        [(28, 40), (29, 24), (30, 16), (39, 32), (43, 32), (44, 40), (46, 24), (47, 56), (51, 16), (52, 24), (99, 8)];
-    found.extend(plain.into_iter().chain(more).map(|(kind, bytes)| (kind, fields(bytes, &[]))));
-    found
-}

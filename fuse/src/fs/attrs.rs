@@ -12,6 +12,7 @@ impl State {
     pub(super) async fn getattr(&self, process: Process, node: NodeId) -> Answer<Attributes> {
         let place = self.place(node)?;
         let cred = self.cred(process);
+        let _refresh = self.begin_refresh(node, None);
         let mut left = TRIES;
         loop {
             left -= 1;
@@ -36,7 +37,11 @@ impl State {
         let place = self.place(node)?;
         let cred = self.cred(process);
         let SetAttributes { mode, uid, gid, size, atime, mtime, ctime } = set;
-        let set = SetAttr { mode, uid, gid, atime, mtime, ctime };
+        let mut set = SetAttr { mode, uid, gid, atime, mtime, ctime };
+        // Before Linux 5.11, a write clears set-id bits by a chmod in the writer's name. The write itself clears them here.
+        if mode.is_some_and(|mode| self.inodes.only_clears_set_id(node, process.uid, mode)) {
+            set.mode = None;
+        }
         let open = handle.and_then(|handle| self.handles.file(handle)).filter(|open| open.writable);
         if set.atime.is_some() {
             self.atimes.forget(place.volume.view(), place.ino).await;
@@ -47,8 +52,14 @@ impl State {
             (Some(size), None) => place.volume.truncate(&cred, place.ino, size, set).await?,
             (None, _) => place.volume.setattr(&cred, place.ino, set).await?,
         };
-        self.made(node, &attr);
-        self.settle(node, &attr).await;
+        if size.is_some() {
+            self.made(node, &attr);
+        } else {
+            // The content is as it was, so its last change may be another mount's.
+            self.inodes.changed(node);
+            self.claim_own_changes(node);
+        }
+        self.settle_own_change(node, &attr).await;
         let ttl = self.attr_ttl(node, &place.volume, &attr, asked);
         Ok(self.attributes(&place, attr, ttl))
     }

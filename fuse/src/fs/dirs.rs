@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use weft_client::{Dirent, Ino, Kind, ListedEntry, Name, Refusal, Volume};
 
 use super::names::cross;
+use super::shm::is_shm;
 use super::{Answer, State, TRIES};
 use crate::cursor::{BEHIND_PARENT, BEHIND_SELF, Cursor, START};
 use crate::handles::OpenDir;
@@ -85,8 +86,8 @@ impl State {
         let mut state = dir.state.lock().await;
         let state = &mut *state;
         state.seek(offset);
-        let plus =
-            plus && !(offset == START && self.bare.will_do(dir.node, self.inodes.names(dir.node), Instant::now()));
+        let bare = plus && offset == START && self.bare.will_do(dir.node, self.inodes.names(dir.node), Instant::now());
+        let plus = plus && !bare;
         if state.at == START {
             let item = dot(b".", BEHIND_SELF, self.shown_ino(dir.node));
             if !listing.add(&item) {
@@ -100,6 +101,10 @@ impl State {
                 return Ok(());
             }
             state.at = BEHIND_PARENT;
+        }
+        if bare {
+            // The kernel asks for the rest with a plain READDIR, unless the names are looked up meanwhile.
+            return Ok(());
         }
         let mut added = false;
         let mut refetched = 0;
@@ -131,9 +136,12 @@ impl State {
                 return Ok(());
             }
             (added, refetched) = (true, 0);
-            if let Some(LookedUp { node, place, above, version }) = shown.looked_up {
+            if let (Some(LookedUp { node, place, above }), Some((attr, _))) = (shown.looked_up, &shown.item.attr) {
                 self.inodes.looked_up(node, &place, above);
-                self.inodes.told(node, version);
+                self.inodes.told(node, attr);
+                if is_shm(&shown.item.name) {
+                    self.inodes.mark_shm(node);
+                }
             }
             state.pass();
             if let Some(name) = &state.after {
@@ -177,7 +185,7 @@ impl State {
     }
 
     async fn parent_ino(&self, dir: &OpenDir, place: &Place<Volume>, state: &mut DirState, plus: bool) -> Answer<u64> {
-        if place.ino == Ino::ROOT {
+        if place.ino == Ino::ROOT || dir.node == NodeId::ROOT {
             return Ok(self.shown_ino(self.inodes.above(dir.node).unwrap_or(dir.node)));
         }
         if state.parent.is_none() {
@@ -246,7 +254,7 @@ impl State {
         };
         let attr = self.atimes.show(volume.view(), attr);
         let place = Place { volume, ino: attr.ino };
-        let looked_up = Some(LookedUp { node: child, place, above, version: attr.version });
+        let looked_up = Some(LookedUp { node: child, place, above });
         Ok(Shown::Item(Box::new(ShownItem {
             item: DirItem { name, next, st_ino, kind, attr: Some((attr, ttl)) },
             looked_up,
@@ -281,7 +289,6 @@ struct LookedUp {
     node: NodeId,
     place: Place<Volume>,
     above: Option<NodeId>,
-    version: u64,
 }
 
 impl Shown {

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weft_client::{AllocateMode, Attr, Cred, File, LockKind, Refusal};
 
+use super::append::{page_size, unlocked_end};
 use super::names::permissions;
 use super::{Answer, State, parse_name};
-use crate::dev_fuse::{MAX_REQUEST, PAGE};
 use crate::handles::OpenFile;
 use crate::inodes::Place;
 use crate::request::{Created, Errno, HandleId, NodeId, Opened, Process};
@@ -81,8 +81,8 @@ impl State {
             self.drop_attributes_now(node);
         }
         self.inodes.cached(node, attr.version);
-        // The end may not be where the kernel believes it is, and its pages would then show the bytes elsewhere.
-        let direct = flags & libc::O_ACCMODE == libc::O_WRONLY && flags & libc::O_APPEND != 0;
+        // Otherwise the kernel sends the parts of a large direct append at once, and their order is lost.
+        let direct = writable && flags & libc::O_APPEND != 0 && flags & libc::O_DIRECT != 0;
         Opened {
             // Where locks are taken, each close counts.
             no_flush: !writable && !file.was_locked(),
@@ -171,6 +171,8 @@ impl State {
         flags: i32,
     ) -> Answer<(File, Attr)> {
         let (read, write) = rights(flags);
+        // The kernel has not checked this open, so inferred groups must not count.
+        let cred = &Cred { gids: if cred.pid == 0 { Vec::new() } else { cred.gids.clone() }, ..cred.clone() };
         let file = place.volume.open(cred, found.ino, read, write).await?;
         let attr = if flags & libc::O_TRUNC != 0 && write {
             let attr = file.truncate(0).await?;
@@ -191,7 +193,10 @@ impl State {
         len: u32,
     ) -> Answer<Vec<Bytes>> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
-        self.inodes.reads(node);
+        let end = offset + u64::from(len);
+        let expected = self.inodes.begin_read(node, end);
+        let may_be_short = !open.file.is_held() || open.file.last_attr().is_none_or(|attr| attr.size < expected);
+        let _refresh = may_be_short.then(|| self.begin_refresh(node, Some(offset)));
         let home = open.file.home();
         let leased = tokio::select! {
             biased;
@@ -199,6 +204,10 @@ impl State {
             () = self.told.pages.let_through(node) => false,
         };
         let bytes = open.file.read_parts(offset, len as usize).await?;
+        let read_end = offset + bytes.iter().map(|part| part.len() as u64).sum::<u64>();
+        if read_end < expected {
+            self.short_read(node, offset, read_end).await;
+        }
         // Where others have moved the file, it was the former directory that is leased.
         if !leased || open.file.home() != home {
             self.drop_pages_later(node);
@@ -221,30 +230,19 @@ impl State {
         if kill_suid {
             open.file.forgo_privilege();
         }
-        if len >= PAGE && !open.direct {
-            self.inodes.wrote_pages(node);
-        }
-        let mut at = offset;
+        // The kernel keeps the pages that a write covers wholly.
+        let cached = u64::from(len) >= page_size() && !open.direct;
         if flags & libc::O_APPEND != 0 {
-            self.inodes.appends(node, open.direct.then_some(offset));
-            let appended = open.file.append_part(data, may_go_on(offset, len, open.direct)).await;
-            at = appended.inspect_err(|_| self.inodes.appends(node, None))?;
-            if at != offset {
-                // Others have appended: the kernel has the bytes in the wrong place.
-                tracing::debug!(node = node.0, at, offset, "the file's end was elsewhere than the kernel thought");
-                self.notices.drop_pages_soon(node);
-            }
+            self.append(node, &open, offset, data).await?;
         } else {
             open.file.write_at(offset, data).await?;
         }
-        if open.direct && self.inodes.take_read(node) {
-            // A page that the kernel read meanwhile ends where the file did, with zeroes in the place of these bytes: that is
-            // what whoever follows the file would be shown.
-            self.notices.drop_tail(node, at.min(offset)).await;
-        }
-        self.inodes.appends(node, None);
-        if !open.file.is_held() {
-            self.drop_pages_later(node);
+        self.inodes.extend(node, offset + u64::from(len));
+        if cached {
+            self.inodes.caches_pages(node, unlocked_end(offset, len.into(), page_size()));
+            if !open.file.is_held() {
+                self.drop_pages_later(node);
+            }
         }
         if flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
             self.commit(node, &open).await?;
@@ -291,6 +289,7 @@ impl State {
         }
         // There may be bytes that were written through memory after the last close.
         open.file.leave().await;
+        self.release_shm(open.node, &open.file).await;
         if open.writable {
             self.inodes.changed(node);
             let (version, ours_since) = open.file.versions();
@@ -311,6 +310,9 @@ impl State {
         let mode = allocate_mode(mode).ok_or(Errno(libc::EOPNOTSUPP))?;
         let attr = open.file.volume().allocate(&self.cred(process), open.file.ino(), mode, offset, len).await?;
         self.made(node, &attr);
+        if matches!(mode, AllocateMode::Reserve | AllocateMode::ZeroRange) {
+            self.inodes.extend(node, offset + len);
+        }
         Ok(())
     }
 
@@ -340,18 +342,14 @@ impl State {
         let (copied, attr) =
             volume.copy_range(&cred, ino, source.offset, to.file.volume(), to.file.ino(), target.offset, len).await?;
         self.made(target_node, &attr);
+        if copied > 0 {
+            self.inodes.extend(target_node, target.offset + copied);
+        }
         if self.note_read(&from) {
             self.drop_attributes_now(from.node);
         }
         Ok(copied)
     }
-}
-
-/// Whether a request may be only a part of a write of up to a mebibyte. The kernel ends one where it has as many pages as it takes, and,
-/// unless it goes past the page cache, behind a first page that it fills in part.
-fn may_go_on(offset: u64, len: u32, direct: bool) -> bool {
-    let fills_a_page = len < PAGE && offset % u64::from(PAGE) + u64::from(len) == u64::from(PAGE);
-    len > MAX_REQUEST - PAGE || !direct && fills_a_page
 }
 
 /// Whether a file opened so may be read and written.
@@ -387,13 +385,6 @@ mod tests {
         assert_eq!(rights(libc::O_RDONLY | libc::O_NONBLOCK), (true, false));
         assert_eq!(rights(libc::O_WRONLY | libc::O_APPEND), (false, true));
         assert_eq!(rights(libc::O_RDWR), (true, true));
-    }
-
-    #[test]
-    fn parts_of_a_write_end_with_a_page_or_with_the_request() {
-        assert!(may_go_on(5000, 3192, false) && may_go_on(0, MAX_REQUEST - 1, true));
-        assert!(!may_go_on(5000, 3192, true) && !may_go_on(5000, 3191, false));
-        assert!(!may_go_on(4096, 4096, false) && !may_go_on(5000, 3192 + 4096, false), "it would have gone on");
     }
 
     #[test]

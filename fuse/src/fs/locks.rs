@@ -18,6 +18,7 @@ impl State {
     pub(super) async fn test_lock(&self, handle: HandleId, wanted: FileLock) -> Answer<Option<FileLock>> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let Some(lock) = wanted_lock(&wanted) else { return Ok(None) };
+        self.claim_shm(open.node, &open.file).await?;
         Ok(open.file.obstacle(lock).await?.map(|(found, own)| FileLock {
             flock: wanted.flock,
             owner: found.owner,
@@ -56,6 +57,7 @@ impl State {
             };
         };
         if lock.kind == LockKind::Range {
+            self.claim_shm(node, &open.file).await?;
             open.lockers.lock().insert(lock.owner);
         }
         let asked = tokio::select! {

@@ -4,20 +4,25 @@
 //! (`default_permissions`) and again by the servers. Nothing here is kept beyond what the kernel holds: inodes it has looked
 //! up, handles it has open, what it may still believe ([`told`]).
 
+mod append;
 mod atimes;
 mod attrs;
 mod bare;
+mod barrier;
 mod capacity;
+mod coherence;
 mod dirs;
 mod files;
 mod locks;
 mod names;
 mod pages;
+mod shm;
 mod snapshots;
 mod stale;
 mod told;
 mod xattrs;
 
+pub(crate) use barrier::SYNC_XATTR;
 pub(crate) use dirs::DirState;
 
 use std::future::Future;
@@ -30,11 +35,12 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use weft_client::{Cred, Forget, Kind, Name, Volume};
+use weft_client::{Cred, Forget, Ino, Name, Volume};
 use weft_core::namespace::inode::Attr;
 
 use self::atimes::Atimes;
 use self::bare::Bare;
+use self::barrier::Barrier;
 use self::capacity::Capacity;
 use self::snapshots::SnapshotViews;
 use self::stale::StaleOpens;
@@ -70,6 +76,7 @@ struct State {
     stale: StaleOpens,
     told: Told,
     bare: Bare,
+    barrier: Barrier,
     atimes: Arc<Atimes>,
     /// Whether reads move times of access.
     relatime: bool,
@@ -80,12 +87,18 @@ struct State {
 }
 
 impl FileSystem {
-    /// A file system whose root is the root of `volume`.
-    pub(crate) fn new(volume: Volume, options: &MountOptions, notices: Notices, runtime: Handle) -> FileSystem {
+    /// A file system whose root is the directory `root` of `volume`.
+    pub(crate) fn new(
+        volume: Volume,
+        root: Ino,
+        options: &MountOptions,
+        notices: Notices,
+        runtime: Handle,
+    ) -> FileSystem {
         let view = volume.view();
         FileSystem {
             state: Arc::new(State {
-                inodes: InodeTable::new(volume, view),
+                inodes: InodeTable::new(volume, view, root),
                 handles: Handles::default(),
                 creds: Creds::default(),
                 capacity: Capacity::default(),
@@ -94,6 +107,7 @@ impl FileSystem {
                 stale: StaleOpens::default(),
                 told: Told::default(),
                 bare: Bare::default(),
+                barrier: Barrier::default(),
                 atimes: Arc::default(),
                 relatime: !options.no_atime && !options.read_only,
                 kernel: OnceLock::new(),
@@ -157,8 +171,11 @@ impl FileSystem {
         F: Future<Output = Answer<T>> + Send + 'static,
     {
         // It takes kilobytes, which would be copied with each future that it is put into.
-        let work = Box::pin(work);
-        self.state.tasks.run(async move { reply.send(work.await) });
+        let (fs, work) = (self.state.clone(), Box::pin(work));
+        self.state.tasks.run(async move {
+            let answer = work.await;
+            reply.send(fs.pass_barrier().await.and(answer));
+        });
     }
 
     /// The same where the kernel may go on believing the answer.
@@ -171,6 +188,9 @@ impl FileSystem {
         self.state.tasks.run(async move {
             let begun = fs.told.begin();
             let mut answer = work.await;
+            if let Err(errno) = fs.pass_barrier().await {
+                answer = Err(errno);
+            }
             fs.told.send(begun, |sure| {
                 if !sure && let Ok(answer) = &mut answer {
                     answer.doubt();
@@ -186,6 +206,9 @@ impl Handler for FileSystem {
         let Request { process, node, operation } = request;
         tracing::trace!(?process, node = node.0, ?operation, "request");
         let fs = self.state.clone();
+        if process.is_hidden() {
+            fs.infer_groups(process, node, &operation);
+        }
         match operation {
             Operation::Forget { lookups } => fs.inodes.forget(node, lookups),
             Operation::Lookup { name, reply } => {
@@ -309,6 +332,18 @@ impl State {
         self.creds.of(process)
     }
 
+    /// The groups of a caller in another pid namespace cannot be read. The kernel has checked the request against them
+    /// already, so the servers are told the groups that this check may have relied on.
+    fn infer_groups(&self, process: Process, node: NodeId, operation: &Operation) {
+        let (other, new_group) = match operation {
+            Operation::Rename { new_parent: dir, .. } | Operation::Link { parent: dir, .. } => (Some(*dir), None),
+            Operation::Setattr { set, .. } => (None, set.gid),
+            _ => (None, None),
+        };
+        let owning = [Some(node), other].into_iter().flatten().filter_map(|node| self.inodes.privileged_group(node));
+        self.creds.assume(process, owning.chain(new_group));
+    }
+
     fn place(&self, node: NodeId) -> Answer<Place<Volume>> {
         self.inodes.place(node).ok_or(Errno(libc::ESTALE))
     }
@@ -350,6 +385,9 @@ impl State {
         asked: Instant,
     ) -> Answer<Entry> {
         let mut entry = self.entry(&place.volume, attr, None, asked).await?;
+        if shm::is_shm(name) {
+            self.inodes.mark_shm(entry.node);
+        }
         entry.ttl.name = self.name_ttl((dir, name), place, &entry.attr, asked);
         Ok(entry)
     }
@@ -362,24 +400,6 @@ impl State {
     /// Whether what is read through an open with these flags moves the time of access.
     fn notes_reads(&self, volume: &Volume, flags: i32) -> bool {
         self.relatime && volume.is_live() && flags & libc::O_NOATIME == 0 && flags & libc::O_ACCMODE != libc::O_WRONLY
-    }
-
-    /// Before the kernel is told attributes: pages that it holds of another version are dropped, so that nobody sees
-    /// the new size with the old bytes.
-    async fn settle(&self, node: NodeId, attr: &Attr) {
-        self.claim_own_changes(node);
-        if !self.inodes.known(node, attr.version).pages {
-            self.notices.drop_pages(node).await;
-            self.inodes.cached(node, attr.version);
-        }
-        if let Some(from) = self.inodes.appending(node) {
-            // The size may count those bytes already, while a page has zeroes in their place.
-            self.notices.drop_tail(node, from).await;
-        }
-        self.inodes.told(node, attr.version);
-        if attr.kind == Kind::Directory {
-            self.inodes.has_names(node, attr.size);
-        }
     }
 }
 

@@ -244,8 +244,11 @@ impl State {
             tokio::spawn(async move {
                 // Not at once: whoever reads has to get them first.
                 tokio::time::sleep(UNLEASED).await;
-                fs.told.unleased.lock().remove(&node);
-                fs.notices.drop_pages(node).await;
+                fs.drop_pages_between_refreshes(node, |fs, node| {
+                    fs.told.unleased.lock().remove(&node);
+                    fs.inodes.take_pages_after(node, 0);
+                })
+                .await;
             });
         }
     }
@@ -264,11 +267,25 @@ impl State {
             let is_in_dirs = || open.file.home().is_some_and(|home| wanted.dirs.contains(&home));
             of_volume && (wanted.changed.contains(&open.file.ino()) || is_in_dirs())
         });
-        let open: BTreeSet<NodeId> = open.map(|open| open.node).collect();
+        let mut open: BTreeSet<NodeId> = open.map(|open| open.node).collect();
         if told.is_empty() && open.is_empty() {
             return;
         }
+        self.after_refreshes(open.iter().copied()).await;
+        // An append may be waiting for the very mount that waits for this, so the page that it has locked is left for later.
+        let locked: Vec<_> = open.iter().filter_map(|node| Some((*node, self.inodes.locked_page(*node)?))).collect();
+        for (node, _) in &locked {
+            open.remove(node);
+            self.drop_pages_later(*node);
+        }
+        for node in &open {
+            self.inodes.take_pages_after(*node, 0);
+        }
         let done = tokio::task::spawn_blocking(move || {
+            for (node, page) in locked {
+                let drop_below = || if page == 0 { kernel.attributes(node) } else { kernel.range(node, 0, page) };
+                warn(self.told.pages.drop_all(node, drop_below), &node);
+            }
             take_back(&*kernel, &self.told.pages, &told, &open);
             self.told.forgotten(forget.volume, &wanted, forgets);
             drop(forget);

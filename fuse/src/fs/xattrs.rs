@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use weft_client::{SetAttr, XattrMode, XattrName};
 
-use super::{Answer, State};
+use super::{Answer, SYNC_XATTR, State};
 use crate::request::{Errno, NodeId, Process, Xattr};
 
 const ACCESS_LIST: &[u8] = b"system.posix_acl_access";
@@ -26,11 +26,11 @@ impl State {
             _ => return Err(Errno(libc::EINVAL)),
         };
         let cred = self.cred(process);
-        // Of others the servers see to it. That root has no CAP_FSETID only the kernel knows.
-        if kill_sgid && cred.uid == 0 && name == ACCESS_LIST {
-            let mode = place.volume.getattr(&cred, place.ino).await?.mode;
-            if mode & SGID != 0 {
-                let set = SetAttr { mode: Some(mode & !SGID), ..SetAttr::default() };
+        // The servers do this for other users. They cannot know that root lacks CAP_FSETID.
+        if cred.uid == 0 && name == ACCESS_LIST {
+            let attr = place.volume.getattr(&cred, place.ino).await?;
+            if attr.mode & SGID != 0 && (kill_sgid || !process.keeps_sgid(attr.gid)) {
+                let set = SetAttr { mode: Some(attr.mode & !SGID), ..SetAttr::default() };
                 self.made(node, &place.volume.setattr(&cred, place.ino, set).await?);
             }
         }
@@ -41,6 +41,10 @@ impl State {
     }
 
     pub(super) async fn get_xattr(&self, process: Process, node: NodeId, name: Bytes, size: u32) -> Answer<Xattr> {
+        if node == NodeId::ROOT && name == SYNC_XATTR {
+            self.sync_for_unmount(process).await?;
+            return sized(Bytes::new(), size);
+        }
         let place = self.place(node)?;
         let name = parse(name)?;
         let value = place.volume.get_xattr(&self.cred(process), place.ino, name).await?;

@@ -9,7 +9,6 @@ pub mod chunk;
 pub mod codec;
 pub mod folder;
 pub mod frugal;
-pub mod fuse;
 pub mod log;
 pub mod machine;
 pub mod mutate;
@@ -23,12 +22,11 @@ pub mod wire;
 pub type Body = fn(&[u8]);
 
 /// The bodies by the name of their target and of their folder in the corpus.
-pub const BODIES: [(&str, Body); 12] = [
+pub const BODIES: [(&str, Body); 11] = [
     ("access", access::body),
     ("chunk", chunk::body),
     ("codec", codec::body),
     ("folder", folder::body),
-    ("fuse", fuse::body),
     ("log", log::body),
     ("machine", machine::body),
     ("pieces", pieces::body),

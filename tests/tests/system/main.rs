@@ -21,6 +21,7 @@ mod mirrors;
 mod moments;
 mod network;
 mod node_down;
+mod open_files;
 mod parallel;
 mod place;
 mod records;

@@ -9,7 +9,8 @@
 //! - Where processors are busy it is left off: none has to be woken there, and who gives way is served last.
 //! - One loop lingers at a time. Giving way may last a whole turn of another thread, and meanwhile the kernel wakes one that sleeps.
 
-use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -25,26 +26,41 @@ const LEFT_OFF: u32 = 32;
 
 /// What the loops of a mount know of the pauses between requests.
 #[derive(Default)]
-pub(super) struct Linger(Mutex<Pauses>);
+pub(super) struct Linger {
+    device: OnceLock<OwnedFd>,
+    pauses: Mutex<Pauses>,
+}
 
 impl Linger {
-    /// Waits for the next request by `read`, which sleeps while there is none.
-    pub(super) fn next<T>(&self, device: &File, read: impl FnOnce() -> T) -> T {
-        let since = Instant::now();
-        if self.0.lock().begin(since) {
+    /// Sets the descriptor to poll. All clones of a FUSE device share one request queue.
+    pub(super) fn watch(&self, device: OwnedFd) {
+        self.device.get_or_init(|| device);
+    }
+
+    /// Whether a request is waiting to be received.
+    pub(super) fn has_requests(&self) -> bool {
+        self.device.get().is_some_and(is_readable)
+    }
+
+    /// A thread has received a request.
+    pub(super) fn received(&self) {
+        self.pauses.lock().asked(Instant::now());
+    }
+
+    /// Polls briefly for the next request, before the thread returns to fuser's blocking read.
+    pub(super) fn poll(&self) {
+        let (Some(device), since) = (self.device.get(), Instant::now()) else { return };
+        if self.pauses.lock().begin(since) {
             while !is_readable(device) && since.elapsed() < MOMENT {
                 std::thread::yield_now();
             }
-            self.0.lock().end(since, Instant::now());
+            self.pauses.lock().end(since, Instant::now());
         }
-        let request = read();
-        self.0.lock().asked(Instant::now());
-        request
     }
 }
 
 /// Whether a read would return at once. What is wrong with the device it says too.
-fn is_readable(device: &File) -> bool {
+fn is_readable(device: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&Timespec::default())) != Ok(0)
 }
 

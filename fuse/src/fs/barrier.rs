@@ -1,0 +1,48 @@
+//! The sync barrier of `weft unmount`.
+//!
+//! The kernel neither tells a FUSE server of an unmount in advance nor waits for it. So `weft unmount` first reads
+//! [`SYNC_XATTR`] of the mount's root, which makes everything durable. To cover the gap until the unmount itself, every
+//! reply is then durable too, for [`WRITE_THROUGH`].
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{Answer, State};
+use crate::request::{Errno, NodeId, Process};
+
+/// A virtual extended attribute, which is never listed.
+pub(crate) const SYNC_XATTR: &str = "system.weft.sync";
+const WRITE_THROUGH: Duration = Duration::from_secs(5);
+/// Longer than any sync takes.
+const SYNCING: Duration = Duration::from_secs(86_400);
+
+/// Until when replies are durable.
+#[derive(Default)]
+pub(super) struct Barrier(Mutex<Option<Instant>>);
+
+impl State {
+    pub(super) async fn sync_for_unmount(&self, process: Process) -> Answer<()> {
+        if process.uid != 0 && process.uid != rustix::process::geteuid().as_raw() {
+            return Err(Errno(libc::EPERM));
+        }
+        *self.barrier.0.lock() = Some(Instant::now() + SYNCING);
+        let synced = self.sync_client().await;
+        *self.barrier.0.lock() = synced.is_ok().then(|| Instant::now() + WRITE_THROUGH);
+        synced
+    }
+
+    /// To be awaited between a change and its reply.
+    pub(super) async fn pass_barrier(&self) -> Answer<()> {
+        let until = *self.barrier.0.lock();
+        match until {
+            Some(until) if Instant::now() < until => Box::pin(self.sync_client()).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn sync_client(&self) -> Answer<()> {
+        Ok(self.place(NodeId::ROOT)?.volume.client().sync().await?)
+    }
+}

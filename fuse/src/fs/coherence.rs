@@ -1,0 +1,110 @@
+//! Keeps the kernel's size and pages of a file in step with the attributes that it is given.
+//!
+//! The kernel discards a reply's attributes if the inode was invalidated while the request was in flight, and the system
+//! call then goes on with the old size. Therefore:
+//! - A reply that changes the size comes without an invalidation. The kernel drops the pages itself when it takes the size.
+//! - Invalidations in the background wait, for a bounded time, until a refresh of the size is through. A read counts as
+//!   one if it may come back short, because that is how the kernel learns that a file has shrunk.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weft_client::{Attr, Kind};
+
+use super::State;
+use crate::request::NodeId;
+
+/// How long the kernel may take to apply a reply.
+const APPLY: Duration = Duration::from_millis(5);
+/// How long an invalidation waits for refreshes. A program that polls the size must not hold it up.
+const MAX_DEFERRAL: Duration = Duration::from_millis(50);
+/// How long a read beyond the end waits for lower ones.
+const MAX_READ_ORDERING: Duration = Duration::from_secs(1);
+
+/// A request in flight whose reply may change the size.
+pub(super) struct Refresh<'a>(&'a State, NodeId, Option<u64>);
+
+impl Drop for Refresh<'_> {
+    fn drop(&mut self) {
+        self.0.inodes.refreshing(self.1, self.2, false);
+    }
+}
+
+impl State {
+    /// `read_at` is the offset of a read, or `None` for a GETATTR.
+    pub(super) fn begin_refresh(&self, node: NodeId, read_at: Option<u64>) -> Refresh<'_> {
+        self.inodes.refreshing(node, read_at, true);
+        Refresh(self, node, read_at)
+    }
+
+    /// To be awaited before the reply to a read at `offset` that ends at `end`, below the kernel's size.
+    ///
+    /// Of concurrent short reads the kernel takes the size from the first reply only, and shows zeroes up to it. So a read
+    /// beyond the end lets lower ones go first.
+    pub(super) async fn short_read(&self, node: NodeId, offset: u64, end: u64) {
+        let deadline = Instant::now() + MAX_READ_ORDERING;
+        let mut waits = end == offset && offset > 0;
+        while waits && Instant::now() < deadline {
+            waits = self.inodes.reads_below(node, offset);
+            tokio::time::sleep(APPLY).await;
+            waits |= self.inodes.reads_below(node, offset);
+        }
+        self.inodes.shrink(node, end);
+    }
+
+    /// Returns when invalidating these inodes would discard no size.
+    pub(super) async fn after_refreshes(&self, nodes: impl IntoIterator<Item = NodeId>) {
+        let deadline = Instant::now() + MAX_DEFERRAL;
+        for node in nodes {
+            while self.inodes.is_refreshing(node, APPLY) && Instant::now() < deadline {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
+    }
+
+    /// Drops the pages when that would discard no size, and calls `before` just before. No other client waits for this, so
+    /// it takes more care than [`State::after_refreshes`].
+    pub(super) async fn drop_pages_between_refreshes(self: Arc<Self>, node: NodeId, before: fn(&State, NodeId)) {
+        let deadline = Instant::now() + MAX_DEFERRAL;
+        loop {
+            let (fs, overdue) = (self.clone(), Instant::now() >= deadline);
+            let dropped = self.notices.drop_pages_if(node, move |kernel| {
+                let now = overdue || !kernel.has_requests() && !fs.inodes.is_refreshing(node, MAX_DEFERRAL);
+                now.then(|| before(&fs, node)).is_some()
+            });
+            if dropped.await {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// To be awaited before the kernel is given attributes, so that it never has them with pages of another version.
+    pub(super) async fn settle(&self, node: NodeId, attr: &Attr) {
+        self.claim_own_changes(node);
+        // After a resize the pages stay marked as old, in case the kernel had that size already and keeps them.
+        let invalidate = !self.inodes.resize(node, attr) && self.inodes.needs_invalidation(node, attr.version);
+        self.tell(node, attr, invalidate).await;
+    }
+
+    /// The same before the reply to a SETATTR. The kernel never discards that, but keeps its pages below the new size.
+    pub(super) async fn settle_own_change(&self, node: NodeId, attr: &Attr) {
+        self.tell(node, attr, !self.inodes.known(node, attr.version).pages).await;
+    }
+
+    async fn tell(&self, node: NodeId, attr: &Attr, invalidate: bool) {
+        if invalidate {
+            self.notices.drop_pages(node).await;
+            self.inodes.cached(node, attr.version);
+        }
+        if let Some(from) = self.inodes.appending(node) {
+            // The size may count those bytes already, while a page has zeroes in their place.
+            self.notices.drop_tail(node, from).await;
+        }
+        self.inodes.told(node, attr);
+        if attr.kind == Kind::Directory {
+            self.inodes.has_names(node, attr.size);
+        }
+    }
+}

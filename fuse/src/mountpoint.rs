@@ -1,0 +1,123 @@
+//! Mount points as other processes see them: preparing one for a mount, and unmounting durably.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
+
+use crate::fs::SYNC_XATTR;
+use crate::mount::MountError;
+use crate::{detach, mountinfo};
+
+/// The file system type after `fuse.`.
+pub(crate) const NAME: &str = "weft";
+
+/// Why [`unmount`] failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum UnmountError {
+    /// The path is not the root of a Weft mount.
+    #[error("it is not a weft mount point; `findmnt -t fuse.weft` lists them")]
+    NotMounted,
+    /// The data is durable, and the mount stays.
+    #[error("the mount is in use; `fuser -vm PATH` lists the processes that use it")]
+    Busy,
+    /// The mount stays.
+    #[error(
+        "its data could not be made durable ({0}), so it stays mounted; see the mount's log and `weft cluster status`"
+    )]
+    NotDurable(io::Error),
+    /// The mount was removed.
+    #[error("its process had died: the mount point is free again, but changes that were not synced may be lost")]
+    Dead,
+    /// Any other failure.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// Makes all data of the mount at `path` durable, then unmounts it. The mount may belong to any process. Blocks.
+///
+/// # Errors
+/// Each [`UnmountError`] says whether the mount stays.
+pub fn unmount(path: &Path) -> Result<(), UnmountError> {
+    let path = absolute(path)?;
+    if !is_weft(&path) {
+        return Err(UnmountError::NotMounted);
+    }
+    match rustix::fs::getxattr(&path, SYNC_XATTR, &mut [0u8; 0]) {
+        Ok(_) => {}
+        Err(Errno::NOTCONN | Errno::CONNABORTED) => {
+            detach::detach_lazily(&path)?;
+            return Err(UnmountError::Dead);
+        }
+        // A mount of Weft 0.1, which can only sync one volume.
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => File::open(&path)?.sync_all().map_err(UnmountError::NotDurable)?,
+        Err(error @ (Errno::ACCESS | Errno::PERM)) => return Err(UnmountError::Io(error.into())),
+        Err(error) => return Err(UnmountError::NotDurable(error.into())),
+    }
+    match detach::unmount(&path, false) {
+        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Err(UnmountError::Busy),
+        result => Ok(result?),
+    }
+}
+
+/// The absolute path of a directory that can be mounted on. Dead Weft mounts on it are removed.
+pub(crate) fn prepare(path: &Path) -> Result<PathBuf, MountError> {
+    let shown = || path.display().to_string();
+    let explain = |source: io::Error| match source.raw_os_error() {
+        Some(libc::ENOENT) => MountError::Missing { path: shown() },
+        Some(libc::ENOTDIR) => MountError::NotDirectory { path: shown() },
+        Some(libc::ENOTCONN | libc::ECONNABORTED) => MountError::Stale { path: shown() },
+        _ => MountError::Io { what: "look at", path: shown(), source },
+    };
+    let path = absolute(path).map_err(explain)?;
+    while is_weft(&path) {
+        // Unlike `stat`, this is never answered from the kernel's cache.
+        if !matches!(rustix::fs::statfs(&path), Err(Errno::NOTCONN | Errno::CONNABORTED)) {
+            return Err(MountError::AlreadyMounted { path: shown() });
+        }
+        tracing::warn!(path = %path.display(), "removing a mount whose process has died");
+        detach::detach_lazily(&path).map_err(|_| MountError::Stale { path: shown() })?;
+    }
+    if !std::fs::metadata(&path).map_err(explain)?.is_dir() {
+        return Err(MountError::NotDirectory { path: shown() });
+    }
+    Ok(path)
+}
+
+/// Resolves a path whose last component may be a dead mount.
+fn absolute(path: &Path) -> io::Result<PathBuf> {
+    // A trailing slash would make the C library look inside.
+    let path: PathBuf = std::path::absolute(path)?.components().collect();
+    match (path.canonicalize(), path.parent(), path.file_name()) {
+        (Err(error), Some(parent), Some(name)) if error.raw_os_error() == Some(libc::ENOTCONN) => {
+            Ok(parent.canonicalize()?.join(name))
+        }
+        (resolved, ..) => resolved,
+    }
+}
+
+/// Whether the topmost mount at an absolute path is Weft's.
+fn is_weft(path: &Path) -> bool {
+    let top = mountinfo::read().into_iter().rfind(|mount| mount.path == path);
+    top.is_some_and(|mount| mount.kind.strip_prefix("fuse.") == Some(NAME))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_that_cannot_be_mounted_on_says_what_to_do() {
+        let dir = tempfile::tempdir().unwrap();
+        let told = prepare(&dir.path().join("missing")).unwrap_err().to_string();
+        assert!(told.contains("mkdir -p"), "{told}");
+        let file = dir.path().join("file");
+        std::fs::write(&file, "").unwrap();
+        assert!(matches!(prepare(&file), Err(MountError::NotDirectory { .. })));
+        assert!(matches!(prepare(&file.join("below")), Err(MountError::NotDirectory { .. })));
+        assert_eq!(prepare(dir.path()).unwrap(), dir.path().canonicalize().unwrap());
+        assert!(matches!(unmount(dir.path()), Err(UnmountError::NotMounted)));
+    }
+}

@@ -1,0 +1,512 @@
+//! Turns each callback of fuser into an owned [`Request`].
+//!
+//! If a signal ended a call before its result was ready, the kernel never learns of the lookup or handle in that result,
+//! so they are given back here.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use fuser::{
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, Forget, INodeNo, IoctlFlags, KernelConfig,
+    LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request as Header, RequestId, StatxMask, TimeOrNow,
+    WriteFlags,
+};
+use tokio::runtime::Handle;
+use weft_core::namespace::op::SetTime;
+
+use super::calls::{Call, Calls, Fail};
+use super::linger::Linger;
+use super::listing::{DirReply, Items, Placeholders};
+use super::replies::{Respond, timestamp};
+use super::session::negotiate;
+use crate::request::{
+    Created, Entry, FileLock, HandleId, Handler, NodeId, Opened, Operation, Process, Reply, Request, SetAttributes,
+};
+
+/// The id of a caller that has none on this mount.
+const NOBODY: u32 = 65_534;
+
+pub(super) struct Dispatcher {
+    handler: Arc<dyn Handler>,
+    calls: Arc<Calls>,
+    linger: Arc<Linger>,
+    placeholders: Arc<Placeholders>,
+}
+
+impl Dispatcher {
+    pub(super) fn new(handler: Arc<dyn Handler>, linger: Arc<Linger>, runtime: Handle) -> Dispatcher {
+        Dispatcher { handler, calls: Calls::new(runtime), linger, placeholders: Arc::default() }
+    }
+
+    fn dispatch<R: Fail>(&self, req: &Header, node: INodeNo, reply: R, make: impl FnOnce(Arc<Call<R>>) -> Operation) {
+        self.linger.received();
+        let process = Process { uid: req.uid().unwrap_or(NOBODY), gid: req.gid().unwrap_or(NOBODY), pid: req.pid() };
+        let call = self.calls.begin(req.request_id().0, process.pid, reply);
+        self.handler.handle(Request { process, node: NodeId(node.0), operation: make(call.clone()) });
+        call.register();
+        self.linger.poll();
+    }
+
+    /// Dispatches a request whose result needs nothing given back.
+    fn ask<T: 'static>(&self, req: &Header, node: INodeNo, reply: impl Respond<T>, make: impl Make<T>) {
+        self.dispatch(req, node, reply, |call| make(reply_to(call, drop)));
+    }
+
+    /// Dispatches a request whose result counts a lookup or opens a handle, which `undo` gives back.
+    fn acquire<T: 'static>(
+        &self,
+        (req, node): (&Header, INodeNo),
+        reply: impl Respond<T>,
+        undo: fn(&dyn Handler, T),
+        make: impl Make<T>,
+    ) {
+        let handler = self.handler.clone();
+        self.dispatch(req, node, reply, |call| make(reply_to(call, move |result| undo(&*handler, result))));
+    }
+
+    fn list<R: DirReply>(
+        &self,
+        at: (&Header, INodeNo),
+        fh: FileHandle,
+        offset: u64,
+        room: usize,
+        plus: bool,
+        reply: R,
+    ) {
+        self.dispatch(at.0, at.1, reply, |call| {
+            let listing = Box::new(Items::new(call, self.handler.clone(), self.placeholders.clone(), room));
+            Operation::Readdir { handle: handle(fh), offset, plus, listing }
+        });
+    }
+
+    /// Lingers like any request: a FORGET follows each unlink, and the caller's next request follows that.
+    fn forget_all(&self, nodes: impl IntoIterator<Item = (INodeNo, u64)>) {
+        self.linger.received();
+        for (INodeNo(node), lookups) in nodes {
+            forget(&*self.handler, NodeId(node), self.placeholders.subtract(NodeId(node), lookups));
+        }
+        self.linger.poll();
+    }
+
+    fn lock(&self, req: &Header, node: INodeNo, fh: FileHandle, lock: FileLock, wait: bool, reply: ReplyEmpty) {
+        self.dispatch(req, node, reply, |call| {
+            let interrupted = call.interrupted();
+            Operation::SetLock { handle: handle(fh), lock, wait, interrupted, reply: reply_to(call, drop) }
+        });
+    }
+}
+
+/// Builds an operation around its reply.
+trait Make<T>: FnOnce(Reply<T>) -> Operation {}
+impl<T, F: FnOnce(Reply<T>) -> Operation> Make<T> for F {}
+
+impl Filesystem for Dispatcher {
+    fn init(&mut self, _: &Header, config: &mut KernelConfig) -> io::Result<()> {
+        negotiate(config)
+    }
+
+    fn interrupt(&self, _: &Header, id: RequestId) -> Result<(), fuser::Errno> {
+        self.calls.interrupt(id.0);
+        Ok(())
+    }
+
+    fn lookup(&self, req: &Header, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        self.acquire((req, parent), reply, undo_entry, |reply| Operation::Lookup { name: bytes(name), reply });
+    }
+
+    fn forget(&self, _: &Header, node: INodeNo, lookups: u64) {
+        self.forget_all([(node, lookups)]);
+    }
+
+    fn batch_forget(&self, _: &Header, nodes: &[Forget]) {
+        self.forget_all(nodes.iter().map(|node| (node.ino(), node.nlookup())));
+    }
+
+    fn getattr(&self, req: &Header, node: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
+        self.ask(req, node, reply, |reply| Operation::Getattr { handle: fh.map(handle), reply });
+    }
+
+    fn statx(&self, req: &Header, node: INodeNo, fh: Option<FileHandle>, _: u32, _: StatxMask, reply: ReplyStatx) {
+        self.ask(req, node, reply, |reply| Operation::Getattr { handle: fh.map(handle), reply });
+    }
+
+    fn setattr(
+        &self,
+        req: &Header,
+        node: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        ctime: Option<SystemTime>,
+        fh: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _: Option<BsdFileFlags>,
+        _kill_suid: bool,
+        reply: ReplyAttr,
+    ) {
+        let time = |time| match time {
+            TimeOrNow::Now => SetTime::Now,
+            TimeOrNow::SpecificTime(time) => SetTime::To(timestamp(time)),
+        };
+        let (atime, mtime, ctime) = (atime.map(time), mtime.map(time), ctime.map(TimeOrNow::SpecificTime).map(time));
+        let set = SetAttributes { mode: mode.map(|mode| (mode & 0o7777) as u16), uid, gid, size, atime, mtime, ctime };
+        self.ask(req, node, reply, |reply| Operation::Setattr { set, handle: fh.map(handle), reply });
+    }
+
+    fn readlink(&self, req: &Header, node: INodeNo, reply: ReplyData) {
+        self.ask(req, node, reply, |reply| Operation::Readlink { reply });
+    }
+
+    fn mknod(
+        &self,
+        req: &Header,
+        dir: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        let (name, umask) = (bytes(name), mask(umask));
+        self.acquire((req, dir), reply, undo_entry, |reply| Operation::Mknod { name, mode, umask, rdev, reply });
+    }
+
+    fn mkdir(&self, req: &Header, dir: INodeNo, name: &OsStr, mode: u32, umask: u32, _: Owner, reply: ReplyEntry) {
+        let (name, umask) = (bytes(name), mask(umask));
+        self.acquire((req, dir), reply, undo_entry, |reply| Operation::Mkdir { name, mode, umask, reply });
+    }
+
+    fn unlink(&self, req: &Header, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.ask(req, dir, reply, |reply| Operation::Unlink { name: bytes(name), reply });
+    }
+
+    fn rmdir(&self, req: &Header, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.ask(req, dir, reply, |reply| Operation::Rmdir { name: bytes(name), reply });
+    }
+
+    fn symlink(&self, req: &Header, dir: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+        let (name, target) = (bytes(name), bytes(target.as_os_str()));
+        self.acquire((req, dir), reply, undo_entry, |reply| Operation::Symlink { name, target, reply });
+    }
+
+    fn rename(
+        &self,
+        req: &Header,
+        dir: INodeNo,
+        name: &OsStr,
+        new_dir: INodeNo,
+        new_name: &OsStr,
+        flags: RenameFlags,
+        _: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        let (name, new_parent, new_name, flags) = (bytes(name), NodeId(new_dir.0), bytes(new_name), flags.bits());
+        self.ask(req, dir, reply, |reply| Operation::Rename { name, new_parent, new_name, flags, reply });
+    }
+
+    fn link(&self, req: &Header, node: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let (parent, name) = (NodeId(dir.0), bytes(name));
+        self.acquire((req, node), reply, undo_entry, |reply| Operation::Link { parent, name, reply });
+    }
+
+    fn open(&self, req: &Header, node: INodeNo, flags: OpenFlags, _kill_suid: bool, reply: ReplyOpen) {
+        self.acquire((req, node), reply, undo_open, |reply| Operation::Open { flags: flags.0, reply });
+    }
+
+    fn create(
+        &self,
+        req: &Header,
+        dir: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        let (name, umask) = (bytes(name), mask(umask));
+        self.acquire((req, dir), reply, undo_create, |reply| Operation::Create { name, mode, umask, flags, reply });
+    }
+
+    fn tmpfile(
+        &self,
+        req: &Header,
+        dir: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        let umask = mask(umask);
+        self.acquire((req, dir), reply, undo_create, |reply| Operation::Tmpfile { mode, umask, flags, reply });
+    }
+
+    fn read(
+        &self,
+        req: &Header,
+        node: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        len: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        self.ask(req, node, reply, |reply| Operation::Read { handle: handle(fh), offset, len, reply });
+    }
+
+    fn write(
+        &self,
+        req: &Header,
+        node: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        data: &[u8],
+        how: WriteFlags,
+        OpenFlags(flags): OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let (handle, data) = (handle(fh), Bytes::copy_from_slice(data));
+        let kill_suid = how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        self.ask(req, node, reply, |reply| Operation::Write { handle, offset, data, flags, kill_suid, reply });
+    }
+
+    fn flush(&self, req: &Header, node: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        self.ask(req, node, reply, |reply| Operation::Flush { handle: handle(fh), owner: owner.0, reply });
+    }
+
+    fn release(
+        &self,
+        req: &Header,
+        node: INodeNo,
+        fh: FileHandle,
+        _: OpenFlags,
+        flock: Option<LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
+    ) {
+        let flock = flock.map(|owner| owner.0);
+        self.ask(req, node, reply, |reply| Operation::Release { handle: handle(fh), flock, reply });
+    }
+
+    fn fsync(&self, req: &Header, node: INodeNo, fh: FileHandle, _data_only: bool, reply: ReplyEmpty) {
+        self.ask(req, node, reply, |reply| Operation::Fsync { handle: handle(fh), reply });
+    }
+
+    fn opendir(&self, req: &Header, dir: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        self.acquire((req, dir), reply, undo_opendir, |reply| Operation::Opendir { flags: flags.0, reply });
+    }
+
+    fn readdir(&self, req: &Header, dir: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+        self.list((req, dir), fh, offset, reply.remaining_capacity(), false, reply);
+    }
+
+    fn readdirplus(&self, req: &Header, dir: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
+        self.list((req, dir), fh, offset, reply.remaining_capacity(), true, reply);
+    }
+
+    fn releasedir(&self, req: &Header, dir: INodeNo, fh: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
+        self.ask(req, dir, reply, |reply| Operation::Releasedir { handle: handle(fh), reply });
+    }
+
+    fn fsyncdir(&self, req: &Header, dir: INodeNo, _: FileHandle, _data_only: bool, reply: ReplyEmpty) {
+        self.ask(req, dir, reply, |reply| Operation::Fsyncdir { reply });
+    }
+
+    fn statfs(&self, req: &Header, node: INodeNo, reply: ReplyStatfs) {
+        self.ask(req, node, reply, |reply| Operation::Statfs { reply });
+    }
+
+    fn setxattr(&self, req: &Header, node: INodeNo, name: &OsStr, value: &[u8], flags: i32, _: u32, reply: ReplyEmpty) {
+        let (name, value) = (bytes(name), Bytes::copy_from_slice(value));
+        self.ask(req, node, reply, |reply| Operation::Setxattr { name, value, flags, kill_sgid: false, reply });
+    }
+
+    fn getxattr(&self, req: &Header, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        self.ask(req, node, reply, |reply| Operation::Getxattr { name: bytes(name), size, reply });
+    }
+
+    fn listxattr(&self, req: &Header, node: INodeNo, size: u32, reply: ReplyXattr) {
+        self.ask(req, node, reply, |reply| Operation::Listxattr { size, reply });
+    }
+
+    fn removexattr(&self, req: &Header, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.ask(req, node, reply, |reply| Operation::Removexattr { name: bytes(name), reply });
+    }
+
+    fn getlk(
+        &self,
+        req: &Header,
+        node: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        first: u64,
+        last: u64,
+        kind: i32,
+        pid: u32,
+        reply: ReplyLock,
+    ) {
+        let lock = FileLock { flock: false, owner: owner.0, first, last, write: is_write(kind), pid };
+        self.ask(req, node, reply, |reply| Operation::TestLock { handle: handle(fh), lock, reply });
+    }
+
+    fn setlk(
+        &self,
+        req: &Header,
+        node: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        first: u64,
+        last: u64,
+        kind: i32,
+        pid: u32,
+        wait: bool,
+        reply: ReplyEmpty,
+    ) {
+        let lock = FileLock { flock: false, owner: owner.0, first, last, write: is_write(kind), pid };
+        self.lock(req, node, fh, lock, wait, reply);
+    }
+
+    fn flock(
+        &self,
+        req: &Header,
+        node: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        kind: i32,
+        pid: u32,
+        wait: bool,
+        reply: ReplyEmpty,
+    ) {
+        let lock =
+            FileLock { flock: true, owner: owner.0, first: 0, last: i64::MAX as u64, write: is_write(kind), pid };
+        self.lock(req, node, fh, lock, wait, reply);
+    }
+
+    fn fallocate(
+        &self,
+        req: &Header,
+        node: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        len: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        self.ask(req, node, reply, |reply| Operation::Fallocate { handle: handle(fh), offset, len, mode, reply });
+    }
+
+    fn lseek(&self, req: &Header, node: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+        self.ask(req, node, reply, |reply| Operation::Lseek { handle: handle(fh), offset, whence, reply });
+    }
+
+    fn copy_file_range(
+        &self,
+        req: &Header,
+        source: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        target: INodeNo,
+        target_fh: FileHandle,
+        target_offset: u64,
+        len: u64,
+        _: CopyFileRangeFlags,
+        reply: ReplyWrite,
+    ) {
+        let (handle, target, target_handle) = (handle(fh), NodeId(target.0), handle(target_fh));
+        let copy = |reply| Operation::CopyRange { handle, offset, target, target_handle, target_offset, len, reply };
+        self.ask(req, source, reply, copy);
+    }
+
+    /// The kernel checks permissions itself (`default_permissions`), and stops asking after this reply.
+    fn access(&self, _: &Header, _: INodeNo, _: AccessFlags, reply: ReplyEmpty) {
+        reply.error(fuser::Errno::ENOSYS);
+    }
+
+    /// After this reply the kernel treats files as always ready.
+    fn poll(
+        &self,
+        _: &Header,
+        _: INodeNo,
+        _: FileHandle,
+        _: PollNotifier,
+        _: PollEvents,
+        _: PollFlags,
+        reply: ReplyPoll,
+    ) {
+        reply.error(fuser::Errno::ENOSYS);
+    }
+
+    fn ioctl(&self, _: &Header, _: INodeNo, _: FileHandle, _: IoctlFlags, _: u32, _: &[u8], _: u32, reply: ReplyIoctl) {
+        reply.error(fuser::Errno::ENOTTY);
+    }
+}
+
+/// Sends the result of a call, or passes it to `undo` if the caller is gone.
+fn reply_to<T: 'static, R: Respond<T>>(call: Arc<Call<R>>, undo: impl FnOnce(T) + Send + 'static) -> Reply<T> {
+    Reply::new(move |result| match (call.take(), result) {
+        (Some(reply), Ok(result)) => reply.respond(result),
+        (Some(reply), Err(errno)) => reply.fail(errno.0),
+        (None, Ok(result)) => undo(result),
+        (None, Err(_)) => {}
+    })
+}
+
+pub(super) fn forget(handler: &dyn Handler, node: NodeId, lookups: u64) {
+    if lookups > 0 {
+        handler.handle(Request { process: Process::default(), node, operation: Operation::Forget { lookups } });
+    }
+}
+
+fn undo_entry(handler: &dyn Handler, entry: Entry) {
+    forget(handler, entry.node, 1);
+}
+
+fn undo_open(handler: &dyn Handler, opened: Opened) {
+    let operation = Operation::Release { handle: opened.handle, flock: None, reply: Reply::new(drop) };
+    handler.handle(Request { process: Process::default(), node: NodeId(0), operation });
+}
+
+fn undo_opendir(handler: &dyn Handler, opened: Opened) {
+    let operation = Operation::Releasedir { handle: opened.handle, reply: Reply::new(drop) };
+    handler.handle(Request { process: Process::default(), node: NodeId(0), operation });
+}
+
+fn undo_create(handler: &dyn Handler, created: Created) {
+    undo_open(handler, created.opened);
+    undo_entry(handler, created.entry);
+}
+
+fn handle(fh: FileHandle) -> HandleId {
+    HandleId(fh.0)
+}
+
+fn bytes(name: &OsStr) -> Bytes {
+    Bytes::copy_from_slice(name.as_bytes())
+}
+
+fn mask(umask: u32) -> u16 {
+    (umask & 0o777) as u16
+}
+
+/// `None` for an unlock.
+fn is_write(kind: i32) -> Option<bool> {
+    (kind != libc::F_UNLCK).then_some(kind == libc::F_WRLCK)
+}

@@ -1,0 +1,13 @@
+//! The FUSE transport, on the `fuser` crate.
+//!
+//! [`session`] mounts and negotiates, [`dispatch`] turns fuser's callbacks into owned [`crate::request`]s, and
+//! [`replies`] and [`listing`] send the results. [`calls`] handles interrupts, and [`linger`] busy-polls between requests.
+
+mod calls;
+mod dispatch;
+mod linger;
+mod listing;
+mod replies;
+mod session;
+
+pub(crate) use session::{MAX_REQUEST, Session, SessionOptions};
