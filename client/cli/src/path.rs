@@ -10,6 +10,7 @@ use std::os::unix::ffi::OsStringExt;
 pub(crate) struct SitePath {
     bytes: Vec<u8>,
     directory: bool,
+    dotted: bool,
 }
 
 impl SitePath {
@@ -32,7 +33,8 @@ impl SitePath {
         if bytes.is_empty() {
             bytes.push(b'/');
         }
-        Ok(SitePath { bytes, directory })
+        let dotted = given.rsplit(|byte| *byte == b'/').find(|part| !part.is_empty()) == Some(b".");
+        Ok(SitePath { bytes, directory, dotted })
     }
 
     /// As the client library takes it.
@@ -43,6 +45,11 @@ impl SitePath {
     /// Whether it was written so that only a directory can be meant: with a slash at its end.
     pub(crate) fn must_be_directory(&self) -> bool {
         self.directory
+    }
+
+    /// Whether its last component was written as `.`.
+    pub(crate) fn ends_in_dot(&self) -> bool {
+        self.dotted
     }
 
     /// The last name; `None` for `/` and for paths that end in `..`.
@@ -58,7 +65,7 @@ impl SitePath {
             bytes.push(b'/');
         }
         bytes.extend_from_slice(name);
-        SitePath { bytes, directory: false }
+        SitePath { bytes, directory: false, dotted: false }
     }
 }
 
@@ -68,16 +75,23 @@ impl fmt::Display for SitePath {
     }
 }
 
-/// A name or path for people: what is not UTF-8 or would move a terminal's cursor is escaped.
+/// A name or path as text. Control characters and bytes that are not UTF-8 are escaped, and so is a backslash that would
+/// read as the start of an escape. Different names never look the same.
 pub(crate) fn shown(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
+    let mut after_backslash = false;
+    let mut push = |text: &str| {
+        if after_backslash && text.starts_with(['\\', 'x', 'u', 'n', 'r', 't']) {
+            out.push('\\');
+        }
+        out.push_str(text);
+        after_backslash = text == "\\";
+    };
     for piece in bytes.utf8_chunks() {
         for c in piece.valid().chars() {
-            if c.is_control() { out.extend(c.escape_default()) } else { out.push(c) }
+            if c.is_control() { push(&c.escape_default().to_string()) } else { push(c.encode_utf8(&mut [0; 4])) }
         }
-        for byte in piece.invalid() {
-            out.push_str(&format!("\\x{byte:02x}"));
-        }
+        piece.invalid().iter().for_each(|byte| push(&format!("\\x{byte:02x}")));
     }
     out
 }
@@ -126,5 +140,17 @@ mod tests {
     fn names_are_shown_safely() {
         assert_eq!(shown("grün".as_bytes()), "grün");
         assert_eq!(shown(b"a\xffb\n\x1b[31m"), "a\\xffb\\n\\u{1b}[31m");
+        assert_eq!((shown(br"\xe9"), shown(br"a\b")), (r"\\xe9".into(), r"a\b".into()));
+    }
+
+    #[test]
+    fn different_names_never_look_the_same() {
+        let mut names = vec![Vec::new()];
+        let mut seen = std::collections::BTreeSet::new();
+        for _ in 0..5 {
+            let longer = |name: &Vec<u8>| b"\\xe9n\n\xe9".map(|byte| [&name[..], &[byte]].concat());
+            names = names.iter().flat_map(longer).collect();
+            names.iter().for_each(|name| assert!(seen.insert(shown(name)), "{name:?}"));
+        }
     }
 }

@@ -3,6 +3,7 @@
 mod bad_input;
 mod clones;
 mod compat;
+mod copies;
 mod cut_short;
 mod damage;
 mod edge;

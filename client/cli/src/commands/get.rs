@@ -7,7 +7,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use weft_client::{Attr, Cred, Dirent, Ino, Kind, Name, Timestamp, Volume};
 
@@ -192,29 +192,38 @@ async fn get_bytes(transfer: &Transfer, item: &Item, half_path: &Path) -> Result
     let mut target = tokio::fs::File::create_new(half_path).await.doing(writing())?;
     target.set_max_buf_size(PIECE);
     let mut offset = 0;
-    loop {
-        let piece = source.read_at(offset, PIECE).await.doing(reading())?;
-        if piece.is_empty() {
-            break;
+    while let Some(start) = source.seek_data(offset).await.doing(reading())? {
+        let end = source.seek_hole(start).await.doing(reading())?.unwrap_or(start);
+        target.seek(io::SeekFrom::Start(start)).await.doing(writing())?;
+        transfer.progress.advance(start - offset);
+        offset = start;
+        while offset < end {
+            let piece = source.read_at(offset, (end - offset).min(PIECE as u64) as usize).await.doing(reading())?;
+            if piece.is_empty() {
+                break;
+            }
+            target.write_all(&piece).await.doing(writing())?;
+            offset += piece.len() as u64;
+            transfer.progress.advance(piece.len() as u64);
         }
-        target.write_all(&piece).await.doing(writing())?;
-        offset += piece.len() as u64;
-        transfer.progress.advance(piece.len() as u64);
     }
+    // The file may end in a hole.
+    let size = source.attr().await.doing(reading())?.size.max(offset);
+    transfer.progress.advance(size - offset);
     target.flush().await.doing(writing())?;
+    target.set_len(size).await.doing(writing())?;
     source.close().await.doing(reading())?;
-    Ok(offset)
+    Ok(size)
 }
 
 fn finish_local(transfer: &Transfer, path: &Path, attr: &Attr) -> io::Result<()> {
-    // Set-id bits mean nothing under another owner.
-    std::fs::set_permissions(path, Permissions::from_mode(u32::from(attr.mode & 0o1777)))?;
     if transfer.preserve {
         let times =
             std::fs::FileTimes::new().set_modified(system_time(attr.mtime)).set_accessed(system_time(attr.atime));
         std::fs::File::open(path)?.set_times(times)?;
     }
-    Ok(())
+    // Last, because the mode may forbid opening it. Set-id bits mean nothing under another owner.
+    std::fs::set_permissions(path, Permissions::from_mode(u32::from(attr.mode & 0o1777)))
 }
 
 fn system_time(time: Timestamp) -> SystemTime {

@@ -5,9 +5,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bytes::BytesMut;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use rustix::fs::SeekFrom;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt};
 use tokio::task::JoinSet;
-use weft_client::{Cred, Found, Ino, Kind, Name, Refusal, RenameMode, SetAttr, SetTime, Timestamp, Volume};
+use weft_client::{Cred, File, Found, Ino, Kind, Name, Refusal, RenameMode, SetAttr, SetTime, Timestamp, Volume};
 
 use crate::args::{ConnectArgs, PutArgs};
 use crate::connect::{close, connect};
@@ -26,23 +27,38 @@ struct Place {
     shown: SitePath,
 }
 
+/// A directory that gets its mode and times once it is full.
+struct Filling {
+    volume: Volume,
+    dir: Ino,
+    shown: SitePath,
+    set: SetAttr,
+}
+
 /// Copies each local file or tree into the site.
 pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> {
     let client = until_interrupted(connect(to)).await?;
     let transfer = Transfer::new(system::cred(), &args.how);
     let result = until_interrupted(async {
         let target = target(&client, &transfer.cred, &args).await?;
-        let mut files = JoinSet::new();
+        let (mut files, mut dirs) = (JoinSet::new(), Vec::new());
         for source in &args.sources {
             let put = async {
                 let place = target.place(source)?;
-                put(&transfer, &mut files, source, place).await
+                put(&transfer, &mut files, &mut dirs, source, place).await
             };
             if let Err(failure) = put.await {
                 transfer.tell(&failure);
             }
         }
         while files.join_next().await.is_some() {}
+        for Filling { volume, dir, shown, set } in dirs.into_iter().rev() {
+            if let Err(failure) =
+                volume.setattr(&transfer.cred, dir, set).await.doing(format!("set the mode and times of {shown}"))
+            {
+                transfer.tell(&failure);
+            }
+        }
         Ok(())
     });
     let result = result.await;
@@ -104,11 +120,17 @@ async fn target(client: &weft_client::Client, cred: &Cred, args: &PutArgs) -> Re
 
 /// Copies a file, or a directory with all that is in it. Directories are made one after the other, files are copied side
 /// by side.
-async fn put(transfer: &Transfer, files: &mut JoinSet<()>, source: &Path, place: Place) -> Result<(), Failure> {
+async fn put(
+    transfer: &Transfer,
+    files: &mut JoinSet<()>,
+    dirs: &mut Vec<Filling>,
+    source: &Path,
+    place: Place,
+) -> Result<(), Failure> {
     if source == Path::new("-") {
         transfer.progress.begin("standard input", 0);
         let mode = 0o666 & !system::umask();
-        return put_bytes(transfer, tokio::io::stdin(), place, mode, None).await;
+        return put_content(transfer, Content::Stdin, place, mode, None).await;
     }
     // What is named on the command line is meant, not the link to it.
     let found = std::fs::metadata(source).doing(format!("read {}", source.display()))?;
@@ -119,7 +141,7 @@ async fn put(transfer: &Transfer, files: &mut JoinSet<()>, source: &Path, place:
     let mut waiting = vec![(source.to_path_buf(), found, place)];
     while let Some((source, found, place)) = waiting.pop() {
         if found.is_dir() {
-            let inside = match put_dir(transfer, &source, &found, &place).await {
+            let inside = match put_dir(transfer, dirs, &source, &found, &place).await {
                 Ok(inside) => inside,
                 Err(failure) => {
                     transfer.tell(&failure);
@@ -140,6 +162,7 @@ type Waiting = (PathBuf, std::fs::Metadata, Place);
 /// Makes a directory, or finds it there, and lists what is to go into it.
 async fn put_dir(
     transfer: &Transfer,
+    dirs: &mut Vec<Filling>,
     source: &Path,
     found: &std::fs::Metadata,
     place: &Place,
@@ -148,7 +171,13 @@ async fn put_dir(
     let Place { volume, parent, name, .. } = place;
     // Writable by its maker until it is filled, whatever it is to be.
     let mode = (found.mode() & 0o7777) as u16;
-    let (volume, dir) = match volume.mkdir(&transfer.cred, *parent, name.clone(), mode | 0o700).await {
+    let made = volume.mkdir(&transfer.cred, *parent, name.clone(), mode | 0o700).await;
+    let set = match &made {
+        _ if transfer.preserve => SetAttr { mode: Some(mode), ..times(found) },
+        Ok(made) if mode & 0o700 != 0o700 => SetAttr { mode: Some(made.mode & (mode | !0o700)), ..SetAttr::default() },
+        _ => SetAttr::default(),
+    };
+    let (volume, dir) = match made {
         Ok(made) => (volume.clone(), made.ino),
         Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => {
             match volume.lookup(&transfer.cred, *parent, name.clone()).await.doing(doing())? {
@@ -159,6 +188,9 @@ async fn put_dir(
         }
         Err(error) => return Err(error).doing(doing()),
     };
+    if set != SetAttr::default() {
+        dirs.push(Filling { volume: volume.clone(), dir, shown: place.shown.clone(), set });
+    }
     transfer.progress.count(|totals| totals.directories += 1);
     let mut names = Vec::new();
     let reading = || format!("list {}", source.display());
@@ -222,18 +254,31 @@ async fn put_symlink(transfer: &Transfer, source: &Path, place: Place) -> Result
 async fn put_file(transfer: &Transfer, source: &Path, found: std::fs::Metadata, place: Place) -> Result<(), Failure> {
     let file = tokio::fs::File::open(source).await.doing(format!("read {}", source.display()))?;
     transfer.progress.begin(&shown(source.as_os_str().as_bytes()), found.len());
-    let times = transfer.preserve.then(|| SetAttr {
+    let sparse = found.blocks() * 512 < found.len();
+    let content = if sparse { Content::Sparse(file) } else { Content::Dense(file) };
+    put_content(transfer, content, place, (found.mode() & 0o7777) as u16, transfer.preserve.then(|| times(&found)))
+        .await
+}
+
+fn times(found: &std::fs::Metadata) -> SetAttr {
+    SetAttr {
         mtime: Some(SetTime::To(Timestamp { secs: found.mtime(), nanos: found.mtime_nsec() as u32 })),
         atime: Some(SetTime::To(Timestamp { secs: found.atime(), nanos: found.atime_nsec() as u32 })),
         ..SetAttr::default()
-    });
-    put_bytes(transfer, file, place, (found.mode() & 0o7777) as u16, times).await
+    }
+}
+
+enum Content {
+    Stdin,
+    Dense(tokio::fs::File),
+    /// A file with holes, which are not copied.
+    Sparse(tokio::fs::File),
 }
 
 /// Writes a file under a temporary name and gives it its real one when all of it is durable.
-async fn put_bytes(
+async fn put_content(
     transfer: &Transfer,
-    mut source: impl AsyncRead + Unpin,
+    content: Content,
     place: Place,
     mode: u16,
     times: Option<SetAttr>,
@@ -244,22 +289,11 @@ async fn put_bytes(
     // Known before it exists: a file made by a request that is then interrupted is removed too.
     let half = transfer.half_made(Half::Site(volume.clone(), place.parent, temporary.clone()));
     let (file, ..) = volume.create_file(cred, place.parent, temporary.clone(), mode, true).await.doing(doing())?;
-    let mut offset = 0;
-    loop {
-        let mut piece = BytesMut::with_capacity(PIECE);
-        while piece.len() < PIECE {
-            if source.read_buf(&mut piece).await.doing("read the local file")? == 0 {
-                break;
-            }
-        }
-        if piece.is_empty() {
-            break;
-        }
-        let len = piece.len() as u64;
-        file.write_at(offset, piece.freeze()).await.doing(doing())?;
-        offset += len;
-        transfer.progress.advance(len);
-    }
+    let size = match content {
+        Content::Stdin => copy(transfer, tokio::io::stdin(), (&file, &place.shown), 0).await?,
+        Content::Dense(source) => copy(transfer, source, (&file, &place.shown), 0).await?,
+        Content::Sparse(source) => copy_sparse(transfer, source, (&file, &place.shown)).await?,
+    };
     if let Some(times) = times {
         file.setattr(cred, times).await.doing(doing())?;
     }
@@ -269,9 +303,63 @@ async fn put_bytes(
     half.settled();
     transfer.progress.count(|totals| {
         totals.files += 1;
-        totals.bytes += offset;
+        totals.bytes += size;
     });
     Ok(())
+}
+
+/// Writes all of `source` at `offset`, and returns where it ends.
+async fn copy(
+    transfer: &Transfer,
+    mut source: impl AsyncRead + Unpin,
+    (file, shown): (&File, &SitePath),
+    mut offset: u64,
+) -> Result<u64, Failure> {
+    loop {
+        let mut piece = BytesMut::with_capacity(PIECE);
+        while piece.len() < PIECE {
+            if source.read_buf(&mut piece).await.doing("read the local file")? == 0 {
+                break;
+            }
+        }
+        if piece.is_empty() {
+            return Ok(offset);
+        }
+        let len = piece.len() as u64;
+        // A short piece must not keep its whole buffer until the commit.
+        let piece = if piece.len() < PIECE / 2 { bytes::Bytes::copy_from_slice(&piece) } else { piece.freeze() };
+        file.write_at(offset, piece).await.doing(format!("write {shown}"))?;
+        offset += len;
+        transfer.progress.advance(len);
+    }
+}
+
+/// Copies only the data of a file with holes, and returns its size.
+async fn copy_sparse(
+    transfer: &Transfer,
+    mut source: tokio::fs::File,
+    target: (&File, &SitePath),
+) -> Result<u64, Failure> {
+    let (reading, mut offset) = ("read the local file", 0);
+    loop {
+        let start = match rustix::fs::seek(&source, SeekFrom::Data(offset)) {
+            Err(rustix::io::Errno::NXIO) => break,
+            Err(_) if offset == 0 => return copy(transfer, source, target, 0).await,
+            start => start.map_err(std::io::Error::from).doing(reading)?,
+        };
+        let end = rustix::fs::seek(&source, SeekFrom::Hole(start)).map_err(std::io::Error::from).doing(reading)?;
+        source.seek(std::io::SeekFrom::Start(start)).await.doing(reading)?;
+        transfer.progress.advance(start - offset);
+        offset = copy(transfer, (&mut source).take(end - start), target, start).await?;
+        if offset < end {
+            // It is shorter than it says, like the files of /sys.
+            return Ok(offset);
+        }
+    }
+    let size = source.metadata().await.doing(reading)?.len().max(offset);
+    transfer.progress.advance(size - offset);
+    target.0.truncate(size).await.doing(format!("write {}", target.1))?;
+    Ok(size)
 }
 
 fn name(temporary: String) -> Name {

@@ -19,8 +19,10 @@ pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
     let troubles = Troubles::default();
     for path in &args.paths {
         let removed = async {
-            if path.name().is_none() {
-                return Err(Failure::new(format!("remove {path}: name what is to go by its own name")));
+            if path.name().is_none() || path.ends_in_dot() {
+                return Err(Failure::new(format!(
+                    "remove {path}: the path must end in a name, not in `.`, `..` or the root"
+                )));
             }
             let at = client.resolve_parent(&cred, path.as_bytes()).await;
             let found = match at {

@@ -13,7 +13,7 @@ use crate::{humane, output, system};
 /// A file or directory, as `--json` shows it.
 #[derive(Serialize)]
 pub(crate) struct Shown {
-    /// As far as it is UTF-8; other bytes are escaped.
+    /// Escaped as [`shown`] says.
     pub(crate) name: String,
     pub(crate) kind: &'static str,
     /// Octal, as chmod takes it.

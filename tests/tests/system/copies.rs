@@ -1,0 +1,82 @@
+//! `weft put`, `get`, `rm` and `ls` on files and names that are out of the ordinary.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::Value;
+use weft_tests::{Fabric, run};
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+fn json(fabric: &Fabric, args: &[&str]) -> Value {
+    serde_json::from_str(&fabric.weft(&[args, &["--json"]].concat())).unwrap()
+}
+
+#[test]
+fn holes_stay_holes() {
+    let fabric = Fabric::start(1);
+    let (source, back) = (fabric.folder().join("sparse"), fabric.folder().join("back"));
+    for data in [&[][..], &[0], &[5 << 20], &[4096, 9 << 20, (64 << 20) - 4096]] {
+        let file = File::create(&source).unwrap();
+        file.set_len(64 << 20).unwrap();
+        data.iter().for_each(|at| file.write_all_at(&[7; 4096], *at).unwrap());
+        fabric.weft(&["put", text(&source), "/"]);
+        let stored = json(&fabric, &["stat", "/sparse"]);
+        assert_eq!((&stored["size"], &stored["allocated"]), (&(64 << 20).into(), &(4096 * data.len()).into()));
+        fabric.weft(&["get", "/sparse", text(&back)]);
+        run("cmp", &[text(&source), text(&back)]);
+        assert!(back.metadata().unwrap().blocks() * 512 < 1 << 20);
+    }
+}
+
+#[test]
+fn directories_keep_their_modes_and_times() {
+    let fabric = Fabric::start(1);
+    let tree = fabric.folder().join("tree");
+    fs::create_dir_all(tree.join("inner")).unwrap();
+    fs::write(tree.join("inner/file"), "x").unwrap();
+    for dir in [tree.join("inner"), tree.clone()] {
+        File::open(&dir).unwrap().set_modified(UNIX_EPOCH + Duration::new(1000, 5)).unwrap();
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o555)).unwrap();
+    }
+    fabric.weft(&["put", "-rp", text(&tree), "/"]);
+    for dir in ["/tree", "/tree/inner"] {
+        let stored = json(&fabric, &["stat", dir]);
+        assert_eq!(
+            (stored["mode"].as_str(), stored["mtime"].as_str()),
+            (Some("0555"), Some("1000.000000005")),
+            "{dir}"
+        );
+    }
+    fabric.weft(&["put", "-r", text(&tree), "/plain"]);
+    assert_eq!(json(&fabric, &["stat", "/plain/inner"])["mode"], "0555");
+}
+
+#[test]
+fn rm_refuses_a_path_that_ends_in_a_dot() {
+    let fabric = Fabric::start(1);
+    fabric.weft(&["mkdir", "-p", "/dir/inner"]);
+    for path in ["/dir/.", "/dir/./", "/dir/inner/.."] {
+        assert!(!fabric.try_weft(&["rm", "-rf", path]).status.success(), "{path}");
+    }
+    assert_eq!(fabric.weft(&["ls", "/dir"]), "inner\n");
+}
+
+#[test]
+fn json_tells_a_byte_from_its_escape() {
+    let fabric = Fabric::start(1);
+    let dir = fabric.folder().join("names");
+    fs::create_dir(&dir).unwrap();
+    for name in [&b"\xe9"[..], br"\xe9"] {
+        fs::write(dir.join(OsStr::from_bytes(name)), "").unwrap();
+    }
+    fabric.weft(&["put", "-r", text(&dir), "/"]);
+    let listed = json(&fabric, &["ls", "/names"]);
+    assert_eq!((listed[0]["name"].as_str(), listed[1]["name"].as_str()), (Some(r"\\xe9"), Some(r"\xe9")));
+}
