@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weft_client::{Client, ClientParts, ConnectOptions, Credential};
+use weft_client::{Client, ClientParts, ConnectOptions, Credential, CredentialError, LoadCredential};
 use weft_core::site::trust::expires_soon;
 use weft_proto::trust::issued_by;
 
@@ -20,6 +20,7 @@ const PROBE_WITHIN: Duration = Duration::from_secs(3);
 pub(crate) struct Shown {
     path: PathBuf,
     credential: Credential,
+    load: LoadCredential,
     /// It lies where it is looked for, and nobody named it.
     by_default: bool,
     /// What is put in its place is taken up.
@@ -29,8 +30,16 @@ pub(crate) struct Shown {
 impl Shown {
     /// The credential of a file that was named.
     pub(crate) fn load(path: &Path) -> Result<Shown, Failure> {
-        let credential = Credential::load(path).map_err(|error| Failure::new(error.to_string()))?;
-        Ok(Shown { path: path.to_path_buf(), credential, by_default: false, followed: false })
+        Shown::load_with(path, Credential::load)
+    }
+
+    fn load_with(path: &Path, load: LoadCredential) -> Result<Shown, Failure> {
+        let credential = load(path).map_err(|error| match error {
+            CredentialError::Open { mode, .. } if mode & 0o037 == 0 => Failure::new(error.to_string())
+                .hint("if its group is meant to read it, add --credential-group-readable"),
+            _ => Failure::new(error.to_string()),
+        })?;
+        Ok(Shown { path: path.to_path_buf(), credential, load, by_default: false, followed: false })
     }
 
     /// Whether an authority signed it.
@@ -55,7 +64,7 @@ impl Shown {
 
     fn parts(&self) -> Result<ClientParts, Failure> {
         let parts = match self.followed {
-            true => ClientParts::following(&self.credential, &self.path),
+            true => ClientParts::following_with(&self.credential, &self.path, self.load),
             false => ClientParts::with_credential(&self.credential),
         };
         parts.map_err(|why| {
@@ -74,11 +83,12 @@ pub(crate) fn default_credential() -> Option<PathBuf> {
 
 /// The credential that the command line, the environment or the home folder has.
 pub(crate) fn credential(args: &ConnectArgs) -> Result<Option<Shown>, Failure> {
+    let load = if args.credential_group_readable { Credential::load_group_readable } else { Credential::load };
     if let Some(path) = &args.credential {
-        return Shown::load(path).map(Some);
+        return Shown::load_with(path, load).map(Some);
     }
     match default_credential() {
-        Some(path) if path.exists() => Ok(Some(Shown { by_default: true, ..Shown::load(&path)? })),
+        Some(path) if path.exists() => Ok(Some(Shown { by_default: true, ..Shown::load_with(&path, load)? })),
         _ => Ok(None),
     }
 }

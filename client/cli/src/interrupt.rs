@@ -1,23 +1,28 @@
-//! Ctrl-C and SIGTERM: what is under way is dropped, what it left behind is removed.
+//! Ctrl-C, SIGTERM and SIGHUP: what is under way is dropped, what it left behind is removed.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures::future::OptionFuture;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Doing, Failure};
+use crate::system;
 
-/// Both signals that ask a process to end.
+/// The signals that ask a process to end.
 pub(crate) struct Interrupts {
     ctrl_c: Signal,
     terminate: Signal,
+    /// `None` under `nohup`.
+    hangup: Option<Signal>,
 }
 
 impl Interrupts {
     /// Takes them over from the system's default, which is sudden death.
     pub(crate) fn take() -> Result<Interrupts, Failure> {
         let take = |kind| signal(kind).doing("take over signals");
-        Ok(Interrupts { ctrl_c: take(SignalKind::interrupt())?, terminate: take(SignalKind::terminate())? })
+        let hangup = (!system::ignores_hangup()).then(|| take(SignalKind::hangup())).transpose()?;
+        Ok(Interrupts { ctrl_c: take(SignalKind::interrupt())?, terminate: take(SignalKind::terminate())?, hangup })
     }
 
     /// Waits for the next of them.
@@ -26,6 +31,7 @@ impl Interrupts {
             biased;
             _ = self.ctrl_c.recv() => {}
             _ = self.terminate.recv() => {}
+            Some(_) = OptionFuture::from(self.hangup.as_mut().map(Signal::recv)) => {}
         }
     }
 }

@@ -21,13 +21,11 @@ mod transfer;
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 use args::{Cli, Command};
 use failure::Failure;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = Cli::from_args(args::command_line()).unwrap_or_else(|error| error.exit());
     system::tune_buffers(commands::is_small(&cli.command));
     system::raise_open_files();
     output::log_to_stderr(cli.command.default_log());

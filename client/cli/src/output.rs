@@ -97,9 +97,14 @@ pub(crate) fn watched() -> bool {
 
 /// Sends the log to standard error, as much as `WEFT_LOG` asks for, in the syntax of tracing's EnvFilter.
 pub(crate) fn log_to_stderr(default: &str) {
-    let filter = EnvFilter::try_from_env("WEFT_LOG").unwrap_or_else(|_| EnvFilter::new(default));
+    // Of these libraries only the warnings matter, unless `WEFT_LOG` names them.
+    const LIBRARIES: &str = "fjall=warn,lsm_tree=warn,sled=error,fuser=warn,rustls=off";
+    let parse = |directives: &str| EnvFilter::try_new(format!("{LIBRARIES},{directives}")).ok();
+    let filter = std::env::var("WEFT_LOG").ok().and_then(|text| parse(&text)).or_else(|| parse(default));
     tracing_subscriber::fmt()
-        .with_env_filter(filter)
+        .with_env_filter(filter.unwrap_or_default())
+        // Reporting a failed write would panic once the terminal has hung up.
+        .log_internal_errors(false)
         .with_writer(io::stderr)
         .with_ansi(io::stderr().is_terminal())
         .init();

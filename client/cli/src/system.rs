@@ -75,8 +75,17 @@ pub(crate) fn umask() -> u16 {
 
 /// Leaves the terminal's session, so that closing the terminal does not end this process.
 pub(crate) fn leave_session() {
-    // SAFETY: setsid takes nothing and gives a number. It fails only where this is done already.
+    // SAFETY: setsid takes nothing and gives a number. It fails only for the leader of a process group.
     unsafe { libc::setsid() };
+}
+
+/// Whether SIGHUP is ignored, as `nohup` arranges.
+pub(crate) fn ignores_hangup() -> bool {
+    // SAFETY: all zeroes are a valid `sigaction`, and without a new action the call only fills it.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(libc::SIGHUP, std::ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
+    }
 }
 
 /// How many processors this process may use.

@@ -20,6 +20,7 @@ mod many;
 mod memory;
 mod mirrors;
 mod moments;
+mod mount_service;
 mod network;
 mod node_down;
 mod open_files;

@@ -14,6 +14,15 @@ pub(crate) struct MountArgs {
     /// Which volume; the root volume shows the others at the junctions made for them
     #[arg(long, value_name = "NAME", default_value = weft_client::site::ROOT_VOLUME)]
     pub(crate) volume: String,
+    /// Mount only this directory of the volume
+    #[arg(long, value_name = "PATH")]
+    pub(crate) subdir: Option<PathBuf>,
+    /// What the mount table shows as the source
+    #[arg(long, value_name = "NAME", default_value = "weft")]
+    pub(crate) source_name: String,
+    /// Forbid running programs from the mount
+    #[arg(long)]
+    pub(crate) noexec: bool,
     /// Return once the mount stands, and go on in the background
     #[arg(long)]
     pub(crate) background: bool,
@@ -27,7 +36,7 @@ pub(crate) struct MountArgs {
     /// (relatime)
     #[arg(long)]
     pub(crate) noatime: bool,
-    /// When what is made and written below new directories is durable: `relaxed`, at fsync, `weft sync`, unmount, or by
+    /// When what is made and written below new directories is durable: `relaxed`, at fsync, `weft sync`, `weft unmount`, or by
     /// itself within a second and in order; `strict`, at every answer
     #[arg(long, value_enum, default_value_t = Durability::Relaxed)]
     pub(crate) durability: Durability,

@@ -188,34 +188,25 @@ pub(crate) struct TermArgs {
 }
 
 fn seconds(text: &str) -> Result<u32, String> {
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match &text[number.len()..] {
-        "" | "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => 0,
-    };
-    let seconds = number.parse::<u32>().ok().and_then(|number| number.checked_mul(unit)).filter(|seconds| *seconds > 0);
-    seconds.ok_or_else(|| "a time is a number with s, m, h or d, such as 5m".into())
+    super::values::seconds(1..=u32::MAX)(text)
 }
 
-/// Kilobits per second; 0 stands for no limit.
+/// Kilobits per second; 0 stands for no limit. A rate in bytes needs its `/s`, so that it is never taken for bits.
 fn rate(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match text[number.len()..].to_ascii_lowercase().as_str() {
-        "kbit" => 1.0,
-        "mbit" => 1e3,
-        "gbit" => 1e6,
-        _ => 0.0,
+    let (text, size) = (text.trim(), weft_node::settings::values::size);
+    let lower = text.to_lowercase();
+    let in_bits =
+        ["bit", "bit/s", "bits/s"].iter().find_map(|unit| lower.strip_suffix(unit)).or(text.strip_suffix("bps"));
+    let bits = match (in_bits.or(text.strip_suffix("b/s")), text.strip_suffix("B/s")) {
+        (Some(number), _) => size(&format!("{number}B")).ok(),
+        (None, Some(number)) => size(&format!("{number}B")).ok().and_then(|bytes| bytes.checked_mul(8)),
+        (None, None) => None,
     };
-    match number.parse::<f64>().map(|number| number * unit) {
-        Ok(kbit) if (1.0..1e12).contains(&kbit) => Ok(kbit as u64),
-        _ => Err("a rate is a number with kbit, Mbit or Gbit, such as 50Mbit; or `none`".into()),
-    }
+    let kbit = bits.map(|bits| bits / 1000).filter(|kbit| (1..1_000_000_000_000).contains(kbit));
+    kbit.ok_or_else(|| "a rate is in bits or bytes per second, such as 50Mbit, 50Mbps or 6MB/s; or `none`".into())
 }
 
 /// Minutes of the day; two that are equal stand for all of it.
@@ -242,6 +233,7 @@ mod tests {
     fn times_and_rates_of_mirrors() {
         assert_eq!((seconds("30s"), seconds("5m"), seconds("2h"), seconds("7")), (Ok(30), Ok(300), Ok(7200), Ok(7)));
         assert_eq!((rate("50Mbit"), rate("1.5gbit"), rate("500kbit")), (Ok(50_000), Ok(1_500_000), Ok(500)));
+        assert_eq!([rate("50 Mbit/s"), rate("50Mbps"), rate("50Mb/s"), rate("6.25MB/s")], [const { Ok(50_000) }; 4]);
         assert_eq!(window("22:00-06:30"), Ok((1320, 390)));
         assert_eq!((rate("none"), window("none")), (Ok(0), Ok((0, 0))));
         for bad in ["", "0m", "5x", "-1s"] {

@@ -3,14 +3,18 @@
 
 mod files;
 mod mirror;
+mod mount_helper;
 mod node;
 mod snapshot;
 mod trust;
+mod values;
 mod volume;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand, builder::ValueParser};
+use clap::builder::{BoolishValueParser, TypedValueParser, ValueParser};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
 pub(crate) use self::files::{
@@ -46,18 +50,53 @@ pub(crate) struct Cli {
 /// How to reach a site.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ConnectArgs {
-    /// Some nodes of the site; one that answers is enough
+    /// Some nodes of the site; one that answers is enough. The port is 7400 if none is given
     #[arg(long, global = true, env = "WEFT_CONNECT", value_name = "HOST:PORT,..", value_delimiter = ',')]
-    #[arg(default_value = "127.0.0.1:7400", help_heading = "Connection", value_parser = ValueParser::new(address))]
+    #[arg(default_value = "127.0.0.1:7400", help_heading = "Connection", value_parser = ValueParser::new(values::listed_address))]
     pub(crate) connect: Vec<String>,
-    /// Seconds to go on trying a request before giving up
+    /// How long to retry a request: seconds, or a duration such as 5min
     #[arg(long, global = true, value_name = "SECONDS", default_value_t = 60, help_heading = "Connection")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(value_parser = values::seconds(1..=86_400).map(u64::from))]
     pub(crate) timeout: u64,
     /// The file that says who you are; made by `weft cluster init` and `weft user add`. By default
     /// ~/.config/weft/credential, if it is there
     #[arg(long, global = true, env = "WEFT_CREDENTIAL", value_name = "FILE", help_heading = "Connection")]
     pub(crate) credential: Option<PathBuf>,
+    /// Accept a credential file that its group can read (mode 440 or 640), as a mounted secret often is
+    #[arg(long, global = true, env = "WEFT_CREDENTIAL_GROUP_READABLE", help_heading = "Connection")]
+    #[arg(value_parser = BoolishValueParser::new())]
+    pub(crate) credential_group_readable: bool,
+}
+
+/// This process's arguments, with those of a mount helper rewritten. Exits if they are wrong.
+pub(crate) fn command_line() -> Vec<OsString> {
+    mount_helper::translate(std::env::args_os().collect()).unwrap_or_else(|error| error.exit())
+}
+
+impl Cli {
+    /// Parses a command line, and tidies its comma-separated lists.
+    pub(crate) fn from_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
+        let mut cli = Cli::try_parse_from(args)?;
+        let mut lists = vec![("--connect", &mut cli.connect.connect)];
+        match &mut cli.command {
+            Command::Snapshot(SnapshotCommand::Create { with, .. }) => lists.push(("--with", with)),
+            Command::User(UserCommand::Add { groups, roles, .. }) => {
+                lists.extend([("--group", groups), ("--role", roles)])
+            }
+            Command::Site(SiteCommand::Trust(TrustCommand::Import { at, only, .. })) => {
+                lists.extend([("--at", at), ("--only", only)]);
+            }
+            _ => {}
+        }
+        for (option, list) in lists {
+            // Without `--only`, all volumes may be mirrored.
+            if values::tidy(list) && ["--connect", "--only"].contains(&option) {
+                let why = format!("{option} is empty: name at least one");
+                return Err(Cli::command().error(clap::error::ErrorKind::InvalidValue, why));
+            }
+        }
+        Ok(cli)
+    }
 }
 
 /// A command.
@@ -75,6 +114,15 @@ pub(crate) enum Command {
     /// Mount the site, or one volume of it, as a folder
     #[command(after_help = MOUNT_EXAMPLES)]
     Mount(MountArgs),
+    /// Make all data of a mount durable, then unmount it
+    ///
+    /// `umount` returns before the data is durable, because the kernel does not wait for a FUSE file system. This
+    /// command fails and leaves the mount in place if the data cannot be stored or the mount is in use.
+    #[command(alias = "umount", after_help = "Example:\n  cp -r results /mnt/weft && weft unmount /mnt/weft")]
+    Unmount {
+        /// The mount point
+        path: PathBuf,
+    },
     /// Make everything durable that was written through the mount of a path
     ///
     /// `sync` alone proves nothing on a FUSE mount: the kernel does not pass it on.
@@ -167,8 +215,9 @@ const MOUNT_EXAMPLES: &str = "\
 Examples:
   weft mount /mnt/weft                       stays in the foreground; Ctrl-C unmounts
   weft mount --background /mnt/weft          returns once it stands
-  fusermount3 -u /mnt/weft                   unmounts
-  weft mount --volume team --read-only /mnt/team";
+  weft unmount /mnt/weft                     returns once all data is durable
+  weft mount --volume team --subdir /models --read-only /mnt/models
+  mount -t fuse.weft node1:7400 /mnt/team -o ro,volume=team,credential=/etc/weft/credential";
 
 const LS_EXAMPLES: &str = "\
 Examples:
@@ -206,23 +255,12 @@ Examples:
   weft completions zsh  > ~/.zfunc/_weft
   weft completions fish > ~/.config/fish/completions/weft.fish";
 
-fn address(text: &str) -> Result<String, String> {
-    let text = text.trim();
-    match text.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0) => {
-            Ok(text.to_string())
-        }
-        _ => Err("an address is HOST:PORT, such as 127.0.0.1:7400".into()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     pub(super) fn parse(args: &[&str]) -> Result<Cli, clap::Error> {
-        Cli::try_parse_from(["weft"].iter().chain(args))
+        Cli::from_args(["weft"].iter().chain(args))
     }
 
     #[test]
@@ -236,9 +274,21 @@ mod tests {
         assert_eq!(cli.connect.connect, ["a:1", "b:2"]);
         let cli = parse(&["ls", "/x", "--connect", "[::1]:7400", "--timeout", "5"]).unwrap();
         assert_eq!((cli.connect.connect, cli.connect.timeout), (vec!["[::1]:7400".to_string()], 5));
-        for bad in ["a", "a:", ":1", "a:x", "a:70000", "a:1,,b:2"] {
+        let cli = parse(&["--connect", "a, b:2,", "--timeout", "1h30m", "ls"]).unwrap();
+        assert_eq!((cli.connect.connect, cli.connect.timeout), (vec!["a:7400".to_string(), "b:2".to_string()], 5400));
+        for bad in ["", ",", "a:", ":1", "a:x", "a:70000"] {
             assert!(parse(&["--connect", bad, "ls"]).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn lists_and_durations_as_people_type_them() {
+        let cli = parse(&["user", "add", "ada", "--group", "a, b,", "--days", "2 weeks"]).unwrap();
+        let Command::User(UserCommand::Add { groups, days, .. }) = cli.command else { panic!("user add") };
+        assert_eq!((groups, days), (vec!["a".to_string(), "b".to_string()], 14));
+        assert!(parse(&["site", "trust", "import", "card", "--only", ","]).is_err(), "it must not mean all volumes");
+        assert!(parse(&["cluster", "token", "--expires", "1 hour"]).is_ok());
+        assert!(parse(&["fsck", "--deep", "--rate", "50 MB/s"]).is_ok());
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, builder::ValueParser};
 use weft_node::settings::Role;
 
-use super::address;
+use super::values;
 
 /// `weft dev`.
 #[derive(Debug, Args)]
@@ -149,8 +149,8 @@ Example:
   weft cluster token --expires 600
 It says which site the joiner is to believe too. Whoever has it can join once: pass it on like a password.")]
     Token {
-        /// Seconds for which it is good
-        #[arg(long, default_value_t = 3600, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=2_592_000))]
+        /// How long it is valid: seconds, or a duration such as 1h30m
+        #[arg(long, default_value_t = 3600, value_name = "SECONDS", value_parser = values::seconds(1..=2_592_000))]
         expires: u32,
     },
     /// Make new keys, without a break: of capabilities, or with --authority a new authority
@@ -181,7 +181,7 @@ Example, on the second machine:
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
         /// Any running node of the site
-        #[arg(long, value_name = "HOST:PORT", value_parser = ValueParser::new(address))]
+        #[arg(long, value_name = "HOST:PORT", value_parser = ValueParser::new(values::address))]
         peer: String,
         /// What `weft cluster token` printed; `-` reads it from standard input. Not for sites in plain text
         #[arg(long, value_name = "TOKEN", env = "WEFT_JOIN_TOKEN", hide_env_values = true)]
@@ -237,7 +237,7 @@ pub(crate) struct FsckArgs {
     #[arg(long)]
     pub(crate) deep: bool,
     /// MiB that each server rereads in a second at the most; by default as many as it can
-    #[arg(long, value_name = "MIB/S", requires = "deep", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    #[arg(long, value_name = "MIB/S", requires = "deep", value_parser = values::mib_per_second)]
     pub(crate) rate: Option<u64>,
     /// As JSON, with everything that was found
     #[arg(long)]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Subcommand, builder::ValueParser};
 
-use super::address;
+use super::values;
 
 /// Whether a credential speaks for root.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -54,7 +54,7 @@ not keep it: if it is lost, revoke the user and make another one.")]
         #[arg(long, value_name = "N", default_value_t = 0)]
         qos: u32,
         /// Days for which the credential is good
-        #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
+        #[arg(long, default_value_t = 365, value_parser = values::days)]
         days: u32,
         /// Where to write the credential; by default NAME.credential
         #[arg(long, value_name = "FILE")]
@@ -73,7 +73,7 @@ Mounts look at their credential's file every two seconds: put the new one in its
         /// Its name
         name: String,
         /// Days for which the credential is good
-        #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
+        #[arg(long, default_value_t = 365, value_parser = values::days)]
         days: u32,
         /// Where to write the credential; by default NAME.credential
         #[arg(long, value_name = "FILE")]
@@ -135,7 +135,7 @@ Both sites must have each other's. Doing it again, as after `weft cluster rotate
         #[arg(long = "as", value_name = "NAME")]
         name: Option<String>,
         /// Where its nodes answer, seen from here; by default what it says. UDP must get through to these ports
-        #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', value_parser = ValueParser::new(address))]
+        #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', value_parser = ValueParser::new(values::listed_address))]
         at: Vec<String>,
         /// Keep a connection to it, over which it asks for what it mirrors from here
         #[arg(long)]

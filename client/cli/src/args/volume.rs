@@ -115,7 +115,7 @@ A clone's files count in full, though it shares their bytes; what only snapshots
     Limit {
         /// Its name
         name: String,
-        /// Most bytes in its files: a number, with K, M, G, T or P in units of 1024; or `none`
+        /// Most bytes in its files: 500G or 500GiB (powers of 1024), 500GB (powers of 1000); or `none`
         #[arg(long, value_name = "SIZE", value_parser = ValueParser::new(most_bytes))]
         #[arg(required_unless_present_any = ["files", "soft_bytes", "soft_files"])]
         bytes: Option<u64>,
@@ -179,21 +179,11 @@ fn most_files(text: &str) -> Result<u64, String> {
 
 /// The same in bytes, perhaps with a unit.
 fn most_bytes(text: &str) -> Result<u64, String> {
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = ["", "K", "M", "G", "T", "P"].iter().position(|unit| {
-        let said = text[number.len()..].to_ascii_uppercase();
-        said == *unit || !unit.is_empty() && said == format!("{unit}IB")
-    });
-    let bytes = match (number.parse::<f64>(), unit) {
-        _ if text == "none" => return Ok(0),
-        (Ok(number), Some(unit)) => number * 1024f64.powi(unit as i32),
-        _ => 0.0,
-    };
-    // Not a number is none of these.
-    if (1.0..9e18).contains(&bytes) {
-        return Ok(bytes as u64);
+    match weft_node::settings::values::size(text) {
+        _ if text == "none" => Ok(0),
+        Ok(0) => Err("a limit is at least one byte; `none` removes it".into()),
+        size => size,
     }
-    Err("a limit is a number of bytes, perhaps with K, M, G, T or P, such as 500G; or `none`".into())
 }
 
 #[cfg(test)]
@@ -207,7 +197,7 @@ mod tests {
         {
             assert_eq!(most_bytes(text), Ok(bytes), "{text}");
         }
-        for bad in ["", "0", "-1", "G", "1GB", "1X", "nan", "inf", "1e30", "none5"] {
+        for bad in ["", "0", "-1", "G", "1X", "nan", "inf", "1e30", "none5"] {
             assert!(most_bytes(bad).is_err(), "{bad}");
         }
         assert_eq!((most_files("none"), most_files("70")), (Ok(0), Ok(70)));

@@ -80,6 +80,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Cluster(ClusterCommand::Status { json }) => until_interrupted(status::run(&connect, json)).await,
         Command::Cluster(ClusterCommand::Upgrade { json }) => until_interrupted(upgrade::run(&connect, json)).await,
         Command::Mount(args) => mount::run(&connect, args).await,
+        Command::Unmount { path } => until_interrupted(mount::unmount(path)).await,
         Command::Sync { path } => until_interrupted(sync::run(path)).await,
         Command::Volume(command) => until_interrupted(volume::run(&connect, command)).await,
         Command::Snapshot(command) => until_interrupted(snapshot::run(&connect, command)).await,

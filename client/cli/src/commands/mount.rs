@@ -1,12 +1,14 @@
-//! `weft mount`.
+//! `weft mount` and `weft unmount`.
 
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
-use weft_client::{Client, LeaseStats};
-use weft_fuse::{MountOptions, Mounted};
+use weft_client::{Client, Kind, LeaseStats, Volume};
+use weft_fuse::{MountOptions, MountSource, Mounted};
 
 use crate::args::{ConnectArgs, Durability, MountArgs};
 use crate::connect::{Shown, close, connect_with, credential, options as connect_options};
@@ -18,6 +20,8 @@ use crate::{output, system};
 const STANDS: &str = "mounted";
 /// Set for the process in the background, by its starter.
 const TELL_STARTER: &str = "WEFT_MOUNT_TELL_STARTER";
+/// With `tail -f` polling once a second, a reader on another mount stays within two seconds of a writer.
+const FLUSH_AFTER: Duration = Duration::from_millis(500);
 
 /// Mounts, and stays until it is unmounted.
 pub(crate) async fn run(to: &ConnectArgs, args: MountArgs) -> Result<(), Failure> {
@@ -44,6 +48,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
         connecting.write_leases = args.durability == Durability::Relaxed;
         connecting.read_leases = true;
         connecting.read_near = true;
+        connecting.flush_after = FLUSH_AFTER;
         let client = connect_with(connecting, credential(to)?.map(Shown::followed).as_ref()).await?;
         let options = MountOptions {
             read_only: args.read_only,
@@ -51,7 +56,8 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
             allow_other: args.allow_other.then_some(true),
             ..MountOptions::default()
         };
-        mount(client, &args.volume, &args.path, options).await
+        let (volume, source) = source(&client, args).await?;
+        mount_source(client, volume, source, &args.path, options).await
     };
     let (client, mounted) = tokio::select! {
         biased;
@@ -64,10 +70,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
         std::env::set_current_dir("/").doing("leave the current folder")?;
     } else {
         let path = mounted.path().display();
-        output::note(format!(
-            "volume {} is mounted on {path}; Ctrl-C or `fusermount3 -u {path}` unmounts",
-            args.volume
-        ));
+        output::note(format!("volume {} is mounted on {path}; Ctrl-C or `weft unmount {path}` unmounts", args.volume));
     }
     let ended = tokio::select! {
         biased;
@@ -108,14 +111,50 @@ pub(crate) async fn mount(
     path: &Path,
     options: MountOptions,
 ) -> Result<(Client, Mounted), Failure> {
-    let doing = format!("mount volume {volume} on {}", path.display());
-    let volume = client.volume(volume).await.doing(&doing)?;
+    let volume = client.volume(volume).await.doing(format!("mount volume {volume} on {}", path.display()))?;
+    mount_source(client, volume, MountSource::default(), path, options).await
+}
+
+/// The directory that the arguments name. `--subdir` may lead through a junction into another volume.
+async fn source(client: &Client, args: &MountArgs) -> Result<(Volume, MountSource), Failure> {
+    let doing = format!("mount volume {} on {}", args.volume, args.path.display());
+    let volume = client.volume(&args.volume).await.doing(doing)?;
+    let mut source = MountSource::default();
+    (source.name, source.no_exec) = (args.source_name.clone(), args.noexec);
+    let Some(subdir) = &args.subdir else { return Ok((volume, source)) };
+    let doing = format!("mount {} of volume {}", subdir.display(), args.volume);
+    let at = client.resolve_in(volume, &system::cred(), subdir.as_os_str().as_bytes()).await.doing(&doing)?;
+    if at.found.kind != Kind::Directory {
+        return Err(Failure::new(format!("{doing}: it is not a directory")));
+    }
+    source.root = at.found.ino;
+    Ok((at.volume, source))
+}
+
+async fn mount_source(
+    client: Client,
+    volume: Volume,
+    source: MountSource,
+    path: &Path,
+    options: MountOptions,
+) -> Result<(Client, Mounted), Failure> {
+    let doing = format!("mount volume {} on {}", volume.info().name, path.display());
     let runtime = tokio::runtime::Handle::current();
     let (own, path) = (client.clone(), path.to_path_buf());
     // Looking at a mount point may block, for instance on another mount that hangs.
-    let mounted = tokio::task::spawn_blocking(move || weft_fuse::mount(own, volume, &path, options, runtime)).await;
+    let mounted =
+        tokio::task::spawn_blocking(move || weft_fuse::mount_source(own, volume, &source, &path, options, runtime))
+            .await;
     let mounted = mounted.map_err(|error| Failure::new(format!("{doing}: {error}")))?;
     Ok((client, mounted.map_err(|error| Failure::new(format!("{doing}: {error}")))?))
+}
+
+/// Makes a mount's data durable, then unmounts it.
+pub(crate) async fn unmount(path: PathBuf) -> Result<(), Failure> {
+    let doing = format!("unmount {}", path.display());
+    let failed = |error: &dyn std::fmt::Display| Failure::new(format!("{doing}: {error}"));
+    let unmounted = tokio::task::spawn_blocking(move || weft_fuse::unmount(&path)).await;
+    unmounted.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
 }
 
 /// Starts this command again, in a process that stays, and returns when it says that the mount stands.
@@ -128,12 +167,11 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
     let file = std::fs::File::options().create(true).append(true).open(&log);
     let file = file.doing(format!("open the log {}", log.display()))?;
     let mut child = Command::new(std::env::current_exe().doing(starting)?)
-        .args(std::env::args_os().skip(1))
+        .args(crate::args::command_line().into_iter().skip(1))
         .env(TELL_STARTER, "1")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(file)
-        .process_group(0)
         .spawn()
         .doing(starting)?;
     let mut said = String::new();
@@ -144,7 +182,7 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
     let said = said.trim_end();
     if said == STANDS {
         output::note(format!(
-            "volume {} is mounted on {path}; `fusermount3 -u {path}` unmounts; it logs to {}",
+            "volume {} is mounted on {path}; `weft unmount {path}` unmounts; it logs to {}",
             args.volume,
             log.display()
         ));

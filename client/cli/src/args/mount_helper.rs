@@ -1,0 +1,117 @@
+//! `weft SOURCE DIR -o OPTIONS`: the way `mount -t fuse.weft`, fstab and systemd start a file system.
+
+use std::ffi::OsString;
+
+use clap::{CommandFactory, Parser};
+
+use super::Cli;
+
+/// The arguments that `mount` gives a helper.
+#[derive(Parser)]
+#[command(name = "mount.fuse.weft", about = "Mount helper; see `weft mount --help`")]
+struct Helper {
+    /// Nodes of the cluster: HOST:PORT,..
+    source: String,
+    /// The mount point
+    dir: OsString,
+    #[arg(short = 'o', value_delimiter = ',')]
+    options: Vec<String>,
+    /// Ignore unknown options
+    #[arg(short)]
+    sloppy: bool,
+    #[arg(short = 'n', hide = true)]
+    no_mtab: bool,
+    #[arg(short, hide = true)]
+    verbose: bool,
+    #[arg(short = 't', hide = true)]
+    kind: Option<String>,
+}
+
+const KNOWN: &str = "ro, noatime, noexec, allow_other, volume=, subdir=, credential=, credential_group_readable, durability=, \
+                     timeout= and log=";
+/// Options for `mount` itself, and those that state a default. `mount.fuse3` always adds `dev` and `suid`, which are not
+/// honoured.
+const IGNORED: &[&str] = &[
+    "",
+    "_netdev",
+    "async",
+    "atime",
+    "auto",
+    "default_permissions",
+    "defaults",
+    "dev",
+    "exec",
+    "noauto",
+    "nodev",
+    "nofail",
+    "nosuid",
+    "nouser",
+    "relatime",
+    "rw",
+    "suid",
+    "user",
+    "users",
+];
+
+/// Rewrites a helper's command line as one of `weft mount`, and leaves any other as it is.
+pub(crate) fn translate(args: Vec<OsString>) -> Result<Vec<OsString>, clap::Error> {
+    let first = args.get(1).and_then(|first| first.to_str()).filter(|first| !first.starts_with('-'));
+    if !args.iter().any(|arg| arg == "-o") || first.is_none_or(|first| Cli::command().find_subcommand(first).is_some())
+    {
+        return Ok(args);
+    }
+    let helper = Helper::try_parse_from(&args)?;
+    let mut flags = vec![format!("--connect={}", helper.source), format!("--source-name={}", helper.source)];
+    for option in &helper.options {
+        let flag = match option.split_once('=').map_or((&option[..], false), |(name, _)| (name, true)) {
+            ("ro", false) => "--read-only".to_string(),
+            ("noatime" | "noexec" | "allow_other" | "credential_group_readable", false) => {
+                format!("--{}", option.replace('_', "-"))
+            }
+            ("volume" | "subdir" | "credential" | "durability" | "timeout" | "log", true) => format!("--{option}"),
+            (name, _) if IGNORED.contains(&name) || name == "comment" || name.starts_with("x-") || helper.sloppy => {
+                continue;
+            }
+            _ => {
+                let why = format!("unknown mount option `{option}`; weft takes {KNOWN}");
+                return Err(Helper::command().error(clap::error::ErrorKind::InvalidValue, why));
+            }
+        };
+        if !flags.contains(&flag) {
+            flags.push(flag);
+        }
+    }
+    let command = ["weft", "mount", "--background"].map(String::from).into_iter().chain(flags).chain(["--".into()]);
+    Ok(command.map(OsString::from).chain([helper.dir]).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Command;
+
+    fn run(line: &str) -> Result<Vec<OsString>, clap::Error> {
+        translate(line.split(' ').map(OsString::from).collect())
+    }
+
+    #[test]
+    fn an_fstab_line_becomes_a_background_mount() {
+        let args =
+            run("weft a,b:2 /mnt/x -n -o ro,_netdev,x-systemd.automount,volume=team,subdir=/m,credential=/c,dev,suid");
+        let cli = Cli::from_args(args.unwrap()).unwrap();
+        assert_eq!(cli.connect.connect, ["a:7400", "b:2"]);
+        assert_eq!(cli.connect.credential, Some("/c".into()));
+        let Command::Mount(mount) = cli.command else { panic!("mount") };
+        assert!(mount.background && mount.read_only && !mount.noatime);
+        assert_eq!((mount.path, &mount.volume[..], mount.subdir), ("/mnt/x".into(), "team", Some("/m".into())));
+    }
+
+    #[test]
+    fn a_misspelt_option_is_refused_and_commands_pass_through() {
+        assert!(run("weft a /mnt -o volme=x").unwrap_err().to_string().contains("`volme=x`"));
+        assert!(run("weft a /mnt -s -o volme=x").is_ok());
+        for line in ["weft", "weft ls -o", "weft --connect a put -- -o /", "weft mispelt /"] {
+            assert_eq!(run(line).unwrap().join(" ".as_ref()), line);
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The mount as a service: signals, unmounting, `mount -t`, subdirectories and containers.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use weft_tests::{Fabric, ends, is_mount, run, signal, wait_for, weft};
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+fn errors(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Closed files in a new directory, where the mount holds them back.
+fn write_files(dir: &Path) {
+    fs::create_dir(dir).unwrap();
+    (0..200).for_each(|n| fs::write(dir.join(n.to_string()), vec![n as u8; 6000]).unwrap());
+}
+
+fn check_files(dir: &Path) {
+    let whole = (0..200).filter(|n| fs::read(dir.join(n.to_string())).is_ok_and(|bytes| bytes == vec![*n as u8; 6000]));
+    assert_eq!(whole.count(), 200, "{}", dir.display());
+}
+
+/// A mount point whose mount runs in the background. Unmounting ends that process.
+struct Point(PathBuf);
+
+impl Point {
+    fn new(fabric: &Fabric) -> Point {
+        let point = Point(fabric.folder().join("mnt-point"));
+        fs::create_dir(&point.0).unwrap();
+        point
+    }
+
+    /// The process that was given this path.
+    fn pid(&self) -> Option<u32> {
+        let pids = fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        let has_path = |line: Vec<u8>| line.split(|byte| *byte == 0).any(|arg| arg == text(&self.0).as_bytes());
+        pids.into_iter().find(|pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(has_path))
+    }
+}
+
+impl Drop for Point {
+    fn drop(&mut self) {
+        self.pid().into_iter().for_each(|pid| signal(pid, libc::SIGKILL));
+        let _ = Command::new("umount").arg("-l").arg(&self.0).output();
+    }
+}
+
+#[test]
+fn sighup_ends_a_mount_cleanly() {
+    let mut fabric = Fabric::start(1);
+    let mut mount = fabric.mount();
+    write_files(&mount.path.join("dir"));
+    let child = mount.child().unwrap();
+    signal(child.id(), libc::SIGHUP);
+    assert!(ends(child) && child.wait().unwrap().success());
+    assert!(!is_mount(&mount.path));
+    check_files(&fabric.mount().path.join("dir"));
+}
+
+#[test]
+fn unmount_returns_once_every_volume_is_durable() {
+    let mut fabric = Fabric::start(1);
+    fabric.weft(&["volume", "create", "team", "--at", "/team"]);
+    let mut mount = fabric.mount();
+    let held = File::open(&mount.path).unwrap();
+    let busy = fabric.try_weft(&["unmount", text(&mount.path)]);
+    assert!(errors(&busy).contains("in use") && !busy.status.success() && is_mount(&mount.path), "{}", errors(&busy));
+    drop(held);
+    mount.unmount();
+
+    let mut mount = fabric.mount();
+    ["dir", "team/dir"].iter().for_each(|dir| write_files(&mount.path.join(dir)));
+    fabric.weft(&["unmount", text(&mount.path)]);
+    mount.child().unwrap().kill().unwrap();
+    assert!(!is_mount(&mount.path));
+    assert!(errors(&fabric.try_weft(&["unmount", text(&mount.path)])).contains("not a weft mount point"));
+    let mount = fabric.mount();
+    ["dir", "team/dir"].iter().for_each(|dir| check_files(&mount.path.join(dir)));
+}
+
+#[test]
+fn unmount_fails_while_data_cannot_be_stored() {
+    let mut fabric = Fabric::start(1);
+    let mount = fabric.mount_with(None, &["--timeout", "3s"]);
+    let mut file = File::create(mount.path.join("file")).unwrap();
+    fabric.nodes[0].signal(libc::SIGSTOP);
+    std::io::Write::write_all(&mut file, b"held").unwrap();
+    // Its own descriptors are out of the way: closing an inherited one would wait for the node.
+    let failed = std::thread::scope(|scope| {
+        let unmount = scope.spawn(|| {
+            weft_tests::own_files();
+            fabric.try_weft(&["unmount", text(&mount.path)])
+        });
+        unmount.join().unwrap()
+    });
+    fabric.nodes[0].signal(libc::SIGCONT);
+    assert!(errors(&failed).contains("could not be made durable") && is_mount(&mount.path), "{}", errors(&failed));
+}
+
+#[test]
+fn fstab_mounts_a_subdirectory_in_the_background_and_over_a_dead_mount() {
+    let mut fabric = Fabric::start_secure(1);
+    fabric.weft(&["volume", "create", "team", "--at", "/team"]);
+    let (whole, point) = (fabric.mount(), Point::new(&fabric));
+    fs::create_dir_all(whole.path.join("team/models/churn")).unwrap();
+    fs::write(whole.path.join("team/models/churn/weights"), "7").unwrap();
+    let (credential, fstab) = (fabric.folder().join("shared.credential"), fabric.folder().join("fstab"));
+    fs::copy(fabric.credential().unwrap(), &credential).unwrap();
+    fs::set_permissions(&credential, fs::Permissions::from_mode(0o440)).unwrap();
+    let mount =
+        |args: &[&str]| Command::new("mount").args(args).env("XDG_STATE_HOME", fabric.folder()).output().unwrap();
+    // `mount` ignores PATH, and the binary is not installed. So its path stands for the `weft` of `fuse.weft`.
+    let kind = format!("fuse.{}", text(weft()));
+    let options = format!("ro,volume=team,subdir=/models,credential={}", text(&credential));
+    let refused = mount(&["-t", &kind, &fabric.connect(), text(&point.0), "-o", &options]);
+    assert!(!refused.status.success() && errors(&refused).contains("group-readable"), "{}", errors(&refused));
+
+    let line =
+        format!("{} {} {kind} _netdev,credential_group_readable,{options} 0 0\n", fabric.connect(), text(&point.0));
+    fs::write(&fstab, line).unwrap();
+    // The second time, the mount table shows that nothing is to do.
+    for _ in 0..2 {
+        let mounted = mount(&["--all", "--fstab", text(&fstab)]);
+        assert!(mounted.status.success(), "{}", errors(&mounted));
+    }
+    assert_eq!(run("ls", &["-A", text(&point.0)]), "churn\n");
+    assert_eq!(fs::write(point.0.join("new"), "").unwrap_err().raw_os_error(), Some(libc::EROFS));
+    let pid = point.pid().unwrap();
+    let session = rustix::process::getsid(rustix::process::Pid::from_raw(pid as i32)).unwrap();
+    assert_eq!(session.as_raw_nonzero().get() as u32, pid, "it has left the terminal's session");
+
+    signal(pid, libc::SIGKILL);
+    wait_for("the mount to die", || rustix::fs::statfs(&point.0).is_err());
+    let mounted = mount(&["--fstab", text(&fstab), text(&point.0)]);
+    assert!(mounted.status.success(), "{}", errors(&mounted));
+    assert_eq!(fs::read(point.0.join("churn/weights")).unwrap(), b"7");
+    fabric.weft(&["unmount", text(&point.0)]);
+    assert!(!is_mount(&point.0), "the dead mount is gone too");
+}
+
+#[test]
+fn supplementary_groups_count_outside_the_mounts_pid_namespace() {
+    let fabric = Fabric::start(1);
+    let point = Point::new(&fabric);
+    fs::set_permissions(fabric.folder(), fs::Permissions::from_mode(0o755)).unwrap();
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--pid", "--kill-child"]).arg(weft()).args(["--connect", &fabric.connect(), "mount", text(&point.0)]);
+    let mut mount = unshare.env("XDG_CONFIG_HOME", fabric.folder()).spawn().unwrap();
+    wait_for("the mount", || is_mount(&point.0));
+    let dir = point.0.join("team");
+    fs::create_dir(&dir).unwrap();
+    chown(&dir, Some(0), Some(500)).unwrap();
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o2770)).unwrap();
+    fs::write(dir.join("shared"), "a").unwrap();
+    fs::set_permissions(dir.join("shared"), fs::Permissions::from_mode(0o660)).unwrap();
+    let in_group = |group: &str, script: &str| {
+        let mut user = Command::new("setpriv");
+        user.args(["--reuid", "1000", "--regid", "1000", "--groups", group, "sh", "-ec", script, text(&dir)])
+            .output()
+            .unwrap()
+    };
+    let member = in_group("500", "cd $0; echo b >>shared; touch f; mkdir d; mv f d; ls d; cat shared; rm -r d");
+    assert_eq!(String::from_utf8_lossy(&member.stdout), "f\nab\n", "{}", errors(&member));
+    assert!(member.status.success(), "{}", errors(&member));
+    for script in ["touch $0/f", "cat $0/shared"] {
+        assert!(errors(&in_group("501", script)).contains("Permission denied"), "{script}");
+    }
+    fabric.weft(&["unmount", text(&point.0)]);
+    assert!(ends(&mut mount));
+    mount.wait().unwrap();
+}
