@@ -31,6 +31,8 @@ const WORK: u64 = if OPTIMISED { 300 } else { 20 };
 const LONGEST: Duration = if OPTIMISED { Duration::from_secs(10) } else { Duration::MAX };
 /// The longest time for which a node stays down, in milliseconds.
 const DOWN_MS: u64 = if OPTIMISED { 6000 } else { 1500 };
+/// Between two operations of a worker. In the quick tier, eight at full speed would starve the nodes' recovery.
+const PAUSE: Duration = Duration::from_millis(if OPTIMISED { 0 } else { 40 });
 
 /// What all workers share with the one who breaks things.
 #[derive(Default)]
@@ -84,6 +86,7 @@ fn append(shared: &Shared, path: &Path, writer: u64, acked: &AtomicU64) {
         shared.timed("append to", path, || file.write_all(&record(writer, n)));
         shared.timed("sync", path, || file.sync_data());
         acked.store(n + 1, Ordering::Release);
+        std::thread::sleep(PAUSE);
         if n % 97 == 0 {
             file = shared.timed("open again", path, open);
         }
@@ -150,6 +153,7 @@ fn change_names(shared: &Shared, place: &Place, worker: u64, looked: &AtomicU64)
         if round == u64::MAX {
             return;
         }
+        std::thread::sleep(PAUSE);
         let fresh = format!("{worker}-{n}");
         let path = folder.join(&fresh);
         match if files.len() < FILES { rng.random_range(0..10) } else { 9 } {
