@@ -331,12 +331,18 @@ impl Inner {
         self.last
     }
 
-    /// The time closest to `local` that the group's clock may show `now`. No later change gets an earlier one.
+    /// The time closest to `local` that the group's clock may show `now`. The clock runs on from there: later changes must
+    /// not get this same time until it has caught up.
     pub(super) fn reconcile_time(&mut self, local: Timestamp, now: Instant) -> Timestamp {
-        let latest =
-            self.clock.map_or(local, |(time, at)| time.after(now.saturating_duration_since(at) + self.clock_error));
-        self.last = self.time(now).max(local.min(latest));
-        self.last
+        let Some((time, at)) = self.clock else { return local };
+        let running = time.after(now.saturating_duration_since(at));
+        let latest = running.after(self.clock_error);
+        if local > running {
+            let lead = Duration::from_nanos(u64::try_from(nanos(local.min(latest)) - nanos(running)).unwrap_or(0));
+            self.clock = Some((running.after(lead), now));
+            self.clock_error -= lead;
+        }
+        self.time(now)
     }
 
     /// Takes the group's `time` from a reply to a request that was `sent` and came back `now`. A late reply must not set
@@ -384,6 +390,10 @@ fn bytes_of(op: &Op) -> usize {
         Op::Symlink { target, .. } => target.len(),
         _ => 0,
     }
+}
+
+fn nanos(time: Timestamp) -> i128 {
+    i128::from(time.secs) * 1_000_000_000 + i128::from(time.nanos)
 }
 
 #[cfg(test)]

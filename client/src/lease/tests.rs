@@ -76,5 +76,7 @@ fn a_write_is_stamped_with_a_time_that_its_commit_can_keep() {
         inner.set_clock(at(500), sent, now);
         assert_eq!(inner.reconcile_time(at(local), now), at(stamp));
         assert_eq!(inner.time(now), at(stamp));
+        assert_eq!(inner.time(now + Duration::from_millis(1)), at(stamp + 1), "the clock does not stand still");
+        assert_eq!(inner.reconcile_time(at(9000), now + Duration::from_millis(2)), at(522));
     }
 }
