@@ -47,7 +47,8 @@ impl Reads {
             }
         };
         if let Some(wait) = waiting {
-            match wait.await {
+            let mut waiter = Waiter { reads: self, word: wait };
+            match (&mut waiter.word).await {
                 Ok(Word::Done(result)) => return result,
                 Ok(Word::Lead) => {}
                 Err(_) => return Err(Refusal::Unknown { why: "the read was given up".into() }),
@@ -60,6 +61,21 @@ impl Reads {
             let _ = word.send(Word::Done(result.clone()));
         }
         result
+    }
+}
+
+/// Passes the round on if its read is cancelled between being chosen and starting. Otherwise no round would ever run again.
+struct Waiter<'a> {
+    reads: &'a Reads,
+    word: oneshot::Receiver<Word>,
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.word.close();
+        if matches!(self.word.try_recv(), Ok(Word::Lead)) {
+            drop(Runner { reads: self.reads, served: Vec::new() });
+        }
     }
 }
 
@@ -113,5 +129,20 @@ mod tests {
         assert!(first.is_err());
         assert!(second.is_ok());
         assert!(reads.wait(|| async { Ok(()) }).await.is_ok(), "the line is free again");
+    }
+
+    #[test]
+    fn a_waiter_that_is_cancelled_after_its_turn_came_passes_it_on() {
+        let reads = Reads::default();
+        let (finish, finished) = oneshot::channel();
+        let mut first = Box::pin(reads.wait(|| async { finished.await.unwrap() }));
+        let [mut second, mut third] = [(); 2].map(|()| Box::pin(reads.wait(|| async { Ok(()) })));
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        assert!(first.as_mut().poll(&mut context).is_pending());
+        assert!(second.as_mut().poll(&mut context).is_pending() && third.as_mut().poll(&mut context).is_pending());
+        finish.send(Ok(())).unwrap();
+        assert!(first.as_mut().poll(&mut context).is_ready());
+        drop(second);
+        assert!(third.as_mut().poll(&mut context).is_ready());
     }
 }
