@@ -1,4 +1,4 @@
-//! One node: its parts put together, started and stopped.
+//! Assembles, starts and stops a node.
 
 use std::io;
 use std::sync::Arc;
@@ -39,55 +39,49 @@ use crate::trust::gate::GateLayer;
 use crate::trust::keeper::KeeperError;
 use crate::trust::{Audit, Keeper, found};
 
-/// How long the first node of a site waits for itself to lead its groups.
+/// How long the first node of a cluster waits to become leader of its groups.
 const BOOTSTRAP: Duration = Duration::from_secs(30);
-/// How long requests in progress may take at a shutdown.
+/// Grace period for requests in flight at shutdown.
 const DRAIN: Duration = Duration::from_millis(500);
-/// Streams that one connection may have open.
+/// Concurrent HTTP/2 streams per connection.
 const MAX_STREAMS: u32 = 4096;
 
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The settings make no sense.
+    /// The settings are invalid.
     #[error(transparent)]
     Settings(#[from] SettingsError),
-    /// The data folder can't be used.
+    /// The data directory is unusable.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// A port can't be listened on.
+    /// Binding a port failed.
     #[error("listen on {addr}: {source}")]
-    Listen {
-        /// Where.
-        addr: String,
-        /// Why not.
-        source: io::Error,
-    },
-    /// The settings give the node other roles than it joined with.
-    #[error("this node joined its site with meta = {meta} and chunk = {chunk}: its settings must say the same")]
+    Listen { addr: String, source: io::Error },
+    /// The settings give the node other roles than those it joined with.
+    #[error("this node joined its cluster with meta = {meta} and chunk = {chunk}: its settings must say the same")]
     Roles {
-        /// Whether it holds meta replicas.
+        /// Whether it holds metadata replicas.
         meta: bool,
         /// Whether it holds chunks.
         chunk: bool,
     },
-    /// What proves who this node is can't be used.
+    /// The node's credential is unusable.
     #[error(transparent)]
     Trust(#[from] KeeperError),
-    /// A part of the node can't be opened.
+    /// Opening a component failed.
     #[error("open {what}: {why}")]
     Open {
-        /// Which part.
+        /// The component.
         what: &'static str,
-        /// Why not.
         why: String,
     },
-    /// A new site could not be begun; starting the node again goes on with it.
-    #[error("begin the site: {0}")]
+    /// Creating the cluster failed. Starting the node again resumes it.
+    #[error("create the cluster: {0}")]
     Bootstrap(Refusal),
 }
 
-/// A running node. Dropping it without [`Node::shutdown`] is like a crash: what was acknowledged is durable.
+/// A running node. Dropping it without [`Node::shutdown`] is like a crash: acknowledged writes are durable.
 pub struct Node {
     identity: Identity,
     addr: String,
@@ -101,12 +95,13 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node in a folder that belongs to a site. Returns once it listens; it may still be waiting for its peers.
+    /// Starts a node in an initialised data directory. Returns once it listens; it may still be waiting for its peers.
     ///
     /// # Errors
-    /// Settings, folder, port or a part are unusable. Nothing goes on in the background then.
+    /// The settings, data directory, port or a component are unusable. No background task is left running.
     pub fn start(settings: Settings, parts: Parts) -> BoxFuture<'static, Result<Node, StartError>> {
-        // An `async fn` is compiled by whoever awaits it, and with this one all of the node: again for each program and test.
+        // An `async fn` is compiled in the crate that awaits it. Boxing keeps each program and test from compiling the
+        // whole node again.
         Box::pin(Node::start_unboxed(settings, parts))
     }
 
@@ -232,7 +227,7 @@ impl Node {
 
         let mut tasks = JoinSet::new();
         if let Some(writer) = audit_writer {
-            // What the last requests changed is written down too.
+            // Runs until the server has ended, so that the last requests are logged too.
             tasks.spawn(writer.run(ended.clone()));
         }
         let http_addr = web.map(|(accept, bound)| {
@@ -283,27 +278,26 @@ impl Node {
         Ok(node)
     }
 
-    /// Where it answers, as told to others.
+    /// The advertised address.
     pub fn addr(&self) -> &str {
         &self.addr
     }
 
-    /// Where its metrics are, if anywhere.
+    /// The address of the metrics endpoint, if there is one.
     pub fn http_addr(&self) -> Option<&str> {
         self.http_addr.as_deref()
     }
 
-    /// Who it is.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The site map it holds, for whoever runs a node within a program.
+    /// The node's copy of the cluster map, for programs that embed a node.
     pub fn map(&self) -> &MapCell {
         &self.map
     }
 
-    /// Its meta groups, if it holds any.
+    /// Its metadata groups, if it has that role.
     pub fn groups(&self) -> Option<&Arc<Groups>> {
         self.standing.groups.as_ref()
     }
@@ -313,18 +307,18 @@ impl Node {
         self.standing.chunk.as_ref()
     }
 
-    /// Returns once the node serves no more.
+    /// Returns once the node has stopped serving.
     pub async fn wait(&self) {
         stopped(&mut self.ended.clone()).await;
     }
 
-    /// Stops it: takes no more requests, gives those in progress a moment, closes its stores.
+    /// Stops accepting requests, gives those in flight a grace period, and closes the stores.
     pub async fn shutdown(mut self) {
-        // Nobody listens any more if every task has ended already.
+        // Fails only if every task has already ended.
         let _ = self.stop.send(true);
         if tokio::time::timeout(DRAIN, &mut self.server).await.is_err() {
             self.server.abort();
-            // Its end is all that is waited for.
+            // Only the task's end matters, not its result.
             let _ = (&mut self.server).await;
         }
         if tokio::time::timeout(DRAIN, async { while self.tasks.join_next().await.is_some() {} }).await.is_err() {
@@ -333,7 +327,7 @@ impl Node {
         close(&self.standing.groups, &self.standing.chunk).await;
     }
 
-    /// Writes the first entries of a new site. May be done again after a crash at any point.
+    /// Writes the first log entries of a new cluster. Idempotent, so it can be repeated after a crash at any point.
     async fn begin_site(&self, settings: &Settings, lead: &Lead, mark: Bootstrap) -> Result<(), Refusal> {
         let groups = self.standing.groups.as_ref().ok_or_else(|| Refusal::NotServed { what: "metadata".into() })?;
         groups.bootstrap(GroupId::SYSTEM).await?;
@@ -384,7 +378,7 @@ impl Drop for Node {
 
 /// Returns once the value is true or its sender is gone.
 pub(crate) async fn stopped(stop: &mut watch::Receiver<bool>) {
-    // An error means that nobody is left to say so, which says it too.
+    // An error means that the sender was dropped, which also means stop.
     let _ = stop.wait_for(|stop| *stop).await;
 }
 

@@ -1,4 +1,5 @@
-//! The site service: the map and this node's own status from any node, all else from the leader of the system group.
+//! The `Site` gRPC service. Any node serves the cluster map and its own status; all other calls go to the leader of the
+//! system group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,11 +30,11 @@ use crate::meta::Group;
 use crate::settings::{check_addr, check_label};
 use crate::trust::{Keeper, desk, gate};
 
-/// How long a request that names no deadline is worked on, and the longest any is.
+/// The deadline of a request that sets none, and the cap on any deadline.
 const USUAL_DEADLINE: Duration = Duration::from_secs(5);
 const LONGEST_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Answers what others ask about the site. Cloning shares it.
+/// Implements the `Site` gRPC service. Clones share their state.
 #[derive(Clone)]
 pub struct SiteService {
     pub(crate) route: Arc<Route>,
@@ -41,12 +42,12 @@ pub struct SiteService {
     pub(crate) map: MapCell,
     pub(crate) standing: Arc<Standing>,
     pub(crate) fence: Arc<LevelFence>,
-    /// `None` in a site in plain text.
+    /// `None` in a cluster without TLS.
     pub(crate) keeper: Option<Arc<Keeper>>,
 }
 
 impl SiteService {
-    /// A client id for this node itself, wherever the system group is led.
+    /// Allocates a client id for this node itself, from the system group's leader.
     pub(crate) async fn client_id(&self) -> Result<ClientId, Refusal> {
         let envelope = Envelope { deadline_ms: USUAL_DEADLINE.as_millis() as u32, ..Envelope::default() };
         let request = pb::ClientIdsRequest { envelope: Some(envelope.to_wire()), count: 1 };
@@ -56,7 +57,7 @@ impl SiteService {
                 Ok(ClientId::new(SiteId(reply.site), reply.first))
             }
             Ok(Err(status)) => Err(status::from_status(&status)),
-            Err(_) => Err(Refusal::Unknown { why: "no client id was given out in time".into() }),
+            Err(_) => Err(Refusal::Unknown { why: "timed out allocating a client id".into() }),
         }
     }
 }
@@ -95,17 +96,17 @@ enveloped!(
     UpgradeRequest
 );
 
-/// How the leader answers.
+/// The leader's handler for a request.
 type Here<Q, A> = for<'a> fn(&'a Lead, &'a Group, Envelope, Q) -> BoxFuture<'a, Result<A, Refusal>>;
 
 impl SiteService {
-    /// The gRPC service, with the message limits of the fabric.
+    /// The gRPC service, with Weft's message size limits.
     pub fn server(self) -> SiteServer<SiteService> {
         SiteServer::new(self).max_decoding_message_size(MESSAGE_LIMIT).max_encoding_message_size(MESSAGE_LIMIT)
     }
 
-    /// Answers here if this node leads the system group, else asks who does; a request that was passed on already is
-    /// told who.
+    /// Handles the request here if this node leads the system group, and otherwise forwards it. A request is forwarded
+    /// at most once; after that it gets `NotLeader`.
     async fn at_leader<Q: Enveloped, A>(
         &self,
         request: Request<Q>,
@@ -116,7 +117,7 @@ impl SiteService {
         let who = gate::who(&request);
         let mut question = request.into_inner();
         let answer = async {
-            // Before it is passed on: who hears it next sees only this node.
+            // Before forwarding: the next hop sees only this node's certificate.
             gate::admit(&who, question.envelope_mut())?;
             let envelope = parse_envelope(question.envelope())?;
             let time = deadline(&envelope);
@@ -142,20 +143,20 @@ fn deadline(envelope: &Envelope) -> Duration {
     }
 }
 
-/// A node says such things of itself alone. It asks its own service, which passes them on to the leader: so over a
-/// connection they come from the node itself.
+/// Checks that a node sends heartbeats and renewals only for itself. It calls its own service, which forwards them to
+/// the leader, so on a connection they always come from that node.
 fn speaks_for_itself<T>(request: &Request<T>, node: u32, incarnation: u64) -> Result<(), Status> {
     let of = ReplicaId { node: NodeId(node), incarnation: Incarnation(incarnation) };
     match gate::who(request).node() {
         Some(name) if name.replica != of => {
-            let why = format!("{} speaks for {of}", name.replica);
+            let why = format!("{} sent a request on behalf of {of}", name.replica);
             Err(status::to_status(&Refusal::NotTrusted { why }))
         }
         _ => Ok(()),
     }
 }
 
-/// The map's bytes if it is newer.
+/// The encoded map if it is newer than `have`, else no bytes.
 fn newer(map: &SiteMap, have: u64) -> bytes::Bytes {
     if map.version > have { codec::encode_sitemap(map) } else { bytes::Bytes::new() }
 }
@@ -174,7 +175,7 @@ impl Site for SiteService {
             map = Arc::new(seen);
         }
         if map.version == 0 {
-            // Nobody has told this node yet: it was just started.
+            // The node has just started and has no map yet.
             return Err(status::to_status(&Refusal::Busy { retry_after_ms: 200 }));
         }
         Ok(Response::new(pb::MapReply { map: newer(&map, request.have_version) }))
@@ -186,7 +187,7 @@ impl Site for SiteService {
 
     async fn heartbeat(&self, request: Request<pb::HeartbeatRequest>) -> Result<Response<pb::HeartbeatReply>, Status> {
         speaks_for_itself(&request, request.get_ref().node, request.get_ref().incarnation)?;
-        // A node that finds no leader asks every address that it knows, so nodes that have moved find each other.
+        // A node that finds no leader tries every address that it knows, so nodes that have moved find each other.
         let beat = request.get_ref();
         if check_addr(&beat.addr).is_ok() {
             self.map.heard_at(
@@ -301,7 +302,7 @@ fn join<'a>(
             meta: request.meta,
             chunk: request.chunk,
         };
-        // Before the token is checked, which uses it up.
+        // Before the token check, which consumes the token.
         upgrade::admit_node(group.cluster_level(), FeatureLevel(request.max_level))?;
         let certified = desk::check_token(lead, group, &request).await?;
         let (node, site, site_name) = lead.join(group, join).await?;
@@ -322,13 +323,13 @@ fn heartbeat<'a>(
     Box::pin(async move {
         check_addr(&request.addr).map_err(|why| Refusal::Invalid { why })?;
         if request.complete.len() != request.complete_epochs.len() {
-            return Err(Refusal::Invalid { why: "a complete placement group comes with its epoch".into() });
+            return Err(Refusal::Invalid { why: "each complete placement group needs an epoch".into() });
         }
         let labels = Labels { host: request.host, rack: request.rack, zone: request.zone };
         for label in [&labels.host, &labels.rack, &labels.zone] {
             check_label(label).map_err(|why| Refusal::Invalid { why: format!("label {why}") })?;
         }
-        // An old binary can slip in while a raise is under way. Without a lease it is given no data.
+        // An old binary can start while the feature level is being raised. Without a lease it receives no data.
         let max_level = FeatureLevel(request.max_level);
         upgrade::admit_node(group.cluster_level(), max_level)?;
         let from = ReplicaId { node: NodeId(request.node), incarnation: Incarnation(request.incarnation) };
@@ -338,7 +339,7 @@ fn heartbeat<'a>(
             full: request.full,
             failed: request.failed,
             packed: request.packed,
-            // A node of an earlier version does not say for how long.
+            // Older nodes do not report the duration.
             cramped_ms: request.cramped_ms.max(u64::from(request.full)),
             log_failed_ms: request.log_failed_ms,
             complete: request.complete.into_iter().map(PgId).zip(epochs).collect(),
@@ -413,20 +414,16 @@ fn promote_volume<'a>(
     request: pb::PromoteVolumeRequest,
 ) -> BoxFuture<'a, Result<pb::PromoteVolumeReply, Refusal>> {
     Box::pin(async move {
-        // The other one is of the same space, and so of the same tenant.
+        // The other volume is in the same space, and so has the same tenant.
         let volume = ruled(lead, group, &envelope, VolumeId(request.volume))?;
         let name = request.name;
         lead.propose(group, SiteCommand::PromoteVolume { volume: volume.id, name: name.clone() }).await?;
-        lead.note(
-            "volume promoted",
-            &envelope,
-            format!("volume {} ({}) is {name} from now on", volume.name, volume.id),
-        );
+        lead.note("volume promoted", &envelope, format!("volume {} ({}) is now named {name}", volume.name, volume.id));
         Ok(pb::PromoteVolumeReply {})
     })
 }
 
-/// A volume that is the asker's to do with as it likes.
+/// Finds a volume that the caller may administer.
 fn ruled(lead: &Lead, group: &Group, envelope: &Envelope, id: VolumeId) -> Result<Volume, Refusal> {
     super::refresh(group, &lead.map)?;
     let map = lead.map.get();
@@ -436,13 +433,13 @@ fn ruled(lead: &Lead, group: &Group, envelope: &Envelope, id: VolumeId) -> Resul
     Ok(volume.clone())
 }
 
-/// A volume's name is one word of letters that print, so that it can stand in a command line.
+/// A volume name is one printable word, so that it is safe on a command line.
 fn check_volume_name(name: &str) -> Result<(), Refusal> {
     if name.len() > MAX_NAME {
         return Err(Refusal::TooLarge { what: "volume name".into(), size: name.len() as u64, limit: MAX_NAME as u64 });
     }
     if name.is_empty() || name.contains(|c: char| c.is_whitespace() || c.is_control() || c == '/' || c == ':') {
-        return Err(Refusal::Invalid { why: "a volume's name has no spaces, '/' or ':' and is not empty".into() });
+        return Err(Refusal::Invalid { why: "a volume name must not be empty or contain spaces, '/' or ':'".into() });
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Makes authorities and signs certificates. Ed25519 throughout: signing needs no randomness.
+//! Creates CAs and issues certificates. CA keys are Ed25519, so signing needs no randomness.
 
 use std::time::Duration;
 
@@ -12,24 +12,24 @@ use weft_core::site::trust::{Authority, Secret};
 use weft_proto::trust::Name;
 use zeroize::Zeroizing;
 
-/// Seconds for which an authority is good.
+/// Lifetime of a CA, in seconds.
 pub const AUTHORITY_S: i64 = 10 * 365 * 86_400;
-/// Seconds for which a node's certificate is good; it is renewed when a third of them is left.
+/// Lifetime of a node certificate, in seconds. It is renewed when a third remains.
 pub const NODE_S: i64 = 90 * 86_400;
-/// Seconds for which a user's credential is good unless somebody says otherwise.
+/// Default lifetime of a user's credential, in seconds.
 pub const USER_S: i64 = 365 * 86_400;
-/// Clocks of machines may differ by so many seconds.
+/// Tolerated clock skew, in seconds.
 const SKEW_S: i64 = 300;
 /// Bytes of an Ed25519 public key.
 const PUBLIC_KEY: usize = 32;
 
-/// Signing failed: a key that is none, or a name that can't stand in a certificate.
+/// Signing failed: a key is invalid, or a name cannot be encoded in a certificate.
 #[derive(Debug, thiserror::Error)]
-#[error("make a certificate: {0}")]
+#[error("issue a certificate: {0}")]
 pub struct SignError(String);
 
 impl SignError {
-    /// For a key that can't be made.
+    /// Wraps a key generation error.
     pub fn of(error: &dyn std::error::Error) -> SignError {
         SignError(error.to_string())
     }
@@ -41,7 +41,8 @@ impl From<rcgen::Error> for SignError {
     }
 }
 
-/// Makes an authority for a site, good from `now`, in seconds since 1970; `before` is the one that it follows.
+/// Creates a CA for a cluster, valid from `now` (seconds since 1970). `before` is its predecessor, which cross-signs
+/// it.
 ///
 /// # Errors
 /// [`SignError`].
@@ -61,11 +62,11 @@ pub fn make(site: SiteId, now: i64, before: Option<&Authority>) -> Result<Author
 fn issuer(site: SiteId, authority: &Authority) -> Result<Issuer<'static, KeyPair>, SignError> {
     let pkcs8 = PrivatePkcs8KeyDer::from(authority.key.bytes());
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &PKCS_ED25519)?;
-    // Of an authority only its name and its key matter here.
+    // Only the CA's name and key matter here.
     Ok(Issuer::new(params(site, authority.number, 0, 0)?, key))
 }
 
-/// A certificate for whoever has the private half of `public_key`, good from `now` until `until`.
+/// Issues a certificate for `public_key`, valid from `now` until `until`.
 ///
 /// # Errors
 /// [`SignError`].
@@ -89,6 +90,7 @@ fn params(site: SiteId, number: u32, from: i64, until: i64) -> Result<Certificat
     params.not_before = rcgen::date_time_ymd(1970, 1, 1) + since(from - SKEW_S);
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + since(until);
     params.distinguished_name = DistinguishedName::new();
+    // Frozen: `issuer` rebuilds this name for CAs that are already stored.
     params.distinguished_name.push(DnType::CommonName, format!("Weft site {site}, authority {number}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(4));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];

@@ -1,5 +1,5 @@
-//! What Weft's processes say to each other: the protobuf schema, the gRPC code made from it, conversions between wire
-//! and core types, and connections tuned for both small calls and chunks. The only crate that knows prost.
+//! Weft's wire protocol: the protobuf schema, the generated gRPC code, conversions to and from core types, and
+//! connections tuned for both small calls and chunks. The only crate that uses prost directly.
 
 pub mod convert;
 mod cork;
@@ -18,5 +18,5 @@ pub mod pb {
     tonic::include_proto!("weft.v1");
 }
 
-/// The protocol version spoken here: in every envelope, refused when different.
+/// The protocol version. Every envelope carries it, and any other value is rejected.
 pub const PROTOCOL: u32 = 1;

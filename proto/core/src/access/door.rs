@@ -1,21 +1,21 @@
-//! Which calls are for whom: one table over every call of the schema. What the table does not name is for nodes alone.
+//! The RPC authorization table. Default deny: an RPC that is not listed is only for nodes.
 
-/// What a caller must be.
+/// The identity that an RPC requires of its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Anybody: whoever joins has no certificate yet, and proves its token instead.
+    /// No certificate. A joining node has none yet and presents a join token instead.
     Nothing,
-    /// A user or a node; the service decides what of it.
+    /// Any user or node. The service makes further checks.
     User,
-    /// A user with the role admin, or a node; one of a tenant for what is that tenant's, which the service decides.
+    /// A node, or a user with the `admin` role. The service confines a tenant's administrator to that tenant.
     TenantAdmin,
-    /// A user with the role admin who is of no tenant, or a node.
+    /// A node, or a user with the `admin` role and no tenant.
     Admin,
-    /// A node of the site.
+    /// A node of this cluster.
     Node,
 }
 
-/// What the caller of `/weft.v1.Service/Call` must be.
+/// The identity that `/weft.v1.Service/Method` requires.
 pub fn need(path: &str) -> Need {
     match path.strip_prefix("/weft.v1.").unwrap_or_default() {
         "Site/Join" => Need::Nothing,
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_moves_votes_chunks_and_leases_is_for_nodes_alone() {
+    fn replication_and_unknown_rpcs_are_for_nodes_only() {
         for path in [
             "/weft.v1.Raft/Append",
             "/weft.v1.Raft/Call",
@@ -58,7 +58,7 @@ mod tests {
         assert_eq!(need("/weft.v1.Meta/Apply"), Need::User);
         assert_eq!(need("/weft.v1.Site/Trust"), Need::Admin);
         assert_eq!(need("/weft.v1.Site/Upgrade"), Need::Admin);
-        assert_eq!(need("/weft.v1.Fsck/Records"), Need::Admin, "it shows what is of all tenants");
+        assert_eq!(need("/weft.v1.Fsck/Records"), Need::Admin, "it shows the data of all tenants");
         assert_eq!(need("/weft.v1.Site/CreateVolume"), Need::TenantAdmin);
     }
 }

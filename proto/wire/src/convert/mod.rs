@@ -1,9 +1,9 @@
-//! Wire messages to core types and back.
+//! Conversions between protobuf messages and core types.
 //!
-//! The edge where bytes of strangers become values that are good everywhere: names are parsed, limits checked, unset
-//! oneofs and unknown enum values refused, all exactly once and here. Nothing behind it checks again what a type says.
-//! A request that does not parse is refused as what is wrong with it; an answer that does not parse is
-//! [`Refusal::Unknown`](weft_core::refusal::Refusal::Unknown), since what was asked may have happened.
+//! Untrusted input is validated here, exactly once: names are parsed, limits checked, and unset oneofs and unknown enum
+//! values rejected. Code behind this layer relies on the types. A malformed request gets an error that names the
+//! defect. A malformed reply is [`Refusal::Unknown`](weft_core::refusal::Refusal::Unknown), because the request may
+//! have been applied.
 
 mod apply;
 mod attr;
@@ -34,12 +34,12 @@ pub(crate) fn invalid(why: impl Into<String>) -> Refusal {
     Refusal::Invalid { why: why.into() }
 }
 
-/// What a request may not be without.
+/// Unwraps a required field.
 fn need<T>(field: Option<T>, what: &str) -> Result<T, Refusal> {
     field.ok_or_else(|| invalid(format!("the message lacks {what}")))
 }
 
-/// An answer that can't be understood leaves open what happened.
+/// A malformed reply leaves the outcome unknown.
 fn garbled(refusal: Refusal) -> Refusal {
-    Refusal::Unknown { why: format!("the answer can't be understood: {refusal}") }
+    Refusal::Unknown { why: format!("malformed reply: {refusal}") }
 }
