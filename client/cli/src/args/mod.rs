@@ -304,4 +304,28 @@ mod tests {
         assert!(said(&["snapshot", "create", "team"]).contains("VOLUME@NAME"));
         assert!(said(&["snapshot", "delete", "team@a/b"]).contains("not a name"));
     }
+
+    #[test]
+    fn released_names_are_hidden_aliases_of_the_new_ones() {
+        for (command, old, new, operands) in [
+            ("volume", "limit", "quota", "team --bytes 1G"),
+            ("volume", "settle", "flatten", "team --no-wait"),
+            ("volume info", "--without", "--unique-to", "monday team"),
+            ("cluster rotate", "--authority", "--ca", ""),
+            ("site trust", "forget", "remove", "edge"),
+            ("site trust import", "--call", "--outbound", "edge.site"),
+        ] {
+            let run = |rest: &[&str]| {
+                let words = [command].into_iter().chain(rest.iter().copied()).flat_map(str::split_whitespace);
+                parse(&words.collect::<Vec<_>>())
+            };
+            let parsed = |name| format!("{:?}", run(&[name, operands]).unwrap());
+            assert_eq!(parsed(old), parsed(new));
+
+            let help = run(&["--help"]).unwrap_err().to_string();
+            let listed = |name| help.lines().any(|line| line.split_whitespace().next() == Some(name));
+            assert!(listed(new) && !listed(old), "{help}");
+        }
+        assert!(parse(&["cluster", "rotate", "--authority", "--drop"]).is_err());
+    }
 }

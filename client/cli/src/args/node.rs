@@ -162,13 +162,13 @@ Examples:
   weft cluster rotate --drop            only the newest authority is believed: users need new credentials first")]
     Rotate {
         /// A new authority signs from now on; the former ones are still believed
-        #[arg(long)]
-        authority: bool,
+        #[arg(long, alias = "authority")]
+        ca: bool,
         /// Believe only the newest authority
-        #[arg(long, conflicts_with = "authority")]
+        #[arg(long, conflicts_with = "ca")]
         drop: bool,
         /// Refuse at once what was made under former keys of capabilities; clients wait for a moment
-        #[arg(long, conflicts_with_all = ["authority", "drop"])]
+        #[arg(long, conflicts_with_all = ["ca", "drop"])]
         now: bool,
     },
     /// Let the node of a configuration join a running site

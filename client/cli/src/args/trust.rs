@@ -138,8 +138,8 @@ Both sites must have each other's. Doing it again, as after `weft cluster rotate
         #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', value_parser = ValueParser::new(values::listed_address))]
         at: Vec<String>,
         /// Keep a connection to it, over which it asks for what it mirrors from here
-        #[arg(long)]
-        call: bool,
+        #[arg(long, alias = "call")]
+        outbound: bool,
         /// The volumes that it may mirror; by default all
         #[arg(long, value_name = "VOLUME,..", value_delimiter = ',')]
         only: Vec<String>,
@@ -151,7 +151,8 @@ Both sites must have each other's. Doing it again, as after `weft cluster rotate
         json: bool,
     },
     /// Trust a site no more; mirrors of its volumes wait from now on
-    Forget {
+    #[command(alias = "forget")]
+    Remove {
         /// What it is called here
         name: String,
     },

@@ -74,7 +74,8 @@ Examples:
   weft volume settle clean                     waits, with progress; Ctrl-C ends the waiting only
   weft volume settle clean --no-wait           `weft volume info clean` tells when it is done
 Only records are copied, not the chunks with the bytes of files. Who works in the clone notices nothing of it.")]
-    Settle {
+    #[command(alias = "settle")]
+    Flatten {
         /// Its name
         name: String,
         /// Return once it has begun
@@ -112,7 +113,8 @@ Examples:
 
 What is there already stays. Whatever would make it more than the limit is refused (EDQUOT), until there is room again.
 A clone's files count in full, though it shares their bytes; what only snapshots hold does not count.")]
-    Limit {
+    #[command(alias = "limit")]
+    Quota {
         /// Its name
         name: String,
         /// Most bytes in its files: 500G or 500GiB (powers of 1024), 500GB (powers of 1000); or `none`
@@ -142,8 +144,8 @@ Examples:
         /// Its name
         name: String,
         /// A snapshot of it: how many bytes are kept for that one only
-        #[arg(long, value_name = "SNAPSHOT", value_parser = ValueParser::new(entry_name))]
-        without: Option<Name>,
+        #[arg(long, alias = "without", value_name = "SNAPSHOT", value_parser = ValueParser::new(entry_name))]
+        unique_to: Option<Name>,
         /// As JSON
         #[arg(long)]
         json: bool,
@@ -206,9 +208,9 @@ mod tests {
 
     #[test]
     fn a_limit_names_at_least_one() {
-        assert!(parse(&["volume", "limit", "team"]).is_err());
+        assert!(parse(&["volume", "quota", "team"]).is_err());
         for one in ["--bytes", "--files", "--soft-bytes", "--soft-files"] {
-            assert!(parse(&["volume", "limit", "team", one, "5"]).is_ok(), "{one}");
+            assert!(parse(&["volume", "quota", "team", one, "5"]).is_ok(), "{one}");
         }
     }
 }

@@ -123,9 +123,9 @@ pub(crate) async fn token(to: &ConnectArgs, expires: u32) -> Result<(), Failure>
 }
 
 /// Makes new keys.
-pub(crate) async fn rotate(to: &ConnectArgs, authority: bool, drop: bool, now: bool) -> Result<(), Failure> {
+pub(crate) async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let said = match (authority, drop) {
+    let said = match (ca, drop) {
         (true, _) => {
             client.rotate_authority().await.doing("make a new authority")?;
             "a new authority signs; nodes take new certificates by themselves. Once users have new credentials: \

@@ -73,8 +73,8 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Cluster(ClusterCommand::Token { expires }) => {
             until_interrupted(cluster::token(&connect, expires)).await
         }
-        Command::Cluster(ClusterCommand::Rotate { authority, drop, now }) => {
-            until_interrupted(cluster::rotate(&connect, authority, drop, now)).await
+        Command::Cluster(ClusterCommand::Rotate { ca, drop, now }) => {
+            until_interrupted(cluster::rotate(&connect, ca, drop, now)).await
         }
         Command::User(command) => until_interrupted(user::run(&connect, command)).await,
         Command::Cluster(ClusterCommand::Status { json }) => until_interrupted(status::run(&connect, json)).await,

@@ -41,12 +41,12 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), F
             let site = client.site_card().await.doing("ask for what others need to trust this site")?;
             output::bytes(print_card(&site).as_bytes())?;
         }
-        TrustCommand::Import { name, at, call, only, .. } => {
+        TrustCommand::Import { name, at, outbound, only, .. } => {
             let known = client.refresh_map().await.doing("list trusted sites")?;
             let mut site = as_before(card.unwrap_or_default(), &known.peers);
             site.name = name.unwrap_or(site.name);
             site.addrs = if at.is_empty() { site.addrs } else { at };
-            site.call |= call;
+            site.call |= outbound;
             site.only = if only.is_empty() { site.only } else { only };
             client.trust_site(&site).await.doing(format!("trust site {}", site.name))?;
             let may = match &site.only[..] {
@@ -60,7 +60,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), F
             ))?;
         }
         TrustCommand::List { json } => list(&client.refresh_map().await.doing("list trusted sites")?.peers, json)?,
-        TrustCommand::Forget { name } => {
+        TrustCommand::Remove { name } => {
             let map = client.refresh_map().await.doing("list trusted sites")?;
             let known = map.peers.iter().find(|peer| peer.name == name);
             let known = known.ok_or_else(|| unknown(&name, &map.peers))?;

@@ -66,16 +66,16 @@ pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand) -> Result<(), 
             clone::clone(to, &snapshot, &name, at, json).await
         }
         VolumeCommand::Promote { name, of, json } => clone::promote(to, &name, of, json).await,
-        VolumeCommand::Settle { name, no_wait, json } => clone::settle(to, &name, no_wait, json).await,
+        VolumeCommand::Flatten { name, no_wait, json } => clone::settle(to, &name, no_wait, json).await,
         VolumeCommand::Delete { name, yes } => delete(to, &name, yes).await,
         VolumeCommand::List { json } => list(to, json).await,
-        VolumeCommand::Limit { name, bytes, files, soft_bytes, soft_files, json } => {
+        VolumeCommand::Quota { name, bytes, files, soft_bytes, soft_files, json } => {
             limit(to, &name, (bytes, files), (soft_bytes, soft_files), json).await
         }
-        VolumeCommand::Info { name, without, json } => {
+        VolumeCommand::Info { name, unique_to, json } => {
             let client = connect(to).await?;
             let volume = client.volume(&name).await.doing(format!("show volume {name}"))?;
-            usage::show(&volume, without, json).await?;
+            usage::show(&volume, unique_to, json).await?;
             close(&client).await
         }
     }
