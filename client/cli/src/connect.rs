@@ -1,4 +1,4 @@
-//! From the command line to a connected client.
+//! Loads the credential and connects to the cluster.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,24 +11,24 @@ use crate::args::ConnectArgs;
 use crate::failure::{Doing, Failure};
 use crate::{output, system};
 
-/// Where nothing answers at all, waiting long helps nobody.
+/// Caps the time to connect: if no node responds, waiting for the full deadline does not help.
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 const PROBE_WITHIN: Duration = Duration::from_secs(3);
 
-/// A file that says who somebody is.
+/// A credential and the file that it was loaded from.
 #[derive(Clone, Debug)]
 pub(crate) struct Shown {
     path: PathBuf,
     credential: Credential,
     load: LoadCredential,
-    /// It lies where it is looked for, and nobody named it.
+    /// Whether it came from the default path and not from an option.
     by_default: bool,
-    /// What is put in its place is taken up.
+    /// Whether to reload it when the file is replaced.
     followed: bool,
 }
 
 impl Shown {
-    /// The credential of a file that was named.
+    /// Loads a credential from an explicit path.
     pub(crate) fn load(path: &Path) -> Result<Shown, Failure> {
         Shown::load_with(path, Credential::load)
     }
@@ -42,23 +42,23 @@ impl Shown {
         Ok(Shown { path: path.to_path_buf(), credential, load, by_default: false, followed: false })
     }
 
-    /// Whether an authority signed it.
+    /// Whether the given CA signed it.
     pub(crate) fn is_signed_by(&self, authority: &[u8]) -> bool {
         issued_by(&self.credential.held.certificate, authority)
     }
 
-    /// For whoever stays: takes up what is put in the file's place.
+    /// Enables reloading when the file is replaced, for long-running clients.
     pub(crate) fn followed(self) -> Shown {
         Shown { followed: true, ..self }
     }
 
-    /// Says it if it ends soon.
+    /// Warns if it expires soon.
     fn tell_end(&self) {
         let now = system::now_s();
         if expires_soon(self.credential.until, now) {
             let days = (self.credential.until - now).div_euclid(86_400);
             let path = self.path.display();
-            output::note(format!("credential {path} expires in {days} days: ask for a new one (weft user renew)"));
+            output::note(format!("credential {path} expires in {days} days: request a new one (weft user renew)"));
         }
     }
 
@@ -69,19 +69,19 @@ impl Shown {
         };
         parts.map_err(|why| {
             Failure::new(format!("credential {}: {why}", self.path.display()))
-                .hint("ask whoever runs the site for a new one: weft user add")
+                .hint("ask the cluster's administrator for a new one: weft user add")
         })
     }
 }
 
-/// Where a credential is looked for: `~/.config/weft/credential`, as the XDG base directories say.
+/// `~/.config/weft/credential`, following the XDG base directory specification.
 pub(crate) fn default_credential() -> Option<PathBuf> {
     let config = std::env::var_os("XDG_CONFIG_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config"));
     Some(config.or_else(home)?.join("weft/credential"))
 }
 
-/// The credential that the command line, the environment or the home folder has.
+/// Loads the credential from the command line, the environment or the default path.
 pub(crate) fn credential(args: &ConnectArgs) -> Result<Option<Shown>, Failure> {
     let load = if args.credential_group_readable { Credential::load_group_readable } else { Credential::load };
     if let Some(path) = &args.credential {
@@ -93,21 +93,21 @@ pub(crate) fn credential(args: &ConnectArgs) -> Result<Option<Shown>, Failure> {
     }
 }
 
-/// Connects to the site that the command line or the environment names.
+/// Connects to the cluster that the command line or the environment names.
 pub(crate) async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
     let shown = credential(args)?;
     shown.iter().for_each(Shown::tell_end);
     connect_with(options(args), shown.as_ref()).await
 }
 
-/// What the command line says about the connection; the rest are the library's defaults.
+/// The library's default options, with the addresses and timeout from the command line.
 pub(crate) fn options(args: &ConnectArgs) -> ConnectOptions {
     let mut options = ConnectOptions::new(args.connect.iter().cloned());
     options.deadline = Duration::from_secs(args.timeout);
     options
 }
 
-/// Connects with these options, as whom the credential says. Where nobody listens that is said at once.
+/// Connects with these options and credential. Fails immediately if no node is listening.
 pub(crate) async fn connect_with(options: ConnectOptions, shown: Option<&Shown>) -> Result<Client, Failure> {
     let within = options.deadline.min(CONNECT_WITHIN);
     let addrs = options.addrs.join(", ");
@@ -116,7 +116,7 @@ pub(crate) async fn connect_with(options: ConnectOptions, shown: Option<&Shown>)
         None => ClientParts::real(),
     };
     let mut answers = anyone_answers(&options.addrs, &parts).await;
-    // A credential that happens to lie in the home folder does not keep anybody from a `weft dev` on this machine.
+    // A credential at the default path must not prevent access to a local plaintext `weft dev`.
     if shown.is_some_and(|shown| shown.by_default)
         && answers.is_err()
         && options.addrs.iter().all(|addr| is_local(addr))
@@ -131,15 +131,18 @@ pub(crate) async fn connect_with(options: ConnectOptions, shown: Option<&Shown>)
         Ok(()) => match tokio::time::timeout(within, Client::connect(options, parts)).await {
             Ok(Ok(client)) => return Ok(client),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no answer within {} s", within.as_secs()),
+            Err(_) => format!("no response within {} s", within.as_secs()),
         },
     };
     let failure = Failure::new(format!("connect to {addrs}: {why}"));
     Err(failure.hint(match shown {
         None if !why.contains("refused") => {
-            "if the site has certificates, name your credential with --credential FILE or WEFT_CREDENTIAL"
+            "if the cluster uses TLS, give your credential with --credential FILE or WEFT_CREDENTIAL"
         }
-        _ => "start a site with `weft dev`, or name nodes of yours with --connect HOST:PORT,.. or WEFT_CONNECT",
+        _ => {
+            "start a cluster with `weft dev`, or give the addresses of your nodes with --connect HOST:PORT,.. or \
+         WEFT_CONNECT"
+        }
     }))
 }
 
@@ -157,14 +160,14 @@ async fn speaks_plain(options: &ConnectOptions, plain: &ClientParts) -> bool {
     }
 }
 
-/// Whether somebody to be believed answers at one of the addresses; else why not.
+/// Succeeds if any address accepts a connection, including the TLS handshake if there is one.
 async fn anyone_answers(addrs: &[String], parts: &ClientParts) -> Result<(), String> {
     let probe = |addr: &String| {
         let (addr, dial) = (addr.clone(), parts.dial.clone());
         Box::pin(async move {
             match tokio::time::timeout(PROBE_WITHIN, dial.dial(&addr)).await {
                 Ok(connected) => connected.map(drop).map_err(|error| error.to_string()),
-                Err(_) => Err(format!("no answer within {} s", PROBE_WITHIN.as_secs())),
+                Err(_) => Err(format!("no response within {} s", PROBE_WITHIN.as_secs())),
             }
         })
     };
@@ -174,7 +177,7 @@ async fn anyone_answers(addrs: &[String], parts: &ClientParts) -> Result<(), Str
     }
 }
 
-/// Ends a client's sessions. What could not be made durable is told.
+/// Ends a client's sessions. Fails if written data could not be made durable.
 pub(crate) async fn close(client: &Client) -> Result<(), Failure> {
     client.close().await.doing("end the session")
 }
@@ -195,7 +198,7 @@ mod tests {
 
     #[tokio::test]
     async fn plain_text_goes_to_no_other_machine() {
-        // An address for documentation: nobody is there, and nobody is asked.
+        // An address reserved for documentation. It is rejected before any packet is sent.
         let failure = connect_with(ConnectOptions::new(["192.0.2.7:7400"]), None).await.err().unwrap();
         let (what, next) = (failure.what().unwrap(), failure.next().unwrap());
         assert!(what.contains("192.0.2.7") && what.contains("plain text"), "{what}");

@@ -1,11 +1,11 @@
-//! Why a command failed, and what to do next.
+//! Command failures, with hints and exit codes.
 
 use std::fmt::Display;
 use std::io;
 
 use weft_client::{Error, Refusal};
 
-/// A command's failure: what was being done and went wrong, and if possible what helps.
+/// A command's failure: what failed and why, and if possible a hint on what to do.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     what: String,
@@ -18,52 +18,52 @@ enum FailureKind {
     Failed,
     Usage,
     Interrupted,
-    /// Everything was said already.
+    /// The errors have already been printed.
     Silent,
-    /// A check found damage, which was told.
+    /// A check found and reported damage.
     Damaged,
-    /// A check could not look at everything, which was told.
+    /// A check was incomplete, and reported that.
     Incomplete,
 }
 
 impl Failure {
-    /// Refused or failed: exit code 1.
+    /// A general failure: exit code 1.
     pub(crate) fn new(what: impl Into<String>) -> Failure {
         Failure { what: what.into(), hint: None, kind: FailureKind::Failed }
     }
 
-    /// Asked the wrong way: exit code 2.
+    /// A usage error: exit code 2.
     pub(crate) fn usage(what: impl Into<String>) -> Failure {
         Failure { kind: FailureKind::Usage, ..Failure::new(what) }
     }
 
-    /// Ended by Ctrl-C or SIGTERM: exit code 130.
+    /// Interrupted by Ctrl-C or SIGTERM: exit code 130.
     pub(crate) fn interrupted() -> Failure {
         Failure { kind: FailureKind::Interrupted, ..Failure::new("interrupted") }
     }
 
-    /// Some of several things failed, each of which was told when it happened: exit code 1.
+    /// A failure whose details have already been printed: exit code 1.
     pub(crate) fn told() -> Failure {
         Failure { kind: FailureKind::Silent, ..Failure::new("") }
     }
 
-    /// A check found damage, and told it: exit code 3.
+    /// A check found and reported damage: exit code 3.
     pub(crate) fn damaged() -> Failure {
         Failure { kind: FailureKind::Damaged, ..Failure::new("") }
     }
 
-    /// A check found no damage, but copies are lacking or could not be looked at, as it told: exit code 4.
+    /// A check found no damage, but reported unavailable or unchecked replicas: exit code 4.
     pub(crate) fn incomplete() -> Failure {
         Failure { kind: FailureKind::Incomplete, ..Failure::new("") }
     }
 
-    /// With what to do next.
+    /// Sets the hint on what to do next.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Failure {
         self.hint = Some(hint.into());
         self
     }
 
-    /// What went wrong; `None` if that was told already.
+    /// The message; `None` if the details have already been printed.
     pub(crate) fn what(&self) -> Option<&str> {
         match self.kind {
             FailureKind::Silent | FailureKind::Damaged | FailureKind::Incomplete => None,
@@ -71,7 +71,7 @@ impl Failure {
         }
     }
 
-    /// What to do next.
+    /// The hint.
     pub(crate) fn next(&self) -> Option<&str> {
         self.hint.as_deref()
     }
@@ -88,9 +88,9 @@ impl Failure {
     }
 }
 
-/// Adds what was being done, in the present tense: `list /a: no such entry`.
+/// Prefixes an error with the operation that failed, as in `list /a: no such entry`.
 pub(crate) trait Doing<T> {
-    /// Adds what was being done.
+    /// `what` is the operation, in the imperative.
     fn doing(self, what: impl Display) -> Result<T, Failure>;
 }
 
@@ -112,41 +112,44 @@ impl<T> Doing<T> for io::Result<T> {
     }
 }
 
-/// What helps against an error of the client library, where something does.
+/// The hint for an error of the client library, if there is one.
 fn hint_for(error: &Error) -> Option<String> {
     let hint = match error {
         Error::Unknown { .. } => {
-            "the change may or may not have happened; see `weft cluster status`, and try again (--timeout waits longer)"
+            "the change may or may not have been applied; check `weft cluster status` and retry (--timeout \
+             waits longer)"
         }
         Error::Refused(refusal) => match refusal {
-            Refusal::NoVolume { .. } => "`weft volume list` shows the volumes there are",
+            Refusal::NoVolume { .. } => "`weft volume list` lists the volumes",
             Refusal::NoSlot { .. } => {
-                "the volume that was seen there is deleted, or another tenant's; `weft rm PATH` removes the name"
+                "the junction's volume was deleted or belongs to another tenant; `weft rm PATH` removes the \
+                 junction"
             }
-            Refusal::NoSnapshot { .. } => "`weft snapshot list VOLUME` shows the snapshots there are",
+            Refusal::NoSnapshot { .. } => "`weft snapshot list VOLUME` lists the snapshots",
             Refusal::SnapshotExists { .. } => {
-                "choose another name, or delete that one: `weft snapshot delete VOLUME@NAME`"
+                "choose another name, or delete the existing snapshot: `weft snapshot delete VOLUME@NAME`"
             }
             Refusal::InUse { why } if why.contains("protected") => {
-                "`weft snapshot protect --off VOLUME@NAME` lets it go"
+                "remove the protection first: `weft snapshot protect --off VOLUME@NAME`"
             }
             Refusal::InUse { why } if why.contains("clone") => {
-                "`weft volume settle CLONE` has it stand alone; or delete the clone"
+                "flatten the clone with `weft volume flatten CLONE`, or delete it"
             }
-            Refusal::VolumeExists { .. } => "choose another name; `weft volume list` shows those taken",
-            Refusal::Denied => "`weft stat PATH` shows owner and mode; requests are made as the user who runs weft",
+            Refusal::VolumeExists { .. } => "choose another name; `weft volume list` shows the names in use",
+            Refusal::Denied => "`weft stat PATH` shows owner and mode; requests use the uid and gids of this process",
             Refusal::NotPermitted => {
-                "it is for root and the owner, whom `weft stat PATH` shows; for snapshots, of the volume's root folder"
+                "only root and the owner may do this (see `weft stat PATH`); for snapshots, the owner of the \
+                 volume's root directory"
             }
             Refusal::NotTrusted { .. } => {
-                "`weft user whoami` says who you are to the site; --credential names another file"
+                "`weft user whoami` shows your identity; --credential selects another credential"
             }
-            Refusal::NotEmpty { .. } => "`weft rm -r` removes a directory with what is in it",
-            Refusal::IsDirectory { .. } => "`weft ls` lists it, `weft get -r` copies it with all that is in it",
-            Refusal::NoSpace { .. } => "`weft cluster status` shows the space of each node; add a node or remove files",
-            Refusal::QuotaExceeded => "`weft volume info NAME` shows use and limits",
+            Refusal::NotEmpty { .. } => "`weft rm -r` removes a directory and its contents",
+            Refusal::IsDirectory { .. } => "`weft ls` lists it, and `weft get -r` copies it recursively",
+            Refusal::NoSpace { .. } => "`weft cluster status` shows each node's free space; add a node or remove files",
+            Refusal::QuotaExceeded => "`weft volume info NAME` shows usage and quotas",
             Refusal::WrongVersion { .. } => "run the same version of weft here and on the nodes",
-            Refusal::Busy { .. } => "the site is overloaded: try again in a moment",
+            Refusal::Busy { .. } => "the cluster is overloaded: retry in a moment",
             _ => return None,
         },
         Error::BadHandle { .. } | Error::Closed | Error::Local { .. } => return None,

@@ -1,4 +1,4 @@
-//! Numbers, times and modes as people read them.
+//! Human-readable formatting of sizes, times and modes.
 
 use weft_client::{Kind, Timestamp};
 
@@ -29,7 +29,7 @@ pub(crate) fn millis(ms: u64) -> String {
     }
 }
 
-/// `2026-11-22 20:13:07Z`: always UTC, since the one who asks and the one who wrote may be anywhere.
+/// `2026-11-22 20:13:07Z`. Always UTC, because readers and writers may be in different time zones.
 pub(crate) fn time(time: Timestamp) -> String {
     let ((year, month, day), of_day) = (time.date(), time.secs.rem_euclid(86_400));
     let (hours, minutes, seconds) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
@@ -62,7 +62,7 @@ pub(crate) fn mode(kind: Kind, mode: u16) -> String {
     out
 }
 
-/// The word for a kind, in listings and JSON.
+/// The name of a file type, in listings and JSON.
 pub(crate) fn kind(kind: Kind) -> &'static str {
     match kind {
         Kind::File => "file",
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(at(951_782_399), "2000-02-28 23:59:59Z");
         assert_eq!(at(951_782_400), "2000-02-29 00:00:00Z");
         assert_eq!(at(1_795_378_387), "2026-11-22 20:13:07Z");
-        // Anything that a file may carry can be shown.
+        // No timestamp may cause a panic.
         at(i64::MAX);
         at(i64::MIN);
     }

@@ -1,4 +1,4 @@
-//! Ctrl-C, SIGTERM and SIGHUP: what is under way is dropped, what it left behind is removed.
+//! Handling of Ctrl-C, SIGTERM and SIGHUP: the running command is cancelled, and can clean up.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::failure::{Doing, Failure};
 use crate::system;
 
-/// The signals that ask a process to end.
+/// The signals that ask the process to stop.
 pub(crate) struct Interrupts {
     ctrl_c: Signal,
     terminate: Signal,
@@ -18,14 +18,14 @@ pub(crate) struct Interrupts {
 }
 
 impl Interrupts {
-    /// Takes them over from the system's default, which is sudden death.
+    /// Installs handlers in place of the default action, which would terminate the process.
     pub(crate) fn take() -> Result<Interrupts, Failure> {
-        let take = |kind| signal(kind).doing("take over signals");
+        let take = |kind| signal(kind).doing("install signal handlers");
         let hangup = (!system::ignores_hangup()).then(|| take(SignalKind::hangup())).transpose()?;
         Ok(Interrupts { ctrl_c: take(SignalKind::interrupt())?, terminate: take(SignalKind::terminate())?, hangup })
     }
 
-    /// Waits for the next of them.
+    /// Waits for the next signal.
     pub(crate) async fn next(&mut self) {
         tokio::select! {
             biased;
@@ -36,7 +36,7 @@ impl Interrupts {
     }
 }
 
-/// Runs a command until it ends or is interrupted. Its future is dropped then.
+/// Runs a command to completion, or drops its future on an interrupt.
 pub(crate) async fn until_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut interrupts = Interrupts::take()?;
     tokio::select! {
@@ -46,18 +46,18 @@ pub(crate) async fn until_interrupted<T>(work: impl Future<Output = Result<T, Fa
     }
 }
 
-/// Set when something failed that did not end the command, so that it ends with code 1.
+/// Records non-fatal failures, so that the command still exits with code 1.
 #[derive(Default)]
 pub(crate) struct Troubles(AtomicBool);
 
 impl Troubles {
-    /// Tells of one.
+    /// Prints and records a failure.
     pub(crate) fn tell(&self, failure: &Failure) {
         crate::output::warning(failure);
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// A failure if there were any.
+    /// Fails if any failure was recorded.
     pub(crate) fn outcome(&self) -> Result<(), Failure> {
         if self.0.load(Ordering::Relaxed) { Err(Failure::told()) } else { Ok(()) }
     }

@@ -1,4 +1,4 @@
-//! Nodes of this machine: real parts for real settings, and what can be done with them.
+//! Initialises, joins, starts and recovers a node on this machine, with the real disk, clock and network.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -17,29 +17,29 @@ use weft_proto::link::{Dial, Loopback};
 
 use crate::failure::Failure;
 
-/// A running node and the lock on its folder.
+/// A running node and the lock on its data directory.
 pub(crate) struct Running {
     node: Node,
     _lock: FolderLock,
 }
 
 impl Running {
-    /// Returns once it serves no more.
+    /// Returns once the node stops serving.
     pub(crate) async fn ended(&self) {
         self.node.wait().await;
     }
 
-    /// Stops it cleanly.
+    /// Stops the node cleanly.
     pub(crate) async fn shutdown(self) {
         self.node.shutdown().await;
     }
 }
 
-/// Reads settings.
+/// Reads a settings file.
 pub(crate) fn load(config: &Path) -> Result<Settings, Failure> {
     Settings::load(config).map_err(|error| {
         Failure::new(error.to_string())
-            .hint("`weft node --print-config` shows every setting with its words and default")
+            .hint("`weft node --print-config` shows every setting with its description and default")
     })
 }
 
@@ -57,30 +57,30 @@ pub(crate) async fn start(settings: Settings) -> Result<Running, Failure> {
     Ok(Running { node, _lock: lock })
 }
 
-/// Plain text stays on this machine.
+/// Fails unless the node uses only loopback addresses, as plaintext clusters must.
 fn only_here(settings: &Settings) -> Result<(), Failure> {
     match settings.beyond_loopback() {
         None => Ok(()),
         Some(addr) => Err(Failure::new(format!(
-            "{addr} can be reached from other machines, and this site would speak plain text: everybody on the way could \
-             read and change everything"
+            "{addr} is reachable from other machines, but the cluster would use plain text, which can be \
+             read and modified in transit"
         ))
-        .hint("make the site without --plain, or listen and advertise on 127.0.0.1")),
+        .hint("create the cluster without --plain, or listen and advertise on 127.0.0.1")),
     }
 }
 
-/// Nor does it go to another: whoever answers there would be believed.
+/// Fails unless the peer is on loopback: without TLS a remote peer cannot be authenticated.
 async fn only_to_here(peer: &str) -> Result<(), Failure> {
     match Loopback.dial(peer).await {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            Err(Failure::new(format!("join the site at {peer}: {error}")))
+            Err(Failure::new(format!("join the cluster at {peer}: {error}")))
         }
-        // Whether somebody is there is seen when it is asked.
+        // The join itself reports an unreachable peer.
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// Makes a folder the first node of a new site, with an authority. The administrator's credential is written to a file.
+/// Creates a cluster with a CA and its first node, and writes the administrator's credential to a file.
 pub(crate) async fn found(
     settings: &Settings,
     name: &str,
@@ -89,34 +89,34 @@ pub(crate) async fn found(
     credential: &Path,
 ) -> Result<Identity, Failure> {
     if credential.symlink_metadata().is_ok() {
-        return Err(Failure::new(format!("{} is there already: it may be another site's", credential.display()))
-            .hint("name another file for the administrator's credential with --credential FILE"));
+        return Err(Failure::new(format!("{} already exists and may belong to another cluster", credential.display()))
+            .hint("choose another file for the administrator's credential with --credential FILE"));
     }
     let (parts, _lock) = parts(settings)?;
     let made = setup::found(settings, name, groups, replication, &parts).await;
     let (identity, admin) =
-        made.map_err(|error| Failure::new(format!("make a site in {}: {error}", settings.data.display())))?;
+        made.map_err(|error| Failure::new(format!("create a cluster in {}: {error}", settings.data.display())))?;
     admin.store(credential).map_err(|error| {
-        Failure::new(format!("the site is made, but its administrator's credential is lost: {error}"))
-            .hint(format!("remove {} and make it again", settings.data.display()))
+        Failure::new(format!("the cluster was created, but the administrator's credential could not be saved: {error}"))
+            .hint(format!("remove {} and create the cluster again", settings.data.display()))
     })?;
     Ok(identity)
 }
 
-/// Makes a folder the first node of a new site in plain text.
+/// Creates a plaintext cluster and its first node.
 pub(crate) async fn init(settings: &Settings, name: &str, groups: u32, replication: u8) -> Result<Identity, Failure> {
     only_here(settings)?;
     let (parts, _lock) = parts(settings)?;
     let made = setup::init(settings, name, groups, replication, &parts).await;
-    made.map_err(|error| Failure::new(format!("make a site in {}: {error}", settings.data.display())))
+    made.map_err(|error| Failure::new(format!("create a cluster in {}: {error}", settings.data.display())))
 }
 
-/// Makes a folder a new node of a running site.
+/// Initialises a data directory as a new node of a running cluster.
 pub(crate) async fn join(settings: &Settings, peer: &str, token: Option<&str>) -> Result<Identity, Failure> {
     let token = match token {
         Some(text) => Some(text.parse::<JoinToken>().map_err(|error| Failure::usage(error.to_string()))?),
         None => {
-            let hinted = |failure: Failure| failure.hint("a site with certificates is joined with --token TOKEN");
+            let hinted = |failure: Failure| failure.hint("to join a cluster that uses TLS, add --token TOKEN");
             only_here(settings).map_err(hinted)?;
             only_to_here(peer).await.map_err(hinted)?;
             None
@@ -127,35 +127,36 @@ pub(crate) async fn join(settings: &Settings, peer: &str, token: Option<&str>) -
         parts.dial = Arc::new(Loopback);
     }
     setup::join_with(settings, peer, token.as_ref(), &parts).await.map_err(|error| {
-        let failure = Failure::new(format!("take {} into a site: {error}", settings.data.display()));
+        let failure = Failure::new(format!("join a cluster with data directory {}: {error}", settings.data.display()));
         failure.hint(match token {
-            Some(_) => "the peer must be a running node of the site that printed the token",
+            Some(_) => "the peer must be a running node of the cluster that issued the token",
             None => {
-                "the peer must be a running node whose site has a leader (`weft cluster status --connect` asks it); one \
-                 with certificates wants --token TOKEN"
+                "the peer must be a running node whose cluster has a leader (check with `weft cluster status \
+                 --connect`); a cluster that uses TLS requires --token TOKEN"
             }
         })
     })
 }
 
-/// Whether a folder belongs to a site.
+/// Whether the data directory belongs to a cluster.
 pub(crate) async fn is_member(settings: &Settings) -> Result<bool, Failure> {
     let (parts, _lock) = parts(settings)?;
     let member = setup::is_member(settings, &parts).await;
-    member.map_err(|error| Failure::new(format!("look into {}: {error}", settings.data.display())))
+    member.map_err(|error| Failure::new(format!("inspect {}: {error}", settings.data.display())))
 }
 
-/// A stopped node that is to go on alone, once `agreed` has said yes to what it has.
+/// Makes a stopped node the only voter after quorum loss, once `agreed` has confirmed its state.
 pub(crate) async fn go_on_alone(
     settings: &Settings,
     agreed: impl AsyncFnOnce(&Alone) -> Result<(), Failure>,
 ) -> Result<Identity, Failure> {
     let (parts, _lock) = parts(settings)?;
-    let failed = |error: AloneError| Failure::new(format!("go on alone with {}: {error}", settings.data.display()));
+    let failed =
+        |error: AloneError| Failure::new(format!("recover from quorum loss with {}: {error}", settings.data.display()));
     let alone = Alone::look(settings, &parts).await.map_err(failed)?;
     alone.nobody_answers(&parts).await.map_err(failed)?;
     agreed(&alone).await?;
-    // Somebody may have started one meanwhile.
+    // Check again: another node may have started during the prompt.
     alone.nobody_answers(&parts).await.map_err(failed)?;
     let identity = alone.identity().clone();
     alone.go_on().await.map_err(failed)?;
@@ -174,7 +175,7 @@ mod tests {
     async fn no_site_on_another_machine_is_joined_in_plain_text() {
         let folder = tempfile::tempdir().unwrap();
         let settings = Settings { data: folder.path().join("data"), ..Settings::default() };
-        // An address for documentation: nobody is there, and nobody is asked.
+        // An address reserved for documentation. It is rejected before any packet is sent.
         let failure = join(&settings, "192.0.2.7:7400", None).await.err().unwrap();
         let (what, next) = (failure.what().unwrap(), failure.next().unwrap());
         assert!(what.contains("192.0.2.7") && what.contains("plain text"), "{what}");

@@ -1,7 +1,7 @@
-//! `weft`: a node, a mount, a client and a whole site for trying out, in one binary.
+//! `weft`: the node, the mount, the command-line client and a local development cluster, in one binary.
 //!
-//! `args` says what can be asked, one file under `commands/` does each. Exit codes: 0 done, 1 refused or failed, 2
-//! wrong usage, 130 interrupted by Ctrl-C; of a check, 3 damage found, 4 not everything could be looked at.
+//! `args` defines the command line, and `commands/` has one file per command. Exit codes: 0 success, 1 failure, 2 usage
+//! error, 130 interrupted; for `fsck` also 3 damage found and 4 incomplete.
 
 mod args;
 mod commands;
@@ -52,7 +52,7 @@ fn run(cli: Cli) -> Result<(), Failure> {
     };
     let runtime = runtime.enable_all().build().map_err(|error| Failure::new(format!("start the runtime: {error}")))?;
     let result = runtime.block_on(commands::run(cli));
-    // What still runs by now is not waited for: everything that matters was ended by the command itself.
+    // Do not wait long for leftover tasks: the command has already finished everything that matters.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     result
 }

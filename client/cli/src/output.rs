@@ -7,7 +7,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::failure::{Doing, Failure};
 
-/// Writes bytes to standard output. A reader that has seen enough (`weft ls | head`) ends the process quietly.
+/// Writes bytes to standard output. A closed pipe (`weft ls | head`) ends the process quietly.
 pub(crate) fn bytes(data: &[u8]) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(data).and_then(|()| out.flush()) {
@@ -29,13 +29,13 @@ pub(crate) fn json(value: &impl Serialize) -> Result<(), Failure> {
     line(text)
 }
 
-/// An array of JSON that is written as its values come, and looks as if it had been written at once.
+/// A JSON array that is streamed to standard output, formatted as if it had been written at once.
 pub(crate) struct JsonArray {
     empty: bool,
 }
 
 impl JsonArray {
-    /// Without a value, and nothing written.
+    /// Writes nothing yet.
     pub(crate) fn new() -> JsonArray {
         JsonArray { empty: true }
     }
@@ -45,7 +45,7 @@ impl JsonArray {
         bytes(self.text(values)?.as_bytes())
     }
 
-    /// Writes the end of it.
+    /// Closes the array.
     pub(crate) fn end(self) -> Result<(), Failure> {
         line(if self.empty { "[]" } else { "\n]" })
     }
@@ -61,18 +61,18 @@ impl JsonArray {
     }
 }
 
-/// Says something to whoever watches, on standard error, so that it never mixes with data.
+/// Writes a message to standard error, so that it never mixes with data.
 pub(crate) fn note(text: impl AsRef<str>) {
-    // Nobody is left to tell that telling failed.
+    // There is nowhere to report a failure to write to standard error.
     let _ = writeln!(io::stderr().lock(), "{}", text.as_ref());
 }
 
-/// Tells of a failure that does not end the command.
+/// Prints a non-fatal failure.
 pub(crate) fn warning(failure: &Failure) {
     tell(failure, "weft:", "33");
 }
 
-/// Tells why the command failed.
+/// Prints the failure that ends the command.
 pub(crate) fn failure(failure: &Failure) {
     tell(failure, "error:", "31");
 }
@@ -90,14 +90,14 @@ fn mark(text: &str, color: &str) -> String {
     if colored { format!("\x1b[1;{color}m{text}\x1b[0m") } else { text.to_string() }
 }
 
-/// Whether somebody watches standard error, so that progress is worth showing.
+/// Whether standard error is a terminal, so that progress is worth showing.
 pub(crate) fn watched() -> bool {
     io::stderr().is_terminal()
 }
 
-/// Sends the log to standard error, as much as `WEFT_LOG` asks for, in the syntax of tracing's EnvFilter.
+/// Sends the log to standard error, filtered by `WEFT_LOG` in the syntax of tracing's `EnvFilter`.
 pub(crate) fn log_to_stderr(default: &str) {
-    // Of these libraries only the warnings matter, unless `WEFT_LOG` names them.
+    // Keep these libraries quiet unless `WEFT_LOG` names them.
     const LIBRARIES: &str = "fjall=warn,lsm_tree=warn,sled=error,fuser=warn,rustls=off";
     let parse = |directives: &str| EnvFilter::try_new(format!("{LIBRARIES},{directives}")).ok();
     let filter = std::env::var("WEFT_LOG").ok().and_then(|text| parse(&text)).or_else(|| parse(default));

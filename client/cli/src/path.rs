@@ -1,11 +1,11 @@
-//! Paths in the namespace of a site, as the command line takes them: `/volume/dir/file`.
+//! Paths in the cluster's namespace, as given on the command line: `/volume/dir/file`.
 
 use std::ffi::OsString;
 use std::fmt;
 use std::os::unix::ffi::OsStringExt;
 
-/// An absolute path in the one namespace, with empty parts, `.` and repeated slashes gone. `..` stays: what it means
-/// depends on symbolic links, which the site follows.
+/// An absolute path in the cluster, without `.` components or repeated slashes. `..` is kept, because its meaning
+/// depends on symbolic links.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SitePath {
     bytes: Vec<u8>,
@@ -14,15 +14,17 @@ pub(crate) struct SitePath {
 }
 
 impl SitePath {
-    /// Takes a path of the command line.
+    /// Parses a command-line argument.
     ///
     /// # Errors
-    /// It does not begin with `/`. Names that are too long are the site's to refuse.
+    /// The path does not begin with `/`. Name lengths are checked later, on resolution.
     pub(crate) fn parse(given: OsString) -> Result<SitePath, String> {
         let given = given.into_vec();
         let shown = String::from_utf8_lossy(&given).into_owned();
         if given.first() != Some(&b'/') {
-            return Err(format!("{shown:?} does not begin with `/`: paths in the site are like /dir/file"));
+            return Err(format!(
+                "{shown:?} does not begin with `/`: paths in the cluster are absolute, like /dir/file"
+            ));
         }
         let mut bytes = Vec::with_capacity(given.len());
         for part in given.split(|byte| *byte == b'/').filter(|part| !part.is_empty() && *part != b".") {
@@ -37,12 +39,12 @@ impl SitePath {
         Ok(SitePath { bytes, directory, dotted })
     }
 
-    /// As the client library takes it.
+    /// The path in the form that the client library takes.
     pub(crate) fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Whether it was written so that only a directory can be meant: with a slash at its end.
+    /// Whether it was written with a trailing `/`, `/.` or `/..`, and so must name a directory.
     pub(crate) fn must_be_directory(&self) -> bool {
         self.directory
     }

@@ -1,4 +1,4 @@
-//! A progress bar for long transfers, only where somebody watches.
+//! A progress bar for long transfers, shown only on a terminal.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -7,27 +7,23 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::output;
 
-/// Progress of a transfer of several files. Shared by all that take part.
+/// The progress of a multi-file transfer, shared by its tasks.
 pub(crate) struct Progress {
     bar: ProgressBar,
     totals: Mutex<Totals>,
 }
 
-/// What was transferred.
+/// Totals of a transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct Totals {
-    /// Files.
     pub(crate) files: u64,
-    /// Their bytes.
     pub(crate) bytes: u64,
-    /// Directories.
     pub(crate) directories: u64,
-    /// Symbolic links.
     pub(crate) symlinks: u64,
 }
 
 impl Progress {
-    /// A bar on standard error that shows itself once there is something to see; none if nobody watches or `quiet`.
+    /// A bar on standard error; hidden if `quiet` or if that is not a terminal.
     pub(crate) fn new(quiet: bool) -> Progress {
         let target = if quiet || !output::watched() {
             ProgressDrawTarget::hidden()
@@ -42,28 +38,28 @@ impl Progress {
         Progress { bar, totals: Mutex::default() }
     }
 
-    /// A file of so many bytes begins.
+    /// Adds a file of `bytes` bytes to the bar's length.
     pub(crate) fn begin(&self, name: &str, bytes: u64) {
         self.bar.inc_length(bytes);
         self.bar.set_message(name.to_string());
     }
 
-    /// So many more bytes are there.
+    /// Records transferred bytes.
     pub(crate) fn advance(&self, bytes: u64) {
         self.bar.inc(bytes);
     }
 
-    /// Counts something done.
+    /// Updates the totals.
     pub(crate) fn count(&self, add: impl FnOnce(&mut Totals)) {
         add(&mut self.totals.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
     }
 
-    /// What was done so far.
+    /// The totals so far.
     pub(crate) fn totals(&self) -> Totals {
         *self.totals.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Runs `say` while the bar is out of the way.
+    /// Hides the bar while `say` prints.
     pub(crate) fn aside(&self, say: impl FnOnce()) {
         self.bar.suspend(say);
     }

@@ -1,24 +1,24 @@
-//! What is asked of the operating system directly: the only unsafe code of the binary.
+//! Direct operating system calls: the only unsafe code in the binary.
 
 use weft_client::Cred;
 
-/// Tells glibc's allocator to keep big buffers. Messages of a megabyte and more come and go all the time; taking fresh
-/// pages from the kernel for each costs more than copying their bytes (docs/decisions/0006). On a small machine it is
-/// to give them back instead.
+/// Tunes glibc's allocator to retain large buffers. Messages of a megabyte or more are allocated constantly, and
+/// faulting in fresh pages for each costs more than copying it (decision 0006). With `small`, it returns them to the
+/// kernel instead.
 pub(crate) fn tune_buffers(small: bool) {
     #[cfg(target_env = "gnu")]
     {
-        /// On a small machine, for both.
+        /// The mmap and trim thresholds on a small machine.
         const LITTLE: i32 = 256 << 10;
-        /// Blocks up to this come from the heap; where a version of the library thinks that too high, up to 32 MiB.
+        /// The mmap threshold. Falls back to 32 MiB if this glibc rejects it.
         const FROM_HEAP: i32 = 256 << 20;
         const FROM_HEAP_AT_LEAST: i32 = 32 << 20;
-        /// Free memory at the heap's end that is kept.
+        /// The trim threshold: free memory retained at the top of the heap.
         const KEPT: i32 = 256 << 20;
-        /// Addresses that a heap takes in advance. Otherwise that of other threads grows by a system call for each page.
+        /// Address space reserved whenever a heap grows. Without it, secondary arenas make one system call per page.
         const STEP: i32 = 64 << 20;
         const ARENAS: i32 = 2;
-        // SAFETY: mallopt only sets numbers inside the allocator; no other thread runs yet.
+        // SAFETY: mallopt only sets allocator parameters, and no other thread is running yet.
         unsafe {
             if libc::mallopt(libc::M_MMAP_THRESHOLD, if small { LITTLE } else { FROM_HEAP }) == 0 {
                 libc::mallopt(libc::M_MMAP_THRESHOLD, FROM_HEAP_AT_LEAST);
@@ -32,39 +32,39 @@ pub(crate) fn tune_buffers(small: bool) {
     }
 }
 
-/// Raises the limit of open files as far as allowed without asking anybody: stores and connections need many.
+/// Raises the soft limit on open files to the hard limit: stores and connections need many.
 pub(crate) fn raise_open_files() {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the pointer is to a live value of the right type, and both calls only read or fill it.
     unsafe {
         if libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) == 0 && limit.rlim_cur < limit.rlim_max {
             limit.rlim_cur = limit.rlim_max;
-            // Refused only under odd policies; then the old limit holds.
+            // This fails only under unusual policies, and then the old limit stays.
             libc::setrlimit(libc::RLIMIT_NOFILE, &limit);
         }
     }
 }
 
-/// Seconds since 1970.
+/// The current time in Unix seconds.
 pub(crate) fn now_s() -> i64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
 }
 
-/// Who runs this process: on whose behalf requests are made.
+/// The identity of this process, on whose behalf requests are made.
 pub(crate) fn cred() -> Cred {
     let mut gids = vec![0; 1024];
-    // SAFETY: getgroups fills at most as many groups as it is told there is room for; the others take and give numbers.
+    // SAFETY: getgroups writes at most the given number of groups; the other calls take no pointers.
     let (uid, gid, held) =
         unsafe { (libc::geteuid(), libc::getegid(), libc::getgroups(gids.len() as libc::c_int, gids.as_mut_ptr())) };
     gids.truncate(usize::try_from(held).unwrap_or(0));
     Cred { uid, gid, gids, pid: std::process::id(), ..Cred::default() }
 }
 
-/// The bits that new files of this process must not have.
+/// The umask of this process.
 pub(crate) fn umask() -> u16 {
-    // SAFETY: umask takes and gives numbers. Nobody else makes files at this moment: called once, at the start of a
-    // command.
+    // SAFETY: umask takes no pointers. This is called once, at the start of a command, so no other thread is creating
+    // files.
     let mask = unsafe {
         let mask = libc::umask(0o022);
         libc::umask(mask);
@@ -75,7 +75,7 @@ pub(crate) fn umask() -> u16 {
 
 /// Leaves the terminal's session, so that closing the terminal does not end this process.
 pub(crate) fn leave_session() {
-    // SAFETY: setsid takes nothing and gives a number. It fails only for the leader of a process group.
+    // SAFETY: setsid has no preconditions. It fails only for the leader of a process group.
     unsafe { libc::setsid() };
 }
 
@@ -88,14 +88,14 @@ pub(crate) fn ignores_hangup() -> bool {
     }
 }
 
-/// How many processors this process may use.
+/// The number of CPUs available to this process.
 pub(crate) fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Asks a process to end (SIGTERM).
+/// Sends SIGTERM to a child process.
 pub(crate) fn terminate(pid: u32) {
-    // SAFETY: kill takes and gives numbers. The pid is of a child that was not waited for, so it names nobody else.
+    // SAFETY: kill takes no pointers. The child has not been reaped, so its pid cannot have been reused.
     unsafe { libc::kill(pid as libc::pid_t, libc::SIGTERM) };
 }
 

@@ -1,24 +1,24 @@
-//! Plain tables: columns as wide as their widest cell, two spaces between, numbers to the right.
+//! Plain-text tables: each column is as wide as its widest cell, with two spaces between columns.
 
 /// A table being filled.
 pub(crate) struct Table {
     head: Vec<(&'static str, Align)>,
     rows: Vec<Vec<String>>,
-    /// How wide the columns of the part that was taken are, if any was.
+    /// The column widths of the rows already rendered, if any.
     taken: Option<Vec<usize>>,
 }
 
-/// To which side a column's cells go.
+/// The alignment of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Align {
-    /// Text.
+    /// For text.
     Left,
-    /// Numbers.
+    /// For numbers.
     Right,
 }
 
 impl Table {
-    /// A table with these columns. Without names it has no head.
+    /// A table with these columns. If all names are empty, it has no header.
     pub(crate) fn new(head: impl IntoIterator<Item = (&'static str, Align)>) -> Table {
         Table { head: head.into_iter().collect(), rows: Vec::new(), taken: None }
     }
@@ -30,13 +30,12 @@ impl Table {
         self.rows.push(cells);
     }
 
-    /// The lines, without trailing spaces; a newline after each.
+    /// Renders the rows, each without trailing spaces and ending in a newline.
     pub(crate) fn render(mut self) -> String {
         self.take()
     }
 
-    /// The lines so far, for a table that is shown while it is filled. Those that follow have no head again, and
-    /// columns that are no narrower.
+    /// Renders and removes the rows so far, for streamed output. Later calls omit the header and never narrow a column.
     pub(crate) fn take(&mut self) -> String {
         let rows = std::mem::take(&mut self.rows);
         let width = |column: usize| {

@@ -1,5 +1,4 @@
-//! What putting and getting trees have in common: files copied side by side, and what is half done removed when the
-//! command is interrupted.
+//! Code shared by `put` and `get`: parallel copies, and removal of partial files after an interrupt.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,12 +16,12 @@ use crate::interrupt::Troubles;
 use crate::output;
 use crate::progress::Progress;
 
-/// Bytes moved at a time.
+/// Bytes copied per read and write.
 pub(crate) const PIECE: usize = 1 << 20;
-/// How long the removal of half-made files may take after Ctrl-C.
+/// Timeout for removing each partial file.
 const CLEAN_WITHIN: Duration = Duration::from_secs(5);
 
-/// What all files of one transfer share. Cloning shares it.
+/// State shared by all files of a transfer. Clones refer to the same state.
 #[derive(Clone)]
 pub(crate) struct Transfer {
     pub(crate) cred: Cred,
@@ -41,22 +40,22 @@ struct Unfinished {
     files: BTreeMap<u64, Half>,
 }
 
-/// A file that is not whole yet.
+/// The location of a partial file.
 pub(crate) enum Half {
-    /// In the site.
+    /// In the cluster.
     Site(Volume, Ino, Name),
     /// On this machine.
     Local(PathBuf),
 }
 
-/// A half-made file; once dropped it is somebody else's or gone.
+/// The registration of a partial file. Unless it is completed, the file is removed when the transfer ends.
 pub(crate) struct HalfMade {
     unfinished: Arc<Mutex<Unfinished>>,
     number: u64,
 }
 
 impl HalfMade {
-    /// It has its real name now, or is removed.
+    /// Unregisters the file, which has been renamed or removed.
     pub(crate) fn settled(self) {
         lock(&self.unfinished).files.remove(&self.number);
     }
@@ -67,7 +66,6 @@ fn lock(unfinished: &Mutex<Unfinished>) -> MutexGuard<'_, Unfinished> {
 }
 
 impl Transfer {
-    /// One that follows what the command line says.
     pub(crate) fn new(cred: Cred, how: &TransferArgs) -> Transfer {
         Transfer {
             cred,
@@ -80,7 +78,7 @@ impl Transfer {
         }
     }
 
-    /// Remembers a file under a temporary name until it is settled.
+    /// Registers a file under a temporary name for cleanup.
     pub(crate) fn half_made(&self, half: Half) -> HalfMade {
         let mut unfinished = lock(&self.unfinished);
         let number = unfinished.next;
@@ -89,13 +87,13 @@ impl Transfer {
         HalfMade { unfinished: self.unfinished.clone(), number }
     }
 
-    /// Starts copying a file beside the others, waiting for its turn first. What goes wrong is told, and the others go on.
+    /// Waits for a free job slot, then starts a copy. A failure is reported and does not stop the other copies.
     pub(crate) async fn spawn(
         &self,
         tasks: &mut JoinSet<()>,
         copy: impl Future<Output = Result<(), Failure>> + Send + 'static,
     ) {
-        // Never closed.
+        // The semaphore is never closed.
         let Ok(slot) = self.slots.clone().acquire_owned().await else { return };
         while tasks.try_join_next().is_some() {}
         let transfer = self.clone();
@@ -107,12 +105,12 @@ impl Transfer {
         });
     }
 
-    /// Tells of a failure that does not end the transfer.
+    /// Reports a failure that does not end the transfer.
     pub(crate) fn tell(&self, failure: &Failure) {
         self.progress.aside(|| self.troubles.tell(failure));
     }
 
-    /// Removes what is half made. Returns what could not be, for people to remove.
+    /// Removes the partial files, and returns the names of those that could not be removed.
     async fn clean(&self) -> Vec<String> {
         let files = std::mem::take(&mut lock(&self.unfinished).files);
         let mut left = Vec::new();
@@ -135,10 +133,10 @@ impl Transfer {
         left
     }
 
-    /// Tells how it went: the totals, and what was left behind when it was interrupted.
+    /// Cleans up partial files, prints the totals if `json`, and returns the overall result.
     pub(crate) async fn finish(&self, json: bool, result: Result<(), Failure>) -> Result<(), Failure> {
         for name in self.clean().await {
-            output::note(format!("a half-made file is left behind: {name}"));
+            output::note(format!("could not remove the partial file {name}"));
         }
         result?;
         if json {
@@ -148,7 +146,7 @@ impl Transfer {
     }
 }
 
-/// A name for a file that is not whole yet; hidden, and unlike any other.
+/// A hidden, random name for a partial file.
 pub(crate) fn temporary(what: &str) -> String {
     use std::hash::{BuildHasher, RandomState};
     let random = RandomState::new().hash_one(std::process::id());

@@ -1,5 +1,5 @@
-//! The real binary against a site in memory: files in and out, what is printed, exit codes, and what an interrupted
-//! command leaves behind.
+//! Runs the real binary against an in-memory cluster: file transfers, output, exit codes and cleanup after an
+//! interrupt.
 
 #[allow(dead_code)]
 #[path = "../../../fuse/tests/kernel/site.rs"]
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use weft_client::{Cred, Ino, Name, SlotId, SlotRef, SpaceId};
 
-/// A site, and the runtime that serves it beside the test.
+/// An in-memory cluster and the runtime that serves it.
 struct Fabric {
     site: site::Site,
     runtime: tokio::runtime::Runtime,
@@ -36,7 +36,7 @@ impl Fabric {
         self.command(args).output().expect("run weft")
     }
 
-    /// What a command that must succeed prints.
+    /// The output of a command that must succeed.
     fn ok(&self, args: &[&str]) -> String {
         let output = self.run(args);
         assert!(output.status.success(), "weft {args:?}: {output:?}");
@@ -47,7 +47,7 @@ impl Fabric {
         serde_json::from_str(&self.ok(args)).expect("JSON")
     }
 
-    /// The exit code and the words of a command that must fail.
+    /// The exit code and standard error of a command that must fail.
     fn refused(&self, args: &[&str]) -> (i32, String) {
         let output = self.run(args);
         assert!(!output.status.success(), "weft {args:?} should fail: {output:?}");
@@ -56,7 +56,7 @@ impl Fabric {
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a plain path")
+    path.to_str().expect("a UTF-8 path")
 }
 
 fn pattern(len: usize) -> Vec<u8> {
@@ -103,7 +103,7 @@ fn a_tree_goes_in_and_comes_out_equal() {
     assert_eq!(times(&tree), times(&back));
     assert_eq!(std::fs::metadata(back.join("deep/file01")).unwrap().permissions().mode() & 0o7777, 0o755);
 
-    // Again over what is there: replaced, not doubled.
+    // A second put replaces the files.
     fabric.ok(&["put", "-r", text(&tree), "/"]);
     assert_eq!(fabric.ok(&["ls", "/tree/deep"]).lines().count(), 41);
 
@@ -137,7 +137,7 @@ fn names_and_targets_are_taken_as_cp_takes_them() {
     let nowhere = folder.path().join("no/where");
     assert!(fabric.refused(&["get", "/dir/a.txt", text(&nowhere)]).1.contains("mkdir -p"));
 
-    // One that fails does not keep the others.
+    // One failure does not stop the other removals.
     let (code, said) = fabric.refused(&["rm", "/none", "/dir/other"]);
     assert_eq!(code, 1);
     assert!(said.contains("remove /none: no such entry"), "{said}");
@@ -155,7 +155,7 @@ fn pipes_go_in_and_out() {
     assert_eq!(fabric.run(&["get", "/piped", "-"]).stdout, bytes);
     assert!(fabric.refused(&["put", "-", "/"]).1.contains("PATH/NAME"));
 
-    // A reader that has seen enough is no failure.
+    // A closed pipe is not a failure.
     let mut cat = fabric.command(&["cat", "/piped"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut first = [0; 10];
     cat.stdout.take().unwrap().read_exact(&mut first).unwrap();
@@ -172,9 +172,9 @@ fn an_interrupted_put_leaves_nothing_behind() {
     let half = || fabric.ok(&["ls"]);
     let since = Instant::now();
     while !half().starts_with(".weft-put-") {
-        assert!(since.elapsed() < Duration::from_secs(30), "the file under its temporary name");
+        assert!(since.elapsed() < Duration::from_secs(30), "the temporary file did not appear");
     }
-    // SAFETY: kill takes and gives numbers; the child was not waited for.
+    // SAFETY: kill takes no pointers, and the child has not been reaped.
     unsafe { libc::kill(put.id() as i32, libc::SIGINT) };
     assert_eq!(ended(&mut put).code(), Some(130));
     assert_eq!(half(), "");
@@ -205,14 +205,14 @@ fn volumes_and_completions() {
     assert_eq!((&volumes[0]["name"], &volumes[1]["name"]), (&"root".into(), &"other".into()));
     let info = fabric.json(&["volume", "info", "root", "--json"]);
     assert_eq!((&info["replication"], &info["used"]["max_bytes"]), (&1.into(), &Value::Null));
-    assert!(fabric.ok(&["volume", "info", "root"]).contains("no limit"));
-    let limited = fabric.json(&["volume", "limit", "root", "--bytes", "1.5G", "--files", "1000", "--json"]);
+    assert!(fabric.ok(&["volume", "info", "root"]).contains("no quota"));
+    let limited = fabric.json(&["volume", "quota", "root", "--bytes", "1.5G", "--files", "1000", "--json"]);
     assert_eq!((&limited["used"]["max_bytes"], &limited["used"]["max_inodes"]), (&(3u64 << 29).into(), &1000.into()));
-    assert!(fabric.ok(&["volume", "limit", "root", "--bytes", "none"]).contains("at most 1000"));
+    assert!(fabric.ok(&["volume", "quota", "root", "--bytes", "none"]).contains("quota 1000"));
     let info = fabric.json(&["volume", "info", "root", "--json"]);
     assert_eq!((&info["used"]["max_bytes"], &info["used"]["max_inodes"]), (&Value::Null, &1000.into()));
-    assert_eq!(fabric.refused(&["volume", "limit", "root", "--bytes", "much"]).0, 2);
-    assert_eq!(fabric.refused(&["volume", "limit", "root"]).0, 2);
+    assert_eq!(fabric.refused(&["volume", "quota", "root", "--bytes", "much"]).0, 2);
+    assert_eq!(fabric.refused(&["volume", "quota", "root"]).0, 2);
     for shell in ["bash", "zsh", "fish"] {
         assert!(fabric.ok(&["completions", shell]).contains("weft"), "{shell}");
     }
@@ -232,7 +232,7 @@ fn a_name_that_leads_to_no_volume_is_listed_and_can_go() {
         client.close().await.unwrap();
     });
     let listed = fabric.ok(&["ls", "-l", "/"]);
-    assert!(listed.contains("gone => a volume that can't be reached\n"), "{listed}");
+    assert!(listed.contains("gone => unreachable volume\n"), "{listed}");
     assert!(listed.contains("there => volume other\n"), "{listed}");
     assert!(fabric.refused(&["rm", "/there"]).1.contains("weft volume delete other"));
     fabric.ok(&["rm", "/gone"]);
@@ -260,7 +260,7 @@ fn snapshots_are_taken_listed_read_and_deleted() {
         .map(|one| format!("{}@{}", one["volume"].as_str().unwrap(), one["name"].as_str().unwrap()))
         .collect();
     assert_eq!(names, ["root@monday", "root@tuesday", "other@monday"]);
-    assert_eq!(all[0]["id"], all[2]["id"], "of one moment");
+    assert_eq!(all[0]["id"], all[2]["id"], "snapshots taken atomically share an id");
     let table = fabric.ok(&["snapshot", "list", "root"]);
     assert!(table.starts_with("SNAPSHOT") && table.lines().nth(1).unwrap().ends_with("protected"), "{table}");
     assert!(fabric.ok(&["snapshot", "show", "root@monday"]).contains("5 B"));
@@ -280,13 +280,13 @@ fn snapshots_are_taken_listed_read_and_deleted() {
     let (code, said) = fabric.refused(&["snapshot", "diff", "root@tuesday", "other@monday"]);
     assert!(code == 2 && said.contains("weft snapshot diff other@tuesday other@monday"), "{said}");
 
-    assert!(fabric.ok(&["snapshot", "schedule", "root"]).starts_with("no snapshots"));
+    assert!(fabric.ok(&["snapshot", "schedule", "root"]).starts_with("volume root has no snapshot schedule"));
     assert!(fabric.ok(&["snapshot", "schedule", "root", "hourly:24", "daily:7"]).ends_with("hourly:24 daily:7\n"));
     assert_eq!(fabric.json(&["snapshot", "schedule", "root", "--off", "--json"])["hourly"], 0);
     assert_eq!(fabric.refused(&["snapshot", "schedule", "root", "yearly:1"]).0, 2);
 
     let (code, said) = fabric.refused(&["volume", "delete", "other"]);
-    assert!(code == 2 && said.contains("its snapshots with them (1), protected or not"), "{said}");
+    assert!(code == 2 && said.contains("its snapshots (1), even protected ones"), "{said}");
     let (code, said) = fabric.refused(&["snapshot", "delete", "root@monday"]);
     assert_eq!(code, 1);
     assert!(said.contains("protected") && said.contains("protect --off"), "{said}");
@@ -338,20 +338,20 @@ fn volumes_are_cloned_promoted_rolled_back_and_settled() {
     put("second!", "/train/plan");
     assert_eq!(fabric.ok(&["cat", "/plan", "/train/plan"]), "firstsecond!");
 
-    // What the clone rests on stays.
+    // A snapshot that a clone depends on cannot be deleted.
     let used = &fabric.json(&["volume", "info", "train", "--json"])["used"];
     assert_eq!((&used["bytes"], &used["clone"]["of"]), (&7.into(), &"root@monday".into()));
     assert_eq!((&used["clone"]["own_bytes"], &used["clone"]["shared_bytes"]), (&7.into(), &0.into()));
-    assert!(fabric.ok(&["volume", "info", "root"]).ends_with("clones that rest on it  train\n"));
+    assert!(fabric.ok(&["volume", "info", "root"]).ends_with("dependent clones  train\n"));
     let (code, said) = fabric.refused(&["snapshot", "delete", "root@monday"]);
     assert_eq!(code, 1);
-    assert!(said.contains("volume train is a clone") && said.contains("weft volume settle"), "{said}");
+    assert!(said.contains("volume train is a clone") && said.contains("weft volume flatten"), "{said}");
 
-    // A clone of it takes its place, and gives it back.
+    // Promote a clone of the clone, then undo that.
     fabric.ok(&["snapshot", "create", "train@v1"]);
-    assert!(fabric.ok(&["volume", "clone", "train@v1", "clean"]).contains("seen at /clean"));
+    assert!(fabric.ok(&["volume", "clone", "train@v1", "clean"]).contains("at /clean"));
     put("third", "/clean/plan");
-    // A clone against its origin, which took that snapshot.
+    // Compare a clone with a snapshot inherited from its origin.
     let changed = &fabric.json(&["snapshot", "diff", "clean@v1", "--json"])[0];
     assert_eq!((&changed["path"], &changed["size_before"], &changed["size"]), (&"plan".into(), &7.into(), &5.into()));
     assert!(fabric.refused(&["volume", "delete", "train", "--yes"]).1.contains("volume clean is a clone"));
@@ -363,20 +363,20 @@ fn volumes_are_cloned_promoted_rolled_back_and_settled() {
     assert_eq!((&places["now"]["name"], &places["before"]["name"]), (&"train".into(), &"clean".into()));
     assert_eq!(fabric.ok(&["cat", "/train/plan", "/clean/plan"]), "second!third");
 
-    // Back to a snapshot, with the present kept.
+    // Roll back, keeping the current contents.
     put("fourth", "/train/plan");
     let back = fabric.ok(&["snapshot", "rollback", "train@v1", "--keep", "bad"]);
     assert!(back.ends_with("weft volume promote bad --as train\n"), "{back}");
     assert_eq!(fabric.ok(&["cat", "/train/plan", "/bad/plan"]), "second!fourth");
     assert!(fabric.refused(&["snapshot", "rollback", "root@monday"]).1.contains("root volume"));
 
-    // Alone it keeps nobody from going.
-    assert!(fabric.ok(&["volume", "settle", "train"]).contains("stands alone"));
+    // A flattened clone no longer depends on its origin.
+    assert!(fabric.ok(&["volume", "flatten", "train"]).contains("is flattened"));
     assert_eq!(fabric.json(&["volume", "info", "train", "--json"])["used"]["clone"], Value::Null);
     assert_eq!(fabric.ok(&["cat", "/train/plan"]), "second!");
-    assert!(fabric.refused(&["volume", "settle", "root"]).1.contains("no clone"));
+    assert!(fabric.refused(&["volume", "flatten", "root"]).1.contains("no clone"));
 
-    // Where its place is taken, it is said that it is there all the same.
+    // If the junction path is taken, the hint says that the volume exists anyway.
     fabric.ok(&["mkdir", "/taken"]);
     let (code, said) = fabric.refused(&["volume", "clone", "root@monday", "taken"]);
     assert_eq!(code, 1);
@@ -394,13 +394,13 @@ fn who_uses_how_much_is_told() {
         fabric.ok(&["put", file.to_str().unwrap(), "/plan"]);
         fabric.ok(&["snapshot", "create", snapshot]);
     }
-    let used = &fabric.json(&["volume", "info", "root", "--without", "v2", "--json"])["used"];
+    let used = &fabric.json(&["volume", "info", "root", "--unique-to", "v2", "--json"])["used"];
     assert_eq!((&used["bytes"], &used["snapshots"]), (&1.into(), &2.into()));
     assert_eq!((&used["kept_bytes"], &used["without"]["freed_bytes"]), (&7.into(), &7.into()));
-    assert!(fabric.ok(&["snapshot", "show", "root@v2"]).contains("7 B, which would be free"));
-    let limited = &fabric.json(&["volume", "limit", "root", "--soft-files", "1", "--json"])["used"];
+    assert!(fabric.ok(&["snapshot", "show", "root@v2"]).contains("7 B, freed by deleting it"));
+    let limited = &fabric.json(&["volume", "quota", "root", "--soft-files", "1", "--json"])["used"];
     assert_eq!((&limited["soft_inodes"], &limited["over"]), (&1.into(), &true.into()));
-    assert!(fabric.ok(&["volume", "info", "root"]).contains("more than 1, its soft limit"));
+    assert!(fabric.ok(&["volume", "info", "root"]).contains("over the soft quota of 1"));
 }
 
 fn ended(child: &mut Child) -> std::process::ExitStatus {
@@ -409,7 +409,7 @@ fn ended(child: &mut Child) -> std::process::ExitStatus {
         if let Some(status) = child.try_wait().unwrap() {
             return status;
         }
-        assert!(since.elapsed() < Duration::from_secs(60), "the command does not end");
+        assert!(since.elapsed() < Duration::from_secs(60), "the command did not exit");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -1,4 +1,4 @@
-//! `weft dev` with real nodes: what it leaves in its folder, a node that dies, stopping, and finding everything again.
+//! `weft dev` with real nodes: its directory, node failure, shutdown and restart.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// A `weft dev` in a folder of its own.
+/// A `weft dev` process with its own directory.
 struct Dev {
     dir: PathBuf,
     process: Child,
@@ -26,7 +26,7 @@ impl Dev {
             .spawn()
             .unwrap();
         let mut dev = Dev { dir: dir.to_path_buf(), process };
-        dev.wait_for("everything to stand", |dev| {
+        dev.wait_for("the cluster to be ready", |dev| {
             dev.record().is_some_and(|record| record["state"] == "ready" && record["pid"] == dev.process.id())
         });
         dev
@@ -44,8 +44,8 @@ impl Dev {
         let since = Instant::now();
         while !done(self) {
             let ended = self.process.try_wait().unwrap();
-            assert!(ended.is_none(), "weft dev ended while waiting for {what}: {}", self.said());
-            assert!(since.elapsed() < Duration::from_secs(120), "waited for {what}: {}", self.said());
+            assert!(ended.is_none(), "weft dev exited while waiting for {what}: {}", self.said());
+            assert!(since.elapsed() < Duration::from_secs(120), "timed out waiting for {what}: {}", self.said());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -68,7 +68,7 @@ impl Dev {
         self.record()?["nodes"][node - 1]["pid"].as_i64()
     }
 
-    /// SIGTERM, and everything is gone.
+    /// Sends SIGTERM, and checks that all processes exit.
     fn stop(mut self) {
         let pids: Vec<i64> = (1..=3).filter_map(|node| self.pid_of(node)).collect();
         signal(i64::from(self.process.id()), libc::SIGTERM);
@@ -77,12 +77,12 @@ impl Dev {
             if let Some(status) = self.process.try_wait().unwrap() {
                 break status;
             }
-            assert!(since.elapsed() < Duration::from_secs(60), "weft dev does not stop: {}", self.said());
+            assert!(since.elapsed() < Duration::from_secs(60), "weft dev did not stop: {}", self.said());
             std::thread::sleep(Duration::from_millis(20));
         };
         assert!(status.success(), "{status}: {}", self.said());
         for pid in pids {
-            assert!(!Path::new(&format!("/proc/{pid}")).exists(), "process {pid} is left behind");
+            assert!(!Path::new(&format!("/proc/{pid}")).exists(), "process {pid} is still running");
         }
         let record = self.record().unwrap();
         assert_eq!((&record["state"], &record["pid"]), (&"stopped".into(), &Value::Null));
@@ -91,14 +91,14 @@ impl Dev {
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        // It has ended already after a test that went well. Its nodes end with it.
+        // After a passing test it has already exited. Its nodes exit with it.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
 fn signal(pid: i64, signal: i32) {
-    // SAFETY: kill takes and gives numbers; the pid is that of a process of this test.
+    // SAFETY: kill takes no pointers, and the pid belongs to a process of this test.
     unsafe { libc::kill(pid as libc::pid_t, signal) };
 }
 
@@ -128,7 +128,7 @@ fn one_node_stops_and_finds_its_files_again() {
     dev.ok(&["mkdir", "/dir"]);
     let again = Command::new(env!("CARGO_BIN_EXE_weft")).args(["dev", "--dir"]).arg(&dir).output().unwrap();
     assert_eq!(again.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&again.stderr).contains("another weft dev runs"));
+    assert!(String::from_utf8_lossy(&again.stderr).contains("another weft dev is running"));
     let addr = dev.record().unwrap()["nodes"][0]["addr"].clone();
     let port = addr.as_str().unwrap().rsplit_once(':').unwrap().1;
     let other = folder.path().join("other");
@@ -136,7 +136,7 @@ fn one_node_stops_and_finds_its_files_again() {
     let taken = taken.unwrap();
     assert_eq!(taken.status.code(), Some(1));
     let said = String::from_utf8_lossy(&taken.stderr).into_owned();
-    assert!(said.contains(&format!("127.0.0.1:{port} is taken")) && said.contains("--port"), "{said}");
+    assert!(said.contains(&format!("127.0.0.1:{port} is in use")) && said.contains("--port"), "{said}");
     assert!(!other.join("dev.json").exists(), "other ports can still be chosen");
     dev.stop();
 
@@ -144,7 +144,7 @@ fn one_node_stops_and_finds_its_files_again() {
     assert_eq!(dev.record().unwrap()["nodes"][0]["addr"], addr);
     assert_eq!(dev.ok(&["cat", "/file"]), bytes);
     assert_eq!(dev.ok(&["ls"]), b"dir\nfile\n");
-    // Killed, not stopped: what was acknowledged is there all the same.
+    // Acknowledged changes survive SIGKILL.
     dev.ok(&["mkdir", "/late"]);
     signal(i64::from(dev.process.id()), libc::SIGKILL);
     drop(dev);
@@ -167,7 +167,9 @@ fn three_nodes_outlive_one_and_stop_together() {
     let pid = dev.pid_of(3).expect("a process");
     assert_eq!(std::fs::read_to_string(dir.join("n3/pid")).unwrap().trim(), pid.to_string());
     signal(pid, libc::SIGKILL);
-    dev.wait_for("word of the death", |dev| dev.said().contains("node 3 was killed (signal 9); the others go on"));
+    dev.wait_for("the report of the killed node", |dev| {
+        dev.said().contains("node 3 was killed (signal 9); the other nodes are still running")
+    });
     assert!(dev.said().contains("weft node --config"), "{}", dev.said());
     assert_eq!(dev.pid_of(3), None);
     dev.ok(&["mkdir", "/team/without"]);
@@ -175,13 +177,13 @@ fn three_nodes_outlive_one_and_stop_together() {
 
     let dev = Dev::start(&dir, &["--nodes", "3"]);
     assert_eq!(dev.ok(&["ls", "/team"]), b"dir\nwithout\n");
-    // Killed outright: its nodes notice and end by themselves.
+    // When the parent is killed, its nodes notice and exit.
     let pids: Vec<i64> = (1..=3).filter_map(|node| dev.pid_of(node)).collect();
     assert_eq!(pids.len(), 3);
     drop(dev);
     let since = Instant::now();
     while pids.iter().any(|pid| Path::new(&format!("/proc/{pid}")).exists()) {
-        assert!(since.elapsed() < Duration::from_secs(30), "nodes are left behind");
+        assert!(since.elapsed() < Duration::from_secs(30), "nodes are still running");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -193,14 +195,14 @@ fn it_stops_though_its_mount_was_taken_away() {
     std::fs::create_dir(&mount).unwrap();
     // SAFETY: geteuid has no preconditions.
     if unsafe { libc::geteuid() } != 0 || !Path::new("/dev/fuse").exists() {
-        assert!(std::env::var_os("CI").is_none(), "nothing can be mounted here: root and /dev/fuse are needed");
+        assert!(std::env::var_os("CI").is_none(), "cannot mount here: root and /dev/fuse are required");
         return;
     }
     let mut dev = Dev::start(&dir, &["--port", "0", "--mount", mount.to_str().unwrap()]);
     std::fs::create_dir(mount.join("dir")).unwrap();
     std::fs::write(mount.join("dir/file"), b"held back").unwrap();
     assert!(Command::new("umount").arg(&mount).status().unwrap().success());
-    dev.wait_for("word of the mount", |dev| dev.said().contains("the mount was taken away"));
+    dev.wait_for("the report of the unmount", |dev| dev.said().contains("the file system was unmounted"));
     assert_eq!(dev.ok(&["cat", "/dir/file"]), b"held back");
     dev.stop();
 }

@@ -1,4 +1,4 @@
-//! `weft mount` and the commands that work on files of a site without one.
+//! Arguments of `weft mount` and of the file commands, which need no mount.
 
 use std::path::PathBuf;
 
@@ -9,68 +9,68 @@ use crate::path::SitePath;
 /// `weft mount`.
 #[derive(Debug, Args)]
 pub(crate) struct MountArgs {
-    /// An existing folder
+    /// The mount point, an existing directory
     pub(crate) path: PathBuf,
-    /// Which volume; the root volume shows the others at the junctions made for them
+    /// The volume to mount. The root volume shows other volumes at their junctions
     #[arg(long, value_name = "NAME", default_value = weft_client::site::ROOT_VOLUME)]
     pub(crate) volume: String,
     /// Mount only this directory of the volume
     #[arg(long, value_name = "PATH")]
     pub(crate) subdir: Option<PathBuf>,
-    /// What the mount table shows as the source
+    /// The source name shown in the mount table
     #[arg(long, value_name = "NAME", default_value = "weft")]
     pub(crate) source_name: String,
     /// Forbid running programs from the mount
     #[arg(long)]
     pub(crate) noexec: bool,
-    /// Return once the mount stands, and go on in the background
+    /// Run in the background, and return once the mount is ready
     #[arg(long)]
     pub(crate) background: bool,
-    /// Where a mount in the background logs to
+    /// Log file of a background mount
     #[arg(long, value_name = "FILE", requires = "background")]
     pub(crate) log: Option<PathBuf>,
-    /// Refuse every change
+    /// Mount read-only
     #[arg(long)]
     pub(crate) read_only: bool,
-    /// Leave times of access as they are. Otherwise a read moves one that is no later than the last change, or a day old
+    /// Never update atime. By default a read updates an atime that is a day old or not newer than the last change
     /// (relatime)
     #[arg(long)]
     pub(crate) noatime: bool,
-    /// When what is made and written below new directories is durable: `relaxed`, at fsync, `weft sync`, `weft unmount`, or by
-    /// itself within a second and in order; `strict`, at every answer
+    /// When changes made under a write lease become durable. `relaxed`: at fsync, `weft sync` or `weft unmount`, and
+    /// otherwise in order within a second. `strict`: before each operation returns
     #[arg(long, value_enum, default_value_t = Durability::Relaxed)]
     pub(crate) durability: Durability,
-    /// Say at the end how often others wanted something back that was leased here, and what leases spared the servers
+    /// Print lease statistics at unmount: recalls, and requests saved by caching
     #[arg(long)]
     pub(crate) stats: bool,
-    /// Let other users in too, as far as modes allow; the superuser always does. Needs user_allow_other in
-    /// /etc/fuse.conf
+    /// Allow access by other users, subject to file permissions. Always on when root mounts; others need
+    /// user_allow_other in /etc/fuse.conf
     #[arg(long)]
     pub(crate) allow_other: bool,
 }
 
-/// What a mount promises before fsync.
+/// The durability that a mount guarantees without fsync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Durability {
-    /// Changes below directories made here are sent in batches, within a second and in order.
+    /// Write-back: changes in leased directories are sent in batches, in order, within a second.
     Relaxed,
-    /// Every answer is durable.
+    /// Each operation is durable when it returns.
     Strict,
 }
 
 /// `weft ls`.
 #[derive(Debug, Args)]
 pub(crate) struct LsArgs {
-    /// What to list
+    /// The directory or file to list
     #[arg(value_name = "PATH", default_value = "/", value_parser = path_parser())]
     pub(crate) path: SitePath,
-    /// With mode, owner, size and time of the last change (UTC)
+    /// Show mode, owner, size and modification time (UTC)
     #[arg(short = 'l', long)]
     pub(crate) long: bool,
-    /// A directory itself, not what is in it
+    /// List a directory itself, not its contents
     #[arg(short = 'd', long)]
     pub(crate) directory: bool,
-    /// As JSON, with everything known
+    /// Print JSON, with all attributes
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -78,13 +78,13 @@ pub(crate) struct LsArgs {
 /// `weft stat`.
 #[derive(Debug, Args)]
 pub(crate) struct StatArgs {
-    /// What to show
+    /// The file or directory to show
     #[arg(value_name = "PATH", value_parser = path_parser())]
     pub(crate) path: SitePath,
-    /// Show what a symbolic link leads to
+    /// Follow a symbolic link
     #[arg(short = 'L', long)]
     pub(crate) follow: bool,
-    /// As JSON
+    /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -92,27 +92,27 @@ pub(crate) struct StatArgs {
 /// `weft cat`.
 #[derive(Debug, Args)]
 pub(crate) struct CatArgs {
-    /// Files of the site
+    /// Files in the cluster
     #[arg(value_name = "PATH", required = true, value_parser = path_parser())]
     pub(crate) paths: Vec<SitePath>,
 }
 
-/// What `put` and `get` have in common.
+/// Options shared by `put` and `get`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct TransferArgs {
-    /// Directories with all that is in them
+    /// Copy directories recursively
     #[arg(short, long)]
     pub(crate) recursive: bool,
-    /// Keep the times of the last change
+    /// Preserve modification times
     #[arg(short, long)]
     pub(crate) preserve: bool,
-    /// Files to copy at the same time
+    /// Number of files to copy in parallel
     #[arg(short, long, default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
     pub(crate) jobs: u8,
-    /// No progress bar
+    /// Do not show a progress bar
     #[arg(short, long)]
     pub(crate) quiet: bool,
-    /// Print what was copied as JSON at the end
+    /// Print the totals as JSON at the end
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -123,7 +123,7 @@ pub(crate) struct PutArgs {
     /// Local files; `-` is standard input
     #[arg(value_name = "LOCAL", required = true)]
     pub(crate) sources: Vec<PathBuf>,
-    /// Where to in the site: a directory, or the name to be
+    /// Destination in the cluster: a directory, or the new name
     #[arg(value_name = "PATH", value_parser = path_parser())]
     pub(crate) target: SitePath,
     #[command(flatten)]
@@ -133,10 +133,10 @@ pub(crate) struct PutArgs {
 /// `weft get`.
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
-    /// A file of the site, or with -r a directory
+    /// A file in the cluster, or with -r a directory
     #[arg(value_name = "PATH", value_parser = path_parser())]
     pub(crate) source: SitePath,
-    /// Where to: a folder, the name to be, or `-` for standard output
+    /// Local destination: a directory, the new name, or `-` for standard output
     #[arg(value_name = "LOCAL", default_value = ".")]
     pub(crate) target: PathBuf,
     #[command(flatten)]
@@ -146,13 +146,13 @@ pub(crate) struct GetArgs {
 /// `weft rm`.
 #[derive(Debug, Args)]
 pub(crate) struct RmArgs {
-    /// What to remove
+    /// Files or directories to remove
     #[arg(value_name = "PATH", required = true, value_parser = path_parser())]
     pub(crate) paths: Vec<SitePath>,
-    /// Directories with all that is in them. Stops at junctions: other volumes are never emptied
+    /// Remove directories recursively. Stops at junctions, so other volumes are never emptied
     #[arg(short, long)]
     pub(crate) recursive: bool,
-    /// What is missing is as good as removed
+    /// Ignore paths that do not exist
     #[arg(short, long)]
     pub(crate) force: bool,
 }
@@ -160,10 +160,10 @@ pub(crate) struct RmArgs {
 /// `weft mkdir`.
 #[derive(Debug, Args)]
 pub(crate) struct MkdirArgs {
-    /// Directories to make
+    /// Directories to create
     #[arg(value_name = "PATH", required = true, value_parser = path_parser())]
     pub(crate) paths: Vec<SitePath>,
-    /// Make missing parents too; what exists already is fine
+    /// Create missing parents, and accept directories that already exist
     #[arg(short, long)]
     pub(crate) parents: bool,
     /// Permission bits, octal

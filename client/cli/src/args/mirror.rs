@@ -1,146 +1,153 @@
-//! `weft mirror`.
+//! Arguments of `weft mirror`.
 
 use clap::{Args, Subcommand, builder::ValueParser};
 
 /// `weft mirror`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MirrorCommand {
-    /// Have a volume of this site follow one of another: asked for where the copy is to be
+    /// Create a read-only mirror of a remote volume. Run this on the destination site
     #[command(after_help = "\
 Examples:
   weft mirror create --from centre:models --to models
   weft mirror create --from edge:photos --to photos --continuous --limit 50Mbit
   weft mirror create --from edge:photos --to photos --window 22:00-06:00 --push
-The volume is made if there is none. It shows whole snapshots of the other, each as soon as all of it is there, and can't be
-changed. First the sites must trust each other: `weft site trust --help`.")]
+
+The destination volume is created if it does not exist. It is read-only, and shows each snapshot of the source
+once that has arrived completely. The sites must trust each other first: see `weft site trust --help`.")]
     Create {
-        /// What it follows
+        /// The source volume
         #[arg(long, value_name = "SITE:VOLUME")]
         from: FarVolume,
-        /// The volume of this site
+        /// The destination volume, on this site
         #[arg(long, value_name = "VOLUME")]
         to: String,
         #[command(flatten)]
         terms: TermArgs,
-        /// Copies of each chunk, where the volume is made; by default as many as the root volume keeps
+        /// Replicas of each chunk, if the volume is created. Default: that of the root volume
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
         replication: Option<u8>,
-        /// Return once everything is there that the other has now
+        /// Wait until the mirror has caught up with the source's current state
         #[arg(long)]
         wait: bool,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// List the mirrors that this site has, and those that others have of its volumes
+    /// List the mirrors on this site, and the mirrors of its volumes on other sites
     List {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Show how far a mirror is, how far behind, and what it took
+    /// Show a mirror's progress, lag and recent transfers
     #[command(after_help = "\
 Examples:
   weft mirror status photos
-  weft mirror status photos --wait        with progress, until it has what the other had when this was asked
+  weft mirror status photos --wait        show progress until the mirror has caught up
   weft mirror status photos --json | jq .lag_s")]
     Status {
-        /// The volume
+        /// The destination volume
         volume: String,
-        /// Wait until it has what the other has now
+        /// Wait until the mirror has caught up with the source's current state
         #[arg(long)]
         wait: bool,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Let a mirror wait
+    /// Pause replication
     Pause {
-        /// The volume
+        /// The destination volume
         volume: String,
     },
-    /// Let a mirror go on that was paused
+    /// Resume a paused mirror
     Resume {
-        /// The volume
+        /// The destination volume
         volume: String,
-        /// Return once everything is there that the other has now
+        /// Wait until the mirror has caught up with the source's current state
         #[arg(long)]
         wait: bool,
     },
-    /// Change when and how fast a mirror works. What is not named stays
+    /// Change a mirror's schedule, rate limit or connection direction. Omitted options keep their values
     #[command(after_help = "\
 Examples:
   weft mirror change photos --window 22:00-06:00
   weft mirror change photos --limit none")]
     Change {
-        /// The volume
+        /// The destination volume
         volume: String,
         #[command(flatten)]
         terms: TermArgs,
     },
-    /// Compare a mirror with its source: every name, attribute and piece of a file. Fails if anything differs
+    /// Compare a mirror with its source: all names, attributes and extents. Fails if anything differs
     #[command(after_help = "\
 Example:
   weft mirror verify photos
-Files are the same if they have the same chunks, so no chunk is sent. That the chunks themselves are whole, `weft fsck --deep`
-finds out on each site.")]
+
+Files are compared by their chunk references, so no file data is sent. To verify the chunks themselves, run
+`weft fsck --deep` on each site.")]
     Verify {
-        /// The volume
+        /// The destination volume
         volume: String,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Make a mirror a volume like any other, as it shows now: for when the other site is lost, or to work here
+    /// Make a mirror writable at its last complete snapshot, to fail over or to work on this site
     #[command(after_help = "\
 Example:
   weft mirror promote photos
-What was on its way is taken back. When the other site is there again, `weft mirror reverse photos` on it brings its volume up
-to date from here. Asked of a volume that was reversed and has not begun to follow yet, it takes that back.")]
+
+An incomplete transfer is rolled back. When the source site is back, run `weft mirror reverse photos` there to
+update its volume from this one. On a reversed volume that has not started replicating, this cancels the reversal.")]
     Promote {
-        /// The volume
+        /// The destination volume
         volume: String,
     },
-    /// On the site that was the source: follow the volume that was promoted
+    /// Replicate from the promoted mirror. Run this on the former source site
     #[command(after_help = "\
 Examples, on the site that is back:
   weft mirror reverse photos --continuous
   weft mirror reverse photos --continuous --clone salvage
-What only this site has stays in a snapshot named unsent-.., to be looked through and copied by hand: nothing is merged.")]
+
+Changes that were never replicated are kept in a snapshot named unsent-.., for you to review and copy.
+Nothing is merged.")]
     Reverse {
-        /// The volume
+        /// The former source volume
         volume: String,
-        /// What it is to follow: where it had several mirrors, or was promoted and is to give way to its source after all
+        /// The new source. Required if the volume had several mirrors, or if it was promoted and should replicate from
+        /// its original source again
         #[arg(long, value_name = "SITE:VOLUME")]
         from: Option<FarVolume>,
-        /// Make a volume to work in of what only this site has, if it has anything
+        /// Create a writable clone with the unreplicated changes, if there are any
         #[arg(long, value_name = "NAME")]
         clone: Option<String>,
         #[command(flatten)]
         terms: TermArgs,
-        /// Return once everything is there that the other has now
+        /// Wait until the mirror has caught up with the source's current state
         #[arg(long)]
         wait: bool,
     },
-    /// End a mirror: what it shows now is a volume like any other. Asked of a source, it forgets who follows it
+    /// Stop mirroring. A destination becomes an ordinary volume; a source forgets its mirror
     #[command(after_help = "\
 Examples:
   weft mirror delete photos
-  weft mirror delete photos --to branch:photos      on the source, of a site that will never come back
-A mirror that its source has forgotten can't go on: it has to begin anew, with another volume.")]
+  weft mirror delete photos --to branch:photos      on the source, for a site that is gone for good
+
+A mirror that its source has forgotten cannot resume. It must start again with a new volume.")]
     Delete {
-        /// The volume
+        /// The source or destination volume
         volume: String,
-        /// Forget this mirror of it, and nothing else
+        /// Forget only this destination
         #[arg(long, value_name = "SITE:VOLUME")]
         to: Option<FarVolume>,
-        /// Forget all that it follows and that follows it, where these are several
+        /// Remove all of the volume's mirror relationships, if it has several
         #[arg(long, conflicts_with = "to")]
         all: bool,
     },
 }
 
-/// `SITE:VOLUME`.
+/// A volume on another site: `SITE:VOLUME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FarVolume {
     pub(crate) site: String,
@@ -159,30 +166,30 @@ impl std::str::FromStr for FarVolume {
     fn from_str(text: &str) -> Result<FarVolume, String> {
         match text.split_once(':').filter(|(site, volume)| !site.is_empty() && !volume.is_empty()) {
             Some((site, volume)) => Ok(FarVolume { site: site.to_string(), volume: volume.to_string() }),
-            None => Err("a volume of another site is SITE:VOLUME, such as centre:models".into()),
+            None => Err("expected SITE:VOLUME, such as centre:models".into()),
         }
     }
 }
 
-/// When and how fast a mirror works.
+/// Options that set a mirror's policy.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct TermArgs {
-    /// Look for something new this often: 30s, 5m, 1h. A new mirror does every 5m
+    /// Interval between checks for changes: 30s, 5m, 1h. Default for a new mirror: 5m
     #[arg(long, value_name = "TIME", value_parser = ValueParser::new(seconds))]
     pub(crate) every: Option<u32>,
-    /// Look again as soon as the last one is done
+    /// Start the next transfer as soon as the previous one ends
     #[arg(long, conflicts_with = "every")]
     pub(crate) continuous: bool,
-    /// Send no faster: 500kbit, 50Mbit, 1Gbit; or `none`
+    /// Bandwidth limit: 500kbit, 50Mbit, 1Gbit, or `none`
     #[arg(long, value_name = "RATE", value_parser = ValueParser::new(rate))]
     pub(crate) limit: Option<u64>,
-    /// Send only at this time of the day, UTC; or `none`
+    /// Transfer only during this daily window (UTC), or `none`
     #[arg(long, value_name = "HH:MM-HH:MM", value_parser = ValueParser::new(window))]
     pub(crate) window: Option<(u16, u16)>,
-    /// This site dials the other one. So it is by default
+    /// This site connects to the source (the default)
     #[arg(long, conflicts_with = "push")]
     pub(crate) pull: bool,
-    /// The other site calls: there, `weft site trust import .. --call`
+    /// The source connects to this site. Requires `weft site trust import .. --outbound` on the source
     #[arg(long)]
     pub(crate) push: bool,
 }
@@ -191,7 +198,7 @@ fn seconds(text: &str) -> Result<u32, String> {
     super::values::seconds(1..=u32::MAX)(text)
 }
 
-/// Kilobits per second; 0 stands for no limit. A rate in bytes needs its `/s`, so that it is never taken for bits.
+/// Parses a rate into kbit/s; 0 means unlimited. A rate in bytes requires `/s`, so that it is never mistaken for bits.
 fn rate(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
@@ -206,10 +213,10 @@ fn rate(text: &str) -> Result<u64, String> {
         (None, None) => None,
     };
     let kbit = bits.map(|bits| bits / 1000).filter(|kbit| (1..1_000_000_000_000).contains(kbit));
-    kbit.ok_or_else(|| "a rate is in bits or bytes per second, such as 50Mbit, 50Mbps or 6MB/s; or `none`".into())
+    kbit.ok_or_else(|| "expected a rate in bits or bytes per second, such as 50Mbit, 50Mbps or 6MB/s, or `none`".into())
 }
 
-/// Minutes of the day; two that are equal stand for all of it.
+/// Parses a window into minutes since midnight. Equal bounds mean the whole day.
 fn window(text: &str) -> Result<(u16, u16), String> {
     if text == "none" {
         return Ok((0, 0));
@@ -220,7 +227,7 @@ fn window(text: &str) -> Result<(u16, u16), String> {
         (hour < 24 && minute < 60).then_some(hour * 60 + minute)
     };
     let found = text.split_once('-').and_then(|(from, until)| Some((minute(from)?, minute(until)?)));
-    found.ok_or_else(|| "a time of the day is HH:MM-HH:MM, such as 22:00-06:00; or `none`".into())
+    found.ok_or_else(|| "expected HH:MM-HH:MM, such as 22:00-06:00, or `none`".into())
 }
 
 #[cfg(test)]

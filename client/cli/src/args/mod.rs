@@ -1,5 +1,4 @@
-//! What can be asked of `weft`, and the help that teaches it: one file per group of commands. Texts are checked here, and
-//! nothing is done.
+//! The command line and its help, one file per group of commands. This module only parses and validates.
 
 mod files;
 mod mirror;
@@ -28,16 +27,16 @@ pub(crate) use self::volume::VolumeCommand;
 
 const TOP_EXAMPLES: &str = "\
 Try it:
-  weft dev --nodes 3 --mount /tmp/weft    three nodes on this machine, mounted; Ctrl-C stops them
-  weft ls -l /                            what is in the site
-  weft put -r src /                       copy a tree in
-  weft cluster status                     how the nodes are
+  weft dev --nodes 3 --mount /tmp/weft    run and mount three local nodes; Ctrl-C stops them
+  weft ls -l /                            list the root directory
+  weft put -r src /                       copy a directory tree into the cluster
+  weft cluster status                     show the cluster's health
 
-Every command tells more with --help.
-Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 130 interrupted; `weft fsck` has two more.
-WEFT_LOG sets what is logged to standard error: error, warn, info, debug, weft_node=debug.";
+Run any command with --help for details.
+Exit codes: 0 success, 1 failure, 2 usage error, 130 interrupted; `weft fsck` has two more.
+WEFT_LOG sets the log level on standard error: error, warn, info, debug, weft_node=debug.";
 
-/// Weft: one namespace of files over many machines.
+/// Weft: a distributed file system.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version, after_help = TOP_EXAMPLES, max_term_width = 110, arg_required_else_help = true)]
 pub(crate) struct Cli {
@@ -47,10 +46,10 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// How to reach a site.
+/// Options for connecting to a cluster.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ConnectArgs {
-    /// Some nodes of the site; one that answers is enough. The port is 7400 if none is given
+    /// Addresses of cluster nodes; one reachable node is enough. The default port is 7400
     #[arg(long, global = true, env = "WEFT_CONNECT", value_name = "HOST:PORT,..", value_delimiter = ',')]
     #[arg(default_value = "127.0.0.1:7400", help_heading = "Connection", value_parser = ValueParser::new(values::listed_address))]
     pub(crate) connect: Vec<String>,
@@ -58,8 +57,7 @@ pub(crate) struct ConnectArgs {
     #[arg(long, global = true, value_name = "SECONDS", default_value_t = 60, help_heading = "Connection")]
     #[arg(value_parser = values::seconds(1..=86_400).map(u64::from))]
     pub(crate) timeout: u64,
-    /// The file that says who you are; made by `weft cluster init` and `weft user add`. By default
-    /// ~/.config/weft/credential, if it is there
+    /// Credential file, from `weft cluster init` or `weft user add`. Default: ~/.config/weft/credential, if it exists
     #[arg(long, global = true, env = "WEFT_CREDENTIAL", value_name = "FILE", help_heading = "Connection")]
     pub(crate) credential: Option<PathBuf>,
     /// Accept a credential file that its group can read (mode 440 or 640), as a mounted secret often is
@@ -68,13 +66,13 @@ pub(crate) struct ConnectArgs {
     pub(crate) credential_group_readable: bool,
 }
 
-/// This process's arguments, with those of a mount helper rewritten. Exits if they are wrong.
+/// This process's arguments, translated if it runs as a mount helper. Exits on a usage error.
 pub(crate) fn command_line() -> Vec<OsString> {
     mount_helper::translate(std::env::args_os().collect()).unwrap_or_else(|error| error.exit())
 }
 
 impl Cli {
-    /// Parses a command line, and tidies its comma-separated lists.
+    /// Parses a command line and normalises its comma-separated lists.
     pub(crate) fn from_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
         let mut cli = Cli::try_parse_from(args)?;
         let mut lists = vec![("--connect", &mut cli.connect.connect)];
@@ -89,9 +87,9 @@ impl Cli {
             _ => {}
         }
         for (option, list) in lists {
-            // Without `--only`, all volumes may be mirrored.
+            // An empty `--only` would allow all volumes to be mirrored.
             if values::tidy(list) && ["--connect", "--only"].contains(&option) {
-                let why = format!("{option} is empty: name at least one");
+                let why = format!("{option} is empty: give at least one value");
                 return Err(Cli::command().error(clap::error::ErrorKind::InvalidValue, why));
             }
         }
@@ -99,19 +97,18 @@ impl Cli {
     }
 }
 
-/// A command.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a whole site on this machine, for trying out and developing against
+    /// Run a local cluster for evaluation and development
     #[command(after_help = DEV_EXAMPLES)]
     Dev(DevArgs),
-    /// Run one node of a site; or list, drain and remove nodes
+    /// Run a node, or list, drain and remove nodes
     #[command(after_help = NODE_EXAMPLES, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Node(NodeArgs),
-    /// Make a site, join one, see how it is
+    /// Create, join, monitor and upgrade a cluster
     #[command(subcommand, arg_required_else_help = true)]
     Cluster(ClusterCommand),
-    /// Mount the site, or one volume of it, as a folder
+    /// Mount the cluster, or one of its volumes
     #[command(after_help = MOUNT_EXAMPLES)]
     Mount(MountArgs),
     /// Make all data of a mount durable, then unmount it
@@ -123,66 +120,66 @@ pub(crate) enum Command {
         /// The mount point
         path: PathBuf,
     },
-    /// Make everything durable that was written through the mount of a path
+    /// Make all writes through a mount durable
     ///
-    /// `sync` alone proves nothing on a FUSE mount: the kernel does not pass it on.
+    /// The system's `sync` is not enough: the kernel does not pass it on to a FUSE file system.
     #[command(after_help = "Example:\n  tar xf linux.tar && weft sync linux")]
     Sync {
-        /// A file or folder in the mount
+        /// A file or directory in the mount
         path: PathBuf,
     },
-    /// Make, list, show and delete volumes
+    /// Create and manage volumes, clones and quotas
     #[command(subcommand, arg_required_else_help = true)]
     Volume(VolumeCommand),
-    /// Keep how a volume is, in no time and for as long as you like
+    /// Create and manage point-in-time snapshots of volumes
     #[command(subcommand, arg_required_else_help = true)]
     Snapshot(SnapshotCommand),
-    /// Keep volumes as copies of volumes of other sites, over any link
+    /// Replicate volumes asynchronously between sites
     #[command(subcommand, arg_required_else_help = true)]
     Mirror(MirrorCommand),
-    /// Trust other sites, so that volumes can be mirrored
+    /// Manage trust between sites, which mirrors require
     #[command(subcommand, arg_required_else_help = true)]
     Site(SiteCommand),
-    /// Make, list and revoke users and their credentials
+    /// Manage users and their credentials
     #[command(subcommand, arg_required_else_help = true)]
     User(UserCommand),
     /// List a directory
     #[command(after_help = LS_EXAMPLES)]
     Ls(LsArgs),
-    /// Show everything about a file or directory
+    /// Show the attributes of a file or directory
     #[command(after_help = "Example:\n  weft stat /data/a.csv --json")]
     Stat(StatArgs),
     /// Write files to standard output
     #[command(after_help = "Example:\n  weft cat /logs/monday /logs/tuesday | grep error")]
     Cat(CatArgs),
-    /// Copy local files into the site
+    /// Copy local files into the cluster
     #[command(after_help = PUT_EXAMPLES)]
     Put(PutArgs),
-    /// Copy files of the site to this machine
+    /// Copy files from the cluster to this machine
     #[command(after_help = GET_EXAMPLES)]
     Get(GetArgs),
     /// Remove files and directories
     #[command(after_help = "Examples:\n  weft rm /data/a.csv\n  weft rm -r /data/old")]
     Rm(RmArgs),
-    /// Make directories
+    /// Create directories
     #[command(after_help = "Example:\n  weft mkdir -p /data/2026/11")]
     Mkdir(MkdirArgs),
-    /// Check that everything is there that is promised; changes nothing, safe on a running site
+    /// Check metadata and data for consistency. Read-only, and safe on a running cluster
     ///
-    /// Every group's leader recounts its records, and every chunk that a file names must be held by every server that
-    /// serves its placement group. What looks wrong is asked again before it is told.
+    /// Each group's leader recounts its records, and every chunk that a file references must be present on every
+    /// serving member of its placement group. Suspected damage is checked again before it is reported.
     #[command(after_help = FSCK_EXAMPLES)]
     Fsck(FsckArgs),
     /// Print a completion script for a shell
     #[command(after_help = COMPLETION_EXAMPLES)]
     Completions {
-        /// Which shell
+        /// The shell to generate the script for
         shell: Shell,
     },
 }
 
 impl Command {
-    /// How much is logged unless `WEFT_LOG` says otherwise: servers tell what happens to them, tools only what is wrong.
+    /// The log filter when `WEFT_LOG` is unset: `info` for a node, `warn` for other commands.
     pub(crate) fn default_log(&self) -> &'static str {
         match self {
             Command::Node(NodeArgs { order: None, .. }) => "info,openraft=error",
@@ -194,27 +191,27 @@ impl Command {
 const DEV_EXAMPLES: &str = "\
 Examples:
   weft dev                                   one node, data in ./weft-dev
-  weft dev --nodes 3 --mount /tmp/weft       three node processes, every chunk kept three times
-  weft dev --dir /var/tmp/try                the same folder finds its data again next time
-  weft dev --demo                            see it work, then be gone
+  weft dev --nodes 3 --mount /tmp/weft       three node processes, three replicas of each chunk
+  weft dev --dir /var/tmp/try                keep the data there, and reuse it next time
+  weft dev --demo                            run a demonstration, then clean up
 
-Each node has a folder DIR/n1, DIR/n2, .. with node.toml, its data and its log. DIR/dev.json
-tells scripts addresses and process ids. Ctrl-C unmounts and stops everything; the data stays.";
+Each node has a directory DIR/n1, DIR/n2, .. with its node.toml, data and log. DIR/dev.json lists
+addresses and process ids for scripts. Ctrl-C unmounts and stops the nodes; the data is kept.";
 
 const NODE_EXAMPLES: &str = "\
 Examples:
-  weft node --print-config > node.toml       every setting with its words and its default
-  weft node --config node.toml               run it; SIGTERM or Ctrl-C stops it cleanly
-  weft node --role edge --config node.toml   the same on a small machine, in little memory
-  weft node list                             all nodes, where they stand and what they hold
-  weft node drain 4                          empty node 4, and say when it is safe to take it away
+  weft node --print-config > node.toml       print every setting with its description and default
+  weft node --config node.toml               run a node; SIGTERM or Ctrl-C stops it cleanly
+  weft node --role edge --config node.toml   run with little memory, on a small machine
+  weft node list                             list the nodes with their labels and usage
+  weft node drain 4                          empty node 4, and wait until it is safe to remove
 
-Its data folder must belong to a site: see `weft cluster init` and `weft cluster join`.";
+The data directory must belong to a cluster: see `weft cluster init` and `weft cluster join`.";
 
 const MOUNT_EXAMPLES: &str = "\
 Examples:
   weft mount /mnt/weft                       stays in the foreground; Ctrl-C unmounts
-  weft mount --background /mnt/weft          returns once it stands
+  weft mount --background /mnt/weft          returns once the mount is ready
   weft unmount /mnt/weft                     returns once all data is durable
   weft mount --volume team --subdir /models --read-only /mnt/models
   mount -t fuse.weft node1:7400 /mnt/team -o ro,volume=team,credential=/etc/weft/credential";
@@ -228,26 +225,25 @@ const PUT_EXAMPLES: &str = "\
 Examples:
   weft put big.iso /images/                  into a directory
   weft put big.iso /images/new.iso           under another name
-  weft put -r src docs /backup               whole trees
+  weft put -r src docs /backup               directory trees
   tar c src | weft put - /backup/src.tar     from standard input
 
-A file appears under its name when all of it is durable, never in part; one that was there is
-replaced.";
+Each file appears atomically, once all of it is durable, and replaces any file of the same name.";
 
 const GET_EXAMPLES: &str = "\
 Examples:
-  weft get /images/new.iso                   into the current folder
-  weft get -r /backup/src /tmp               a whole tree
+  weft get /images/new.iso                   into the current directory
+  weft get -r /backup/src /tmp               a directory tree
   weft get /backup/src.tar - | tar t         to standard output";
 
 const FSCK_EXAMPLES: &str = "\
 Examples:
-  weft fsck                                  records and lists of chunks: minutes at the most
-  weft fsck --deep --rate 50                 rereads every copy, 50 MiB/s on each server
-  weft fsck --json team | jq .damage         one volume
+  weft fsck                                  check metadata and chunk lists; takes minutes at most
+  weft fsck --deep --rate 50                 also read every replica, at 50 MiB/s per server
+  weft fsck --json team | jq .damage         check one volume
 
-Exit codes: 0 clean; 3 damage was found; 4 no damage, but copies are lacking or not everything
-could be looked at; 1 the check failed; 2 wrong usage; 130 interrupted.";
+Exit codes: 0 clean; 3 damage found; 4 no damage, but replicas are unavailable or the check was
+incomplete; 1 the check failed; 2 usage error; 130 interrupted.";
 
 const COMPLETION_EXAMPLES: &str = "\
 Examples:

@@ -1,4 +1,4 @@
-//! `weft SOURCE DIR -o OPTIONS`: the way `mount -t fuse.weft`, fstab and systemd start a file system.
+//! The mount helper form, `weft SOURCE DIR -o OPTIONS`, used by `mount -t fuse.weft`, fstab and systemd.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,4 @@
-//! `weft dev`, `weft node`, `weft cluster` and `weft fsck`: nodes, and the site that they make up.
+//! Arguments of `weft dev`, `weft node`, `weft cluster` and `weft fsck`.
 
 use std::path::PathBuf;
 
@@ -10,27 +10,28 @@ use super::values;
 /// `weft dev`.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// Nodes: 1 runs in this process, more are processes of their own. A folder made before keeps its number. Default 1
+    /// Number of nodes. One runs in this process; several run as child processes. An existing directory keeps its node
+    /// count. Default: 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     pub(crate) nodes: Option<u32>,
-    /// Folder of all data and configuration
+    /// Directory for all data and configuration
     #[arg(long, value_name = "DIR", default_value = "weft-dev")]
     pub(crate) dir: PathBuf,
-    /// Mount the site here as well; the folder is made if missing
+    /// Also mount the cluster here; the directory is created if missing
     #[arg(long, value_name = "PATH")]
     pub(crate) mount: Option<PathBuf>,
-    /// Show it working, unattended: three nodes, a mount, a node killed, everything cleaned up at the end
+    /// Run an unattended demonstration: start three nodes, mount, kill a node, and clean up
     #[arg(long, conflicts_with_all = ["nodes", "dir", "mount", "port"])]
     pub(crate) demo: bool,
-    /// Port of the first node, each further number used in turn; 0 takes free ones. A folder made before keeps its
-    /// ports. Default 7400
+    /// The first of a range of consecutive ports; 0 picks free ports. An existing directory keeps its ports. Default:
+    /// 7400
     #[arg(long, value_name = "PORT")]
     pub(crate) port: Option<u16>,
-    /// What the site is called; a folder made before keeps its name
+    /// The cluster's name. An existing directory keeps its name
     #[arg(long, value_name = "NAME", default_value = "dev")]
     pub(crate) name: String,
-    /// With certificates and users, as on real machines; DIR/credential is the administrator's. A folder made before
-    /// stays as it is
+    /// Use TLS and user credentials, as in production; DIR/credential is the administrator's. Has no effect on an
+    /// existing directory
     #[arg(long, conflicts_with = "demo")]
     pub(crate) tls: bool,
 }
@@ -40,17 +41,16 @@ pub(crate) struct DevArgs {
 pub(crate) struct NodeArgs {
     #[command(subcommand)]
     pub(crate) order: Option<NodeCommand>,
-    /// What the machine is like: `server`, or `edge` for a small one, where the node takes little memory. By default
-    /// what the settings say
+    /// Resource profile: `server`, or `edge` to use little memory on a small machine. Default: the configured role
     #[arg(long, value_name = "ROLE", value_parser = ValueParser::new(role))]
     pub(crate) role: Option<Role>,
     /// TOML file with the node's settings
     #[arg(long, value_name = "FILE", required_unless_present = "print_config")]
     pub(crate) config: Option<PathBuf>,
-    /// Print the settings as documented TOML and end: those of --config, else the defaults
+    /// Print the settings as commented TOML and exit: those of --config, or the defaults
     #[arg(long)]
     pub(crate) print_config: bool,
-    /// End when standard input ends, so that a starter that dies takes its nodes along
+    /// Exit when standard input closes, so that the node does not outlive its parent process
     #[arg(long, hide = true)]
     pub(crate) end_with_stdin: bool,
 }
@@ -59,57 +59,59 @@ fn role(text: &str) -> Result<Role, String> {
     match text {
         "server" => Ok(Role::Server),
         "edge" => Ok(Role::Edge),
-        _ => Err("a role is `server` or `edge`".into()),
+        _ => Err("expected `server` or `edge`".into()),
     }
 }
 
-/// What is to become of nodes.
+/// Node administration commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// List the nodes: labels, status, what they hold
+    /// List the nodes with their labels, status and usage
     List {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Empty a node: others take over what it holds. Waits until it is safe to take the node away
+    /// Move a node's data to other nodes, and wait until it is safe to remove
     #[command(after_help = "\
 Examples:
-  weft node drain 4                wait, with progress; Ctrl-C stops the waiting, not the drain
-  weft node drain 4 --no-wait      return at once; ask again to see how far it is
-  weft node undrain 4              the node takes part again
-When it is safe: stop the node, then `weft node remove 4`.")]
+  weft node drain 4                show progress; Ctrl-C stops waiting, and the drain continues
+  weft node drain 4 --no-wait      return at once; run it again to see the progress
+  weft node undrain 4              return the node to service
+
+When the drain is complete, stop the node and run `weft node remove 4`.")]
     Drain {
-        /// Its number, as `weft node list` shows it
+        /// The node id, from `weft node list`
         node: u32,
-        /// Return once the site knows it
+        /// Return once the drain has started
         #[arg(long)]
         no_wait: bool,
-        /// As JSON, at the end
+        /// Print JSON at the end
         #[arg(long)]
         json: bool,
     },
-    /// End a drain: the node takes part again
+    /// Cancel a drain and return the node to service
     Undrain {
-        /// Its number
+        /// The node id
         node: u32,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Have the site forget a node that was drained, or that is gone for good
+    /// Remove a drained or permanently lost node from the cluster
     #[command(after_help = "\
 Examples:
   weft node remove 4               after `weft node drain 4`
-  weft node remove 4 --force       node 4 is dead, and others have copies of what it held
-With --force, what was kept in one copy on it is lost.")]
+  weft node remove 4 --force       node 4 is dead, and other nodes have replicas of its data
+
+With --force, data whose only replica was on the node is lost.")]
     Remove {
-        /// Its number
+        /// The node id
         node: u32,
-        /// Also a dead node that still holds replicas of metadata, or what was kept in one copy
+        /// Remove a dead node even if it still holds metadata replicas or unreplicated data
         #[arg(long)]
         force: bool,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -118,97 +120,101 @@ With --force, what was kept in one copy on it is lost.")]
 /// `weft cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Make a new site, with the node of a configuration as its first
+    /// Create a cluster and initialise its first node
     #[command(after_help = "\
 Example, on the first machine:
   weft cluster init --config node.toml --name lab --replication 3
   weft node --config node.toml
-Everything between processes is mutual TLS. The administrator's credential is written where --credential
-says, by default to ~/.config/weft/credential: who has it may change the site.
-Then join the others: `weft cluster join --help`.")]
+
+All connections use mutual TLS. The administrator's credential is written to the --credential path, by
+default ~/.config/weft/credential. It grants full control of the cluster.
+To add more nodes, see `weft cluster join --help`.")]
     Init {
-        /// Settings of the node; its data folder must be empty or missing
+        /// The node's settings file. Its data directory must be empty or missing
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// What people call the site
+        /// The cluster's name
         #[arg(long)]
         name: String,
-        /// Metadata groups for volumes: volumes are spread over them
+        /// Number of metadata groups to spread volumes over
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=64))]
         groups: u32,
-        /// Copies of each chunk in the root volume, 1 to 3. Above 1, two nodes at the least must be there to write files
+        /// Replicas of each chunk in the root volume, 1 to 3. Above 1, writing files requires at least two running
+        /// nodes
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=3))]
         replication: u8,
-        /// In plain text, without certificates and users: only for loopback addresses
+        /// Disable TLS and authentication. Allowed only on loopback addresses
         #[arg(long)]
         plain: bool,
     },
-    /// Print a word with which one node may join the site
+    /// Print a single-use join token for a new node
     #[command(after_help = "\
 Example:
   weft cluster token --expires 600
-It says which site the joiner is to believe too. Whoever has it can join once: pass it on like a password.")]
+
+The token also identifies the cluster that the new node should trust. Treat it like a password.")]
     Token {
-        /// How long it is valid: seconds, or a duration such as 1h30m
+        /// Lifetime of the token: seconds, or a duration such as 1h30m
         #[arg(long, default_value_t = 3600, value_name = "SECONDS", value_parser = values::seconds(1..=2_592_000))]
         expires: u32,
     },
-    /// Make new keys, without a break: of capabilities, or with --authority a new authority
+    /// Rotate the capability signing key, or with --ca the cluster's CA, without downtime
     #[command(after_help = "\
 Examples:
-  weft cluster rotate                   a new key of capabilities; those made before expire by themselves
-  weft cluster rotate --now             the same where a key was stolen: what was made under former ones is refused
-  weft cluster rotate --authority       a new authority; nodes take new certificates within seconds
-  weft cluster rotate --drop            only the newest authority is believed: users need new credentials first")]
+  weft cluster rotate           new capability key; existing capabilities stay valid until they expire
+  weft cluster rotate --now     after a key was stolen: also reject existing capabilities
+  weft cluster rotate --ca      new CA; nodes renew their certificates within seconds
+  weft cluster rotate --drop    trust only the newest CA; renew user credentials first")]
     Rotate {
-        /// A new authority signs from now on; the former ones are still believed
+        /// Create a new CA for all further certificates. Previous CAs stay trusted
         #[arg(long, alias = "authority")]
         ca: bool,
-        /// Believe only the newest authority
+        /// Stop trusting all but the newest CA
         #[arg(long, conflicts_with = "ca")]
         drop: bool,
-        /// Refuse at once what was made under former keys of capabilities; clients wait for a moment
+        /// Reject capabilities signed with previous keys immediately. Clients stall briefly
         #[arg(long, conflicts_with_all = ["ca", "drop"])]
         now: bool,
     },
-    /// Let the node of a configuration join a running site
+    /// Initialise a node and add it to a running cluster
     #[command(after_help = "\
 Example, on the second machine:
   weft cluster join --config node.toml --peer first.example:7400 --token weft-join-..
   weft node --config node.toml")]
     Join {
-        /// Settings of the node; its data folder must be empty or missing
+        /// The node's settings file. Its data directory must be empty or missing
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// Any running node of the site
+        /// Any running node of the cluster
         #[arg(long, value_name = "HOST:PORT", value_parser = ValueParser::new(values::address))]
         peer: String,
-        /// What `weft cluster token` printed; `-` reads it from standard input. Not for sites in plain text
+        /// The join token from `weft cluster token`; `-` reads it from standard input. Not used in plaintext clusters
         #[arg(long, value_name = "TOKEN", env = "WEFT_JOIN_TOKEN", hide_env_values = true)]
         token: Option<String>,
     },
-    /// Last resort: let one node go on alone when the majority of the site's metadata is lost for good
+    /// Last resort: recover from permanent loss of the metadata quorum, using one surviving node
     #[command(after_help = "\
-Example, on the node that is left, while it does not run:
+Example, on the surviving node, while it is stopped:
   weft cluster accept-loss --config node.toml
-It shows how far that node has everything, and asks. What the lost nodes alone had is given up. Refused while
-another node with metadata answers. Never start two of the lost nodes again with their former data folders.
-Do not do this while there is a chance to get those folders back: started again, they lose nothing.")]
+
+Shows how recent the node's metadata is, and asks for confirmation. Changes that only the lost nodes had are
+discarded. Fails while another metadata node is reachable. Afterwards, never start two of the lost nodes with
+their old data directories. If those directories can still be recovered, do that instead: it loses nothing.")]
     AcceptLoss {
-        /// Settings of the node that is left
+        /// The surviving node's settings file
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
-    /// Show nodes, metadata groups with their leaders, placement health and space
+    /// Show cluster health, nodes, metadata groups, placement and free space
     #[command(after_help = "\
 Examples:
   weft cluster status
-  until weft cluster status --json | jq -e .healthy; do sleep 1; done")]
+  weft cluster status --json | jq .healthy")]
     Status {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -221,7 +227,7 @@ First restart the nodes with the new binary, one at a time. Until this command r
 format and the previous binary can be put back. Afterwards it refuses the data directories; old mounts keep working.
 If a node is too old or not running, nothing changes, the node is named, and the exit code is 1.")]
     Upgrade {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -230,16 +236,16 @@ If a node is too old or not running, nothing changes, the node is named, and the
 /// `weft fsck`.
 #[derive(Debug, Args)]
 pub(crate) struct FsckArgs {
-    /// Volumes to check; all if none is named
+    /// Volumes to check. Default: all
     #[arg(value_name = "VOLUME")]
     pub(crate) volumes: Vec<String>,
-    /// Reread every copy of every chunk, and compare the replicas of the records
+    /// Also verify the checksums of every chunk replica, and compare the metadata replicas
     #[arg(long)]
     pub(crate) deep: bool,
-    /// MiB that each server rereads in a second at the most; by default as many as it can
+    /// Maximum read rate per server, in MiB/s. Default: unlimited
     #[arg(long, value_name = "MIB/S", requires = "deep", value_parser = values::mib_per_second)]
     pub(crate) rate: Option<u64>,
-    /// As JSON, with everything that was found
+    /// Print JSON, with all findings
     #[arg(long)]
     pub(crate) json: bool,
 }

@@ -1,4 +1,4 @@
-//! `weft snapshot`.
+//! Arguments of `weft snapshot`.
 
 use clap::Subcommand;
 use weft_client::Name;
@@ -6,116 +6,121 @@ use weft_client::Name;
 /// `weft snapshot`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Take a snapshot: everything that was acknowledged before is in it
+    /// Create a snapshot that contains every acknowledged write
     #[command(after_help = "\
 Examples:
   weft snapshot create team@monday
-  weft snapshot create data@v1 --with labels   both as they are in one moment
-  ls /mnt/weft/team/.snapshot/monday           how it was; nothing changes there
+  weft snapshot create data@v1 --with labels   snapshot both volumes atomically
+  ls /mnt/weft/team/.snapshot/monday           browse the read-only snapshot
   cp -a /mnt/weft/team/.snapshot/monday/plan.md /mnt/weft/team/
-What programs have written and not flushed or closed yet is not in it: `weft sync` first, if they still run.")]
+
+Data that programs have not yet flushed or closed is not included. If they are still running, run
+`weft sync` first.")]
     Create {
-        /// Of which volume, and what it is to be called
+        /// The volume, and the name for the snapshot
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: SnapshotName,
-        /// Other volumes of which one is taken in the same moment, under the same name
+        /// Other volumes to snapshot atomically under the same name
         #[arg(long, value_name = "VOLUME", value_delimiter = ',')]
         with: Vec<String>,
-        /// Protect it from being deleted
+        /// Protect the snapshot from deletion
         #[arg(long)]
         protect: bool,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// List the snapshots of a volume, or of all, the oldest first
+    /// List snapshots, oldest first
     List {
-        /// Its name
+        /// The volume. Default: all volumes
         volume: Option<String>,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Show a snapshot
+    /// Show a snapshot's details
     Show {
-        /// Which
+        /// The snapshot
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: SnapshotName,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Show what differs between a snapshot and a later one, or the present
+    /// List the changes between a snapshot and a later one, or the live volume
     #[command(after_help = "\
 Examples:
   weft snapshot diff team@monday team@friday
-  weft snapshot diff team@monday               until now
-It takes as long as what was changed, not as what the volume holds. What is much is shown as it is found, a part at a
-time, each in order of paths; so is the array of --json.")]
+  weft snapshot diff team@monday               compare with the live volume
+
+The run time depends on the number of changes, not on the size of the volume. Long results, including
+--json, are streamed in batches, each sorted by path.")]
     Diff {
-        /// The older one
+        /// The older snapshot
         #[arg(value_name = "VOLUME@NAME")]
         from: SnapshotName,
-        /// The later one, of the same volume
+        /// The later snapshot, of the same volume. Default: the live volume
         #[arg(value_name = "VOLUME@NAME")]
         to: Option<SnapshotName>,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Have a volume show again what a snapshot saw; its present state stays as a volume of its own
+    /// Roll a volume back to a snapshot, and keep its current contents as a separate volume
     #[command(after_help = "\
 Examples:
-  weft snapshot rollback team@monday                    /team is at once as it was
-  weft snapshot rollback team@monday --keep team-bad    the present state is found at /team-bad
-  weft volume promote team-bad --as team                undoes it
-Nothing is copied, and files that are open stay open on the state they were opened on. To get rid of the state that was
-left, let the volume stand alone first: weft volume settle team && weft volume delete team-bad
-The root volume can't be rolled back: copy from /.snapshot what you need of it.")]
+  weft snapshot rollback team@monday                    /team reverts immediately
+  weft snapshot rollback team@monday --keep team-bad    keep the current contents at /team-bad
+  weft volume promote team-bad --as team                undo the rollback
+
+No data is copied, and open files keep referring to the contents before the rollback. To delete those contents,
+flatten the volume first: weft volume flatten team && weft volume delete team-bad
+The root volume cannot be rolled back: copy what you need from /.snapshot.")]
     Rollback {
-        /// Which
+        /// The snapshot
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: SnapshotName,
-        /// What the present state is called from now on; by default after the volume and the time
+        /// Name of the volume that keeps the current contents. Default: VOLUME-until-TIME
         #[arg(long, value_name = "VOLUME")]
         keep: Option<String>,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Delete snapshots; the space of what only they saw comes back by and by
+    /// Delete snapshots. Their space is reclaimed in the background
     #[command(after_help = "Example:\n  weft snapshot delete team@monday team@tuesday")]
     Delete {
-        /// Which
+        /// The snapshots
         #[arg(value_name = "VOLUME@NAME", required = true)]
         snapshots: Vec<SnapshotName>,
     },
-    /// Show when snapshots of a volume are taken by themselves, or change it
+    /// Show or set a volume's schedule of automatic snapshots
     #[command(after_help = "\
 Examples:
   weft snapshot schedule team hourly:24 daily:30 monthly:12
-  weft snapshot schedule team --off            those there are stay
-The first snapshot of each of the last 24 hours, 30 days and 12 months (UTC) stays; the others that were taken by
-themselves are deleted, but for protected ones.")]
+  weft snapshot schedule team --off            existing snapshots are kept
+
+The first example keeps the first snapshot of each of the last 24 hours, 30 days and 12 months (UTC).
+Other automatic snapshots are deleted unless they are protected.")]
     Schedule {
-        /// Its name
+        /// The volume
         volume: String,
-        /// hourly:N, daily:N, weekly:N or monthly:N: how many of each are kept
+        /// How many snapshots to keep: hourly:N, daily:N, weekly:N or monthly:N
         #[arg(value_name = "PERIOD:N", conflicts_with = "off")]
         keep: Vec<Keep>,
-        /// None are taken any more
+        /// Stop taking automatic snapshots
         #[arg(long)]
         off: bool,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Keep a snapshot from being deleted, or with --off no longer
+    /// Protect a snapshot from deletion
     Protect {
-        /// Which
+        /// The snapshot
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: SnapshotName,
-        /// It may be deleted again
+        /// Remove the protection
         #[arg(long)]
         off: bool,
     },
@@ -134,7 +139,7 @@ impl std::str::FromStr for SnapshotName {
     fn from_str(text: &str) -> Result<SnapshotName, String> {
         let Some((volume, name)) = text.split_once('@').filter(|(volume, name)| !volume.is_empty() && !name.is_empty())
         else {
-            return Err("a snapshot is VOLUME@NAME, such as team@monday".into());
+            return Err("expected VOLUME@NAME, such as team@monday".into());
         };
         Ok(SnapshotName { volume: volume.to_string(), name: entry_name(name)? })
     }
@@ -146,7 +151,7 @@ impl std::fmt::Display for SnapshotName {
     }
 }
 
-/// `PERIOD:N`.
+/// A retention rule: `PERIOD:N`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keep {
     Hourly(u32),
@@ -165,7 +170,7 @@ impl std::str::FromStr for Keep {
             Some(("daily", count)) => Ok(Keep::Daily(count)),
             Some(("weekly", count)) => Ok(Keep::Weekly(count)),
             Some(("monthly", count)) => Ok(Keep::Monthly(count)),
-            _ => Err("it is hourly:N, daily:N, weekly:N or monthly:N".into()),
+            _ => Err("expected hourly:N, daily:N, weekly:N or monthly:N".into()),
         }
     }
 }

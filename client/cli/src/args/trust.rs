@@ -1,4 +1,4 @@
-//! `weft user` and `weft site`: who is let in.
+//! Arguments of `weft user` and `weft site`.
 
 use std::path::PathBuf;
 
@@ -6,96 +6,99 @@ use clap::{Subcommand, builder::ValueParser};
 
 use super::values;
 
-/// Whether a credential speaks for root.
+/// Root squashing: whether a credential may act as uid and gid 0.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub(crate) enum Squash {
-    /// Root is nobody, and nobody is in its group, whatever --uids and --gids list
+    /// Map uid and gid 0 to `nobody`, even if --uids and --gids include them
     Root,
-    /// Root is root
+    /// Allow acting as root
     None,
 }
 
 /// `weft user`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
-    /// Make a user, and write the credential that makes its holder one
+    /// Create a user and write its credential file
     #[command(after_help = "\
 Examples:
   weft user add anna --uids 1000 --out anna.credential
   weft user add build --uids 2000-2099 --gids 100,2000-2099 --days 30
   weft user add lab --uids '*' --squash root
   weft user add boss --role admin --uids '*' --gids '*'
-Give the file to whoever it is for; it belongs at ~/.config/weft/credential, mode 0600. The site does
-not keep it: if it is lost, revoke the user and make another one.")]
+
+Give the file to the user, to be stored as ~/.config/weft/credential with mode 0600. The cluster keeps
+no copy: if it is lost, revoke the user and create another.")]
     Add {
-        /// Letters, digits, `.`, `_`, `-`
+        /// The user name: letters, digits, `.`, `_`, `-`
         name: String,
-        /// Groups of people the user is in
+        /// Groups that the user belongs to
         #[arg(long = "group", value_name = "NAME", value_delimiter = ',')]
         groups: Vec<String>,
-        /// Roles; `admin` may change the site: volumes, nodes, users
+        /// The user's roles. `admin` may manage volumes, nodes and users
         #[arg(long = "role", value_name = "NAME", value_delimiter = ',')]
         roles: Vec<String>,
-        /// Number of the tenant whose volumes the user sees; 0 sees those of all. With the role `admin` it may make and
-        /// delete that tenant's volumes, and change nothing else
+        /// Restrict the user to this tenant's volumes; 0 allows all tenants. A tenant's `admin` may only create and
+        /// delete that tenant's volumes
         #[arg(long, value_name = "N", default_value_t = 0)]
         tenant: u32,
-        /// User ids it may speak for, such as 1000 or 1000-1999,2500; `*` is all, root too. Others are refused, but for
-        /// root: where 0 is not listed it is nobody (uid 65534), whatever the mount says
+        /// User ids that the credential may act as, such as 1000 or 1000-1999,2500; `*` is all, including root. Other
+        /// ids are rejected, except that an unlisted root is mapped to `nobody` (uid 65534), regardless of mount
+        /// options
         #[arg(long, value_name = "IDS", default_value = "")]
         uids: String,
-        /// Group ids it may speak for, others are left out; by default the same numbers as --uids
+        /// Group ids that the credential may act as; others are dropped from requests. Default: the same as --uids
         #[arg(long, value_name = "IDS")]
         gids: Option<String>,
-        /// What root of the user's machines is; by default root if --uids has 0, else nobody
+        /// Root squashing. Default: root is squashed unless --uids includes 0
         #[arg(long, value_name = "RULE")]
         squash: Option<Squash>,
-        /// Class of service of its requests; 0 is the usual one
+        /// QoS class of the user's requests; 0 is the standard class
         #[arg(long, value_name = "N", default_value_t = 0)]
         qos: u32,
-        /// Days for which the credential is good
+        /// Lifetime of the credential, in days
         #[arg(long, default_value_t = 365, value_parser = values::days)]
         days: u32,
-        /// Where to write the credential; by default NAME.credential
+        /// Where to write the credential. Default: NAME.credential
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Write another credential for a user: before the last one expires, or after `weft cluster rotate --authority`
+    /// Issue a new credential for a user, before the old one expires or after `weft cluster rotate --ca`
     #[command(after_help = "\
 Examples:
   weft user renew anna --out anna.new
   weft user renew admin --out ~/.config/weft/credential --replace
-Mounts look at their credential's file every two seconds: put the new one in its place (mv), and they go on with it.")]
+
+Mounts reload their credential file every two seconds, so replacing it with `mv` needs no remount.")]
     Renew {
-        /// Its name
+        /// The user name
         name: String,
-        /// Days for which the credential is good
+        /// Lifetime of the credential, in days
         #[arg(long, default_value_t = 365, value_parser = values::days)]
         days: u32,
-        /// Where to write the credential; by default NAME.credential
+        /// Where to write the credential. Default: NAME.credential
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
-        /// Take the place of a credential that is there
+        /// Overwrite an existing credential file
         #[arg(long)]
         replace: bool,
     },
     /// List the users
     List {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Refuse a user from now on, wherever its credential is
+    /// Revoke a user and all of its credentials
     Revoke {
-        /// Its name
+        /// The user name
         name: String,
     },
-    /// Say who you are to the site
+    /// Show the user that your credential identifies
     Whoami {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -104,7 +107,7 @@ Mounts look at their credential's file every two seconds: put the new one in its
 /// `weft site`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SiteCommand {
-    /// Say whom this site trusts, and what others need to trust it
+    /// Export this site's trust bundle, and manage the sites that it trusts
     #[command(subcommand, arg_required_else_help = true)]
     Trust(TrustCommand),
 }
@@ -112,48 +115,51 @@ pub(crate) enum SiteCommand {
 /// `weft site trust`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrustCommand {
-    /// Print what another site needs to trust this one
+    /// Print this site's trust bundle, for other sites to import
     #[command(after_help = "\
 Example:
-  weft site trust export > centre.site         there: weft site trust import centre.site
-There is nothing secret in it, but make sure that it gets there unchanged.")]
+  weft site trust export > centre.site         on the other site: weft site trust import centre.site
+
+The bundle contains no secrets, but it must reach the other site unmodified.")]
     Export,
-    /// Trust another site: from now on it may mirror volumes of this one
+    /// Trust another site, and allow it to mirror this site's volumes
     #[command(after_help = "\
 Examples:
   weft site trust import centre.site
-  weft site trust import edge.site --only photos           it may read that volume and no other
-  weft site trust import edge.site --at 203.0.113.7:7400   where it can be reached from here
-  weft site trust import centre.site --call                this site can't be reached from there, so it calls
-Both sites must have each other's. Doing it again, as after `weft cluster rotate --authority` there, replaces the last one:
---as, --call and --only hold on until they are said anew, or the site is forgotten; --at is to be said each time.")]
+  weft site trust import edge.site --only photos           allow it to read only that volume
+  weft site trust import edge.site --at 203.0.113.7:7400   override the address in the bundle
+  weft site trust import centre.site --outbound            this site accepts no inbound connections
+
+Each site must import the other's bundle. Importing again, for example after `weft cluster rotate --ca` on the
+other site, replaces the bundle. --as, --outbound and --only persist until you give new values or remove the
+site; --at must be given each time.")]
     Import {
-        /// What `weft site trust export` printed there; `-` reads standard input
+        /// The other site's trust bundle, from `weft site trust export`; `-` reads standard input
         #[arg(value_name = "FILE")]
         card: PathBuf,
-        /// What it is called here; by default what it calls itself
+        /// Local name for the site. Default: the name in the bundle
         #[arg(long = "as", value_name = "NAME")]
         name: Option<String>,
-        /// Where its nodes answer, seen from here; by default what it says. UDP must get through to these ports
+        /// Addresses of its nodes, as reachable from here by UDP. Default: those in the bundle
         #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', value_parser = ValueParser::new(values::listed_address))]
         at: Vec<String>,
-        /// Keep a connection to it, over which it asks for what it mirrors from here
+        /// Keep an outbound connection to the site, over which it fetches the volumes that it mirrors
         #[arg(long, alias = "call")]
         outbound: bool,
-        /// The volumes that it may mirror; by default all
+        /// The volumes that it may mirror. Default: all
         #[arg(long, value_name = "VOLUME,..", value_delimiter = ',')]
         only: Vec<String>,
     },
-    /// List the sites that this one trusts
+    /// List the trusted sites
     List {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Trust a site no more; mirrors of its volumes wait from now on
+    /// Stop trusting a site. Mirrors of its volumes stall
     #[command(alias = "forget")]
     Remove {
-        /// What it is called here
+        /// The site's local name
         name: String,
     },
 }

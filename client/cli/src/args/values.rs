@@ -1,4 +1,4 @@
-//! Parsers for values as people type them.
+//! Parsers for addresses, lists, durations and rates.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -10,16 +10,16 @@ pub(super) fn address(text: &str) -> Result<String, String> {
     let addr = values::with_port(text, DEFAULT_PORT);
     match addr.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0) => Ok(addr),
-        _ => Err(format!("an address is HOST:PORT, such as 127.0.0.1:7400, or HOST for port {DEFAULT_PORT}")),
+        _ => Err(format!("expected HOST:PORT, such as 127.0.0.1:7400, or HOST for port {DEFAULT_PORT}")),
     }
 }
 
-/// An item of a comma-separated list of addresses. Empty ones are for [`tidy`] to remove.
+/// An item of a comma-separated list of addresses. Empty items pass, and [`tidy`] removes them.
 pub(super) fn listed_address(text: &str) -> Result<String, String> {
     if text.trim().is_empty() { Ok(String::new()) } else { address(text) }
 }
 
-/// Removes the spaces and empty items of a list such as `a, b,`. Returns whether that has emptied it.
+/// Removes the spaces and empty items of a list such as `a, b,`. Returns whether that emptied it.
 pub(super) fn tidy(list: &mut Vec<String>) -> bool {
     let given = !list.is_empty();
     *list = list.iter().map(|item| item.trim().to_string()).filter(|item| !item.is_empty()).collect();
@@ -38,12 +38,12 @@ pub(super) fn days(text: &str) -> Result<u32, String> {
 
 fn count(text: &str, (unit, name): (Duration, &str), range: &RangeInclusive<u32>) -> Result<u32, String> {
     let count = u32::try_from(values::duration(text, unit)?.as_secs() / unit.as_secs());
-    count.ok().filter(|count| range.contains(count)).ok_or_else(|| format!("it is not in {range:?} {name}"))
+    count.ok().filter(|count| range.contains(count)).ok_or_else(|| format!("must be in {range:?} {name}"))
 }
 
-/// A rate in MiB per second; a bare number counts in those.
+/// A rate in MiB/s, which is also the unit of a bare number.
 pub(super) fn mib_per_second(text: &str) -> Result<u64, String> {
     let text = text.trim().trim_end_matches("/s");
     let mib = text.parse().or_else(|_| values::size(text).map(|bytes| bytes.div_ceil(1 << 20)))?;
-    if (1..=1_000_000).contains(&mib) { Ok(mib) } else { Err("it is not in 1..=1000000 MiB/s".into()) }
+    if (1..=1_000_000).contains(&mib) { Ok(mib) } else { Err("must be in 1..=1000000 MiB/s".into()) }
 }

@@ -1,4 +1,4 @@
-//! `weft volume`.
+//! Arguments of `weft volume`.
 
 use clap::{Subcommand, builder::ValueParser};
 use weft_client::Name;
@@ -10,143 +10,148 @@ use crate::path::SitePath;
 /// `weft volume`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeCommand {
-    /// Make a volume and a junction to it, so that it is seen in the namespace
+    /// Create a volume, and a junction that attaches it to the namespace
     #[command(after_help = "\
 Examples:
-  weft volume create team                      seen at /team
-  weft volume create scratch --replication 1   one copy of each chunk
-  weft volume create deep --at /team/deep      seen elsewhere; the parent must exist
-  weft volume create hidden --no-junction      only by `weft mount --volume hidden`
-  weft volume create lab --tenant 2            for users made with --tenant 2
-Its root folder belongs to whoever makes it, who thereby takes its snapshots. Everybody may write there, as in /tmp.")]
+  weft volume create team                      attached at /team
+  weft volume create scratch --replication 1   one replica of each chunk
+  weft volume create deep --at /team/deep      attached elsewhere; the parent must exist
+  weft volume create hidden --no-junction      reachable only by `weft mount --volume hidden`
+  weft volume create lab --tenant 2            for users created with --tenant 2
+
+The creator owns the volume's root directory, and may therefore manage its snapshots. The root directory is
+world-writable, like /tmp.")]
     Create {
-        /// Its name: letters, digits, `_`, `-`, `.`
+        /// The volume name: letters, digits, `_`, `-`, `.`
         name: String,
-        /// Copies of each chunk, 1 to 3; by default as many as the root volume keeps
+        /// Replicas of each chunk, 1 to 3. Default: that of the root volume
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
         replication: Option<u8>,
-        /// Where it is seen; by default /NAME
+        /// Path of the junction. Default: /NAME
         #[arg(long, value_name = "PATH", value_parser = path_parser())]
         at: Option<SitePath>,
-        /// Make it without a junction
+        /// Do not create a junction
         #[arg(long, conflicts_with = "at")]
         no_junction: bool,
-        /// Number of the tenant it is for: users of others see nothing of it. By default your own; 0 is everybody's
+        /// The tenant that owns the volume; other tenants cannot see it. 0 means your own tenant, or all if you have
+        /// none
         #[arg(long, value_name = "N", default_value_t = 0)]
         tenant: u32,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Make a volume that begins as a snapshot of another one, and is changed apart from it
+    /// Create a writable clone of a snapshot
     #[command(after_help = CLONE_EXAMPLES)]
     Clone {
-        /// What it begins as
+        /// The snapshot to clone
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: SnapshotName,
-        /// Its own name
+        /// The name of the clone
         name: String,
-        /// Where it is seen; by default /NAME
+        /// Path of the junction. Default: /NAME
         #[arg(long, value_name = "PATH", value_parser = path_parser())]
         at: Option<SitePath>,
-        /// Make it without a junction
+        /// Do not create a junction
         #[arg(long, conflicts_with = "at")]
         no_junction: bool,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Have a volume take the name and the place of another one, which gets its own
+    /// Swap the names and junctions of two volumes, typically a clone and its origin
     #[command(after_help = PROMOTE_EXAMPLES)]
     Promote {
-        /// The volume that is to be seen there
+        /// The volume to promote
         name: String,
-        /// The volume whose name and place it takes; by default the one that it was cloned from
+        /// The volume to swap with. Default: the one it was cloned from
         #[arg(long = "as", value_name = "NAME")]
         of: Option<String>,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Have a clone stand alone, so that what it was cloned from can be deleted
+    /// Make a clone independent of its origin, so that the origin can be deleted
     #[command(after_help = "\
 Examples:
-  weft volume settle clean                     waits, with progress; Ctrl-C ends the waiting only
-  weft volume settle clean --no-wait           `weft volume info clean` tells when it is done
-Only records are copied, not the chunks with the bytes of files. Who works in the clone notices nothing of it.")]
+  weft volume flatten clean                    show progress; Ctrl-C only stops waiting
+  weft volume flatten clean --no-wait          `weft volume info clean` shows when it is done
+
+Only metadata is copied, not file data. The clone stays usable throughout.")]
     #[command(alias = "settle")]
     Flatten {
-        /// Its name
+        /// The clone
         name: String,
-        /// Return once it has begun
+        /// Return once flattening has started
         #[arg(long)]
         no_wait: bool,
-        /// As JSON, at the end
+        /// Print JSON at the end
         #[arg(long)]
         json: bool,
     },
     /// List the volumes
     List {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Delete a volume with everything in it; it cannot be had back
+    /// Permanently delete a volume and its contents
     #[command(after_help = "\
 Example:
   weft volume delete scratch --yes
-Its snapshots go with it, protected ones too. A volume that clones rest on stays until they are settled or deleted:
-`weft volume info NAME` names them.")]
+
+Its snapshots are deleted too, including protected ones. A volume cannot be deleted while clones depend on it:
+flatten or delete them first. `weft volume info NAME` lists them.")]
     Delete {
-        /// Its name
+        /// The volume
         name: String,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
-    /// Set how much a volume may hold
+    /// Set a volume's quotas
     #[command(after_help = "\
 Examples:
-  weft volume limit team --bytes 500G --files 1000000
-  weft volume limit team --bytes none                   lifts that limit; the one of files stays
-  weft volume limit team --soft-bytes 400G              nothing is refused; `weft volume info team` tells of it
+  weft volume quota team --bytes 500G --files 1000000
+  weft volume quota team --bytes none                   remove the byte quota, keep the file quota
+  weft volume quota team --soft-bytes 400G              only report it, in `weft volume info team`
 
-What is there already stays. Whatever would make it more than the limit is refused (EDQUOT), until there is room again.
-A clone's files count in full, though it shares their bytes; what only snapshots hold does not count.")]
+Existing data is kept. Writes that would exceed a hard quota fail with EDQUOT. A clone's files count in full,
+although their data is shared; data held only by snapshots does not count.")]
     #[command(alias = "limit")]
     Quota {
-        /// Its name
+        /// The volume
         name: String,
-        /// Most bytes in its files: 500G or 500GiB (powers of 1024), 500GB (powers of 1000); or `none`
+        /// Hard quota in bytes: 500G or 500GiB (powers of 1024), 500GB (powers of 1000), or `none`
         #[arg(long, value_name = "SIZE", value_parser = ValueParser::new(most_bytes))]
         #[arg(required_unless_present_any = ["files", "soft_bytes", "soft_files"])]
         bytes: Option<u64>,
-        /// Most files, folders and links; or `none`
+        /// Hard quota on the number of files, directories and links, or `none`
         #[arg(long, value_name = "N", value_parser = ValueParser::new(most_files))]
         files: Option<u64>,
-        /// Bytes from which on it counts as holding much
+        /// Soft quota in bytes. Exceeding it is reported; writes still succeed
         #[arg(long, value_name = "SIZE", value_parser = ValueParser::new(most_bytes))]
         soft_bytes: Option<u64>,
-        /// The same in files, folders and links
+        /// Soft quota on the number of files, directories and links
         #[arg(long, value_name = "N", value_parser = ValueParser::new(most_files))]
         soft_files: Option<u64>,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Show a volume: its limits, what it uses, what its snapshots hold, what it shares as a clone
+    /// Show a volume's quotas, usage, snapshot usage and clone relationships
     #[command(after_help = "\
 Examples:
   weft volume info team
-  weft volume info team --without monday       how much would be free if snapshot team@monday went
-  weft volume info team --json | jq -e '.used.over | not'")]
+  weft volume info team --unique-to monday     the space that deleting team@monday would free
+  weft volume info team --json | jq -e '.used.over_soft_quota | not'")]
     Info {
-        /// Its name
+        /// The volume
         name: String,
-        /// A snapshot of it: how many bytes are kept for that one only
+        /// Also show the bytes that only this snapshot holds
         #[arg(long, alias = "without", value_name = "SNAPSHOT", value_parser = ValueParser::new(entry_name))]
         unique_to: Option<Name>,
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -155,35 +160,35 @@ Examples:
 const CLONE_EXAMPLES: &str = "\
 Examples:
   weft snapshot create train@v1
-  weft volume clone train@v1 clean             seen at /clean, to be written to at once
-  weft snapshot diff clean@v1                  what was changed in it
-  weft volume promote clean                    /train shows it from now on
+  weft volume clone train@v1 clean             writable at /clean immediately
+  weft snapshot diff clean@v1                  list the changes in the clone
+  weft volume promote clean                    /train now shows the clone
 
-It takes no time and no space, whatever the snapshot holds. The snapshot stays as long as the clone
-rests on it: `weft volume settle clean` has it stand alone. The clone has the limits and the schedule
-of snapshots that the volume has.";
+Cloning takes constant time and copies no data. The snapshot cannot be deleted while the clone depends
+on it: `weft volume flatten clean` removes the dependency. The clone inherits the volume's quotas and
+snapshot schedule.";
 
 const PROMOTE_EXAMPLES: &str = "\
 Examples:
-  weft volume promote clean                    /train shows it, and the former state is seen at /clean
-  weft volume promote clean --as train         undoes it: the volumes change places again
+  weft volume promote clean                    /train shows the clone, and /clean the previous contents
+  weft volume promote clean --as train         undo: swap the volumes again
 
-Whoever opens a path from then on finds the other volume, on every mount within two seconds. Files that
-are open stay open where they are.";
+Within two seconds, paths on every mount resolve to the swapped volumes. Open files keep referring to
+the volume in which they were opened.";
 
-/// 0 stands for no limit.
+/// Parses an inode quota; 0 means unlimited.
 fn most_files(text: &str) -> Result<u64, String> {
     match text.parse() {
-        Ok(0) | Err(_) if text != "none" => Err("a limit is a number from 1 on, or `none`".into()),
+        Ok(0) | Err(_) if text != "none" => Err("expected a positive number, or `none`".into()),
         most => Ok(most.unwrap_or(0)),
     }
 }
 
-/// The same in bytes, perhaps with a unit.
+/// Parses a byte quota with an optional unit; 0 means unlimited.
 fn most_bytes(text: &str) -> Result<u64, String> {
     match weft_node::settings::values::size(text) {
         _ if text == "none" => Ok(0),
-        Ok(0) => Err("a limit is at least one byte; `none` removes it".into()),
+        Ok(0) => Err("a quota must be at least one byte; `none` removes it".into()),
         size => size,
     }
 }

@@ -11,7 +11,7 @@ use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::{output, system};
 
-/// Writes the files to standard output, one behind the other.
+/// Concatenates the files to standard output.
 pub(crate) async fn run(to: &ConnectArgs, args: CatArgs) -> Result<(), Failure> {
     let client = connect(to).await?;
     let cred = system::cred();
@@ -21,7 +21,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: CatArgs) -> Result<(), Failure> 
     close(&client).await
 }
 
-/// Standard output, written by whoever polls: the process has nothing else to do while its reader is slow.
+/// Standard output with blocking writes: the process has nothing else to do while its reader is slow.
 pub(crate) struct Stdout;
 
 impl AsyncWrite for Stdout {

@@ -1,5 +1,4 @@
-//! `weft volume clone|promote|settle` and `weft snapshot rollback`: volumes that begin as a snapshot, and whose place they
-//! take.
+//! `weft volume clone|promote|flatten` and `weft snapshot rollback`.
 
 use std::time::Duration;
 
@@ -14,10 +13,10 @@ use crate::failure::{Doing, Failure};
 use crate::path::SitePath;
 use crate::{humane, output, system};
 
-/// Time between two looks at a clone that is settled.
+/// Polling interval while a clone is being flattened.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Makes a volume of a snapshot.
+/// Creates a clone of a snapshot.
 pub(crate) async fn clone(
     to: &ConnectArgs,
     snapshot: &SnapshotName,
@@ -36,34 +35,32 @@ pub(crate) async fn clone(
     if json {
         output::json(&shown)?;
     } else {
-        let place = shown.junction.map(|at| format!(", seen at {at}")).unwrap_or_default();
-        output::line(format!("volume {name} made{place}: it begins as {snapshot}, and is changed apart from it"))?;
+        let place = shown.junction.map(|at| format!(" at {at}")).unwrap_or_default();
+        output::line(format!("created volume {name}{place}, a writable clone of {snapshot}"))?;
     }
     close(&client).await
 }
 
-/// Two volumes that changed places, as `--json` shows it.
+/// JSON output for two swapped volumes.
 #[derive(Serialize)]
 struct Places {
-    /// What is seen in the place.
+    /// The volume that now has the name.
     now: ShownVolume,
-    /// What was seen there.
+    /// The volume that had it before.
     before: ShownVolume,
 }
 
-/// Has a volume take the place of another one.
+/// Swaps a volume with `of`, by default its origin.
 pub(crate) async fn promote(to: &ConnectArgs, name: &str, of: Option<String>, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("promote volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
     let of = match of.or_else(|| client.name_of(volume.info().origin?.volume)) {
         Some(of) if of != name => of,
-        Some(_) => return Err(Failure::usage(format!("{doing}: it has its own place already"))),
+        Some(_) => return Err(Failure::usage(format!("{doing}: it already has that name"))),
         None => {
-            let failure = Failure::new(format!("{doing}: it is no clone of a volume that is there"));
-            return Err(
-                failure.hint(format!("name the one whose place it is to take: weft volume promote {name} --as OTHER"))
-            );
+            let failure = Failure::new(format!("{doing}: it is not a clone of an existing volume"));
+            return Err(failure.hint(format!("name the volume to swap with: weft volume promote {name} --as OTHER")));
         }
     };
     client.promote(&volume, &of).await.doing(&doing)?;
@@ -71,7 +68,7 @@ pub(crate) async fn promote(to: &ConnectArgs, name: &str, of: Option<String>, js
     close(&client).await
 }
 
-/// Has a volume show what a snapshot saw.
+/// Rolls a volume back to a snapshot.
 pub(crate) async fn roll_back(
     client: &Client,
     snapshot: &SnapshotName,
@@ -87,12 +84,12 @@ pub(crate) async fn roll_back(
     told(client, name, &kept, json).await
 }
 
-/// `team-until-2026-11-22-201307`.
+/// The default name for the contents before a rollback, such as `team-until-2026-11-22-201307`.
 fn kept_name(volume: &str, now: Timestamp) -> String {
     format!("{volume}-until-{}", humane::time(now).replace([':', 'Z'], "").replace(' ', "-"))
 }
 
-/// Tells which volumes have the names that changed, and how to undo it.
+/// Prints the result of a swap, and how to undo it.
 async fn told(client: &Client, now: &str, before: &str, json: bool) -> Result<(), Failure> {
     if json {
         let known = async |name: &str| -> Result<ShownVolume, Failure> {
@@ -101,14 +98,14 @@ async fn told(client: &Client, now: &str, before: &str, json: bool) -> Result<()
         };
         return output::json(&Places { now: known(now).await?, before: known(before).await? });
     }
-    output::line(format!("who opens {now} finds the other state from now on; the one it had is volume {before}"))?;
-    output::line(format!("to undo it: weft volume promote {before} --as {now}"))
+    output::line(format!("{now} now has the new contents; its previous contents are in volume {before}"))?;
+    output::line(format!("to undo: weft volume promote {before} --as {now}"))
 }
 
-/// Has a clone stand alone.
+/// Makes a clone independent of its origin.
 pub(crate) async fn settle(to: &ConnectArgs, name: &str, no_wait: bool, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let doing = format!("settle volume {name}");
+    let doing = format!("flatten volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
     volume.settle_clone(&system::cred()).await.doing(&doing)?;
     let mut told = None;
@@ -118,7 +115,7 @@ pub(crate) async fn settle(to: &ConnectArgs, name: &str, no_wait: bool, json: bo
             break false;
         }
         if !json && told != Some(cloned.own_bytes) {
-            output::note(format!("{} are its own", humane::bytes(cloned.own_bytes)));
+            output::note(format!("{} no longer depend on the origin", humane::bytes(cloned.own_bytes)));
             told = Some(cloned.own_bytes);
         }
         tokio::time::sleep(LOOK).await;
@@ -126,9 +123,9 @@ pub(crate) async fn settle(to: &ConnectArgs, name: &str, no_wait: bool, json: bo
     if json {
         usage::show(&volume, None, true).await?;
     } else if alone {
-        output::line(format!("volume {name} stands alone: what it was cloned from can go"))?;
+        output::line(format!("volume {name} is flattened: it no longer depends on its origin"))?;
     } else {
-        output::line(format!("volume {name} is being settled: `weft volume info {name}` tells when it is done"))?;
+        output::line(format!("volume {name} is being flattened: `weft volume info {name}` shows when it is done"))?;
     }
     close(&client).await
 }

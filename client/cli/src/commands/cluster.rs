@@ -12,7 +12,7 @@ use crate::connect::{close, connect, credential, default_credential};
 use crate::failure::{Doing, Failure};
 use crate::{confirm, humane, local_node, output};
 
-/// Makes a new site.
+/// Creates a cluster.
 pub(crate) async fn init(
     to: &ConnectArgs,
     config: PathBuf,
@@ -28,15 +28,15 @@ pub(crate) async fn init(
             let path = match &to.credential {
                 Some(path) => path.clone(),
                 None => default_credential().ok_or_else(|| {
-                    Failure::new("there is no home folder for the administrator's credential")
-                        .hint("name a file for it with --credential FILE")
+                    Failure::new("no home directory in which to store the administrator's credential")
+                        .hint("choose a file with --credential FILE")
                 })?,
             };
             (local_node::found(&settings, &name, groups, replication, &path).await?, Some(path))
         }
     };
     let (config, node) = (config.display(), identity.node);
-    output::line(format!("site {name} made, with node {node} in {}", settings.data.display()))?;
+    output::line(format!("created cluster {name}, with node {node} in {}", settings.data.display()))?;
     if let Some(path) = &admin {
         output::line(format!("the administrator's credential is {}: keep it safe", path.display()))?;
     }
@@ -44,21 +44,19 @@ pub(crate) async fn init(
     let addr = reached(&settings);
     match admin {
         Some(_) => {
-            output::line(format!("add other nodes: weft cluster token --connect {addr}, and with what it prints"))?;
+            output::line(format!("add other nodes: weft cluster token --connect {addr}, then with that token"))?;
             output::line(format!("                 weft cluster join --config FILE --peer {addr} --token TOKEN"))?;
             output::line("add users:       weft user add NAME --uids UID")?;
         }
         None => output::line(format!("add other nodes: weft cluster join --config FILE --peer {addr}"))?,
     }
     if replication > 1 {
-        output::line(format!(
-            "files keep {replication} copies: the first can be written once two nodes or more are running"
-        ))?;
+        output::line(format!("files have {replication} replicas: writing them requires at least two running nodes"))?;
     }
     Ok(())
 }
 
-/// Joins a running site.
+/// Joins a running cluster.
 pub(crate) async fn join(config: PathBuf, peer: String, token: Option<String>) -> Result<(), Failure> {
     let settings = local_node::load(&config)?;
     let token = match token.as_deref() {
@@ -72,11 +70,11 @@ pub(crate) async fn join(config: PathBuf, peer: String, token: Option<String>) -
     let token = token.as_ref().map(|token| token.as_str());
     let identity = local_node::join(&settings, &peer, token).await?;
     let (site, node) = (&identity.site_name, identity.node);
-    output::line(format!("joined site {site} as node {node}, with data in {}", settings.data.display()))?;
+    output::line(format!("joined cluster {site} as node {node}, with data in {}", settings.data.display()))?;
     output::line(format!("start it: weft node --config {}", config.display()))
 }
 
-/// Lets a stopped node go on alone.
+/// Recovers from quorum loss with a stopped, surviving node.
 pub(crate) async fn accept_loss(config: PathBuf, yes: bool) -> Result<(), Failure> {
     let settings = local_node::load(&config)?;
     let identity = local_node::go_on_alone(&settings, async |alone: &Alone| {
@@ -84,31 +82,33 @@ pub(crate) async fn accept_loss(config: PathBuf, yes: bool) -> Result<(), Failur
             output::line(line)?;
         }
         let site = &alone.identity().site_name;
-        let means = "what other nodes alone have, and what was acknowledged after these times, will be lost for ever";
-        if yes { Ok(()) } else { confirm::typed(&format!("go on with site {site}"), means, site).await }
+        let means =
+            "data that only other nodes have, and changes acknowledged after these times, will be lost permanently";
+        if yes { Ok(()) } else { confirm::typed(&format!("recover cluster {site}"), means, site).await }
     });
     let node = identity.await?.node;
-    output::line(format!("node {node} goes on alone: weft node --config {}", config.display()))?;
+    output::line(format!("node {node} is now the only voter; start it: weft node --config {}", config.display()))?;
     output::line(
-        "then join new nodes, wait until `weft cluster status` says healthy, and see what is missing: weft fsck --deep",
+        "then join new nodes, wait until `weft cluster status` says healthy, and check for lost data: weft \
+         fsck --deep",
     )
 }
 
-/// How far the node has each group of the site, and which volumes it does not have at all.
+/// One line per metadata group: its volumes, and how recent the node's replica is, if it has one.
 fn what_is_left(map: &SiteMap, node: NodeId, left: &[Left]) -> Vec<String> {
     let mut lines = Vec::new();
     for group in &map.groups {
         let volumes = map.volumes.iter().filter(|volume| volume.group == group.id).map(|volume| volume.name.as_str());
         let mut volumes = volumes.collect::<Vec<_>>().join(", ");
         if group.id == GroupId::SYSTEM {
-            volumes = "the site itself".into();
+            volumes = "the cluster map".into();
         }
         lines.push(match left.iter().find(|left| left.group == group.id) {
             Some(Left { last, until, .. }) => {
-                let until = until.map_or_else(|| "a time that is not known".into(), humane::time);
+                let until = until.map_or_else(|| "an unknown time".into(), humane::time);
                 format!("metadata group {} ({volumes}): node {node} has it up to {until}, entry {last}", group.id)
             }
-            None => format!("metadata group {} ({volumes}): node {node} does not have it: IT IS LOST", group.id),
+            None => format!("metadata group {} ({volumes}): node {node} has no replica: IT IS LOST", group.id),
         });
     }
     lines
@@ -117,38 +117,38 @@ fn what_is_left(map: &SiteMap, node: NodeId, left: &[Left]) -> Vec<String> {
 /// Prints a join token.
 pub(crate) async fn token(to: &ConnectArgs, expires: u32) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let token = client.join_token(expires).await.doing("ask for a join token")?;
+    let token = client.join_token(expires).await.doing("request a join token")?;
     output::line(token)?;
     close(&client).await
 }
 
-/// Makes new keys.
+/// Rotates the capability key or the CA, or drops old CAs.
 pub(crate) async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let said = match (ca, drop) {
         (true, _) => {
-            client.rotate_authority().await.doing("make a new authority")?;
-            "a new authority signs; nodes take new certificates by themselves. Once users have new credentials: \
-             weft cluster rotate --drop"
+            client.rotate_authority().await.doing("rotate the CA")?;
+            "created a new CA; nodes renew their certificates automatically. Once users have new \
+             credentials, run: weft cluster rotate --drop"
         }
         (_, true) => {
             if let Some(own) = credential(to)? {
-                let site = client.site_card().await.doing("ask which authority is the newest")?;
+                let site = client.site_card().await.doing("look up the newest CA")?;
                 if site.authorities.last().is_some_and(|newest| !own.is_signed_by(newest)) {
-                    let why = "a former authority signed your own credential: you could not even make yourself another";
-                    return Err(Failure::new(why).hint("for yourself first: weft user renew NAME --out FILE --replace"));
+                    let why = "your credential was signed by an old CA: dropping it would lock you out";
+                    return Err(Failure::new(why).hint("renew it first: weft user renew NAME --out FILE --replace"));
                 }
             }
-            client.drop_authorities().await.doing("drop the former authorities")?;
-            "only the newest authority is believed"
+            client.drop_authorities().await.doing("drop the old CAs")?;
+            "only the newest CA is trusted now"
         }
         _ if now => {
-            client.replace_keys().await.doing("replace the keys of capabilities")?;
-            "new keys of capabilities are in use, and what was made under former ones is refused"
+            client.replace_keys().await.doing("replace the capability keys")?;
+            "replaced the capability keys; capabilities signed with the old keys are rejected"
         }
         _ => {
-            client.rotate_keys().await.doing("make a new key of capabilities")?;
-            "a new key of capabilities is in use"
+            client.rotate_keys().await.doing("rotate the capability key")?;
+            "rotated the capability key"
         }
     };
     output::line(said)?;

@@ -1,4 +1,4 @@
-//! `weft fsck`: is everything there that is promised?
+//! `weft fsck`: runs the consistency check and prints its report.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::failure::{Doing, Failure};
 use crate::humane;
 use crate::output;
 
-/// Lines of one kind that are printed; `--json` has all.
+/// Maximum lines printed per kind of finding; `--json` has them all.
 const LINES: usize = 50;
 
-/// The report as `--json` shows it.
+/// JSON output for the report.
 #[derive(Serialize)]
 struct Shown {
     /// `clean`, `incomplete` or `damaged`.
@@ -39,7 +39,7 @@ struct ShownGroup {
     group: u32,
     records: Option<u64>,
     wrong: Vec<String>,
-    /// Whether the replicas hold the same; `null` if they were not compared.
+    /// Whether the replicas are identical; `null` if they were not compared.
     equal: Option<bool>,
     replicas: Vec<ShownReplica>,
 }
@@ -72,7 +72,7 @@ struct ShownFile {
     paths: Vec<String>,
 }
 
-/// Copies of chunks that nothing names; they go by themselves.
+/// Replicas of unreferenced chunks, which garbage collection will remove.
 #[derive(Serialize)]
 struct ShownSurplus {
     freed: u64,
@@ -89,7 +89,7 @@ struct ShownDegraded {
     lacking: Vec<u32>,
 }
 
-/// Checks, prints, and says by the exit code what came of it.
+/// Runs the check and prints the report. The exit code gives the verdict.
 pub(crate) async fn run(to: &ConnectArgs, args: FsckArgs) -> Result<(), Failure> {
     let client = connect(to).await?;
     let bar = bar(args.json);
@@ -99,7 +99,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: FsckArgs) -> Result<(), Failure>
     };
     let bytes_per_s = args.rate.unwrap_or(0).saturating_mul(1 << 20);
     let options = FsckOptions { volumes: args.volumes, deep: args.deep, bytes_per_s };
-    let report = client.fsck(&options, &watch).await.doing("check the site");
+    let report = client.fsck(&options, &watch).await.doing("check the cluster");
     bar.finish_and_clear();
     let report = report?;
     match args.json {
@@ -135,13 +135,13 @@ fn what(what: WhatIsWrong) -> &'static str {
     }
 }
 
-/// A path as it is seen in its volume.
+/// A path, prefixed with its volume unless that is the root volume.
 fn path(volume: &str, path: &[u8]) -> String {
     let path = String::from_utf8_lossy(path);
     if volume == site::ROOT_VOLUME { path.into_owned() } else { format!("volume {volume}: {path}") }
 }
 
-/// The report for people.
+/// The report as text.
 fn words(report: &FsckReport) -> Vec<String> {
     let mut lines = Vec::new();
     for audit in &report.audits {
@@ -150,14 +150,14 @@ fn words(report: &FsckReport) -> Vec<String> {
     }
     for digest in report.digests.iter().filter(|digest| !digest.agree()) {
         let of = |replica: &weft_client::fsck::ReplicaDigest| {
-            format!("node {} {:08x} of {} records", replica.node, replica.sum, replica.records)
+            format!("node {} has checksum {:08x} over {} records", replica.node, replica.sum, replica.records)
         };
         let all: Vec<String> = digest.replicas.iter().map(of).collect();
         lines.push(format!("group {}: the replicas differ: {}", digest.group, all.join(", ")));
     }
     some(&mut lines, report.damage.iter().flat_map(damage).collect());
     if report.more_damage > 0 {
-        lines.push(format!("{} more copies look damaged and were not looked at again", report.more_damage));
+        lines.push(format!("{} more replicas appear damaged and were not rechecked", report.more_damage));
     }
     for degraded in &report.degraded {
         let nodes = |nodes: &[weft_client::NodeId]| {
@@ -165,7 +165,7 @@ fn words(report: &FsckReport) -> Vec<String> {
             if names.is_empty() { "none".to_string() } else { names.join(", ") }
         };
         lines.push(format!(
-            "placement group {}: {} of {} copies (nodes {}; away or behind: {})",
+            "placement group {}: {} of {} replicas (nodes {}; down or backfilling: {})",
             degraded.pg,
             degraded.serving.len(),
             degraded.factor,
@@ -173,23 +173,23 @@ fn words(report: &FsckReport) -> Vec<String> {
             nodes(&degraded.lacking)
         ));
     }
-    some(&mut lines, report.unseen.iter().map(|unseen| format!("not looked at: {unseen}")).collect());
+    some(&mut lines, report.unseen.iter().map(|unseen| format!("not checked: {unseen}")).collect());
     let surplus = &report.surplus;
     let extra = surplus.freed + surplus.open + surplus.abandoned + surplus.unknown;
     if extra > 0 {
         lines.push(format!(
-            "{extra} copies of chunks that no file names, which is no damage: {} freed, {} still being written, {} \
-             abandoned, {} unknown",
+            "{extra} replicas of chunks that no file references (not damage): {} awaiting garbage \
+             collection, {} still being written, {} orphaned, {} unknown",
             surplus.freed, surplus.open, surplus.abandoned, surplus.unknown
         ));
     }
     let records: u64 = report.audits.iter().map(|audit| audit.records).sum();
     let reread = match report.deep {
-        true => format!(", {} reread", humane::bytes(report.reread)),
-        false => " (their bytes were not reread: --deep does that)".into(),
+        true => format!(", {} verified", humane::bytes(report.reread)),
+        false => " (checksums not verified: use --deep)".into(),
     };
     lines.push(format!(
-        "{records} records in {} groups; {} chunks, {}, in {} copies{reread}",
+        "{records} records in {} groups; {} chunks, {}, in {} replicas{reread}",
         report.audits.len(),
         report.chunks,
         humane::bytes(report.bytes),
@@ -197,33 +197,33 @@ fn words(report: &FsckReport) -> Vec<String> {
     ));
     lines.push(match report.verdict() {
         Verdict::Clean => "clean".into(),
-        Verdict::Incomplete => "no damage found, but not everything is there or could be looked at".into(),
+        Verdict::Incomplete => "no damage found, but some replicas are unavailable or could not be checked".into(),
         Verdict::Damaged => "DAMAGED".to_string(),
     });
     lines
 }
 
-/// The first of many lines.
+/// Appends the first lines of `more`, and a count of the rest.
 fn some(lines: &mut Vec<String>, mut more: Vec<String>) {
     let left = more.len().saturating_sub(LINES);
     more.truncate(LINES);
     lines.append(&mut more);
     if left > 0 {
-        lines.push(format!("  and {left} more lines: --json has them"));
+        lines.push(format!("  and {left} more lines: use --json to see all"));
     }
 }
 
 fn damage(damaged: &DamagedChunk) -> Vec<String> {
     let help = match damaged.whole_on.first() {
-        Some(node) => format!("another copy is whole (node {node}); scrub heals it"),
-        None => "NO WHOLE COPY is left on a serving node".into(),
+        Some(node) => format!("node {node} has an intact replica; scrub will repair it"),
+        None => "NO INTACT REPLICA on any serving node".into(),
     };
     let why = if damaged.why.is_empty() { String::new() } else { format!(" ({})", damaged.why) };
     let mut lines =
         vec![format!("chunk {} on node {}: {}{why}; {help}", damaged.chunk, damaged.node, what(damaged.what))];
     for file in &damaged.files {
         match file.paths.is_empty() {
-            true => lines.push(format!("  in a file without a name: volume {}, inode {}", file.volume, file.ino)),
+            true => lines.push(format!("  in an unlinked file: volume {}, inode {}", file.volume, file.ino)),
             false => lines.extend(file.paths.iter().map(|at| format!("  in {}", path(&file.volume, at)))),
         }
     }

@@ -20,10 +20,10 @@ use crate::path::SitePath;
 use crate::system;
 use crate::transfer::{Half, PIECE, Transfer, temporary};
 
-/// Entries asked for at a time.
+/// Directory entries per request.
 const PAGE: u32 = 1024;
 
-/// A file of the site and where it goes.
+/// A file in the cluster and its local destination.
 struct Item {
     volume: Volume,
     attr: Attr,
@@ -31,7 +31,7 @@ struct Item {
     local: PathBuf,
 }
 
-/// Copies a file or a tree of the site to this machine.
+/// Copies a file or tree from the cluster to this machine.
 pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> {
     let client = until_interrupted(connect(to)).await?;
     let transfer = Transfer::new(system::cred(), &args.how);
@@ -51,9 +51,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> 
         }
         let at = client.resolve_follow(cred, path.as_bytes()).await.doing(format!("get {path}"))?;
         if at.found.kind == Kind::Directory && !args.how.recursive {
-            return Err(
-                Failure::new(format!("get {path}: it is a directory")).hint("-r copies it with all that is in it")
-            );
+            return Err(Failure::new(format!("get {path}: it is a directory")).hint("-r copies it recursively"));
         }
         let local = local_place(&args.target, path)?;
         get(&transfer, Item { volume: at.volume, attr: at.found, shown: path.clone(), local }).await
@@ -63,21 +61,21 @@ pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> 
     result.and(close(&client).await)
 }
 
-/// Into a folder under the own name, or under the name given.
+/// The local destination: inside `target` if that is a directory, otherwise `target` itself.
 fn local_place(target: &Path, source: &SitePath) -> Result<PathBuf, Failure> {
     let shown = target.display();
     match std::fs::metadata(target) {
         Ok(found) if found.is_dir() => match source.name() {
             Some(name) => Ok(target.join(std::ffi::OsString::from_vec(name.to_vec()))),
-            // The root of the site has no name of its own: what is in it goes into the folder.
+            // The root has no name, so its contents go directly into the directory.
             None => Ok(target.to_path_buf()),
         },
         Ok(_) => Ok(target.to_path_buf()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let parent = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
             if !parent.is_dir() {
-                return Err(Failure::new(format!("write {shown}: there is no folder {}", parent.display()))
-                    .hint(format!("make it first: mkdir -p {}", parent.display())));
+                return Err(Failure::new(format!("write {shown}: directory {} does not exist", parent.display()))
+                    .hint(format!("create it first: mkdir -p {}", parent.display())));
             }
             Ok(target.to_path_buf())
         }
@@ -88,7 +86,7 @@ fn local_place(target: &Path, source: &SitePath) -> Result<PathBuf, Failure> {
 async fn get(transfer: &Transfer, first: Item) -> Result<(), Failure> {
     let mut files = JoinSet::new();
     let mut waiting = vec![first];
-    // Folders get their modes and times when they are full.
+    // Directories get their modes and times after their contents are copied.
     let mut folders = Vec::new();
     while let Some(item) = waiting.pop() {
         match item.attr.kind {
@@ -116,11 +114,11 @@ async fn get(transfer: &Transfer, first: Item) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes a folder and lists what is to go into it.
+/// Creates a local directory and queues its entries.
 async fn get_dir(transfer: &Transfer, item: &Item, waiting: &mut Vec<Item>) -> Result<(), Failure> {
     match std::fs::create_dir(&item.local) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && item.local.is_dir() => {}
-        made => made.doing(format!("make folder {}", item.local.display()))?,
+        made => made.doing(format!("create directory {}", item.local.display()))?,
     }
     transfer.progress.count(|totals| totals.directories += 1);
     let mut after: Option<Name> = None;
@@ -155,14 +153,14 @@ async fn look(volume: &Volume, cred: &Cred, dirent: Dirent, attr: Option<Attr>) 
     }
 }
 
-/// Writes a file or link under a temporary name and gives it its real one when it is whole.
+/// Writes a file or link under a temporary name, and renames it when it is complete.
 async fn get_file(transfer: &Transfer, item: Item) -> Result<(), Failure> {
     let folder = item.local.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let half_path = folder.join(temporary("get"));
     let half = transfer.half_made(Half::Local(half_path.clone()));
     let writing = || format!("write {}", item.local.display());
     if item.local.is_dir() && !item.local.is_symlink() {
-        return Err(Failure::new(format!("{}: a folder is in the way", writing())));
+        return Err(Failure::new(format!("{}: it is a directory", writing())));
     }
     let cred = &transfer.cred;
     if item.attr.kind == Kind::Symlink {

@@ -13,26 +13,26 @@ use crate::path::shown;
 use crate::table::{Align, Table};
 use crate::{humane, output, system};
 
-/// Entries asked for at a time.
+/// Directory entries per request.
 const PAGE: u32 = 1024;
 
 /// One line of the listing.
 struct Line {
     name: Vec<u8>,
-    /// `None`: a junction to a volume that can't be reached.
+    /// `None` for a junction to an unreachable volume.
     attr: Option<Attr>,
-    /// Of a symbolic link.
+    /// The target of a symbolic link.
     target: Option<Vec<u8>>,
     /// The volume that a junction leads to.
     junction: Option<String>,
 }
 
-/// An entry as `--json` shows it.
+/// JSON output for an entry.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum ShownLine {
     Known(Box<ShownEntry>),
-    /// All that is known of a junction to a volume that can't be reached.
+    /// A junction to an unreachable volume, which has no attributes.
     Unreached {
         name: String,
         kind: &'static str,
@@ -85,7 +85,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: LsArgs) -> Result<(), Failure> {
     close(&client).await
 }
 
-/// Names alone are shown as they come: a directory may have millions.
+/// Prints names page by page, because a directory may have millions.
 async fn stream_names(volume: &Volume, cred: &Cred, dir: Ino, doing: &str) -> Result<(), Failure> {
     let raw = !std::io::stdout().is_terminal();
     let mut after: Option<Name> = None;
@@ -104,7 +104,7 @@ async fn stream_names(volume: &Volume, cred: &Cred, dir: Ino, doing: &str) -> Re
     }
 }
 
-/// Names go into pipes as they are and to terminals so that they do no harm.
+/// Appends a name: raw for a pipe, escaped for a terminal.
 fn push_name(out: &mut Vec<u8>, name: &[u8], raw: bool) {
     if raw { out.extend_from_slice(name) } else { out.extend_from_slice(shown(name).as_bytes()) }
 }
@@ -140,11 +140,11 @@ async fn line(volume: &Volume, cred: &Cred, entry: ListedEntry) -> weft_client::
                 Ok(there) => there.getattr(cred, Ino::ROOT).await.map(|attr| (attr, there.info().name.clone())),
                 Err(error) => Err(error),
             };
-            // A volume that was deleted does not keep the others from being listed.
+            // A deleted volume must not fail the whole listing.
             let (attr, junction) = match found {
                 Ok((attr, volume)) => (Some(attr), Some(volume)),
                 Err(error) => {
-                    tracing::debug!(?slot, %error, "follow a junction");
+                    tracing::debug!(?slot, %error, "cannot follow a junction");
                     (None, None)
                 }
             };
@@ -184,7 +184,7 @@ fn long(lines: &[Line]) -> Table {
         }
         let Some(attr) = attr else {
             let unknown = || "?".to_string();
-            name += " => a volume that can't be reached";
+            name += " => unreachable volume";
             table.row(["d?????????".into(), unknown(), unknown(), unknown(), unknown(), unknown(), name]);
             continue;
         };
@@ -258,7 +258,7 @@ mod tests {
             "-rwxr-xr-x  2  1000  100  12345  1970-01-01 00:00:00Z  a\n\
              lrwxr-xr-x  2  1000  100      1  1970-01-01 00:00:00Z  b -> a\n\
              drwxr-xr-x  2  1000  100      3  1970-01-01 00:00:00Z  team => volume team\n\
-             d?????????  ?     ?    ?      ?  ?                     gone => a volume that can't be reached\n"
+             d?????????  ?     ?    ?      ?  ?                     gone => unreachable volume\n"
         );
     }
 

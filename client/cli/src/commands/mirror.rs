@@ -1,4 +1,4 @@
-//! `weft mirror create|list|status|pause|resume|change|promote|reverse|delete`.
+//! `weft mirror create|list|status|pause|resume|change|verify|promote|reverse|delete`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,34 +19,34 @@ use super::site::unknown;
 use super::snapshot::show_differences;
 use super::volume::{own_place, placed};
 
-/// How often a mirror is looked at that somebody waits for.
+/// Polling interval while waiting for a mirror.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// How a mirror works where nothing else is said.
+/// The default mirror policy.
 const TERMS: Terms = Terms { every_s: 300, limit_kbit: 0, window: (0, 0), waits: false };
 
-/// A mirror as `--json` shows it.
+/// JSON output for a mirror on this site.
 #[derive(Serialize)]
 struct ShownMirror {
     volume: String,
-    /// `SITE:VOLUME`.
+    /// The source, as `SITE:VOLUME`.
     from: String,
     /// `running`, `paused`, `ending` or `promoted`.
     state: &'static str,
-    /// Whether anything has arrived whole.
+    /// Whether the first snapshot has arrived completely.
     whole: bool,
-    /// Seconds that it lies behind at the most.
+    /// Upper bound on the replication lag, in seconds.
     lag_s: u64,
-    /// Snapshots of the other volume that are newer than what it shows.
+    /// Source snapshots newer than the published one.
     lag_snapshots: u64,
-    /// When what it shows was taken there, in seconds since 1970.
+    /// When the published snapshot was taken on the source, in Unix seconds.
     shows: i64,
     transfer: Option<ShownTransfer>,
     trouble: Option<String>,
     every_s: u32,
     limit_kbit: u64,
-    /// `HH:MM-HH:MM`, UTC; `null`: always.
+    /// `HH:MM-HH:MM` in UTC; `null` if transfers may run at any time.
     window: Option<String>,
-    /// The other site calls.
+    /// Whether the source opens the connection.
     push: bool,
     history: Vec<ShownDone>,
 }
@@ -58,7 +58,7 @@ struct ShownTransfer {
     chunks: u64,
     sent_bytes: u64,
     saved_bytes: u64,
-    /// At the least: what takes the place of other bytes shows only as it is told.
+    /// A lower bound: overwritten bytes are only counted as their deltas arrive.
     left_bytes: u64,
     bytes_per_s: u64,
 }
@@ -74,21 +74,21 @@ struct ShownDone {
     saved_bytes: u64,
 }
 
-/// A mirror that another site has, as `--json` shows it.
+/// JSON output for a mirror on another site.
 #[derive(Serialize)]
 struct ShownFollower {
     volume: String,
-    /// `SITE:VOLUME`.
+    /// The destination, as `SITE:VOLUME`.
     to: String,
     heard: i64,
 }
 
 #[derive(Serialize)]
 struct ShownCheck {
-    /// Names and files.
+    /// Directory entries and files compared.
     compared: u64,
     differ: u64,
-    /// One that differs.
+    /// The first difference found.
     first: String,
 }
 
@@ -99,41 +99,41 @@ struct ShownAll {
 }
 
 fn now() -> Timestamp {
-    // Before 1970 there were no mirrors.
+    // A clock before 1970 counts as 1970.
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp { secs: since.as_secs() as i64, nanos: since.subsec_nanos() }
 }
 
-/// The time of the day at which a mirror works, if it does not always.
+/// The daily transfer window, if the mirror has one.
 fn window(terms: &Terms) -> Option<String> {
     let (from, until) = terms.window;
     let clock = |minute: u16| format!("{:02}:{:02}", minute / 60, minute % 60);
     (from != until).then(|| format!("{}-{}", clock(from), clock(until)))
 }
 
-/// When and how fast a mirror works, in words.
+/// Describes a mirror's policy.
 fn by_its_terms(terms: &Terms) -> String {
     let mut words = match terms.every_s {
         0 => "continuously".to_string(),
         every => format!("every {}", humane::millis(u64::from(every) * 1000)),
     };
     if let Some(window) = window(terms) {
-        words += &format!(", at {window} UTC");
+        words += &format!(", during {window} UTC");
     }
     if terms.limit_kbit > 0 {
-        words += &format!(", {} kbit/s at the most", terms.limit_kbit);
+        words += &format!(", limited to {} kbit/s", terms.limit_kbit);
     }
     if terms.waits {
-        words += ", when the other site has called";
+        words += ", when the source has connected";
     }
     words
 }
 
-/// What a mirror waits for that follows its source, or what is to be known of one that was promoted.
+/// Why an active mirror is stalled, or a warning about a promoted one.
 fn in_its_way(target: &Target) -> Option<String> {
     let closed = target.follows() && target.state == State::Running && !target.terms.open(now());
     match window(&target.terms) {
-        Some(window) if closed => Some(format!("it is not {window} UTC")),
+        Some(window) if closed => Some(format!("outside the transfer window {window} UTC")),
         _ => target.trouble.as_ref().map(|trouble| trouble.why.clone()),
     }
 }
@@ -198,7 +198,7 @@ impl ShownTransfer {
     }
 }
 
-/// Does one of them.
+/// Runs a `weft mirror` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), Failure> {
     let client = connect(to).await?;
     let asked = now();
@@ -211,9 +211,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
             if json {
                 status(&client, &to, true).await?;
             } else if !wait {
-                output::line(format!(
-                    "volume {to} follows {from} from now on; how far it is: weft mirror status {to}"
-                ))?;
+                output::line(format!("volume {to} now mirrors {from}; to see its progress: weft mirror status {to}"))?;
             }
         }
         MirrorCommand::List { json } => list(&client, json).await?,
@@ -225,11 +223,11 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
         }
         MirrorCommand::Pause { volume } => {
             ask(&client, &volume, "pause", MirrorOp::Pause { on: true }).await?;
-            output::line(format!("mirror {volume} waits: `weft mirror resume {volume}` lets it go on"))?;
+            output::line(format!("paused mirror {volume}; to continue: weft mirror resume {volume}"))?;
         }
         MirrorCommand::Resume { volume, wait } => {
             ask(&client, &volume, "resume", MirrorOp::Pause { on: false }).await?;
-            output::line(format!("mirror {volume} goes on"))?;
+            output::line(format!("resumed mirror {volume}"))?;
             if wait {
                 until_current(&client, &volume, asked).await?;
             }
@@ -237,7 +235,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
         MirrorCommand::Change { volume, terms } => {
             let before = book(&client, &volume).await?.1.target.map_or(TERMS, |target| target.terms);
             ask(&client, &volume, "change", MirrorOp::Change { terms: terms_of(terms, before) }).await?;
-            output::line(format!("mirror {volume} works by that from now on"))?;
+            output::line(format!("updated mirror {volume}"))?;
         }
         MirrorCommand::Promote { volume } => promote(&client, &volume).await?,
         MirrorCommand::Reverse { volume, from, clone, terms, wait } => {
@@ -252,7 +250,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
     close(&client).await
 }
 
-/// What is not named is as before.
+/// Applies the given options to a policy; omitted ones keep their values.
 fn terms_of(args: TermArgs, before: Terms) -> Terms {
     Terms {
         every_s: if args.continuous { 0 } else { args.every.unwrap_or(before.every_s) },
@@ -263,7 +261,7 @@ fn terms_of(args: TermArgs, before: Terms) -> Terms {
 }
 
 async fn book(client: &Client, name: &str) -> Result<(Volume, Book), Failure> {
-    let doing = format!("look at mirror {name}");
+    let doing = format!("look up mirror {name}");
     let volume = client.volume(name).await.doing(&doing)?;
     let book = volume.mirrors(&system::cred()).await.doing(&doing)?;
     Ok((volume, book))
@@ -279,7 +277,8 @@ async fn peer(client: &Client, name: &str) -> Result<PeerSite, Failure> {
     map.peers.iter().find(|peer| peer.name == name).cloned().ok_or_else(|| unknown(name, &map.peers))
 }
 
-/// What keeps what was there; the random part of the mirror's own number tells two of the same second apart.
+/// A name for the snapshot that preserves the volume's previous contents. Random bits of the mirror's token make it
+/// unique.
 fn keep(what: &str, token: u64) -> Result<Name, Failure> {
     let ((year, month, day), of_day) = (now().date(), now().secs.rem_euclid(86_400));
     let (hour, minute) = (of_day / 3600, of_day / 60 % 60);
@@ -287,7 +286,8 @@ fn keep(what: &str, token: u64) -> Result<Name, Failure> {
     Name::parse(text.into_bytes()).map_err(|refusal| Failure::new(refusal.to_string()))
 }
 
-/// Returns what the snapshot is called that keeps what the other site lacks. There is none if it lacks nothing.
+/// Makes `volume` a mirror of `source`. Returns the name of the snapshot that preserves unreplicated changes, which
+/// exists only if there are any.
 async fn follow(
     volume: &Volume,
     peer: &PeerSite,
@@ -306,7 +306,7 @@ async fn follow(
         terms: terms_of(terms, TERMS),
         keep: kept.clone(),
     };
-    volume.mirror(op).await.doing(format!("have volume {name} follow {}:{source}", peer.name))?;
+    volume.mirror(op).await.doing(format!("make volume {name} a mirror of {}:{source}", peer.name))?;
     Ok(kept)
 }
 
@@ -319,14 +319,14 @@ async fn create(
 ) -> Result<(), Failure> {
     let peer = peer(client, &from.site).await?;
     if !terms.push && peer.addrs.is_empty() {
-        return Err(Failure::new(format!("site {} has no address here", from.site))
-            .hint("--push lets it call; or import it again with --at HOST:PORT"));
+        return Err(Failure::new(format!("no address is known for site {}", from.site))
+            .hint("use --push to have it connect, or import it again with --at HOST:PORT"));
     }
-    let doing = format!("make volume {to}");
+    let doing = format!("create volume {to}");
     let mut keep = "mirror-empty";
     let volume = match client.volume(to).await {
         Ok(volume) => {
-            // It was a mirror, or has some: then there is something in it.
+            // A volume that was a mirror, or has mirrors, is not empty.
             if volume.mirrors(&system::cred()).await.doing(&doing)? != Book::default() {
                 keep = "unsent";
             }
@@ -352,13 +352,14 @@ async fn reverse(
     terms: TermArgs,
     clone: Option<&str>,
 ) -> Result<(), Failure> {
-    // A name that none can have is told before anything is done.
+    // Validate the clone's name before changing anything.
     let clone = clone.map(|clone| own_place(clone).map(|at| (clone, at))).transpose()?;
     let (volume, book) = book(client, name).await?;
     let source = to_follow(name, &book, wanted)?;
     let kept = follow(&volume, &peer(client, &source.site).await?, source.volume.clone(), terms, "unsent").await?;
     output::line(format!(
-        "volume {name} follows {source} from now on; what only it has is in its snapshot unsent-..: weft snapshot list {name}"
+        "volume {name} now mirrors {source}; any unreplicated changes are in its snapshot unsent-..: weft \
+         snapshot list {name}"
     ))?;
     match clone {
         Some((clone, at)) => salvage(client, &volume, kept, clone, &at).await,
@@ -366,32 +367,32 @@ async fn reverse(
     }
 }
 
-/// What a volume is to follow when it is reversed: its mirror. One that was promoted gives way only if that is said by name, since
-/// the command may have been meant for the other site.
+/// The new source of a reversed volume: its former destination. A promoted volume is reversed only if `wanted` names
+/// its source, because the command may have been meant for the other site.
 fn to_follow(name: &str, book: &Book, wanted: Option<FarVolume>) -> Result<FarVolume, Failure> {
     match book.target.as_ref().map(|target| (target.follows(), from(target))) {
-        Some((true, source)) => return Err(Failure::new(format!("{name} follows {source} already"))),
+        Some((true, source)) => return Err(Failure::new(format!("{name} already mirrors {source}"))),
         Some((false, source)) if wanted.as_ref() == Some(&source) => return Ok(source),
         Some((false, source)) => {
-            return Err(Failure::new(format!(
-                "{name} was promoted here: the others follow it, not the other way round"
-            ))
-            .hint(format!(
-                "on site {}: weft mirror reverse {}; or, if this one is to give way, here with --from {source}",
-                source.site, source.volume
-            )));
+            return Err(Failure::new(format!("{name} was promoted on this site, so it should be the source")).hint(
+                format!(
+                    "on site {}, run: weft mirror reverse {}; or, to make this volume the mirror again, add \
+                 --from {source}",
+                    source.site, source.volume
+                ),
+            ));
         }
         None => {}
     }
     let fits = |follower: &FarVolume| wanted.as_ref().is_none_or(|wanted| wanted == follower);
     match &book.followers.iter().map(to).filter(fits).collect::<Vec<_>>()[..] {
         [follower] => Ok(follower.clone()),
-        _ => Err(Failure::new(format!("which volume is {name} to follow: {}", followers(book)))
-            .hint("name it with --from SITE:VOLUME; `weft mirror create` makes a new mirror")),
+        _ => Err(Failure::new(format!("cannot choose a source for {name}: {}", followers(book)))
+            .hint("name it with --from SITE:VOLUME, or create a new mirror with `weft mirror create`")),
     }
 }
 
-/// Who follows a volume, in words.
+/// Describes a volume's destinations.
 fn followers(book: &Book) -> String {
     let names: Vec<String> = book.followers.iter().map(|follower| to(follower).to_string()).collect();
     if names.is_empty() {
@@ -406,13 +407,13 @@ async fn promote(client: &Client, name: &str) -> Result<(), Failure> {
     ask(client, name, "promote", MirrorOp::Promote).await?;
     match target.filter(|target| target.base.id != 0) {
         Some(target) => output::line(format!(
-            "volume {name} is one like any other, as {} was at {}\n\
-             when that site is there again, on it: weft mirror reverse {}",
+            "promoted volume {name}: it is writable, with the contents of {} at {}\n\
+             when that site is back, run there: weft mirror reverse {}",
             from(&target),
             humane::time(target.base.made),
             target.volume
         )),
-        None => output::line(format!("volume {name} is as it was before it was to follow")),
+        None => output::line(format!("volume {name} is back in its state before the mirror was set up")),
     }
 }
 
@@ -420,42 +421,44 @@ async fn delete(client: &Client, name: &str, only: Option<FarVolume>, all: bool)
     let op = to_forget(name, &book(client, name).await?.1, only.as_ref(), all)?;
     ask(client, name, "delete", op).await?;
     output::line(match only {
-        Some(only) => format!("volume {name} keeps nothing for {only} any more"),
-        None => format!("volume {name} has nothing to do with mirrors any more"),
+        Some(only) => format!("volume {name} no longer keeps snapshots for {only}"),
+        None => format!("volume {name} no longer has any mirror relationships"),
     })
 }
 
-/// What `delete` comes to. A mirror that its source has forgotten can't go on, so none is forgotten along with another by mistake.
+/// The operation for `delete`. A mirror that its source has forgotten cannot resume, so removing several relationships
+/// requires `--all`.
 fn to_forget(name: &str, book: &Book, only: Option<&FarVolume>, all: bool) -> Result<MirrorOp, Failure> {
     if let Some(only) = only {
         return match book.followers.iter().find(|follower| to(follower) == *only) {
             Some(follower) => Ok(MirrorOp::Dismiss { site: follower.site, volume: follower.volume.clone() }),
-            None => Err(Failure::new(format!("{only} does not follow {name}: {}", followers(book)))),
+            None => Err(Failure::new(format!("{only} is not a mirror of {name}: {}", followers(book)))),
         };
     }
     let follows = book.target.as_ref().is_some_and(Target::follows);
     if all || book.followers.len() + usize::from(follows) <= 1 {
         return Ok(MirrorOp::Forget);
     }
-    let own = if follows { format!("; `weft mirror promote {name}` ends its own mirror alone") } else { String::new() };
-    Err(Failure::new(format!("what is {name} to forget: {}", followers(book)))
-        .hint(format!("one of them with --to SITE:VOLUME, everything with --all{own}")))
+    let own =
+        if follows { format!("; `weft mirror promote {name}` only stops replication into it") } else { String::new() };
+    Err(Failure::new(format!("{name} has several mirror relationships: {}", followers(book)))
+        .hint(format!("choose one with --to SITE:VOLUME, or all with --all{own}")))
 }
 
-/// Makes a volume of what only this site has.
+/// Clones the snapshot that holds the unreplicated changes.
 async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: &SitePath) -> Result<(), Failure> {
-    let doing = format!("make volume {clone} of what only this site has");
+    let doing = format!("create volume {clone} from the unreplicated changes");
     let kept = match volume.snapshot(&system::cred(), kept).await {
         Err(Error::Refused(Refusal::NoSnapshot { .. })) => {
-            return output::line(format!("the other site lacks nothing, so there is no volume {clone}"));
+            return output::line(format!("there are no unreplicated changes, so volume {clone} was not created"));
         }
         found => found.doing(&doing)?,
     };
     placed(client.clone_volume(volume, &kept, clone, Some(at.as_bytes())).await, clone, &doing)?;
-    output::line(format!("volume {clone} begins as that snapshot, and is changed apart from it"))
+    output::line(format!("created volume {clone}, a writable clone of that snapshot"))
 }
 
-/// Has a mirror compared with its source, and waits for what that comes to.
+/// Starts a comparison of a mirror with its source, and waits for the result.
 async fn verify(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
     ask(client, name, "verify", MirrorOp::Verify).await?;
     let (volume, _) = book(client, name).await?;
@@ -473,19 +476,19 @@ async fn verify(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
     }
     if check.differ > 0 {
         return Err(Failure::new(format!(
-            "{} of {} things differ, one of them is {}",
+            "{} of {} items differ, including {}",
             check.differ, check.compared, check.first
         ))
-        .hint("`weft fsck` on both sites tells whether one of them is damaged"));
+        .hint("run `weft fsck` on both sites to check for damage"));
     }
-    if json { Ok(()) } else { output::line(format!("{} names and files are as they are there", check.compared)) }
+    if json { Ok(()) } else { output::line(format!("{} names and files match the source", check.compared)) }
 }
 
-/// The mirror that a volume is, if it does not wait for people.
+/// The volume's mirror state. Fails if it is paused or not a mirror, because waiting would never end.
 async fn look(volume: &Volume, name: &str) -> Result<Target, Failure> {
-    let book = volume.mirrors(&system::cred()).await.doing(format!("look at mirror {name}"))?;
+    let book = volume.mirrors(&system::cred()).await.doing(format!("look up mirror {name}"))?;
     let Some(target) = book.target.filter(Target::follows) else {
-        return Err(Failure::new(format!("{name} is no mirror")).hint("`weft mirror list` shows those there are"));
+        return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
     };
     if target.state == State::Paused {
         return Err(Failure::new(format!("mirror {name} is paused")).hint(format!("weft mirror resume {name}")));
@@ -496,13 +499,13 @@ async fn look(volume: &Volume, name: &str) -> Result<Target, Failure> {
 fn say_trouble(name: &str, trouble: Option<String>, told: &mut Option<String>, progress: &Progress) {
     if trouble != *told {
         if let Some(why) = &trouble {
-            progress.aside(|| output::note(format!("{name} waits: {why}")));
+            progress.aside(|| output::note(format!("{name} is waiting: {why}")));
         }
         *told = trouble;
     }
 }
 
-/// Waits until a mirror has what its source had when this was asked, and shows how far it is.
+/// Shows progress until the mirror has the source's state as of `asked`.
 async fn until_current(client: &Client, name: &str, asked: Timestamp) -> Result<(), Failure> {
     let (volume, _) = book(client, name).await?;
     let progress = Progress::new(false);
@@ -529,12 +532,12 @@ async fn until_current(client: &Client, name: &str, asked: Timestamp) -> Result<
     }
 }
 
-/// What one of all volumes has to do with mirrors. One that was deleted meanwhile, or that others keep to themselves,
-/// is passed over, which is told.
+/// A volume's mirror state, for the listing. A volume that was just deleted or is inaccessible is skipped with a
+/// warning.
 async fn seen(client: &Client, name: &str) -> Result<Option<Book>, Failure> {
     let asked: weft_client::Result<Book> = async { client.volume(name).await?.mirrors(&system::cred()).await }.await;
     let is_hidden = matches!(asked, Err(Error::Refused(Refusal::Denied | Refusal::NoVolume { .. })));
-    match asked.doing(format!("look at mirror {name}")) {
+    match asked.doing(format!("look up mirror {name}")) {
         Err(failure) if is_hidden => {
             output::warning(&failure);
             Ok(None)
@@ -560,18 +563,18 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
     }
     use Align::{Left, Right};
     let mut table =
-        Table::new([("VOLUME", Left), ("", Left), ("OTHER SITE", Left), ("STATE", Left), ("BEHIND", Right)]);
+        Table::new([("VOLUME", Left), ("", Left), ("REMOTE VOLUME", Left), ("STATE", Left), ("LAG", Right)]);
     for mirror in all.mirrors {
-        let behind = if mirror.whole { humane::millis(mirror.lag_s * 1000) } else { "all".into() };
+        let behind = if mirror.whole { humane::millis(mirror.lag_s * 1000) } else { "initial sync".into() };
         let state = match (mirror.state, mirror.trouble) {
             ("running", Some(_)) => "waiting",
-            ("promoted", Some(_)) => "both changed",
+            ("promoted", Some(_)) => "diverged",
             (state, _) => state,
         };
         table.row([mirror.volume, "<-".into(), mirror.from, state.into(), behind]);
     }
     for follower in all.followers {
-        table.row([follower.volume, "->".into(), follower.to, "followed".into(), String::new()]);
+        table.row([follower.volume, "->".into(), follower.to, "mirrored".into(), String::new()]);
     }
     output::bytes(table.render().as_bytes())
 }
@@ -579,9 +582,7 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
 async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
     let (volume, book) = book(client, name).await?;
     let Some(target) = book.target else {
-        return Err(
-            Failure::new(format!("{name} follows no volume")).hint("`weft mirror list` shows the mirrors there are")
-        );
+        return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
     };
     let mirror = ShownMirror::new(name, &target);
     if json {
@@ -589,19 +590,19 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
     }
     let mut table = Table::new([("", Align::Left), ("", Align::Left)]);
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
-    row("follows", mirror.from);
+    row("source", mirror.from);
     row("state", mirror.state.into());
     if target.follows() {
-        row("works", by_its_terms(&target.terms));
+        row("policy", by_its_terms(&target.terms));
     }
     if mirror.whole {
-        row("shows", format!("how it was at {}", humane::time(target.base.made)));
+        row("contents", format!("snapshot of {}", humane::time(target.base.made)));
         if target.follows() {
             let newer = if mirror.lag_snapshots > 0 { ", and one snapshot" } else { "" };
-            row("behind", format!("{} at the most{newer}", humane::millis(mirror.lag_s * 1000)));
+            row("lag", format!("at most {}{newer}", humane::millis(mirror.lag_s * 1000)));
         }
     } else {
-        row("shows", "nothing yet".into());
+        row("contents", "none yet".into());
     }
     if let Some(transfer) = mirror.transfer {
         let left = match transfer.left_bytes {
@@ -610,31 +611,31 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
         };
         let (sent, saved) = (humane::bytes(transfer.sent_bytes), humane::bytes(transfer.saved_bytes));
         let rate = humane::bytes(transfer.bytes_per_s);
-        row("getting", format!("{} changes, {sent} sent ({rate}/s), {saved} were here{left}", transfer.changes));
+        row("transfer", format!("{} changes, {sent} sent ({rate}/s), {saved} already present{left}", transfer.changes));
     }
     if let Some(why) = mirror.trouble {
         let since = target.trouble.as_ref().filter(|trouble| trouble.why == why).map(|trouble| trouble.since);
         let since = since.map(|since| format!("since {}: ", humane::time(since))).unwrap_or_default();
-        row(if target.follows() { "waits" } else { "beware" }, format!("{since}{why}"));
+        row(if target.follows() { "waiting" } else { "warning" }, format!("{since}{why}"));
     }
     for done in target.history.iter().rev().take(5) {
         let (sent, saved) = (humane::bytes(done.tally.sent_bytes), humane::bytes(done.tally.saved_bytes));
         let took = u64::try_from(done.shown.secs - done.began.secs).unwrap_or(0);
         let changes = done.tally.deltas;
         let took = humane::millis(took * 1000);
-        row(&humane::time(done.shown), format!("{changes} changes, {sent} sent, {saved} were here, in {took}"));
+        row(&humane::time(done.shown), format!("{changes} changes, {sent} sent, {saved} already present, in {took}"));
     }
     output::bytes(table.render().as_bytes())?;
     if !target.follows() && target.trouble.is_some() { changed_here(&volume, &target).await } else { Ok(()) }
 }
 
-/// Shows what was changed in a promoted volume since the snapshot that both sites have.
+/// Lists the changes in a promoted volume since the last common snapshot.
 async fn changed_here(volume: &Volume, target: &Target) -> Result<(), Failure> {
-    let (doing, cred) = ("compare the volume with what both sites have", system::cred());
+    let (doing, cred) = ("compare the volume with the last common snapshot", system::cred());
     let snapshots = volume.snapshots(&cred).await.doing(doing)?;
-    // Somebody may have unprotected and deleted it.
+    // A user may have unprotected and deleted it.
     let Some(common) = snapshots.iter().find(|snapshot| snapshot.epoch == target.base.epoch) else { return Ok(()) };
-    output::line("\nchanged here since:")?;
+    output::line("\nlocal changes since the last common snapshot:")?;
     show_differences(volume.diff(&cred, common, None), doing, false).await
 }
 
@@ -646,7 +647,7 @@ mod tests {
     fn terms_are_told_in_words() {
         assert_eq!(by_its_terms(&TERMS), "every 5m 0s");
         let night = Terms { every_s: 0, limit_kbit: 50_000, window: (1320, 365), waits: true };
-        let words = "continuously, at 22:00-06:05 UTC, 50000 kbit/s at the most, when the other site has called";
+        let words = "continuously, during 22:00-06:05 UTC, limited to 50000 kbit/s, when the source has connected";
         assert_eq!(by_its_terms(&night), words);
     }
 

@@ -32,19 +32,19 @@ use crate::failure::Failure;
 use crate::interrupt::until_interrupted;
 use crate::system;
 
-/// How many threads the command says it wants; `None`: one per processor.
+/// The number of runtime threads for a command; `None` means one per CPU.
 pub(crate) fn threads(command: &Command) -> Result<Option<usize>, Failure> {
     match command {
         Command::Node(args) if args.order.is_none() => {
             Ok(Some(node::settings(args)?.threads).filter(|threads| *threads > 0))
         }
-        // Threads of the mount's own take the kernel's requests and do what needs no waiting.
+        // The mount has its own threads, which read kernel requests and answer those that do not block.
         Command::Mount(_) | Command::Dev(_) => Ok(Some((system::processors() / 2).max(1))),
         _ => Ok(None),
     }
 }
 
-/// Whether the machine is a small one, as far as that can be known. Settings that can't be read are told of later.
+/// Whether the command runs an edge node. Unreadable settings are reported later.
 pub(crate) fn is_small(command: &Command) -> bool {
     match command {
         Command::Node(args) if args.order.is_none() => {
@@ -54,7 +54,7 @@ pub(crate) fn is_small(command: &Command) -> bool {
     }
 }
 
-/// Does what was asked.
+/// Dispatches the command.
 pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
     let connect = cli.connect;
     match cli.command {
@@ -94,7 +94,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Rm(args) => until_interrupted(rm::run(&connect, args)).await,
         Command::Mkdir(args) => until_interrupted(mkdir::run(&connect, args)).await,
         Command::Fsck(args) => until_interrupted(fsck::run(&connect, args)).await,
-        // Answered before there was a runtime.
+        // Normally handled before the runtime starts.
         Command::Completions { shell } => completions::run(shell),
     }
 }

@@ -16,14 +16,14 @@ use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
 use crate::{output, system};
 
-/// What the process in the background says to its starter once the mount stands. Anything else is why it does not.
+/// The line that the background process sends its parent once the mount is ready. Any other line is an error message.
 const STANDS: &str = "mounted";
-/// Set for the process in the background, by its starter.
+/// Environment variable that marks the background process.
 const TELL_STARTER: &str = "WEFT_MOUNT_TELL_STARTER";
 /// With `tail -f` polling once a second, a reader on another mount stays within two seconds of a writer.
 const FLUSH_AFTER: Duration = Duration::from_millis(500);
 
-/// Mounts, and stays until it is unmounted.
+/// Mounts, and runs until unmounted.
 pub(crate) async fn run(to: &ConnectArgs, args: MountArgs) -> Result<(), Failure> {
     let tell_starter = std::env::var_os(TELL_STARTER).is_some();
     if args.background && !tell_starter {
@@ -34,7 +34,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: MountArgs) -> Result<(), Failure
     }
     let result = in_foreground(to, &args, tell_starter).await;
     if let (true, Err(failure)) = (tell_starter, &result) {
-        // If the mount stood already nobody listens any more; the log has it too.
+        // If the mount was already up, the parent has exited. The log has the error too.
         let next = failure.next().map(|next| format!("\t{next}")).unwrap_or_default();
         let _ = output::line(format!("{}{next}", failure.what().unwrap_or_default()));
     }
@@ -66,8 +66,8 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
     };
     if tell_starter {
         output::line(STANDS)?;
-        // Whatever folder it was started in may go.
-        std::env::set_current_dir("/").doing("leave the current folder")?;
+        // Do not keep the working directory busy.
+        std::env::set_current_dir("/").doing("change to the root directory")?;
     } else {
         let path = mounted.path().display();
         output::note(format!("volume {} is mounted on {path}; Ctrl-C or `weft unmount {path}` unmounts", args.volume));
@@ -79,7 +79,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
     };
     let unmounted = match ended {
         Some(ended) => ended,
-        // A second signal ends it without waiting for what is written back.
+        // A second signal exits without waiting for write-back.
         None => tokio::select! {
             biased;
             () = interrupts.next() => return Err(Failure::interrupted()),
@@ -93,13 +93,13 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
     unmounted.and(close(&client).await)
 }
 
-/// What became of leases.
+/// Formats the lease statistics.
 fn told(stats: &LeaseStats) -> String {
     let LeaseStats { taken, shared, recalled, noticed, lost, expired, answered, held, batches } = stats;
     format!(
-        "leases: {shared} for reading and {taken} for writing taken, {recalled} wanted back by others, {} lost by silence, \
-         kept over {noticed} changes of others; {answered} questions answered without a request, {held} changes sent in \
-         {batches} requests",
+        "leases: {shared} read and {taken} write leases acquired, {recalled} recalled, {} expired, {noticed} \
+         invalidations; {answered} queries served from cache, {held} mutations sent in {batches} write-back \
+         batches",
         lost + expired
     )
 }
@@ -141,7 +141,7 @@ async fn mount_source(
     let doing = format!("mount volume {} on {}", volume.info().name, path.display());
     let runtime = tokio::runtime::Handle::current();
     let (own, path) = (client.clone(), path.to_path_buf());
-    // Looking at a mount point may block, for instance on another mount that hangs.
+    // Accessing the mount point may block, for instance on a hung mount.
     let mounted =
         tokio::task::spawn_blocking(move || weft_fuse::mount_source(own, volume, &source, &path, options, runtime))
             .await;
@@ -157,13 +157,13 @@ pub(crate) async fn unmount(path: PathBuf) -> Result<(), Failure> {
     unmounted.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
 }
 
-/// Starts this command again, in a process that stays, and returns when it says that the mount stands.
+/// Re-executes this command in the background, and returns when that process reports that the mount is ready.
 async fn in_background(args: &MountArgs) -> Result<(), Failure> {
     let log = match &args.log {
         Some(log) => log.clone(),
         None => default_log(&args.path)?,
     };
-    let starting = "start the mount's process";
+    let starting = "start the mount process";
     let file = std::fs::File::options().create(true).append(true).open(&log);
     let file = file.doing(format!("open the log {}", log.display()))?;
     let mut child = Command::new(std::env::current_exe().doing(starting)?)
@@ -176,7 +176,7 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
         .doing(starting)?;
     let mut said = String::new();
     if let Some(stdout) = child.stdout.take() {
-        BufReader::new(stdout).read_line(&mut said).await.doing("listen to the mount's process")?;
+        BufReader::new(stdout).read_line(&mut said).await.doing("read from the mount process")?;
     }
     let path = args.path.display();
     let said = said.trim_end();
@@ -190,7 +190,7 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
     }
     let (what, next) = said.split_once('\t').unwrap_or((said, ""));
     let what = if what.is_empty() {
-        format!("mount on {path}: its process ended, see {}", log.display())
+        format!("mount on {path}: the mount process exited; see {}", log.display())
     } else {
         what.into()
     };
@@ -198,14 +198,14 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
     Err(if next.is_empty() { failure } else { failure.hint(next) })
 }
 
-/// `~/.local/state/weft/mount-PATH.log`, as the XDG base directories say.
+/// `~/.local/state/weft/mount-PATH.log`, following the XDG base directory specification.
 fn default_log(path: &Path) -> Result<PathBuf, Failure> {
     let state = std::env::var_os("XDG_STATE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/state"));
     let folder = state.or_else(home).unwrap_or_else(std::env::temp_dir).join("weft");
     std::fs::create_dir_all(&folder)
-        .doing(format!("make the folder for logs {}", folder.display()))
-        .map_err(|failure| failure.hint("--log FILE logs elsewhere"))?;
+        .doing(format!("create the log directory {}", folder.display()))
+        .map_err(|failure| failure.hint("choose another location with --log FILE"))?;
     let absolute = std::path::absolute(path).doing("find the mount point")?;
     Ok(folder.join(log_name(&absolute)))
 }
@@ -224,11 +224,8 @@ mod tests {
     fn leases_are_counted_in_a_line() {
         let stats = LeaseStats { shared: 5, taken: 2, lost: 1, expired: 3, answered: 700, ..LeaseStats::default() };
         let line = told(&stats);
-        assert!(
-            line.starts_with("leases: 5 for reading and 2 for writing taken, 0 wanted back by others, 4 lost"),
-            "{line}"
-        );
-        assert!(line.contains("; 700 questions answered without a request, 0 changes"), "{line}");
+        assert!(line.starts_with("leases: 5 read and 2 write leases acquired, 0 recalled, 4 expired"), "{line}");
+        assert!(line.contains("; 700 queries served from cache, 0 mutations"), "{line}");
     }
 
     #[test]

@@ -10,13 +10,13 @@ use crate::failure::Failure;
 use crate::interrupt::Interrupts;
 use crate::{local_node, output};
 
-/// Runs a node until it is told to end.
+/// Runs a node until it is asked to stop.
 pub(crate) async fn run(args: NodeArgs) -> Result<(), Failure> {
     let settings = settings(&args)?;
     if args.print_config {
         return output::bytes(settings.documented_toml().as_bytes());
     }
-    // Before the start: a node that is still starting can be stopped too.
+    // Install the handlers first, so that a node can be stopped while it starts.
     let mut interrupts = Interrupts::take()?;
     let started = tokio::select! {
         biased;
@@ -28,9 +28,9 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Failure> {
         biased;
         () = interrupts.next() => Ok(()),
         () = starter_gone(args.end_with_stdin) => Ok(()),
-        () = started.ended() => Err(Failure::new("the node serves no more").hint("its log says why")),
+        () = started.ended() => Err(Failure::new("the node stopped serving").hint("see its log for the cause")),
     };
-    // A second signal ends it at once: what was acknowledged is durable.
+    // A second signal exits immediately. That is safe: acknowledged writes are durable.
     tokio::select! {
         biased;
         () = interrupts.next() => Err(Failure::interrupted()),
@@ -38,7 +38,7 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Failure> {
     }
 }
 
-/// What the node's file says, or the defaults.
+/// The settings from `--config`, or the defaults, adjusted for `--role`.
 pub(crate) fn settings(args: &NodeArgs) -> Result<Settings, Failure> {
     let settings = match &args.config {
         Some(config) => local_node::load(config)?,
@@ -50,7 +50,7 @@ pub(crate) fn settings(args: &NodeArgs) -> Result<Settings, Failure> {
     })
 }
 
-/// Returns when standard input ends; never if nobody cares.
+/// Returns when standard input closes; never if `cares` is false.
 async fn starter_gone(cares: bool) {
     if !cares {
         return pending().await;

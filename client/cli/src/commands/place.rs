@@ -1,4 +1,4 @@
-//! `weft node list|drain|undrain|remove`: what is to become of nodes.
+//! `weft node list|drain|undrain|remove`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,12 +16,12 @@ use crate::interrupt::{Interrupts, until_interrupted};
 use crate::table::{Align, Table};
 use crate::{humane, output};
 
-/// Time between two looks at a drain.
+/// Polling interval during a drain.
 const LOOK: Duration = Duration::from_millis(500);
-/// A node that says nothing for so long counts as silent.
+/// A node that takes longer to report counts as unreachable.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// Does one of the four.
+/// Runs a `weft node` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, order: NodeCommand) -> Result<(), Failure> {
     match order {
         NodeCommand::List { json } => until_interrupted(list(to, json)).await,
@@ -31,22 +31,22 @@ pub(crate) async fn run(to: &ConnectArgs, order: NodeCommand) -> Result<(), Fail
     }
 }
 
-/// How far a node is from being empty, as `--json` shows it.
+/// The progress of a drain, and its JSON output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Drained {
     node: u32,
     draining: bool,
-    /// Nothing would be missing without it.
+    /// Whether the node can be removed without losing a replica.
     safe: bool,
-    /// Placement groups it is a member of.
+    /// Placement groups of which it is a member.
     pgs: usize,
-    /// Of these, on the move.
+    /// Of these, the ones being migrated.
     moving: usize,
-    /// Bytes of its chunks in them; `null` if it does not answer.
+    /// Bytes of its chunks in them; `null` if it is unreachable.
     bytes: Option<u64>,
-    /// Metadata groups it holds a replica of, by the site's records or by their leaders' word.
+    /// Metadata groups of which it has a replica, according to the cluster map or the group's leader.
     groups: Vec<u32>,
-    /// Why it does not go on.
+    /// Reasons why the drain cannot progress.
     stalls: Vec<String>,
 }
 
@@ -63,7 +63,7 @@ struct ShownNode {
     zone: String,
     pgs: usize,
     replicas: usize,
-    /// `null` if it does not answer.
+    /// `null` if the node is unreachable.
     chunk_bytes: Option<u64>,
     free_bytes: Option<u64>,
     total_bytes: Option<u64>,
@@ -132,10 +132,10 @@ fn table(nodes: &[ShownNode]) -> Table {
         ("RACK", Left),
         ("ZONE", Left),
         ("PGS", Right),
-        ("REPLICAS", Right),
-        ("IN CHUNKS", Right),
+        ("META GROUPS", Right),
+        ("USED", Right),
         ("FREE", Right),
-        ("OF", Right),
+        ("CAPACITY", Right),
     ];
     let mut table = Table::new(head);
     let bytes = |bytes: Option<u64>| bytes.map_or_else(|| "?".into(), humane::bytes);
@@ -163,7 +163,7 @@ fn table(nodes: &[ShownNode]) -> Table {
     table
 }
 
-/// Ends when the node holds nothing, or at once; Ctrl-C ends the waiting only.
+/// Starts a drain and, unless `no_wait`, waits until the node is empty. Ctrl-C only stops the waiting.
 async fn drain(to: &ConnectArgs, node: NodeId, no_wait: bool, json: bool) -> Result<(), Failure> {
     let mut interrupts = Interrupts::take()?;
     let client = tokio::select! {
@@ -184,13 +184,13 @@ async fn drain(to: &ConnectArgs, node: NodeId, no_wait: bool, json: bool) -> Res
             () = interrupts.next() => return Err(Failure::interrupted().hint(goes_on(node))),
             now = look(&client, node) => now?,
         };
-        // Seen twice: what the site had decided before it knew of the drain may come a moment after it.
+        // Require two safe polls in a row: a placement planned before the drain began may be applied just after it.
         if (now.safe && was_safe) || no_wait {
             return finish(&client, &now, json).await;
         }
         was_safe = now.safe;
         if !now.draining {
-            return Err(Failure::new(format!("node {node} is no longer drained: somebody ended it")));
+            return Err(Failure::new(format!("the drain of node {node} was cancelled")));
         }
         if !json && !now.safe {
             pace.tell(&now)?;
@@ -204,7 +204,7 @@ async fn drain(to: &ConnectArgs, node: NodeId, no_wait: bool, json: bool) -> Res
 }
 
 fn goes_on(node: NodeId) -> String {
-    format!("the drain of node {node} goes on; `weft node undrain {node}` ends it")
+    format!("the drain of node {node} continues; `weft node undrain {node}` cancels it")
 }
 
 async fn finish(client: &Client, now: &Drained, json: bool) -> Result<(), Failure> {
@@ -212,27 +212,27 @@ async fn finish(client: &Client, now: &Drained, json: bool) -> Result<(), Failur
         output::json(now)?;
     } else if now.safe {
         let node = now.node;
-        output::line(format!("node {node} holds nothing any more: it is safe to stop it and take it away"))?;
+        output::line(format!("node {node} is drained: it is safe to stop and remove it"))?;
         output::line(format!("then: weft node remove {node}"))?;
     } else {
-        output::line(format!("node {} is being drained: {}", now.node, left(now)))?;
+        output::line(format!("node {} is draining: {}", now.node, left(now)))?;
         for stall in &now.stalls {
-            output::line(format!("  it can't go on: {stall}"))?;
+            output::line(format!("  stalled: {stall}"))?;
         }
     }
     close(client).await
 }
 
-/// Asks the site for its records, and the leaders of the groups whether the node still votes there.
+/// Fetches the cluster map and the nodes' reports, and computes the drain's progress.
 async fn look(client: &Client, node: NodeId) -> Result<Drained, Failure> {
-    let map = client.refresh_map().await.doing("ask for the site map")?;
+    let map = client.refresh_map().await.doing("fetch the cluster map")?;
     let Some(record) = map.nodes.iter().find(|known| known.id == node) else {
-        return Err(Failure::new(format!("node {node} is not of this site any more")));
+        return Err(Failure::new(format!("node {node} is no longer in the cluster")));
     };
     Ok(judge(&map, record, &reports(client, &map).await))
 }
 
-/// What is left. It is safe only once the leader of every group says that the node is no member there.
+/// Computes what remains on a node. Removal is safe only once every group's leader confirms that it is not a member.
 fn judge(map: &SiteMap, node: &Node, reports: &Reports) -> Drained {
     let Remaining { pgs, moving, groups, mut stalls } = remaining(map, node.id);
     let mut groups: Vec<u32> = groups.iter().map(|group| group.0).collect();
@@ -245,7 +245,7 @@ fn judge(map: &SiteMap, node: &Node, reports: &Reports) -> Drained {
             Some(_) => {}
             None => {
                 groups.push(group.id.0);
-                stalls.push(format!("metadata group {} has no leader that answers", group.id));
+                stalls.push(format!("metadata group {} has no leader that is reachable", group.id));
             }
         }
     }
@@ -257,7 +257,7 @@ fn judge(map: &SiteMap, node: &Node, reports: &Reports) -> Drained {
     Drained { node: node.id.0, draining: node.draining, safe, pgs, moving, bytes, groups, stalls }
 }
 
-/// Placement groups of a node that nobody can copy now, since whoever has all of them is away.
+/// Describes the node's placement groups that cannot be copied because all their serving members are down.
 fn out_of_reach(map: &SiteMap, id: NodeId) -> Option<String> {
     let is_away = |id: NodeId| map.nodes.iter().any(|node| node.id == id && node.status == NodeStatus::Away);
     let (mut pgs, mut away) = (0, BTreeSet::new());
@@ -271,11 +271,14 @@ fn out_of_reach(map: &SiteMap, id: NodeId) -> Option<String> {
     }
     let away: Vec<String> = away.iter().map(ToString::to_string).collect();
     (pgs > 0).then(|| {
-        format!("{pgs} placement groups are whole only on nodes that are away: start node {}", away.join(", "))
+        format!(
+            "{pgs} placement groups have complete replicas only on nodes that are down: start node {}",
+            away.join(", ")
+        )
     })
 }
 
-/// What was left when the node was first heard of, and what was said last.
+/// Prints drain progress. Keeps the first byte count, for the rate, and the last state printed.
 #[derive(Default)]
 struct Pace {
     begun: Option<(Instant, u64)>,
@@ -283,7 +286,7 @@ struct Pace {
 }
 
 impl Pace {
-    /// Says what is left where it has changed.
+    /// Prints the progress if it has changed.
     fn tell(&mut self, now: &Drained) -> Result<(), Failure> {
         let same = |said: &Drained| Drained { moving: said.moving, ..now.clone() } == *said;
         self.begun = self.begun.or_else(|| Some((Instant::now(), now.bytes?)));
@@ -293,7 +296,7 @@ impl Pace {
         output::line(format!("{}{}", left(now), self.rate(now)))?;
         let known = |stall: &String| self.said.as_ref().is_some_and(|said| said.stalls.contains(stall));
         for stall in now.stalls.iter().filter(|stall| !known(stall)) {
-            output::line(format!("  it can't go on: {stall}"))?;
+            output::line(format!("  stalled: {stall}"))?;
         }
         self.said = Some(now.clone());
         Ok(())
@@ -312,9 +315,9 @@ impl Pace {
 }
 
 fn left(now: &Drained) -> String {
-    let mut text = format!("{} placement groups left, {} of them on the move", now.pgs, now.moving);
+    let mut text = format!("{} placement groups left, {} of them migrating", now.pgs, now.moving);
     if let Some(bytes) = now.bytes.filter(|bytes| *bytes > 0) {
-        text += &format!(" with {}", humane::bytes(bytes));
+        text += &format!(", {} of data", humane::bytes(bytes));
     }
     match now.groups.len() {
         0 => {}
@@ -328,7 +331,7 @@ async fn undrain(to: &ConnectArgs, node: NodeId, json: bool) -> Result<(), Failu
     let map = client.drain_node(node, false).await.doing(format!("undrain node {node}"))?;
     match map.nodes.iter().find(|known| known.id == node).filter(|_| json) {
         Some(record) => output::json(&judge(&map, record, &reports(&client, &map).await))?,
-        None => output::line(format!("node {node} takes part again; it gets its share of chunks little by little"))?,
+        None => output::line(format!("node {node} is back in service; chunks will be rebalanced to it gradually"))?,
     }
     close(&client).await
 }
@@ -339,7 +342,7 @@ async fn remove(to: &ConnectArgs, node: NodeId, force: bool, json: bool) -> Resu
     if json {
         output::json(&serde_json::json!({ "node": node.0, "removed": true, "map_version": map.version }))?;
     } else {
-        output::line(format!("node {node} is removed: its data folder can be deleted"))?;
+        output::line(format!("removed node {node}; its data directory can be deleted"))?;
     }
     close(&client).await
 }
@@ -352,7 +355,7 @@ mod tests {
 
     use super::*;
 
-    /// Four nodes, the last of them drained; a group led by node 1; one placement group.
+    /// Four nodes, the last one draining; a group led by node 1; one placement group.
     fn site(members: &[(u32, MemberState)], voters: &[u32]) -> (SiteMap, Reports) {
         let node = |id| Node { id: NodeId(id), meta: true, chunk: true, draining: id == 4, ..Node::default() };
         let nodes: Vec<Node> = (1..=4).map(node).collect();
@@ -381,17 +384,20 @@ mod tests {
         let leaving = judged(&[there[0], there[1], (4, Leaving)], &[1, 2, 3]);
         assert_eq!((leaving.safe, leaving.pgs, leaving.moving), (false, 1, 1));
         let votes = judged(&there, &[1, 2, 3, 4]);
-        assert_eq!((votes.safe, votes.groups), (false, vec![0]), "the leader has not let it go yet");
+        assert_eq!((votes.safe, votes.groups), (false, vec![0]), "the leader still lists it as a voter");
         let (map, _) = site(&there, &[]);
         let unknown = judge(&map, &map.nodes[3], &Reports::new());
         assert!(!unknown.safe && unknown.stalls[0].contains("no leader"), "{unknown:?}");
         let (mut map, reports) = site(&[(1, Away), (4, Serving)], &[1, 2, 3]);
         map.nodes[3].status = NodeStatus::Away;
         let dead = judge(&map, &map.nodes[3], &reports);
-        assert!(!dead.safe && dead.stalls[0].contains("start node 4"), "nobody can copy what it alone has: {dead:?}");
+        assert!(
+            !dead.safe && dead.stalls[0].contains("start node 4"),
+            "its only complete replica cannot be copied: {dead:?}"
+        );
         let (mut map, reports) = site(&there, &[1, 2, 3]);
         map.nodes[3].draining = false;
-        assert!(!judge(&map, &map.nodes[3], &reports).safe, "it may get something at any moment");
+        assert!(!judge(&map, &map.nodes[3], &reports).safe, "a node that is not draining may receive data at any time");
     }
 
     #[test]
@@ -406,10 +412,10 @@ mod tests {
             groups: vec![0, 2],
             stalls: vec![],
         };
-        let said = "10 placement groups left, 4 of them on the move with 256 MiB, replicas of 2 metadata groups";
+        let said = "10 placement groups left, 4 of them migrating, 256 MiB of data, replicas of 2 metadata groups";
         assert_eq!(left(&now), said);
         let mut pace = Pace::default();
-        assert_eq!(pace.rate(&now), "", "it has just begun");
+        assert_eq!(pace.rate(&now), "", "no rate at the start");
         pace.begun = Some((Instant::now() - Duration::from_secs(3), 1 << 30));
         let rate = pace.rate(&now);
         assert!(

@@ -18,7 +18,7 @@ use crate::path::{SitePath, shown};
 use crate::system;
 use crate::transfer::{Half, PIECE, Transfer, temporary};
 
-/// A name in a directory of the site.
+/// A destination: a name in a directory of the cluster.
 #[derive(Clone)]
 struct Place {
     volume: Volume,
@@ -27,7 +27,7 @@ struct Place {
     shown: SitePath,
 }
 
-/// A directory that gets its mode and times once it is full.
+/// A directory whose mode and times are set after its contents are copied.
 struct Filling {
     volume: Volume,
     dir: Ino,
@@ -35,7 +35,7 @@ struct Filling {
     set: SetAttr,
 }
 
-/// Copies each local file or tree into the site.
+/// Copies each local file or tree into the cluster.
 pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> {
     let client = until_interrupted(connect(to)).await?;
     let transfer = Transfer::new(system::cred(), &args.how);
@@ -68,9 +68,9 @@ pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> 
 
 /// Where the sources go.
 enum Target {
-    /// Each under its own name into a directory.
+    /// Into this directory, each under its own name.
     Into { volume: Volume, dir: Ino, shown: SitePath },
-    /// The only one under this name.
+    /// A single source, under this name.
     As(Place),
 }
 
@@ -79,12 +79,12 @@ impl Target {
         match self {
             Target::As(place) => Ok(place.clone()),
             Target::Into { volume, dir, shown } => {
-                // `.` and `..` have names too.
+                // Resolve `.` and `..` to the directory's real name.
                 let named = source.file_name().map(ToOwned::to_owned);
                 let named = named.or_else(|| source.canonicalize().ok()?.file_name().map(ToOwned::to_owned));
                 let name = named.filter(|_| source != Path::new("-")).ok_or_else(|| {
-                    Failure::new(format!("put {}: what is it to be called?", source.display()))
-                        .hint("give its name in the site too: PATH/NAME")
+                    Failure::new(format!("put {}: the destination needs a file name", source.display()))
+                        .hint("give the destination as PATH/NAME")
                 })?;
                 let name = name.into_vec();
                 let place = shown.join(&name);
@@ -108,8 +108,8 @@ async fn target(client: &weft_client::Client, cred: &Cred, args: &PutArgs) -> Re
         Ok(_) => {}
         Err(error) if error.refusal() == Some(&Refusal::NoEntry) => {
             if path.must_be_directory() || args.sources.len() > 1 {
-                return Err(Failure::new(format!("{}: there is no such directory", doing()))
-                    .hint(format!("make it first: weft mkdir -p {path}")));
+                return Err(Failure::new(format!("{}: no such directory", doing()))
+                    .hint(format!("create it first: weft mkdir -p {path}")));
             }
         }
         Err(error) => return Err(error).doing(doing()),
@@ -118,8 +118,7 @@ async fn target(client: &weft_client::Client, cred: &Cred, args: &PutArgs) -> Re
     Ok(Target::As(Place { volume: at.volume, parent: at.parent, name: at.name, shown: path.clone() }))
 }
 
-/// Copies a file, or a directory with all that is in it. Directories are made one after the other, files are copied side
-/// by side.
+/// Copies a file or a tree. Directories are created sequentially, and files are copied in parallel.
 async fn put(
     transfer: &Transfer,
     files: &mut JoinSet<()>,
@@ -132,11 +131,12 @@ async fn put(
         let mode = 0o666 & !system::umask();
         return put_content(transfer, Content::Stdin, place, mode, None).await;
     }
-    // What is named on the command line is meant, not the link to it.
+    // Follow a symbolic link that is named on the command line.
     let found = std::fs::metadata(source).doing(format!("read {}", source.display()))?;
     if found.is_dir() && !transfer.recursive {
-        return Err(Failure::new(format!("put {}: it is a directory", source.display()))
-            .hint("-r copies it with all that is in it"));
+        return Err(
+            Failure::new(format!("put {}: it is a directory", source.display())).hint("-r copies it recursively")
+        );
     }
     let mut waiting = vec![(source.to_path_buf(), found, place)];
     while let Some((source, found, place)) = waiting.pop() {
@@ -148,7 +148,7 @@ async fn put(
                     continue;
                 }
             };
-            // The last goes first: in the order of their names.
+            // Push in reverse, so that entries are popped in name order.
             waiting.extend(inside.into_iter().rev());
         } else {
             put_other(transfer, files, source, found, place).await;
@@ -159,7 +159,7 @@ async fn put(
 
 type Waiting = (PathBuf, std::fs::Metadata, Place);
 
-/// Makes a directory, or finds it there, and lists what is to go into it.
+/// Creates a directory unless it exists, and returns the entries to copy into it.
 async fn put_dir(
     transfer: &Transfer,
     dirs: &mut Vec<Filling>,
@@ -167,9 +167,9 @@ async fn put_dir(
     found: &std::fs::Metadata,
     place: &Place,
 ) -> Result<Vec<Waiting>, Failure> {
-    let doing = || format!("make directory {}", place.shown);
+    let doing = || format!("create directory {}", place.shown);
     let Place { volume, parent, name, .. } = place;
-    // Writable by its maker until it is filled, whatever it is to be.
+    // Keep it writable by its owner until it is filled, whatever its final mode.
     let mode = (found.mode() & 0o7777) as u16;
     let made = volume.mkdir(&transfer.cred, *parent, name.clone(), mode | 0o700).await;
     let set = match &made {
@@ -182,7 +182,7 @@ async fn put_dir(
         Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => {
             match volume.lookup(&transfer.cred, *parent, name.clone()).await.doing(doing())? {
                 Found::Inode(attr) if attr.kind == Kind::Directory => (volume.clone(), attr.ino),
-                Found::Inode(_) => return Err(Failure::new(format!("{}: a file of that name is there", doing()))),
+                Found::Inode(_) => return Err(Failure::new(format!("{}: a file with that name exists", doing()))),
                 Found::Junction(slot) => (volume.follow(slot).await.doing(doing())?, Ino::ROOT),
             }
         }
@@ -202,7 +202,7 @@ async fn put_dir(
     for name in names {
         let local = source.join(&name);
         let shown = place.shown.join(name.as_bytes());
-        // A name that the local system allows is one here.
+        // Any name that is valid locally should be valid in Weft.
         let entry = Name::parse(name.into_vec())
             .map_err(|refusal| Failure::new(format!("put {shown}: {refusal}")))
             .and_then(|name| Ok((name, local.symlink_metadata().doing(format!("read {}", local.display()))?)));
@@ -216,7 +216,7 @@ async fn put_dir(
     Ok(inside)
 }
 
-/// Copies what is no directory.
+/// Copies anything other than a directory.
 async fn put_other(
     transfer: &Transfer,
     files: &mut JoinSet<()>,
@@ -236,7 +236,7 @@ async fn put_other(
 }
 
 async fn put_symlink(transfer: &Transfer, source: &Path, place: Place) -> Result<(), Failure> {
-    let doing = || format!("make link {}", place.shown);
+    let doing = || format!("create link {}", place.shown);
     let target = std::fs::read_link(source).doing(format!("read {}", source.display()))?;
     let target = bytes::Bytes::from(target.into_os_string().into_vec());
     let cred = &transfer.cred;
@@ -275,7 +275,7 @@ enum Content {
     Sparse(tokio::fs::File),
 }
 
-/// Writes a file under a temporary name and gives it its real one when all of it is durable.
+/// Writes a file under a temporary name, and renames it once it is durable.
 async fn put_content(
     transfer: &Transfer,
     content: Content,
@@ -286,7 +286,7 @@ async fn put_content(
     let doing = || format!("write {}", place.shown);
     let (cred, volume) = (&transfer.cred, &place.volume);
     let temporary = name(temporary("put"));
-    // Known before it exists: a file made by a request that is then interrupted is removed too.
+    // Register it before creating it, so that it is also cleaned up if the create is interrupted.
     let half = transfer.half_made(Half::Site(volume.clone(), place.parent, temporary.clone()));
     let (file, ..) = volume.create_file(cred, place.parent, temporary.clone(), mode, true).await.doing(doing())?;
     let size = match content {
@@ -308,7 +308,7 @@ async fn put_content(
     Ok(())
 }
 
-/// Writes all of `source` at `offset`, and returns where it ends.
+/// Writes all of `source` at `offset`, and returns the end offset.
 async fn copy(
     transfer: &Transfer,
     mut source: impl AsyncRead + Unpin,
@@ -352,7 +352,7 @@ async fn copy_sparse(
         transfer.progress.advance(start - offset);
         offset = copy(transfer, (&mut source).take(end - start), target, start).await?;
         if offset < end {
-            // It is shorter than it says, like the files of /sys.
+            // The file is shorter than its reported size, as in /sys.
             return Ok(offset);
         }
     }
@@ -363,5 +363,5 @@ async fn copy_sparse(
 }
 
 fn name(temporary: String) -> Name {
-    Name::parse(temporary.into_bytes()).expect("a temporary name is short and plain")
+    Name::parse(temporary.into_bytes()).expect("a temporary name is valid")
 }

@@ -9,10 +9,10 @@ use crate::interrupt::Troubles;
 use crate::path::SitePath;
 use crate::system;
 
-/// Entries asked for at a time.
+/// Directory entries per request.
 const PAGE: u32 = 1024;
 
-/// Removes each; goes on with the others when one fails.
+/// Removes each path, continuing after failures.
 pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
     let client = connect(to).await?;
     let cred = system::cred();
@@ -66,46 +66,44 @@ async fn remove(
         return gone(volume.unlink(cred, parent, name).await.map(drop)).doing(doing());
     }
     if !args.recursive {
-        return Err(
-            Failure::new(format!("{}: it is a directory", doing())).hint("-r removes it with all that is in it")
-        );
+        return Err(Failure::new(format!("{}: it is a directory", doing())).hint("-r removes it recursively"));
     }
     empty(volume, cred, attr.ino, path, troubles).await?;
     gone(volume.rmdir(cred, parent, name).await.map(drop)).doing(doing())
 }
 
-/// Removes a name that leads to a volume, once that volume was deleted.
+/// Removes a junction, but only if its volume has been deleted.
 async fn remove_junction(volume: &Volume, parent: Ino, name: Name, slot: SlotRef, doing: &str) -> Result<(), Failure> {
     match volume.follow(slot).await {
         Ok(there) => {
             let there = &there.info().name;
-            return Err(Failure::new(format!("{doing}: a volume is seen here"))
-                .hint(format!("its files are within it; `weft volume delete {there}` deletes it with all of them")));
+            return Err(Failure::new(format!("{doing}: it is a junction to a volume"))
+                .hint(format!("`weft volume delete {there}` deletes the volume and all its files")));
         }
         Err(error) if matches!(error.refusal(), Some(Refusal::NoSlot { .. })) => {}
         Err(error) => return Err(error).doing(doing),
     }
-    // Who sees the volumes of one tenant can't tell those of others from none.
+    // A tenant's user cannot tell another tenant's volume from a deleted one.
     if let Whoami::User(user) = volume.client().whoami().await.doing(doing)?
         && user.tenant.0 != 0
     {
-        return Err(Failure::new(format!("{doing}: it leads to a volume that is deleted, or another tenant's"))
-            .hint("an administrator of the site can tell, and remove it"));
+        return Err(Failure::new(format!("{doing}: it is a junction to a deleted volume or to another tenant's"))
+            .hint("ask a cluster administrator to check and remove it"));
     }
     volume.remove_junction(&Cred::root(), parent, name).await.doing(doing)
 }
 
-/// Removes everything in a directory. Depth first, without recursion: trees may be deeper than stacks.
+/// Removes a directory's contents, depth first. Iterative, because a deep tree could overflow the stack.
 async fn empty(volume: &Volume, cred: &Cred, dir: Ino, path: &SitePath, troubles: &Troubles) -> Result<(), Failure> {
     struct Level {
         dir: Ino,
         path: SitePath,
-        /// How the level above calls it.
+        /// Its name in the parent directory.
         name: Option<Name>,
         after: Option<Name>,
         subs: Vec<(Ino, Name)>,
         end: bool,
-        /// Something in it could not be removed.
+        /// Whether an entry in it could not be removed.
         kept: bool,
     }
     let level = |dir, path, name| Level { dir, path, name, after: None, subs: Vec::new(), end: false, kept: false };
@@ -148,7 +146,7 @@ async fn empty(volume: &Volume, cred: &Cred, dir: Ino, path: &SitePath, troubles
                 Dirent::Inode { .. } => {
                     gone(volume.unlink(cred, at.dir, entry.name.clone()).await.map(drop)).doing(doing())
                 }
-                Dirent::Junction(_) => Err(Failure::new(format!("{}: a volume is seen here", doing()))),
+                Dirent::Junction(_) => Err(Failure::new(format!("{}: it is a junction to a volume", doing()))),
             };
             if let Err(failure) = removed {
                 troubles.tell(&failure);
@@ -159,7 +157,7 @@ async fn empty(volume: &Volume, cred: &Cred, dir: Ino, path: &SitePath, troubles
     Ok(())
 }
 
-/// What somebody else removed meanwhile is gone as well.
+/// Treats an entry that another client removed first as success.
 fn gone(removed: weft_client::Result<()>) -> weft_client::Result<()> {
     match removed {
         Err(error) if error.refusal() == Some(&Refusal::NoEntry) => Ok(()),

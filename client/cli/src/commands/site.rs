@@ -1,4 +1,4 @@
-//! `weft site trust export|import|list|forget`.
+//! `weft site trust export|import|list|remove`.
 
 use std::io::Read;
 use std::path::Path;
@@ -13,24 +13,24 @@ use crate::failure::{Doing, Failure};
 use crate::output;
 use crate::table::{Align, Table};
 
-/// Bytes of a card at the most.
+/// Maximum size of a trust bundle.
 const MAX_CARD: u64 = 1 << 20;
 
-/// A trusted site as `--json` shows it.
+/// JSON output for a trusted site.
 #[derive(Serialize)]
 struct ShownSite {
     name: String,
     site: u32,
     addresses: Vec<String>,
-    /// This site calls it.
+    /// Whether this site keeps an outbound connection to it.
     calls: bool,
-    /// Volumes that it may mirror; empty: all.
+    /// Volumes that it may mirror; empty means all.
     only: Vec<String>,
 }
 
-/// Does one of them.
+/// Runs a `weft site trust` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), Failure> {
-    // Before anything is asked: a file that is none should be told at once.
+    // Read the bundle before connecting, so that an invalid file is reported at once.
     let card = match &command {
         TrustCommand::Import { card, .. } => Some(read(card)?),
         _ => None,
@@ -38,7 +38,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), F
     let client = connect(to).await?;
     match command {
         TrustCommand::Export => {
-            let site = client.site_card().await.doing("ask for what others need to trust this site")?;
+            let site = client.site_card().await.doing("fetch this site's trust bundle")?;
             output::bytes(print_card(&site).as_bytes())?;
         }
         TrustCommand::Import { name, at, outbound, only, .. } => {
@@ -64,17 +64,15 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), F
             let map = client.refresh_map().await.doing("list trusted sites")?;
             let known = map.peers.iter().find(|peer| peer.name == name);
             let known = known.ok_or_else(|| unknown(&name, &map.peers))?;
-            client.forget_site(known.site).await.doing(format!("forget site {name}"))?;
-            output::line(format!(
-                "site {name} is trusted no more: mirrors of its volumes wait, and it gets nothing from here"
-            ))?;
+            client.forget_site(known.site).await.doing(format!("remove site {name}"))?;
+            output::line(format!("site {name} is no longer trusted: mirrors in both directions will stall"))?;
         }
     }
     close(&client).await
 }
 
-/// What was said here of a site that is trusted already stays when its card is replaced: else it might mirror more than it
-/// was let, unnoticed. Where it answers is the card's to say.
+/// Keeps the local name and restrictions of an already trusted site when its bundle is replaced; otherwise it could
+/// silently gain access to more volumes. The addresses come from the new bundle.
 fn as_before(card: PeerSite, known: &[PeerSite]) -> PeerSite {
     match known.iter().find(|known| known.site == card.site) {
         Some(known) => PeerSite { name: known.name.clone(), call: known.call, only: known.only.clone(), ..card },
@@ -82,12 +80,16 @@ fn as_before(card: PeerSite, known: &[PeerSite]) -> PeerSite {
     }
 }
 
-/// A name that no trusted site has.
+/// The failure for a name that matches no trusted site.
 pub(super) fn unknown(name: &str, known: &[PeerSite]) -> Failure {
     let names: Vec<&str> = known.iter().map(|peer| peer.name.as_str()).collect();
-    let there = if names.is_empty() { "none is trusted yet".into() } else { format!("there are {}", names.join(", ")) };
-    Failure::new(format!("no site is called {name} here: {there}"))
-        .hint("there: `weft site trust export > FILE`, and here: `weft site trust import FILE`")
+    let there = if names.is_empty() {
+        "no site is trusted yet".into()
+    } else {
+        format!("the trusted sites are {}", names.join(", "))
+    };
+    Failure::new(format!("unknown site {name}: {there}"))
+        .hint("run `weft site trust export > FILE` on that site, then `weft site trust import FILE` on this one")
 }
 
 fn read(path: &Path) -> Result<PeerSite, Failure> {
@@ -98,8 +100,8 @@ fn read(path: &Path) -> Result<PeerSite, Failure> {
     };
     read.doing(format!("read {}", path.display()))?;
     parse_card(&text).ok_or_else(|| {
-        Failure::new(format!("{} is not what a site shows to others", path.display()))
-            .hint("there: `weft site trust export > FILE`")
+        Failure::new(format!("{} is not a trust bundle", path.display()))
+            .hint("create one on the other site: weft site trust export > FILE")
     })
 }
 
@@ -115,10 +117,10 @@ fn list(peers: &[PeerSite], json: bool) -> Result<(), Failure> {
         return output::json(&peers.iter().map(shown).collect::<Vec<_>>());
     }
     use Align::{Left, Right};
-    let mut table = Table::new([("SITE", Left), ("NUMBER", Right), ("AT", Left), ("MAY MIRROR", Left), ("", Left)]);
+    let mut table = Table::new([("SITE", Left), ("ID", Right), ("ADDRESSES", Left), ("MAY MIRROR", Left), ("", Left)]);
     for peer in peers.iter().map(shown) {
         let only = if peer.only.is_empty() { "all volumes".into() } else { peer.only.join(", ") };
-        let calls = if peer.calls { "this site calls" } else { "" };
+        let calls = if peer.calls { "outbound" } else { "" };
         table.row([peer.name, peer.site.to_string(), peer.addresses.join(", "), only, calls.into()]);
     }
     output::bytes(table.render().as_bytes())

@@ -11,20 +11,20 @@ use crate::path::shown;
 use crate::table::{Align, Table};
 use crate::{humane, output, system};
 
-/// A snapshot as `--json` shows it.
+/// JSON output for a snapshot.
 #[derive(Serialize)]
 struct ShownSnapshot {
     volume: String,
     name: String,
-    /// The same on every site that has it; snapshots taken in one moment share it.
+    /// The same on every site that has the snapshot. Snapshots taken atomically share it.
     id: String,
     epoch: u64,
-    /// Seconds since 1970.
+    /// Unix seconds.
     taken: i64,
     protected: bool,
     bytes: u64,
     inodes: u64,
-    /// Bytes that would be free if it were not there; told of one at a time.
+    /// Bytes that deleting it would free. Only `snapshot show` computes this.
     #[serde(skip_serializing_if = "Option::is_none")]
     only_bytes: Option<u64>,
 }
@@ -45,7 +45,7 @@ impl ShownSnapshot {
     }
 }
 
-/// Does one of them.
+/// Runs a `weft snapshot` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand) -> Result<(), Failure> {
     let client = connect(to).await?;
     match command {
@@ -62,14 +62,14 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand) -> Result<()
                 let doing = format!("delete snapshot {snapshot}");
                 let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
                 volume.delete_snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
-                output::line(format!("snapshot {snapshot} is gone: what only it saw is removed by and by"))?;
+                output::line(format!("deleted snapshot {snapshot}; its space is reclaimed in the background"))?;
             }
         }
         SnapshotCommand::Protect { snapshot, off } => {
             let doing = format!("protect snapshot {snapshot}");
             let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
             volume.protect_snapshot(&system::cred(), snapshot.name.clone(), !off).await.doing(&doing)?;
-            let now = if off { "may be deleted" } else { "is protected from being deleted" };
+            let now = if off { "is no longer protected" } else { "is protected from deletion" };
             output::line(format!("snapshot {snapshot} {now}"))?;
         }
     }
@@ -83,7 +83,7 @@ async fn create(
     protect: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let (doing, cred) = (format!("take snapshot {snapshot}"), system::cred());
+    let (doing, cred) = (format!("create snapshot {snapshot}"), system::cred());
     let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
     let mut also: Vec<Volume> = Vec::new();
     for other in with {
@@ -99,9 +99,9 @@ async fn create(
     if json {
         return output::json(&ShownSnapshot::new(&snapshot.volume, &taken));
     }
-    let and = if with.is_empty() { String::new() } else { format!(", and in the same moment of {}", with.join(", ")) };
+    let and = if with.is_empty() { String::new() } else { format!(", atomically with {}", with.join(", ")) };
     output::line(format!(
-        "snapshot {snapshot} taken{and}: {} in {} inodes, as it is from now on below .snapshot/{} in the volume",
+        "created snapshot {snapshot}{and}: {} in {} inodes, readable at .snapshot/{} in the volume",
         humane::bytes(taken.bytes),
         taken.inodes,
         shown(taken.name.as_bytes())
@@ -123,8 +123,7 @@ async fn list(client: &Client, volume: Option<String>, json: bool) -> Result<(),
         let all: Vec<_> = found.iter().map(|(volume, snapshot)| ShownSnapshot::new(volume, snapshot)).collect();
         return output::json(&all);
     }
-    let mut table =
-        Table::new([("SNAPSHOT", Left), ("TAKEN", Left), ("SIZE THEN", Right), ("INODES", Right), ("", Left)]);
+    let mut table = Table::new([("SNAPSHOT", Left), ("CREATED", Left), ("SIZE", Right), ("INODES", Right), ("", Left)]);
     for (volume, snapshot) in &found {
         table.row([
             format!("{volume}@{}", shown(snapshot.name.as_bytes())),
@@ -137,7 +136,7 @@ async fn list(client: &Client, volume: Option<String>, json: bool) -> Result<(),
     output::bytes(table.render().as_bytes())
 }
 
-/// The snapshots of all volumes that there are and that may be looked into, each with its volume's name.
+/// The snapshots of all accessible volumes, each with its volume's name.
 async fn of_all(client: &Client, cred: &Cred) -> Result<Vec<(String, Snapshot)>, Failure> {
     let mut found = Vec::new();
     for known in client.volumes().await.doing("list volumes")? {
@@ -148,7 +147,7 @@ async fn of_all(client: &Client, cred: &Cred) -> Result<Vec<(String, Snapshot)>,
         match snapshots.await {
             Ok(snapshots) => found.extend(snapshots.into_iter().map(|snapshot| (known.name.clone(), snapshot))),
             Err(error) if is_left_out(&error) => {
-                tracing::debug!(volume = %known.name, %error, "its snapshots are not listed");
+                tracing::debug!(volume = %known.name, %error, "skipping the volume's snapshots");
             }
             Err(error) => return Err(error).doing(format!("list snapshots of {}", known.name)),
         }
@@ -156,7 +155,7 @@ async fn of_all(client: &Client, cred: &Cred) -> Result<Vec<(String, Snapshot)>,
     Ok(found)
 }
 
-/// Who asks for all volumes does not mean one that was deleted meanwhile, nor one that is closed to them.
+/// Whether a listing of all volumes skips this error: the volume was just deleted, or access is denied.
 fn is_left_out(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::NoVolume { .. } | Refusal::Denied))
 }
@@ -174,16 +173,16 @@ async fn show(client: &Client, snapshot: &SnapshotName, json: bool) -> Result<()
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
     row("volume", all.volume);
     row("name", all.name.clone());
-    row("taken", humane::time(found.made));
-    row("held then", format!("{} in {} inodes", humane::bytes(all.bytes), all.inodes));
-    row("only in it", format!("{}, which would be free without it", humane::bytes(only)));
+    row("created", humane::time(found.made));
+    row("size", format!("{} in {} inodes", humane::bytes(all.bytes), all.inodes));
+    row("unique", format!("{}, freed by deleting it", humane::bytes(only)));
     row("protected", if all.protected { "yes" } else { "no" }.into());
     row("id", all.id);
-    row("found at", format!(".snapshot/{} in the volume's root", all.name));
+    row("path", format!(".snapshot/{} in the volume's root", all.name));
     output::bytes(table.render().as_bytes())
 }
 
-/// A schedule as `--json` shows it.
+/// JSON output for a schedule.
 #[derive(Serialize)]
 struct ShownSchedule {
     hourly: u32,
@@ -213,15 +212,15 @@ async fn schedule(client: &Client, name: &str, keep: &[Keep], off: bool, json: b
         return output::json(&ShownSchedule { hourly, daily, weekly, monthly });
     }
     if schedule.is_none() {
-        return output::line(format!("no snapshots of {name} are taken by themselves"));
+        return output::line(format!("volume {name} has no snapshot schedule"));
     }
     let all = [("hourly", hourly), ("daily", daily), ("weekly", weekly), ("monthly", monthly)];
     let kept: Vec<String> =
         all.iter().filter(|(_, count)| *count > 0).map(|(period, count)| format!("{period}:{count}")).collect();
-    output::line(format!("snapshots of {name} are taken by themselves, and kept: {}", kept.join(" ")))
+    output::line(format!("volume {name} keeps automatic snapshots: {}", kept.join(" ")))
 }
 
-/// A difference as `--json` shows it.
+/// JSON output for a difference.
 #[derive(Serialize)]
 struct ShownDifference {
     /// `added`, `removed`, `changed` or `renamed`.
@@ -252,7 +251,7 @@ impl ShownDifference {
         }
     }
 
-    /// As a row of a table.
+    /// The cells of its table row.
     fn cells(self) -> [String; 4] {
         let size = |size: Option<u64>| match size {
             Some(size) if self.kind == humane::kind(Kind::File) => humane::bytes(size),
@@ -272,9 +271,8 @@ async fn diff(client: &Client, from: &SnapshotName, to: Option<&SnapshotName>, j
     if let Some(to) = to.filter(|to| to.volume != from.volume) {
         let same = SnapshotName { volume: to.volume.clone(), name: from.name.clone() };
         let failure = Failure::usage(format!("{from} and {to} are snapshots of different volumes"));
-        return Err(
-            failure.hint(format!("a clone has the snapshots from before it began: weft snapshot diff {same} {to}"))
-        );
+        return Err(failure
+            .hint(format!("a clone inherits its origin's earlier snapshots, so try: weft snapshot diff {same} {to}")));
     }
     let until = to.map_or_else(|| "now".into(), SnapshotName::to_string);
     let (doing, cred) = (format!("compare {from} with {until}"), system::cred());
@@ -287,7 +285,7 @@ async fn diff(client: &Client, from: &SnapshotName, to: Option<&SnapshotName>, j
     show_differences(volume.diff(&cred, &older, later.as_ref()), &doing, json).await
 }
 
-/// Prints them as they are told.
+/// Prints the differences page by page.
 pub(super) async fn show_differences(mut told: Differences, doing: &str, json: bool) -> Result<(), Failure> {
     let mut array = output::JsonArray::new();
     let mut table =
@@ -301,7 +299,7 @@ pub(super) async fn show_differences(mut told: Differences, doing: &str, json: b
             output::bytes(table.take().as_bytes())?;
         }
     }
-    // Where nothing differs there is a head, or an array, all the same.
+    // Print the header, or an empty array, even if nothing differs.
     if json { array.end() } else { output::bytes(table.render().as_bytes()) }
 }
 

@@ -10,10 +10,10 @@ use crate::path::{SitePath, shown};
 use crate::table::{Align, Table};
 use crate::{humane, output, system};
 
-/// A file or directory, as `--json` shows it.
+/// JSON output for a file or directory.
 #[derive(Serialize)]
 pub(crate) struct Shown {
-    /// Escaped as [`shown`] says.
+    /// Escaped by [`shown`].
     pub(crate) name: String,
     pub(crate) kind: &'static str,
     /// Octal, as chmod takes it.
@@ -26,7 +26,7 @@ pub(crate) struct Shown {
     pub(crate) volume: u64,
     pub(crate) ino: u64,
     pub(crate) version: u64,
-    /// Seconds since 1970, with nanoseconds after the point.
+    /// Unix seconds, with nine decimal places.
     pub(crate) mtime: String,
     pub(crate) atime: String,
     pub(crate) ctime: String,
@@ -36,7 +36,7 @@ pub(crate) struct Shown {
 }
 
 impl Shown {
-    /// From attributes, a name for them, and a symbolic link's target.
+    /// `target` is the target of a symbolic link.
     pub(crate) fn new(name: &[u8], attr: &Attr, target: Option<&[u8]>) -> Shown {
         let seconds = |time: Timestamp| format!("{}.{:09}", time.secs, time.nanos);
         Shown {
@@ -60,7 +60,7 @@ impl Shown {
     }
 }
 
-/// Shows it.
+/// Prints the attributes of a path.
 pub(crate) async fn run(to: &ConnectArgs, args: StatArgs) -> Result<(), Failure> {
     let client = connect(to).await?;
     let cred = system::cred();
@@ -92,9 +92,9 @@ fn table(path: &SitePath, at: &Resolved, target: Option<&[u8]>) -> Table {
     let mut table = Table::new([("", Align::Left), ("", Align::Left)]);
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
     row("path", path.to_string());
-    row("kind", humane::kind(attr.kind).to_string());
+    row("type", humane::kind(attr.kind).to_string());
     if let Some(target) = target {
-        row("leads to", shown(target));
+        row("target", shown(target));
     }
     match attr.kind {
         Kind::Directory => row("entries", attr.size.to_string()),
@@ -108,9 +108,9 @@ fn table(path: &SitePath, at: &Resolved, target: Option<&[u8]>) -> Table {
     row("links", attr.nlink.to_string());
     row("volume", format!("{} ({})", at.volume.info().name, attr.volume));
     row("inode", attr.ino.to_string());
-    row("changed", humane::time(attr.mtime));
-    row("attributes changed", humane::time(attr.ctime));
-    row("read", humane::time(attr.atime));
-    row("made", humane::time(attr.btime));
+    row("mtime", humane::time(attr.mtime));
+    row("ctime", humane::time(attr.ctime));
+    row("atime", humane::time(attr.atime));
+    row("btime", humane::time(attr.btime));
     table
 }

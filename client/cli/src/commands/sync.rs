@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use crate::failure::{Doing, Failure};
 
-/// The kernel passes fsync on to the mount, and the mount makes the whole volume durable for that of a folder.
+/// Calls fsync on a directory of the mount, which makes the whole volume durable.
 pub(crate) async fn run(path: PathBuf) -> Result<(), Failure> {
     let doing = format!("make {} durable", path.display());
     let synced = tokio::task::spawn_blocking(move || {
-        // Of a file, its folder: whatever was done around it is durable as well.
+        // For a file, also sync its directory, which covers all other changes.
         let folder = if path.is_dir() { path.clone() } else { path.parent().unwrap_or(&path).to_path_buf() };
         let folder = if folder.as_os_str().is_empty() { PathBuf::from(".") } else { folder };
         File::open(&path)?.sync_all()?;

@@ -21,7 +21,7 @@ struct ShownUpgrade {
 struct ShownBlocker {
     node: u32,
     addr: String,
-    /// `null` if the node does not answer.
+    /// `null` if the node is unreachable.
     max_level: Option<u32>,
 }
 

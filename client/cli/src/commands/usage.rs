@@ -1,4 +1,4 @@
-//! What a volume uses and shares, as `weft volume info` shows it.
+//! The output of `weft volume info`: usage, quotas and clone relationships.
 
 use serde::Serialize;
 use weft_client::{Client, Name, Usage, Volume, VolumeId};
@@ -9,7 +9,7 @@ use crate::path::shown;
 use crate::table::{Align, Table};
 use crate::{humane, output, system};
 
-/// Use and limits; a limit of `null` is none.
+/// JSON output for usage and quotas. A quota of `null` means unlimited.
 #[derive(Serialize)]
 pub(crate) struct ShownUse {
     bytes: u64,
@@ -18,20 +18,20 @@ pub(crate) struct ShownUse {
     max_inodes: Option<u64>,
     soft_bytes: Option<u64>,
     soft_inodes: Option<u64>,
-    /// There is more in it than a soft limit.
+    /// Whether a soft quota is exceeded.
     over: bool,
     snapshots: u64,
-    /// Bytes that are in it no more, and that its snapshots hold.
+    /// Bytes that only snapshots hold.
     kept_bytes: u64,
-    /// `null`: it rests on no other volume.
+    /// `null` unless the volume depends on an origin.
     clone: Option<ShownClone>,
-    /// Volumes that rest on it.
+    /// Clones that depend on this volume.
     clones: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     without: Option<ShownWithout>,
 }
 
-/// What a clone has from others.
+/// A clone's origin, and how much it shares with it.
 #[derive(Serialize)]
 struct ShownClone {
     /// `VOLUME@NAME`.
@@ -41,7 +41,7 @@ struct ShownClone {
     settling: bool,
 }
 
-/// How it would be without a snapshot.
+/// The space that deleting one snapshot would free.
 #[derive(Serialize)]
 struct ShownWithout {
     snapshot: String,
@@ -74,13 +74,13 @@ impl ShownUse {
 }
 
 fn name_of(client: &Client, volume: VolumeId) -> String {
-    client.name_of(volume).unwrap_or_else(|| format!("number {volume}"))
+    client.name_of(volume).unwrap_or_else(|| format!("id {volume}"))
 }
 
-/// Shows a volume; with `without` also how much is kept for that snapshot of it only.
+/// Prints a volume's details and, if a snapshot is named, the bytes unique to it.
 pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> Result<(), Failure> {
     let (doing, cred) = (format!("show volume {}", volume.info().name), system::cred());
-    // Names of volumes may have changed since.
+    // Volumes may have been renamed since the map was fetched.
     volume.client().refresh_map().await.doing(&doing)?;
     let usage = volume.usage().await.doing(&doing)?;
     let mut used = ShownUse::new(volume.client(), &usage);
@@ -99,39 +99,42 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
     row("name", all.name);
     row("id", all.id.to_string());
     row("tenant", all.tenant.to_string());
-    row("copies of each chunk", all.replication.to_string());
+    row("replication", all.replication.to_string());
     row("metadata group", all.group.to_string());
-    row("made", humane::time(volume.info().created));
+    row("created", humane::time(volume.info().created));
     row("bytes", limited(used.bytes, used.max_bytes, used.soft_bytes, humane::bytes));
     row("inodes", limited(used.inodes, used.max_inodes, used.soft_inodes, |inodes| inodes.to_string()));
     row(
         "snapshots",
         match used.snapshots {
             0 => "none".into(),
-            count => format!("{count}, for which {} are kept that are gone since", humane::bytes(used.kept_bytes)),
+            count => format!("{count}, holding {} of deleted or overwritten data", humane::bytes(used.kept_bytes)),
         },
     );
     if let Some(without) = &used.without {
-        row(&format!("without {}", without.snapshot), format!("{} would be free", humane::bytes(without.freed_bytes)));
+        row(
+            &format!("unique to {}", without.snapshot),
+            format!("{}, freed by deleting it", humane::bytes(without.freed_bytes)),
+        );
     }
     if let Some(clone) = &used.clone {
-        let settling = if clone.settling { ", being settled" } else { "" };
+        let settling = if clone.settling { ", flattening" } else { "" };
         row("clone of", format!("{}{settling}", clone.of));
-        row("its own", humane::bytes(clone.own_bytes));
+        row("not shared", humane::bytes(clone.own_bytes));
         row("shared", humane::bytes(clone.shared_bytes));
     }
     if !used.clones.is_empty() {
-        row("clones that rest on it", used.clones.join(", "));
+        row("dependent clones", used.clones.join(", "));
     }
     output::bytes(table.render().as_bytes())
 }
 
-/// `5 GiB, at most 10 GiB; more than 4 GiB, its soft limit`.
+/// Formats usage against quotas: `5 GiB, quota 10 GiB; over the soft quota of 4 GiB`.
 fn limited(now: u64, most: Option<u64>, soft: Option<u64>, text: impl Fn(u64) -> String) -> String {
-    let hard = most.map_or_else(|| "no limit".into(), |most| format!("at most {}", text(most)));
+    let hard = most.map_or_else(|| "no quota".into(), |most| format!("quota {}", text(most)));
     let soft = match soft {
-        Some(soft) if now > soft => format!("; more than {}, its soft limit", text(soft)),
-        Some(soft) => format!("; soft limit {}", text(soft)),
+        Some(soft) if now > soft => format!("; over the soft quota of {}", text(soft)),
+        Some(soft) => format!("; soft quota {}", text(soft)),
         None => String::new(),
     };
     format!("{}, {hard}{soft}", text(now))
@@ -144,8 +147,8 @@ mod tests {
     #[test]
     fn limits_are_told_with_what_is_there() {
         let text = |now, most, soft| limited(now, most, soft, |count| count.to_string());
-        assert_eq!(text(5, None, None), "5, no limit");
-        assert_eq!(text(5, Some(9), Some(5)), "5, at most 9; soft limit 5");
-        assert_eq!(text(6, None, Some(5)), "6, no limit; more than 5, its soft limit");
+        assert_eq!(text(5, None, None), "5, no quota");
+        assert_eq!(text(5, Some(9), Some(5)), "5, quota 9; soft quota 5");
+        assert_eq!(text(6, None, Some(5)), "6, no quota; over the soft quota of 5");
     }
 }

@@ -12,7 +12,7 @@ use crate::failure::{Doing, Failure};
 use crate::table::{Align, Table};
 use crate::{humane, output};
 
-/// A user as `--json` shows it.
+/// JSON output for a user.
 #[derive(Serialize)]
 struct Shown {
     name: String,
@@ -23,7 +23,7 @@ struct Shown {
     uids: String,
     gids: String,
     qos: u32,
-    /// Seconds since 1970.
+    /// When the credential expires, in Unix seconds.
     until: i64,
     revoked: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -49,7 +49,7 @@ impl From<&User> for Shown {
     }
 }
 
-/// Does one of them.
+/// Runs a `weft user` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: UserCommand) -> Result<(), Failure> {
     match command {
         UserCommand::Add { name, groups, roles, tenant, uids, gids, squash, qos, days, out, json } => {
@@ -66,7 +66,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: UserCommand) -> Result<(), Fa
     }
 }
 
-/// The ids that a credential lists under a rule: nodes go by that list alone.
+/// Applies a squash rule to the id list. Nodes enforce only the list, not the rule.
 fn squashed(mut ids: IdRanges, rule: Option<Squash>) -> IdRanges {
     match rule {
         Some(Squash::Root) => {
@@ -81,23 +81,23 @@ fn squashed(mut ids: IdRanges, rule: Option<Squash>) -> IdRanges {
 
 async fn add(to: &ConnectArgs, new: NewUser, out: Option<PathBuf>, json: bool) -> Result<(), Failure> {
     let path = out.unwrap_or_else(|| PathBuf::from(format!("{}.credential", new.name)));
-    // Before the user is made: a credential that can't be written is lost.
+    // Check before creating the user: a credential that cannot be written is lost.
     if path.symlink_metadata().is_ok() {
-        return Err(Failure::new(format!("{} is there already", path.display())).hint("name another file with --out"));
+        return Err(Failure::new(format!("{} already exists", path.display())).hint("choose another file with --out"));
     }
     let client = connect(to).await?;
     let name = new.name.clone();
-    let (user, credential) = client.add_user(new).await.doing(format!("make user {name}"))?;
+    let (user, credential) = client.add_user(new).await.doing(format!("create user {name}"))?;
     if let Err(error) = credential.store(&path) {
-        let lost = Failure::new(format!("user {name} was made, but its credential is lost: {error}"));
-        return Err(lost.hint(format!("`weft user revoke {name}`, and make it again with another --out")));
+        let lost = Failure::new(format!("user {name} was created, but its credential could not be saved: {error}"));
+        return Err(lost.hint(format!("run `weft user revoke {name}`, then create the user again with another --out")));
     }
     if json {
         output::json(&Shown { credential: Some(path), ..Shown::from(&user) })?;
     } else {
-        output::line(format!("user {name} made; the credential is {}", path.display()))?;
+        output::line(format!("created user {name}; the credential is in {}", path.display()))?;
         if user.principal.uids.0.is_empty() {
-            output::note("it speaks for no uid: whoever asks as root is nobody, others are refused (--uids)");
+            output::note("the user has no uids (--uids): root is mapped to `nobody`, and other uids are rejected");
         }
     }
     close(&client).await
@@ -109,10 +109,10 @@ async fn renew(to: &ConnectArgs, name: &str, days: u32, out: Option<PathBuf>, re
     let (_, credential) = client.renew_user(name, days).await.doing(format!("renew user {name}"))?;
     let stored = if replace { credential.replace(&path) } else { credential.store(&path) };
     stored.map_err(|error| {
-        let hint = "name another file with --out, or say --replace; the former credential is still good";
+        let hint = "choose another file with --out, or add --replace; the old credential is still valid";
         Failure::new(error.to_string()).hint(hint)
     })?;
-    output::line(format!("the new credential of user {name} is {}", path.display()))?;
+    output::line(format!("the new credential of user {name} is in {}", path.display()))?;
     close(&client).await
 }
 
@@ -125,13 +125,13 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
         use Align::{Left, Right};
         let mut table = Table::new([
             ("NAME", Left),
-            ("NUMBER", Right),
+            ("ID", Right),
             ("ROLES", Left),
             ("GROUPS", Left),
             ("TENANT", Right),
             ("UIDS", Left),
             ("GIDS", Left),
-            ("UNTIL", Left),
+            ("EXPIRES", Left),
         ]);
         for user in &users {
             let until =
@@ -155,28 +155,28 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
 async fn revoke(to: &ConnectArgs, name: &str) -> Result<(), Failure> {
     let client = connect(to).await?;
     client.revoke_user(name).await.doing(format!("revoke user {name}"))?;
-    output::line(format!("user {name} is refused from now on; every node knows within a second"))?;
+    output::line(format!("revoked user {name}; this takes effect on every node within a second"))?;
     close(&client).await
 }
 
 async fn whoami(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    match client.whoami().await.doing("ask who this is")? {
+    match client.whoami().await.doing("look up the current user")? {
         Whoami::Plain if json => output::json(&serde_json::json!({ "plain": true }))?,
-        Whoami::Plain => output::line("anybody: this site is in plain text")?,
+        Whoami::Plain => output::line("anonymous: this is a plaintext cluster without authentication")?,
         Whoami::User(principal) => {
             let user = User { principal, until: 0, revoked: false };
             let shown = Shown::from(&user);
             if json {
                 output::json(&shown)?;
             } else {
-                output::line(format!("user {} (number {})", shown.name, shown.id))?;
+                output::line(format!("user {} (id {})", shown.name, shown.id))?;
                 for (what, list) in [("groups", shown.groups.join(",")), ("roles", shown.roles.join(","))] {
                     if !list.is_empty() {
                         output::line(format!("{what}: {list}"))?;
                     }
                 }
-                output::line(format!("speaks for uids {}, gids {}", none(&shown.uids), none(&shown.gids)))?;
+                output::line(format!("may act as uids {}, gids {}", none(&shown.uids), none(&shown.gids)))?;
             }
         }
     }

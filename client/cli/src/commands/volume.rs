@@ -1,4 +1,4 @@
-//! `weft volume create|list|limit|info|delete`; what makes volumes of snapshots is in `clone`.
+//! `weft volume create|list|quota|info|delete`. The commands for clones are in `clone`.
 
 use serde::Serialize;
 use weft_client::{Cred, Error, Refusal, Volume, site};
@@ -13,7 +13,7 @@ use crate::path::SitePath;
 use crate::table::{Align, Table};
 use crate::{confirm, humane, output, system};
 
-/// A volume as `--json` shows it.
+/// JSON output for a volume.
 #[derive(Serialize)]
 pub(crate) struct ShownVolume {
     pub(crate) name: String,
@@ -24,7 +24,7 @@ pub(crate) struct ShownVolume {
     pub(crate) view: u32,
     pub(crate) replication: u8,
     pub(crate) tenant: u32,
-    /// Seconds since 1970.
+    /// Unix seconds.
     pub(crate) created: i64,
     pub(crate) ready: bool,
     pub(crate) deleting: bool,
@@ -54,7 +54,7 @@ impl From<&site::Volume> for ShownVolume {
     }
 }
 
-/// Does one of them.
+/// Runs a `weft volume` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand) -> Result<(), Failure> {
     match command {
         VolumeCommand::Create { name, replication, at, no_junction, tenant, json } => {
@@ -81,7 +81,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand) -> Result<(), 
     }
 }
 
-/// Where a new volume is seen.
+/// The junction path of a new volume, if it gets one.
 fn place(name: &str, at: Option<SitePath>, no_junction: bool) -> Result<Option<SitePath>, Failure> {
     match (no_junction, at) {
         (true, _) => Ok(None),
@@ -90,7 +90,7 @@ fn place(name: &str, at: Option<SitePath>, no_junction: bool) -> Result<Option<S
     }
 }
 
-/// `/NAME`.
+/// The default junction path, `/NAME`. Also validates the name.
 pub(crate) fn own_place(name: &str) -> Result<SitePath, Failure> {
     let name = parse_volume_name(name.to_string()).map_err(|refusal| Failure::usage(refusal.to_string()))?;
     SitePath::parse(format!("/{name}").into()).map_err(Failure::usage)
@@ -118,34 +118,37 @@ async fn create(
     if json {
         output::json(&shown)?;
     } else {
-        let place = shown.junction.map(|at| format!(", seen at {at}")).unwrap_or_default();
-        let copies = if replication == 1 { "one copy".into() } else { format!("{replication} copies") };
-        output::line(format!("volume {name} made: {copies} of each chunk{place}"))?;
+        let place = shown.junction.map(|at| format!(", attached at {at}")).unwrap_or_default();
+        let copies = if replication == 1 { "one replica".into() } else { format!("{replication} replicas") };
+        output::line(format!("created volume {name}: {copies} of each chunk{place}"))?;
     }
     close(&client).await
 }
 
-/// What came of making a volume and a junction to it. The volume comes first: it stays if the junction is refused.
+/// Converts the result of creating a volume and its junction. The volume is created first, so it remains if the
+/// junction fails; the hint says so.
 pub(super) fn placed<T>(made: weft_client::Result<T>, name: &str, doing: &str) -> Result<T, Failure> {
     let refusal = made.as_ref().err().and_then(Error::refusal);
     let unseen = matches!(refusal, Some(Refusal::Exists { .. } | Refusal::NotPermitted));
     made.doing(doing).map_err(|failure| match unseen {
         true => failure.hint(format!(
-            "volume {name} is made, but no path leads to it: `weft mount --volume {name}`, or delete it"
+            "volume {name} was created without a junction: use `weft mount --volume {name}`, or delete it"
         )),
         false => failure,
     })
 }
 
-/// Whoever makes a volume takes its snapshots, too. Where the credential does not speak for root, as that of a tenant's
-/// administrator need not, the volume stays root's: it is there all the same.
+/// Makes the creator the owner of the volume's root, which permits managing snapshots. This fails if the credential
+/// cannot act as root, as with some tenant administrators; the volume then stays owned by root.
 async fn give(volume: &Volume, maker: &Cred) {
     if maker.uid == 0 {
         return;
     }
     let (name, uid) = (&volume.info().name, maker.uid);
-    if let Err(failure) = volume.give(maker).await.doing(format!("give volume {name} to uid {uid}")) {
-        let hint = format!("it is made, but only root takes its snapshots; on a mount, as root: chown {uid} PATH");
+    if let Err(failure) = volume.give(maker).await.doing(format!("change the owner of volume {name} to uid {uid}")) {
+        let hint = format!(
+            "the volume exists, but only root can manage its snapshots; as root on a mount, run: chown {uid} PATH"
+        );
         output::warning(&failure.hint(hint));
     }
 }
@@ -161,9 +164,9 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
             ("NAME", Left),
             ("ID", Right),
             ("TENANT", Right),
-            ("COPIES", Right),
+            ("REPLICAS", Right),
             ("GROUP", Right),
-            ("MADE", Left),
+            ("CREATED", Left),
             ("", Left),
         ];
         let mut table = Table::new(head);
@@ -176,9 +179,9 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
                 volume.group.to_string(),
                 humane::time(volume.created),
                 match (volume.deleting, volume.ready) {
-                    (true, _) => "being deleted".into(),
+                    (true, _) => "deleting".into(),
                     (false, true) => String::new(),
-                    (false, false) => "being made".into(),
+                    (false, false) => "creating".into(),
                 },
             ]);
         }
@@ -195,23 +198,25 @@ async fn delete(to: &ConnectArgs, name: &str, yes: bool) -> Result<(), Failure> 
         let used = volume.statfs(&system::cred()).await.doing(&doing)?;
         let snapshots = match volume.usage().await.doing(&doing)?.snapshots {
             0 => String::new(),
-            count => format!(", and its snapshots with them ({count}), protected or not"),
+            count => format!(", along with its snapshots ({count}), even protected ones"),
         };
         let (bytes, inodes) = (humane::bytes(used.bytes), used.inodes);
-        let means = format!("{bytes} in {inodes} inodes will be gone for ever{snapshots}");
+        let means = format!("{bytes} in {inodes} inodes will be deleted permanently{snapshots}");
         confirm::typed(&doing, &means, name).await?;
     }
     client.delete_volume(name).await.doing(&doing)?;
-    output::line(format!("volume {name} is being deleted: its name is free, its space comes back by and by"))?;
+    output::line(format!(
+        "volume {name} is being deleted: its name is free, and its space is reclaimed in the background"
+    ))?;
     close(&client).await
 }
 
-/// Limits of bytes and of inodes; what is not named stays as it is.
+/// Byte and inode quotas; `None` keeps the current value.
 type Given = (Option<u64>, Option<u64>);
 
 async fn limit(to: &ConnectArgs, name: &str, hard: Given, soft: Given, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let doing = format!("limit volume {name}");
+    let doing = format!("set the quota of volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
     let now = volume.usage().await.doing(&doing)?;
     if hard != (None, None) {

@@ -11,10 +11,10 @@ use super::layout::NodePlace;
 use crate::failure::{Doing, Failure};
 use crate::system;
 
-/// How long a node may take to stop by itself.
+/// How long a node may take to shut down before it is killed.
 const STOP_WITHIN: Duration = Duration::from_secs(20);
 
-/// Node processes. Should this process die, they end too: each watches its standard input, whose other end is here.
+/// The node processes. Each exits when its standard input closes, so none outlives this process.
 #[derive(Default)]
 pub(crate) struct Children(Vec<NodeChild>);
 
@@ -24,16 +24,15 @@ struct NodeChild {
     _alive: Option<ChildStdin>,
 }
 
-/// A node process that ended by itself.
+/// A node process that exited unexpectedly.
 pub(crate) struct Ended {
-    /// Which.
     pub(crate) place: NodePlace,
-    /// How, to go on with after its name.
+    /// How it exited, phrased to follow "node N".
     pub(crate) how: String,
 }
 
 impl Children {
-    /// Starts the node of a place. Its log goes to its folder.
+    /// Starts a node, which logs to a file in its directory.
     pub(crate) fn start(&mut self, place: &NodePlace) -> Result<(), Failure> {
         let doing = format!("start node {}", place.number);
         let log = File::options().create(true).append(true).open(place.log());
@@ -46,7 +45,7 @@ impl Children {
             .stdin(Stdio::piped())
             .stdout(log.try_clone().doing(&doing)?)
             .stderr(log)
-            // Ctrl-C in the terminal is for the parent alone, which stops its nodes in order.
+            // Ctrl-C in the terminal must reach only the parent, which stops the nodes in order.
             .process_group(0)
             .spawn()
             .doing(&doing)?;
@@ -58,7 +57,7 @@ impl Children {
         Ok(())
     }
 
-    /// Kills one at once, as a power cut would.
+    /// Kills a node with SIGKILL.
     pub(crate) async fn kill(&mut self, number: u32) -> Result<(), Failure> {
         let Some(at) = self.0.iter().position(|child| child.place.number == number) else { return Ok(()) };
         let mut child = self.0.remove(at);
@@ -67,12 +66,12 @@ impl Children {
         Ok(())
     }
 
-    /// The number of a node's process, while it runs.
+    /// A node's process id, while it runs.
     pub(crate) fn pid(&self, number: u32) -> Option<u32> {
         self.0.iter().find(|child| child.place.number == number)?.process.id()
     }
 
-    /// Waits until one ends; for ever if there is none.
+    /// Waits until a node exits; never returns if none is running.
     pub(crate) async fn ended(&mut self) -> Ended {
         if self.0.is_empty() {
             return std::future::pending().await;
@@ -83,24 +82,24 @@ impl Children {
         Ended { how: describe(status), place: child.place }
     }
 
-    /// Asks all to stop and waits for it; kills those that take too long.
+    /// Sends SIGTERM to all nodes and waits. Kills those that take too long.
     pub(crate) async fn stop(&mut self) {
         let waits = self.0.iter_mut().map(async |child| {
             if let Some(pid) = child.process.id() {
                 system::terminate(pid);
             }
             if tokio::time::timeout(STOP_WITHIN, child.process.wait()).await.is_err() {
-                tracing::warn!(node = child.place.number, "it did not stop within {STOP_WITHIN:?} and is killed");
+                tracing::warn!(node = child.place.number, "node did not stop within {STOP_WITHIN:?}; killing it");
             }
         });
         join_all(waits).await;
         self.kill_all().await;
     }
 
-    /// Kills all that still run.
+    /// Kills all remaining nodes.
     pub(crate) async fn kill_all(&mut self) {
         for mut child in std::mem::take(&mut self.0) {
-            // It may have ended already; a process that can't be killed is nobody's any more.
+            // It may have exited already, and nothing more can be done if the kill fails.
             let _ = child.process.kill().await;
             forget_pid(&child.place);
         }
@@ -111,7 +110,7 @@ fn forget_pid(place: &NodePlace) {
     if let Err(error) = std::fs::remove_file(place.pid_file())
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, "remove {}", place.pid_file().display());
+        tracing::warn!(%error, "cannot remove {}", place.pid_file().display());
     }
 }
 
@@ -119,11 +118,11 @@ fn describe(status: std::io::Result<ExitStatus>) -> String {
     use std::os::unix::process::ExitStatusExt;
     match status {
         Ok(status) => match (status.code(), status.signal()) {
-            (Some(code), _) => format!("ended with exit code {code}"),
+            (Some(code), _) => format!("exited with code {code}"),
             (None, Some(9)) => "was killed (signal 9)".into(),
-            (None, Some(signal)) => format!("was ended by signal {signal}"),
-            (None, None) => "ended".into(),
+            (None, Some(signal)) => format!("was terminated by signal {signal}"),
+            (None, None) => "exited".into(),
         },
-        Err(error) => format!("is lost: {error}"),
+        Err(error) => format!("could not be waited for: {error}"),
     }
 }

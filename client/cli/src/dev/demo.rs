@@ -1,4 +1,4 @@
-//! `weft dev --demo`: shows in a minute what Weft does, unattended, and leaves nothing behind.
+//! `weft dev --demo`: a one-minute unattended demonstration that cleans up after itself.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,9 +16,9 @@ use crate::interrupt::Interrupts;
 use crate::{humane, output};
 
 const NODES: u32 = 3;
-/// The one that is killed.
+/// The node that is killed.
 const VICTIM: u32 = 3;
-/// Several chunks, and a piece of one at the end.
+/// Several full chunks and a partial one.
 const FILE_BYTES: usize = (48 << 20) + 12_345;
 const NAME: &str = "hello.bin";
 
@@ -35,24 +35,27 @@ pub(crate) async fn run(interrupts: &mut Interrupts) -> Result<(), Failure> {
     drop(site);
     let removed = std::fs::remove_dir_all(&dir).doing(format!("remove {}", dir.display()));
     shown.and(stopped).and(removed)?;
-    output::line("\nAll of it worked, and all of it is cleaned up.\nNow your own: weft dev --nodes 3 --mount /tmp/weft")
+    output::line(
+        "\nThe demonstration succeeded and has been cleaned up.\nTo run your own cluster: weft dev --nodes 3 \
+     --mount /tmp/weft",
+    )
 }
 
 async fn show(site: &mut DevSite, dir: &Path) -> Result<(), Failure> {
-    step("Three node processes on this machine: metadata by Raft, every chunk on three of them")?;
+    step("Starting three local nodes: metadata replicated by Raft, three replicas of each chunk")?;
     site.start().await?;
 
     step("Mounting")?;
     let at = dir.join("mnt");
-    std::fs::create_dir_all(&at).doing("make the mount point")?;
+    std::fs::create_dir_all(&at).doing("create the mount point")?;
     let client = connect_with(site.connect_options(), None).await?;
     let mounted = match mount(client.clone(), weft_client::site::ROOT_VOLUME, &at, MountOptions::default()).await {
         Ok((_, mounted)) => {
-            said(format!("the site is the folder {}", at.display()))?;
+            said(format!("the cluster is mounted at {}", at.display()))?;
             Some(mounted)
         }
         Err(failure) => {
-            said(format!("not possible here ({}); the library does it instead", failure.what().unwrap_or_default()))?;
+            said(format!("cannot mount ({}); using the client library instead", failure.what().unwrap_or_default()))?;
             None
         }
     };
@@ -67,7 +70,7 @@ async fn show(site: &mut DevSite, dir: &Path) -> Result<(), Failure> {
 
 async fn with_files(site: &mut DevSite, client: &Client, mounted: Option<&Mounted>) -> Result<(), Failure> {
     let bytes = pattern();
-    step(format!("Writing {} and making them durable on a majority", humane::bytes(FILE_BYTES as u64)))?;
+    step(format!("Writing {} durably", humane::bytes(FILE_BYTES as u64)))?;
     let since = Instant::now();
     match mounted {
         Some(mounted) => {
@@ -89,15 +92,15 @@ async fn with_files(site: &mut DevSite, client: &Client, mounted: Option<&Mounte
     }
     said(format!("done: {}", rate(since)))?;
 
-    step("Reading it back as another client, every byte checked against its sums")?;
+    step("Reading it back with another client, verifying checksums")?;
     compare(site, &bytes).await?;
 
     step(format!("kill -9 of node {VICTIM}"))?;
     site.kill(VICTIM).await?;
-    said("gone. Reading again, at once, as yet another client")?;
+    said("killed; reading again immediately with a new client")?;
     compare(site, &bytes).await?;
 
-    step("Writing goes on as well")?;
+    step("Writing while the node is down")?;
     let since = Instant::now();
     match mounted {
         Some(mounted) => {
@@ -117,14 +120,14 @@ async fn with_files(site: &mut DevSite, client: &Client, mounted: Option<&Mounte
     }
     said(format!("done after {:.1} s", since.elapsed().as_secs_f32()))?;
 
-    step(format!("Node {VICTIM} comes back and catches up"))?;
+    step(format!("Restarting node {VICTIM}, which catches up"))?;
     let since = Instant::now();
     site.start_again(VICTIM)?;
     site.wait_healthy().await?;
-    said(format!("everything is whole again after {:.1} s", since.elapsed().as_secs_f32()))
+    said(format!("the cluster is healthy again after {:.1} s", since.elapsed().as_secs_f32()))
 }
 
-/// Reads the file with a client that has nothing cached, and compares.
+/// Reads the file with a new client, so that nothing is cached, and compares it.
 async fn compare(site: &DevSite, expected: &[u8]) -> Result<(), Failure> {
     let since = Instant::now();
     let client = Client::connect(site.connect_options(), ClientParts::real()).await.doing("connect")?;
@@ -133,12 +136,12 @@ async fn compare(site: &DevSite, expected: &[u8]) -> Result<(), Failure> {
     client.copy_out(&Cred::root(), path.as_bytes(), &mut read, &mut |_| {}).await.doing("read back")?;
     close(&client).await?;
     if read != expected {
-        return Err(Failure::new("the bytes read are not those written").hint("this is a bug: please report it"));
+        return Err(Failure::new("the data read differs from the data written").hint("this is a bug: please report it"));
     }
-    said(format!("equal: {}", rate(since)))
+    said(format!("identical: {}", rate(since)))
 }
 
-/// Bytes that differ everywhere.
+/// Pseudorandom file contents.
 fn pattern() -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut bytes = Vec::with_capacity(FILE_BYTES + 8);

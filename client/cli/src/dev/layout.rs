@@ -1,4 +1,4 @@
-//! The folder of a `weft dev`: which nodes there are, where their data is, on which ports they listen.
+//! The directory of a `weft dev` cluster: its nodes, their data directories and their ports.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -15,56 +15,57 @@ const FIRST_PORT: u16 = 7400;
 /// Each node takes one port for gRPC and one for metrics.
 const PORTS_PER_NODE: u16 = 2;
 
-/// A folder that belongs to this process.
+/// A cluster directory, locked by this process.
 pub(crate) struct Layout {
     /// Absolute.
     pub(crate) dir: PathBuf,
-    /// At least one.
+    /// Never empty.
     pub(crate) nodes: Vec<NodePlace>,
     _lock: File,
 }
 
-/// One node's place.
+/// One node's directory and settings.
 #[derive(Clone, Debug)]
 pub(crate) struct NodePlace {
-    /// From 1.
+    /// Starts at 1.
     pub(crate) number: u32,
-    /// With its configuration, its data and its log.
+    /// Holds its configuration, data and log.
     pub(crate) folder: PathBuf,
-    /// What its configuration says.
     pub(crate) settings: Settings,
 }
 
 impl NodePlace {
-    /// Where it answers.
+    /// Its advertised address.
     pub(crate) fn addr(&self) -> String {
         self.settings.advertised(&self.settings.listen)
     }
 
-    /// Its settings' file.
+    /// Its settings file.
     pub(crate) fn config(&self) -> PathBuf {
         self.folder.join("node.toml")
     }
 
-    /// What it logs.
+    /// Its log file.
     pub(crate) fn log(&self) -> PathBuf {
         self.folder.join("log")
     }
 
-    /// The number of its process, while it runs.
+    /// The file that holds its process id while it runs.
     pub(crate) fn pid_file(&self) -> PathBuf {
         self.folder.join("pid")
     }
 }
 
 impl Layout {
-    /// Opens a folder, or makes it for so many nodes (default 1) on ports from `port` on (default 7400; 0: any).
+    /// Opens a cluster directory, or creates one for `nodes` nodes (default 1) with ports starting at `port` (default
+    /// 7400; 0 picks free ones).
     ///
     /// # Errors
-    /// Another `weft dev` has it, it was made for another number of nodes or for other ports, or it can't be written.
+    /// Another `weft dev` holds the lock, the directory was created with another node count or other ports, or it is
+    /// not writable.
     pub(crate) fn open(dir: &Path, nodes: Option<u32>, port: Option<u16>) -> Result<Layout, Failure> {
-        std::fs::create_dir_all(dir).doing(format!("make folder {}", dir.display()))?;
-        let dir = dir.canonicalize().doing(format!("find folder {}", dir.display()))?;
+        std::fs::create_dir_all(dir).doing(format!("create directory {}", dir.display()))?;
+        let dir = dir.canonicalize().doing(format!("resolve directory {}", dir.display()))?;
         let lock = lock(&dir)?;
         let record = match Record::read(&dir)? {
             Some(record) => {
@@ -75,10 +76,10 @@ impl Layout {
                 only_ours(&dir)?;
                 let nodes = fresh(&dir, nodes.unwrap_or(1), port.unwrap_or(FIRST_PORT))?;
                 check_free(nodes.iter().flat_map(|node| [&node.addr, &node.http])).map_err(|failure| {
-                    failure.hint("choose others with --port, for instance --port 7500, or any free ones with --port 0")
+                    failure.hint("choose other ports, for instance with --port 7500, or free ones with --port 0")
                 })?;
                 let record = Record::new(nodes);
-                // First, so that a start that was broken off knows what it began.
+                // Write the record first, so that an interrupted start can be resumed.
                 record.write(&dir)?;
                 record
             }
@@ -91,17 +92,17 @@ impl Layout {
         Ok(Layout { dir, nodes, _lock: lock })
     }
 
-    /// The administrator's credential, where the site has certificates.
+    /// The path of the administrator's credential, which exists if the cluster uses TLS.
     pub(crate) fn credential(&self) -> PathBuf {
         self.dir.join("credential")
     }
 
-    /// Where the nodes answer.
+    /// The nodes' addresses.
     pub(crate) fn addrs(&self) -> Vec<String> {
         self.nodes.iter().map(NodePlace::addr).collect()
     }
 
-    /// For `dev.json`; nothing runs yet.
+    /// The contents of `dev.json` before any node runs.
     pub(crate) fn record(&self) -> Record {
         let node = |node: &NodePlace| NodeRecord {
             number: node.number,
@@ -122,53 +123,52 @@ fn lock(dir: &Path) -> Result<File, Failure> {
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => {
-            Err(Failure::new(format!("another weft dev runs in {}", dir.display())).hint(
-                "stop it with Ctrl-C where it runs, or name another folder with --dir and other ports with --port",
-            ))
+            Err(Failure::new(format!("another weft dev is running in {}", dir.display()))
+                .hint("stop it with Ctrl-C, or choose another directory with --dir and other ports with --port"))
         }
         Err(std::fs::TryLockError::Error(error)) => Err(error).doing(format!("lock {}", dir.display())),
     }
 }
 
-/// Refuses to make a site among other things.
+/// Fails if the directory contains unrelated files.
 fn only_ours(dir: &Path) -> Result<(), Failure> {
     for entry in std::fs::read_dir(dir).doing(format!("list {}", dir.display()))? {
         let name = entry.doing(format!("list {}", dir.display()))?.file_name();
         if name != LOCK && !name.as_encoded_bytes().starts_with(b".dev.json") {
             let name = name.to_string_lossy();
-            return Err(Failure::new(format!("{} holds other things ({name}) and no site", dir.display()))
-                .hint("name an empty or a new folder with --dir"));
+            return Err(Failure::new(format!("{} is not empty ({name}) and contains no cluster", dir.display()))
+                .hint("choose an empty or new directory with --dir"));
         }
     }
     Ok(())
 }
 
-/// Whether what is asked for fits what is there.
+/// Checks that the options match the existing cluster.
 fn as_asked(dir: &Path, record: &Record, nodes: Option<u32>, port: Option<u16>) -> Result<(), Failure> {
     let has = record.nodes.len();
     if nodes.is_some_and(|nodes| nodes as usize != has) {
         let plural = if has == 1 { "" } else { "s" };
-        return Err(Failure::usage(format!("the site in {} has {has} node{plural}", dir.display()))
-            .hint("leave --nodes out, or name another folder with --dir"));
+        return Err(Failure::usage(format!("the cluster in {} has {has} node{plural}", dir.display()))
+            .hint("omit --nodes, or choose another directory with --dir"));
     }
     let first = record.nodes.first().and_then(|node| node.addr.rsplit_once(':')?.1.parse::<u16>().ok());
     match (port, first) {
         (Some(port @ 1..), Some(first)) if port != first => {
-            Err(Failure::usage(format!("the site in {} has its first port at {first}", dir.display()))
-                .hint("leave --port out, or name another folder with --dir"))
+            Err(Failure::usage(format!("the cluster in {} has its first port at {first}", dir.display()))
+                .hint("omit --port, or choose another directory with --dir"))
         }
         _ => Ok(()),
     }
 }
 
-/// Nodes on ports of their own.
+/// Assigns directories and ports to new nodes.
 fn fresh(dir: &Path, nodes: u32, port: u16) -> Result<Vec<NodeRecord>, Failure> {
     let ports: Vec<u16> = match port {
         0 => free_ports(nodes as usize * usize::from(PORTS_PER_NODE)).doing("find free ports")?,
         first => {
             let count = nodes as u16 * PORTS_PER_NODE;
             let last = first.checked_add(count - 1);
-            let last = last.ok_or_else(|| Failure::usage(format!("there are no {count} ports from {first} on")))?;
+            let last = last.ok_or_else(|| Failure::usage(format!("cannot fit {count} ports starting at {first}")))?;
             (first..=last).collect()
         }
     };
@@ -186,19 +186,19 @@ fn fresh(dir: &Path, nodes: u32, port: u16) -> Result<Vec<NodeRecord>, Failure> 
     Ok(ports.chunks(usize::from(PORTS_PER_NODE)).zip(1..).map(node).collect())
 }
 
-/// Ports that nobody listens on, different ones: all are held until all are found.
+/// Finds free ports. All sockets stay open until the end, so the ports are distinct.
 fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
     let sockets: Vec<TcpListener> =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<_>>()?;
     sockets.iter().map(|socket| Ok(socket.local_addr()?.port())).collect()
 }
 
-/// Whether nobody listens at any of the addresses.
+/// Fails if any of the addresses cannot be bound.
 pub(crate) fn check_free<'a>(addrs: impl Iterator<Item = &'a String>) -> Result<(), Failure> {
     for addr in addrs.filter(|addr| !addr.is_empty()) {
         if let Err(error) = TcpListener::bind(addr.as_str()) {
             return Err(match error.kind() {
-                std::io::ErrorKind::AddrInUse => Failure::new(format!("{addr} is taken by another process")),
+                std::io::ErrorKind::AddrInUse => Failure::new(format!("{addr} is in use by another process")),
                 _ => Failure::new(format!("listen on {addr}: {error}")),
             });
         }
@@ -206,14 +206,14 @@ pub(crate) fn check_free<'a>(addrs: impl Iterator<Item = &'a String>) -> Result<
     Ok(())
 }
 
-/// Each node's share of this machine's processors, where they have to share.
+/// Each node's share of the CPUs; 0, meaning all, for a single node.
 fn threads_each(nodes: usize) -> usize {
     if nodes == 1 { 0 } else { (system::processors() / nodes).max(1) }
 }
 
-/// A node's place, with its configuration written if it has none.
+/// Loads a node's settings, and writes its configuration file if that is missing or out of date.
 fn place(dir: &Path, node: &NodeRecord, record: &Record) -> Result<NodePlace, Failure> {
-    // Not the record's own words for the folder: the whole may have been moved.
+    // Ignore the path in the record: the cluster directory may have been moved.
     let folder = dir.join(format!("n{}", node.number));
     let config = folder.join("node.toml");
     let data = folder.join("data");
@@ -230,7 +230,7 @@ fn place(dir: &Path, node: &NodeRecord, record: &Record) -> Result<NodePlace, Fa
     };
     if settings.data != data || !known {
         settings.data = data;
-        std::fs::create_dir_all(&folder).doing(format!("make folder {}", folder.display()))?;
+        std::fs::create_dir_all(&folder).doing(format!("create directory {}", folder.display()))?;
         std::fs::write(&config, settings.documented_toml()).doing(format!("write {}", config.display()))?;
     }
     Ok(NodePlace { number: node.number, folder, settings })
@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(layout.addrs(), ["127.0.0.1:9000", "127.0.0.1:9002"]);
         assert_eq!(layout.nodes[1].settings.http, "127.0.0.1:9003");
         let refused = |nodes, port| Layout::open(dir.path(), nodes, port).err().unwrap();
-        assert!(refused(None, None).what().unwrap().contains("another weft dev runs"));
+        assert!(refused(None, None).what().unwrap().contains("another weft dev is running"));
         drop(layout);
         assert!(refused(Some(3), None).what().unwrap().contains("has 2 nodes"));
         assert!(refused(None, Some(7400)).what().unwrap().contains("first port at 9000"));

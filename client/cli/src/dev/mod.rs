@@ -1,5 +1,5 @@
-//! `weft dev`: a whole site on this machine. One node runs in this process; more are `weft node` processes of their own,
-//! as on real machines. Everything lies in one folder, which finds its data and its ports again.
+//! `weft dev`: a local cluster. A single node runs in this process; several run as `weft node` child processes, as in
+//! production. One directory holds the data and the port assignments across restarts.
 
 mod children;
 mod demo;
@@ -22,7 +22,7 @@ use crate::output;
 use layout::Layout;
 use site::DevSite;
 
-/// Runs the site until Ctrl-C or SIGTERM.
+/// Runs the cluster until Ctrl-C or SIGTERM.
 pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     let mut interrupts = Interrupts::take()?;
     if args.demo {
@@ -41,15 +41,15 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     };
     let stopped = site.stop(&mut interrupts).await;
     let stopped =
-        stopped.and_then(|()| output::line(format!("stopped; everything is in {}", site.layout().dir.display())));
+        stopped.and_then(|()| output::line(format!("stopped; the data is kept in {}", site.layout().dir.display())));
     match ran {
-        // To be told to stop is no failure.
+        // An interrupt is the normal way to stop.
         Err(failure) if failure == Failure::interrupted() => stopped,
         ran => ran.and(stopped),
     }
 }
 
-/// Mounts if asked to, says what there is, and waits for the end.
+/// Mounts if requested, prints the introduction, and waits for an interrupt.
 async fn serve(site: &mut DevSite, interrupts: &mut Interrupts, at: Option<&Path>) -> Result<(), Failure> {
     let mounted = match at {
         Some(path) => Some(tokio::select! {
@@ -70,7 +70,8 @@ async fn serve(site: &mut DevSite, interrupts: &mut Interrupts, at: Option<&Path
             said = site.child_ended() => output::note(said),
             ended = gone(mounted.as_ref()), if standing => {
                 let how = ended.err().map(|error| format!(": {error}")).unwrap_or_default();
-                output::note(format!("the mount was taken away{how}; the nodes go on. `weft mount PATH` mounts again"));
+                output::note(format!("the file system was unmounted{how}; the nodes are still running. `weft mount PATH` mounts \
+                 it again"));
                 standing = false;
                 site.ready(None)?;
             }
@@ -81,7 +82,7 @@ async fn serve(site: &mut DevSite, interrupts: &mut Interrupts, at: Option<&Path
     let unmounted = match standing {
         true => tokio::select! {
             biased;
-            // Ctrl-C again: without waiting for what is written back.
+            // A second Ctrl-C exits without waiting for write-back.
             () = interrupts.next() => return Ok(()),
             unmounted = mounted.unmount() => unmounted,
         },
@@ -91,7 +92,7 @@ async fn serve(site: &mut DevSite, interrupts: &mut Interrupts, at: Option<&Path
     unmounted.and(close(&client).await)
 }
 
-/// Returns when the mount was taken away by others.
+/// Returns when another process unmounts the file system.
 async fn gone(mounted: Option<&(Client, Mounted)>) -> Result<(), MountError> {
     match mounted {
         Some((_, mounted)) => mounted.wait().await,
@@ -100,9 +101,9 @@ async fn gone(mounted: Option<&(Client, Mounted)>) -> Result<(), MountError> {
 }
 
 async fn mount_root(site: &DevSite, path: &Path) -> Result<(Client, Mounted), Failure> {
-    // A dead mount in the way is explained by the mount itself.
+    // Leave other errors, such as a stale mount, for the mount call to report.
     if path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
-        std::fs::create_dir_all(path).doing(format!("make the mount point {}", path.display()))?;
+        std::fs::create_dir_all(path).doing(format!("create the mount point {}", path.display()))?;
     }
     let mut options = site.connect_options();
     options.write_leases = true;
@@ -113,7 +114,7 @@ async fn mount_root(site: &DevSite, path: &Path) -> Result<(Client, Mounted), Fa
 }
 
 fn what_to_try(layout: &Layout, mounted: Option<&Path>) -> String {
-    let mut out = String::from("\nThe site stands.\n");
+    let mut out = String::from("\nThe cluster is ready.\n");
     for node in &layout.nodes {
         out +=
             &format!("  node {}   {}   metrics at http://{}/metrics\n", node.number, node.addr(), node.settings.http);
@@ -138,9 +139,10 @@ fn what_to_try(layout: &Layout, mounted: Option<&Path>) -> String {
     out += "  weft cluster status\n";
     if let [_, .., victim] = &layout.nodes[..] {
         let (pid, config) = (victim.pid_file(), victim.config());
-        out += &format!("  kill -9 $(cat {})    a node dies, nothing stops; it comes back with\n", pid.display());
+        out +=
+            &format!("  kill -9 $(cat {})    kill a node; the cluster keeps serving. Restart it with\n", pid.display());
         out += &format!("  weft node --config {}\n", config.display());
     }
-    out += "\nCtrl-C stops it; the same command finds everything again.";
+    out += "\nCtrl-C stops the cluster; the same command restarts it with its data.";
     out
 }

@@ -1,4 +1,4 @@
-//! `DIR/dev.json`: what scripts and tests want to know of a running `weft dev`, and what the next one must know.
+//! `DIR/dev.json`: the state of a `weft dev` cluster, for scripts, tests and the next start.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::{Doing, Failure};
 
-/// The name of the file.
 pub(crate) const FILE: &str = "dev.json";
-/// The layout of the folder as this version makes it.
+/// The version of the directory layout.
 const FORMAT: u32 = 1;
 
 /// The file's content.
@@ -17,22 +16,22 @@ const FORMAT: u32 = 1;
 pub(crate) struct Record {
     pub(crate) format: u32,
     pub(crate) state: State,
-    /// Of `weft dev` itself, while it runs.
+    /// The process id of `weft dev`, while it runs.
     pub(crate) pid: Option<u32>,
-    /// Where the site is mounted, while it is.
+    /// The mount point, while mounted.
     pub(crate) mount: Option<PathBuf>,
     pub(crate) nodes: Vec<NodeRecord>,
 }
 
-/// How far it is.
+/// The lifecycle state of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum State {
-    /// Not everything stands yet.
+    /// The nodes or the mount are still starting.
     Starting,
-    /// Everything that was asked for stands.
+    /// The nodes, and the mount if requested, are ready.
     Ready,
-    /// Nothing runs.
+    /// No node is running.
     Stopped,
 }
 
@@ -44,17 +43,17 @@ pub(crate) struct NodeRecord {
     pub(crate) http: String,
     pub(crate) folder: PathBuf,
     pub(crate) config: PathBuf,
-    /// While it runs.
+    /// The process id, while the node runs.
     pub(crate) pid: Option<u32>,
 }
 
 impl Record {
-    /// One of nodes that do not run yet.
+    /// A record for nodes that have not started yet.
     pub(crate) fn new(nodes: Vec<NodeRecord>) -> Record {
         Record { format: FORMAT, state: State::Starting, pid: Some(std::process::id()), mount: None, nodes }
     }
 
-    /// The record of a folder, if it has one.
+    /// Reads a directory's record, if it has one.
     pub(crate) fn read(dir: &Path) -> Result<Option<Record>, Failure> {
         let path = dir.join(FILE);
         let text = match std::fs::read_to_string(&path) {
@@ -63,16 +62,16 @@ impl Record {
         };
         let bad = |why: String| {
             Failure::new(format!("read {}: {why}", path.display()))
-                .hint("name another folder with --dir, or repair the file")
+                .hint("choose another directory with --dir, or repair the file")
         };
         let record: Record = serde_json::from_str(&text).map_err(|error| bad(error.to_string()))?;
         if record.format != FORMAT {
-            return Err(bad(format!("format {} is not known to this version of weft", record.format)));
+            return Err(bad(format!("format {} is not supported by this version of weft", record.format)));
         }
         Ok(Some(record))
     }
 
-    /// Replaces the record of a folder.
+    /// Atomically replaces a directory's record.
     pub(crate) fn write(&self, dir: &Path) -> Result<(), Failure> {
         let doing = format!("write {}", dir.join(FILE).display());
         let mut text = serde_json::to_string_pretty(self).map_err(|error| Failure::new(format!("{doing}: {error}")))?;

@@ -18,43 +18,42 @@ use crate::output;
 
 const GROUPS: u32 = 2;
 const MOST_COPIES: u8 = 3;
-/// How long all nodes together may take until everything is served.
+/// How long the cluster may take to become healthy.
 const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// Lines of a log that are shown when its node did not start.
+/// Log lines to show when a node fails to start.
 const SHOWN_LINES: usize = 5;
 
-/// The nodes of a folder, as far as they run.
+/// A local cluster and its running nodes.
 pub(crate) struct DevSite {
     layout: Layout,
-    /// What a site is called that is made now.
+    /// The cluster's name, if it has to be created.
     name: String,
-    /// It gets certificates.
+    /// Whether a new cluster uses TLS.
     tls: bool,
-    /// The only node, in this process.
+    /// The in-process node of a single-node cluster.
     inside: Option<Running>,
     children: Children,
     mount: Option<PathBuf>,
 }
 
 impl DevSite {
-    /// None runs yet.
+    /// Does not start any node.
     pub(crate) fn new(layout: Layout, name: &str, tls: bool) -> DevSite {
         DevSite { layout, name: name.to_string(), tls, inside: None, children: Children::default(), mount: None }
     }
 
-    /// The folder.
     pub(crate) fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// Who a client of it is, where the site has certificates.
+    /// The administrator's credential, if the cluster uses TLS.
     pub(crate) fn credential(&self) -> Result<Option<Shown>, Failure> {
         let path = self.layout.credential();
         if path.exists() { Shown::load(&path).map(Some) } else { Ok(None) }
     }
 
-    /// Makes the site with its first node.
+    /// Creates the cluster with its first node.
     async fn make(&self, first: &NodePlace, copies: u8) -> Result<(), Failure> {
         match self.tls {
             true => local_node::found(&first.settings, &self.name, GROUPS, copies, &self.layout.credential()).await?,
@@ -63,14 +62,14 @@ impl DevSite {
         Ok(())
     }
 
-    /// A join token, where the site has certificates.
+    /// A join token, if the cluster uses TLS.
     async fn token(&self) -> Result<Option<String>, Failure> {
         let Some(credential) = self.credential()? else { return Ok(None) };
         let end = Instant::now() + HEALTHY_WITHIN;
         loop {
             let asked = async {
                 let client = connect_with(self.connect_options(), Some(&credential)).await?;
-                let token = client.join_token(600).await.doing("ask for a join token")?;
+                let token = client.join_token(600).await.doing("request a join token")?;
                 close(&client).await?;
                 Ok(token)
             };
@@ -82,19 +81,18 @@ impl DevSite {
         }
     }
 
-    /// How a client reaches it.
     pub(crate) fn connect_options(&self) -> ConnectOptions {
         ConnectOptions::new(self.layout.addrs())
     }
 
-    /// Formats what is fresh, starts every node and waits until the site is healthy.
+    /// Initialises new data directories, starts every node and waits until the cluster is healthy.
     ///
     /// # Errors
-    /// A node does not start or ends again; nobody answers in time. Call [`DevSite::stop`] all the same.
+    /// A node fails to start or exits, or none responds in time. The caller must still call [`DevSite::stop`].
     pub(crate) async fn start(&mut self) -> Result<(), Failure> {
         let nodes = self.layout.nodes.clone();
         check_free(nodes.iter().flat_map(|node| [&node.settings.listen, &node.settings.http])).map_err(|failure| {
-            failure.hint("stop what listens there (a node left from before?), or begin elsewhere with --dir and --port")
+            failure.hint("stop that process (perhaps a node from an earlier run), or choose another --dir and --port")
         })?;
         self.layout.record().write(&self.layout.dir)?;
         match &nodes[..] {
@@ -113,7 +111,7 @@ impl DevSite {
     async fn start_inside(&mut self, node: &NodePlace) -> Result<(), Failure> {
         if !local_node::is_member(&node.settings).await? {
             self.make(node, 1).await?;
-            output::line("made a new site with one copy of each chunk")?;
+            output::line("created a cluster with one replica of each chunk")?;
         }
         self.inside = Some(local_node::start(node.settings.clone()).await?);
         Ok(())
@@ -124,7 +122,7 @@ impl DevSite {
         let (first, others) = (&nodes[0], &nodes[1..]);
         if !local_node::is_member(&first.settings).await? {
             self.make(first, copies).await?;
-            output::line(format!("made a new site with {copies} copies of each chunk"))?;
+            output::line(format!("created a cluster with {copies} replicas of each chunk"))?;
         }
         self.children.start(first)?;
         let mut fresh = Vec::new();
@@ -144,7 +142,7 @@ impl DevSite {
         Ok(())
     }
 
-    /// Starts a node again that was killed.
+    /// Restarts a killed node.
     pub(crate) fn start_again(&mut self, number: u32) -> Result<(), Failure> {
         match self.layout.nodes.iter().find(|node| node.number == number) {
             Some(node) => self.children.start(node),
@@ -152,12 +150,12 @@ impl DevSite {
         }
     }
 
-    /// Kills a node at once.
+    /// Kills a node with SIGKILL.
     pub(crate) async fn kill(&mut self, number: u32) -> Result<(), Failure> {
         self.children.kill(number).await
     }
 
-    /// Waits for `work`, which is in vain once a node has ended.
+    /// Runs `work`, and fails early if a node exits.
     async fn unless_ended<T>(&mut self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         tokio::select! {
             biased;
@@ -167,14 +165,14 @@ impl DevSite {
                 for line in last_lines(&log) {
                     what += &format!("\n    {line}");
                 }
-                Err(Failure::new(what).hint(format!("its whole log: {}", log.display())))
+                Err(Failure::new(what).hint(format!("see the full log: {}", log.display())))
             }
             done = work => done,
         }
     }
 
-    /// Waits until nothing is wrong with the site. What is wrong for long is told, and no reason not to go on as long as
-    /// somebody answers.
+    /// Waits until the cluster is healthy. After the timeout it prints the remaining problems and succeeds, provided
+    /// that it could connect.
     pub(crate) async fn wait_healthy(&mut self) -> Result<(), Failure> {
         let (options, credential) = (self.connect_options(), self.credential()?);
         self.unless_ended(async {
@@ -196,14 +194,14 @@ impl DevSite {
                 }
                 tokio::time::sleep(ASK_EVERY).await;
             }
-            output::note(format!("not everything is whole after {} s:", HEALTHY_WITHIN.as_secs()));
+            output::note(format!("the cluster is still not healthy after {} s:", HEALTHY_WITHIN.as_secs()));
             problems.iter().for_each(|problem| output::note(format!("  - {problem}")));
             close(&client).await
         })
         .await
     }
 
-    /// Tells scripts that everything stands.
+    /// Marks the cluster as ready in `dev.json`.
     pub(crate) fn ready(&mut self, mount: Option<&Path>) -> Result<(), Failure> {
         self.mount = mount.map(Path::to_path_buf);
         self.tell(State::Ready)
@@ -225,12 +223,12 @@ impl DevSite {
         record.write(&self.layout.dir)
     }
 
-    /// Waits until a node ends by itself; says what that means.
+    /// Waits until a node exits unexpectedly, and returns a message for the user.
     pub(crate) async fn child_ended(&mut self) -> String {
         if let Some(node) = &self.inside {
             node.ended().await;
             self.inside = None;
-            return "the node serves no more: stop with Ctrl-C and start again".into();
+            return "the node stopped serving: press Ctrl-C and start again".into();
         }
         let ended = self.children.ended().await;
         if let Err(failure) = self.tell(State::Ready) {
@@ -238,14 +236,14 @@ impl DevSite {
         }
         let (number, how) = (ended.place.number, ended.how);
         format!(
-            "node {number} {how}; the others go on. Its log: {}\n\
-             start it again, from another terminal: weft node --config {}",
+            "node {number} {how}; the other nodes are still running. Its log: {}\n\
+             to restart it, in another terminal: weft node --config {}",
             ended.place.log().display(),
             ended.place.config().display()
         )
     }
 
-    /// Stops every node: asks, waits, kills. An interrupt meanwhile kills at once.
+    /// Stops every node, gracefully if possible. Another interrupt kills them immediately.
     pub(crate) async fn stop(&mut self, interrupts: &mut Interrupts) -> Result<(), Failure> {
         if let Some(node) = self.inside.take() {
             tokio::select! {
@@ -266,7 +264,7 @@ impl DevSite {
 }
 
 fn last_lines(log: &Path) -> Vec<String> {
-    // Whoever can't read the log is told where it is.
+    // An unreadable log is not an error: the hint gives its path.
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<&str> = text.lines().collect();
