@@ -12,34 +12,34 @@ use crate::failure::{Doing, Failure};
 use crate::{output, system};
 
 /// Caps the time to connect: if no node responds, waiting for the full deadline does not help.
-const CONNECT_WITHIN: Duration = Duration::from_secs(10);
-const PROBE_WITHIN: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A credential and the file that it was loaded from.
 #[derive(Clone, Debug)]
-pub(crate) struct Shown {
+pub(crate) struct CredentialFile {
     path: PathBuf,
     credential: Credential,
     load: LoadCredential,
     /// Whether it came from the default path and not from an option.
     by_default: bool,
     /// Whether to reload it when the file is replaced.
-    followed: bool,
+    reloading: bool,
 }
 
-impl Shown {
+impl CredentialFile {
     /// Loads a credential from an explicit path.
-    pub(crate) fn load(path: &Path) -> Result<Shown, Failure> {
-        Shown::load_with(path, Credential::load)
+    pub(crate) fn load(path: &Path) -> Result<CredentialFile, Failure> {
+        CredentialFile::load_with(path, Credential::load)
     }
 
-    fn load_with(path: &Path, load: LoadCredential) -> Result<Shown, Failure> {
+    fn load_with(path: &Path, load: LoadCredential) -> Result<CredentialFile, Failure> {
         let credential = load(path).map_err(|error| match error {
             CredentialError::Open { mode, .. } if mode & 0o037 == 0 => Failure::new(error.to_string())
                 .hint("if its group is meant to read it, add --credential-group-readable"),
             _ => Failure::new(error.to_string()),
         })?;
-        Ok(Shown { path: path.to_path_buf(), credential, load, by_default: false, followed: false })
+        Ok(CredentialFile { path: path.to_path_buf(), credential, load, by_default: false, reloading: false })
     }
 
     /// Whether the given CA signed it.
@@ -48,12 +48,12 @@ impl Shown {
     }
 
     /// Enables reloading when the file is replaced, for long-running clients.
-    pub(crate) fn followed(self) -> Shown {
-        Shown { followed: true, ..self }
+    pub(crate) fn reloading(self) -> CredentialFile {
+        CredentialFile { reloading: true, ..self }
     }
 
     /// Warns if it expires soon.
-    fn tell_end(&self) {
+    fn warn_if_expiring(&self) {
         let now = system::now_s();
         if expires_soon(self.credential.until, now) {
             let days = (self.credential.until - now).div_euclid(86_400);
@@ -63,7 +63,7 @@ impl Shown {
     }
 
     fn parts(&self) -> Result<ClientParts, Failure> {
-        let parts = match self.followed {
+        let parts = match self.reloading {
             true => ClientParts::following_with(&self.credential, &self.path, self.load),
             false => ClientParts::with_credential(&self.credential),
         };
@@ -82,22 +82,24 @@ pub(crate) fn default_credential() -> Option<PathBuf> {
 }
 
 /// Loads the credential from the command line, the environment or the default path.
-pub(crate) fn credential(args: &ConnectArgs) -> Result<Option<Shown>, Failure> {
+pub(crate) fn credential(args: &ConnectArgs) -> Result<Option<CredentialFile>, Failure> {
     let load = if args.credential_group_readable { Credential::load_group_readable } else { Credential::load };
     if let Some(path) = &args.credential {
-        return Shown::load_with(path, load).map(Some);
+        return CredentialFile::load_with(path, load).map(Some);
     }
     match default_credential() {
-        Some(path) if path.exists() => Ok(Some(Shown { by_default: true, ..Shown::load_with(&path, load)? })),
+        Some(path) if path.exists() => {
+            Ok(Some(CredentialFile { by_default: true, ..CredentialFile::load_with(&path, load)? }))
+        }
         _ => Ok(None),
     }
 }
 
 /// Connects to the cluster that the command line or the environment names.
 pub(crate) async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
-    let shown = credential(args)?;
-    shown.iter().for_each(Shown::tell_end);
-    connect_with(options(args), shown.as_ref()).await
+    let credential_file = credential(args)?;
+    credential_file.iter().for_each(CredentialFile::warn_if_expiring);
+    connect_with(options(args), credential_file.as_ref()).await
 }
 
 /// The library's default options, with the addresses and timeout from the command line.
@@ -108,21 +110,24 @@ pub(crate) fn options(args: &ConnectArgs) -> ConnectOptions {
 }
 
 /// Connects with these options and credential. Fails immediately if no node is listening.
-pub(crate) async fn connect_with(options: ConnectOptions, shown: Option<&Shown>) -> Result<Client, Failure> {
-    let within = options.deadline.min(CONNECT_WITHIN);
+pub(crate) async fn connect_with(
+    options: ConnectOptions,
+    credential_file: Option<&CredentialFile>,
+) -> Result<Client, Failure> {
+    let within = options.deadline.min(CONNECT_TIMEOUT);
     let addrs = options.addrs.join(", ");
-    let mut parts = match shown {
-        Some(shown) => shown.parts()?,
+    let mut parts = match credential_file {
+        Some(credential_file) => credential_file.parts()?,
         None => ClientParts::real(),
     };
-    let mut answers = anyone_answers(&options.addrs, &parts).await;
+    let mut answers = probe_any(&options.addrs, &parts).await;
     // A credential at the default path must not prevent access to a local plaintext `weft dev`.
-    if shown.is_some_and(|shown| shown.by_default)
+    if credential_file.is_some_and(|credential_file| credential_file.by_default)
         && answers.is_err()
         && options.addrs.iter().all(|addr| is_local(addr))
     {
         let plain = ClientParts::real();
-        if speaks_plain(&options, &plain).await {
+        if accepts_plaintext(&options, &plain).await {
             (parts, answers) = (plain, Ok(()));
         }
     }
@@ -135,7 +140,7 @@ pub(crate) async fn connect_with(options: ConnectOptions, shown: Option<&Shown>)
         },
     };
     let failure = Failure::new(format!("connect to {addrs}: {why}"));
-    Err(failure.hint(match shown {
+    Err(failure.hint(match credential_file {
         None if !why.contains("refused") => {
             "if the cluster uses TLS, give your credential with --credential FILE or WEFT_CREDENTIAL"
         }
@@ -151,23 +156,23 @@ fn is_local(addr: &str) -> bool {
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-async fn speaks_plain(options: &ConnectOptions, plain: &ClientParts) -> bool {
+async fn accepts_plaintext(options: &ConnectOptions, plain: &ClientParts) -> bool {
     let mut short = options.clone();
-    short.deadline = PROBE_WITHIN;
-    match tokio::time::timeout(PROBE_WITHIN, Client::connect(short, plain.clone())).await {
+    short.deadline = PROBE_TIMEOUT;
+    match tokio::time::timeout(PROBE_TIMEOUT, Client::connect(short, plain.clone())).await {
         Ok(Ok(client)) => client.close().await.is_ok(),
         Ok(Err(_)) | Err(_) => false,
     }
 }
 
 /// Succeeds if any address accepts a connection, including the TLS handshake if there is one.
-async fn anyone_answers(addrs: &[String], parts: &ClientParts) -> Result<(), String> {
+async fn probe_any(addrs: &[String], parts: &ClientParts) -> Result<(), String> {
     let probe = |addr: &String| {
         let (addr, dial) = (addr.clone(), parts.dial.clone());
         Box::pin(async move {
-            match tokio::time::timeout(PROBE_WITHIN, dial.dial(&addr)).await {
+            match tokio::time::timeout(PROBE_TIMEOUT, dial.dial(&addr)).await {
                 Ok(connected) => connected.map(drop).map_err(|error| error.to_string()),
-                Err(_) => Err(format!("no response within {} s", PROBE_WITHIN.as_secs())),
+                Err(_) => Err(format!("no response within {} s", PROBE_TIMEOUT.as_secs())),
             }
         })
     };
@@ -187,7 +192,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn where_nobody_listens_that_is_said_at_once_with_what_to_do() {
+    async fn a_refused_connection_fails_at_once_with_a_hint() {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = free.local_addr().unwrap().to_string();
         drop(free);
@@ -197,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn plain_text_goes_to_no_other_machine() {
+    async fn plaintext_connections_to_remote_hosts_are_rejected() {
         // An address reserved for documentation. It is rejected before any packet is sent.
         let failure = connect_with(ConnectOptions::new(["192.0.2.7:7400"]), None).await.err().unwrap();
         let (what, next) = (failure.what().unwrap(), failure.next().unwrap());

@@ -43,7 +43,7 @@ impl Failure {
     }
 
     /// A failure whose details have already been printed: exit code 1.
-    pub(crate) fn told() -> Failure {
+    pub(crate) fn reported() -> Failure {
         Failure { kind: FailureKind::Silent, ..Failure::new("") }
     }
 
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_what_was_done_what_went_wrong_and_what_helps() {
+    fn failures_carry_context_hint_and_exit_code() {
         let refused: Result<(), Error> = Err(Refusal::NoVolume { what: "x".into() }.into());
         let failure = refused.doing("show volume x").unwrap_err();
         assert_eq!(failure.what(), Some("show volume x: no such volume: x"));
@@ -170,6 +170,6 @@ mod tests {
         assert_eq!(failure.code(), 1);
         assert_eq!(Failure::usage("no").code(), 2);
         assert_eq!(Failure::interrupted().code(), 130);
-        assert_eq!((Failure::told().what(), Failure::told().code()), (None, 1));
+        assert_eq!((Failure::reported().what(), Failure::reported().code()), (None, 1));
     }
 }

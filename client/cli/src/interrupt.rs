@@ -48,17 +48,17 @@ pub(crate) async fn until_interrupted<T>(work: impl Future<Output = Result<T, Fa
 
 /// Records non-fatal failures, so that the command still exits with code 1.
 #[derive(Default)]
-pub(crate) struct Troubles(AtomicBool);
+pub(crate) struct FailureLog(AtomicBool);
 
-impl Troubles {
+impl FailureLog {
     /// Prints and records a failure.
-    pub(crate) fn tell(&self, failure: &Failure) {
+    pub(crate) fn report(&self, failure: &Failure) {
         crate::output::warning(failure);
         self.0.store(true, Ordering::Relaxed);
     }
 
     /// Fails if any failure was recorded.
     pub(crate) fn outcome(&self) -> Result<(), Failure> {
-        if self.0.load(Ordering::Relaxed) { Err(Failure::told()) } else { Ok(()) }
+        if self.0.load(Ordering::Relaxed) { Err(Failure::reported()) } else { Ok(()) }
     }
 }

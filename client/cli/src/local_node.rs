@@ -49,7 +49,7 @@ pub(crate) async fn start(settings: Settings) -> Result<Running, Failure> {
     let (mut parts, lock) = parts(&settings)?;
     let secure = keeper::read(&*parts.disk).await.map_err(|error| Failure::new(error.to_string()))?.is_some();
     if !secure {
-        only_here(&settings)?;
+        require_loopback(&settings)?;
         parts.dial = Arc::new(Loopback);
     }
     let node = Node::start(settings, parts).await;
@@ -58,7 +58,7 @@ pub(crate) async fn start(settings: Settings) -> Result<Running, Failure> {
 }
 
 /// Fails unless the node uses only loopback addresses, as plaintext clusters must.
-fn only_here(settings: &Settings) -> Result<(), Failure> {
+fn require_loopback(settings: &Settings) -> Result<(), Failure> {
     match settings.beyond_loopback() {
         None => Ok(()),
         Some(addr) => Err(Failure::new(format!(
@@ -70,7 +70,7 @@ fn only_here(settings: &Settings) -> Result<(), Failure> {
 }
 
 /// Fails unless the peer is on loopback: without TLS a remote peer cannot be authenticated.
-async fn only_to_here(peer: &str) -> Result<(), Failure> {
+async fn require_loopback_peer(peer: &str) -> Result<(), Failure> {
     match Loopback.dial(peer).await {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             Err(Failure::new(format!("join the cluster at {peer}: {error}")))
@@ -81,7 +81,7 @@ async fn only_to_here(peer: &str) -> Result<(), Failure> {
 }
 
 /// Creates a cluster with a CA and its first node, and writes the administrator's credential to a file.
-pub(crate) async fn found(
+pub(crate) async fn init_tls(
     settings: &Settings,
     name: &str,
     groups: u32,
@@ -105,7 +105,7 @@ pub(crate) async fn found(
 
 /// Creates a plaintext cluster and its first node.
 pub(crate) async fn init(settings: &Settings, name: &str, groups: u32, replication: u8) -> Result<Identity, Failure> {
-    only_here(settings)?;
+    require_loopback(settings)?;
     let (parts, _lock) = parts(settings)?;
     let made = setup::init(settings, name, groups, replication, &parts).await;
     made.map_err(|error| Failure::new(format!("create a cluster in {}: {error}", settings.data.display())))
@@ -117,8 +117,8 @@ pub(crate) async fn join(settings: &Settings, peer: &str, token: Option<&str>) -
         Some(text) => Some(text.parse::<JoinToken>().map_err(|error| Failure::usage(error.to_string()))?),
         None => {
             let hinted = |failure: Failure| failure.hint("to join a cluster that uses TLS, add --token TOKEN");
-            only_here(settings).map_err(hinted)?;
-            only_to_here(peer).await.map_err(hinted)?;
+            require_loopback(settings).map_err(hinted)?;
+            require_loopback_peer(peer).await.map_err(hinted)?;
             None
         }
     };
@@ -146,7 +146,7 @@ pub(crate) async fn is_member(settings: &Settings) -> Result<bool, Failure> {
 }
 
 /// Makes a stopped node the only voter after quorum loss, once `agreed` has confirmed its state.
-pub(crate) async fn go_on_alone(
+pub(crate) async fn force_recovery(
     settings: &Settings,
     agreed: impl AsyncFnOnce(&Alone) -> Result<(), Failure>,
 ) -> Result<Identity, Failure> {
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn no_site_on_another_machine_is_joined_in_plain_text() {
+    async fn joining_a_remote_cluster_requires_tls() {
         let folder = tempfile::tempdir().unwrap();
         let settings = Settings { data: folder.path().join("data"), ..Settings::default() };
         // An address reserved for documentation. It is rejected before any packet is sent.

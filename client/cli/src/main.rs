@@ -9,7 +9,7 @@ mod confirm;
 mod connect;
 mod dev;
 mod failure;
-mod humane;
+mod human;
 mod interrupt;
 mod local_node;
 mod output;

@@ -69,15 +69,15 @@ pub(crate) fn note(text: impl AsRef<str>) {
 
 /// Prints a non-fatal failure.
 pub(crate) fn warning(failure: &Failure) {
-    tell(failure, "weft:", "33");
+    report(failure, "weft:", "33");
 }
 
 /// Prints the failure that ends the command.
 pub(crate) fn failure(failure: &Failure) {
-    tell(failure, "error:", "31");
+    report(failure, "error:", "31");
 }
 
-fn tell(failure: &Failure, word: &str, color: &str) {
+fn report(failure: &Failure, word: &str, color: &str) {
     let Some(what) = failure.what() else { return };
     note(format!("{} {what}", mark(word, color)));
     if let Some(next) = failure.next() {
@@ -91,7 +91,7 @@ fn mark(text: &str, color: &str) -> String {
 }
 
 /// Whether standard error is a terminal, so that progress is worth showing.
-pub(crate) fn watched() -> bool {
+pub(crate) fn stderr_is_terminal() -> bool {
     io::stderr().is_terminal()
 }
 
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_array_that_comes_in_pieces_reads_as_one_that_came_at_once() {
+    fn a_streamed_array_equals_one_written_at_once() {
         let all = [vec!["[a]"], vec!["b"], vec!["\n]", "d"]];
         let mut array = JsonArray::new();
         let pieces = all.iter().map(|values| array.text(&values[..]).expect("JSON"));

@@ -7,18 +7,18 @@ use std::os::unix::ffi::OsStringExt;
 /// An absolute path in the cluster, without `.` components or repeated slashes. `..` is kept, because its meaning
 /// depends on symbolic links.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SitePath {
+pub(crate) struct ClusterPath {
     bytes: Vec<u8>,
     directory: bool,
     dotted: bool,
 }
 
-impl SitePath {
+impl ClusterPath {
     /// Parses a command-line argument.
     ///
     /// # Errors
     /// The path does not begin with `/`. Name lengths are checked later, on resolution.
-    pub(crate) fn parse(given: OsString) -> Result<SitePath, String> {
+    pub(crate) fn parse(given: OsString) -> Result<ClusterPath, String> {
         let given = given.into_vec();
         let shown = String::from_utf8_lossy(&given).into_owned();
         if given.first() != Some(&b'/') {
@@ -36,7 +36,7 @@ impl SitePath {
             bytes.push(b'/');
         }
         let dotted = given.rsplit(|byte| *byte == b'/').find(|part| !part.is_empty()) == Some(b".");
-        Ok(SitePath { bytes, directory, dotted })
+        Ok(ClusterPath { bytes, directory, dotted })
     }
 
     /// The path in the form that the client library takes.
@@ -61,25 +61,25 @@ impl SitePath {
     }
 
     /// The path of a name in this directory.
-    pub(crate) fn join(&self, name: &[u8]) -> SitePath {
+    pub(crate) fn join(&self, name: &[u8]) -> ClusterPath {
         let mut bytes = self.bytes.clone();
         if bytes != b"/" {
             bytes.push(b'/');
         }
         bytes.extend_from_slice(name);
-        SitePath { bytes, directory: false, dotted: false }
+        ClusterPath { bytes, directory: false, dotted: false }
     }
 }
 
-impl fmt::Display for SitePath {
+impl fmt::Display for ClusterPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&shown(&self.bytes))
+        f.write_str(&escape(&self.bytes))
     }
 }
 
 /// A name or path as text. Control characters and bytes that are not UTF-8 are escaped, and so is a backslash that would
 /// read as the start of an escape. Different names never look the same.
-pub(crate) fn shown(bytes: &[u8]) -> String {
+pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     let mut after_backslash = false;
     let mut push = |text: &str| {
@@ -102,12 +102,12 @@ pub(crate) fn shown(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<SitePath, String> {
-        SitePath::parse(text.into())
+    fn parse(text: &str) -> Result<ClusterPath, String> {
+        ClusterPath::parse(text.into())
     }
 
     #[test]
-    fn paths_lose_what_means_nothing() {
+    fn paths_are_normalised() {
         for (given, kept) in [
             ("/", "/"),
             ("//", "/"),
@@ -122,13 +122,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_path_is_refused_with_the_reason() {
+    fn relative_paths_are_rejected() {
         assert!(parse("a/b").unwrap_err().contains("begin with `/`"));
         assert!(parse("").unwrap_err().contains("begin with `/`"));
     }
 
     #[test]
-    fn last_names_and_directories() {
+    fn last_component_trailing_slash_and_join() {
         assert_eq!(parse("/a/b").unwrap().name(), Some(&b"b"[..]));
         assert_eq!(parse("/").unwrap().name(), None);
         assert_eq!(parse("/a/..").unwrap().name(), None);
@@ -139,10 +139,10 @@ mod tests {
     }
 
     #[test]
-    fn names_are_shown_safely() {
-        assert_eq!(shown("grün".as_bytes()), "grün");
-        assert_eq!(shown(b"a\xffb\n\x1b[31m"), "a\\xffb\\n\\u{1b}[31m");
-        assert_eq!((shown(br"\xe9"), shown(br"a\b")), (r"\\xe9".into(), r"a\b".into()));
+    fn control_characters_and_invalid_utf8_are_escaped() {
+        assert_eq!(escape("grün".as_bytes()), "grün");
+        assert_eq!(escape(b"a\xffb\n\x1b[31m"), "a\\xffb\\n\\u{1b}[31m");
+        assert_eq!((escape(br"\xe9"), escape(br"a\b")), (r"\\xe9".into(), r"a\b".into()));
     }
 
     #[test]
@@ -152,7 +152,7 @@ mod tests {
         for _ in 0..5 {
             let longer = |name: &Vec<u8>| b"\\xe9n\n\xe9".map(|byte| [&name[..], &[byte]].concat());
             names = names.iter().flat_map(longer).collect();
-            names.iter().for_each(|name| assert!(seen.insert(shown(name)), "{name:?}"));
+            names.iter().for_each(|name| assert!(seen.insert(escape(name)), "{name:?}"));
         }
     }
 }

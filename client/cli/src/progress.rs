@@ -25,7 +25,7 @@ pub(crate) struct Totals {
 impl Progress {
     /// A bar on standard error; hidden if `quiet` or if that is not a terminal.
     pub(crate) fn new(quiet: bool) -> Progress {
-        let target = if quiet || !output::watched() {
+        let target = if quiet || !output::stderr_is_terminal() {
             ProgressDrawTarget::hidden()
         } else {
             ProgressDrawTarget::stderr_with_hz(8)
@@ -60,7 +60,7 @@ impl Progress {
     }
 
     /// Hides the bar while `say` prints.
-    pub(crate) fn aside(&self, say: impl FnOnce()) {
+    pub(crate) fn suspend(&self, say: impl FnOnce()) {
         self.bar.suspend(say);
     }
 }

@@ -9,23 +9,23 @@ pub(crate) fn tune_buffers(small: bool) {
     #[cfg(target_env = "gnu")]
     {
         /// The mmap and trim thresholds on a small machine.
-        const LITTLE: i32 = 256 << 10;
+        const SMALL_THRESHOLD: i32 = 256 << 10;
         /// The mmap threshold. Falls back to 32 MiB if this glibc rejects it.
-        const FROM_HEAP: i32 = 256 << 20;
-        const FROM_HEAP_AT_LEAST: i32 = 32 << 20;
+        const MMAP_THRESHOLD: i32 = 256 << 20;
+        const FALLBACK_MMAP_THRESHOLD: i32 = 32 << 20;
         /// The trim threshold: free memory retained at the top of the heap.
-        const KEPT: i32 = 256 << 20;
+        const TRIM_THRESHOLD: i32 = 256 << 20;
         /// Address space reserved whenever a heap grows. Without it, secondary arenas make one system call per page.
-        const STEP: i32 = 64 << 20;
+        const TOP_PAD: i32 = 64 << 20;
         const ARENAS: i32 = 2;
         // SAFETY: mallopt only sets allocator parameters, and no other thread is running yet.
         unsafe {
-            if libc::mallopt(libc::M_MMAP_THRESHOLD, if small { LITTLE } else { FROM_HEAP }) == 0 {
-                libc::mallopt(libc::M_MMAP_THRESHOLD, FROM_HEAP_AT_LEAST);
+            if libc::mallopt(libc::M_MMAP_THRESHOLD, if small { SMALL_THRESHOLD } else { MMAP_THRESHOLD }) == 0 {
+                libc::mallopt(libc::M_MMAP_THRESHOLD, FALLBACK_MMAP_THRESHOLD);
             }
-            libc::mallopt(libc::M_TRIM_THRESHOLD, if small { LITTLE } else { KEPT });
+            libc::mallopt(libc::M_TRIM_THRESHOLD, if small { SMALL_THRESHOLD } else { TRIM_THRESHOLD });
             if !small {
-                libc::mallopt(libc::M_TOP_PAD, STEP);
+                libc::mallopt(libc::M_TOP_PAD, TOP_PAD);
             }
             libc::mallopt(libc::M_ARENA_MAX, ARENAS);
         }
@@ -89,7 +89,7 @@ pub(crate) fn ignores_hangup() -> bool {
 }
 
 /// The number of CPUs available to this process.
-pub(crate) fn processors() -> usize {
+pub(crate) fn cpus() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
@@ -105,7 +105,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     #[test]
-    fn knows_who_runs_it() {
+    fn cred_matches_the_process() {
         let cred = cred();
         let own = std::fs::metadata("/proc/self").unwrap();
         assert_eq!((cred.uid, cred.gid), (own.uid(), own.gid()));

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn without_names_there_is_no_head() {
+    fn unnamed_columns_have_no_header() {
         let mut table = Table::new([("", Align::Right), ("", Align::Left)]);
         table.row(["1".into(), "a".into()]);
         table.row(["20".into(), "b".into()]);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_shown_while_it_is_filled() {
+    fn streamed_rows_keep_their_column_widths() {
         let mut table = Table::new([("SIZE", Align::Right), ("NAME", Align::Left)]);
         table.row(["12345".into(), "a".into()]);
         assert_eq!(table.take(), " SIZE  NAME\n12345  a\n");

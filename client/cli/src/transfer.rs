@@ -12,14 +12,14 @@ use weft_client::{Cred, Ino, Name, Volume};
 
 use crate::args::TransferArgs;
 use crate::failure::Failure;
-use crate::interrupt::Troubles;
+use crate::interrupt::FailureLog;
 use crate::output;
 use crate::progress::Progress;
 
 /// Bytes copied per read and write.
-pub(crate) const PIECE: usize = 1 << 20;
+pub(crate) const BUFFER_BYTES: usize = 1 << 20;
 /// Timeout for removing each partial file.
-const CLEAN_WITHIN: Duration = Duration::from_secs(5);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State shared by all files of a transfer. Clones refer to the same state.
 #[derive(Clone)]
@@ -28,7 +28,7 @@ pub(crate) struct Transfer {
     pub(crate) preserve: bool,
     pub(crate) recursive: bool,
     pub(crate) progress: Arc<Progress>,
-    pub(crate) troubles: Arc<Troubles>,
+    pub(crate) failures: Arc<FailureLog>,
     unfinished: Arc<Mutex<Unfinished>>,
     slots: Arc<Semaphore>,
 }
@@ -37,26 +37,26 @@ pub(crate) struct Transfer {
 #[derive(Default)]
 struct Unfinished {
     next: u64,
-    files: BTreeMap<u64, Half>,
+    files: BTreeMap<u64, PartialFile>,
 }
 
 /// The location of a partial file.
-pub(crate) enum Half {
+pub(crate) enum PartialFile {
     /// In the cluster.
-    Site(Volume, Ino, Name),
+    Cluster(Volume, Ino, Name),
     /// On this machine.
     Local(PathBuf),
 }
 
 /// The registration of a partial file. Unless it is completed, the file is removed when the transfer ends.
-pub(crate) struct HalfMade {
+pub(crate) struct PartialGuard {
     unfinished: Arc<Mutex<Unfinished>>,
     number: u64,
 }
 
-impl HalfMade {
+impl PartialGuard {
     /// Unregisters the file, which has been renamed or removed.
-    pub(crate) fn settled(self) {
+    pub(crate) fn complete(self) {
         lock(&self.unfinished).files.remove(&self.number);
     }
 }
@@ -72,19 +72,19 @@ impl Transfer {
             preserve: how.preserve,
             recursive: how.recursive,
             progress: Arc::new(Progress::new(how.quiet || how.json)),
-            troubles: Arc::default(),
+            failures: Arc::default(),
             unfinished: Arc::default(),
             slots: Arc::new(Semaphore::new(how.jobs.into())),
         }
     }
 
     /// Registers a file under a temporary name for cleanup.
-    pub(crate) fn half_made(&self, half: Half) -> HalfMade {
+    pub(crate) fn track_partial(&self, half: PartialFile) -> PartialGuard {
         let mut unfinished = lock(&self.unfinished);
         let number = unfinished.next;
         unfinished.next += 1;
         unfinished.files.insert(number, half);
-        HalfMade { unfinished: self.unfinished.clone(), number }
+        PartialGuard { unfinished: self.unfinished.clone(), number }
     }
 
     /// Waits for a free job slot, then starts a copy. A failure is reported and does not stop the other copies.
@@ -99,15 +99,15 @@ impl Transfer {
         let transfer = self.clone();
         tasks.spawn(async move {
             if let Err(failure) = copy.await {
-                transfer.tell(&failure);
+                transfer.report(&failure);
             }
             drop(slot);
         });
     }
 
     /// Reports a failure that does not end the transfer.
-    pub(crate) fn tell(&self, failure: &Failure) {
-        self.progress.aside(|| self.troubles.tell(failure));
+    pub(crate) fn report(&self, failure: &Failure) {
+        self.progress.suspend(|| self.failures.report(failure));
     }
 
     /// Removes the partial files, and returns the names of those that could not be removed.
@@ -116,15 +116,15 @@ impl Transfer {
         let mut left = Vec::new();
         for half in files.into_values() {
             match half {
-                Half::Site(volume, parent, name) => {
+                PartialFile::Cluster(volume, parent, name) => {
                     let removal = volume.unlink(&self.cred, parent, name.clone());
-                    match tokio::time::timeout(CLEAN_WITHIN, removal).await {
+                    match tokio::time::timeout(CLEANUP_TIMEOUT, removal).await {
                         Ok(Ok(_)) => {}
                         Ok(Err(error)) if error.refusal() == Some(&weft_client::Refusal::NoEntry) => {}
                         Ok(Err(_)) | Err(_) => left.push(name.to_string()),
                     }
                 }
-                Half::Local(path) => match std::fs::remove_file(&path) {
+                PartialFile::Local(path) => match std::fs::remove_file(&path) {
                     Err(error) if error.kind() != std::io::ErrorKind::NotFound => left.push(path.display().to_string()),
                     _ => {}
                 },
@@ -142,7 +142,7 @@ impl Transfer {
         if json {
             output::json(&self.progress.totals())?;
         }
-        self.troubles.outcome()
+        self.failures.outcome()
     }
 }
 

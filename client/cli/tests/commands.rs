@@ -15,15 +15,15 @@ use serde_json::Value;
 use weft_client::{Cred, Ino, Name, SlotId, SlotRef, SpaceId};
 
 /// An in-memory cluster and the runtime that serves it.
-struct Fabric {
+struct Cluster {
     site: site::Site,
     runtime: tokio::runtime::Runtime,
 }
 
-impl Fabric {
-    fn start() -> Fabric {
+impl Cluster {
+    fn start() -> Cluster {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        Fabric { site: runtime.block_on(site::Site::start()), runtime }
+        Cluster { site: runtime.block_on(site::Site::start()), runtime }
     }
 
     fn command(&self, args: &[&str]) -> Command {
@@ -48,7 +48,7 @@ impl Fabric {
     }
 
     /// The exit code and standard error of a command that must fail.
-    fn refused(&self, args: &[&str]) -> (i32, String) {
+    fn fails(&self, args: &[&str]) -> (i32, String) {
         let output = self.run(args);
         assert!(!output.status.success(), "weft {args:?} should fail: {output:?}");
         (output.status.code().expect("an exit code"), String::from_utf8_lossy(&output.stderr).into_owned())
@@ -64,8 +64,8 @@ fn pattern(len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_tree_goes_in_and_comes_out_equal() {
-    let fabric = Fabric::start();
+fn a_tree_round_trips_through_put_and_get() {
+    let cluster = Cluster::start();
     let folder = tempfile::tempdir().unwrap();
     let tree = folder.path().join("tree");
     std::fs::create_dir_all(tree.join("deep/er")).unwrap();
@@ -77,26 +77,26 @@ fn a_tree_goes_in_and_comes_out_equal() {
     std::fs::set_permissions(tree.join("deep/file01"), std::fs::Permissions::from_mode(0o755)).unwrap();
     symlink("deep/file01", tree.join("link")).unwrap();
 
-    let put = fabric.json(&["put", "-rp", "--json", text(&tree), "/"]);
+    let put = cluster.json(&["put", "-rp", "--json", text(&tree), "/"]);
     assert_eq!((&put["files"], &put["directories"], &put["symlinks"]), (&42.into(), &3.into(), &1.into()));
 
-    assert_eq!(fabric.ok(&["ls", "/tree"]), "deep\nempty\nlink\n");
-    let listed = fabric.json(&["ls", "--json", "/tree/deep"]);
+    assert_eq!(cluster.ok(&["ls", "/tree"]), "deep\nempty\nlink\n");
+    let listed = cluster.json(&["ls", "--json", "/tree/deep"]);
     assert_eq!(listed.as_array().unwrap().len(), 41);
     assert_eq!(
         (&listed[2]["name"], &listed[2]["mode"], &listed[2]["size"]),
         (&"file01".into(), &"0755".into(), &331.into())
     );
-    let long = fabric.ok(&["ls", "-l", "/tree"]);
+    let long = cluster.ok(&["ls", "-l", "/tree"]);
     assert!(long.contains(" link -> deep/file01\n") && long.starts_with("drwx"), "{long}");
-    let stat = fabric.json(&["stat", "--json", "/tree/link"]);
+    let stat = cluster.json(&["stat", "--json", "/tree/link"]);
     assert_eq!((&stat["kind"], &stat["target"]), (&"symlink".into(), &"deep/file01".into()));
-    assert_eq!(fabric.json(&["stat", "-L", "--json", "/tree/link"])["size"], 331);
-    let cat = fabric.run(&["cat", "/tree/deep/file03", "/tree/deep/file04"]);
+    assert_eq!(cluster.json(&["stat", "-L", "--json", "/tree/link"])["size"], 331);
+    let cat = cluster.run(&["cat", "/tree/deep/file03", "/tree/deep/file04"]);
     assert_eq!(cat.stdout, [pattern(3 * 331), pattern(4 * 331)].concat());
 
     let back = folder.path().join("back");
-    fabric.ok(&["get", "-rp", "/tree", text(&back)]);
+    cluster.ok(&["get", "-rp", "/tree", text(&back)]);
     let diff = Command::new("diff").args(["-r", "--no-dereference", text(&tree), text(&back)]).output().unwrap();
     assert!(diff.status.success(), "{}", String::from_utf8_lossy(&diff.stdout));
     let times = |path: &Path| std::fs::metadata(path.join("deep/er/long")).unwrap().modified().unwrap();
@@ -104,126 +104,126 @@ fn a_tree_goes_in_and_comes_out_equal() {
     assert_eq!(std::fs::metadata(back.join("deep/file01")).unwrap().permissions().mode() & 0o7777, 0o755);
 
     // A second put replaces the files.
-    fabric.ok(&["put", "-r", text(&tree), "/"]);
-    assert_eq!(fabric.ok(&["ls", "/tree/deep"]).lines().count(), 41);
+    cluster.ok(&["put", "-r", text(&tree), "/"]);
+    assert_eq!(cluster.ok(&["ls", "/tree/deep"]).lines().count(), 41);
 
-    let (code, said) = fabric.refused(&["rm", "/tree"]);
+    let (code, said) = cluster.fails(&["rm", "/tree"]);
     assert_eq!(code, 1);
     assert!(said.contains("-r removes it"), "{said}");
-    fabric.ok(&["rm", "-r", "/tree"]);
-    assert_eq!(fabric.ok(&["ls"]), "");
+    cluster.ok(&["rm", "-r", "/tree"]);
+    assert_eq!(cluster.ok(&["ls"]), "");
 }
 
 #[test]
-fn names_and_targets_are_taken_as_cp_takes_them() {
-    let fabric = Fabric::start();
+fn targets_are_interpreted_as_in_cp() {
+    let cluster = Cluster::start();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a.txt");
     std::fs::write(&file, b"one").unwrap();
-    fabric.ok(&["mkdir", "-p", "/dir/sub", "/dir/sub"]);
-    fabric.ok(&["put", text(&file), "/dir"]);
-    fabric.ok(&["put", text(&file), "/dir/other"]);
-    assert_eq!(fabric.ok(&["ls", "/dir"]), "a.txt\nother\nsub\n");
-    let (code, said) = fabric.refused(&["put", text(&file), "/new/"]);
+    cluster.ok(&["mkdir", "-p", "/dir/sub", "/dir/sub"]);
+    cluster.ok(&["put", text(&file), "/dir"]);
+    cluster.ok(&["put", text(&file), "/dir/other"]);
+    assert_eq!(cluster.ok(&["ls", "/dir"]), "a.txt\nother\nsub\n");
+    let (code, said) = cluster.fails(&["put", text(&file), "/new/"]);
     assert_eq!(code, 1);
     assert!(said.contains("weft mkdir -p /new"), "{said}");
-    assert!(fabric.refused(&["put", text(folder.path()), "/dir"]).1.contains("-r copies it"));
-    assert!(fabric.refused(&["put", text(&file), text(&file), "/dir/other"]).1.contains("not a directory"));
+    assert!(cluster.fails(&["put", text(folder.path()), "/dir"]).1.contains("-r copies it"));
+    assert!(cluster.fails(&["put", text(&file), text(&file), "/dir/other"]).1.contains("not a directory"));
 
-    fabric.ok(&["get", "/dir/a.txt", text(folder.path())]);
-    fabric.ok(&["get", "/dir/a.txt", text(&folder.path().join("b.txt"))]);
+    cluster.ok(&["get", "/dir/a.txt", text(folder.path())]);
+    cluster.ok(&["get", "/dir/a.txt", text(&folder.path().join("b.txt"))]);
     assert_eq!(std::fs::read(folder.path().join("b.txt")).unwrap(), b"one");
-    assert!(fabric.refused(&["get", "/dir", text(folder.path())]).1.contains("-r copies it"));
+    assert!(cluster.fails(&["get", "/dir", text(folder.path())]).1.contains("-r copies it"));
     let nowhere = folder.path().join("no/where");
-    assert!(fabric.refused(&["get", "/dir/a.txt", text(&nowhere)]).1.contains("mkdir -p"));
+    assert!(cluster.fails(&["get", "/dir/a.txt", text(&nowhere)]).1.contains("mkdir -p"));
 
     // One failure does not stop the other removals.
-    let (code, said) = fabric.refused(&["rm", "/none", "/dir/other"]);
+    let (code, said) = cluster.fails(&["rm", "/none", "/dir/other"]);
     assert_eq!(code, 1);
     assert!(said.contains("remove /none: no such entry"), "{said}");
-    assert_eq!(fabric.ok(&["ls", "/dir"]), "a.txt\nsub\n");
-    fabric.ok(&["rm", "-f", "/none"]);
+    assert_eq!(cluster.ok(&["ls", "/dir"]), "a.txt\nsub\n");
+    cluster.ok(&["rm", "-f", "/none"]);
 }
 
 #[test]
-fn pipes_go_in_and_out() {
-    let fabric = Fabric::start();
+fn put_and_get_work_with_pipes() {
+    let cluster = Cluster::start();
     let bytes = pattern((5 << 20) + 3);
-    let mut put = fabric.command(&["put", "-", "/piped"]).stdin(Stdio::piped()).spawn().unwrap();
+    let mut put = cluster.command(&["put", "-", "/piped"]).stdin(Stdio::piped()).spawn().unwrap();
     put.stdin.take().unwrap().write_all(&bytes).unwrap();
     assert!(put.wait().unwrap().success());
-    assert_eq!(fabric.run(&["get", "/piped", "-"]).stdout, bytes);
-    assert!(fabric.refused(&["put", "-", "/"]).1.contains("PATH/NAME"));
+    assert_eq!(cluster.run(&["get", "/piped", "-"]).stdout, bytes);
+    assert!(cluster.fails(&["put", "-", "/"]).1.contains("PATH/NAME"));
 
     // A closed pipe is not a failure.
-    let mut cat = fabric.command(&["cat", "/piped"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut cat = cluster.command(&["cat", "/piped"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut first = [0; 10];
     cat.stdout.take().unwrap().read_exact(&mut first).unwrap();
     assert_eq!(first, bytes[..10]);
-    assert!(ended(&mut cat).success());
+    assert!(wait_for_exit(&mut cat).success());
 }
 
 #[test]
 fn an_interrupted_put_leaves_nothing_behind() {
-    let fabric = Fabric::start();
-    let mut put = fabric.command(&["put", "-", "/half"]).stdin(Stdio::piped()).spawn().unwrap();
+    let cluster = Cluster::start();
+    let mut put = cluster.command(&["put", "-", "/half"]).stdin(Stdio::piped()).spawn().unwrap();
     let mut input = put.stdin.take().unwrap();
     input.write_all(&pattern(6 << 20)).unwrap();
-    let half = || fabric.ok(&["ls"]);
+    let half = || cluster.ok(&["ls"]);
     let since = Instant::now();
     while !half().starts_with(".weft-put-") {
         assert!(since.elapsed() < Duration::from_secs(30), "the temporary file did not appear");
     }
     // SAFETY: kill takes no pointers, and the child has not been reaped.
     unsafe { libc::kill(put.id() as i32, libc::SIGINT) };
-    assert_eq!(ended(&mut put).code(), Some(130));
+    assert_eq!(wait_for_exit(&mut put).code(), Some(130));
     assert_eq!(half(), "");
 }
 
 #[test]
-fn errors_say_what_to_do_and_codes_tell_them_apart() {
-    let fabric = Fabric::start();
-    let (code, said) = fabric.refused(&["mkdir", &format!("/{}", "x".repeat(256))]);
+fn errors_have_hints_and_distinct_exit_codes() {
+    let cluster = Cluster::start();
+    let (code, said) = cluster.fails(&["mkdir", &format!("/{}", "x".repeat(256))]);
     assert_eq!(code, 1);
     assert!(said.contains("longer than 255"), "{said}");
-    let (code, said) = fabric.refused(&["ls", "no/slash"]);
+    let (code, said) = cluster.fails(&["ls", "no/slash"]);
     assert_eq!(code, 2);
     assert!(said.contains("begin with `/`"), "{said}");
-    let (code, said) = fabric.refused(&["volume", "info", "none"]);
+    let (code, said) = cluster.fails(&["volume", "info", "none"]);
     assert_eq!(code, 1);
     assert!(said.contains("no such volume") && said.contains("weft volume list"), "{said}");
-    let (code, _) = fabric.refused(&["frobnicate"]);
+    let (code, _) = cluster.fails(&["frobnicate"]);
     assert_eq!(code, 2);
-    let (code, said) = fabric.refused(&["ls", "/none"]);
+    let (code, said) = cluster.fails(&["ls", "/none"]);
     assert_eq!((code, said.as_str()), (1, "error: list /none: no such entry\n"));
 }
 
 #[test]
 fn volumes_and_completions() {
-    let fabric = Fabric::start();
-    let volumes = fabric.json(&["volume", "list", "--json"]);
+    let cluster = Cluster::start();
+    let volumes = cluster.json(&["volume", "list", "--json"]);
     assert_eq!((&volumes[0]["name"], &volumes[1]["name"]), (&"root".into(), &"other".into()));
-    let info = fabric.json(&["volume", "info", "root", "--json"]);
+    let info = cluster.json(&["volume", "info", "root", "--json"]);
     assert_eq!((&info["replication"], &info["used"]["max_bytes"]), (&1.into(), &Value::Null));
-    assert!(fabric.ok(&["volume", "info", "root"]).contains("no quota"));
-    let limited = fabric.json(&["volume", "quota", "root", "--bytes", "1.5G", "--files", "1000", "--json"]);
+    assert!(cluster.ok(&["volume", "info", "root"]).contains("no quota"));
+    let limited = cluster.json(&["volume", "quota", "root", "--bytes", "1.5G", "--files", "1000", "--json"]);
     assert_eq!((&limited["used"]["max_bytes"], &limited["used"]["max_inodes"]), (&(3u64 << 29).into(), &1000.into()));
-    assert!(fabric.ok(&["volume", "quota", "root", "--bytes", "none"]).contains("quota 1000"));
-    let info = fabric.json(&["volume", "info", "root", "--json"]);
+    assert!(cluster.ok(&["volume", "quota", "root", "--bytes", "none"]).contains("quota 1000"));
+    let info = cluster.json(&["volume", "info", "root", "--json"]);
     assert_eq!((&info["used"]["max_bytes"], &info["used"]["max_inodes"]), (&Value::Null, &1000.into()));
-    assert_eq!(fabric.refused(&["volume", "quota", "root", "--bytes", "much"]).0, 2);
-    assert_eq!(fabric.refused(&["volume", "quota", "root"]).0, 2);
+    assert_eq!(cluster.fails(&["volume", "quota", "root", "--bytes", "much"]).0, 2);
+    assert_eq!(cluster.fails(&["volume", "quota", "root"]).0, 2);
     for shell in ["bash", "zsh", "fish"] {
-        assert!(fabric.ok(&["completions", shell]).contains("weft"), "{shell}");
+        assert!(cluster.ok(&["completions", shell]).contains("weft"), "{shell}");
     }
-    assert!(fabric.ok(&["--help"]).contains("Try it:"));
+    assert!(cluster.ok(&["--help"]).contains("Try it:"));
 }
 
 #[test]
-fn a_name_that_leads_to_no_volume_is_listed_and_can_go() {
-    let fabric = Fabric::start();
-    fabric.runtime.block_on(async {
-        let client = fabric.site.client().await;
+fn a_dangling_junction_is_listed_and_can_be_removed() {
+    let cluster = Cluster::start();
+    cluster.runtime.block_on(async {
+        let client = cluster.site.client().await;
         let root = client.volume("root").await.unwrap();
         for (name, number) in [("gone", 99), ("there", 2)] {
             let slot = SlotRef { space: SpaceId(number), slot: SlotId(number) };
@@ -231,28 +231,28 @@ fn a_name_that_leads_to_no_volume_is_listed_and_can_go() {
         }
         client.close().await.unwrap();
     });
-    let listed = fabric.ok(&["ls", "-l", "/"]);
+    let listed = cluster.ok(&["ls", "-l", "/"]);
     assert!(listed.contains("gone => unreachable volume\n"), "{listed}");
     assert!(listed.contains("there => volume other\n"), "{listed}");
-    assert!(fabric.refused(&["rm", "/there"]).1.contains("weft volume delete other"));
-    fabric.ok(&["rm", "/gone"]);
-    assert_eq!(fabric.ok(&["ls"]), "there\n");
+    assert!(cluster.fails(&["rm", "/there"]).1.contains("weft volume delete other"));
+    cluster.ok(&["rm", "/gone"]);
+    assert_eq!(cluster.ok(&["ls"]), "there\n");
 }
 
 #[test]
 fn snapshots_are_taken_listed_read_and_deleted() {
-    let fabric = Fabric::start();
+    let cluster = Cluster::start();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("plan");
     std::fs::write(&file, b"first").unwrap();
-    fabric.ok(&["put", text(&file), "/plan"]);
-    let taken = fabric.json(&["snapshot", "create", "root@monday", "--with", "other", "--protect", "--json"]);
+    cluster.ok(&["put", text(&file), "/plan"]);
+    let taken = cluster.json(&["snapshot", "create", "root@monday", "--with", "other", "--protect", "--json"]);
     assert_eq!((&taken["name"], &taken["bytes"], &taken["protected"]), (&"monday".into(), &5.into(), &true.into()));
     std::fs::write(&file, b"second").unwrap();
-    fabric.ok(&["put", text(&file), "/plan"]);
-    assert!(fabric.ok(&["snapshot", "create", "root@tuesday"]).contains(".snapshot/tuesday"));
+    cluster.ok(&["put", text(&file), "/plan"]);
+    assert!(cluster.ok(&["snapshot", "create", "root@tuesday"]).contains(".snapshot/tuesday"));
 
-    let all = fabric.json(&["snapshot", "list", "--json"]);
+    let all = cluster.json(&["snapshot", "list", "--json"]);
     let names: Vec<String> = all
         .as_array()
         .unwrap()
@@ -261,47 +261,47 @@ fn snapshots_are_taken_listed_read_and_deleted() {
         .collect();
     assert_eq!(names, ["root@monday", "root@tuesday", "other@monday"]);
     assert_eq!(all[0]["id"], all[2]["id"], "snapshots taken atomically share an id");
-    let table = fabric.ok(&["snapshot", "list", "root"]);
+    let table = cluster.ok(&["snapshot", "list", "root"]);
     assert!(table.starts_with("SNAPSHOT") && table.lines().nth(1).unwrap().ends_with("protected"), "{table}");
-    assert!(fabric.ok(&["snapshot", "show", "root@monday"]).contains("5 B"));
+    assert!(cluster.ok(&["snapshot", "show", "root@monday"]).contains("5 B"));
 
-    assert_eq!(fabric.ok(&["ls", "/"]), "plan\n");
-    assert_eq!(fabric.ok(&["ls", "/.snapshot"]), "monday\ntuesday\n");
-    assert!(fabric.ok(&["ls", "-l", "/.snapshot"]).starts_with("dr-xr-xr-x"));
-    assert_eq!(fabric.ok(&["cat", "/.snapshot/monday/plan", "/.snapshot/tuesday/plan", "/plan"]), "firstsecondsecond");
-    assert!(fabric.refused(&["rm", "/.snapshot/monday/plan"]).1.contains("can't be changed"));
+    assert_eq!(cluster.ok(&["ls", "/"]), "plan\n");
+    assert_eq!(cluster.ok(&["ls", "/.snapshot"]), "monday\ntuesday\n");
+    assert!(cluster.ok(&["ls", "-l", "/.snapshot"]).starts_with("dr-xr-xr-x"));
+    assert_eq!(cluster.ok(&["cat", "/.snapshot/monday/plan", "/.snapshot/tuesday/plan", "/plan"]), "firstsecondsecond");
+    assert!(cluster.fails(&["rm", "/.snapshot/monday/plan"]).1.contains("can't be changed"));
 
-    let changed = &fabric.json(&["snapshot", "diff", "root@monday", "root@tuesday", "--json"])[0];
+    let changed = &cluster.json(&["snapshot", "diff", "root@monday", "root@tuesday", "--json"])[0];
     assert_eq!((&changed["change"], &changed["path"]), (&"changed".into(), &"plan".into()));
     assert_eq!((&changed["size_before"], &changed["size"]), (&5.into(), &6.into()));
-    fabric.ok(&["mkdir", "/new"]);
-    let until_now = fabric.ok(&["snapshot", "diff", "root@tuesday"]);
+    cluster.ok(&["mkdir", "/new"]);
+    let until_now = cluster.ok(&["snapshot", "diff", "root@tuesday"]);
     assert!(until_now.starts_with("CHANGE") && until_now.ends_with("new/\n"), "{until_now}");
-    let (code, said) = fabric.refused(&["snapshot", "diff", "root@tuesday", "other@monday"]);
+    let (code, said) = cluster.fails(&["snapshot", "diff", "root@tuesday", "other@monday"]);
     assert!(code == 2 && said.contains("weft snapshot diff other@tuesday other@monday"), "{said}");
 
-    assert!(fabric.ok(&["snapshot", "schedule", "root"]).starts_with("volume root has no snapshot schedule"));
-    assert!(fabric.ok(&["snapshot", "schedule", "root", "hourly:24", "daily:7"]).ends_with("hourly:24 daily:7\n"));
-    assert_eq!(fabric.json(&["snapshot", "schedule", "root", "--off", "--json"])["hourly"], 0);
-    assert_eq!(fabric.refused(&["snapshot", "schedule", "root", "yearly:1"]).0, 2);
+    assert!(cluster.ok(&["snapshot", "schedule", "root"]).starts_with("volume root has no snapshot schedule"));
+    assert!(cluster.ok(&["snapshot", "schedule", "root", "hourly:24", "daily:7"]).ends_with("hourly:24 daily:7\n"));
+    assert_eq!(cluster.json(&["snapshot", "schedule", "root", "--off", "--json"])["hourly"], 0);
+    assert_eq!(cluster.fails(&["snapshot", "schedule", "root", "yearly:1"]).0, 2);
 
-    let (code, said) = fabric.refused(&["volume", "delete", "other"]);
+    let (code, said) = cluster.fails(&["volume", "delete", "other"]);
     assert!(code == 2 && said.contains("its snapshots (1), even protected ones"), "{said}");
-    let (code, said) = fabric.refused(&["snapshot", "delete", "root@monday"]);
+    let (code, said) = cluster.fails(&["snapshot", "delete", "root@monday"]);
     assert_eq!(code, 1);
     assert!(said.contains("protected") && said.contains("protect --off"), "{said}");
-    fabric.ok(&["snapshot", "protect", "--off", "root@monday"]);
-    fabric.ok(&["snapshot", "delete", "root@monday", "root@tuesday"]);
-    let (code, said) = fabric.refused(&["snapshot", "show", "root@monday"]);
+    cluster.ok(&["snapshot", "protect", "--off", "root@monday"]);
+    cluster.ok(&["snapshot", "delete", "root@monday", "root@tuesday"]);
+    let (code, said) = cluster.fails(&["snapshot", "show", "root@monday"]);
     assert_eq!(code, 1);
     assert!(said.contains("no such snapshot") && said.contains("weft snapshot list"), "{said}");
-    assert_eq!(fabric.refused(&["snapshot", "create", "root"]).0, 2);
+    assert_eq!(cluster.fails(&["snapshot", "create", "root"]).0, 2);
 }
 
 #[test]
-fn many_differences_are_one_table_and_one_array() {
+fn a_paged_diff_prints_one_table_or_one_array() {
     const FILES: usize = 1100;
-    let fabric = Fabric::start();
+    let cluster = Cluster::start();
     let folder = tempfile::tempdir().unwrap();
     let tree = folder.path().join("tree");
     std::fs::create_dir(&tree).unwrap();
@@ -309,101 +309,101 @@ fn many_differences_are_one_table_and_one_array() {
         std::fs::write(tree.join(format!("{nth:04}")), b"").unwrap();
     }
     let (table, array) = (["snapshot", "diff", "root@before"], ["snapshot", "diff", "root@before", "--json"]);
-    fabric.ok(&["snapshot", "create", "root@before"]);
-    assert_eq!((fabric.ok(&table).lines().count(), fabric.ok(&array).as_str()), (1, "[]\n"));
-    fabric.ok(&["put", "-r", text(&tree), "/"]);
-    let told = fabric.json(&array);
+    cluster.ok(&["snapshot", "create", "root@before"]);
+    assert_eq!((cluster.ok(&table).lines().count(), cluster.ok(&array).as_str()), (1, "[]\n"));
+    cluster.ok(&["put", "-r", text(&tree), "/"]);
+    let told = cluster.json(&array);
     let mut paths: Vec<&str> = told.as_array().unwrap().iter().map(|one| one["path"].as_str().unwrap()).collect();
     paths.sort_unstable();
     let files = (0..FILES).map(|nth| format!("tree/{nth:04}"));
     assert_eq!(paths, std::iter::once("tree".to_string()).chain(files).collect::<Vec<String>>());
-    let told = fabric.ok(&table);
+    let told = cluster.ok(&table);
     assert_eq!(told.lines().filter(|line| line.starts_with("CHANGE")).count(), 1, "{told}");
     assert_eq!(told.lines().count(), 1 + 1 + FILES);
 }
 
 #[test]
-fn volumes_are_cloned_promoted_rolled_back_and_settled() {
-    let fabric = Fabric::start();
+fn volumes_are_cloned_promoted_rolled_back_and_flattened() {
+    let cluster = Cluster::start();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("plan");
     let put = |text: &str, to: &str| {
         std::fs::write(&file, text).unwrap();
-        fabric.ok(&["put", file.to_str().unwrap(), to]);
+        cluster.ok(&["put", file.to_str().unwrap(), to]);
     };
     put("first", "/plan");
-    fabric.ok(&["snapshot", "create", "root@monday"]);
-    let made = fabric.json(&["volume", "clone", "root@monday", "train", "--json"]);
+    cluster.ok(&["snapshot", "create", "root@monday"]);
+    let made = cluster.json(&["volume", "clone", "root@monday", "train", "--json"]);
     assert_eq!((&made["name"], &made["junction"]), (&"train".into(), &"/train".into()));
     put("second!", "/train/plan");
-    assert_eq!(fabric.ok(&["cat", "/plan", "/train/plan"]), "firstsecond!");
+    assert_eq!(cluster.ok(&["cat", "/plan", "/train/plan"]), "firstsecond!");
 
     // A snapshot that a clone depends on cannot be deleted.
-    let used = &fabric.json(&["volume", "info", "train", "--json"])["used"];
+    let used = &cluster.json(&["volume", "info", "train", "--json"])["used"];
     assert_eq!((&used["bytes"], &used["clone"]["of"]), (&7.into(), &"root@monday".into()));
     assert_eq!((&used["clone"]["own_bytes"], &used["clone"]["shared_bytes"]), (&7.into(), &0.into()));
-    assert!(fabric.ok(&["volume", "info", "root"]).ends_with("dependent clones  train\n"));
-    let (code, said) = fabric.refused(&["snapshot", "delete", "root@monday"]);
+    assert!(cluster.ok(&["volume", "info", "root"]).ends_with("dependent clones  train\n"));
+    let (code, said) = cluster.fails(&["snapshot", "delete", "root@monday"]);
     assert_eq!(code, 1);
     assert!(said.contains("volume train is a clone") && said.contains("weft volume flatten"), "{said}");
 
     // Promote a clone of the clone, then undo that.
-    fabric.ok(&["snapshot", "create", "train@v1"]);
-    assert!(fabric.ok(&["volume", "clone", "train@v1", "clean"]).contains("at /clean"));
+    cluster.ok(&["snapshot", "create", "train@v1"]);
+    assert!(cluster.ok(&["volume", "clone", "train@v1", "clean"]).contains("at /clean"));
     put("third", "/clean/plan");
     // Compare a clone with a snapshot inherited from its origin.
-    let changed = &fabric.json(&["snapshot", "diff", "clean@v1", "--json"])[0];
+    let changed = &cluster.json(&["snapshot", "diff", "clean@v1", "--json"])[0];
     assert_eq!((&changed["path"], &changed["size_before"], &changed["size"]), (&"plan".into(), &7.into(), &5.into()));
-    assert!(fabric.refused(&["volume", "delete", "train", "--yes"]).1.contains("volume clean is a clone"));
-    let promoted = fabric.ok(&["volume", "promote", "clean"]);
+    assert!(cluster.fails(&["volume", "delete", "train", "--yes"]).1.contains("volume clean is a clone"));
+    let promoted = cluster.ok(&["volume", "promote", "clean"]);
     assert!(promoted.ends_with("weft volume promote clean --as train\n"), "{promoted}");
-    assert_eq!(fabric.ok(&["cat", "/train/plan", "/clean/plan"]), "thirdsecond!");
-    assert!(fabric.refused(&["volume", "promote", "clean", "--as", "clean"]).1.contains("already"));
-    let places = fabric.json(&["volume", "promote", "clean", "--as", "train", "--json"]);
+    assert_eq!(cluster.ok(&["cat", "/train/plan", "/clean/plan"]), "thirdsecond!");
+    assert!(cluster.fails(&["volume", "promote", "clean", "--as", "clean"]).1.contains("already"));
+    let places = cluster.json(&["volume", "promote", "clean", "--as", "train", "--json"]);
     assert_eq!((&places["now"]["name"], &places["before"]["name"]), (&"train".into(), &"clean".into()));
-    assert_eq!(fabric.ok(&["cat", "/train/plan", "/clean/plan"]), "second!third");
+    assert_eq!(cluster.ok(&["cat", "/train/plan", "/clean/plan"]), "second!third");
 
     // Roll back, keeping the current contents.
     put("fourth", "/train/plan");
-    let back = fabric.ok(&["snapshot", "rollback", "train@v1", "--keep", "bad"]);
+    let back = cluster.ok(&["snapshot", "rollback", "train@v1", "--keep", "bad"]);
     assert!(back.ends_with("weft volume promote bad --as train\n"), "{back}");
-    assert_eq!(fabric.ok(&["cat", "/train/plan", "/bad/plan"]), "second!fourth");
-    assert!(fabric.refused(&["snapshot", "rollback", "root@monday"]).1.contains("root volume"));
+    assert_eq!(cluster.ok(&["cat", "/train/plan", "/bad/plan"]), "second!fourth");
+    assert!(cluster.fails(&["snapshot", "rollback", "root@monday"]).1.contains("root volume"));
 
     // A flattened clone no longer depends on its origin.
-    assert!(fabric.ok(&["volume", "flatten", "train"]).contains("is flattened"));
-    assert_eq!(fabric.json(&["volume", "info", "train", "--json"])["used"]["clone"], Value::Null);
-    assert_eq!(fabric.ok(&["cat", "/train/plan"]), "second!");
-    assert!(fabric.refused(&["volume", "flatten", "root"]).1.contains("no clone"));
+    assert!(cluster.ok(&["volume", "flatten", "train"]).contains("is flattened"));
+    assert_eq!(cluster.json(&["volume", "info", "train", "--json"])["used"]["clone"], Value::Null);
+    assert_eq!(cluster.ok(&["cat", "/train/plan"]), "second!");
+    assert!(cluster.fails(&["volume", "flatten", "root"]).1.contains("no clone"));
 
     // If the junction path is taken, the hint says that the volume exists anyway.
-    fabric.ok(&["mkdir", "/taken"]);
-    let (code, said) = fabric.refused(&["volume", "clone", "root@monday", "taken"]);
+    cluster.ok(&["mkdir", "/taken"]);
+    let (code, said) = cluster.fails(&["volume", "clone", "root@monday", "taken"]);
     assert_eq!(code, 1);
     assert!(said.contains("the name is taken") && said.contains("weft mount --volume taken"), "{said}");
-    assert_eq!(fabric.json(&["volume", "info", "taken", "--json"])["name"], "taken");
+    assert_eq!(cluster.json(&["volume", "info", "taken", "--json"])["name"], "taken");
 }
 
 #[test]
-fn who_uses_how_much_is_told() {
-    let fabric = Fabric::start();
+fn reports_snapshot_usage_and_soft_quotas() {
+    let cluster = Cluster::start();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("plan");
     for (text, snapshot) in [("second!", "root@v2"), ("x", "root@v3")] {
         std::fs::write(&file, text).unwrap();
-        fabric.ok(&["put", file.to_str().unwrap(), "/plan"]);
-        fabric.ok(&["snapshot", "create", snapshot]);
+        cluster.ok(&["put", file.to_str().unwrap(), "/plan"]);
+        cluster.ok(&["snapshot", "create", snapshot]);
     }
-    let used = &fabric.json(&["volume", "info", "root", "--unique-to", "v2", "--json"])["used"];
+    let used = &cluster.json(&["volume", "info", "root", "--unique-to", "v2", "--json"])["used"];
     assert_eq!((&used["bytes"], &used["snapshots"]), (&1.into(), &2.into()));
     assert_eq!((&used["kept_bytes"], &used["without"]["freed_bytes"]), (&7.into(), &7.into()));
-    assert!(fabric.ok(&["snapshot", "show", "root@v2"]).contains("7 B, freed by deleting it"));
-    let limited = &fabric.json(&["volume", "quota", "root", "--soft-files", "1", "--json"])["used"];
+    assert!(cluster.ok(&["snapshot", "show", "root@v2"]).contains("7 B, freed by deleting it"));
+    let limited = &cluster.json(&["volume", "quota", "root", "--soft-files", "1", "--json"])["used"];
     assert_eq!((&limited["soft_inodes"], &limited["over"]), (&1.into(), &true.into()));
-    assert!(fabric.ok(&["volume", "info", "root"]).contains("over the soft quota of 1"));
+    assert!(cluster.ok(&["volume", "info", "root"]).contains("over the soft quota of 1"));
 }
 
-fn ended(child: &mut Child) -> std::process::ExitStatus {
+fn wait_for_exit(child: &mut Child) -> std::process::ExitStatus {
     let since = Instant::now();
     loop {
         if let Some(status) = child.try_wait().unwrap() {

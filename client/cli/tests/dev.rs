@@ -103,7 +103,7 @@ fn signal(pid: i64, signal: i32) {
 }
 
 #[test]
-fn with_certificates_it_takes_those_who_have_a_credential() {
+fn a_tls_cluster_requires_a_credential() {
     let folder = tempfile::tempdir().unwrap();
     // The second node joins with a token.
     let dev = Dev::start(&folder.path().join("tls"), &["--port", "0", "--nodes", "2", "--tls"]);
@@ -116,7 +116,7 @@ fn with_certificates_it_takes_those_who_have_a_credential() {
 }
 
 #[test]
-fn one_node_stops_and_finds_its_files_again() {
+fn a_single_node_keeps_its_files_across_restarts() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("one");
     let file = folder.path().join("file");
@@ -154,7 +154,7 @@ fn one_node_stops_and_finds_its_files_again() {
 }
 
 #[test]
-fn three_nodes_outlive_one_and_stop_together() {
+fn three_nodes_survive_a_kill_and_stop_together() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("three");
     let mut dev = Dev::start(&dir, &["--port", "0", "--nodes", "3"]);
@@ -189,7 +189,7 @@ fn three_nodes_outlive_one_and_stop_together() {
 }
 
 #[test]
-fn it_stops_though_its_mount_was_taken_away() {
+fn it_stops_cleanly_after_an_external_unmount() {
     let folder = tempfile::tempdir().unwrap();
     let (dir, mount) = (folder.path().join("one"), folder.path().join("mnt"));
     std::fs::create_dir(&mount).unwrap();

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum, builder::ValueParser};
 
-use crate::path::SitePath;
+use crate::path::ClusterPath;
 
 /// `weft mount`.
 #[derive(Debug, Args)]
@@ -63,7 +63,7 @@ pub(crate) enum Durability {
 pub(crate) struct LsArgs {
     /// The directory or file to list
     #[arg(value_name = "PATH", default_value = "/", value_parser = path_parser())]
-    pub(crate) path: SitePath,
+    pub(crate) path: ClusterPath,
     /// Show mode, owner, size and modification time (UTC)
     #[arg(short = 'l', long)]
     pub(crate) long: bool,
@@ -80,7 +80,7 @@ pub(crate) struct LsArgs {
 pub(crate) struct StatArgs {
     /// The file or directory to show
     #[arg(value_name = "PATH", value_parser = path_parser())]
-    pub(crate) path: SitePath,
+    pub(crate) path: ClusterPath,
     /// Follow a symbolic link
     #[arg(short = 'L', long)]
     pub(crate) follow: bool,
@@ -94,7 +94,7 @@ pub(crate) struct StatArgs {
 pub(crate) struct CatArgs {
     /// Files in the cluster
     #[arg(value_name = "PATH", required = true, value_parser = path_parser())]
-    pub(crate) paths: Vec<SitePath>,
+    pub(crate) paths: Vec<ClusterPath>,
 }
 
 /// Options shared by `put` and `get`.
@@ -125,7 +125,7 @@ pub(crate) struct PutArgs {
     pub(crate) sources: Vec<PathBuf>,
     /// Destination in the cluster: a directory, or the new name
     #[arg(value_name = "PATH", value_parser = path_parser())]
-    pub(crate) target: SitePath,
+    pub(crate) target: ClusterPath,
     #[command(flatten)]
     pub(crate) how: TransferArgs,
 }
@@ -135,7 +135,7 @@ pub(crate) struct PutArgs {
 pub(crate) struct GetArgs {
     /// A file in the cluster, or with -r a directory
     #[arg(value_name = "PATH", value_parser = path_parser())]
-    pub(crate) source: SitePath,
+    pub(crate) source: ClusterPath,
     /// Local destination: a directory, the new name, or `-` for standard output
     #[arg(value_name = "LOCAL", default_value = ".")]
     pub(crate) target: PathBuf,
@@ -148,7 +148,7 @@ pub(crate) struct GetArgs {
 pub(crate) struct RmArgs {
     /// Files or directories to remove
     #[arg(value_name = "PATH", required = true, value_parser = path_parser())]
-    pub(crate) paths: Vec<SitePath>,
+    pub(crate) paths: Vec<ClusterPath>,
     /// Remove directories recursively. Stops at junctions, so other volumes are never emptied
     #[arg(short, long)]
     pub(crate) recursive: bool,
@@ -162,7 +162,7 @@ pub(crate) struct RmArgs {
 pub(crate) struct MkdirArgs {
     /// Directories to create
     #[arg(value_name = "PATH", required = true, value_parser = path_parser())]
-    pub(crate) paths: Vec<SitePath>,
+    pub(crate) paths: Vec<ClusterPath>,
     /// Create missing parents, and accept directories that already exist
     #[arg(short, long)]
     pub(crate) parents: bool,
@@ -173,7 +173,7 @@ pub(crate) struct MkdirArgs {
 
 pub(super) fn path_parser() -> ValueParser {
     use clap::builder::TypedValueParser;
-    clap::builder::OsStringValueParser::new().try_map(SitePath::parse).into()
+    clap::builder::OsStringValueParser::new().try_map(ClusterPath::parse).into()
 }
 
 fn mode(text: &str) -> Result<u16, String> {

@@ -17,12 +17,12 @@ once that has arrived completely. The sites must trust each other first: see `we
     Create {
         /// The source volume
         #[arg(long, value_name = "SITE:VOLUME")]
-        from: FarVolume,
+        from: RemoteVolume,
         /// The destination volume, on this site
         #[arg(long, value_name = "VOLUME")]
         to: String,
         #[command(flatten)]
-        terms: TermArgs,
+        terms: PolicyArgs,
         /// Replicas of each chunk, if the volume is created. Default: that of the root volume
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
         replication: Option<u8>,
@@ -77,7 +77,7 @@ Examples:
         /// The destination volume
         volume: String,
         #[command(flatten)]
-        terms: TermArgs,
+        terms: PolicyArgs,
     },
     /// Compare a mirror with its source: all names, attributes and extents. Fails if anything differs
     #[command(after_help = "\
@@ -118,12 +118,12 @@ Nothing is merged.")]
         /// The new source. Required if the volume had several mirrors, or if it was promoted and should replicate from
         /// its original source again
         #[arg(long, value_name = "SITE:VOLUME")]
-        from: Option<FarVolume>,
+        from: Option<RemoteVolume>,
         /// Create a writable clone with the unreplicated changes, if there are any
         #[arg(long, value_name = "NAME")]
         clone: Option<String>,
         #[command(flatten)]
-        terms: TermArgs,
+        terms: PolicyArgs,
         /// Wait until the mirror has caught up with the source's current state
         #[arg(long)]
         wait: bool,
@@ -140,7 +140,7 @@ A mirror that its source has forgotten cannot resume. It must start again with a
         volume: String,
         /// Forget only this destination
         #[arg(long, value_name = "SITE:VOLUME")]
-        to: Option<FarVolume>,
+        to: Option<RemoteVolume>,
         /// Remove all of the volume's mirror relationships, if it has several
         #[arg(long, conflicts_with = "to")]
         all: bool,
@@ -149,23 +149,23 @@ A mirror that its source has forgotten cannot resume. It must start again with a
 
 /// A volume on another site: `SITE:VOLUME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FarVolume {
+pub(crate) struct RemoteVolume {
     pub(crate) site: String,
     pub(crate) volume: String,
 }
 
-impl std::fmt::Display for FarVolume {
+impl std::fmt::Display for RemoteVolume {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}:{}", self.site, self.volume)
     }
 }
 
-impl std::str::FromStr for FarVolume {
+impl std::str::FromStr for RemoteVolume {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<FarVolume, String> {
+    fn from_str(text: &str) -> Result<RemoteVolume, String> {
         match text.split_once(':').filter(|(site, volume)| !site.is_empty() && !volume.is_empty()) {
-            Some((site, volume)) => Ok(FarVolume { site: site.to_string(), volume: volume.to_string() }),
+            Some((site, volume)) => Ok(RemoteVolume { site: site.to_string(), volume: volume.to_string() }),
             None => Err("expected SITE:VOLUME, such as centre:models".into()),
         }
     }
@@ -173,7 +173,7 @@ impl std::str::FromStr for FarVolume {
 
 /// Options that set a mirror's policy.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct TermArgs {
+pub(crate) struct PolicyArgs {
     /// Interval between checks for changes: 30s, 5m, 1h. Default for a new mirror: 5m
     #[arg(long, value_name = "TIME", value_parser = ValueParser::new(seconds))]
     pub(crate) every: Option<u32>,
@@ -237,7 +237,7 @@ mod tests {
     use crate::args::tests::parse;
 
     #[test]
-    fn times_and_rates_of_mirrors() {
+    fn parses_intervals_rates_and_windows() {
         assert_eq!((seconds("30s"), seconds("5m"), seconds("2h"), seconds("7")), (Ok(30), Ok(300), Ok(7200), Ok(7)));
         assert_eq!((rate("50Mbit"), rate("1.5gbit"), rate("500kbit")), (Ok(50_000), Ok(1_500_000), Ok(500)));
         assert_eq!([rate("50 Mbit/s"), rate("50Mbps"), rate("50Mb/s"), rate("6.25MB/s")], [const { Ok(50_000) }; 4]);

@@ -19,7 +19,7 @@ use clap_complete::Shell;
 pub(crate) use self::files::{
     CatArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, PutArgs, RmArgs, StatArgs, TransferArgs,
 };
-pub(crate) use self::mirror::{FarVolume, MirrorCommand, TermArgs};
+pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
 pub(crate) use self::node::{ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
@@ -182,7 +182,7 @@ impl Command {
     /// The log filter when `WEFT_LOG` is unset: `info` for a node, `warn` for other commands.
     pub(crate) fn default_log(&self) -> &'static str {
         match self {
-            Command::Node(NodeArgs { order: None, .. }) => "info,openraft=error",
+            Command::Node(NodeArgs { subcommand: None, .. }) => "info,openraft=error",
             _ => "warn,openraft=error",
         }
     }
@@ -260,12 +260,12 @@ mod tests {
     }
 
     #[test]
-    fn the_definition_holds_together() {
+    fn the_clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn addresses() {
+    fn parses_addresses_and_timeouts() {
         let cli = parse(&["--connect", "a:1,b:2", "ls"]).unwrap();
         assert_eq!(cli.connect.connect, ["a:1", "b:2"]);
         let cli = parse(&["ls", "/x", "--connect", "[::1]:7400", "--timeout", "5"]).unwrap();
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_and_durations_as_people_type_them() {
+    fn accepts_loosely_written_lists_and_durations() {
         let cli = parse(&["user", "add", "ada", "--group", "a, b,", "--days", "2 weeks"]).unwrap();
         let Command::User(UserCommand::Add { groups, days, .. }) = cli.command else { panic!("user add") };
         assert_eq!((groups, days), (vec!["a".to_string(), "b".to_string()], 14));

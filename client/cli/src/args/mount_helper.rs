@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_option_is_refused_and_commands_pass_through() {
+    fn unknown_options_are_rejected_and_commands_pass_through() {
         assert!(run("weft a /mnt -o volme=x").unwrap_err().to_string().contains("`volme=x`"));
         assert!(run("weft a /mnt -s -o volme=x").is_ok());
         for line in ["weft", "weft ls -o", "weft --connect a put -- -o /", "weft mispelt /"] {

@@ -40,7 +40,7 @@ pub(crate) struct DevArgs {
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
     #[command(subcommand)]
-    pub(crate) order: Option<NodeCommand>,
+    pub(crate) subcommand: Option<NodeCommand>,
     /// Resource profile: `server`, or `edge` to use little memory on a small machine. Default: the configured role
     #[arg(long, value_name = "ROLE", value_parser = ValueParser::new(role))]
     pub(crate) role: Option<Role>,
@@ -257,9 +257,9 @@ mod tests {
     use crate::args::tests::parse;
 
     #[test]
-    fn a_node_is_run_or_spoken_of() {
+    fn node_takes_either_options_or_a_subcommand() {
         let Command::Node(run) = parse(&["node", "--config", "n.toml"]).unwrap().command else { panic!("node") };
-        assert!(run.order.is_none() && run.config.is_some() && run.role.is_none());
+        assert!(run.subcommand.is_none() && run.config.is_some() && run.role.is_none());
         let Command::Node(run) = parse(&["node", "--role", "edge", "--config", "n.toml"]).unwrap().command else {
             panic!("node")
         };
@@ -267,6 +267,6 @@ mod tests {
         assert!(parse(&["node", "--role", "van", "--config", "n.toml"]).is_err());
         let cli = parse(&["node", "drain", "4", "--no-wait", "--connect", "a:1"]).unwrap();
         let Command::Node(args) = cli.command else { panic!("node") };
-        assert!(matches!(args.order, Some(NodeCommand::Drain { node: 4, no_wait: true, json: false })));
+        assert!(matches!(args.subcommand, Some(NodeCommand::Drain { node: 4, no_wait: true, json: false })));
     }
 }

@@ -147,7 +147,7 @@ impl std::str::FromStr for SnapshotName {
 
 impl std::fmt::Display for SnapshotName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}@{}", self.volume, crate::path::shown(self.name.as_bytes()))
+        write!(f, "{}@{}", self.volume, crate::path::escape(self.name.as_bytes()))
     }
 }
 
@@ -186,7 +186,7 @@ mod tests {
     use crate::args::tests::parse;
 
     #[test]
-    fn a_snapshot_is_named_with_its_volume() {
+    fn snapshot_names_split_at_the_first_at_sign() {
         let Command::Snapshot(command) = parse(&["snapshot", "delete", "team@a", "b@c@d"]).unwrap().command else {
             panic!("snapshot")
         };

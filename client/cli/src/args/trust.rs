@@ -136,7 +136,7 @@ site; --at must be given each time.")]
     Import {
         /// The other site's trust bundle, from `weft site trust export`; `-` reads standard input
         #[arg(value_name = "FILE")]
-        card: PathBuf,
+        bundle: PathBuf,
         /// Local name for the site. Default: the name in the bundle
         #[arg(long = "as", value_name = "NAME")]
         name: Option<String>,

@@ -5,7 +5,7 @@ use weft_client::Name;
 
 use super::files::path_parser;
 use super::snapshot::{SnapshotName, entry_name};
-use crate::path::SitePath;
+use crate::path::ClusterPath;
 
 /// `weft volume`.
 #[derive(Debug, Subcommand)]
@@ -29,7 +29,7 @@ world-writable, like /tmp.")]
         replication: Option<u8>,
         /// Path of the junction. Default: /NAME
         #[arg(long, value_name = "PATH", value_parser = path_parser())]
-        at: Option<SitePath>,
+        at: Option<ClusterPath>,
         /// Do not create a junction
         #[arg(long, conflicts_with = "at")]
         no_junction: bool,
@@ -51,7 +51,7 @@ world-writable, like /tmp.")]
         name: String,
         /// Path of the junction. Default: /NAME
         #[arg(long, value_name = "PATH", value_parser = path_parser())]
-        at: Option<SitePath>,
+        at: Option<ClusterPath>,
         /// Do not create a junction
         #[arg(long, conflicts_with = "at")]
         no_junction: bool,
@@ -123,17 +123,17 @@ although their data is shared; data held only by snapshots does not count.")]
         /// The volume
         name: String,
         /// Hard quota in bytes: 500G or 500GiB (powers of 1024), 500GB (powers of 1000), or `none`
-        #[arg(long, value_name = "SIZE", value_parser = ValueParser::new(most_bytes))]
+        #[arg(long, value_name = "SIZE", value_parser = ValueParser::new(byte_quota))]
         #[arg(required_unless_present_any = ["files", "soft_bytes", "soft_files"])]
         bytes: Option<u64>,
         /// Hard quota on the number of files, directories and links, or `none`
-        #[arg(long, value_name = "N", value_parser = ValueParser::new(most_files))]
+        #[arg(long, value_name = "N", value_parser = ValueParser::new(inode_quota))]
         files: Option<u64>,
         /// Soft quota in bytes. Exceeding it is reported; writes still succeed
-        #[arg(long, value_name = "SIZE", value_parser = ValueParser::new(most_bytes))]
+        #[arg(long, value_name = "SIZE", value_parser = ValueParser::new(byte_quota))]
         soft_bytes: Option<u64>,
         /// Soft quota on the number of files, directories and links
-        #[arg(long, value_name = "N", value_parser = ValueParser::new(most_files))]
+        #[arg(long, value_name = "N", value_parser = ValueParser::new(inode_quota))]
         soft_files: Option<u64>,
         /// Print JSON
         #[arg(long)]
@@ -177,7 +177,7 @@ Within two seconds, paths on every mount resolve to the swapped volumes. Open fi
 the volume in which they were opened.";
 
 /// Parses an inode quota; 0 means unlimited.
-fn most_files(text: &str) -> Result<u64, String> {
+fn inode_quota(text: &str) -> Result<u64, String> {
     match text.parse() {
         Ok(0) | Err(_) if text != "none" => Err("expected a positive number, or `none`".into()),
         most => Ok(most.unwrap_or(0)),
@@ -185,7 +185,7 @@ fn most_files(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a byte quota with an optional unit; 0 means unlimited.
-fn most_bytes(text: &str) -> Result<u64, String> {
+fn byte_quota(text: &str) -> Result<u64, String> {
     match weft_node::settings::values::size(text) {
         _ if text == "none" => Ok(0),
         Ok(0) => Err("a quota must be at least one byte; `none` removes it".into()),
@@ -199,20 +199,20 @@ mod tests {
     use crate::args::tests::parse;
 
     #[test]
-    fn limits() {
+    fn parses_quotas() {
         for (text, bytes) in [("none", 0), ("1", 1), ("4096", 4096), ("3k", 3072), ("1.5GiB", 3 << 29), ("2P", 2 << 50)]
         {
-            assert_eq!(most_bytes(text), Ok(bytes), "{text}");
+            assert_eq!(byte_quota(text), Ok(bytes), "{text}");
         }
         for bad in ["", "0", "-1", "G", "1X", "nan", "inf", "1e30", "none5"] {
-            assert!(most_bytes(bad).is_err(), "{bad}");
+            assert!(byte_quota(bad).is_err(), "{bad}");
         }
-        assert_eq!((most_files("none"), most_files("70")), (Ok(0), Ok(70)));
-        assert!(most_files("0").is_err() && most_files("x").is_err());
+        assert_eq!((inode_quota("none"), inode_quota("70")), (Ok(0), Ok(70)));
+        assert!(inode_quota("0").is_err() && inode_quota("x").is_err());
     }
 
     #[test]
-    fn a_limit_names_at_least_one() {
+    fn quota_requires_at_least_one_option() {
         assert!(parse(&["volume", "quota", "team"]).is_err());
         for one in ["--bytes", "--files", "--soft-bytes", "--soft-files"] {
             assert!(parse(&["volume", "quota", "team", one, "5"]).is_ok(), "{one}");

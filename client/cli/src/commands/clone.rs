@@ -6,32 +6,32 @@ use serde::Serialize;
 use weft_client::{Client, Timestamp};
 
 use super::usage;
-use super::volume::{ShownVolume, own_place, placed};
+use super::volume::{VolumeJson, default_junction, with_junction_hint};
 use crate::args::{ConnectArgs, SnapshotName};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::path::SitePath;
-use crate::{humane, output, system};
+use crate::path::ClusterPath;
+use crate::{human, output, system};
 
 /// Polling interval while a clone is being flattened.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Creates a clone of a snapshot.
 pub(crate) async fn clone(
     to: &ConnectArgs,
     snapshot: &SnapshotName,
     name: &str,
-    at: Option<SitePath>,
+    at: Option<ClusterPath>,
     json: bool,
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("clone {snapshot}");
     let source = client.volume(&snapshot.volume).await.doing(&doing)?;
     let from = source.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
-    let made = client.clone_volume(&source, &from, name, at.as_ref().map(SitePath::as_bytes)).await;
-    let made = placed(made, name, &doing)?;
-    let mut shown = ShownVolume::from(made.info());
-    shown.junction = at.as_ref().map(SitePath::to_string);
+    let made = client.clone_volume(&source, &from, name, at.as_ref().map(ClusterPath::as_bytes)).await;
+    let made = with_junction_hint(made, name, &doing)?;
+    let mut shown = VolumeJson::from(made.info());
+    shown.junction = at.as_ref().map(ClusterPath::to_string);
     if json {
         output::json(&shown)?;
     } else {
@@ -43,11 +43,11 @@ pub(crate) async fn clone(
 
 /// JSON output for two swapped volumes.
 #[derive(Serialize)]
-struct Places {
+struct SwapJson {
     /// The volume that now has the name.
-    now: ShownVolume,
+    now: VolumeJson,
     /// The volume that had it before.
-    before: ShownVolume,
+    before: VolumeJson,
 }
 
 /// Swaps a volume with `of`, by default its origin.
@@ -64,7 +64,7 @@ pub(crate) async fn promote(to: &ConnectArgs, name: &str, of: Option<String>, js
         }
     };
     client.promote(&volume, &of).await.doing(&doing)?;
-    told(&client, &of, name, json).await?;
+    report_swap(&client, &of, name, json).await?;
     close(&client).await
 }
 
@@ -77,33 +77,33 @@ pub(crate) async fn roll_back(
 ) -> Result<(), Failure> {
     let (doing, name) = (format!("roll back to {snapshot}"), &snapshot.volume);
     let kept = keep.unwrap_or_else(|| kept_name(name, Timestamp { secs: system::now_s(), nanos: 0 }));
-    let at = own_place(&kept)?;
+    let at = default_junction(&kept)?;
     let volume = client.volume(name).await.doing(&doing)?;
     let then = volume.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
-    placed(client.roll_back(&volume, &then, &kept, Some(at.as_bytes())).await, &kept, &doing)?;
-    told(client, name, &kept, json).await
+    with_junction_hint(client.roll_back(&volume, &then, &kept, Some(at.as_bytes())).await, &kept, &doing)?;
+    report_swap(client, name, &kept, json).await
 }
 
 /// The default name for the contents before a rollback, such as `team-until-2026-11-22-201307`.
 fn kept_name(volume: &str, now: Timestamp) -> String {
-    format!("{volume}-until-{}", humane::time(now).replace([':', 'Z'], "").replace(' ', "-"))
+    format!("{volume}-until-{}", human::time(now).replace([':', 'Z'], "").replace(' ', "-"))
 }
 
 /// Prints the result of a swap, and how to undo it.
-async fn told(client: &Client, now: &str, before: &str, json: bool) -> Result<(), Failure> {
+async fn report_swap(client: &Client, now: &str, before: &str, json: bool) -> Result<(), Failure> {
     if json {
-        let known = async |name: &str| -> Result<ShownVolume, Failure> {
+        let known = async |name: &str| -> Result<VolumeJson, Failure> {
             let volume = client.volume(name).await.doing(format!("show volume {name}"))?;
-            Ok(ShownVolume::from(volume.info()))
+            Ok(VolumeJson::from(volume.info()))
         };
-        return output::json(&Places { now: known(now).await?, before: known(before).await? });
+        return output::json(&SwapJson { now: known(now).await?, before: known(before).await? });
     }
     output::line(format!("{now} now has the new contents; its previous contents are in volume {before}"))?;
     output::line(format!("to undo: weft volume promote {before} --as {now}"))
 }
 
 /// Makes a clone independent of its origin.
-pub(crate) async fn settle(to: &ConnectArgs, name: &str, no_wait: bool, json: bool) -> Result<(), Failure> {
+pub(crate) async fn flatten(to: &ConnectArgs, name: &str, no_wait: bool, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("flatten volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
@@ -115,10 +115,10 @@ pub(crate) async fn settle(to: &ConnectArgs, name: &str, no_wait: bool, json: bo
             break false;
         }
         if !json && told != Some(cloned.own_bytes) {
-            output::note(format!("{} no longer depend on the origin", humane::bytes(cloned.own_bytes)));
+            output::note(format!("{} no longer depend on the origin", human::bytes(cloned.own_bytes)));
             told = Some(cloned.own_bytes);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     if json {
         usage::show(&volume, None, true).await?;
@@ -135,9 +135,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_named_by_the_time() {
+    fn the_kept_volume_is_named_after_the_time() {
         let name = kept_name("team", Timestamp { secs: 1_795_378_387, nanos: 0 });
         assert_eq!(name, "team-until-2026-11-22-201307");
-        assert_eq!(own_place(&name).unwrap().to_string(), "/team-until-2026-11-22-201307");
+        assert_eq!(default_junction(&name).unwrap().to_string(), "/team-until-2026-11-22-201307");
     }
 }

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 use crate::args::ConnectArgs;
 use crate::connect::{close, connect, credential, default_credential};
 use crate::failure::{Doing, Failure};
-use crate::{confirm, humane, local_node, output};
+use crate::{confirm, human, local_node, output};
 
 /// Creates a cluster.
 pub(crate) async fn init(
@@ -32,7 +32,7 @@ pub(crate) async fn init(
                         .hint("choose a file with --credential FILE")
                 })?,
             };
-            (local_node::found(&settings, &name, groups, replication, &path).await?, Some(path))
+            (local_node::init_tls(&settings, &name, groups, replication, &path).await?, Some(path))
         }
     };
     let (config, node) = (config.display(), identity.node);
@@ -41,7 +41,7 @@ pub(crate) async fn init(
         output::line(format!("the administrator's credential is {}: keep it safe", path.display()))?;
     }
     output::line(format!("start it:        weft node --config {config}"))?;
-    let addr = reached(&settings);
+    let addr = advertised_addr(&settings);
     match admin {
         Some(_) => {
             output::line(format!("add other nodes: weft cluster token --connect {addr}, then with that token"))?;
@@ -77,8 +77,8 @@ pub(crate) async fn join(config: PathBuf, peer: String, token: Option<String>) -
 /// Recovers from quorum loss with a stopped, surviving node.
 pub(crate) async fn accept_loss(config: PathBuf, yes: bool) -> Result<(), Failure> {
     let settings = local_node::load(&config)?;
-    let identity = local_node::go_on_alone(&settings, async |alone: &Alone| {
-        for line in what_is_left(alone.map(), alone.identity().node, &alone.left()) {
+    let identity = local_node::force_recovery(&settings, async |alone: &Alone| {
+        for line in surviving_groups(alone.map(), alone.identity().node, &alone.left()) {
             output::line(line)?;
         }
         let site = &alone.identity().site_name;
@@ -95,7 +95,7 @@ pub(crate) async fn accept_loss(config: PathBuf, yes: bool) -> Result<(), Failur
 }
 
 /// One line per metadata group: its volumes, and how recent the node's replica is, if it has one.
-fn what_is_left(map: &SiteMap, node: NodeId, left: &[Left]) -> Vec<String> {
+fn surviving_groups(map: &SiteMap, node: NodeId, left: &[Left]) -> Vec<String> {
     let mut lines = Vec::new();
     for group in &map.groups {
         let volumes = map.volumes.iter().filter(|volume| volume.group == group.id).map(|volume| volume.name.as_str());
@@ -105,7 +105,7 @@ fn what_is_left(map: &SiteMap, node: NodeId, left: &[Left]) -> Vec<String> {
         }
         lines.push(match left.iter().find(|left| left.group == group.id) {
             Some(Left { last, until, .. }) => {
-                let until = until.map_or_else(|| "an unknown time".into(), humane::time);
+                let until = until.map_or_else(|| "an unknown time".into(), human::time);
                 format!("metadata group {} ({volumes}): node {node} has it up to {until}, entry {last}", group.id)
             }
             None => format!("metadata group {} ({volumes}): node {node} has no replica: IT IS LOST", group.id),
@@ -155,7 +155,7 @@ pub(crate) async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool) ->
     close(&client).await
 }
 
-fn reached(settings: &weft_node::settings::Settings) -> String {
+fn advertised_addr(settings: &weft_node::settings::Settings) -> String {
     settings.advertised(&settings.listen)
 }
 
@@ -167,11 +167,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_lost_is_said_before_it_is_given_up() {
+    fn accept_loss_reports_what_will_be_lost() {
         let groups = (0..2).map(|id| Group { id: GroupId(id), replicas: Vec::new() }).collect();
         let map = SiteMap { groups, ..SiteMap::default() };
         let until = Some(Timestamp { secs: 1_000_000_000, nanos: 0 });
-        let said = what_is_left(&map, NodeId(3), &[Left { group: GroupId(0), last: 7, until }]);
+        let said = surviving_groups(&map, NodeId(3), &[Left { group: GroupId(0), last: 7, until }]);
         assert!(said[0].contains("node 3 has it up to 2001-09-09 01:46:40Z, entry 7"), "{said:?}");
         assert!(said[1].contains("IT IS LOST"), "{said:?}");
     }

@@ -10,15 +10,15 @@ use weft_client::site;
 use crate::args::{ConnectArgs, FsckArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::humane;
+use crate::human;
 use crate::output;
 
 /// Maximum lines printed per kind of finding; `--json` has them all.
-const LINES: usize = 50;
+const MAX_LINES: usize = 50;
 
 /// JSON output for the report.
 #[derive(Serialize)]
-struct Shown {
+struct ReportJson {
     /// `clean`, `incomplete` or `damaged`.
     verdict: &'static str,
     deep: bool,
@@ -26,26 +26,26 @@ struct Shown {
     bytes: u64,
     copies: u64,
     reread_bytes: u64,
-    groups: Vec<ShownGroup>,
-    damage: Vec<ShownDamage>,
+    groups: Vec<GroupJson>,
+    damage: Vec<DamageJson>,
     more_damage: u64,
-    surplus: ShownSurplus,
-    degraded: Vec<ShownDegraded>,
+    surplus: SurplusJson,
+    degraded: Vec<DegradedJson>,
     unseen: Vec<String>,
 }
 
 #[derive(Serialize)]
-struct ShownGroup {
+struct GroupJson {
     group: u32,
     records: Option<u64>,
     wrong: Vec<String>,
     /// Whether the replicas are identical; `null` if they were not compared.
     equal: Option<bool>,
-    replicas: Vec<ShownReplica>,
+    replicas: Vec<ReplicaJson>,
 }
 
 #[derive(Serialize)]
-struct ShownReplica {
+struct ReplicaJson {
     node: u32,
     records: u64,
     bytes: u64,
@@ -53,7 +53,7 @@ struct ShownReplica {
 }
 
 #[derive(Serialize)]
-struct ShownDamage {
+struct DamageJson {
     what: &'static str,
     node: u32,
     placement_group: u32,
@@ -62,11 +62,11 @@ struct ShownDamage {
     bytes: u32,
     why: String,
     whole_on: Vec<u32>,
-    files: Vec<ShownFile>,
+    files: Vec<FileJson>,
 }
 
 #[derive(Serialize)]
-struct ShownFile {
+struct FileJson {
     volume: String,
     inode: u64,
     paths: Vec<String>,
@@ -74,7 +74,7 @@ struct ShownFile {
 
 /// Replicas of unreferenced chunks, which garbage collection will remove.
 #[derive(Serialize)]
-struct ShownSurplus {
+struct SurplusJson {
     freed: u64,
     open: u64,
     abandoned: u64,
@@ -82,7 +82,7 @@ struct ShownSurplus {
 }
 
 #[derive(Serialize)]
-struct ShownDegraded {
+struct DegradedJson {
     placement_group: u32,
     promised: u8,
     serving: Vec<u32>,
@@ -94,7 +94,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: FsckArgs) -> Result<(), Failure>
     let client = connect(to).await?;
     let bar = bar(args.json);
     let watch = |progress: FsckProgress| {
-        let bytes = if progress.bytes > 0 { format!(", {}", humane::bytes(progress.bytes)) } else { String::new() };
+        let bytes = if progress.bytes > 0 { format!(", {}", human::bytes(progress.bytes)) } else { String::new() };
         bar.set_message(format!("{}: {}{bytes}", progress.what, progress.done));
     };
     let bytes_per_s = args.rate.unwrap_or(0).saturating_mul(1 << 20);
@@ -103,8 +103,8 @@ pub(crate) async fn run(to: &ConnectArgs, args: FsckArgs) -> Result<(), Failure>
     bar.finish_and_clear();
     let report = report?;
     match args.json {
-        true => output::json(&shown(&report))?,
-        false => output::line(words(&report).join("\n"))?,
+        true => output::json(&report_json(&report))?,
+        false => output::line(report_lines(&report).join("\n"))?,
     }
     close(&client).await?;
     match report.verdict() {
@@ -115,7 +115,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: FsckArgs) -> Result<(), Failure>
 }
 
 fn bar(quiet: bool) -> ProgressBar {
-    let target = match quiet || !output::watched() {
+    let target = match quiet || !output::stderr_is_terminal() {
         true => ProgressDrawTarget::hidden(),
         false => ProgressDrawTarget::stderr_with_hz(8),
     };
@@ -142,11 +142,11 @@ fn path(volume: &str, path: &[u8]) -> String {
 }
 
 /// The report as text.
-fn words(report: &FsckReport) -> Vec<String> {
+fn report_lines(report: &FsckReport) -> Vec<String> {
     let mut lines = Vec::new();
     for audit in &report.audits {
         let wrong = audit.wrong.iter().map(|wrong| format!("group {}: wrong count: {wrong}", audit.group));
-        some(&mut lines, wrong.collect());
+        append_truncated(&mut lines, wrong.collect());
     }
     for digest in report.digests.iter().filter(|digest| !digest.agree()) {
         let of = |replica: &weft_client::fsck::ReplicaDigest| {
@@ -155,7 +155,7 @@ fn words(report: &FsckReport) -> Vec<String> {
         let all: Vec<String> = digest.replicas.iter().map(of).collect();
         lines.push(format!("group {}: the replicas differ: {}", digest.group, all.join(", ")));
     }
-    some(&mut lines, report.damage.iter().flat_map(damage).collect());
+    append_truncated(&mut lines, report.damage.iter().flat_map(damage).collect());
     if report.more_damage > 0 {
         lines.push(format!("{} more replicas appear damaged and were not rechecked", report.more_damage));
     }
@@ -173,7 +173,7 @@ fn words(report: &FsckReport) -> Vec<String> {
             nodes(&degraded.lacking)
         ));
     }
-    some(&mut lines, report.unseen.iter().map(|unseen| format!("not checked: {unseen}")).collect());
+    append_truncated(&mut lines, report.unseen.iter().map(|unseen| format!("not checked: {unseen}")).collect());
     let surplus = &report.surplus;
     let extra = surplus.freed + surplus.open + surplus.abandoned + surplus.unknown;
     if extra > 0 {
@@ -185,14 +185,14 @@ fn words(report: &FsckReport) -> Vec<String> {
     }
     let records: u64 = report.audits.iter().map(|audit| audit.records).sum();
     let reread = match report.deep {
-        true => format!(", {} verified", humane::bytes(report.reread)),
+        true => format!(", {} verified", human::bytes(report.reread)),
         false => " (checksums not verified: use --deep)".into(),
     };
     lines.push(format!(
         "{records} records in {} groups; {} chunks, {}, in {} replicas{reread}",
         report.audits.len(),
         report.chunks,
-        humane::bytes(report.bytes),
+        human::bytes(report.bytes),
         report.copies
     ));
     lines.push(match report.verdict() {
@@ -204,9 +204,9 @@ fn words(report: &FsckReport) -> Vec<String> {
 }
 
 /// Appends the first lines of `more`, and a count of the rest.
-fn some(lines: &mut Vec<String>, mut more: Vec<String>) {
-    let left = more.len().saturating_sub(LINES);
-    more.truncate(LINES);
+fn append_truncated(lines: &mut Vec<String>, mut more: Vec<String>) {
+    let left = more.len().saturating_sub(MAX_LINES);
+    more.truncate(MAX_LINES);
     lines.append(&mut more);
     if left > 0 {
         lines.push(format!("  and {left} more lines: use --json to see all"));
@@ -230,7 +230,7 @@ fn damage(damaged: &DamagedChunk) -> Vec<String> {
     lines
 }
 
-fn shown(report: &FsckReport) -> Shown {
+fn report_json(report: &FsckReport) -> ReportJson {
     let groups = report.audits.iter().map(|audit| audit.group);
     let mut groups: Vec<_> = groups.chain(report.digests.iter().map(|digest| digest.group)).collect();
     groups.sort_unstable();
@@ -238,7 +238,7 @@ fn shown(report: &FsckReport) -> Shown {
     let group = |group| {
         let audit = report.audits.iter().find(|audit| audit.group == group);
         let digest = report.digests.iter().find(|digest| digest.group == group);
-        ShownGroup {
+        GroupJson {
             group: group.0,
             records: audit.map(|audit| audit.records),
             wrong: audit.map(|audit| audit.wrong.clone()).unwrap_or_default(),
@@ -247,7 +247,7 @@ fn shown(report: &FsckReport) -> Shown {
                 .map(|digest| digest.replicas.as_slice())
                 .unwrap_or_default()
                 .iter()
-                .map(|replica| ShownReplica {
+                .map(|replica| ReplicaJson {
                     node: replica.node.0,
                     records: replica.records,
                     bytes: replica.bytes,
@@ -256,7 +256,7 @@ fn shown(report: &FsckReport) -> Shown {
                 .collect(),
         }
     };
-    let damage = |damaged: &DamagedChunk| ShownDamage {
+    let damage = |damaged: &DamagedChunk| DamageJson {
         what: what(damaged.what),
         node: damaged.node.0,
         placement_group: damaged.pg.0,
@@ -268,7 +268,7 @@ fn shown(report: &FsckReport) -> Shown {
         files: damaged
             .files
             .iter()
-            .map(|file| ShownFile {
+            .map(|file| FileJson {
                 volume: file.volume.clone(),
                 inode: file.ino.0,
                 paths: file.paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()).collect(),
@@ -276,7 +276,7 @@ fn shown(report: &FsckReport) -> Shown {
             .collect(),
     };
     let nodes = |nodes: &[weft_client::NodeId]| nodes.iter().map(|node| node.0).collect();
-    Shown {
+    ReportJson {
         verdict: match report.verdict() {
             Verdict::Clean => "clean",
             Verdict::Incomplete => "incomplete",
@@ -290,7 +290,7 @@ fn shown(report: &FsckReport) -> Shown {
         groups: groups.into_iter().map(group).collect(),
         damage: report.damage.iter().map(damage).collect(),
         more_damage: report.more_damage,
-        surplus: ShownSurplus {
+        surplus: SurplusJson {
             freed: report.surplus.freed,
             open: report.surplus.open,
             abandoned: report.surplus.abandoned,
@@ -299,7 +299,7 @@ fn shown(report: &FsckReport) -> Shown {
         degraded: report
             .degraded
             .iter()
-            .map(|degraded| ShownDegraded {
+            .map(|degraded| DegradedJson {
                 placement_group: degraded.pg.0,
                 promised: degraded.factor,
                 serving: nodes(&degraded.serving),

@@ -16,9 +16,9 @@ use crate::args::{ConnectArgs, GetArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::until_interrupted;
-use crate::path::SitePath;
+use crate::path::ClusterPath;
 use crate::system;
-use crate::transfer::{Half, PIECE, Transfer, temporary};
+use crate::transfer::{BUFFER_BYTES, PartialFile, Transfer, temporary};
 
 /// Directory entries per request.
 const PAGE: u32 = 1024;
@@ -27,7 +27,7 @@ const PAGE: u32 = 1024;
 struct Item {
     volume: Volume,
     attr: Attr,
-    shown: SitePath,
+    shown: ClusterPath,
     local: PathBuf,
 }
 
@@ -53,7 +53,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> 
         if at.found.kind == Kind::Directory && !args.how.recursive {
             return Err(Failure::new(format!("get {path}: it is a directory")).hint("-r copies it recursively"));
         }
-        let local = local_place(&args.target, path)?;
+        let local = local_destination(&args.target, path)?;
         get(&transfer, Item { volume: at.volume, attr: at.found, shown: path.clone(), local }).await
     });
     let result = result.await;
@@ -62,7 +62,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> 
 }
 
 /// The local destination: inside `target` if that is a directory, otherwise `target` itself.
-fn local_place(target: &Path, source: &SitePath) -> Result<PathBuf, Failure> {
+fn local_destination(target: &Path, source: &ClusterPath) -> Result<PathBuf, Failure> {
     let shown = target.display();
     match std::fs::metadata(target) {
         Ok(found) if found.is_dir() => match source.name() {
@@ -92,7 +92,7 @@ async fn get(transfer: &Transfer, first: Item) -> Result<(), Failure> {
         match item.attr.kind {
             Kind::Directory => match get_dir(transfer, &item, &mut waiting).await {
                 Ok(()) => folders.push((item.local, item.attr)),
-                Err(failure) => transfer.tell(&failure),
+                Err(failure) => transfer.report(&failure),
             },
             Kind::File | Kind::Symlink => {
                 let own = transfer.clone();
@@ -100,7 +100,7 @@ async fn get(transfer: &Transfer, first: Item) -> Result<(), Failure> {
             }
             Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice => {
                 let failure = format!("get {}: only files, directories and links are copied", item.shown);
-                transfer.tell(&Failure::new(failure));
+                transfer.report(&Failure::new(failure));
             }
         }
     }
@@ -108,7 +108,7 @@ async fn get(transfer: &Transfer, first: Item) -> Result<(), Failure> {
     for (folder, attr) in folders.into_iter().rev() {
         let finished = finish_local(transfer, &folder, &attr);
         if let Err(failure) = finished.doing(format!("set the mode of {}", folder.display())) {
-            transfer.tell(&failure);
+            transfer.report(&failure);
         }
     }
     Ok(())
@@ -129,10 +129,10 @@ async fn get_dir(transfer: &Transfer, item: &Item, waiting: &mut Vec<Item>) -> R
         for entry in page.entries {
             let shown = item.shown.join(entry.name.as_bytes());
             let local = item.local.join(std::ffi::OsString::from_vec(entry.name.as_bytes().to_vec()));
-            let found = look(&item.volume, &transfer.cred, entry.dirent, entry.attr).await;
+            let found = resolve_entry(&item.volume, &transfer.cred, entry.dirent, entry.attr).await;
             match found.doing(format!("get {shown}")) {
                 Ok((volume, attr)) => waiting.push(Item { volume, attr, shown, local }),
-                Err(failure) => transfer.tell(&failure),
+                Err(failure) => transfer.report(&failure),
             }
         }
         if page.end || after.is_none() {
@@ -141,7 +141,12 @@ async fn get_dir(transfer: &Transfer, item: &Item, waiting: &mut Vec<Item>) -> R
     }
 }
 
-async fn look(volume: &Volume, cred: &Cred, dirent: Dirent, attr: Option<Attr>) -> weft_client::Result<(Volume, Attr)> {
+async fn resolve_entry(
+    volume: &Volume,
+    cred: &Cred,
+    dirent: Dirent,
+    attr: Option<Attr>,
+) -> weft_client::Result<(Volume, Attr)> {
     match (dirent, attr) {
         (Dirent::Inode { .. }, Some(attr)) => Ok((volume.clone(), attr)),
         (Dirent::Inode { ino, .. }, None) => Ok((volume.clone(), volume.getattr(cred, ino).await?)),
@@ -157,7 +162,7 @@ async fn look(volume: &Volume, cred: &Cred, dirent: Dirent, attr: Option<Attr>) 
 async fn get_file(transfer: &Transfer, item: Item) -> Result<(), Failure> {
     let folder = item.local.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let half_path = folder.join(temporary("get"));
-    let half = transfer.half_made(Half::Local(half_path.clone()));
+    let half = transfer.track_partial(PartialFile::Local(half_path.clone()));
     let writing = || format!("write {}", item.local.display());
     if item.local.is_dir() && !item.local.is_symlink() {
         return Err(Failure::new(format!("{}: it is a directory", writing())));
@@ -179,7 +184,7 @@ async fn get_file(transfer: &Transfer, item: Item) -> Result<(), Failure> {
             totals.bytes += bytes;
         });
     }
-    half.settled();
+    half.complete();
     Ok(())
 }
 
@@ -188,7 +193,7 @@ async fn get_bytes(transfer: &Transfer, item: &Item, half_path: &Path) -> Result
     let writing = || format!("write {}", item.local.display());
     let source = item.volume.open(&transfer.cred, item.attr.ino, true, false).await.doing(reading())?;
     let mut target = tokio::fs::File::create_new(half_path).await.doing(writing())?;
-    target.set_max_buf_size(PIECE);
+    target.set_max_buf_size(BUFFER_BYTES);
     let mut offset = 0;
     while let Some(start) = source.seek_data(offset).await.doing(reading())? {
         let end = source.seek_hole(start).await.doing(reading())?.unwrap_or(start);
@@ -196,7 +201,8 @@ async fn get_bytes(transfer: &Transfer, item: &Item, half_path: &Path) -> Result
         transfer.progress.advance(start - offset);
         offset = start;
         while offset < end {
-            let piece = source.read_at(offset, (end - offset).min(PIECE as u64) as usize).await.doing(reading())?;
+            let piece =
+                source.read_at(offset, (end - offset).min(BUFFER_BYTES as u64) as usize).await.doing(reading())?;
             if piece.is_empty() {
                 break;
             }
@@ -238,21 +244,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn goes_into_folders_and_under_names() {
+    fn the_target_is_a_directory_or_a_new_name() {
         let folder = tempfile::tempdir().unwrap();
-        let site = |text: &str| SitePath::parse(text.into()).unwrap();
+        let site = |text: &str| ClusterPath::parse(text.into()).unwrap();
         let file = folder.path().join("file");
         std::fs::write(&file, b"x").unwrap();
-        assert_eq!(local_place(folder.path(), &site("/a/b")).unwrap(), folder.path().join("b"));
-        assert_eq!(local_place(folder.path(), &site("/")).unwrap(), folder.path());
-        assert_eq!(local_place(&file, &site("/a/b")).unwrap(), file);
-        assert_eq!(local_place(&folder.path().join("new"), &site("/a/b")).unwrap(), folder.path().join("new"));
-        let missing = local_place(&folder.path().join("no/new"), &site("/a/b")).unwrap_err();
+        assert_eq!(local_destination(folder.path(), &site("/a/b")).unwrap(), folder.path().join("b"));
+        assert_eq!(local_destination(folder.path(), &site("/")).unwrap(), folder.path());
+        assert_eq!(local_destination(&file, &site("/a/b")).unwrap(), file);
+        assert_eq!(local_destination(&folder.path().join("new"), &site("/a/b")).unwrap(), folder.path().join("new"));
+        let missing = local_destination(&folder.path().join("no/new"), &site("/a/b")).unwrap_err();
         assert!(missing.next().unwrap().contains("mkdir -p"));
     }
 
     #[test]
-    fn times_before_and_after_1970() {
+    fn converts_times_before_and_after_1970() {
         let at = |secs| system_time(Timestamp { secs, nanos: 5 });
         assert_eq!(at(3), UNIX_EPOCH + Duration::new(3, 5));
         assert_eq!(at(-3), UNIX_EPOCH - Duration::from_secs(3) + Duration::from_nanos(5));

@@ -5,13 +5,13 @@ use std::io::IsTerminal;
 use serde::Serialize;
 use weft_client::{Attr, Cred, Dirent, Ino, Kind, ListedEntry, Name, Volume};
 
-use super::stat::Shown;
+use super::stat::AttrJson;
 use crate::args::{ConnectArgs, LsArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::path::shown;
+use crate::path::escape;
 use crate::table::{Align, Table};
-use crate::{humane, output, system};
+use crate::{human, output, system};
 
 /// Directory entries per request.
 const PAGE: u32 = 1024;
@@ -30,31 +30,31 @@ struct Line {
 /// JSON output for an entry.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum ShownLine {
-    Known(Box<ShownEntry>),
+enum LineJson {
+    Known(Box<EntryJson>),
     /// A junction to an unreachable volume, which has no attributes.
-    Unreached {
+    Unreachable {
         name: String,
         kind: &'static str,
     },
 }
 
 #[derive(Serialize)]
-struct ShownEntry {
+struct EntryJson {
     #[serde(flatten)]
-    attr: Shown,
+    attr: AttrJson,
     #[serde(skip_serializing_if = "Option::is_none")]
     junction_to: Option<String>,
 }
 
-impl From<&Line> for ShownLine {
-    fn from(line: &Line) -> ShownLine {
+impl From<&Line> for LineJson {
+    fn from(line: &Line) -> LineJson {
         match &line.attr {
-            Some(attr) => ShownLine::Known(Box::new(ShownEntry {
-                attr: Shown::new(&line.name, attr, line.target.as_deref()),
+            Some(attr) => LineJson::Known(Box::new(EntryJson {
+                attr: AttrJson::new(&line.name, attr, line.target.as_deref()),
                 junction_to: line.junction.clone(),
             })),
-            None => ShownLine::Unreached { name: shown(&line.name), kind: humane::kind(Kind::Directory) },
+            None => LineJson::Unreachable { name: escape(&line.name), kind: human::kind(Kind::Directory) },
         }
     }
 }
@@ -106,7 +106,7 @@ async fn stream_names(volume: &Volume, cred: &Cred, dir: Ino, doing: &str) -> Re
 
 /// Appends a name: raw for a pipe, escaped for a terminal.
 fn push_name(out: &mut Vec<u8>, name: &[u8], raw: bool) {
-    if raw { out.extend_from_slice(name) } else { out.extend_from_slice(shown(name).as_bytes()) }
+    if raw { out.extend_from_slice(name) } else { out.extend_from_slice(escape(name).as_bytes()) }
 }
 
 async fn read_all(volume: &Volume, cred: &Cred, dir: Ino) -> weft_client::Result<Vec<Line>> {
@@ -162,10 +162,10 @@ async fn target(volume: &Volume, cred: &Cred, attr: &Attr) -> weft_client::Resul
 
 fn show(args: &LsArgs, lines: Vec<Line>) -> Result<(), Failure> {
     if args.json {
-        return output::json(&lines.iter().map(ShownLine::from).collect::<Vec<_>>());
+        return output::json(&lines.iter().map(LineJson::from).collect::<Vec<_>>());
     }
     if !args.long {
-        return lines.iter().try_for_each(|line| output::line(shown(&line.name)));
+        return lines.iter().try_for_each(|line| output::line(escape(&line.name)));
     }
     output::bytes(long(&lines).render().as_bytes())
 }
@@ -175,9 +175,9 @@ fn long(lines: &[Line]) -> Table {
     let mut table =
         Table::new([("", Left), ("", Right), ("", Right), ("", Right), ("", Right), ("", Left), ("", Left)]);
     for Line { name, attr, target, junction } in lines {
-        let mut name = shown(name);
+        let mut name = escape(name);
         if let Some(target) = target {
-            name += &format!(" -> {}", shown(target));
+            name += &format!(" -> {}", escape(target));
         }
         if let Some(volume) = junction {
             name += &format!(" => volume {volume}");
@@ -195,12 +195,12 @@ fn long(lines: &[Line]) -> Table {
             _ => attr.size.to_string(),
         };
         table.row([
-            humane::mode(attr.kind, attr.mode),
+            human::mode(attr.kind, attr.mode),
             attr.nlink.to_string(),
             attr.uid.to_string(),
             attr.gid.to_string(),
             size,
-            humane::time(attr.mtime),
+            human::time(attr.mtime),
             name,
         ]);
     }
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_long_listing_lines_up_and_says_where_links_and_junctions_lead() {
+    fn the_long_listing_aligns_columns_and_shows_link_and_junction_targets() {
         let line = |name: &str, kind, size, target: Option<&str>, junction: Option<&str>| Line {
             name: name.into(),
             attr: Some(attr(kind, size)),
@@ -270,12 +270,12 @@ mod tests {
             target: None,
             junction: Some("team".into()),
         };
-        let value = serde_json::to_value(ShownLine::from(&line)).unwrap();
+        let value = serde_json::to_value(LineJson::from(&line)).unwrap();
         assert_eq!(value["name"], "team\\xff");
         assert_eq!((&value["kind"], &value["junction_to"]), (&"directory".into(), &"team".into()));
         assert_eq!(value["mode"], "0755");
         (line.attr, line.junction) = (None, None);
-        let unreached = serde_json::to_value(ShownLine::from(&line)).unwrap();
+        let unreached = serde_json::to_value(LineJson::from(&line)).unwrap();
         assert_eq!(unreached, serde_json::json!({ "name": "team\\xff", "kind": "directory" }));
     }
 }

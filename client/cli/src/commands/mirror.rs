@@ -7,26 +7,26 @@ use weft_client::mirrors::{Follower, State, Target, Terms, Transfer};
 use weft_client::site::peers::PeerSite;
 use weft_client::{Book, Client, Error, MirrorOp, Name, Refusal, Timestamp, Volume, site};
 
-use crate::args::{ConnectArgs, FarVolume, MirrorCommand, TermArgs};
+use crate::args::{ConnectArgs, MirrorCommand, PolicyArgs, RemoteVolume};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::path::SitePath;
+use crate::path::ClusterPath;
 use crate::progress::Progress;
 use crate::table::{Align, Table};
-use crate::{humane, output, system};
+use crate::{human, output, system};
 
 use super::site::unknown;
 use super::snapshot::show_differences;
-use super::volume::{own_place, placed};
+use super::volume::{default_junction, with_junction_hint};
 
 /// Polling interval while waiting for a mirror.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The default mirror policy.
-const TERMS: Terms = Terms { every_s: 300, limit_kbit: 0, window: (0, 0), waits: false };
+const DEFAULT_POLICY: Terms = Terms { every_s: 300, limit_kbit: 0, window: (0, 0), waits: false };
 
 /// JSON output for a mirror on this site.
 #[derive(Serialize)]
-struct ShownMirror {
+struct MirrorJson {
     volume: String,
     /// The source, as `SITE:VOLUME`.
     from: String,
@@ -40,7 +40,7 @@ struct ShownMirror {
     lag_snapshots: u64,
     /// When the published snapshot was taken on the source, in Unix seconds.
     shows: i64,
-    transfer: Option<ShownTransfer>,
+    transfer: Option<TransferJson>,
     trouble: Option<String>,
     every_s: u32,
     limit_kbit: u64,
@@ -48,11 +48,11 @@ struct ShownMirror {
     window: Option<String>,
     /// Whether the source opens the connection.
     push: bool,
-    history: Vec<ShownDone>,
+    history: Vec<HistoryJson>,
 }
 
 #[derive(Serialize)]
-struct ShownTransfer {
+struct TransferJson {
     began: i64,
     changes: u64,
     chunks: u64,
@@ -64,7 +64,7 @@ struct ShownTransfer {
 }
 
 #[derive(Serialize)]
-struct ShownDone {
+struct HistoryJson {
     shows: i64,
     began: i64,
     shown: i64,
@@ -76,7 +76,7 @@ struct ShownDone {
 
 /// JSON output for a mirror on another site.
 #[derive(Serialize)]
-struct ShownFollower {
+struct DestinationJson {
     volume: String,
     /// The destination, as `SITE:VOLUME`.
     to: String,
@@ -84,7 +84,7 @@ struct ShownFollower {
 }
 
 #[derive(Serialize)]
-struct ShownCheck {
+struct VerifyJson {
     /// Directory entries and files compared.
     compared: u64,
     differ: u64,
@@ -93,9 +93,9 @@ struct ShownCheck {
 }
 
 #[derive(Serialize)]
-struct ShownAll {
-    mirrors: Vec<ShownMirror>,
-    followers: Vec<ShownFollower>,
+struct ListJson {
+    mirrors: Vec<MirrorJson>,
+    followers: Vec<DestinationJson>,
 }
 
 fn now() -> Timestamp {
@@ -112,10 +112,10 @@ fn window(terms: &Terms) -> Option<String> {
 }
 
 /// Describes a mirror's policy.
-fn by_its_terms(terms: &Terms) -> String {
+fn describe_policy(terms: &Terms) -> String {
     let mut words = match terms.every_s {
         0 => "continuously".to_string(),
-        every => format!("every {}", humane::millis(u64::from(every) * 1000)),
+        every => format!("every {}", human::millis(u64::from(every) * 1000)),
     };
     if let Some(window) = window(terms) {
         words += &format!(", during {window} UTC");
@@ -130,7 +130,7 @@ fn by_its_terms(terms: &Terms) -> String {
 }
 
 /// Why an active mirror is stalled, or a warning about a promoted one.
-fn in_its_way(target: &Target) -> Option<String> {
+fn stall_reason(target: &Target) -> Option<String> {
     let closed = target.follows() && target.state == State::Running && !target.terms.open(now());
     match window(&target.terms) {
         Some(window) if closed => Some(format!("outside the transfer window {window} UTC")),
@@ -138,23 +138,23 @@ fn in_its_way(target: &Target) -> Option<String> {
     }
 }
 
-fn from(target: &Target) -> FarVolume {
-    FarVolume { site: target.site_name.clone(), volume: target.volume.clone() }
+fn from(target: &Target) -> RemoteVolume {
+    RemoteVolume { site: target.site_name.clone(), volume: target.volume.clone() }
 }
 
-fn to(follower: &Follower) -> FarVolume {
-    FarVolume { site: follower.site_name.clone(), volume: follower.volume.clone() }
+fn to(follower: &Follower) -> RemoteVolume {
+    RemoteVolume { site: follower.site_name.clone(), volume: follower.volume.clone() }
 }
 
-impl ShownMirror {
-    fn new(volume: &str, target: &Target) -> ShownMirror {
+impl MirrorJson {
+    fn new(volume: &str, target: &Target) -> MirrorJson {
         let state = match target.state {
             State::Running => "running",
             State::Paused => "paused",
             State::Ending => "ending",
             State::Promoted(_) => "promoted",
         };
-        let done = |done: &weft_client::mirrors::Done| ShownDone {
+        let done = |done: &weft_client::mirrors::Done| HistoryJson {
             shows: done.point.made.secs,
             began: done.began.secs,
             shown: done.shown.secs,
@@ -163,7 +163,7 @@ impl ShownMirror {
             sent_bytes: done.tally.sent_bytes,
             saved_bytes: done.tally.saved_bytes,
         };
-        ShownMirror {
+        MirrorJson {
             volume: volume.to_string(),
             from: from(target).to_string(),
             state,
@@ -171,8 +171,8 @@ impl ShownMirror {
             lag_s: target.lag_s(now()),
             lag_snapshots: target.lag_snapshots(),
             shows: target.base.made.secs,
-            transfer: target.transfer.as_ref().filter(|transfer| !transfer.undo).map(ShownTransfer::new),
-            trouble: in_its_way(target),
+            transfer: target.transfer.as_ref().filter(|transfer| !transfer.undo).map(TransferJson::new),
+            trouble: stall_reason(target),
             every_s: target.terms.every_s,
             limit_kbit: target.terms.limit_kbit,
             window: window(&target.terms),
@@ -182,11 +182,11 @@ impl ShownMirror {
     }
 }
 
-impl ShownTransfer {
-    fn new(transfer: &Transfer) -> ShownTransfer {
+impl TransferJson {
+    fn new(transfer: &Transfer) -> TransferJson {
         let tally = transfer.tally;
         let took = u64::try_from(now().secs - transfer.began.secs).unwrap_or(0).max(1);
-        ShownTransfer {
+        TransferJson {
             began: transfer.began.secs,
             changes: tally.deltas,
             chunks: tally.chunks,
@@ -206,7 +206,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
         MirrorCommand::Create { from, to, terms, replication, wait, json } => {
             create(&client, &from, &to, terms, replication).await?;
             if wait {
-                until_current(&client, &to, asked).await?;
+                wait_until_caught_up(&client, &to, asked).await?;
             }
             if json {
                 status(&client, &to, true).await?;
@@ -217,31 +217,31 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
         MirrorCommand::List { json } => list(&client, json).await?,
         MirrorCommand::Status { volume, wait, json } => {
             if wait {
-                until_current(&client, &volume, asked).await?;
+                wait_until_caught_up(&client, &volume, asked).await?;
             }
             status(&client, &volume, json).await?;
         }
         MirrorCommand::Pause { volume } => {
-            ask(&client, &volume, "pause", MirrorOp::Pause { on: true }).await?;
+            apply(&client, &volume, "pause", MirrorOp::Pause { on: true }).await?;
             output::line(format!("paused mirror {volume}; to continue: weft mirror resume {volume}"))?;
         }
         MirrorCommand::Resume { volume, wait } => {
-            ask(&client, &volume, "resume", MirrorOp::Pause { on: false }).await?;
+            apply(&client, &volume, "resume", MirrorOp::Pause { on: false }).await?;
             output::line(format!("resumed mirror {volume}"))?;
             if wait {
-                until_current(&client, &volume, asked).await?;
+                wait_until_caught_up(&client, &volume, asked).await?;
             }
         }
         MirrorCommand::Change { volume, terms } => {
-            let before = book(&client, &volume).await?.1.target.map_or(TERMS, |target| target.terms);
-            ask(&client, &volume, "change", MirrorOp::Change { terms: terms_of(terms, before) }).await?;
+            let before = mirror_state(&client, &volume).await?.1.target.map_or(DEFAULT_POLICY, |target| target.terms);
+            apply(&client, &volume, "change", MirrorOp::Change { terms: updated_policy(terms, before) }).await?;
             output::line(format!("updated mirror {volume}"))?;
         }
         MirrorCommand::Promote { volume } => promote(&client, &volume).await?,
         MirrorCommand::Reverse { volume, from, clone, terms, wait } => {
             reverse(&client, &volume, from, terms, clone.as_deref()).await?;
             if wait {
-                until_current(&client, &volume, asked).await?;
+                wait_until_caught_up(&client, &volume, asked).await?;
             }
         }
         MirrorCommand::Verify { volume, json } => verify(&client, &volume, json).await?,
@@ -251,7 +251,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
 }
 
 /// Applies the given options to a policy; omitted ones keep their values.
-fn terms_of(args: TermArgs, before: Terms) -> Terms {
+fn updated_policy(args: PolicyArgs, before: Terms) -> Terms {
     Terms {
         every_s: if args.continuous { 0 } else { args.every.unwrap_or(before.every_s) },
         limit_kbit: args.limit.unwrap_or(before.limit_kbit),
@@ -260,14 +260,14 @@ fn terms_of(args: TermArgs, before: Terms) -> Terms {
     }
 }
 
-async fn book(client: &Client, name: &str) -> Result<(Volume, Book), Failure> {
+async fn mirror_state(client: &Client, name: &str) -> Result<(Volume, Book), Failure> {
     let doing = format!("look up mirror {name}");
     let volume = client.volume(name).await.doing(&doing)?;
     let book = volume.mirrors(&system::cred()).await.doing(&doing)?;
     Ok((volume, book))
 }
 
-async fn ask(client: &Client, name: &str, what: &str, op: MirrorOp) -> Result<(), Failure> {
+async fn apply(client: &Client, name: &str, what: &str, op: MirrorOp) -> Result<(), Failure> {
     let doing = format!("{what} mirror {name}");
     client.volume(name).await.doing(&doing)?.mirror(op).await.doing(&doing)
 }
@@ -279,7 +279,7 @@ async fn peer(client: &Client, name: &str) -> Result<PeerSite, Failure> {
 
 /// A name for the snapshot that preserves the volume's previous contents. Random bits of the mirror's token make it
 /// unique.
-fn keep(what: &str, token: u64) -> Result<Name, Failure> {
+fn kept_snapshot_name(what: &str, token: u64) -> Result<Name, Failure> {
     let ((year, month, day), of_day) = (now().date(), now().secs.rem_euclid(86_400));
     let (hour, minute) = (of_day / 3600, of_day / 60 % 60);
     let text = format!("{what}-{year:04}-{month:02}-{day:02}T{hour:02}{minute:02}Z-{:04x}", token as u16);
@@ -292,18 +292,18 @@ async fn follow(
     volume: &Volume,
     peer: &PeerSite,
     source: String,
-    terms: TermArgs,
+    terms: PolicyArgs,
     what: &str,
 ) -> Result<Name, Failure> {
     let name = &volume.info().name;
     let token = volume.new_token();
-    let kept = keep(what, token)?;
+    let kept = kept_snapshot_name(what, token)?;
     let op = MirrorOp::Follow {
         token,
         site: peer.site,
         site_name: peer.name.clone(),
         volume: source.clone(),
-        terms: terms_of(terms, TERMS),
+        terms: updated_policy(terms, DEFAULT_POLICY),
         keep: kept.clone(),
     };
     volume.mirror(op).await.doing(format!("make volume {name} a mirror of {}:{source}", peer.name))?;
@@ -312,9 +312,9 @@ async fn follow(
 
 async fn create(
     client: &Client,
-    from: &FarVolume,
+    from: &RemoteVolume,
     to: &str,
-    terms: TermArgs,
+    terms: PolicyArgs,
     replication: Option<u8>,
 ) -> Result<(), Failure> {
     let peer = peer(client, &from.site).await?;
@@ -337,7 +337,7 @@ async fn create(
                 Some(replication) => replication,
                 None => client.volume(site::ROOT_VOLUME).await.doing(&doing)?.info().replication,
             };
-            let at = own_place(to)?;
+            let at = default_junction(to)?;
             client.create_volume(to, replication, Some(at.as_bytes())).await.doing(&doing)?
         }
         Err(error) => return Err(error).doing(&doing),
@@ -348,14 +348,14 @@ async fn create(
 async fn reverse(
     client: &Client,
     name: &str,
-    wanted: Option<FarVolume>,
-    terms: TermArgs,
+    wanted: Option<RemoteVolume>,
+    terms: PolicyArgs,
     clone: Option<&str>,
 ) -> Result<(), Failure> {
     // Validate the clone's name before changing anything.
-    let clone = clone.map(|clone| own_place(clone).map(|at| (clone, at))).transpose()?;
-    let (volume, book) = book(client, name).await?;
-    let source = to_follow(name, &book, wanted)?;
+    let clone = clone.map(|clone| default_junction(clone).map(|at| (clone, at))).transpose()?;
+    let (volume, book) = mirror_state(client, name).await?;
+    let source = reverse_source(name, &book, wanted)?;
     let kept = follow(&volume, &peer(client, &source.site).await?, source.volume.clone(), terms, "unsent").await?;
     output::line(format!(
         "volume {name} now mirrors {source}; any unreplicated changes are in its snapshot unsent-..: weft \
@@ -369,7 +369,7 @@ async fn reverse(
 
 /// The new source of a reversed volume: its former destination. A promoted volume is reversed only if `wanted` names
 /// its source, because the command may have been meant for the other site.
-fn to_follow(name: &str, book: &Book, wanted: Option<FarVolume>) -> Result<FarVolume, Failure> {
+fn reverse_source(name: &str, book: &Book, wanted: Option<RemoteVolume>) -> Result<RemoteVolume, Failure> {
     match book.target.as_ref().map(|target| (target.follows(), from(target))) {
         Some((true, source)) => return Err(Failure::new(format!("{name} already mirrors {source}"))),
         Some((false, source)) if wanted.as_ref() == Some(&source) => return Ok(source),
@@ -384,7 +384,7 @@ fn to_follow(name: &str, book: &Book, wanted: Option<FarVolume>) -> Result<FarVo
         }
         None => {}
     }
-    let fits = |follower: &FarVolume| wanted.as_ref().is_none_or(|wanted| wanted == follower);
+    let fits = |follower: &RemoteVolume| wanted.as_ref().is_none_or(|wanted| wanted == follower);
     match &book.followers.iter().map(to).filter(fits).collect::<Vec<_>>()[..] {
         [follower] => Ok(follower.clone()),
         _ => Err(Failure::new(format!("cannot choose a source for {name}: {}", followers(book)))
@@ -403,23 +403,23 @@ fn followers(book: &Book) -> String {
 }
 
 async fn promote(client: &Client, name: &str) -> Result<(), Failure> {
-    let target = book(client, name).await?.1.target;
-    ask(client, name, "promote", MirrorOp::Promote).await?;
+    let target = mirror_state(client, name).await?.1.target;
+    apply(client, name, "promote", MirrorOp::Promote).await?;
     match target.filter(|target| target.base.id != 0) {
         Some(target) => output::line(format!(
             "promoted volume {name}: it is writable, with the contents of {} at {}\n\
              when that site is back, run there: weft mirror reverse {}",
             from(&target),
-            humane::time(target.base.made),
+            human::time(target.base.made),
             target.volume
         )),
         None => output::line(format!("volume {name} is back in its state before the mirror was set up")),
     }
 }
 
-async fn delete(client: &Client, name: &str, only: Option<FarVolume>, all: bool) -> Result<(), Failure> {
-    let op = to_forget(name, &book(client, name).await?.1, only.as_ref(), all)?;
-    ask(client, name, "delete", op).await?;
+async fn delete(client: &Client, name: &str, only: Option<RemoteVolume>, all: bool) -> Result<(), Failure> {
+    let op = delete_op(name, &mirror_state(client, name).await?.1, only.as_ref(), all)?;
+    apply(client, name, "delete", op).await?;
     output::line(match only {
         Some(only) => format!("volume {name} no longer keeps snapshots for {only}"),
         None => format!("volume {name} no longer has any mirror relationships"),
@@ -428,7 +428,7 @@ async fn delete(client: &Client, name: &str, only: Option<FarVolume>, all: bool)
 
 /// The operation for `delete`. A mirror that its source has forgotten cannot resume, so removing several relationships
 /// requires `--all`.
-fn to_forget(name: &str, book: &Book, only: Option<&FarVolume>, all: bool) -> Result<MirrorOp, Failure> {
+fn delete_op(name: &str, book: &Book, only: Option<&RemoteVolume>, all: bool) -> Result<MirrorOp, Failure> {
     if let Some(only) = only {
         return match book.followers.iter().find(|follower| to(follower) == *only) {
             Some(follower) => Ok(MirrorOp::Dismiss { site: follower.site, volume: follower.volume.clone() }),
@@ -446,7 +446,7 @@ fn to_forget(name: &str, book: &Book, only: Option<&FarVolume>, all: bool) -> Re
 }
 
 /// Clones the snapshot that holds the unreplicated changes.
-async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: &SitePath) -> Result<(), Failure> {
+async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: &ClusterPath) -> Result<(), Failure> {
     let doing = format!("create volume {clone} from the unreplicated changes");
     let kept = match volume.snapshot(&system::cred(), kept).await {
         Err(Error::Refused(Refusal::NoSnapshot { .. })) => {
@@ -454,25 +454,25 @@ async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: 
         }
         found => found.doing(&doing)?,
     };
-    placed(client.clone_volume(volume, &kept, clone, Some(at.as_bytes())).await, clone, &doing)?;
+    with_junction_hint(client.clone_volume(volume, &kept, clone, Some(at.as_bytes())).await, clone, &doing)?;
     output::line(format!("created volume {clone}, a writable clone of that snapshot"))
 }
 
 /// Starts a comparison of a mirror with its source, and waits for the result.
 async fn verify(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
-    ask(client, name, "verify", MirrorOp::Verify).await?;
-    let (volume, _) = book(client, name).await?;
+    apply(client, name, "verify", MirrorOp::Verify).await?;
+    let (volume, _) = mirror_state(client, name).await?;
     let (mut told, progress) = (None, Progress::new(false));
     let check = loop {
-        let target = look(&volume, name).await?;
+        let target = active_target(&volume, name).await?;
         match target.check {
             Some(check) if check.done.is_some() => break check,
-            _ => say_trouble(name, in_its_way(&target), &mut told, &progress),
+            _ => report_stall(name, stall_reason(&target), &mut told, &progress),
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     if json {
-        output::json(&ShownCheck { compared: check.compared, differ: check.differ, first: check.first.clone() })?;
+        output::json(&VerifyJson { compared: check.compared, differ: check.differ, first: check.first.clone() })?;
     }
     if check.differ > 0 {
         return Err(Failure::new(format!(
@@ -485,7 +485,7 @@ async fn verify(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
 }
 
 /// The volume's mirror state. Fails if it is paused or not a mirror, because waiting would never end.
-async fn look(volume: &Volume, name: &str) -> Result<Target, Failure> {
+async fn active_target(volume: &Volume, name: &str) -> Result<Target, Failure> {
     let book = volume.mirrors(&system::cred()).await.doing(format!("look up mirror {name}"))?;
     let Some(target) = book.target.filter(Target::follows) else {
         return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
@@ -496,28 +496,28 @@ async fn look(volume: &Volume, name: &str) -> Result<Target, Failure> {
     Ok(target)
 }
 
-fn say_trouble(name: &str, trouble: Option<String>, told: &mut Option<String>, progress: &Progress) {
+fn report_stall(name: &str, trouble: Option<String>, told: &mut Option<String>, progress: &Progress) {
     if trouble != *told {
         if let Some(why) = &trouble {
-            progress.aside(|| output::note(format!("{name} is waiting: {why}")));
+            progress.suspend(|| output::note(format!("{name} is waiting: {why}")));
         }
         *told = trouble;
     }
 }
 
 /// Shows progress until the mirror has the source's state as of `asked`.
-async fn until_current(client: &Client, name: &str, asked: Timestamp) -> Result<(), Failure> {
-    let (volume, _) = book(client, name).await?;
+async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> Result<(), Failure> {
+    let (volume, _) = mirror_state(client, name).await?;
     let progress = Progress::new(false);
     let (mut told, mut shown, mut all) = (None, 0, 0);
     loop {
-        let target = look(&volume, name).await?;
+        let target = active_target(&volume, name).await?;
         if target.base.id != 0 && target.transfer.is_none() && target.current >= asked {
             return Ok(());
         }
         if let Some(transfer) = &target.transfer {
             let came = transfer.tally.sent_bytes + transfer.tally.saved_bytes;
-            let whole = came + ShownTransfer::new(transfer).left_bytes;
+            let whole = came + TransferJson::new(transfer).left_bytes;
             if whole > all {
                 progress.begin(name, whole - all);
                 all = whole;
@@ -527,14 +527,14 @@ async fn until_current(client: &Client, name: &str, asked: Timestamp) -> Result<
                 shown = came;
             }
         }
-        say_trouble(name, in_its_way(&target), &mut told, &progress);
-        tokio::time::sleep(LOOK_EVERY).await;
+        report_stall(name, stall_reason(&target), &mut told, &progress);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// A volume's mirror state, for the listing. A volume that was just deleted or is inaccessible is skipped with a
 /// warning.
-async fn seen(client: &Client, name: &str) -> Result<Option<Book>, Failure> {
+async fn accessible_state(client: &Client, name: &str) -> Result<Option<Book>, Failure> {
     let asked: weft_client::Result<Book> = async { client.volume(name).await?.mirrors(&system::cred()).await }.await;
     let is_hidden = matches!(asked, Err(Error::Refused(Refusal::Denied | Refusal::NoVolume { .. })));
     match asked.doing(format!("look up mirror {name}")) {
@@ -547,12 +547,12 @@ async fn seen(client: &Client, name: &str) -> Result<Option<Book>, Failure> {
 }
 
 async fn list(client: &Client, json: bool) -> Result<(), Failure> {
-    let mut all = ShownAll { mirrors: Vec::new(), followers: Vec::new() };
+    let mut all = ListJson { mirrors: Vec::new(), followers: Vec::new() };
     for known in client.volumes().await.doing("list volumes")?.iter().filter(|volume| volume.ready && !volume.deleting)
     {
-        let Some(book) = seen(client, &known.name).await? else { continue };
-        all.mirrors.extend(book.target.iter().map(|target| ShownMirror::new(&known.name, target)));
-        all.followers.extend(book.followers.iter().map(|follower| ShownFollower {
+        let Some(book) = accessible_state(client, &known.name).await? else { continue };
+        all.mirrors.extend(book.target.iter().map(|target| MirrorJson::new(&known.name, target)));
+        all.followers.extend(book.followers.iter().map(|follower| DestinationJson {
             volume: known.name.clone(),
             to: to(follower).to_string(),
             heard: follower.heard.secs,
@@ -565,7 +565,7 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
     let mut table =
         Table::new([("VOLUME", Left), ("", Left), ("REMOTE VOLUME", Left), ("STATE", Left), ("LAG", Right)]);
     for mirror in all.mirrors {
-        let behind = if mirror.whole { humane::millis(mirror.lag_s * 1000) } else { "initial sync".into() };
+        let behind = if mirror.whole { human::millis(mirror.lag_s * 1000) } else { "initial sync".into() };
         let state = match (mirror.state, mirror.trouble) {
             ("running", Some(_)) => "waiting",
             ("promoted", Some(_)) => "diverged",
@@ -580,11 +580,11 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
 }
 
 async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
-    let (volume, book) = book(client, name).await?;
+    let (volume, book) = mirror_state(client, name).await?;
     let Some(target) = book.target else {
         return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
     };
-    let mirror = ShownMirror::new(name, &target);
+    let mirror = MirrorJson::new(name, &target);
     if json {
         return output::json(&mirror);
     }
@@ -593,13 +593,13 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
     row("source", mirror.from);
     row("state", mirror.state.into());
     if target.follows() {
-        row("policy", by_its_terms(&target.terms));
+        row("policy", describe_policy(&target.terms));
     }
     if mirror.whole {
-        row("contents", format!("snapshot of {}", humane::time(target.base.made)));
+        row("contents", format!("snapshot of {}", human::time(target.base.made)));
         if target.follows() {
             let newer = if mirror.lag_snapshots > 0 { ", and one snapshot" } else { "" };
-            row("lag", format!("at most {}{newer}", humane::millis(mirror.lag_s * 1000)));
+            row("lag", format!("at most {}{newer}", human::millis(mirror.lag_s * 1000)));
         }
     } else {
         row("contents", "none yet".into());
@@ -607,30 +607,30 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
     if let Some(transfer) = mirror.transfer {
         let left = match transfer.left_bytes {
             0 => String::new(),
-            left => format!(", {} left", humane::bytes(left)),
+            left => format!(", {} left", human::bytes(left)),
         };
-        let (sent, saved) = (humane::bytes(transfer.sent_bytes), humane::bytes(transfer.saved_bytes));
-        let rate = humane::bytes(transfer.bytes_per_s);
+        let (sent, saved) = (human::bytes(transfer.sent_bytes), human::bytes(transfer.saved_bytes));
+        let rate = human::bytes(transfer.bytes_per_s);
         row("transfer", format!("{} changes, {sent} sent ({rate}/s), {saved} already present{left}", transfer.changes));
     }
     if let Some(why) = mirror.trouble {
         let since = target.trouble.as_ref().filter(|trouble| trouble.why == why).map(|trouble| trouble.since);
-        let since = since.map(|since| format!("since {}: ", humane::time(since))).unwrap_or_default();
+        let since = since.map(|since| format!("since {}: ", human::time(since))).unwrap_or_default();
         row(if target.follows() { "waiting" } else { "warning" }, format!("{since}{why}"));
     }
     for done in target.history.iter().rev().take(5) {
-        let (sent, saved) = (humane::bytes(done.tally.sent_bytes), humane::bytes(done.tally.saved_bytes));
+        let (sent, saved) = (human::bytes(done.tally.sent_bytes), human::bytes(done.tally.saved_bytes));
         let took = u64::try_from(done.shown.secs - done.began.secs).unwrap_or(0);
         let changes = done.tally.deltas;
-        let took = humane::millis(took * 1000);
-        row(&humane::time(done.shown), format!("{changes} changes, {sent} sent, {saved} already present, in {took}"));
+        let took = human::millis(took * 1000);
+        row(&human::time(done.shown), format!("{changes} changes, {sent} sent, {saved} already present, in {took}"));
     }
     output::bytes(table.render().as_bytes())?;
-    if !target.follows() && target.trouble.is_some() { changed_here(&volume, &target).await } else { Ok(()) }
+    if !target.follows() && target.trouble.is_some() { show_local_changes(&volume, &target).await } else { Ok(()) }
 }
 
 /// Lists the changes in a promoted volume since the last common snapshot.
-async fn changed_here(volume: &Volume, target: &Target) -> Result<(), Failure> {
+async fn show_local_changes(volume: &Volume, target: &Target) -> Result<(), Failure> {
     let (doing, cred) = ("compare the volume with the last common snapshot", system::cred());
     let snapshots = volume.snapshots(&cred).await.doing(doing)?;
     // A user may have unprotected and deleted it.
@@ -644,15 +644,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terms_are_told_in_words() {
-        assert_eq!(by_its_terms(&TERMS), "every 5m 0s");
+    fn describes_the_policy() {
+        assert_eq!(describe_policy(&DEFAULT_POLICY), "every 5m 0s");
         let night = Terms { every_s: 0, limit_kbit: 50_000, window: (1320, 365), waits: true };
         let words = "continuously, during 22:00-06:05 UTC, limited to 50000 kbit/s, when the source has connected";
-        assert_eq!(by_its_terms(&night), words);
+        assert_eq!(describe_policy(&night), words);
     }
 
     #[test]
-    fn of_several_mirrors_none_is_forgotten_or_followed_without_being_named() {
+    fn delete_and_reverse_require_a_choice_among_several_mirrors() {
         let follower = |volume: &str| Follower {
             token: 1,
             site: weft_core::ids::SiteId(2),
@@ -662,26 +662,26 @@ mod tests {
             heard: Timestamp::default(),
         };
         let (mut book, lost) = (Book { followers: vec![follower("lost")], ..Book::default() }, follower("lost"));
-        assert_eq!(to_forget("data", &book, None, false).ok(), Some(MirrorOp::Forget));
-        assert_eq!(to_follow("data", &book, None).ok(), Some(to(&lost)));
+        assert_eq!(delete_op("data", &book, None, false).ok(), Some(MirrorOp::Forget));
+        assert_eq!(reverse_source("data", &book, None).ok(), Some(to(&lost)));
         book.followers.push(follower("alive"));
-        assert!(to_forget("data", &book, None, false).is_err() && to_follow("data", &book, None).is_err());
-        assert!(to_forget("data", &book, Some(&to(&follower("other"))), false).is_err());
-        assert_eq!(to_forget("data", &book, None, true).ok(), Some(MirrorOp::Forget));
-        assert_eq!(to_follow("data", &book, Some(to(&lost))).ok(), Some(to(&lost)));
-        let one = to_forget("data", &book, Some(&to(&lost)), false).ok();
+        assert!(delete_op("data", &book, None, false).is_err() && reverse_source("data", &book, None).is_err());
+        assert!(delete_op("data", &book, Some(&to(&follower("other"))), false).is_err());
+        assert_eq!(delete_op("data", &book, None, true).ok(), Some(MirrorOp::Forget));
+        assert_eq!(reverse_source("data", &book, Some(to(&lost))).ok(), Some(to(&lost)));
+        let one = delete_op("data", &book, Some(&to(&lost)), false).ok();
         assert_eq!(one, Some(MirrorOp::Dismiss { site: lost.site, volume: lost.volume }));
     }
 
     #[test]
-    fn what_is_not_named_stays() {
-        let none = TermArgs { every: None, continuous: false, limit: None, window: None, pull: false, push: false };
+    fn omitted_options_keep_their_values() {
+        let none = PolicyArgs { every: None, continuous: false, limit: None, window: None, pull: false, push: false };
         let before = Terms { every_s: 60, limit_kbit: 50_000, window: (1320, 360), waits: true };
-        assert_eq!(terms_of(none, before), before);
-        let slower = TermArgs { limit: Some(1000), ..none };
-        assert_eq!(terms_of(slower, before), Terms { limit_kbit: 1000, ..before });
-        let other = TermArgs { continuous: true, limit: Some(0), window: Some((0, 0)), pull: true, ..none };
-        assert_eq!(terms_of(other, before), Terms::default());
-        assert_eq!(terms_of(none, TERMS).every_s, 300);
+        assert_eq!(updated_policy(none, before), before);
+        let slower = PolicyArgs { limit: Some(1000), ..none };
+        assert_eq!(updated_policy(slower, before), Terms { limit_kbit: 1000, ..before });
+        let other = PolicyArgs { continuous: true, limit: Some(0), window: Some((0, 0)), pull: true, ..none };
+        assert_eq!(updated_policy(other, before), Terms::default());
+        assert_eq!(updated_policy(none, DEFAULT_POLICY).every_s, 300);
     }
 }

@@ -5,8 +5,8 @@ use weft_client::{Client, Cred, Kind, Refusal};
 use crate::args::{ConnectArgs, MkdirArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::interrupt::Troubles;
-use crate::path::SitePath;
+use crate::interrupt::FailureLog;
+use crate::path::ClusterPath;
 use crate::system;
 
 /// Creates each directory, continuing after failures.
@@ -14,7 +14,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: MkdirArgs) -> Result<(), Failure
     let client = connect(to).await?;
     let cred = system::cred();
     let plain = 0o777 & !system::umask();
-    let troubles = Troubles::default();
+    let failures = FailureLog::default();
     for path in &args.paths {
         let mode = args.mode.unwrap_or(plain);
         let made = match args.parents {
@@ -22,14 +22,14 @@ pub(crate) async fn run(to: &ConnectArgs, args: MkdirArgs) -> Result<(), Failure
             false => make(&client, &cred, path, mode).await,
         };
         if let Err(failure) = made {
-            troubles.tell(&failure);
+            failures.report(&failure);
         }
     }
     close(&client).await?;
-    troubles.outcome()
+    failures.outcome()
 }
 
-async fn make(client: &Client, cred: &Cred, path: &SitePath, mode: u16) -> Result<(), Failure> {
+async fn make(client: &Client, cred: &Cred, path: &ClusterPath, mode: u16) -> Result<(), Failure> {
     let doing = || format!("create directory {path}");
     let at = client.resolve_parent(cred, path.as_bytes()).await.doing(doing())?;
     at.volume.mkdir(cred, at.parent, at.name, mode).await.doing(doing())?;
@@ -37,9 +37,9 @@ async fn make(client: &Client, cred: &Cred, path: &SitePath, mode: u16) -> Resul
 }
 
 /// Creates each missing component of the path.
-async fn with_parents(client: &Client, cred: &Cred, path: &SitePath, mode: u16, plain: u16) -> Result<(), Failure> {
+async fn with_parents(client: &Client, cred: &Cred, path: &ClusterPath, mode: u16, plain: u16) -> Result<(), Failure> {
     let names: Vec<&[u8]> = path.as_bytes().split(|byte| *byte == b'/').filter(|name| !name.is_empty()).collect();
-    let Some(root) = SitePath::parse("/".into()).ok() else { return Ok(()) };
+    let Some(root) = ClusterPath::parse("/".into()).ok() else { return Ok(()) };
     let mut at = root;
     for (n, name) in names.iter().enumerate() {
         at = at.join(name);

@@ -11,7 +11,7 @@ mod mirror;
 mod mkdir;
 pub(crate) mod mount;
 mod node;
-mod place;
+mod node_admin;
 mod put;
 mod rm;
 mod site;
@@ -35,11 +35,11 @@ use crate::system;
 /// The number of runtime threads for a command; `None` means one per CPU.
 pub(crate) fn threads(command: &Command) -> Result<Option<usize>, Failure> {
     match command {
-        Command::Node(args) if args.order.is_none() => {
+        Command::Node(args) if args.subcommand.is_none() => {
             Ok(Some(node::settings(args)?.threads).filter(|threads| *threads > 0))
         }
         // The mount has its own threads, which read kernel requests and answer those that do not block.
-        Command::Mount(_) | Command::Dev(_) => Ok(Some((system::processors() / 2).max(1))),
+        Command::Mount(_) | Command::Dev(_) => Ok(Some((system::cpus() / 2).max(1))),
         _ => Ok(None),
     }
 }
@@ -47,7 +47,7 @@ pub(crate) fn threads(command: &Command) -> Result<Option<usize>, Failure> {
 /// Whether the command runs an edge node. Unreadable settings are reported later.
 pub(crate) fn is_small(command: &Command) -> bool {
     match command {
-        Command::Node(args) if args.order.is_none() => {
+        Command::Node(args) if args.subcommand.is_none() => {
             node::settings(args).is_ok_and(|settings| settings.role == Role::Edge)
         }
         _ => false,
@@ -59,7 +59,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
     let connect = cli.connect;
     match cli.command {
         Command::Dev(args) => dev::run(args).await,
-        Command::Node(NodeArgs { order: Some(order), .. }) => place::run(&connect, order).await,
+        Command::Node(NodeArgs { subcommand: Some(subcommand), .. }) => node_admin::run(&connect, subcommand).await,
         Command::Node(args) => node::run(args).await,
         Command::Cluster(ClusterCommand::Init { config, name, groups, replication, plain }) => {
             until_interrupted(cluster::init(&connect, config, name, groups, replication, plain)).await

@@ -11,29 +11,29 @@ use weft_client::{Client, Kind, LeaseStats, Volume};
 use weft_fuse::{MountOptions, MountSource, Mounted};
 
 use crate::args::{ConnectArgs, Durability, MountArgs};
-use crate::connect::{Shown, close, connect_with, credential, options as connect_options};
+use crate::connect::{CredentialFile, close, connect_with, credential, options as connect_options};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
 use crate::{output, system};
 
 /// The line that the background process sends its parent once the mount is ready. Any other line is an error message.
-const STANDS: &str = "mounted";
+const READY: &str = "mounted";
 /// Environment variable that marks the background process.
-const TELL_STARTER: &str = "WEFT_MOUNT_TELL_STARTER";
+const NOTIFY_PARENT: &str = "WEFT_MOUNT_TELL_STARTER";
 /// With `tail -f` polling once a second, a reader on another mount stays within two seconds of a writer.
 const FLUSH_AFTER: Duration = Duration::from_millis(500);
 
 /// Mounts, and runs until unmounted.
 pub(crate) async fn run(to: &ConnectArgs, args: MountArgs) -> Result<(), Failure> {
-    let tell_starter = std::env::var_os(TELL_STARTER).is_some();
-    if args.background && !tell_starter {
+    let notify_parent = std::env::var_os(NOTIFY_PARENT).is_some();
+    if args.background && !notify_parent {
         return in_background(&args).await;
     }
-    if tell_starter {
+    if notify_parent {
         system::leave_session();
     }
-    let result = in_foreground(to, &args, tell_starter).await;
-    if let (true, Err(failure)) = (tell_starter, &result) {
+    let result = in_foreground(to, &args, notify_parent).await;
+    if let (true, Err(failure)) = (notify_parent, &result) {
         // If the mount was already up, the parent has exited. The log has the error too.
         let next = failure.next().map(|next| format!("\t{next}")).unwrap_or_default();
         let _ = output::line(format!("{}{next}", failure.what().unwrap_or_default()));
@@ -41,7 +41,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: MountArgs) -> Result<(), Failure
     result
 }
 
-async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -> Result<(), Failure> {
+async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) -> Result<(), Failure> {
     let mut interrupts = Interrupts::take()?;
     let standing = async {
         let mut connecting = connect_options(to);
@@ -49,7 +49,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
         connecting.read_leases = true;
         connecting.read_near = true;
         connecting.flush_after = FLUSH_AFTER;
-        let client = connect_with(connecting, credential(to)?.map(Shown::followed).as_ref()).await?;
+        let client = connect_with(connecting, credential(to)?.map(CredentialFile::reloading).as_ref()).await?;
         let options = MountOptions {
             read_only: args.read_only,
             no_atime: args.noatime,
@@ -64,8 +64,8 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
         () = interrupts.next() => return Err(Failure::interrupted()),
         mounted = standing => mounted?,
     };
-    if tell_starter {
-        output::line(STANDS)?;
+    if notify_parent {
+        output::line(READY)?;
         // Do not keep the working directory busy.
         std::env::set_current_dir("/").doing("change to the root directory")?;
     } else {
@@ -87,14 +87,14 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, tell_starter: bool) -
         },
     };
     if args.stats {
-        output::note(told(&client.lease_stats()));
+        output::note(format_lease_stats(&client.lease_stats()));
     }
     let unmounted = unmounted.map_err(|error| Failure::new(format!("unmount: {error}")));
     unmounted.and(close(&client).await)
 }
 
 /// Formats the lease statistics.
-fn told(stats: &LeaseStats) -> String {
+fn format_lease_stats(stats: &LeaseStats) -> String {
     let LeaseStats { taken, shared, recalled, noticed, lost, expired, answered, held, batches } = stats;
     format!(
         "leases: {shared} read and {taken} write leases acquired, {recalled} recalled, {} expired, {noticed} \
@@ -168,7 +168,7 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
     let file = file.doing(format!("open the log {}", log.display()))?;
     let mut child = Command::new(std::env::current_exe().doing(starting)?)
         .args(crate::args::command_line().into_iter().skip(1))
-        .env(TELL_STARTER, "1")
+        .env(NOTIFY_PARENT, "1")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(file)
@@ -180,7 +180,7 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
     }
     let path = args.path.display();
     let said = said.trim_end();
-    if said == STANDS {
+    if said == READY {
         output::note(format!(
             "volume {} is mounted on {path}; `weft unmount {path}` unmounts; it logs to {}",
             args.volume,
@@ -221,9 +221,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leases_are_counted_in_a_line() {
+    fn formats_lease_statistics() {
         let stats = LeaseStats { shared: 5, taken: 2, lost: 1, expired: 3, answered: 700, ..LeaseStats::default() };
-        let line = told(&stats);
+        let line = format_lease_stats(&stats);
         assert!(line.starts_with("leases: 5 read and 2 write leases acquired, 0 recalled, 4 expired"), "{line}");
         assert!(line.contains("; 700 queries served from cache, 0 mutations"), "{line}");
     }

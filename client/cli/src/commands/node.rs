@@ -21,13 +21,13 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Failure> {
     let started = tokio::select! {
         biased;
         () = interrupts.next() => return Ok(()),
-        () = starter_gone(args.end_with_stdin) => return Ok(()),
+        () = stdin_closed(args.end_with_stdin) => return Ok(()),
         started = local_node::start(settings) => started?,
     };
     let ended = tokio::select! {
         biased;
         () = interrupts.next() => Ok(()),
-        () = starter_gone(args.end_with_stdin) => Ok(()),
+        () = stdin_closed(args.end_with_stdin) => Ok(()),
         () = started.ended() => Err(Failure::new("the node stopped serving").hint("see its log for the cause")),
     };
     // A second signal exits immediately. That is safe: acknowledged writes are durable.
@@ -50,9 +50,9 @@ pub(crate) fn settings(args: &NodeArgs) -> Result<Settings, Failure> {
     })
 }
 
-/// Returns when standard input closes; never if `cares` is false.
-async fn starter_gone(cares: bool) {
-    if !cares {
+/// Returns when standard input closes; never if `enabled` is false.
+async fn stdin_closed(enabled: bool) {
+    if !enabled {
         return pending().await;
     }
     let mut input = tokio::io::stdin();

@@ -14,24 +14,24 @@ use crate::args::{ConnectArgs, PutArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::until_interrupted;
-use crate::path::{SitePath, shown};
+use crate::path::{ClusterPath, escape};
 use crate::system;
-use crate::transfer::{Half, PIECE, Transfer, temporary};
+use crate::transfer::{BUFFER_BYTES, PartialFile, Transfer, temporary};
 
 /// A destination: a name in a directory of the cluster.
 #[derive(Clone)]
-struct Place {
+struct Destination {
     volume: Volume,
     parent: Ino,
     name: Name,
-    shown: SitePath,
+    shown: ClusterPath,
 }
 
 /// A directory whose mode and times are set after its contents are copied.
-struct Filling {
+struct PendingDir {
     volume: Volume,
     dir: Ino,
-    shown: SitePath,
+    shown: ClusterPath,
     set: SetAttr,
 }
 
@@ -48,15 +48,15 @@ pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> 
                 put(&transfer, &mut files, &mut dirs, source, place).await
             };
             if let Err(failure) = put.await {
-                transfer.tell(&failure);
+                transfer.report(&failure);
             }
         }
         while files.join_next().await.is_some() {}
-        for Filling { volume, dir, shown, set } in dirs.into_iter().rev() {
+        for PendingDir { volume, dir, shown, set } in dirs.into_iter().rev() {
             if let Err(failure) =
                 volume.setattr(&transfer.cred, dir, set).await.doing(format!("set the mode and times of {shown}"))
             {
-                transfer.tell(&failure);
+                transfer.report(&failure);
             }
         }
         Ok(())
@@ -69,13 +69,13 @@ pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> 
 /// Where the sources go.
 enum Target {
     /// Into this directory, each under its own name.
-    Into { volume: Volume, dir: Ino, shown: SitePath },
+    Into { volume: Volume, dir: Ino, shown: ClusterPath },
     /// A single source, under this name.
-    As(Place),
+    As(Destination),
 }
 
 impl Target {
-    fn place(&self, source: &Path) -> Result<Place, Failure> {
+    fn place(&self, source: &Path) -> Result<Destination, Failure> {
         match self {
             Target::As(place) => Ok(place.clone()),
             Target::Into { volume, dir, shown } => {
@@ -89,7 +89,7 @@ impl Target {
                 let name = name.into_vec();
                 let place = shown.join(&name);
                 let name = Name::parse(name).map_err(|refusal| Failure::new(format!("put {place}: {refusal}")))?;
-                Ok(Place { volume: volume.clone(), parent: *dir, name, shown: place })
+                Ok(Destination { volume: volume.clone(), parent: *dir, name, shown: place })
             }
         }
     }
@@ -115,16 +115,16 @@ async fn target(client: &weft_client::Client, cred: &Cred, args: &PutArgs) -> Re
         Err(error) => return Err(error).doing(doing()),
     }
     let at = client.resolve_parent(cred, path.as_bytes()).await.doing(doing())?;
-    Ok(Target::As(Place { volume: at.volume, parent: at.parent, name: at.name, shown: path.clone() }))
+    Ok(Target::As(Destination { volume: at.volume, parent: at.parent, name: at.name, shown: path.clone() }))
 }
 
 /// Copies a file or a tree. Directories are created sequentially, and files are copied in parallel.
 async fn put(
     transfer: &Transfer,
     files: &mut JoinSet<()>,
-    dirs: &mut Vec<Filling>,
+    dirs: &mut Vec<PendingDir>,
     source: &Path,
-    place: Place,
+    place: Destination,
 ) -> Result<(), Failure> {
     if source == Path::new("-") {
         transfer.progress.begin("standard input", 0);
@@ -144,7 +144,7 @@ async fn put(
             let inside = match put_dir(transfer, dirs, &source, &found, &place).await {
                 Ok(inside) => inside,
                 Err(failure) => {
-                    transfer.tell(&failure);
+                    transfer.report(&failure);
                     continue;
                 }
             };
@@ -157,18 +157,18 @@ async fn put(
     Ok(())
 }
 
-type Waiting = (PathBuf, std::fs::Metadata, Place);
+type Waiting = (PathBuf, std::fs::Metadata, Destination);
 
 /// Creates a directory unless it exists, and returns the entries to copy into it.
 async fn put_dir(
     transfer: &Transfer,
-    dirs: &mut Vec<Filling>,
+    dirs: &mut Vec<PendingDir>,
     source: &Path,
     found: &std::fs::Metadata,
-    place: &Place,
+    place: &Destination,
 ) -> Result<Vec<Waiting>, Failure> {
     let doing = || format!("create directory {}", place.shown);
-    let Place { volume, parent, name, .. } = place;
+    let Destination { volume, parent, name, .. } = place;
     // Keep it writable by its owner until it is filled, whatever its final mode.
     let mode = (found.mode() & 0o7777) as u16;
     let made = volume.mkdir(&transfer.cred, *parent, name.clone(), mode | 0o700).await;
@@ -189,7 +189,7 @@ async fn put_dir(
         Err(error) => return Err(error).doing(doing()),
     };
     if set != SetAttr::default() {
-        dirs.push(Filling { volume: volume.clone(), dir, shown: place.shown.clone(), set });
+        dirs.push(PendingDir { volume: volume.clone(), dir, shown: place.shown.clone(), set });
     }
     transfer.progress.count(|totals| totals.directories += 1);
     let mut names = Vec::new();
@@ -208,9 +208,9 @@ async fn put_dir(
             .and_then(|name| Ok((name, local.symlink_metadata().doing(format!("read {}", local.display()))?)));
         match entry {
             Ok((name, found)) => {
-                inside.push((local, found, Place { volume: volume.clone(), parent: dir, name, shown }));
+                inside.push((local, found, Destination { volume: volume.clone(), parent: dir, name, shown }));
             }
-            Err(failure) => transfer.tell(&failure),
+            Err(failure) => transfer.report(&failure),
         }
     }
     Ok(inside)
@@ -222,7 +222,7 @@ async fn put_other(
     files: &mut JoinSet<()>,
     source: PathBuf,
     found: std::fs::Metadata,
-    place: Place,
+    place: Destination,
 ) {
     let kind = found.file_type();
     let own = transfer.clone();
@@ -231,29 +231,35 @@ async fn put_other(
     } else if kind.is_file() {
         transfer.spawn(files, async move { put_file(&own, &source, found, place).await }).await;
     } else {
-        transfer.tell(&Failure::new(format!("put {}: only files, directories and links are copied", source.display())));
+        transfer
+            .report(&Failure::new(format!("put {}: only files, directories and links are copied", source.display())));
     }
 }
 
-async fn put_symlink(transfer: &Transfer, source: &Path, place: Place) -> Result<(), Failure> {
+async fn put_symlink(transfer: &Transfer, source: &Path, place: Destination) -> Result<(), Failure> {
     let doing = || format!("create link {}", place.shown);
     let target = std::fs::read_link(source).doing(format!("read {}", source.display()))?;
     let target = bytes::Bytes::from(target.into_os_string().into_vec());
     let cred = &transfer.cred;
     let temporary = name(temporary("put"));
     place.volume.symlink(cred, place.parent, temporary.clone(), target).await.doing(doing())?;
-    let half = transfer.half_made(Half::Site(place.volume.clone(), place.parent, temporary.clone()));
+    let half = transfer.track_partial(PartialFile::Cluster(place.volume.clone(), place.parent, temporary.clone()));
     let moved =
         place.volume.rename(cred, place.parent, temporary, place.parent, place.name.clone(), RenameMode::Replace).await;
     moved.doing(doing())?;
-    half.settled();
+    half.complete();
     transfer.progress.count(|totals| totals.symlinks += 1);
     Ok(())
 }
 
-async fn put_file(transfer: &Transfer, source: &Path, found: std::fs::Metadata, place: Place) -> Result<(), Failure> {
+async fn put_file(
+    transfer: &Transfer,
+    source: &Path,
+    found: std::fs::Metadata,
+    place: Destination,
+) -> Result<(), Failure> {
     let file = tokio::fs::File::open(source).await.doing(format!("read {}", source.display()))?;
-    transfer.progress.begin(&shown(source.as_os_str().as_bytes()), found.len());
+    transfer.progress.begin(&escape(source.as_os_str().as_bytes()), found.len());
     let sparse = found.blocks() * 512 < found.len();
     let content = if sparse { Content::Sparse(file) } else { Content::Dense(file) };
     put_content(transfer, content, place, (found.mode() & 0o7777) as u16, transfer.preserve.then(|| times(&found)))
@@ -279,7 +285,7 @@ enum Content {
 async fn put_content(
     transfer: &Transfer,
     content: Content,
-    place: Place,
+    place: Destination,
     mode: u16,
     times: Option<SetAttr>,
 ) -> Result<(), Failure> {
@@ -287,7 +293,7 @@ async fn put_content(
     let (cred, volume) = (&transfer.cred, &place.volume);
     let temporary = name(temporary("put"));
     // Register it before creating it, so that it is also cleaned up if the create is interrupted.
-    let half = transfer.half_made(Half::Site(volume.clone(), place.parent, temporary.clone()));
+    let half = transfer.track_partial(PartialFile::Cluster(volume.clone(), place.parent, temporary.clone()));
     let (file, ..) = volume.create_file(cred, place.parent, temporary.clone(), mode, true).await.doing(doing())?;
     let size = match content {
         Content::Stdin => copy(transfer, tokio::io::stdin(), (&file, &place.shown), 0).await?,
@@ -300,7 +306,7 @@ async fn put_content(
     file.close().await.doing(doing())?;
     let named = place.name.clone();
     volume.rename(cred, place.parent, temporary, place.parent, named, RenameMode::Replace).await.doing(doing())?;
-    half.settled();
+    half.complete();
     transfer.progress.count(|totals| {
         totals.files += 1;
         totals.bytes += size;
@@ -312,12 +318,12 @@ async fn put_content(
 async fn copy(
     transfer: &Transfer,
     mut source: impl AsyncRead + Unpin,
-    (file, shown): (&File, &SitePath),
+    (file, shown): (&File, &ClusterPath),
     mut offset: u64,
 ) -> Result<u64, Failure> {
     loop {
-        let mut piece = BytesMut::with_capacity(PIECE);
-        while piece.len() < PIECE {
+        let mut piece = BytesMut::with_capacity(BUFFER_BYTES);
+        while piece.len() < BUFFER_BYTES {
             if source.read_buf(&mut piece).await.doing("read the local file")? == 0 {
                 break;
             }
@@ -327,7 +333,7 @@ async fn copy(
         }
         let len = piece.len() as u64;
         // A short piece must not keep its whole buffer until the commit.
-        let piece = if piece.len() < PIECE / 2 { bytes::Bytes::copy_from_slice(&piece) } else { piece.freeze() };
+        let piece = if piece.len() < BUFFER_BYTES / 2 { bytes::Bytes::copy_from_slice(&piece) } else { piece.freeze() };
         file.write_at(offset, piece).await.doing(format!("write {shown}"))?;
         offset += len;
         transfer.progress.advance(len);
@@ -338,7 +344,7 @@ async fn copy(
 async fn copy_sparse(
     transfer: &Transfer,
     mut source: tokio::fs::File,
-    target: (&File, &SitePath),
+    target: (&File, &ClusterPath),
 ) -> Result<u64, Failure> {
     let (reading, mut offset) = ("read the local file", 0);
     loop {

@@ -5,8 +5,8 @@ use weft_client::{Cred, Dirent, Found, Ino, Kind, Name, Refusal, SlotRef, Volume
 use crate::args::{ConnectArgs, RmArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::interrupt::Troubles;
-use crate::path::SitePath;
+use crate::interrupt::FailureLog;
+use crate::path::ClusterPath;
 use crate::system;
 
 /// Directory entries per request.
@@ -16,7 +16,7 @@ const PAGE: u32 = 1024;
 pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
     let client = connect(to).await?;
     let cred = system::cred();
-    let troubles = Troubles::default();
+    let failures = FailureLog::default();
     for path in &args.paths {
         let removed = async {
             if path.name().is_none() || path.ends_in_dot() {
@@ -33,14 +33,14 @@ pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
                 Err(error) if args.force && error.refusal() == Some(&Refusal::NoEntry) => return Ok(()),
                 found => found.doing(format!("remove {path}"))?,
             };
-            remove(&at.volume, &cred, at.parent, at.name, found, path, &args, &troubles).await
+            remove(&at.volume, &cred, at.parent, at.name, found, path, &args, &failures).await
         };
         if let Err(failure) = removed.await {
-            troubles.tell(&failure);
+            failures.report(&failure);
         }
     }
     close(&client).await?;
-    troubles.outcome()
+    failures.outcome()
 }
 
 #[allow(clippy::too_many_arguments)]
@@ -50,9 +50,9 @@ async fn remove(
     parent: Ino,
     name: Name,
     found: Found,
-    path: &SitePath,
+    path: &ClusterPath,
     args: &RmArgs,
-    troubles: &Troubles,
+    failures: &FailureLog,
 ) -> Result<(), Failure> {
     let doing = || format!("remove {path}");
     let attr = match found {
@@ -63,13 +63,13 @@ async fn remove(
         if path.must_be_directory() {
             return Err(Failure::new(format!("{}: it is not a directory", doing())));
         }
-        return gone(volume.unlink(cred, parent, name).await.map(drop)).doing(doing());
+        return ignore_missing(volume.unlink(cred, parent, name).await.map(drop)).doing(doing());
     }
     if !args.recursive {
         return Err(Failure::new(format!("{}: it is a directory", doing())).hint("-r removes it recursively"));
     }
-    empty(volume, cred, attr.ino, path, troubles).await?;
-    gone(volume.rmdir(cred, parent, name).await.map(drop)).doing(doing())
+    empty(volume, cred, attr.ino, path, failures).await?;
+    ignore_missing(volume.rmdir(cred, parent, name).await.map(drop)).doing(doing())
 }
 
 /// Removes a junction, but only if its volume has been deleted.
@@ -94,10 +94,16 @@ async fn remove_junction(volume: &Volume, parent: Ino, name: Name, slot: SlotRef
 }
 
 /// Removes a directory's contents, depth first. Iterative, because a deep tree could overflow the stack.
-async fn empty(volume: &Volume, cred: &Cred, dir: Ino, path: &SitePath, troubles: &Troubles) -> Result<(), Failure> {
+async fn empty(
+    volume: &Volume,
+    cred: &Cred,
+    dir: Ino,
+    path: &ClusterPath,
+    failures: &FailureLog,
+) -> Result<(), Failure> {
     struct Level {
         dir: Ino,
-        path: SitePath,
+        path: ClusterPath,
         /// Its name in the parent directory.
         name: Option<Name>,
         after: Option<Name>,
@@ -119,13 +125,12 @@ async fn empty(volume: &Volume, cred: &Cred, dir: Ino, path: &SitePath, troubles
             if let (Some(done), Some(above)) = (done, kept) {
                 let name = done.name.clone().unwrap_or_else(|| unreachable!("only the first level has no name"));
                 let removed = match done.kept {
-                    true => Err(Failure::told()),
-                    false => {
-                        gone(volume.rmdir(cred, above.dir, name).await.map(drop)).doing(format!("remove {}", done.path))
-                    }
+                    true => Err(Failure::reported()),
+                    false => ignore_missing(volume.rmdir(cred, above.dir, name).await.map(drop))
+                        .doing(format!("remove {}", done.path)),
                 };
                 if let Err(failure) = removed {
-                    troubles.tell(&failure);
+                    failures.report(&failure);
                     above.kept = true;
                 }
                 continue;
@@ -144,12 +149,12 @@ async fn empty(volume: &Volume, cred: &Cred, dir: Ino, path: &SitePath, troubles
                     continue;
                 }
                 Dirent::Inode { .. } => {
-                    gone(volume.unlink(cred, at.dir, entry.name.clone()).await.map(drop)).doing(doing())
+                    ignore_missing(volume.unlink(cred, at.dir, entry.name.clone()).await.map(drop)).doing(doing())
                 }
                 Dirent::Junction(_) => Err(Failure::new(format!("{}: it is a junction to a volume", doing()))),
             };
             if let Err(failure) = removed {
-                troubles.tell(&failure);
+                failures.report(&failure);
                 at.kept = true;
             }
         }
@@ -158,7 +163,7 @@ async fn empty(volume: &Volume, cred: &Cred, dir: Ino, path: &SitePath, troubles
 }
 
 /// Treats an entry that another client removed first as success.
-fn gone(removed: weft_client::Result<()>) -> weft_client::Result<()> {
+fn ignore_missing(removed: weft_client::Result<()>) -> weft_client::Result<()> {
     match removed {
         Err(error) if error.refusal() == Some(&Refusal::NoEntry) => Ok(()),
         removed => removed,

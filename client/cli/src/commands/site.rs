@@ -14,11 +14,11 @@ use crate::output;
 use crate::table::{Align, Table};
 
 /// Maximum size of a trust bundle.
-const MAX_CARD: u64 = 1 << 20;
+const MAX_BUNDLE_BYTES: u64 = 1 << 20;
 
 /// JSON output for a trusted site.
 #[derive(Serialize)]
-struct ShownSite {
+struct SiteJson {
     name: String,
     site: u32,
     addresses: Vec<String>,
@@ -31,8 +31,8 @@ struct ShownSite {
 /// Runs a `weft site trust` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), Failure> {
     // Read the bundle before connecting, so that an invalid file is reported at once.
-    let card = match &command {
-        TrustCommand::Import { card, .. } => Some(read(card)?),
+    let bundle = match &command {
+        TrustCommand::Import { bundle, .. } => Some(read(bundle)?),
         _ => None,
     };
     let client = connect(to).await?;
@@ -43,7 +43,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), F
         }
         TrustCommand::Import { name, at, outbound, only, .. } => {
             let known = client.refresh_map().await.doing("list trusted sites")?;
-            let mut site = as_before(card.unwrap_or_default(), &known.peers);
+            let mut site = keep_local_settings(bundle.unwrap_or_default(), &known.peers);
             site.name = name.unwrap_or(site.name);
             site.addrs = if at.is_empty() { site.addrs } else { at };
             site.call |= outbound;
@@ -73,10 +73,10 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), F
 
 /// Keeps the local name and restrictions of an already trusted site when its bundle is replaced; otherwise it could
 /// silently gain access to more volumes. The addresses come from the new bundle.
-fn as_before(card: PeerSite, known: &[PeerSite]) -> PeerSite {
-    match known.iter().find(|known| known.site == card.site) {
-        Some(known) => PeerSite { name: known.name.clone(), call: known.call, only: known.only.clone(), ..card },
-        None => card,
+fn keep_local_settings(bundle: PeerSite, known: &[PeerSite]) -> PeerSite {
+    match known.iter().find(|known| known.site == bundle.site) {
+        Some(known) => PeerSite { name: known.name.clone(), call: known.call, only: known.only.clone(), ..bundle },
+        None => bundle,
     }
 }
 
@@ -95,8 +95,8 @@ pub(super) fn unknown(name: &str, known: &[PeerSite]) -> Failure {
 fn read(path: &Path) -> Result<PeerSite, Failure> {
     let mut text = String::new();
     let read = match path.as_os_str() == "-" {
-        true => std::io::stdin().lock().take(MAX_CARD).read_to_string(&mut text),
-        false => std::fs::File::open(path).and_then(|file| file.take(MAX_CARD).read_to_string(&mut text)),
+        true => std::io::stdin().lock().take(MAX_BUNDLE_BYTES).read_to_string(&mut text),
+        false => std::fs::File::open(path).and_then(|file| file.take(MAX_BUNDLE_BYTES).read_to_string(&mut text)),
     };
     read.doing(format!("read {}", path.display()))?;
     parse_card(&text).ok_or_else(|| {
@@ -106,7 +106,7 @@ fn read(path: &Path) -> Result<PeerSite, Failure> {
 }
 
 fn list(peers: &[PeerSite], json: bool) -> Result<(), Failure> {
-    let shown = |peer: &PeerSite| ShownSite {
+    let shown = |peer: &PeerSite| SiteJson {
         name: peer.name.clone(),
         site: peer.site.0,
         addresses: peer.addrs.clone(),
@@ -133,17 +133,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_card_changes_nothing_that_was_said_here() {
-        let card = |site, name: &str, addr: &str| PeerSite {
+    fn a_new_bundle_keeps_the_local_settings() {
+        let bundle = |site, name: &str, addr: &str| PeerSite {
             site: SiteId(site),
             name: name.into(),
             addrs: vec![addr.into()],
             ..PeerSite::default()
         };
-        let known = PeerSite { call: true, only: vec!["photos".into()], ..card(7, "van", "old:7400") };
-        let again = as_before(card(7, "edge", "new:7400"), std::slice::from_ref(&known));
+        let known = PeerSite { call: true, only: vec!["photos".into()], ..bundle(7, "van", "old:7400") };
+        let again = keep_local_settings(bundle(7, "edge", "new:7400"), std::slice::from_ref(&known));
         assert_eq!(again, PeerSite { addrs: vec!["new:7400".into()], ..known.clone() });
-        let other = card(8, "edge", "other:7400");
-        assert_eq!(as_before(other.clone(), &[known]), other);
+        let other = bundle(8, "edge", "other:7400");
+        assert_eq!(keep_local_settings(other.clone(), &[known]), other);
     }
 }

@@ -7,13 +7,13 @@ use super::clone::roll_back;
 use crate::args::{ConnectArgs, Keep, SnapshotCommand, SnapshotName};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::path::shown;
+use crate::path::escape;
 use crate::table::{Align, Table};
-use crate::{humane, output, system};
+use crate::{human, output, system};
 
 /// JSON output for a snapshot.
 #[derive(Serialize)]
-struct ShownSnapshot {
+struct SnapshotJson {
     volume: String,
     name: String,
     /// The same on every site that has the snapshot. Snapshots taken atomically share it.
@@ -29,11 +29,11 @@ struct ShownSnapshot {
     only_bytes: Option<u64>,
 }
 
-impl ShownSnapshot {
-    fn new(volume: &str, snapshot: &Snapshot) -> ShownSnapshot {
-        ShownSnapshot {
+impl SnapshotJson {
+    fn new(volume: &str, snapshot: &Snapshot) -> SnapshotJson {
+        SnapshotJson {
             volume: volume.to_string(),
-            name: shown(snapshot.name.as_bytes()),
+            name: escape(snapshot.name.as_bytes()),
             id: format!("{:016x}", snapshot.id),
             epoch: snapshot.epoch.0,
             taken: snapshot.made.secs,
@@ -97,14 +97,14 @@ async fn create(
         taken.protected = true;
     }
     if json {
-        return output::json(&ShownSnapshot::new(&snapshot.volume, &taken));
+        return output::json(&SnapshotJson::new(&snapshot.volume, &taken));
     }
     let and = if with.is_empty() { String::new() } else { format!(", atomically with {}", with.join(", ")) };
     output::line(format!(
         "created snapshot {snapshot}{and}: {} in {} inodes, readable at .snapshot/{} in the volume",
-        humane::bytes(taken.bytes),
+        human::bytes(taken.bytes),
         taken.inodes,
-        shown(taken.name.as_bytes())
+        escape(taken.name.as_bytes())
     ))
 }
 
@@ -117,18 +117,18 @@ async fn list(client: &Client, volume: Option<String>, json: bool) -> Result<(),
             let snapshots = client.volume(&name).await.doing(&doing)?.snapshots(&cred).await.doing(&doing)?;
             snapshots.into_iter().map(|snapshot| (name.clone(), snapshot)).collect()
         }
-        None => of_all(client, &cred).await?,
+        None => of_all_volumes(client, &cred).await?,
     };
     if json {
-        let all: Vec<_> = found.iter().map(|(volume, snapshot)| ShownSnapshot::new(volume, snapshot)).collect();
+        let all: Vec<_> = found.iter().map(|(volume, snapshot)| SnapshotJson::new(volume, snapshot)).collect();
         return output::json(&all);
     }
     let mut table = Table::new([("SNAPSHOT", Left), ("CREATED", Left), ("SIZE", Right), ("INODES", Right), ("", Left)]);
     for (volume, snapshot) in &found {
         table.row([
-            format!("{volume}@{}", shown(snapshot.name.as_bytes())),
-            humane::time(snapshot.made),
-            humane::bytes(snapshot.bytes),
+            format!("{volume}@{}", escape(snapshot.name.as_bytes())),
+            human::time(snapshot.made),
+            human::bytes(snapshot.bytes),
             snapshot.inodes.to_string(),
             if snapshot.protected { "protected".into() } else { String::new() },
         ]);
@@ -137,7 +137,7 @@ async fn list(client: &Client, volume: Option<String>, json: bool) -> Result<(),
 }
 
 /// The snapshots of all accessible volumes, each with its volume's name.
-async fn of_all(client: &Client, cred: &Cred) -> Result<Vec<(String, Snapshot)>, Failure> {
+async fn of_all_volumes(client: &Client, cred: &Cred) -> Result<Vec<(String, Snapshot)>, Failure> {
     let mut found = Vec::new();
     for known in client.volumes().await.doing("list volumes")? {
         if !known.ready || known.deleting {
@@ -146,7 +146,7 @@ async fn of_all(client: &Client, cred: &Cred) -> Result<Vec<(String, Snapshot)>,
         let snapshots = async { client.volume_by_id(known.id).await?.snapshots(cred).await };
         match snapshots.await {
             Ok(snapshots) => found.extend(snapshots.into_iter().map(|snapshot| (known.name.clone(), snapshot))),
-            Err(error) if is_left_out(&error) => {
+            Err(error) if is_skipped(&error) => {
                 tracing::debug!(volume = %known.name, %error, "skipping the volume's snapshots");
             }
             Err(error) => return Err(error).doing(format!("list snapshots of {}", known.name)),
@@ -156,7 +156,7 @@ async fn of_all(client: &Client, cred: &Cred) -> Result<Vec<(String, Snapshot)>,
 }
 
 /// Whether a listing of all volumes skips this error: the volume was just deleted, or access is denied.
-fn is_left_out(error: &Error) -> bool {
+fn is_skipped(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::NoVolume { .. } | Refusal::Denied))
 }
 
@@ -165,7 +165,7 @@ async fn show(client: &Client, snapshot: &SnapshotName, json: bool) -> Result<()
     let (volume, cred) = (client.volume(&snapshot.volume).await.doing(&doing)?, system::cred());
     let found = volume.snapshot(&cred, snapshot.name.clone()).await.doing(&doing)?;
     let only = volume.only_in(&cred, &found).await.doing(&doing)?;
-    let all = ShownSnapshot { only_bytes: Some(only), ..ShownSnapshot::new(&snapshot.volume, &found) };
+    let all = SnapshotJson { only_bytes: Some(only), ..SnapshotJson::new(&snapshot.volume, &found) };
     if json {
         return output::json(&all);
     }
@@ -173,9 +173,9 @@ async fn show(client: &Client, snapshot: &SnapshotName, json: bool) -> Result<()
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
     row("volume", all.volume);
     row("name", all.name.clone());
-    row("created", humane::time(found.made));
-    row("size", format!("{} in {} inodes", humane::bytes(all.bytes), all.inodes));
-    row("unique", format!("{}, freed by deleting it", humane::bytes(only)));
+    row("created", human::time(found.made));
+    row("size", format!("{} in {} inodes", human::bytes(all.bytes), all.inodes));
+    row("unique", format!("{}, freed by deleting it", human::bytes(only)));
     row("protected", if all.protected { "yes" } else { "no" }.into());
     row("id", all.id);
     row("path", format!(".snapshot/{} in the volume's root", all.name));
@@ -184,7 +184,7 @@ async fn show(client: &Client, snapshot: &SnapshotName, json: bool) -> Result<()
 
 /// JSON output for a schedule.
 #[derive(Serialize)]
-struct ShownSchedule {
+struct ScheduleJson {
     hourly: u32,
     daily: u32,
     weekly: u32,
@@ -209,7 +209,7 @@ async fn schedule(client: &Client, name: &str, keep: &[Keep], off: bool, json: b
     let schedule = volume.snapshot_schedule(&cred).await.doing(&doing)?;
     let Schedule { hourly, daily, weekly, monthly } = schedule;
     if json {
-        return output::json(&ShownSchedule { hourly, daily, weekly, monthly });
+        return output::json(&ScheduleJson { hourly, daily, weekly, monthly });
     }
     if schedule.is_none() {
         return output::line(format!("volume {name} has no snapshot schedule"));
@@ -222,7 +222,7 @@ async fn schedule(client: &Client, name: &str, keep: &[Keep], off: bool, json: b
 
 /// JSON output for a difference.
 #[derive(Serialize)]
-struct ShownDifference {
+struct DifferenceJson {
     /// `added`, `removed`, `changed` or `renamed`.
     change: &'static str,
     path: String,
@@ -233,19 +233,19 @@ struct ShownDifference {
     size: Option<u64>,
 }
 
-impl ShownDifference {
-    fn new(difference: &Difference) -> ShownDifference {
+impl DifferenceJson {
+    fn new(difference: &Difference) -> DifferenceJson {
         let (change, from) = match &difference.how {
             How::Added => ("added", None),
             How::Removed => ("removed", None),
             How::Changed => ("changed", None),
-            How::Renamed { from } => ("renamed", Some(shown(from))),
+            How::Renamed { from } => ("renamed", Some(escape(from))),
         };
-        ShownDifference {
+        DifferenceJson {
             change,
-            path: shown(&difference.path),
+            path: escape(&difference.path),
             renamed_from: from,
-            kind: humane::kind(difference.kind),
+            kind: human::kind(difference.kind),
             size_before: difference.size_before,
             size: difference.size,
         }
@@ -254,11 +254,11 @@ impl ShownDifference {
     /// The cells of its table row.
     fn cells(self) -> [String; 4] {
         let size = |size: Option<u64>| match size {
-            Some(size) if self.kind == humane::kind(Kind::File) => humane::bytes(size),
+            Some(size) if self.kind == human::kind(Kind::File) => human::bytes(size),
             _ => String::new(),
         };
         let (before, after) = (size(self.size_before), size(self.size));
-        let slash = if self.kind == humane::kind(Kind::Directory) { "/" } else { "" };
+        let slash = if self.kind == human::kind(Kind::Directory) { "/" } else { "" };
         let path = match self.renamed_from {
             Some(from) => format!("{}{slash} (was {from}{slash})", self.path),
             None => self.path + slash,
@@ -291,7 +291,7 @@ pub(super) async fn show_differences(mut told: Differences, doing: &str, json: b
     let mut table =
         Table::new([("CHANGE", Align::Left), ("BEFORE", Align::Right), ("SIZE", Align::Right), ("PATH", Align::Left)]);
     while let Some(page) = told.page().await.doing(doing)? {
-        let page: Vec<_> = page.iter().map(ShownDifference::new).collect();
+        let page: Vec<_> = page.iter().map(DifferenceJson::new).collect();
         if json {
             array.add(&page)?;
         } else {
@@ -308,10 +308,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_all_volumes_only_those_are_left_out_that_are_gone_or_closed() {
-        let left_out = |refusal: Refusal| is_left_out(&Error::Refused(refusal));
+    fn listing_skips_only_deleted_and_inaccessible_volumes() {
+        let left_out = |refusal: Refusal| is_skipped(&Error::Refused(refusal));
         assert!(left_out(Refusal::NoVolume { what: "team".into() }) && left_out(Refusal::Denied));
         assert!(!left_out(Refusal::NotTrusted { why: "it has expired".into() }));
-        assert!(!is_left_out(&Error::Unknown { waited_ms: 1, why: "no answer".into() }));
+        assert!(!is_skipped(&Error::Unknown { waited_ms: 1, why: "no answer".into() }));
     }
 }

@@ -6,14 +6,14 @@ use weft_client::{Attr, Client, Cred, Kind, Resolved, Timestamp};
 use crate::args::{ConnectArgs, StatArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::path::{SitePath, shown};
+use crate::path::{ClusterPath, escape};
 use crate::table::{Align, Table};
-use crate::{humane, output, system};
+use crate::{human, output, system};
 
 /// JSON output for a file or directory.
 #[derive(Serialize)]
-pub(crate) struct Shown {
-    /// Escaped by [`shown`].
+pub(crate) struct AttrJson {
+    /// Escaped by [`escape`].
     pub(crate) name: String,
     pub(crate) kind: &'static str,
     /// Octal, as chmod takes it.
@@ -35,13 +35,13 @@ pub(crate) struct Shown {
     pub(crate) target: Option<String>,
 }
 
-impl Shown {
+impl AttrJson {
     /// `target` is the target of a symbolic link.
-    pub(crate) fn new(name: &[u8], attr: &Attr, target: Option<&[u8]>) -> Shown {
+    pub(crate) fn new(name: &[u8], attr: &Attr, target: Option<&[u8]>) -> AttrJson {
         let seconds = |time: Timestamp| format!("{}.{:09}", time.secs, time.nanos);
-        Shown {
-            name: shown(name),
-            kind: humane::kind(attr.kind),
+        AttrJson {
+            name: escape(name),
+            kind: human::kind(attr.kind),
             mode: format!("{:04o}", attr.mode),
             uid: attr.uid,
             gid: attr.gid,
@@ -55,7 +55,7 @@ impl Shown {
             atime: seconds(attr.atime),
             ctime: seconds(attr.ctime),
             btime: seconds(attr.btime),
-            target: target.map(shown),
+            target: target.map(escape),
         }
     }
 }
@@ -73,44 +73,44 @@ pub(crate) async fn run(to: &ConnectArgs, args: StatArgs) -> Result<(), Failure>
         _ => None,
     };
     if args.json {
-        output::json(&Shown::new(args.path.as_bytes(), attr, target.as_deref()))?;
+        output::json(&AttrJson::new(args.path.as_bytes(), attr, target.as_deref()))?;
     } else {
         output::bytes(table(&args.path, &at, target.as_deref()).render().as_bytes())?;
     }
     close(&client).await
 }
 
-async fn resolve(client: &Client, cred: &Cred, path: &SitePath, follow: bool) -> weft_client::Result<Resolved> {
+async fn resolve(client: &Client, cred: &Cred, path: &ClusterPath, follow: bool) -> weft_client::Result<Resolved> {
     match follow {
         true => client.resolve_follow(cred, path.as_bytes()).await,
         false => client.resolve(cred, path.as_bytes()).await,
     }
 }
 
-fn table(path: &SitePath, at: &Resolved, target: Option<&[u8]>) -> Table {
+fn table(path: &ClusterPath, at: &Resolved, target: Option<&[u8]>) -> Table {
     let attr = &at.found;
     let mut table = Table::new([("", Align::Left), ("", Align::Left)]);
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
     row("path", path.to_string());
-    row("type", humane::kind(attr.kind).to_string());
+    row("type", human::kind(attr.kind).to_string());
     if let Some(target) = target {
-        row("target", shown(target));
+        row("target", escape(target));
     }
     match attr.kind {
         Kind::Directory => row("entries", attr.size.to_string()),
-        _ => row("size", format!("{} ({})", attr.size, humane::bytes(attr.size))),
+        _ => row("size", format!("{} ({})", attr.size, human::bytes(attr.size))),
     }
     if attr.kind == Kind::File {
-        row("allocated", format!("{} ({})", attr.allocated, humane::bytes(attr.allocated)));
+        row("allocated", format!("{} ({})", attr.allocated, human::bytes(attr.allocated)));
     }
-    row("mode", format!("{:04o} ({})", attr.mode, humane::mode(attr.kind, attr.mode)));
+    row("mode", format!("{:04o} ({})", attr.mode, human::mode(attr.kind, attr.mode)));
     row("owner", format!("uid {}, gid {}", attr.uid, attr.gid));
     row("links", attr.nlink.to_string());
     row("volume", format!("{} ({})", at.volume.info().name, attr.volume));
     row("inode", attr.ino.to_string());
-    row("mtime", humane::time(attr.mtime));
-    row("ctime", humane::time(attr.ctime));
-    row("atime", humane::time(attr.atime));
-    row("btime", humane::time(attr.btime));
+    row("mtime", human::time(attr.mtime));
+    row("ctime", human::time(attr.ctime));
+    row("atime", human::time(attr.atime));
+    row("btime", human::time(attr.btime));
     table
 }

@@ -7,12 +7,12 @@ use weft_client::site::{MemberState, NodeStatus, SiteMap};
 use weft_client::{CatchUp, ChunkHealth, Client, GroupReport, Incarnation, NodeId, NodeReport, ReplicaId, Whoami};
 use weft_core::site::trust::expires_soon;
 
-use super::volume::ShownVolume;
+use super::volume::VolumeJson;
 use crate::args::ConnectArgs;
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::table::{Align, Table};
-use crate::{humane, output, system};
+use crate::{human, output, system};
 
 /// Replicas that a group has where there are enough meta nodes.
 const USUAL_VOTERS: usize = 3;
@@ -38,7 +38,7 @@ pub(crate) struct Status {
     nodes: Vec<ShownNode>,
     groups: Vec<ShownGroup>,
     placement: Vec<ShownPg>,
-    volumes: Vec<ShownVolume>,
+    volumes: Vec<VolumeJson>,
 }
 
 #[derive(Serialize)]
@@ -134,8 +134,8 @@ impl ShownCatchUp {
                 }
             };
         };
-        let left = self.left_ms.map_or_else(String::new, |ms| format!(", {} left", humane::millis(ms)));
-        let (bytes, rate) = (humane::bytes(self.bytes), humane::bytes(self.bytes_per_s));
+        let left = self.left_ms.map_or_else(String::new, |ms| format!(", {} left", human::millis(ms)));
+        let (bytes, rate) = (human::bytes(self.bytes), human::bytes(self.bytes_per_s));
         format!("{} chunks ({bytes}) to fetch, {percent} % done, {rate}/s{left}", self.chunks)
     }
 }
@@ -302,7 +302,7 @@ fn status(map: &SiteMap, reports: &BTreeMap<NodeId, NodeReport>) -> Status {
         nodes,
         groups,
         placement,
-        volumes: map.volumes.iter().map(ShownVolume::from).collect(),
+        volumes: map.volumes.iter().map(VolumeJson::from).collect(),
     }
 }
 
@@ -649,13 +649,13 @@ fn node_table(status: &Status) -> Table {
                 (false, _) if node.report.is_none() && node.status == "up" => "silent".into(),
                 (false, _) => node.status.into(),
             },
-            said(|report| humane::millis(report.uptime_ms)),
+            said(|report| human::millis(report.uptime_ms)),
             said(|report| report.version.clone()),
             said(|report| report.max_feature_level.to_string()),
-            said(|report| humane::bytes(report.free_bytes)),
-            said(|report| humane::bytes(report.total_bytes)),
+            said(|report| human::bytes(report.free_bytes)),
+            said(|report| human::bytes(report.total_bytes)),
             said(|report| report.chunks.to_string()),
-            said(|report| humane::bytes(report.chunk_bytes)),
+            said(|report| human::bytes(report.chunk_bytes)),
             said(|report| report.chunk_health.healed.to_string()),
             said(|report| report.chunk_health.waiting.to_string()),
         ]);

@@ -9,16 +9,16 @@ use crate::failure::{Doing, Failure};
 use crate::output;
 
 #[derive(Serialize)]
-struct ShownUpgrade {
+struct UpgradeJson {
     previous_level: u32,
     /// The cluster's level now.
     level: u32,
     target_level: u32,
-    blockers: Vec<ShownBlocker>,
+    blockers: Vec<BlockerJson>,
 }
 
 #[derive(Serialize)]
-struct ShownBlocker {
+struct BlockerJson {
     node: u32,
     addr: String,
     /// `null` if the node is unreachable.
@@ -30,9 +30,9 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let upgrade = client.upgrade().await.doing("upgrade the cluster")?;
     let (previous, target, map) = (upgrade.previous.0, upgrade.target.0, client.site_map());
     close(&client).await?;
-    let blockers: Vec<_> = upgrade.blockers.iter().map(|blocker| shown(&map, blocker)).collect();
+    let blockers: Vec<_> = upgrade.blockers.iter().map(|blocker| blocker_json(&map, blocker)).collect();
     let level = if blockers.is_empty() { target } else { previous };
-    let shown = ShownUpgrade { previous_level: previous, level, target_level: target, blockers };
+    let shown = UpgradeJson { previous_level: previous, level, target_level: target, blockers };
     if json {
         output::json(&shown)?;
     }
@@ -46,13 +46,13 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     }
 }
 
-fn shown(map: &SiteMap, blocker: &Blocker) -> ShownBlocker {
+fn blocker_json(map: &SiteMap, blocker: &Blocker) -> BlockerJson {
     let addr = map.nodes.iter().find(|node| node.id == blocker.node).map_or("?", |node| &node.addr).to_string();
-    ShownBlocker { node: blocker.node.0, addr, max_level: blocker.max_level.map(|level| level.0) }
+    BlockerJson { node: blocker.node.0, addr, max_level: blocker.max_level.map(|level| level.0) }
 }
 
-fn blocked(upgrade: &ShownUpgrade) -> Failure {
-    let nodes = upgrade.blockers.iter().map(|ShownBlocker { node, addr, max_level }| match max_level {
+fn blocked(upgrade: &UpgradeJson) -> Failure {
+    let nodes = upgrade.blockers.iter().map(|BlockerJson { node, addr, max_level }| match max_level {
         Some(level) => format!("node {node} at {addr} supports only level {level}"),
         None => format!("node {node} at {addr} does not answer"),
     });

@@ -3,15 +3,15 @@
 use serde::Serialize;
 use weft_client::{Client, Name, Usage, Volume, VolumeId};
 
-use super::volume::ShownVolume;
+use super::volume::VolumeJson;
 use crate::failure::{Doing, Failure};
-use crate::path::shown;
+use crate::path::escape;
 use crate::table::{Align, Table};
-use crate::{humane, output, system};
+use crate::{human, output, system};
 
 /// JSON output for usage and quotas. A quota of `null` means unlimited.
 #[derive(Serialize)]
-pub(crate) struct ShownUse {
+pub(crate) struct UsageJson {
     bytes: u64,
     inodes: u64,
     max_bytes: Option<u64>,
@@ -24,16 +24,16 @@ pub(crate) struct ShownUse {
     /// Bytes that only snapshots hold.
     kept_bytes: u64,
     /// `null` unless the volume depends on an origin.
-    clone: Option<ShownClone>,
+    clone: Option<CloneJson>,
     /// Clones that depend on this volume.
     clones: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    without: Option<ShownWithout>,
+    without: Option<UniqueJson>,
 }
 
 /// A clone's origin, and how much it shares with it.
 #[derive(Serialize)]
-struct ShownClone {
+struct CloneJson {
     /// `VOLUME@NAME`.
     of: String,
     own_bytes: u64,
@@ -43,15 +43,15 @@ struct ShownClone {
 
 /// The space that deleting one snapshot would free.
 #[derive(Serialize)]
-struct ShownWithout {
+struct UniqueJson {
     snapshot: String,
     freed_bytes: u64,
 }
 
-impl ShownUse {
-    fn new(client: &Client, usage: &Usage) -> ShownUse {
+impl UsageJson {
+    fn new(client: &Client, usage: &Usage) -> UsageJson {
         let limit = |limit: u64| (limit != 0).then_some(limit);
-        ShownUse {
+        UsageJson {
             bytes: usage.live.bytes,
             inodes: usage.live.inodes,
             max_bytes: limit(usage.live.max_bytes),
@@ -61,8 +61,8 @@ impl ShownUse {
             over: usage.is_over(),
             snapshots: usage.snapshots,
             kept_bytes: usage.kept_bytes,
-            clone: usage.cloned.as_ref().map(|cloned| ShownClone {
-                of: format!("{}@{}", name_of(client, cloned.volume), shown(cloned.snapshot.as_bytes())),
+            clone: usage.cloned.as_ref().map(|cloned| CloneJson {
+                of: format!("{}@{}", name_of(client, cloned.volume), escape(cloned.snapshot.as_bytes())),
                 own_bytes: cloned.own_bytes,
                 shared_bytes: usage.live.bytes.saturating_sub(cloned.own_bytes),
                 settling: cloned.settling,
@@ -83,13 +83,13 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
     // Volumes may have been renamed since the map was fetched.
     volume.client().refresh_map().await.doing(&doing)?;
     let usage = volume.usage().await.doing(&doing)?;
-    let mut used = ShownUse::new(volume.client(), &usage);
+    let mut used = UsageJson::new(volume.client(), &usage);
     if let Some(name) = without {
         let snapshot = volume.snapshot(&cred, name).await.doing(&doing)?;
         let freed_bytes = volume.only_in(&cred, &snapshot).await.doing(&doing)?;
-        used.without = Some(ShownWithout { snapshot: shown(snapshot.name.as_bytes()), freed_bytes });
+        used.without = Some(UniqueJson { snapshot: escape(snapshot.name.as_bytes()), freed_bytes });
     }
-    let mut all = ShownVolume::from(volume.info());
+    let mut all = VolumeJson::from(volume.info());
     if json {
         all.used = Some(used);
         return output::json(&all);
@@ -101,27 +101,27 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
     row("tenant", all.tenant.to_string());
     row("replication", all.replication.to_string());
     row("metadata group", all.group.to_string());
-    row("created", humane::time(volume.info().created));
-    row("bytes", limited(used.bytes, used.max_bytes, used.soft_bytes, humane::bytes));
-    row("inodes", limited(used.inodes, used.max_inodes, used.soft_inodes, |inodes| inodes.to_string()));
+    row("created", human::time(volume.info().created));
+    row("bytes", with_quotas(used.bytes, used.max_bytes, used.soft_bytes, human::bytes));
+    row("inodes", with_quotas(used.inodes, used.max_inodes, used.soft_inodes, |inodes| inodes.to_string()));
     row(
         "snapshots",
         match used.snapshots {
             0 => "none".into(),
-            count => format!("{count}, holding {} of deleted or overwritten data", humane::bytes(used.kept_bytes)),
+            count => format!("{count}, holding {} of deleted or overwritten data", human::bytes(used.kept_bytes)),
         },
     );
     if let Some(without) = &used.without {
         row(
             &format!("unique to {}", without.snapshot),
-            format!("{}, freed by deleting it", humane::bytes(without.freed_bytes)),
+            format!("{}, freed by deleting it", human::bytes(without.freed_bytes)),
         );
     }
     if let Some(clone) = &used.clone {
         let settling = if clone.settling { ", flattening" } else { "" };
         row("clone of", format!("{}{settling}", clone.of));
-        row("not shared", humane::bytes(clone.own_bytes));
-        row("shared", humane::bytes(clone.shared_bytes));
+        row("not shared", human::bytes(clone.own_bytes));
+        row("shared", human::bytes(clone.shared_bytes));
     }
     if !used.clones.is_empty() {
         row("dependent clones", used.clones.join(", "));
@@ -130,7 +130,7 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
 }
 
 /// Formats usage against quotas: `5 GiB, quota 10 GiB; over the soft quota of 4 GiB`.
-fn limited(now: u64, most: Option<u64>, soft: Option<u64>, text: impl Fn(u64) -> String) -> String {
+fn with_quotas(now: u64, most: Option<u64>, soft: Option<u64>, text: impl Fn(u64) -> String) -> String {
     let hard = most.map_or_else(|| "no quota".into(), |most| format!("quota {}", text(most)));
     let soft = match soft {
         Some(soft) if now > soft => format!("; over the soft quota of {}", text(soft)),
@@ -145,8 +145,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_told_with_what_is_there() {
-        let text = |now, most, soft| limited(now, most, soft, |count| count.to_string());
+    fn formats_usage_with_quotas() {
+        let text = |now, most, soft| with_quotas(now, most, soft, |count| count.to_string());
         assert_eq!(text(5, None, None), "5, no quota");
         assert_eq!(text(5, Some(9), Some(5)), "5, quota 9; soft quota 5");
         assert_eq!(text(6, None, Some(5)), "6, no quota; over the soft quota of 5");

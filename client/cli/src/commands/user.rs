@@ -10,11 +10,11 @@ use crate::args::{ConnectArgs, Squash, UserCommand};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::table::{Align, Table};
-use crate::{humane, output};
+use crate::{human, output};
 
 /// JSON output for a user.
 #[derive(Serialize)]
-struct Shown {
+struct UserJson {
     name: String,
     id: u64,
     groups: Vec<String>,
@@ -30,10 +30,10 @@ struct Shown {
     credential: Option<PathBuf>,
 }
 
-impl From<&User> for Shown {
-    fn from(user: &User) -> Shown {
+impl From<&User> for UserJson {
+    fn from(user: &User) -> UserJson {
         let principal = &user.principal;
-        Shown {
+        UserJson {
             name: principal.name.clone(),
             id: principal.id.0,
             groups: principal.groups.clone(),
@@ -93,7 +93,7 @@ async fn add(to: &ConnectArgs, new: NewUser, out: Option<PathBuf>, json: bool) -
         return Err(lost.hint(format!("run `weft user revoke {name}`, then create the user again with another --out")));
     }
     if json {
-        output::json(&Shown { credential: Some(path), ..Shown::from(&user) })?;
+        output::json(&UserJson { credential: Some(path), ..UserJson::from(&user) })?;
     } else {
         output::line(format!("created user {name}; the credential is in {}", path.display()))?;
         if user.principal.uids.0.is_empty() {
@@ -118,7 +118,7 @@ async fn renew(to: &ConnectArgs, name: &str, days: u32, out: Option<PathBuf>, re
 
 async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let users: Vec<Shown> = client.users().await.doing("list the users")?.iter().map(Shown::from).collect();
+    let users: Vec<UserJson> = client.users().await.doing("list the users")?.iter().map(UserJson::from).collect();
     if json {
         output::json(&users)?;
     } else {
@@ -135,7 +135,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
         ]);
         for user in &users {
             let until =
-                if user.revoked { "revoked".into() } else { humane::time(Timestamp { secs: user.until, nanos: 0 }) };
+                if user.revoked { "revoked".into() } else { human::time(Timestamp { secs: user.until, nanos: 0 }) };
             table.row([
                 user.name.clone(),
                 user.id.to_string(),
@@ -166,7 +166,7 @@ async fn whoami(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
         Whoami::Plain => output::line("anonymous: this is a plaintext cluster without authentication")?,
         Whoami::User(principal) => {
             let user = User { principal, until: 0, revoked: false };
-            let shown = Shown::from(&user);
+            let shown = UserJson::from(&user);
             if json {
                 output::json(&shown)?;
             } else {
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_decides_of_root_and_of_nobody_else() {
+    fn squash_rules_affect_only_root() {
         for (ids, rule, listed) in [
             ("*", Some(Squash::Root), "1-4294967295"),
             ("0,1000", Some(Squash::Root), "1000"),

@@ -5,17 +5,17 @@ use weft_client::{Cred, Error, Refusal, Volume, site};
 use weft_proto::convert::parse_volume_name;
 
 use super::clone;
-use super::usage::{self, ShownUse};
+use super::usage::{self, UsageJson};
 use crate::args::{ConnectArgs, VolumeCommand};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::path::SitePath;
+use crate::path::ClusterPath;
 use crate::table::{Align, Table};
-use crate::{confirm, humane, output, system};
+use crate::{confirm, human, output, system};
 
 /// JSON output for a volume.
 #[derive(Serialize)]
-pub(crate) struct ShownVolume {
+pub(crate) struct VolumeJson {
     pub(crate) name: String,
     pub(crate) id: u64,
     pub(crate) space: u64,
@@ -31,12 +31,12 @@ pub(crate) struct ShownVolume {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) junction: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) used: Option<ShownUse>,
+    pub(crate) used: Option<UsageJson>,
 }
 
-impl From<&site::Volume> for ShownVolume {
-    fn from(volume: &site::Volume) -> ShownVolume {
-        ShownVolume {
+impl From<&site::Volume> for VolumeJson {
+    fn from(volume: &site::Volume) -> VolumeJson {
+        VolumeJson {
             name: volume.name.clone(),
             id: volume.id.0,
             space: volume.space.0,
@@ -58,19 +58,19 @@ impl From<&site::Volume> for ShownVolume {
 pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand) -> Result<(), Failure> {
     match command {
         VolumeCommand::Create { name, replication, at, no_junction, tenant, json } => {
-            let at = place(&name, at, no_junction)?;
+            let at = junction(&name, at, no_junction)?;
             create(to, &name, tenant, replication, at, json).await
         }
         VolumeCommand::Clone { snapshot, name, at, no_junction, json } => {
-            let at = place(&name, at, no_junction)?;
+            let at = junction(&name, at, no_junction)?;
             clone::clone(to, &snapshot, &name, at, json).await
         }
         VolumeCommand::Promote { name, of, json } => clone::promote(to, &name, of, json).await,
-        VolumeCommand::Flatten { name, no_wait, json } => clone::settle(to, &name, no_wait, json).await,
+        VolumeCommand::Flatten { name, no_wait, json } => clone::flatten(to, &name, no_wait, json).await,
         VolumeCommand::Delete { name, yes } => delete(to, &name, yes).await,
         VolumeCommand::List { json } => list(to, json).await,
         VolumeCommand::Quota { name, bytes, files, soft_bytes, soft_files, json } => {
-            limit(to, &name, (bytes, files), (soft_bytes, soft_files), json).await
+            quota(to, &name, (bytes, files), (soft_bytes, soft_files), json).await
         }
         VolumeCommand::Info { name, unique_to, json } => {
             let client = connect(to).await?;
@@ -82,18 +82,18 @@ pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand) -> Result<(), 
 }
 
 /// The junction path of a new volume, if it gets one.
-fn place(name: &str, at: Option<SitePath>, no_junction: bool) -> Result<Option<SitePath>, Failure> {
+fn junction(name: &str, at: Option<ClusterPath>, no_junction: bool) -> Result<Option<ClusterPath>, Failure> {
     match (no_junction, at) {
         (true, _) => Ok(None),
         (false, Some(at)) => Ok(Some(at)),
-        (false, None) => own_place(name).map(Some),
+        (false, None) => default_junction(name).map(Some),
     }
 }
 
 /// The default junction path, `/NAME`. Also validates the name.
-pub(crate) fn own_place(name: &str) -> Result<SitePath, Failure> {
+pub(crate) fn default_junction(name: &str) -> Result<ClusterPath, Failure> {
     let name = parse_volume_name(name.to_string()).map_err(|refusal| Failure::usage(refusal.to_string()))?;
-    SitePath::parse(format!("/{name}").into()).map_err(Failure::usage)
+    ClusterPath::parse(format!("/{name}").into()).map_err(Failure::usage)
 }
 
 async fn create(
@@ -101,7 +101,7 @@ async fn create(
     name: &str,
     tenant: u32,
     replication: Option<u8>,
-    at: Option<SitePath>,
+    at: Option<ClusterPath>,
     json: bool,
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
@@ -110,24 +110,24 @@ async fn create(
         Some(replication) => replication,
         None => client.volume(site::ROOT_VOLUME).await.doing(&doing)?.info().replication,
     };
-    let made = client.create_volume_of(tenant, name, replication, at.as_ref().map(SitePath::as_bytes)).await;
-    let volume = placed(made, name, &doing)?;
-    give(&volume, &system::cred()).await;
-    let mut shown = ShownVolume::from(volume.info());
-    shown.junction = at.as_ref().map(SitePath::to_string);
+    let made = client.create_volume_of(tenant, name, replication, at.as_ref().map(ClusterPath::as_bytes)).await;
+    let volume = with_junction_hint(made, name, &doing)?;
+    chown_root(&volume, &system::cred()).await;
+    let mut shown = VolumeJson::from(volume.info());
+    shown.junction = at.as_ref().map(ClusterPath::to_string);
     if json {
         output::json(&shown)?;
     } else {
-        let place = shown.junction.map(|at| format!(", attached at {at}")).unwrap_or_default();
+        let junction = shown.junction.map(|at| format!(", attached at {at}")).unwrap_or_default();
         let copies = if replication == 1 { "one replica".into() } else { format!("{replication} replicas") };
-        output::line(format!("created volume {name}: {copies} of each chunk{place}"))?;
+        output::line(format!("created volume {name}: {copies} of each chunk{junction}"))?;
     }
     close(&client).await
 }
 
 /// Converts the result of creating a volume and its junction. The volume is created first, so it remains if the
 /// junction fails; the hint says so.
-pub(super) fn placed<T>(made: weft_client::Result<T>, name: &str, doing: &str) -> Result<T, Failure> {
+pub(super) fn with_junction_hint<T>(made: weft_client::Result<T>, name: &str, doing: &str) -> Result<T, Failure> {
     let refusal = made.as_ref().err().and_then(Error::refusal);
     let unseen = matches!(refusal, Some(Refusal::Exists { .. } | Refusal::NotPermitted));
     made.doing(doing).map_err(|failure| match unseen {
@@ -140,7 +140,7 @@ pub(super) fn placed<T>(made: weft_client::Result<T>, name: &str, doing: &str) -
 
 /// Makes the creator the owner of the volume's root, which permits managing snapshots. This fails if the credential
 /// cannot act as root, as with some tenant administrators; the volume then stays owned by root.
-async fn give(volume: &Volume, maker: &Cred) {
+async fn chown_root(volume: &Volume, maker: &Cred) {
     if maker.uid == 0 {
         return;
     }
@@ -158,7 +158,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let volumes = client.volumes().await.doing("list volumes")?;
     if json {
-        output::json(&volumes.iter().map(ShownVolume::from).collect::<Vec<_>>())?;
+        output::json(&volumes.iter().map(VolumeJson::from).collect::<Vec<_>>())?;
     } else {
         let head = [
             ("NAME", Left),
@@ -177,7 +177,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
                 volume.tenant.to_string(),
                 volume.replication.to_string(),
                 volume.group.to_string(),
-                humane::time(volume.created),
+                human::time(volume.created),
                 match (volume.deleting, volume.ready) {
                     (true, _) => "deleting".into(),
                     (false, true) => String::new(),
@@ -200,7 +200,7 @@ async fn delete(to: &ConnectArgs, name: &str, yes: bool) -> Result<(), Failure> 
             0 => String::new(),
             count => format!(", along with its snapshots ({count}), even protected ones"),
         };
-        let (bytes, inodes) = (humane::bytes(used.bytes), used.inodes);
+        let (bytes, inodes) = (human::bytes(used.bytes), used.inodes);
         let means = format!("{bytes} in {inodes} inodes will be deleted permanently{snapshots}");
         confirm::typed(&doing, &means, name).await?;
     }
@@ -212,9 +212,9 @@ async fn delete(to: &ConnectArgs, name: &str, yes: bool) -> Result<(), Failure> 
 }
 
 /// Byte and inode quotas; `None` keeps the current value.
-type Given = (Option<u64>, Option<u64>);
+type Quotas = (Option<u64>, Option<u64>);
 
-async fn limit(to: &ConnectArgs, name: &str, hard: Given, soft: Given, json: bool) -> Result<(), Failure> {
+async fn quota(to: &ConnectArgs, name: &str, hard: Quotas, soft: Quotas, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("set the quota of volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
@@ -236,10 +236,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_is_seen_under_its_own_name() {
-        assert_eq!(own_place("team").unwrap().to_string(), "/team");
+    fn the_default_junction_is_the_volume_name() {
+        assert_eq!(default_junction("team").unwrap().to_string(), "/team");
         for bad in ["", ".", "..", "a/b", "-x"] {
-            assert_eq!(own_place(bad).unwrap_err().code(), 2, "{bad:?}");
+            assert_eq!(default_junction(bad).unwrap_err().code(), 2, "{bad:?}");
         }
     }
 }

@@ -7,33 +7,33 @@ use std::time::Duration;
 use futures::future::{join_all, select_all};
 use tokio::process::{Child, ChildStdin, Command};
 
-use super::layout::NodePlace;
+use super::layout::NodeDir;
 use crate::failure::{Doing, Failure};
 use crate::system;
 
 /// How long a node may take to shut down before it is killed.
-const STOP_WITHIN: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The node processes. Each exits when its standard input closes, so none outlives this process.
 #[derive(Default)]
 pub(crate) struct Children(Vec<NodeChild>);
 
 struct NodeChild {
-    place: NodePlace,
+    place: NodeDir,
     process: Child,
     _alive: Option<ChildStdin>,
 }
 
 /// A node process that exited unexpectedly.
 pub(crate) struct Ended {
-    pub(crate) place: NodePlace,
+    pub(crate) place: NodeDir,
     /// How it exited, phrased to follow "node N".
     pub(crate) how: String,
 }
 
 impl Children {
     /// Starts a node, which logs to a file in its directory.
-    pub(crate) fn start(&mut self, place: &NodePlace) -> Result<(), Failure> {
+    pub(crate) fn start(&mut self, place: &NodeDir) -> Result<(), Failure> {
         let doing = format!("start node {}", place.number);
         let log = File::options().create(true).append(true).open(place.log());
         let log = log.doing(format!("open {}", place.log().display()))?;
@@ -62,7 +62,7 @@ impl Children {
         let Some(at) = self.0.iter().position(|child| child.place.number == number) else { return Ok(()) };
         let mut child = self.0.remove(at);
         child.process.kill().await.doing(format!("kill node {number}"))?;
-        forget_pid(&child.place);
+        remove_pid_file(&child.place);
         Ok(())
     }
 
@@ -78,7 +78,7 @@ impl Children {
         }
         let (status, at, _) = select_all(self.0.iter_mut().map(|child| Box::pin(child.process.wait()))).await;
         let child = self.0.remove(at);
-        forget_pid(&child.place);
+        remove_pid_file(&child.place);
         Ended { how: describe(status), place: child.place }
     }
 
@@ -88,8 +88,8 @@ impl Children {
             if let Some(pid) = child.process.id() {
                 system::terminate(pid);
             }
-            if tokio::time::timeout(STOP_WITHIN, child.process.wait()).await.is_err() {
-                tracing::warn!(node = child.place.number, "node did not stop within {STOP_WITHIN:?}; killing it");
+            if tokio::time::timeout(STOP_TIMEOUT, child.process.wait()).await.is_err() {
+                tracing::warn!(node = child.place.number, "node did not stop within {STOP_TIMEOUT:?}; killing it");
             }
         });
         join_all(waits).await;
@@ -101,12 +101,12 @@ impl Children {
         for mut child in std::mem::take(&mut self.0) {
             // It may have exited already, and nothing more can be done if the kill fails.
             let _ = child.process.kill().await;
-            forget_pid(&child.place);
+            remove_pid_file(&child.place);
         }
     }
 }
 
-fn forget_pid(place: &NodePlace) {
+fn remove_pid_file(place: &NodeDir) {
     if let Err(error) = std::fs::remove_file(place.pid_file())
         && error.kind() != std::io::ErrorKind::NotFound
     {

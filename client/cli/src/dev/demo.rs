@@ -7,13 +7,13 @@ use tokio::time::Instant;
 use weft_client::{Client, ClientParts, Cred};
 use weft_fuse::{MountOptions, Mounted};
 
+use super::cluster::DevCluster;
 use super::layout::Layout;
-use super::site::DevSite;
 use crate::commands::mount::mount;
 use crate::connect::{close, connect_with};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
-use crate::{humane, output};
+use crate::{human, output};
 
 const NODES: u32 = 3;
 /// The node that is killed.
@@ -25,7 +25,7 @@ const NAME: &str = "hello.bin";
 /// Runs the demonstration.
 pub(crate) async fn run(interrupts: &mut Interrupts) -> Result<(), Failure> {
     let dir = std::env::temp_dir().join(format!("weft-demo-{}", std::process::id()));
-    let mut site = DevSite::new(Layout::open(&dir, Some(NODES), Some(0))?, "demo", false);
+    let mut site = DevCluster::new(Layout::open(&dir, Some(NODES), Some(0))?, "demo", false);
     let shown = tokio::select! {
         biased;
         () = interrupts.next() => Err(Failure::interrupted()),
@@ -41,7 +41,7 @@ pub(crate) async fn run(interrupts: &mut Interrupts) -> Result<(), Failure> {
     )
 }
 
-async fn show(site: &mut DevSite, dir: &Path) -> Result<(), Failure> {
+async fn show(site: &mut DevCluster, dir: &Path) -> Result<(), Failure> {
     step("Starting three local nodes: metadata replicated by Raft, three replicas of each chunk")?;
     site.start().await?;
 
@@ -51,11 +51,11 @@ async fn show(site: &mut DevSite, dir: &Path) -> Result<(), Failure> {
     let client = connect_with(site.connect_options(), None).await?;
     let mounted = match mount(client.clone(), weft_client::site::ROOT_VOLUME, &at, MountOptions::default()).await {
         Ok((_, mounted)) => {
-            said(format!("the cluster is mounted at {}", at.display()))?;
+            detail(format!("the cluster is mounted at {}", at.display()))?;
             Some(mounted)
         }
         Err(failure) => {
-            said(format!("cannot mount ({}); using the client library instead", failure.what().unwrap_or_default()))?;
+            detail(format!("cannot mount ({}); using the client library instead", failure.what().unwrap_or_default()))?;
             None
         }
     };
@@ -68,9 +68,9 @@ async fn show(site: &mut DevSite, dir: &Path) -> Result<(), Failure> {
     result.and(unmounted).and(close(&client).await)
 }
 
-async fn with_files(site: &mut DevSite, client: &Client, mounted: Option<&Mounted>) -> Result<(), Failure> {
+async fn with_files(site: &mut DevCluster, client: &Client, mounted: Option<&Mounted>) -> Result<(), Failure> {
     let bytes = pattern();
-    step(format!("Writing {} durably", humane::bytes(FILE_BYTES as u64)))?;
+    step(format!("Writing {} durably", human::bytes(FILE_BYTES as u64)))?;
     let since = Instant::now();
     match mounted {
         Some(mounted) => {
@@ -90,14 +90,14 @@ async fn with_files(site: &mut DevSite, client: &Client, mounted: Option<&Mounte
             copied.doing("write")?;
         }
     }
-    said(format!("done: {}", rate(since)))?;
+    detail(format!("done: {}", rate(since)))?;
 
     step("Reading it back with another client, verifying checksums")?;
     compare(site, &bytes).await?;
 
     step(format!("kill -9 of node {VICTIM}"))?;
     site.kill(VICTIM).await?;
-    said("killed; reading again immediately with a new client")?;
+    detail("killed; reading again immediately with a new client")?;
     compare(site, &bytes).await?;
 
     step("Writing while the node is down")?;
@@ -118,17 +118,17 @@ async fn with_files(site: &mut DevSite, client: &Client, mounted: Option<&Mounte
             client.copy_in(&Cred::root(), &mut source, path, 0o644, &mut |_| {}).await.doing("write")?;
         }
     }
-    said(format!("done after {:.1} s", since.elapsed().as_secs_f32()))?;
+    detail(format!("done after {:.1} s", since.elapsed().as_secs_f32()))?;
 
     step(format!("Restarting node {VICTIM}, which catches up"))?;
     let since = Instant::now();
-    site.start_again(VICTIM)?;
+    site.restart(VICTIM)?;
     site.wait_healthy().await?;
-    said(format!("the cluster is healthy again after {:.1} s", since.elapsed().as_secs_f32()))
+    detail(format!("the cluster is healthy again after {:.1} s", since.elapsed().as_secs_f32()))
 }
 
 /// Reads the file with a new client, so that nothing is cached, and compares it.
-async fn compare(site: &DevSite, expected: &[u8]) -> Result<(), Failure> {
+async fn compare(site: &DevCluster, expected: &[u8]) -> Result<(), Failure> {
     let since = Instant::now();
     let client = Client::connect(site.connect_options(), ClientParts::real()).await.doing("connect")?;
     let mut read = Vec::with_capacity(expected.len());
@@ -138,7 +138,7 @@ async fn compare(site: &DevSite, expected: &[u8]) -> Result<(), Failure> {
     if read != expected {
         return Err(Failure::new("the data read differs from the data written").hint("this is a bug: please report it"));
     }
-    said(format!("identical: {}", rate(since)))
+    detail(format!("identical: {}", rate(since)))
 }
 
 /// Pseudorandom file contents.
@@ -158,7 +158,7 @@ fn pattern() -> Vec<u8> {
 
 fn rate(since: Instant) -> String {
     let took = since.elapsed().max(Duration::from_millis(1)).as_secs_f64();
-    format!("{took:.1} s, {}/s", humane::bytes((FILE_BYTES as f64 / took) as u64))
+    format!("{took:.1} s, {}/s", human::bytes((FILE_BYTES as f64 / took) as u64))
 }
 
 async fn blocking(
@@ -173,6 +173,6 @@ fn step(text: impl AsRef<str>) -> Result<(), Failure> {
     output::line(format!("\n== {}", text.as_ref()))
 }
 
-fn said(text: impl AsRef<str>) -> Result<(), Failure> {
+fn detail(text: impl AsRef<str>) -> Result<(), Failure> {
     output::line(format!("   {}", text.as_ref()))
 }

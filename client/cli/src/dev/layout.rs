@@ -20,13 +20,13 @@ pub(crate) struct Layout {
     /// Absolute.
     pub(crate) dir: PathBuf,
     /// Never empty.
-    pub(crate) nodes: Vec<NodePlace>,
+    pub(crate) nodes: Vec<NodeDir>,
     _lock: File,
 }
 
 /// One node's directory and settings.
 #[derive(Clone, Debug)]
-pub(crate) struct NodePlace {
+pub(crate) struct NodeDir {
     /// Starts at 1.
     pub(crate) number: u32,
     /// Holds its configuration, data and log.
@@ -34,7 +34,7 @@ pub(crate) struct NodePlace {
     pub(crate) settings: Settings,
 }
 
-impl NodePlace {
+impl NodeDir {
     /// Its advertised address.
     pub(crate) fn addr(&self) -> String {
         self.settings.advertised(&self.settings.listen)
@@ -69,11 +69,11 @@ impl Layout {
         let lock = lock(&dir)?;
         let record = match Record::read(&dir)? {
             Some(record) => {
-                as_asked(&dir, &record, nodes, port)?;
+                check_options(&dir, &record, nodes, port)?;
                 record
             }
             None => {
-                only_ours(&dir)?;
+                require_empty(&dir)?;
                 let nodes = fresh(&dir, nodes.unwrap_or(1), port.unwrap_or(FIRST_PORT))?;
                 check_free(nodes.iter().flat_map(|node| [&node.addr, &node.http])).map_err(|failure| {
                     failure.hint("choose other ports, for instance with --port 7500, or free ones with --port 0")
@@ -84,7 +84,7 @@ impl Layout {
                 record
             }
         };
-        let nodes: Vec<NodePlace> =
+        let nodes: Vec<NodeDir> =
             record.nodes.iter().map(|node| place(&dir, node, &record)).collect::<Result<_, _>>()?;
         if nodes.is_empty() {
             return Err(Failure::new(format!("{}: its dev.json has no nodes", dir.display())));
@@ -99,12 +99,12 @@ impl Layout {
 
     /// The nodes' addresses.
     pub(crate) fn addrs(&self) -> Vec<String> {
-        self.nodes.iter().map(NodePlace::addr).collect()
+        self.nodes.iter().map(NodeDir::addr).collect()
     }
 
     /// The contents of `dev.json` before any node runs.
     pub(crate) fn record(&self) -> Record {
-        let node = |node: &NodePlace| NodeRecord {
+        let node = |node: &NodeDir| NodeRecord {
             number: node.number,
             addr: node.addr(),
             http: node.settings.http.clone(),
@@ -131,7 +131,7 @@ fn lock(dir: &Path) -> Result<File, Failure> {
 }
 
 /// Fails if the directory contains unrelated files.
-fn only_ours(dir: &Path) -> Result<(), Failure> {
+fn require_empty(dir: &Path) -> Result<(), Failure> {
     for entry in std::fs::read_dir(dir).doing(format!("list {}", dir.display()))? {
         let name = entry.doing(format!("list {}", dir.display()))?.file_name();
         if name != LOCK && !name.as_encoded_bytes().starts_with(b".dev.json") {
@@ -144,7 +144,7 @@ fn only_ours(dir: &Path) -> Result<(), Failure> {
 }
 
 /// Checks that the options match the existing cluster.
-fn as_asked(dir: &Path, record: &Record, nodes: Option<u32>, port: Option<u16>) -> Result<(), Failure> {
+fn check_options(dir: &Path, record: &Record, nodes: Option<u32>, port: Option<u16>) -> Result<(), Failure> {
     let has = record.nodes.len();
     if nodes.is_some_and(|nodes| nodes as usize != has) {
         let plural = if has == 1 { "" } else { "s" };
@@ -208,11 +208,11 @@ pub(crate) fn check_free<'a>(addrs: impl Iterator<Item = &'a String>) -> Result<
 
 /// Each node's share of the CPUs; 0, meaning all, for a single node.
 fn threads_each(nodes: usize) -> usize {
-    if nodes == 1 { 0 } else { (system::processors() / nodes).max(1) }
+    if nodes == 1 { 0 } else { (system::cpus() / nodes).max(1) }
 }
 
 /// Loads a node's settings, and writes its configuration file if that is missing or out of date.
-fn place(dir: &Path, node: &NodeRecord, record: &Record) -> Result<NodePlace, Failure> {
+fn place(dir: &Path, node: &NodeRecord, record: &Record) -> Result<NodeDir, Failure> {
     // Ignore the path in the record: the cluster directory may have been moved.
     let folder = dir.join(format!("n{}", node.number));
     let config = folder.join("node.toml");
@@ -233,7 +233,7 @@ fn place(dir: &Path, node: &NodeRecord, record: &Record) -> Result<NodePlace, Fa
         std::fs::create_dir_all(&folder).doing(format!("create directory {}", folder.display()))?;
         std::fs::write(&config, settings.documented_toml()).doing(format!("write {}", config.display()))?;
     }
-    Ok(NodePlace { number: node.number, folder, settings })
+    Ok(NodeDir { number: node.number, folder, settings })
 }
 
 #[cfg(test)]
@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_folder_finds_its_nodes_and_ports_again() {
+    fn reopening_keeps_the_nodes_and_ports() {
         let dir = tempfile::tempdir().unwrap();
         let first = Layout::open(dir.path(), Some(3), Some(0)).unwrap();
         let addrs = first.addrs();
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moved_folder_is_a_whole_site_still() {
+    fn a_moved_directory_still_opens() {
         let dir = tempfile::tempdir().unwrap();
         let old = dir.path().join("old");
         drop(Layout::open(&old, Some(1), Some(0)).unwrap());
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_with_what_to_do() {
+    fn conflicting_options_and_directories_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::open(dir.path(), Some(2), Some(9000)).unwrap();
         assert_eq!(layout.addrs(), ["127.0.0.1:9000", "127.0.0.1:9002"]);

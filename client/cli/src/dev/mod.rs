@@ -2,10 +2,10 @@
 //! production. One directory holds the data and the port assignments across restarts.
 
 mod children;
+mod cluster;
 mod demo;
 mod layout;
 mod record;
-mod site;
 
 use std::path::Path;
 
@@ -14,13 +14,13 @@ use weft_fuse::{MountError, MountOptions, Mounted};
 
 use crate::args::DevArgs;
 use crate::commands::mount::mount;
-use crate::connect::{Shown, close, connect_with};
+use crate::connect::{CredentialFile, close, connect_with};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
 use crate::output;
 
+use cluster::DevCluster;
 use layout::Layout;
-use site::DevSite;
 
 /// Runs the cluster until Ctrl-C or SIGTERM.
 pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
@@ -29,7 +29,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
         return demo::run(&mut interrupts).await;
     }
     let layout = Layout::open(&args.dir, args.nodes, args.port)?;
-    let mut site = DevSite::new(layout, &args.name, args.tls);
+    let mut site = DevCluster::new(layout, &args.name, args.tls);
     let started = tokio::select! {
         biased;
         () = interrupts.next() => Err(Failure::interrupted()),
@@ -50,7 +50,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
 }
 
 /// Mounts if requested, prints the introduction, and waits for an interrupt.
-async fn serve(site: &mut DevSite, interrupts: &mut Interrupts, at: Option<&Path>) -> Result<(), Failure> {
+async fn serve(site: &mut DevCluster, interrupts: &mut Interrupts, at: Option<&Path>) -> Result<(), Failure> {
     let mounted = match at {
         Some(path) => Some(tokio::select! {
             biased;
@@ -100,7 +100,7 @@ async fn gone(mounted: Option<&(Client, Mounted)>) -> Result<(), MountError> {
     }
 }
 
-async fn mount_root(site: &DevSite, path: &Path) -> Result<(Client, Mounted), Failure> {
+async fn mount_root(site: &DevCluster, path: &Path) -> Result<(Client, Mounted), Failure> {
     // Leave other errors, such as a stale mount, for the mount call to report.
     if path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
         std::fs::create_dir_all(path).doing(format!("create the mount point {}", path.display()))?;
@@ -109,7 +109,7 @@ async fn mount_root(site: &DevSite, path: &Path) -> Result<(Client, Mounted), Fa
     options.write_leases = true;
     options.read_leases = true;
     options.read_near = true;
-    let client = connect_with(options, site.credential()?.map(Shown::followed).as_ref()).await?;
+    let client = connect_with(options, site.credential()?.map(CredentialFile::reloading).as_ref()).await?;
     mount(client, weft_client::site::ROOT_VOLUME, path, MountOptions::default()).await
 }
 

@@ -14,16 +14,16 @@ use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::{Interrupts, until_interrupted};
 use crate::table::{Align, Table};
-use crate::{humane, output};
+use crate::{human, output};
 
 /// Polling interval during a drain.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that takes longer to report counts as unreachable.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a `weft node` subcommand.
-pub(crate) async fn run(to: &ConnectArgs, order: NodeCommand) -> Result<(), Failure> {
-    match order {
+pub(crate) async fn run(to: &ConnectArgs, subcommand: NodeCommand) -> Result<(), Failure> {
+    match subcommand {
         NodeCommand::List { json } => until_interrupted(list(to, json)).await,
         NodeCommand::Drain { node, no_wait, json } => drain(to, NodeId(node), no_wait, json).await,
         NodeCommand::Undrain { node, json } => until_interrupted(undrain(to, NodeId(node), json)).await,
@@ -33,7 +33,7 @@ pub(crate) async fn run(to: &ConnectArgs, order: NodeCommand) -> Result<(), Fail
 
 /// The progress of a drain, and its JSON output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct Drained {
+struct DrainStatus {
     node: u32,
     draining: bool,
     /// Whether the node can be removed without losing a replica.
@@ -51,7 +51,7 @@ struct Drained {
 }
 
 #[derive(Serialize)]
-struct ShownNode {
+struct NodeJson {
     id: u32,
     addr: String,
     meta: bool,
@@ -73,7 +73,7 @@ type Reports = BTreeMap<NodeId, NodeReport>;
 
 async fn reports(client: &Client, map: &SiteMap) -> Reports {
     let asked = map.nodes.iter().map(|node| async {
-        let report = tokio::time::timeout(ANSWER_WITHIN, client.node_status(node.id)).await;
+        let report = tokio::time::timeout(REPORT_TIMEOUT, client.node_status(node.id)).await;
         Some((node.id, report.ok()?.ok()?))
     });
     join_all(asked).await.into_iter().flatten().collect()
@@ -83,7 +83,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let map = client.refresh_map().await.doing("list nodes")?;
     let reports = reports(&client, &map).await;
-    let shown: Vec<ShownNode> = map.nodes.iter().map(|node| shown(&map, node, reports.get(&node.id))).collect();
+    let shown: Vec<NodeJson> = map.nodes.iter().map(|node| node_json(&map, node, reports.get(&node.id))).collect();
     if json {
         output::json(&shown)?;
     } else {
@@ -92,9 +92,9 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     close(&client).await
 }
 
-fn shown(map: &SiteMap, node: &Node, report: Option<&NodeReport>) -> ShownNode {
+fn node_json(map: &SiteMap, node: &Node, report: Option<&NodeReport>) -> NodeJson {
     let held = remaining(map, node.id);
-    ShownNode {
+    NodeJson {
         id: node.id.0,
         addr: node.addr.clone(),
         meta: node.meta,
@@ -122,7 +122,7 @@ fn status(status: NodeStatus) -> &'static str {
     }
 }
 
-fn table(nodes: &[ShownNode]) -> Table {
+fn table(nodes: &[NodeJson]) -> Table {
     use Align::{Left, Right};
     let head = [
         ("NODE", Right),
@@ -138,7 +138,7 @@ fn table(nodes: &[ShownNode]) -> Table {
         ("CAPACITY", Right),
     ];
     let mut table = Table::new(head);
-    let bytes = |bytes: Option<u64>| bytes.map_or_else(|| "?".into(), humane::bytes);
+    let bytes = |bytes: Option<u64>| bytes.map_or_else(|| "?".into(), human::bytes);
     let label = |label: &String| if label.is_empty() { "-".into() } else { label.clone() };
     for node in nodes {
         let drain = match (node.draining, node.pgs + node.replicas) {
@@ -173,16 +173,16 @@ async fn drain(to: &ConnectArgs, node: NodeId, no_wait: bool, json: bool) -> Res
     };
     tokio::select! {
         biased;
-        () = interrupts.next() => return Err(Failure::interrupted().hint(goes_on(node))),
+        () = interrupts.next() => return Err(Failure::interrupted().hint(drain_continues(node))),
         ordered = client.drain_node(node, true) => drop(ordered.doing(format!("drain node {node}"))?),
     }
-    let mut pace = Pace::default();
+    let mut pace = DrainProgress::default();
     let mut was_safe = false;
     loop {
         let now = tokio::select! {
             biased;
-            () = interrupts.next() => return Err(Failure::interrupted().hint(goes_on(node))),
-            now = look(&client, node) => now?,
+            () = interrupts.next() => return Err(Failure::interrupted().hint(drain_continues(node))),
+            now = poll_drain(&client, node) => now?,
         };
         // Require two safe polls in a row: a placement planned before the drain began may be applied just after it.
         if (now.safe && was_safe) || no_wait {
@@ -193,21 +193,21 @@ async fn drain(to: &ConnectArgs, node: NodeId, no_wait: bool, json: bool) -> Res
             return Err(Failure::new(format!("the drain of node {node} was cancelled")));
         }
         if !json && !now.safe {
-            pace.tell(&now)?;
+            pace.print(&now)?;
         }
         tokio::select! {
             biased;
-            () = interrupts.next() => return Err(Failure::interrupted().hint(goes_on(node))),
-            () = tokio::time::sleep(LOOK) => {}
+            () = interrupts.next() => return Err(Failure::interrupted().hint(drain_continues(node))),
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-fn goes_on(node: NodeId) -> String {
+fn drain_continues(node: NodeId) -> String {
     format!("the drain of node {node} continues; `weft node undrain {node}` cancels it")
 }
 
-async fn finish(client: &Client, now: &Drained, json: bool) -> Result<(), Failure> {
+async fn finish(client: &Client, now: &DrainStatus, json: bool) -> Result<(), Failure> {
     if json {
         output::json(now)?;
     } else if now.safe {
@@ -224,16 +224,16 @@ async fn finish(client: &Client, now: &Drained, json: bool) -> Result<(), Failur
 }
 
 /// Fetches the cluster map and the nodes' reports, and computes the drain's progress.
-async fn look(client: &Client, node: NodeId) -> Result<Drained, Failure> {
+async fn poll_drain(client: &Client, node: NodeId) -> Result<DrainStatus, Failure> {
     let map = client.refresh_map().await.doing("fetch the cluster map")?;
     let Some(record) = map.nodes.iter().find(|known| known.id == node) else {
         return Err(Failure::new(format!("node {node} is no longer in the cluster")));
     };
-    Ok(judge(&map, record, &reports(client, &map).await))
+    Ok(drain_status(&map, record, &reports(client, &map).await))
 }
 
 /// Computes what remains on a node. Removal is safe only once every group's leader confirms that it is not a member.
-fn judge(map: &SiteMap, node: &Node, reports: &Reports) -> Drained {
+fn drain_status(map: &SiteMap, node: &Node, reports: &Reports) -> DrainStatus {
     let Remaining { pgs, moving, groups, mut stalls } = remaining(map, node.id);
     let mut groups: Vec<u32> = groups.iter().map(|group| group.0).collect();
     for group in &map.groups {
@@ -251,14 +251,14 @@ fn judge(map: &SiteMap, node: &Node, reports: &Reports) -> Drained {
     }
     groups.sort_unstable();
     groups.dedup();
-    stalls.extend(out_of_reach(map, node.id));
+    stalls.extend(unreachable_replicas(map, node.id));
     let safe = node.draining && pgs == 0 && groups.is_empty();
     let bytes = reports.get(&node.id).map(|report| report.member_bytes);
-    Drained { node: node.id.0, draining: node.draining, safe, pgs, moving, bytes, groups, stalls }
+    DrainStatus { node: node.id.0, draining: node.draining, safe, pgs, moving, bytes, groups, stalls }
 }
 
 /// Describes the node's placement groups that cannot be copied because all their serving members are down.
-fn out_of_reach(map: &SiteMap, id: NodeId) -> Option<String> {
+fn unreachable_replicas(map: &SiteMap, id: NodeId) -> Option<String> {
     let is_away = |id: NodeId| map.nodes.iter().any(|node| node.id == id && node.status == NodeStatus::Away);
     let (mut pgs, mut away) = (0, BTreeSet::new());
     for pg in map.pgs.iter().filter(|pg| pg.members.iter().any(|member| member.replica.node == id)) {
@@ -280,29 +280,29 @@ fn out_of_reach(map: &SiteMap, id: NodeId) -> Option<String> {
 
 /// Prints drain progress. Keeps the first byte count, for the rate, and the last state printed.
 #[derive(Default)]
-struct Pace {
+struct DrainProgress {
     begun: Option<(Instant, u64)>,
-    said: Option<Drained>,
+    printed: Option<DrainStatus>,
 }
 
-impl Pace {
+impl DrainProgress {
     /// Prints the progress if it has changed.
-    fn tell(&mut self, now: &Drained) -> Result<(), Failure> {
-        let same = |said: &Drained| Drained { moving: said.moving, ..now.clone() } == *said;
+    fn print(&mut self, now: &DrainStatus) -> Result<(), Failure> {
+        let same = |printed: &DrainStatus| DrainStatus { moving: printed.moving, ..now.clone() } == *printed;
         self.begun = self.begun.or_else(|| Some((Instant::now(), now.bytes?)));
-        if self.said.as_ref().is_some_and(same) {
+        if self.printed.as_ref().is_some_and(same) {
             return Ok(());
         }
         output::line(format!("{}{}", left(now), self.rate(now)))?;
-        let known = |stall: &String| self.said.as_ref().is_some_and(|said| said.stalls.contains(stall));
+        let known = |stall: &String| self.printed.as_ref().is_some_and(|printed| printed.stalls.contains(stall));
         for stall in now.stalls.iter().filter(|stall| !known(stall)) {
             output::line(format!("  stalled: {stall}"))?;
         }
-        self.said = Some(now.clone());
+        self.printed = Some(now.clone());
         Ok(())
     }
 
-    fn rate(&self, now: &Drained) -> String {
+    fn rate(&self, now: &DrainStatus) -> String {
         let (Some((since, all)), Some(bytes)) = (self.begun, now.bytes) else { return String::new() };
         let (seconds, moved) = (since.elapsed().as_secs_f64(), all.saturating_sub(bytes));
         if moved == 0 || seconds < 1.0 {
@@ -310,14 +310,14 @@ impl Pace {
         }
         let rate = moved as f64 / seconds;
         let left = (bytes as f64 / rate * 1000.0) as u64;
-        format!("; {}/s, about {} left", humane::bytes(rate as u64), humane::millis(left))
+        format!("; {}/s, about {} left", human::bytes(rate as u64), human::millis(left))
     }
 }
 
-fn left(now: &Drained) -> String {
+fn left(now: &DrainStatus) -> String {
     let mut text = format!("{} placement groups left, {} of them migrating", now.pgs, now.moving);
     if let Some(bytes) = now.bytes.filter(|bytes| *bytes > 0) {
-        text += &format!(", {} of data", humane::bytes(bytes));
+        text += &format!(", {} of data", human::bytes(bytes));
     }
     match now.groups.len() {
         0 => {}
@@ -330,7 +330,7 @@ async fn undrain(to: &ConnectArgs, node: NodeId, json: bool) -> Result<(), Failu
     let client = connect(to).await?;
     let map = client.drain_node(node, false).await.doing(format!("undrain node {node}"))?;
     match map.nodes.iter().find(|known| known.id == node).filter(|_| json) {
-        Some(record) => output::json(&judge(&map, record, &reports(&client, &map).await))?,
+        Some(record) => output::json(&drain_status(&map, record, &reports(&client, &map).await))?,
         None => output::line(format!("node {node} is back in service; chunks will be rebalanced to it gradually"))?,
     }
     close(&client).await
@@ -373,11 +373,11 @@ mod tests {
     }
 
     #[test]
-    fn it_is_safe_only_when_nobody_counts_on_the_node() {
+    fn removal_is_safe_only_when_the_node_holds_no_replica() {
         use MemberState::{Away, Leaving, Serving};
         let judged = |members: &[_], voters: &[u32]| {
             let (map, reports) = site(members, voters);
-            judge(&map, &map.nodes[3], &reports)
+            drain_status(&map, &map.nodes[3], &reports)
         };
         let there = [(1, Serving), (2, Serving)];
         assert!(judged(&there, &[1, 2, 3]).safe);
@@ -386,23 +386,26 @@ mod tests {
         let votes = judged(&there, &[1, 2, 3, 4]);
         assert_eq!((votes.safe, votes.groups), (false, vec![0]), "the leader still lists it as a voter");
         let (map, _) = site(&there, &[]);
-        let unknown = judge(&map, &map.nodes[3], &Reports::new());
+        let unknown = drain_status(&map, &map.nodes[3], &Reports::new());
         assert!(!unknown.safe && unknown.stalls[0].contains("no leader"), "{unknown:?}");
         let (mut map, reports) = site(&[(1, Away), (4, Serving)], &[1, 2, 3]);
         map.nodes[3].status = NodeStatus::Away;
-        let dead = judge(&map, &map.nodes[3], &reports);
+        let dead = drain_status(&map, &map.nodes[3], &reports);
         assert!(
             !dead.safe && dead.stalls[0].contains("start node 4"),
             "its only complete replica cannot be copied: {dead:?}"
         );
         let (mut map, reports) = site(&there, &[1, 2, 3]);
         map.nodes[3].draining = false;
-        assert!(!judge(&map, &map.nodes[3], &reports).safe, "a node that is not draining may receive data at any time");
+        assert!(
+            !drain_status(&map, &map.nodes[3], &reports).safe,
+            "a node that is not draining may receive data at any time"
+        );
     }
 
     #[test]
-    fn what_is_left_is_said_with_rate_and_time() {
-        let now = Drained {
+    fn progress_includes_rate_and_remaining_time() {
+        let now = DrainStatus {
             node: 4,
             draining: true,
             safe: false,
@@ -412,9 +415,9 @@ mod tests {
             groups: vec![0, 2],
             stalls: vec![],
         };
-        let said = "10 placement groups left, 4 of them migrating, 256 MiB of data, replicas of 2 metadata groups";
-        assert_eq!(left(&now), said);
-        let mut pace = Pace::default();
+        let printed = "10 placement groups left, 4 of them migrating, 256 MiB of data, replicas of 2 metadata groups";
+        assert_eq!(left(&now), printed);
+        let mut pace = DrainProgress::default();
         assert_eq!(pace.rate(&now), "", "no rate at the start");
         pace.begun = Some((Instant::now() - Duration::from_secs(3), 1 << 30));
         let rate = pace.rate(&now);

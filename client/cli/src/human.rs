@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes() {
+    fn formats_sizes() {
         for (given, shown) in [
             (0, "0 B"),
             (1023, "1023 B"),
@@ -95,14 +95,14 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
+    fn formats_durations() {
         for (given, shown) in [(0, "0s"), (61_000, "1m 1s"), (3_600_000, "1h 0m"), (273_600_000, "3d 4h")] {
             assert_eq!(millis(given), shown);
         }
     }
 
     #[test]
-    fn times() {
+    fn formats_times() {
         let at = |secs| time(Timestamp { secs, nanos: 5 });
         assert_eq!(at(0), "1970-01-01 00:00:00Z");
         assert_eq!(at(-1), "1969-12-31 23:59:59Z");
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn modes() {
+    fn formats_modes() {
         assert_eq!(mode(Kind::Directory, 0o755), "drwxr-xr-x");
         assert_eq!(mode(Kind::File, 0o4755), "-rwsr-xr-x");
         assert_eq!(mode(Kind::File, 0o2644), "-rw-r-Sr--");

@@ -7,40 +7,40 @@ use tokio::time::Instant;
 use weft_client::ConnectOptions;
 
 use super::children::Children;
-use super::layout::{Layout, NodePlace, check_free};
+use super::layout::{Layout, NodeDir, check_free};
 use super::record::State;
 use crate::commands::status;
-use crate::connect::{Shown, close, connect_with};
+use crate::connect::{CredentialFile, close, connect_with};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
 use crate::local_node::{self, Running};
 use crate::output;
 
 const GROUPS: u32 = 2;
-const MOST_COPIES: u8 = 3;
+const MAX_REPLICATION: u8 = 3;
 /// How long the cluster may take to become healthy.
-const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Log lines to show when a node fails to start.
-const SHOWN_LINES: usize = 5;
+const LOG_TAIL_LINES: usize = 5;
 
 /// A local cluster and its running nodes.
-pub(crate) struct DevSite {
+pub(crate) struct DevCluster {
     layout: Layout,
     /// The cluster's name, if it has to be created.
     name: String,
     /// Whether a new cluster uses TLS.
     tls: bool,
     /// The in-process node of a single-node cluster.
-    inside: Option<Running>,
+    in_process: Option<Running>,
     children: Children,
     mount: Option<PathBuf>,
 }
 
-impl DevSite {
+impl DevCluster {
     /// Does not start any node.
-    pub(crate) fn new(layout: Layout, name: &str, tls: bool) -> DevSite {
-        DevSite { layout, name: name.to_string(), tls, inside: None, children: Children::default(), mount: None }
+    pub(crate) fn new(layout: Layout, name: &str, tls: bool) -> DevCluster {
+        DevCluster { layout, name: name.to_string(), tls, in_process: None, children: Children::default(), mount: None }
     }
 
     pub(crate) fn layout(&self) -> &Layout {
@@ -48,15 +48,17 @@ impl DevSite {
     }
 
     /// The administrator's credential, if the cluster uses TLS.
-    pub(crate) fn credential(&self) -> Result<Option<Shown>, Failure> {
+    pub(crate) fn credential(&self) -> Result<Option<CredentialFile>, Failure> {
         let path = self.layout.credential();
-        if path.exists() { Shown::load(&path).map(Some) } else { Ok(None) }
+        if path.exists() { CredentialFile::load(&path).map(Some) } else { Ok(None) }
     }
 
     /// Creates the cluster with its first node.
-    async fn make(&self, first: &NodePlace, copies: u8) -> Result<(), Failure> {
+    async fn make(&self, first: &NodeDir, copies: u8) -> Result<(), Failure> {
         match self.tls {
-            true => local_node::found(&first.settings, &self.name, GROUPS, copies, &self.layout.credential()).await?,
+            true => {
+                local_node::init_tls(&first.settings, &self.name, GROUPS, copies, &self.layout.credential()).await?
+            }
             false => local_node::init(&first.settings, &self.name, GROUPS, copies).await?,
         };
         Ok(())
@@ -65,7 +67,7 @@ impl DevSite {
     /// A join token, if the cluster uses TLS.
     async fn token(&self) -> Result<Option<String>, Failure> {
         let Some(credential) = self.credential()? else { return Ok(None) };
-        let end = Instant::now() + HEALTHY_WITHIN;
+        let end = Instant::now() + HEALTHY_TIMEOUT;
         loop {
             let asked = async {
                 let client = connect_with(self.connect_options(), Some(&credential)).await?;
@@ -76,7 +78,7 @@ impl DevSite {
             match asked.await {
                 Ok(token) => return Ok(Some(token)),
                 Err(failure) if Instant::now() >= end => return Err(failure),
-                Err(_) => tokio::time::sleep(ASK_EVERY).await,
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -88,7 +90,7 @@ impl DevSite {
     /// Initialises new data directories, starts every node and waits until the cluster is healthy.
     ///
     /// # Errors
-    /// A node fails to start or exits, or none responds in time. The caller must still call [`DevSite::stop`].
+    /// A node fails to start or exits, or none responds in time. The caller must still call [`DevCluster::stop`].
     pub(crate) async fn start(&mut self) -> Result<(), Failure> {
         let nodes = self.layout.nodes.clone();
         check_free(nodes.iter().flat_map(|node| [&node.settings.listen, &node.settings.http])).map_err(|failure| {
@@ -98,7 +100,7 @@ impl DevSite {
         match &nodes[..] {
             [only] => {
                 output::line(format!("starting one node in {} ...", only.folder.display()))?;
-                self.start_inside(only).await?;
+                self.start_in_process(only).await?;
             }
             nodes => {
                 output::line(format!("starting {} nodes in {} ...", nodes.len(), self.layout.dir.display()))?;
@@ -108,17 +110,17 @@ impl DevSite {
         self.wait_healthy().await
     }
 
-    async fn start_inside(&mut self, node: &NodePlace) -> Result<(), Failure> {
+    async fn start_in_process(&mut self, node: &NodeDir) -> Result<(), Failure> {
         if !local_node::is_member(&node.settings).await? {
             self.make(node, 1).await?;
             output::line("created a cluster with one replica of each chunk")?;
         }
-        self.inside = Some(local_node::start(node.settings.clone()).await?);
+        self.in_process = Some(local_node::start(node.settings.clone()).await?);
         Ok(())
     }
 
-    async fn start_children(&mut self, nodes: &[NodePlace]) -> Result<(), Failure> {
-        let copies = MOST_COPIES.min(nodes.len() as u8);
+    async fn start_children(&mut self, nodes: &[NodeDir]) -> Result<(), Failure> {
+        let copies = MAX_REPLICATION.min(nodes.len() as u8);
         let (first, others) = (&nodes[0], &nodes[1..]);
         if !local_node::is_member(&first.settings).await? {
             self.make(first, copies).await?;
@@ -143,7 +145,7 @@ impl DevSite {
     }
 
     /// Restarts a killed node.
-    pub(crate) fn start_again(&mut self, number: u32) -> Result<(), Failure> {
+    pub(crate) fn restart(&mut self, number: u32) -> Result<(), Failure> {
         match self.layout.nodes.iter().find(|node| node.number == number) {
             Some(node) => self.children.start(node),
             None => Ok(()),
@@ -176,12 +178,12 @@ impl DevSite {
     pub(crate) async fn wait_healthy(&mut self) -> Result<(), Failure> {
         let (options, credential) = (self.connect_options(), self.credential()?);
         self.unless_ended(async {
-            let end = Instant::now() + HEALTHY_WITHIN;
+            let end = Instant::now() + HEALTHY_TIMEOUT;
             let client = loop {
                 match connect_with(options.clone(), credential.as_ref()).await {
                     Ok(client) => break client,
                     Err(failure) if Instant::now() >= end => return Err(failure),
-                    Err(_) => tokio::time::sleep(ASK_EVERY).await,
+                    Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 }
             };
             let mut problems = Vec::new();
@@ -192,9 +194,9 @@ impl DevSite {
                     Ok(Err(failure)) => problems = failure.what().map(str::to_string).into_iter().collect(),
                     Err(_) => break,
                 }
-                tokio::time::sleep(ASK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            output::note(format!("the cluster is still not healthy after {} s:", HEALTHY_WITHIN.as_secs()));
+            output::note(format!("the cluster is still not healthy after {} s:", HEALTHY_TIMEOUT.as_secs()));
             problems.iter().for_each(|problem| output::note(format!("  - {problem}")));
             close(&client).await
         })
@@ -204,15 +206,15 @@ impl DevSite {
     /// Marks the cluster as ready in `dev.json`.
     pub(crate) fn ready(&mut self, mount: Option<&Path>) -> Result<(), Failure> {
         self.mount = mount.map(Path::to_path_buf);
-        self.tell(State::Ready)
+        self.write_record(State::Ready)
     }
 
-    fn tell(&self, state: State) -> Result<(), Failure> {
+    fn write_record(&self, state: State) -> Result<(), Failure> {
         let mut record = self.layout.record();
         record.state = state;
         record.mount.clone_from(&self.mount);
         for node in &mut record.nodes {
-            node.pid = match &self.inside {
+            node.pid = match &self.in_process {
                 Some(_) => Some(std::process::id()),
                 None => self.children.pid(node.number),
             };
@@ -225,13 +227,13 @@ impl DevSite {
 
     /// Waits until a node exits unexpectedly, and returns a message for the user.
     pub(crate) async fn child_ended(&mut self) -> String {
-        if let Some(node) = &self.inside {
+        if let Some(node) = &self.in_process {
             node.ended().await;
-            self.inside = None;
+            self.in_process = None;
             return "the node stopped serving: press Ctrl-C and start again".into();
         }
         let ended = self.children.ended().await;
-        if let Err(failure) = self.tell(State::Ready) {
+        if let Err(failure) = self.write_record(State::Ready) {
             output::warning(&failure);
         }
         let (number, how) = (ended.place.number, ended.how);
@@ -245,7 +247,7 @@ impl DevSite {
 
     /// Stops every node, gracefully if possible. Another interrupt kills them immediately.
     pub(crate) async fn stop(&mut self, interrupts: &mut Interrupts) -> Result<(), Failure> {
-        if let Some(node) = self.inside.take() {
+        if let Some(node) = self.in_process.take() {
             tokio::select! {
                 biased;
                 () = interrupts.next() => {}
@@ -259,7 +261,7 @@ impl DevSite {
         }
         self.children.kill_all().await;
         self.mount = None;
-        self.tell(State::Stopped)
+        self.write_record(State::Stopped)
     }
 }
 
@@ -268,5 +270,5 @@ fn last_lines(log: &Path) -> Vec<String> {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(SHOWN_LINES)..].iter().map(|line| line.to_string()).collect()
+    lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].iter().map(|line| line.to_string()).collect()
 }
