@@ -49,6 +49,7 @@ mod file;
 pub mod fsck;
 mod gather;
 mod grpc;
+pub mod health;
 mod lease;
 mod locks;
 mod meta;

@@ -1,33 +1,7 @@
 //! Human-readable formatting of sizes, times and modes.
 
+pub(crate) use weft_client::health::units::{bytes, millis};
 use weft_client::{Kind, Timestamp};
-
-/// Bytes in units of 1024, three digits: `12 B`, `1.5 KiB`, `340 MiB`.
-pub(crate) fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut value = bytes as f64 / 1024.0;
-    let mut unit = 0;
-    while value >= 1023.95 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if value < 99.95 { format!("{value:.1} {}", UNITS[unit]) } else { format!("{value:.0} {}", UNITS[unit]) }
-}
-
-/// A duration in its two largest units: `3d 4h`, `12m 5s`, `0s`.
-pub(crate) fn millis(ms: u64) -> String {
-    let s = ms / 1000;
-    let (days, hours, minutes, seconds) = (s / 86_400, s / 3600 % 24, s / 60 % 60, s % 60);
-    match (days, hours, minutes) {
-        (0, 0, 0) => format!("{seconds}s"),
-        (0, 0, _) => format!("{minutes}m {seconds}s"),
-        (0, _, _) => format!("{hours}h {minutes}m"),
-        _ => format!("{days}d {hours}h"),
-    }
-}
 
 /// `2026-11-22 20:13:07Z`. Always UTC, because readers and writers may be in different time zones.
 pub(crate) fn time(time: Timestamp) -> String {
@@ -78,28 +52,6 @@ pub(crate) fn kind(kind: Kind) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn formats_sizes() {
-        for (given, shown) in [
-            (0, "0 B"),
-            (1023, "1023 B"),
-            (1024, "1.0 KiB"),
-            (1536, "1.5 KiB"),
-            (340 << 20, "340 MiB"),
-            ((1 << 30) - 1, "1.0 GiB"),
-            (u64::MAX, "16.0 EiB"),
-        ] {
-            assert_eq!(bytes(given), shown);
-        }
-    }
-
-    #[test]
-    fn formats_durations() {
-        for (given, shown) in [(0, "0s"), (61_000, "1m 1s"), (3_600_000, "1h 0m"), (273_600_000, "3d 4h")] {
-            assert_eq!(millis(given), shown);
-        }
-    }
 
     #[test]
     fn formats_times() {

@@ -17,7 +17,7 @@ mod rm;
 mod site;
 mod snapshot;
 mod stat;
-pub(crate) mod status;
+mod status;
 mod sync;
 mod upgrade;
 mod usage;

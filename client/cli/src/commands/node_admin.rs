@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
 use serde::Serialize;
 use weft_client::site::plan::drain::{Remaining, remaining};
 use weft_client::site::{MemberState, Node, NodeStatus, SiteMap};
 use weft_client::{Client, NodeId, NodeReport};
 
+use super::status::json::NodeStatusJson;
 use crate::args::{ConnectArgs, NodeCommand};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
@@ -18,8 +18,6 @@ use crate::{human, output};
 
 /// Polling interval during a drain.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that takes longer to report counts as unreachable.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a `weft node` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, subcommand: NodeCommand) -> Result<(), Failure> {
@@ -56,7 +54,8 @@ struct NodeJson {
     addr: String,
     meta: bool,
     chunk: bool,
-    status: &'static str,
+    #[serde(flatten)]
+    status: NodeStatusJson,
     draining: bool,
     host: String,
     rack: String,
@@ -71,18 +70,10 @@ struct NodeJson {
 
 type Reports = BTreeMap<NodeId, NodeReport>;
 
-async fn reports(client: &Client, map: &SiteMap) -> Reports {
-    let asked = map.nodes.iter().map(|node| async {
-        let report = tokio::time::timeout(REPORT_TIMEOUT, client.node_status(node.id)).await;
-        Some((node.id, report.ok()?.ok()?))
-    });
-    join_all(asked).await.into_iter().flatten().collect()
-}
-
 async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let map = client.refresh_map().await.doing("list nodes")?;
-    let reports = reports(&client, &map).await;
+    let reports = client.node_reports(&map).await;
     let shown: Vec<NodeJson> = map.nodes.iter().map(|node| node_json(&map, node, reports.get(&node.id))).collect();
     if json {
         output::json(&shown)?;
@@ -99,7 +90,7 @@ fn node_json(map: &SiteMap, node: &Node, report: Option<&NodeReport>) -> NodeJso
         addr: node.addr.clone(),
         meta: node.meta,
         chunk: node.chunk,
-        status: status(node.status),
+        status: node.status.into(),
         draining: node.draining,
         host: node.labels.host.clone(),
         rack: node.labels.rack.clone(),
@@ -109,16 +100,6 @@ fn node_json(map: &SiteMap, node: &Node, report: Option<&NodeReport>) -> NodeJso
         chunk_bytes: report.map(|report| report.chunk_bytes),
         free_bytes: report.map(|report| report.free_bytes),
         total_bytes: report.map(|report| report.total_bytes),
-    }
-}
-
-fn status(status: NodeStatus) -> &'static str {
-    match status {
-        NodeStatus::Up => "up",
-        NodeStatus::Away => "away",
-        NodeStatus::Full => "full",
-        NodeStatus::Failed => "failed",
-        NodeStatus::Packed => "packed",
     }
 }
 
@@ -149,7 +130,7 @@ fn table(nodes: &[NodeJson]) -> Table {
         table.row([
             node.id.to_string(),
             node.addr.clone(),
-            format!("{}{drain}", node.status),
+            format!("{}{drain}", node.status.state),
             label(&node.host),
             label(&node.rack),
             label(&node.zone),
@@ -229,7 +210,7 @@ async fn poll_drain(client: &Client, node: NodeId) -> Result<DrainStatus, Failur
     let Some(record) = map.nodes.iter().find(|known| known.id == node) else {
         return Err(Failure::new(format!("node {node} is no longer in the cluster")));
     };
-    Ok(drain_status(&map, record, &reports(client, &map).await))
+    Ok(drain_status(&map, record, &client.node_reports(&map).await))
 }
 
 /// Computes what remains on a node. Removal is safe only once every group's leader confirms that it is not a member.
@@ -330,7 +311,7 @@ async fn undrain(to: &ConnectArgs, node: NodeId, json: bool) -> Result<(), Failu
     let client = connect(to).await?;
     let map = client.drain_node(node, false).await.doing(format!("undrain node {node}"))?;
     match map.nodes.iter().find(|known| known.id == node).filter(|_| json) {
-        Some(record) => output::json(&drain_status(&map, record, &reports(&client, &map).await))?,
+        Some(record) => output::json(&drain_status(&map, record, &client.node_reports(&map).await))?,
         None => output::line(format!("node {node} is back in service; chunks will be rebalanced to it gradually"))?,
     }
     close(&client).await

@@ -4,12 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_client::ConnectOptions;
+use weft_client::{ConnectOptions, health};
 
 use super::children::Children;
 use super::layout::{Layout, NodeDir, check_free};
 use super::record::State;
-use crate::commands::status;
 use crate::connect::{CredentialFile, close, connect_with};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
@@ -188,10 +187,10 @@ impl DevCluster {
             };
             let mut problems = Vec::new();
             while Instant::now() < end {
-                match tokio::time::timeout_at(end, status::ask(&client)).await {
-                    Ok(Ok(status)) if status.healthy => return close(&client).await,
-                    Ok(Ok(status)) => problems = status.problems,
-                    Ok(Err(failure)) => problems = failure.what().map(str::to_string).into_iter().collect(),
+                match tokio::time::timeout_at(end, health::gather(&client)).await {
+                    Ok(Ok(state)) if health::judge(&state).is_healthy() => return close(&client).await,
+                    Ok(Ok(state)) => problems = health::judge(&state).blocking().map(ToString::to_string).collect(),
+                    Ok(Err(error)) => problems = vec![error.to_string()],
                     Err(_) => break,
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,0 +1,42 @@
+//! Checks of the placement groups, for each replication factor that a volume uses.
+
+use std::collections::BTreeSet;
+
+use weft_core::site::{MemberState, Pg};
+
+use super::Problem;
+use crate::SiteMap;
+
+pub(super) fn check(map: &SiteMap, problems: &mut Vec<Problem>) {
+    let chunk_nodes = map.nodes.iter().filter(|node| node.chunk && !node.draining).count();
+    let factors: BTreeSet<u8> = map.volumes.iter().map(|volume| volume.replication).collect();
+    for replication in factors {
+        let pgs: Vec<&Pg> = map.pgs.iter().filter(|pg| pg.factor == replication).collect();
+        let wanted = usize::from(replication).min(chunk_nodes);
+        let degraded = pgs.iter().filter(|pg| serving(map, pg) < wanted).count();
+        if pgs.is_empty() {
+            problems.push(Problem::NoPlacement { replication });
+        } else if degraded > 0 {
+            problems.push(Problem::PlacementDegraded { replication, degraded, total: pgs.len() });
+        }
+        problems.extend(pgs.iter().filter(|pg| serving(map, pg) == 0).map(|pg| data_lost(map, pg)));
+        if chunk_nodes < 2 && replication > 1 {
+            problems.push(Problem::TooFewChunkNodes { replication, chunk_nodes });
+        }
+    }
+}
+
+/// Counts the serving members whose nodes still have the same incarnation, and hence the data.
+fn serving(map: &SiteMap, pg: &Pg) -> usize {
+    let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);
+    serving.filter(|member| map.nodes.iter().any(|node| node.replica() == member.replica)).count()
+}
+
+fn data_lost(map: &SiteMap, pg: &Pg) -> Problem {
+    let nodes = |serving: bool| {
+        let members = pg.members.iter().filter(move |member| (member.state == MemberState::Serving) == serving);
+        members.map(|member| member.replica.node)
+    };
+    let partial_on = nodes(false).filter(|id| map.nodes.iter().any(|node| node.id == *id)).collect();
+    Problem::DataLost { pg: pg.id, lost_on: nodes(true).collect(), partial_on }
+}
