@@ -11,6 +11,7 @@ mod dev;
 mod failure;
 mod human;
 mod interrupt;
+mod json_keys;
 mod local_node;
 mod output;
 mod path;

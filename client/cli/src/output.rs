@@ -6,6 +6,7 @@ use serde::Serialize;
 use tracing_subscriber::EnvFilter;
 
 use crate::failure::{Doing, Failure};
+use crate::json_keys;
 
 /// Writes bytes to standard output. A closed pipe (`weft ls | head`) ends the process quietly.
 pub(crate) fn bytes(data: &[u8]) -> Result<(), Failure> {
@@ -23,10 +24,11 @@ pub(crate) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
     bytes(&data)
 }
 
-/// Writes a value as indented JSON to standard output.
+/// Writes a value as indented JSON to standard output, with the standard keys beside the released ones.
 pub(crate) fn json(value: &impl Serialize) -> Result<(), Failure> {
-    let text = serde_json::to_string_pretty(value).map_err(|error| Failure::new(format!("write JSON: {error}")))?;
-    line(text)
+    let mut value = serde_json::to_value(value).map_err(|error| Failure::new(format!("write JSON: {error}")))?;
+    json_keys::add_standard(&mut value);
+    line(format!("{value:#}"))
 }
 
 /// A JSON array that is streamed to standard output, formatted as if it had been written at once.

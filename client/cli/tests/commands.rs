@@ -397,9 +397,11 @@ fn reports_snapshot_usage_and_soft_quotas() {
     let used = &cluster.json(&["volume", "info", "root", "--unique-to", "v2", "--json"])["used"];
     assert_eq!((&used["bytes"], &used["snapshots"]), (&1.into(), &2.into()));
     assert_eq!((&used["kept_bytes"], &used["without"]["freed_bytes"]), (&7.into(), &7.into()));
+    assert_eq!((&used["snapshot_bytes"], &used["unique_to"]), (&used["kept_bytes"], &used["without"]));
     assert!(cluster.ok(&["snapshot", "show", "root@v2"]).contains("7 B, freed by deleting it"));
     let limited = &cluster.json(&["volume", "quota", "root", "--soft-files", "1", "--json"])["used"];
     assert_eq!((&limited["soft_inodes"], &limited["over"]), (&1.into(), &true.into()));
+    assert_eq!(limited["over_soft_quota"], true);
     assert!(cluster.ok(&["volume", "info", "root"]).contains("over the soft quota of 1"));
 }
 

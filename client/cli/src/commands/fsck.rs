@@ -54,7 +54,9 @@ struct ReplicaJson {
 
 #[derive(Serialize)]
 struct DamageJson {
+    /// `kind` in the released vocabulary.
     what: &'static str,
+    kind: &'static str,
     node: u32,
     placement_group: u32,
     space: u64,
@@ -126,12 +128,22 @@ fn bar(quiet: bool) -> ProgressBar {
     bar
 }
 
-fn what(what: WhatIsWrong) -> &'static str {
+/// The name of a kind of damage.
+fn kind(what: WhatIsWrong) -> &'static str {
     match what {
         WhatIsWrong::Missing => "missing",
+        WhatIsWrong::Rotten => "corrupt",
+        WhatIsWrong::OtherLength => "wrong length",
+        WhatIsWrong::Unreadable => "unreadable",
+    }
+}
+
+/// The released value of the JSON key `what`.
+fn released_kind(what: WhatIsWrong) -> &'static str {
+    match what {
         WhatIsWrong::Rotten => "rotten",
         WhatIsWrong::OtherLength => "of another length",
-        WhatIsWrong::Unreadable => "unreadable",
+        WhatIsWrong::Missing | WhatIsWrong::Unreadable => kind(what),
     }
 }
 
@@ -220,7 +232,7 @@ fn damage(damaged: &DamagedChunk) -> Vec<String> {
     };
     let why = if damaged.why.is_empty() { String::new() } else { format!(" ({})", damaged.why) };
     let mut lines =
-        vec![format!("chunk {} on node {}: {}{why}; {help}", damaged.chunk, damaged.node, what(damaged.what))];
+        vec![format!("chunk {} on node {}: {}{why}; {help}", damaged.chunk, damaged.node, kind(damaged.what))];
     for file in &damaged.files {
         match file.paths.is_empty() {
             true => lines.push(format!("  in an unlinked file: volume {}, inode {}", file.volume, file.ino)),
@@ -257,7 +269,8 @@ fn report_json(report: &FsckReport) -> ReportJson {
         }
     };
     let damage = |damaged: &DamagedChunk| DamageJson {
-        what: what(damaged.what),
+        what: released_kind(damaged.what),
+        kind: kind(damaged.what),
         node: damaged.node.0,
         placement_group: damaged.pg.0,
         space: damaged.space.0,
