@@ -1,5 +1,6 @@
 //! Loads the credential and connects to the cluster.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -117,12 +118,12 @@ pub(crate) async fn connect_with(
     let within = options.deadline.min(CONNECT_TIMEOUT);
     let addrs = options.addrs.join(", ");
     let mut parts = match credential_file {
-        Some(credential_file) => credential_file.parts()?,
+        Some(file) => file.parts()?,
         None => ClientParts::real(),
     };
     let mut answers = probe_any(&options.addrs, &parts).await;
     // A credential at the default path must not prevent access to a local plaintext `weft dev`.
-    if credential_file.is_some_and(|credential_file| credential_file.by_default)
+    if credential_file.is_some_and(|file| file.by_default)
         && answers.is_err()
         && options.addrs.iter().all(|addr| is_local(addr))
     {
@@ -131,24 +132,21 @@ pub(crate) async fn connect_with(
             (parts, answers) = (plain, Ok(()));
         }
     }
+    let refused = answers.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
     let why = match answers {
-        Err(why) => why,
+        Err(error) => error.to_string(),
         Ok(()) => match tokio::time::timeout(within, Client::connect(options, parts)).await {
             Ok(Ok(client)) => return Ok(client),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no response within {} s", within.as_secs()),
         },
     };
-    let failure = Failure::new(format!("connect to {addrs}: {why}"));
-    Err(failure.hint(match credential_file {
-        None if !why.contains("refused") => {
-            "if the cluster uses TLS, give your credential with --credential FILE or WEFT_CREDENTIAL"
-        }
-        _ => {
-            "start a cluster with `weft dev`, or give the addresses of your nodes with --connect HOST:PORT,.. or \
-         WEFT_CONNECT"
-        }
-    }))
+    let hint = if credential_file.is_none() && !refused {
+        "if the cluster uses TLS, give your credential with --credential FILE or WEFT_CREDENTIAL"
+    } else {
+        "start a cluster with `weft dev`, or name your nodes with --connect HOST:PORT,.. or WEFT_CONNECT"
+    };
+    Err(Failure::new(format!("connect to {addrs}: {why}")).hint(hint))
 }
 
 fn is_local(addr: &str) -> bool {
@@ -166,20 +164,20 @@ async fn accepts_plaintext(options: &ConnectOptions, plain: &ClientParts) -> boo
 }
 
 /// Succeeds if any address accepts a connection, including the TLS handshake if there is one.
-async fn probe_any(addrs: &[String], parts: &ClientParts) -> Result<(), String> {
+async fn probe_any(addrs: &[String], parts: &ClientParts) -> io::Result<()> {
     let probe = |addr: &String| {
         let (addr, dial) = (addr.clone(), parts.dial.clone());
         Box::pin(async move {
             match tokio::time::timeout(PROBE_TIMEOUT, dial.dial(&addr)).await {
-                Ok(connected) => connected.map(drop).map_err(|error| error.to_string()),
-                Err(_) => Err(format!("no response within {} s", PROBE_TIMEOUT.as_secs())),
+                Ok(connected) => connected.map(drop),
+                Err(_) => {
+                    let why = format!("no response within {} s", PROBE_TIMEOUT.as_secs());
+                    Err(io::Error::new(io::ErrorKind::TimedOut, why))
+                }
             }
         })
     };
-    match futures::future::select_ok(addrs.iter().map(probe)).await {
-        Ok(((), _)) => Ok(()),
-        Err(why) => Err(why),
-    }
+    futures::future::select_ok(addrs.iter().map(probe)).await.map(drop)
 }
 
 /// Ends a client's sessions. Fails if written data could not be made durable.

@@ -5,6 +5,9 @@ use std::io;
 
 use weft_client::{Error, Refusal};
 
+/// The hint for a deletion that a clone prevents.
+pub(crate) const FLATTEN_HINT: &str = "flatten the clone with `weft volume flatten CLONE`, or delete it";
+
 /// A command's failure: what failed and why, and if possible a hint on what to do.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
@@ -112,6 +115,21 @@ impl<T> Doing<T> for io::Result<T> {
     }
 }
 
+/// Like [`Doing::doing`], for a deletion. [`Refusal::InUse`] does not say by type what uses the object, so `find_hint`
+/// asks the cluster; it is awaited only for that error.
+pub(crate) async fn deletion(
+    result: Result<(), Error>,
+    doing: &str,
+    find_hint: impl Future<Output = Option<&'static str>>,
+) -> Result<(), Failure> {
+    let in_use = matches!(result, Err(Error::Refused(Refusal::InUse { .. })));
+    let hint = if in_use { find_hint.await } else { None };
+    result.doing(doing).map_err(|failure| match hint {
+        Some(hint) => failure.hint(hint),
+        None => failure,
+    })
+}
+
 /// The hint for an error of the client library, if there is one.
 fn hint_for(error: &Error) -> Option<String> {
     let hint = match error {
@@ -129,12 +147,7 @@ fn hint_for(error: &Error) -> Option<String> {
             Refusal::SnapshotExists { .. } => {
                 "choose another name, or delete the existing snapshot: `weft snapshot delete VOLUME@NAME`"
             }
-            Refusal::InUse { why } if why.contains("protected") => {
-                "remove the protection first: `weft snapshot protect --off VOLUME@NAME`"
-            }
-            Refusal::InUse { why } if why.contains("clone") => {
-                "flatten the clone with `weft volume flatten CLONE`, or delete it"
-            }
+            Refusal::Cloned { .. } => FLATTEN_HINT,
             Refusal::VolumeExists { .. } => "choose another name; `weft volume list` shows the names in use",
             Refusal::Denied => "`weft stat PATH` shows owner and mode; requests use the uid and gids of this process",
             Refusal::NotPermitted => {
@@ -171,5 +184,17 @@ mod tests {
         assert_eq!(Failure::usage("no").code(), 2);
         assert_eq!(Failure::interrupted().code(), 130);
         assert_eq!((Failure::reported().what(), Failure::reported().code()), (None, 1));
+    }
+
+    #[tokio::test]
+    async fn the_hint_for_a_deletion_does_not_depend_on_the_message() {
+        let hint = async |error: Refusal, found: Option<&'static str>| {
+            let failure = deletion(Err(error.into()), "delete", async { found }).await.unwrap_err();
+            failure.next().map(String::from)
+        };
+        let in_use = |why: &str| Refusal::InUse { why: why.into() };
+        assert_eq!(hint(in_use("protected clone"), None).await, None);
+        assert_eq!(hint(in_use(""), Some("found")).await.unwrap(), "found");
+        assert_eq!(hint(Refusal::NoEntry, Some("found")).await, None);
     }
 }

@@ -354,7 +354,10 @@ fn volumes_are_cloned_promoted_rolled_back_and_flattened() {
     // Compare a clone with a snapshot inherited from its origin.
     let changed = &cluster.json(&["snapshot", "diff", "clean@v1", "--json"])[0];
     assert_eq!((&changed["path"], &changed["size_before"], &changed["size"]), (&"plan".into(), &7.into(), &5.into()));
-    assert!(cluster.fails(&["volume", "delete", "train", "--yes"]).1.contains("volume clean is a clone"));
+    let (_, said) = cluster.fails(&["volume", "delete", "train", "--yes"]);
+    assert!(said.contains("volume clean is a clone") && said.contains("weft volume flatten"), "{said}");
+    let (_, said) = cluster.fails(&["snapshot", "delete", "clean@v1"]);
+    assert!(said.contains("belongs to this clone's origin"), "{said}");
     let promoted = cluster.ok(&["volume", "promote", "clean"]);
     assert!(promoted.ends_with("weft volume promote clean --as train\n"), "{promoted}");
     assert_eq!(cluster.ok(&["cat", "/train/plan", "/clean/plan"]), "thirdsecond!");

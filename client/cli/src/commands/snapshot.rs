@@ -1,12 +1,12 @@
 //! `weft snapshot create|list|show|diff|rollback|schedule|delete|protect`.
 
 use serde::Serialize;
-use weft_client::{Client, Cred, Difference, Differences, Error, How, Kind, Refusal, Schedule, Snapshot, Volume};
+use weft_client::{Client, Cred, Difference, Differences, Error, How, Kind, Name, Refusal, Schedule, Snapshot, Volume};
 
 use super::clone::roll_back;
 use crate::args::{ConnectArgs, Keep, SnapshotCommand, SnapshotName};
 use crate::connect::{close, connect};
-use crate::failure::{Doing, Failure};
+use crate::failure::{Doing, FLATTEN_HINT, Failure, deletion};
 use crate::path::escape;
 use crate::table::{Align, Table};
 use crate::{human, output, system};
@@ -61,7 +61,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand) -> Result<()
             for snapshot in &snapshots {
                 let doing = format!("delete snapshot {snapshot}");
                 let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
-                volume.delete_snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
+                let deleted = volume.delete_snapshot(&system::cred(), snapshot.name.clone()).await;
+                deletion(deleted, &doing, in_use_hint(&volume, &snapshot.name)).await?;
                 output::line(format!("deleted snapshot {snapshot}; its space is reclaimed in the background"))?;
             }
         }
@@ -74,6 +75,29 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand) -> Result<()
         }
     }
     close(&client).await
+}
+
+/// Finds out what prevents the deletion of a snapshot, in the order in which the server checks.
+async fn in_use_hint(volume: &Volume, name: &Name) -> Option<&'static str> {
+    let cred = system::cred();
+    let snapshot = volume.snapshot(&cred, name.clone()).await.ok()?;
+    if let Ok(mirrors) = volume.mirrors(&cred).await {
+        let as_source = mirrors.followers.iter().flat_map(|follower| &follower.held);
+        let as_destination = mirrors.target.iter().flat_map(|target| target.known.iter().chain([&target.base]));
+        if as_source.chain(as_destination).any(|point| point.epoch == snapshot.epoch) {
+            return Some("a mirror needs this snapshot: see `weft mirror list`");
+        }
+    }
+    let usage = volume.usage().await.ok()?;
+    if let Some(origin) = usage.cloned
+        && volume.snapshot(&cred, origin.snapshot).await.is_ok_and(|base| snapshot.epoch <= base.epoch)
+    {
+        return Some("the snapshot belongs to this clone's origin, which `weft volume info VOLUME` shows");
+    }
+    if snapshot.protected {
+        return Some("remove the protection first: `weft snapshot protect --off VOLUME@NAME`");
+    }
+    usage.clones.iter().any(|(_, epoch)| *epoch == snapshot.epoch).then_some(FLATTEN_HINT)
 }
 
 async fn create(

@@ -8,7 +8,7 @@ use super::clone;
 use super::usage::{self, UsageJson};
 use crate::args::{ConnectArgs, VolumeCommand};
 use crate::connect::{close, connect};
-use crate::failure::{Doing, Failure};
+use crate::failure::{Doing, FLATTEN_HINT, Failure, deletion};
 use crate::path::ClusterPath;
 use crate::table::{Align, Table};
 use crate::{confirm, human, output, system};
@@ -204,7 +204,11 @@ async fn delete(to: &ConnectArgs, name: &str, yes: bool) -> Result<(), Failure> 
         let means = format!("{bytes} in {inodes} inodes will be deleted permanently{snapshots}");
         confirm::typed(&doing, &means, name).await?;
     }
-    client.delete_volume(name).await.doing(&doing)?;
+    let has_clones = async {
+        let usage = client.volume(name).await.ok()?.usage().await.ok()?;
+        (!usage.clones.is_empty()).then_some(FLATTEN_HINT)
+    };
+    deletion(client.delete_volume(name).await, &doing, has_clones).await?;
     output::line(format!(
         "volume {name} is being deleted: its name is free, and its space is reclaimed in the background"
     ))?;
