@@ -212,9 +212,24 @@ their old data directories. If those directories can still be recovered, do that
     #[command(after_help = "\
 Examples:
   weft cluster status
-  weft cluster status --json | jq .healthy")]
+  weft cluster status --json | jq .findings
+
+The exit code is 0 even if the cluster is unhealthy. To wait for a healthy cluster, use `weft cluster wait`.")]
     Status {
         /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Wait until the cluster is healthy, for up to --timeout
+    #[command(after_help = "\
+Examples:
+  weft node --config node.toml & weft cluster wait
+  weft cluster wait --timeout 10m --json
+
+It may be started before the nodes are listening, or before the cluster and its credential exist. At the
+timeout it prints the remaining problems and exits with code 1.")]
+    Wait {
+        /// Print JSON, also at the timeout
         #[arg(long)]
         json: bool,
     },

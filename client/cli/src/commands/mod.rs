@@ -23,6 +23,7 @@ mod upgrade;
 mod usage;
 mod user;
 mod volume;
+pub(crate) mod wait;
 
 use weft_node::settings::Role;
 
@@ -78,6 +79,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         }
         Command::User(command) => until_interrupted(user::run(&connect, command)).await,
         Command::Cluster(ClusterCommand::Status { json }) => until_interrupted(status::run(&connect, json)).await,
+        Command::Cluster(ClusterCommand::Wait { json }) => until_interrupted(wait::run(&connect, json)).await,
         Command::Cluster(ClusterCommand::Upgrade { json }) => until_interrupted(upgrade::run(&connect, json)).await,
         Command::Mount(args) => mount::run(&connect, args).await,
         Command::Unmount { path } => until_interrupted(mount::unmount(path)).await,

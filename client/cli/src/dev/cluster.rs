@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_client::{ConnectOptions, health};
+use weft_client::ConnectOptions;
 
 use super::children::Children;
 use super::layout::{Layout, NodeDir, check_free};
 use super::record::State;
+use crate::commands::wait;
 use crate::connect::{CredentialFile, close, connect_with};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
@@ -176,30 +177,12 @@ impl DevCluster {
     /// that it could connect.
     pub(crate) async fn wait_healthy(&mut self) -> Result<(), Failure> {
         let (options, credential) = (self.connect_options(), self.credential()?);
-        self.unless_ended(async {
-            let end = Instant::now() + HEALTHY_TIMEOUT;
-            let client = loop {
-                match connect_with(options.clone(), credential.as_ref()).await {
-                    Ok(client) => break client,
-                    Err(failure) if Instant::now() >= end => return Err(failure),
-                    Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
-                }
-            };
-            let mut problems = Vec::new();
-            while Instant::now() < end {
-                match tokio::time::timeout_at(end, health::gather(&client)).await {
-                    Ok(Ok(state)) if health::judge(&state).is_healthy() => return close(&client).await,
-                    Ok(Ok(state)) => problems = health::judge(&state).blocking().map(ToString::to_string).collect(),
-                    Ok(Err(error)) => problems = vec![error.to_string()],
-                    Err(_) => break,
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            output::note(format!("the cluster is still not healthy after {} s:", HEALTHY_TIMEOUT.as_secs()));
-            problems.iter().for_each(|problem| output::note(format!("  - {problem}")));
-            close(&client).await
-        })
-        .await
+        let connect = async || connect_with(options.clone(), credential.as_ref()).await;
+        let health = self.unless_ended(wait::until_healthy(HEALTHY_TIMEOUT, connect)).await?;
+        if !health.is_healthy() {
+            output::note(wait::still_unhealthy(HEALTHY_TIMEOUT, &health));
+        }
+        Ok(())
     }
 
     /// Marks the cluster as ready in `dev.json`.
