@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-/// The released key and the standard one. An entry applies to every object of every command; a key whose meaning depends
-/// on the command, or whose values also change, gets a second field in its struct instead.
+/// The released key and the standard one. An entry applies to every object of every command. A key whose meaning
+/// depends on the command, or whose values also change, gets a second field in its struct instead.
 const KEYS: &[(&str, &str)] = &[
     // cluster status, node drain
     ("authority_until", "ca_expires_at"),

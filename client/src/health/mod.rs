@@ -35,7 +35,7 @@ pub use state::{ClusterState, gather};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Health {
-    /// Every finding, including those of [`Severity::Info`] and [`Severity::Warning`], which a healthy cluster may have.
+    /// All findings. A healthy cluster may still have some of [`Severity::Info`] and [`Severity::Warning`].
     pub problems: Vec<Problem>,
 }
 

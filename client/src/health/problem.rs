@@ -48,7 +48,7 @@ pub enum Problem {
     DiskFailed { node: NodeId, addr: String, cause: Option<String> },
     /// The node's binary does not support the cluster's feature level.
     NodeTooOld { node: NodeId },
-    /// The node has corrupt or missing chunks. For `unrecoverable` of them, no member asked so far had an intact replica.
+    /// The node has corrupt or missing chunks. For `unrecoverable` of them, no intact replica has been found yet.
     ChunksAwaitingRepair { node: NodeId, chunks: u64, unrecoverable: u64 },
     /// The node is new or was down, and is fetching the chunks that it lacks.
     Backfilling { node: NodeId, progress: CatchUp },
@@ -127,7 +127,7 @@ impl Problem {
             NoPlacement { .. } => "wait a few seconds, and check that chunk nodes are running",
             PlacementDegraded { .. } => "restart the missing nodes, or wait for `repair_after_s`; add a node if needed",
             DataLost { .. } => {
-                "start such a node with its old data directory if you still have it; `weft fsck` lists the affected files"
+                "restore the data directory of such a node if you can; `weft fsck` lists the affected files"
             }
             TooFewChunkNodes { .. } => "start another chunk node",
             VolumeNotReady { .. } => "wait, and check that the volume's metadata group has a leader",

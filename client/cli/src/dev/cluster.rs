@@ -174,7 +174,7 @@ impl DevCluster {
     }
 
     /// Waits until the cluster is healthy. After the timeout it prints the remaining problems and succeeds, provided
-    /// that it could connect.
+    /// that the cluster responds.
     pub(crate) async fn wait_healthy(&mut self) -> Result<(), Failure> {
         let (options, credential) = (self.connect_options(), self.credential()?);
         let connect = async || connect_with(options.clone(), credential.as_ref()).await;

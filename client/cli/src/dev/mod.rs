@@ -70,8 +70,7 @@ async fn serve(site: &mut DevCluster, interrupts: &mut Interrupts, at: Option<&P
             said = site.child_ended() => output::note(said),
             ended = gone(mounted.as_ref()), if standing => {
                 let how = ended.err().map(|error| format!(": {error}")).unwrap_or_default();
-                output::note(format!("the file system was unmounted{how}; the nodes are still running. `weft mount PATH` mounts \
-                 it again"));
+                output::note(format!("the file system was unmounted{how}; the nodes keep running. To remount: weft mount PATH"));
                 standing = false;
                 site.ready(None)?;
             }
