@@ -1,8 +1,9 @@
-//! The time of access, by the rule of Linux's `relatime`: a read moves it if it is no later than the last change, or a day old.
+//! Access times, following Linux's `relatime`: a read updates the atime if it is no later than the last change, or a
+//! day old.
 //!
-//! Reading is no change of the volume. Clients say later what they read, many inodes in one entry, and no lease is in the way of
-//! that. From a volume's first snapshot on the times lie apart from the inodes, in records that no snapshot, clone or mirror
-//! knows of; the next change of an inode takes its time in.
+//! A read does not count as a change to the volume. Clients report reads later, in batches, and leases never block
+//! those updates. Once a volume has had a snapshot, atimes are stored outside the inodes, in records that snapshots,
+//! clones and mirrors ignore. The next change to an inode merges its atime back in.
 
 use std::time::Duration;
 
@@ -15,23 +16,23 @@ use crate::namespace::tx::Tx;
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
-/// A time of access that is so old is moved by any read.
+/// Any read updates an atime that is at least this old.
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// That a file was read, or a directory listed.
+/// A read of a file, or a listing of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Access {
-    /// Which.
+    /// The inode that was read.
     pub ino: Ino,
-    /// Its time of access as the reader knew it.
+    /// The atime that the reader saw.
     pub was: Timestamp,
-    /// When, by the reader's clock. Applying uses the entry's time if that is earlier.
+    /// The time of the read, by the reader's clock. Capped at the log entry's time when applied.
     pub time: Timestamp,
 }
 
 impl Access {
-    /// Whether it moves the time of access of its inode, which has these attributes by now. A time that somebody has set
-    /// since the read stays.
+    /// Whether this read updates the atime of an inode whose current attributes are `attr`. An atime that was set
+    /// explicitly after the read is preserved.
     pub fn moves(&self, attr: &Attr) -> bool {
         let due = attr.atime <= attr.mtime.max(attr.ctime) || attr.atime.after(DAY) <= self.time;
         let set_since = attr.ctime > self.time && attr.atime != self.was;
@@ -39,19 +40,21 @@ impl Access {
     }
 }
 
-/// Whether the times of a volume lie apart: snapshots may see its inodes. A clone's epochs go on from a snapshot's.
+/// Whether the volume stores atimes separately, because snapshots may share its inodes. This includes clones, whose
+/// epochs continue from their origin snapshot.
 pub(crate) fn lie_apart(head: &Head) -> bool {
     head.epoch > Epoch(1)
 }
 
-/// By what an inode's record is known to be the same still. Its time of change alone may stay while the group's clock stands still.
+/// Identifies the version of an inode record. The ctime alone is not enough, because the group's clock may not have
+/// advanced.
 type Stamp = (Timestamp, Timestamp);
 
 fn stamp(inode: &Inode) -> Stamp {
     (inode.ctime, inode.atime)
 }
 
-/// Gives an inode the time that lies apart from it, unless it was changed since.
+/// Merges the separately stored atime into `inode`, unless the inode has changed since it was stored.
 pub(crate) fn take_in(view: &dyn View, volume: VolumeId, ino: Ino, inode: &mut Inode) -> Result<(), ViewError> {
     let apart: Option<(Stamp, Timestamp)> = records::get(view, &keys::atime(volume, ino))?;
     if let Some((_, atime)) = apart.filter(|(of, _)| *of == stamp(inode)) {
@@ -60,7 +63,7 @@ pub(crate) fn take_in(view: &dyn View, volume: VolumeId, ino: Ino, inode: &mut I
     Ok(())
 }
 
-/// Keeps the time at which an inode was read; `inode` is its record as it lies there.
+/// Stores a new atime. `inode` is the record as stored, without a merged atime.
 pub(crate) fn put(tx: &mut Tx<'_>, ino: Ino, inode: Inode, atime: Timestamp) {
     if lie_apart(&tx.head) {
         tx.out.put(keys::atime(tx.volume, ino), codec::encode(&(stamp(&inode), atime)));

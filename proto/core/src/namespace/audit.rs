@@ -1,8 +1,8 @@
-//! The recount of a large store: in bounded pieces, with bounded memory, of a view that stays as it is.
+//! Incremental consistency check of a large record store: bounded steps and bounded memory, over an unchanging view.
 //!
-//! Finds what [`recount`](crate::namespace::recount) finds, in the same words. It looks at a window of inodes after the
-//! other, and for each reads the names of the whole volume once; then at windows of the counted chunks, and for each
-//! reads the extents of the whole group once.
+//! Reports the same findings as [`recount`](crate::namespace::recount), with identical text. It first processes the
+//! inodes in windows, scanning all directory entries of the volume once per window. It then processes the chunk
+//! reference counts in windows, scanning all extents of the group once per window.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -23,19 +23,20 @@ use crate::namespace::snapshot::Review;
 use crate::namespace::tx::is_directory;
 use crate::view::{View, ViewError};
 
-/// Inodes, or chunks, that are looked at together.
+/// The number of inodes, or chunks, in one window.
 pub const WINDOW: usize = 256 << 10;
 
-/// A recount under way. The same view must be given to every step.
+/// An audit in progress. Every step must be given the same view.
 pub struct Audit {
     window: usize,
     only: Option<Vec<SpaceId>>,
     volumes: Vec<(VolumeId, Head)>,
-    /// Those that mirrors are building: their names need not fit their inodes.
+    /// Mirror destinations with a partly applied delta: their directory entries need not match their inodes.
     building: BTreeSet<VolumeId>,
-    /// Where chunks are named: by the present and the past extents of those volumes, and of those being deleted.
+    /// Key ranges that hold chunk references: current and old extents of the audited volumes, and of volumes being
+    /// deleted.
     users: Vec<((Bytes, Bytes), SpaceId)>,
-    /// Which of the volumes is looked at.
+    /// Index of the volume, or key range, being checked.
     at: usize,
     stage: Stage,
     cursor: Option<Bytes>,
@@ -46,15 +47,15 @@ pub struct Audit {
     extent_before: Option<(Ino, u32, u64)>,
     inode_count: u64,
     byte_count: u64,
-    /// As far as somebody counts them.
+    /// Totals of the unlinked inodes that the volume header accounts for.
     nameless: Nameless,
-    /// Of extents that a clone has itself.
+    /// Bytes in extents that a clone stores itself.
     own_bytes: u64,
-    /// Of what the volume keeps for its snapshots.
+    /// The check of the old versions retained for snapshots.
     review: Option<Review>,
     chunks: BTreeMap<(SpaceId, ChunkId), Counted>,
     first_chunk: (SpaceId, ChunkId),
-    /// The last chunk of the window; `None`: all from the first on.
+    /// The last chunk of the window; `None` if the window has no upper bound.
     last_chunk: Option<(SpaceId, ChunkId)>,
     wrong: Vec<String>,
     records: u64,
@@ -75,7 +76,7 @@ enum Stage {
     Done,
 }
 
-/// What a window remembers of an inode: what its record says, and what was found.
+/// The recorded and the recomputed values of one inode in the window.
 struct Seen {
     kind: Kind,
     parent: Ino,
@@ -95,7 +96,7 @@ struct Seen {
     unfinished: bool,
 }
 
-/// `None` for a chunk that has no count.
+/// The recorded and the recomputed reference count of a chunk. `count` is `None` if there is no record.
 #[derive(Default)]
 struct Counted {
     count: Option<u64>,
@@ -103,7 +104,7 @@ struct Counted {
 }
 
 impl Audit {
-    /// A recount of the volumes of these spaces, or of all that the group has.
+    /// Starts an audit of the volumes in the spaces `only`, or of all volumes of the group.
     ///
     /// # Errors
     /// The store failed, or a record does not decode.
@@ -159,7 +160,7 @@ impl Audit {
         })
     }
 
-    /// What was found wrong since the last call, in words.
+    /// Returns the findings since the last call.
     pub fn take_wrong(&mut self) -> Vec<String> {
         std::mem::take(&mut self.wrong)
     }
@@ -169,7 +170,7 @@ impl Audit {
         self.records
     }
 
-    /// Reads about `limit` records. False once nothing is left to read.
+    /// Reads about `limit` records. Returns false once the audit is complete.
     ///
     /// # Errors
     /// The store failed, or a record does not decode.
@@ -196,7 +197,7 @@ impl Audit {
         Ok(self.stage != Stage::Done)
     }
 
-    /// The records of the volume that is looked at, with all that it sees.
+    /// The layered view of the volume being checked.
     fn seen<'a>(&self, view: &'a dyn View) -> Result<Layers<'a>, ViewError> {
         let (volume, head) = &self.volumes[self.at];
         Layers::now(view, *volume, head)
@@ -220,7 +221,7 @@ impl Audit {
                 Stage::Chunks
             }
             Stage::Chunks => Stage::Users,
-            // Each volume has a turn.
+            // One key range at a time.
             Stage::Users if self.at < self.users.len() => Stage::Users,
             Stage::Users => Stage::JudgeChunks,
             Stage::JudgeChunks => match self.last_chunk {
@@ -247,10 +248,10 @@ impl Audit {
         }
         clone_wrong(view, volume, &head, self.own_bytes)?.into_iter().for_each(|what| self.say(what));
         if inodes != found {
-            self.say(format!("{inodes} inodes, {found} found"));
+            self.say(format!("inode count is {inodes}, but {found} found"));
         }
         if bytes != found_bytes {
-            self.say(format!("{bytes} bytes, {found_bytes} found"));
+            self.say(format!("byte count is {bytes}, but {found_bytes} found"));
         }
         self.at += 1;
         (self.inode_count, self.byte_count, self.first) = (0, 0, Ino(0));
@@ -272,8 +273,8 @@ impl Audit {
         self.wrong.push(format!("volume {volume}: {what}"));
     }
 
-    /// Calls `each` for records from where the last piece ended; true at the end of the bounds. `each` breaks at a record
-    /// that is to be read again.
+    /// Resumes the scan at the cursor and calls `each` for up to `limit` records. Returns true at the end of the range.
+    /// If `each` breaks, the cursor stays on that record.
     fn piece(
         &mut self,
         view: &dyn View,
@@ -298,7 +299,7 @@ impl Audit {
         Ok(finished)
     }
 
-    /// The keys of the window in a table of the volume; `at` gives the first key of an inode.
+    /// The window's key range within one table of the volume. `at` gives the first key of an inode.
     fn windowed(&self, whole: (Bytes, Bytes), at: impl Fn(Ino) -> Bytes) -> (Bytes, Bytes) {
         let to = if self.last == Ino(u64::MAX) { whole.1 } else { at(Ino(self.last.0 + 1)) };
         (at(self.first), to)
@@ -314,7 +315,7 @@ impl Audit {
             let (ino, _) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
             let inode: Inode = records::born(key, value)?;
             if audit.inodes.len() >= audit.window {
-                // The window ends just below this one.
+                // The window ends just before this inode.
                 audit.last = Ino(ino.0 - 1);
                 full = true;
                 return Ok(ControlFlow::Break(()));
@@ -331,7 +332,8 @@ impl Audit {
         Ok(finished || full)
     }
 
-    /// In the first pass names of the window's directories, in the second all that lead to an inode of the window.
+    /// The first pass reads the entries in the window's directories; the second, all entries that point into the
+    /// window.
     fn read_dirents(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let volume = self.volume();
         if self.building.contains(&volume) {
@@ -352,7 +354,7 @@ impl Audit {
                         if let Some(dir) = dir {
                             dir.count(dirent);
                         }
-                        audit.say(format!("inode {parent} has names in it, and is no directory"));
+                        audit.say(format!("inode {parent} has directory entries but is not a linked directory"));
                     }
                 }
             } else if let Dirent::Inode { ino, kind } = dirent
@@ -363,12 +365,12 @@ impl Audit {
                         inode.names += 1;
                         let above = inode.parent;
                         if inode.kind != kind {
-                            audit.say(format!("inode {ino} is no {kind:?}"));
+                            audit.say(format!("inode {ino} is not a {kind:?}, as its directory entry claims"));
                         } else if kind == Kind::Directory && above != parent {
-                            audit.say(format!("directory {ino} lies in {parent}, not in {above}"));
+                            audit.say(format!("directory {ino} is listed in {parent}, but its parent is {above}"));
                         }
                     }
-                    None => audit.say(format!("directory {parent} names inode {ino}, which is missing")),
+                    None => audit.say(format!("directory {parent} has an entry for inode {ino}, which is missing")),
                 }
             }
             Ok(ControlFlow::Continue(()))
@@ -388,26 +390,27 @@ impl Audit {
                 audit.own_bytes += u64::from(extent.len);
             }
             if extent.span().end != end || extent.check().is_err() {
-                audit.say(format!("inode {ino}: extent {extent:?} lies at {end}"));
+                audit.say(format!("inode {ino}: extent {extent:?} is invalid or wrongly keyed at {end}"));
             }
             if audit.extent_before.is_some_and(|(i, g, e)| (i, g) == (ino, generation) && e > extent.offset) {
                 audit.say(format!("inode {ino}: extents overlap at {}", extent.offset));
             }
             audit.extent_before = Some((ino, generation, end));
             match audit.inodes.get_mut(&ino) {
-                // Of a file that was gone before the clone began, or cut: it goes some time.
+                // Inherited from a file that was deleted or truncated before the clone was made; it is reclaimed
+                // eventually.
                 None if theirs => {}
                 Some(inode) if theirs && generation < inode.generation => {}
                 None => audit.say(format!("inode {ino} is missing, but has extents")),
                 Some(inode) if generation > inode.generation => {
-                    audit.say(format!("inode {ino}: extent of a later generation"));
+                    audit.say(format!("inode {ino}: extent has a newer generation than the inode"));
                 }
                 Some(inode) if generation < inode.generation => inode.unfinished = true,
                 Some(inode) => {
                     inode.bytes += u64::from(extent.len);
                     inode.small_found += u32::from(is_small(&extent));
                     if inode.cut_at.is_some_and(|cut| extent.offset < cut && end > cut) {
-                        audit.say(format!("inode {ino}: an extent lies across the cut"));
+                        audit.say(format!("inode {ino}: an extent crosses the truncation point"));
                     }
                 }
             }
@@ -439,42 +442,45 @@ impl Audit {
                 _ => names,
             };
             if whole && inode.nlink != nlink {
-                self.say(format!("inode {ino}: nlink {}, {nlink} found", inode.nlink));
+                self.say(format!("inode {ino}: nlink is {}, but {nlink} found", inode.nlink));
             }
             if whole && inode.kind == Kind::Directory && inode.size != inode.within {
-                self.say(format!("directory {ino}: size {}, {} found", inode.size, inode.within));
+                self.say(format!("directory {ino}: size is {}, but {} entries found", inode.size, inode.within));
             }
             if whole && view.get(&keys::orphan(volume, ino))?.is_some() != (nlink == 0) {
-                self.say(format!("inode {ino}: nlink {nlink}, but its orphan record says otherwise"));
+                self.say(format!("inode {ino}: nlink is {nlink}, but the orphan list disagrees"));
             }
             if inode.allocated != inode.bytes {
-                self.say(format!("inode {ino}: {} bytes allocated, {} found", inode.allocated, inode.bytes));
+                self.say(format!("inode {ino}: {} bytes allocated, but {} found", inode.allocated, inode.bytes));
             }
             if inode.small != inode.small_found {
-                self.say(format!("inode {ino}: {} extents of bytes, {} found", inode.small, inode.small_found));
+                self.say(format!(
+                    "inode {ino}: inline extent count is {}, but {} found",
+                    inode.small, inode.small_found
+                ));
             }
-            // The small extents of a clone's file may be another volume's.
+            // In a clone, a file's inline extents may belong to another volume.
             let waits = inode.small >= COMPACT_FROM && !self.is_clone();
             if waits && view.get(&keys::small(volume, ino))?.is_none() {
-                self.say(format!("inode {ino} waits for compaction, and nobody knows of it"));
+                self.say(format!("inode {ino} needs compaction but is not queued for it"));
             }
             if inode.cut_at.is_some_and(|cut| inode.size > cut) {
-                self.say(format!("inode {ino} is longer than its cut"));
+                self.say(format!("inode {ino} extends beyond its truncation point"));
             }
             let waits = inode.unfinished || inode.cut_at.is_some();
             if waits && view.get(&keys::cut(volume, ino))?.is_none() {
-                self.say(format!("inode {ino} waits for a step that nobody knows of"));
+                self.say(format!("inode {ino} has an unfinished truncation that is not queued"));
             }
-            // An orphan loses its attributes in steps, and its sum with the last of them.
+            // An orphan's xattrs are removed in steps, and the total is only reset with the last of them.
             if whole && inode.nlink > 0 && inode.xattr_list != inode.attribute_names {
                 let (known, found) = (inode.xattr_list, inode.attribute_names);
-                self.say(format!("inode {ino}: {known} bytes of attribute names, {found} found"));
+                self.say(format!("inode {ino}: {known} bytes of xattr names, but {found} found"));
             }
         }
         Ok(self.inodes.is_empty())
     }
 
-    /// What the volume keeps for its snapshots.
+    /// Checks the old versions retained for snapshots.
     fn read_past(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let volume = self.volume();
         let mut wrong = Vec::new();
@@ -510,7 +516,7 @@ impl Audit {
                 let known: ChunkRef = codec::decode(value).map_err(|err| damaged(key, &err))?;
                 audit.chunks.insert(id, Counted { count: Some(known.count), found: 0 });
                 if view.get(&keys::freed(id.0, id.1))?.is_some() {
-                    audit.wrong.push(format!("chunk {} of space {} is named and freed", id.1, id.0));
+                    audit.wrong.push(format!("chunk {} of space {} is both referenced and freed", id.1, id.0));
                 }
             }
             Ok(ControlFlow::Continue(()))
@@ -521,7 +527,7 @@ impl Audit {
         Ok(finished || full)
     }
 
-    /// Counts the names of the window's chunks in one volume after the other.
+    /// Counts the references to the window's chunks, one key range at a time.
     fn read_users(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let Some((bounds, space)) = self.users.get(self.at).cloned() else { return Ok(true) };
         let finished = self.piece(view, bounds, limit, |audit, key, value| {
@@ -542,9 +548,12 @@ impl Audit {
             match count {
                 Some(count) if count == found => {}
                 Some(count) => {
-                    self.wrong.push(format!("chunk {chunk} of space {space}: {count} names, {found} found"));
+                    self.wrong
+                        .push(format!("chunk {chunk} of space {space}: reference count is {count}, but {found} found"));
                 }
-                None => self.wrong.push(format!("chunk {chunk} of space {space}: no count, {found} found")),
+                None => {
+                    self.wrong.push(format!("chunk {chunk} of space {space}: no reference count, but {found} found"))
+                }
             }
         }
         true
@@ -579,7 +588,7 @@ impl Seen {
     }
 }
 
-/// The chunk next in order.
+/// The next chunk id in key order.
 fn after(space: SpaceId, chunk: ChunkId) -> (SpaceId, ChunkId) {
     match chunk.counter.checked_add(1) {
         Some(counter) => (space, ChunkId { counter, ..chunk }),

@@ -1,10 +1,10 @@
-//! Compaction: bytes that lie in extent records (of small writes) move into a chunk, a few steps at a time.
+//! Compaction: moves the inline data of small writes out of extent records and into chunks, in steps.
 //!
-//! Whoever leads the group reads some of a file's bytes ([`gather`]), stores them as one chunk, and once that is durable
-//! proposes a [`Step::Compact`](super::step::Step::Compact) with the sum of each stretch. A stretch is swapped only if the
-//! records still hold exactly these bytes when the step is applied; one that was written, cut or punched meanwhile is left
-//! as it is. So the bytes of a file are the same before and after, its attributes and its version stay, and maps that
-//! clients know from before stay right.
+//! The group's leader reads a batch of a file's inline data ([`gather`]) and stores it as one chunk. Once the chunk is
+//! durable, it proposes a [`Step::Compact`](super::step::Step::Compact) with a checksum of each range. Applying the
+//! step replaces a range only if the records still hold exactly those bytes; a range that was overwritten, truncated or
+//! punched in the meantime is skipped. The file's contents, attributes and version therefore do not change, and cached
+//! extent maps stay valid.
 
 use std::ops::ControlFlow;
 
@@ -27,17 +27,18 @@ use crate::refusal::Refusal;
 use crate::span::Span;
 use crate::view::{View, ViewError};
 
-/// Extents of a file that one [`gather`] reads.
+/// The maximum number of extents that one [`gather`] scans.
 const MAX_LOOKED_AT: usize = 4 * STEP_RECORDS;
 
-/// A stretch of a file whose bytes lie in records, without a gap.
+/// A contiguous range of a file that is stored inline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
     /// First byte in the file.
     pub offset: u64,
     /// Number of bytes.
     pub len: u32,
-    /// XXH3 of them. Guards against change under way, not against a writer's malice, who could harm but his own file.
+    /// XXH3 of the bytes. Detects concurrent changes. It need not be collision-resistant: a malicious writer could only
+    /// damage a file that it can write anyway.
     pub sum: u64,
 }
 
@@ -47,20 +48,20 @@ impl Piece {
     }
 }
 
-/// What lies in a file's records and can move into one chunk.
+/// Inline data of a file that fits into one chunk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gathered {
-    /// In order, apart from each other.
+    /// Sorted and disjoint.
     pub pieces: Vec<Piece>,
-    /// Their bytes, one behind the other: the chunk.
+    /// The bytes of all pieces, concatenated: the contents of the chunk.
     pub bytes: Bytes,
-    /// How many extent records that is.
+    /// The number of extent records covered.
     pub extents: usize,
-    /// Where to go on, if this is not all of the file.
+    /// The offset to resume at, if the scan stopped before the end of the file.
     pub more_from: Option<u64>,
 }
 
-/// Files behind `after` with so many extents of bytes that they should be compacted, at most `limit`.
+/// Up to `limit` files that are queued for compaction, starting after `after`.
 ///
 /// # Errors
 /// The store failed.
@@ -85,7 +86,8 @@ pub fn waiting(
     Ok(found)
 }
 
-/// Bytes of a file's records from `offset` on, as many as one step swaps and one chunk holds. `None` if it is no file.
+/// Collects a file's inline data from `offset` on, up to the limits of one step and one chunk. `None` if the inode is
+/// missing or not a regular file.
 ///
 /// # Errors
 /// The store failed.
@@ -131,7 +133,8 @@ pub fn gather(view: &dyn View, volume: VolumeId, ino: Ino, offset: u64) -> Resul
     Ok(Some(Gathered { pieces, bytes: all.freeze(), extents, more_from }))
 }
 
-/// Swaps what is still as it was gathered. Without pieces it only looks whether the file still waits.
+/// Replaces the pieces that are unchanged since [`gather`] with references to `chunk`. With no pieces, it only dequeues
+/// the file if that no longer needs compaction.
 pub(crate) fn swap(tx: &mut Tx<'_>, ino: Ino, chunk: ChunkId, pg: PgId, pieces: &[Piece]) -> Result<Outcome, Fail> {
     let Some(mut inode) = file(&tx.out, tx.volume, ino)? else {
         tx.out.remove(keys::small(tx.volume, ino));
@@ -140,7 +143,7 @@ pub(crate) fn swap(tx: &mut Tx<'_>, ino: Ino, chunk: ChunkId, pg: PgId, pieces: 
     let chunk_len = whole(pieces)?;
     if !pieces.is_empty() {
         machine::session(&tx.out, chunk.client, tx.head.space)??;
-        // Its uploader, who alone may name it first.
+        // Only the uploader may make the first reference to a chunk.
         tx.client = Some(chunk.client);
     }
     let (mut at, mut swapped) = (0, false);
@@ -155,7 +158,7 @@ pub(crate) fn swap(tx: &mut Tx<'_>, ino: Ino, chunk: ChunkId, pg: PgId, pieces: 
         let progress = map::lay(tx, ino, &mut inode, &extent)?;
         swapped = true;
         if progress != Progress::Done {
-            // No more room: the rest is gathered anew.
+            // The command is full; the rest is gathered again.
             break;
         }
     }
@@ -169,7 +172,7 @@ pub(crate) fn swap(tx: &mut Tx<'_>, ino: Ino, chunk: ChunkId, pg: PgId, pieces: 
     Ok(Outcome::Stepped { more })
 }
 
-/// A file has one more extent of bytes: with many it waits for compaction.
+/// Called when a file gains an inline extent. Queues the file for compaction once it has enough of them.
 pub(crate) fn note(tx: &mut Tx<'_>, ino: Ino, inode: &Inode) -> Result<(), Fail> {
     if inode.small >= COMPACT_FROM && records::get::<bool>(&tx.out, &keys::small(tx.volume, ino))?.is_none() {
         tx.out.put(keys::small(tx.volume, ino), codec::encode(&true));
@@ -181,12 +184,12 @@ fn file(view: &dyn View, volume: VolumeId, ino: Ino) -> Result<Option<Inode>, Vi
     Ok(records::inode_if(view, volume, ino)?.filter(|inode| inode.kind == Kind::File))
 }
 
-/// What lies at and beyond it is gone, or goes with the next step.
+/// The pending truncation point, if any. Extents from there on are dead.
 fn end_of(inode: &Inode) -> u64 {
     inode.cut_at.unwrap_or(u64::MAX)
 }
 
-/// Bytes of a chunk of these pieces.
+/// Validates the pieces and returns their total length.
 fn whole(pieces: &[Piece]) -> Result<u32, Fail> {
     let wrong = |why: &str| Err(Refusal::Invalid { why: why.to_owned() }.into());
     if pieces.len() > STEP_RECORDS {
@@ -202,7 +205,7 @@ fn whole(pieces: &[Piece]) -> Result<u32, Fail> {
     Ok(len)
 }
 
-/// Whether records of bytes cover a stretch without a gap and hold what was gathered.
+/// Whether inline extents still cover all of `piece` and match its checksum.
 fn is_unchanged(tx: &Tx<'_>, ino: Ino, inode: &Inode, piece: &Piece) -> Result<bool, ViewError> {
     let span = piece.span();
     if span.end > end_of(inode) {

@@ -1,15 +1,15 @@
-//! Why an operation stops early.
+//! The internal error type of operations.
 
 use crate::refusal::Refusal;
 use crate::view::ViewError;
 
-/// Why an operation stops early. All but [`Fail::Unfinished`] throw its changes away.
+/// Why an operation stopped early. All variants but [`Fail::Unfinished`] discard its changes.
 #[derive(Debug)]
 pub(crate) enum Fail {
-    /// It can't be.
+    /// The operation is rejected.
     Refused(Refusal),
-    /// It went as far as one command may. What it changed so far stays and is sound, the refusal (`CutPending`) is not
-    /// remembered, and the same request goes on from there when it is tried again.
+    /// The operation reached the limit of one command. Its changes so far are consistent and are kept. The error
+    /// (`CutPending`) is not stored as the session's reply, so a retry of the request continues the work.
     Unfinished(Refusal),
     /// The records could not be read.
     View(ViewError),

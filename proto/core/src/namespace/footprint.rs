@@ -118,7 +118,7 @@ impl Op {
             Op::Tmpfile { parent, .. } => Footprint { uses: Some(*parent), ..none },
             // A lock holder commits before it unlocks, which a write lease on an older file would prevent.
             Op::Lock { ino, .. } => Footprint { uses: Some(*ino), write_lease: WriteThrough, ..none },
-            // The leader recalls the leases that are in the way of these, the caller's own included.
+            // The leader recalls the leases that conflict with these, including the caller's own.
             Op::Accessed { .. }
             | Op::Lease { .. }
             | Op::Share { .. }

@@ -1,13 +1,14 @@
-//! Which chunks nobody names and nobody ever will.
+//! Garbage collection: finds the chunks that are unreferenced and can never be referenced again.
 //!
-//! A chunk that has no count may be named by its uploader alone, in a live session, and never while it is among the
-//! freed, nor below the counter of which its client said that it names none below any more (`map.rs`). That is final, as
-//! the end of a session is, and the freeing of a chunk: the record of it goes only once one of the two has come about
-//! (`step/take.rs`). So both answers here stay true for ever, also if they are read from records that
-//! are behind; what is *not* known (a session, a space of another group) says nothing and keeps its chunks.
+//! A chunk without a reference count can be referenced only by its uploader, and only while all of these hold
+//! (`map.rs`): the uploader's session is open, the chunk is not on the freed list, and its counter is not below the
+//! client's low watermark for first references. Each condition fails permanently: sessions do not reopen, watermarks
+//! only rise, and a chunk leaves the freed list only once its session has ended or the watermark has passed it
+//! (`step/take.rs`). The results here therefore stay true forever, even if read from a stale replica. An *unknown*
+//! session or space (such as one of another group) proves nothing, so its chunks are kept.
 //!
-//! A space all of whose volumes were deleted is known still, and no volume comes into it again: nothing can name a chunk
-//! of it any more, whatever its sessions do.
+//! A space stays known after all its volumes are deleted, and never gets another volume. None of its chunks can be
+//! referenced again, whatever the state of its sessions.
 
 use std::ops::ControlFlow;
 
@@ -19,21 +20,21 @@ use crate::namespace::records::{self, damaged};
 use crate::namespace::session;
 use crate::view::{View, ViewError};
 
-/// A chunk that was named, is no more, and whose replicas may go.
+/// A chunk that lost its last reference. Its replicas may be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Freed {
-    /// Of which space.
+    /// The chunk's space.
     pub space: SpaceId,
-    /// Which.
+    /// The chunk's id.
     pub chunk: ChunkId,
-    /// Where its replicas are.
+    /// The placement group that stores it.
     pub pg: PgId,
-    /// Whether nobody can name it any more, so that the record may go too: its uploader's session has ended, or the
-    /// uploader said so, or its space is gone.
+    /// Whether this record may be removed too, because the chunk cannot be referenced even without it: the uploader's
+    /// session has ended, its watermark has passed the chunk, or the space is deleted.
     pub ended: bool,
 }
 
-/// Freed chunks of all spaces behind `after`, at most `limit`.
+/// Up to `limit` freed chunks of all spaces, starting after `after`.
 ///
 /// # Errors
 /// The store failed.
@@ -63,8 +64,8 @@ pub fn freed(view: &dyn View, after: Option<(SpaceId, ChunkId)>, limit: usize) -
     Ok(found)
 }
 
-/// Of these chunks of a space, those whose replicas may go wherever they are: freed ones, and those that nothing names
-/// and whose uploader's session is known and has ended, or whose space is gone.
+/// The subset of `chunks` whose replicas may be deleted: freed chunks, and unreferenced chunks whose uploader's session
+/// is known to have ended or whose space is deleted.
 ///
 /// # Errors
 /// The store failed.
@@ -81,8 +82,8 @@ pub fn garbage(view: &dyn View, space: SpaceId, chunks: &[ChunkId]) -> Result<Ve
     Ok(found)
 }
 
-/// Whether a space was here, and all of its volumes are deleted, with all that named chunks. Final: a volume that was
-/// deleted is not made again, and a new one gets a space of its own.
+/// Whether the space existed in this group and all its volumes are completely deleted, including their chunk
+/// references. This is permanent: a deleted volume is never recreated, and a new volume gets a new space.
 pub(crate) fn is_gone(view: &dyn View, space: SpaceId) -> Result<bool, ViewError> {
     if records::get::<bool>(view, &keys::space(space))?.is_none() {
         return Ok(false);

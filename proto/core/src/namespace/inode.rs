@@ -1,4 +1,4 @@
-//! What the records of a volume hold.
+//! The record types of a volume: inodes, directory entries and extents.
 
 use bytes::Bytes;
 
@@ -7,7 +7,7 @@ use crate::ids::{ChunkId, Ino, PgId, SlotId, SpaceId, VolumeId};
 use crate::limits::{MAX_LABELS, MAX_NAME};
 use crate::time::Timestamp;
 
-/// What an inode is.
+/// The file type of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// A regular file.
@@ -29,7 +29,7 @@ pub enum Kind {
 /// An inode's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inode {
-    /// What it is.
+    /// File type.
     pub kind: Kind,
     /// Permission bits with set-id and sticky, `0o7777`.
     pub mode: u16,
@@ -37,40 +37,41 @@ pub struct Inode {
     pub uid: u32,
     /// Owning group.
     pub gid: u32,
-    /// Names of it; for a directory 2 and one for each directory in it. 0: an orphan.
+    /// Link count; for a directory, 2 plus the number of subdirectories. 0 for an orphan.
     pub nlink: u32,
-    /// Bytes to its end; for a symlink the target's length; for a directory the number of its entries.
+    /// Size in bytes; for a symlink, the length of the target; for a directory, the number of entries.
     pub size: u64,
-    /// Bytes that extent records of the present generation hold, with those beyond a cut until a step removes them.
+    /// Bytes in extents of the current generation, including those past `cut_at` until a step removes them.
     pub allocated: u64,
-    /// Extent records of bytes among those of the present generation ([`crate::namespace::compact`]).
+    /// The number of inline extents in the current generation ([`crate::namespace::compact`]).
     pub small: u32,
     /// Device number of a device, as `makedev` packs it.
     pub rdev: u32,
-    /// Last read.
+    /// Access time.
     pub atime: Timestamp,
-    /// Last change of content.
+    /// Modification time.
     pub mtime: Timestamp,
-    /// Last change of anything.
+    /// Status change time.
     pub ctime: Timestamp,
-    /// Creation.
+    /// Creation time.
     pub btime: Timestamp,
-    /// Bytes that listxattr would return to the superuser, a NUL after each name.
+    /// The size of the superuser's listxattr result, including a NUL after each name.
     pub xattr_list: u32,
-    /// Map generation: extents of another one are gone. Rises when a file is cut to nothing.
+    /// The generation of the extent map. Truncation to zero increments it; extents of older generations are dead.
     pub generation: u32,
-    /// Extents of the present generation beyond this byte are gone, though a step has yet to remove them.
+    /// The offset of a pending truncation. Extents beyond it are dead, but a step has yet to remove them.
     pub cut_at: Option<u64>,
-    /// Rises with every change of content, so that caches can tell whether theirs is current.
+    /// Incremented by every change of content, so that caches can be validated.
     pub version: u64,
-    /// A directory's parent (the root's is itself), for the loop check and `..`. Of anything else the directory where it last
-    /// got a name, which may have lost it since: where to look for its names first; 0 if that is not known.
+    /// For a directory, its parent (the root is its own), used for `..` and the loop check. For other inodes, the
+    /// directory in which it was last linked, or 0 if unknown. That link may be gone, so it is only a hint for finding
+    /// the inode's names.
     pub parent: Ino,
     /// A symlink's target; empty otherwise.
     pub target: Bytes,
-    /// The access list, where the mode does not say all.
+    /// The access ACL, unless the mode bits express it fully.
     pub acl: Option<Acl>,
-    /// A directory's default list.
+    /// A directory's default ACL.
     pub default_acl: Option<Acl>,
     /// Fields that most inodes lack. Needs [`crate::level::FeatureLevel::EXTENSIONS`].
     pub extension: Option<Box<Extension>>,
@@ -108,17 +109,17 @@ pub enum Digest {
     Sha256([u8; 32]),
 }
 
-/// What a name in a directory stands for.
+/// The target of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dirent {
     /// An inode of the same volume.
     Inode {
-        /// Which.
+        /// The inode number.
         ino: Ino,
-        /// What it is, so that listings need not look.
+        /// Its file type, so that listings need not read the inode.
         kind: Kind,
     },
-    /// A junction: the root of whatever volume is in the slot.
+    /// A junction to the root of the volume that currently occupies a slot.
     Junction(SlotRef),
 }
 
@@ -138,46 +139,46 @@ pub struct Extent {
     pub offset: u64,
     /// Number of bytes, at least 1.
     pub len: u32,
-    /// Where they are.
+    /// Where the data is stored.
     pub body: ExtentBody,
 }
 
-/// Where an extent's bytes are.
+/// Where an extent's data is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExtentBody {
-    /// A piece of a chunk.
+    /// A range of a chunk.
     Chunk {
-        /// Which.
+        /// The chunk's id.
         chunk: ChunkId,
-        /// Where its replicas are.
+        /// The placement group that stores the chunk.
         pg: PgId,
-        /// First byte of the piece in the chunk.
+        /// The offset of the range in the chunk.
         at: u32,
-        /// Bytes of the whole chunk.
+        /// The length of the whole chunk.
         chunk_len: u32,
     },
-    /// In the record itself; exactly `len` of them, at most [`crate::limits::MAX_INLINE`].
+    /// Inline in the record: exactly `len` bytes, at most [`crate::limits::MAX_INLINE`].
     Inline(Bytes),
     /// Zeroes that count as allocated (fallocate).
     Zero,
 }
 
-/// What stat shows, and what caches need to know.
+/// The attributes of an inode: the fields of `stat`, plus those that caches need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attr {
-    /// Of which volume.
+    /// The inode's volume.
     pub volume: VolumeId,
-    /// Its number there.
+    /// The inode number within the volume.
     pub ino: Ino,
-    /// What it is.
+    /// File type.
     pub kind: Kind,
-    /// `0o7777`.
+    /// As in [`Inode::mode`].
     pub mode: u16,
     /// Owner.
     pub uid: u32,
     /// Owning group.
     pub gid: u32,
-    /// Names of it.
+    /// Link count.
     pub nlink: u32,
     /// As in [`Inode::size`].
     pub size: u64,
@@ -185,13 +186,13 @@ pub struct Attr {
     pub allocated: u64,
     /// As in [`Inode::rdev`].
     pub rdev: u32,
-    /// Last read.
+    /// Access time.
     pub atime: Timestamp,
-    /// Last change of content.
+    /// Modification time.
     pub mtime: Timestamp,
-    /// Last change of anything.
+    /// Status change time.
     pub ctime: Timestamp,
-    /// Creation.
+    /// Creation time.
     pub btime: Timestamp,
     /// As in [`Inode::generation`].
     pub generation: u32,
@@ -203,7 +204,7 @@ pub struct Attr {
     pub acl: Option<Acl>,
     /// As in [`Inode::default_acl`].
     pub default_acl: Option<Acl>,
-    /// As in [`Inode::xattr_list`]: 0 spares whoever knows it all questions about attributes.
+    /// As in [`Inode::xattr_list`]. If it is 0, a client can answer xattr queries locally.
     pub xattr_list: u32,
     /// As in [`Inode::extension`].
     pub extension: Option<Box<Extension>>,

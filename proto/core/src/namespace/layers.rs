@@ -1,8 +1,8 @@
-//! The records of a volume as somebody sees them: as they are, or as a snapshot saw them.
+//! Layered views: the records of a volume, either current or as of a snapshot.
 //!
-//! A clone has records of its own only of what was changed in it, and marks of what was removed. For all else the next layer
-//! is asked: the volume that it was cloned from, as a snapshot saw that; and so on, where that is a clone itself. Operations
-//! and questions run on such a view as they do on the records of any volume, and know nothing of it.
+//! A clone stores only the records that were changed in it, and tombstones for removed ones. All other lookups fall
+//! through to the next layer: the origin volume as of the origin snapshot, and so on if that is itself a clone.
+//! Operations and queries run on this view and are unaware of the layers.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -19,42 +19,42 @@ use crate::namespace::inode::Inode;
 use crate::namespace::records::{self, damaged};
 use crate::view::{View, ViewError};
 
-/// Records looked at together: few at first, since many questions need one or two, then more.
+/// The batch size of a scan starts small, because many queries need only one or two records, and then grows.
 const FIRST: usize = 32;
 const MOST: usize = 2048;
-/// States of one record that are passed over in a row before the one that is looked for is looked up: under thousands
-/// of snapshots a record may have had as many.
+/// The number of consecutive versions of one record that a scan skips before it seeks instead. With thousands of
+/// snapshots, a record may have thousands of versions.
 const PASSED: usize = 32;
 
-/// The records that a volume has itself.
+/// The records that one volume stores itself.
 #[derive(Clone, Copy, Debug)]
 struct Layer {
     volume: VolumeId,
-    /// As the snapshot of this epoch saw them: what was born up to then, as it was until it died later. `None`: as they are.
+    /// The snapshot epoch to read at: versions born in or before it that died after it. `None` for the current state.
     at: Option<Epoch>,
 }
 
-/// A view in which a volume has all records that somebody sees in it. Everything else is as it is.
+/// A view that merges the layers of one volume. All other keys pass through unchanged.
 pub(crate) struct Layers<'a> {
     view: &'a dyn View,
     volume: VolumeId,
-    /// The first that has a record, or a mark that it is gone, says what is seen.
+    /// Topmost first. The first layer with a record or a tombstone wins.
     layers: Vec<Layer>,
-    /// Whether that is no more than the volume's own records as they are.
+    /// Fast path: the view is just the volume's own current records.
     plain: bool,
 }
 
-/// Records of a stretch of keys, `None` where there is nothing to be seen, and where the next one begins.
+/// The records in a key range (`None` for hidden ones), and the key to resume at.
 type Stretch = (BTreeMap<Bytes, Option<Bytes>>, Option<Bytes>);
 
 impl<'a> Layers<'a> {
-    /// As it is.
+    /// The current state of a volume.
     pub(crate) fn now(view: &'a dyn View, volume: VolumeId, head: &Head) -> Result<Layers<'a>, ViewError> {
         let layers = [Layer { volume, at: None }].into_iter().chain(below(view, head.origin)?).collect();
         Ok(Layers { view, volume, layers, plain: head.origin.is_none() })
     }
 
-    /// As it is, if there is such a volume.
+    /// As [`Layers::now`], but reads the volume header itself. The volume need not exist.
     pub(crate) fn of(view: &'a dyn View, volume: VolumeId) -> Result<Layers<'a>, ViewError> {
         match records::get(view, &keys::head(volume))? {
             Some(head) => Layers::now(view, volume, &head),
@@ -62,12 +62,12 @@ impl<'a> Layers<'a> {
         }
     }
 
-    /// With no more than the records that it has itself.
+    /// Only the records that the volume stores itself.
     pub(crate) fn own(view: &'a dyn View, volume: VolumeId) -> Layers<'a> {
         Layers { view, volume, layers: vec![Layer { volume, at: None }], plain: true }
     }
 
-    /// As the snapshot of an epoch saw it, which must be there.
+    /// The state at the snapshot of `epoch`, which must exist.
     pub(crate) fn at(view: &'a dyn View, volume: VolumeId, epoch: Epoch) -> Result<Layers<'a>, Fail> {
         let (holder, head) = clone::holder(view, volume, epoch)?;
         let first = Layer { volume: holder, at: Some(epoch) };
@@ -75,18 +75,18 @@ impl<'a> Layers<'a> {
         Ok(Layers { view, volume, layers, plain: false })
     }
 
-    /// What the volume has from those below alone; `None`: nothing.
+    /// Only the inherited layers; `None` if there are none.
     pub(crate) fn inherited(&self) -> Option<Layers<'a>> {
         let layers = self.layers[1..].to_vec();
         (!layers.is_empty()).then_some(Layers { view: self.view, volume: self.volume, layers, plain: false })
     }
 
-    /// How many volumes have a part in it.
+    /// The number of layers.
     pub(crate) fn count(&self) -> usize {
         self.layers.len()
     }
 
-    /// What is seen of a stretch of records that snapshots see. No layer looks at more than about `most` of them.
+    /// Merges a range of versioned records. Reads about `most` records at most from each layer.
     pub(crate) fn stretch(&self, from: &[u8], to: &[u8], most: usize) -> Result<Stretch, ViewError> {
         let (mut all, mut next) = (BTreeMap::new(), None::<Bytes>);
         for layer in &self.layers {
@@ -148,7 +148,7 @@ impl View for Layers<'_> {
 }
 
 impl Layer {
-    /// What this volume itself has of a record: it, or a mark that it is gone.
+    /// This layer's record or tombstone for a key.
     fn get(&self, view: &dyn View, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         let present = view.get(key)?;
         let Some(epoch) = self.at else { return Ok(present) };
@@ -165,7 +165,8 @@ impl Layer {
         Ok(found)
     }
 
-    /// Present and past records lie in one order each; both are read up to where the shorter reading ends.
+    /// Current records and old versions are in separate key ranges. The result ends where the shorter of the two scans
+    /// ends.
     fn stretch(
         &self,
         view: &dyn View,
@@ -193,8 +194,8 @@ impl Layer {
         let Some(epoch) = self.at else { return Ok((found, next)) };
         let to = next.clone().unwrap_or_else(|| to.clone());
         let mut left = most;
-        // The record that was looked at last, whether it is known what the snapshot sees of it, and how many of its
-        // states told nothing.
+        // The last key scanned, whether its version for this snapshot is resolved, and how many of its versions were
+        // skipped.
         let (mut last, mut settled, mut passed) = (Bytes::new(), false, 0);
         let (start, end) = keys::past_between(self.volume, from, &to);
         let mut go_on = Some(start);
@@ -212,7 +213,7 @@ impl Layer {
                     (last, settled, passed) = (was, false, 0);
                 }
                 left = left.saturating_sub(1);
-                // Of one record the first that died later: whatever was there in between died earlier still.
+                // The only candidate is the first version that died after the epoch.
                 if !settled && death > epoch {
                     (settled, passed) = (true, 0);
                     if born(key, value)? <= epoch {
@@ -236,12 +237,12 @@ impl Layer {
         Ok((found, next))
     }
 
-    /// What is seen of a record where this layer has it.
+    /// The visible value of a record in this layer; `None` if it is hidden.
     fn shown(&self, key: &[u8], value: Bytes) -> Result<Option<Bytes>, ViewError> {
         if codec::is_gone(&value) {
             return Ok(None);
         }
-        // A snapshot has no files without a name: they may be gone any moment.
+        // Snapshots exclude unlinked files, which may be reclaimed at any moment.
         if self.at.is_some() && keys::is_inode(key) && records::born::<Inode>(key, &value)?.nlink == 0 {
             return Ok(None);
         }
@@ -249,13 +250,13 @@ impl Layer {
     }
 }
 
-/// The layers below a clone.
+/// The layers that a clone inherits.
 fn below(view: &dyn View, origin: Option<Origin>) -> Result<Vec<Layer>, ViewError> {
     let (mut layers, mut next) = (Vec::new(), origin);
     while let Some(Origin { volume, epoch }) = next.filter(Origin::is_below) {
         layers.push(Layer { volume, at: Some(epoch) });
         let head: Option<Head> = records::get(view, &keys::head(volume))?;
-        next = head.ok_or_else(|| ViewError(format!("volume {volume} is missing, and a clone rests on it")))?.origin;
+        next = head.ok_or_else(|| ViewError(format!("volume {volume} is missing, but a clone depends on it")))?.origin;
     }
     Ok(layers)
 }

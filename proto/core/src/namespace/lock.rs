@@ -1,13 +1,14 @@
-//! Locks of files, over all clients of a site.
+//! Cluster-wide file locks.
 //!
-//! A client keeps the locks of its own users ([`LockSet`]) and *states* to the group all that it holds of a file, each time
-//! ([`crate::namespace::op::Op::Lock`]). There is one record for each session and file; the group looks only at what
-//! stands between sessions. So a statement may be made twice, and the next one puts right what a lost answer left open.
+//! A client tracks the locks of its own processes ([`LockSet`]). Each request ([`crate::namespace::op::Op::Lock`])
+//! carries the client's complete lock set for the file. The group keeps one record per session and file, and checks
+//! only for conflicts between sessions. Requests are therefore idempotent, and the next one resolves any doubt left by
+//! a lost reply.
 //!
-//! Where no other session holds anything of a file, one may *decide alone*: its users' locks are then its own affair. As
-//! soon as another session comes it is refused ([`Refusal::Locked`], `yields`), the leader asks the first one to give
-//! way, and that states what its users really hold. The right to write at the end of a file gives way in the same manner.
-//! What an ended session held counts for nothing, whether its record is gone or not.
+//! If no other session has locks on a file, a session can get a *delegation* (`alone`) and then grants locks locally. A
+//! request from another session fails with [`Refusal::Locked`] and `yields` set. The leader then recalls the
+//! delegation, and its holder reports the locks that its processes really hold. The append lock is recalled in the same
+//! way. The locks of an ended session are ignored, even if their record still exists.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -22,41 +23,41 @@ use crate::refusal::Refusal;
 use crate::span::Span;
 use crate::view::{Overlay, View, ViewError};
 
-/// Records of locks that go with their session's end at once. Further ones count for nothing and go when they are met.
+/// The maximum number of lock records removed when a session ends. The rest are ignored, and removed lazily.
 const GONE_AT_ONCE: usize = 2048;
 
-/// Locks of different kinds never stand in each other's way.
+/// Locks of different kinds never conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LockKind {
-    /// Of a range of bytes, as `fcntl` takes them.
+    /// A byte-range lock, as with `fcntl`.
     Range,
-    /// Of the file, as `flock` takes them.
+    /// A whole-file lock, as with `flock`.
     Whole,
-    /// The right to write at the end of the file, held by a client for all its users. It gives way when it is wanted.
+    /// The append lock, held by a client on behalf of all its processes. It is recalled when another client needs it.
     End,
 }
 
 /// A lock of one owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lock {
-    /// With which others it is compared.
+    /// Only locks of the same kind conflict.
     pub kind: LockKind,
-    /// Whose it is, among those of one client.
+    /// The lock owner, unique within one client.
     pub owner: u64,
-    /// The bytes.
+    /// The locked range.
     pub span: Span,
-    /// Whether it keeps everybody else out, or only those who want the same.
+    /// Exclusive if true, shared if false.
     pub write: bool,
-    /// The process that took it, to be shown to others.
+    /// The process that took it, reported to conflicting callers.
     pub pid: u32,
 }
 
 impl Lock {
-    /// The right to write at the end.
+    /// The append lock.
     pub const END: Lock =
         Lock { kind: LockKind::End, owner: 0, span: Span { start: 0, end: u64::MAX }, write: true, pid: 0 };
 
-    /// Whether two locks can't be held at the same time by different owners.
+    /// Whether two locks conflict if they have different owners.
     pub fn collides(&self, other: &Lock) -> bool {
         self.kind == other.kind && (self.write || other.write) && self.span.overlap(other.span).is_some()
     }
@@ -70,13 +71,12 @@ impl Lock {
     }
 }
 
-/// The locks that the users of one client hold on a file: in order of kind, owner and place, those of one owner apart from
-/// each other.
+/// One client's locks on a file, sorted by kind, owner and offset. The locks of one kind and owner do not overlap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LockSet(Vec<Lock>);
 
 impl LockSet {
-    /// The same locks, if they are in order.
+    /// Validates a list of locks. `None` if they are unsorted, overlap, or include an empty range.
     pub fn parse(locks: Vec<Lock>) -> Option<LockSet> {
         let apart = |pair: &[Lock]| {
             let [one, next] = pair else { return true };
@@ -90,17 +90,17 @@ impl LockSet {
         good.then_some(LockSet(locks))
     }
 
-    /// Them, in order.
+    /// The locks, in order.
     pub fn iter(&self) -> std::slice::Iter<'_, Lock> {
         self.0.iter()
     }
 
-    /// How many there are.
+    /// The number of locks.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no locks.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -110,12 +110,13 @@ impl LockSet {
         self.0.iter().any(|lock| lock.is_of(kind, owner))
     }
 
-    /// The first lock of another owner that is in the way of one.
+    /// The first lock of another owner that conflicts with `wanted`.
     pub fn obstacle(&self, wanted: &Lock) -> Option<&Lock> {
         self.0.iter().find(|held| held.owner != wanted.owner && held.collides(wanted))
     }
 
-    /// Lays a lock over whatever its owner held of its bytes. Whether it may is asked before.
+    /// Sets a lock, replacing its owner's locks in that range and merging with adjacent ones. The caller checks for
+    /// conflicts first.
     pub fn set(&mut self, mut lock: Lock) {
         self.clear(lock.kind, lock.owner, lock.span);
         let mut at = self.0.partition_point(|held| held.place() < lock.place());
@@ -132,7 +133,7 @@ impl LockSet {
         self.0.insert(at, lock);
     }
 
-    /// Takes what an owner holds of some bytes; what is left and right of them stays.
+    /// Unlocks a range for an owner. The parts of its locks outside the range remain.
     pub fn clear(&mut self, kind: LockKind, owner: u64, span: Span) {
         let mut left = Vec::with_capacity(self.0.len() + 1);
         for held in self.0.drain(..) {
@@ -153,32 +154,33 @@ impl LockSet {
     }
 }
 
-/// A lock that stands in the way of another.
+/// A conflicting lock, as reported by `F_GETLK`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Obstacle {
-    /// Whose users hold it.
+    /// The client that holds it.
     pub client: ClientId,
     /// The lock.
     pub lock: Lock,
 }
 
-/// What sessions hold of a file, but for one.
+/// The locks of all other sessions on a file.
 pub(crate) struct Others {
-    /// In order.
+    /// Open sessions, sorted by client.
     pub(crate) live: Vec<(ClientId, Locks)>,
-    /// Records of sessions that have ended.
+    /// The keys of records that belong to ended sessions.
     pub(crate) dead: Vec<Bytes>,
 }
 
 impl Others {
-    /// What keeps a session from holding `wanted`: what stays until it is let go first, then what gives way.
+    /// The conflict that prevents a session from holding `wanted`, if any. Ordinary locks are reported before
+    /// recallable ones.
     pub(crate) fn refusal(&self, space: SpaceId, ino: Ino, wanted: &LockSet) -> Option<Refusal> {
         let refusal = |client: ClientId, yields| Refusal::Locked { ino, client, space, yields };
         let mut yielding = None;
         for (client, Locks { alone, held }) in &self.live {
             let collides = |theirs: &&Lock| wanted.iter().any(|lock| lock.collides(theirs));
             if *alone && !wanted.is_empty() {
-                // Which locks its users hold only it knows.
+                // Only the holder of the delegation knows its locks.
                 yielding = Some(*client);
                 continue;
             }
@@ -193,7 +195,7 @@ impl Others {
     }
 }
 
-/// What sessions other than that of `client` hold of a file.
+/// The locks on a file of all sessions except that of `client`.
 pub(crate) fn others(
     view: &dyn View,
     volume: VolumeId,
@@ -233,7 +235,7 @@ pub fn space_of(view: &dyn View, volume: VolumeId) -> Result<Option<SpaceId>, Vi
     Ok(records::get::<Head>(view, &keys::head(volume))?.map(|head| head.space))
 }
 
-/// Why a statement would be refused for the locks of others, if it would.
+/// The error that a lock request would get because of other sessions' locks, if any.
 ///
 /// # Errors
 /// The store failed.
@@ -248,7 +250,7 @@ pub fn refusal(
     Ok(others(view, volume, space, ino, client)?.refusal(space, ino, wanted))
 }
 
-/// Whether a session that lives holds something of a file that gives way: it decides alone, or has the right to the end.
+/// Whether an open session holds something recallable on a file: a delegation or the append lock.
 ///
 /// # Errors
 /// The store failed.
@@ -260,23 +262,24 @@ pub fn yields(view: &dyn View, volume: VolumeId, ino: Ino, client: ClientId) -> 
     space_of(view, volume)?.map_or(Ok(false), |space| session::is_open(view, client, space))
 }
 
-/// Somebody who waits for a lock.
+/// A blocked lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Waiting {
     /// The file's volume.
     pub volume: VolumeId,
     /// The file.
     pub ino: Ino,
-    /// Whose user waits.
+    /// The waiting client.
     pub client: ClientId,
-    /// The lock.
+    /// The requested lock.
     pub lock: Lock,
 }
 
-/// The locks of whatever owner and client that are in the way of one.
+/// All locks that conflict with a request, from any owner and client.
 ///
 /// # Errors
-/// The store failed. The refusal: [`Refusal::Locked`], where only another client can tell.
+/// The store failed. The inner error is [`Refusal::Locked`] if another client has a delegation, which must be recalled
+/// first.
 pub fn obstacles(view: &dyn View, wait: &Waiting) -> Result<Result<Vec<Obstacle>, Refusal>, ViewError> {
     let Waiting { volume, ino, client, lock } = *wait;
     let mut found = Vec::new();
@@ -295,8 +298,8 @@ pub fn obstacles(view: &dyn View, wait: &Waiting) -> Result<Result<Vec<Obstacle>
     Ok(Ok(found))
 }
 
-/// Whether one who would wait is waited for, directly or over others, by those who are in its way: then nobody in that
-/// circle would ever go on. Only ranges are looked at, as on one machine.
+/// Deadlock detection: whether `new` would close a cycle in the wait-for graph. As on a local file system, only
+/// byte-range locks are checked.
 ///
 /// # Errors
 /// The store failed.
@@ -321,7 +324,7 @@ pub fn closes_circle(view: &dyn View, new: &Waiting, waiting: &[Waiting]) -> Res
     Ok(false)
 }
 
-/// Takes the locks of a session that ends.
+/// Releases the locks of a session that is ending.
 pub(crate) fn end_of(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) -> Result<(), ViewError> {
     let mut gone = Vec::new();
     let view: &dyn View = &*out;

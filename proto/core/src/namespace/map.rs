@@ -1,12 +1,12 @@
-//! A file's map: extents without overlap, and the counts of the chunks they name.
+//! A file's extent map: non-overlapping extents, and the reference counts of their chunks.
 //!
-//! [`replace`] is the only way the map of a present generation changes. It cuts just what lies under a span, keeps the
-//! pieces left and right of it, and counts: one reference per extent record.
+//! All writes to the current generation of a map go through [`replace`]. It removes the parts of extents within a span,
+//! keeps the parts on either side, and maintains one chunk reference per extent record.
 //!
-//! A span may hold more extents than one command may touch. Then [`replace`] does the front part and says how far it
-//! came; the operation ends as [`Fail::Unfinished`], its leader tries it again, and what is laid already is recognised
-//! and passed over. A reader in between sees new bytes in front and old ones behind, as it may of any long write that
-//! has not returned.
+//! A span may cover more extents than one command may change. [`replace`] then processes a prefix and reports its
+//! progress. The operation ends with [`Fail::Unfinished`], the leader retries it, and the retry recognises and skips
+//! the part already written. In between, a reader sees new data followed by old data, as it may during any long write
+//! that has not returned.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -23,18 +23,18 @@ use crate::namespace::{compact, records, session};
 use crate::refusal::Refusal;
 use crate::span::Span;
 
-/// Records that taking away one extent changes at the most: itself, its chunk's count, its chunk among the freed.
+/// The most records changed by removing one extent: the extent, its chunk's reference count, and the freed list.
 const CHANGES_PER_OLD: usize = 3;
-/// Records that laying one extent changes besides: itself, its chunk's count, the two pieces left beside it, that the
-/// file waits for compaction.
+/// The additional records changed by inserting one extent: the extent, its chunk's reference count, the two remainders
+/// beside it, and the compaction queue.
 const CHANGES_PER_NEW: usize = 5;
 
-/// How far a change of the map came.
+/// How much of a change to the map was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// All of it.
     Done,
-    /// Up to this byte; no room for more in this command.
+    /// Up to this offset; the command has no capacity for more.
     UpTo(u64),
 }
 
@@ -46,7 +46,7 @@ impl Extent {
 
     /// The part of it within `span`, which it must overlap.
     pub fn slice(&self, span: Span) -> Extent {
-        let part = self.span().overlap(span).expect("callers slice only what overlaps");
+        let part = self.span().overlap(span).expect("the span overlaps the extent");
         let skip = (part.start - self.offset) as u32;
         let len = part.len() as u32;
         let body = match &self.body {
@@ -59,7 +59,7 @@ impl Extent {
         Extent { offset: part.start, len, body }
     }
 
-    /// Checks what no honest client sends.
+    /// Validates an extent. A correct client never sends one that fails.
     pub(crate) fn check(&self) -> Result<(), Refusal> {
         let wrong = |why: &str| Err(Refusal::Invalid { why: why.to_owned() });
         let end = self.offset.saturating_add(u64::from(self.len));
@@ -83,7 +83,7 @@ impl Extent {
     }
 }
 
-/// The same bytes without overlap: later extents of the list lie over earlier ones. In order of offset.
+/// Resolves overlaps, with later extents of the list taking precedence. The result is sorted by offset.
 pub(crate) fn flatten(list: &[Extent]) -> Vec<Extent> {
     // By end offset, as in the records.
     let mut flat: BTreeMap<u64, Extent> = BTreeMap::new();
@@ -102,7 +102,7 @@ pub(crate) fn flatten(list: &[Extent]) -> Vec<Extent> {
     flat.into_values().collect()
 }
 
-/// What is left of `old` when `span` is taken out of it.
+/// The parts of `old` outside `span`.
 fn beside(old: &Extent, span: Span) -> impl Iterator<Item = Extent> {
     let whole = old.span();
     let left = (whole.start < span.start).then(|| old.slice(Span { start: whole.start, end: span.start }));
@@ -110,12 +110,12 @@ fn beside(old: &Extent, span: Span) -> impl Iterator<Item = Extent> {
     left.into_iter().chain(right)
 }
 
-/// Lays an extent over whatever is there.
+/// Writes an extent, replacing whatever it overlaps.
 pub(crate) fn lay(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, extent: &Extent) -> Result<Progress, Fail> {
     replace(tx, ino, inode, extent.span(), Some(extent))
 }
 
-/// Makes a span a hole.
+/// Punches a hole.
 pub(crate) fn clear(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) -> Result<Progress, Fail> {
     replace(tx, ino, inode, span, None)
 }
@@ -142,7 +142,7 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
         olds.push(old);
         ControlFlow::Continue(())
     };
-    // Most files are written once, and looking for what is not there takes as long as all the rest.
+    // Most files are written once, and scanning an empty map would double the cost.
     if inode.allocated > 0 {
         records::extents(&tx.out, tx.volume, ino, inode.generation, span.start, &mut look)?;
     }
@@ -154,7 +154,7 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
     }
     let span = Span { start, end };
     if let Some(laid) = laid {
-        // Counted before the old ones are cut, so that a chunk laid over itself is never free in between.
+        // Add the new reference first, so that a chunk that overwrites itself never drops to zero.
         name_chunk(tx, laid)?;
     }
     for old in &olds {
@@ -172,7 +172,7 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
             _ => name_again(tx, old)?,
         }
         if is_small(old) {
-            // Under a write lease a holder does not know how many there are.
+            // Saturates because a write-lease holder does not know the true count.
             inode.small = (inode.small + pieces).saturating_sub(1);
         }
         let gone = whole.overlap(span).map_or(0, Span::len);
@@ -189,12 +189,12 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
     Ok(if full { Progress::UpTo(end) } else { Progress::Done })
 }
 
-/// Whether its bytes are in the record.
+/// Whether the extent's data is inline.
 pub(crate) fn is_small(extent: &Extent) -> bool {
     matches!(extent.body, ExtentBody::Inline(_))
 }
 
-/// Whether `old` holds the very bytes that `laid` would put where the two overlap.
+/// Whether `old` and `laid` refer to the same data where they overlap.
 fn same(old: &Extent, laid: &Extent) -> bool {
     let Some(both) = old.span().overlap(laid.span()) else { return false };
     old.slice(both).body == laid.slice(both).body
@@ -205,7 +205,7 @@ fn put(tx: &mut Tx<'_>, ino: Ino, generation: u32, extent: &Extent) {
     tx.out.put(key, codec::encode_born(tx.head.epoch, extent));
 }
 
-/// Takes one whole extent record away, whatever its generation. `counted`: it is of the present generation.
+/// Removes one extent record of any generation. The inode's counters change only if it is of the current generation.
 pub(crate) fn remove(
     tx: &mut Tx<'_>,
     ino: Ino,
@@ -222,7 +222,8 @@ pub(crate) fn remove(
     Ok(())
 }
 
-/// A new extent record names its chunk: one that is named already, or one of the caller's own that never was.
+/// Adds a reference for a new extent record. The chunk must already be referenced, or be the caller's own and never
+/// have been referenced.
 fn name_chunk(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
     let ExtentBody::Chunk { chunk, pg, chunk_len, .. } = extent.body else { return Ok(()) };
     let space = tx.head.space;
@@ -252,7 +253,7 @@ fn name_again(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
     Ok(())
 }
 
-/// An extent record is gone; a chunk that no other names moves to the freed.
+/// Drops the reference of a removed extent record. A chunk with no references left moves to the freed list.
 fn release(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
     let Some((chunk, known)) = known_ref(tx, extent)? else { return Ok(()) };
     if known.count > 1 {
@@ -264,13 +265,15 @@ fn release(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
     Ok(())
 }
 
-/// The count of the chunk that a present extent record names.
+/// The reference count of the chunk of an existing extent record.
 fn known_ref(tx: &Tx<'_>, extent: &Extent) -> Result<Option<(ChunkId, ChunkRef)>, Fail> {
     let ExtentBody::Chunk { chunk, .. } = extent.body else { return Ok(None) };
     let space = tx.head.space;
     match records::chunk_ref(&tx.out, space, chunk)? {
         Some(known) => Ok(Some((chunk, known))),
-        None => Err(Fail::View(crate::view::ViewError(format!("space {space} lost the count of chunk {chunk}")))),
+        None => {
+            Err(Fail::View(crate::view::ViewError(format!("space {space} has no reference count for chunk {chunk}"))))
+        }
     }
 }
 

@@ -1,7 +1,7 @@
-//! The namespace of volumes: files, directories and what belongs to them, as records of a meta group.
+//! The file system namespace: the files and directories of volumes, stored as records of a metadata group.
 //!
-//! [`crate::machine::apply`] is the only door for change; one file per operation under `ops/`. [`query`] answers
-//! questions. Nothing here keeps state: everything is in the records of the view.
+//! All mutations go through [`crate::machine::apply`], with one file per operation under `ops/`. [`query`] serves
+//! reads. All replicated state is in the records of the view.
 
 pub mod atime;
 pub mod audit;

@@ -1,4 +1,4 @@
-//! What a client may ask to change in a volume. One file per operation under `ops/` says what each does.
+//! The mutations that a client can request. Each is implemented in its own file under `ops/`.
 
 use bytes::Bytes;
 
@@ -12,77 +12,79 @@ pub use crate::mirror::MirrorOp;
 use crate::name::{Name, XattrName};
 use crate::time::Timestamp;
 
-/// A change of one volume. Outcomes are named at each; refusals are those of POSIX for the call.
+/// A mutation of one volume. Each variant names its outcome. Errors are those of the corresponding POSIX call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Makes a directory. `Created`.
+    /// Creates a directory. `Created`.
     Mkdir { parent: Ino, name: Name, mode: u16 },
-    /// Makes a regular file. Without `exclusive` an existing regular file is the outcome, `fresh: false`. `Created`.
+    /// Creates a regular file. Without `exclusive`, an existing regular file is returned with `fresh: false`.
+    /// `Created`.
     Create { parent: Ino, name: Name, mode: u16, exclusive: bool },
-    /// Makes a regular file without a name, owned as one in `parent` would be. `Created`.
+    /// Creates an unlinked regular file (`O_TMPFILE`), with the ownership that it would get in `parent`. `Created`.
     Tmpfile { parent: Ino, mode: u16 },
-    /// Makes a file of any kind but directory and symlink. `Created`.
+    /// Creates a file of any type except directory and symlink. `Created`.
     Mknod { parent: Ino, name: Name, kind: Kind, mode: u16, rdev: u32 },
-    /// Makes a symbolic link. `Created`.
+    /// Creates a symbolic link. `Created`.
     Symlink { parent: Ino, name: Name, target: Bytes },
-    /// Makes another name of a file. `Attr`.
+    /// Creates a hard link. `Attr`.
     Link { ino: Ino, parent: Ino, name: Name },
-    /// Removes a name of anything but a directory. `Removed`.
+    /// Removes an entry that is not a directory. `Removed`.
     Unlink { parent: Ino, name: Name },
     /// Removes an empty directory. `Removed`.
     Rmdir { parent: Ino, name: Name },
-    /// Moves a name; what it replaces loses that name. `Renamed`.
+    /// Moves an entry, unlinking any target that it replaces. `Renamed`.
     Rename { parent: Ino, name: Name, new_parent: Ino, new_name: Name, mode: RenameMode },
     /// Sets attributes. `Attr`.
     Setattr { ino: Ino, set: SetAttr },
-    /// Says that files were read and directories listed, at most [`crate::limits::MAX_ACCESSES`]. `Done`.
+    /// Reports up to [`crate::limits::MAX_ACCESSES`] reads, to update atimes. `Done`.
     Accessed { reads: Vec<Access> },
-    /// Sets the size, and attributes with it. `opened`: the caller holds the file open for writing (ftruncate, or an
-    /// open with `O_TRUNC`), so the check was made at open and mode bits are not asked again. `Attr`.
+    /// Sets the size, and optionally other attributes. `opened` means that the caller has the file open for writing
+    /// (ftruncate, or an open with `O_TRUNC`), so permissions were checked at open and are not checked again. `Attr`.
     Truncate { ino: Ino, size: u64, set: SetAttr, opened: bool },
-    /// Puts written data into a file's map: later extents of the list lie over earlier ones. `Attr`.
+    /// Adds written data to a file's extent map. Later extents of the list override earlier ones. `Attr`.
     Commit(Commit),
     /// Reserves, punches or zeroes a span. `Attr`.
     Allocate { ino: Ino, mode: AllocateMode, offset: u64, len: u64 },
-    /// Shares the bytes of one file's span with another's, of the same space. May copy less than asked. `Copied`.
+    /// Copies a range between files of the same space by sharing chunks. May copy less than requested. `Copied`.
     CopyRange { source_volume: VolumeId, source: Ino, source_offset: u64, target: Ino, target_offset: u64, len: u64 },
     /// Sets an extended attribute. `Done`.
     SetXattr { ino: Ino, name: XattrName, value: Bytes, mode: XattrMode },
     /// Removes an extended attribute. `Done`.
     RemoveXattr { ino: Ino, name: XattrName },
-    /// Makes a junction: a name that stands for the root of the volume in a slot. Superuser only. `Done`.
+    /// Creates a junction: an entry that points to the root of the volume in a slot. Superuser only. `Done`.
     MakeJunction { parent: Ino, name: Name, slot: SlotRef },
-    /// Removes a junction; the volume stays. Superuser only. `Done`.
+    /// Removes a junction, but not its volume. Superuser only. `Done`.
     RemoveJunction { parent: Ino, name: Name },
-    /// Takes a write lease on an empty directory, and inode numbers for what will be made under it; asked again by the
-    /// holder, more numbers. `Leased`.
+    /// Acquires a write lease on a directory without subdirectories, and reserves inode numbers for use under it. If
+    /// the caller already holds the lease, reserves more numbers. `Leased`.
     Lease { dir: Ino, numbers: u32 },
-    /// Takes read leases on directories, at most [`crate::limits::MAX_LEASES_AT_ONCE`]: until it is recalled or given up,
-    /// nobody changes the directory, a name in it, or a file that has its last name there. `Shared`.
+    /// Acquires read leases on up to [`crate::limits::MAX_LEASES_AT_ONCE`] directories. Until a lease is recalled or
+    /// released, other clients cannot change the directory, its entries or the files last linked in it without an
+    /// invalidation. `Shared`.
     Share { dirs: Vec<Ino> },
-    /// Changes made under write leases and held back, in order; then these leases are given up, read leases too. `Held`.
+    /// Applies a write-back batch in order, then releases the read or write leases on `give_up`. `Held`.
     Held { items: Vec<Held>, give_up: Vec<Ino> },
-    /// States all that the session holds of a file's locks from now on. `alone`: it would like to decide about them alone,
-    /// which it may where no other session holds any. `Locked`.
+    /// Replaces the session's complete set of locks on a file. `alone` requests a delegation, which is granted if no
+    /// other session has locks on the file. `Locked`.
     Lock { ino: Ino, held: LockSet, alone: bool },
-    /// Takes a snapshot of the volume, and of others of the group in the same moment, all under this name. `id` is random.
-    /// For who owns their root directories. `Snapshot`, that of the volume itself.
+    /// Atomically snapshots the volume and the volumes `also` of the same group, all under one name. `id` is random.
+    /// The caller must own their root directories. `Snapshot`, for the first volume.
     TakeSnapshot { name: Name, id: u64, also: Vec<VolumeId> },
-    /// Deletes a snapshot; what only it saw goes in steps. For the owner. `Done`.
+    /// Deletes a snapshot. Its unique records are reclaimed in the background. Owner only. `Done`.
     DropSnapshot { name: Name },
-    /// Keeps a snapshot from being deleted, or no longer. For the owner. `Done`.
+    /// Sets or clears a snapshot's protection against deletion. Owner only. `Done`.
     ProtectSnapshot { name: Name, on: bool },
-    /// Has a clone get records of its own for all that it sees, by and by, so that it rests on no other volume. For the
-    /// owner. `Done`.
+    /// Starts flattening a clone in the background, so that it no longer depends on its origin. Owner only. `Done`.
     SettleClone,
-    /// Has snapshots of the volume taken and deleted by themselves. For the owner. `Done`.
+    /// Sets the schedule for taking and expiring snapshots. Owner only. `Done`.
     ScheduleSnapshots { schedule: Schedule },
-    /// Has the volume follow one of another site, or no longer. `Done`.
+    /// Starts, changes or stops the mirroring of a remote volume into this one. `Done`.
     Mirror(MirrorOp),
 }
 
 impl Op {
-    /// Whether it makes the records grow. What a mount did on its own and has answered for is not held against it.
+    /// Whether the operation consumes metadata space. Write-back batches are exempt, because the mount has already
+    /// acknowledged them.
     pub fn grows(&self) -> bool {
         match self {
             Op::Mkdir { .. }
@@ -123,82 +125,82 @@ impl Op {
 pub enum RenameMode {
     /// An existing target is replaced.
     Replace,
-    /// An existing target refuses (`RENAME_NOREPLACE`).
+    /// An existing target is an error (`RENAME_NOREPLACE`).
     NoReplace,
-    /// The two change places (`RENAME_EXCHANGE`).
+    /// Source and target are swapped (`RENAME_EXCHANGE`).
     Exchange,
-    /// An existing target is replaced, and the old name stands for a character device 0:0 from then on
-    /// (`RENAME_WHITEOUT`): how a union of folders remembers that a name of a lower one is gone.
+    /// An existing target is replaced, and the old name becomes a character device 0:0 (`RENAME_WHITEOUT`). Overlay
+    /// file systems use that to hide an entry of a lower layer.
     Whiteout,
-    /// The same, but an existing target refuses (`RENAME_NOREPLACE | RENAME_WHITEOUT`).
+    /// As `Whiteout`, but an existing target is an error (`RENAME_NOREPLACE | RENAME_WHITEOUT`).
     WhiteoutNoReplace,
 }
 
-/// Attributes to set; `None` leaves one as it is.
+/// Attributes to set. `None` leaves an attribute unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SetAttr {
-    /// `0o7777`.
+    /// Permission bits, within `0o7777`.
     pub mode: Option<u16>,
     /// Owner.
     pub uid: Option<u32>,
     /// Owning group.
     pub gid: Option<u32>,
-    /// Last read.
+    /// Access time.
     pub atime: Option<SetTime>,
-    /// Last change of content.
+    /// Modification time.
     pub mtime: Option<SetTime>,
-    /// Last change of anything (the kernel sends it with writeback caching only).
+    /// Status change time. The kernel sends it only with write-back caching.
     pub ctime: Option<SetTime>,
 }
 
 /// A time to set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetTime {
-    /// The entry's own time. Allowed to whoever may write.
+    /// The time of the log entry. Requires ownership or write permission.
     Now,
-    /// This one. Allowed to the owner.
+    /// An explicit time. Requires ownership.
     To(Timestamp),
 }
 
-/// What a file's writer commits in one entry.
+/// The writes to one file that are committed in one log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Commit {
     /// The file.
     pub ino: Ino,
-    /// At most [`crate::limits::MAX_COMMIT_EXTENTS`]. Chunks must be durable on their PG before this is sent.
+    /// At most [`crate::limits::MAX_COMMIT_EXTENTS`]. Their chunks must already be durable in their placement groups.
     pub extents: Vec<Extent>,
-    /// The size is raised to this if below. Never lowers it.
+    /// The minimum size of the file afterwards. A commit never shrinks a file.
     pub size_at_least: u64,
-    /// When the last byte was written, by the writer's clock; `None` takes the entry's time.
+    /// The time of the last write, by the writer's clock. `None` uses the time of the log entry.
     pub mtime: Option<Timestamp>,
-    /// Attribute changes made while writing, decided after the data.
+    /// Attribute changes made while writing. They are applied after the data.
     pub set: SetAttr,
-    /// Clear set-user-id and set-group-id as a write by a plain user does.
+    /// Clear the setuid and setgid bits, as a write by an unprivileged user does.
     pub clear_suid: bool,
 }
 
-/// What fallocate does with a span.
+/// The mode of a fallocate call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AllocateMode {
-    /// Holes become zeroes that count; the size grows if needed.
+    /// Fills holes with allocated zeroes, and extends the file if needed.
     Reserve,
-    /// The same, the size stays.
+    /// As `Reserve`, without changing the size.
     ReserveKeepSize,
-    /// The span becomes a hole; the size stays.
+    /// Deallocates the span, without changing the size.
     PunchHole,
-    /// The span becomes zeroes that count; the size grows if needed.
+    /// Overwrites the span with allocated zeroes, and extends the file if needed.
     ZeroRange,
-    /// The same, the size stays.
+    /// As `ZeroRange`, without changing the size.
     ZeroRangeKeepSize,
 }
 
 /// Whether an extended attribute may or must exist already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum XattrMode {
-    /// Either.
+    /// Create or replace.
     Set,
-    /// It must not (`XATTR_CREATE`).
+    /// It must not exist (`XATTR_CREATE`).
     Create,
-    /// It must (`XATTR_REPLACE`).
+    /// It must exist (`XATTR_REPLACE`).
     Replace,
 }

@@ -1,4 +1,4 @@
-//! What came of a command.
+//! The results of commands.
 
 use super::inode::Attr;
 use super::snapshot::Snapshot;
@@ -7,74 +7,75 @@ use crate::refusal::Refusal;
 use crate::site::SiteOutcome;
 use crate::time::Timestamp;
 
-/// What came of a command that was not refused.
+/// The result of a successful command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Done; nothing to tell.
+    /// Success, with no value.
     Done,
-    /// A new inode, or with `fresh: false` the one that was there.
+    /// A new inode or, with `fresh: false`, the existing one.
     Created {
-        /// It.
+        /// Its attributes.
         attr: Attr,
         /// Whether it is new.
         fresh: bool,
     },
     /// The inode after the change.
     Attr(Attr),
-    /// The inode whose name was removed, after it.
+    /// A directory entry was removed.
     Removed {
-        /// It; `nlink` 0 if that was its last name.
+        /// The inode afterwards. `nlink` is 0 if that was its last link.
         attr: Attr,
     },
-    /// The name moved.
+    /// A directory entry was renamed.
     Renamed {
-        /// The inode that moved, after it.
+        /// The moved inode afterwards.
         attr: Attr,
-        /// What the name stood for before, after losing it: `nlink` 0 if that was its last.
+        /// The replaced target afterwards, if any. `nlink` is 0 if that was its last link.
         replaced: Option<Box<Attr>>,
     },
-    /// So many bytes were shared.
+    /// A range was copied.
     Copied {
-        /// How many; fewer than asked at the source's end or at the bound of one command.
+        /// The bytes copied. Short at the end of the source, or at the limit of one command.
         len: u64,
-        /// The target after it.
+        /// The target afterwards.
         attr: Attr,
     },
-    /// The directory is leased to whoever asked.
+    /// A write lease was granted.
     Leased {
-        /// The first of the inode numbers.
+        /// The first reserved inode number.
         first: Ino,
         /// The directory.
         dir: Attr,
-        /// The entry's time.
+        /// The time of the log entry.
         now: Timestamp,
     },
-    /// The session has read leases.
+    /// Read leases were granted.
     Shared {
-        /// Of the directories asked about, those on which it has one.
+        /// The requested directories on which the session now holds one.
         dirs: Vec<Ino>,
-        /// How often it lost all of them. More than it has heard of: those from before are gone.
+        /// How many times all the session's read leases were revoked. If this exceeds the count that the client knows,
+        /// its earlier leases are gone.
         lost: u64,
     },
-    /// The session holds what it stated of the file's locks.
+    /// The session holds the requested lock set.
     Locked {
-        /// The file, with all in it that was there before the locks were free.
+        /// The file's attributes, reflecting everything committed by previous lock holders.
         attr: Attr,
-        /// Whether the session decides about the file's locks alone until another one comes.
+        /// Whether the session has a delegation, and may grant locks locally until it is recalled.
         alone: bool,
     },
-    /// Held-back changes were made, but for these: their places in the list, and why not.
+    /// A write-back batch was applied.
     Held {
-        /// In order.
+        /// The mutations that failed, in order: the index in the batch, and the error.
         refused: Vec<(u32, Refusal)>,
     },
     /// The snapshot that was taken.
     Snapshot(Box<Snapshot>),
     /// A background step was taken.
     Stepped {
-        /// Whether there is more of the same to do.
+        /// Whether more work of this kind remains.
         more: bool,
     },
-    /// An outcome of the system group.
+    /// An outcome of the cluster group.
     Site(SiteOutcome),
 }

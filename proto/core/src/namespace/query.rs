@@ -1,4 +1,4 @@
-//! Questions about a volume, answered from the records without changing them.
+//! Queries: read-only requests on a volume.
 
 mod answer;
 
@@ -13,19 +13,20 @@ use crate::ids::{Epoch, Ino};
 use crate::mirror::Book;
 use crate::name::{Name, XattrName};
 
-/// A question about one volume.
+/// A query on one volume. Each variant names its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
-    /// What a name stands for. `Found`. Needs search permission on the parent.
+    /// Looks up a name. `Found`. Needs search permission on the parent.
     Lookup { parent: Ino, name: Name },
     /// An inode's attributes. `Attr`.
     Getattr { ino: Ino },
-    /// Attributes and the first part of the map, if the caller may read and/or write so. `Map`.
+    /// Checks read and write permission as requested, and returns the attributes and the start of the extent map.
+    /// `Map`.
     Open { ino: Ino, read: bool, write: bool },
     /// Entries of a directory after a name, in name order. `Entries`. At most [`crate::limits::MAX_READDIR`].
     Readdir { dir: Ino, after: Option<Name>, limit: u32, with_attrs: bool },
-    /// What `Open` for reading would tell of the regular files in a directory after a name, of those that the caller may
-    /// read and whose map is short. `Contents`. Needs the right to read and search the directory.
+    /// A bulk `Open` for reading, of the regular files in a directory after a name. Skips files that the caller may not
+    /// read or that have a long extent map. `Contents`. Needs read and search permission on the directory.
     Contents { dir: Ino, after: Option<Name> },
     /// A symlink's target. `Bytes`.
     Readlink { ino: Ino },
@@ -35,33 +36,37 @@ pub enum Query {
     GetXattr { ino: Ino, name: XattrName },
     /// Names of the extended attributes the caller may see. `Names`.
     ListXattr { ino: Ino },
-    /// Use and limits of the volume. `Statfs`.
+    /// The volume's usage and quotas. `Statfs`.
     Statfs,
-    /// Whether the caller may do what `mask` says (4 read, 2 write, 1 execute). `Done`, or `Denied`.
+    /// Checks the permissions in `mask` (4 read, 2 write, 1 execute). `Done`, or `Denied`.
     Access { ino: Ino, mask: u8 },
-    /// Which lock is in the way of one. `Obstacle`. With `wait` it is answered when there is none, or after a while.
+    /// Finds a conflicting lock, like `F_GETLK`. `Obstacle`. With `wait` it is a long poll that returns once there is
+    /// no conflict, or after a timeout.
     Obstacle { ino: Ino, lock: Lock, wait: bool },
-    /// A question about the volume as the snapshot of an epoch saw it; answered as ever. Not about snapshots.
+    /// Runs a query on the snapshot of an epoch, and returns that query's answer. Queries about snapshots cannot be
+    /// nested in it.
     At { epoch: Epoch, query: Box<Query> },
-    /// The volume's snapshots behind a name, in name order. `Snapshots`. At most [`crate::limits::MAX_SNAPSHOTS_LISTED`].
+    /// The volume's snapshots after a name, in name order. `Snapshots`. At most
+    /// [`crate::limits::MAX_SNAPSHOTS_LISTED`].
     Snapshots { after: Option<Name>, limit: u32 },
-    /// The snapshot of a name. `Snapshots`, of one.
+    /// Looks up a snapshot by name. `Snapshots`, with one element.
     Snapshot { name: Name },
-    /// When snapshots are taken by themselves. `Schedule`.
+    /// The snapshot schedule. `Schedule`.
     Schedule,
-    /// What the volume uses and shares. `Usage`.
+    /// A breakdown of the volume's usage. `Usage`.
     Usage,
-    /// How many bytes would be free if the snapshot of an epoch were not there. `start` is empty, then the `next` of each
-    /// answer; the sum of all answers counts. `OnlyIn`.
+    /// The bytes unique to the snapshot of an epoch, which deleting it would free. Paginated: `start` is empty at
+    /// first, then the `next` of the previous answer. Add up all pages. `OnlyIn`.
     OnlyIn { epoch: Epoch, start: Bytes },
-    /// What differs between the snapshots of two epochs (`to` 0: and the present), names before inodes. `start` is
-    /// empty, then the `next` of each answer. For the owner of the root directory. `Changes`.
+    /// The diff between the snapshots of two epochs (`to` 0 is the current state), directory entries before inodes.
+    /// Paginated: `start` is empty at first, then the `next` of the previous answer. The caller must own the root
+    /// directory. `Changes`.
     Changes { from: Epoch, to: Epoch, start: Bytes },
-    /// What the volume follows, and who follows it. `Mirrors`.
+    /// The volume's mirror state: its source and its destinations. `Mirrors`.
     Mirrors,
 }
 
-/// The answer to a question.
+/// The answer to a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// To `Lookup`.
@@ -72,7 +77,7 @@ pub enum Answer {
     Entries {
         /// In name order.
         entries: Vec<ListedEntry>,
-        /// Whether the directory ends here.
+        /// Whether this is the last page.
         end: bool,
         /// The directory itself.
         dir: Attr,
@@ -81,16 +86,16 @@ pub enum Answer {
     Map {
         /// The file.
         attr: Attr,
-        /// In order of offset, without overlap; gaps are holes.
+        /// Sorted by offset and non-overlapping. Gaps are holes.
         extents: Vec<Extent>,
-        /// Where to go on, if there are more.
+        /// The offset to resume at, if there are more.
         more_from: Option<u64>,
     },
     /// To `Contents`.
     Contents {
-        /// Files with their whole maps.
+        /// Files with their complete extent maps.
         files: Vec<(Attr, Vec<Extent>)>,
-        /// The name to go on after, if there are more.
+        /// The name to resume after, if there are more.
         next: Option<Name>,
     },
     /// To `Readlink` and `GetXattr`.
@@ -107,7 +112,7 @@ pub enum Answer {
     Snapshots {
         /// In name order.
         snapshots: Vec<Snapshot>,
-        /// Whether there are no more.
+        /// Whether this is the last page.
         end: bool,
     },
     /// To `Schedule`.
@@ -116,23 +121,23 @@ pub enum Answer {
     Usage(Box<Usage>),
     /// To `OnlyIn`.
     OnlyIn {
-        /// Some of the bytes.
+        /// This page's share of the total.
         bytes: u64,
-        /// What to ask with next; empty: that was all.
+        /// The cursor for the next page; empty on the last.
         next: Bytes,
     },
     /// To `Changes`.
     Changes {
-        /// Some of them.
+        /// One page of the diff.
         changes: Changes,
-        /// What to ask with next; empty: that was all.
+        /// The cursor for the next page; empty on the last.
         next: Bytes,
     },
     /// To `Mirrors`.
     Mirrors(Box<Book>),
 }
 
-/// What a name stands for.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
     /// An inode of the volume.
@@ -144,23 +149,23 @@ pub enum Found {
 /// One entry of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedEntry {
-    /// Its name; the cursor to go on from.
+    /// Its name, which is also the cursor for the next page.
     pub name: Name,
-    /// What it stands for.
+    /// Its target.
     pub dirent: Dirent,
-    /// Its attributes, if they were asked for and it is no junction.
+    /// Its attributes, if requested. `None` for a junction, or without search permission.
     pub attr: Option<Attr>,
 }
 
-/// Use and limits of a volume.
+/// A volume's usage and hard quotas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VolumeUse {
-    /// Bytes that extents hold.
+    /// Allocated bytes.
     pub bytes: u64,
-    /// Inodes.
+    /// The number of inodes.
     pub inodes: u64,
-    /// Most bytes allowed; 0: no limit.
+    /// The quota in bytes; 0 for none.
     pub max_bytes: u64,
-    /// Most inodes allowed; 0: no limit.
+    /// The quota in inodes; 0 for none.
     pub max_inodes: u64,
 }

@@ -1,4 +1,4 @@
-//! Typed reading of a volume's records, for operations and questions alike.
+//! Typed accessors for a volume's records, shared by operations and queries.
 
 use std::ops::ControlFlow;
 
@@ -14,7 +14,7 @@ use crate::namespace::inode::{Attr, Dirent, Extent, Inode};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
-/// A record that does not decode means a damaged store, or bytes of a newer version.
+/// The error for a record that does not decode: the store is corrupt, or a newer version wrote it.
 pub(crate) fn damaged(key: &[u8], err: &CodecError) -> ViewError {
     ViewError(format!("record {key:02x?}: {err}"))
 }
@@ -27,14 +27,13 @@ pub(crate) fn get_born<T: Code>(view: &dyn View, key: &[u8]) -> Result<Option<T>
     view.get(key)?.map(|bytes| born(key, &bytes)).transpose()
 }
 
-/// The value of a volume's record.
+/// Decodes a versioned record, discarding its birth epoch.
 pub(crate) fn born<T: Code>(key: &[u8], bytes: &[u8]) -> Result<T, ViewError> {
     let (_, value) = codec::decode_born(bytes).map_err(|err| damaged(key, &err))?;
     Ok(value)
 }
 
-/// The extent in an extent's record, present or past; `None` for any other record, and where a clone has but a mark that it
-/// is gone.
+/// Decodes a current or old extent record. `None` for a tombstone or any other record.
 pub(crate) fn extent(key: &[u8], value: &[u8]) -> Result<Option<Extent>, ViewError> {
     let own = keys::is_extent(key) || keys::is_past_extent(key);
     if own && !codec::is_gone(value) { born(key, value).map(Some) } else { Ok(None) }
@@ -69,10 +68,10 @@ pub(crate) fn inode(view: &dyn View, volume: VolumeId, ino: Ino) -> Result<Inode
     inode_if(view, volume, ino)?.ok_or_else(|| Refusal::NoInode { volume, ino }.into())
 }
 
-/// An inode that a record of the same volume names, so that its absence is damage.
+/// Reads an inode that another record of the volume refers to, so that its absence is corruption.
 pub(crate) fn named_inode(view: &dyn View, volume: VolumeId, ino: Ino) -> Result<Inode, ViewError> {
     inode_if(view, volume, ino)?
-        .ok_or_else(|| ViewError(format!("volume {volume} names inode {ino}, which is missing")))
+        .ok_or_else(|| ViewError(format!("volume {volume} refers to inode {ino}, which is missing")))
 }
 
 pub(crate) fn dirent(view: &dyn View, volume: VolumeId, dir: Ino, name: &Name) -> Result<Option<Dirent>, ViewError> {
@@ -87,7 +86,7 @@ pub(crate) fn chunk_ref(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Resu
     get(view, &keys::chunk(space, chunk))
 }
 
-/// The extents of a file's present map that end behind `offset`, in order, until `each` breaks.
+/// Visits the extents of one generation that end after `offset`, in order, until `each` breaks.
 pub(crate) fn extents(
     view: &dyn View,
     volume: VolumeId,
@@ -99,7 +98,7 @@ pub(crate) fn extents(
     scan(view, keys::extents(volume, ino, generation, offset), |key, value| Ok(each(born(key, value)?)))
 }
 
-/// What stat shows of an inode.
+/// The attributes of an inode.
 pub(crate) fn attr(volume: VolumeId, ino: Ino, inode: &Inode) -> Attr {
     Attr {
         volume,

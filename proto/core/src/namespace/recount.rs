@@ -1,4 +1,4 @@
-//! A full recount: what every count of a group's records should be, found the slow and obvious way.
+//! A simple, slow consistency check that recomputes every counter in a group's records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -17,8 +17,8 @@ use crate::namespace::snapshot::Review;
 use crate::namespace::tx::is_directory;
 use crate::view::{View, ViewError};
 
-/// What is wrong with the records of a group, in words; nothing if all counts are right. Reads every record and holds
-/// most of them in memory: for tests and for checking small stores.
+/// Describes each inconsistency in a group's records; empty if there is none. Reads every record and holds most of them
+/// in memory, so it suits only tests and small stores.
 ///
 /// # Errors
 /// The store failed, or a record does not decode.
@@ -37,7 +37,7 @@ pub fn recount(view: &dyn View) -> Result<Vec<String>, ViewError> {
         })?;
         review.end(&mut say);
     }
-    // Of a volume that is being deleted only the names of chunks still count.
+    // For a volume that is being deleted, only its chunk references are checked.
     for (key, head) in all::<Option<Head>>(view, keys::all_dropped(), false)? {
         let volume = keys::head_volume(&key).map_err(|err| damaged(&key, &err))?;
         let Some(head) = head else { continue };
@@ -47,20 +47,23 @@ pub fn recount(view: &dyn View) -> Result<Vec<String>, ViewError> {
         let id = keys::space_chunk(&key).map_err(|err| damaged(&key, &err))?;
         let found = named.remove(&id).unwrap_or(0);
         if found != known.count {
-            wrong.push(format!("chunk {} of space {}: {} names, {found} found", id.1, id.0, known.count));
+            wrong.push(format!(
+                "chunk {} of space {}: reference count is {}, but {found} found",
+                id.1, id.0, known.count
+            ));
         }
         if view.get(&keys::freed(id.0, id.1))?.is_some() {
-            wrong.push(format!("chunk {} of space {} is named and freed", id.1, id.0));
+            wrong.push(format!("chunk {} of space {} is both referenced and freed", id.1, id.0));
         }
     }
     for ((space, chunk), found) in named {
-        wrong.push(format!("chunk {chunk} of space {space}: no count, {found} found"));
+        wrong.push(format!("chunk {chunk} of space {space}: no reference count, but {found} found"));
     }
     Ok(wrong)
 }
 
-/// Calls `each` for every chunk that the extents of a volume name, the past ones too: those that it has itself. What a clone
-/// sees of others is named by them.
+/// Calls `each` for every chunk reference in a volume's own extents, current and old. A clone's inherited extents are
+/// counted with the volume that stores them.
 fn named_by(view: &dyn View, volume: VolumeId, mut each: impl FnMut(ChunkId)) -> Result<(), ViewError> {
     for bounds in [keys::all_extents(volume), keys::past_extents(volume)] {
         records::scan(view, bounds, |key, value| {
@@ -73,7 +76,7 @@ fn named_by(view: &dyn View, volume: VolumeId, mut each: impl FnMut(ChunkId)) ->
     Ok(())
 }
 
-/// Counts what is seen in a volume; of a clone that is also what others have.
+/// Checks the visible state of a volume, including a clone's inherited records.
 fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Vec<String>) -> Result<(), ViewError> {
     let mut say = |what: String| wrong.push(format!("volume {volume}: {what}"));
     let (own, view) = (view, &Layers::now(view, volume, head)?);
@@ -81,11 +84,11 @@ fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Ve
     let dirents: Vec<(Ino, Dirent)> = by_ino(all(view, keys::all_dirents(volume), true)?)?;
 
     if head.inodes != inodes.len() as u64 {
-        say(format!("{} inodes, {} found", head.inodes, inodes.len()));
+        say(format!("inode count is {}, but {} found", head.inodes, inodes.len()));
     }
     let bytes: u64 = inodes.values().map(|inode| inode.allocated).sum();
     if head.bytes != bytes {
-        say(format!("{} bytes, {bytes} found", head.bytes));
+        say(format!("byte count is {}, but {bytes} found", head.bytes));
     }
     if let Some(known) = &head.nameless {
         let mut found = Nameless { inodes: 0, bytes: 0, ..*known };
@@ -97,22 +100,24 @@ fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Ve
             say(what);
         }
     }
-    // What a mirror is getting fits together once all of it is there.
+    // A mirror destination is consistent only once its delta is completely applied.
     let whole = !mirror::is_building(view, volume)?;
     for (parent, dirent) in dirents.iter().filter(|_| whole) {
         match dirent {
             Dirent::Junction(_) => {}
             Dirent::Inode { ino, kind } => match inodes.get(ino) {
-                None => say(format!("directory {parent} names inode {ino}, which is missing")),
-                Some(inode) if inode.kind != *kind => say(format!("inode {ino} is no {kind:?}")),
+                None => say(format!("directory {parent} has an entry for inode {ino}, which is missing")),
+                Some(inode) if inode.kind != *kind => {
+                    say(format!("inode {ino} is not a {kind:?}, as its directory entry claims"))
+                }
                 Some(inode) if *kind == Kind::Directory && inode.parent != *parent => {
-                    say(format!("directory {ino} lies in {parent}, not in {}", inode.parent));
+                    say(format!("directory {ino} is listed in {parent}, but its parent is {}", inode.parent));
                 }
                 Some(_) => {}
             },
         }
         if inodes.get(parent).is_none_or(|dir| dir.kind != Kind::Directory || dir.nlink == 0) {
-            say(format!("inode {parent} has names in it, and is no directory"));
+            say(format!("inode {parent} has directory entries but is not a linked directory"));
         }
     }
     for (ino, inode) in inodes.iter().filter(|_| whole) {
@@ -125,13 +130,13 @@ fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Ve
             _ => names,
         };
         if inode.nlink != nlink {
-            say(format!("inode {ino}: nlink {}, {nlink} found", inode.nlink));
+            say(format!("inode {ino}: nlink is {}, but {nlink} found", inode.nlink));
         }
         if inode.kind == Kind::Directory && inode.size != within.len() as u64 {
-            say(format!("directory {ino}: size {}, {} found", inode.size, within.len()));
+            say(format!("directory {ino}: size is {}, but {} entries found", inode.size, within.len()));
         }
         if view.get(&keys::orphan(volume, *ino))?.is_some() != (nlink == 0) {
-            say(format!("inode {ino}: nlink {nlink}, but its orphan record says otherwise"));
+            say(format!("inode {ino}: nlink is {nlink}, but the orphan list disagrees"));
         }
     }
     let clone = head.origin.map(|_| own);
@@ -147,11 +152,11 @@ fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Ve
         let (ino, name) = keys::ino_and_rest(&key).map_err(|err| damaged(&key, &err))?;
         *listed.entry(ino).or_default() += name.len() as u32;
     }
-    // An orphan loses its attributes in steps, and its sum with the last of them.
+    // An orphan's xattrs are removed in steps, and the total is only reset with the last of them.
     for (ino, inode) in inodes.iter().filter(|(_, inode)| whole && inode.nlink > 0) {
         let found = listed.get(ino).copied().unwrap_or(0);
         if inode.xattr_list != found {
-            say(format!("inode {ino}: {} bytes of attribute names, {found} found", inode.xattr_list));
+            say(format!("inode {ino}: {} bytes of xattr names, but {found} found", inode.xattr_list));
         }
     }
     Ok(())
@@ -159,11 +164,11 @@ fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Ve
 
 pub(crate) fn nameless_wrong(known: &Nameless, found: &Nameless) -> Option<String> {
     let (Nameless { inodes, bytes, .. }, found_inodes, found_bytes) = (known, found.inodes, found.bytes);
-    let what = || format!("{inodes} nameless inodes of {bytes} bytes, {found_inodes} of {found_bytes} found");
+    let what = || format!("{inodes} unlinked inodes with {bytes} bytes, but {found_inodes} with {found_bytes} found");
     (known != found).then(what)
 }
 
-/// What is wrong with what is known of a clone that has extents of so many bytes itself.
+/// Checks a clone's link to its origin, and its recorded unshared bytes against the recomputed `own_bytes`.
 pub(crate) fn clone_wrong(
     view: &dyn View,
     volume: VolumeId,
@@ -172,17 +177,17 @@ pub(crate) fn clone_wrong(
 ) -> Result<Vec<String>, ViewError> {
     let (mut wrong, Some(origin)) = (Vec::new(), head.origin) else { return Ok(Vec::new()) };
     if origin.is_below() && view.get(&keys::clone(origin.volume, origin.epoch, volume))?.is_none() {
-        wrong.push(format!("it rests on volume {}, which does not know of it", origin.volume));
+        wrong.push(format!("is a clone of volume {}, which has no record of it", origin.volume));
     }
     let known: u64 = records::get(view, &keys::own(volume))?.unwrap_or_default();
     if known != own_bytes {
-        wrong.push(format!("{known} bytes of its own, {own_bytes} found"));
+        wrong.push(format!("{known} unshared bytes, but {own_bytes} found"));
     }
     Ok(wrong)
 }
 
-/// `clone`: the records that a clone has itself. Below it may lie extents of files that were gone before it began, and that go
-/// some time.
+/// `clone` is the view of a clone's own records. Its inherited layers may still hold extents of files that were deleted
+/// before it was made; those are reclaimed eventually.
 fn recount_extents(
     view: &dyn View,
     volume: VolumeId,
@@ -204,7 +209,7 @@ fn recount_extents(
         let (ino, rest) = keys::ino_and_rest(&key).map_err(|err| damaged(&key, &err))?;
         let (generation, end) = keys::extent_rest(rest).map_err(|err| damaged(&key, &err))?;
         if extent.span().end != end || extent.check().is_err() {
-            say(format!("inode {ino}: extent {extent:?} lies at {end}"));
+            say(format!("inode {ino}: extent {extent:?} is invalid or wrongly keyed at {end}"));
         }
         if last.is_some_and(|(i, g, e)| (i, g) == (ino, generation) && e > extent.offset) {
             say(format!("inode {ino}: extents overlap at {}", extent.offset));
@@ -214,7 +219,9 @@ fn recount_extents(
             None if theirs(&key)? => {}
             Some(inode) if generation < inode.generation && theirs(&key)? => {}
             None => say(format!("inode {ino} is missing, but has extents")),
-            Some(inode) if generation > inode.generation => say(format!("inode {ino}: extent of a later generation")),
+            Some(inode) if generation > inode.generation => {
+                say(format!("inode {ino}: extent has a newer generation than the inode"))
+            }
             Some(inode) if generation < inode.generation => {
                 unfinished.insert(ino);
             }
@@ -222,7 +229,7 @@ fn recount_extents(
                 *allocated.entry(ino).or_default() += u64::from(extent.len);
                 *small.entry(ino).or_default() += u32::from(is_small(&extent));
                 if inode.cut_at.is_some_and(|cut| extent.offset < cut && end > cut) {
-                    say(format!("inode {ino}: an extent lies across the cut"));
+                    say(format!("inode {ino}: an extent crosses the truncation point"));
                 }
             }
         }
@@ -230,23 +237,23 @@ fn recount_extents(
     for (ino, inode) in inodes {
         let found = allocated.get(ino).copied().unwrap_or(0);
         if inode.allocated != found {
-            say(format!("inode {ino}: {} bytes allocated, {found} found", inode.allocated));
+            say(format!("inode {ino}: {} bytes allocated, but {found} found", inode.allocated));
         }
         let found = small.get(ino).copied().unwrap_or(0);
         if inode.small != found {
-            say(format!("inode {ino}: {} extents of bytes, {found} found", inode.small));
+            say(format!("inode {ino}: inline extent count is {}, but {found} found", inode.small));
         }
-        // The small extents of a clone's file may be another volume's.
+        // In a clone, a file's inline extents may belong to another volume.
         let waits = inode.small >= COMPACT_FROM && clone.is_none();
         if waits && view.get(&keys::small(volume, *ino))?.is_none() {
-            say(format!("inode {ino} waits for compaction, and nobody knows of it"));
+            say(format!("inode {ino} needs compaction but is not queued for it"));
         }
         if inode.cut_at.is_some_and(|cut| inode.size > cut) {
-            say(format!("inode {ino} is longer than its cut"));
+            say(format!("inode {ino} extends beyond its truncation point"));
         }
         let waits = unfinished.contains(ino) || inode.cut_at.is_some();
         if waits && view.get(&keys::cut(volume, *ino))?.is_none() {
-            say(format!("inode {ino} waits for a step that nobody knows of"));
+            say(format!("inode {ino} has an unfinished truncation that is not queued"));
         }
     }
     Ok(())

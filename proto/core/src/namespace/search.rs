@@ -1,7 +1,7 @@
-//! From chunks to the paths of the files that name them, in bounded pieces, of a view that stays as it is.
+//! Reverse lookup from chunks to the paths of the files that reference them, in bounded steps over an unchanging view.
 //!
-//! A file does not know its names, so the extents of a space are read once for those who name the chunks, then the
-//! names of their volumes twice: once for the files, once for the directories above them.
+//! Inodes do not store their names. The search therefore scans a space's extents once to find the files, then scans the
+//! directory entries of their volumes twice: for the files, and for their ancestors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -17,25 +17,25 @@ use crate::namespace::layers::Layers;
 use crate::namespace::records::{self, damaged};
 use crate::view::{View, ViewError};
 
-/// Inodes that one search finds at the most.
+/// The maximum number of inodes that one search returns.
 pub const MAX_FOUND: usize = 10_000;
-/// Names of one file that are told.
+/// The maximum number of paths reported per file.
 const MAX_NAMES: usize = 8;
 
-/// A file that names some of the chunks.
+/// A file that references some of the wanted chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundFile {
-    /// In which volume.
+    /// The file's volume.
     pub volume: VolumeId,
     /// The file.
     pub ino: Ino,
-    /// Which of the chunks.
+    /// The wanted chunks that it references.
     pub chunks: Vec<ChunkId>,
-    /// Its paths below the volume's root, the first few; none if it has no name (any more): a snapshot may see it still.
+    /// Its first few paths from the volume's root. Empty if it is unlinked; a snapshot may still contain it.
     pub paths: Vec<Vec<u8>>,
 }
 
-/// A search under way. The same view must be given to every step.
+/// A search in progress. Every step must be given the same view.
 pub struct Search {
     wanted: BTreeSet<ChunkId>,
     volumes: Vec<(VolumeId, Head)>,
@@ -43,7 +43,7 @@ pub struct Search {
     stage: Stage,
     cursor: Option<Bytes>,
     files: BTreeMap<Ino, BTreeSet<ChunkId>>,
-    /// Names of the files, then of the directories above them.
+    /// The parents and names of the files, and later of their ancestors.
     names: BTreeMap<Ino, Vec<(Ino, Vec<u8>)>>,
     directories: BTreeSet<Ino>,
     found: Vec<FoundFile>,
@@ -60,7 +60,7 @@ enum Stage {
 }
 
 impl Search {
-    /// Looks in the volumes of a space for whoever names one of these chunks.
+    /// Starts a search of a space's volumes for files that reference the `wanted` chunks.
     ///
     /// # Errors
     /// The store failed, or a record does not decode.
@@ -88,18 +88,18 @@ impl Search {
         })
     }
 
-    /// What was found, and whether there is more than one search tells.
+    /// The files found, and whether the result was truncated.
     pub fn into_found(self) -> (Vec<FoundFile>, bool) {
         (self.found, self.more)
     }
 
-    /// Reads about `limit` records. False once nothing is left to read.
+    /// Reads about `limit` records. Returns false once the search is complete.
     ///
     /// # Errors
     /// The store failed, or a record does not decode.
     pub fn step(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let Some((volume, head)) = self.volumes.get(self.at) else { return Ok(false) };
-        // What a clone shares is found in it as well.
+        // Use the layered view, so that a clone's inherited files are found too.
         let (volume, view) = (*volume, &Layers::now(view, *volume, head)?);
         let finished = match self.stage {
             Stage::Extents | Stage::Past => self.read_extents(view, volume, limit)?,
@@ -149,7 +149,7 @@ impl Search {
     }
 
     fn read_extents(&mut self, view: &dyn View, volume: VolumeId, limit: usize) -> Result<bool, ViewError> {
-        // What only a snapshot sees names chunks too.
+        // Old versions retained for snapshots also reference chunks.
         let past = self.stage == Stage::Past;
         let bounds = if past { keys::past_extents(volume) } else { keys::all_extents(volume) };
         self.piece(view, bounds, limit, |search, key, value| {
@@ -186,7 +186,7 @@ impl Search {
         })
     }
 
-    /// The directories above the files, by what their inodes say of their parents.
+    /// Collects the ancestors of the files by following parent pointers.
     fn climb(&mut self, view: &dyn View, volume: VolumeId) -> Result<(), ViewError> {
         let mut above: Vec<Ino> = self.names.values().flatten().map(|(parent, _)| *parent).collect();
         while let Some(dir) = above.pop() {

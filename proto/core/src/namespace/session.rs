@@ -1,8 +1,14 @@
-//! Sessions, and the replies that make every request happen once.
+//! Sessions, and the reply cache that gives requests exactly-once semantics.
 //!
-//! The replies of a session lie in a ring of [`MAX_WINDOW`] places, the place of a request being its number modulo the
-//! window. A request may only come while all of a window before it is acknowledged, so what it overwrites is a reply
-//! that nobody asks for any more: the ring bounds itself and nothing has to be swept on the way.
+//! A session's replies are stored in a ring of [`MAX_WINDOW`] entries, indexed by sequence number modulo the window. A
+//! request is accepted only if the one a full window earlier is acknowledged, so it overwrites only a reply that is no
+//! longer needed. The ring is therefore bounded and needs no garbage collection.
+//!
+//! # Error strings are part of the stored format
+//! A cached reply includes the `why` or `what` string of any [`Refusal`] that applying a client operation returns.
+//! Replicas that run different versions must store identical bytes, so these strings must never change, wherever they
+//! are built (`ops/`, `tx.rs`, `map.rs`, `lease/` and so on). To reword one, translate it when it is displayed. The
+//! strings of query errors, audit findings and corrupt-record errors are not stored, and may change.
 
 use std::ops::ControlFlow;
 
@@ -19,15 +25,16 @@ use crate::namespace::{lease, lock};
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 
-/// What a session says to a request.
+/// The result of duplicate detection.
 pub(crate) enum Place {
-    /// It was answered before, like this.
+    /// A retry, with the cached reply.
     Answered(Result<Outcome, Refusal>),
-    /// It is new.
+    /// A new request, with the updated session.
     New(Session),
 }
 
-/// Finds a request's place in its session: its reply first, then whether the session may ask at all.
+/// Checks that the session is open and the caller's, then looks for a cached reply, then checks the sequence number
+/// against the window.
 pub(crate) fn place(view: &dyn View, caller: &Caller) -> Result<Place, Fail> {
     let Caller { client, space, seq, acked_below, .. } = *caller;
     let Some(session) = find(view, client, space)? else {
@@ -36,7 +43,7 @@ pub(crate) fn place(view: &dyn View, caller: &Caller) -> Result<Place, Fail> {
     if session.ended {
         return Err(Refusal::SessionEnded { client, space }.into());
     }
-    // Before its replies: what another was answered is nobody else's.
+    // Check ownership first, so that cached replies do not leak to another user.
     if !is_of(&session, caller.cred.principal) {
         return Err(another().into());
     }
@@ -49,7 +56,7 @@ pub(crate) fn place(view: &dyn View, caller: &Caller) -> Result<Place, Fail> {
         return Ok(Place::Answered(reply));
     }
     let acked_below = acked_below.max(session.acked_below);
-    // A client that acknowledges what it is just asking means nothing by it; its mark is not believed either.
+    // A request that acknowledges its own sequence number is invalid, and its watermark is not stored.
     if seq < acked_below || seq.0 == 0 {
         return Err(Refusal::SeqTooLow { seq }.into());
     }
@@ -59,14 +66,14 @@ pub(crate) fn place(view: &dyn View, caller: &Caller) -> Result<Place, Fail> {
     Ok(Place::New(Session { acked_below, ..session }))
 }
 
-/// Keeps a reply and the session's mark.
+/// Stores a reply and the session's acknowledgement watermark.
 pub(crate) fn answer(out: &mut Overlay<'_>, caller: &Caller, session: &Session, reply: &Result<Outcome, Refusal>) {
     let stored = StoredReply { seq: caller.seq, reply: codec::encode_reply(reply) };
     out.put(reply_key(caller), codec::encode(&stored));
     out.put(keys::session(caller.space, caller.client), codec::encode(session));
 }
 
-/// Whether a refusal says nothing about the request itself, so that the same request may yet be done.
+/// Whether an error is transient. It is then not cached, so that a retry of the request can still succeed.
 pub(crate) fn is_passing(refusal: &Refusal) -> bool {
     matches!(
         refusal,
@@ -82,18 +89,18 @@ pub(crate) fn is_passing(refusal: &Refusal) -> bool {
     )
 }
 
-/// Whether a user may ask in a session. Those that leaders open for themselves are nobody's (0), as all are in plain text,
-/// where nobody is anybody.
+/// Whether a user owns a session. Principal 0 owns the sessions that leaders open for themselves, and all sessions of a
+/// cluster without TLS.
 pub(crate) fn is_of(session: &Session, user: PrincipalId) -> bool {
     session.owner == user
 }
 
-/// What is said to whom it is not.
+/// The error for using another user's session.
 pub(crate) fn another() -> Refusal {
     Refusal::NotTrusted { why: "the session is another user's".into() }
 }
 
-/// Makes a session known. One that has ended stays ended.
+/// Opens a session. Idempotent. An ended session cannot be reopened.
 pub(crate) fn open(
     out: &mut Overlay<'_>,
     client: ClientId,
@@ -113,8 +120,8 @@ pub(crate) fn open(
     Ok(Outcome::Done)
 }
 
-/// Ends a session: its replies go, a tombstone stays. One that was never open is ended too, so that it can't be
-/// opened late.
+/// Ends a session, replacing its replies with a tombstone. A session that was never opened gets one too, so that a
+/// delayed open fails.
 pub(crate) fn end(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) -> Result<Outcome, Fail> {
     let session = find(out, client, space)?.unwrap_or_default();
     if session.ended {
@@ -134,7 +141,8 @@ pub(crate) fn end(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) -> Re
     Ok(Outcome::Done)
 }
 
-/// A client names no chunk below `counter` for the first time any more. Never taken back.
+/// Raises a session's low watermark: the client will not make a first reference to any chunk below `counter`. It never
+/// decreases.
 pub(crate) fn name_none_below(
     out: &mut Overlay<'_>,
     client: ClientId,
@@ -150,8 +158,8 @@ pub(crate) fn name_none_below(
     Ok(Outcome::Done)
 }
 
-/// The lowest counter of a chunk that a session may still name for the first time; all are below it once it has ended.
-/// `None` if the session is not known.
+/// The lowest chunk counter to which a session may still make a first reference; `u64::MAX` once it has ended. `None`
+/// if the session is unknown.
 pub(crate) fn nameable_from(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Option<u64>, ViewError> {
     Ok(find(view, client, space)?.map(|session| if session.ended { u64::MAX } else { session.named_below }))
 }

@@ -1,4 +1,4 @@
-//! Background work in bounded pieces, proposed by the leader and finished by whoever leads.
+//! Background work, in bounded steps that the leader proposes. Progress is replicated, so a new leader continues it.
 
 mod drop;
 mod take;
@@ -9,77 +9,77 @@ use super::compact::Piece;
 use crate::ids::{ChunkId, Ino, PgId, SpaceId, VolumeId};
 use crate::mirror::MirrorStep;
 
-/// One piece of background work. `Stepped`.
+/// One step of background work. The outcome is `Stepped`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Removes up to [`crate::limits::STEP_RECORDS`] records of orphans that no session claims, one orphan after the other; the
-    /// inode of each goes last. Only the first [`crate::limits::STEP_ORPHANS`] are looked at.
+    /// Removes up to [`crate::limits::STEP_RECORDS`] records of orphans that no session has open, one orphan at a time
+    /// and its inode last. Only the first [`crate::limits::STEP_ORPHANS`] are considered.
     ReapOrphans {
-        /// In which volume.
+        /// The orphans' volume.
         volume: VolumeId,
-        /// Which.
+        /// The orphans.
         inos: Vec<Ino>,
     },
-    /// Removes up to [`crate::limits::STEP_RECORDS`] extents that a truncation cut off.
+    /// Removes up to [`crate::limits::STEP_RECORDS`] extents left by a truncation.
     FinishCut {
-        /// In which volume.
+        /// The file's volume.
         volume: VolumeId,
-        /// Of which file.
+        /// The file.
         ino: Ino,
     },
-    /// Forgets freed chunks that all members of their placement groups have deleted. Those whose uploader's session
-    /// has not ended stay, so that they can't be named again. At most [`crate::limits::STEP_RECORDS`].
+    /// Removes up to [`crate::limits::STEP_RECORDS`] chunks from the freed list, once all members of their placement
+    /// groups have deleted them. A chunk that its uploader could otherwise reference again stays on the list.
     ForgetFreed {
-        /// In which space.
+        /// The chunks' space.
         space: SpaceId,
-        /// Which.
+        /// The chunks.
         chunks: Vec<ChunkId>,
     },
-    /// Deletes a volume: the first step makes it unknown to every operation and question, each later one removes up to
-    /// [`crate::limits::STEP_RECORDS`] of its records. That it was here is remembered, so that it is not made again.
+    /// Deletes a volume. The first step hides it from all operations and queries, and each later one removes up to
+    /// [`crate::limits::STEP_RECORDS`] records. A tombstone remains, so that it cannot be recreated.
     DropVolume {
-        /// Which.
+        /// The volume to delete.
         volume: VolumeId,
     },
-    /// Bytes of a file's extent records now lie in a chunk that is durable ([`super::compact`]): stretches that are still
-    /// as they were when they were gathered become pieces of it. `more`: the file waits for more of this.
+    /// Replaces inline extents with references to a durable chunk ([`super::compact`]), skipping ranges that changed
+    /// after they were gathered. `more` in the outcome means that the file needs further compaction.
     Compact {
-        /// In which volume.
+        /// The file's volume.
         volume: VolumeId,
-        /// Of which file.
+        /// The file.
         ino: Ino,
-        /// Uploaded by this session.
+        /// The chunk. Its uploader's session must be open.
         chunk: ChunkId,
-        /// Where its replicas are.
+        /// The placement group that stores it.
         pg: PgId,
-        /// The stretches, in the order in which the chunk holds them; at most [`crate::limits::STEP_RECORDS`].
+        /// The ranges, in the order in which the chunk stores them. At most [`crate::limits::STEP_RECORDS`].
         pieces: Vec<Piece>,
     },
-    /// Removes some of what only deleted snapshots saw ([`super::snapshot`]): looks at up to
-    /// [`crate::limits::FREED_AT_ONCE`] records that changed.
+    /// Reclaims old versions that only deleted snapshots could see ([`super::snapshot`]). Processes up to
+    /// [`crate::limits::FREED_AT_ONCE`] change markers.
     FreePast {
-        /// Of which volume.
+        /// The snapshots' volume.
         volume: VolumeId,
     },
-    /// Gives a clone some more records of its own, until it rests on no other volume ([`super::clone`]).
+    /// One step of flattening a clone ([`super::clone`]).
     Settle {
         /// The clone.
         volume: VolumeId,
     },
-    /// Work of a mirror ([`crate::mirror`]).
+    /// One step of mirroring ([`crate::mirror`]).
     Mirror {
-        /// In which volume.
+        /// The mirrored volume.
         volume: VolumeId,
-        /// What.
+        /// The step.
         step: Box<MirrorStep>,
     },
 }
 
-/// Work that waits in a group's records.
+/// Background work queued in a group's records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PendingSteps {
-    /// Inodes without a name; each may be reaped once no session claims it.
+    /// Unlinked inodes. Each may be reclaimed once no session has it open.
     pub orphans: Vec<(VolumeId, Ino)>,
-    /// Files with extents beyond a cut, or of an earlier map generation.
+    /// Files with unfinished truncations: extents past `cut_at`, or of an older generation.
     pub cuts: Vec<(VolumeId, Ino)>,
 }

@@ -1,4 +1,4 @@
-//! One operation at work: the records as it sees and changes them, and what most operations do with them.
+//! The transaction of one operation, and the helpers that most operations share.
 
 use crate::access::{self, EXECUTE, SGID, WRITE};
 use crate::codec::{self, Head, Nameless};
@@ -16,37 +16,38 @@ use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{Overlay, View, ViewError};
 
-/// Changes kept free for what every operation writes at its end: inodes, head, session, reply, clock.
+/// The changes reserved for the records that every operation writes last: inodes, volume header, session, reply and
+/// clock.
 const CHANGES_AT_END: usize = 16;
 
 /// One operation on one volume.
 pub(crate) struct Tx<'a> {
-    /// Records with this operation's changes laid over them.
+    /// The records, overlaid with this operation's changes.
     pub(crate) out: Overlay<'a>,
-    /// The group's records as they lie there, without these changes: `out` shows a clone's with what lies below.
+    /// The group's raw records, without these changes and without the layers that `out` adds for a clone.
     pub(crate) group: &'a dyn View,
-    /// The entry's time.
+    /// The time of the log entry.
     pub(crate) now: Timestamp,
-    /// On whose behalf.
+    /// The caller's credentials.
     pub(crate) cred: &'a Cred,
-    /// Whose session; `None` for what the leader itself proposes.
+    /// The requesting client; `None` for commands that the leader proposes itself.
     pub(crate) client: Option<ClientId>,
     /// The volume.
     pub(crate) volume: VolumeId,
-    /// Its head, written back at the end if it changed.
+    /// Its header, which is stored at the end if it changed.
     pub(crate) head: Head,
-    /// For a change that was made under a write lease and held back.
+    /// Set if the operation is part of a write-back batch.
     pub(crate) held: Option<HeldTx>,
-    /// It takes back what was done: the volume's limits say nothing against that.
+    /// Skips the quota check, for a rollback.
     pub(crate) unlimited: bool,
 }
 
-/// What differs for a held-back change.
+/// The extra state of an operation in a write-back batch.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HeldTx {
-    /// The number that a new inode has already.
+    /// The number already assigned to a new inode.
     pub(crate) new_ino: Option<Ino>,
-    /// Records that the changes before it in the same entry change.
+    /// The number of records changed by earlier mutations of the same log entry.
     pub(crate) used: usize,
 }
 
@@ -57,10 +58,11 @@ impl Tx<'_> {
         MAX_CHANGES.saturating_sub(CHANGES_AT_END + used + self.out.changed())
     }
 
-    /// The records of a volume of the group as everybody sees them; of any but this one as they were before.
+    /// The client-visible records of any volume of the group. Only this transaction's volume includes its pending
+    /// changes.
     pub(crate) fn seen(&self, volume: VolumeId) -> Result<Layers<'_>, Fail> {
         if volume == self.volume {
-            // They are laid out already.
+            // `out` is already layered.
             return Ok(Layers::own(&self.out, volume));
         }
         let head = records::head(self.group, volume)?;
@@ -70,7 +72,7 @@ impl Tx<'_> {
         }
     }
 
-    /// An inode has more bytes.
+    /// Accounts for bytes allocated to an inode.
     pub(crate) fn add_bytes(&mut self, ino: Ino, inode: &mut Inode, bytes: u64) {
         inode.allocated += bytes;
         self.head.bytes += bytes;
@@ -81,7 +83,7 @@ impl Tx<'_> {
         }
     }
 
-    /// An inode has fewer bytes.
+    /// Accounts for bytes released from an inode.
     pub(crate) fn take_bytes(&mut self, ino: Ino, inode: &mut Inode, bytes: u64) {
         inode.allocated -= bytes;
         self.head.bytes -= bytes;
@@ -92,20 +94,20 @@ impl Tx<'_> {
         }
     }
 
-    /// What is counted of inodes without a name, if somebody counts them and this one would be among them. Else nothing
-    /// is written for it: the head stays as it is when a file is removed.
+    /// The totals of unlinked inodes, if they are maintained and cover `ino`. Otherwise an unlink does not need to
+    /// rewrite the volume header.
     fn nameless(&mut self, ino: Ino) -> Option<&mut Nameless> {
         self.head.nameless.as_mut().filter(|nameless| ino < nameless.below)
     }
 
-    /// An inode that may be changed: nothing that others have leases on.
+    /// Reads an inode for update. Fails on a lease conflict.
     pub(crate) fn inode(&self, ino: Ino) -> Result<Inode, Fail> {
         let inode = records::inode(&self.out, self.volume, ino)?;
         self.guard(ino, &inode)?;
         Ok(self.as_read(ino, inode)?)
     }
 
-    /// An inode's record with the time of its last read, wherever that lies.
+    /// Merges the separately stored atime, if any, into an inode.
     pub(crate) fn as_read(&self, ino: Ino, mut inode: Inode) -> Result<Inode, ViewError> {
         if atime::lie_apart(&self.head) {
             atime::take_in(&self.out, self.volume, ino, &mut inode)?;
@@ -113,13 +115,13 @@ impl Tx<'_> {
         Ok(inode)
     }
 
-    /// Refuses what is leased. Directories to who has the write lease too, unless the change was held back under it: what
-    /// that one knows of them would no longer be right. Of files it learns from the answer.
+    /// Fails on a lease conflict. For a directory, the caller's own write lease conflicts too, unless this is a
+    /// write-back: its cache would become stale. For a file, the holder updates its cache from the reply.
     pub(crate) fn guard(&self, ino: Ino, inode: &Inode) -> Result<(), Fail> {
         self.guard_for(ino, inode, true)
     }
 
-    /// The same; unless it `changes` what can be seen, readers who keep that are not disturbed.
+    /// As [`Tx::guard`], but read leases conflict only if `changes` is set.
     fn guard_for(&self, ino: Ino, inode: &Inode, changes: bool) -> Result<(), Fail> {
         let past_own = self.held.is_none() && inode.kind == Kind::Directory;
         match self.client {
@@ -128,7 +130,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The same for what a name in a directory stands for that was not refused itself.
+    /// As [`Tx::guard`], for an entry of a directory that has already been checked.
     fn guard_in(&self, dir: Ino, ino: Ino, inode: &Inode) -> Result<(), Fail> {
         if lease::is_covered(dir, inode) { Ok(()) } else { self.guard(ino, inode) }
     }
@@ -137,8 +139,8 @@ impl Tx<'_> {
         self.out.put(keys::inode(self.volume, ino), codec::encode_born(self.head.epoch, inode));
     }
 
-    /// The same for what is left of an inode without a name, as one of the epoch in which it lost that. Born anew it would
-    /// seem to have had it until now, and snapshots that were taken since would hold what is left.
+    /// Stores a partly reclaimed orphan, keeping its birth epoch. With a new epoch it would appear to have been linked
+    /// until now, and snapshots taken since the unlink would retain its remaining records.
     pub(crate) fn put_rest(&mut self, ino: Ino, inode: &Inode) -> Result<(), ViewError> {
         let key = keys::inode(self.volume, ino);
         let born = self.out.get(&key)?.map(|known| codec::birth(&known)).transpose();
@@ -151,7 +153,7 @@ impl Tx<'_> {
         records::attr(self.volume, ino, inode)
     }
 
-    /// A directory that still has a name.
+    /// Reads a directory for update. Fails if it has been removed.
     pub(crate) fn directory(&self, ino: Ino) -> Result<Inode, Fail> {
         let inode = self.inode(ino)?;
         if inode.kind != Kind::Directory {
@@ -163,12 +165,12 @@ impl Tx<'_> {
         Ok(inode)
     }
 
-    /// A regular file, named or not.
+    /// Reads a regular file for update, even if it is unlinked.
     pub(crate) fn file(&self, ino: Ino) -> Result<Inode, Fail> {
         self.file_for(ino, true)
     }
 
-    /// The same; with `changes` unset for what nobody sees.
+    /// As [`Tx::file`]. Clear `changes` if the operation changes nothing that read leases cover.
     pub(crate) fn file_for(&self, ino: Ino, changes: bool) -> Result<Inode, Fail> {
         let inode = records::inode(&self.out, self.volume, ino)?;
         self.guard_for(ino, &inode, changes)?;
@@ -179,13 +181,13 @@ impl Tx<'_> {
         }
     }
 
-    /// What a name in a directory stands for, for whoever may search it.
+    /// Looks up a name in a directory, checking search permission.
     pub(crate) fn look(&self, dir: Ino, inode: &Inode, name: &Name) -> Result<Option<Dirent>, Fail> {
         access::may(self.cred, inode, EXECUTE)?;
         Ok(records::dirent(&self.out, self.volume, dir, name)?)
     }
 
-    /// The directory in which a new name may be made, the name being free.
+    /// Checks that the caller may create `name` and that it does not exist. Returns the parent.
     pub(crate) fn vacancy(&self, parent: Ino, name: &Name) -> Result<Inode, Fail> {
         let dir = self.directory(parent)?;
         if let Some(taken) = self.look(parent, &dir, name)? {
@@ -195,7 +197,7 @@ impl Tx<'_> {
         Ok(dir)
     }
 
-    /// What `name` stands for, an inode, and that inode. Junctions are busy.
+    /// Looks up an existing entry and reads its inode for update. A junction fails with `EBUSY`.
     pub(crate) fn occupant(&self, parent: Ino, dir: &Inode, name: &Name) -> Result<(Ino, Inode), Fail> {
         match self.look(parent, dir, name)? {
             None => Err(Refusal::NoEntry.into()),
@@ -208,7 +210,8 @@ impl Tx<'_> {
         }
     }
 
-    /// A new inode as `kind` and `mode` say, owned as its directory wants it, with one name (two for a directory).
+    /// Allocates an inode with a link count of 1 (2 for a directory). It inherits group and ACLs from its parent as
+    /// POSIX specifies.
     pub(crate) fn new_inode(&mut self, parent: Ino, dir: &Inode, kind: Kind, mode: u16) -> Result<(Ino, Inode), Fail> {
         let ino = match self.held {
             None => lease::take_numbers(&mut self.head, 1)?,
@@ -217,7 +220,7 @@ impl Tx<'_> {
         self.head.inodes += 1;
         let inherits = dir.mode & SGID != 0;
         let gid = if inherits { dir.gid } else { self.cred.gid };
-        // A symlink has no rights of its own.
+        // A symlink has no permissions of its own.
         let (mut mode, acl) = match &dir.default_acl {
             _ if kind == Kind::Symlink => (mode & 0o7777, None),
             Some(default) => default.inherited(mode & 0o7777),
@@ -246,9 +249,9 @@ impl Tx<'_> {
         Ok((ino, inode))
     }
 
-    /// Puts a name into a directory.
+    /// Adds a directory entry.
     pub(crate) fn add_name(&mut self, parent: Ino, name: &Name, dirent: Dirent) -> Result<(), Fail> {
-        // There the snapshots are found, and whatever lay under it would be hidden.
+        // The name is reserved for the snapshot directory, which would hide the entry.
         if parent == Ino::ROOT && name.as_bytes() == snapshot::DIRECTORY {
             return Err(Refusal::Exists { ino: Ino(0) }.into());
         }
@@ -259,7 +262,7 @@ impl Tx<'_> {
         })
     }
 
-    /// Takes a name, which is there, out of a directory.
+    /// Removes an existing directory entry.
     pub(crate) fn remove_name(&mut self, parent: Ino, name: &Name, dirent: Dirent) -> Result<(), Fail> {
         self.out.remove(keys::dirent(self.volume, parent, name));
         self.change_directory(parent, |dir| {
@@ -269,7 +272,7 @@ impl Tx<'_> {
     }
 
     fn change_directory(&mut self, ino: Ino, change: impl FnOnce(&mut Inode)) -> Result<(), Fail> {
-        // Whoever adds or removes a name has asked for the directory before.
+        // The caller has already checked the directory's leases.
         let mut dir = self.as_read(ino, records::inode(&self.out, self.volume, ino)?)?;
         change(&mut dir);
         dir.version += 1;
@@ -279,7 +282,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// An inode loses a name (a directory its only one). Without any it becomes an orphan.
+    /// Decrements an inode's link count (to 0 for a directory). At 0 it becomes an orphan.
     pub(crate) fn drop_link(&mut self, ino: Ino, mut inode: Inode) -> Attr {
         inode.nlink = if inode.kind == Kind::Directory { 0 } else { inode.nlink - 1 };
         inode.ctime = self.now;
@@ -290,7 +293,7 @@ impl Tx<'_> {
         self.attr(ino, &inode)
     }
 
-    /// An inode is without a name from now on: it had one (`named`), or may be given its first yet.
+    /// Makes an inode an orphan. `named` is false for an `O_TMPFILE` file, which may still be linked.
     pub(crate) fn lose_name(&mut self, ino: Ino, inode: &Inode, named: bool) {
         if let Some(nameless) = self.nameless(ino) {
             nameless.inodes += 1;
@@ -299,7 +302,7 @@ impl Tx<'_> {
         self.put_orphan(ino, named);
     }
 
-    /// An inode is no longer without a name: it gets one, or goes.
+    /// Removes an inode from the orphan list, when it is linked or reclaimed.
     pub(crate) fn end_orphan(&mut self, ino: Ino, inode: &Inode) {
         if let Some(nameless) = self.nameless(ino) {
             nameless.inodes -= 1;
@@ -308,18 +311,18 @@ impl Tx<'_> {
         self.out.remove(keys::orphan(self.volume, ino));
     }
 
-    /// Notes an inode without a name: it had one (`named`), or may be given its first yet.
+    /// Writes an inode's orphan record. `named` is false if it may still be linked.
     pub(crate) fn put_orphan(&mut self, ino: Ino, named: bool) {
         self.out.put(keys::orphan(self.volume, ino), codec::encode(&named));
     }
 
-    /// Whether a nameless inode never had a name, nor lost any of its bytes.
+    /// Whether an orphan may still be linked: it never had a name, and none of its data is reclaimed.
     pub(crate) fn never_named(&self, ino: Ino) -> Result<bool, Fail> {
         let named: Option<bool> = records::get(&self.out, &keys::orphan(self.volume, ino))?;
         Ok(named == Some(false))
     }
 
-    /// Whether `ancestor` is `dir` or above it.
+    /// Whether `ancestor` is `dir` or one of its ancestors.
     pub(crate) fn is_above(&self, ancestor: Ino, mut dir: Ino) -> Result<bool, Fail> {
         for _ in 0..crate::limits::MAX_DEPTH {
             if dir == ancestor {
@@ -333,7 +336,7 @@ impl Tx<'_> {
         Err(Refusal::TooDeep.into())
     }
 
-    /// Checks the quota against `before`, the head as it was, and writes the head back if it changed.
+    /// Checks the quota against `before`, the original volume header, and stores the header if it changed.
     pub(crate) fn settle(&mut self, before: &Head) -> Result<(), Refusal> {
         let head = &self.head;
         if !self.unlimited {
@@ -346,7 +349,7 @@ impl Tx<'_> {
     }
 }
 
-/// Whether a change that left this head stays within the volume's limits, or at least does not add to what is above.
+/// Fails if a change increases usage and the result exceeds the volume's quota.
 pub(crate) fn within_quota(before: &Head, head: &Head) -> Result<(), Refusal> {
     let over = |now: u64, was: u64, max: u64| max != 0 && now > was && now > max;
     if over(head.bytes, before.bytes, head.max_bytes) || over(head.inodes, before.inodes, head.max_inodes) {
@@ -355,7 +358,7 @@ pub(crate) fn within_quota(before: &Head, head: &Head) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// An inode of a kind with nothing in it.
+/// An empty inode of the given type.
 pub(crate) fn blank(kind: Kind, now: Timestamp) -> Inode {
     Inode {
         kind,
@@ -383,12 +386,12 @@ pub(crate) fn blank(kind: Kind, now: Timestamp) -> Inode {
     }
 }
 
-/// Whether a name shows as a directory, so that its parent counts it as a link.
+/// Whether an entry appears as a directory, and so counts in its parent's link count.
 pub(crate) fn is_directory(dirent: Dirent) -> bool {
     matches!(dirent, Dirent::Inode { kind: Kind::Directory, .. } | Dirent::Junction(_))
 }
 
-/// The refusal of a name that is taken; a junction has no inode of this volume.
+/// The `EEXIST` error for an entry. A junction has no inode in this volume, so it reports inode 0.
 pub(crate) fn exists(taken: Dirent) -> Refusal {
     match taken {
         Dirent::Inode { ino, .. } => Refusal::Exists { ino },

@@ -1,4 +1,4 @@
-//! What a volume uses, what its snapshots hold, and what it shares as a clone.
+//! Space accounting of a volume: live data, snapshots and clones.
 
 use super::query::VolumeUse;
 use crate::codec::Head;
@@ -12,40 +12,40 @@ use crate::namespace::records;
 use crate::namespace::snapshot::{Kept, of_epoch};
 use crate::view::View;
 
-/// The use of a volume, taken apart.
+/// A breakdown of a volume's usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// What is in it now, with its limits. A clone's bytes count whether it shares them or not.
+    /// Current usage and hard quotas. A clone's bytes include those that it shares.
     pub live: VolumeUse,
-    /// Above this its owner is told; 0: never.
+    /// The soft quota in bytes; 0 for none. Exceeding it is only reported.
     pub soft_bytes: u64,
-    /// The same for inodes.
+    /// The soft quota in inodes; 0 for none.
     pub soft_inodes: u64,
-    /// Its snapshots.
+    /// The number of snapshots.
     pub snapshots: u64,
-    /// Bytes that are in it no more, and that snapshots hold. Deleted ones let go of them by and by.
+    /// The bytes retained only for snapshots. Includes deleted snapshots until they are reclaimed.
     pub kept_bytes: u64,
-    /// What it began as, if it rests on another volume still.
+    /// Its origin, if it is a clone that still depends on one.
     pub cloned: Option<Cloned>,
-    /// Clones that rest on it, the first 1024, each with the epoch of its snapshot.
+    /// The first 1024 clones that depend on it, each with the epoch of its origin snapshot.
     pub clones: Vec<(VolumeId, Epoch)>,
 }
 
-/// What a clone has from others.
+/// A clone's origin, and how far it has diverged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cloned {
-    /// The volume it rests on.
+    /// The origin volume.
     pub volume: VolumeId,
-    /// The snapshot.
+    /// The origin snapshot.
     pub snapshot: Name,
-    /// Bytes that it has written itself: all others are shared.
+    /// The bytes that the clone stores itself. The rest are shared.
     pub own_bytes: u64,
-    /// Whether it is being settled.
+    /// Whether it is being flattened.
     pub settling: bool,
 }
 
 impl Usage {
-    /// Whether there is more in it than its owner wanted to be told of.
+    /// Whether a soft quota is exceeded.
     pub fn is_over(&self) -> bool {
         let over = |now: u64, most: u64| most != 0 && now > most;
         over(self.live.bytes, self.soft_bytes) || over(self.live.inodes, self.soft_inodes)

@@ -1,4 +1,4 @@
-//! A volume in its group.
+//! Creates volumes in their metadata group, and sets their quotas.
 
 use crate::codec::{self, Head};
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
@@ -14,12 +14,12 @@ use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::Overlay;
 
-/// Makes the records of a volume in its group: head and root directory.
+/// A command that creates a volume's header and root directory in its metadata group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttachVolume {
     /// The volume.
     pub volume: VolumeId,
-    /// Its space, which lives in this group.
+    /// Its space, which belongs to this group.
     pub space: SpaceId,
     /// Mode of the root directory.
     pub mode: u16,
@@ -29,7 +29,7 @@ pub struct AttachVolume {
     pub gid: u32,
 }
 
-/// Makes the records; a volume that is there stays as it is, and one that was deleted stays deleted.
+/// Creates the records. Idempotent: an existing volume is left unchanged, and a deleted one stays deleted.
 pub(crate) fn attach(out: &mut Overlay<'_>, now: Timestamp, attach: &AttachVolume) -> Result<Outcome, Fail> {
     if records::get::<Head>(out, &keys::head(attach.volume))?.is_some() {
         return Ok(Outcome::Done);
@@ -37,7 +37,7 @@ pub(crate) fn attach(out: &mut Overlay<'_>, now: Timestamp, attach: &AttachVolum
     if records::get::<Option<Head>>(out, &keys::dropped(attach.volume))?.is_some() {
         return Err(Refusal::NoVolume { what: attach.volume.to_string() }.into());
     }
-    // What its chunks were may be deleted by now.
+    // A deleted space cannot be reused, because garbage collection may be deleting any of its chunks.
     if garbage::is_gone(out, attach.space)? {
         return Err(Refusal::NoVolume { what: format!("of space {}, which is gone", attach.space) }.into());
     }
@@ -69,7 +69,7 @@ pub(crate) fn attach(out: &mut Overlay<'_>, now: Timestamp, attach: &AttachVolum
     Ok(Outcome::Done)
 }
 
-/// Sets a volume's limits. What its mounts hold back under write leases might not fit in: it is asked for first.
+/// Sets a volume's hard quotas. Write leases are recalled first, because their write-backs might not fit.
 pub(crate) fn set_quota(
     out: &mut Overlay<'_>,
     volume: VolumeId,
@@ -86,7 +86,7 @@ pub(crate) fn set_quota(
     Ok(Outcome::Done)
 }
 
-/// Sets from where on the owner of a volume is told that it holds much. Nothing is refused for it.
+/// Sets a volume's soft quotas. Exceeding them is reported, but no operation fails.
 pub(crate) fn set_soft_limits(
     out: &mut Overlay<'_>,
     volume: VolumeId,

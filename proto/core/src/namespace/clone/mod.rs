@@ -1,15 +1,14 @@
-//! Clones: volumes that begin as a snapshot of another one, and go on by themselves.
+//! Clones: writable, copy-on-write volumes made from a snapshot.
 //!
-//! To make one costs the same whatever the snapshot holds: it has no records but its head, which says what it began as
-//! ([`Origin`]), and sees those of the snapshot through itself ([`super::layers`]). What is changed in it becomes a record
-//! of its own; what is removed, a mark that it is gone ([`super::snapshot`], `keep.rs`). The snapshot below stays as it is
-//! meanwhile: it can't be deleted, nor its volume.
+//! Cloning takes constant time. A new clone has only a volume header, which names its [`Origin`], and reads fall
+//! through to the snapshot's records ([`super::layers`]). A change writes a record in the clone, and a removal writes a
+//! tombstone ([`super::snapshot`]). Neither the origin snapshot nor its volume can be deleted while the clone depends
+//! on it.
 //!
-//! Epochs go on from a volume to its clones. So an epoch says which of them took a snapshot ([`holder`]), and a clone has the
-//! snapshots from before it began, as if it had been there always.
+//! A clone's epochs continue from those of its origin. An epoch therefore identifies the ancestor that took a snapshot
+//! ([`holder`]), and a clone inherits the snapshots from before it was made.
 //!
-//! A clone can be *settled* ([`settle`]): it gets a record of its own for all that it sees, a step at a time, and then
-//! stands alone.
+//! *Flattening* ([`settle`]) copies all inherited records into the clone, in steps, after which it is independent.
 
 mod settle;
 
@@ -28,24 +27,25 @@ use crate::namespace::snapshot::{self, Schedule};
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 
-/// What a clone began as.
+/// The snapshot that a clone was made from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// The volume that took the snapshot. 0: the clone has all records itself, and loses the marks of what is gone.
+    /// The volume that took the snapshot. 0 in the last phase of flattening: all records are copied, and tombstones are
+    /// being removed.
     pub volume: VolumeId,
     /// The snapshot's epoch. The clone's own epochs follow it.
     pub epoch: Epoch,
 }
 
 impl Origin {
-    /// Whether the clone still needs it.
+    /// Whether the clone still depends on the snapshot.
     pub fn is_below(&self) -> bool {
         self.volume != VolumeId(0)
     }
 }
 
-/// Makes a volume of a snapshot. One that is there stays as it is, and one that was deleted stays deleted. It has the limits
-/// of the volume named, and snapshots are taken of it as of that.
+/// Creates a clone. Idempotent: an existing volume is left unchanged, and a deleted one stays deleted. The clone
+/// inherits the quotas and the snapshot schedule of `from.volume`.
 pub(crate) fn make(out: &mut Overlay<'_>, volume: VolumeId, from: &Origin) -> Result<Outcome, Fail> {
     if records::get::<Head>(out, &keys::head(volume))?.is_some() {
         return Ok(Outcome::Done);
@@ -63,7 +63,7 @@ pub(crate) fn make(out: &mut Overlay<'_>, volume: VolumeId, from: &Origin) -> Re
     let origin = Origin { volume: holder, epoch: snapshot.epoch };
     let head = Head {
         epoch: Epoch(snapshot.epoch.0 + 1),
-        // Whatever number the snapshot knows, and more.
+        // Above every inode number in the snapshot.
         next_ino: below.next_ino,
         bytes: snapshot.bytes,
         inodes: snapshot.inodes,
@@ -80,7 +80,7 @@ pub(crate) fn make(out: &mut Overlay<'_>, volume: VolumeId, from: &Origin) -> Re
     Ok(Outcome::Done)
 }
 
-/// The volume that took the snapshot of an epoch which another one has: itself, or from before it was cloned one below.
+/// The volume that took `volume`'s snapshot of `epoch`: itself, or an ancestor if the snapshot is inherited.
 pub(crate) fn holder(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<(VolumeId, Head), Fail> {
     let (mut volume, mut head) = (volume, records::head(view, volume)?);
     while let Some(origin) = head.origin.filter(|origin| origin.is_below() && epoch <= origin.epoch) {
@@ -89,7 +89,7 @@ pub(crate) fn holder(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<
     Ok((volume, head))
 }
 
-/// A volume and those below it, each with the last epoch of which it has a part in what the volume sees.
+/// A volume and its ancestors, each with the last of its epochs that the volume can see.
 pub(crate) fn line(view: &dyn View, volume: VolumeId) -> Result<Vec<(VolumeId, Epoch)>, Fail> {
     let mut line = vec![(volume, Epoch(u64::MAX))];
     let mut head = records::head(view, volume)?;
@@ -100,7 +100,7 @@ pub(crate) fn line(view: &dyn View, volume: VolumeId) -> Result<Vec<(VolumeId, E
     Ok(line)
 }
 
-/// Clones that rest on a volume, or on one snapshot of it: at most `limit`, each with its snapshot.
+/// Up to `limit` clones that depend on a volume, or on one of its snapshots, each with the epoch of its origin.
 pub(crate) fn resting(
     view: &dyn View,
     on: VolumeId,
@@ -118,7 +118,7 @@ pub(crate) fn resting(
     Ok(found)
 }
 
-/// Refuses to take away what a clone rests on.
+/// Fails if a clone depends on the volume, or on the given snapshot of it.
 pub(crate) fn guard(view: &dyn View, on: VolumeId, epoch: Option<Epoch>) -> Result<(), Fail> {
     match resting(view, on, epoch, 1)?.first() {
         Some((_, clone)) => Err(Refusal::Cloned { clone: *clone }.into()),

@@ -1,9 +1,9 @@
-//! Settling: a clone gets records of its own for all that it sees, and rests on nobody.
+//! Flattening: copies all inherited records into a clone, so that it no longer depends on its origin.
 //!
-//! Nothing that anybody sees changes by it. First each record that lies below and that the clone has neither itself nor a
-//! mark of is copied, with the epoch in which it was born, and its chunk is named once more; the marks keep hidden what is
-//! gone. Once all are there, the snapshot below is free, and in a second walk the marks go. What the clone's own snapshots
-//! saw and was changed since, they have as past records already.
+//! The clone's visible contents do not change. The first pass copies each inherited record for which the clone has
+//! neither a record nor a tombstone. The copy keeps its birth epoch and adds a reference to its chunk. The origin
+//! snapshot is then released, and a second pass removes the tombstones. Records that were changed after one of the
+//! clone's own snapshots need no copy: they are already retained as old versions.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -26,14 +26,14 @@ use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 
-/// How far a clone is settled.
+/// The progress of flattening a clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settling {
-    /// The record to go on with; empty: the first.
+    /// The key to resume at; empty at the start of a pass.
     pub(crate) from: Bytes,
 }
 
-/// Clones that are being settled, at most `limit`.
+/// Up to `limit` clones that are being flattened.
 ///
 /// # Errors
 /// The store failed.
@@ -49,7 +49,7 @@ pub fn settling(view: &dyn View, limit: usize) -> Result<Vec<VolumeId>, ViewErro
     Ok(found)
 }
 
-/// Has a clone settled by and by. Asked again it changes nothing.
+/// Starts flattening a clone in the background. Idempotent.
 pub(crate) fn begin(tx: &mut Tx<'_>) -> Result<Outcome, Fail> {
     snapshot::owner(&tx.out, tx.volume, tx.cred)?;
     if tx.head.origin.is_none() {
@@ -62,7 +62,7 @@ pub(crate) fn begin(tx: &mut Tx<'_>) -> Result<Outcome, Fail> {
     Ok(Outcome::Done)
 }
 
-/// Goes on a piece. Without anything to do it changes nothing.
+/// Runs one step of flattening. Does nothing if none is in progress.
 pub(crate) fn step(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, Fail> {
     let key = keys::settling(volume);
     let Some(Settling { from }) = records::get(out, &key)? else { return Ok(Outcome::Stepped { more: false }) };
@@ -86,7 +86,7 @@ pub(crate) fn step(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
         head.origin = None;
         out.remove(key);
         out.remove(keys::own(volume));
-        // What changed since it was cloned nobody can ask for any more, as if that had been a snapshot of its own.
+        // The origin can no longer be the base of a diff, so treat it as a deleted snapshot of the clone.
         if records::get::<Kept>(out, &keys::kept(volume))?.is_none() {
             out.put(keys::kept(volume), codec::encode(&Kept::default()));
         }
@@ -96,7 +96,7 @@ pub(crate) fn step(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
     Ok(Outcome::Stepped { more: origin.is_below() })
 }
 
-/// Copies some of what the clone sees below and has not itself; where to go on.
+/// Copies a batch of inherited records. Returns the key to resume at.
 fn copy(
     out: &mut Overlay<'_>,
     volume: VolumeId,
@@ -122,7 +122,7 @@ fn copy(
     Ok(next)
 }
 
-/// Records to copy, files that wait for compaction from now on, where to go on.
+/// The records to copy, the files to queue for compaction, and the key to resume at.
 type Chosen = (Vec<(Bytes, Bytes)>, BTreeSet<Ino>, Option<Bytes>);
 
 fn choose(view: &dyn View, volume: VolumeId, head: &Head, (from, end): (&Bytes, &Bytes)) -> Result<Chosen, Fail> {
@@ -136,12 +136,12 @@ fn choose(view: &dyn View, volume: VolumeId, head: &Head, (from, end): (&Bytes, 
         let (ino, rest) = keys::ino_and_rest(&key).map_err(|err| damaged(&key, &err))?;
         if keys::is_inode(&key) {
             let seen = own.as_ref().unwrap_or(&value);
-            // Nobody looked after that in a clone: its small extents were another volume's.
+            // The file was not queued while its inline extents belonged to another volume.
             if !codec::is_gone(seen) && records::born::<Inode>(&key, seen)?.small >= COMPACT_FROM {
                 small.insert(ino);
             }
         } else if keys::is_extent(&key) || keys::is_xattr(&key) {
-            // What files had that were gone already when the snapshot was taken may lie there still.
+            // Skip leftovers of files that were already deleted or truncated when the snapshot was taken.
             if last.as_ref().is_none_or(|(known, _)| *known != ino) {
                 last = Some((ino, records::inode_if(&below, volume, ino)?));
             }
@@ -159,7 +159,7 @@ fn choose(view: &dyn View, volume: VolumeId, head: &Head, (from, end): (&Bytes, 
     Ok((copies, small, next))
 }
 
-/// Removes some of the marks; where to go on.
+/// Removes a batch of tombstones. Returns the key to resume at.
 fn sweep(out: &mut Overlay<'_>, bounds: (Bytes, Bytes)) -> Result<Option<Bytes>, ViewError> {
     let (mut gone, mut looked, mut next) = (Vec::new(), 0, None);
     records::scan(out, bounds, |key, value| {

@@ -1,5 +1,5 @@
-//! What a holder knows of the directories it has leased, with the changes it made there on its own. A value: it decides
-//! which requests it can serve ([`Local::way`]), serves them, and says what to send.
+//! The write-back cache of a write-lease holder: the leased directories, with the changes made locally. It performs no
+//! I/O. It decides which requests it can serve ([`Local::way`]), serves them, and returns the mutations to write back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,64 +22,64 @@ use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::ViewError;
 
-/// How a request is to be served.
+/// How a request is routed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// It is about nothing leased: at the server.
+    /// It involves nothing leased: send it to the server.
     Away,
-    /// It is about what is below this leased directory and can be served here.
+    /// It is confined to this leased directory's subtree: serve it locally.
     Here(Ino),
-    /// It is about files below these leased directories, of which not all is known here: at the server, after what is
-    /// held back; what it answers is learnt ([`Local::learn`]). Never about directories: there the server asks for the
-    /// lease first, from the one who waits for its answer.
+    /// Write through: it involves files under these leased directories that are not fully cached. Send it to the server
+    /// after the pending write-backs, and cache the reply ([`Local::learn`]). Never used for directories: the server
+    /// would recall the lease from the client that is waiting for its reply.
     Through(Vec<Ino>),
-    /// It reaches over the border of these leases: they are given up first.
+    /// It cannot be served under these leases: release them first.
     Break(Vec<Ino>),
 }
 
-/// What came of serving a change here.
+/// The result of applying a mutation locally.
 #[derive(Debug)]
 pub enum Tried {
-    /// Done: what to answer, what to send, and how many records it changes there.
+    /// Applied: the outcome, the mutation to write back, and the number of records that it changes.
     Done(Outcome, Box<Held>, usize),
-    /// Refused, as the server would.
+    /// Rejected, with the error that the server would return.
     Refused(Refusal),
-    /// It can't be told here: as with [`Way::Through`].
+    /// It cannot be decided locally: proceed as for [`Way::Through`].
     Elsewhere,
 }
 
-/// What one session knows under its leases in one volume.
+/// One session's write-back cache for one volume.
 #[derive(Debug)]
 pub struct Local {
     volume: VolumeId,
     client: ClientId,
     head: Head,
     memory: Memory,
-    /// Of each leased directory, its real parent.
+    /// Maps each leased directory to its real parent.
     roots: BTreeMap<Ino, Ino>,
-    /// Those of them that were not empty.
+    /// The leased directories that were not empty when leased.
     adopted: BTreeSet<Ino>,
     under: BTreeMap<Ino, Under>,
-    /// Of each leased directory, all that is under it, itself first: where one ends, nobody looks through those of others.
+    /// The inodes under each leased directory, itself first, so that releasing one lease does not scan the others.
     members: BTreeMap<Ino, Vec<Ino>>,
-    /// Inode numbers that are free.
+    /// Ranges of reserved, unused inode numbers.
     numbers: Vec<(Ino, Ino)>,
 }
 
-/// An inode below a leased directory, or one itself.
+/// The cache state of a leased directory, or of an inode under one.
 #[derive(Clone, Copy, Debug)]
 struct Under {
     root: Ino,
-    /// Whether a file's whole map is known, or a symlink's target.
+    /// Whether the file's whole extent map, or the symlink's target, is cached.
     map: bool,
-    /// It was there before the lease: others may know it.
+    /// It existed before the lease, so other clients may have it open.
     old: bool,
-    /// Something about it was changed here.
+    /// It was changed locally.
     changed: bool,
 }
 
 impl Local {
-    /// Nothing is leased yet.
+    /// An empty cache with no leases.
     pub fn new(volume: VolumeId, client: ClientId, space: SpaceId) -> Local {
         let head = some_head(space);
         let mut local = Local {
@@ -97,7 +97,7 @@ impl Local {
         local
     }
 
-    /// A lease was taken; or more numbers, if it is held already. What is in the directory is learnt by [`Local::adopt`].
+    /// Records a new lease, or more inode numbers for an existing one. [`Local::adopt`] caches the directory's entries.
     pub fn lease(&mut self, dir: &Attr, first: Ino, numbers: u32) {
         self.numbers.push((first, Ino(first.0 + u64::from(numbers))));
         if self.roots.contains_key(&dir.ino) {
@@ -105,13 +105,13 @@ impl Local {
         }
         self.roots.insert(dir.ino, dir.parent);
         self.put_under(dir.ino, Under { root: dir.ino, map: false, old: false, changed: false });
-        // The way up from anything below ends here: the loop check of a rename goes no further.
+        // Make it look like a child of the root, so that the loop check of a rename stops here.
         let inode = Inode { parent: Ino::ROOT, ..from_attr(dir) };
         self.put_inode(dir.ino, &inode);
     }
 
-    /// Learns what lies in a directory just leased, all of it as it was listed. False if some of it can be changed by others
-    /// without passing the directory: then the lease is of no use.
+    /// Caches the complete listing of a newly leased directory. Returns false, and the lease is useless, if the cache
+    /// cannot cover an entry, such as one that other clients could change without going through the directory.
     pub fn adopt(&mut self, dir: Ino, entries: &[ListedEntry]) -> bool {
         let own =
             |attr: &Attr| attr.kind != Kind::Directory && attr.nlink == 1 && attr.parent == dir && attr.xattr_list == 0;
@@ -133,49 +133,49 @@ impl Local {
         self.roots.keys().copied().collect()
     }
 
-    /// Whether a leased directory was not empty.
+    /// Whether a leased directory was not empty when it was leased.
     pub fn is_adopted(&self, root: Ino) -> bool {
         self.adopted.contains(&root)
     }
 
-    /// Leased directories in this one that have nothing in them (any more).
+    /// The empty leased directories in `parent`.
     pub fn empty_in(&self, parent: Ino) -> Vec<Ino> {
         let in_it = self.roots.iter().filter(|(_, above)| **above == parent).map(|(ino, _)| *ino);
         in_it.filter(|ino| self.empty(*ino).is_some()).collect()
     }
 
-    /// A leased directory, if it has nothing in it.
+    /// The attributes of a leased directory, if it is empty.
     pub fn empty(&self, root: Ino) -> Option<Attr> {
         self.roots.contains_key(&root).then(|| self.attr(root)).flatten().filter(|attr| attr.size == 0)
     }
 
-    /// Whether an inode was made under the lease that it is under, so that what is written to it may wait for it.
+    /// Whether an inode was created under its current lease, so that writes to it may be deferred with the lease.
     pub fn is_new(&self, ino: Ino) -> bool {
         self.under.get(&ino).is_some_and(|under| !under.old)
     }
 
-    /// The lease that an inode is under.
+    /// The leased directory that covers an inode.
     pub fn root_of(&self, ino: Ino) -> Option<Ino> {
         self.under.get(&ino).map(|under| under.root)
     }
 
-    /// The leased directory and all that were made below it; none if it is not leased.
+    /// A leased directory and all directories created under it; empty if it is not leased.
     pub fn dirs_under(&self, root: Ino) -> Vec<Ino> {
         let under = self.members.get(&root).into_iter().flatten().copied();
         under.filter(|ino| self.attr(*ino).is_some_and(|attr| attr.kind == Kind::Directory && attr.nlink > 0)).collect()
     }
 
-    /// How many inode numbers are left.
+    /// The number of reserved inode numbers left.
     pub fn numbers_left(&self) -> u64 {
         self.numbers.iter().map(|(from, to)| to.0 - from.0).sum()
     }
 
-    /// Memory in use, in bytes, roughly.
+    /// Approximate memory use in bytes.
     pub fn bytes(&self) -> usize {
         self.memory.bytes
     }
 
-    /// A lease is no more: nothing below it is known.
+    /// Drops a lease and everything cached under it.
     pub fn give_up(&mut self, root: Ino) {
         self.roots.remove(&root);
         self.adopted.remove(&root);
@@ -189,8 +189,8 @@ impl Local {
         }
     }
 
-    /// Forgets the maps of files, but for `keep`, so that their bytes are not kept in memory: they are the server's to
-    /// tell from now on. Of those in `keep` it does not have all yet.
+    /// Evicts the extent maps of files, to free their inline data; later reads go to the server. The files in `keep`
+    /// are skipped, because the server does not have all their changes yet.
     pub fn forget_maps(&mut self, keep: &BTreeSet<Ino>) {
         let known =
             |(ino, under): (&Ino, &Under)| (under.map && !keep.contains(ino) && self.is_file(*ino)).then_some(*ino);
@@ -200,7 +200,7 @@ impl Local {
         }
     }
 
-    /// How a change is to be made.
+    /// Routes a mutation.
     pub fn way(&self, op: &Op) -> Way {
         let footprint = op.footprint();
         if let WriteLeaseRule::Copy { volume, source } = footprint.write_lease {
@@ -214,7 +214,8 @@ impl Local {
             (Some(root), None) => root,
             (one, other) => return Way::Break(one.into_iter().chain(other.flatten()).collect()),
         };
-        // Other clients may know the inodes of an adopted directory: those stay in it, and the group writes their bytes.
+        // Other clients may have inodes of an adopted directory open, so those stay in it, and their data is written
+        // through the group.
         if footprint.crosses_directories() && self.is_adopted(root) {
             return Way::Break(vec![root]);
         }
@@ -241,7 +242,7 @@ impl Local {
         }
     }
 
-    /// How a question is to be answered.
+    /// Routes a query.
     pub fn way_to_ask(&self, query: &Query) -> Way {
         let (ino, of_content) = match query {
             Query::Lookup { parent, .. } => (*parent, false),
@@ -252,7 +253,7 @@ impl Local {
             | Query::GetXattr { ino, .. }
             | Query::ListXattr { ino }
             | Query::Access { ino, .. } => (*ino, false),
-            // Whose locks are in the way only the group knows, and it may take its time to say so.
+            // Only the group knows about conflicting locks, and its reply may be slow.
             Query::Statfs | Query::Obstacle { .. } => return Way::Away,
             Query::Contents { .. }
             | Query::At { .. }
@@ -274,23 +275,23 @@ impl Local {
         }
     }
 
-    /// Makes a change for which [`Local::way`] said so.
+    /// Applies a mutation that [`Local::way`] routed to [`Way::Here`].
     pub fn apply(&mut self, root: Ino, now: Timestamp, cred: &Cred, op: &Op) -> Tried {
         let makes = op.footprint().creates_in().is_some();
         let new_ino = makes.then(|| self.numbers.first().map(|(from, _)| *from)).flatten();
         let item = Held { root, new_ino, time: now, cred: cred.clone(), op: op.clone() };
-        // With no more room than is left behind the fullest batch, so that what is done here can be done there.
+        // Assume the fullest possible batch, so that anything that fits here also fits when the group applies it.
         let used = MAX_HELD_WEIGHT + MAX_LEASES_AT_ONCE + 1;
         let here =
             Place { view: &self.memory.records, volume: self.volume, head: &self.head, client: self.client, used };
         let made = match here.run(now, &item) {
             Ok(made) => made,
-            // Where it can't be finished in one go, and where no number is left, the server goes on.
+            // The server takes over if the operation needs several commands, or if no inode number is left.
             Err(Fail::Unfinished(_)) => return Tried::Elsewhere,
             Err(Fail::Refused(Refusal::Invalid { .. })) if makes && new_ino.is_none() => return Tried::Elsewhere,
             Err(Fail::Refused(Refusal::CutPending { .. })) => return Tried::Elsewhere,
             Err(Fail::Refused(refusal)) => return Tried::Refused(refusal),
-            // A record that is missing here.
+            // A record is not cached.
             Err(Fail::View(_)) => return Tried::Elsewhere,
         };
         let weight = made.changes.len();
@@ -326,10 +327,10 @@ impl Local {
         Tried::Done(outcome, Box::new(item), weight)
     }
 
-    /// Answers a question for which [`Local::way_to_ask`] said so.
+    /// Answers a query that [`Local::way_to_ask`] routed to [`Way::Here`].
     ///
     /// # Errors
-    /// What the server would refuse; the view's, where something is missing here.
+    /// The inner error is the one that the server would return. The outer error means that a record is not cached.
     pub fn ask(&self, cred: &Cred, query: &Query) -> Result<Result<Answer, Refusal>, ViewError> {
         match query::answer(&self.memory.records, self.volume, ClientId(0), cred, query) {
             Ok(answer) => Ok(Ok(self.show(answer))),
@@ -338,7 +339,7 @@ impl Local {
         }
     }
 
-    /// An answer of the server with the attributes of what is leased as they are here.
+    /// Overrides the attributes of leased inodes in a server's answer with the cached ones.
     pub fn correct(&self, answer: Answer) -> Answer {
         let newer = |attr: Attr| self.attr(attr.ino).unwrap_or(attr);
         match answer {
@@ -354,20 +355,20 @@ impl Local {
         }
     }
 
-    /// The server's attributes of a file, behind all that was held back: what a request that went through left.
+    /// Caches the attributes that a write-through request returned. They reflect all earlier write-backs.
     pub fn learn(&mut self, attr: &Attr) {
         if !self.under.contains_key(&attr.ino) || attr.kind != Kind::File {
             return;
         }
         self.forget_map(attr.ino);
-        // What goes through changes the content, which ended it there.
+        // A write-through changes the content, so the server has dropped the file's capabilities.
         self.memory.put(keys::xattr(self.volume, attr.ino, &XattrName::capability()), None);
         if matches!(records::inode_if(&self.memory.records, self.volume, attr.ino), Ok(Some(_))) {
             self.put_inode(attr.ino, &from_attr(attr));
         }
     }
 
-    /// What is known here of an inode.
+    /// The cached attributes of an inode.
     fn attr(&self, ino: Ino) -> Option<Attr> {
         let under = self.under.contains_key(&ino);
         let inode =
@@ -375,7 +376,7 @@ impl Local {
         Some(self.shown(records::attr(self.volume, ino, &inode)))
     }
 
-    /// A leased directory with its real parent.
+    /// Restores the real parent of a leased directory.
     fn shown(&self, attr: Attr) -> Attr {
         match self.roots.get(&attr.ino) {
             Some(parent) => Attr { parent: *parent, ..attr },
@@ -407,7 +408,7 @@ impl Local {
         self.under.get(&ino).is_some_and(|under| under.map)
     }
 
-    /// Something has come under a lease, and stays there until that ends.
+    /// Adds an inode to a lease. It stays a member until the lease ends.
     fn put_under(&mut self, ino: Ino, under: Under) {
         self.members.entry(under.root).or_default().push(ino);
         self.under.insert(ino, under);
@@ -418,7 +419,7 @@ impl Local {
         if !std::mem::take(&mut under.map) {
             return;
         }
-        // Of earlier generations as well: here nobody removes them in steps.
+        // Includes older generations, because no background step removes them from the cache.
         let (from, to) = keys::file_extents(self.volume, ino);
         let mut chunks = BTreeSet::new();
         for (key, value) in self.memory.records.range(from..to) {

@@ -1,17 +1,16 @@
-//! Records in memory, and what they cost.
+//! An in-memory record store with memory accounting.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-/// Bytes that a record in memory costs beside its own.
+/// The overhead of one record in bytes, on top of its key and value.
 const RECORD_COST: usize = 96;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     pub(super) records: BTreeMap<Bytes, Bytes>,
-    /// Memory in use, roughly.
+    /// Approximate memory use.
     pub(super) bytes: usize,
 }
 
@@ -31,7 +30,7 @@ impl Memory {
         }
     }
 
-    /// Removes all records from one key up to another.
+    /// Removes all records in a key range.
     pub(super) fn remove_all(&mut self, (from, to): (Bytes, Bytes)) {
         let gone: Vec<Bytes> = self.records.range(from..to).map(|(key, _)| key.clone()).collect();
         for key in gone {

@@ -1,18 +1,18 @@
-//! Leases: the right of a session to go on alone with what it knows of a directory.
+//! Directory leases, which let a session cache metadata without contacting the group.
 //!
-//! A lease is a record, so that every leader knows it. Whatever would make wrong what its holders know is refused as
-//! [`Refusal::Leased`] ([`guard`] is asked both by operations and by questions); the leader then recalls the lease and tries
-//! again. A file belongs to the directory where it last got a name, so that it is leased with it for those too who know its
-//! number. There are two modes:
+//! A lease is a replicated record, so it survives a change of leader. An operation or query that conflicts with a lease
+//! fails with [`Refusal::Leased`] (see [`guard`]); the leader then recalls the lease and retries. A file is covered by
+//! the lease on the directory in which it was last linked, even when it is accessed by inode number. There are two
+//! modes:
 //!
-//! - A *write lease* has one holder, who changes the directory and all that it makes below it on its own, and sends the
-//!   changes later in batches. Every request of others is refused. It is given on a directory without directories in it:
-//!   whatever comes to be below was made by the holder, and nobody else can reach it without passing the leased directory.
-//!   What a holder knows and changes on its own is [`Local`]; it runs the very operations that the group runs later, with
-//!   inode numbers reserved with the lease, so that both come to the same.
-//! - A *read lease* is shared by several, who may keep what they were answered about the directory, the names in it and its
-//!   files ([`Seen`]). Only changes are refused, and only to who is not the last one to share it, unless the others were
-//!   given a [`Notice`].
+//! - A *write lease* is exclusive and conflicts with every request from another client. Its holder changes the
+//!   directory, and everything that it creates under it, locally, and writes the changes back in batches. It is granted
+//!   only on a directory without subdirectories, so the holder created the whole subtree and other clients can reach it
+//!   only through the leased directory. The holder's cache is [`Local`]. It runs the same code as the group does later,
+//!   with inode numbers reserved with the lease, so both reach the same result.
+//! - A *read lease* is shared. Its holders may cache the directory, its entries and its files ([`Seen`]). It conflicts
+//!   only with mutations by other clients, and not even with those if the holder has acknowledged an invalidation
+//!   ([`Notice`]).
 
 mod local;
 mod memory;
@@ -44,78 +44,78 @@ use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{Changes, Overlay, View, ViewError};
 
-/// Records that any operation but a truncation or a commit changes at the most, with room to spare.
+/// A generous upper bound on the records changed by any operation other than a truncation or a commit.
 const USUAL_CHANGES: usize = 64;
-/// Where the counts of a volume begin that knows only its leased parts: they are taken down by less than they were
-/// brought up, but for what the server counted.
+/// The initial usage counters in a cache's placeholder volume header. Large enough not to underflow when the holder
+/// removes inodes and bytes that only the server has counted.
 const SOME: u64 = 1 << 48;
 
-/// A change made under a write lease and held back.
+/// A mutation that was applied locally under a write lease and awaits write-back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
     /// The leased directory.
     pub root: Ino,
-    /// The number that the inode which it makes has already.
+    /// The number already assigned to the inode that it creates, if any.
     pub new_ino: Option<Ino>,
-    /// When it was made, by the group's time as its client knew it. Applying uses the entry's if that is earlier.
+    /// When it was applied, by the client's estimate of the group's clock. Capped at the log entry's time.
     pub time: Timestamp,
-    /// On whose behalf.
+    /// The caller's credentials.
     pub cred: Cred,
-    /// The change; one of those that [`may_hold`].
+    /// The operation. It must satisfy [`may_hold`].
     pub op: Op,
 }
 
-/// A holder's lease, as the leader needs to know it.
+/// One client's lease on one directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
-    /// In which volume.
+    /// The directory's volume.
     pub volume: VolumeId,
     /// The directory.
     pub dir: Ino,
-    /// Who holds it.
+    /// The holder.
     pub client: ClientId,
     /// The session's space.
     pub space: SpaceId,
-    /// Whether it is a read lease, which others may have too.
+    /// True for a read lease, false for a write lease.
     pub shared: bool,
 }
 
-/// Who wants something that may be leased.
+/// A requester, for checking lease conflicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asker {
-    /// Whose session; `None`: nobody's, and no lease is its own.
+    /// The requesting client. `None` holds no leases of its own.
     pub client: Option<ClientId>,
-    /// Whether it would change something. Whoever only looks is in no reader's way.
+    /// Whether the request is a mutation. Queries do not conflict with read leases.
     pub changes: bool,
 }
 
 impl Asker {
-    /// The group itself, for what everybody can see.
+    /// The group itself, making a change that is visible to clients.
     pub const GROUP: Asker = Asker { client: None, changes: true };
-    /// Somebody who looks at everything.
+    /// A read-only requester without a session.
     pub const READER: Asker = Asker { client: None, changes: false };
 }
 
-/// Whether an operation may be held back at all.
+/// Whether an operation can ever be part of a write-back batch.
 pub fn may_hold(op: &Op) -> bool {
     use WriteLeaseRule::{WriteBack, WriteBackIfMapped, WriteBackIfNew};
     matches!(op.footprint().write_lease, WriteBack | WriteBackIfNew | WriteBackIfMapped)
 }
 
-/// What somebody wants to do with something that may be leased.
+/// An access to check against leases.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wish {
-    /// In which session.
+    /// The requesting client.
     pub(crate) client: ClientId,
-    /// To change it.
+    /// Whether it is a mutation.
     pub(crate) changes: bool,
-    /// Past what the client holds back under a write lease of its own: what it knows would no longer be right.
+    /// Whether it bypasses the client's own write-back cache, which would then be stale.
     pub(crate) past_own: bool,
 }
 
-/// Refuses what leases of others keep from being done to a directory, or to a file of one.
+/// Fails with [`Refusal::Leased`] if an access to a directory, or to a file in it, conflicts with a lease.
 pub(crate) fn guard(view: &dyn View, volume: VolumeId, ino: Ino, inode: &Inode, wish: Wish) -> Result<(), Fail> {
-    // A file that has other names too may not be there; nor is it leased then.
+    // A file with several hard links may no longer be in `parent`, but such a file is not cached under a lease.
     let dir = if inode.kind == Kind::Directory { ino } else { inode.parent };
     let Some(lease) = records::get::<Lease>(view, &keys::lease(volume, dir))? else { return Ok(()) };
     let others = lease.holders.iter().any(|holder| holder.client != wish.client);
@@ -123,8 +123,8 @@ pub(crate) fn guard(view: &dyn View, volume: VolumeId, ino: Ino, inode: &Inode, 
     if refused { Err(Refusal::Leased { volume, dir }.into()) } else { Ok(()) }
 }
 
-/// The same for what the group does to a file on its own, as far as `stat` shows it. Whoever works under a write lease learns
-/// it from the group's answers.
+/// As [`guard`], for a background change to a file that is visible in `stat`. Only read leases conflict: a write-lease
+/// holder learns of the change from the group's replies.
 pub(crate) fn guard_readers(view: &dyn View, volume: VolumeId, inode: &Inode) -> Result<(), Fail> {
     match records::get::<Lease>(view, &keys::lease(volume, inode.parent))? {
         Some(Lease { alone: false, .. }) => Err(Refusal::Leased { volume, dir: inode.parent }.into()),
@@ -132,13 +132,13 @@ pub(crate) fn guard_readers(view: &dyn View, volume: VolumeId, inode: &Inode) ->
     }
 }
 
-/// Whether a file is leased with the directory in which it was found, if at all.
+/// Whether a lease on `dir`, in which a file was looked up, would cover that file.
 pub(crate) fn is_covered(dir: Ino, inode: &Inode) -> bool {
     inode.kind != Kind::Directory && inode.parent == dir
 }
 
-/// Takes a lease from a client that is silent. With a read lease it loses all that it has of the space: it is told so at
-/// once, and nobody waits for its silence again.
+/// Revokes the lease of an unresponsive client. Revoking a read lease revokes all the client's read leases in the
+/// space, so that it is told once and no other request has to wait for it to time out.
 pub(crate) fn revoke(out: &mut Overlay<'_>, volume: VolumeId, dir: Ino, client: ClientId) -> Result<Outcome, Fail> {
     let Some(lost) = leases_on(out, volume, dir)?.into_iter().find(|lease| lease.client == client) else {
         return Ok(Outcome::Done);
@@ -155,7 +155,7 @@ pub(crate) fn revoke(out: &mut Overlay<'_>, volume: VolumeId, dir: Ino, client: 
     Ok(Outcome::Done)
 }
 
-/// Takes all leases of a session.
+/// Releases all leases of a session.
 pub(crate) fn end_of(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) -> Result<(), ViewError> {
     for lease in table::of_session(out, client, space)? {
         leave(out, lease.volume, lease.dir, client)?;
@@ -166,7 +166,7 @@ pub(crate) fn end_of(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) ->
     Ok(())
 }
 
-/// Takes inode numbers of a volume; the first of them.
+/// Allocates `count` consecutive inode numbers and returns the first.
 pub(crate) fn take_numbers(head: &mut Head, count: u32) -> Result<Ino, Refusal> {
     let first = head.next_ino;
     let end = first.0 + u64::from(count);
@@ -177,7 +177,7 @@ pub(crate) fn take_numbers(head: &mut Head, count: u32) -> Result<Ino, Refusal> 
     Ok(first)
 }
 
-/// Checks the number that a held-back change's new inode has: reserved, and not used before.
+/// Checks that the inode number of a written-back creation was reserved and is unused.
 pub(crate) fn reserved(view: &dyn View, volume: VolumeId, head: &Head, ino: Option<Ino>) -> Result<Ino, Fail> {
     match ino {
         Some(ino) if ino < head.next_ino && records::inode_if(view, volume, ino)?.is_none() => Ok(ino),
@@ -185,27 +185,27 @@ pub(crate) fn reserved(view: &dyn View, volume: VolumeId, head: &Head, ino: Opti
     }
 }
 
-/// What a held-back change came to.
+/// The result of applying a write-back mutation.
 pub(crate) struct Made {
     pub(crate) outcome: Outcome,
     pub(crate) changes: Changes,
     pub(crate) head: Head,
 }
 
-/// Where a held-back change is made.
+/// The context in which a write-back mutation is applied.
 #[derive(Clone, Copy)]
 pub(crate) struct Place<'a> {
     pub(crate) view: &'a dyn View,
     pub(crate) volume: VolumeId,
     pub(crate) head: &'a Head,
-    /// Whose it is.
+    /// The lease holder.
     pub(crate) client: ClientId,
-    /// Records that the changes before it in the same entry change.
+    /// The number of records changed by earlier mutations of the same log entry.
     pub(crate) used: usize,
 }
 
 impl Place<'_> {
-    /// In the group, under a lease that is still there.
+    /// Applies a mutation in the group, checking that the lease is still held and the quota is met.
     pub(crate) fn make(self, now: Timestamp, item: &Held) -> Result<Made, Fail> {
         if !writes(self.view, self.volume, item.root, self.client)? {
             return Err(Refusal::NoLease { dir: item.root }.into());
@@ -215,7 +215,7 @@ impl Place<'_> {
         Ok(made)
     }
 
-    /// The same wherever it runs: at the holder, and later in the group.
+    /// Applies a mutation. Runs first in the lease holder, and later in the group.
     fn run(self, now: Timestamp, item: &Held) -> Result<Made, Fail> {
         if !may_hold(&item.op) {
             return Err(Refusal::Unsupported { what: "holding this change back".into() }.into());
@@ -226,7 +226,7 @@ impl Place<'_> {
         };
         let mut tx = Tx {
             out: Overlay::new(self.view),
-            // What may be held back asks for no other volume.
+            // Write-back operations never read another volume.
             group: self.view,
             now,
             cred: &item.cred,
@@ -245,7 +245,7 @@ impl Place<'_> {
     }
 }
 
-/// The head of a volume of which no more is known than some of its directories.
+/// A placeholder volume header for a cache, which knows only some of the volume's directories.
 fn some_head(space: SpaceId) -> Head {
     Head {
         space,
@@ -263,7 +263,7 @@ fn some_head(space: SpaceId) -> Head {
     }
 }
 
-/// The record of an inode that has no target and no cut.
+/// Builds an inode record from attributes, with no symlink target and no pending truncation.
 fn from_attr(attr: &Attr) -> Inode {
     Inode {
         kind: attr.kind,
@@ -273,7 +273,7 @@ fn from_attr(attr: &Attr) -> Inode {
         nlink: attr.nlink,
         size: attr.size,
         allocated: attr.allocated,
-        // Not told; nothing here asks for it.
+        // Not part of the attributes, and not needed by caches.
         small: 0,
         rdev: attr.rdev,
         atime: attr.atime,

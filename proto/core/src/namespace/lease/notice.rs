@@ -1,10 +1,13 @@
-//! Notices: a change is made though others have read leases on what it changes, and they keep them.
+//! Invalidations, which let a mutation proceed without recalling other clients' read leases.
 //!
-//! Giving a lease up for each change of others costs whoever reads there all the time all that it knows. So it may *watch* the
-//! directory instead: the leader tells it what is about to change, it puts just that aside until it hears that the change is over,
-//! and the entry names those who have done so. For that entry their leases are not there, as far as it changes what they were told.
+//! A recall drops the holder's whole cache of the directory, which is costly for a client that reads it constantly.
+//! Such a client can *watch* the directory instead. The leader then tells it which inodes are about to change, and it
+//! stops caching just those until it hears that the mutation has finished. The log entry lists the clients that
+//! acknowledged. Their read leases are ignored when the entry is applied, provided that it changes only what was
+//! announced.
 //!
-//! A notice has numbers of inodes and no names: anybody may have a lease where he may not list.
+//! An invalidation carries inode numbers but no names, because a client may hold a lease on a directory that it may not
+//! list.
 
 use std::ops::ControlFlow;
 
@@ -23,23 +26,24 @@ use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 use crate::{keys, machine};
 
-/// What one change changes.
+/// An invalidation: the inodes that one mutation changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Notice {
-    /// Directories that get or lose names. Who may search them stays as it is, and so do all names but those of `files`.
+    /// Directories that gain or lose entries. Their search permissions do not change, and neither do existing entries
+    /// other than those of `files`.
     pub dirs: Vec<Ino>,
-    /// Inodes that are no directories.
+    /// Inodes other than directories.
     pub files: Vec<Ino>,
 }
 
-/// Tells a notice from all others of its group.
+/// Identifies an invalidation within its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NoticeId {
-    /// In which term of the group it was given.
+    /// The Raft term in which it was issued.
     pub term: u64,
-    /// By whom.
+    /// The leader that issued it.
     pub leader: NodeId,
-    /// Counts up there.
+    /// A sequence number of that leader.
     pub number: u64,
 }
 
@@ -49,26 +53,26 @@ impl Notice {
         self.dirs.is_empty() && self.files.is_empty()
     }
 
-    /// Whether what `stat` shows of an inode changes.
+    /// Whether the attributes of `ino` change.
     pub fn is_about(&self, ino: Ino) -> bool {
         self.dirs.contains(&ino) || self.files.contains(&ino)
     }
 
-    /// The files that may lose a name.
+    /// The files that may lose a directory entry.
     pub fn unnamed(&self) -> &[Ino] {
         if self.dirs.is_empty() { &[] } else { &self.files }
     }
 
-    /// Whether an operation that came to `reply` changed nothing else.
+    /// Whether an operation that returned `reply` changed only what this invalidation announced.
     pub(crate) fn covers(&self, op: &Op, reply: &Result<Outcome, Refusal>) -> bool {
         Notice::of(op, reply).is_some_and(|done| done.is_empty() || done == *self)
     }
 
-    /// What an operation changed that came to `reply`; `None` if no notice can say that.
+    /// The invalidation for an operation that returned `reply`; `None` if no invalidation can describe its effect.
     fn of(op: &Op, reply: &Result<Outcome, Refusal>) -> Option<Notice> {
         let (dirs, changed) = match (op, reply) {
             _ if !op.footprint().invalidates => return None,
-            // It has done a part.
+            // It was partly applied.
             (_, Err(Refusal::CutPending { .. })) => return None,
             (_, Err(_) | Ok(Outcome::Created { fresh: false, .. })) => (vec![], vec![]),
             (
@@ -91,25 +95,26 @@ impl Notice {
     }
 }
 
-/// A change, and whom to tell of it before it is made.
+/// The invalidation for a mutation, and the lease holders that must acknowledge it first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Announcement {
-    /// What it would change now.
+    /// What the mutation would change in the current state.
     pub notice: Notice,
-    /// The leases that are in its way.
+    /// The conflicting leases.
     pub leases: Vec<LeaseInfo>,
 }
 
 impl Announcement {
-    /// What to put into the log for the change once all have heeded the notice.
+    /// The command to propose once all holders have acknowledged the invalidation.
     pub fn command(&self, volume: VolumeId, op: &Op) -> Command {
         let told = self.leases.iter().map(|lease| lease.client).collect();
         Command::Announced { volume, op: Box::new(op.clone()), notice: self.notice.clone(), told }
     }
 }
 
-/// How a client's change can be made without a recall: `None` if no lease is in its way, or one whose holder does not `watch`, or
-/// if no notice can say what it changes.
+/// Finds, by a dry run, the invalidation that lets a client's mutation proceed without a recall. `None` if no lease
+/// conflicts, if a conflicting lease is not a read lease for which `watches` is true, or if no invalidation can
+/// describe the mutation.
 ///
 /// # Errors
 /// The store failed.
@@ -142,7 +147,7 @@ pub fn announce(
     }
 }
 
-/// Whether a session of a space can have leases in a volume.
+/// Whether a session of `space` can hold leases in `volume`.
 ///
 /// # Errors
 /// The store failed.
@@ -154,7 +159,8 @@ pub fn may_watch(view: &dyn View, volume: VolumeId, space: SpaceId) -> Result<bo
     }
 }
 
-/// The records as if some clients had no read leases, for operations that do not go through the leases one by one.
+/// A view that hides the read leases of some clients. Only point lookups are filtered, so it does not suit operations
+/// that scan leases.
 pub(crate) struct Beside<'a> {
     pub(crate) view: &'a dyn View,
     pub(crate) told: &'a [ClientId],

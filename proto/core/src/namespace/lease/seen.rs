@@ -1,13 +1,13 @@
-//! What a session keeps of what it was answered about directories on which it has read leases. A value: it says what it can
-//! answer again.
+//! A session's cache of the directories on which it holds read leases. It performs no I/O.
 //!
-//! Others can't change what is kept without recalling the lease. The session's own changes go to the group past it: what one is
-//! about is put aside when it begins ([`Seen::begin`]), nothing is learnt of that from questions that were asked before it
-//! ended, and what it came to is learnt with its outcome where that tells all ([`Seen::end`]), like an answer to a question that
-//! was asked when it began. So it is with changes of others of which the session is told before ([`Seen::heed`]).
+//! Other clients cannot change cached state without a recall or an invalidation. The session's own mutations bypass the
+//! cache. [`Seen::begin`] invalidates everything that a mutation touches, and answers to queries that overlap the
+//! mutation are not cached for those inodes. [`Seen::end`] caches the outcome if it fully describes the change,
+//! treating it like the answer to a query sent when the mutation began. Invalidations for other clients' mutations work
+//! the same way ([`Seen::heed`]).
 //!
-//! A file is known by its only name, in the directory that it is leased with. One with several names, or whose name is not where
-//! it last got one, is left to the group.
+//! A file is cached only if it has a single link, in the directory whose lease covers it. Queries about a file with
+//! several links, or whose remaining link is not in the directory where it was last linked, go to the group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,46 +32,47 @@ use crate::namespace::records;
 use crate::refusal::Refusal;
 use crate::view::Overlay;
 
-/// See the module.
+/// One session's read-lease cache for one volume.
 #[derive(Debug)]
 pub struct Seen {
     volume: VolumeId,
     head: Head,
     memory: Memory,
     dirs: BTreeMap<Ino, Dir>,
-    /// Files of which something is known, each with its directory, and whether that is all that an open tells.
+    /// Cached files, each with its directory and whether its extent map or symlink target is cached too.
     files: BTreeMap<Ino, (Ino, bool)>,
-    /// Directories in the listed ones, each with the one that it is in.
+    /// Maps each cached subdirectory to its parent.
     above: BTreeMap<Ino, Ino>,
-    /// What this session's changes on their way are about, each as often as there are such.
+    /// The number of in-flight mutations that touch each subject.
     changing: BTreeMap<Subject, u32>,
-    /// Questions on their way, each with what can't be learnt from its answer.
+    /// In-flight queries, each with the subjects for which its answer may be stale.
     asked: BTreeMap<u64, BTreeSet<Subject>>,
     clock: u64,
-    /// The last time that a change of this session began.
+    /// The logical time at which the latest mutation began.
     changed: u64,
 }
 
 /// A leased directory.
 #[derive(Debug, Default)]
 struct Dir {
-    /// The directory that it is in, once its attributes were known.
+    /// Its parent, if known.
     parent: Option<Ino>,
     files: BTreeSet<Ino>,
     subdirs: BTreeSet<Ino>,
     listed: Listed,
-    /// Whether some of that listing was without attributes, and none with them has ended since.
-    /// Only a hint: they may be known all the same, or missing for other reasons.
+    /// Whether part of the listing came without attributes, and no listing with attributes has completed since. Only a
+    /// hint: the attributes may be cached anyway, or missing for other reasons.
     is_bare: bool,
-    /// Its record from before names were changed. Who may search it is still so, and its times and counts are not.
+    /// Its inode record from before its entries changed. The permissions in it are still valid; the times and counts
+    /// are not.
     rights: Option<Bytes>,
-    /// The last time that it was of use.
+    /// The logical time of its last use, for LRU eviction.
     used: u64,
-    /// The last time that a change of this session began that is about it.
+    /// The logical time at which the latest mutation that touches it began.
     changed: u64,
 }
 
-/// How far all names of a directory are known, from the first on.
+/// The prefix of a directory's listing that is cached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum Listed {
     #[default]
@@ -80,39 +81,39 @@ enum Listed {
     All,
 }
 
-/// What a change is about.
+/// A unit of invalidation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     Inode(Ino),
-    /// Which names are in a directory.
+    /// The set of entries in a directory.
     Names(Ino),
 }
 
-/// A question on its way to the group.
+/// A token for an in-flight query.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Asked(u64);
 
-/// A change on its way to the group. [`Seen::end`], [`Seen::removed`], [`Seen::made`] or [`Seen::leave`] ends it.
+/// A token for an in-flight mutation. Pass it to [`Seen::end`], [`Seen::removed`], [`Seen::made`] or [`Seen::leave`].
 #[derive(Debug)]
 pub struct Change {
     about: BTreeSet<Subject>,
     aside: Option<Aside>,
-    /// For what tells the attributes of what it changed.
+    /// Set if the outcome returns the attributes of the changed inode.
     asked: Option<Asked>,
 }
 
-/// The directory in which a change makes or removes a name, and does nothing else, as it was before.
+/// The previous state of a directory, saved for a mutation that only adds or removes one entry in it.
 #[derive(Debug)]
 struct Aside {
     dir: Ino,
     inode: Inode,
     listed: Listed,
-    /// What [`Dir::changed`] was set to.
+    /// The value that the mutation gave [`Dir::changed`].
     changed: u64,
 }
 
 impl Seen {
-    /// Nothing is leased yet.
+    /// An empty cache with no leases.
     pub fn new(volume: VolumeId, space: SpaceId) -> Seen {
         Seen {
             volume,
@@ -128,7 +129,7 @@ impl Seen {
         }
     }
 
-    /// A lease was taken. What is asked from now on about the directory is learnt.
+    /// Records a new lease. Only answers to queries sent from now on are cached for the directory.
     pub fn lease(&mut self, dir: Ino) {
         self.clock += 1;
         let used = self.clock;
@@ -136,7 +137,7 @@ impl Seen {
         self.spoil(&[Subject::Inode(dir), Subject::Names(dir)].into());
     }
 
-    /// Whether there is a lease on a directory.
+    /// Whether a directory is leased.
     pub fn has(&self, dir: Ino) -> bool {
         self.dirs.contains_key(&dir)
     }
@@ -146,22 +147,22 @@ impl Seen {
         self.dirs.keys().copied().collect()
     }
 
-    /// How many there are.
+    /// The number of leased directories.
     pub fn len(&self) -> usize {
         self.dirs.len()
     }
 
-    /// Whether there is none.
+    /// Whether no directory is leased.
     pub fn is_empty(&self) -> bool {
         self.dirs.is_empty()
     }
 
-    /// Memory in use, in bytes, roughly.
+    /// Approximate memory use in bytes.
     pub fn bytes(&self) -> usize {
         self.memory.bytes
     }
 
-    /// Those that were of no use for the longest time, at most `most`.
+    /// Up to `most` of the least recently used directories.
     pub fn oldest(&self, most: usize) -> Vec<Ino> {
         let mut all: Vec<(u64, Ino)> = self.dirs.iter().map(|(ino, dir)| (dir.used, *ino)).collect();
         if all.len() > most {
@@ -171,47 +172,48 @@ impl Seen {
         all.into_iter().map(|(_, ino)| ino).collect()
     }
 
-    /// The leased directory that this one is in, if that is known.
+    /// The leased parent of a directory, if known.
     pub fn above(&self, dir: Ino) -> Option<Ino> {
         self.above.get(&dir).copied()
     }
 
-    /// The directories in a leased one, as far as they are known: from `first` on, then those before it.
+    /// The known subdirectories of a leased directory, in inode order, starting at `first` and wrapping around.
     pub fn below(&self, dir: Ino, first: Ino) -> impl Iterator<Item = Ino> + '_ {
         let subdirs = self.dirs.get(&dir).into_iter().map(|dir| &dir.subdirs);
         subdirs.flat_map(move |subdirs| subdirs.range(first..).chain(subdirs.range(..first))).copied()
     }
 
-    /// Whether all names in a directory are known.
+    /// Whether the complete listing of a directory is cached.
     pub fn is_listed(&self, dir: Ino) -> bool {
         self.dirs.get(&dir).is_some_and(|dir| dir.listed == Listed::All)
     }
 
-    /// The same, by a listing that had attributes if they are wanted.
+    /// As [`Seen::is_listed`], but if `attrs` is set the listing must have included attributes.
     pub fn is_listed_with(&self, dir: Ino, attrs: bool) -> bool {
         self.dirs.get(&dir).is_some_and(|dir| dir.listed == Listed::All && !(attrs && dir.is_bare))
     }
 
-    /// How many names there are in a directory, if all are known.
+    /// The number of entries in a directory, if its complete listing is cached.
     pub fn names(&self, dir: Ino) -> Option<u64> {
         self.is_listed(dir).then(|| self.inode(dir)).flatten().map(|inode| inode.size)
     }
 
-    /// How many there were when that was last known, whether the names are or not.
+    /// The last known number of entries in a directory, whether or not its listing is cached.
     pub fn last_size(&self, dir: Ino) -> Option<u64> {
         let key = keys::inode(self.volume, dir);
         let record = self.memory.records.get(&key).or(self.dirs.get(&dir)?.rights.as_ref())?;
         records::born(&key, record).ok().map(|inode: Inode| inode.size)
     }
 
-    /// Whether it is known of a directory that it has files alone, so that a write lease could be had on it.
+    /// Whether a directory is known to qualify for a write lease: it has no subdirectories or xattrs, and few enough
+    /// entries.
     pub fn is_of_files(&self, dir: Ino) -> bool {
         let all = self.is_listed_with(dir, true) && self.below(dir, dir).next().is_none();
         let few = |inode: Inode| inode.nlink == 2 && inode.xattr_list == 0 && inode.size <= MAX_LEASED_ENTRIES.into();
         all && dir != Ino::ROOT && self.inode(dir).is_some_and(few)
     }
 
-    /// A lease is no more.
+    /// Drops a lease and everything cached under it.
     pub fn give_up(&mut self, dir: Ino) {
         let Some(Dir { files, subdirs, .. }) = self.dirs.remove(&dir) else { return };
         files.into_iter().for_each(|file| self.forget_file(file));
@@ -220,12 +222,12 @@ impl Seen {
         self.memory.put(keys::inode(self.volume, dir), None);
     }
 
-    /// What a name stands for, if it is known and leased with its directory.
+    /// The cached directory entry for a name.
     pub fn named(&self, dir: Ino, name: &Name) -> Option<Dirent> {
         records::dirent(&self.memory.records, self.volume, dir, name).ok().flatten()
     }
 
-    /// The directory with which an inode is leased, if something is known of it.
+    /// The leased directory that covers an inode, if the inode is cached.
     pub fn home(&self, ino: Ino) -> Option<Ino> {
         match self.files.get(&ino) {
             Some((dir, _)) => Some(*dir),
@@ -233,7 +235,7 @@ impl Seen {
         }
     }
 
-    /// Answers a question as the group would, if all is known that it takes.
+    /// Answers a query as the group would. `None` on a cache miss.
     pub fn answer(&mut self, cred: &Cred, query: &Query) -> Option<Result<Answer, Refusal>> {
         let ino = match query {
             Query::Lookup { parent, name } => {
@@ -255,11 +257,11 @@ impl Seen {
         let (mut known, key) = (Overlay::new(&self.memory.records), keys::inode(self.volume, ino));
         match query {
             _ if self.memory.records.contains_key(&key) => {}
-            // Paths go on through a directory in which other names change.
+            // Path resolution can continue through a directory while other entries in it change.
             Query::Lookup { name, .. } if self.named(ino, name).is_some() => {
                 known.put(key, self.dirs.get(&ino)?.rights.clone()?);
             }
-            // What is not known here may be there all the same.
+            // An inode that is not cached may still exist.
             _ => return None,
         }
         let found = query::answer_from(&known, &self.head, (self.volume, ClientId(0)), cred, query);
@@ -275,19 +277,19 @@ impl Seen {
         Some(answer)
     }
 
-    /// A question goes to the group. Either [`Seen::learn`] or [`Seen::drop_question`] ends it.
+    /// Registers a query that is about to be sent. Finish it with [`Seen::learn`] or [`Seen::drop_question`].
     pub fn ask(&mut self) -> Asked {
         self.clock += 1;
         self.asked.insert(self.clock, self.changing.keys().copied().collect());
         Asked(self.clock)
     }
 
-    /// Nothing is learnt from a question.
+    /// Finishes a query without caching its answer.
     pub fn drop_question(&mut self, asked: Asked) {
         self.asked.remove(&asked.0);
     }
 
-    /// Learns what the group answered, as far as there are leases on it.
+    /// Caches the parts of an answer that are covered by leases and cannot be stale.
     pub fn learn(&mut self, asked: Asked, query: &Query, answer: &Answer) {
         let Some(spoilt) = self.asked.remove(&asked.0) else { return };
         let names = |seen: &Seen, dir: Ino| seen.has(dir) && !spoilt.contains(&Subject::Names(dir));
@@ -299,7 +301,7 @@ impl Seen {
                 }
                 Found::Junction(slot) => self.put_name(*parent, name, Dirent::Junction(*slot)),
             },
-            // Of its own attributes at least.
+            // The entry cannot be cached, but the inode's attributes may be.
             (Query::Lookup { .. }, Answer::Found(Found::Inode(attr))) | (Query::Getattr { .. }, Answer::Attr(attr)) => {
                 self.put_attr(None, attr, &spoilt);
             }
@@ -332,11 +334,11 @@ impl Seen {
         }
     }
 
-    /// A change goes to the group: what it is about is not known until it is back.
+    /// Registers a mutation that is about to be sent, and invalidates everything that it touches until it completes.
     pub fn begin(&mut self, op: &Op) -> Change {
         let footprint = op.footprint();
         let about = self.about(&footprint);
-        // Which of several that are on their way at a time comes last only the group knows.
+        // Only the group knows the order of concurrent mutations.
         let others: BTreeSet<Subject> = self.changing.keys().copied().collect();
         let mut aside = None;
         if let (CacheUpdate::Created | CacheUpdate::Removed, Some(dir)) = (footprint.cache, footprint.dirs[0])
@@ -358,7 +360,7 @@ impl Seen {
         Change { about, aside, asked }
     }
 
-    /// Somebody else is about to make a change: what that is about is not known until it is [`Seen::made`].
+    /// Applies an invalidation for another client's mutation. The inodes stay uncacheable until [`Seen::made`].
     pub fn heed(&mut self, notice: &Notice) -> Change {
         let dirs = notice.dirs.iter().flat_map(|dir| [Subject::Names(*dir), Subject::Inode(*dir)]);
         let about = dirs.chain(notice.files.iter().map(|file| Subject::Inode(*file))).collect();
@@ -370,12 +372,12 @@ impl Seen {
         Change { about, aside: None, asked: None }
     }
 
-    /// Such a change was made, or never will be.
+    /// Finishes an invalidation: the mutation was applied, or never will be.
     pub fn made(&mut self, change: Change) {
         self.over(&change.about);
     }
 
-    /// A change begins. Returns the time by which it is known.
+    /// Invalidates the subjects of a mutation that is starting. Returns the logical time that identifies it.
     fn put_aside(&mut self, about: &BTreeSet<Subject>) -> u64 {
         self.clock += 1;
         self.changed = self.clock;
@@ -389,7 +391,7 @@ impl Seen {
                 match subject {
                     Subject::Names(_) => dir.listed = Listed::Not,
                     Subject::Inode(_) => {
-                        // It may be moved.
+                        // The mutation may move it.
                         dir.parent = None;
                         let record = self.memory.records.get(&keys::inode(self.volume, ino)).cloned();
                         dir.rights = record.or(dir.rights.take()).filter(|_| of_names);
@@ -405,14 +407,14 @@ impl Seen {
         changed
     }
 
-    /// Nobody knows whether the change was made, or will be: nothing is ever learnt again of what it is about.
+    /// Abandons a mutation whose outcome is unknown. It may still be applied, so its subjects are never cached again.
     pub fn leave(&mut self, change: Change) {
         if let Some(asked) = change.asked {
             self.drop_question(asked);
         }
     }
 
-    /// The change is back, with its outcome. `None`: it was refused, and nothing has happened.
+    /// Finishes a mutation and caches its outcome. `None` means that it failed and had no effect.
     pub fn end(&mut self, change: Change, op: &Op, outcome: Option<&Outcome>) {
         let spoilt = change.asked.and_then(|asked| self.asked.remove(&asked.0));
         if let (Some(spoilt), Some(Outcome::Attr(attr) | Outcome::Copied { attr, .. })) = (spoilt, outcome) {
@@ -420,7 +422,7 @@ impl Seen {
         }
         self.over(&change.about);
         let Some(Aside { dir, mut inode, mut listed, changed }) = change.aside else { return };
-        // What others of this session did meanwhile is not in it.
+        // The saved state is stale if another mutation has touched the directory since.
         if self.dirs.get(&dir).is_none_or(|dir| dir.changed != changed) {
             return;
         }
@@ -432,7 +434,7 @@ impl Seen {
                 Some(Outcome::Created { attr, .. }),
             ) => {
                 self.put_name(dir, name, Dirent::Inode { ino: attr.ino, kind: attr.kind });
-                // Whoever found it before this answer may have changed it since.
+                // A later mutation may already have looked up the new inode and changed it.
                 if self.changed == changed {
                     self.put_attr(Some(dir), attr, &BTreeSet::new());
                 }
@@ -455,13 +457,13 @@ impl Seen {
         self.put_inode(dir, &inode);
         if let Some(dir) = self.dirs.get_mut(&dir) {
             dir.parent = Some(inode.parent);
-            // Where a listing goes on it would miss what came before.
+            // Resuming a partial listing could miss an entry added before its cursor.
             dir.listed = if listed == Listed::All { listed } else { Listed::Not };
         }
     }
 
-    /// The change is back, and has removed a directory at a time that nobody told. The names of the one above it are known, and
-    /// what `stat` shows of that one is not.
+    /// Finishes a mutation that removed the directory `ino` at an unknown time. The parent's listing stays cached, but
+    /// its attributes do not.
     pub fn removed(&mut self, change: Change, ino: Ino) {
         self.over(&change.about);
         let Some(Aside { dir, inode, listed, changed }) = change.aside else { return };
@@ -491,13 +493,13 @@ impl Seen {
         dirs.chain(footprint.changes.map(Subject::Inode)).chain(unlinked).collect()
     }
 
-    /// What a name may stand for, of what is known.
+    /// The cached inodes that a name may refer to.
     fn behind(&self, dir: Ino, name: &Name) -> Vec<Subject> {
         match self.named(dir, name) {
             Some(Dirent::Inode { ino, .. }) => vec![Subject::Inode(ino)],
             Some(Dirent::Junction(_)) => Vec::new(),
             None if self.dirs.get(&dir).is_some_and(|dir| dir.listed == Listed::All) => Vec::new(),
-            // One of its files, or a directory that may be in it.
+            // It could be any cached file of the directory, or any leased directory that may be its child.
             None => {
                 let files = self.dirs.get(&dir).into_iter().flat_map(|dir| &dir.files);
                 let may_be_in = |known: &&Dir| known.parent.is_none_or(|parent| parent == dir);
@@ -517,7 +519,7 @@ impl Seen {
         records::inode_if(&self.memory.records, self.volume, ino).ok().flatten()
     }
 
-    /// Takes a page of a directory's names.
+    /// Caches one page of a directory listing.
     fn list(&mut self, dir: Ino, after: Option<&Name>, entries: &[ListedEntry], end: bool, spoilt: &BTreeSet<Subject>) {
         if after.is_none()
             && let Some(known) = self.dirs.get_mut(&dir)
@@ -546,7 +548,7 @@ impl Seen {
         }
     }
 
-    /// Some are no longer known to be in a directory.
+    /// Forgets that `subdirs` are children of `dir`.
     fn forget_above(&mut self, dir: Ino, subdirs: BTreeSet<Ino>) {
         for subdir in subdirs {
             if self.above.get(&subdir) == Some(&dir) {
@@ -566,8 +568,8 @@ impl Seen {
         self.memory.put(keys::dirent(self.volume, dir, name), Some(record));
     }
 
-    /// Keeps attributes that are leased: of a leased directory, and of a file that was found `under` a name in its directory,
-    /// now or before.
+    /// Caches attributes that a lease covers: those of a leased directory, or of a file that was looked up in its
+    /// leased parent, now (`under`) or earlier.
     fn put_attr(&mut self, under: Option<Ino>, attr: &Attr, spoilt: &BTreeSet<Subject>) {
         if is_spoilt(attr, spoilt) {
             return;
@@ -599,7 +601,7 @@ impl Seen {
         self.put_inode(attr.ino, &inode);
     }
 
-    /// Keeps the whole map of a file whose attributes are kept.
+    /// Caches the complete extent map of a file whose attributes are cached.
     fn put_map(&mut self, attr: &Attr, extents: &[Extent], spoilt: &BTreeSet<Subject>) {
         if attr.kind != Kind::File || is_spoilt(attr, spoilt) {
             return;
@@ -626,7 +628,7 @@ impl Seen {
         self.memory.put(keys::inode(self.volume, ino), None);
     }
 
-    /// Forgets the names that a file has in a directory.
+    /// Evicts a file's entries in a directory.
     fn forget_names(&mut self, dir: Ino, file: Ino) {
         let (from, to) = keys::dirents(self.volume, dir, None);
         let is_other = |key: &Bytes, record: &Bytes| match records::born(key, record) {
@@ -649,14 +651,14 @@ impl Seen {
     }
 }
 
-/// Whether attributes may have changed since they were asked for. A file's are as sure as the names in its directory: others may
-/// have changed both before it was leased.
+/// Whether attributes may have changed since the query was sent. A file's attributes are also stale if its directory's
+/// entries are: other clients may have changed both before the directory was leased.
 fn is_spoilt(attr: &Attr, spoilt: &BTreeSet<Subject>) -> bool {
     let of_file = attr.kind != Kind::Directory;
     spoilt.contains(&Subject::Inode(attr.ino)) || of_file && spoilt.contains(&Subject::Names(attr.parent))
 }
 
-/// What a change of names does to the times of a directory: the entry's time, which the child got too.
+/// Updates a directory's version and times after an entry changed. The child's ctime is the time of the log entry.
 fn touch(dir: &mut Inode, child: &Attr) {
     dir.version += 1;
     (dir.mtime, dir.ctime) = (child.ctime, child.ctime);

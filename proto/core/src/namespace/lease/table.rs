@@ -1,6 +1,6 @@
-//! Where leases lie. The record of a directory says who has one there, and no request looks at more. Two lists beside
-//! it spare others a look at the leases of everybody: the write leases of a volume, and the leases of a session. All
-//! three change here alone, so that they agree.
+//! The lease table. Each leased directory has one record that lists its holders, and a conflict check reads only that.
+//! Two secondary indexes avoid full scans: write leases by volume, and leases by session. Only this module writes the
+//! three, which keeps them consistent.
 
 use std::ops::ControlFlow;
 
@@ -13,7 +13,7 @@ use crate::keys;
 use crate::namespace::records::{self, damaged};
 use crate::view::{Overlay, View, ViewError};
 
-/// The leases on a directory: one, or one for each who shares it.
+/// The leases on a directory, one for each holder.
 ///
 /// # Errors
 /// The store failed.
@@ -38,7 +38,7 @@ pub fn leases_in(view: &dyn View, volume: VolumeId) -> Result<Vec<LeaseInfo>, Vi
     list(view, keys::leases_of(volume))
 }
 
-/// The write leases in a volume, or in all of the group.
+/// The write leases in a volume, or in the whole group.
 ///
 /// # Errors
 /// The store failed.
@@ -53,13 +53,13 @@ pub fn write_leases(view: &dyn View, volume: Option<VolumeId>) -> Result<Vec<Lea
     Ok(found)
 }
 
-/// The leases on a directory that are in somebody's way there.
+/// The leases on a directory that conflict with a request.
 ///
 /// # Errors
 /// The store failed.
 pub fn in_the_way(view: &dyn View, volume: VolumeId, dir: Ino, asker: Asker) -> Result<Vec<LeaseInfo>, ViewError> {
     let mut found = leases_on(view, volume, dir)?;
-    // A write lease is in its own holder's way too, past what that one holds back.
+    // A write lease also conflicts with its own holder's requests that bypass the write-back cache.
     found.retain(|lease| !lease.shared || asker.changes && Some(lease.client) != asker.client);
     Ok(found)
 }
@@ -72,7 +72,7 @@ pub fn has(view: &dyn View, volume: VolumeId, dir: Ino, client: ClientId) -> Res
     Ok(leases_on(view, volume, dir)?.iter().any(|lease| lease.client == client))
 }
 
-/// How often a session lost all its read leases: whoever has heard of fewer times knows nothing that is sure.
+/// How many times all of a session's read leases were revoked. A client that knows a lower count must drop its cache.
 ///
 /// # Errors
 /// The store failed.
@@ -80,12 +80,13 @@ pub fn times_lost(view: &dyn View, client: ClientId, space: SpaceId) -> Result<u
     Ok(holding(view, client, space)?.lost)
 }
 
-/// A directory of the volume on which somebody has a write lease: there more may have been answered than is known here.
+/// The first directory in the volume with a write lease. Its holder may have acknowledged changes that the group has
+/// not seen.
 pub(crate) fn first_alone(view: &dyn View, volume: VolumeId) -> Result<Option<Ino>, ViewError> {
     first(view, keys::write_leases(Some(volume)))
 }
 
-/// A directory of the volume with any lease: somebody may keep what was answered there.
+/// The first directory in the volume with a lease of either kind.
 pub(crate) fn first_of_all(view: &dyn View, volume: VolumeId) -> Result<Option<Ino>, ViewError> {
     first(view, keys::leases_of(volume))
 }
@@ -95,7 +96,7 @@ pub(crate) fn writes(view: &dyn View, volume: VolumeId, dir: Ino, client: Client
     Ok(leases_on(view, volume, dir)?.iter().any(|lease| !lease.shared && lease.client == client))
 }
 
-/// How many leases a session has.
+/// A session's lease counts.
 pub(crate) fn holding(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Holding, ViewError> {
     Ok(records::get(view, &keys::holding(space, client))?.unwrap_or_default())
 }
@@ -120,8 +121,8 @@ pub(super) fn of_session(view: &dyn View, client: ClientId, space: SpaceId) -> R
     Ok(found)
 }
 
-/// A session has a lease on a directory from now on: a write lease (`alone`) where there is none yet, or a read lease
-/// where there are no others than such.
+/// Grants a lease. A write lease (`alone`) requires that the directory has no lease, a read lease that it has no write
+/// lease.
 pub(crate) fn enter(
     out: &mut Overlay<'_>,
     volume: VolumeId,
@@ -144,7 +145,7 @@ pub(crate) fn enter(
     Ok(())
 }
 
-/// A client has its lease on a directory no more. Whoever shared it with it still does.
+/// Removes a client's lease on a directory. Other holders keep theirs.
 pub(crate) fn leave(out: &mut Overlay<'_>, volume: VolumeId, dir: Ino, client: ClientId) -> Result<(), ViewError> {
     let key = keys::lease(volume, dir);
     let Some(mut lease) = records::get::<Lease>(out, &key)? else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Moves the times of access of what a client has read.
+//! Updates the atimes of the inodes that a client has read.
 
 use crate::access::{self, EXECUTE, READ};
 use crate::limits::MAX_ACCESSES;
@@ -10,8 +10,8 @@ use crate::namespace::records;
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 
-/// What is gone, or closed to the caller by now, is left out. No lease is asked about: those who have one go on showing the
-/// time that they know.
+/// Skips inodes that were deleted or that the caller can no longer read. Leases are not checked, so their holders keep
+/// showing the cached atime.
 pub(super) fn accessed(tx: &mut Tx<'_>, reads: &[Access]) -> Result<Outcome, Fail> {
     if reads.len() > MAX_ACCESSES {
         let (size, limit) = (reads.len() as u64, MAX_ACCESSES as u64);
@@ -21,7 +21,7 @@ pub(super) fn accessed(tx: &mut Tx<'_>, reads: &[Access]) -> Result<Outcome, Fai
         let Some(record) = records::inode_if(&tx.out, tx.volume, read.ino)? else { continue };
         let inode = tx.as_read(read.ino, record.clone())?;
         let may = |mask| access::may(tx.cred, &inode, mask).is_ok();
-        // Who runs a program reads it.
+        // Executing a program counts as reading it.
         let readable = may(READ) || inode.kind == Kind::File && may(EXECUTE);
         let read = Access { time: read.time.min(tx.now), ..*read };
         if readable && inode.nlink > 0 && read.moves(&tx.attr(read.ino, &inode)) {

@@ -1,4 +1,4 @@
-//! Sets and removes access lists, which show as extended attributes and lie in the inode.
+//! Sets and removes POSIX ACLs. They are exposed as extended attributes but stored in the inode.
 
 use bytes::Bytes;
 
@@ -14,17 +14,17 @@ use crate::refusal::Refusal;
 
 const ACCESS: &[u8] = b"system.posix_acl_access";
 const DEFAULT: &[u8] = b"system.posix_acl_default";
-/// Bytes of a value that has a version and no entries: it stands for no list.
+/// The length of a value with a version header and no entries, which means no ACL.
 const NO_ENTRIES: usize = 4;
 
-/// Which list of an inode.
+/// Which of an inode's two ACLs is meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum List {
     Access,
     Default,
 }
 
-/// The list under an attribute's name, if it is one.
+/// The ACL that an xattr name refers to, if any.
 pub(crate) fn which(name: &XattrName) -> Option<List> {
     match name.as_bytes() {
         ACCESS => Some(List::Access),
@@ -33,7 +33,7 @@ pub(crate) fn which(name: &XattrName) -> Option<List> {
     }
 }
 
-/// The value of a list; everybody may read it, as they may the mode.
+/// The xattr value of an ACL. Like the mode, it needs no permission to read.
 pub(crate) fn value(inode: &Inode, list: List) -> Option<Bytes> {
     let acl = match list {
         List::Access => &inode.acl,
@@ -42,7 +42,7 @@ pub(crate) fn value(inode: &Inode, list: List) -> Option<Bytes> {
     acl.as_ref().map(Acl::to_value)
 }
 
-/// The attribute names of the lists that an inode has.
+/// The xattr names of the ACLs that an inode has.
 pub(crate) fn names(inode: &Inode) -> Vec<Bytes> {
     let access = inode.acl.is_some().then_some(ACCESS);
     let default = inode.default_acl.is_some().then_some(DEFAULT);
@@ -74,7 +74,7 @@ pub(super) fn set(tx: &mut Tx<'_>, ino: Ino, list: List, value: &Bytes, mode: Xa
     put(tx, ino, inode)
 }
 
-/// What is not there is gone already.
+/// Succeeds even if the ACL does not exist.
 pub(super) fn remove(tx: &mut Tx<'_>, ino: Ino, list: List) -> Result<Outcome, Fail> {
     let mut inode = owned(tx, ino)?;
     match list {

@@ -1,6 +1,6 @@
 //! Reserves, punches or zeroes a span of a file.
 //!
-//! Mode bits are not asked: the check at open counts (see [`crate::access`]).
+//! Permissions are checked at open, not here (see [`crate::access`]).
 
 use std::ops::ControlFlow;
 
@@ -27,7 +27,7 @@ pub(super) fn allocate(tx: &mut Tx<'_>, ino: Ino, mode: AllocateMode, offset: u6
         return Err(Refusal::FileTooBig { size: offset.saturating_add(len) }.into());
     };
     if mode == AllocateMode::PunchHole {
-        // Whatever a cut took needs no hole.
+        // Everything past a pending truncation is already a hole.
         span.end = span.end.min(inode.cut_at.unwrap_or(span.end)).max(span.start);
     } else if inode.cut_at.is_some_and(|cut| span.end > cut) {
         return Err(Refusal::CutPending { ino }.into());
@@ -58,7 +58,7 @@ pub(super) fn allocate(tx: &mut Tx<'_>, ino: Ino, mode: AllocateMode, offset: u6
     Ok(Outcome::Attr(tx.attr(ino, &inode)))
 }
 
-/// Zeroes over whatever is there, an extent of at most 4 MiB at a time.
+/// Overwrites a span with zero extents of at most 4 MiB each.
 fn zero(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) -> Result<Progress, Fail> {
     let mut start = span.start;
     while start < span.end {
@@ -73,7 +73,7 @@ fn zero(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) -> Result<Prog
 }
 
 fn fill_holes(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) -> Result<Progress, Fail> {
-    // More holes than one command can fill need not be looked for.
+    // Stop scanning once there are more holes than one command can fill.
     let most = tx.room();
     let (mut holes, mut at) = (Vec::new(), span.start);
     records::extents(&tx.out, tx.volume, ino, inode.generation, span.start, |extent| {

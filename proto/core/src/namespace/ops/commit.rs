@@ -1,7 +1,7 @@
-//! Puts written data into a file's map.
+//! Adds written data to a file's extent map.
 //!
-//! Mode bits are not asked: the check at open counts (see [`crate::access`]). Attribute changes that ride along are
-//! checked as ever; if they are refused, the whole commit is, and nothing of it has happened.
+//! Write permission is checked at open, not here (see [`crate::access`]). Attribute changes in the commit are checked
+//! as usual. If they are rejected, the whole commit fails and has no effect.
 
 use super::{setattr, xattr};
 use crate::access;
@@ -24,12 +24,12 @@ pub(super) fn commit(tx: &mut Tx<'_>, commit: &Commit) -> Result<Outcome, Fail> 
     if commit.size_at_least > MAX_FILE {
         return Err(Refusal::FileTooBig { size: commit.size_at_least }.into());
     }
-    // Bytes beyond the end would come to light when the file grows, so data always lies within the size.
+    // Extend the size over all data: bytes past the end would reappear when the file grows.
     let end = commit.extents.iter().map(|extent| extent.span().end).max().unwrap_or(0).max(commit.size_at_least);
     if inode.cut_at.is_some_and(|cut| end > cut) {
         return Err(Refusal::CutPending { ino }.into());
     }
-    // Before the data, on a copy: what is refused must be refused before part of the data could stay.
+    // Dry run on a copy, so that a permission error comes before any data can be partly applied.
     setattr::change(tx.cred, tx.now, &mut inode.clone(), &commit.set, true)?;
     let changes_content = !commit.extents.is_empty() || end > inode.size;
     for extent in map::flatten(&commit.extents) {

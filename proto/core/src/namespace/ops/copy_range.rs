@@ -1,8 +1,8 @@
-//! Shares the bytes of one file's span with another's of the same space: chunks are named once more, bytes in records
-//! are copied, holes become holes.
+//! Copies a range between files of the same space: chunks gain a reference, inline data is copied, and holes are
+//! preserved.
 //!
-//! Mode bits are not asked: the check at open counts (see [`crate::access`]). What one command can't do is left to
-//! the caller, who reads from the outcome how far it came.
+//! Permissions are checked at open, not here (see [`crate::access`]). A copy that exceeds one command is short, and the
+//! caller continues from the length in the outcome.
 
 use std::ops::ControlFlow;
 
@@ -19,7 +19,7 @@ use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::span::Span;
 
-/// Where bytes come from.
+/// The source of a copy.
 pub(super) struct From {
     pub(super) volume: VolumeId,
     pub(super) ino: Ino,
@@ -51,7 +51,7 @@ pub(super) fn copy_range(
     }
     let (pieces, read_to) = pieces(tx, &from, &source, read)?;
     let to = |at: u64| at - read.start + written.start;
-    // Holes and pieces in turn; `at` is how far the copy came, in the source.
+    // Alternate between holes and extents. `at` is the source offset reached so far.
     let mut at = read.start;
     for piece in pieces {
         let span = piece.span();
@@ -71,7 +71,7 @@ fn source(tx: &Tx<'_>, from: &From) -> Result<Inode, Fail> {
             Err(Fail::Refused(Refusal::NoVolume { .. })) => return Err(Refusal::CrossVolume.into()),
             head => head?,
         };
-        // Chunks, and the counts of them, stay inside one space.
+        // Chunks and their reference counts are local to a space.
         if head.space != tx.head.space {
             return Err(Refusal::CrossVolume.into());
         }
@@ -84,7 +84,7 @@ fn source(tx: &Tx<'_>, from: &From) -> Result<Inode, Fail> {
     }
 }
 
-/// The source's extents within `read`, and up to where they tell all.
+/// The source's extents within `read`, and the offset up to which that list is complete.
 fn pieces(tx: &Tx<'_>, from: &From, source: &Inode, read: Span) -> Result<(Vec<Extent>, u64), Fail> {
     let (mut pieces, mut read_to) = (Vec::<Extent>::new(), read.end);
     let seen = tx.seen(from.volume)?;
@@ -102,7 +102,7 @@ fn pieces(tx: &Tx<'_>, from: &From, source: &Inode, read: Span) -> Result<(Vec<E
     Ok((pieces, read_to))
 }
 
-/// Brings the target on from `at` to `end` (both in the source) and says whether it came that far.
+/// Copies the source range from `at` to `end`. Returns whether it reached `end`.
 fn advance(
     tx: &mut Tx<'_>,
     target: Ino,
@@ -117,8 +117,8 @@ fn advance(
     }
     let progress = match piece {
         Some(piece) => match map::lay(tx, target, inode, &Extent { offset: to(piece.offset), ..piece.clone() }) {
-            // In a clone, what was laid before may cover the very record below that names the chunk. That counts again once
-            // this command is through.
+            // In a clone, an earlier piece may have overwritten the inherited extent that holds the chunk's last
+            // reference. That reference is restored at the end of the command, so stop here.
             Err(Fail::Refused(Refusal::ChunkNotYours { .. })) => return Ok(false),
             progress => progress?,
         },

@@ -1,4 +1,4 @@
-//! Makes a regular file, or finds the one that is there.
+//! Creates a regular file, or returns the existing one.
 
 use crate::access::{self, EXECUTE, WRITE};
 use crate::ids::Ino;
@@ -9,7 +9,7 @@ use crate::namespace::outcome::Outcome;
 use crate::namespace::tx::{Tx, exists};
 use crate::refusal::Refusal;
 
-/// Whether an existing file may be opened is not asked here: that is the caller's next question.
+/// Does not check permission to open an existing file; the caller's next query does.
 pub(super) fn create(tx: &mut Tx<'_>, parent: Ino, name: &Name, mode: u16, exclusive: bool) -> Result<Outcome, Fail> {
     let dir = tx.directory(parent)?;
     if let Some(taken) = tx.look(parent, &dir, name)? {

@@ -1,4 +1,4 @@
-//! Makes and removes junctions: names that stand for the root of the volume in a slot.
+//! Creates and removes junctions: directory entries that point to the root of the volume in a slot.
 
 use crate::ids::Ino;
 use crate::name::Name;
@@ -8,7 +8,7 @@ use crate::namespace::outcome::Outcome;
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 
-/// Whether the slot is there can't be asked: it may be another group's.
+/// Cannot check that the slot exists, because it may belong to another group.
 pub(super) fn make(tx: &mut Tx<'_>, parent: Ino, name: &Name, slot: SlotRef) -> Result<Outcome, Fail> {
     superuser(tx)?;
     tx.vacancy(parent, name)?;

@@ -1,4 +1,4 @@
-//! Takes leases, makes what was held back under them, gives them up.
+//! Acquires and releases leases, and applies write-back batches.
 
 use crate::codec::Holder;
 use crate::ids::Ino;
@@ -19,9 +19,10 @@ use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::view::View;
 
-/// Only a directory without directories in it can be leased, so that there is none below it that somebody knows already and
-/// could reach without passing it. Volumes with limits are not leased in: what was held back might not fit. Whoever shares
-/// the directory with nobody has its read lease turned into a write lease.
+/// Acquires a write lease, upgrading the caller's read lease if it is the only holder.
+///
+/// The directory must have no subdirectories, because another client could reach those by inode number without going
+/// through it. The volume must have no quota, because write-backs that were already acknowledged might exceed it.
 pub(super) fn take(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<Outcome, Fail> {
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "a lease outside a session".into() }.into());
@@ -33,11 +34,11 @@ pub(super) fn take(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<Outcome, F
     }
     if before.iter().all(|lease| lease.shared) {
         let leasable = inode.kind == Kind::Directory && inode.nlink == 2 && dir != Ino::ROOT;
-        // The level is a record of the group, so every replica and every replay of the log decides alike.
+        // The feature level is a replicated record, so every replica and every log replay decides the same.
         let large = FeatureLevel(machine::feature_level(tx.group)?) >= FeatureLevel::LARGE_LEASES;
         let max_entries = if large { MAX_LARGE_LEASED_ENTRIES } else { MAX_LEASED_ENTRIES };
         let leasable = leasable && inode.size <= max_entries.into();
-        // A holder runs the operations itself, and an old one would ignore the rules of an extension.
+        // The holder runs the operations itself, and an old client would ignore the rules of an extension.
         let leasable = leasable && inode.extension.is_none();
         if !leasable || inode.xattr_list > 0 || tx.head.max_bytes > 0 || tx.head.max_inodes > 0 {
             let what = "a lease on what is no directory of files alone, or in a volume with limits";
@@ -54,8 +55,8 @@ pub(super) fn take(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<Outcome, F
     Ok(Outcome::Leased { first, dir: tx.attr(dir, &inode), now: tx.now })
 }
 
-/// Directories that can't be had are left out: whoever asked goes on without. A write lease of the same session becomes a read
-/// lease: for others it is as if it were given up, and what its holder knows stays true.
+/// Acquires read leases, skipping directories that cannot be leased. The caller's own write lease is downgraded: other
+/// clients see it as released, and the holder's cache stays valid.
 pub(super) fn share(tx: &mut Tx<'_>, dirs: &[Ino]) -> Result<Outcome, Fail> {
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "a lease outside a session".into() }.into());
@@ -82,7 +83,7 @@ pub(super) fn share(tx: &mut Tx<'_>, dirs: &[Ino]) -> Result<Outcome, Fail> {
     Ok(Outcome::Shared { dirs: taken, lost: lease::times_lost(&tx.out, client, space)? })
 }
 
-/// Those that are directories with a name, as everybody sees the volume.
+/// The subset of `dirs` that are linked directories in the state that clients see.
 fn there(tx: &Tx<'_>, dirs: &[Ino]) -> Result<Vec<Ino>, Fail> {
     let shown;
     let view: &dyn View = match tx.head.shown {
@@ -102,8 +103,8 @@ fn there(tx: &Tx<'_>, dirs: &[Ino]) -> Result<Vec<Ino>, Fail> {
     Ok(found)
 }
 
-/// Each change as if it had come alone. One that is refused leaves the others as they are: that happens only where a
-/// lease was lost, and there to all that came under it.
+/// Applies a write-back batch, each mutation independently. One failure does not affect the others. Failures occur only
+/// when a lease was revoked, and then affect all mutations under that lease.
 pub(super) fn make(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> Result<Outcome, Fail> {
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "held-back changes outside a session".into() }.into());
@@ -114,7 +115,7 @@ pub(super) fn make(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> Result<O
     }
     let mut refused = Vec::new();
     for (at, item) in items.iter().enumerate() {
-        // The ends of the leases change records, too: three for each, and how many there are.
+        // Reserve capacity for the releases: three records each, plus the session's lease counts.
         let used = tx.out.changed() + 3 * give_up.len() + 1;
         let here = Place { view: &tx.out, volume: tx.volume, head: &tx.head, client, used };
         match here.make(tx.now, item) {

@@ -1,4 +1,4 @@
-//! Makes another name of a file.
+//! Creates a hard link.
 
 use crate::ids::Ino;
 use crate::limits::MAX_LINKS;
@@ -15,7 +15,7 @@ pub(super) fn link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &Name) -> Resul
     if inode.kind == Kind::Directory {
         return Err(Refusal::NotPermitted.into());
     }
-    // A file that lost its name is on its way out: a new one could come after its bytes went.
+    // An unlinked file cannot be relinked, because its data may already be partly reclaimed.
     if inode.nlink == 0 && !tx.never_named(ino)? {
         return Err(Refusal::NoEntry.into());
     }

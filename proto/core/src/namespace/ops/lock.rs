@@ -1,6 +1,6 @@
-//! States what a session holds of a file's locks.
+//! Replaces a session's set of locks on a file.
 //!
-//! Mode bits are not asked: whoever has the file open may lock it (see [`crate::access`]).
+//! Permissions are not checked: any caller with the file open may lock it (see [`crate::access`]).
 
 use crate::codec::{self, Locks};
 use crate::ids::Ino;

@@ -1,4 +1,4 @@
-//! Makes a directory.
+//! Creates a directory.
 
 use crate::ids::Ino;
 use crate::name::Name;
@@ -9,7 +9,7 @@ use crate::namespace::tx::Tx;
 
 pub(super) fn mkdir(tx: &mut Tx<'_>, parent: Ino, name: &Name, mode: u16) -> Result<Outcome, Fail> {
     let dir = tx.vacancy(parent, name)?;
-    // The set-id bits of a new directory come from its parent alone.
+    // A new directory gets set-id bits only from its parent.
     let (ino, inode) = tx.new_inode(parent, &dir, Kind::Directory, mode & 0o1777)?;
     tx.put_inode(ino, &inode);
     tx.add_name(parent, name, Dirent::Inode { ino, kind: Kind::Directory })?;

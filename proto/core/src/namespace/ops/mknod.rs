@@ -1,4 +1,4 @@
-//! Makes a pipe, a socket, a device or an ordinary file.
+//! Creates a FIFO, a socket, a device or a regular file.
 
 use crate::ids::Ino;
 use crate::name::Name;
@@ -19,7 +19,7 @@ pub(super) fn mknod(
     let dir = tx.vacancy(parent, name)?;
     let rdev = match kind {
         Kind::File | Kind::Fifo | Kind::Socket => 0,
-        // A whiteout gives no access to anything.
+        // A whiteout gives access to no device, so it needs no privilege.
         Kind::CharDevice if rdev == 0 => 0,
         Kind::CharDevice | Kind::BlockDevice if tx.cred.uid != 0 => return Err(Refusal::NotPermitted.into()),
         Kind::CharDevice | Kind::BlockDevice => rdev,

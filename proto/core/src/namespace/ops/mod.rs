@@ -1,4 +1,4 @@
-//! The operations of clients, one file each, and the door to them.
+//! The client operations, one per file, and their dispatcher.
 
 mod accessed;
 pub(crate) mod acl;
@@ -29,7 +29,7 @@ use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::tx::Tx;
 
-/// Does what a client asks. Changes pile up in `tx`.
+/// Runs an operation, accumulating its changes in `tx`.
 pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
     if let Some(outcome) = mirror::op::gate(tx, op)? {
         return Ok(outcome);

@@ -1,4 +1,4 @@
-//! Moves a name, in the order of checks that Linux has.
+//! Renames a directory entry. The checks run in the same order as in Linux.
 
 use crate::access::{self, EXECUTE, WRITE};
 use crate::ids::Ino;
@@ -39,7 +39,7 @@ pub(super) fn rename(
         let other = *other;
         return Err(if exchange { Refusal::Loop { ino: other } } else { Refusal::NotEmpty { ino: other } }.into());
     }
-    // Two names of one file: nothing to do, whoever asks.
+    // Both names are links to the same file: a no-op that needs no further permission.
     if other == Some(ino) {
         return Ok(Outcome::Renamed { attr: tx.attr(ino, &inode), replaced: None });
     }
@@ -53,7 +53,7 @@ pub(super) fn rename(
             }
         }
     }
-    // A directory that changes its parent has its own `..` rewritten.
+    // Moving a directory to another parent rewrites its `..`, which needs write permission on it.
     if source.0 != target.0 {
         let moved = std::iter::once(&inode).chain(replaced.iter().filter(|_| exchange).map(|(_, there)| there));
         for moved in moved.filter(|moved| moved.kind == Kind::Directory) {
@@ -93,7 +93,7 @@ fn may_replace(inode: &Inode, other: Ino, there: &Inode) -> Result<(), Refusal> 
     }
 }
 
-/// The inode itself after its move. The directories on the way were written before, and none of them is this one.
+/// Updates a moved inode. It cannot be one of the two parents, so this does not overwrite their updates.
 fn moved_to(tx: &mut Tx<'_>, ino: Ino, mut inode: Inode, parent: Ino) -> Attr {
     inode.ctime = tx.now;
     inode.parent = parent;

@@ -1,4 +1,4 @@
-//! Sets attributes, as chmod, chown and utimensat want them checked.
+//! Sets attributes, with the permission checks of chmod, chown and utimensat.
 
 use super::xattr;
 use crate::access::{self, SGID, SUID, WRITE};
@@ -22,8 +22,8 @@ pub(super) fn setattr(tx: &mut Tx<'_>, ino: Ino, set: &SetAttr) -> Result<Outcom
     Ok(Outcome::Attr(tx.attr(ino, &inode)))
 }
 
-/// Changes attributes of an inode, all or none. `writes`: the caller was found to be allowed to write, so the time of
-/// now may be set, one or both.
+/// Changes an inode's attributes, all or none. `writes` means that write access is already established, which allows
+/// setting either time to now.
 pub(super) fn change(
     cred: &Cred,
     now: Timestamp,
@@ -39,7 +39,7 @@ pub(super) fn change(
     let gid = set.gid.unwrap_or(inode.gid);
     let grouped = cred.uid == 0 || access::in_group(cred, gid);
     if (set.uid.is_some() || set.gid.is_some()) && inode.kind != Kind::Directory {
-        // A new owner must not inherit what the old one let the file do.
+        // The set-id bits must not carry over to a new owner.
         inode.mode &= !SUID;
         if inode.mode & 0o010 != 0 || !grouped {
             inode.mode &= !SGID;
@@ -58,12 +58,12 @@ pub(super) fn change(
     };
     inode.atime = time(set.atime, inode.atime);
     inode.mtime = time(set.mtime, inode.mtime);
-    // Later than now would be later than the next change.
+    // A future ctime would go backwards at the next change.
     inode.ctime = time(set.ctime, now).min(now);
     Ok(())
 }
 
-/// Giving a file away is the superuser's; its owner may choose among the own groups.
+/// Only the superuser may change the owner. The owner may change the group to one of its own.
 fn may_own(cred: &Cred, inode: &Inode, set: &SetAttr) -> Result<(), Refusal> {
     let owner = cred.uid == inode.uid;
     let uid_fine = set.uid.is_none_or(|uid| owner && uid == inode.uid);
@@ -71,7 +71,7 @@ fn may_own(cred: &Cred, inode: &Inode, set: &SetAttr) -> Result<(), Refusal> {
     if cred.uid == 0 || uid_fine && gid_fine { Ok(()) } else { Err(Refusal::NotPermitted) }
 }
 
-/// The owner sets any time; whoever may write sets both to now, as `touch` does.
+/// The owner may set any time. Write permission allows setting both to now, as `touch` does.
 fn may_set_times(cred: &Cred, inode: &Inode, set: &SetAttr, writes: bool) -> Result<(), Refusal> {
     let times = [set.atime, set.mtime, set.ctime];
     if times.iter().all(Option::is_none) || access::owns(cred, inode.uid) {

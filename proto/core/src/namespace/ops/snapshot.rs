@@ -1,4 +1,4 @@
-//! Takes, deletes and protects snapshots: for whoever owns the volume's root directory.
+//! Takes, deletes and protects snapshots. The caller must own the volume's root directory.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -18,18 +18,18 @@ use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
-/// When to ask again for a snapshot of several volumes, in one of which a file is still being cut: its leader does that
-/// unasked.
+/// The retry delay for a multi-volume snapshot if another of the volumes has a pending truncation, which the leader
+/// finishes in the background.
 const CUT_MS: u32 = 200;
 
-/// A few records for each volume, whatever it holds.
+/// Writes a constant number of records per volume, regardless of its size.
 pub(super) fn take(tx: &mut Tx<'_>, name: &Name, id: u64, also: &[VolumeId]) -> Result<Outcome, Fail> {
     if also.len() >= MAX_SNAPPED {
         let (size, limit) = (also.len() as u64 + 1, MAX_SNAPPED as u64);
         return Err(Refusal::TooLarge { what: "the list of volumes".into(), size, limit }.into());
     }
     let others: BTreeSet<VolumeId> = also.iter().copied().filter(|volume| *volume != tx.volume).collect();
-    // Before the first is taken: what one of them waits for may leave nothing but counts behind.
+    // Prepare all volumes before taking any snapshot, so that a partial attempt changes only the orphan totals.
     let mut left = COUNTED_AT_ONCE;
     for volume in others.iter().copied().chain([tx.volume]) {
         prepare(tx, volume, name, &mut left)?;
@@ -40,7 +40,7 @@ pub(super) fn take(tx: &mut Tx<'_>, name: &Name, id: u64, also: &[VolumeId]) -> 
     Ok(Outcome::Snapshot(Box::new(add(tx, tx.volume, name, id)?)))
 }
 
-/// Takes one of this volume alone.
+/// Takes a snapshot of the transaction's volume only.
 pub(crate) fn take_one(tx: &mut Tx<'_>, name: &Name, id: u64) -> Result<Snapshot, Fail> {
     let mut left = COUNTED_AT_ONCE;
     prepare(tx, tx.volume, name, &mut left)?;
@@ -59,16 +59,16 @@ fn put_head(tx: &mut Tx<'_>, volume: VolumeId, head: Head) {
     }
 }
 
-/// Whether a snapshot of this name can be taken of a volume now. From then on is counted what it does not see.
+/// Checks that the snapshot can be taken now, and starts accounting for unlinked inodes, which snapshots exclude.
 fn prepare(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, left: &mut usize) -> Result<(), Fail> {
     let head = head_of(tx, volume)?;
-    // The gate of operations has looked at the first one alone.
+    // The mirror check in the dispatcher covers only the first volume.
     if volume != tx.volume && head.shown > NONE {
         return Err(Refusal::Mirrored.into());
     }
     let seen = tx.seen(volume)?;
     owner(&seen, volume, tx.cred)?;
-    // What a mount has answered and holds back belongs to it: the leases are wanted back first.
+    // The snapshot must include acknowledged write-backs, so recall the write leases first.
     if let Some(dir) = lease::first_alone(&tx.out, volume)? {
         return Err(Refusal::Leased { volume, dir }.into());
     }
@@ -77,7 +77,7 @@ fn prepare(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, left: &mut usize) -> 
         Err(Fail::Refused(Refusal::NoSnapshot { .. })) => {}
         Err(fail) => return Err(fail),
     }
-    // Extents beyond a cut are nobody's: a file must not keep them, nor count them for a clone.
+    // Extents past a pending truncation are dead. A snapshot must not retain them, nor a clone count them.
     if let Some(ino) = first_cut(&seen, volume)? {
         return Err(match volume == tx.volume {
             true => Refusal::CutPending { ino }.into(),
@@ -96,8 +96,7 @@ fn prepare(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, left: &mut usize) -> 
     }
 }
 
-/// Counts inodes without a name from where that was left. Also says which is the next, if they are more than are `left`
-/// to look at.
+/// Resumes totalling the unlinked inodes. Also returns the next inode if the budget `left` runs out.
 fn count_on(
     view: &dyn View,
     seen: &dyn View,
@@ -121,7 +120,7 @@ fn count_on(
     Ok((Nameless { below: next.unwrap_or(Nameless::ALL), inodes, bytes }, next))
 }
 
-/// Takes one of a volume that was looked at before.
+/// Takes the snapshot of a volume that [`prepare`] has checked.
 fn add(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, id: u64) -> Result<Snapshot, Fail> {
     let mut head = head_of(tx, volume)?;
     let nameless = head.nameless.unwrap_or_default();
@@ -140,13 +139,13 @@ fn add(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, id: u64) -> Result<Snapsh
     tx.out.put(keys::snapshot_name(volume, name), codec::encode(&taken.epoch));
     let kept = Kept { newest: taken.epoch, snapshots: kept.snapshots + 1, ..kept };
     tx.out.put(keys::kept(volume), codec::encode(&kept));
-    // From here on whatever is changed is of another time.
+    // Later changes belong to a new epoch.
     head.epoch = Epoch(head.epoch.0 + 1);
     put_head(tx, volume, head);
     Ok(taken)
 }
 
-/// The first file of a volume that was cut short in the middle and not finished.
+/// The first file in the volume with a pending truncation to a non-zero size.
 fn first_cut(view: &dyn View, volume: VolumeId) -> Result<Option<Ino>, ViewError> {
     let mut found = None;
     records::scan(view, keys::cuts_of(volume), |key, _| {
@@ -157,7 +156,7 @@ fn first_cut(view: &dyn View, volume: VolumeId) -> Result<Option<Ino>, ViewError
     Ok(found)
 }
 
-/// A snapshot that the volume took itself. Those from before it was cloned are not its to change.
+/// Looks up a snapshot that the volume took itself. A clone cannot change inherited snapshots.
 fn own(tx: &Tx<'_>, name: &Name) -> Result<Snapshot, Fail> {
     let (holder, found) = named(&tx.out, tx.volume, name)?;
     if holder == tx.volume {
@@ -167,7 +166,7 @@ fn own(tx: &Tx<'_>, name: &Name) -> Result<Snapshot, Fail> {
     Err(Refusal::InUse { why }.into())
 }
 
-/// From now on nobody can read it, and its name is free; what only it saw is removed in steps.
+/// Makes the snapshot unreadable and frees its name immediately. Its unique records are reclaimed in the background.
 pub(crate) fn remove(tx: &mut Tx<'_>, name: &Name) -> Result<Outcome, Fail> {
     owner(&tx.out, tx.volume, tx.cred)?;
     let volume = tx.volume;

@@ -1,4 +1,4 @@
-//! Makes a regular file without a name. It goes when nobody holds it open, unless a link gives it one before.
+//! Creates an unlinked regular file (`O_TMPFILE`). Unless it is linked first, it is reclaimed after its last close.
 
 use crate::access::{self, EXECUTE, WRITE};
 use crate::ids::Ino;

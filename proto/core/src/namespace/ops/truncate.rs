@@ -1,5 +1,5 @@
-//! Sets a file's size. Few extents go at once, many are left to steps: a cut to nothing raises the map's generation, a
-//! cut in the middle is remembered in `cut_at`.
+//! Sets a file's size. A few extents are removed immediately; many are left to background steps. Truncation to zero
+//! increments the map's generation, and any other deferred truncation is recorded in `cut_at`.
 
 use std::ops::ControlFlow;
 
@@ -33,7 +33,7 @@ pub(super) fn truncate(tx: &mut Tx<'_>, ino: Ino, size: u64, set: &SetAttr, open
     if size == 0 {
         cut_all(tx, ino, &mut inode)?;
     } else {
-        // Space reserved beyond the end goes too, as on other file systems.
+        // Also frees space preallocated past the end, as other file systems do.
         cut_behind(tx, ino, &mut inode, size)?;
     }
     inode.size = size;
@@ -80,7 +80,7 @@ fn cut_behind(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, size: u64) -> Result
             map::Progress::UpTo(_) => Err(Fail::Unfinished(Refusal::CutPending { ino })),
         };
     }
-    // What lies across the new end is cut now, so that all beyond `cut_at` are whole extents.
+    // Split an extent that crosses the new end now, so that only whole extents lie beyond `cut_at`.
     if let Some(across) = first.first().filter(|extent| extent.offset < size) {
         map::clear(tx, ino, inode, Span { start: size, end: across.span().end })?;
     }
@@ -89,7 +89,7 @@ fn cut_behind(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, size: u64) -> Result
     Ok(())
 }
 
-/// The first extents of the present map that end behind `offset`, and whether there are more of them.
+/// The first extents of the current generation that end after `offset`, and whether there are more.
 fn some_behind(tx: &Tx<'_>, ino: Ino, inode: &Inode, offset: u64) -> Result<(Vec<Extent>, bool), Fail> {
     let (mut some, mut more) = (Vec::new(), false);
     records::extents(&tx.out, tx.volume, ino, inode.generation, offset, |extent| {

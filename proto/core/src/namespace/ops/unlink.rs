@@ -1,4 +1,4 @@
-//! Removes a name of anything but a directory.
+//! Removes a directory entry that is not a directory.
 
 use crate::access;
 use crate::ids::Ino;

@@ -67,9 +67,10 @@ pub(super) fn remove(tx: &mut Tx<'_>, ino: Ino, name: &XattrName) -> Result<Outc
     Ok(Outcome::Done)
 }
 
-/// Another content or owner must not inherit what a program was let do. Whoever makes the change: Linux does not ask.
+/// Removes `security.capability`, which must not survive a change of content or owner. As in Linux, this applies to
+/// every caller.
 pub(super) fn drop_capability(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode) -> Result<(), Fail> {
-    // Most inodes have no attributes.
+    // Most inodes have no xattrs.
     if inode.xattr_list == 0 {
         return Ok(());
     }
@@ -81,12 +82,12 @@ pub(super) fn drop_capability(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode) -> R
     Ok(())
 }
 
-/// Bytes of a name in listxattr's answer.
+/// The size of a name in the result of listxattr.
 pub(crate) fn listed(name: &XattrName) -> u32 {
     name.as_bytes().len() as u32 + 1
 }
 
-/// What the part of a name before the first dot says about who may.
+/// The xattr namespace (the prefix before the first dot), which determines the access rules.
 enum Space {
     User,
     Trusted,

@@ -1,4 +1,4 @@
-//! Answering questions.
+//! Query execution.
 
 use std::ops::ControlFlow;
 
@@ -24,7 +24,7 @@ use crate::refusal::Refusal;
 use crate::span::Span;
 use crate::view::{View, ViewError};
 
-/// Answers one question about a volume of the group.
+/// Answers a query on a volume of the group.
 pub(crate) fn answer(
     view: &dyn View,
     volume: VolumeId,
@@ -49,7 +49,7 @@ pub(crate) fn answer(
     }
 }
 
-/// Answers from records that say all: those that a snapshot sees, or a client keeps.
+/// Answers a query from a self-contained view, such as a snapshot or a client's cache, without adding layers or atimes.
 pub(crate) fn answer_from(
     view: &dyn View,
     head: &Head,
@@ -69,7 +69,7 @@ fn answer_by(ask: &Ask<'_>, head: &Head, query: &Query) -> Result<Answer, Fail> 
         Query::Readdir { dir, after, limit, with_attrs } => ask.readdir(*dir, after.as_ref(), *limit, *with_attrs),
         Query::Contents { dir, after } => ask.contents(*dir, after.as_ref()),
         Query::Readlink { ino } => ask.readlink(*ino),
-        // The map tells where bytes are; whether they may be read was asked at open.
+        // Read permission was checked at open.
         Query::Map { ino, offset, limit } => ask.map(*ino, &ask.inode(*ino)?, *offset, *limit),
         Query::GetXattr { ino, name } => ask.get_xattr(*ino, name),
         Query::ListXattr { ino } => ask.list_xattr(*ino),
@@ -95,7 +95,7 @@ fn answer_by(ask: &Ask<'_>, head: &Head, query: &Query) -> Result<Answer, Fail> 
         | Query::Usage
         | Query::OnlyIn { .. }
         | Query::Changes { .. }
-        | Query::Mirrors => unreachable!("answered before"),
+        | Query::Mirrors => unreachable!("handled by the caller"),
     }
 }
 
@@ -104,7 +104,7 @@ struct Ask<'a> {
     volume: VolumeId,
     client: ClientId,
     cred: &'a Cred,
-    /// Whether times of access are looked for beside the inodes.
+    /// Whether to merge separately stored atimes.
     atimes_apart: bool,
 }
 
@@ -122,7 +122,7 @@ impl Ask<'_> {
         Ok(inode)
     }
 
-    /// What a name in a directory stands for that was asked for before.
+    /// Reads the inode of an entry in `dir`. The caller has already checked the leases on `dir`.
     fn named_inode(&self, dir: Ino, ino: Ino) -> Result<Inode, Fail> {
         let inode = records::named_inode(self.view, self.volume, ino)?;
         if !lease::is_covered(dir, &inode) {
@@ -131,7 +131,7 @@ impl Ask<'_> {
         self.as_read(ino, inode)
     }
 
-    /// Of what another client works on under a write lease, only that client knows the state.
+    /// Fails if another client holds a write lease on the inode, because only that client knows its current state.
     fn guard(&self, ino: Ino, inode: &Inode) -> Result<(), Fail> {
         match self.client {
             ClientId(0) => Ok(()),
@@ -169,7 +169,8 @@ impl Ask<'_> {
         self.map(ino, &inode, 0, OPEN_MAP)
     }
 
-    /// Extents up to the file's end. Those beyond a cut lie behind it, since no file is longer than its cut.
+    /// Extents up to the end of the file. This excludes those past a pending truncation, because the size never exceeds
+    /// `cut_at`.
     fn map(&self, ino: Ino, inode: &Inode, offset: u64, limit: u32) -> Result<Answer, Fail> {
         let limit = limit.clamp(1, MAX_MAP) as usize;
         let whole = Span { start: 0, end: inode.size };
@@ -208,7 +209,7 @@ impl Ask<'_> {
             entries.push(ListedEntry { name, dirent, attr: None });
             Ok(ControlFlow::Continue(()))
         })?;
-        // Names may be read by whoever may read the directory, what they stand for by whoever may search it.
+        // Names need read permission on the directory; attributes also need search permission.
         if with_attrs && access::verdict(self.cred, (&dir).into(), EXECUTE).is_allowed() {
             for entry in &mut entries {
                 if let Dirent::Inode { ino, .. } = entry.dirent {
@@ -220,7 +221,7 @@ impl Ask<'_> {
         Ok(Answer::Entries { entries, end, dir: attr(self.volume, dir_ino, &dir) })
     }
 
-    /// What an open would tell of the files in a directory, of those with a short map, as far as one answer holds it.
+    /// The attributes and maps of a directory's files with short extent maps, up to the size limit of one answer.
     fn contents(&self, dir_ino: Ino, after: Option<&Name>) -> Result<Answer, Fail> {
         let dir = self.directory(dir_ino)?;
         access::may(self.cred, &dir, READ | EXECUTE)?;
@@ -236,7 +237,8 @@ impl Ask<'_> {
         let mut more = names.len() == MAX_CONTENTS_NAMES;
         let (mut files, mut next, mut room) = (Vec::new(), None, MAX_CONTENTS);
         for (name, dirent) in names {
-            let name = Name::parse(name).map_err(|err| ViewError(format!("a name in directory {dir_ino}: {err}")))?;
+            let name =
+                Name::parse(name).map_err(|err| ViewError(format!("invalid name in directory {dir_ino}: {err}")))?;
             next = Some(name);
             let Dirent::Inode { ino, kind: Kind::File } = dirent else { continue };
             let inode = self.named_inode(dir_ino, ino)?;
@@ -269,7 +271,7 @@ impl Ask<'_> {
             return acl::value(&inode, list).map(Answer::Bytes).ok_or_else(|| Refusal::NoXattr.into());
         }
         xattr::may_read(self.cred, &inode, name)?;
-        // Most inodes have none, and the kernel asks for `security.capability` all the time.
+        // Fast path: most inodes have no xattrs, and the kernel constantly asks for `security.capability`.
         if inode.xattr_list == 0 {
             return Err(Refusal::NoXattr.into());
         }
@@ -294,7 +296,7 @@ impl Ask<'_> {
     }
 }
 
-/// Bytes that a file's map takes in an answer, roughly, with its attributes.
+/// The approximate size in an answer of a file's extent map and attributes.
 fn weight(extents: &[Extent]) -> usize {
     let body = |extent: &Extent| match &extent.body {
         ExtentBody::Inline(bytes) => 32 + bytes.len(),

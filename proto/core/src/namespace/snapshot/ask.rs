@@ -1,4 +1,4 @@
-//! Questions about snapshots, and about volumes as snapshots saw them.
+//! Queries about snapshots, and queries on the contents of a snapshot.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -24,7 +24,7 @@ use crate::namespace::records::{self, damaged};
 use crate::refusal::Refusal;
 use crate::view::View;
 
-/// Answers what is asked of a volume's snapshots; `None`: it is about the volume as it is.
+/// Answers a snapshot query. `None` if the query is about the volume's current state.
 pub(crate) fn answer(view: &dyn View, volume: VolumeId, cred: &Cred, query: &Query) -> Result<Option<Answer>, Fail> {
     match query {
         Query::At { epoch, query } => at(view, volume, cred, *epoch, query).map(Some),
@@ -53,9 +53,9 @@ pub(crate) fn answer(view: &dyn View, volume: VolumeId, cred: &Cred, query: &Que
     }
 }
 
-/// Snapshots are found in the root directory.
+/// Access to snapshots is governed by the permissions of the root directory.
 fn may(view: &dyn View, volume: VolumeId, cred: &Cred, mask: u8) -> Result<(), Fail> {
-    // Says which volume there is not.
+    // Read the header first, so that a missing volume is reported as such.
     let head = records::head(view, volume)?;
     access::may(cred, &records::named_inode(&Layers::now(view, volume, &head)?, volume, Ino::ROOT)?, mask)?;
     Ok(())
@@ -68,7 +68,7 @@ fn at(view: &dyn View, volume: VolumeId, cred: &Cred, epoch: Epoch, query: &Quer
         Query::Statfs => Ok(Answer::Statfs(VolumeUse { bytes, inodes, max_bytes: 0, max_inodes: 0 })),
         Query::Open { write: true, .. } => Err(Refusal::ReadOnly.into()),
         Query::Access { mask, .. } if mask & WRITE != 0 => Err(Refusal::ReadOnly.into()),
-        // Nor does anybody lock what never changes.
+        // Lock queries are included: a snapshot is immutable and has no locks.
         Query::At { .. }
         | Query::Snapshots { .. }
         | Query::Snapshot { .. }
@@ -77,13 +77,15 @@ fn at(view: &dyn View, volume: VolumeId, cred: &Cred, epoch: Epoch, query: &Quer
         | Query::OnlyIn { .. }
         | Query::Usage
         | Query::Mirrors
-        | Query::Obstacle { .. } => Err(Refusal::Invalid { why: "a snapshot does not know of this".into() }.into()),
-        // No lease reaches into it: nobody changes it.
+        | Query::Obstacle { .. } => {
+            Err(Refusal::Invalid { why: "this query is not supported on a snapshot".into() }.into())
+        }
+        // A snapshot is immutable, so leases are not checked.
         query => query::answer_from(&Layers::at(view, volume, epoch)?, &head, (volume, ClientId(0)), cred, query),
     }
 }
 
-/// Answers for a mirror, of which everybody sees the snapshot that was completed last.
+/// Answers a query on a mirror destination, where clients see the latest complete snapshot.
 pub(crate) fn answer_shown(
     view: &dyn View,
     volume: VolumeId,
@@ -97,20 +99,20 @@ pub(crate) fn answer_shown(
             let Head { max_bytes, max_inodes, .. } = *head;
             return Ok(Answer::Statfs(VolumeUse { bytes, inodes, max_bytes, max_inodes }));
         }
-        // No lock is kept here.
+        // Mirror destinations keep no locks.
         Query::Obstacle { .. } => return Ok(Answer::Obstacle(None)),
         Query::Readdir { limit, .. } => list_shown(view, volume, cred, head.shown, query, *limit),
         query => at(view, volume, cred, head.shown, query),
     };
     match found {
-        // Junctions lead to volumes of the other site.
+        // Hide junctions: they point to volumes of the source site.
         Ok(Answer::Found(Found::Junction(_))) => Err(Refusal::NoEntry.into()),
         Err(Fail::Refused(Refusal::ReadOnly)) => Err(Refusal::Mirrored.into()),
         answer => answer,
     }
 }
 
-/// Lists a directory without its junctions, which lead to volumes of the other site. `limit` is that of `query`.
+/// Lists a directory without its junctions, which point to volumes of the source site. `limit` is the limit in `query`.
 fn list_shown(
     view: &dyn View,
     volume: VolumeId,
@@ -129,18 +131,18 @@ fn list_shown(
         };
         let last = entries.last().map(|last| last.name.clone());
         entries.retain(|entry| matches!(entry.dirent, Dirent::Inode { .. }));
-        // Whoever lists goes on behind the last entry: there must be one.
+        // The last entry is the caller's cursor, so only the final page may be empty.
         if *end || !entries.is_empty() {
             *end &= entries.len() <= most;
             entries.truncate(most);
             return Ok(answer);
         }
-        // However few were asked for, a long row of junctions is passed in few pages.
+        // Use full pages to skip a long run of junctions, however small the caller's limit.
         (*after, *limit) = (last, MAX_READDIR);
     }
 }
 
-/// In name order, those from before the volume was cloned among them.
+/// Lists snapshots in name order, including those that a clone inherits.
 fn list(view: &dyn View, volume: VolumeId, after: Option<&Name>, limit: u32) -> Result<Answer, Fail> {
     let limit = limit.clamp(1, MAX_SNAPSHOTS_LISTED) as usize;
     let mut all: BTreeMap<Name, Snapshot> = BTreeMap::new();
@@ -151,7 +153,7 @@ fn list(view: &dyn View, volume: VolumeId, after: Option<&Name>, limit: u32) -> 
             if epoch <= until {
                 epochs.push(epoch);
             }
-            // One more, to see that there are more.
+            // Read one extra to detect a further page.
             Ok(if epochs.len() > limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
         for epoch in epochs {
@@ -163,8 +165,8 @@ fn list(view: &dyn View, volume: VolumeId, after: Option<&Name>, limit: u32) -> 
     Ok(Answer::Snapshots { snapshots: all.into_values().take(limit).collect(), end })
 }
 
-/// Bytes that would be free if a snapshot were not there: of extents that died between it and the next one, and were born
-/// after the one before. That is told from the marks of these epochs, a page at a time.
+/// The bytes unique to a snapshot: extents that were born after the previous snapshot and died before the next.
+/// Computed from the change markers of those epochs, one page at a time.
 fn only_in(view: &dyn View, volume: VolumeId, epoch: Epoch, start: &Bytes) -> Result<Answer, Fail> {
     let (holder, _) = clone::holder(view, volume, epoch)?;
     let below = of_epoch(view, holder, epoch)?.before;

@@ -1,4 +1,4 @@
-//! What differs between two moments of a volume. The marks say which records to compare, so nobody looks at the others.
+//! Snapshot diffs. Only records with a change marker are compared, so the cost is proportional to the changes.
 
 use std::ops::ControlFlow;
 
@@ -20,38 +20,38 @@ use crate::namespace::records::{self, attr, damaged};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
-/// What differs. Over all answers names come first, so that whoever is told knows early what was moved. Behind the inodes come
-/// only names that changed while the answers were given. The same difference may be told more than once.
+/// One page of a diff. Across pages, directory entries come before inodes, so that the client learns of renames early.
+/// Entries that changed during pagination follow the inodes. A difference may be reported more than once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Names that stand for something else, or for nothing.
+    /// Directory entries that were added, removed or replaced.
     pub names: Vec<ChangedName>,
-    /// Inodes that had a name and have one, and were changed. Whatever happened to a file's bytes and attributes shows
-    /// here. What was made or removed is told with its names.
+    /// Changed inodes that are linked in both states. This covers all changes to data and attributes. Created and
+    /// deleted inodes are reported through `names`.
     pub inodes: Vec<ChangedInode>,
 }
 
-/// A name that stands for something else.
+/// A directory entry that differs between two states.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangedName {
-    /// In which directory.
+    /// The parent directory.
     pub dir: Ino,
     /// The name.
     pub name: Name,
-    /// What it stood for.
+    /// Its old target, if any.
     pub was: Option<Target>,
-    /// What it stands for.
+    /// Its new target, if any.
     pub is: Option<Target>,
 }
 
-/// What a name stands for in one of the two states.
+/// The target of a directory entry in one of the two states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
     /// An inode or a junction.
     pub dirent: Dirent,
     /// The inode's size in that state; 0 for a junction.
     pub size: u64,
-    /// Whether the inode has a name in the other state too: then it was moved, or has several.
+    /// Whether the inode is also linked in the other state, which means that it was renamed or has several links.
     pub in_both: bool,
 }
 
@@ -62,12 +62,12 @@ pub struct ChangedInode {
     pub was: Attr,
     /// After.
     pub is: Attr,
-    /// The directory where what is there last got a name, which may have lost it since; 0: not known.
+    /// The directory in which it was last linked, or 0 if unknown. That link may be gone.
     pub dir: Ino,
 }
 
-/// Compares a volume as the snapshot of epoch `from` saw it with how that of `to` did (0: with how it is), a page at a
-/// time: `start` is the `next` of the answer before.
+/// One page of the diff between the snapshots of the epochs `from` and `to` (0 for the current state). `start` is the
+/// `next` of the previous page.
 pub(super) fn changes(
     view: &dyn View,
     volume: VolumeId,
@@ -78,7 +78,7 @@ pub(super) fn changes(
     let head = records::head(view, volume)?;
     let now = Layers::now(view, volume, &head)?;
     owner(&now, volume, cred)?;
-    // The present is what everybody sees: of a mirror its last whole snapshot.
+    // The current state of a mirror destination is its latest complete snapshot.
     let may_move = to == NONE;
     let to = if may_move { head.shown } else { to };
     of_epoch(view, volume, from)?;
@@ -86,12 +86,12 @@ pub(super) fn changes(
     if until.is_some() {
         of_epoch(view, volume, to)?;
         if to < from {
-            return Err(Refusal::Invalid { why: "the older snapshot comes first".into() }.into());
+            return Err(Refusal::Invalid { why: "the older snapshot must be given first".into() }.into());
         }
     } else if start.is_empty()
         && let Some(dir) = lease::first_alone(view, volume)?
     {
-        // What mounts were answered before somebody asks belongs to it.
+        // The diff must include acknowledged write-backs, so recall the write leases first.
         return Err(Refusal::Leased { volume, dir }.into());
     }
     let (records, next) = changed_records(view, volume, (from, until), may_move, start)?;
@@ -104,8 +104,8 @@ pub(super) fn changes(
     Ok(Answer::Changes { changes, next })
 }
 
-/// Where the marks of the epochs behind `from` lie, up to `until`: of a clone those from before it began with the volumes
-/// below it. The oldest first.
+/// The key ranges of the change markers for the epochs after `from`, up to `until`, oldest first. For epochs before a
+/// clone was made, the markers are in its ancestors.
 fn marks(
     view: &dyn View,
     volume: VolumeId,
@@ -125,16 +125,18 @@ fn marks(
     Ok(found)
 }
 
-/// What is told one after the other. The place to go on from begins with the number of its part.
+/// The phases of a diff. The first byte of a cursor is its phase.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     Names = 1,
     Inodes = 2,
-    /// Of the present once more: a file that was written, and replaced since the names were told, shows in no inode.
+    /// A second pass over the entries, against the current state only. It catches a file that was modified and then
+    /// replaced after the first pass, and so shows in no inode.
     NamesSince = 3,
 }
 
-/// Names and inodes that have a mark, and where to go on. `may_move`: what is compared may be another at the next answer.
+/// The keys of entries and inodes with a change marker, and the next cursor. `may_move` means that the newer state may
+/// change between pages.
 fn changed_records(
     view: &dyn View,
     volume: VolumeId,
@@ -148,7 +150,7 @@ fn changed_records(
     let begun = parts.into_iter().find(|part| start.first() == Some(&(*part as u8))).unwrap_or(Part::Names);
     let rest = start.slice(start.len().min(1)..);
     for part in parts {
-        // One answer is of one moment.
+        // A diff that fits in one page is atomic and needs no second pass.
         if part < begun || part == Part::NamesSince && (!may_move || start.is_empty()) {
             continue;
         }
@@ -162,8 +164,8 @@ fn changed_records(
         }
         for (holder, start, end) in left {
             let next = look_through(view, (start, end), &mut looked, |_, epoch, key| {
-                // In each epoch lie first the marks of inodes, then those of names, then of bytes and attributes, whose
-                // inodes changed as well.
+                // Within an epoch, markers sort as inodes, then entries, then extents and xattrs. The last two are
+                // skipped, because their inodes changed too.
                 let told = if part == Part::Inodes { keys::is_inode(&key) } else { keys::is_dirent(&key) };
                 if told {
                     found.push(keys::moved(&key, volume));
@@ -181,8 +183,8 @@ fn changed_records(
     Ok((found, Bytes::new()))
 }
 
-/// Looks at marks, each with its epoch and its record, until [`MAX_CHANGES_TOLD`] were `looked` at. Returns where to go on;
-/// empty: that was all. `each` may say from which mark on there is something for it again.
+/// Visits change markers, with their epoch and record key, until `looked` reaches [`MAX_CHANGES_TOLD`]. Returns the
+/// cursor, which is empty at the end. `each` may return a key to skip ahead to.
 pub(super) fn look_through(
     view: &dyn View,
     (mut start, end): (Bytes, Bytes),
@@ -207,7 +209,7 @@ pub(super) fn look_through(
     Ok(Bytes::new())
 }
 
-/// Compares a record as two views have it.
+/// Compares one record between two views.
 fn compare(
     volume: VolumeId,
     key: &[u8],
@@ -236,7 +238,7 @@ fn compare(
     Ok(())
 }
 
-/// What a name stands for in a state, of which the first view is; the second one is of the other state.
+/// Resolves an entry in the view `own`. `other` is the other side of the diff.
 fn target(
     volume: VolumeId,
     dirent: Option<Dirent>,
@@ -249,7 +251,7 @@ fn target(
     Ok(Some(Target { dirent, size, in_both }))
 }
 
-/// An inode, if it has a name.
+/// An inode, unless it is missing or unlinked.
 fn named(view: &dyn View, volume: VolumeId, ino: Ino) -> Result<Option<Inode>, ViewError> {
     Ok(records::inode_if(view, volume, ino)?.filter(|inode| inode.nlink > 0))
 }

@@ -1,9 +1,9 @@
-//! Removes what only deleted snapshots saw, a piece at a time.
+//! Reclaims the old versions that only deleted snapshots could see, in steps.
 //!
-//! A past record that died between a snapshot and the next one above is seen by the lower one, or by none above. So each
-//! snapshot has a stretch of epochs to look after, from itself to the next one, and once all of its stretch was looked
-//! through it goes, and the stretch belongs to whatever snapshot lies below. The lowest is finished first: then nothing is
-//! looked at twice. Whoever deletes one below another that was begun has that begin anew ([`give_up`]).
+//! An old version that died between two consecutive snapshots is invisible to the later one and all after it. Each
+//! snapshot is therefore responsible for the epochs up to the next one. Deleting it scans the change markers of that
+//! range, after which the range passes to the previous snapshot. The oldest deletion runs first, so that no range is
+//! scanned twice. Deleting a snapshot just before one whose scan has begun restarts that scan ([`give_up`]).
 
 use std::ops::ControlFlow;
 
@@ -22,10 +22,10 @@ use crate::namespace::records::{self, damaged};
 use crate::namespace::step::release;
 use crate::view::{Overlay, View, ViewError};
 
-/// From now on what only the snapshot of an epoch saw is removed; nobody can read it any more.
+/// Queues the deleted snapshot of `epoch` for reclamation.
 pub(crate) fn give_up(out: &mut Overlay<'_>, volume: VolumeId, epoch: Epoch) -> Result<(), ViewError> {
     let next = above(out, volume, epoch)?.map(|next| next.epoch);
-    // What the one above left for this one is for nobody now.
+    // Restart the next deletion: the versions that it kept for this snapshot may now be garbage.
     if let Some(dying) = dying_above(out, volume, epoch)?.filter(|dying| next.is_none_or(|next| *dying < next)) {
         out.put(keys::dying(volume, dying), codec::encode(&Dying::default()));
     }
@@ -33,20 +33,20 @@ pub(crate) fn give_up(out: &mut Overlay<'_>, volume: VolumeId, epoch: Epoch) -> 
     Ok(())
 }
 
-/// Looks at some marks of what changed. Without anything to do it changes nothing.
+/// Processes a batch of change markers. Does nothing if no deletion is pending.
 pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, Fail> {
     let Some(gone) = dying_above(out, volume, NONE)? else { return Ok(Outcome::Stepped { more: false }) };
     let head = records::head(out, volume)?;
     let Head { space, origin, .. } = head;
-    // A clone can be compared with what it began as, like with a snapshot below all of its own.
+    // A clone can be diffed against its origin, which acts as a snapshot older than all its own.
     let base = origin.map_or(NONE, |origin| origin.epoch);
     let key = keys::kept(volume);
-    let missing = || damaged(&key, &CodecError::Invalid("what is kept for snapshots, which there are"));
+    let missing = || damaged(&key, &CodecError::Invalid("missing snapshot summary for a volume with snapshots"));
     let mut kept: Kept = records::get(out, &key)?.ok_or_else(missing)?;
     let Dying { after } = records::get(out, &keys::dying(volume, gone))?.unwrap_or_default();
 
     let above = above(out, volume, gone)?;
-    // The next snapshot below that somebody can read.
+    // The previous snapshot that is not deleted.
     let below = above.as_ref().map_or(kept.newest, |above| above.before);
     let next = dying_above(out, volume, gone)?;
     let until = above.map(|above| above.epoch).into_iter().chain(next).min();
@@ -77,11 +77,11 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
                         }
                     }
                     out.remove(past);
-                    // It came to be above the one below, which has a mark of that.
+                    // The version was born after the previous snapshot, so its birth has a marker of its own.
                     born > base
                 }
             },
-            // It was made then; nobody asks what changed since there was no snapshot.
+            // The marker records a creation. It is needed only if there is an older snapshot to diff against.
             None => below.max(base) == NONE,
         };
         if goes || broken::is(Variant::MarksDropped) {
@@ -97,7 +97,7 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
         out.put(key, codec::encode(&kept));
     } else {
         out.remove(key);
-        // Nobody asks for it before the next snapshot is taken, and counts anew then.
+        // The orphan totals are not needed until the next snapshot, which recomputes them.
         if head.nameless.is_some() {
             out.put(keys::head(volume), codec::encode(&Head { nameless: None, ..head }));
         }

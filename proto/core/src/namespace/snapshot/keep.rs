@@ -1,5 +1,5 @@
-//! What a change leaves for the snapshots that see what it changes, and in a clone: what it removes of the records below
-//! stays there, and is hidden by a mark.
+//! Copy-on-write: retains old versions of changed records for the snapshots that see them. In a clone, also turns the
+//! removal of an inherited record into a tombstone.
 
 use std::ops::Bound;
 
@@ -16,15 +16,15 @@ use crate::namespace::layers::Layers;
 use crate::namespace::records::{self, damaged};
 use crate::view::{Overlay, View, ViewError};
 
-/// Snapshots that are passed over to find one from before an inode lost its name. Beyond it the file counts as seen, and
-/// its bytes go with the snapshots.
+/// The maximum number of snapshots to walk back to find one from before an inode was unlinked. Beyond that, the file is
+/// assumed to be visible, and its data is reclaimed with the snapshots.
 const LOOKED_BACK: usize = 64;
 
-/// Compares what an entry is about to change in a volume with the records `before`: those that a snapshot sees stay as
-/// past records, and all are marked as changed in this epoch, once. `head` is the volume's after the change.
+/// Compares a log entry's pending changes to a volume with the records `before`. Retains the versions that a snapshot
+/// sees, and writes one change marker per record and epoch. `head` is the volume header after the change.
 pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, head: &Head) -> Result<(), ViewError> {
     let clone = head.origin.is_some();
-    // The first epoch ends with the first snapshot: until then not even a record is read.
+    // Fast path that reads no record: the volume has never had a snapshot.
     if head.epoch <= Epoch(1) && !clone {
         return Ok(());
     }
@@ -32,7 +32,7 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
     if kept.newest == NONE && !clone {
         return Ok(());
     }
-    assert!(out.changed() <= MAX_CHANGES, "every operation asks for room before it changes records in number");
+    assert!(out.changed() <= MAX_CHANGES, "operations stay within the limit of changed records per command");
     let seen_before = Layers::now(before, volume, head)?;
     let below = seen_before.inherited();
     let (from, to) = keys::versioned(volume);
@@ -45,7 +45,7 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
         let there = before.get(&key)?;
         let gone = there.as_ref().is_some_and(|there| codec::is_gone(there));
         if gone && change.is_none() {
-            // It came and went again within this very change.
+            // It was created and removed again within this entry; keep the existing tombstone.
             out.undo(&key);
             continue;
         }
@@ -67,14 +67,14 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
             && !broken::is(Variant::CloneUncounted)
             && let Some(lower) = &lower
         {
-            // The volume below has it still.
+            // The origin still holds the extent.
             name_still(before, out, head.space, &key, lower)?;
         }
         let mut seen = false;
         if let Some(old) = there.or(lower) {
             let born = born(&key, &old)?;
             if born == head.epoch {
-                // It was marked when it came to be as it is, and no snapshot was taken since.
+                // Born in this epoch: it already has a marker, and no snapshot sees it.
                 continue;
             }
             seen = eyes.see(&key, &old, born)? && !broken::is(Variant::PastForgotten);
@@ -84,7 +84,7 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
                 out.put(keys::past(&key, head.epoch), old);
             }
         }
-        // What nobody sees and is no more made no difference.
+        // A removed record that no snapshot sees needs no marker.
         if seen || stays {
             out.put(keys::changed(head.epoch, &key), codec::encode(&true));
         }
@@ -95,7 +95,7 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
     own.note(out, volume)
 }
 
-/// How many bytes of a clone lie in extents of its own.
+/// The change in a clone's unshared bytes.
 #[derive(Default)]
 struct Own {
     more: u64,
@@ -113,14 +113,14 @@ impl Own {
     }
 }
 
-/// Bytes of an extent, if a record is one.
+/// The length of the extent in a record; 0 for other records.
 fn bytes(key: &[u8], value: Option<&[u8]>) -> Result<u64, ViewError> {
     let extent = value.map(|value| records::extent(key, value)).transpose()?.flatten();
     Ok(extent.map_or(0, |extent| u64::from(extent.len)))
 }
 
-/// The operation took a name from the chunk of an extent; but its record stays, as a past one or below a clone. What the
-/// operation did to the count is taken back.
+/// Undoes the operation's release of a chunk reference, because the extent survives as an old version or in a clone's
+/// origin.
 fn name_still(
     before: &dyn View,
     out: &mut Overlay<'_>,
@@ -133,12 +133,12 @@ fn name_still(
     };
     let key = keys::chunk(space, chunk);
     let Some(was) = records::get::<ChunkRef>(before, &key)? else {
-        return Err(damaged(&key, &codec::CodecError::Invalid("a named chunk without a count")));
+        return Err(damaged(&key, &codec::CodecError::Invalid("missing reference count for a referenced chunk")));
     };
     let count = match records::get::<ChunkRef>(out, &key)? {
         Some(now) => now.count + 1,
         None => {
-            // Freed by this very change: it was named before.
+            // It had a count before, so this entry freed it.
             out.undo(&keys::freed(space, chunk));
             1
         }
@@ -151,18 +151,18 @@ fn name_still(
     Ok(())
 }
 
-/// What the snapshots of a volume see.
+/// Decides which records the snapshots of a volume see.
 struct Eyes<'a> {
     before: &'a dyn View,
     volume: VolumeId,
     newest: Epoch,
     clone: bool,
-    /// The last inode asked for.
+    /// A cache of the last inode read.
     inode: Option<(Ino, Option<(Epoch, Inode)>)>,
 }
 
 impl Eyes<'_> {
-    /// Whether some snapshot sees a record that was born in an epoch and is there still.
+    /// Whether any snapshot sees a current record that was born in the epoch `born`.
     fn see(&mut self, key: &[u8], value: &[u8], born: Epoch) -> Result<bool, ViewError> {
         if self.newest < born {
             return Ok(false);
@@ -173,9 +173,9 @@ impl Eyes<'_> {
         })
     }
 
-    /// Since when a record is there, but belongs to nothing that can be found: its inode has no name any more, or it lies
-    /// beyond a cut and waits for a step. Later snapshots don't see it; what was removed before they were taken would
-    /// else stay as long as they.
+    /// The epoch since which a record has been unreachable, because its inode is unlinked or it awaits removal after a
+    /// truncation. Later snapshots do not see it; otherwise they would retain data that was deleted before they were
+    /// taken.
     fn out_of_sight_since(&mut self, key: &[u8], value: &[u8]) -> Result<Option<Epoch>, ViewError> {
         let (ino, rest) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
         if keys::is_dirent(key) || codec::is_gone(value) {
@@ -183,7 +183,7 @@ impl Eyes<'_> {
         }
         if keys::is_inode(key) {
             let (born, inode) = codec::decode_born::<Inode>(value).map_err(|err| damaged(key, &err))?;
-            // In a clone it hides one with a name that may lie below.
+            // In a clone it must be retained, because it may shadow a linked inode of the origin.
             return Ok((inode.nlink == 0 && !self.clone).then_some(born));
         }
         let Some((since, inode)) = self.inode(ino)? else { return Ok(None) };

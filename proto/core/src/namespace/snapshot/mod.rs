@@ -1,13 +1,16 @@
-//! Snapshots: how a volume was at a moment, for as long as anybody wants to know.
+//! Point-in-time snapshots of volumes.
 //!
-//! To take one costs the same whatever the volume holds: its *epoch* is remembered and rises by one. Every record of a
-//! volume says in which epoch it was born. What is changed or removed later and was born in an epoch that a snapshot still
-//! sees is kept as a *past* record ([`keep`]); all operations are as they were, and a volume without snapshots costs
-//! nothing. A snapshot is read through a view ([`super::layers`]) by the very code that reads the volume.
+//! Taking a snapshot takes constant time: it records the volume's *epoch* and increments it. Every versioned record
+//! carries its birth epoch. When a record that a snapshot sees is changed or removed, it is retained as an *old
+//! version* ([`keep`]). Operations are unaware of this, and a volume without snapshots pays nothing. A snapshot is read
+//! through a layered view ([`super::layers`]), by the same code as the live volume.
 //!
-//! What always holds, and [`Review`] looks for: each past record is seen by some snapshot, one that is being deleted at
-//! least; it names its chunk as a present extent does; and there is a mark of the epoch in which it became one, so that
-//! whoever deletes a snapshot ([`free`]) or compares two looks at what changed, and not at the volume.
+//! # Invariants
+//! These are checked by [`Review`] and the audit. Every old version:
+//! - is visible to some snapshot, possibly one that is being deleted;
+//! - holds a chunk reference, if it is an extent, just as a current one does;
+//! - has a *change marker* in the epoch in which it died, so that deleting a snapshot ([`free`]) or computing a diff
+//!   scans only the changes.
 
 mod ask;
 mod changes;
@@ -42,52 +45,52 @@ use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
-/// Where the snapshots of a volume are found: a name in its root directory that no listing shows.
+/// The hidden directory in a volume's root that contains its snapshots.
 pub const DIRECTORY: &[u8] = b".snapshot";
 
-/// No snapshot: the first epoch is 1.
+/// No snapshot. The first epoch is 1.
 pub(crate) const NONE: Epoch = Epoch(0);
 
-/// How a volume was.
+/// A point-in-time image of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// A random number, the same on all sites that have it. Those of several volumes taken at once share it.
+    /// A random id, the same on every site that has the snapshot. The snapshots of one multi-volume operation share it.
     pub id: u64,
-    /// The last epoch of which it sees anything; no other snapshot of the volume ever has it.
+    /// The last epoch that it includes. Never reused within the volume.
     pub epoch: Epoch,
     /// Unique among the snapshots of the volume.
     pub name: Name,
     /// When it was taken.
     pub made: Timestamp,
-    /// It is not deleted as long as this is set.
+    /// While this is set, the snapshot cannot be deleted.
     pub protected: bool,
-    /// Bytes that extents held then.
+    /// The allocated bytes that it contains.
     pub bytes: u64,
-    /// Inodes then.
+    /// The number of inodes that it contains.
     pub inodes: u64,
-    /// The one before it; 0 for the oldest.
+    /// The epoch of the previous snapshot; 0 for the oldest.
     pub before: Epoch,
 }
 
-/// What a volume keeps for its snapshots. The record is there while there are any, or what they saw is.
+/// A summary of a volume's snapshots. The record exists while there are any, or their reclamation is unfinished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Kept {
-    /// The newest snapshot; 0: none.
+    /// The epoch of the newest snapshot; 0 for none.
     pub(crate) newest: Epoch,
-    /// How many there are.
+    /// The number of snapshots.
     pub(crate) snapshots: u64,
-    /// Bytes of past extents.
+    /// The bytes in old versions of extents.
     pub(crate) bytes: u64,
 }
 
-/// A snapshot that nobody can read any more, while what only it saw is removed.
+/// The reclamation progress of a deleted snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Dying {
-    /// The last mark that was looked at; empty: none yet.
+    /// The last change marker processed; empty at the start.
     pub(crate) after: Bytes,
 }
 
-/// The snapshot of a name, and which volume took it: a clone has those from before it began, too.
+/// Looks up a snapshot by name, including inherited ones. Also returns the volume that took it.
 pub(crate) fn named(view: &dyn View, volume: VolumeId, name: &Name) -> Result<(VolumeId, Snapshot), Fail> {
     for (holder, until) in clone::line(view, volume)? {
         let epoch: Option<Epoch> = records::get(view, &keys::snapshot_name(holder, name))?;
@@ -105,7 +108,7 @@ pub(crate) fn of_epoch(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Resul
     found.ok_or_else(|| Refusal::NoSnapshot { name: format!("number {epoch}") }.into())
 }
 
-/// The first snapshot behind an epoch.
+/// The first snapshot after an epoch.
 pub(crate) fn above(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<Option<Snapshot>, ViewError> {
     let mut found = None;
     records::scan(view, keys::snapshots(volume, epoch), |key, value| {
@@ -115,7 +118,7 @@ pub(crate) fn above(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<O
     Ok(found)
 }
 
-/// The first snapshot behind an epoch that is being deleted.
+/// The first snapshot after an epoch that is being reclaimed.
 pub(crate) fn dying_above(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<Option<Epoch>, ViewError> {
     let mut found = None;
     records::scan(view, keys::dying_of(volume, epoch), |key, _| {
@@ -126,7 +129,7 @@ pub(crate) fn dying_above(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Re
     Ok(found)
 }
 
-/// Volumes that keep something for snapshots that are being deleted, at most `limit`.
+/// Up to `limit` volumes with deleted snapshots that are not yet reclaimed.
 ///
 /// # Errors
 /// The store failed.
@@ -145,14 +148,14 @@ pub fn unfinished(view: &dyn View, limit: usize) -> Result<Vec<VolumeId>, ViewEr
     Ok(found)
 }
 
-/// Refuses whoever does not own the root directory.
+/// Fails unless the caller owns the volume's root directory.
 pub(crate) fn owner(view: &dyn View, volume: VolumeId, cred: &Cred) -> Result<(), Fail> {
     let root = records::named_inode(view, volume, Ino::ROOT)?;
     if access::owns(cred, root.uid) { Ok(()) } else { Err(Refusal::NotPermitted.into()) }
 }
 
-/// Whether somebody may take snapshots of all these volumes, as far as the records here know. The machine asks again: this is
-/// for whoever disturbs others before.
+/// Whether the caller may snapshot all these volumes, according to this replica. A precheck for use before recalling
+/// other clients' leases; the state machine checks again.
 ///
 /// # Errors
 /// The store failed.

@@ -1,4 +1,4 @@
-//! Whether what is kept for snapshots is right: for whoever counts records anew.
+//! Checks the snapshot invariants, for the audit and the recount.
 
 use std::ops::ControlFlow;
 
@@ -11,16 +11,16 @@ use crate::keys;
 use crate::namespace::records::{self, damaged};
 use crate::view::{View, ViewError};
 
-/// Looks through the past records of a volume, one after the other.
+/// Checks the old versions of a volume, one at a time.
 pub(crate) struct Review {
     kept: Kept,
-    /// Snapshots that see something, those that are being deleted among them; in order.
+    /// The sorted epochs of all snapshots, including those being reclaimed.
     epochs: Vec<Epoch>,
     bytes: u64,
 }
 
 impl Review {
-    /// Looks at the snapshots themselves first.
+    /// Checks the snapshot records themselves.
     pub(crate) fn new(view: &dyn View, volume: VolumeId, say: &mut dyn FnMut(String)) -> Result<Review, ViewError> {
         let kept: Kept = records::get(view, &keys::kept(volume))?.unwrap_or_default();
         let (mut epochs, mut before, mut count) = (Vec::new(), NONE, 0);
@@ -28,10 +28,10 @@ impl Review {
             let snapshot: Snapshot = codec::decode(value).map_err(|err| damaged(key, &err))?;
             let Snapshot { epoch, name, before: its_before, .. } = snapshot;
             if its_before != before {
-                say(format!("snapshot {name} follows number {its_before}, and number {before} is before it"));
+                say(format!("snapshot {name}: predecessor is epoch {its_before}, but epoch {before} found"));
             }
             if records::get::<Epoch>(view, &keys::snapshot_name(volume, &name))? != Some(epoch) {
-                say(format!("the name {name} does not lead to its snapshot"));
+                say(format!("the name index does not point to snapshot {name}"));
             }
             (before, count) = (epoch, count + 1);
             epochs.push(epoch);
@@ -39,7 +39,7 @@ impl Review {
         })?;
         if (kept.newest, kept.snapshots) != (before, count) {
             let (newest, snapshots) = (kept.newest, kept.snapshots);
-            say(format!("{snapshots} snapshots up to number {newest}, {count} up to {before} found"));
+            say(format!("{snapshots} snapshots up to epoch {newest}, but {count} up to epoch {before} found"));
         }
         records::scan(view, keys::dying_of(volume, NONE), |key, _| {
             let (_, epoch) = keys::two_ids(key).map_err(|err| damaged(key, &err))?;
@@ -50,7 +50,7 @@ impl Review {
         Ok(Review { kept, epochs, bytes: 0 })
     }
 
-    /// Looks at the next past record.
+    /// Checks the next old version.
     pub(crate) fn see(
         &mut self,
         view: &dyn View,
@@ -62,19 +62,19 @@ impl Review {
         let born = born(key, value)?;
         let next = self.epochs.partition_point(|epoch| *epoch < born);
         if self.epochs.get(next).is_none_or(|epoch| *epoch >= death) {
-            say(format!("record {record:02x?} of epochs {born} to {death} is kept for no snapshot"));
+            say(format!("old version of record {record:02x?} (epochs {born} to {death}) is in no snapshot"));
         }
         if view.get(&keys::changed(death, &record))?.is_none() {
-            say(format!("record {record:02x?} changed in epoch {death}, and has no mark of it"));
+            say(format!("record {record:02x?} changed in epoch {death} but has no change marker"));
         }
         self.bytes += records::extent(key, value)?.map_or(0, |extent| u64::from(extent.len));
         Ok(())
     }
 
-    /// All past records were seen.
+    /// Checks the totals, after the last old version.
     pub(crate) fn end(self, say: &mut dyn FnMut(String)) {
         if self.kept.bytes != self.bytes {
-            say(format!("{} bytes kept for snapshots, {} found", self.kept.bytes, self.bytes));
+            say(format!("{} bytes retained for snapshots, but {} found", self.kept.bytes, self.bytes));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Snapshots that are taken by themselves, and how long they stay.
+//! Scheduled snapshots and their retention.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -13,43 +13,43 @@ use crate::namespace::records::{self, damaged};
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
-/// How the snapshots of schedules are named: the digits say when. All others are left alone.
+/// The name pattern of scheduled snapshots; `0` stands for any digit. Snapshots with other names are never expired.
 const NAMES: &[u8] = b"auto-0000-00-00T0000Z";
 const PREFIX: &str = "auto-";
 
-/// How many snapshots stay of those taken by themselves: the first of each of the last so many hours, days, weeks and
-/// months. One is taken as often as the shortest of these asks for. Nothing but zeroes: none, and those there are stay.
+/// A retention policy: keeps the first scheduled snapshot of each of the last N hours, days, weeks and months. One
+/// snapshot is taken per shortest period in use. If all counts are zero, none is taken or expired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Schedule {
-    /// Hours.
+    /// The number of hourly snapshots to keep.
     pub hourly: u32,
-    /// Days, by UTC.
+    /// The number of daily snapshots to keep. Days are in UTC.
     pub daily: u32,
-    /// Weeks from Monday on.
+    /// The number of weekly snapshots to keep. Weeks start on Monday.
     pub weekly: u32,
-    /// Months.
+    /// The number of monthly snapshots to keep.
     pub monthly: u32,
 }
 
-/// What a schedule asks for at some time.
+/// The actions that a schedule requires at some time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Due {
-    /// A snapshot of this name is to be taken.
+    /// The name of the snapshot to take, if one is due.
     pub take: Option<Name>,
-    /// These are to be deleted.
+    /// The expired snapshots.
     pub delete: Vec<Name>,
 }
 
-/// The number of the hour, day, week or month that a time lies in.
+/// Maps a time to the index of its hour, day, week or month.
 type Period = fn(Timestamp) -> i64;
 
 impl Schedule {
-    /// Whether any snapshots are taken.
+    /// Whether the schedule is disabled.
     pub fn is_none(&self) -> bool {
         *self == Schedule::default()
     }
 
-    /// What there is to do, given the snapshots of schedules, in order. What is protected stays.
+    /// The actions due, given the existing scheduled snapshots, oldest first. Protected snapshots never expire.
     pub fn due(&self, now: Timestamp, taken: &[Snapshot]) -> Due {
         let periods: [(Period, u32); 4] = [
             (|time| time.secs.div_euclid(3600), self.hourly),
@@ -79,7 +79,7 @@ fn name(time: Timestamp) -> Name {
     let ((year, month, day), minutes) = (time.date(), time.secs.rem_euclid(86_400) / 60);
     let (hour, minute) = (minutes / 60, minutes % 60);
     let text = format!("{PREFIX}{year:04}-{month:02}-{day:02}T{hour:02}{minute:02}Z");
-    Name::parse(text).expect("digits and dashes")
+    Name::parse(text).expect("a formatted timestamp is a valid name")
 }
 
 fn is_ours(name: &Name) -> bool {
@@ -93,7 +93,7 @@ pub(crate) fn schedule(view: &dyn View, volume: VolumeId) -> Result<Schedule, Vi
     Ok(records::get(view, &keys::schedule(volume))?.unwrap_or_default())
 }
 
-/// What the schedules of a group's volumes ask for. `now` counts unless the group's own time is later.
+/// The actions due for all volumes of a group, at `now` or the group's clock, whichever is later.
 ///
 /// # Errors
 /// The store failed.
@@ -112,7 +112,7 @@ pub fn due(view: &dyn View, now: Timestamp) -> Result<Vec<(VolumeId, Due)>, View
         let unwanted: BTreeSet<Name> = delete.into_iter().collect();
         let mut delete = Vec::new();
         for snapshot in taken.iter().filter(|snapshot| unwanted.contains(&snapshot.name)) {
-            // A clone protects what it rests on.
+            // The origin of a clone does not expire.
             if clone::resting(view, volume, Some(snapshot.epoch), 1)?.is_empty() {
                 delete.push(snapshot.name.clone());
             }
@@ -125,8 +125,8 @@ pub fn due(view: &dyn View, now: Timestamp) -> Result<Vec<(VolumeId, Due)>, View
     Ok(due)
 }
 
-/// The snapshots of schedules, in order. There may be thousands, and nothing is applied meanwhile: they are read in a
-/// row.
+/// The scheduled snapshots, oldest first. There may be thousands, and log application waits meanwhile, so they are read
+/// in one sequential scan.
 fn taken(view: &dyn View, volume: VolumeId) -> Result<Vec<Snapshot>, ViewError> {
     let mut taken = Vec::new();
     records::scan(view, keys::snapshots(volume, NONE), |key, value| {
@@ -166,7 +166,7 @@ mod tests {
         assert_eq!(made.as_bytes(), b"auto-2025-12-17T1933Z");
         assert!(is_ours(&made));
         for other in ["auto-2025-12-17T1933", "auto-2025-12-17T193xZ", "auto-", "monday"] {
-            assert!(!is_ours(&Name::parse(other).expect("a good name")), "{other}");
+            assert!(!is_ours(&Name::parse(other).expect("a valid name")), "{other}");
         }
     }
 
@@ -174,7 +174,7 @@ mod tests {
     fn the_first_of_each_period_stays_for_as_many_periods_as_asked() {
         let schedule = Schedule { hourly: 3, daily: 2, weekly: 0, monthly: 1 };
         let (mut taken, mut epoch) = (Vec::new(), 0);
-        // Every quarter of an hour over forty days from 2025-11-20; the leader is away for some hours now and then.
+        // Every 15 minutes for 40 days from 2025-11-20, with occasional outages of several hours.
         let start = 1_763_596_800;
         for quarter in (0..40 * 96).filter(|quarter| quarter % 300 > 20) {
             let now = at(start + quarter * 900);
@@ -202,7 +202,7 @@ mod tests {
                 "auto-2025-12-29T2300Z"
             ]
         );
-        assert_eq!(due.take, None, "one an hour is enough");
+        assert_eq!(due.take, None, "at most one snapshot per hour");
     }
 
     #[test]
@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(due, Due { take: None, delete: vec![taken[0].name.clone(), taken[2].name.clone()] });
         assert_eq!(Schedule::default().due(at(9 * 3600), &taken), Due::default());
         assert!(schedule.due(at(6 * 3600), &taken).take.is_some());
-        // A clock that went back takes none.
+        // No snapshot is due if the clock went backwards.
         assert_eq!(schedule.due(at(10), &taken).take, None);
     }
 }

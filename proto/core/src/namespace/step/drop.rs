@@ -1,5 +1,5 @@
-//! Deleting a volume, step by step. Between two steps every count is right: chunks are released with the extents that
-//! named them.
+//! Deletes a volume in steps. Reference counts are correct after every step, because each chunk reference is released
+//! together with its extent.
 
 use std::ops::ControlFlow;
 
@@ -18,15 +18,15 @@ use crate::namespace::records::{self, damaged};
 use crate::refusal::Refusal;
 use crate::view::Overlay;
 
-/// Takes one step. Repeating the last one changes nothing.
+/// Runs one step. Does nothing once the deletion is complete.
 pub(crate) fn drop_volume(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, Fail> {
     if let Some(head) = records::get::<Head>(out, &keys::head(volume))? {
         clone::guard(out, volume, None)?;
-        // Whoever keeps what it was answered must not go on as if the volume were there.
+        // Recall all leases, so that no client keeps serving the volume from its cache.
         if let Some(dir) = lease::first_of_all(out, volume)? {
             return Err(Refusal::Leased { volume, dir }.into());
         }
-        // From here on nothing finds it any more.
+        // Without its header, the volume is invisible.
         out.remove(keys::head(volume));
         if let Some(Origin { volume: below, epoch }) = head.origin.filter(Origin::is_below) {
             out.remove(keys::clone(below, epoch, volume));
@@ -41,7 +41,7 @@ pub(crate) fn drop_volume(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Out
         Some(Some(head)) => head,
         Some(None) => return Ok(Outcome::Stepped { more: false }),
         None => {
-            // It never came to be, and does not any more.
+            // It was never created. Write a tombstone, so that a delayed creation fails.
             out.put(keys::dropped(volume), codec::encode(&None::<Head>));
             return Ok(Outcome::Stepped { more: false });
         }
@@ -82,14 +82,14 @@ pub(crate) fn drop_volume(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Out
     Ok(Outcome::Stepped { more: left == 0 })
 }
 
-/// A chunk has one more name.
+/// Adds a reference to a chunk.
 pub(crate) fn name_again(out: &mut Overlay<'_>, space: SpaceId, chunk: ChunkId) -> Result<(), Fail> {
     let (key, known) = reference(out, space, chunk)?;
     out.put(key, codec::encode(&ChunkRef { count: known.count + 1, ..known }));
     Ok(())
 }
 
-/// One name of a chunk is gone; a chunk that no other names moves to the freed.
+/// Drops a reference to a chunk. A chunk with no references left moves to the freed list.
 pub(crate) fn release(out: &mut Overlay<'_>, space: SpaceId, chunk: ChunkId) -> Result<(), Fail> {
     let (key, known) = reference(out, space, chunk)?;
     if known.count > 1 {
@@ -104,6 +104,7 @@ pub(crate) fn release(out: &mut Overlay<'_>, space: SpaceId, chunk: ChunkId) -> 
 fn reference(out: &Overlay<'_>, space: SpaceId, chunk: ChunkId) -> Result<(Bytes, ChunkRef), Fail> {
     let key = keys::chunk(space, chunk);
     let known: Option<ChunkRef> = records::get(out, &key)?;
-    let known = known.ok_or_else(|| damaged(&key, &codec::CodecError::Invalid("a named chunk without a count")))?;
+    let known = known
+        .ok_or_else(|| damaged(&key, &codec::CodecError::Invalid("missing reference count for a referenced chunk")))?;
     Ok((key, known))
 }

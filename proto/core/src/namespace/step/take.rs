@@ -1,4 +1,5 @@
-//! Taking steps. Each is proposed on what a leader saw, and asks again here whether it is still due.
+//! The steps that reclaim orphans, truncated extents and freed chunks. A step is proposed from state that may be stale,
+//! so each rechecks its precondition.
 
 use std::ops::ControlFlow;
 
@@ -22,7 +23,7 @@ use crate::namespace::snapshot::NONE;
 use crate::namespace::tx::Tx;
 use crate::view::{Overlay, View, ViewError};
 
-/// Removes some of what orphans have, and each orphan itself once nothing of that is left.
+/// Removes a batch of the orphans' records, and each inode once its other records are gone.
 pub(crate) fn reap(tx: &mut Tx<'_>, inos: &[Ino]) -> Result<Outcome, Fail> {
     let mut room = STEP_RECORDS;
     for ino in inos.iter().take(STEP_ORPHANS) {
@@ -33,7 +34,7 @@ pub(crate) fn reap(tx: &mut Tx<'_>, inos: &[Ino]) -> Result<Outcome, Fail> {
     Ok(Outcome::Stepped { more: inos.len() > STEP_ORPHANS })
 }
 
-/// Says whether something of the orphan is left. Takes what it removes beside the orphan itself from `room`.
+/// Returns whether part of the orphan remains. Deducts the records removed, other than the inode, from `room`.
 pub(crate) fn reap_one(tx: &mut Tx<'_>, ino: Ino, room: &mut usize) -> Result<bool, Fail> {
     let Some(mut inode) = records::inode_if(&tx.out, tx.volume, ino)?.filter(|inode| inode.nlink == 0) else {
         return Ok(false);
@@ -58,7 +59,7 @@ pub(crate) fn reap_one(tx: &mut Tx<'_>, ino: Ino, room: &mut usize) -> Result<bo
     }
     if more || more_others {
         tx.put_rest(ino, &inode)?;
-        // Parts of it are gone: no name may lead to the rest.
+        // It is partly reclaimed, so it must never be linked again.
         tx.put_orphan(ino, true);
         return Ok(true);
     }
@@ -73,7 +74,7 @@ pub(crate) fn reap_one(tx: &mut Tx<'_>, ino: Ino, room: &mut usize) -> Result<bo
     Ok(false)
 }
 
-/// Removes some of what a truncation cut off: extents of earlier generations first, then those beyond the cut.
+/// Removes a batch of truncated extents: first those of older generations, then those past `cut_at`.
 pub(crate) fn finish_cut(tx: &mut Tx<'_>, ino: Ino) -> Result<Outcome, Fail> {
     let Some(before) = records::inode_if(&tx.out, tx.volume, ino)? else {
         return Ok(Outcome::Stepped { more: false });
@@ -97,10 +98,10 @@ pub(crate) fn finish_cut(tx: &mut Tx<'_>, ino: Ino) -> Result<Outcome, Fail> {
         inode.cut_at = None;
         tx.out.remove(keys::cut(tx.volume, ino));
     }
-    // Where only extents of earlier generations go it stays as it was born: else snapshots that were taken since the
-    // truncation would hold them.
+    // If only older generations were removed, leave the inode's birth epoch unchanged. Otherwise snapshots taken after
+    // the truncation would retain the remaining extents.
     if inode != before {
-        // Readers who keep its attributes know how much it holds.
+        // Read-lease holders cache the allocated size.
         if inode.allocated != before.allocated && tx.head.shown == NONE {
             lease::guard_readers(&tx.out, tx.volume, &inode)?;
         }
@@ -111,7 +112,7 @@ pub(crate) fn finish_cut(tx: &mut Tx<'_>, ino: Ino) -> Result<Outcome, Fail> {
 
 type Found = Vec<(u32, Extent)>;
 
-/// At most `most` extents between two keys, with their generations, and whether there are more.
+/// Up to `most` extents in a key range, with their generations, and whether there are more.
 fn some_extents(tx: &Tx<'_>, bounds: (Bytes, Bytes), most: usize) -> Result<(Found, bool), ViewError> {
     let (mut found, mut more) = (Found::new(), false);
     records::scan(&tx.out, bounds, |key, value| {
@@ -131,7 +132,7 @@ fn drop_extents(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, extents: &[(u32, E
     extents.iter().try_for_each(|(generation, extent)| map::remove(tx, ino, inode, *generation, extent))
 }
 
-/// Forgets freed chunks that nobody can name any more.
+/// Removes from the freed list the chunks that cannot be referenced again.
 pub(crate) fn forget(out: &mut Overlay<'_>, space: SpaceId, chunks: &[ChunkId]) -> Result<Outcome, Fail> {
     let gone = garbage::is_gone(out, space)?;
     for chunk in chunks.iter().take(STEP_RECORDS) {
@@ -139,8 +140,8 @@ pub(crate) fn forget(out: &mut Overlay<'_>, space: SpaceId, chunks: &[ChunkId]) 
         if records::get::<ChunkRef>(out, &key)?.is_none() {
             continue;
         }
-        // Only the uploader could name it: an ended session can't, nor one that said so, nor anybody in a space without
-        // volumes.
+        // Only the uploader could reference it, and cannot if its session has ended, its watermark has passed the
+        // chunk, or the space is deleted.
         if gone || session::nameable_from(out, chunk.client, space)?.is_some_and(|from| chunk.counter < from) {
             out.remove(key);
             copies::forget(out, space, *chunk)?;
