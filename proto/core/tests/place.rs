@@ -1,8 +1,10 @@
-//! Placement that heals: random sites, in which nodes join, die, come back, lose their folders, fill up, are drained and
-//! moved to other racks, while chunks are written. What the planner wants is applied by the machine that applies it in a node.
+//! Property test of self-healing placement. In random clusters, nodes join, fail, return, lose their data directories,
+//! fill up, are drained and change racks while chunks are written. The planner's commands are applied by the real state
+//! machine.
 //!
-//! At every step: who serves has every chunk that was acknowledged, the planner tells nobody to go whose copy is needed,
-//! and no full disk stops a group that can do without it. In the end the plan ends, and everything is whole, apart, and fairly spread, as far as the nodes allow.
+//! After every round, each serving member has all acknowledged chunks, and the planner has removed no copy that is
+//! needed. Finally the plan must converge: no full disk blocks a placement group that can do without it, and all groups
+//! are fully replicated, spread across failure domains and balanced, as far as the nodes allow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,31 +19,31 @@ use weft_core::site::{self, Labels, MemberState, Node, NodeJoin, Pg, PgMember, S
 use weft_core::time::Timestamp;
 
 const REPAIR_AFTER_MS: u64 = 1000;
-/// Looks within which every plan must end.
+/// The number of planner rounds within which every plan must converge.
 const LOOKS: usize = 600;
 
 #[derive(Clone, Debug)]
 enum Event {
     Join,
-    /// A node falls silent, for long enough to be replaced or not.
+    /// A node goes down. The flag says whether for long enough to be replaced.
     Die(usize, bool),
     Return(usize),
-    /// A silent node's folder is lost, and a new one takes its place.
+    /// A down node loses its data directory and rejoins as a new incarnation.
     Wipe(usize),
     Drain(usize, bool),
     Move(usize, u8),
-    /// A disk takes nothing more, or something again.
+    /// A disk changes state.
     Fill(usize, Room),
-    /// Another leader that has heard of nobody yet.
+    /// A new leader is elected, and has received no heartbeats yet.
     Elect,
     Look(u8),
 }
 
-/// What a server says of its disk.
+/// The disk state that a server reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Room {
     Enough,
-    /// It was full, and has hardly any yet.
+    /// It was full and is still low on space.
     Little,
     Full,
     Failed,
@@ -65,13 +67,13 @@ fn room() -> impl Strategy<Value = Room> {
     prop_oneof![Just(Room::Enough), Just(Room::Little), Just(Room::Full), Just(Room::Failed)]
 }
 
-/// A node as it is, whatever the site thinks.
+/// The true state of a node, which may differ from the cluster map.
 #[derive(Clone, Debug)]
 struct Server {
     replica: ReplicaId,
     silent_ms: Option<u64>,
     room: Room,
-    /// For how long it has not been enough.
+    /// How long it has been low on space.
     cramped_ms: u64,
     held: BTreeMap<PgId, BTreeSet<u64>>,
 }
@@ -117,7 +119,7 @@ impl World {
 
     fn ask(&mut self, command: SiteCommand) {
         let entry = Entry { time: Timestamp::from_nanos(5), caller: None, command: Command::Site(command.clone()) };
-        let applied = machine::apply(&self.records, GroupId::SYSTEM, &entry).expect("a map in memory does not fail");
+        let applied = machine::apply(&self.records, GroupId::SYSTEM, &entry).expect("in-memory store");
         assert!(applied.reply.is_ok(), "{command:?}: {:?}", applied.reply);
         for (key, change) in applied.changes {
             match change {
@@ -128,7 +130,7 @@ impl World {
     }
 
     fn map(&self) -> SiteMap {
-        site::map(&self.records).expect("a map in memory does not fail")
+        site::map(&self.records).expect("in-memory store")
     }
 
     fn join(&mut self) {
@@ -170,7 +172,7 @@ impl World {
             }
             Event::Wipe(node) => {
                 let at = at(node);
-                // While any copy is missing, a lost folder may be the last one: that is no planner's fault.
+                // In a degraded group this may destroy the last copy, which is not the planner's fault.
                 if self.servers[at].silent_ms.is_some() {
                     self.next += 1;
                     let incarnation = Incarnation(1000 + self.next);
@@ -204,7 +206,7 @@ impl World {
         self.servers.iter_mut().find(|server| server.replica == replica && server.silent_ms.is_none())
     }
 
-    /// A chunk for every group that takes one.
+    /// Writes a chunk to every writable placement group.
     fn write(&mut self) {
         for pg in self.map().pgs {
             let live: Vec<ReplicaId> =
@@ -223,7 +225,7 @@ impl World {
         }
     }
 
-    /// Who is behind copies all there is, where somebody serves.
+    /// Backfills every member that is behind, if a serving member is up.
     fn copy(&mut self) {
         for pg in self.map().pgs {
             let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);
@@ -263,7 +265,7 @@ impl World {
         Seen { nodes, repair_after_ms: REPAIR_AFTER_MS }
     }
 
-    /// One look of the leader. Says whether anything was to be done.
+    /// Runs one planner round. Returns whether it issued any commands.
     fn look(&mut self) -> bool {
         let (before, seen) = (self.map(), self.seen());
         let commands = plan(&before, &seen);
@@ -275,7 +277,7 @@ impl World {
         for pg in &map.pgs {
             self.judge(pg);
             let Some(was) = before.pgs.iter().find(|was| was.id == pg.id) else { continue };
-            // Whose disk is full now counts for neither.
+            // Nodes that are full now count on neither side of the comparison.
             let open = |servers: Vec<&Server>| -> Vec<ReplicaId> {
                 let closed = |id| map.nodes.iter().any(|node| node.id == id && node.status.is_closed());
                 servers.iter().map(|server| server.replica).filter(|replica| !closed(replica.node)).collect()
@@ -283,7 +285,7 @@ impl World {
             let (was_serving, serving) = (open(self.serving(was)), open(self.serving(pg)));
             assert!(
                 serving.len() >= was_serving.len().min(usize::from(pg.factor)),
-                "{} of {} served on: {was:?} became {pg:?}",
+                "only {} of {} members still serve: {was:?} became {pg:?}",
                 serving.len(),
                 was_serving.len()
             );
@@ -299,18 +301,18 @@ impl World {
         serving.filter_map(server).collect()
     }
 
-    /// Who serves has everything.
+    /// Asserts that every serving member has all acknowledged chunks.
     fn judge(&self, pg: &Pg) {
         let Some(acked) = self.acked.get(&pg.id) else { return };
         for member in pg.members.iter().filter(|member| member.state == MemberState::Serving) {
             let Some(server) = self.servers.iter().find(|server| server.replica == member.replica) else { continue };
             let held = server.held.get(&pg.id);
             let lacks = acked.iter().find(|chunk| !held.is_some_and(|held| held.contains(chunk)));
-            assert_eq!(lacks, None, "{} serves {pg:?} without it", member.replica);
+            assert_eq!(lacks, None, "{} serves {pg:?} but lacks an acknowledged chunk", member.replica);
         }
     }
 
-    /// Everything is as it should be once the plan has ended.
+    /// Asserts the final state, after the plan has converged.
     fn judge_rest(&self) {
         let map = self.map();
         let there = |node: &Node| {
@@ -326,7 +328,7 @@ impl World {
             };
             if self.serving(pg).iter().filter(|server| server.takes()).count() >= fewest(pg.factor) {
                 let stops = pg.members.iter().filter(|member| member.state.is_live()).find(full);
-                assert_eq!(stops, None, "a full disk stops {pg:?}");
+                assert_eq!(stops, None, "a full disk blocks writes to {pg:?}");
             }
             if self.serving(pg).is_empty() || able.len() < usize::from(pg.factor) {
                 continue;
@@ -334,24 +336,31 @@ impl World {
             assert_eq!(pg.members.len(), usize::from(pg.factor), "{pg:?}");
             for member in &pg.members {
                 assert_eq!(member.state, MemberState::Serving, "{pg:?}");
-                assert!(able.iter().any(|node| node.replica() == member.replica), "{pg:?} is on a node that must go");
+                assert!(
+                    able.iter().any(|node| node.replica() == member.replica),
+                    "{pg:?} is on a node that is down, full or draining"
+                );
             }
             let nodes: Vec<NodeId> = pg.members.iter().map(|member| member.replica.node).collect();
             for from in &nodes {
                 for to in able.iter().filter(|node| !nodes.contains(&node.id)) {
                     let swapped: Vec<NodeId> =
                         nodes.iter().copied().filter(|node| node != from).chain([to.id]).collect();
-                    assert!(close(&map, &swapped) >= close(&map, &nodes), "{} for {from} in {pg:?}", to.id);
+                    assert!(
+                        close(&map, &swapped) >= close(&map, &nodes),
+                        "node {} would be a better failure domain than {from} in {pg:?}",
+                        to.id
+                    );
                 }
             }
         }
-        // Nothing moves for fairness while copies are missing.
+        // The planner does not rebalance while a group is unavailable.
         let nobodys = map.pgs.iter().any(|pg| self.serving(pg).is_empty());
         for factor in 1..=MAX_REPLICATION {
             let of = |node: &&Node| held.get(&(factor, node.id)).copied().unwrap_or(0);
             let (least, most) = (able.iter().map(of).min().unwrap_or(0), able.iter().map(of).max().unwrap_or(0));
             if self.racks == 0 && able.len() >= usize::from(MAX_REPLICATION) && !nobodys {
-                assert!(most <= least + 1, "factor {factor}: from {least} to {most}");
+                assert!(most <= least + 1, "factor {factor} is unbalanced: {least} to {most} groups per node");
             }
         }
     }
@@ -382,10 +391,10 @@ proptest! {
             world.happen(event);
         }
         world.unsure = false;
-        // Who is silent now stays so for good.
+        // Nodes that are down now stay down.
         for server in &mut world.servers {
             server.silent_ms = server.silent_ms.map(|_| REPAIR_AFTER_MS);
-            // So does who is full, and who has a little room gets more.
+            // Full disks stay full, and those that are low on space recover.
             let room = if server.room == Room::Little { Room::Enough } else { server.room };
             server.fill(room, REPAIR_AFTER_MS);
         }
@@ -396,7 +405,7 @@ proptest! {
                 break;
             }
             looks += 1;
-            prop_assert!(looks < LOOKS, "the plan does not end");
+            prop_assert!(looks < LOOKS, "the plan does not converge");
         }
         world.judge_rest();
     }

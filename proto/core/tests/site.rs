@@ -1,4 +1,4 @@
-//! The records of the system group, command by command.
+//! The commands of the cluster group.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ struct System {
 }
 
 impl System {
-    /// A site of one node and two groups for volumes.
+    /// A cluster with one node and two metadata groups.
     fn new() -> System {
         let mut system = System::default();
         let joined = SiteOutcome::Joined { node: NodeId(1), site: SITE };
@@ -37,8 +37,8 @@ impl System {
 
     fn ask(&mut self, command: SiteCommand) -> Result<SiteOutcome, Refusal> {
         let entry = Entry { time: Timestamp::from_nanos(5), caller: None, command: Command::Site(command) };
-        let entry = codec::decode_entry(&codec::encode_entry(&entry)).expect("an entry");
-        let applied = machine::apply(&self.records, GroupId::SYSTEM, &entry).expect("a map in memory does not fail");
+        let entry = codec::decode_entry(&codec::encode_entry(&entry)).expect("the entry decodes");
+        let applied = machine::apply(&self.records, GroupId::SYSTEM, &entry).expect("in-memory store");
         for (key, change) in applied.changes {
             match change {
                 Some(value) => drop(self.records.insert(key, value)),
@@ -53,7 +53,7 @@ impl System {
     }
 
     fn map(&self) -> SiteMap {
-        let map = site::map(&self.records).expect("a map in memory does not fail");
+        let map = site::map(&self.records).expect("in-memory store");
         assert_eq!(codec::decode_sitemap(&codec::encode_sitemap(&map)).as_ref(), Ok(&map));
         map
     }
@@ -85,7 +85,7 @@ fn a_site_begins_with_one_node_its_groups_and_a_root_volume_to_be_made() {
     assert!(map.groups.iter().all(|group| group.replicas == [first]));
     let [root] = &map.volumes[..] else { panic!("one volume") };
     assert_eq!((&root.name[..], root.replication, root.ready, root.group), (ROOT_VOLUME, 1, false, GroupId(1)));
-    // Again changes nothing; another site is refused.
+    // Initialising is idempotent, but fails for another cluster id.
     assert_eq!(system.ask(init(2, 1)), Ok(SiteOutcome::Joined { node: NodeId(1), site: SITE }));
     assert_eq!(system.map(), map);
     let other = SiteCommand::Init { site: SiteId(1), name: String::new(), groups: 1, replication: 1, first: join(9) };
@@ -149,11 +149,11 @@ fn a_node_that_gave_up_its_log_is_another_member_of_meta_groups_and_the_same_chu
     let after = system.map().nodes[1].clone();
     assert_eq!(after.replica(), before.replica());
     assert_ne!(after.meta_replica(), before.meta_replica());
-    // A heartbeat that was long on its way takes nothing back.
+    // A delayed heartbeat does not lower the count.
     let version = system.map().version;
     system.ask(update(1)).expect("taken");
     assert_eq!((system.map().nodes[1].lost_logs, system.map().version), (2, version));
-    // Another life of its folder begins anew.
+    // A new incarnation resets the count.
     system.ask(SiteCommand::Join(NodeJoin { incarnation: Incarnation(999), ..join(2) })).expect("joined");
     assert_eq!(system.map().nodes[1].lost_logs, 0);
 }
@@ -174,8 +174,8 @@ fn a_site_that_lost_its_majority_goes_on_with_other_members_and_later_numbers() 
     let admin = Principal { name: "admin".into(), roles: vec!["admin".into()], ..Principal::default() };
     let authority = Authority { number: 1, certificate: "ca".into(), cross: Bytes::new(), key: Secret::new(&[1; 32]) };
     let found = TrustCommand::Found { authority, key: Secret::new(&[2; 32]), admin, until: 900 };
-    system.ask(SiteCommand::Trust(found)).expect("an authority");
-    let trust = |system: &System| trust::record(&system.records).expect("a map in memory").expect("it was founded");
+    system.ask(SiteCommand::Trust(found)).expect("a CA");
+    let trust = |system: &System| trust::record(&system.records).expect("in-memory store").expect("the CA exists");
     let trusted = trust(&system);
     let first = clients(&mut system);
     let before = system.map();
@@ -190,10 +190,10 @@ fn a_site_that_lost_its_majority_goes_on_with_other_members_and_later_numbers() 
     let after = system.map();
     assert_eq!(after.nodes.iter().map(|node| node.lost_logs).collect::<Vec<_>>(), [5, 8, 0]);
     assert_eq!(after.nodes[0].meta_replica(), survivor.after_lost_logs(5));
-    // Whatever the others did after the last entry that is left, nobody takes it for newer than what comes now.
+    // Counters skip ahead of any value that the lost replicas may have issued.
     assert!(after.version > before.version + 1000 && clients(&mut system) > first + 1000);
     assert!(after.pgs[0].epoch.0 > before.pgs[0].epoch.0 + 1000);
-    assert_eq!(after.pgs[0].members, before.pgs[0].members, "who holds chunks holds them still");
+    assert_eq!(after.pgs[0].members, before.pgs[0].members, "placement group members are unchanged");
     assert_eq!((after.pasts[0].took, after.pasts[0].served(survivor)), (after.pgs[0].epoch, Some(after.pgs[0].epoch)));
     let next = system.volume("next", 1).expect("a volume");
     assert!(next.id.0 > before.volumes[0].id.0 + 50);
@@ -201,14 +201,17 @@ fn a_site_that_lost_its_majority_goes_on_with_other_members_and_later_numbers() 
     assert!(now.version > trusted.version + 1000 && now.next_user > trusted.next_user + 1000);
     assert_eq!(now.revoked, trusted.revoked);
     let Ok(SiteOutcome::Joined { node, .. }) = system.ask(SiteCommand::Join(join(9))) else { panic!("no node") };
-    assert!(node.0 > before.nodes.len() as u32 + 50, "{node} may be one that joined after the last entry that is left");
+    assert!(
+        node.0 > before.nodes.len() as u32 + 50,
+        "{node} may collide with an id issued in the lost part of the log"
+    );
 }
 
 #[test]
 fn volumes_have_a_name_of_their_own_and_go_where_there_are_fewest() {
     let mut system = System::new();
     let first = system.volume("data", 7).expect("a volume");
-    assert_eq!(system.volume("data", 7).as_ref(), Ok(&first), "the same token, the same volume");
+    assert_eq!(system.volume("data", 7).as_ref(), Ok(&first), "a retry with the same token returns the same volume");
     assert_eq!(system.volume("data", 8), Err(Refusal::VolumeExists { name: "data".into() }));
     assert_eq!(system.volume(ROOT_VOLUME, 0), Err(Refusal::VolumeExists { name: ROOT_VOLUME.into() }));
     let second = system.volume("more", 9).expect("a volume");
@@ -233,12 +236,16 @@ fn a_deleted_volume_gives_its_name_back_at_once_and_goes_when_its_group_says_so(
     let create = |token| SiteCommand::CreateVolume { name: "team".into(), replication: 1, token, tenant: TenantId(0) };
     let Ok(SiteOutcome::Volume(first)) = system.ask(create(1)) else { panic!("no volume") };
     let delete = || SiteCommand::DeleteVolume { volume: first.id };
-    assert!(matches!(system.ask(delete()), Err(Refusal::Busy { .. })), "its records may be on their way");
-    assert_eq!(system.ask(SiteCommand::VolumeGone { volume: first.id }), Ok(SiteOutcome::Done), "of one that stays");
+    assert!(matches!(system.ask(delete()), Err(Refusal::Busy { .. })), "its creation may still be in flight");
+    assert_eq!(
+        system.ask(SiteCommand::VolumeGone { volume: first.id }),
+        Ok(SiteOutcome::Done),
+        "ignored for a volume that is not being deleted"
+    );
     assert_eq!(system.ask(SiteCommand::VolumeReady { volume: first.id }), Ok(SiteOutcome::Done));
     let before = system.map().version;
     assert_eq!(system.ask(delete()), Ok(SiteOutcome::Done));
-    assert_eq!(system.ask(delete()), Ok(SiteOutcome::Done), "again changes nothing");
+    assert_eq!(system.ask(delete()), Ok(SiteOutcome::Done), "deletion is idempotent");
     assert_eq!(system.map().version, before + 1);
     assert!(system.map().volumes.iter().any(|volume| volume.id == first.id && volume.deleting));
     let Ok(SiteOutcome::Volume(second)) = system.ask(create(2)) else { panic!("the name is not free") };
@@ -335,12 +342,12 @@ fn a_node_is_forgotten_when_it_holds_nothing_or_what_it_held_is_elsewhere() {
     assert_eq!(system.ask(SiteCommand::DrainNode { node: NodeId(4), on: true }), Ok(SiteOutcome::Done));
     assert!(system.map().nodes[3].draining);
     assert!(why(system.ask(remove(4, false))).contains("still a member of 3 placement groups"));
-    // Node 3 is away, and has all there was when it went: one live member took nothing more.
+    // Node 3 is down but has every chunk, because a single live member accepts no writes.
     let alone =
         Pg { epoch: PgEpoch(2), ..pg(3, 2, vec![member(4, MemberState::Serving), member(3, MemberState::Away)]) };
     assert_eq!(system.ask(SiteCommand::SetPgs { pgs: vec![alone.clone()] }), Ok(SiteOutcome::Done));
     assert_eq!(system.ask(away(4)), Ok(SiteOutcome::Done));
-    // Somebody else takes chunks with it: then node 3 lacks them.
+    // With a second live member the group accepts writes, which node 3 misses.
     let members = [alone.members, vec![member(2, MemberState::Behind)]].concat();
     assert_eq!(
         system.ask(SiteCommand::SetPgs { pgs: vec![Pg { epoch: PgEpoch(3), members, ..pg(3, 2, vec![]) }] }),
@@ -349,10 +356,10 @@ fn a_node_is_forgotten_when_it_holds_nothing_or_what_it_held_is_elsewhere() {
     assert!(why(system.ask(remove(4, true))).contains("1 placement groups are served by node 4 alone"));
     let copied = Pg { epoch: PgEpoch(4), ..pg(3, 2, serving(&[4, 2])) };
     assert_eq!(system.ask(SiteCommand::SetPgs { pgs: vec![copied] }), Ok(SiteOutcome::Done));
-    assert_eq!(system.ask(remove(4, true)), Ok(SiteOutcome::Done), "what is lost kept one copy only");
+    assert_eq!(system.ask(remove(4, true)), Ok(SiteOutcome::Done), "only unreplicated data is lost");
     assert!(why(system.ask(remove(4, true))).contains("no node 4"));
     assert_eq!(system.map().nodes.len(), 3);
-    // The number is not given again.
+    // Node ids are not reused.
     assert_eq!(system.ask(SiteCommand::Join(join(9))), Ok(SiteOutcome::Joined { node: NodeId(5), site: SITE }));
 }
 
@@ -365,10 +372,10 @@ fn a_clone_is_a_volume_beside_its_origin_and_takes_its_place_at_once() {
         from: Origin { volume: photos.id, epoch: Epoch(3) },
         token,
     };
-    assert!(matches!(system.ask(clone(2)), Err(Refusal::Busy { .. })), "its records are not there yet");
+    assert!(matches!(system.ask(clone(2)), Err(Refusal::Busy { .. })), "the origin is not ready yet");
     assert_eq!(system.ask(SiteCommand::VolumeReady { volume: photos.id }), Ok(SiteOutcome::Done));
     let Ok(SiteOutcome::Volume(made)) = system.ask(clone(2)) else { panic!("no clone") };
-    assert_eq!(system.ask(clone(2)), Ok(SiteOutcome::Volume(made.clone())), "asked again");
+    assert_eq!(system.ask(clone(2)), Ok(SiteOutcome::Volume(made.clone())), "cloning is idempotent");
     assert!(matches!(system.ask(clone(3)), Err(Refusal::VolumeExists { .. })));
     let same = |volume: &Volume| (volume.space, volume.group, volume.replication, volume.tenant);
     assert_eq!(same(&made), same(&photos));
@@ -379,7 +386,7 @@ fn a_clone_is_a_volume_beside_its_origin_and_takes_its_place_at_once() {
     assert_eq!(system.ask(SiteCommand::VolumeReady { volume: made.id }), Ok(SiteOutcome::Done));
     let found = |system: &System, name: &str| {
         let map = system.map();
-        let volume = map.volumes.iter().find(|volume| volume.name == name).expect("there");
+        let volume = map.volumes.iter().find(|volume| volume.name == name).expect("it exists");
         (volume.id, volume.slot)
     };
     for _ in 0..2 {
@@ -387,21 +394,24 @@ fn a_clone_is_a_volume_beside_its_origin_and_takes_its_place_at_once() {
         assert_eq!(found(&system, "photos"), (made.id, photos.slot));
         assert_eq!(found(&system, "clean"), (photos.id, made.slot));
     }
-    assert_eq!(system.ask(promote(photos.id, "photos")), Ok(SiteOutcome::Done), "and back");
+    assert_eq!(system.ask(promote(photos.id, "photos")), Ok(SiteOutcome::Done), "promoting the origin swaps them back");
     assert_eq!(found(&system, "photos"), (photos.id, photos.slot));
 
     let other = system.volume("other", 9).expect("a volume");
     assert_eq!(system.ask(SiteCommand::VolumeReady { volume: other.id }), Ok(SiteOutcome::Done));
-    assert!(matches!(system.ask(promote(made.id, "other")), Err(Refusal::Invalid { .. })), "strangers stay apart");
+    assert!(
+        matches!(system.ask(promote(made.id, "other")), Err(Refusal::Invalid { .. })),
+        "unrelated volumes cannot be swapped"
+    );
     assert!(matches!(system.ask(promote(made.id, "none")), Err(Refusal::NoVolume { .. })));
 
-    // Its snapshot was deleted before its records were made.
-    let SiteCommand::CloneVolume { from, .. } = clone(0) else { unreachable!("it is one") };
+    // A clone whose snapshot was deleted before the clone's records were created.
+    let SiteCommand::CloneVolume { from, .. } = clone(0) else { unreachable!("`clone` builds a `CloneVolume`") };
     let late = SiteCommand::CloneVolume { name: "late".into(), from, token: 5 };
     let Ok(SiteOutcome::Volume(late)) = system.ask(late) else { panic!("no clone") };
     for gone in [late.id, made.id] {
         assert_eq!(system.ask(SiteCommand::VolumeGone { volume: gone }), Ok(SiteOutcome::Done));
     }
     let left: Vec<VolumeId> = system.map().volumes.iter().map(|volume| volume.id).collect();
-    assert!(!left.contains(&late.id) && left.contains(&made.id), "what is there stays");
+    assert!(!left.contains(&late.id) && left.contains(&made.id), "a ready volume is not removed");
 }

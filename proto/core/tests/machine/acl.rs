@@ -1,4 +1,4 @@
-//! Access lists, the umask, and files without a name, each rule told once.
+//! ACLs, the umask and `O_TMPFILE`, with one test per rule.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use weft_core::entry::{Caller, Cred};
@@ -25,10 +25,10 @@ fn cred(uid: u32, umask: u16) -> Cred {
 }
 
 fn xattr(text: &str) -> XattrName {
-    XattrName::parse(text.as_bytes().to_vec()).expect("a good name")
+    XattrName::parse(text.as_bytes().to_vec()).expect("a valid name")
 }
 
-/// A list with rights for the friend, as setfacl writes it.
+/// An ACL with an entry for `FRIEND`, encoded as setfacl does.
 fn list(owner: u16, friend: u16, group: u16, mask: u16, others: u16) -> Bytes {
     let mut out = BytesMut::new();
     out.put_u32_le(2);
@@ -66,7 +66,7 @@ impl Group {
 
     fn may(&self, uid: u32, ino: Ino, mask: u8) -> bool {
         let query = Query::Access { ino, mask };
-        machine::query(&self.records, VOLUME, ClientId(0), &cred(uid, 0), &query).expect("a map").is_ok()
+        machine::query(&self.records, VOLUME, ClientId(0), &cred(uid, 0), &query).expect("in-memory store").is_ok()
     }
 
     fn value(&self, ino: Ino, text: &str) -> Option<Bytes> {
@@ -101,11 +101,11 @@ fn a_list_lets_in_whom_it_names_and_moves_with_the_mode() {
     let mut group = Group::new();
     let dir = group.dir_of(OWNER);
     let file = group.made(cred(OWNER, 0o077), create(dir, "file", 0o666)).ino;
-    assert_eq!(group.attr(file).mode, 0o600, "the umask counts");
+    assert_eq!(group.attr(file).mode, 0o600, "the umask applies");
     assert!(!group.may(FRIEND, file, 4));
     assert_eq!(group.set(FRIEND, file, ACCESS, list(6, 6, 0, 6, 0)), Err(Refusal::NotPermitted));
     assert!(group.set(OWNER, file, ACCESS, list(6, 6, 0, 6, 0)).is_ok());
-    assert_eq!(group.attr(file).mode, 0o660, "the group's bits show the mask");
+    assert_eq!(group.attr(file).mode, 0o660, "the group bits show the mask");
     assert!(group.may(FRIEND, file, 6) && !group.may(STRANGER, file, 4));
     assert_eq!(group.value(file, ACCESS), Some(list(6, 6, 0, 6, 0)));
     assert_eq!(group.names(file), [ACCESS.as_bytes()]);
@@ -114,7 +114,7 @@ fn a_list_lets_in_whom_it_names_and_moves_with_the_mode() {
     assert!(group.on_behalf(cred(OWNER, 0), chmod).is_ok());
     assert!(group.may(FRIEND, file, 4) && !group.may(FRIEND, file, 2));
     assert_eq!(group.value(file, ACCESS), Some(list(6, 6, 0, 4, 0)));
-    // A list that says no more than mode bits is none.
+    // An ACL that the mode bits can express is not stored.
     let mut plain = BytesMut::from(&list(7, 0, 5, 0, 1)[..]);
     let base: Bytes = [&plain.split_to(12)[..], &plain[8..16], &plain[24..32]].concat().into();
     assert!(group.set(OWNER, file, ACCESS, base).is_ok());
@@ -127,8 +127,8 @@ fn what_is_made_in_a_directory_with_a_default_list_inherits_it() {
     let mut group = Group::new();
     let dir = group.dir_of(OWNER);
     assert!(group.set(OWNER, dir, DEFAULT, list(7, 7, 5, 7, 0)).is_ok());
-    assert_eq!(group.attr(dir).mode, 0o755, "a default list is about what comes");
-    // The umask does not count where there is a default list.
+    assert_eq!(group.attr(dir).mode, 0o755, "a default ACL does not change the directory's own mode");
+    // A default ACL overrides the umask.
     let file = group.made(cred(OWNER, 0o077), create(dir, "file", 0o666));
     assert_eq!((file.mode, group.value(file.ino, ACCESS)), (0o660, Some(list(6, 7, 5, 6, 0))));
     assert!(group.may(FRIEND, file.ino, 6) && !group.may(FRIEND, file.ino, 1));
@@ -141,7 +141,7 @@ fn what_is_made_in_a_directory_with_a_default_list_inherits_it() {
     assert_eq!(group.set(OWNER, file.ino, DEFAULT, list(7, 7, 5, 7, 0)), Err(Refusal::Denied));
     for _ in 0..2 {
         let remove = Op::RemoveXattr { ino: dir, name: xattr(DEFAULT) };
-        assert!(group.on_behalf(cred(OWNER, 0), remove).is_ok(), "what is gone may be removed again");
+        assert!(group.on_behalf(cred(OWNER, 0), remove).is_ok(), "removing an ACL is idempotent");
     }
     assert_eq!(group.made(cred(OWNER, 0o027), create(dir, "plain", 0o666)).mode, 0o640);
 }
@@ -172,14 +172,14 @@ fn a_file_without_a_name_gets_one_or_goes() {
     let link = |ino, text| Op::Link { ino, parent: dir, name: name(text) };
     assert!(group.on_behalf(cred(OWNER, 0), link(first.ino, "first")).is_ok());
     assert_eq!(group.attr(first.ino).nlink, 1);
-    // The step that was meant for it while it had no name finds it alive.
+    // A stale reap step skips the file that has been linked since.
     for ino in [first.ino, second] {
         group.own(weft_core::entry::Command::Step(Step::ReapOrphans { volume: VOLUME, inos: vec![ino] }));
         group.check();
     }
     assert_eq!(group.attr(first.ino).nlink, 1);
     assert!(group.query(Query::Getattr { ino: second }).is_err());
-    // One that lost its name gets no other.
+    // An unlinked file cannot be linked again.
     assert!(group.on_behalf(cred(OWNER, 0), Op::Unlink { parent: dir, name: name("first") }).is_ok());
     assert_eq!(group.on_behalf(cred(OWNER, 0), link(first.ino, "again")), Err(Refusal::NoEntry));
 }

@@ -1,4 +1,4 @@
-//! Times of access: when a read moves them, and that nothing else knows of it.
+//! Access times: when a read updates them, and that the update has no other effect.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ use crate::group::{Group, VOLUME, commit, inline, name};
 
 const DAY_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
 
-/// A read that happens now, and is not told yet.
+/// A read at the current time that is not yet reported.
 fn read(group: &mut Group, ino: Ino) -> Access {
     group.time += 1;
     Access { ino, was: group.attr(ino).atime, time: Timestamp::from_nanos(group.time) }
@@ -31,7 +31,7 @@ fn told(read: Access) -> Op {
     Op::Accessed { reads: vec![read] }
 }
 
-/// Tells of a read; whether that is the time of access from then on. Nothing else of the inode may change.
+/// Reports a read and returns whether the atime was updated. Asserts that no other attribute changed.
 fn moves(group: &mut Group, read: Access) -> bool {
     let before = group.attr(read.ino);
     assert_eq!(group.ask(told(read)), Ok(Outcome::Done));
@@ -53,7 +53,7 @@ fn chmod(ino: Ino, mode: u16) -> Op {
     set(ino, SetAttr { mode: Some(mode), ..SetAttr::default() })
 }
 
-/// A file in a volume that never had a snapshot, and one that a snapshot sees.
+/// Two files: one in a volume that never had a snapshot, and one in a snapshot.
 fn both() -> [(Group, Ino); 2] {
     [false, true].map(|seen| {
         let mut group = Group::new();
@@ -85,7 +85,7 @@ fn a_read_moves_the_time_once_after_each_change_and_once_a_day() {
             let atimes = |group: &Group| [file, Ino::ROOT].map(|ino| group.attr(ino).atime);
             let before = atimes(&group);
             assert!(group.ask(change).is_ok());
-            assert_eq!(atimes(&group), before, "a change keeps them");
+            assert_eq!(atimes(&group), before, "a change preserves atimes");
             assert!(moves_now(&mut group, file));
         }
         group.time += DAY_NS - 100;
@@ -108,11 +108,11 @@ fn a_read_that_is_told_late_counts_unless_the_time_was_set_since() {
         assert!(!moves(&mut group, late));
         assert_eq!(group.attr(file).atime, then);
 
-        // Whoever has a lease may not know of the last read that another one told.
+        // A lease holder may not have seen the atime that another client reported.
         let unaware = Access { was: Timestamp::from_nanos(4), ..read(&mut group, file) };
         assert!(moves(&mut group, unaware));
 
-        // As where the clock stands still.
+        // Simulate a clock that has not advanced.
         let (atime, ctime) = (Some(SetTime::To(Timestamp::default())), Some(SetTime::To(group.attr(file).ctime)));
         assert!(group.ask(set(file, SetAttr { atime, ctime, ..SetAttr::default() })).is_ok());
         assert_eq!(group.attr(file).atime, Timestamp::default());
@@ -176,7 +176,7 @@ fn snapshots_clones_and_mirrors_know_nothing_of_reads() {
     assert_ne!(group.attr(file).atime, in_clone.time);
     assert_eq!((of_volumes(&group), atimes_apart(&group.records)), (before, 2));
 
-    // They go with their inodes and their volumes.
+    // Atime records are removed with their inode or volume.
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("f") }).is_ok());
     assert!(group.own(Command::Step(Step::ReapOrphans { volume: VOLUME, inos: vec![file] })).reply.is_ok());
     assert_eq!(atimes_apart(&group.records), 1);

@@ -1,4 +1,4 @@
-//! What is too much for one command is cut in one record, or goes on when it is tried again.
+//! Work that exceeds one command is either deferred to background steps or continued by a retry.
 
 use weft_core::entry::Command;
 use weft_core::ids::Ino;
@@ -24,7 +24,7 @@ fn finish(group: &mut Group, ino: Ino) -> u32 {
             other => panic!("{other:?}"),
         }
     }
-    panic!("no end of it")
+    panic!("did not finish within the step limit")
 }
 
 #[test]
@@ -39,11 +39,11 @@ fn a_file_of_many_extents_is_cut_at_once_and_cleared_in_steps() {
     assert_eq!((attr.size, attr.allocated, attr.generation), (0, 0, 1));
     assert_eq!(group.map(ino), vec![]);
     group.check();
-    // A new map begins at once, whatever is left of the old one.
+    // The new generation is writable at once, while old extents remain.
     assert!(group.ask(commit(ino, vec![inline(0, b"new")])).is_ok());
-    assert_eq!(machine::pending(&group.records, 10).expect("a map").cuts, vec![(VOLUME, ino)]);
+    assert_eq!(machine::pending(&group.records, 10).expect("in-memory store").cuts, vec![(VOLUME, ino)]);
     assert_eq!(finish(&mut group, ino), 3);
-    assert_eq!(machine::pending(&group.records, 10).expect("a map").cuts, vec![]);
+    assert_eq!(machine::pending(&group.records, 10).expect("in-memory store").cuts, vec![]);
     assert_eq!(group.map(ino), vec![inline(0, b"new")]);
     group.check();
 }
@@ -57,7 +57,7 @@ fn growth_past_a_cut_waits_until_it_is_finished() {
     assert!(group.ask(truncate(ino, 100)).is_ok());
     assert_eq!(group.attr(ino).size, 100);
     let last = group.map(ino).pop().expect("extents");
-    assert_eq!((last.offset, last.len), (95, 5), "what lies across the cut is cut now");
+    assert_eq!((last.offset, last.len), (95, 5), "an extent that crosses the truncation point is split immediately");
     group.check();
 
     let pending = Err(Refusal::CutPending { ino });
@@ -65,7 +65,7 @@ fn growth_past_a_cut_waits_until_it_is_finished() {
     assert_eq!(group.ask(commit(ino, vec![inline(200, b"x")])), pending);
     let reserve = Op::Allocate { ino, mode: AllocateMode::Reserve, offset: 0, len: 500 };
     assert_eq!(group.ask(reserve.clone()), pending);
-    // Below the cut all goes on.
+    // Operations below the truncation point proceed.
     assert!(group.ask(commit(ino, vec![inline(50, b"below")])).is_ok());
     assert!(group.ask(truncate(ino, 60)).is_ok());
     assert!(group.ask(truncate(ino, 50)).is_ok());
@@ -84,10 +84,10 @@ fn few_extents_go_at_once() {
     let ino = group.create("a").ino;
     group.scatter(ino, 0, MAX_CUT_NOW as u64, 10);
     assert!(group.ask(truncate(ino, 0)).is_ok());
-    assert_eq!(machine::pending(&group.records, 10).expect("a map").cuts, vec![]);
+    assert_eq!(machine::pending(&group.records, 10).expect("in-memory store").cuts, vec![]);
     group.scatter(ino, 0, MAX_CUT_NOW as u64, 10);
     assert!(group.ask(truncate(ino, 5)).is_ok());
-    assert_eq!(machine::pending(&group.records, 10).expect("a map").cuts, vec![]);
+    assert_eq!(machine::pending(&group.records, 10).expect("in-memory store").cuts, vec![]);
     assert_eq!(group.map(ino).len(), 1);
     group.check();
 }
@@ -100,7 +100,7 @@ fn a_write_over_very_many_extents_goes_on_when_it_is_tried_again() {
     let size = 6000 * u64::from(BLOCK);
     let extents: Vec<_> = (0..6).map(|nth| piece(nth * MAX_EXTENT, chunk(CLIENT, nth), MAX_CHUNK)).collect();
     let over = extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>();
-    assert!(over >= size, "all of it is written over");
+    assert!(over >= size, "the write covers the whole file");
     let (reply, tried) = group.ask_on(commit(ino, extents));
     let Ok(Outcome::Attr(attr)) = reply else { panic!("{reply:?}") };
     assert!(tried > 1, "{tried}");
@@ -109,7 +109,7 @@ fn a_write_over_very_many_extents_goes_on_when_it_is_tried_again() {
     assert!(map.iter().all(|extent| matches!(extent.body, ExtentBody::Chunk { .. })));
     assert!(map.len() < 20, "{}", map.len());
     group.check();
-    // And it was done once: the answer is kept now.
+    // The reply is now cached, so a further retry changes nothing.
     let again = group.request(group.caller(group.seq), commit(ino, vec![]));
     assert!(group.apply(&again).changes.is_empty());
 }
@@ -121,7 +121,7 @@ fn holes_and_zeroes_over_very_many_extents_go_on_too() {
     for mode in [AllocateMode::PunchHole, AllocateMode::ZeroRange, AllocateMode::Reserve] {
         group.scatter(ino, 0, 5000, 10);
         let (reply, tried) = group.ask_on(Op::Allocate { ino, mode, offset: 0, len: 50_000 });
-        assert!(reply.is_ok() && tried > 1, "{mode:?}: {reply:?} after {tried}");
+        assert!(reply.is_ok() && tried > 1, "{mode:?}: {reply:?} after {tried} attempts");
         let allocated = group.attr(ino).allocated;
         assert_eq!(allocated, if mode == AllocateMode::PunchHole { 0 } else { 50_000 });
         group.check();
@@ -171,17 +171,17 @@ fn an_orphan_is_reaped_in_steps_and_goes_last() {
     group.scatter(ino, 0, 1500, 10);
     assert!(group.ask(commit(ino, vec![piece(0, chunk(CLIENT, 9), 1000)])).is_ok());
     for nth in 0..20 {
-        let name = weft_core::name::XattrName::parse(format!("user.{nth}").into_bytes()).expect("a good name");
+        let name = weft_core::name::XattrName::parse(format!("user.{nth}").into_bytes()).expect("a valid name");
         let value = bytes::Bytes::from_static(b"value");
         let mode = weft_core::namespace::op::XattrMode::Set;
         assert_eq!(group.ask(Op::SetXattr { ino, name, value, mode }), Ok(Outcome::Done));
     }
     let reap = Command::Step(Step::ReapOrphans { volume: VOLUME, inos: vec![ino] });
     assert_eq!(group.own(reap.clone()).reply, Ok(Outcome::Stepped { more: false }));
-    assert_eq!(group.attr(ino).nlink, 1, "a file with a name is no orphan, whatever a leader thought");
+    assert_eq!(group.attr(ino).nlink, 1, "a linked file is never reclaimed, even by a stale step");
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("a") }).is_ok());
-    assert_eq!(machine::pending(&group.records, 10).expect("a map").orphans, vec![(VOLUME, ino)]);
-    assert!(!group.map(ino).is_empty(), "whoever has it open still reads it");
+    assert_eq!(machine::pending(&group.records, 10).expect("in-memory store").orphans, vec![(VOLUME, ino)]);
+    assert!(!group.map(ino).is_empty(), "an open orphan is still readable");
     group.check();
     let mut steps = 0;
     while group.own(reap.clone()).reply == Ok(Outcome::Stepped { more: true }) {
@@ -189,11 +189,11 @@ fn an_orphan_is_reaped_in_steps_and_goes_last() {
         group.check();
     }
     assert_eq!(steps, 1);
-    assert_eq!(machine::pending(&group.records, 10).expect("a map").orphans, vec![]);
+    assert_eq!(machine::pending(&group.records, 10).expect("in-memory store").orphans, vec![]);
     let used = group.query(weft_core::namespace::query::Query::Statfs);
     let Ok(weft_core::namespace::query::Answer::Statfs(used)) = used else { panic!("no statfs") };
     assert_eq!((used.bytes, used.inodes), (0, 1));
-    assert_eq!(machine::freed_chunks(&group.records, SPACE, None, 10).expect("a map").len(), 1);
+    assert_eq!(machine::freed_chunks(&group.records, SPACE, None, 10).expect("in-memory store").len(), 1);
     group.check();
 }
 
@@ -209,16 +209,16 @@ fn many_orphans_are_reaped_in_one_step_within_its_bounds() {
     }
     let named = group.create("named").ino;
     inos.insert(3, named);
-    let behind = machine::pending_behind(&group.records, Some((VOLUME, inos[0])), 2).expect("a map");
+    let behind = machine::pending_behind(&group.records, Some((VOLUME, inos[0])), 2).expect("in-memory store");
     assert_eq!(behind.orphans, [(VOLUME, inos[1]), (VOLUME, inos[2])]);
-    let orphans = |group: &Group| machine::pending(&group.records, 100).expect("a map").orphans.len();
+    let orphans = |group: &Group| machine::pending(&group.records, 100).expect("in-memory store").orphans.len();
     let reap = Command::Step(Step::ReapOrphans { volume: VOLUME, inos: inos.clone() });
-    assert_eq!(group.own(reap).reply, Ok(Outcome::Stepped { more: true }), "16 are looked at");
+    assert_eq!(group.own(reap).reply, Ok(Outcome::Stepped { more: true }), "one step considers 16 orphans");
     assert_eq!(orphans(&group), 5);
-    assert_eq!(group.attr(named).nlink, 1, "what has a name stays");
+    assert_eq!(group.attr(named).nlink, 1, "a linked file is skipped");
     group.check();
 
-    // Two of a thousand records and a small one: the first step ends within the second.
+    // Two orphans of 1000 records, then the small ones: the first step ends within the second.
     let mut large = Vec::new();
     for what in ["a", "b"] {
         let ino = group.create(what).ino;

@@ -1,4 +1,5 @@
-//! Clones: what they cost, what they rest on, how they are settled. That they go their own ways is asked in `tests/model`.
+//! Clones: their cost, their dependency on the origin, and flattening. `tests/model` checks that they diverge
+//! independently.
 
 use weft_core::entry::{Command, Cred};
 use weft_core::ids::{ClientId, Epoch, Ino, VolumeId};
@@ -20,11 +21,11 @@ use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
 
 const CLONE: VolumeId = VolumeId(2);
 
-/// Both recounts find nothing.
+/// Asserts that neither the recount nor the audit finds anything.
 fn right(group: &Group) {
     group.check();
-    let mut audit = Audit::new(&group.records, None, 100).expect("a map in memory does not fail");
-    while audit.step(&group.records, 500).expect("a map in memory does not fail") {}
+    let mut audit = Audit::new(&group.records, None, 100).expect("in-memory store");
+    while audit.step(&group.records, 500).expect("in-memory store") {}
     assert_eq!(audit.take_wrong(), Vec::<String>::new());
 }
 
@@ -40,7 +41,7 @@ pub(crate) fn clone_of(group: &mut Group, of: VolumeId, snapshot: &Snapshot, vol
     group.own(Command::CloneVolume { volume, from: Origin { volume: of, epoch: snapshot.epoch } })
 }
 
-/// Asks for a change of a volume.
+/// Applies an operation to a volume.
 pub(crate) fn on(group: &mut Group, volume: VolumeId, op: Op) -> Applied {
     group.seq += 1;
     let mut entry = group.request(group.caller(group.seq), op.clone());
@@ -49,7 +50,7 @@ pub(crate) fn on(group: &mut Group, volume: VolumeId, op: Op) -> Applied {
 }
 
 pub(crate) fn ask(group: &Group, volume: VolumeId, query: Query) -> Result<Answer, Refusal> {
-    machine::query(&group.records, volume, ClientId(0), &Cred::root(), &query).expect("a map in memory does not fail")
+    machine::query(&group.records, volume, ClientId(0), &Cred::root(), &query).expect("in-memory store")
 }
 
 fn usage(group: &Group, volume: VolumeId) -> Usage {
@@ -68,7 +69,7 @@ fn find(group: &Group, volume: VolumeId, text: &str) -> Option<Ino> {
 }
 
 fn count(group: &Group, counter: u64) -> u64 {
-    match machine::chunk_state(&group.records, SPACE, chunk(CLIENT, counter)).expect("a map in memory does not fail") {
+    match machine::chunk_state(&group.records, SPACE, chunk(CLIENT, counter)).expect("in-memory store") {
         ChunkState::Named { count, .. } => count,
         ChunkState::Freed { .. } => 0,
         other => panic!("{other:?}"),
@@ -88,7 +89,7 @@ fn copy(source_volume: VolumeId, from: (Ino, u64), to: (Ino, u64), len: u64) -> 
     Op::CopyRange { source_volume, source, source_offset, target, target_offset, len }
 }
 
-/// Settles a clone; in how many steps.
+/// Flattens a clone and returns the number of steps.
 fn settle(group: &mut Group, volume: VolumeId) -> usize {
     assert_eq!(on(group, volume, Op::SettleClone).reply, Ok(Outcome::Done));
     for taken in 1..10_000 {
@@ -100,7 +101,7 @@ fn settle(group: &mut Group, volume: VolumeId) -> usize {
             other => panic!("{other:?}"),
         }
     }
-    panic!("no end of it")
+    panic!("did not finish within the step limit")
 }
 
 #[test]
@@ -114,24 +115,24 @@ fn a_clone_costs_the_same_whatever_it_shows_and_is_written_to_at_once() {
     }
     let much = take(&mut group, VOLUME, "much");
     let of_much = clone_of(&mut group, VOLUME, &much, CLONE);
-    // Its head, and that it rests there. The clock stands still.
+    // The volume header and the dependency record. The clock has not advanced.
     assert_eq!((of_nothing.changes.len(), of_much.changes.len()), (2, 2));
-    assert_eq!(clone_of(&mut group, VOLUME, &much, CLONE).changes.len(), 0, "again changes nothing");
+    assert_eq!(clone_of(&mut group, VOLUME, &much, CLONE).changes.len(), 0, "cloning is idempotent");
     right(&group);
 
-    let (file, other) = (find(&group, CLONE, "7").expect("there"), find(&group, CLONE, "8").expect("there"));
-    // One record of a chunk's piece below, and two of what is left of it above.
+    let (file, other) = (find(&group, CLONE, "7").expect("it exists"), find(&group, CLONE, "8").expect("it exists"));
+    // Chunk 7 has one reference from the origin, and two from the remainders in the clone.
     assert!(on(&mut group, CLONE, commit(file, vec![piece(40, chunk(CLIENT, 900), 10)])).reply.is_ok());
     assert_eq!((count(&group, 7), count(&group, 900)), (3, 1));
     assert!(on(&mut group, CLONE, Op::Unlink { parent: Ino::ROOT, name: name("8") }).reply.is_ok());
     let reap = Step::ReapOrphans { volume: CLONE, inos: vec![other] };
     assert_eq!(group.own(Command::Step(reap)).reply, Ok(Outcome::Stepped { more: false }));
-    assert_eq!(count(&group, 8), 1, "the origin has it still");
+    assert_eq!(count(&group, 8), 1, "the origin still references it");
     assert_eq!((find(&group, CLONE, "8"), find(&group, VOLUME, "8")), (None, Some(other)));
-    assert_eq!(group.map(file), [piece(0, chunk(CLIENT, 7), 100)], "as it was");
+    assert_eq!(group.map(file), [piece(0, chunk(CLIENT, 7), 100)], "the origin is unchanged");
     right(&group);
     let used = usage(&group, CLONE);
-    let cloned = used.cloned.expect("it rests on the other");
+    let cloned = used.cloned.expect("it is a clone");
     assert_eq!((used.live.bytes, used.live.inodes, cloned.own_bytes), (499 * 100, 500, 100));
     assert_eq!((cloned.volume, cloned.snapshot, cloned.settling), (VOLUME, name("much"), false));
     assert_eq!(usage(&group, VOLUME).clones, [(VolumeId(9), nothing.epoch), (CLONE, much.epoch)]);
@@ -152,7 +153,7 @@ fn nothing_that_a_clone_rests_on_goes_before_it() {
     let gone = clone_of(&mut group, VOLUME, &later, VolumeId(3)).reply;
     assert_eq!(gone, Err(Refusal::NoSnapshot { name: "number 2".into() }));
 
-    // The clone has the snapshot from before it began, and can't take it away.
+    // The clone inherits the snapshot but cannot delete it.
     let seen = Query::Snapshot { name: name("base") };
     assert_eq!(ask(&group, CLONE, seen), Ok(Answer::Snapshots { snapshots: vec![base.clone()], end: true }));
     assert!(matches!(on(&mut group, CLONE, drop_snapshot("base")).reply, Err(Refusal::InUse { .. })));
@@ -182,22 +183,22 @@ fn a_settled_clone_stands_alone() {
     }
     let base = take(&mut group, VOLUME, "base");
     assert!(clone_of(&mut group, VOLUME, &base, CLONE).reply.is_ok());
-    assert!(matches!(group.ask(Op::SettleClone), Err(Refusal::Invalid { .. })), "it is no clone");
+    assert!(matches!(group.ask(Op::SettleClone), Err(Refusal::Invalid { .. })), "not a clone");
     for text in ["3", "4"] {
         assert!(on(&mut group, CLONE, Op::Unlink { parent: Ino::ROOT, name: name(text) }).reply.is_ok());
     }
     let own = take(&mut group, CLONE, "own");
-    let file = find(&group, CLONE, "5").expect("there");
+    let file = find(&group, CLONE, "5").expect("it exists");
     assert!(on(&mut group, CLONE, commit(file, vec![piece(0, chunk(CLIENT, 9000), 100)])).reply.is_ok());
     let before = usage(&group, CLONE).live;
 
-    // Step by step, with a change and a look in between.
+    // Interleave the first steps with changes and consistency checks.
     assert_eq!(on(&mut group, CLONE, Op::SettleClone).reply, Ok(Outcome::Done));
     assert_eq!(clone::settling(&group.records, 9), Ok(vec![CLONE]));
     for text in ["6", "1400"] {
         assert_eq!(group.own(Command::Step(Step::Settle { volume: CLONE })).reply, Ok(Outcome::Stepped { more: true }));
         let set = Op::Setattr {
-            ino: find(&group, CLONE, text).expect("there"),
+            ino: find(&group, CLONE, text).expect("it exists"),
             set: SetAttr { mode: Some(0o600), ..SetAttr::default() },
         };
         assert!(on(&mut group, CLONE, set).reply.is_ok());
@@ -208,12 +209,12 @@ fn a_settled_clone_stands_alone() {
     assert_eq!(clone::settling(&group.records, 9), Ok(vec![]));
     let after = usage(&group, CLONE);
     assert_eq!((after.live, after.cloned), (before, None));
-    assert_eq!(count(&group, 7), 2, "each has it by itself");
+    assert_eq!(count(&group, 7), 2, "each volume holds its own reference");
 
     while group.own(Command::Step(Step::DropVolume { volume: VOLUME })).reply == Ok(Outcome::Stepped { more: true }) {}
     right(&group);
     assert_eq!((find(&group, CLONE, "3"), find(&group, CLONE, "5")), (None, Some(file)));
-    // Its own snapshot has what was changed since, though it was another volume's then.
+    // The clone's own snapshot still has the overwritten extent, which was inherited at the time.
     let at = Query::At { epoch: own.epoch, query: Box::new(Query::Map { ino: file, offset: 0, limit: 9 }) };
     let Ok(Answer::Map { extents, .. }) = ask(&group, CLONE, at) else { panic!("no map") };
     assert_eq!(extents, [piece(0, chunk(CLIENT, 5), 100)]);
@@ -240,11 +241,11 @@ fn clones_of_clones_end_somewhere() {
     let last = VolumeId(MAX_CLONED as u64 + 1);
     let map = Query::Map { ino: file, offset: 0, limit: 100 };
     let Ok(Answer::Map { extents, .. }) = ask(&group, last, map.clone()) else { panic!("no map") };
-    assert_eq!(extents.len(), MAX_CLONED + 1, "a piece of each");
+    assert_eq!(extents.len(), MAX_CLONED + 1, "one extent from each layer");
     let taken = take(&mut group, last, "last");
     let deeper = clone_of(&mut group, last, &taken, VolumeId(99)).reply;
     assert!(matches!(deeper, Err(Refusal::Invalid { .. })), "{deeper:?}");
-    // One in the middle stands alone, and the way is shorter for all behind it.
+    // Flattening a clone in the middle shortens the chain for its descendants.
     settle(&mut group, VolumeId(8));
     right(&group);
     assert_eq!(clone_of(&mut group, last, &taken, VolumeId(99)).reply, Ok(Outcome::Done));
@@ -282,7 +283,7 @@ fn snapshots_before_the_clone_are_its_own_past() {
         names
     };
     assert_eq!((changed(first.epoch), changed(second.epoch)), (vec!["new".into(), "old".into()], vec!["old".into()]));
-    // A clone of what it has from before is a clone of the volume below.
+    // Cloning an inherited snapshot makes a clone of the ancestor that took it.
     assert!(clone_of(&mut group, CLONE, &first, VolumeId(3)).reply.is_ok());
     assert_eq!(usage(&group, VolumeId(3)).cloned.map(|cloned| cloned.volume), Some(VOLUME));
     assert_eq!((find(&group, VolumeId(3), "new"), find(&group, VolumeId(3), "old").is_some()), (None, true));
@@ -309,7 +310,7 @@ fn what_a_snapshot_alone_holds_is_told() {
         Ok(Answer::OnlyIn { bytes, next }) if next.is_empty() => bytes,
         other => panic!("{other:?}"),
     };
-    // The first bytes are in two of them.
+    // The first write is shared by two snapshots.
     assert_eq!([&first, &second, &third].map(only), [0, 0, 1000]);
     assert_eq!((usage(&group, VOLUME).kept_bytes, usage(&group, VOLUME).snapshots), (1100, 3));
     assert!(!usage(&group, VOLUME).is_over());
@@ -345,7 +346,8 @@ fn a_copy_over_what_it_comes_from_goes_on_where_it_ended() {
     assert!(group.ask(commit(file, vec![piece(0, first, 100), piece(100, second, 100)])).is_ok());
     let base = take(&mut group, VOLUME, "base");
     assert!(clone_of(&mut group, VOLUME, &base, CLONE).reply.is_ok());
-    // The first piece covers the only record that names the second chunk, for as long as the command runs.
+    // The first piece overwrites the only reference to the second chunk, which is restored only at the end of the
+    // command.
     for done in [0, 100] {
         let op = copy(VOLUME, (file, done), (file, 100 + done), 200 - done);
         let copied = on(&mut group, CLONE, op).reply;
@@ -353,7 +355,7 @@ fn a_copy_over_what_it_comes_from_goes_on_where_it_ended() {
         right(&group);
     }
     assert_eq!(map(&group, CLONE, file), [piece(0, first, 100), piece(100, first, 100), piece(200, second, 100)]);
-    assert_eq!(group.map(file), [piece(0, first, 100), piece(100, second, 100)], "as it was");
+    assert_eq!(group.map(file), [piece(0, first, 100), piece(100, second, 100)], "the origin is unchanged");
 }
 
 #[test]
@@ -367,7 +369,7 @@ fn a_clone_is_of_the_space_of_its_origin_and_has_its_limits() {
     assert_eq!(machine::volume_list(&group.records), Ok(vec![(VOLUME, SPACE), (CLONE, SPACE)]));
     let more = |offset| commit(file, vec![piece(offset, chunk(CLIENT, offset), 51)]);
     assert_eq!(on(&mut group, CLONE, more(200)).reply, Err(Refusal::QuotaExceeded));
-    assert!(on(&mut group, CLONE, more(99)).reply.is_ok(), "one byte lies over another");
+    assert!(on(&mut group, CLONE, more(99)).reply.is_ok(), "one byte is an overwrite");
     assert_eq!(usage(&group, CLONE).live.bytes, 150);
     right(&group);
 }
@@ -379,8 +381,8 @@ fn a_chunk_leads_to_all_files_that_show_it() {
     assert!(group.ask(commit(file, vec![piece(0, chunk(CLIENT, 1), 100)])).is_ok());
     let base = take(&mut group, VOLUME, "base");
     assert!(clone_of(&mut group, VOLUME, &base, CLONE).reply.is_ok());
-    let mut search = Search::new(&group.records, SPACE, [chunk(CLIENT, 1)].into()).expect("a map");
-    while search.step(&group.records, 3).expect("a map in memory does not fail") {}
+    let mut search = Search::new(&group.records, SPACE, [chunk(CLIENT, 1)].into()).expect("in-memory store");
+    while search.step(&group.records, 3).expect("in-memory store") {}
     let found: Vec<_> = search.into_found().0.into_iter().map(|found| (found.volume, found.paths)).collect();
     assert_eq!(found, [(VOLUME, vec![b"/a".to_vec()]), (CLONE, vec![b"/a".to_vec()])]);
 }

@@ -1,4 +1,4 @@
-//! Bytes of small writes move from records into chunks, and only those that nobody touched meanwhile.
+//! Compaction moves inline data into chunks, and skips ranges that changed concurrently.
 
 use bytes::Bytes;
 use weft_core::entry::Command;
@@ -18,7 +18,7 @@ const COMPACTOR: ClientId = ClientId(900);
 const PG: PgId = PgId(4);
 
 fn gather(group: &Group, ino: Ino, from: u64) -> Gathered {
-    compact::gather(&group.records, VOLUME, ino, from).expect("a map").expect("a file")
+    compact::gather(&group.records, VOLUME, ino, from).expect("in-memory store").expect("a file")
 }
 
 fn swap(group: &mut Group, ino: Ino, counter: u64, pieces: &[Piece]) -> Result<Outcome, Refusal> {
@@ -29,7 +29,7 @@ fn swap(group: &mut Group, ino: Ino, counter: u64, pieces: &[Piece]) -> Result<O
     applied.reply
 }
 
-/// A line at a time, each its own commit, as a program that keeps a journal does.
+/// Appends lines with one commit each, like a journal.
 fn append(group: &mut Group, ino: Ino, lines: u64) -> Vec<u8> {
     let mut all = Vec::new();
     for nth in 0..lines {
@@ -43,7 +43,7 @@ fn append(group: &mut Group, ino: Ino, lines: u64) -> Vec<u8> {
 }
 
 fn waiting(group: &Group) -> Vec<Ino> {
-    compact::waiting(&group.records, None, 100).expect("a map").into_iter().map(|(_, ino)| ino).collect()
+    compact::waiting(&group.records, None, 100).expect("in-memory store").into_iter().map(|(_, ino)| ino).collect()
 }
 
 fn size_of(group: &Group) -> usize {
@@ -57,7 +57,7 @@ fn a_file_of_many_small_writes_becomes_few_records() {
     let ino = group.create("journal").ino;
     let records = group.records.len();
     append(&mut group, ino, u64::from(COMPACT_FROM) - 1);
-    assert_eq!(waiting(&group), [], "few are left where they are");
+    assert_eq!(waiting(&group), [], "a file below the threshold is not queued");
     let bytes = append(&mut group, ino, 3000);
     assert_eq!(waiting(&group), [ino]);
     group.check();
@@ -66,7 +66,7 @@ fn a_file_of_many_small_writes_becomes_few_records() {
     while let Some(offset) = from {
         let gathered = gather(&group, ino, offset);
         assert!(gathered.extents <= STEP_RECORDS);
-        assert_eq!(gathered.pieces.len(), 1, "neighbours become one stretch");
+        assert_eq!(gathered.pieces.len(), 1, "adjacent extents merge into one range");
         stored.extend_from_slice(&gathered.bytes);
         counter += 1;
         let more = gathered.more_from.is_some();
@@ -79,8 +79,8 @@ fn a_file_of_many_small_writes_becomes_few_records() {
     let spans: Vec<u64> = map.iter().map(|extent| u64::from(extent.len)).collect();
     assert_eq!((map.len() as u64, spans.iter().sum::<u64>()), (counter, bytes.len() as u64));
     assert_eq!(counter, 3);
-    assert_eq!(group.attr(ino), attr, "nothing to be seen of it, not even a new version");
-    // Of each chunk its count and its extent; replies lie in their ring.
+    assert_eq!(group.attr(ino), attr, "the attributes, including the version, are unchanged");
+    // A reference count and an extent per chunk, plus the ring of replies.
     assert!(group.records.len() <= records + 1024 + 2 * 3, "{}", group.records.len());
     assert!(size_of(&group) < before - 3000 * 40);
     assert_eq!(waiting(&group), []);
@@ -88,7 +88,7 @@ fn a_file_of_many_small_writes_becomes_few_records() {
         let state = machine::chunk_state(&group.records, SPACE, chunk(COMPACTOR, counter));
         assert!(matches!(state, Ok(ChunkState::Named { count: 1, pg: PG, .. })));
     }
-    // Repeated, as after a lost answer, it finds nothing of what it was about.
+    // A second run, as after a lost reply, finds nothing to compact.
     let gathered = gather(&group, ino, 0);
     assert_eq!((gathered.extents, gathered.bytes.len(), gathered.more_from), (0, 0, None));
 }
@@ -108,12 +108,12 @@ fn scattered_bytes_share_a_chunk() {
     assert_eq!(swap(&mut group, ino, 2, &rest.pieces), Ok(Outcome::Stepped { more: false }));
     assert!(group.map(ino).iter().all(|extent| matches!(extent.body, ExtentBody::Chunk { .. })));
     group.check();
-    // All pieces gone, both are garbage.
+    // Deleting the file frees both chunks.
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("pages") }).is_ok());
     while group.own(Command::Step(Step::ReapOrphans { volume: VOLUME, inos: vec![ino] })).reply
         == Ok(Outcome::Stepped { more: true })
     {}
-    let freed = machine::freed_chunks(&group.records, SPACE, None, 10).expect("a map");
+    let freed = machine::freed_chunks(&group.records, SPACE, None, 10).expect("in-memory store");
     assert_eq!(freed.iter().map(|freed| freed.chunk.counter).collect::<Vec<_>>(), [1, 2]);
     assert_eq!(waiting(&group), []);
     group.check();
@@ -128,8 +128,8 @@ fn what_changed_meanwhile_stays_as_it_is() {
         vec![
             ("overwritten", commit(ino, vec![inline(100, b"new")])),
             ("overwritten by a chunk", commit(ino, vec![piece(100, chunk(crate::group::CLIENT, 1), 3)])),
-            ("cut in the middle", truncate(50)),
-            ("cut to nothing", truncate(0)),
+            ("partly truncated", truncate(50)),
+            ("truncated to zero", truncate(0)),
             ("punched", allocate(AllocateMode::PunchHole)),
             ("zeroed", allocate(AllocateMode::ZeroRange)),
         ]
@@ -140,7 +140,7 @@ fn what_changed_meanwhile_stays_as_it_is() {
         let ino = group.create("a").ino;
         assert_eq!(ino, Ino(2));
         append(&mut group, ino, 100);
-        // A second stretch that nothing of this touches, and that may go in any case.
+        // A second range that the change does not overwrite, and that may be compacted.
         let far = inline(1 << 20, b"far away");
         assert!(group.ask(commit(ino, vec![far])).is_ok());
         let gathered = gather(&group, ino, 0);
@@ -164,7 +164,7 @@ fn what_was_written_again_with_the_same_bytes_may_go() {
     let again = Bytes::from(bytes[50..500].to_vec());
     let extent = Extent { offset: 50, len: 450, body: ExtentBody::Inline(again) };
     assert!(group.ask(commit(ino, vec![extent])).is_ok());
-    // Appended to besides: that is not part of what was gathered.
+    // An append lies outside the gathered range.
     assert!(group.ask(commit(ino, vec![inline(bytes.len() as u64, b"more")])).is_ok());
     assert_eq!(swap(&mut group, ino, 1, &gathered.pieces), Ok(Outcome::Stepped { more: false }));
     assert_eq!(group.map(ino).len(), 2);
@@ -185,7 +185,7 @@ fn only_a_live_session_compacts_and_only_once_into_a_chunk_that_was_not_given_up
     let many = vec![gathered.pieces[0]; STEP_RECORDS + 1];
     assert!(matches!(swap(&mut group, ino, 1, &many), Err(Refusal::Invalid { .. })));
     assert_eq!(swap(&mut group, ino, 1, &gathered.pieces), Ok(Outcome::Stepped { more: false }));
-    // Written over: the chunk is freed, and a step that comes late can't bring it back.
+    // Overwriting frees the chunk, and a delayed step cannot reference it again.
     append(&mut group, ino, 100);
     group.check();
     let again = swap(&mut group, ino, 1, &gathered.pieces);
@@ -193,7 +193,7 @@ fn only_a_live_session_compacts_and_only_once_into_a_chunk_that_was_not_given_up
     group.own(Command::EndSession { client: COMPACTOR, space: SPACE }).reply.expect("ended");
     assert!(matches!(swap(&mut group, ino, 2, &gathered.pieces), Err(Refusal::SessionEnded { .. })));
     assert!(group.map(ino).iter().all(|extent| matches!(extent.body, ExtentBody::Inline(_))));
-    // What is no file any more waits for nothing.
+    // Compacting a deleted file does nothing.
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("a") }).is_ok());
     assert!(group.own(Command::Step(Step::ReapOrphans { volume: VOLUME, inos: vec![ino] })).reply.is_ok());
     assert_eq!(swap(&mut group, ino, 3, &[]), Ok(Outcome::Stepped { more: false }));

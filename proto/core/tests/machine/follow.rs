@@ -1,5 +1,5 @@
-//! Volumes of two sites that follow each other: what each remembers of the other, lets go and does not believe. What a mirror
-//! shows is asked in `mirrors`.
+//! Mirror relationships: the state that each side keeps, the snapshots that it releases, and the input that it rejects.
+//! `mirrors` tests what a destination shows.
 
 use bytes::Bytes;
 use weft_core::entry::Command;
@@ -28,18 +28,18 @@ fn at(secs: i64) -> Timestamp {
 }
 
 fn book(group: &Group) -> Book {
-    mirror::book(&group.records, VOLUME).expect("a map in memory does not fail")
+    mirror::book(&group.records, VOLUME).expect("in-memory store")
 }
 
 fn target(group: &Group) -> Target {
-    book(group).target.expect("it follows")
+    book(group).target.expect("it is a mirror destination")
 }
 
 fn step(group: &mut Group, step: MirrorStep) -> Result<Outcome, Refusal> {
     group.own(Command::Step(Step::Mirror { volume: VOLUME, step: Box::new(step) })).reply
 }
 
-/// Asks as a leader does: what is under way is taken back first.
+/// Applies a mirror operation as a leader does, first rolling back any partial transfer.
 fn ask(group: &mut Group, op: &MirrorOp) -> Result<Outcome, Refusal> {
     for _ in 0..1000 {
         let reply = group.own(Command::Op { volume: VOLUME, op: Op::Mirror(op.clone()) }).reply;
@@ -48,10 +48,10 @@ fn ask(group: &mut Group, op: &MirrorOp) -> Result<Outcome, Refusal> {
         }
         assert!(step(group, MirrorStep::Undo).is_ok());
     }
-    panic!("no end of it")
+    panic!("did not finish within the step limit")
 }
 
-/// Has the volume follow the one that is called `data` on the other site.
+/// Makes the volume a mirror of the volume `data` on the other site.
 fn follow(group: &mut Group) -> Result<Outcome, Refusal> {
     let (site_name, volume, terms) = ("other".into(), "data".into(), Terms::default());
     ask(group, &MirrorOp::Follow { token: 7, site: OTHER, site_name, volume, terms, keep: name("unsent") })
@@ -71,14 +71,14 @@ fn snapshots(group: &Group) -> Vec<String> {
     }
 }
 
-/// A mirror on the other site needs these snapshots.
+/// Holds these snapshots for a destination on the other site.
 fn hold(group: &mut Group, token: u64, volume: &str, held: &[Point]) {
     let (site_name, volume, heard) = ("other".into(), volume.into(), Timestamp::default());
     let follower = Follower { token, site: OTHER, site_name, volume, held: held.to_vec(), heard };
     assert_eq!(step(group, MirrorStep::Hold(Box::new(follower))), Ok(Outcome::Done));
 }
 
-/// A later snapshot of the source is going to be told.
+/// Begins the transfer of a newer source snapshot.
 fn begin(group: &mut Group, to: Point, began: Timestamp) {
     let transfer = Transfer {
         to,
@@ -96,7 +96,7 @@ fn begin(group: &mut Group, to: Point, began: Timestamp) {
     assert_eq!(step(group, MirrorStep::Begin { base, transfer: Box::new(transfer) }), Ok(Outcome::Done));
 }
 
-/// This is all that is told.
+/// Applies the complete delta of a transfer.
 fn lay(group: &mut Group, to: Point, deltas: Vec<Delta>) {
     let (copies, tally) = (Vec::new(), Tally::default());
     let laid = Laid { to: to.id, uploader: CLIENT, deltas, copies, place: None, complete: true, tally };
@@ -115,7 +115,7 @@ fn a_volume_is_one_mirror_at_a_time() {
         hold(&mut group, token, volume, &[first]);
     }
     let tokens: Vec<u64> = book(&group).followers.iter().map(|follower| follower.token).collect();
-    assert_eq!(tokens, [2, 3], "so there is one to follow when the two change places again");
+    assert_eq!(tokens, [2, 3], "one entry per destination, so that a later reversal is unambiguous");
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn a_snapshot_that_was_deleted_is_nothing_in_common() {
 
 #[test]
 fn a_chain_whose_middle_is_lost_is_closed_again() {
-    // The last of three had the middle one's snapshot, which came from the first.
+    // The last of three sites has a snapshot that the middle one passed on from the first.
     let mut last = Group::new();
     assert_eq!(follow(&mut last), Ok(Outcome::Done));
     let passed_on = Point { id: 5, epoch: Epoch(9), made: at(1) };
@@ -193,7 +193,7 @@ fn a_chain_whose_middle_is_lost_is_closed_again() {
     assert_eq!(target(&last).known.iter().map(|point| point.id).collect::<Vec<_>>(), [5]);
     assert_eq!(step(&mut last, MirrorStep::Agree { id: 5 }), Ok(Outcome::Done));
 
-    // And the first follows the last, by what it gave the middle one.
+    // The first can also mirror the last, based on the snapshot that it sent to the middle one.
     let mut first = Group::new();
     first.create("file");
     let given = take(&mut first, "given", 6);
@@ -215,7 +215,7 @@ fn what_ends_soon_after_it_began_to_follow_stays_as_it_was_shown() {
         assert_eq!(follow(&mut group), Ok(Outcome::Done));
         assert_eq!(step(&mut group, MirrorStep::Agree { id: common.id }), Ok(Outcome::Done));
         while went_back && step(&mut group, MirrorStep::Undo) == Ok(Outcome::Stepped { more: true }) {}
-        assert_eq!(group.attr(late).nlink, 1, "nobody sees that it goes back");
+        assert_eq!(group.attr(late).nlink, 1, "the rollback is not visible");
         assert_eq!(ask(&mut group, &end), Ok(Outcome::Done));
         assert_eq!(group.attr(late).nlink, 1, "{end:?}, {went_back}");
         group.create("later");
@@ -278,7 +278,7 @@ fn a_snapshot_that_was_taken_and_never_held_goes() {
     let last = take(&mut group, &called(5), 5 << 32);
     hold(&mut group, 1, "data", &[last]);
     assert_eq!(step(&mut group, MirrorStep::Release { token: 1, keep: last.id }), Ok(Outcome::Done));
-    assert_eq!(snapshots(&group), [called(5), "mirror-on-the-wall".into()], "what people name is theirs");
+    assert_eq!(snapshots(&group), [called(5), "mirror-on-the-wall".into()], "user snapshots are never deleted");
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn late_questions_and_releases_take_nothing_from_a_mirror() {
     };
     let first = offer(&mut group, None, 1);
     offer(&mut group, Some(first), 2);
-    // Of a former leader, while the second is on its way, and when its own base is gone.
+    // Requests from a former leader: one while the second snapshot is in transfer, one after its own base is gone.
     offer(&mut group, Some(first), 3);
     release(&mut group, 2);
     offer(&mut group, None, 4);
@@ -324,10 +324,10 @@ fn late_questions_and_releases_take_nothing_from_a_mirror() {
     group.check();
 }
 
-/// What all changes weigh since what is shown.
+/// The consistency checksum of all changes since the published snapshot; 0 if they are consistent.
 fn weight(group: &Group) -> u64 {
-    let weighed = check::weigh(&group.records, VOLUME, 4711, &Bytes::new()).expect("a map in memory does not fail");
-    let (sum, more) = weighed.expect("it is there");
+    let weighed = check::weigh(&group.records, VOLUME, 4711, &Bytes::new()).expect("in-memory store");
+    let (sum, more) = weighed.expect("the volume exists");
     assert_eq!(more, None);
     sum
 }
@@ -338,15 +338,15 @@ fn what_does_not_fit_together_is_found_before_it_is_shown() {
     let file = source.create("file").ino;
     source.create("other");
     let first = take(&mut source, "first", 1);
-    let told = page(&source.records, VOLUME, (Epoch(0), first.epoch), &Place::default(), 100).expect("a map");
+    let told = page(&source.records, VOLUME, (Epoch(0), first.epoch), &Place::default(), 100).expect("in-memory store");
 
     let mut group = Group::new();
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
     begin(&mut group, first, at(1));
-    let mut deltas = told.expect("it is there").deltas;
+    let mut deltas = told.expect("the snapshot exists").deltas;
     let last = deltas.split_off(deltas.len() - 1);
     lay(&mut group, first, deltas.clone());
-    assert_ne!(weight(&group), 0, "a name is missing in the first of all");
+    assert_ne!(weight(&group), 0, "the initial transfer lacks a directory entry");
     while step(&mut group, MirrorStep::Undo) == Ok(Outcome::Stepped { more: true }) {}
     begin(&mut group, first, at(1));
     lay(&mut group, first, [deltas, last].concat());
@@ -357,11 +357,11 @@ fn what_does_not_fit_together_is_found_before_it_is_shown() {
     let named = |text: &str, is| Delta::Name { dir: Ino::ROOT, name: name(text), is };
     let nothing = Some(Dirent::Inode { ino: Ino(99), kind: Kind::File });
     for deltas in [
-        // The inode goes and its name stays, or the other way round.
+        // An entry without its inode, or an inode without its entry.
         vec![Delta::Gone { ino: file }],
         vec![named("file", None)],
         vec![named("new", nothing)],
-        // The directory says that there is one more in it.
+        // The directory's size still counts the removed entry.
         vec![Delta::Gone { ino: file }, named("file", None)],
     ] {
         begin(&mut group, second, at(2));

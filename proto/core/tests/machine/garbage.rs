@@ -1,4 +1,4 @@
-//! Which chunks may be deleted, and that none of them can be named afterwards.
+//! Garbage collection: which chunks may be deleted, and that they cannot be referenced afterwards.
 
 use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, ClientId, Ino, SpaceId};
@@ -14,25 +14,25 @@ fn only_what_nobody_can_name_is_garbage() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     let all: Vec<ChunkId> = (1..=4).map(|counter| chunk(CLIENT, counter)).collect();
-    // 1 and 2 are named, 3 and 4 were stored only.
+    // 1 and 2 are referenced; 3 and 4 are only uploaded.
     assert!(group.ask(commit(file, vec![piece(0, all[0], 100)])).is_ok());
     assert!(group.ask(commit(file, vec![piece(100, all[1], 100)])).is_ok());
-    let found = |group: &Group| garbage(&group.records, SPACE, &all).expect("a map");
+    let found = |group: &Group| garbage(&group.records, SPACE, &all).expect("in-memory store");
     assert_eq!(found(&group), []);
-    // A later write lies over 1.
+    // Overwrite 1.
     assert!(group.ask(commit(file, vec![piece(0, all[2], 100)])).is_ok());
     assert_eq!(found(&group), [all[0]]);
-    let listed = freed(&group.records, None, 10).expect("a map");
+    let listed = freed(&group.records, None, 10).expect("in-memory store");
     assert_eq!(listed.iter().map(|freed| (freed.chunk, freed.ended)).collect::<Vec<_>>(), [(all[0], false)]);
     let again = group.ask(commit(file, vec![piece(0, all[0], 100)]));
-    assert!(matches!(again, Err(Refusal::ChunkNotYours { .. })), "what may be deleted is never named again: {again:?}");
+    assert!(matches!(again, Err(Refusal::ChunkNotYours { .. })), "a freed chunk cannot be referenced again: {again:?}");
     let forget = Command::Step(Step::ForgetFreed { space: SPACE, chunks: all.clone() });
     assert!(group.own(forget.clone()).reply.is_ok());
-    assert_eq!(found(&group), [all[0]], "not forgotten while it could be named");
+    assert_eq!(found(&group), [all[0]], "it stays on the freed list while its session is open");
 
     group.own(Command::EndSession { client: CLIENT, space: SPACE }).reply.expect("ended");
-    assert_eq!(found(&group), [all[0], all[3]], "what was never named is given up with its session");
-    assert!(freed(&group.records, None, 10).expect("a map").iter().all(|freed| freed.ended));
+    assert_eq!(found(&group), [all[0], all[3]], "an unreferenced chunk becomes garbage when its session ends");
+    assert!(freed(&group.records, None, 10).expect("in-memory store").iter().all(|freed| freed.ended));
     group.own(forget).reply.expect("forgotten");
     assert_eq!(freed(&group.records, None, 10), Ok(vec![]));
     assert_eq!(found(&group), [all[0], all[3]]);
@@ -40,8 +40,8 @@ fn only_what_nobody_can_name_is_garbage() {
     assert!(matches!(late, Err(Refusal::SessionEnded { .. })), "{late:?}");
 
     let strangers = [chunk(ClientId(4711), 1)];
-    assert_eq!(garbage(&group.records, SPACE, &strangers), Ok(vec![]), "a session that is not known");
-    assert_eq!(garbage(&group.records, SpaceId(99), &all), Ok(vec![]), "a space that is not known");
+    assert_eq!(garbage(&group.records, SPACE, &strangers), Ok(vec![]), "unknown session");
+    assert_eq!(garbage(&group.records, SpaceId(99), &all), Ok(vec![]), "unknown space");
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn freed_chunks_are_listed_page_by_page() {
     }
     let (mut after, mut seen) = (None, Vec::new());
     loop {
-        let page = freed(&group.records, after, 7).expect("a map");
+        let page = freed(&group.records, after, 7).expect("in-memory store");
         let Some(last) = page.last() else { break };
         after = Some((last.space, last.chunk));
         seen.extend(page.iter().map(|freed| freed.chunk.counter));
@@ -73,29 +73,29 @@ fn a_client_that_lives_lets_go_of_what_it_will_not_name() {
     assert!(group.ask(commit(file, vec![piece(0, all[2], 100)])).is_ok());
     let say = |counter| Command::NameNoneBelow { client: CLIENT, space: SPACE, counter };
     let settled = |group: &Group| {
-        let listed = freed(&group.records, None, 10).expect("a map");
+        let listed = freed(&group.records, None, 10).expect("in-memory store");
         listed.iter().map(|freed| (freed.chunk, freed.ended)).collect::<Vec<_>>()
     };
     assert_eq!(settled(&group), [(all[0], false)]);
-    group.own(say(3)).reply.expect("said");
-    // 1 was freed and may be forgotten, 2 was never named and is garbage, 3 is named, 4 may be named yet.
+    group.own(say(3)).reply.expect("the watermark is accepted");
+    // 1 is freed and may leave the list, 2 was never referenced and is garbage, 3 is referenced, and 4 may still be.
     assert_eq!(settled(&group), [(all[0], true)]);
     assert_eq!(garbage(&group.records, SPACE, &all), Ok(vec![all[0], all[1]]));
     group.own(Command::Step(Step::ForgetFreed { space: SPACE, chunks: all.clone() })).reply.expect("forgotten");
     assert_eq!(settled(&group), []);
     for id in &all[..2] {
         let late = group.ask(commit(file, vec![piece(500, *id, 100)]));
-        assert!(matches!(late, Err(Refusal::ChunkNotYours { .. })), "said is said: {late:?}");
+        assert!(matches!(late, Err(Refusal::ChunkNotYours { .. })), "the watermark is binding: {late:?}");
     }
-    assert!(group.ask(commit(file, vec![piece(500, all[2], 100)])).is_ok(), "one that is named may be named again");
+    assert!(group.ask(commit(file, vec![piece(500, all[2], 100)])).is_ok(), "a referenced chunk may gain references");
     assert!(group.ask(commit(file, vec![piece(900, all[3], 100)])).is_ok());
-    // It is not taken back, and other requests of the session do not lose it.
-    group.own(say(1)).reply.expect("said");
+    // The watermark never decreases, and survives other requests of the session.
+    group.own(say(1)).reply.expect("the watermark is accepted");
     assert!(matches!(group.ask(commit(file, vec![piece(0, all[1], 100)])), Err(Refusal::ChunkNotYours { .. })));
     let nobody = Command::NameNoneBelow { client: ClientId(4711), space: SPACE, counter: 1 };
     assert!(matches!(group.own(nobody).reply, Err(Refusal::NoSession { .. })));
     group.own(Command::EndSession { client: CLIENT, space: SPACE }).reply.expect("ended");
-    group.own(say(9)).reply.expect("said too late, which harms nobody");
+    group.own(say(9)).reply.expect("raising the watermark of an ended session is harmless");
     let late = group.ask(commit(file, vec![piece(0, chunk(CLIENT, 10), 100)]));
     assert!(matches!(late, Err(Refusal::SessionEnded { .. })), "{late:?}");
     group.check();

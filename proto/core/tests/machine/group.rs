@@ -1,4 +1,4 @@
-//! A group of records in memory, driven entry by entry.
+//! The test harness: an in-memory metadata group, driven one log entry at a time.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// One volume and one session.
+    /// A group with one volume and one session.
     pub(crate) fn new() -> Group {
         let mut group = Group { records: BTreeMap::new(), seq: 0, time: 1_000 };
         group.attach(VOLUME, SPACE);
@@ -51,10 +51,10 @@ impl Group {
     }
 
     pub(crate) fn apply(&mut self, entry: &Entry) -> Applied {
-        // As it comes out of the log.
-        let entry = codec::decode_entry(&codec::encode_entry(entry)).expect("an entry");
-        let applied = machine::apply(&self.records, GROUP, &entry).expect("a map in memory does not fail");
-        // All that a session has goes with it, which the machine bounds itself.
+        // Round-trip through the log's encoding.
+        let entry = codec::decode_entry(&codec::encode_entry(entry)).expect("the entry decodes");
+        let applied = machine::apply(&self.records, GROUP, &entry).expect("in-memory store");
+        // Ending a session or revoking its leases is exempt from the limit; the state machine bounds those separately.
         let ends = matches!(entry.command, Command::EndSession { .. } | Command::Revoke { .. });
         assert!(ends || applied.changes.len() <= MAX_CHANGES);
         for (key, change) in applied.changes.clone() {
@@ -80,7 +80,7 @@ impl Group {
         Entry { time: Timestamp::from_nanos(self.time), caller: Some(caller), command }
     }
 
-    /// Asks once, under the next number.
+    /// Applies an operation once, with the next sequence number.
     pub(crate) fn once(&mut self, op: Op) -> Applied {
         self.seq += 1;
         self.time += 1;
@@ -92,8 +92,8 @@ impl Group {
         self.once(op).reply
     }
 
-    /// Asks as a leader does: a cut that is pending gets its next step, then the same request is tried again. How
-    /// often it was tried comes with the reply.
+    /// Applies an operation as a leader does: on `CutPending`, runs a truncation step and retries. Also returns the
+    /// number of attempts.
     pub(crate) fn ask_on(&mut self, op: Op) -> (Result<Outcome, Refusal>, u32) {
         let mut reply = self.ask(op.clone());
         for tried in 1..1000 {
@@ -103,7 +103,7 @@ impl Group {
             let entry = self.request(self.caller(self.seq), op.clone());
             reply = self.apply(&entry).reply;
         }
-        panic!("no end of it")
+        panic!("did not finish within the step limit")
     }
 
     pub(crate) fn create(&mut self, name: &str) -> Attr {
@@ -122,8 +122,7 @@ impl Group {
     }
 
     pub(crate) fn query(&self, query: Query) -> Result<Answer, Refusal> {
-        machine::query(&self.records, VOLUME, ClientId(0), &Cred::root(), &query)
-            .expect("a map in memory does not fail")
+        machine::query(&self.records, VOLUME, ClientId(0), &Cred::root(), &query).expect("in-memory store")
     }
 
     /// All extents of a file up to its end.
@@ -139,16 +138,16 @@ impl Group {
         all
     }
 
-    /// Records of leases, in all their tables.
+    /// The number of records in the lease table and its indexes.
     pub(crate) fn lease_records(&self) -> usize {
         self.records.keys().filter(|key| [0x0c, 0x0f, 0x21, 0x22].contains(&key[0])).count()
     }
 
     pub(crate) fn check(&self) {
-        assert_eq!(machine::recount(&self.records).expect("a map in memory does not fail"), Vec::<String>::new());
+        assert_eq!(machine::recount(&self.records).expect("in-memory store"), Vec::<String>::new());
     }
 
-    /// Writes `count` extents of one byte each, from `offset` on, every one apart from the next by `stride`.
+    /// Writes `count` one-byte extents, `stride` bytes apart, starting at `offset`.
     pub(crate) fn scatter(&mut self, ino: Ino, offset: u64, count: u64, stride: u64) {
         let offsets: Vec<u64> = (0..count).map(|nth| offset + nth * stride).collect();
         for offsets in offsets.chunks(512) {
@@ -159,7 +158,7 @@ impl Group {
 }
 
 pub(crate) fn name(text: &str) -> Name {
-    Name::parse(text.as_bytes().to_vec()).expect("a good name")
+    Name::parse(text.as_bytes().to_vec()).expect("a valid name")
 }
 
 pub(crate) fn commit(ino: Ino, extents: Vec<Extent>) -> Op {
@@ -174,7 +173,7 @@ pub(crate) fn chunk(client: ClientId, counter: u64) -> ChunkId {
     ChunkId { client, counter }
 }
 
-/// All of a chunk, at `offset`.
+/// An extent at `offset` that covers a whole chunk.
 pub(crate) fn piece(offset: u64, id: ChunkId, len: u32) -> Extent {
     Extent { offset, len, body: ExtentBody::Chunk { chunk: id, pg: PgId(1), at: 0, chunk_len: len } }
 }

@@ -1,4 +1,4 @@
-//! Write leases: who is refused, what a holder does on its own, and that it comes to the same in the group.
+//! Write leases: conflicts, the holder's write-back cache, and its equivalence with the group.
 
 use proptest::prelude::*;
 use weft_core::codec;
@@ -28,7 +28,7 @@ pub(crate) fn create(parent: Ino, of: &str) -> Op {
     Op::Create { parent, name: name(of), mode: 0o644, exclusive: true }
 }
 
-/// A group with a directory that [`CLIENT`] has leased, and what that client knows.
+/// A group with a directory that [`CLIENT`] has leased, and that client's cache.
 fn leased(numbers: u32) -> (Group, Local, Ino) {
     let mut group = Group::new();
     group.open(OTHER);
@@ -45,7 +45,7 @@ fn take(group: &mut Group, local: &mut Local, dir: Ino, numbers: u32) {
     }
 }
 
-/// Another client asks for a change.
+/// Applies an operation as another client.
 fn other(group: &mut Group, seq: u64, op: Op) -> Result<Outcome, Refusal> {
     let caller = Caller { client: OTHER, space: SPACE, seq: Seq(seq), acked_below: Seq(0), cred: Cred::root() };
     let entry = group.request(caller, op);
@@ -53,7 +53,7 @@ fn other(group: &mut Group, seq: u64, op: Op) -> Result<Outcome, Refusal> {
 }
 
 fn other_asks(group: &Group, query: &Query) -> Result<Answer, Refusal> {
-    machine::query(&group.records, VOLUME, OTHER, &Cred::root(), query).expect("a map does not fail")
+    machine::query(&group.records, VOLUME, OTHER, &Cred::root(), query).expect("in-memory store")
 }
 
 fn held(local: &mut Local, root: Ino, time: u64, op: &Op) -> (Outcome, Held) {
@@ -99,7 +99,7 @@ fn everybody_else_is_refused_what_is_leased_until_it_is_given_up() {
     ];
     for (seq, op) in (1..).zip(changes) {
         assert_eq!(other(&mut group, seq, op.clone()), refused, "{op:?}");
-        // Past what it holds back, its holder too: what it knows would be wrong.
+        // The holder may not bypass its own cache either, which would become stale.
         if !matches!(op, Op::Lease { .. }) {
             assert_eq!(group.ask(op.clone()), refused, "{op:?}");
         }
@@ -108,8 +108,8 @@ fn everybody_else_is_refused_what_is_leased_until_it_is_given_up() {
         group.ask(Op::Held { items: vec![item], give_up: vec![dir] }),
         Ok(Outcome::Held { refused: Vec::new() })
     );
-    assert!(other_asks(&group, &ways_in[1]).is_ok(), "what was held back is there");
-    // A refusal is not remembered: the same request goes through now.
+    assert!(other_asks(&group, &ways_in[1]).is_ok(), "the write-back was applied");
+    // The lease conflict was not cached as a reply, so a retry succeeds.
     assert!(other(&mut group, 6, rename).is_ok());
 }
 
@@ -126,7 +126,7 @@ fn a_directory_is_removed_with_what_was_held_back_in_it() {
     assert_eq!(sent, Ok(Outcome::Held { refused: vec![(1, Refusal::NotEmpty { ino: dir })] }));
     let removed = held(&mut local, dir, 6_000, &Op::Unlink { parent: dir, name: name("file") }).1;
     assert_eq!(local.empty(dir).map(|attr| (attr.ino, attr.parent)), Some((dir, Ino::ROOT)));
-    // Others may have leased the one above: then its holder asks for the removal by itself, after the lease.
+    // If another client has leased the parent, the holder must send the rmdir separately, after the lease.
     assert!(other(&mut group, 1, Op::Share { dirs: vec![Ino::ROOT] }).is_ok());
     let sent = group.ask(Op::Held { items: vec![removed, removal(dir)], give_up: Vec::new() });
     assert_eq!(sent, Ok(Outcome::Held { refused: vec![(1, Refusal::Leased { volume: VOLUME, dir: Ino::ROOT })] }));
@@ -156,7 +156,7 @@ fn the_end_of_a_lease_takes_nothing_from_another() {
     assert_eq!([dir, mine, other, theirs].map(|ino| local.root_of(ino)), [None, None, Some(other), Some(other)]);
 }
 
-/// Takes a lease on a directory with files in it. False if the group or what is there forbids it.
+/// Leases a non-empty directory. Returns false if the group refuses or the entries cannot be cached.
 fn adopt(group: &mut Group, local: &mut Local, dir: Ino) -> bool {
     let Ok(Outcome::Leased { first, dir: attr, .. }) = group.ask(Op::Lease { dir, numbers: 64 }) else { return false };
     local.lease(&attr, first, 64);
@@ -170,7 +170,7 @@ fn adopt(group: &mut Group, local: &mut Local, dir: Ino) -> bool {
     adopted
 }
 
-/// Two of one group: a directory with some files, a symlink, and one file that has another name outside.
+/// Creates a directory with three files and a symlink. With `linked`, one file has a second link outside it.
 fn stocked(group: &mut Group, linked: bool) -> (Ino, Vec<Ino>) {
     let Ok(Outcome::Created { attr: dir, .. }) = group.ask(mkdir(Ino::ROOT, "dir")) else { panic!("a directory") };
     let mut files = Vec::new();
@@ -216,13 +216,13 @@ fn what_was_in_a_directory_is_leased_with_it_for_those_who_know_it() {
     for (seq, op) in (1..).zip(changes) {
         assert_eq!(other(&mut group, seq, op.clone()), refused, "{op:?}");
     }
-    // Bytes that were there are read where they are, and written after the lease.
+    // Existing data is read from the server, and writing it releases the lease.
     let open = Query::Open { ino: files[1], read: true, write: true };
     assert_eq!((local.way_to_ask(&open), local.way(&commit(files[1], Vec::new()))), (Way::Away, Way::Break(vec![dir])));
     let lock = Op::Lock { ino: files[1], held: LockSet::default(), alone: true };
-    assert_eq!(local.way(&lock), Way::Break(vec![dir]), "who has locked it may have to write to it first");
+    assert_eq!(local.way(&lock), Way::Break(vec![dir]), "a lock holder may need to commit before it unlocks");
     held(&mut local, dir, 6_000, &Op::Setattr { ino: files[1], set: SetAttr { mode: Some(0), ..SetAttr::default() } });
-    assert_eq!(local.way_to_ask(&open), Way::Through(vec![dir]), "the group does not know who may");
+    assert_eq!(local.way_to_ask(&open), Way::Through(vec![dir]), "the group has not seen the new permissions yet");
     assert!(group.ask(Op::Held { items: vec![item], give_up: vec![dir] }).is_ok());
     assert!(matches!(other_asks(&group, &Query::Getattr { ino: files[0] }), Ok(Answer::Attr(attr)) if attr.nlink == 0));
     assert!(other(&mut group, 4, Op::Setattr { ino: files[1], set: SetAttr::default() }).is_ok());
@@ -233,15 +233,15 @@ fn directories_with_ways_around_them_are_not_leased() {
     let mut group = Group::new();
     let (dir, _) = stocked(&mut group, true);
     let mut local = Local::new(VOLUME, CLIENT, SPACE);
-    assert!(!adopt(&mut group, &mut local, dir), "a file has another name");
+    assert!(!adopt(&mut group, &mut local, dir), "a file has a second link");
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("outside") }).is_ok());
-    assert!(!adopt(&mut group, &mut local, dir), "nobody knows where its only name is");
+    assert!(!adopt(&mut group, &mut local, dir), "the file's parent hint points elsewhere");
     assert!(group.ask(Op::Unlink { parent: dir, name: name("a") }).is_ok());
     assert!(adopt(&mut group, &mut local, dir));
     assert!(group.ask(Op::Held { items: Vec::new(), give_up: vec![dir] }).is_ok());
     local.give_up(dir);
     assert!(local.bytes() < 512 && group.ask(mkdir(dir, "sub")).is_ok());
-    assert!(!adopt(&mut group, &mut local, dir), "somebody may be in there");
+    assert!(!adopt(&mut group, &mut local, dir), "another client may be using the subdirectory");
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn what_comes_after_its_lease_was_taken_is_refused_one_by_one() {
     let items: Vec<Held> = ["a", "b"].map(|of| held(&mut local, dir, 5_000, &create(dir, of)).1).into();
     let revoke = |client| Command::Revoke { volume: VOLUME, dir, client };
     group.own(revoke(OTHER));
-    assert!(other_asks(&group, &Query::Getattr { ino: dir }).is_err(), "it is not theirs to lose");
+    assert!(other_asks(&group, &Query::Getattr { ino: dir }).is_err(), "revoking a non-holder has no effect");
     group.own(revoke(CLIENT));
     assert!(other_asks(&group, &Query::Getattr { ino: dir }).is_ok());
     let refused = vec![(0, Refusal::NoLease { dir }), (1, Refusal::NoLease { dir })];
@@ -272,7 +272,7 @@ fn only_new_directories_are_leased_and_so_many() {
     let unsupported = |reply| matches!(reply, Err(Refusal::Unsupported { .. }));
     let file = group.create("file").ino;
     assert!(unsupported(group.ask(Op::Lease { dir: file, numbers: 1 })));
-    assert!(unsupported(group.ask(Op::Lease { dir: Ino::ROOT, numbers: 1 })), "not empty, and the root");
+    assert!(unsupported(group.ask(Op::Lease { dir: Ino::ROOT, numbers: 1 })), "the root cannot be leased");
     for at in 1..MAX_LEASES {
         let Ok(Outcome::Created { attr, .. }) = group.ask(mkdir(Ino::ROOT, &format!("d{at}"))) else { panic!() };
         assert!(group.ask(Op::Lease { dir: attr.ino, numbers: 1 }).is_ok());
@@ -282,11 +282,14 @@ fn only_new_directories_are_leased_and_so_many() {
     assert!(group.ask(Op::Held { items: Vec::new(), give_up: vec![dir] }).is_ok());
     assert!(group.ask(Op::Lease { dir: attr.ino, numbers: 1 }).is_ok());
     let limit = Command::SetQuota { volume: VOLUME, max_bytes: 0, max_inodes: 1000 };
-    assert!(matches!(group.own(limit.clone()).reply, Err(Refusal::Leased { volume: VOLUME, .. })), "they come first");
+    assert!(
+        matches!(group.own(limit.clone()).reply, Err(Refusal::Leased { volume: VOLUME, .. })),
+        "setting a quota recalls the leases first"
+    );
     let held = lease::lease_list(&group.records).unwrap().into_iter().map(|lease| lease.dir).collect();
     assert!(group.ask(Op::Held { items: Vec::new(), give_up: held }).is_ok());
     assert_eq!(group.own(limit).reply, Ok(Outcome::Done));
-    assert!(unsupported(group.ask(Op::Lease { dir: attr.ino, numbers: 1 })), "what is held back might not fit");
+    assert!(unsupported(group.ask(Op::Lease { dir: attr.ino, numbers: 1 })), "write-backs might exceed the quota");
 }
 
 #[test]
@@ -331,7 +334,7 @@ fn an_entry_of_held_back_changes_is_bounded() {
     let item = held(&mut local, dir, 5_000, &create(dir, "a")).1;
     let many = vec![item; MAX_HELD + 1];
     assert!(matches!(group.ask(Op::Held { items: many, give_up: Vec::new() }), Err(Refusal::TooLarge { .. })));
-    // Whoever does not count gets refusals at the end, and the group stays whole.
+    // If a batch changes too many records, its last mutations fail and the group stays consistent.
     let items: Vec<Held> =
         (0..MAX_HELD).map(|at| held(&mut local, dir, 5_000, &mkdir(dir, &format!("directory {at}"))).1).collect();
     let Ok(Outcome::Held { refused }) = group.ask(Op::Held { items, give_up: Vec::new() }) else { panic!("made") };
@@ -352,7 +355,7 @@ fn the_ends_of_leases_count_as_changes() {
         panic!()
     };
     let mut items = vec![made];
-    // As many records as a hostile client can have changed in one entry.
+    // The most records that a hostile client can change in one entry.
     for (nth, count) in (0..).zip([512, 512, 512, 512, 512, 512, 512, 424, 60]) {
         let extents = (0..count)
             .map(|at| Extent { offset: nth * 10_000 + 2 * at, len: 1, body: ExtentBody::Inline(vec![1].into()) })
@@ -368,7 +371,7 @@ fn the_ends_of_leases_count_as_changes() {
         let (time, cred) = (Timestamp::from_nanos(5_000), Cred::root());
         items.push(Held { root: dir, new_ino: None, time, cred, op: Op::Commit(commit) });
     }
-    // Within the bound of an entry, or applying it would have ended every replica.
+    // The entry must stay within its limit, or applying it would crash every replica.
     assert!(group.ask(Op::Held { items, give_up: dirs }).is_ok());
     assert_eq!(lease::lease_list(&group.records), Ok(Vec::new()));
     assert_eq!(machine::recount(&group.records), Ok(Vec::new()));
@@ -413,7 +416,7 @@ fn a_request_goes_where_its_answer_is() {
     assert_eq!(local.way(&commit(file.ino)), Way::Here(dir));
     assert_eq!(local.way(&commit(outside)), Way::Away);
     local.forget_maps(&[file.ino].into());
-    assert_eq!(local.way(&commit(file.ino)), Way::Here(dir), "it is kept");
+    assert_eq!(local.way(&commit(file.ino)), Way::Here(dir), "the map was not evicted");
     local.forget_maps(&Default::default());
     assert_eq!(local.way(&commit(file.ino)), Way::Through(vec![dir]));
     assert_eq!(local.way_to_ask(&Query::Open { ino: file.ino, read: true, write: false }), Way::Through(vec![dir]));
@@ -427,7 +430,7 @@ fn a_request_goes_where_its_answer_is() {
     assert!(local.bytes() < before && local.roots().is_empty());
 }
 
-/// A roll of dice that becomes an operation below the leased directory.
+/// Random input from which an operation under the leased directory is built.
 #[derive(Clone, Debug)]
 pub(crate) struct Roll {
     what: u8,
@@ -498,19 +501,19 @@ pub(crate) fn op(roll: &Roll, dirs: &[Ino], files: &[Ino], chunk: u64) -> Op {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// The same operations, one by one in one group, held back and sent in batches to the other: every answer is the
-    /// same, and so is what is there in the end.
+    /// Applies the same operations directly to one group, and through the write-back cache to another. All replies and
+    /// the final states must match.
     #[test]
     fn held_back_or_not_it_comes_to_the_same(rolls in prop::collection::vec(roll(), 1..80)) {
         let (mut group, mut local, dir) = leased(1000);
-        // One whose next number is the first of those reserved.
+        // A reference group, whose next inode number is the first reserved one.
         let mut plain = Group::new();
         plain.open(OTHER);
         prop_assert!(plain.ask(mkdir(Ino::ROOT, "dir")).is_ok());
         let (mut dirs, mut files, mut queue) = (vec![dir], Vec::new(), Vec::new());
         for (at, roll) in rolls.iter().enumerate() {
             let op = op(roll, &dirs, &files, at as u64);
-            // Both at the time of the plain group's entry.
+            // Use the time of the reference group's entry for both.
             let expected = plain.ask(op.clone());
             prop_assert_eq!(local.way(&op), Way::Here(dir));
             let time = Timestamp::from_nanos(plain.time);
@@ -561,8 +564,8 @@ proptest! {
         prop_assert!(local.bytes() <= before && local.bytes() < 512, "{} bytes are left", local.bytes());
     }
 
-    /// The same for a directory that was not empty, in which the lease is given up wherever it does not reach, and taken
-    /// again.
+    /// The same for a directory that was not empty. The lease is released for operations that it cannot serve, and then
+    /// reacquired.
     #[test]
     fn adopted_or_not_it_comes_to_the_same(rolls in prop::collection::vec(roll(), 1..60)) {
         let (mut group, mut plain) = (Group::new(), Group::new());
@@ -571,7 +574,7 @@ proptest! {
         let mut local = Local::new(VOLUME, CLIENT, SPACE);
         let mut leased = adopt(&mut group, &mut local, dir);
         prop_assert!(leased);
-        // Numbers of new inodes differ: a lease reserves some.
+        // New inodes get different numbers, because each lease reserves a range.
         let mut numbers = std::collections::BTreeMap::new();
         for (at, roll) in rolls.iter().enumerate() {
             let known: Vec<Ino> = files.clone();
@@ -626,12 +629,12 @@ proptest! {
     }
 }
 
-/// What is told of an inode but for its number and its times.
+/// An inode's attributes, without its number and times.
 fn plainly(attr: &Attr) -> String {
     format!("{:?} {:o} {} {} {} {}", attr.kind, attr.mode, attr.nlink, attr.size, attr.allocated, attr.xattr_list)
 }
 
-/// The same of an answer.
+/// A reply, without inode numbers and times.
 fn told(answer: &Result<Outcome, Refusal>) -> String {
     match answer {
         Ok(Outcome::Created { attr, fresh }) => format!("made {fresh} {}", plainly(attr)),
@@ -640,7 +643,7 @@ fn told(answer: &Result<Outcome, Refusal>) -> String {
             format!("moved {} over {:?}", plainly(attr), replaced.as_ref().map(|attr| plainly(attr)))
         }
         Ok(other) => format!("{other:?}"),
-        // The numbers in them differ.
+        // Errors contain inode numbers, which differ.
         Err(refusal) => format!("{:?}", std::mem::discriminant(refusal)),
     }
 }

@@ -1,4 +1,4 @@
-//! Locks of several clients: who gets one, who waits for whom, and what is left of an ended session.
+//! File locks across clients: conflicts, delegations, deadlock detection and ended sessions.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use weft_core::span::Span;
 use super::group::{Group, SPACE, VOLUME, name};
 
 const CLIENTS: [ClientId; 3] = [ClientId(77), ClientId(78), ClientId(79)];
-/// As many bytes as the model looks at.
+/// The length of the range that the model covers.
 const BYTES: u64 = 16;
 
 fn group() -> (Group, Ino) {
@@ -42,7 +42,7 @@ fn set(locks: &[Lock]) -> LockSet {
     set
 }
 
-/// A client states what it holds; says whether it decides alone.
+/// Sends a client's lock set. Returns whether it has a delegation.
 fn state(group: &mut Group, client: ClientId, ino: Ino, held: &LockSet, alone: bool) -> Result<bool, Refusal> {
     group.seq += 1;
     let acked_below = Seq(group.seq.saturating_sub(8));
@@ -64,9 +64,9 @@ struct Call {
     owner: u64,
     kind: LockKind,
     span: Span,
-    /// `None` lets go.
+    /// `None` unlocks.
     write: Option<bool>,
-    /// Whether the client would like to decide alone.
+    /// Whether the client requests a delegation.
     alone: bool,
 }
 
@@ -86,10 +86,10 @@ fn call() -> impl Strategy<Value = Call> {
     )
 }
 
-/// For each kind and byte, who has locked it, and whether for writing.
+/// For each lock kind and byte, its owners and whether each holds it exclusively.
 type Model = BTreeMap<(LockKind, u64), BTreeMap<(usize, u64), bool>>;
 
-/// Clients as the library has them: each with the locks of its users, deciding alone where it may.
+/// Clients that behave like the library: each keeps its lock set, and grants locks locally while it has a delegation.
 struct Clients {
     group: Group,
     ino: Ino,
@@ -98,7 +98,7 @@ struct Clients {
 }
 
 impl Clients {
-    /// As a client and the group's leader do it together.
+    /// Performs a call as the client and the leader would, recalling delegations as needed.
     fn make(&mut self, call: &Call) -> bool {
         let mut next = self.held[call.client].clone();
         match call.write {
@@ -118,10 +118,10 @@ impl Clients {
                     break;
                 }
                 Err(Refusal::Locked { client, yields: true, .. }) => {
-                    let other = CLIENTS.iter().position(|known| *known == client).expect("one of them");
-                    assert!(lock::yields(&self.group.records, VOLUME, self.ino, client).expect("a map"));
+                    let other = CLIENTS.iter().position(|known| *known == client).expect("a known client");
+                    assert!(lock::yields(&self.group.records, VOLUME, self.ino, client).expect("in-memory store"));
                     let given = state(&mut self.group, client, self.ino, &self.held[other], false);
-                    assert_eq!(given, Ok(false), "what it holds already is nobody else's");
+                    assert_eq!(given, Ok(false), "locks granted under a delegation conflict with no other client's");
                     self.alone[other] = false;
                 }
                 Err(Refusal::Locked { yields: false, .. }) => return false,
@@ -192,7 +192,7 @@ fn neighbours_of_one_owner_are_one_lock() {
     held.set(range(1, 4, 8, true));
     assert_eq!(held, set(&[range(1, 0, 12, true), range(2, 4, 8, false)]));
     held.set(range(1, 4, 8, false));
-    assert_eq!(held.len(), 4, "a part of another sort is apart");
+    assert_eq!(held.len(), 4, "a range in another mode splits the lock");
     assert_eq!(LockSet::parse(vec![range(1, 4, 8, true), range(1, 0, 5, true)]), None);
     assert_eq!(LockSet::parse(vec![range(1, 4, 4, true)]), None);
 }
@@ -203,14 +203,18 @@ fn one_alone_decides_until_another_comes() {
     let (a, b) = (CLIENTS[0], CLIENTS[1]);
     let (low, high) = (set(&[range(1, 0, 5, true)]), set(&[range(1, 5, 10, true)]));
     assert_eq!(state(&mut group, a, ino, &low, true), Ok(true));
-    assert_eq!(state(&mut group, b, ino, &high, true), Err(locked(ino, a, true)), "only the first knows");
+    assert_eq!(
+        state(&mut group, b, ino, &high, true),
+        Err(locked(ino, a, true)),
+        "the delegation must be recalled first"
+    );
     let question = Query::Obstacle { ino, lock: range(1, 0, 1, false), wait: false };
     let ask = |group: &Group, client| machine::query(&group.records, VOLUME, client, &Cred::root(), &question).unwrap();
     assert_eq!(ask(&group, b), Err(locked(ino, a, true)));
     assert_eq!(state(&mut group, a, ino, &low, false), Ok(false));
     assert_eq!(ask(&group, b), Ok(Answer::Obstacle(Some(Obstacle { client: a, lock: range(1, 0, 5, true) }))));
-    assert_eq!(ask(&group, a), Ok(Answer::Obstacle(None)), "one's own lock");
-    assert_eq!(state(&mut group, b, ino, &high, true), Ok(false), "there is another one");
+    assert_eq!(ask(&group, a), Ok(Answer::Obstacle(None)), "an owner's own lock does not conflict");
+    assert_eq!(state(&mut group, b, ino, &high, true), Ok(false), "no delegation while another client holds locks");
     assert_eq!(state(&mut group, b, ino, &low, true), Err(locked(ino, a, false)));
     assert_eq!(state(&mut group, a, ino, &LockSet::default(), false), Ok(false));
     assert_eq!(state(&mut group, b, ino, &low, true), Ok(true));
@@ -222,7 +226,7 @@ fn the_right_to_the_end_gives_way() {
     let (a, b) = (CLIENTS[0], CLIENTS[1]);
     let (end, other) = (set(&[Lock::END]), set(&[range(1, 0, 5, true)]));
     assert_eq!(state(&mut group, a, ino, &end, false), Ok(false));
-    assert_eq!(state(&mut group, b, ino, &other, false), Ok(false), "locks are another matter");
+    assert_eq!(state(&mut group, b, ino, &other, false), Ok(false), "range locks do not conflict with the append lock");
     assert_eq!(state(&mut group, b, ino, &set(&[Lock::END, range(1, 0, 5, true)]), false), Err(locked(ino, a, true)));
     assert!(
         lock::yields(&group.records, VOLUME, ino, a).unwrap() && !lock::yields(&group.records, VOLUME, ino, b).unwrap()
@@ -246,7 +250,7 @@ fn what_an_ended_session_held_is_free() {
     assert_eq!(state(&mut group, b, ino, &all, true), Ok(true));
     assert!(matches!(state(&mut group, a, ino, &all, true), Err(Refusal::SessionEnded { .. })));
     assert_eq!(state(&mut group, b, ino, &LockSet::default(), false), Ok(false));
-    // The tombstone of a session and the replies of the other.
+    // One session's tombstone and the other's replies.
     assert!(group.records.len() <= before + 8);
 }
 
@@ -278,7 +282,7 @@ fn whoever_would_wait_for_itself_is_told() {
     let (first, second, third) = (wait(a, 1, other, 0), wait(b, 1, other, 1), wait(c, 5, ino, 0));
     let circle = |new: &Waiting, waiting: &[Waiting]| lock::closes_circle(&group.records, new, waiting).unwrap();
     assert!(!circle(&first, &[]) && !circle(&second, &[first]));
-    assert!(!circle(&third, &[first]), "the one between them does not wait");
+    assert!(!circle(&third, &[first]), "the second client is not waiting");
     assert!(circle(&third, &[first, second]));
     assert!(!circle(&wait(c, 6, ino, 0), &[first, second]), "another owner of the same client");
     let whole = Waiting { lock: Lock { kind: LockKind::Whole, ..third.lock }, ..third };

@@ -1,4 +1,4 @@
-//! The machine of a group: sessions, bounds, steps, spaces.
+//! Example-based tests of a metadata group's state machine.
 
 mod acl;
 mod atime;

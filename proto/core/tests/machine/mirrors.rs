@@ -1,4 +1,4 @@
-//! Mirrors: what others see of them. That they show what their source was is asked in `tests/model`.
+//! What clients see of a mirror destination. `tests/model` checks that it matches its source.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -41,7 +41,7 @@ fn point(of: &Snapshot) -> Point {
     Point { id: of.id, epoch: of.epoch, made: of.made }
 }
 
-/// Has a volume follow one of another site.
+/// Makes a volume a mirror of one on another site.
 fn follow(group: &mut Group, volume: VolumeId) {
     let op = MirrorOp::Follow {
         token: 7,
@@ -58,7 +58,7 @@ fn step(group: &mut Group, volume: VolumeId, step: MirrorStep) -> Result<Outcome
     group.own(Command::Step(Step::Mirror { volume, step: Box::new(step) })).reply
 }
 
-/// The mirror gets all of a snapshot of the source, and does not show it yet. `from`: what it has whole.
+/// Transfers a source snapshot to the destination without publishing it. `from` is the base snapshot.
 fn get(group: &mut Group, from: Option<&Snapshot>, to: &Snapshot) {
     let after = from.map_or(Epoch(0), |from| from.epoch);
     let transfer = Transfer {
@@ -77,8 +77,8 @@ fn get(group: &mut Group, from: Option<&Snapshot>, to: &Snapshot) {
     assert_eq!(step(group, MIRROR, begin), Ok(Outcome::Done));
     let mut next = Some(Place::default());
     while let Some(place) = next {
-        let told = page(&group.records, VOLUME, (after, to.epoch), &place, 100).expect("a map");
-        let told = told.expect("it is there");
+        let told = page(&group.records, VOLUME, (after, to.epoch), &place, 100).expect("in-memory store");
+        let told = told.expect("the snapshot exists");
         next = told.next;
         let laid = Laid {
             to: to.id,
@@ -108,7 +108,7 @@ fn undo(group: &mut Group, volume: VolumeId) {
     }
 }
 
-/// Ends the mirror, with what was under way taken back as leaders do it.
+/// Promotes the destination, first rolling back the partial transfer as a leader does.
 fn promote(group: &mut Group) {
     let promote = Command::Op { volume: MIRROR, op: Op::Mirror(MirrorOp::Promote) };
     assert_eq!(group.own(promote.clone()).reply, Err(Refusal::Undoing { volume: MIRROR }));
@@ -116,16 +116,16 @@ fn promote(group: &mut Group) {
     assert_eq!(group.own(promote).reply, Ok(Outcome::Done));
 }
 
-/// What a file of the mirror holds.
+/// The extents of a file in the destination.
 fn mirrored(group: &Group, ino: Ino) -> Vec<Extent> {
     let query = Query::Map { ino, offset: 0, limit: 4096 };
-    match machine::query(&group.records, MIRROR, ClientId(0), &Cred::root(), &query).expect("a map") {
+    match machine::query(&group.records, MIRROR, ClientId(0), &Cred::root(), &query).expect("in-memory store") {
         Ok(Answer::Map { extents, more_from: None, .. }) => extents,
         other => panic!("{other:?}"),
     }
 }
 
-/// The volume of the other site, as a mirror of this one, asks for a snapshot to be held.
+/// A request from a destination on the other site to hold a snapshot.
 fn hold(token: u64, of: &Snapshot) -> MirrorStep {
     MirrorStep::Hold(Box::new(Follower {
         token,
@@ -137,13 +137,13 @@ fn hold(token: u64, of: &Snapshot) -> MirrorStep {
     }))
 }
 
-/// The source had a mirror with this snapshot, and follows that now.
+/// Reverses a mirror: the source becomes a destination, with `both` as the common snapshot.
 fn reverse(group: &mut Group, both: &Snapshot) {
     assert_eq!(step(group, VOLUME, hold(8, both)), Ok(Outcome::Done));
     follow(group, VOLUME);
 }
 
-/// The other site has nothing newer than this snapshot.
+/// Completes a resync in which the other site has nothing newer than `both`.
 fn rest(group: &mut Group, both: &Snapshot) {
     assert_eq!(step(group, VOLUME, MirrorStep::Agree { id: both.id }), Ok(Outcome::Done));
     undo(group, VOLUME);
@@ -190,7 +190,7 @@ fn a_listing_passes_any_number_of_junctions() {
     }
     group.create("y");
     group.create("z");
-    // It had a mirror there, and follows that now: everybody sees this snapshot.
+    // After the reversal, clients see this snapshot.
     let both = taken(&mut group, 1);
     reverse(&mut group, &both);
 
@@ -212,7 +212,7 @@ fn a_listing_passes_any_number_of_junctions() {
 fn holes_are_holes_again_when_a_transfer_is_taken_back() {
     let mut group = Group::new();
     let file = group.create("file").ino;
-    // More than one step takes back.
+    // More extents than one step rolls back.
     group.scatter(file, 0, 300, 10);
     let before = group.map(file);
     let first = taken(&mut group, 1);
@@ -248,7 +248,7 @@ fn a_limit_that_was_lowered_keeps_nobody_from_ending_a_mirror() {
     assert_eq!(group.own(limit).reply, Ok(Outcome::Done));
     promote(&mut group);
     assert_eq!(mirrored(&group, file), [inline(0, b"much")]);
-    // From now on it counts.
+    // The quota applies from now on.
     let write = Command::Op { volume: MIRROR, op: commit(file, vec![inline(4, b"more")]) };
     assert_eq!(group.own(write).reply, Err(Refusal::QuotaExceeded));
 }
@@ -261,16 +261,17 @@ fn a_volume_that_follows_shows_what_both_have_if_there_is_nothing_newer() {
     group.create("unsent");
     reverse(&mut group, &both);
     let unsent = Query::Lookup { parent: Ino::ROOT, name: name("unsent") };
-    assert!(group.query(unsent.clone()).is_ok(), "nothing is known of the other site yet");
+    assert!(group.query(unsent.clone()).is_ok(), "the other site has not replied yet");
 
     rest(&mut group, &both);
     assert!(group.query(Query::Lookup { parent: Ino::ROOT, name: name("both") }).is_ok());
     assert_eq!(group.query(unsent), Err(Refusal::NoEntry));
-    let target = |group: &Group| mirror::book(&group.records, VOLUME).expect("a map").target.expect("a mirror");
+    let target =
+        |group: &Group| mirror::book(&group.records, VOLUME).expect("in-memory store").target.expect("a mirror");
     let shown = target(&group);
     assert_eq!((shown.base.id, shown.history.len()), (both.id, 1));
 
-    // That was once.
+    // It is published only once.
     let again = MirrorStep::Say { current: Some(Timestamp::from_nanos(group.time + 1)), trouble: String::new() };
     assert_eq!(step(&mut group, VOLUME, again), Ok(Outcome::Done));
     assert_eq!(target(&group).base, shown.base);
@@ -285,7 +286,7 @@ fn a_late_question_of_a_former_mirror_leaves_what_both_sites_have() {
     rest(&mut group, &both);
     let promote = Command::Op { volume: VOLUME, op: Op::Mirror(MirrorOp::Promote) };
     assert_eq!(group.own(promote).reply, Ok(Outcome::Done));
-    let book = |group: &Group| mirror::book(&group.records, VOLUME).expect("a map");
+    let book = |group: &Group| mirror::book(&group.records, VOLUME).expect("in-memory store");
 
     assert_eq!(step(&mut group, VOLUME, hold(3, &former)), Ok(Outcome::Done));
     assert_eq!(book(&group).target.map(|target| target.base.id), Some(both.id));
@@ -301,7 +302,7 @@ fn what_was_kept_when_a_volume_began_to_follow_goes_when_people_say_so() {
     group.create("unsent");
     reverse(&mut group, &both);
     let delete = |group: &mut Group, text: &str| group.ask(Op::DropSnapshot { name: name(text) });
-    // That is what everybody sees still, and where the two sites begin.
+    // One is still the visible state, and the other is the common base.
     for needed in ["kept", "taken1"] {
         assert!(matches!(delete(&mut group, needed), Err(Refusal::InUse { .. })), "{needed}");
     }
@@ -313,7 +314,7 @@ fn what_was_kept_when_a_volume_began_to_follow_goes_when_people_say_so() {
     while group.own(Command::Step(Step::FreePast { volume: VOLUME })).reply == Ok(Outcome::Stepped { more: true }) {}
     assert!(group.query(Query::Lookup { parent: Ino::ROOT, name: name("both") }).is_ok());
     let mine = Op::Mkdir { parent: Ino::ROOT, name: name("mine"), mode: 0o755 };
-    assert_eq!(group.ask(mine), Err(Refusal::Mirrored), "nothing else may be changed");
+    assert_eq!(group.ask(mine), Err(Refusal::Mirrored), "everything else stays read-only");
     group.check();
 }
 
@@ -322,7 +323,7 @@ fn a_file_that_comes_back_has_no_attribute_that_it_got_since() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     let set = |group: &mut Group, text: &'static str| {
-        let (name, value) = (XattrName::parse(text).expect("a good name"), Bytes::from_static(b"1"));
+        let (name, value) = (XattrName::parse(text).expect("a valid name"), Bytes::from_static(b"1"));
         assert_eq!(group.ask(Op::SetXattr { ino: file, name, value, mode: XattrMode::Set }), Ok(Outcome::Done));
     };
     set(&mut group, "user.old");
@@ -330,17 +331,17 @@ fn a_file_that_comes_back_has_no_attribute_that_it_got_since() {
     set(&mut group, "user.new");
     assert!(group.ask(commit(file, vec![inline(0, b"other bytes")])).is_ok());
     let version = group.attr(file).version;
-    // Somebody has it open still.
+    // It stays an orphan, as if it were still open.
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("file") }).is_ok());
     reverse(&mut group, &both);
     rest(&mut group, &both);
     assert_eq!(attributes(&group, file), ["user.old"]);
     assert!(group.map(file).is_empty());
-    assert!(group.attr(file).version > version, "whoever kept other bytes under a version must not believe them");
+    assert!(group.attr(file).version > version, "the version must increase to invalidate cached data");
     group.check();
 }
 
-/// Records of which one look fails.
+/// A view whose `nth` read fails.
 struct Failing<'a> {
     records: &'a dyn View,
     looks: Cell<usize>,
@@ -371,7 +372,7 @@ impl View for Failing<'_> {
     }
 }
 
-/// Else it would have other records than the others from then on, and nobody would know.
+/// Otherwise the replica would silently diverge from the others.
 #[test]
 fn a_replica_that_can_not_read_a_record_shows_no_snapshot() {
     let mut group = Group::new();
@@ -385,7 +386,7 @@ fn a_replica_that_can_not_read_a_record_shows_no_snapshot() {
     let second = taken(&mut group, 2);
     get(&mut group, Some(&first), &second);
 
-    // With it the first one goes, which nobody needs any more.
+    // Publishing also deletes the first snapshot, which is no longer needed.
     let publish = MirrorStep::Publish { id: second.id, name: second.name.clone() };
     let command = Command::Step(Step::Mirror { volume: MIRROR, step: Box::new(publish) });
     let entry = Entry { time: Timestamp::from_nanos(group.time), caller: None, command };
@@ -398,6 +399,6 @@ fn a_replica_that_can_not_read_a_record_shows_no_snapshot() {
             assert_eq!(applied, whole);
             break;
         }
-        assert!(applied.is_err(), "look {nth} failed");
+        assert!(applied.is_err(), "the failure of read {nth} was ignored");
     }
 }

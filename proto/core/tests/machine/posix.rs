@@ -1,4 +1,5 @@
-//! Rules of Linux that a model written by the same hand could get wrong in the same way: each told once, by example.
+//! Linux semantics, with one example per rule. The model could share a misunderstanding with the implementation, so
+//! these are explicit.
 
 use weft_core::entry::{Caller, Cred};
 use weft_core::ids::Ino;
@@ -34,7 +35,7 @@ impl Group {
 
     fn own_as(&mut self, ino: Ino, mode: u16, uid: u32, gid: u32) -> Attr {
         let owned = SetAttr { uid: Some(uid), gid: Some(gid), mode: Some(mode), ..SetAttr::default() };
-        let Ok(Outcome::Attr(attr)) = self.ask(Op::Setattr { ino, set: owned }) else { panic!("not owned") };
+        let Ok(Outcome::Attr(attr)) = self.ask(Op::Setattr { ino, set: owned }) else { panic!("setattr failed") };
         attr
     }
 }
@@ -166,7 +167,7 @@ fn times_are_the_owners_and_touch_is_whoever_may_write() {
     assert_eq!(group.attr(file).atime, Timestamp { secs: -5, nanos: 7 });
     group.own_as(file, 0o644, USER, USER);
     assert_eq!(group.as_user(OTHER, &[OTHER], set(now, now)), Err(Refusal::Denied));
-    // Whatever is said, no change is later than the next one.
+    // A future ctime is capped, so the next change is still later.
     let ctime = Some(SetTime::To(Timestamp { secs: 1 << 40, nanos: 0 }));
     assert!(group.ask(Op::Setattr { ino: file, set: SetAttr { ctime, ..SetAttr::default() } }).is_ok());
     let changed = group.attr(file).ctime;
@@ -266,7 +267,7 @@ fn a_whiteout_is_left_where_a_name_was() {
     let left = found(&group, "f");
     assert_eq!((left.kind, left.rdev, left.mode, left.uid), (Kind::CharDevice, 0, 0, USER));
     assert_eq!(group.attr(dir).size, 2);
-    // As mknod makes them: other devices are the superuser's.
+    // Any user may mknod a whiteout; other devices need the superuser.
     let device = |rdev| Op::Mknod { parent: dir, name: name("h"), kind: Kind::CharDevice, mode: 0, rdev };
     assert_eq!(group.as_user(USER, &[USER], device(0x103)), Err(Refusal::NotPermitted));
     assert!(group.as_user(USER, &[USER], device(0)).is_ok());
@@ -293,7 +294,7 @@ fn what_a_program_may_do_ends_with_its_content_and_its_owner() {
     for end in ends {
         assert!(group.ask(set(XattrName::capability())).is_ok());
         assert!(group.ask(chmod(file, 0o755)).is_ok());
-        assert_eq!(group.query(Query::ListXattr { ino: file }).map(names), Ok(2), "chmod leaves it");
+        assert_eq!(group.query(Query::ListXattr { ino: file }).map(names), Ok(2), "chmod keeps the capability");
         assert!(group.ask(end.clone()).is_ok());
         assert_eq!(group.query(Query::ListXattr { ino: file }).map(names), Ok(1), "{end:?}");
         assert_eq!(group.attr(file).xattr_list, kept.as_bytes().len() as u32 + 1);
@@ -305,7 +306,7 @@ fn what_a_program_may_do_ends_with_its_content_and_its_owner() {
 fn names_of_attributes_are_as_many_as_a_list_can_hold() {
     let mut group = Group::new();
     let ino = group.create("f").ino;
-    // Each is as long as a name can be, and ended by NUL in the list.
+    // Each name has the maximum length, plus a NUL in the list.
     let most = MAX_XATTR_LIST / (MAX_XATTR_NAME + 1);
     let set = |n: usize| {
         let name = XattrName::parse(format!("user.{n:0>250}")).expect("a name");
@@ -316,7 +317,7 @@ fn names_of_attributes_are_as_many_as_a_list_can_hold() {
         assert!(group.ask(set(n)).is_ok());
     }
     assert_eq!(group.ask(set(most)).map_err(|refusal| refusal.errno()), Err(errno::ENOSPC));
-    assert!(group.ask(set(0)).is_ok(), "what is there can be set anew");
+    assert!(group.ask(set(0)).is_ok(), "an existing xattr can still be replaced");
     assert_eq!(group.query(Query::ListXattr { ino }).map(names), Ok(most));
     group.check();
 }

@@ -1,4 +1,4 @@
-//! Read leases: who is refused for whose sake, and that what a reader keeps is what the group would say.
+//! Read leases: conflicts, invalidations, and the coherence of the holder's cache with the group.
 
 use proptest::prelude::*;
 use weft_core::entry::{Caller, Command, Cred, Entry};
@@ -21,7 +21,7 @@ use super::leases::{create, mkdir, op, roll};
 
 const READERS: [ClientId; 3] = [CLIENT, ClientId(78), ClientId(79)];
 
-/// A client with what it keeps.
+/// A client with its read-lease cache.
 struct Reader {
     client: ClientId,
     seq: u64,
@@ -33,21 +33,21 @@ impl Reader {
         READERS.map(|client| Reader { client, seq: 0, seen: Seen::new(VOLUME, SPACE) }).into()
     }
 
-    /// Asks for a change once.
+    /// Applies an operation once, without retrying.
     fn once(&mut self, group: &mut Group, op: &Op) -> Result<Outcome, Refusal> {
         let entry = self.next(group, op);
         group.apply(&entry).reply
     }
 
-    /// The same, past the leases of those who were told.
+    /// Applies an operation whose invalidation the lease holders have acknowledged.
     fn announced(&mut self, group: &mut Group, op: &Op, plan: &Announcement) -> Result<Outcome, Refusal> {
         let entry = Entry { command: plan.command(VOLUME, op), ..self.next(group, op) };
         group.apply(&entry).reply
     }
 
-    /// Whom to tell of a change, where everybody watches everything.
+    /// The invalidation for an operation, assuming that all holders watch their directories.
     fn plan(&mut self, group: &Group, op: &Op) -> Option<Announcement> {
-        lease::announce(&group.records, GROUP, &self.next(group, op), |_| true).expect("a map")
+        lease::announce(&group.records, GROUP, &self.next(group, op), |_| true).expect("in-memory store")
     }
 
     fn next(&mut self, group: &Group, op: &Op) -> Entry {
@@ -59,7 +59,7 @@ impl Reader {
 
     fn share(&mut self, group: &mut Group, dirs: &[Ino]) -> Vec<Ino> {
         let Ok(Outcome::Shared { dirs, lost: 0 }) = self.once(group, &Op::Share { dirs: dirs.into() }) else {
-            panic!("what can't be had is left out")
+            panic!("acquiring read leases never fails")
         };
         dirs.iter().for_each(|dir| self.seen.lease(*dir));
         dirs
@@ -71,13 +71,14 @@ impl Reader {
         assert_eq!(ended, Ok(Outcome::Held { refused: Vec::new() }));
     }
 
-    /// Answers from memory where it can, and says whether it did.
+    /// Runs a query through the cache. Also returns whether it was a hit.
     fn ask(&mut self, group: &Group, query: &Query) -> (Result<Answer, Refusal>, bool) {
         if let Some(known) = self.seen.answer(&Cred::root(), query) {
             return (known, true);
         }
         let asked = self.seen.ask();
-        let answer = machine::query(&group.records, VOLUME, self.client, &Cred::root(), query).expect("a map");
+        let answer =
+            machine::query(&group.records, VOLUME, self.client, &Cred::root(), query).expect("in-memory store");
         match &answer {
             Ok(answer) => self.seen.learn(asked, query, answer),
             Err(_) => self.seen.drop_question(asked),
@@ -86,10 +87,10 @@ impl Reader {
     }
 }
 
-/// An answer of the group that has yet to reach a reader.
+/// A delayed reply from the group to a reader.
 type Late = Box<dyn FnOnce(&mut [Reader])>;
 
-/// Makes a change as a leader has it made: those in its way give their leases up first.
+/// Applies a mutation as a leader does, recalling conflicting leases first, and updates the caller's cache.
 fn change(group: &mut Group, readers: &mut [Reader], who: usize, op: &Op) -> Result<Outcome, Refusal> {
     let begun = readers[who].seen.begin(op);
     let reply = make(group, readers, who, op);
@@ -102,16 +103,16 @@ fn make(group: &mut Group, readers: &mut [Reader], who: usize, op: &Op) -> Resul
         let reply = readers[who].once(group, op);
         let Err(Refusal::Leased { dir, .. }) = reply else { return reply };
         let asker = Asker { client: Some(readers[who].client), changes: true };
-        let others = lease::in_the_way(&group.records, VOLUME, dir, asker).expect("a map");
-        assert!(!others.is_empty(), "somebody is in the way of {op:?}");
+        let others = lease::in_the_way(&group.records, VOLUME, dir, asker).expect("in-memory store");
+        assert!(!others.is_empty(), "a lease conflicts with {op:?}");
         for LeaseInfo { client, .. } in others {
-            let other = readers.iter_mut().find(|reader| reader.client == client).expect("one of them");
+            let other = readers.iter_mut().find(|reader| reader.client == client).expect("a known reader");
             other.give_up(group, dir);
         }
     }
 }
 
-/// Has those heed a notice who are to be told of it: who they are, and what they have put aside.
+/// Delivers an invalidation. Returns the index and the token of each reader that received it.
 fn heed(readers: &mut [Reader], plan: &Announcement) -> Vec<(usize, Change)> {
     let is_told = |reader: &Reader| plan.leases.iter().any(|lease| lease.client == reader.client);
     let told = readers.iter_mut().enumerate().filter(|(_, reader)| is_told(reader));
@@ -125,7 +126,7 @@ fn made(reply: Result<Outcome, Refusal>) -> Ino {
     }
 }
 
-/// A group with some readers, and a directory with a file and another directory.
+/// A group with three readers, and a directory that contains a file and a subdirectory.
 fn shared() -> (Group, Vec<Reader>, [Ino; 3]) {
     let (mut group, mut readers) = (Group::new(), Reader::all());
     READERS[1..].iter().for_each(|client| group.open(*client));
@@ -142,10 +143,13 @@ fn nobody_changes_what_others_keep() {
         assert_eq!(reader.share(&mut group, &[dir]), [dir]);
     }
     for query in [Query::Getattr { ino: dir }, Query::Open { ino: file, read: true, write: true }] {
-        assert!(readers[2].ask(&group, &query).0.is_ok(), "who only looks is in nobody's way");
+        assert!(readers[2].ask(&group, &query).0.is_ok(), "queries do not conflict with read leases");
     }
     let lock = Op::Lock { ino: file, held: LockSet::default(), alone: true };
-    assert!(matches!(readers[2].once(&mut group, &lock), Ok(Outcome::Locked { .. })), "nor who locks");
+    assert!(
+        matches!(readers[2].once(&mut group, &lock), Ok(Outcome::Locked { .. })),
+        "locks do not conflict with read leases"
+    );
     let rename = |parent, name_of, new_parent| Op::Rename {
         parent,
         name: name(name_of),
@@ -172,12 +176,15 @@ fn nobody_changes_what_others_keep() {
             assert_eq!(reader.once(&mut group, op), refused, "{op:?} by {}", reader.client);
         }
     }
-    assert!(readers[2].once(&mut group, &Op::Setattr { ino: below, set }).is_ok(), "each directory for itself");
+    assert!(
+        readers[2].once(&mut group, &Op::Setattr { ino: below, set }).is_ok(),
+        "a lease does not cover subdirectories"
+    );
     readers[1].give_up(&mut group, dir);
     for who in [1, 2] {
         assert_eq!(readers[who].once(&mut group, &changes[0]), refused);
     }
-    assert!(readers[0].once(&mut group, &changes[0]).is_ok(), "the last one is in its own way no more");
+    assert!(readers[0].once(&mut group, &changes[0]).is_ok(), "the only holder may change the directory");
 }
 
 #[test]
@@ -187,12 +194,12 @@ fn who_is_told_of_a_change_keeps_the_lease_and_all_that_is_not_changed() {
     readers[1].share(&mut group, &[dir]);
     readers[1].ask(&group, &Query::Readdir { dir, after: None, limit: 100, with_attrs: true }).0.expect("listed");
     let unlink = Op::Unlink { parent: dir, name: name("file") };
-    let plan = readers[0].plan(&group, &unlink).expect("it can be told");
+    let plan = readers[0].plan(&group, &unlink).expect("an invalidation suffices");
     assert_eq!(plan.notice, Notice { dirs: vec![dir], files: vec![file] });
     let aside = heed(&mut readers, &plan);
     let look = |of| Query::Lookup { parent: dir, name: name(of) };
     for _ in 0..2 {
-        assert!(!readers[1].ask(&group, &look("file")).1, "nor is it learnt again");
+        assert!(!readers[1].ask(&group, &look("file")).1, "the entry is not cached while the mutation is in flight");
     }
     assert!(readers[0].announced(&mut group, &unlink, &plan).is_ok());
     aside.into_iter().for_each(|(who, change)| readers[who].seen.made(change));
@@ -208,17 +215,21 @@ fn a_notice_lets_no_other_change_pass_and_passes_no_other_lease() {
     readers[1].share(&mut group, &[dir]);
     let (unlink, refused) =
         (Op::Unlink { parent: dir, name: name("file") }, Err(Refusal::Leased { volume: VOLUME, dir }));
-    let plan = readers[0].plan(&group, &unlink).expect("it can be told");
+    let plan = readers[0].plan(&group, &unlink).expect("an invalidation suffices");
     let entry = readers[0].next(&group, &unlink);
-    assert_eq!(lease::announce(&group.records, GROUP, &entry, |_| false), Ok(None), "nobody watches");
+    assert_eq!(lease::announce(&group.records, GROUP, &entry, |_| false), Ok(None), "no holder watches the directory");
 
     readers[2].share(&mut group, &[dir]);
-    assert_eq!(readers[0].announced(&mut group, &unlink, &plan), refused, "one has come who was not told");
+    assert_eq!(
+        readers[0].announced(&mut group, &unlink, &plan),
+        refused,
+        "a new holder has not acknowledged the invalidation"
+    );
     readers[2].give_up(&mut group, dir);
     for op in [&unlink, &create(dir, "file")] {
-        readers[1].once(&mut group, op).expect("it is in nobody's way");
+        readers[1].once(&mut group, op).expect("no lease conflicts");
     }
-    assert_eq!(readers[0].announced(&mut group, &unlink, &plan), refused, "the name stands for another file");
+    assert_eq!(readers[0].announced(&mut group, &unlink, &plan), refused, "the name now refers to another file");
 
     let rename = |of, mode| Op::Rename { parent: dir, name: name(of), new_parent: dir, new_name: name("new"), mode };
     let chmod = Op::Setattr { ino: dir, set: SetAttr { mode: Some(0), ..SetAttr::default() } };
@@ -227,7 +238,7 @@ fn a_notice_lets_no_other_change_pass_and_passes_no_other_lease() {
         assert_eq!(readers[0].announced(&mut group, &op, &plan), refused, "{op:?}");
     }
     readers[1].once(&mut group, &Op::Lease { dir: below, numbers: 1 }).expect("leased");
-    assert_eq!(readers[0].plan(&group, &create(below, "new")), None, "who writes there has more to do than to forget");
+    assert_eq!(readers[0].plan(&group, &create(below, "new")), None, "a write lease must be recalled");
     let reply = readers[0].announced(&mut group, &create(below, "new"), &plan);
     assert_eq!(reply, Err(Refusal::Leased { volume: VOLUME, dir: below }));
 }
@@ -245,9 +256,9 @@ fn the_last_reader_may_go_on_alone() {
     let alone = LeaseInfo { volume: VOLUME, dir, client: CLIENT, space: SPACE, shared: false };
     assert_eq!(lease::lease_list(&group.records), Ok(vec![alone]));
     assert_eq!(lease::write_leases(&group.records, Some(VOLUME)), Ok(vec![alone]));
-    assert!(readers[1].share(&mut group, &[dir]).is_empty(), "nobody is disturbed for a reader");
+    assert!(readers[1].share(&mut group, &[dir]).is_empty(), "a write lease is not recalled for a read lease");
     assert!(matches!(readers[1].ask(&group, &Query::Getattr { ino: dir }).0, Err(Refusal::Leased { .. })));
-    assert_eq!(readers[0].share(&mut group, &[dir]), [dir], "it may share it again");
+    assert_eq!(readers[0].share(&mut group, &[dir]), [dir], "the holder can downgrade");
     assert_eq!(lease::lease_list(&group.records), Ok(vec![LeaseInfo { shared: true, ..alone }]));
     assert_eq!(lease::write_leases(&group.records, None), Ok(Vec::new()));
     assert!(readers[1].ask(&group, &Query::Getattr { ino: dir }).0.is_ok());
@@ -259,7 +270,7 @@ fn a_silent_reader_loses_all_that_it_has_at_once_and_is_told() {
     readers[0].share(&mut group, &[dir, below]);
     readers[1].share(&mut group, &[dir]);
     group.own(Command::Revoke { volume: VOLUME, dir, client: CLIENT });
-    let left = lease::lease_list(&group.records).expect("a map");
+    let left = lease::lease_list(&group.records).expect("in-memory store");
     assert_eq!(left.iter().map(|lease| (lease.dir, lease.client)).collect::<Vec<_>>(), [(dir, READERS[1])]);
     assert_eq!(lease::times_lost(&group.records, CLIENT, SPACE), Ok(1));
     let again = readers[0].once(&mut group, &Op::Share { dirs: vec![dir] });
@@ -268,7 +279,7 @@ fn a_silent_reader_loses_all_that_it_has_at_once_and_is_told() {
         group.own(Command::EndSession { client, space: SPACE });
     }
     assert_eq!(lease::lease_list(&group.records), Ok(Vec::new()));
-    assert_eq!(lease::times_lost(&group.records, CLIENT, SPACE), Ok(0), "nothing is left of a session");
+    assert_eq!(lease::times_lost(&group.records, CLIENT, SPACE), Ok(0), "an ended session leaves no lease state");
     assert_eq!(group.lease_records(), 0);
 }
 
@@ -288,7 +299,7 @@ fn nobody_looks_at_all_leases_for_the_sake_of_a_few() {
     for command in commands {
         let records = Counted::new(&group.records);
         let entry = Entry { time: Timestamp::from_nanos(group.time), caller: None, command };
-        let applied = machine::apply(&records, GROUP, &entry).expect("a map in memory does not fail");
+        let applied = machine::apply(&records, GROUP, &entry).expect("in-memory store");
         assert!(applied.reply.is_ok(), "{:?}", applied.reply);
         assert!(records.count() < MAX_LEASES_AT_ONCE / 2, "{} records are read for {entry:?}", records.count());
     }
@@ -298,7 +309,11 @@ fn nobody_looks_at_all_leases_for_the_sake_of_a_few() {
 fn so_many_share_a_directory_and_so_many_are_shared() {
     let (mut group, mut readers, [dir, file, below]) = shared();
     let reader = &mut readers[0];
-    assert_eq!(reader.share(&mut group, &[file, Ino(999), dir, Ino::ROOT]), [dir, Ino::ROOT], "directories alone");
+    assert_eq!(
+        reader.share(&mut group, &[file, Ino(999), dir, Ino::ROOT]),
+        [dir, Ino::ROOT],
+        "only directories are leased"
+    );
     for nth in 1..=MAX_SHARERS as u64 {
         let client = ClientId(1000 + nth);
         group.open(client);
@@ -358,7 +373,7 @@ fn a_directory_once_listed_needs_no_more_questions() {
     }
     assert_eq!((reader.seen.above(below), reader.seen.below(dir, below).next()), (Some(dir), Some(below)));
 
-    // What it makes there itself it knows, too.
+    // Its own creations and removals update the cache too.
     change(&mut group, &mut readers, 1, &create(dir, "new")).expect("made");
     change(&mut group, &mut readers, 1, &Op::Unlink { parent: dir, name: name("file") }).expect("removed");
     let reader = &mut readers[1];
@@ -390,7 +405,7 @@ fn an_answer_from_before_a_change_is_not_kept() {
     assert_eq!(reader.ask(&group, &list), (group.query(list.clone()), false));
     assert!(reader.ask(&group, &Query::Getattr { ino: file }).1);
 
-    // Nor anything where nobody knows whether a change was made, or will be.
+    // Nothing is cached while the outcome of a mutation is unknown.
     drop(reader.seen.begin(&set));
     assert!(!reader.ask(&group, &list).1 && !reader.ask(&group, &Query::Getattr { ino: file }).1);
     assert!(!reader.ask(&group, &Query::Getattr { ino: file }).1);
@@ -408,7 +423,7 @@ fn what_a_change_left_of_a_file_is_known_unless_another_one_was_on_its_way() {
         change(&mut group, &mut readers, 0, &op).expect("made");
         assert_eq!(readers[0].ask(&group, &stat), (group.query(stat.clone()), true), "{op:?}");
     }
-    // The answers come in another order than the changes were made in.
+    // The replies arrive out of order.
     let (first, second, reader) = (chmod(0o640), chmod(0o644), &mut readers[0]);
     let begun = (reader.seen.begin(&first), reader.seen.begin(&second));
     let made = (reader.once(&mut group, &first), reader.once(&mut group, &second));
@@ -416,7 +431,7 @@ fn what_a_change_left_of_a_file_is_known_unless_another_one_was_on_its_way() {
     reader.seen.end(begun.0, &first, made.0.as_ref().ok());
     assert_eq!(reader.ask(&group, &stat), (group.query(stat.clone()), false));
     assert!(reader.ask(&group, &stat).1);
-    // Others changed it before the answer came.
+    // Another client changes the file before the reply arrives.
     let begun = reader.seen.begin(&first);
     let made = reader.once(&mut group, &first);
     reader.give_up(&mut group, dir);
@@ -439,7 +454,7 @@ fn the_names_beside_a_directory_are_known_after_it_was_removed_at_an_unknown_tim
     reader.seen.removed(begun, below);
     assert_eq!((reader.seen.above(below), reader.seen.is_listed(dir)), (None, true));
     let stat = Query::Getattr { ino: dir };
-    assert_eq!(reader.ask(&group, &stat), (group.query(stat.clone()), false), "its times were not told");
+    assert_eq!(reader.ask(&group, &stat), (group.query(stat.clone()), false), "the parent's times are unknown");
     assert_eq!(reader.ask(&group, &list), (group.query(list.clone()), true));
 }
 
@@ -447,7 +462,7 @@ fn the_names_beside_a_directory_are_known_after_it_was_removed_at_an_unknown_tim
 fn nor_is_one_from_before_the_lease() {
     let (mut group, mut readers, [dir, file, _]) = shared();
     let stat = Query::Getattr { ino: file };
-    let (asked, old) = (readers[0].seen.ask(), group.query(stat.clone()).expect("there"));
+    let (asked, old) = (readers[0].seen.ask(), group.query(stat.clone()).expect("it exists"));
     let set = Op::Setattr { ino: file, set: SetAttr { mode: Some(0), ..SetAttr::default() } };
     readers[1].once(&mut group, &set).expect("set");
     readers[0].share(&mut group, &[dir]);
@@ -467,7 +482,7 @@ fn nor_one_from_before_a_directory_moved_on() {
         let op = Op::Rename { parent, name, new_parent: Ino::ROOT, new_name, mode };
         group.time += 1_000;
         change(&mut group, readers, 0, &op).expect("renamed");
-        group.query(stat.clone()).expect("there")
+        group.query(stat.clone()).expect("it exists")
     };
     let old = rename(&mut readers, dir, "below", "once");
     let asked = readers[0].seen.ask();
@@ -502,9 +517,8 @@ fn questions(dirs: &[Ino], files: &[Ino], dice: u8) -> Vec<Query> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// The same changes, made by several clients who share leases, and in a group where nobody has any: whatever one of them
-    /// is asked, from memory or not, the answer is the same. Some changes are made past leases, after a notice. Some answers
-    /// of the group arrive late.
+    /// Applies the same mutations from clients with read leases, and to a reference group without leases. Every answer,
+    /// cached or not, must match. Some mutations use invalidations instead of recalls, and some replies are delayed.
     #[test]
     fn with_leases_or_without_every_answer_is_the_same(
         rolls in prop::collection::vec((roll(), 0usize..3, 0usize..3, any::<u8>()), 1..80),

@@ -1,4 +1,4 @@
-//! From chunks to paths.
+//! Reverse lookup from chunks to paths.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,13 @@ use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
 
 fn search(group: &Group, counters: &[u64], limit: usize) -> (Vec<FoundFile>, bool) {
     let wanted: BTreeSet<_> = counters.iter().map(|counter| chunk(CLIENT, *counter)).collect();
-    let mut search = Search::new(&group.records, SPACE, wanted).expect("a map in memory does not fail");
+    let mut search = Search::new(&group.records, SPACE, wanted).expect("in-memory store");
     for _ in 0..10_000 {
-        if !search.step(&group.records, limit).expect("a map in memory does not fail") {
+        if !search.step(&group.records, limit).expect("in-memory store") {
             return search.into_found();
         }
     }
-    panic!("no end of it")
+    panic!("did not finish within the step limit")
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn a_chunk_leads_to_every_path_of_every_file_that_names_it() {
     for (ino, counter) in [(deep.ino, 1), (top, 2), (gone, 3), (other, 4)] {
         assert!(group.ask(commit(ino, vec![piece(0, chunk(CLIENT, counter), 100)])).is_ok());
     }
-    assert!(group.ask(commit(top, vec![piece(200, chunk(CLIENT, 1), 100)])).is_ok(), "in two files");
+    assert!(group.ask(commit(top, vec![piece(200, chunk(CLIENT, 1), 100)])).is_ok(), "chunk 1 is in two files");
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("gone") }).is_ok());
 
     let file = |ino, counters: &[u64], paths: &[&str]| FoundFile {
@@ -48,7 +48,7 @@ fn a_chunk_leads_to_every_path_of_every_file_that_names_it() {
     let expected =
         vec![file(deep.ino, &[1], &["/second", "/a/b/c/deep"]), file(top, &[1, 2], &["/top"]), file(gone, &[3], &[])];
     for limit in [1, 3, 1000] {
-        assert_eq!(search(&group, &[1, 2, 3, 9], limit), (expected.clone(), false), "in pieces of {limit}");
+        assert_eq!(search(&group, &[1, 2, 3, 9], limit), (expected.clone(), false), "{limit} records per step");
     }
     assert_eq!(search(&group, &[9], 10), (Vec::new(), false));
 }

@@ -1,4 +1,4 @@
-//! Every request is done once, and only in a session.
+//! Sessions and exactly-once semantics.
 
 use weft_core::entry::Command;
 use weft_core::ids::{ClientId, Ino, PrincipalId, Seq};
@@ -51,7 +51,7 @@ fn numbers_below_the_mark_and_beyond_the_window_are_refused_and_leave_nothing() 
         assert_eq!(applied.reply, Err(refusal));
         assert!(applied.changes.is_empty());
     }
-    // A mark that a refused request claimed is not believed.
+    // The watermark of a rejected request is ignored.
     assert!(group.apply(&group.request(caller_at(&group, 90 + MAX_WINDOW - 1, 0), create("b"))).reply.is_ok());
 }
 
@@ -67,10 +67,10 @@ fn replies_do_not_pile_up() {
         assert!(group.ask(create("a")).is_ok() || group.seq > 1);
     }
     let replies = group.records.len() - before;
-    assert!(replies as u64 <= MAX_WINDOW + 4, "{replies} records more");
+    assert!(replies as u64 <= MAX_WINDOW + 4, "{replies} additional records");
     let ended = group.own(Command::EndSession { client: CLIENT, space: SPACE });
     assert!(ended.reply.is_ok());
-    assert!(group.records.len() <= before + 4, "the end of a session takes its replies along");
+    assert!(group.records.len() <= before + 4, "ending a session removes its replies");
 }
 
 #[test]
@@ -88,7 +88,9 @@ fn only_an_open_session_may_ask_and_an_ended_one_never_again() {
     assert_eq!(group.apply(&answered).reply, ended);
     assert_eq!(group.own(Command::OpenSession { client: CLIENT, space: SPACE }).reply, ended);
     assert_eq!(machine::sessions(&group.records), Ok(vec![]));
-    assert!(machine::session_list(&group.records).expect("a map").iter().any(|s| s.client == CLIENT && s.ended));
+    assert!(
+        machine::session_list(&group.records).expect("in-memory store").iter().any(|s| s.client == CLIENT && s.ended)
+    );
 }
 
 #[test]
@@ -101,8 +103,8 @@ fn an_ended_session_can_name_no_chunk_and_its_freed_ones_may_be_forgotten() {
     assert!(matches!(group.ask(commit(file, vec![piece(0, id, 100)])), Err(Refusal::ChunkNotYours { .. })));
     let forget = weft_core::namespace::step::Step::ForgetFreed { space: SPACE, chunks: vec![id] };
     assert!(group.own(Command::Step(forget.clone())).reply.is_ok());
-    let freed = |group: &Group| machine::freed_chunks(&group.records, SPACE, None, 10).expect("a map").len();
-    assert_eq!(freed(&group), 1, "its uploader could name it again if it were forgotten");
+    let freed = |group: &Group| machine::freed_chunks(&group.records, SPACE, None, 10).expect("in-memory store").len();
+    assert_eq!(freed(&group), 1, "without the record, the uploader could reference it again");
     assert!(group.own(Command::EndSession { client: CLIENT, space: SPACE }).reply.is_ok());
     assert!(group.own(Command::Step(forget)).reply.is_ok());
     assert_eq!(freed(&group), 0);
@@ -124,11 +126,11 @@ fn the_time_of_a_group_never_goes_back() {
 fn the_usual_operations_change_few_records() {
     let mut group = Group::new();
     let create = group.once(create("a"));
-    // Clock, session, reply, head, parent, dirent, inode.
+    // Clock, session, reply, volume header, parent, directory entry, inode.
     assert_eq!(create.changes.len(), 7);
     let Ok(Outcome::Created { attr, .. }) = create.reply else { panic!("no file") };
     let write = group.once(commit(attr.ino, vec![piece(0, chunk(CLIENT, 1), 4096)]));
-    // Clock, session, reply, head, inode, extent, count of the chunk.
+    // Clock, session, reply, volume header, inode, extent, chunk reference count.
     assert_eq!(write.changes.len(), 7);
     let small = group.once(commit(attr.ino, vec![crate::group::inline(4096, b"small")]));
     assert_eq!(small.changes.len(), 6);
@@ -142,7 +144,7 @@ fn nobody_asks_in_the_session_of_another_user() {
     let (client, anna, bert) = (ClientId(99), PrincipalId(5), PrincipalId(6));
     let own = |owner| Command::OwnSession { client, space: SPACE, owner };
     assert_eq!(group.own(own(anna)).reply, Ok(Outcome::Done));
-    assert_eq!(group.own(own(anna)).reply, Ok(Outcome::Done), "again changes nothing");
+    assert_eq!(group.own(own(anna)).reply, Ok(Outcome::Done), "opening is idempotent");
     let refused = group.own(own(bert)).reply;
     assert!(matches!(refused, Err(Refusal::NotTrusted { .. })), "{refused:?}");
     let may = |group: &Group, user| machine::session_of(&group.records, client, SPACE, user).unwrap();
@@ -150,7 +152,7 @@ fn nobody_asks_in_the_session_of_another_user() {
     assert!(matches!(may(&group, bert), Err(Refusal::NotTrusted { .. })));
     group.own(Command::EndSession { client, space: SPACE }).reply.expect("ended");
     assert!(matches!(may(&group, anna), Err(Refusal::SessionEnded { .. })));
-    // Leaders have sessions, too: with one a user would have a right to the chunks of a space that is another tenant's.
+    // Leaders have sessions too. Using one would give a user access to the chunks of another tenant's space.
     let theirs = |user| machine::session_of(&group.records, CLIENT, SPACE, user).unwrap();
     assert_eq!(theirs(PrincipalId(0)), Ok(()));
     assert!(matches!(theirs(anna), Err(Refusal::NotTrusted { .. })));

@@ -1,5 +1,4 @@
-//! Snapshots: what they cost, what they keep, who may take and delete them. That they read as the volume was is asked in
-//! `tests/model`.
+//! Snapshots: their cost, what they retain, and their permissions. `tests/model` checks their contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +34,7 @@ fn delete(group: &mut Group, text: &str) {
     assert_eq!(group.ask(Op::DropSnapshot { name: name(text) }), Ok(Outcome::Done));
 }
 
-/// Takes steps until all is removed that only deleted snapshots saw; how many.
+/// Runs reclamation steps until none is left, and returns their number.
 fn free(group: &mut Group) -> usize {
     for taken in 1..10_000 {
         let reply = group.own(Command::Step(Step::FreePast { volume: VOLUME })).reply;
@@ -46,14 +45,14 @@ fn free(group: &mut Group) -> usize {
             other => panic!("{other:?}"),
         }
     }
-    panic!("no end of it")
+    panic!("did not finish within the step limit")
 }
 
-/// Both recounts find nothing.
+/// Asserts that neither the recount nor the audit finds anything.
 fn right(group: &Group) {
     group.check();
-    let mut audit = Audit::new(&group.records, None, 100).expect("a map in memory does not fail");
-    while audit.step(&group.records, 500).expect("a map in memory does not fail") {}
+    let mut audit = Audit::new(&group.records, None, 100).expect("in-memory store");
+    while audit.step(&group.records, 500).expect("in-memory store") {}
     assert_eq!(audit.take_wrong(), Vec::<String>::new());
 }
 
@@ -62,18 +61,18 @@ fn at(group: &Group, snapshot: &Snapshot, query: Query) -> Result<Answer, Refusa
 }
 
 fn state(group: &Group, counter: u64) -> ChunkState {
-    machine::chunk_state(&group.records, SPACE, chunk(CLIENT, counter)).expect("a map in memory does not fail")
+    machine::chunk_state(&group.records, SPACE, chunk(CLIENT, counter)).expect("in-memory store")
 }
 
 fn reap(group: &mut Group) {
-    let pending = machine::pending_steps(&group.records).expect("a map in memory does not fail");
+    let pending = machine::pending_steps(&group.records).expect("in-memory store");
     for (volume, ino) in pending.orphans {
         let reply = group.own(Command::Step(Step::ReapOrphans { volume, inos: vec![ino] })).reply;
         assert_eq!(reply, Ok(Outcome::Stepped { more: false }));
     }
 }
 
-/// Records that an entry wrote.
+/// The number of records that an entry wrote.
 fn count(applied: &Applied) -> usize {
     assert!(applied.reply.is_ok(), "{:?}", applied.reply);
     applied.changes.len()
@@ -87,20 +86,20 @@ fn a_snapshot_costs_the_same_whatever_the_volume_holds() {
         group.create(&nth.to_string());
     }
     let of_much = group.once(take("much"));
-    // Itself, its name, what is kept, the volume's head; the reply, the session's mark, the clock.
+    // Snapshot, name index, snapshot summary, volume header; reply, session, clock.
     assert_eq!((count(&of_nothing), count(&of_much)), (7, 7));
     let bytes = |applied: &Applied| applied.changes.values().flatten().map(Bytes::len).sum::<usize>();
     assert!(bytes(&of_much) <= bytes(&of_nothing), "{} bytes, then {}", bytes(&of_nothing), bytes(&of_much));
     right(&group);
 }
 
-/// Records that an entry wrote, and the bytes of their keys and values.
+/// The number of records that an entry wrote, and the size of their keys and values.
 fn cost(applied: &Applied) -> (usize, usize) {
     let bytes = applied.changes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
     (count(applied), bytes.sum())
 }
 
-/// What each of some everyday changes writes.
+/// The cost of each of a series of common operations.
 fn everyday(group: &mut Group) -> Vec<(usize, usize)> {
     let parent = Ino::ROOT;
     let create = group.once(Op::Create { parent, name: name("a"), mode: 0o644, exclusive: true });
@@ -121,13 +120,16 @@ fn everyday(group: &mut Group) -> Vec<(usize, usize)> {
 fn without_snapshots_nothing_is_written_for_them() {
     let mut group = Group::new();
     let before = everyday(&mut group);
-    // Of the volume; then the reply, the session's mark, the clock.
-    // A name, its inode, the directory, the head | an extent, the inode, the head | and a chunk's count | the inode |
-    // the name, the directory, the inode, that it waits | two extents, the inode, three things that it may have waited
-    // for, the head, the chunk's count, that it is free; no reply, and no other time than before.
+    // Records of the volume, plus reply, session and clock:
+    // - create: entry, inode, directory, header
+    // - inline write: extent, inode, header
+    // - chunk write: the same, and the reference count
+    // - chmod: inode
+    // - unlink: entry, directory, inode, orphan record
+    // - reclaim: two extents, inode, three queue records, header, reference count, freed list; no reply or clock update
     let (records, bytes): (Vec<usize>, Vec<usize>) = before.iter().copied().unzip();
-    assert_eq!(records, [4 + 3, 3 + 3, 4 + 3, 1 + 3, 4 + 3, 9], "as when there were no snapshots yet");
-    // The same but for the head, which took 74 with its key then.
+    assert_eq!(records, [4 + 3, 3 + 3, 4 + 3, 1 + 3, 4 + 3, 9], "the baseline record counts");
+    // The size of the volume header with its key.
     let head = 9 + 58;
     assert_eq!(bytes, [548 + head, 429 + head, 485 + head, 363, 547, 196 + head]);
     let names = |group: &Group| {
@@ -142,15 +144,15 @@ fn without_snapshots_nothing_is_written_for_them() {
     let first = taken(&mut group, "first");
     assert_eq!(first.epoch, Epoch(1));
     let meanwhile = everyday(&mut group);
-    // What is new is marked, and what was there before is kept and marked the first time.
+    // A new record adds a change marker. The first change to an existing one adds a marker and an old version.
     assert!(
         meanwhile.iter().zip(&before).all(|((now, _), (was, _))| *now <= 3 * was),
         "{meanwhile:?}, before {before:?}"
     );
     delete(&mut group, "first");
     free(&mut group);
-    assert_eq!(everyday(&mut group), before, "as if there had never been one");
-    assert_eq!(names(&group).into_keys().collect::<Vec<_>>(), kinds, "no kind of record is left");
+    assert_eq!(everyday(&mut group), before, "the cost is back at the baseline");
+    assert_eq!(names(&group).into_keys().collect::<Vec<_>>(), kinds, "no snapshot records are left");
     right(&group);
 }
 
@@ -173,10 +175,10 @@ fn removed_files_that_are_open_are_no_part_of_the_first_snapshot() {
             ino
         })
         .collect();
-    // More than one command looks at.
+    // More orphans than one command can count.
     assert!(matches!(group.ask(take("a")), Err(Refusal::CutPending { .. })));
     right(&group);
-    // What comes and goes meanwhile: among those that are counted, and among the others.
+    // Meanwhile, orphans are added and reclaimed, both in the counted range and beyond it.
     unlink(&mut group, "first");
     for ino in [open[0], open[open.len() - 1]] {
         let reap = Step::ReapOrphans { volume: VOLUME, inos: vec![ino] };
@@ -213,10 +215,9 @@ fn what_a_snapshot_sees_stays_until_the_last_one_that_does_is_deleted() {
         };
         assert_eq!(extents, [piece(0, chunk(CLIENT, counter), 100)]);
     }
-    // Whoever looks for the file of a chunk finds it, though it has no name any more.
-    let mut search =
-        Search::new(&group.records, SPACE, [chunk(CLIENT, 2)].into()).expect("a map in memory does not fail");
-    while search.step(&group.records, 3).expect("a map in memory does not fail") {}
+    // A chunk search still finds the deleted file.
+    let mut search = Search::new(&group.records, SPACE, [chunk(CLIENT, 2)].into()).expect("in-memory store");
+    while search.step(&group.records, 3).expect("in-memory store") {}
     assert_eq!(search.into_found().0.iter().map(|found| found.ino).collect::<Vec<_>>(), [file]);
 
     delete(&mut group, "second");
@@ -224,10 +225,10 @@ fn what_a_snapshot_sees_stays_until_the_last_one_that_does_is_deleted() {
         at(&group, &snapshots[1], Query::Getattr { ino: file }),
         Err(Refusal::NoSnapshot { name: "number 2".into() })
     );
-    assert_eq!(named(&group), [1, 2, 3, 4], "nothing goes but in steps");
+    assert_eq!(named(&group), [1, 2, 3, 4], "reclamation needs background steps");
     free(&mut group);
     assert_eq!(named(&group), [1, 3, 4]);
-    // In this order each of them leaves something to the one below, and finds that begun.
+    // Delete the newest, then the oldest, then the last one.
     for (text, left) in [("fourth", vec![1, 3]), ("first", vec![3]), ("third", vec![])] {
         delete(&mut group, text);
         free(&mut group);
@@ -249,7 +250,7 @@ fn thousands_of_snapshots_cost_no_more_each_than_one() {
         let Ok(Outcome::Snapshot(taken)) = applied.reply else { panic!("no snapshot") };
         snapshots.push(*taken);
     }
-    // The file had as many states, of which each of them sees one.
+    // The file has one version per snapshot.
     for nth in [0, MANY / 2, MANY - 1] {
         let records = Counted::new(&group.records);
         let map = Box::new(Query::Map { ino: file, offset: 0, limit: 9 });
@@ -281,14 +282,14 @@ fn thousands_of_changes_are_forgotten_in_bounded_steps() {
     taken(&mut group, "again");
     let truncate = Op::Truncate { ino: file, size: 0, set: SetAttr::default(), opened: true };
     assert!(group.ask_on(truncate).0.is_ok());
-    let pending = machine::pending_steps(&group.records).expect("a map in memory does not fail");
+    let pending = machine::pending_steps(&group.records).expect("in-memory store");
     assert_eq!(pending.cuts, [(VOLUME, file)]);
     while group.own(Command::Step(Step::FinishCut { volume: VOLUME, ino: file })).reply
         == Ok(Outcome::Stepped { more: true })
     {}
     right(&group);
     assert!((0..1500).all(|counter| matches!(state(&group, counter), ChunkState::Named { .. })));
-    // While the upper one is being removed the lower one is deleted as well.
+    // Delete the older snapshot while the newer one is being reclaimed.
     delete(&mut group, "again");
     let step = || Command::Step(Step::FreePast { volume: VOLUME });
     assert_eq!(group.own(step()).reply, Ok(Outcome::Stepped { more: true }));
@@ -363,7 +364,7 @@ fn several_volumes_are_seen_in_the_same_moment() {
     assert_eq!(group.ask(op), Err(Refusal::SnapshotExists { name: "cut".into() }));
     let lost = Op::TakeSnapshot { name: name("b"), id: 5, also: vec![VolumeId(99)] };
     assert!(matches!(group.ask(lost), Err(Refusal::NoVolume { .. })));
-    assert_eq!(list(&group), ["cut"], "all of them or none");
+    assert_eq!(list(&group), ["cut"], "all volumes or none");
     right(&group);
 }
 
@@ -413,7 +414,7 @@ fn who_owns_the_root_takes_protects_and_deletes() {
     assert_eq!(as_user(&mut group, 1001, drop()), Err(Refusal::NotPermitted));
     assert_eq!(as_user(&mut group, 1000, drop()), Ok(Outcome::Done));
     assert_eq!(as_user(&mut group, 1000, drop()), Err(Refusal::NoSnapshot { name: "ab".into() }));
-    // Its name is free at once, and leads to another one.
+    // The name can be reused at once.
     assert!(as_user(&mut group, 1000, take("ab")).is_ok());
     free(&mut group);
     assert_eq!(list(&group), ["a", "aa", "ab", "b", "c"]);
@@ -428,7 +429,7 @@ fn a_snapshot_waits_for_what_is_held_back() {
     let seq = group.seq + 1;
     assert_eq!(group.ask(take("a")), Err(Refusal::Leased { volume: VOLUME, dir: dir.ino }));
     assert!(group.own(Command::Revoke { volume: VOLUME, dir: dir.ino, client: CLIENT }).reply.is_ok());
-    // The very same request goes on.
+    // A retry of the same request succeeds.
     let entry = group.request(group.caller(seq), take("a"));
     assert!(matches!(group.apply(&entry).reply, Ok(Outcome::Snapshot(_))));
 }
@@ -447,7 +448,7 @@ fn nothing_changes_a_snapshot_and_questions_about_it_say_so() {
     assert_eq!(at(&group, &snapshot, Query::Access { ino: file, mask: 2 }), Err(Refusal::ReadOnly));
     let within = Query::At { epoch: snapshot.epoch, query: Box::new(Query::Statfs) };
     assert!(matches!(at(&group, &snapshot, within), Err(Refusal::Invalid { .. })));
-    // Numbers that no snapshot has.
+    // Epochs without a snapshot.
     for epoch in [0, 2, u64::MAX] {
         let query = Query::At { epoch: Epoch(epoch), query: Box::new(Query::Statfs) };
         assert_eq!(group.query(query), Err(Refusal::NoSnapshot { name: format!("number {epoch}") }));
@@ -464,7 +465,7 @@ fn a_schedule_takes_and_deletes_its_own() {
     assert_eq!(group.query(Query::Schedule), Ok(Answer::Schedule(schedule)));
     let keep = |group: &mut Group, now: Timestamp| {
         group.time = now.secs as u64 * 1_000_000_000;
-        for (volume, due) in snapshot::due(&group.records, now).expect("a map in memory does not fail") {
+        for (volume, due) in snapshot::due(&group.records, now).expect("in-memory store") {
             assert_eq!(volume, VOLUME);
             let take = due.take.map(|name| Op::TakeSnapshot { name, id: 1, also: Vec::new() });
             for op in take.into_iter().chain(due.delete.into_iter().map(|name| Op::DropSnapshot { name })) {
@@ -483,7 +484,7 @@ fn a_schedule_takes_and_deletes_its_own() {
     free(&mut group);
 }
 
-/// Names and inodes that differ, in how many answers, and how many records were read for them.
+/// A complete diff: the changed names, the changed inodes, the number of pages, and the number of records read.
 fn changes(group: &Group, from: &Snapshot, to: Epoch) -> (Vec<String>, Vec<Ino>, usize, usize) {
     let records = Counted::new(&group.records);
     let (mut names, mut inodes, mut start) = (Vec::new(), Vec::new(), Bytes::new());
@@ -492,14 +493,14 @@ fn changes(group: &Group, from: &Snapshot, to: Epoch) -> (Vec<String>, Vec<Ino>,
         let answer = machine::query(&records, VOLUME, ClientId(0), &Cred::root(), &query);
         let Ok(Ok(Answer::Changes { changes, next })) = answer else { panic!("{answer:?}") };
         names.extend(changes.names.iter().map(|changed| changed.name.to_string()));
-        assert!(changes.names.is_empty() || inodes.is_empty() || to == Epoch(0), "a name behind an inode");
+        assert!(changes.names.is_empty() || inodes.is_empty() || to == Epoch(0), "names must precede inodes");
         inodes.extend(changes.inodes.iter().map(|changed| changed.is.ino));
         if next.is_empty() {
             return (names, inodes, answers, records.count());
         }
         start = next;
     }
-    unreachable!("some answer is the last")
+    unreachable!("the last page ends the loop")
 }
 
 #[test]
@@ -521,24 +522,24 @@ fn what_differs_is_told_without_a_look_at_the_rest() {
     assert_eq!((names, inodes), (vec!["new".into()], vec![Ino::ROOT]));
     assert_eq!(changes(&group, &second, second.epoch).0, Vec::<String>::new());
 
-    // More than one answer holds.
+    // More than one page.
     for nth in 0..1500 {
         group.create(&format!("more{nth}"));
     }
     let (names, inodes, answers, _) = changes(&group, &first, Epoch(0));
-    // Those of the present twice, since they may change between two answers.
+    // Against the current state, names are reported twice, because they may change between pages.
     assert!(answers > 1 && names.len() == 2 * 1502, "{answers} answers, {} names", names.len());
-    // In two epochs the root was.
+    // The root changed in two epochs.
     assert_eq!(inodes, [Ino::ROOT, files[3], Ino::ROOT]);
 
     let ask = |group: &Group, from: &Snapshot, to| {
-        group.query(Query::Changes { from: from.epoch, to, start: Bytes::new() }).expect_err("it is refused")
+        group.query(Query::Changes { from: from.epoch, to, start: Bytes::new() }).expect_err("the diff fails")
     };
     assert!(matches!(ask(&group, &second, first.epoch), Refusal::Invalid { .. }));
     let mkdir = Op::Mkdir { parent: Ino::ROOT, name: name("dir"), mode: 0o755 };
     let Ok(Outcome::Created { attr: dir, .. }) = group.ask(mkdir) else { panic!("no directory") };
     assert!(matches!(group.ask(Op::Lease { dir: dir.ino, numbers: 1 }), Ok(Outcome::Leased { .. })));
-    // What a mount was answered belongs to the present.
+    // The current state includes acknowledged write-backs.
     assert_eq!(ask(&group, &first, Epoch(0)), Refusal::Leased { volume: VOLUME, dir: dir.ino });
     assert!(group.query(Query::Changes { from: first.epoch, to: second.epoch, start: Bytes::new() }).is_ok());
     let nobody = Cred { uid: 1000, gid: 1000, ..Cred::default() };
@@ -563,7 +564,7 @@ fn what_is_replaced_while_differences_are_told_is_told_too() {
         told |= changes.names.iter().any(|changed| changed.name == name("file"));
         told |= changes.inodes.iter().any(|changed| changed.is.ino == file);
         if answers == 0 {
-            assert!(!told && !next.is_empty(), "its names are as they were, and inodes come later");
+            assert!(!told && !next.is_empty(), "its entry is unchanged, and inodes come on a later page");
             let rename = Op::Rename {
                 parent: Ino::ROOT,
                 name: name("more7"),
@@ -596,7 +597,7 @@ fn a_volume_goes_with_its_snapshots() {
     assert_eq!(snapshot::unfinished(&group.records, 10), Ok(vec![]));
     assert!(group.records.keys().all(|key| key[0] != 0x10));
     assert!((0..5).all(|counter| matches!(state(&group, counter), ChunkState::Freed { .. })));
-    // A step that comes late finds nothing.
+    // A delayed step does nothing.
     let late = group.own(Command::Step(Step::FreePast { volume: VOLUME }));
     assert_eq!(late.reply, Ok(Outcome::Stepped { more: false }));
 }

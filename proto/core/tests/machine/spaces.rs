@@ -21,12 +21,13 @@ fn a_volume_is_attached_once() {
     group.attach(VOLUME, SPACE);
     assert_eq!(group.attr(file.ino), file, "attaching again changes nothing");
     assert_eq!(machine::volume_list(&group.records), Ok(vec![(VOLUME, SPACE)]));
-    let root = machine::volume_root(&group.records, VOLUME).expect("a map").expect("a volume");
+    let root = machine::volume_root(&group.records, VOLUME).expect("in-memory store").expect("a volume");
     assert_eq!((root.ino, root.parent, root.nlink, root.mode), (Ino::ROOT, Ino::ROOT, 2, 0o755));
     let none = Err(Refusal::NoVolume { what: "2".into() });
     assert_eq!(machine::volume_root(&group.records, VolumeId(2)), Ok(none.clone().map(|()| root)));
     assert_eq!(
-        machine::query(&group.records, VolumeId(2), ClientId(0), &Cred::root(), &Query::Statfs).expect("a map"),
+        machine::query(&group.records, VolumeId(2), ClientId(0), &Cred::root(), &Query::Statfs)
+            .expect("in-memory store"),
         none.map(|()| Answer::Done)
     );
 }
@@ -41,10 +42,13 @@ fn a_session_of_one_space_does_not_reach_another() {
     let late = Command::OpenSession { client: CLIENT, space: SpaceId(3) };
     assert!(matches!(group.own(late).reply, Err(Refusal::NotServed { .. })));
     let site = Command::Site(SiteCommand::ClientIds { count: 1 });
-    assert!(matches!(group.own(site.clone()).reply, Err(Refusal::NotServed { .. })), "group 1 keeps no site");
+    assert!(
+        matches!(group.own(site.clone()).reply, Err(Refusal::NotServed { .. })),
+        "group 1 is not the cluster group"
+    );
     let entry = weft_core::entry::Entry { time: Default::default(), caller: None, command: site };
-    let reply = machine::apply(&group.records, GroupId::SYSTEM, &entry).expect("a map").reply;
-    assert!(matches!(reply, Err(Refusal::NotServed { .. })), "nor has one been made: {reply:?}");
+    let reply = machine::apply(&group.records, GroupId::SYSTEM, &entry).expect("in-memory store").reply;
+    assert!(matches!(reply, Err(Refusal::NotServed { .. })), "the cluster is not initialised: {reply:?}");
 }
 
 #[test]
@@ -75,7 +79,7 @@ fn bytes_are_shared_inside_a_space_and_not_across() {
     entry.command = Command::Op { volume: VolumeId(2), op: copy(VOLUME) };
     let Ok(Outcome::Copied { len: 90, attr }) = group.apply(&entry).reply else { panic!("not copied") };
     assert_eq!((attr.size, attr.allocated, attr.volume), (90, 90, VolumeId(2)));
-    let state = machine::chunk_state(&group.records, SPACE, chunk(CLIENT, 1)).expect("a map");
+    let state = machine::chunk_state(&group.records, SPACE, chunk(CLIENT, 1)).expect("in-memory store");
     assert!(matches!(state, machine::ChunkState::Named { count: 4, .. }), "{state:?}");
     group.check();
     assert_eq!(group.ask(copy(VolumeId(3))), Err(Refusal::CrossVolume));
@@ -91,7 +95,7 @@ fn junctions_are_the_superusers_and_stay_where_they_are() {
     assert_eq!(group.apply(&group.request(plain, make.clone())).reply, Err(Refusal::NotPermitted));
     assert_eq!(group.ask(make.clone()), Ok(Outcome::Done));
     assert_eq!(group.ask(make), Err(Refusal::Exists { ino: Ino(0) }));
-    assert_eq!(group.attr(Ino::ROOT).nlink, 3, "it shows as a directory");
+    assert_eq!(group.attr(Ino::ROOT).nlink, 3, "a junction counts as a subdirectory");
     let found = group.query(Query::Lookup { parent: Ino::ROOT, name: name("j") });
     assert_eq!(found, Ok(Answer::Found(Found::Junction(SLOT))));
     group.create("a");

@@ -1,4 +1,4 @@
-//! What a volume has that another site lacks, when it begins to follow that.
+//! When a mirror is reversed, the old source keeps a snapshot of the changes that its destination may lack.
 
 use weft_core::entry::Command;
 use weft_core::ids::SiteId;
@@ -13,7 +13,7 @@ use crate::group::{Group, VOLUME, name};
 
 const OTHER: SiteId = SiteId(2);
 
-/// A snapshot that the other site's mirror is to get, beside those that it needs already.
+/// Takes a snapshot and adds it to those held for the destination.
 fn offer(group: &mut Group, id: u64, held: &mut Vec<Point>) {
     let op = Op::TakeSnapshot { name: name(&format!("mirror-{id}")), id, also: Vec::new() };
     let Ok(Outcome::Snapshot(taken)) = group.ask(op) else { panic!("no snapshot") };
@@ -30,7 +30,7 @@ fn offer(group: &mut Group, id: u64, held: &mut Vec<Point>) {
     assert_eq!(group.own(Command::Step(hold)).reply, Ok(Outcome::Done));
 }
 
-/// The source follows its mirror. Whether it keeps a snapshot for itself.
+/// Reverses the mirror. Returns whether the source kept a snapshot of unsent changes.
 fn keeps(group: &mut Group) -> bool {
     let follow = MirrorOp::Follow {
         token: 7,
@@ -51,7 +51,7 @@ fn what_was_still_on_its_way_to_the_mirror_is_kept() {
     offer(&mut group, 1, &mut held);
     group.create("late");
     offer(&mut group, 2, &mut held);
-    assert!(keeps(&mut group), "nobody knows whether the second one has arrived");
+    assert!(keeps(&mut group), "the second snapshot may not have arrived");
 }
 
 #[test]

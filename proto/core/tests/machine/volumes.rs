@@ -17,11 +17,11 @@ use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
 
 const OTHER: VolumeId = VolumeId(2);
 
-/// Both recounts find nothing.
+/// Asserts that neither the recount nor the audit finds anything.
 fn right(group: &Group) {
     group.check();
-    let mut audit = Audit::new(&group.records, None, 100).expect("a map in memory does not fail");
-    while audit.step(&group.records, 500).expect("a map in memory does not fail") {}
+    let mut audit = Audit::new(&group.records, None, 100).expect("in-memory store");
+    while audit.step(&group.records, 500).expect("in-memory store") {}
     assert_eq!(audit.take_wrong(), Vec::<String>::new());
 }
 
@@ -44,7 +44,7 @@ fn a_volume_goes_step_by_step_with_every_count_right_and_never_comes_back() {
         let reply = group.own(step()).reply;
         right(&group);
         steps += 1;
-        // From the first step on nobody finds it.
+        // The volume is invisible from the first step on.
         let refused = Err(Refusal::NoVolume { what: VOLUME.to_string() });
         assert_eq!(group.query(Query::Statfs), refused.clone().map(|()| Answer::Done));
         assert_eq!(group.ask(Op::Rmdir { parent: file, name: name("a") }), refused.map(|()| Outcome::Done));
@@ -54,16 +54,16 @@ fn a_volume_goes_step_by_step_with_every_count_right_and_never_comes_back() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(steps > 3, "bounded steps, not {steps}");
-    let freed = machine::freed_chunks(&group.records, SPACE, None, 10_000).expect("a map in memory");
+    assert!(steps > 3, "expected more than 3 bounded steps, got {steps}");
+    let freed = machine::freed_chunks(&group.records, SPACE, None, 10_000).expect("in-memory store");
     assert_eq!(freed.len(), 1500);
     let before = group.records.clone();
-    assert_eq!(group.own(step()).reply, Ok(Outcome::Stepped { more: false }), "again changes nothing");
+    assert_eq!(group.own(step()).reply, Ok(Outcome::Stepped { more: false }), "deletion is idempotent");
     assert_eq!(group.records, before);
     let again = AttachVolume { volume: VOLUME, space: SPACE, mode: 0o755, uid: 0, gid: 0 };
     let reply = group.own(Command::AttachVolume(again)).reply;
-    assert!(matches!(reply, Err(Refusal::NoVolume { .. })), "a late entry does not bring it back: {reply:?}");
-    assert_eq!(machine::volume_list(&group.records), Ok(vec![(OTHER, SPACE)]), "the other one stays");
+    assert!(matches!(reply, Err(Refusal::NoVolume { .. })), "a delayed creation must not restore it: {reply:?}");
+    assert_eq!(machine::volume_list(&group.records), Ok(vec![(OTHER, SPACE)]), "the other volume remains");
     let left = group.records.keys().filter(|key| key[0] == 0x10).count();
     assert_eq!(left, 1, "the root of the other volume; there were {empty} records before");
 }
@@ -76,7 +76,7 @@ fn drop_volume(group: &mut Group, volume: VolumeId) -> usize {
             return taken;
         }
     }
-    panic!("no end of it")
+    panic!("did not finish within the step limit")
 }
 
 #[test]
@@ -86,28 +86,28 @@ fn chunks_of_a_space_without_volumes_are_garbage_though_their_uploader_lives() {
     let (named, stored, foreign) = (chunk(CLIENT, 1), chunk(CLIENT, 2), chunk(ClientId(4711), 1));
     assert!(group.ask(commit(file, vec![piece(0, named, 100)])).is_ok());
     let all = [named, stored, foreign];
-    let found = |group: &Group| garbage(&group.records, SPACE, &all).expect("a map");
+    let found = |group: &Group| garbage(&group.records, SPACE, &all).expect("in-memory store");
     assert_eq!(found(&group), []);
-    // While its records go, what they name is named.
+    // Chunks stay referenced until their extents are removed.
     assert!(group.own(Command::Step(Step::DropVolume { volume: VOLUME })).reply.is_ok());
     assert_eq!(found(&group), []);
     drop_volume(&mut group, VOLUME);
-    assert_eq!(found(&group), all, "the session is open, and has nothing left to name them in");
-    assert_eq!(garbage(&group.records, SpaceId(99), &all), Ok(vec![]), "a space that was never here");
+    assert_eq!(found(&group), all, "the session is open, but no volume is left to reference them");
+    assert_eq!(garbage(&group.records, SpaceId(99), &all), Ok(vec![]), "unknown space");
     let forget = Step::ForgetFreed { space: SPACE, chunks: all.to_vec() };
-    assert!(freed(&group.records, None, 10).expect("a map").iter().all(|freed| freed.ended));
+    assert!(freed(&group.records, None, 10).expect("in-memory store").iter().all(|freed| freed.ended));
     assert!(group.own(Command::Step(forget)).reply.is_ok());
     assert_eq!(freed(&group.records, None, 10), Ok(vec![]));
-    // Nothing comes into the space again: its chunks may be deleted by now.
+    // The space cannot be reused, because its chunks may already be deleted.
     let late = AttachVolume { volume: OTHER, space: SPACE, mode: 0o755, uid: 0, gid: 0 };
     let reply = group.own(Command::AttachVolume(late)).reply;
     assert!(matches!(reply, Err(Refusal::NoVolume { .. })), "{reply:?}");
-    // Another space of the group is not touched by it.
+    // Other spaces of the group are unaffected.
     group.attach(OTHER, SpaceId(2));
     assert_eq!(garbage(&group.records, SpaceId(2), &all), Ok(vec![]));
 }
 
-/// Names in the big trees, each of a file with one extent.
+/// The shape of the large trees. Each file has one extent.
 const FOLDERS: u64 = 50;
 const FILES: u64 = 2000;
 
@@ -130,10 +130,10 @@ fn a_volume_of_a_hundred_thousand_files_goes_in_bounded_steps_and_leaves_nothing
     big_tree(&mut group);
     assert!(group.records.len() as u64 > 4 * FOLDERS * FILES);
     let steps = drop_volume(&mut group, VOLUME);
-    // Of each file an extent, an inode and a name.
+    // An extent, an inode and a directory entry per file.
     assert!(steps as u64 >= 3 * FOLDERS * FILES / 1024, "{steps}");
     while !forget_some(&mut group) {}
-    // Its mark, the space, the session with its ring of replies, the clock.
+    // The volume's tombstone, the space, the session with its ring of replies, and the clock.
     assert!(group.records.len() <= 1024 + 8, "{}", group.records.len());
 }
 
@@ -151,7 +151,7 @@ fn a_tree_of_a_hundred_thousand_files_is_removed_name_by_name_with_bounded_lists
     }
     let mut turns = 0;
     loop {
-        let pending = machine::pending(&group.records, usize::MAX).expect("a map");
+        let pending = machine::pending(&group.records, usize::MAX).expect("in-memory store");
         assert!(pending.orphans.len() <= MAX_PENDING);
         if pending.orphans.is_empty() {
             break;
@@ -169,11 +169,12 @@ fn a_tree_of_a_hundred_thousand_files_is_removed_name_by_name_with_bounded_lists
     group.check();
 }
 
-/// Forgets a page of the freed, as a leader does once they are deleted; whether that were all.
+/// Removes one page from the freed list, as a leader does after deleting the chunks. Returns whether the list was
+/// empty.
 fn forget_some(group: &mut Group) -> bool {
-    let page = freed(&group.records, None, 1024).expect("a map");
+    let page = freed(&group.records, None, 1024).expect("in-memory store");
     let chunks: Vec<_> = page.iter().filter(|freed| freed.ended).map(|freed| freed.chunk).collect();
-    assert_eq!(chunks.len(), page.len(), "all may be forgotten");
+    assert_eq!(chunks.len(), page.len(), "all may leave the freed list");
     let applied = group.own(Command::Step(Step::ForgetFreed { space: SPACE, chunks }));
     assert!(applied.reply.is_ok() && applied.changes.len() <= MAX_CHANGES);
     page.is_empty()

@@ -1,4 +1,4 @@
-//! The recount in bounded pieces finds what the slow and obvious one finds, also in damaged records.
+//! The incremental audit reports the same findings as the simple recount, even on corrupt records.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +9,19 @@ use weft_core::namespace::audit::Audit;
 
 use crate::{Pair, roll};
 
-/// All of it, in pieces of so many records and windows of so many inodes.
+/// Runs a complete audit, with `piece` records per step and `window` inodes per window.
 fn audit(records: &BTreeMap<Bytes, Bytes>, window: usize, piece: usize) -> Vec<String> {
-    let mut audit = Audit::new(records, None, window).expect("a map in memory does not fail");
+    let mut audit = Audit::new(records, None, window).expect("in-memory store");
     let mut wrong = Vec::new();
     for _ in 0..100_000 {
-        let more = audit.step(records, piece).expect("a map in memory does not fail");
+        let more = audit.step(records, piece).expect("in-memory store");
         wrong.extend(audit.take_wrong());
         if !more {
             wrong.sort();
             return wrong;
         }
     }
-    panic!("no end of it")
+    panic!("did not finish within the step limit")
 }
 
 proptest! {
@@ -38,7 +38,8 @@ proptest! {
         rolls.iter().for_each(|roll| pair.step(roll));
         let mut records = pair.records.clone();
         prop_assert_eq!(audit(&records, window, piece), Vec::<String>::new());
-        // Records of volumes and counts of chunks get lost, or get the value of another of their table.
+        // Corrupt the store: delete volume records and reference counts, or overwrite them with another value from
+        // their table.
         for index in lost {
             let keys: Vec<Bytes> = records.keys().filter(|key| key[0] == 0x09 || key[0] == 0x10).cloned().collect();
             if !keys.is_empty() {
@@ -54,7 +55,7 @@ proptest! {
                 records.insert(to.get(&alike).clone(), value);
             }
         }
-        let mut whole = machine::recount(&records).expect("a map in memory does not fail");
+        let mut whole = machine::recount(&records).expect("in-memory store");
         whole.sort();
         prop_assert_eq!(audit(&records, window, piece), whole);
     }

@@ -1,5 +1,5 @@
-//! Clones against copies of the whole tree: each begins as the tree was, and from then on nothing that is done to one volume
-//! is seen in another, whichever of them are settled, deleted or cloned again meanwhile.
+//! Checks clones against full copies of the model tree. Each starts as its origin snapshot, and no change to one volume
+//! shows in another, while volumes are flattened, deleted and cloned again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,20 +21,20 @@ use crate::snapshots::compare_changes;
 use crate::tree::{Tree, VOLUME};
 use crate::{Pair, Roll, SPACE, roll};
 
-/// Volumes at a time.
+/// The maximum number of volumes at a time.
 const MOST: usize = 5;
 
 #[derive(Clone, Debug)]
 enum Act {
-    /// In a volume of those there are.
+    /// An operation on one of the existing volumes.
     Change(u8, Roll),
     Take(u8),
     DeleteSnapshot(u8),
-    /// A snapshot as a volume sees it.
+    /// Clones one of a volume's snapshots, possibly an inherited one.
     Clone(u8, u8),
     Settle(u8),
     Drop(u8),
-    /// A step of whatever a leader does unasked.
+    /// One round of the leader's background steps.
     Step,
 }
 
@@ -50,14 +50,14 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// A snapshot: who took it, and when.
+/// Identifies a snapshot by the volume that took it, and its epoch.
 type Taken = (VolumeId, Epoch);
 
 struct Live {
     tree: Tree,
-    /// Snapshots that it has, those from before it began among them.
+    /// Its snapshots, including inherited ones.
     past: BTreeSet<Taken>,
-    /// The one that it rests on.
+    /// Its origin snapshot, if it still depends on one.
     on: Option<Taken>,
 }
 
@@ -76,17 +76,17 @@ impl World {
     }
 
     fn pick(&self, dice: u8) -> VolumeId {
-        *self.volumes.keys().nth(usize::from(dice) % self.volumes.len()).expect("there is always one")
+        *self.volumes.keys().nth(usize::from(dice) % self.volumes.len()).expect("at least one volume exists")
     }
 
     fn act(&mut self, act: &Act) {
         match act {
             Act::Change(at, roll) => {
-                let volume = self.volumes.get_mut(&self.pick(*at)).expect("it was picked");
+                let volume = self.volumes.get_mut(&self.pick(*at)).expect("the picked volume exists");
                 std::mem::swap(&mut self.pair.tree, &mut volume.tree);
                 self.pair.step(roll);
                 std::mem::swap(&mut self.pair.tree, &mut volume.tree);
-                // What was read of one volume is not put into another.
+                // Data gathered for compaction must not be applied to another volume.
                 self.pair.gathered = None;
             }
             Act::Take(at) => self.take(self.pick(*at)),
@@ -107,7 +107,7 @@ impl World {
             Act::Settle(at) => {
                 let volume = self.pick(*at);
                 let settled = self.pair.own(Command::Op { volume, op: Op::SettleClone });
-                // While the last marks go it counts as a clone.
+                // The reply is not checked otherwise: a volume is still a clone while its tombstones are removed.
                 if self.volumes[&volume].on.is_some() {
                     assert_eq!(settled, Ok(Outcome::Done));
                 }
@@ -119,10 +119,10 @@ impl World {
 
     fn take(&mut self, volume: VolumeId) {
         self.made += 1;
-        let name = Name::parse(format!("s{}", self.made)).expect("a good name");
+        let name = Name::parse(format!("s{}", self.made)).expect("a valid name");
         let op = Op::TakeSnapshot { name: name.clone(), id: self.made, also: Vec::new() };
         let Ok(Outcome::Snapshot(made)) = self.pair.own(Command::Op { volume, op }) else { panic!("no snapshot") };
-        let live = self.volumes.get_mut(&volume).expect("it is there");
+        let live = self.volumes.get_mut(&volume).expect("the volume exists");
         live.past.insert((volume, made.epoch));
         self.snapshots.insert((volume, made.epoch), (name, live.tree.clone()));
     }
@@ -152,7 +152,7 @@ impl World {
         let volume = VolumeId(self.made);
         let from = Origin { volume: of, epoch: taken.1 };
         for _ in 0..2 {
-            // Asked again it changes nothing.
+            // Cloning is idempotent.
             assert_eq!(self.pair.own(Command::CloneVolume { volume, from }), Ok(Outcome::Done));
         }
         let (named, holder) = (&self.volumes[&of], &self.volumes[&taken.0]);
@@ -177,11 +177,11 @@ impl World {
         self.forget(|taken| taken.0 == volume);
     }
 
-    /// Whether there was anything to do.
+    /// Runs one round of background steps. Returns whether there was any work.
     fn step(&mut self) -> bool {
         let records = &self.pair.records;
-        let settling = clone::settling(records, 10).expect("a map in memory does not fail");
-        let dying = snapshot::unfinished(records, 10).expect("a map in memory does not fail");
+        let settling = clone::settling(records, 10).expect("in-memory store");
+        let dying = snapshot::unfinished(records, 10).expect("in-memory store");
         let any = !settling.is_empty() || !dying.is_empty();
         for volume in dying {
             self.pair.own(Command::Step(Step::FreePast { volume })).expect("a step");
@@ -189,7 +189,7 @@ impl World {
         for volume in settling {
             self.pair.own(Command::Step(Step::Settle { volume })).expect("a step");
             let usage = crate::usage(&self.pair.records, volume);
-            let live = self.volumes.get_mut(&volume).expect("others are not settled");
+            let live = self.volumes.get_mut(&volume).expect("only existing volumes are flattened");
             if usage.cloned.is_none() && live.on.take().is_some() {
                 self.forget_below();
             }
@@ -197,7 +197,7 @@ impl World {
         any
     }
 
-    /// A volume that stands alone has nothing from before it began, nor have its clones.
+    /// A flattened volume loses its inherited snapshots, and so do its clones.
     fn forget_below(&mut self) {
         for volume in self.volumes.keys().copied().collect::<Vec<_>>() {
             let (mut line, mut next) = (BTreeSet::new(), Some(volume));
@@ -205,7 +205,7 @@ impl World {
                 line.insert(volume);
                 next = self.volumes[&volume].on.map(|on| on.0);
             }
-            let live = self.volumes.get_mut(&volume).expect("it is there");
+            let live = self.volumes.get_mut(&volume).expect("the volume exists");
             live.past.retain(|taken| line.contains(&taken.0));
         }
     }
@@ -223,16 +223,16 @@ impl World {
                 compare_changes(records, volume, (taken.1, &was), (Epoch(0), &live.tree));
             }
         }
-        let mut audit = Audit::new(records, None, 5).expect("a map in memory does not fail");
-        while audit.step(records, 7).expect("a map in memory does not fail") {}
+        let mut audit = Audit::new(records, None, 5).expect("in-memory store");
+        while audit.step(records, 7).expect("in-memory store") {}
         assert_eq!(audit.take_wrong(), Vec::<String>::new());
     }
 
-    /// A chunk is there as long as some volume has it.
+    /// A chunk is referenced exactly if some volume contains it.
     fn check_chunks(&self) {
         let named: BTreeSet<ChunkId> = self.volumes.values().flat_map(|volume| volume.tree.named()).collect();
         for chunk in &self.pair.chunks {
-            let state = machine::chunk_state(&self.pair.records, SPACE, *chunk).expect("a map in memory does not fail");
+            let state = machine::chunk_state(&self.pair.records, SPACE, *chunk).expect("in-memory store");
             assert_eq!(matches!(state, ChunkState::Named { .. }), named.contains(chunk), "{chunk}: {state:?}");
         }
     }
@@ -251,7 +251,7 @@ proptest! {
             }
         }
         world.look();
-        // Some volumes go, the others are settled, and no snapshot stays.
+        // Delete some volumes, flatten the rest, and delete all snapshots.
         for dice in dice {
             world.act(&Act::Drop(dice));
         }
@@ -269,7 +269,7 @@ proptest! {
         world.look();
         world.check_chunks();
         let records = &world.pair.records;
-        // Of a volume's tables only those that any volume has.
+        // No snapshot or clone records are left.
         prop_assert!(records.keys().all(|key| key[0] < 0x78 && (key[0] != 0x10 || key[9] < 0x78)));
     }
 }

@@ -1,4 +1,4 @@
-//! The machine's answers against what the plain tree knows.
+//! Compares the state machine's answers with the model tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,13 +14,13 @@ use weft_core::view::View;
 
 use super::tree::{Node, Tree, known_bytes};
 
-/// All that can be asked, against all that the model knows. `chunks`: all that were ever uploaded.
+/// Compares all queryable state with the model. `chunks` lists every chunk ever uploaded.
 pub(crate) fn compare(records: &dyn View, tree: &Tree, space: SpaceId, chunks: &[ChunkId]) {
     check_counts(records);
     compare_nodes(&Eye { records, volume: tree.volume, at: None, origins: BTreeMap::new() }, tree);
     let named = tree.named();
     for chunk in chunks {
-        let state = machine::chunk_state(records, space, *chunk).expect("a map in memory does not fail");
+        let state = machine::chunk_state(records, space, *chunk).expect("in-memory store");
         match state {
             ChunkState::Named { .. } => assert!(named.contains(chunk)),
             ChunkState::Freed { .. } => assert!(tree.freed.contains(chunk) && !named.contains(chunk)),
@@ -29,17 +29,20 @@ pub(crate) fn compare(records: &dyn View, tree: &Tree, space: SpaceId, chunks: &
             }
         }
     }
-    let freed: BTreeSet<ChunkId> =
-        machine::freed_chunks(records, space, None, usize::MAX).expect("a map").iter().map(|f| f.chunk).collect();
+    let freed: BTreeSet<ChunkId> = machine::freed_chunks(records, space, None, usize::MAX)
+        .expect("in-memory store")
+        .iter()
+        .map(|f| f.chunk)
+        .collect();
     assert_eq!(freed, tree.freed);
 }
 
-/// All counts are right.
+/// Asserts that the recount finds nothing.
 pub(crate) fn check_counts(records: &dyn View) {
-    assert_eq!(machine::recount(records).expect("a map in memory does not fail"), Vec::<String>::new());
+    assert_eq!(machine::recount(records).expect("in-memory store"), Vec::<String>::new());
 }
 
-/// What can be asked of the tree alone, as it is or as a snapshot saw it.
+/// Compares a volume or snapshot with the model tree, including its usage totals.
 pub(crate) fn compare_nodes(eye: &Eye<'_>, tree: &Tree) {
     let Ok(Answer::Statfs(used)) = eye.ask(Query::Statfs) else { panic!("no statfs") };
     let named;
@@ -56,7 +59,7 @@ pub(crate) fn compare_nodes(eye: &Eye<'_>, tree: &Tree) {
     assert!(matches!(eye.ask(never), Err(Refusal::NoInode { .. })));
 }
 
-/// The same without what is counted over all of them.
+/// As [`compare_nodes`], without the usage totals.
 pub(crate) fn compare_files(eye: &Eye<'_>, tree: &Tree) {
     for (ino, node) in &tree.nodes {
         let Ok(Answer::Attr(attr)) = eye.ask(Query::Getattr { ino: Ino(*ino) }) else { panic!("no inode {ino}") };
@@ -74,13 +77,13 @@ pub(crate) fn compare_files(eye: &Eye<'_>, tree: &Tree) {
     }
 }
 
-/// Whoever looks at the volume, as it is or as it was.
+/// Runs queries on a volume, or on one of its snapshots.
 pub(crate) struct Eye<'a> {
     pub(crate) records: &'a dyn View,
     pub(crate) volume: VolumeId,
-    /// The snapshot.
+    /// The snapshot's epoch; `None` for the current state.
     pub(crate) at: Option<Epoch>,
-    /// Chunks that are copies of those the tree knows.
+    /// Maps mirrored chunks to the source chunks that the model knows.
     pub(crate) origins: BTreeMap<ChunkId, ChunkId>,
 }
 
@@ -91,7 +94,7 @@ impl Eye<'_> {
             None => query,
         };
         let answer = machine::query(self.records, self.volume, ClientId(0), &Cred::root(), &query);
-        let mut answer = answer.expect("a map in memory does not fail");
+        let mut answer = answer.expect("in-memory store");
         if let Ok(Answer::Map { extents, .. }) = &mut answer {
             for extent in extents {
                 if let ExtentBody::Chunk { chunk, .. } = &mut extent.body {
@@ -111,11 +114,11 @@ fn listing(eye: &Eye<'_>, dir: Ino) -> BTreeMap<Vec<u8>, u64> {
         let query = Query::Readdir { dir, after: after.clone(), limit: 2, with_attrs: true };
         let Ok(Answer::Entries { entries, end, .. }) = eye.ask(query) else { panic!("no entries") };
         for entry in entries {
-            let Dirent::Inode { ino, kind } = entry.dirent else { panic!("a junction") };
+            let Dirent::Inode { ino, kind } = entry.dirent else { panic!("unexpected junction") };
             assert_eq!(entry.attr.map(|attr| (attr.ino, attr.kind)), Some((ino, kind)));
             let found = eye.ask(Query::Lookup { parent: dir, name: entry.name.clone() });
             assert!(matches!(found, Ok(Answer::Found(Found::Inode(attr))) if attr.ino == ino));
-            assert!(listing.insert(entry.name.as_bytes().to_vec(), ino.0).is_none(), "a name came twice");
+            assert!(listing.insert(entry.name.as_bytes().to_vec(), ino.0).is_none(), "a name was listed twice");
             after = Some(entry.name);
         }
         if end {
@@ -124,7 +127,7 @@ fn listing(eye: &Eye<'_>, dir: Ino) -> BTreeMap<Vec<u8>, u64> {
     }
 }
 
-/// A file's bytes, by its map, fetched two extents at a time.
+/// Compares a file's contents, fetching its map two extents at a time.
 fn compare_bytes(eye: &Eye<'_>, ino: u64, node: &Node, compacted: &BTreeMap<ChunkId, Bytes>) {
     let (mut found, mut from, mut end) = (BTreeMap::new(), Some(0), 0);
     while let Some(offset) = from {
@@ -141,13 +144,13 @@ fn compare_bytes(eye: &Eye<'_>, ino: u64, node: &Node, compacted: &BTreeMap<Chun
     assert_eq!(found, expected, "bytes of inode {ino}");
 }
 
-/// Without what the model does not keep: version, map generation, where a file got its last name.
+/// Clears the attributes that the model does not track: version, generation, and a file's parent hint.
 fn plain_attr(attr: Attr) -> Attr {
     let parent = if attr.kind == Kind::Directory { attr.parent } else { Ino(0) };
     Attr { version: 0, generation: 0, parent, ..attr }
 }
 
-/// A reply without what the model does not keep.
+/// A reply without the fields that the model does not track.
 pub(crate) fn plain(reply: Result<Outcome, Refusal>) -> Result<Outcome, String> {
     match reply {
         Ok(Outcome::Created { attr, fresh }) => Ok(Outcome::Created { attr: plain_attr(attr), fresh }),
@@ -162,7 +165,7 @@ pub(crate) fn plain(reply: Result<Outcome, Refusal>) -> Result<Outcome, String> 
     }
 }
 
-/// A refusal without its words, which the model does not choose.
+/// An error without its message, which the model does not predict.
 pub(crate) fn plain_refusal(refusal: &Refusal) -> String {
     match refusal {
         Refusal::Invalid { .. } => "invalid".into(),

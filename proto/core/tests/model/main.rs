@@ -1,4 +1,4 @@
-//! The namespace against a plain tree that is fed the same entries in the same order.
+//! Model-based tests: the namespace and a simple in-memory tree apply the same operations, and must agree.
 
 mod audit;
 mod clones;
@@ -32,11 +32,11 @@ use tree::{Tree, VOLUME};
 const GROUP: GroupId = GroupId(1);
 const SPACE: SpaceId = SpaceId(3);
 const CLIENTS: [ClientId; 2] = [ClientId(11), ClientId(12)];
-/// Who moves bytes from records into chunks.
+/// The client that performs compaction.
 const COMPACTOR: ClientId = ClientId(13);
 const CHUNK_LEN: u32 = 64;
 
-/// A roll of dice that becomes an operation once it is known what there is.
+/// Random input, from which an operation is built according to the current state.
 #[derive(Clone, Debug, Default)]
 struct Roll {
     what: u8,
@@ -64,7 +64,7 @@ fn roll() -> impl Strategy<Value = Roll> {
     })
 }
 
-/// Machine and model side by side.
+/// The state machine and the model, run in lockstep.
 struct Pair {
     records: BTreeMap<Bytes, Bytes>,
     tree: Tree,
@@ -72,13 +72,13 @@ struct Pair {
     last: u64,
     seqs: [u64; 2],
     chunks: Vec<ChunkId>,
-    /// Snapshots keep chunks of which the tree does not know.
+    /// Whether snapshots may retain chunks that the model has freed.
     snapshots: bool,
-    /// Bytes of a file as they were read to be compacted.
+    /// The data gathered for a pending compaction.
     gathered: Option<(Ino, Gathered)>,
-    /// Chunks made of such bytes.
+    /// The number of chunks created by compaction.
     compacted: u64,
-    /// Requests with the replies they got.
+    /// All requests with their replies.
     log: Vec<(Entry, Result<Outcome, Refusal>)>,
 }
 
@@ -106,7 +106,7 @@ impl Pair {
     }
 
     fn apply(&mut self, entry: &Entry) -> Applied {
-        let applied = machine::apply(&self.records, GROUP, entry).expect("a map in memory does not fail");
+        let applied = machine::apply(&self.records, GROUP, entry).expect("in-memory store");
         for (key, change) in applied.changes.clone() {
             match change {
                 Some(value) => drop(self.records.insert(key, value)),
@@ -158,12 +158,12 @@ impl Pair {
     }
 
     fn housekeeping(&mut self, roll: &Roll) {
-        let pending = machine::pending(&self.records, 100).expect("a map in memory does not fail");
+        let pending = machine::pending(&self.records, 100).expect("in-memory store");
         for (volume, ino) in pending.cuts {
             self.own(Command::Step(Step::FinishCut { volume, ino })).expect("a step");
         }
         if roll.what >= 253 {
-            // Of all inodes, to see that a step which is not due does nothing.
+            // Pick any inode, to check that reclaiming a linked one does nothing.
             let ino = self.known(roll.inodes[0]);
             let volume = self.tree.volume;
             let more = self.own(Command::Step(Step::ReapOrphans { volume, inos: vec![ino] })).expect("a step");
@@ -177,12 +177,12 @@ impl Pair {
         }
     }
 
-    /// Reads what lies in a file's records, or, perhaps much later, has it moved into a chunk.
+    /// Alternates between gathering a file's inline data and, possibly many operations later, compacting it.
     fn compaction(&mut self, roll: &Roll) {
         let Some((ino, gathered)) = self.gathered.take() else {
             let (ino, from) = (self.file(roll.inodes[0]), u64::from(roll.spans[0].0) / 4);
             let volume = self.tree.volume;
-            let gathered = compact::gather(&self.records, volume, ino, from).expect("a map in memory does not fail");
+            let gathered = compact::gather(&self.records, volume, ino, from).expect("in-memory store");
             self.gathered = gathered.map(|gathered| (ino, gathered));
             if roll.bits & 1 == 0 {
                 self.compaction_of_all(ino);
@@ -197,8 +197,9 @@ impl Pair {
         let mut from = Some(0);
         while let Some(offset) = from {
             let query = Query::Map { ino, offset, limit: 100 };
-            let answer = machine::query(&self.records, volume, ClientId(0), &Cred::root(), &query).expect("a map");
-            // Of a file that has gone meanwhile nothing is moved.
+            let answer =
+                machine::query(&self.records, volume, ClientId(0), &Cred::root(), &query).expect("in-memory store");
+            // The file has been deleted since, so nothing was compacted.
             let Ok(Answer::Map { extents, more_from, .. }) = answer else { return };
             for extent in extents {
                 if let ExtentBody::Chunk { chunk: its, at, .. } = extent.body
@@ -212,22 +213,22 @@ impl Pair {
         }
     }
 
-    /// What nobody touched since it was read is moved whole.
+    /// Compacts immediately, and checks that all the gathered data was moved.
     fn compaction_of_all(&mut self, ino: Ino) {
         let Some((_, gathered)) = self.gathered.clone() else { return };
         let from = gathered.pieces.first().map_or(u64::MAX, |piece| piece.offset);
         self.compaction(&Roll::default());
-        let again = compact::gather(&self.records, self.tree.volume, ino, from).expect("a map in memory does not fail");
+        let again = compact::gather(&self.records, self.tree.volume, ino, from).expect("in-memory store");
         assert_eq!(again.expect("a file").extents, 0);
     }
 
-    /// An inode that is there, now and then one that is not.
+    /// Usually an existing inode, and occasionally a missing one.
     fn known(&self, dice: u8) -> Ino {
         let inos: Vec<u64> = self.tree.nodes.keys().copied().chain([9999]).collect();
         Ino(inos[usize::from(dice) % inos.len()])
     }
 
-    /// Mostly a directory.
+    /// Usually a directory.
     fn dir(&self, dice: u8) -> Ino {
         if dice >= 240 {
             return self.known(dice);
@@ -237,7 +238,7 @@ impl Pair {
         Ino(dirs[usize::from(dice) % dirs.len()])
     }
 
-    /// Mostly a file.
+    /// Usually a regular file.
     fn file(&self, dice: u8) -> Ino {
         let files: Vec<u64> =
             self.tree.nodes.iter().filter(|(_, node)| node.kind == Kind::File).map(|(ino, _)| *ino).collect();
@@ -245,7 +246,7 @@ impl Pair {
     }
 
     fn op(&mut self, roll: &Roll) -> Op {
-        let name = |dice: u8| Name::parse(vec![b'a' + dice % 4; 1 + usize::from(dice / 64)]).expect("a good name");
+        let name = |dice: u8| Name::parse(vec![b'a' + dice % 4; 1 + usize::from(dice / 64)]).expect("a valid name");
         let (parent, name, new_name) = (self.dir(roll.inodes[0]), name(roll.names[0]), name(roll.names[1]));
         let mode = roll.mode & 0o7777 | if roll.bits & 0x8000 == 0 { 0o700 } else { 0 };
         let (ino, file) = (self.known(roll.inodes[1]), self.file(roll.inodes[1]));
@@ -321,8 +322,8 @@ impl Pair {
         }
     }
 
-    /// Chunks that may be named again in a file. Where snapshots keep some of which the tree does not know, those that other
-    /// files name: a change of this one can't take their last name on its way.
+    /// The chunks that a write to `file` may reuse. With snapshots, the model cannot tell which chunks are freed, so
+    /// only those in other files qualify: the write cannot drop their last reference.
     fn known_chunks(&self, file: Ino) -> Vec<ChunkId> {
         let named = if self.snapshots { self.tree.named_beside(file.0) } else { Default::default() };
         self.chunks.iter().copied().filter(|chunk| !self.snapshots || named.contains(chunk)).collect()
@@ -335,7 +336,7 @@ impl Pair {
             0 => ExtentBody::Inline((0..len).map(|i| (u32::from(roll.tick) + i) as u8).collect()),
             1 => ExtentBody::Zero,
             2 if !known.is_empty() => {
-                // One that was uploaded before, by whomever.
+                // Reuse a chunk that any client uploaded earlier.
                 let chunk = known[usize::from(roll.mode) % known.len()];
                 ExtentBody::Chunk { chunk, pg: PgId(1), at: u32::from(roll.tick) % 24, chunk_len: CHUNK_LEN }
             }
@@ -353,7 +354,7 @@ impl Pair {
         compare::compare(&self.records, &self.tree, SPACE, &self.chunks);
     }
 
-    /// Every request again: the same answers, nothing changed.
+    /// Retries every request, and checks that each gets the same reply and changes nothing.
     fn replay(&mut self) {
         for (entry, reply) in std::mem::take(&mut self.log) {
             let applied = self.apply(&entry);
@@ -363,10 +364,10 @@ impl Pair {
     }
 }
 
-/// What a volume uses and shares.
+/// A volume's usage breakdown.
 fn usage(records: &BTreeMap<Bytes, Bytes>, volume: VolumeId) -> Usage {
     let answer = machine::query(records, volume, ClientId(0), &Cred::root(), &Query::Usage);
-    match answer.expect("a map in memory does not fail") {
+    match answer.expect("in-memory store") {
         Ok(Answer::Usage(usage)) => *usage,
         other => panic!("{other:?}"),
     }
@@ -390,7 +391,7 @@ fn set_attr(roll: &Roll) -> SetAttr {
 
 fn attribute(roll: &Roll) -> XattrName {
     let names = ["user.a", "user.ab", "trusted.t", "weft.x", "security.capability"];
-    XattrName::parse(names[usize::from(roll.names[0] % 5)]).expect("a good name")
+    XattrName::parse(names[usize::from(roll.names[0] % 5)]).expect("a valid name")
 }
 
 proptest! {

@@ -1,5 +1,5 @@
-//! A volume that follows another one, against copies of the tree: whatever is done to the source and wherever a transfer
-//! breaks, it shows what the source was at some snapshot; and what was begun can be taken back.
+//! Checks mirrors against copies of the model tree. Whatever happens to the source, and wherever a transfer is
+//! interrupted, the destination shows some snapshot of the source, and a partial transfer can be rolled back.
 
 use std::collections::BTreeMap;
 
@@ -33,11 +33,11 @@ const TOKEN: u64 = 7;
 #[derive(Clone, Debug)]
 enum Act {
     Change(Roll),
-    /// A snapshot of somebody else.
+    /// A snapshot that is unrelated to the mirror.
     Take,
-    /// A whole transfer, some records at a time.
+    /// A complete transfer, with a random page size.
     Mirror(u8),
-    /// One that ends after so many steps, and is taken back or gone on with later.
+    /// A transfer that stops after some steps, and is either rolled back or resumed later.
     Begin(u8, u8, bool),
 }
 
@@ -50,16 +50,16 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// Another group, with the volume that follows.
+/// The group that holds the destination volume.
 struct Follows {
     records: BTreeMap<Bytes, Bytes>,
     clock: u64,
     chunks: u64,
-    /// What the copies are copies of.
+    /// Maps each local chunk to the source chunk that it copies.
     origins: BTreeMap<ChunkId, ChunkId>,
-    /// What it has whole.
+    /// The latest complete snapshot.
     base: Option<(Snapshot, Tree)>,
-    /// What it is getting, and where it goes on.
+    /// The snapshot in transfer, and its cursor.
     begun: Option<(Snapshot, Tree, Place)>,
 }
 
@@ -76,14 +76,14 @@ impl Follows {
         let attach = AttachVolume { volume: VOLUME, space: SPACE, mode: 0o700, uid: 0, gid: 0 };
         made.own(Command::AttachVolume(attach)).expect("a volume");
         made.own(Command::OpenSession { client: UPLOADER, space: SPACE }).expect("a session");
-        made.ask(follow(1, "empty")).expect("it is empty");
+        made.ask(follow(1, "empty")).expect("the volume is empty");
         made
     }
 
     fn own(&mut self, command: Command) -> Result<Outcome, Refusal> {
         self.clock += 1;
         let entry = Entry { time: Timestamp::from_nanos(self.clock), caller: None, command };
-        let applied = machine::apply(&self.records, GROUP, &entry).expect("a map in memory does not fail");
+        let applied = machine::apply(&self.records, GROUP, &entry).expect("in-memory store");
         for (key, change) in applied.changes {
             match change {
                 Some(value) => drop(self.records.insert(key, value)),
@@ -102,7 +102,7 @@ impl Follows {
         found.unwrap_or_else(|refusal| panic!("{refusal}"))
     }
 
-    /// Names chunks as they are called here. Those that are not here come with it.
+    /// Translates a page's chunk ids to local ones. Returns the chunks that had to be copied, each with its source id.
     fn adopt(&mut self, page: &mut Page) -> Vec<(ChunkId, ChunkId)> {
         let mut new: Vec<(ChunkId, ChunkId)> = Vec::new();
         let origins: BTreeMap<_, _> = page.origins.iter().copied().collect();
@@ -111,7 +111,7 @@ impl Follows {
             for extent in extents {
                 let ExtentBody::Chunk { chunk, .. } = &mut extent.body else { continue };
                 let origin = origins.get(chunk).copied().unwrap_or(*chunk);
-                let here = copies::find(&self.records, SPACE, origin).expect("a map").map(|copy| copy.chunk);
+                let here = copies::find(&self.records, SPACE, origin).expect("in-memory store").map(|copy| copy.chunk);
                 let here = here.or_else(|| new.iter().find(|(_, of)| *of == origin).map(|(copy, _)| *copy));
                 *chunk = here.unwrap_or_else(|| {
                     self.chunks += 1;
@@ -125,15 +125,15 @@ impl Follows {
         new
     }
 
-    /// Lays pages until all is there, or so many were.
+    /// Applies pages until the transfer is complete, or `steps` of them.
     fn get(&mut self, source: &Pair, most: usize, steps: usize) {
         for _ in 0..steps {
             let Some((to, tree, place)) = self.begun.take() else { return };
             let from = self.base.as_ref().map_or(Epoch(0), |(base, _)| base.epoch);
-            let told = page(&source.records, VOLUME, (from, to.epoch), &place, most).expect("a map");
-            let mut page = told.expect("both are there");
+            let told = page(&source.records, VOLUME, (from, to.epoch), &place, most).expect("in-memory store");
+            let mut page = told.expect("both snapshots exist");
             let copies = self.adopt(&mut page);
-            // As it goes between sites.
+            // Round-trip through the wire encoding.
             let told = weft_core::mirror::frame::Told::Page(page.clone());
             let bytes = weft_core::mirror::frame::encode_told(&told);
             assert_eq!(weft_core::mirror::frame::decode_told(&bytes), Ok(told));
@@ -147,12 +147,12 @@ impl Follows {
                 tally: Tally::default(),
             };
             while self.step(MirrorStep::Lay(Box::new(laid.clone()))) == (Outcome::Stepped { more: true }) {}
-            let wrong = machine::recount(&self.records).expect("a map in memory does not fail");
+            let wrong = machine::recount(&self.records).expect("in-memory store");
             assert_eq!(wrong, Vec::<String>::new());
             match page.next {
                 Some(next) => self.begun = Some((to, tree, next)),
                 None => {
-                    assert_eq!(self.weight(), 0, "it fits together");
+                    assert_eq!(self.weight(), 0, "the delta is consistent");
                     self.step(MirrorStep::Publish { id: to.id, name: to.name.clone() });
                     self.verify(source, to.epoch);
                     self.base = Some((to, tree));
@@ -161,31 +161,33 @@ impl Follows {
         }
     }
 
-    /// What all changes weigh since the snapshot that is shown.
+    /// The consistency checksum of all changes since the published snapshot; 0 if they are consistent.
     fn weight(&self) -> u64 {
         let (mut sum, mut next) = (0u64, Some(Bytes::new()));
         while let Some(after) = next {
-            let weighed = check::weigh(&self.records, VOLUME, self.clock, &after).expect("a map");
-            let (some, more) = weighed.expect("it is there");
+            let weighed = check::weigh(&self.records, VOLUME, self.clock, &after).expect("in-memory store");
+            let (some, more) = weighed.expect("the volume exists");
             (sum, next) = (sum.wrapping_add(some), more);
         }
         sum
     }
 
-    /// A comparison finds nothing, and would find something.
+    /// Checks that verification finds no difference, and that it detects an injected one.
     fn verify(&self, source: &Pair, to: Epoch) {
-        let book = mirror::book(&self.records, VOLUME).expect("a map");
-        let own = (VOLUME, book.target.expect("it follows").base.epoch);
+        let book = mirror::book(&self.records, VOLUME).expect("in-memory store");
+        let own = (VOLUME, book.target.expect("it is a mirror destination").base.epoch);
         let (mut check, mut next) = (Check::default(), Some(Place::default()));
         while let Some(place) = next {
-            let told = page(&source.records, VOLUME, (Epoch(0), to), &place, 40).expect("a map");
-            let mut page = told.expect("it is there");
+            let told = page(&source.records, VOLUME, (Epoch(0), to), &place, 40).expect("in-memory store");
+            let mut page = told.expect("the snapshot exists");
             assert_eq!(verify::compare(&self.records, own, &page, &mut check), Ok(Ok(Vec::new())));
             assert_eq!(check.differ, 0, "{}", check.first);
             if let Some(Delta::Name { is, .. }) = page.deltas.last_mut() {
                 *is = None;
                 let mut other = Check::default();
-                verify::compare(&self.records, own, &page, &mut other).expect("a map").expect("it is there");
+                verify::compare(&self.records, own, &page, &mut other)
+                    .expect("in-memory store")
+                    .expect("the snapshot exists");
                 assert_eq!(other.differ, 1);
             }
             next = page.next;
@@ -197,7 +199,7 @@ impl Follows {
         self.begun = None;
     }
 
-    /// It shows what it has whole.
+    /// Checks that the destination shows its latest complete snapshot.
     fn look(&self) {
         let Some((_, tree)) = &self.base else { return };
         check_counts(&self.records);
@@ -206,12 +208,12 @@ impl Follows {
 }
 
 fn follow(site: u32, keep: &str) -> MirrorOp {
-    let keep = Name::parse(keep.as_bytes().to_vec()).expect("a good name");
+    let keep = Name::parse(keep.as_bytes().to_vec()).expect("a valid name");
     let (site, volume) = (SiteId(site), "source".to_string());
     MirrorOp::Follow { token: TOKEN, site, site_name: "other".into(), volume, terms: Terms::default(), keep }
 }
 
-/// What others see of a tree: nothing without a name.
+/// The tree without its unlinked inodes.
 fn named(tree: &Tree) -> Tree {
     let mut tree = tree.clone();
     tree.nodes.retain(|_, node| node.names > 0);
@@ -227,19 +229,19 @@ struct World {
 impl World {
     fn source_step(&mut self, step: MirrorStep) -> Outcome {
         let step = Command::Step(Step::Mirror { volume: VOLUME, step: Box::new(step) });
-        self.source.own(step).expect("nothing stands against it")
+        self.source.own(step).expect("the step succeeds")
     }
 
     fn take(&mut self, name: &str) -> (Snapshot, Tree) {
         self.taken += 1;
-        let name = Name::parse(format!("{name}{}", self.taken)).expect("a good name");
+        let name = Name::parse(format!("{name}{}", self.taken)).expect("a valid name");
         let op = Op::TakeSnapshot { name, id: self.taken, also: Vec::new() };
-        let taken = self.source.own(Command::Op { volume: VOLUME, op }).expect("nothing stands against it");
+        let taken = self.source.own(Command::Op { volume: VOLUME, op }).expect("the snapshot is taken");
         let Outcome::Snapshot(taken) = taken else { panic!("no snapshot") };
         (*taken, named(&self.source.tree))
     }
 
-    /// The next snapshot is offered, unless one is being told.
+    /// Begins the transfer of a new snapshot, unless one is in progress.
     fn offer(&mut self) {
         if self.follows.begun.is_some() {
             return;
@@ -283,7 +285,7 @@ impl World {
         }
     }
 
-    /// The source follows, and its head is shown as it is.
+    /// Publishes the current state of the reversed source, by an empty transfer.
     fn show(&mut self, base: &Snapshot) {
         let to = Point { id: u64::MAX, epoch: Epoch(u64::MAX), made: Timestamp::default() };
         let transfer = Transfer {
@@ -309,7 +311,7 @@ impl World {
             tally: Tally::default(),
         };
         self.source_step(MirrorStep::Lay(Box::new(laid)));
-        let name = Name::parse("as it went back").expect("a good name");
+        let name = Name::parse("as it went back").expect("a valid name");
         self.source_step(MirrorStep::Publish { id: to.id, name });
     }
 
@@ -343,9 +345,9 @@ proptest! {
         let mut world = World { source, follows: Follows::new(), taken: 0 };
         acts.iter().for_each(|act| world.act(act));
         world.act(&Act::Mirror(255));
-        let (base, tree) = world.follows.base.clone().expect("it has one");
+        let (base, tree) = world.follows.base.clone().expect("a transfer has completed");
 
-        // Promoted in the midst of the next one: it is what it showed.
+        // Promoting during the next transfer yields the last published state.
         if let Some(Act::Change(roll)) = acts.iter().find(|act| matches!(act, Act::Change(_))) {
             world.source.step(roll);
         }
@@ -359,7 +361,8 @@ proptest! {
         let head = Eye { records: &own.records, volume: VOLUME, at: None, origins: own.origins.clone() };
         compare_nodes(&head, own.base.as_ref().map_or(&tree, |(_, tree)| tree));
 
-        // The old source follows: it goes back to what both have, and keeps what only it has.
+        // Reverse the mirror. The old source rolls back to the common snapshot, and keeps a snapshot of its unsent
+        // changes.
         let before = named(&world.source.tree);
         let mut asked = world.source.own(Command::Op { volume: VOLUME, op: Op::Mirror(follow(2, "unsent")) });
         while let Err(Refusal::CutPending { ino }) = asked {
@@ -367,7 +370,7 @@ proptest! {
             asked = world.source.own(Command::Op { volume: VOLUME, op: Op::Mirror(follow(2, "unsent")) });
         }
         prop_assert_eq!(asked, Ok(Outcome::Done));
-        // Without counts: they take in files that had no name.
+        // Skip the usage totals, which include unlinked files.
         let shown = |source: &Pair, tree: &Tree| {
             compare_files(&Eye { records: &source.records, volume: VOLUME, at: None, origins: BTreeMap::new() }, tree);
         };
@@ -376,7 +379,8 @@ proptest! {
         world.source_step(MirrorStep::Agree { id: last.id });
         while world.source_step(MirrorStep::Undo) == (Outcome::Stepped { more: true }) {}
         shown(&world.source, &before);
-        // Nobody sees that it went back, until that is shown: with the next transfer, or since there is nothing newer.
+        // The rollback is invisible until it is published, by the next transfer or because the other site has nothing
+        // newer.
         let stays = match acts.len() % 3 {
             0 => {
                 world.show(&last);

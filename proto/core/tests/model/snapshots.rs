@@ -1,5 +1,5 @@
-//! Snapshots against copies of the whole tree: whatever is done later, each reads as the tree was, and once all are
-//! deleted nothing is left of them.
+//! Checks snapshots against full copies of the model tree. Each keeps its contents whatever happens later, and deleting
+//! them all leaves no records behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,9 +25,9 @@ use crate::{Pair, Roll, SPACE, roll};
 enum Act {
     Change(Roll),
     Take,
-    /// Of those there are.
+    /// Deletes one of the existing snapshots.
     Delete(u8),
-    /// A step of removing what deleted ones saw.
+    /// One step of reclaiming deleted snapshots.
     Free,
 }
 
@@ -40,7 +40,7 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// What was copied when a snapshot was taken.
+/// A snapshot, with a copy of the model tree at that time.
 struct Taken {
     epoch: Epoch,
     name: Name,
@@ -66,7 +66,7 @@ impl World {
     }
 
     fn ask(&mut self, op: Op) -> Outcome {
-        self.pair.own(Command::Op { volume: VOLUME, op }).expect("nothing stands against it")
+        self.pair.own(Command::Op { volume: VOLUME, op }).expect("the operation succeeds")
     }
 
     fn act(&mut self, act: &Act) {
@@ -74,7 +74,7 @@ impl World {
             Act::Change(roll) => self.pair.step(roll),
             Act::Take => {
                 self.taken += 1;
-                let name = Name::parse(format!("s{}", self.taken)).expect("a good name");
+                let name = Name::parse(format!("s{}", self.taken)).expect("a valid name");
                 let op = Op::TakeSnapshot { name: name.clone(), id: self.taken, also: Vec::new() };
                 let Outcome::Snapshot(made) = self.ask(op) else { panic!("no snapshot") };
                 self.copies.push(Taken { epoch: made.epoch, name, tree: self.pair.tree.clone() });
@@ -88,7 +88,7 @@ impl World {
         }
     }
 
-    /// Whether there is more of it.
+    /// Runs one reclamation step. Returns whether work remains.
     fn free(&mut self) -> bool {
         let step = Command::Step(Step::FreePast { volume: VOLUME });
         self.pair.own(step).expect("a step") == Outcome::Stepped { more: true }
@@ -107,13 +107,13 @@ impl World {
                 compare_changes(records, VOLUME, from, to);
             }
         }
-        let mut audit = Audit::new(records, None, 5).expect("a map in memory does not fail");
-        while audit.step(records, 7).expect("a map in memory does not fail") {}
+        let mut audit = Audit::new(records, None, 5).expect("in-memory store");
+        while audit.step(records, 7).expect("in-memory store") {}
         assert_eq!(audit.take_wrong(), Vec::<String>::new());
     }
 }
 
-/// Whether the machine tells all that differs between two states of a volume, each known by its epoch (0: the present).
+/// Checks the diff between two states of a volume against the model. Epoch 0 is the current state.
 pub(crate) fn compare_changes(
     records: &BTreeMap<Bytes, Bytes>,
     volume: VolumeId,
@@ -123,13 +123,13 @@ pub(crate) fn compare_changes(
     let query = Query::Changes { from, to, start: Bytes::new() };
     let answer = machine::query(records, volume, ClientId(0), &Cred::root(), &query);
     let Ok(Ok(Answer::Changes { changes, next })) = answer else { panic!("{answer:?}") };
-    assert!(next.is_empty(), "so few are one answer");
+    assert!(next.is_empty(), "the diff fits in one page");
     let named = |tree: &Tree, ino: u64| tree.nodes.get(&ino).is_some_and(|node| node.names > 0);
-    // What came or went is told with its names.
+    // Created and deleted inodes are reported through their names.
     let mut told: BTreeSet<u64> = changes.inodes.iter().map(|inode| inode.is.ino.0).collect();
     let mut ino = |target: Option<Target>, own: &Tree, other: &Tree| {
         let Target { dirent, size, in_both } = target?;
-        let Dirent::Inode { ino, .. } = dirent else { panic!("a junction") };
+        let Dirent::Inode { ino, .. } = dirent else { panic!("unexpected junction") };
         assert_eq!((size, in_both), (own.attr(ino.0).size, named(other, ino.0)), "inode {ino}");
         if !in_both {
             told.insert(ino.0);
@@ -158,7 +158,10 @@ pub(crate) fn compare_changes(
         Some((tree.attr(ino), node.bytes.values().map(|(byte, _)| *byte).collect()))
     };
     for ino in was.nodes.keys().chain(is.nodes.keys()) {
-        assert!(told.contains(ino) || state(was, *ino) == state(is, *ino), "inode {ino} differs, and nobody says so");
+        assert!(
+            told.contains(ino) || state(was, *ino) == state(is, *ino),
+            "inode {ino} differs but is not in the diff"
+        );
     }
 }
 
@@ -187,7 +190,7 @@ proptest! {
         let Pair { records, tree, chunks, .. } = &world.pair;
         compare(records, tree, SPACE, chunks);
         prop_assert_eq!(snapshot::unfinished(records, 10), Ok(Vec::new()));
-        // Of the volume's tables only those that any volume has.
+        // No snapshot records are left.
         prop_assert!(records.keys().all(|key| key[0] < 0x78 && (key[0] != 0x10 || key[9] < 0x78)));
     }
 }

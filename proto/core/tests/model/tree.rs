@@ -1,4 +1,5 @@
-//! A file system as plainly as can be: a map of inodes, files as maps from offset to byte. Slow and obvious.
+//! The reference model: a deliberately naive file system. It is a map of inodes, and each file is a map from offset to
+//! byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -14,10 +15,10 @@ use weft_core::time::Timestamp;
 
 pub(crate) const VOLUME: VolumeId = VolumeId(7);
 const ROOT: u64 = 1;
-/// Ends with a change of content or owner.
+/// The xattr that a change of content or owner removes.
 const CAPABILITY: &[u8] = b"security.capability";
 
-/// A byte of a file, and the chunk it lies in if it does.
+/// A byte of a file, and the chunk that stores it, if any.
 pub(crate) type Byte = (u8, Option<ChunkId>);
 
 #[derive(Clone, Debug)]
@@ -26,7 +27,7 @@ pub(crate) struct Node {
     pub(crate) mode: u16,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Files: names. Directories: 1 while it has one.
+    /// The link count of a file; 1 for a directory until it is removed.
     pub(crate) names: u32,
     pub(crate) size: u64,
     pub(crate) bytes: BTreeMap<u64, Byte>,
@@ -44,30 +45,30 @@ pub(crate) struct Node {
 #[derive(Clone, Debug)]
 pub(crate) struct Tree {
     pub(crate) volume: VolumeId,
-    /// Shared with the copy that an operation may have to be undone to.
+    /// Reference-counted, so that the copy made for rolling back an operation is cheap.
     pub(crate) nodes: BTreeMap<u64, Rc<Node>>,
     pub(crate) next: u64,
     pub(crate) freed: BTreeSet<ChunkId>,
-    /// What was put into chunks by compaction.
+    /// The contents of the chunks created by compaction.
     pub(crate) compacted: Rc<BTreeMap<ChunkId, Bytes>>,
-    /// Files made without a name, that have not got one yet.
+    /// `O_TMPFILE` files that have not been linked yet.
     never_named: BTreeSet<u64>,
     pub(crate) max_bytes: u64,
     pub(crate) max_inodes: u64,
     now: Timestamp,
 }
 
-/// The byte that chunk `chunk` has at `at`: whatever, but always the same.
+/// The byte at offset `at` of a chunk: arbitrary but deterministic.
 pub(crate) fn chunk_byte(chunk: ChunkId, at: u32) -> u8 {
     (chunk.counter as u8).wrapping_mul(31).wrapping_add(at as u8)
 }
 
-/// The bytes that an extent of a client says, by offset.
+/// The contents of a client's extent, by offset.
 fn extent_bytes(extent: &Extent) -> BTreeMap<u64, Byte> {
     known_bytes(extent, &BTreeMap::new())
 }
 
-/// The bytes that an extent says, by offset; those of some chunks are known.
+/// The contents of an extent, by offset. `known` supplies the contents of compacted chunks.
 pub(crate) fn known_bytes(extent: &Extent, known: &BTreeMap<ChunkId, Bytes>) -> BTreeMap<u64, Byte> {
     let byte = |i: u32| match &extent.body {
         ExtentBody::Chunk { chunk, at, .. } if known.contains_key(chunk) => {
@@ -99,7 +100,7 @@ impl Tree {
         tree
     }
 
-    /// Does the operation whole, or not at all.
+    /// Runs an operation atomically.
     pub(crate) fn run(&mut self, now: Timestamp, client: ClientId, cred: &Cred, op: &Op) -> Answer {
         let mut after = self.clone();
         after.now = now;
@@ -123,16 +124,16 @@ impl Tree {
         self.note_freed(&before);
     }
 
-    /// Bytes of a file lie in a chunk from now on, and are the same.
+    /// Records that bytes of a file moved into a chunk, and checks that they are unchanged.
     pub(crate) fn compact(&mut self, ino: u64, at: u64, chunk: ChunkId, bytes: &[u8]) {
         for (at, value) in (at..).zip(bytes) {
-            let byte = self.node(ino).bytes.get_mut(&at).expect("no byte is made by compaction");
+            let byte = self.node(ino).bytes.get_mut(&at).expect("compaction does not fill holes");
             assert_eq!(*byte, (*value, None), "byte {at} of inode {ino}");
             byte.1 = Some(chunk);
         }
     }
 
-    /// As a snapshot has it, where nobody finds a file without a name.
+    /// The tree as a snapshot sees it: without unlinked inodes.
     pub(crate) fn without_nameless(&self) -> Tree {
         let mut tree = self.clone();
         tree.nodes.retain(|_, node| node.names > 0);
@@ -148,7 +149,7 @@ impl Tree {
         self.nodes.values().flat_map(|node| node.bytes.values()).filter_map(|(_, chunk)| *chunk).collect()
     }
 
-    /// Those that files other than one name.
+    /// The chunks referenced by files other than `ino`.
     pub(crate) fn named_beside(&self, ino: u64) -> BTreeSet<ChunkId> {
         let others = self.nodes.iter().filter(|(other, _)| **other != ino);
         others.flat_map(|(_, node)| node.bytes.values()).filter_map(|(_, chunk)| *chunk).collect()
@@ -196,14 +197,14 @@ impl Tree {
     fn try_op(&mut self, client: ClientId, cred: &Cred, op: &Op) -> Answer {
         match op {
             Op::Lease { .. } | Op::Share { .. } | Op::Held { .. } | Op::Lock { .. } | Op::Accessed { .. } => {
-                panic!("leases, locks and times of access have tests of their own")
+                panic!("leases, locks and atimes have their own tests")
             }
             Op::TakeSnapshot { .. }
             | Op::DropSnapshot { .. }
             | Op::ProtectSnapshot { .. }
             | Op::ScheduleSnapshots { .. }
             | Op::SettleClone
-            | Op::Mirror(_) => panic!("a tree has no past"),
+            | Op::Mirror(_) => panic!("the model has no snapshots, clones or mirrors"),
             Op::Mkdir { parent, name, mode } => {
                 self.free_name(cred, parent.0, name.as_bytes())?;
                 let ino = self.make(cred, parent.0, Kind::Directory, mode & 0o1777);
@@ -355,12 +356,12 @@ impl Tree {
                 self.node(ino.0).ctime = self.now;
                 Ok(Outcome::Done)
             }
-            Op::MakeJunction { .. } | Op::RemoveJunction { .. } => panic!("junctions have tests of their own"),
+            Op::MakeJunction { .. } | Op::RemoveJunction { .. } => panic!("junctions have their own tests"),
         }
     }
 
     fn node(&mut self, ino: u64) -> &mut Node {
-        Rc::make_mut(self.nodes.get_mut(&ino).expect("it was asked for before"))
+        Rc::make_mut(self.nodes.get_mut(&ino).expect("the inode exists"))
     }
 
     fn there(&self, ino: u64) -> Result<(), Refusal> {
@@ -410,7 +411,7 @@ impl Tree {
         self.may(cred, dir, 3)
     }
 
-    /// The inode behind a name that the caller may remove.
+    /// Looks up an entry and checks that the caller may remove it.
     fn victim(&self, cred: &Cred, dir: u64, name: &[u8]) -> Result<u64, Refusal> {
         self.search(cred, dir)?;
         let ino = *self.nodes[&dir].entries.get(name).ok_or(Refusal::NoEntry)?;
@@ -470,14 +471,14 @@ impl Tree {
     fn unname(&mut self, dir: u64, name: &[u8]) {
         let now = self.now;
         let node = self.node(dir);
-        let ino = node.entries.remove(name).expect("it was looked up before");
+        let ino = node.entries.remove(name).expect("the entry exists");
         (node.mtime, node.ctime) = (now, now);
         let node = self.node(ino);
         node.names -= 1;
         node.ctime = now;
     }
 
-    /// Whether `ino` is `dir` or one of the directories above it.
+    /// Whether `ino` is `dir` or one of its ancestors.
     fn above(&self, ino: u64, mut dir: u64) -> bool {
         while dir != ino && dir != ROOT {
             dir = self.nodes[&dir].parent;
@@ -534,7 +535,7 @@ impl Tree {
         }
         let now = self.now;
         if mode == RenameMode::Exchange {
-            let there = there.expect("asked above");
+            let there = there.expect("checked above");
             self.name(from.0, from.1, there)?;
             self.name(to.0, to.1, ino)?;
             self.node(there).parent = from.0;
@@ -607,7 +608,7 @@ impl Tree {
         Ok(())
     }
 
-    /// What a change of bytes by the caller does besides.
+    /// The side effects of changing a file's contents.
     fn written(&mut self, cred: &Cred, ino: u64) {
         let now = self.now;
         let node = self.node(ino);
@@ -622,7 +623,7 @@ impl Tree {
         let ino = commit.ino.0;
         self.file(ino)?;
         self.clone().set(cred, ino, &commit.set, true)?;
-        // Byte by byte, who lies on top; then runs of the same extent, from the front.
+        // Find the topmost extent for each byte, then apply runs of the same extent in offset order.
         let mut top: BTreeMap<u64, (usize, Byte)> = BTreeMap::new();
         for (nth, extent) in commit.extents.iter().enumerate() {
             top.extend(extent_bytes(extent).into_iter().map(|(at, byte)| (at, (nth, byte))));
@@ -633,7 +634,7 @@ impl Tree {
         let mut before = self.clone();
         for (at, (nth, byte)) in top {
             if run != Some((nth, at)) {
-                // All of a run is there before what lay under it goes.
+                // A run is written completely before the chunks that it overwrites are freed.
                 self.note_freed(&before);
                 before = self.clone();
                 self.may_name(client, byte.1)?;
