@@ -42,7 +42,7 @@ impl Access {
 
 /// Whether the volume stores atimes separately, because snapshots may share its inodes. This includes clones, whose
 /// epochs continue from their origin snapshot.
-pub(crate) fn lie_apart(head: &Head) -> bool {
+pub(crate) fn stored_separately(head: &Head) -> bool {
     head.epoch > Epoch(1)
 }
 
@@ -55,7 +55,7 @@ fn stamp(inode: &Inode) -> Stamp {
 }
 
 /// Merges the separately stored atime into `inode`, unless the inode has changed since it was stored.
-pub(crate) fn take_in(view: &dyn View, volume: VolumeId, ino: Ino, inode: &mut Inode) -> Result<(), ViewError> {
+pub(crate) fn merge_into(view: &dyn View, volume: VolumeId, ino: Ino, inode: &mut Inode) -> Result<(), ViewError> {
     let apart: Option<(Stamp, Timestamp)> = records::get(view, &keys::atime(volume, ino))?;
     if let Some((_, atime)) = apart.filter(|(of, _)| *of == stamp(inode)) {
         inode.atime = atime;
@@ -65,7 +65,7 @@ pub(crate) fn take_in(view: &dyn View, volume: VolumeId, ino: Ino, inode: &mut I
 
 /// Stores a new atime. `inode` is the record as stored, without a merged atime.
 pub(crate) fn put(tx: &mut Tx<'_>, ino: Ino, inode: Inode, atime: Timestamp) {
-    if lie_apart(&tx.head) {
+    if stored_separately(&tx.head) {
         tx.out.put(keys::atime(tx.volume, ino), codec::encode(&(stamp(&inode), atime)));
     } else {
         tx.put_inode(ino, &Inode { atime, ..inode });

@@ -16,10 +16,10 @@ use crate::limits::COMPACT_FROM;
 use crate::mirror;
 use crate::namespace::inode::{Dirent, Extent, ExtentBody, Inode, Kind};
 use crate::namespace::layers::Layers;
-use crate::namespace::map::is_small;
+use crate::namespace::map::is_inline;
 use crate::namespace::records::{self, damaged};
-use crate::namespace::recount::{clone_wrong, nameless_wrong};
-use crate::namespace::snapshot::Review;
+use crate::namespace::recount::{check_clone, check_orphan_totals};
+use crate::namespace::snapshot::SnapshotCheck;
 use crate::namespace::tx::is_directory;
 use crate::view::{View, ViewError};
 
@@ -35,7 +35,7 @@ pub struct Audit {
     building: BTreeSet<VolumeId>,
     /// Key ranges that hold chunk references: current and old extents of the audited volumes, and of volumes being
     /// deleted.
-    users: Vec<((Bytes, Bytes), SpaceId)>,
+    reference_ranges: Vec<((Bytes, Bytes), SpaceId)>,
     /// Index of the volume, or key range, being checked.
     at: usize,
     stage: Stage,
@@ -43,7 +43,7 @@ pub struct Audit {
     /// The first and the last inode of the window.
     first: Ino,
     last: Ino,
-    inodes: BTreeMap<Ino, Seen>,
+    inodes: BTreeMap<Ino, InodeTally>,
     extent_before: Option<(Ino, u32, u64)>,
     inode_count: u64,
     byte_count: u64,
@@ -52,32 +52,32 @@ pub struct Audit {
     /// Bytes in extents that a clone stores itself.
     own_bytes: u64,
     /// The check of the old versions retained for snapshots.
-    review: Option<Review>,
-    chunks: BTreeMap<(SpaceId, ChunkId), Counted>,
+    review: Option<SnapshotCheck>,
+    chunks: BTreeMap<(SpaceId, ChunkId), ChunkTally>,
     first_chunk: (SpaceId, ChunkId),
     /// The last chunk of the window; `None` if the window has no upper bound.
     last_chunk: Option<(SpaceId, ChunkId)>,
-    wrong: Vec<String>,
+    findings: Vec<String>,
     records: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Inodes,
-    Within,
+    Children,
     Names,
     Extents,
     Xattrs,
-    Judge,
-    Past,
+    CheckInodes,
+    OldVersions,
     Chunks,
-    Users,
-    JudgeChunks,
+    References,
+    CheckChunks,
     Done,
 }
 
 /// The recorded and the recomputed values of one inode in the window.
-struct Seen {
+struct InodeTally {
     kind: Kind,
     parent: Ino,
     nlink: u32,
@@ -88,7 +88,7 @@ struct Seen {
     cut_at: Option<u64>,
     xattr_list: u32,
     names: u32,
-    within: u64,
+    children: u64,
     directories: u32,
     bytes: u64,
     small_found: u32,
@@ -98,7 +98,7 @@ struct Seen {
 
 /// The recorded and the recomputed reference count of a chunk. `count` is `None` if there is no record.
 #[derive(Default)]
-struct Counted {
+struct ChunkTally {
     count: Option<u64>,
     found: u64,
 }
@@ -125,12 +125,12 @@ impl Audit {
             }
         }
         let extents = |volume, space| [keys::all_extents(volume), keys::past_extents(volume)].map(|all| (all, space));
-        let mut users: Vec<_> =
+        let mut reference_ranges: Vec<_> =
             volumes.iter().flat_map(|(volume, head): &(_, Head)| extents(*volume, head.space)).collect();
         records::scan(view, keys::all_dropped(), |key, value| {
             let volume = keys::head_volume(key).map_err(|err| damaged(key, &err))?;
             let head: Option<Head> = codec::decode(value).map_err(|err| damaged(key, &err))?;
-            users.extend(head.into_iter().flat_map(|head| extents(volume, head.space)));
+            reference_ranges.extend(head.into_iter().flat_map(|head| extents(volume, head.space)));
             Ok(ControlFlow::Continue(()))
         })?;
         let stage = if volumes.is_empty() { Stage::Chunks } else { Stage::Inodes };
@@ -139,7 +139,7 @@ impl Audit {
             only,
             volumes,
             building,
-            users,
+            reference_ranges,
             at: 0,
             stage,
             cursor: None,
@@ -155,14 +155,20 @@ impl Audit {
             chunks: BTreeMap::new(),
             first_chunk: (SpaceId(0), ChunkId::default()),
             last_chunk: None,
-            wrong: Vec::new(),
+            findings: Vec::new(),
             records: 0,
         })
     }
 
     /// Returns the findings since the last call.
+    pub fn take_findings(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.findings)
+    }
+
+    /// The former name of [`Self::take_findings`].
+    #[deprecated(note = "use `take_findings`")]
     pub fn take_wrong(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.wrong)
+        self.take_findings()
     }
 
     /// Records read so far.
@@ -176,20 +182,20 @@ impl Audit {
     /// The store failed, or a record does not decode.
     pub fn step(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let finished = match self.stage {
-            Stage::Inodes => self.read_inodes(&self.seen(view)?, limit)?,
-            Stage::Within | Stage::Names => self.read_dirents(&self.seen(view)?, limit)?,
+            Stage::Inodes => self.read_inodes(&self.layers(view)?, limit)?,
+            Stage::Children | Stage::Names => self.read_dirents(&self.layers(view)?, limit)?,
             Stage::Extents => self.read_extents(view, limit)?,
-            Stage::Xattrs => self.read_xattrs(&self.seen(view)?, limit)?,
-            Stage::Judge => self.judge(view, limit)?,
-            Stage::Past => self.read_past(view, limit)?,
+            Stage::Xattrs => self.read_xattrs(&self.layers(view)?, limit)?,
+            Stage::CheckInodes => self.check_inodes(view, limit)?,
+            Stage::OldVersions => self.read_old_versions(view, limit)?,
             Stage::Chunks => self.read_chunks(view, limit)?,
-            Stage::Users => self.read_users(view, limit)?,
-            Stage::JudgeChunks => self.judge_chunks(),
+            Stage::References => self.read_references(view, limit)?,
+            Stage::CheckChunks => self.check_chunks(),
             Stage::Done => return Ok(false),
         };
         if finished {
             self.cursor = None;
-            if self.stage == Stage::Past {
+            if self.stage == Stage::OldVersions {
                 self.end_volume(view)?;
             }
             self.advance();
@@ -198,33 +204,33 @@ impl Audit {
     }
 
     /// The layered view of the volume being checked.
-    fn seen<'a>(&self, view: &'a dyn View) -> Result<Layers<'a>, ViewError> {
+    fn layers<'a>(&self, view: &'a dyn View) -> Result<Layers<'a>, ViewError> {
         let (volume, head) = &self.volumes[self.at];
         Layers::now(view, *volume, head)
     }
 
     fn advance(&mut self) {
         self.stage = match self.stage {
-            Stage::Inodes => Stage::Within,
-            Stage::Within => Stage::Names,
+            Stage::Inodes => Stage::Children,
+            Stage::Children => Stage::Names,
             Stage::Names => Stage::Extents,
             Stage::Extents => Stage::Xattrs,
-            Stage::Xattrs => Stage::Judge,
-            Stage::Judge if self.last != Ino(u64::MAX) => {
+            Stage::Xattrs => Stage::CheckInodes,
+            Stage::CheckInodes if self.last != Ino(u64::MAX) => {
                 self.first = Ino(self.last.0 + 1);
                 Stage::Inodes
             }
-            Stage::Judge => Stage::Past,
-            Stage::Past if self.at < self.volumes.len() => Stage::Inodes,
-            Stage::Past => {
+            Stage::CheckInodes => Stage::OldVersions,
+            Stage::OldVersions if self.at < self.volumes.len() => Stage::Inodes,
+            Stage::OldVersions => {
                 self.at = 0;
                 Stage::Chunks
             }
-            Stage::Chunks => Stage::Users,
+            Stage::Chunks => Stage::References,
             // One key range at a time.
-            Stage::Users if self.at < self.users.len() => Stage::Users,
-            Stage::Users => Stage::JudgeChunks,
-            Stage::JudgeChunks => match self.last_chunk {
+            Stage::References if self.at < self.reference_ranges.len() => Stage::References,
+            Stage::References => Stage::CheckChunks,
+            Stage::CheckChunks => match self.last_chunk {
                 Some((space, chunk)) => {
                     self.at = 0;
                     self.first_chunk = after(space, chunk);
@@ -242,16 +248,16 @@ impl Audit {
         let (found, found_bytes) = (self.inode_count, self.byte_count);
         if let Some(known) = &head.nameless {
             let found = Nameless { below: known.below, ..self.nameless };
-            if let Some(what) = nameless_wrong(known, &found) {
-                self.say(what);
+            if let Some(what) = check_orphan_totals(known, &found) {
+                self.report(what);
             }
         }
-        clone_wrong(view, volume, &head, self.own_bytes)?.into_iter().for_each(|what| self.say(what));
+        check_clone(view, volume, &head, self.own_bytes)?.into_iter().for_each(|what| self.report(what));
         if inodes != found {
-            self.say(format!("inode count is {inodes}, but {found} found"));
+            self.report(format!("inode count is {inodes}, but {found} found"));
         }
         if bytes != found_bytes {
-            self.say(format!("byte count is {bytes}, but {found_bytes} found"));
+            self.report(format!("byte count is {bytes}, but {found_bytes} found"));
         }
         self.at += 1;
         (self.inode_count, self.byte_count, self.first) = (0, 0, Ino(0));
@@ -268,14 +274,14 @@ impl Audit {
         self.volumes[self.at].0
     }
 
-    fn say(&mut self, what: String) {
+    fn report(&mut self, what: String) {
         let volume = self.volume();
-        self.wrong.push(format!("volume {volume}: {what}"));
+        self.findings.push(format!("volume {volume}: {what}"));
     }
 
     /// Resumes the scan at the cursor and calls `each` for up to `limit` records. Returns true at the end of the range.
     /// If `each` breaks, the cursor stays on that record.
-    fn piece(
+    fn scan_batch(
         &mut self,
         view: &dyn View,
         (from, to): (Bytes, Bytes),
@@ -311,7 +317,7 @@ impl Audit {
         let counted = self.volumes[self.at].1.nameless;
         self.last = Ino(u64::MAX);
         let mut full = false;
-        let finished = self.piece(view, bounds, limit, |audit, key, value| {
+        let finished = self.scan_batch(view, bounds, limit, |audit, key, value| {
             let (ino, _) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
             let inode: Inode = records::born(key, value)?;
             if audit.inodes.len() >= audit.window {
@@ -320,7 +326,7 @@ impl Audit {
                 full = true;
                 return Ok(ControlFlow::Break(()));
             }
-            audit.inodes.insert(ino, Seen::new(&inode));
+            audit.inodes.insert(ino, InodeTally::new(&inode));
             audit.inode_count += 1;
             audit.byte_count += inode.allocated;
             if inode.nlink == 0 && counted.is_some_and(|counted| ino < counted.below) {
@@ -341,10 +347,10 @@ impl Audit {
         }
         let whole = keys::all_dirents(volume);
         let (inside, bounds) = match self.stage {
-            Stage::Within => (true, self.windowed(whole, |ino| keys::dirents(volume, ino, None).0)),
+            Stage::Children => (true, self.windowed(whole, |ino| keys::dirents(volume, ino, None).0)),
             _ => (false, whole),
         };
-        self.piece(view, bounds, limit, |audit, key, value| {
+        self.scan_batch(view, bounds, limit, |audit, key, value| {
             let (parent, _) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
             let dirent: Dirent = records::born(key, value)?;
             if inside {
@@ -354,7 +360,7 @@ impl Audit {
                         if let Some(dir) = dir {
                             dir.count(dirent);
                         }
-                        audit.say(format!("inode {parent} has directory entries but is not a linked directory"));
+                        audit.report(format!("inode {parent} has directory entries but is not a linked directory"));
                     }
                 }
             } else if let Dirent::Inode { ino, kind } = dirent
@@ -365,12 +371,12 @@ impl Audit {
                         inode.names += 1;
                         let above = inode.parent;
                         if inode.kind != kind {
-                            audit.say(format!("inode {ino} is not a {kind:?}, as its directory entry claims"));
+                            audit.report(format!("inode {ino} is not a {kind:?}, as its directory entry claims"));
                         } else if kind == Kind::Directory && above != parent {
-                            audit.say(format!("directory {ino} is listed in {parent}, but its parent is {above}"));
+                            audit.report(format!("directory {ino} is listed in {parent}, but its parent is {above}"));
                         }
                     }
-                    None => audit.say(format!("directory {parent} has an entry for inode {ino}, which is missing")),
+                    None => audit.report(format!("directory {parent} has an entry for inode {ino}, which is missing")),
                 }
             }
             Ok(ControlFlow::Continue(()))
@@ -381,7 +387,7 @@ impl Audit {
         let volume = self.volume();
         let bounds = self.windowed(keys::all_extents(volume), |ino| keys::file_extents(volume, ino).0);
         let clone = self.is_clone();
-        self.piece(&self.seen(view)?, bounds, limit, |audit, key, value| {
+        self.scan_batch(&self.layers(view)?, bounds, limit, |audit, key, value| {
             let (ino, rest) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
             let (generation, end) = keys::extent_rest(rest).map_err(|err| damaged(key, &err))?;
             let extent: Extent = records::born(key, value)?;
@@ -390,10 +396,10 @@ impl Audit {
                 audit.own_bytes += u64::from(extent.len);
             }
             if extent.span().end != end || extent.check().is_err() {
-                audit.say(format!("inode {ino}: extent {extent:?} is invalid or wrongly keyed at {end}"));
+                audit.report(format!("inode {ino}: extent {extent:?} is invalid or wrongly keyed at {end}"));
             }
             if audit.extent_before.is_some_and(|(i, g, e)| (i, g) == (ino, generation) && e > extent.offset) {
-                audit.say(format!("inode {ino}: extents overlap at {}", extent.offset));
+                audit.report(format!("inode {ino}: extents overlap at {}", extent.offset));
             }
             audit.extent_before = Some((ino, generation, end));
             match audit.inodes.get_mut(&ino) {
@@ -401,16 +407,16 @@ impl Audit {
                 // eventually.
                 None if theirs => {}
                 Some(inode) if theirs && generation < inode.generation => {}
-                None => audit.say(format!("inode {ino} is missing, but has extents")),
+                None => audit.report(format!("inode {ino} is missing, but has extents")),
                 Some(inode) if generation > inode.generation => {
-                    audit.say(format!("inode {ino}: extent has a newer generation than the inode"));
+                    audit.report(format!("inode {ino}: extent has a newer generation than the inode"));
                 }
                 Some(inode) if generation < inode.generation => inode.unfinished = true,
                 Some(inode) => {
                     inode.bytes += u64::from(extent.len);
-                    inode.small_found += u32::from(is_small(&extent));
+                    inode.small_found += u32::from(is_inline(&extent));
                     if inode.cut_at.is_some_and(|cut| extent.offset < cut && end > cut) {
-                        audit.say(format!("inode {ino}: an extent crosses the truncation point"));
+                        audit.report(format!("inode {ino}: an extent crosses the truncation point"));
                     }
                 }
             }
@@ -421,7 +427,7 @@ impl Audit {
     fn read_xattrs(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let volume = self.volume();
         let bounds = self.windowed(keys::all_xattrs(volume), |ino| keys::xattrs(volume, ino).0);
-        self.piece(view, bounds, limit, |audit, key, _| {
+        self.scan_batch(view, bounds, limit, |audit, key, _| {
             let (ino, name) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
             if let Some(inode) = audit.inodes.get_mut(&ino) {
                 inode.attribute_names += name.len() as u32;
@@ -430,7 +436,7 @@ impl Audit {
         })
     }
 
-    fn judge(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
+    fn check_inodes(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let volume = self.volume();
         for _ in 0..limit.max(1) {
             let Some((ino, inode)) = self.inodes.pop_first() else { return Ok(true) };
@@ -442,19 +448,19 @@ impl Audit {
                 _ => names,
             };
             if whole && inode.nlink != nlink {
-                self.say(format!("inode {ino}: nlink is {}, but {nlink} found", inode.nlink));
+                self.report(format!("inode {ino}: nlink is {}, but {nlink} found", inode.nlink));
             }
-            if whole && inode.kind == Kind::Directory && inode.size != inode.within {
-                self.say(format!("directory {ino}: size is {}, but {} entries found", inode.size, inode.within));
+            if whole && inode.kind == Kind::Directory && inode.size != inode.children {
+                self.report(format!("directory {ino}: size is {}, but {} entries found", inode.size, inode.children));
             }
             if whole && view.get(&keys::orphan(volume, ino))?.is_some() != (nlink == 0) {
-                self.say(format!("inode {ino}: nlink is {nlink}, but the orphan list disagrees"));
+                self.report(format!("inode {ino}: nlink is {nlink}, but the orphan list disagrees"));
             }
             if inode.allocated != inode.bytes {
-                self.say(format!("inode {ino}: {} bytes allocated, but {} found", inode.allocated, inode.bytes));
+                self.report(format!("inode {ino}: {} bytes allocated, but {} found", inode.allocated, inode.bytes));
             }
             if inode.small != inode.small_found {
-                self.say(format!(
+                self.report(format!(
                     "inode {ino}: inline extent count is {}, but {} found",
                     inode.small, inode.small_found
                 ));
@@ -462,43 +468,43 @@ impl Audit {
             // In a clone, a file's inline extents may belong to another volume.
             let waits = inode.small >= COMPACT_FROM && !self.is_clone();
             if waits && view.get(&keys::small(volume, ino))?.is_none() {
-                self.say(format!("inode {ino} needs compaction but is not queued for it"));
+                self.report(format!("inode {ino} needs compaction but is not queued for it"));
             }
             if inode.cut_at.is_some_and(|cut| inode.size > cut) {
-                self.say(format!("inode {ino} extends beyond its truncation point"));
+                self.report(format!("inode {ino} extends beyond its truncation point"));
             }
             let waits = inode.unfinished || inode.cut_at.is_some();
             if waits && view.get(&keys::cut(volume, ino))?.is_none() {
-                self.say(format!("inode {ino} has an unfinished truncation that is not queued"));
+                self.report(format!("inode {ino} has an unfinished truncation that is not queued"));
             }
             // An orphan's xattrs are removed in steps, and the total is only reset with the last of them.
             if whole && inode.nlink > 0 && inode.xattr_list != inode.attribute_names {
                 let (known, found) = (inode.xattr_list, inode.attribute_names);
-                self.say(format!("inode {ino}: {known} bytes of xattr names, but {found} found"));
+                self.report(format!("inode {ino}: {known} bytes of xattr names, but {found} found"));
             }
         }
         Ok(self.inodes.is_empty())
     }
 
     /// Checks the old versions retained for snapshots.
-    fn read_past(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
+    fn read_old_versions(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let volume = self.volume();
-        let mut wrong = Vec::new();
-        let mut say = |what: String| wrong.push(what);
+        let mut findings = Vec::new();
+        let mut report = |what: String| findings.push(what);
         let mut review = match self.review.take() {
             Some(review) => review,
-            None => Review::new(view, volume, &mut say)?,
+            None => SnapshotCheck::new(view, volume, &mut report)?,
         };
-        let finished = self.piece(view, keys::all_past(volume), limit, |_, key, value| {
-            review.see(view, key, value, &mut say)?;
+        let finished = self.scan_batch(view, keys::all_past(volume), limit, |_, key, value| {
+            review.check_version(view, key, value, &mut report)?;
             Ok(ControlFlow::Continue(()))
         })?;
         if finished {
-            review.end(&mut say);
+            review.end(&mut report);
         } else {
             self.review = Some(review);
         }
-        wrong.into_iter().for_each(|what| self.say(what));
+        findings.into_iter().for_each(|what| self.report(what));
         Ok(finished)
     }
 
@@ -506,7 +512,7 @@ impl Audit {
         let bounds = (keys::chunk(self.first_chunk.0, self.first_chunk.1), keys::chunks().1);
         self.last_chunk = None;
         let mut full = false;
-        let finished = self.piece(view, bounds, limit, |audit, key, value| {
+        let finished = self.scan_batch(view, bounds, limit, |audit, key, value| {
             let id = keys::space_chunk(key).map_err(|err| damaged(key, &err))?;
             if audit.chunks.len() >= audit.window {
                 full = true;
@@ -514,9 +520,9 @@ impl Audit {
             }
             if audit.only.as_ref().is_none_or(|only| only.contains(&id.0)) {
                 let known: ChunkRef = codec::decode(value).map_err(|err| damaged(key, &err))?;
-                audit.chunks.insert(id, Counted { count: Some(known.count), found: 0 });
+                audit.chunks.insert(id, ChunkTally { count: Some(known.count), found: 0 });
                 if view.get(&keys::freed(id.0, id.1))?.is_some() {
-                    audit.wrong.push(format!("chunk {} of space {} is both referenced and freed", id.1, id.0));
+                    audit.findings.push(format!("chunk {} of space {} is both referenced and freed", id.1, id.0));
                 }
             }
             Ok(ControlFlow::Continue(()))
@@ -528,9 +534,9 @@ impl Audit {
     }
 
     /// Counts the references to the window's chunks, one key range at a time.
-    fn read_users(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
-        let Some((bounds, space)) = self.users.get(self.at).cloned() else { return Ok(true) };
-        let finished = self.piece(view, bounds, limit, |audit, key, value| {
+    fn read_references(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
+        let Some((bounds, space)) = self.reference_ranges.get(self.at).cloned() else { return Ok(true) };
+        let finished = self.scan_batch(view, bounds, limit, |audit, key, value| {
             if let Some(Extent { body: ExtentBody::Chunk { chunk, .. }, .. }) = records::extent(key, value)? {
                 let id = (space, chunk);
                 if id >= audit.first_chunk && audit.last_chunk.is_none_or(|last| id <= last) {
@@ -543,16 +549,16 @@ impl Audit {
         Ok(finished)
     }
 
-    fn judge_chunks(&mut self) -> bool {
-        for ((space, chunk), Counted { count, found }) in std::mem::take(&mut self.chunks) {
+    fn check_chunks(&mut self) -> bool {
+        for ((space, chunk), ChunkTally { count, found }) in std::mem::take(&mut self.chunks) {
             match count {
                 Some(count) if count == found => {}
                 Some(count) => {
-                    self.wrong
+                    self.findings
                         .push(format!("chunk {chunk} of space {space}: reference count is {count}, but {found} found"));
                 }
                 None => {
-                    self.wrong.push(format!("chunk {chunk} of space {space}: no reference count, but {found} found"))
+                    self.findings.push(format!("chunk {chunk} of space {space}: no reference count, but {found} found"))
                 }
             }
         }
@@ -560,9 +566,9 @@ impl Audit {
     }
 }
 
-impl Seen {
-    fn new(inode: &Inode) -> Seen {
-        Seen {
+impl InodeTally {
+    fn new(inode: &Inode) -> InodeTally {
+        InodeTally {
             kind: inode.kind,
             parent: inode.parent,
             nlink: inode.nlink,
@@ -573,7 +579,7 @@ impl Seen {
             cut_at: inode.cut_at,
             xattr_list: inode.xattr_list,
             names: 0,
-            within: 0,
+            children: 0,
             directories: 0,
             bytes: 0,
             small_found: 0,
@@ -583,7 +589,7 @@ impl Seen {
     }
 
     fn count(&mut self, dirent: Dirent) {
-        self.within += 1;
+        self.children += 1;
         self.directories += u32::from(is_directory(dirent));
     }
 }

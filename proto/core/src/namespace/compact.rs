@@ -28,7 +28,7 @@ use crate::span::Span;
 use crate::view::{View, ViewError};
 
 /// The maximum number of extents that one [`gather`] scans.
-const MAX_LOOKED_AT: usize = 4 * STEP_RECORDS;
+const MAX_SCANNED_EXTENTS: usize = 4 * STEP_RECORDS;
 
 /// A contiguous range of a file that is stored inline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,13 +104,13 @@ pub fn gather(view: &dyn View, volume: VolumeId, ino: Ino, offset: u64) -> Resul
         }
         looked_at += 1;
         let ExtentBody::Inline(bytes) = &extent.body else {
-            if looked_at >= MAX_LOOKED_AT {
+            if looked_at >= MAX_SCANNED_EXTENTS {
                 more_from = Some(extent.span().end);
                 return ControlFlow::Break(());
             }
             return ControlFlow::Continue(());
         };
-        if extents == STEP_RECORDS || looked_at > MAX_LOOKED_AT || all.len() + bytes.len() > MAX_CHUNK as usize {
+        if extents == STEP_RECORDS || looked_at > MAX_SCANNED_EXTENTS || all.len() + bytes.len() > MAX_CHUNK as usize {
             more_from = Some(extent.offset);
             return ControlFlow::Break(());
         }
@@ -140,7 +140,7 @@ pub(crate) fn swap(tx: &mut Tx<'_>, ino: Ino, chunk: ChunkId, pg: PgId, pieces: 
         tx.out.remove(keys::small(tx.volume, ino));
         return Ok(Outcome::Stepped { more: false });
     };
-    let chunk_len = whole(pieces)?;
+    let chunk_len = total_len(pieces)?;
     if !pieces.is_empty() {
         machine::session(&tx.out, chunk.client, tx.head.space)??;
         // Only the uploader may make the first reference to a chunk.
@@ -173,7 +173,7 @@ pub(crate) fn swap(tx: &mut Tx<'_>, ino: Ino, chunk: ChunkId, pg: PgId, pieces: 
 }
 
 /// Called when a file gains an inline extent. Queues the file for compaction once it has enough of them.
-pub(crate) fn note(tx: &mut Tx<'_>, ino: Ino, inode: &Inode) -> Result<(), Fail> {
+pub(crate) fn enqueue_if_needed(tx: &mut Tx<'_>, ino: Ino, inode: &Inode) -> Result<(), Fail> {
     if inode.small >= COMPACT_FROM && records::get::<bool>(&tx.out, &keys::small(tx.volume, ino))?.is_none() {
         tx.out.put(keys::small(tx.volume, ino), codec::encode(&true));
     }
@@ -190,7 +190,7 @@ fn end_of(inode: &Inode) -> u64 {
 }
 
 /// Validates the pieces and returns their total length.
-fn whole(pieces: &[Piece]) -> Result<u32, Fail> {
+fn total_len(pieces: &[Piece]) -> Result<u32, Fail> {
     let wrong = |why: &str| Err(Refusal::Invalid { why: why.to_owned() }.into());
     if pieces.len() > STEP_RECORDS {
         return wrong("more stretches than a step may swap");

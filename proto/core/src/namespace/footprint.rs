@@ -1,7 +1,7 @@
 //! The lease rules of every operation, in one exhaustive table.
 //!
-//! A write-lease holder ([`super::lease::Local`]), a read-lease cache ([`super::lease::Seen`]) and the leader's
-//! invalidations ([`super::lease::Notice`]) all derive their behaviour from [`Op::footprint`].
+//! A write-lease holder ([`super::lease::WriteBackCache`]), a read-lease cache ([`super::lease::ReadCache`]) and the
+//! leader's invalidations ([`super::lease::Notice`]) all derive their behaviour from [`Op::footprint`].
 
 use super::op::{Commit, Op, RenameMode};
 use crate::ids::{Ino, VolumeId};
@@ -39,7 +39,8 @@ pub enum WriteLeaseRule {
     WriteBackIfMapped,
     /// Send it to the group behind the pending write-backs if the inode is a new file; otherwise release the lease.
     WriteThrough,
-    /// As [`WriteLeaseRule::WriteThrough`], for both the changed file and this source, which may be under another lease.
+    /// As [`WriteLeaseRule::WriteThrough`], for both the changed file and this source, which may be under another
+    /// lease.
     Copy {
         /// The volume of the source.
         volume: VolumeId,

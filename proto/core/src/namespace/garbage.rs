@@ -4,7 +4,7 @@
 //! (`map.rs`): the uploader's session is open, the chunk is not on the freed list, and its counter is not below the
 //! client's low watermark for first references. Each condition fails permanently: sessions do not reopen, watermarks
 //! only rise, and a chunk leaves the freed list only once its session has ended or the watermark has passed it
-//! (`step/take.rs`). The results here therefore stay true forever, even if read from a stale replica. An *unknown*
+//! (`step/reclaim.rs`). The results here therefore stay true forever, even if read from a stale replica. An *unknown*
 //! session or space (such as one of another group) proves nothing, so its chunks are kept.
 //!
 //! A space stays known after all its volumes are deleted, and never gets another volume. None of its chunks can be

@@ -20,11 +20,11 @@ use crate::namespace::records::{self, damaged};
 use crate::view::{View, ViewError};
 
 /// The batch size of a scan starts small, because many queries need only one or two records, and then grows.
-const FIRST: usize = 32;
-const MOST: usize = 2048;
+const MIN_SCAN_BATCH: usize = 32;
+const MAX_SCAN_BATCH: usize = 2048;
 /// The number of consecutive versions of one record that a scan skips before it seeks instead. With thousands of
 /// snapshots, a record may have thousands of versions.
-const PASSED: usize = 32;
+const SKIPS_BEFORE_SEEK: usize = 32;
 
 /// The records that one volume stores itself.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +45,7 @@ pub(crate) struct Layers<'a> {
 }
 
 /// The records in a key range (`None` for hidden ones), and the key to resume at.
-type Stretch = (BTreeMap<Bytes, Option<Bytes>>, Option<Bytes>);
+type RangePage = (BTreeMap<Bytes, Option<Bytes>>, Option<Bytes>);
 
 impl<'a> Layers<'a> {
     /// The current state of a volume.
@@ -87,15 +87,15 @@ impl<'a> Layers<'a> {
     }
 
     /// Merges a range of versioned records. Reads about `most` records at most from each layer.
-    pub(crate) fn stretch(&self, from: &[u8], to: &[u8], most: usize) -> Result<Stretch, ViewError> {
+    pub(crate) fn read_range(&self, from: &[u8], to: &[u8], most: usize) -> Result<RangePage, ViewError> {
         let (mut all, mut next) = (BTreeMap::new(), None::<Bytes>);
         for layer in &self.layers {
             let until = next.as_deref().unwrap_or(to);
             let (from, until) = (keys::moved(from, layer.volume), keys::moved(until, layer.volume));
-            let (found, more) = layer.stretch(self.view, &from, &until, most)?;
+            let (found, more) = layer.read_range(self.view, &from, &until, most)?;
             for (key, value) in found {
                 if let Entry::Vacant(place) = all.entry(keys::moved(&key, self.volume)) {
-                    place.insert(layer.shown(&key, value)?);
+                    place.insert(layer.visible(&key, value)?);
                 }
             }
             next = more.map(|more| keys::moved(&more, self.volume)).or(next);
@@ -115,7 +115,7 @@ impl View for Layers<'_> {
         for layer in &self.layers {
             let key = keys::moved(key, layer.volume);
             if let Some(value) = layer.get(self.view, &key)? {
-                return layer.shown(&key, value);
+                return layer.visible(&key, value);
             }
         }
         Ok(None)
@@ -130,9 +130,9 @@ impl View for Layers<'_> {
         if self.plain || from >= to || !keys::is_versioned(self.volume, from) {
             return self.view.scan(from, to, each);
         }
-        let (mut from, mut most) = (Bytes::copy_from_slice(from), FIRST);
+        let (mut from, mut most) = (Bytes::copy_from_slice(from), MIN_SCAN_BATCH);
         loop {
-            let (found, next) = self.stretch(&from, to, most)?;
+            let (found, next) = self.read_range(&from, to, most)?;
             for (key, value) in &found {
                 if let Some(value) = value
                     && each(key, value).is_break()
@@ -142,7 +142,7 @@ impl View for Layers<'_> {
             }
             let Some(next) = next else { return Ok(()) };
             from = next;
-            most = (4 * most).min(MOST);
+            most = (4 * most).min(MAX_SCAN_BATCH);
         }
     }
 }
@@ -167,7 +167,7 @@ impl Layer {
 
     /// Current records and old versions are in separate key ranges. The result ends where the shorter of the two scans
     /// ends.
-    fn stretch(
+    fn read_range(
         &self,
         view: &dyn View,
         from: &Bytes,
@@ -222,7 +222,7 @@ impl Layer {
                     return Ok(ControlFlow::Continue(()));
                 }
                 passed += 1;
-                if passed < PASSED {
+                if passed < SKIPS_BEFORE_SEEK {
                     return Ok(ControlFlow::Continue(()));
                 }
                 let (later, behind) = keys::past_after(&last, epoch);
@@ -238,7 +238,7 @@ impl Layer {
     }
 
     /// The visible value of a record in this layer; `None` if it is hidden.
-    fn shown(&self, key: &[u8], value: Bytes) -> Result<Option<Bytes>, ViewError> {
+    fn visible(&self, key: &[u8], value: Bytes) -> Result<Option<Bytes>, ViewError> {
         if codec::is_gone(&value) {
             return Ok(None);
         }

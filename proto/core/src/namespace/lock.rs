@@ -24,7 +24,7 @@ use crate::span::Span;
 use crate::view::{Overlay, View, ViewError};
 
 /// The maximum number of lock records removed when a session ends. The rest are ignored, and removed lazily.
-const GONE_AT_ONCE: usize = 2048;
+const MAX_EAGER_REMOVALS: usize = 2048;
 
 /// Locks of different kinds never conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,7 +66,7 @@ impl Lock {
         (self.kind, self.owner) == (kind, owner)
     }
 
-    fn place(&self) -> (LockKind, u64, u64) {
+    fn sort_key(&self) -> (LockKind, u64, u64) {
         (self.kind, self.owner, self.span.start)
     }
 }
@@ -111,15 +111,21 @@ impl LockSet {
     }
 
     /// The first lock of another owner that conflicts with `wanted`.
-    pub fn obstacle(&self, wanted: &Lock) -> Option<&Lock> {
+    pub fn first_conflict(&self, wanted: &Lock) -> Option<&Lock> {
         self.0.iter().find(|held| held.owner != wanted.owner && held.collides(wanted))
+    }
+
+    /// The former name of [`Self::first_conflict`].
+    #[deprecated(note = "use `first_conflict`")]
+    pub fn obstacle(&self, wanted: &Lock) -> Option<&Lock> {
+        self.first_conflict(wanted)
     }
 
     /// Sets a lock, replacing its owner's locks in that range and merging with adjacent ones. The caller checks for
     /// conflicts first.
     pub fn set(&mut self, mut lock: Lock) {
         self.clear(lock.kind, lock.owner, lock.span);
-        let mut at = self.0.partition_point(|held| held.place() < lock.place());
+        let mut at = self.0.partition_point(|held| held.sort_key() < lock.sort_key());
         let joins = |one: &Lock, next: &Lock| {
             one.is_of(next.kind, next.owner) && one.write == next.write && one.span.end == next.span.start
         };
@@ -156,7 +162,7 @@ impl LockSet {
 
 /// A conflicting lock, as reported by `F_GETLK`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Obstacle {
+pub struct LockConflict {
     /// The client that holds it.
     pub client: ClientId,
     /// The lock.
@@ -264,7 +270,7 @@ pub fn yields(view: &dyn View, volume: VolumeId, ino: Ino, client: ClientId) -> 
 
 /// A blocked lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Waiting {
+pub struct LockRequest {
     /// The file's volume.
     pub volume: VolumeId,
     /// The file.
@@ -280,8 +286,8 @@ pub struct Waiting {
 /// # Errors
 /// The store failed. The inner error is [`Refusal::Locked`] if another client has a delegation, which must be recalled
 /// first.
-pub fn obstacles(view: &dyn View, wait: &Waiting) -> Result<Result<Vec<Obstacle>, Refusal>, ViewError> {
-    let Waiting { volume, ino, client, lock } = *wait;
+pub fn conflicting_locks(view: &dyn View, wait: &LockRequest) -> Result<Result<Vec<LockConflict>, Refusal>, ViewError> {
+    let LockRequest { volume, ino, client, lock } = *wait;
     let mut found = Vec::new();
     let Some(space) = space_of(view, volume)? else { return Ok(Ok(found)) };
     for (_, holder, Locks { alone, held }) in all_of(view, volume, ino)? {
@@ -293,7 +299,7 @@ pub fn obstacles(view: &dyn View, wait: &Waiting) -> Result<Result<Vec<Obstacle>
             return Ok(Err(Refusal::Locked { ino, client: holder, space, yields: true }));
         }
         let in_the_way = |held: &&Lock| held.collides(&lock) && !(own && held.owner == lock.owner);
-        found.extend(held.iter().filter(in_the_way).map(|lock| Obstacle { client: holder, lock: *lock }));
+        found.extend(held.iter().filter(in_the_way).map(|lock| LockConflict { client: holder, lock: *lock }));
     }
     Ok(Ok(found))
 }
@@ -303,20 +309,20 @@ pub fn obstacles(view: &dyn View, wait: &Waiting) -> Result<Result<Vec<Obstacle>
 ///
 /// # Errors
 /// The store failed.
-pub fn closes_circle(view: &dyn View, new: &Waiting, waiting: &[Waiting]) -> Result<bool, ViewError> {
+pub fn would_deadlock(view: &dyn View, new: &LockRequest, waiting: &[LockRequest]) -> Result<bool, ViewError> {
     if new.lock.kind != LockKind::Range {
         return Ok(false);
     }
     let (mut seen, mut next) = (BTreeSet::new(), vec![*new]);
     while let Some(wait) = next.pop() {
-        for Obstacle { client, lock } in obstacles(view, &wait)?.unwrap_or_default() {
+        for LockConflict { client, lock } in conflicting_locks(view, &wait)?.unwrap_or_default() {
             let owner = (client, lock.owner);
             if owner == (new.client, new.lock.owner) {
                 return Ok(true);
             }
             if seen.insert(owner) {
                 let waits =
-                    |wait: &&Waiting| (wait.client, wait.lock.owner) == owner && wait.lock.kind == LockKind::Range;
+                    |wait: &&LockRequest| (wait.client, wait.lock.owner) == owner && wait.lock.kind == LockKind::Range;
                 next.extend(waiting.iter().filter(waits));
             }
         }
@@ -333,8 +339,34 @@ pub(crate) fn end_of(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) ->
         if holder == client && space_of(view, volume)?.is_none_or(|of| of == space) {
             gone.push(Bytes::copy_from_slice(key));
         }
-        Ok(if gone.len() < GONE_AT_ONCE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        Ok(if gone.len() < MAX_EAGER_REMOVALS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     gone.into_iter().for_each(|key| out.remove(key));
     Ok(())
+}
+
+/// The former name of [`LockConflict`].
+#[deprecated(note = "use `LockConflict`")]
+pub type Obstacle = LockConflict;
+
+/// The former name of [`LockRequest`].
+#[deprecated(note = "use `LockRequest`")]
+pub type Waiting = LockRequest;
+
+/// The former name of [`conflicting_locks`].
+///
+/// # Errors
+/// As [`conflicting_locks`].
+#[deprecated(note = "use `conflicting_locks`")]
+pub fn obstacles(view: &dyn View, wait: &LockRequest) -> Result<Result<Vec<LockConflict>, Refusal>, ViewError> {
+    conflicting_locks(view, wait)
+}
+
+/// The former name of [`would_deadlock`].
+///
+/// # Errors
+/// As [`would_deadlock`].
+#[deprecated(note = "use `would_deadlock`")]
+pub fn closes_circle(view: &dyn View, new: &LockRequest, waiting: &[LockRequest]) -> Result<bool, ViewError> {
+    would_deadlock(view, new, waiting)
 }

@@ -24,10 +24,10 @@ use crate::refusal::Refusal;
 use crate::span::Span;
 
 /// The most records changed by removing one extent: the extent, its chunk's reference count, and the freed list.
-const CHANGES_PER_OLD: usize = 3;
+const CHANGES_PER_REMOVAL: usize = 3;
 /// The additional records changed by inserting one extent: the extent, its chunk's reference count, the two remainders
 /// beside it, and the compaction queue.
-const CHANGES_PER_NEW: usize = 5;
+const CHANGES_PER_INSERT: usize = 5;
 
 /// How much of a change to the map was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ pub(crate) fn flatten(list: &[Extent]) -> Vec<Extent> {
             flat.range(span.start + 1..).take_while(|(_, old)| old.offset < span.end).map(|(end, _)| *end).collect();
         for end in under {
             let Some(old) = flat.remove(&end) else { continue };
-            for piece in beside(&old, span) {
+            for piece in remainders(&old, span) {
                 flat.insert(piece.span().end, piece);
             }
         }
@@ -103,7 +103,7 @@ pub(crate) fn flatten(list: &[Extent]) -> Vec<Extent> {
 }
 
 /// The parts of `old` outside `span`.
-fn beside(old: &Extent, span: Span) -> impl Iterator<Item = Extent> {
+fn remainders(old: &Extent, span: Span) -> impl Iterator<Item = Extent> {
     let whole = old.span();
     let left = (whole.start < span.start).then(|| old.slice(Span { start: whole.start, end: span.start }));
     let right = (span.end < whole.end).then(|| old.slice(Span { start: span.end, end: whole.end }));
@@ -121,7 +121,7 @@ pub(crate) fn clear(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) ->
 }
 
 fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Option<&Extent>) -> Result<Progress, Fail> {
-    let bound = tx.room().saturating_sub(CHANGES_PER_NEW) / CHANGES_PER_OLD;
+    let bound = tx.room().saturating_sub(CHANGES_PER_INSERT) / CHANGES_PER_REMOVAL;
     if bound == 0 {
         return Ok(Progress::UpTo(span.start));
     }
@@ -155,13 +155,13 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
     let span = Span { start, end };
     if let Some(laid) = laid {
         // Add the new reference first, so that a chunk that overwrites itself never drops to zero.
-        name_chunk(tx, laid)?;
+        reference_chunk(tx, laid)?;
     }
     for old in &olds {
         let whole = old.span();
         tx.out.remove(keys::extent(tx.volume, ino, inode.generation, whole.end));
         let mut pieces = 0;
-        for piece in beside(old, span) {
+        for piece in remainders(old, span) {
             put(tx, ino, inode.generation, &piece);
             pieces += 1;
         }
@@ -169,9 +169,9 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
             0 => release(tx, old)?,
             1 => {}
             _ if broken::is(Variant::SplitUncounted) => {}
-            _ => name_again(tx, old)?,
+            _ => add_reference(tx, old)?,
         }
-        if is_small(old) {
+        if is_inline(old) {
             // Saturates because a write-lease holder does not know the true count.
             inode.small = (inode.small + pieces).saturating_sub(1);
         }
@@ -181,16 +181,16 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
     if let Some(laid) = laid {
         put(tx, ino, inode.generation, &laid.slice(span));
         tx.add_bytes(ino, inode, span.len());
-        if is_small(laid) {
+        if is_inline(laid) {
             inode.small += 1;
-            compact::note(tx, ino, inode)?;
+            compact::enqueue_if_needed(tx, ino, inode)?;
         }
     }
     Ok(if full { Progress::UpTo(end) } else { Progress::Done })
 }
 
 /// Whether the extent's data is inline.
-pub(crate) fn is_small(extent: &Extent) -> bool {
+pub(crate) fn is_inline(extent: &Extent) -> bool {
     matches!(extent.body, ExtentBody::Inline(_))
 }
 
@@ -217,14 +217,14 @@ pub(crate) fn remove(
     release(tx, extent)?;
     if generation == inode.generation {
         tx.take_bytes(ino, inode, u64::from(extent.len));
-        inode.small = inode.small.saturating_sub(u32::from(is_small(extent)));
+        inode.small = inode.small.saturating_sub(u32::from(is_inline(extent)));
     }
     Ok(())
 }
 
 /// Adds a reference for a new extent record. The chunk must already be referenced, or be the caller's own and never
 /// have been referenced.
-fn name_chunk(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
+fn reference_chunk(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
     let ExtentBody::Chunk { chunk, pg, chunk_len, .. } = extent.body else { return Ok(()) };
     let space = tx.head.space;
     let not_yours = |why: &str| Err(Refusal::ChunkNotYours { why: format!("{chunk}: {why}") }.into());
@@ -246,7 +246,7 @@ fn name_chunk(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
     Ok(())
 }
 
-fn name_again(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
+fn add_reference(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
     if let Some((chunk, known)) = known_ref(tx, extent)? {
         put_ref(tx, chunk, known.count + 1, known.pg, known.len);
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 pub(crate) use self::answer::{answer, answer_from};
 use super::inode::{Attr, Dirent, Extent, SlotRef};
-use super::lock::{Lock, Obstacle};
+use super::lock::{Lock, LockConflict};
 use super::snapshot::{Changes, Schedule, Snapshot};
 use super::usage::Usage;
 use crate::ids::{Epoch, Ino};
@@ -107,7 +107,7 @@ pub enum Answer {
     /// To `Access`.
     Done,
     /// To `Obstacle`.
-    Obstacle(Option<Obstacle>),
+    Obstacle(Option<LockConflict>),
     /// To `Snapshots` and `Snapshot`.
     Snapshots {
         /// In name order.

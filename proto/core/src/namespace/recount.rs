@@ -11,9 +11,9 @@ use crate::limits::COMPACT_FROM;
 use crate::mirror;
 use crate::namespace::inode::{Dirent, Extent, ExtentBody, Inode, Kind};
 use crate::namespace::layers::Layers;
-use crate::namespace::map::is_small;
+use crate::namespace::map::is_inline;
 use crate::namespace::records::{self, damaged};
-use crate::namespace::snapshot::Review;
+use crate::namespace::snapshot::SnapshotCheck;
 use crate::namespace::tx::is_directory;
 use crate::view::{View, ViewError};
 
@@ -23,48 +23,48 @@ use crate::view::{View, ViewError};
 /// # Errors
 /// The store failed, or a record does not decode.
 pub fn recount(view: &dyn View) -> Result<Vec<String>, ViewError> {
-    let mut wrong = Vec::new();
+    let mut findings = Vec::new();
     let mut named: BTreeMap<(SpaceId, ChunkId), u64> = BTreeMap::new();
     for (key, head) in all::<Head>(view, keys::heads(), false)? {
         let volume = keys::head_volume(&key).map_err(|err| damaged(&key, &err))?;
-        recount_volume(view, volume, &head, &mut wrong)?;
-        named_by(view, volume, |chunk| *named.entry((head.space, chunk)).or_default() += 1)?;
-        let mut say = |what: String| wrong.push(format!("volume {volume}: {what}"));
-        let mut review = Review::new(view, volume, &mut say)?;
+        recount_volume(view, volume, &head, &mut findings)?;
+        for_each_reference(view, volume, |chunk| *named.entry((head.space, chunk)).or_default() += 1)?;
+        let mut report = |what: String| findings.push(format!("volume {volume}: {what}"));
+        let mut review = SnapshotCheck::new(view, volume, &mut report)?;
         records::scan(view, keys::all_past(volume), |key, value| {
-            review.see(view, key, value, &mut say)?;
+            review.check_version(view, key, value, &mut report)?;
             Ok(ControlFlow::Continue(()))
         })?;
-        review.end(&mut say);
+        review.end(&mut report);
     }
     // For a volume that is being deleted, only its chunk references are checked.
     for (key, head) in all::<Option<Head>>(view, keys::all_dropped(), false)? {
         let volume = keys::head_volume(&key).map_err(|err| damaged(&key, &err))?;
         let Some(head) = head else { continue };
-        named_by(view, volume, |chunk| *named.entry((head.space, chunk)).or_default() += 1)?;
+        for_each_reference(view, volume, |chunk| *named.entry((head.space, chunk)).or_default() += 1)?;
     }
     for (key, known) in all::<ChunkRef>(view, keys::chunks(), false)? {
         let id = keys::space_chunk(&key).map_err(|err| damaged(&key, &err))?;
         let found = named.remove(&id).unwrap_or(0);
         if found != known.count {
-            wrong.push(format!(
+            findings.push(format!(
                 "chunk {} of space {}: reference count is {}, but {found} found",
                 id.1, id.0, known.count
             ));
         }
         if view.get(&keys::freed(id.0, id.1))?.is_some() {
-            wrong.push(format!("chunk {} of space {} is both referenced and freed", id.1, id.0));
+            findings.push(format!("chunk {} of space {} is both referenced and freed", id.1, id.0));
         }
     }
     for ((space, chunk), found) in named {
-        wrong.push(format!("chunk {chunk} of space {space}: no reference count, but {found} found"));
+        findings.push(format!("chunk {chunk} of space {space}: no reference count, but {found} found"));
     }
-    Ok(wrong)
+    Ok(findings)
 }
 
 /// Calls `each` for every chunk reference in a volume's own extents, current and old. A clone's inherited extents are
 /// counted with the volume that stores them.
-fn named_by(view: &dyn View, volume: VolumeId, mut each: impl FnMut(ChunkId)) -> Result<(), ViewError> {
+fn for_each_reference(view: &dyn View, volume: VolumeId, mut each: impl FnMut(ChunkId)) -> Result<(), ViewError> {
     for bounds in [keys::all_extents(volume), keys::past_extents(volume)] {
         records::scan(view, bounds, |key, value| {
             if let Some(Extent { body: ExtentBody::Chunk { chunk, .. }, .. }) = records::extent(key, value)? {
@@ -77,18 +77,18 @@ fn named_by(view: &dyn View, volume: VolumeId, mut each: impl FnMut(ChunkId)) ->
 }
 
 /// Checks the visible state of a volume, including a clone's inherited records.
-fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Vec<String>) -> Result<(), ViewError> {
-    let mut say = |what: String| wrong.push(format!("volume {volume}: {what}"));
+fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, findings: &mut Vec<String>) -> Result<(), ViewError> {
+    let mut report = |what: String| findings.push(format!("volume {volume}: {what}"));
     let (own, view) = (view, &Layers::now(view, volume, head)?);
     let inodes: BTreeMap<Ino, Inode> = by_ino(all(view, keys::inodes(volume), true)?)?.into_iter().collect();
     let dirents: Vec<(Ino, Dirent)> = by_ino(all(view, keys::all_dirents(volume), true)?)?;
 
     if head.inodes != inodes.len() as u64 {
-        say(format!("inode count is {}, but {} found", head.inodes, inodes.len()));
+        report(format!("inode count is {}, but {} found", head.inodes, inodes.len()));
     }
     let bytes: u64 = inodes.values().map(|inode| inode.allocated).sum();
     if head.bytes != bytes {
-        say(format!("byte count is {}, but {bytes} found", head.bytes));
+        report(format!("byte count is {}, but {bytes} found", head.bytes));
     }
     if let Some(known) = &head.nameless {
         let mut found = Nameless { inodes: 0, bytes: 0, ..*known };
@@ -96,8 +96,8 @@ fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Ve
             found.inodes += 1;
             found.bytes += inode.allocated;
         }
-        if let Some(what) = nameless_wrong(known, &found) {
-            say(what);
+        if let Some(what) = check_orphan_totals(known, &found) {
+            report(what);
         }
     }
     // A mirror destination is consistent only once its delta is completely applied.
@@ -106,18 +106,18 @@ fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Ve
         match dirent {
             Dirent::Junction(_) => {}
             Dirent::Inode { ino, kind } => match inodes.get(ino) {
-                None => say(format!("directory {parent} has an entry for inode {ino}, which is missing")),
+                None => report(format!("directory {parent} has an entry for inode {ino}, which is missing")),
                 Some(inode) if inode.kind != *kind => {
-                    say(format!("inode {ino} is not a {kind:?}, as its directory entry claims"))
+                    report(format!("inode {ino} is not a {kind:?}, as its directory entry claims"))
                 }
                 Some(inode) if *kind == Kind::Directory && inode.parent != *parent => {
-                    say(format!("directory {ino} is listed in {parent}, but its parent is {}", inode.parent));
+                    report(format!("directory {ino} is listed in {parent}, but its parent is {}", inode.parent));
                 }
                 Some(_) => {}
             },
         }
         if inodes.get(parent).is_none_or(|dir| dir.kind != Kind::Directory || dir.nlink == 0) {
-            say(format!("inode {parent} has directory entries but is not a linked directory"));
+            report(format!("inode {parent} has directory entries but is not a linked directory"));
         }
     }
     for (ino, inode) in inodes.iter().filter(|_| whole) {
@@ -130,23 +130,23 @@ fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Ve
             _ => names,
         };
         if inode.nlink != nlink {
-            say(format!("inode {ino}: nlink is {}, but {nlink} found", inode.nlink));
+            report(format!("inode {ino}: nlink is {}, but {nlink} found", inode.nlink));
         }
         if inode.kind == Kind::Directory && inode.size != within.len() as u64 {
-            say(format!("directory {ino}: size is {}, but {} entries found", inode.size, within.len()));
+            report(format!("directory {ino}: size is {}, but {} entries found", inode.size, within.len()));
         }
         if view.get(&keys::orphan(volume, *ino))?.is_some() != (nlink == 0) {
-            say(format!("inode {ino}: nlink is {nlink}, but the orphan list disagrees"));
+            report(format!("inode {ino}: nlink is {nlink}, but the orphan list disagrees"));
         }
     }
     let clone = head.origin.map(|_| own);
-    recount_extents(view, volume, &inodes, clone, &mut say)?;
+    recount_extents(view, volume, &inodes, clone, &mut report)?;
     let mut own_bytes = 0;
     records::scan(own, keys::all_extents(volume), |key, value| {
         own_bytes += records::extent(key, value)?.map_or(0, |extent| u64::from(extent.len));
         Ok(ControlFlow::Continue(()))
     })?;
-    clone_wrong(own, volume, head, own_bytes)?.into_iter().for_each(&mut say);
+    check_clone(own, volume, head, own_bytes)?.into_iter().for_each(&mut report);
     let mut listed: BTreeMap<Ino, u32> = BTreeMap::new();
     for (key, _) in all::<bytes::Bytes>(view, keys::all_xattrs(volume), true)? {
         let (ino, name) = keys::ino_and_rest(&key).map_err(|err| damaged(&key, &err))?;
@@ -156,34 +156,34 @@ fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, wrong: &mut Ve
     for (ino, inode) in inodes.iter().filter(|(_, inode)| whole && inode.nlink > 0) {
         let found = listed.get(ino).copied().unwrap_or(0);
         if inode.xattr_list != found {
-            say(format!("inode {ino}: {} bytes of xattr names, but {found} found", inode.xattr_list));
+            report(format!("inode {ino}: {} bytes of xattr names, but {found} found", inode.xattr_list));
         }
     }
     Ok(())
 }
 
-pub(crate) fn nameless_wrong(known: &Nameless, found: &Nameless) -> Option<String> {
+pub(crate) fn check_orphan_totals(known: &Nameless, found: &Nameless) -> Option<String> {
     let (Nameless { inodes, bytes, .. }, found_inodes, found_bytes) = (known, found.inodes, found.bytes);
     let what = || format!("{inodes} unlinked inodes with {bytes} bytes, but {found_inodes} with {found_bytes} found");
     (known != found).then(what)
 }
 
 /// Checks a clone's link to its origin, and its recorded unshared bytes against the recomputed `own_bytes`.
-pub(crate) fn clone_wrong(
+pub(crate) fn check_clone(
     view: &dyn View,
     volume: VolumeId,
     head: &Head,
     own_bytes: u64,
 ) -> Result<Vec<String>, ViewError> {
-    let (mut wrong, Some(origin)) = (Vec::new(), head.origin) else { return Ok(Vec::new()) };
+    let (mut findings, Some(origin)) = (Vec::new(), head.origin) else { return Ok(Vec::new()) };
     if origin.is_below() && view.get(&keys::clone(origin.volume, origin.epoch, volume))?.is_none() {
-        wrong.push(format!("is a clone of volume {}, which has no record of it", origin.volume));
+        findings.push(format!("is a clone of volume {}, which has no record of it", origin.volume));
     }
     let known: u64 = records::get(view, &keys::own(volume))?.unwrap_or_default();
     if known != own_bytes {
-        wrong.push(format!("{known} unshared bytes, but {own_bytes} found"));
+        findings.push(format!("{known} unshared bytes, but {own_bytes} found"));
     }
-    Ok(wrong)
+    Ok(findings)
 }
 
 /// `clone` is the view of a clone's own records. Its inherited layers may still hold extents of files that were deleted
@@ -193,7 +193,7 @@ fn recount_extents(
     volume: VolumeId,
     inodes: &BTreeMap<Ino, Inode>,
     clone: Option<&dyn View>,
-    say: &mut dyn FnMut(String),
+    report: &mut dyn FnMut(String),
 ) -> Result<(), ViewError> {
     let theirs = |key: &[u8]| -> Result<bool, ViewError> {
         match clone {
@@ -209,27 +209,27 @@ fn recount_extents(
         let (ino, rest) = keys::ino_and_rest(&key).map_err(|err| damaged(&key, &err))?;
         let (generation, end) = keys::extent_rest(rest).map_err(|err| damaged(&key, &err))?;
         if extent.span().end != end || extent.check().is_err() {
-            say(format!("inode {ino}: extent {extent:?} is invalid or wrongly keyed at {end}"));
+            report(format!("inode {ino}: extent {extent:?} is invalid or wrongly keyed at {end}"));
         }
         if last.is_some_and(|(i, g, e)| (i, g) == (ino, generation) && e > extent.offset) {
-            say(format!("inode {ino}: extents overlap at {}", extent.offset));
+            report(format!("inode {ino}: extents overlap at {}", extent.offset));
         }
         last = Some((ino, generation, end));
         match inodes.get(&ino) {
             None if theirs(&key)? => {}
             Some(inode) if generation < inode.generation && theirs(&key)? => {}
-            None => say(format!("inode {ino} is missing, but has extents")),
+            None => report(format!("inode {ino} is missing, but has extents")),
             Some(inode) if generation > inode.generation => {
-                say(format!("inode {ino}: extent has a newer generation than the inode"))
+                report(format!("inode {ino}: extent has a newer generation than the inode"))
             }
             Some(inode) if generation < inode.generation => {
                 unfinished.insert(ino);
             }
             Some(inode) => {
                 *allocated.entry(ino).or_default() += u64::from(extent.len);
-                *small.entry(ino).or_default() += u32::from(is_small(&extent));
+                *small.entry(ino).or_default() += u32::from(is_inline(&extent));
                 if inode.cut_at.is_some_and(|cut| extent.offset < cut && end > cut) {
-                    say(format!("inode {ino}: an extent crosses the truncation point"));
+                    report(format!("inode {ino}: an extent crosses the truncation point"));
                 }
             }
         }
@@ -237,23 +237,23 @@ fn recount_extents(
     for (ino, inode) in inodes {
         let found = allocated.get(ino).copied().unwrap_or(0);
         if inode.allocated != found {
-            say(format!("inode {ino}: {} bytes allocated, but {found} found", inode.allocated));
+            report(format!("inode {ino}: {} bytes allocated, but {found} found", inode.allocated));
         }
         let found = small.get(ino).copied().unwrap_or(0);
         if inode.small != found {
-            say(format!("inode {ino}: inline extent count is {}, but {found} found", inode.small));
+            report(format!("inode {ino}: inline extent count is {}, but {found} found", inode.small));
         }
         // In a clone, a file's inline extents may belong to another volume.
         let waits = inode.small >= COMPACT_FROM && clone.is_none();
         if waits && view.get(&keys::small(volume, *ino))?.is_none() {
-            say(format!("inode {ino} needs compaction but is not queued for it"));
+            report(format!("inode {ino} needs compaction but is not queued for it"));
         }
         if inode.cut_at.is_some_and(|cut| inode.size > cut) {
-            say(format!("inode {ino} extends beyond its truncation point"));
+            report(format!("inode {ino} extends beyond its truncation point"));
         }
         let waits = unfinished.contains(ino) || inode.cut_at.is_some();
         if waits && view.get(&keys::cut(volume, *ino))?.is_none() {
-            say(format!("inode {ino} has an unfinished truncation that is not queued"));
+            report(format!("inode {ino} has an unfinished truncation that is not queued"));
         }
     }
     Ok(())

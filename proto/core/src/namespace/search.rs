@@ -53,7 +53,7 @@ pub struct Search {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Extents,
-    Past,
+    OldVersions,
     Files,
     Directories,
     Done,
@@ -102,16 +102,16 @@ impl Search {
         // Use the layered view, so that a clone's inherited files are found too.
         let (volume, view) = (*volume, &Layers::now(view, *volume, head)?);
         let finished = match self.stage {
-            Stage::Extents | Stage::Past => self.read_extents(view, volume, limit)?,
+            Stage::Extents | Stage::OldVersions => self.read_extents(view, volume, limit)?,
             Stage::Files | Stage::Directories => self.read_names(view, volume, limit)?,
             Stage::Done => return Ok(false),
         };
         if finished {
             self.stage = match self.stage {
-                Stage::Extents => Stage::Past,
-                Stage::Past if !self.files.is_empty() => Stage::Files,
+                Stage::Extents => Stage::OldVersions,
+                Stage::OldVersions if !self.files.is_empty() => Stage::Files,
                 Stage::Files => {
-                    self.climb(view, volume)?;
+                    self.collect_ancestors(view, volume)?;
                     Stage::Directories
                 }
                 _ => {
@@ -124,7 +124,7 @@ impl Search {
         Ok(self.stage != Stage::Done)
     }
 
-    fn piece(
+    fn scan_batch(
         &mut self,
         view: &dyn View,
         (from, to): (Bytes, Bytes),
@@ -150,9 +150,9 @@ impl Search {
 
     fn read_extents(&mut self, view: &dyn View, volume: VolumeId, limit: usize) -> Result<bool, ViewError> {
         // Old versions retained for snapshots also reference chunks.
-        let past = self.stage == Stage::Past;
+        let past = self.stage == Stage::OldVersions;
         let bounds = if past { keys::past_extents(volume) } else { keys::all_extents(volume) };
-        self.piece(view, bounds, limit, |search, key, value| {
+        self.scan_batch(view, bounds, limit, |search, key, value| {
             let extent = records::extent(key, value)?;
             let Some(Extent { body: ExtentBody::Chunk { chunk, .. }, .. }) = extent else { return Ok(()) };
             if search.wanted.contains(&chunk) {
@@ -171,7 +171,7 @@ impl Search {
 
     fn read_names(&mut self, view: &dyn View, volume: VolumeId, limit: usize) -> Result<bool, ViewError> {
         let of_files = self.stage == Stage::Files;
-        self.piece(view, keys::all_dirents(volume), limit, |search, key, value| {
+        self.scan_batch(view, keys::all_dirents(volume), limit, |search, key, value| {
             let Dirent::Inode { ino, .. } = records::born(key, value)? else { return Ok(()) };
             let wanted = if of_files { search.files.contains_key(&ino) } else { search.directories.contains(&ino) };
             if wanted {
@@ -187,7 +187,7 @@ impl Search {
     }
 
     /// Collects the ancestors of the files by following parent pointers.
-    fn climb(&mut self, view: &dyn View, volume: VolumeId) -> Result<(), ViewError> {
+    fn collect_ancestors(&mut self, view: &dyn View, volume: VolumeId) -> Result<(), ViewError> {
         let mut above: Vec<Ino> = self.names.values().flatten().map(|(parent, _)| *parent).collect();
         while let Some(dir) = above.pop() {
             if dir != Ino::ROOT

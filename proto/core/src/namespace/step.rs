@@ -1,10 +1,10 @@
 //! Background work, in bounded steps that the leader proposes. Progress is replicated, so a new leader continues it.
 
-mod drop;
-mod take;
+mod drop_volume;
+mod reclaim;
 
-pub(crate) use self::drop::{drop_volume, name_again, release};
-pub(crate) use self::take::{finish_cut, forget, reap, reap_one};
+pub(crate) use self::drop_volume::{add_reference, drop_volume, release};
+pub(crate) use self::reclaim::{finish_cut, forget, reap, reap_one};
 use super::compact::Piece;
 use crate::ids::{ChunkId, Ino, PgId, SpaceId, VolumeId};
 use crate::mirror::MirrorStep;

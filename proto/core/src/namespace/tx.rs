@@ -10,7 +10,7 @@ use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Attr, Dirent, Inode, Kind};
 use crate::namespace::layers::Layers;
-use crate::namespace::lease::Wish;
+use crate::namespace::lease::Intent;
 use crate::namespace::{atime, lease, records, snapshot};
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
@@ -104,13 +104,13 @@ impl Tx<'_> {
     pub(crate) fn inode(&self, ino: Ino) -> Result<Inode, Fail> {
         let inode = records::inode(&self.out, self.volume, ino)?;
         self.guard(ino, &inode)?;
-        Ok(self.as_read(ino, inode)?)
+        Ok(self.with_atime(ino, inode)?)
     }
 
     /// Merges the separately stored atime, if any, into an inode.
-    pub(crate) fn as_read(&self, ino: Ino, mut inode: Inode) -> Result<Inode, ViewError> {
-        if atime::lie_apart(&self.head) {
-            atime::take_in(&self.out, self.volume, ino, &mut inode)?;
+    pub(crate) fn with_atime(&self, ino: Ino, mut inode: Inode) -> Result<Inode, ViewError> {
+        if atime::stored_separately(&self.head) {
+            atime::merge_into(&self.out, self.volume, ino, &mut inode)?;
         }
         Ok(inode)
     }
@@ -123,9 +123,11 @@ impl Tx<'_> {
 
     /// As [`Tx::guard`], but read leases conflict only if `changes` is set.
     fn guard_for(&self, ino: Ino, inode: &Inode, changes: bool) -> Result<(), Fail> {
-        let past_own = self.held.is_none() && inode.kind == Kind::Directory;
+        let bypasses_cache = self.held.is_none() && inode.kind == Kind::Directory;
         match self.client {
-            Some(client) => lease::guard(&self.out, self.volume, ino, inode, Wish { client, changes, past_own }),
+            Some(client) => {
+                lease::guard(&self.out, self.volume, ino, inode, Intent { client, changes, bypasses_cache })
+            }
             None => Ok(()),
         }
     }
@@ -141,7 +143,7 @@ impl Tx<'_> {
 
     /// Stores a partly reclaimed orphan, keeping its birth epoch. With a new epoch it would appear to have been linked
     /// until now, and snapshots taken since the unlink would retain its remaining records.
-    pub(crate) fn put_rest(&mut self, ino: Ino, inode: &Inode) -> Result<(), ViewError> {
+    pub(crate) fn put_partly_reclaimed(&mut self, ino: Ino, inode: &Inode) -> Result<(), ViewError> {
         let key = keys::inode(self.volume, ino);
         let born = self.out.get(&key)?.map(|known| codec::birth(&known)).transpose();
         let born = born.map_err(|err| records::damaged(&key, &err))?.unwrap_or(self.head.epoch);
@@ -175,7 +177,7 @@ impl Tx<'_> {
         let inode = records::inode(&self.out, self.volume, ino)?;
         self.guard_for(ino, &inode, changes)?;
         match inode.kind {
-            Kind::File => Ok(self.as_read(ino, inode)?),
+            Kind::File => Ok(self.with_atime(ino, inode)?),
             Kind::Directory => Err(Refusal::IsDirectory { ino }.into()),
             _ => Err(Refusal::Invalid { why: "not a regular file".into() }.into()),
         }
@@ -188,7 +190,7 @@ impl Tx<'_> {
     }
 
     /// Checks that the caller may create `name` and that it does not exist. Returns the parent.
-    pub(crate) fn vacancy(&self, parent: Ino, name: &Name) -> Result<Inode, Fail> {
+    pub(crate) fn check_vacant(&self, parent: Ino, name: &Name) -> Result<Inode, Fail> {
         let dir = self.directory(parent)?;
         if let Some(taken) = self.look(parent, &dir, name)? {
             return Err(exists(taken).into());
@@ -198,14 +200,14 @@ impl Tx<'_> {
     }
 
     /// Looks up an existing entry and reads its inode for update. A junction fails with `EBUSY`.
-    pub(crate) fn occupant(&self, parent: Ino, dir: &Inode, name: &Name) -> Result<(Ino, Inode), Fail> {
+    pub(crate) fn existing_entry(&self, parent: Ino, dir: &Inode, name: &Name) -> Result<(Ino, Inode), Fail> {
         match self.look(parent, dir, name)? {
             None => Err(Refusal::NoEntry.into()),
             Some(Dirent::Junction(_)) => Err(junction_busy().into()),
             Some(Dirent::Inode { ino, .. }) => {
                 let inode = records::named_inode(&self.out, self.volume, ino)?;
                 self.guard_in(parent, ino, &inode)?;
-                Ok((ino, self.as_read(ino, inode)?))
+                Ok((ino, self.with_atime(ino, inode)?))
             }
         }
     }
@@ -214,7 +216,7 @@ impl Tx<'_> {
     /// POSIX specifies.
     pub(crate) fn new_inode(&mut self, parent: Ino, dir: &Inode, kind: Kind, mode: u16) -> Result<(Ino, Inode), Fail> {
         let ino = match self.held {
-            None => lease::take_numbers(&mut self.head, 1)?,
+            None => lease::allocate_inos(&mut self.head, 1)?,
             Some(held) => lease::reserved(&self.out, self.volume, &self.head, held.new_ino)?,
         };
         self.head.inodes += 1;
@@ -273,7 +275,7 @@ impl Tx<'_> {
 
     fn change_directory(&mut self, ino: Ino, change: impl FnOnce(&mut Inode)) -> Result<(), Fail> {
         // The caller has already checked the directory's leases.
-        let mut dir = self.as_read(ino, records::inode(&self.out, self.volume, ino)?)?;
+        let mut dir = self.with_atime(ino, records::inode(&self.out, self.volume, ino)?)?;
         change(&mut dir);
         dir.version += 1;
         dir.mtime = self.now;
@@ -317,13 +319,13 @@ impl Tx<'_> {
     }
 
     /// Whether an orphan may still be linked: it never had a name, and none of its data is reclaimed.
-    pub(crate) fn never_named(&self, ino: Ino) -> Result<bool, Fail> {
+    pub(crate) fn is_linkable_orphan(&self, ino: Ino) -> Result<bool, Fail> {
         let named: Option<bool> = records::get(&self.out, &keys::orphan(self.volume, ino))?;
         Ok(named == Some(false))
     }
 
     /// Whether `ancestor` is `dir` or one of its ancestors.
-    pub(crate) fn is_above(&self, ancestor: Ino, mut dir: Ino) -> Result<bool, Fail> {
+    pub(crate) fn is_ancestor(&self, ancestor: Ino, mut dir: Ino) -> Result<bool, Fail> {
         for _ in 0..crate::limits::MAX_DEPTH {
             if dir == ancestor {
                 return Ok(true);

@@ -97,7 +97,7 @@ fn create(parent: Ino, text: &str, mode: u16) -> Op {
 }
 
 #[test]
-fn a_list_lets_in_whom_it_names_and_moves_with_the_mode() {
+fn acl_grants_named_users_access_and_tracks_the_mode() {
     let mut group = Group::new();
     let dir = group.dir_of(OWNER);
     let file = group.made(cred(OWNER, 0o077), create(dir, "file", 0o666)).ino;
@@ -123,7 +123,7 @@ fn a_list_lets_in_whom_it_names_and_moves_with_the_mode() {
 }
 
 #[test]
-fn what_is_made_in_a_directory_with_a_default_list_inherits_it() {
+fn new_inodes_inherit_the_default_acl() {
     let mut group = Group::new();
     let dir = group.dir_of(OWNER);
     assert!(group.set(OWNER, dir, DEFAULT, list(7, 7, 5, 7, 0)).is_ok());
@@ -147,7 +147,7 @@ fn what_is_made_in_a_directory_with_a_default_list_inherits_it() {
 }
 
 #[test]
-fn a_list_that_breaks_the_rules_is_refused() {
+fn invalid_acl_is_rejected() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     for bad in [&list(7, 7, 7, 7, 9)[..], &list(7, 7, 7, 7, 7)[..20], b"\x01\0\0\0garbage "] {
@@ -161,7 +161,7 @@ fn a_list_that_breaks_the_rules_is_refused() {
 }
 
 #[test]
-fn a_file_without_a_name_gets_one_or_goes() {
+fn tmpfile_is_either_linked_or_reclaimed() {
     let mut group = Group::new();
     let dir = group.dir_of(OWNER);
     let nameless = Op::Tmpfile { parent: dir, mode: 0o600 };

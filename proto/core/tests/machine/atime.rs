@@ -27,14 +27,14 @@ fn read(group: &mut Group, ino: Ino) -> Access {
     Access { ino, was: group.attr(ino).atime, time: Timestamp::from_nanos(group.time) }
 }
 
-fn told(read: Access) -> Op {
+fn report(read: Access) -> Op {
     Op::Accessed { reads: vec![read] }
 }
 
 /// Reports a read and returns whether the atime was updated. Asserts that no other attribute changed.
 fn moves(group: &mut Group, read: Access) -> bool {
     let before = group.attr(read.ino);
-    assert_eq!(group.ask(told(read)), Ok(Outcome::Done));
+    assert_eq!(group.ask(report(read)), Ok(Outcome::Done));
     let after = group.attr(read.ino);
     assert!(after == before || after == Attr { atime: read.time, ..before }, "{after:?}");
     after.atime == read.time
@@ -65,12 +65,12 @@ fn both() -> [(Group, Ino); 2] {
     })
 }
 
-fn atimes_apart(records: &BTreeMap<Bytes, Bytes>) -> usize {
+fn atime_records(records: &BTreeMap<Bytes, Bytes>) -> usize {
     records.keys().filter(|key| key[0] == 0x23).count()
 }
 
 #[test]
-fn a_read_moves_the_time_once_after_each_change_and_once_a_day() {
+fn read_updates_atime_once_per_change_and_once_a_day() {
     for (mut group, file) in both() {
         let rename = Op::Rename {
             parent: Ino::ROOT,
@@ -97,7 +97,7 @@ fn a_read_moves_the_time_once_after_each_change_and_once_a_day() {
 }
 
 #[test]
-fn a_read_that_is_told_late_counts_unless_the_time_was_set_since() {
+fn late_report_applies_unless_atime_was_set_since() {
     for (mut group, file) in both() {
         let late = read(&mut group, file);
         assert!(group.ask(chmod(file, 0o600)).is_ok());
@@ -120,7 +120,7 @@ fn a_read_that_is_told_late_counts_unless_the_time_was_set_since() {
 }
 
 #[test]
-fn nobody_moves_it_back_or_ahead_or_without_the_right_to_read() {
+fn atime_update_needs_read_permission_and_cannot_go_back_or_into_the_future() {
     let mut group = Group::new();
     let file = group.create("f").ino;
     let early = Access { time: Timestamp::from_nanos(1), ..read(&mut group, file) };
@@ -137,7 +137,7 @@ fn nobody_moves_it_back_or_ahead_or_without_the_right_to_read() {
 }
 
 #[test]
-fn no_lease_is_in_the_way() {
+fn leases_do_not_block_atime_updates() {
     let (mut group, other) = (Group::new(), ClientId(78));
     let made = group.ask(Op::Mkdir { parent: Ino::ROOT, name: name("d"), mode: 0o755 });
     let Ok(Outcome::Created { attr: Attr { ino: dir, .. }, .. }) = made else { panic!("{made:?}") };
@@ -152,7 +152,7 @@ fn no_lease_is_in_the_way() {
 }
 
 #[test]
-fn snapshots_clones_and_mirrors_know_nothing_of_reads() {
+fn atime_updates_do_not_affect_snapshots_clones_or_mirrors() {
     const CLONE: VolumeId = VolumeId(2);
     let mut group = Group::new();
     let made = group.create("f");
@@ -171,16 +171,16 @@ fn snapshots_clones_and_mirrors_know_nothing_of_reads() {
     assert_eq!(mirror::step::changed(&group.records, VOLUME, snapshot.id), Ok(false));
 
     let in_clone = Access { was: made.atime, ..read(&mut group, file) };
-    assert_eq!(on(&mut group, CLONE, told(in_clone)).reply, Ok(Outcome::Done));
+    assert_eq!(on(&mut group, CLONE, report(in_clone)).reply, Ok(Outcome::Done));
     assert_eq!(ask(&group, CLONE, getattr), Ok(Answer::Attr(Attr { volume: CLONE, atime: in_clone.time, ..made })));
     assert_ne!(group.attr(file).atime, in_clone.time);
-    assert_eq!((of_volumes(&group), atimes_apart(&group.records)), (before, 2));
+    assert_eq!((of_volumes(&group), atime_records(&group.records)), (before, 2));
 
     // Atime records are removed with their inode or volume.
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("f") }).is_ok());
     assert!(group.own(Command::Step(Step::ReapOrphans { volume: VOLUME, inos: vec![file] })).reply.is_ok());
-    assert_eq!(atimes_apart(&group.records), 1);
+    assert_eq!(atime_records(&group.records), 1);
     while group.own(Command::Step(Step::DropVolume { volume: CLONE })).reply == Ok(Outcome::Stepped { more: true }) {}
-    assert_eq!(atimes_apart(&group.records), 0);
+    assert_eq!(atime_records(&group.records), 0);
     group.check();
 }

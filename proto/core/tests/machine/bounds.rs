@@ -28,7 +28,7 @@ fn finish(group: &mut Group, ino: Ino) -> u32 {
 }
 
 #[test]
-fn a_file_of_many_extents_is_cut_at_once_and_cleared_in_steps() {
+fn truncating_a_fragmented_file_is_immediate_and_reclaimed_in_steps() {
     let mut group = Group::new();
     let ino = group.create("a").ino;
     let extents = 3 * STEP_RECORDS as u64;
@@ -49,7 +49,7 @@ fn a_file_of_many_extents_is_cut_at_once_and_cleared_in_steps() {
 }
 
 #[test]
-fn growth_past_a_cut_waits_until_it_is_finished() {
+fn growth_past_a_pending_truncation_waits_for_it() {
     let mut group = Group::new();
     let ino = group.create("a").ino;
     group.scatter(ino, 0, 2000, 10);
@@ -79,7 +79,7 @@ fn growth_past_a_cut_waits_until_it_is_finished() {
 }
 
 #[test]
-fn few_extents_go_at_once() {
+fn truncating_few_extents_needs_no_background_step() {
     let mut group = Group::new();
     let ino = group.create("a").ino;
     group.scatter(ino, 0, MAX_CUT_NOW as u64, 10);
@@ -93,7 +93,7 @@ fn few_extents_go_at_once() {
 }
 
 #[test]
-fn a_write_over_very_many_extents_goes_on_when_it_is_tried_again() {
+fn overwriting_many_extents_continues_on_retry() {
     let mut group = Group::new();
     let ino = group.create("a").ino;
     group.scatter(ino, 0, 6000, u64::from(BLOCK));
@@ -115,7 +115,7 @@ fn a_write_over_very_many_extents_goes_on_when_it_is_tried_again() {
 }
 
 #[test]
-fn holes_and_zeroes_over_very_many_extents_go_on_too() {
+fn fallocate_over_many_extents_continues_on_retry() {
     let mut group = Group::new();
     let ino = group.create("a").ino;
     for mode in [AllocateMode::PunchHole, AllocateMode::ZeroRange, AllocateMode::Reserve] {
@@ -138,7 +138,7 @@ fn holes_and_zeroes_over_very_many_extents_go_on_too() {
 }
 
 #[test]
-fn a_copy_of_very_many_extents_tells_how_far_it_came() {
+fn copying_many_extents_returns_a_short_count() {
     let mut group = Group::new();
     let (source, target) = (group.create("a").ino, group.create("b").ino);
     group.scatter(source, 0, 1500, 10);
@@ -165,7 +165,7 @@ fn a_copy_of_very_many_extents_tells_how_far_it_came() {
 }
 
 #[test]
-fn an_orphan_is_reaped_in_steps_and_goes_last() {
+fn orphan_is_reclaimed_in_steps_with_its_inode_last() {
     let mut group = Group::new();
     let ino = group.create("a").ino;
     group.scatter(ino, 0, 1500, 10);
@@ -198,7 +198,7 @@ fn an_orphan_is_reaped_in_steps_and_goes_last() {
 }
 
 #[test]
-fn many_orphans_are_reaped_in_one_step_within_its_bounds() {
+fn one_step_reclaims_several_orphans_within_its_limits() {
     let mut group = Group::new();
     let mut inos = Vec::new();
     for nth in 0..20 {
@@ -237,7 +237,7 @@ fn many_orphans_are_reaped_in_one_step_within_its_bounds() {
 }
 
 #[test]
-fn what_no_honest_client_sends_is_refused() {
+fn invalid_extents_and_ranges_are_rejected() {
     let mut group = Group::new();
     let ino = group.create("a").ino;
     let long = vec![inline(0, b"x"); 513];

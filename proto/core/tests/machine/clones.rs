@@ -22,11 +22,11 @@ use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
 const CLONE: VolumeId = VolumeId(2);
 
 /// Asserts that neither the recount nor the audit finds anything.
-fn right(group: &Group) {
+fn assert_consistent(group: &Group) {
     group.check();
     let mut audit = Audit::new(&group.records, None, 100).expect("in-memory store");
     while audit.step(&group.records, 500).expect("in-memory store") {}
-    assert_eq!(audit.take_wrong(), Vec::<String>::new());
+    assert_eq!(audit.take_findings(), Vec::<String>::new());
 }
 
 pub(crate) fn take(group: &mut Group, volume: VolumeId, text: &str) -> Snapshot {
@@ -90,7 +90,7 @@ fn copy(source_volume: VolumeId, from: (Ino, u64), to: (Ino, u64), len: u64) -> 
 }
 
 /// Flattens a clone and returns the number of steps.
-fn settle(group: &mut Group, volume: VolumeId) -> usize {
+fn flatten(group: &mut Group, volume: VolumeId) -> usize {
     assert_eq!(on(group, volume, Op::SettleClone).reply, Ok(Outcome::Done));
     for taken in 1..10_000 {
         let applied = group.own(Command::Step(Step::Settle { volume }));
@@ -105,7 +105,7 @@ fn settle(group: &mut Group, volume: VolumeId) -> usize {
 }
 
 #[test]
-fn a_clone_costs_the_same_whatever_it_shows_and_is_written_to_at_once() {
+fn cloning_has_constant_cost_and_the_clone_is_writable_at_once() {
     let mut group = Group::new();
     let nothing = take(&mut group, VOLUME, "nothing");
     let of_nothing = clone_of(&mut group, VOLUME, &nothing, VolumeId(9));
@@ -118,7 +118,7 @@ fn a_clone_costs_the_same_whatever_it_shows_and_is_written_to_at_once() {
     // The volume header and the dependency record. The clock has not advanced.
     assert_eq!((of_nothing.changes.len(), of_much.changes.len()), (2, 2));
     assert_eq!(clone_of(&mut group, VOLUME, &much, CLONE).changes.len(), 0, "cloning is idempotent");
-    right(&group);
+    assert_consistent(&group);
 
     let (file, other) = (find(&group, CLONE, "7").expect("it exists"), find(&group, CLONE, "8").expect("it exists"));
     // Chunk 7 has one reference from the origin, and two from the remainders in the clone.
@@ -130,7 +130,7 @@ fn a_clone_costs_the_same_whatever_it_shows_and_is_written_to_at_once() {
     assert_eq!(count(&group, 8), 1, "the origin still references it");
     assert_eq!((find(&group, CLONE, "8"), find(&group, VOLUME, "8")), (None, Some(other)));
     assert_eq!(group.map(file), [piece(0, chunk(CLIENT, 7), 100)], "the origin is unchanged");
-    right(&group);
+    assert_consistent(&group);
     let used = usage(&group, CLONE);
     let cloned = used.cloned.expect("it is a clone");
     assert_eq!((used.live.bytes, used.live.inodes, cloned.own_bytes), (499 * 100, 500, 100));
@@ -139,7 +139,7 @@ fn a_clone_costs_the_same_whatever_it_shows_and_is_written_to_at_once() {
 }
 
 #[test]
-fn nothing_that_a_clone_rests_on_goes_before_it() {
+fn origin_cannot_be_deleted_before_its_clone() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     assert!(group.ask(commit(file, vec![piece(0, chunk(CLIENT, 1), 100)])).is_ok());
@@ -164,18 +164,18 @@ fn nothing_that_a_clone_rests_on_goes_before_it() {
 
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("a") }).is_ok());
     while group.own(Command::Step(Step::DropVolume { volume: CLONE })).reply == Ok(Outcome::Stepped { more: true }) {
-        right(&group);
+        assert_consistent(&group);
     }
     assert_eq!(group.ask(drop_snapshot("base")), Ok(Outcome::Done));
     while group.own(Command::Step(Step::FreePast { volume: VOLUME })).reply == Ok(Outcome::Stepped { more: true }) {}
     let reap = Step::ReapOrphans { volume: VOLUME, inos: vec![file] };
     assert!(group.own(Command::Step(reap)).reply.is_ok());
     assert_eq!(count(&group, 1), 0);
-    right(&group);
+    assert_consistent(&group);
 }
 
 #[test]
-fn a_settled_clone_stands_alone() {
+fn flattened_clone_is_independent_of_its_origin() {
     let mut group = Group::new();
     for nth in 0..1500 {
         let file = group.create(&nth.to_string()).ino;
@@ -202,17 +202,17 @@ fn a_settled_clone_stands_alone() {
             set: SetAttr { mode: Some(0o600), ..SetAttr::default() },
         };
         assert!(on(&mut group, CLONE, set).reply.is_ok());
-        right(&group);
+        assert_consistent(&group);
     }
-    assert!(settle(&mut group, CLONE) > 4);
-    right(&group);
+    assert!(flatten(&mut group, CLONE) > 4);
+    assert_consistent(&group);
     assert_eq!(clone::settling(&group.records, 9), Ok(vec![]));
     let after = usage(&group, CLONE);
     assert_eq!((after.live, after.cloned), (before, None));
     assert_eq!(count(&group, 7), 2, "each volume holds its own reference");
 
     while group.own(Command::Step(Step::DropVolume { volume: VOLUME })).reply == Ok(Outcome::Stepped { more: true }) {}
-    right(&group);
+    assert_consistent(&group);
     assert_eq!((find(&group, CLONE, "3"), find(&group, CLONE, "5")), (None, Some(file)));
     // The clone's own snapshot still has the overwritten extent, which was inherited at the time.
     let at = Query::At { epoch: own.epoch, query: Box::new(Query::Map { ino: file, offset: 0, limit: 9 }) };
@@ -223,11 +223,11 @@ fn a_settled_clone_stands_alone() {
     while snapshot::unfinished(&group.records, 9) != Ok(vec![]) {
         assert!(group.own(Command::Step(Step::FreePast { volume: CLONE })).reply.is_ok());
     }
-    right(&group);
+    assert_consistent(&group);
 }
 
 #[test]
-fn clones_of_clones_end_somewhere() {
+fn clone_depth_is_limited() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     assert!(group.ask(commit(file, vec![piece(0, chunk(CLIENT, 0), 100)])).is_ok());
@@ -237,7 +237,7 @@ fn clones_of_clones_end_somewhere() {
         assert_eq!(clone_of(&mut group, last, &taken, next).reply, Ok(Outcome::Done), "{depth}");
         assert!(on(&mut group, next, commit(file, vec![piece(depth * 100, chunk(CLIENT, depth), 100)])).reply.is_ok());
     }
-    right(&group);
+    assert_consistent(&group);
     let last = VolumeId(MAX_CLONED as u64 + 1);
     let map = Query::Map { ino: file, offset: 0, limit: 100 };
     let Ok(Answer::Map { extents, .. }) = ask(&group, last, map.clone()) else { panic!("no map") };
@@ -246,16 +246,16 @@ fn clones_of_clones_end_somewhere() {
     let deeper = clone_of(&mut group, last, &taken, VolumeId(99)).reply;
     assert!(matches!(deeper, Err(Refusal::Invalid { .. })), "{deeper:?}");
     // Flattening a clone in the middle shortens the chain for its descendants.
-    settle(&mut group, VolumeId(8));
-    right(&group);
+    flatten(&mut group, VolumeId(8));
+    assert_consistent(&group);
     assert_eq!(clone_of(&mut group, last, &taken, VolumeId(99)).reply, Ok(Outcome::Done));
     let Ok(Answer::Map { extents: same, .. }) = ask(&group, VolumeId(99), map) else { panic!("no map") };
     assert_eq!(same, extents);
-    right(&group);
+    assert_consistent(&group);
 }
 
 #[test]
-fn snapshots_before_the_clone_are_its_own_past() {
+fn clone_inherits_earlier_snapshots() {
     let mut group = Group::new();
     group.create("old");
     let first = take(&mut group, VOLUME, "first");
@@ -290,7 +290,7 @@ fn snapshots_before_the_clone_are_its_own_past() {
 }
 
 #[test]
-fn what_a_snapshot_alone_holds_is_told() {
+fn bytes_unique_to_a_snapshot_are_reported() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     let write = |group: &mut Group, counter, len| {
@@ -319,7 +319,7 @@ fn what_a_snapshot_alone_holds_is_told() {
 }
 
 #[test]
-fn bytes_are_copied_as_the_volume_that_they_come_from_shows_them() {
+fn copy_range_reads_through_the_layers_of_the_source_volume() {
     let mut group = Group::new();
     let (file, target) = (group.create("a").ino, group.create("b").ino);
     assert!(group.ask(commit(file, vec![piece(0, chunk(CLIENT, 1), 100)])).is_ok());
@@ -334,12 +334,12 @@ fn bytes_are_copied_as_the_volume_that_they_come_from_shows_them() {
         let copied = on(&mut group, CLONE, copy(source, (file, 0), (target, 0), 100)).reply;
         assert!(matches!(copied, Ok(Outcome::Copied { len: 100, .. })), "{copied:?}");
         assert_eq!(map(&group, CLONE, target), extents, "from volume {source}");
-        right(&group);
+        assert_consistent(&group);
     }
 }
 
 #[test]
-fn a_copy_over_what_it_comes_from_goes_on_where_it_ended() {
+fn copy_range_over_its_inherited_source_is_short_and_resumable() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     let [first, second] = [1, 2].map(|counter| chunk(CLIENT, counter));
@@ -352,14 +352,14 @@ fn a_copy_over_what_it_comes_from_goes_on_where_it_ended() {
         let op = copy(VOLUME, (file, done), (file, 100 + done), 200 - done);
         let copied = on(&mut group, CLONE, op).reply;
         assert!(matches!(copied, Ok(Outcome::Copied { len: 100, .. })), "{copied:?}");
-        right(&group);
+        assert_consistent(&group);
     }
     assert_eq!(map(&group, CLONE, file), [piece(0, first, 100), piece(100, first, 100), piece(200, second, 100)]);
     assert_eq!(group.map(file), [piece(0, first, 100), piece(100, second, 100)], "the origin is unchanged");
 }
 
 #[test]
-fn a_clone_is_of_the_space_of_its_origin_and_has_its_limits() {
+fn clone_inherits_the_space_and_quota_of_its_origin() {
     let mut group = Group::new();
     assert!(group.own(Command::SetQuota { volume: VOLUME, max_bytes: 150, max_inodes: 0 }).reply.is_ok());
     let file = group.create("a").ino;
@@ -371,11 +371,11 @@ fn a_clone_is_of_the_space_of_its_origin_and_has_its_limits() {
     assert_eq!(on(&mut group, CLONE, more(200)).reply, Err(Refusal::QuotaExceeded));
     assert!(on(&mut group, CLONE, more(99)).reply.is_ok(), "one byte is an overwrite");
     assert_eq!(usage(&group, CLONE).live.bytes, 150);
-    right(&group);
+    assert_consistent(&group);
 }
 
 #[test]
-fn a_chunk_leads_to_all_files_that_show_it() {
+fn chunk_search_finds_inherited_files_in_clones() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     assert!(group.ask(commit(file, vec![piece(0, chunk(CLIENT, 1), 100)])).is_ok());

@@ -51,7 +51,7 @@ fn size_of(group: &Group) -> usize {
 }
 
 #[test]
-fn a_file_of_many_small_writes_becomes_few_records() {
+fn many_small_writes_compact_into_few_records() {
     let mut group = Group::new();
     group.open(COMPACTOR);
     let ino = group.create("journal").ino;
@@ -94,7 +94,7 @@ fn a_file_of_many_small_writes_becomes_few_records() {
 }
 
 #[test]
-fn scattered_bytes_share_a_chunk() {
+fn scattered_inline_extents_share_a_chunk() {
     let mut group = Group::new();
     group.open(COMPACTOR);
     let ino = group.create("pages").ino;
@@ -120,7 +120,7 @@ fn scattered_bytes_share_a_chunk() {
 }
 
 #[test]
-fn what_changed_meanwhile_stays_as_it_is() {
+fn concurrently_changed_ranges_are_skipped() {
     let changes: Vec<(&str, Op)> = {
         let ino = Ino(2);
         let truncate = |size| Op::Truncate { ino, size, set: SetAttr::default(), opened: true };
@@ -155,7 +155,7 @@ fn what_changed_meanwhile_stays_as_it_is() {
 }
 
 #[test]
-fn what_was_written_again_with_the_same_bytes_may_go() {
+fn range_rewritten_with_identical_bytes_is_still_compacted() {
     let mut group = Group::new();
     group.open(COMPACTOR);
     let ino = group.create("a").ino;
@@ -172,7 +172,7 @@ fn what_was_written_again_with_the_same_bytes_may_go() {
 }
 
 #[test]
-fn only_a_live_session_compacts_and_only_once_into_a_chunk_that_was_not_given_up() {
+fn compaction_needs_an_open_session_and_a_chunk_that_is_not_freed() {
     let mut group = Group::new();
     let ino = group.create("a").ino;
     append(&mut group, ino, 100);

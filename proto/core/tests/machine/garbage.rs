@@ -10,7 +10,7 @@ use weft_core::refusal::Refusal;
 use crate::group::{CLIENT, Group, SPACE, chunk, commit, name, piece};
 
 #[test]
-fn only_what_nobody_can_name_is_garbage() {
+fn only_chunks_that_can_never_be_referenced_are_garbage() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     let all: Vec<ChunkId> = (1..=4).map(|counter| chunk(CLIENT, counter)).collect();
@@ -65,7 +65,7 @@ fn freed_chunks_are_listed_page_by_page() {
 }
 
 #[test]
-fn a_client_that_lives_lets_go_of_what_it_will_not_name() {
+fn watermark_of_an_open_session_releases_unreferenced_chunks() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     let all: Vec<ChunkId> = (1..=4).map(|counter| chunk(CLIENT, counter)).collect();

@@ -179,14 +179,14 @@ pub(crate) fn piece(offset: u64, id: ChunkId, len: u32) -> Extent {
 }
 
 /// Counts the records that are read.
-pub(crate) struct Counted<'a> {
+pub(crate) struct CountingView<'a> {
     records: &'a dyn View,
     count: Cell<usize>,
 }
 
-impl<'a> Counted<'a> {
-    pub(crate) fn new(records: &'a dyn View) -> Counted<'a> {
-        Counted { records, count: Cell::new(0) }
+impl<'a> CountingView<'a> {
+    pub(crate) fn new(records: &'a dyn View) -> CountingView<'a> {
+        CountingView { records, count: Cell::new(0) }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -194,7 +194,7 @@ impl<'a> Counted<'a> {
     }
 }
 
-impl View for Counted<'_> {
+impl View for CountingView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         self.count.set(self.count.get() + 1);
         self.records.get(key)

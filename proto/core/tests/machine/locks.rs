@@ -7,7 +7,7 @@ use weft_core::entry::{Caller, Command, Cred};
 use weft_core::ids::{ClientId, Ino, Seq};
 use weft_core::limits::MAX_LOCKS;
 use weft_core::machine;
-use weft_core::namespace::lock::{self, Lock, LockKind, LockSet, Obstacle, Waiting};
+use weft_core::namespace::lock::{self, Lock, LockConflict, LockKind, LockRequest, LockSet};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
@@ -43,7 +43,7 @@ fn set(locks: &[Lock]) -> LockSet {
 }
 
 /// Sends a client's lock set. Returns whether it has a delegation.
-fn state(group: &mut Group, client: ClientId, ino: Ino, held: &LockSet, alone: bool) -> Result<bool, Refusal> {
+fn send_locks(group: &mut Group, client: ClientId, ino: Ino, held: &LockSet, alone: bool) -> Result<bool, Refusal> {
     group.seq += 1;
     let acked_below = Seq(group.seq.saturating_sub(8));
     let caller = Caller { client, space: SPACE, seq: Seq(group.seq), acked_below, cred: Cred::root() };
@@ -90,14 +90,14 @@ fn call() -> impl Strategy<Value = Call> {
 type Model = BTreeMap<(LockKind, u64), BTreeMap<(usize, u64), bool>>;
 
 /// Clients that behave like the library: each keeps its lock set, and grants locks locally while it has a delegation.
-struct Clients {
+struct LockClients {
     group: Group,
     ino: Ino,
     held: [LockSet; 3],
     alone: [bool; 3],
 }
 
-impl Clients {
+impl LockClients {
     /// Performs a call as the client and the leader would, recalling delegations as needed.
     fn make(&mut self, call: &Call) -> bool {
         let mut next = self.held[call.client].clone();
@@ -105,14 +105,14 @@ impl Clients {
             None => next.clear(call.kind, call.owner, call.span),
             Some(write) => {
                 let wanted = lock(call.kind, call.owner, call.span.start, call.span.end, write);
-                if next.obstacle(&wanted).is_some() {
+                if next.first_conflict(&wanted).is_some() {
                     return false;
                 }
                 next.set(wanted);
             }
         }
         while !self.alone[call.client] {
-            match state(&mut self.group, CLIENTS[call.client], self.ino, &next, call.alone) {
+            match send_locks(&mut self.group, CLIENTS[call.client], self.ino, &next, call.alone) {
                 Ok(alone) => {
                     self.alone[call.client] = alone;
                     break;
@@ -120,7 +120,7 @@ impl Clients {
                 Err(Refusal::Locked { client, yields: true, .. }) => {
                     let other = CLIENTS.iter().position(|known| *known == client).expect("a known client");
                     assert!(lock::yields(&self.group.records, VOLUME, self.ino, client).expect("in-memory store"));
-                    let given = state(&mut self.group, client, self.ino, &self.held[other], false);
+                    let given = send_locks(&mut self.group, client, self.ino, &self.held[other], false);
                     assert_eq!(given, Ok(false), "locks granted under a delegation conflict with no other client's");
                     self.alone[other] = false;
                 }
@@ -159,9 +159,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn who_gets_a_lock_is_as_if_every_byte_had_a_list(calls in prop::collection::vec(call(), 1..80)) {
+    fn locks_match_a_per_byte_model(calls in prop::collection::vec(call(), 1..80)) {
         let (group, ino) = group();
-        let mut clients = Clients { group, ino, held: Default::default(), alone: [false; 3] };
+        let mut clients = LockClients { group, ino, held: Default::default(), alone: [false; 3] };
         let mut model = Model::new();
         for call in &calls {
             prop_assert_eq!(clients.make(call), expected(&mut model, call), "{:?}", call);
@@ -187,7 +187,7 @@ proptest! {
 }
 
 #[test]
-fn neighbours_of_one_owner_are_one_lock() {
+fn adjacent_locks_of_one_owner_merge() {
     let mut held = set(&[range(1, 0, 4, true), range(1, 8, 12, true), range(2, 4, 8, false)]);
     held.set(range(1, 4, 8, true));
     assert_eq!(held, set(&[range(1, 0, 12, true), range(2, 4, 8, false)]));
@@ -198,93 +198,106 @@ fn neighbours_of_one_owner_are_one_lock() {
 }
 
 #[test]
-fn one_alone_decides_until_another_comes() {
+fn delegation_is_recalled_when_another_client_locks() {
     let (mut group, ino) = group();
     let (a, b) = (CLIENTS[0], CLIENTS[1]);
     let (low, high) = (set(&[range(1, 0, 5, true)]), set(&[range(1, 5, 10, true)]));
-    assert_eq!(state(&mut group, a, ino, &low, true), Ok(true));
+    assert_eq!(send_locks(&mut group, a, ino, &low, true), Ok(true));
     assert_eq!(
-        state(&mut group, b, ino, &high, true),
+        send_locks(&mut group, b, ino, &high, true),
         Err(locked(ino, a, true)),
         "the delegation must be recalled first"
     );
     let question = Query::Obstacle { ino, lock: range(1, 0, 1, false), wait: false };
     let ask = |group: &Group, client| machine::query(&group.records, VOLUME, client, &Cred::root(), &question).unwrap();
     assert_eq!(ask(&group, b), Err(locked(ino, a, true)));
-    assert_eq!(state(&mut group, a, ino, &low, false), Ok(false));
-    assert_eq!(ask(&group, b), Ok(Answer::Obstacle(Some(Obstacle { client: a, lock: range(1, 0, 5, true) }))));
+    assert_eq!(send_locks(&mut group, a, ino, &low, false), Ok(false));
+    assert_eq!(ask(&group, b), Ok(Answer::Obstacle(Some(LockConflict { client: a, lock: range(1, 0, 5, true) }))));
     assert_eq!(ask(&group, a), Ok(Answer::Obstacle(None)), "an owner's own lock does not conflict");
-    assert_eq!(state(&mut group, b, ino, &high, true), Ok(false), "no delegation while another client holds locks");
-    assert_eq!(state(&mut group, b, ino, &low, true), Err(locked(ino, a, false)));
-    assert_eq!(state(&mut group, a, ino, &LockSet::default(), false), Ok(false));
-    assert_eq!(state(&mut group, b, ino, &low, true), Ok(true));
+    assert_eq!(
+        send_locks(&mut group, b, ino, &high, true),
+        Ok(false),
+        "no delegation while another client holds locks"
+    );
+    assert_eq!(send_locks(&mut group, b, ino, &low, true), Err(locked(ino, a, false)));
+    assert_eq!(send_locks(&mut group, a, ino, &LockSet::default(), false), Ok(false));
+    assert_eq!(send_locks(&mut group, b, ino, &low, true), Ok(true));
 }
 
 #[test]
-fn the_right_to_the_end_gives_way() {
+fn append_lock_is_recallable() {
     let (mut group, ino) = group();
     let (a, b) = (CLIENTS[0], CLIENTS[1]);
     let (end, other) = (set(&[Lock::END]), set(&[range(1, 0, 5, true)]));
-    assert_eq!(state(&mut group, a, ino, &end, false), Ok(false));
-    assert_eq!(state(&mut group, b, ino, &other, false), Ok(false), "range locks do not conflict with the append lock");
-    assert_eq!(state(&mut group, b, ino, &set(&[Lock::END, range(1, 0, 5, true)]), false), Err(locked(ino, a, true)));
+    assert_eq!(send_locks(&mut group, a, ino, &end, false), Ok(false));
+    assert_eq!(
+        send_locks(&mut group, b, ino, &other, false),
+        Ok(false),
+        "range locks do not conflict with the append lock"
+    );
+    assert_eq!(
+        send_locks(&mut group, b, ino, &set(&[Lock::END, range(1, 0, 5, true)]), false),
+        Err(locked(ino, a, true))
+    );
     assert!(
         lock::yields(&group.records, VOLUME, ino, a).unwrap() && !lock::yields(&group.records, VOLUME, ino, b).unwrap()
     );
-    assert_eq!(state(&mut group, a, ino, &LockSet::default(), false), Ok(false));
-    assert_eq!(state(&mut group, b, ino, &set(&[Lock::END, range(1, 0, 5, true)]), false), Ok(false));
+    assert_eq!(send_locks(&mut group, a, ino, &LockSet::default(), false), Ok(false));
+    assert_eq!(send_locks(&mut group, b, ino, &set(&[Lock::END, range(1, 0, 5, true)]), false), Ok(false));
 }
 
 #[test]
-fn what_an_ended_session_held_is_free() {
+fn ending_a_session_releases_its_locks() {
     let (mut group, ino) = group();
     let (a, b) = (CLIENTS[0], CLIENTS[1]);
     let all = set(&[range(1, 0, 10, true)]);
     let before = group.records.len();
     for alone in [false, true] {
-        assert_eq!(state(&mut group, a, ino, &all, alone), Ok(alone));
-        assert!(state(&mut group, b, ino, &all, false).is_err());
+        assert_eq!(send_locks(&mut group, a, ino, &all, alone), Ok(alone));
+        assert!(send_locks(&mut group, b, ino, &all, false).is_err());
     }
     group.own(Command::EndSession { client: a, space: SPACE });
     assert!(!lock::yields(&group.records, VOLUME, ino, a).unwrap());
-    assert_eq!(state(&mut group, b, ino, &all, true), Ok(true));
-    assert!(matches!(state(&mut group, a, ino, &all, true), Err(Refusal::SessionEnded { .. })));
-    assert_eq!(state(&mut group, b, ino, &LockSet::default(), false), Ok(false));
+    assert_eq!(send_locks(&mut group, b, ino, &all, true), Ok(true));
+    assert!(matches!(send_locks(&mut group, a, ino, &all, true), Err(Refusal::SessionEnded { .. })));
+    assert_eq!(send_locks(&mut group, b, ino, &LockSet::default(), false), Ok(false));
     // One session's tombstone and the other's replies.
     assert!(group.records.len() <= before + 8);
 }
 
 #[test]
-fn locks_are_bounded_and_go_with_their_file() {
+fn locks_are_bounded_and_removed_with_their_file() {
     let (mut group, ino) = group();
     let many: Vec<Lock> = (0..=MAX_LOCKS as u64).map(|at| range(1, 2 * at, 2 * at + 1, true)).collect();
     let a = CLIENTS[0];
-    assert_eq!(state(&mut group, a, ino, &set(&many), false), Err(Refusal::TooManyLocks { ino }));
-    assert_eq!(state(&mut group, a, ino, &set(&many[1..]), false), Ok(false));
-    assert!(matches!(state(&mut group, a, Ino::ROOT, &set(&many[..1]), false), Err(Refusal::IsDirectory { .. })));
+    assert_eq!(send_locks(&mut group, a, ino, &set(&many), false), Err(Refusal::TooManyLocks { ino }));
+    assert_eq!(send_locks(&mut group, a, ino, &set(&many[1..]), false), Ok(false));
+    assert!(matches!(send_locks(&mut group, a, Ino::ROOT, &set(&many[..1]), false), Err(Refusal::IsDirectory { .. })));
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("file") }).is_ok());
     group.own(Command::Step(Step::ReapOrphans { volume: VOLUME, inos: vec![ino] }));
-    let wait = Waiting { volume: VOLUME, ino, client: CLIENTS[1], lock: range(1, 0, 5000, true) };
-    assert_eq!(lock::obstacles(&group.records, &wait), Ok(Ok(Vec::new())));
+    let wait = LockRequest { volume: VOLUME, ino, client: CLIENTS[1], lock: range(1, 0, 5000, true) };
+    assert_eq!(lock::conflicting_locks(&group.records, &wait), Ok(Ok(Vec::new())));
 }
 
 #[test]
-fn whoever_would_wait_for_itself_is_told() {
+fn deadlock_is_detected_across_clients_and_files() {
     let (mut group, ino) = group();
     let other = group.create("other").ino;
     let [a, b, c] = CLIENTS;
     let held = |owner, at| set(&[range(owner, at, at + 1, true)]);
     // Each holds one byte of one of the files.
-    assert_eq!(state(&mut group, a, ino, &held(1, 0), false), Ok(false));
-    assert_eq!(state(&mut group, b, other, &held(1, 0), false), Ok(false));
-    assert_eq!(state(&mut group, c, other, &held(5, 1), false), Ok(false));
-    let wait = |client, owner, ino, at| Waiting { volume: VOLUME, ino, client, lock: range(owner, at, at + 1, true) };
+    assert_eq!(send_locks(&mut group, a, ino, &held(1, 0), false), Ok(false));
+    assert_eq!(send_locks(&mut group, b, other, &held(1, 0), false), Ok(false));
+    assert_eq!(send_locks(&mut group, c, other, &held(5, 1), false), Ok(false));
+    let wait =
+        |client, owner, ino, at| LockRequest { volume: VOLUME, ino, client, lock: range(owner, at, at + 1, true) };
     let (first, second, third) = (wait(a, 1, other, 0), wait(b, 1, other, 1), wait(c, 5, ino, 0));
-    let circle = |new: &Waiting, waiting: &[Waiting]| lock::closes_circle(&group.records, new, waiting).unwrap();
+    let circle =
+        |new: &LockRequest, waiting: &[LockRequest]| lock::would_deadlock(&group.records, new, waiting).unwrap();
     assert!(!circle(&first, &[]) && !circle(&second, &[first]));
     assert!(!circle(&third, &[first]), "the second client is not waiting");
     assert!(circle(&third, &[first, second]));
     assert!(!circle(&wait(c, 6, ino, 0), &[first, second]), "another owner of the same client");
-    let whole = Waiting { lock: Lock { kind: LockKind::Whole, ..third.lock }, ..third };
+    let whole = LockRequest { lock: Lock { kind: LockKind::Whole, ..third.lock }, ..third };
     assert!(!circle(&whole, &[first, second]));
 }

@@ -144,7 +144,7 @@ fn reverse(group: &mut Group, both: &Snapshot) {
 }
 
 /// Completes a resync in which the other site has nothing newer than `both`.
-fn rest(group: &mut Group, both: &Snapshot) {
+fn finish_resync(group: &mut Group, both: &Snapshot) {
     assert_eq!(step(group, VOLUME, MirrorStep::Agree { id: both.id }), Ok(Outcome::Done));
     undo(group, VOLUME);
     let say = MirrorStep::Say { current: Some(Timestamp::from_nanos(group.time)), trouble: String::new() };
@@ -159,7 +159,7 @@ fn attributes(group: &Group, ino: Ino) -> Vec<Bytes> {
 }
 
 #[test]
-fn what_a_mirror_does_not_show_yet_is_neither_copied_nor_kept() {
+fn unpublished_state_cannot_be_copied_or_snapshotted() {
     let mut group = Group::new();
     let (file, target) = (group.create("file").ino, group.create("target").ino);
     assert!(group.ask(commit(file, vec![inline(0, b"some")])).is_ok());
@@ -181,7 +181,7 @@ fn what_a_mirror_does_not_show_yet_is_neither_copied_nor_kept() {
 }
 
 #[test]
-fn a_listing_passes_any_number_of_junctions() {
+fn listing_skips_any_number_of_junctions() {
     let mut group = Group::new();
     let slot = SlotRef { space: SpaceId(9), slot: SlotId(9) };
     for nth in 0..=MAX_READDIR {
@@ -209,7 +209,7 @@ fn a_listing_passes_any_number_of_junctions() {
 }
 
 #[test]
-fn holes_are_holes_again_when_a_transfer_is_taken_back() {
+fn rollback_of_a_transfer_restores_holes() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     // More extents than one step rolls back.
@@ -231,7 +231,7 @@ fn holes_are_holes_again_when_a_transfer_is_taken_back() {
 }
 
 #[test]
-fn a_limit_that_was_lowered_keeps_nobody_from_ending_a_mirror() {
+fn lowered_quota_does_not_block_promotion() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     assert!(group.ask(commit(file, vec![inline(0, b"much")])).is_ok());
@@ -254,7 +254,7 @@ fn a_limit_that_was_lowered_keeps_nobody_from_ending_a_mirror() {
 }
 
 #[test]
-fn a_volume_that_follows_shows_what_both_have_if_there_is_nothing_newer() {
+fn reversed_source_shows_the_common_snapshot_if_nothing_is_newer() {
     let mut group = Group::new();
     group.create("both");
     let both = taken(&mut group, 1);
@@ -263,7 +263,7 @@ fn a_volume_that_follows_shows_what_both_have_if_there_is_nothing_newer() {
     let unsent = Query::Lookup { parent: Ino::ROOT, name: name("unsent") };
     assert!(group.query(unsent.clone()).is_ok(), "the other site has not replied yet");
 
-    rest(&mut group, &both);
+    finish_resync(&mut group, &both);
     assert!(group.query(Query::Lookup { parent: Ino::ROOT, name: name("both") }).is_ok());
     assert_eq!(group.query(unsent), Err(Refusal::NoEntry));
     let target =
@@ -279,11 +279,11 @@ fn a_volume_that_follows_shows_what_both_have_if_there_is_nothing_newer() {
 }
 
 #[test]
-fn a_late_question_of_a_former_mirror_leaves_what_both_sites_have() {
+fn delayed_request_of_a_former_mirror_keeps_the_common_snapshot() {
     let mut group = Group::new();
     let [former, both] = [1, 2].map(|id| taken(&mut group, id));
     reverse(&mut group, &both);
-    rest(&mut group, &both);
+    finish_resync(&mut group, &both);
     let promote = Command::Op { volume: VOLUME, op: Op::Mirror(MirrorOp::Promote) };
     assert_eq!(group.own(promote).reply, Ok(Outcome::Done));
     let book = |group: &Group| mirror::book(&group.records, VOLUME).expect("in-memory store");
@@ -295,7 +295,7 @@ fn a_late_question_of_a_former_mirror_leaves_what_both_sites_have() {
 }
 
 #[test]
-fn what_was_kept_when_a_volume_began_to_follow_goes_when_people_say_so() {
+fn snapshot_of_unsent_changes_can_be_deleted_after_the_resync() {
     let mut group = Group::new();
     group.create("both");
     let both = taken(&mut group, 1);
@@ -307,7 +307,7 @@ fn what_was_kept_when_a_volume_began_to_follow_goes_when_people_say_so() {
         assert!(matches!(delete(&mut group, needed), Err(Refusal::InUse { .. })), "{needed}");
     }
 
-    rest(&mut group, &both);
+    finish_resync(&mut group, &both);
     assert!(matches!(delete(&mut group, "taken1"), Err(Refusal::InUse { .. })));
     assert_eq!(delete(&mut group, "kept"), Ok(Outcome::Done));
     assert!(matches!(delete(&mut group, "kept"), Err(Refusal::NoSnapshot { .. })));
@@ -319,7 +319,7 @@ fn what_was_kept_when_a_volume_began_to_follow_goes_when_people_say_so() {
 }
 
 #[test]
-fn a_file_that_comes_back_has_no_attribute_that_it_got_since() {
+fn file_restored_by_rollback_loses_its_newer_xattrs() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     let set = |group: &mut Group, text: &'static str| {
@@ -334,7 +334,7 @@ fn a_file_that_comes_back_has_no_attribute_that_it_got_since() {
     // It stays an orphan, as if it were still open.
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("file") }).is_ok());
     reverse(&mut group, &both);
-    rest(&mut group, &both);
+    finish_resync(&mut group, &both);
     assert_eq!(attributes(&group, file), ["user.old"]);
     assert!(group.map(file).is_empty());
     assert!(group.attr(file).version > version, "the version must increase to invalidate cached data");
@@ -342,22 +342,22 @@ fn a_file_that_comes_back_has_no_attribute_that_it_got_since() {
 }
 
 /// A view whose `nth` read fails.
-struct Failing<'a> {
+struct FailingView<'a> {
     records: &'a dyn View,
-    looks: Cell<usize>,
+    reads: Cell<usize>,
     nth: usize,
 }
 
-impl Failing<'_> {
-    fn look(&self) -> Result<(), ViewError> {
-        let before = self.looks.replace(self.looks.get() + 1);
+impl FailingView<'_> {
+    fn count_read(&self) -> Result<(), ViewError> {
+        let before = self.reads.replace(self.reads.get() + 1);
         if before == self.nth { Err(ViewError("a bad block".into())) } else { Ok(()) }
     }
 }
 
-impl View for Failing<'_> {
+impl View for FailingView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        self.look()?;
+        self.count_read()?;
         self.records.get(key)
     }
 
@@ -367,14 +367,14 @@ impl View for Failing<'_> {
         to: &[u8],
         each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
-        self.look()?;
+        self.count_read()?;
         self.records.scan(from, to, each)
     }
 }
 
 /// Otherwise the replica would silently diverge from the others.
 #[test]
-fn a_replica_that_can_not_read_a_record_shows_no_snapshot() {
+fn read_error_during_publish_aborts_the_entry() {
     let mut group = Group::new();
     group.create("a");
     let first = taken(&mut group, 1);
@@ -393,9 +393,9 @@ fn a_replica_that_can_not_read_a_record_shows_no_snapshot() {
     let whole = machine::apply(&group.records, GROUP, &entry);
     assert!(whole.as_ref().is_ok_and(|applied| applied.reply == Ok(Outcome::Done)), "{whole:?}");
     for nth in 0.. {
-        let failing = Failing { records: &group.records, looks: Cell::new(0), nth };
+        let failing = FailingView { records: &group.records, reads: Cell::new(0), nth };
         let applied = machine::apply(&failing, GROUP, &entry);
-        if failing.looks.get() <= nth {
+        if failing.reads.get() <= nth {
             assert_eq!(applied, whole);
             break;
         }

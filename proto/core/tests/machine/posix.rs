@@ -60,7 +60,7 @@ fn mode_of(reply: Result<Outcome, Refusal>) -> u16 {
 }
 
 #[test]
-fn a_sticky_directory_lets_owners_remove_only() {
+fn only_owners_remove_entries_from_a_sticky_directory() {
     let mut group = Group::new();
     let dir = group.mkdir("d", 0o1777, 0, 0).ino;
     assert!(group.as_user(USER, &[USER], create(dir, "f", 0o644)).is_ok());
@@ -74,7 +74,7 @@ fn a_sticky_directory_lets_owners_remove_only() {
 }
 
 #[test]
-fn chown_is_the_superusers_and_takes_set_id_bits_along() {
+fn chown_needs_the_superuser_and_clears_set_id_bits() {
     let mut group = Group::new();
     let file = group.create("f").ino;
     group.own_as(file, 0o6755, USER, USER);
@@ -86,7 +86,7 @@ fn chown_is_the_superusers_and_takes_set_id_bits_along() {
 }
 
 #[test]
-fn chmod_by_somebody_outside_the_group_clears_set_gid() {
+fn chmod_by_a_non_member_of_the_group_clears_setgid() {
     let mut group = Group::new();
     let file = group.create("f").ino;
     group.own_as(file, 0o755, USER, OTHER);
@@ -96,7 +96,7 @@ fn chmod_by_somebody_outside_the_group_clears_set_gid() {
 }
 
 #[test]
-fn what_is_made_in_a_set_gid_directory_gets_its_group() {
+fn new_inodes_inherit_the_group_of_a_setgid_directory() {
     let mut group = Group::new();
     let dir = group.mkdir("d", 0o2777, 0, OTHER).ino;
     let Ok(Outcome::Created { attr: file, .. }) = group.as_user(USER, &[USER], create(dir, "f", 0o2775)) else {
@@ -109,7 +109,7 @@ fn what_is_made_in_a_set_gid_directory_gets_its_group() {
 }
 
 #[test]
-fn a_write_by_a_plain_user_clears_set_id_bits() {
+fn unprivileged_write_clears_set_id_bits() {
     let mut group = Group::new();
     let file = group.create("f").ino;
     group.own_as(file, 0o6775, USER, USER);
@@ -124,7 +124,7 @@ fn a_write_by_a_plain_user_clears_set_id_bits() {
 }
 
 #[test]
-fn so_does_what_else_changes_its_bytes() {
+fn unprivileged_fallocate_and_copy_range_clear_set_id_bits() {
     let mut group = Group::new();
     let (file, source) = (group.create("f").ino, group.create("source").ino);
     assert!(group.ask(commit(source, vec![inline(0, b"more")])).is_ok());
@@ -142,7 +142,7 @@ fn so_does_what_else_changes_its_bytes() {
 }
 
 #[test]
-fn a_truncation_through_an_open_file_asks_no_mode_bits() {
+fn ftruncate_does_not_recheck_permissions() {
     let mut group = Group::new();
     let file = group.create("f").ino;
     group.own_as(file, 0o400, USER, USER);
@@ -153,7 +153,7 @@ fn a_truncation_through_an_open_file_asks_no_mode_bits() {
 }
 
 #[test]
-fn times_are_the_owners_and_touch_is_whoever_may_write() {
+fn setting_times_needs_ownership_but_touch_needs_only_write_permission() {
     let mut group = Group::new();
     let file = group.create("f").ino;
     group.own_as(file, 0o666, USER, USER);
@@ -175,7 +175,7 @@ fn times_are_the_owners_and_touch_is_whoever_may_write() {
 }
 
 #[test]
-fn names_of_one_file_rename_to_nothing_and_directories_have_one_name() {
+fn rename_between_hard_links_is_a_no_op_and_directories_cannot_be_linked() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     assert!(group.ask(Op::Link { ino: file, parent: Ino::ROOT, name: name("b") }).is_ok());
@@ -197,7 +197,7 @@ fn names_of_one_file_rename_to_nothing_and_directories_have_one_name() {
 }
 
 #[test]
-fn nothing_is_made_in_a_directory_that_was_removed() {
+fn create_in_a_removed_directory_fails() {
     let mut group = Group::new();
     let dir = group.mkdir("d", 0o777, 0, 0).ino;
     assert!(group.ask(Op::Rmdir { parent: Ino::ROOT, name: name("d") }).is_ok());
@@ -211,7 +211,7 @@ fn nothing_is_made_in_a_directory_that_was_removed() {
 }
 
 #[test]
-fn nobody_runs_a_file_without_an_execute_bit() {
+fn even_the_superuser_needs_an_execute_bit() {
     let mut group = Group::new();
     let file = group.create("f").ino;
     let access = |group: &Group, mask| group.query(Query::Access { ino: file, mask });
@@ -222,7 +222,7 @@ fn nobody_runs_a_file_without_an_execute_bit() {
 }
 
 #[test]
-fn space_reserved_behind_the_end_reads_as_nothing_and_goes_with_a_truncation() {
+fn space_preallocated_past_the_end_is_invisible_and_freed_by_truncation() {
     let mut group = Group::new();
     let file = group.create("f").ino;
     let mode = AllocateMode::ReserveKeepSize;
@@ -236,7 +236,7 @@ fn space_reserved_behind_the_end_reads_as_nothing_and_goes_with_a_truncation() {
 }
 
 #[test]
-fn a_file_has_as_many_names_as_the_limit_allows() {
+fn link_count_is_limited() {
     let mut group = Group::new();
     let ino = group.create("file").ino;
     let link = |n: u32| Op::Link { ino, parent: Ino::ROOT, name: name(&format!("link{n}")) };
@@ -250,7 +250,7 @@ fn a_file_has_as_many_names_as_the_limit_allows() {
 }
 
 #[test]
-fn a_whiteout_is_left_where_a_name_was() {
+fn rename_whiteout_leaves_a_whiteout() {
     let mut group = Group::new();
     let dir = group.mkdir("d", 0o777, 0, 0).ino;
     assert!(group.as_user(USER, &[USER], create(dir, "f", 0o644)).is_ok());
@@ -275,7 +275,7 @@ fn a_whiteout_is_left_where_a_name_was() {
 }
 
 #[test]
-fn what_a_program_may_do_ends_with_its_content_and_its_owner() {
+fn changing_content_or_owner_drops_file_capabilities() {
     let mut group = Group::new();
     let file = group.create("f").ino;
     let set = |name: XattrName| Op::SetXattr { ino: file, name, value: "x".into(), mode: XattrMode::Set };
@@ -303,7 +303,7 @@ fn what_a_program_may_do_ends_with_its_content_and_its_owner() {
 }
 
 #[test]
-fn names_of_attributes_are_as_many_as_a_list_can_hold() {
+fn xattr_names_are_limited_to_the_size_of_a_listing() {
     let mut group = Group::new();
     let ino = group.create("f").ino;
     // Each name has the maximum length, plus a NUL in the list.

@@ -21,7 +21,7 @@ fn search(group: &Group, counters: &[u64], limit: usize) -> (Vec<FoundFile>, boo
 }
 
 #[test]
-fn a_chunk_leads_to_every_path_of_every_file_that_names_it() {
+fn search_finds_every_path_of_every_file_that_references_a_chunk() {
     let mut group = Group::new();
     let mut dir = Ino::ROOT;
     for part in ["a", "b", "c"] {

@@ -17,7 +17,7 @@ fn create(text: &str) -> Op {
 }
 
 #[test]
-fn a_repeated_request_gets_its_first_answer_even_when_that_was_a_refusal() {
+fn retry_gets_the_cached_reply_even_if_it_is_an_error() {
     let mut group = Group::new();
     let first = group.request(group.caller(1), create("a"));
     let second = group.request(group.caller(2), create("a"));
@@ -34,7 +34,7 @@ fn a_repeated_request_gets_its_first_answer_even_when_that_was_a_refusal() {
 }
 
 #[test]
-fn numbers_below_the_mark_and_beyond_the_window_are_refused_and_leave_nothing() {
+fn sequence_numbers_outside_the_window_are_rejected_without_effect() {
     let mut group = Group::new();
     let mut caller = group.caller(100);
     caller.acked_below = Seq(90);
@@ -60,7 +60,7 @@ fn caller_at(group: &Group, seq: u64, acked_below: u64) -> weft_core::entry::Cal
 }
 
 #[test]
-fn replies_do_not_pile_up() {
+fn reply_cache_is_bounded() {
     let mut group = Group::new();
     let before = group.records.len();
     for _ in 0..3 * MAX_WINDOW {
@@ -74,7 +74,7 @@ fn replies_do_not_pile_up() {
 }
 
 #[test]
-fn only_an_open_session_may_ask_and_an_ended_one_never_again() {
+fn requests_need_an_open_session_and_an_ended_one_cannot_reopen() {
     let mut group = Group::new();
     let stranger = weft_core::entry::Caller { client: weft_core::ids::ClientId(5), ..group.caller(1) };
     let unknown = Refusal::NoSession { client: stranger.client, space: SPACE };
@@ -94,7 +94,7 @@ fn only_an_open_session_may_ask_and_an_ended_one_never_again() {
 }
 
 #[test]
-fn an_ended_session_can_name_no_chunk_and_its_freed_ones_may_be_forgotten() {
+fn freed_chunks_leave_the_list_only_after_their_session_ends() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     let id = chunk(CLIENT, 1);
@@ -113,7 +113,7 @@ fn an_ended_session_can_name_no_chunk_and_its_freed_ones_may_be_forgotten() {
 }
 
 #[test]
-fn the_time_of_a_group_never_goes_back() {
+fn group_clock_is_monotonic() {
     let mut group = Group::new();
     group.time = 5_000;
     assert_eq!(group.create("a").mtime, Timestamp::from_nanos(5_001));
@@ -123,7 +123,7 @@ fn the_time_of_a_group_never_goes_back() {
 }
 
 #[test]
-fn the_usual_operations_change_few_records() {
+fn common_operations_change_few_records() {
     let mut group = Group::new();
     let create = group.once(create("a"));
     // Clock, session, reply, volume header, parent, directory entry, inode.
@@ -139,7 +139,7 @@ fn the_usual_operations_change_few_records() {
 }
 
 #[test]
-fn nobody_asks_in_the_session_of_another_user() {
+fn session_cannot_be_used_by_another_user() {
     let mut group = Group::new();
     let (client, anna, bert) = (ClientId(99), PrincipalId(5), PrincipalId(6));
     let own = |owner| Command::OwnSession { client, space: SPACE, owner };

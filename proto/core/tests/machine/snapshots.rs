@@ -17,7 +17,7 @@ use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use crate::group::{CLIENT, Counted, Group, SPACE, VOLUME, chunk, commit, inline, name, piece};
+use crate::group::{CLIENT, CountingView, Group, SPACE, VOLUME, chunk, commit, inline, name, piece};
 
 fn take(text: &str) -> Op {
     Op::TakeSnapshot { name: name(text), id: 4711, also: Vec::new() }
@@ -38,7 +38,7 @@ fn delete(group: &mut Group, text: &str) {
 fn free(group: &mut Group) -> usize {
     for taken in 1..10_000 {
         let reply = group.own(Command::Step(Step::FreePast { volume: VOLUME })).reply;
-        right(group);
+        assert_consistent(group);
         match reply {
             Ok(Outcome::Stepped { more: true }) => {}
             Ok(Outcome::Stepped { more: false }) => return taken,
@@ -49,11 +49,11 @@ fn free(group: &mut Group) -> usize {
 }
 
 /// Asserts that neither the recount nor the audit finds anything.
-fn right(group: &Group) {
+fn assert_consistent(group: &Group) {
     group.check();
     let mut audit = Audit::new(&group.records, None, 100).expect("in-memory store");
     while audit.step(&group.records, 500).expect("in-memory store") {}
-    assert_eq!(audit.take_wrong(), Vec::<String>::new());
+    assert_eq!(audit.take_findings(), Vec::<String>::new());
 }
 
 fn at(group: &Group, snapshot: &Snapshot, query: Query) -> Result<Answer, Refusal> {
@@ -79,7 +79,7 @@ fn count(applied: &Applied) -> usize {
 }
 
 #[test]
-fn a_snapshot_costs_the_same_whatever_the_volume_holds() {
+fn snapshot_cost_is_independent_of_volume_size() {
     let mut group = Group::new();
     let of_nothing = group.once(take("nothing"));
     for nth in 0..500 {
@@ -90,7 +90,7 @@ fn a_snapshot_costs_the_same_whatever_the_volume_holds() {
     assert_eq!((count(&of_nothing), count(&of_much)), (7, 7));
     let bytes = |applied: &Applied| applied.changes.values().flatten().map(Bytes::len).sum::<usize>();
     assert!(bytes(&of_much) <= bytes(&of_nothing), "{} bytes, then {}", bytes(&of_nothing), bytes(&of_much));
-    right(&group);
+    assert_consistent(&group);
 }
 
 /// The number of records that an entry wrote, and the size of their keys and values.
@@ -117,7 +117,7 @@ fn everyday(group: &mut Group) -> Vec<(usize, usize)> {
 }
 
 #[test]
-fn without_snapshots_nothing_is_written_for_them() {
+fn volume_without_snapshots_has_no_snapshot_overhead() {
     let mut group = Group::new();
     let before = everyday(&mut group);
     // Records of the volume, plus reply, session and clock:
@@ -153,11 +153,11 @@ fn without_snapshots_nothing_is_written_for_them() {
     free(&mut group);
     assert_eq!(everyday(&mut group), before, "the cost is back at the baseline");
     assert_eq!(names(&group).into_keys().collect::<Vec<_>>(), kinds, "no snapshot records are left");
-    right(&group);
+    assert_consistent(&group);
 }
 
 #[test]
-fn removed_files_that_are_open_are_no_part_of_the_first_snapshot() {
+fn unlinked_open_files_are_excluded_from_the_first_snapshot() {
     let mut group = Group::new();
     let write = |group: &mut Group, text: &str| {
         let ino = group.create(text).ino;
@@ -177,23 +177,23 @@ fn removed_files_that_are_open_are_no_part_of_the_first_snapshot() {
         .collect();
     // More orphans than one command can count.
     assert!(matches!(group.ask(take("a")), Err(Refusal::CutPending { .. })));
-    right(&group);
+    assert_consistent(&group);
     // Meanwhile, orphans are added and reclaimed, both in the counted range and beyond it.
     unlink(&mut group, "first");
     for ino in [open[0], open[open.len() - 1]] {
         let reap = Step::ReapOrphans { volume: VOLUME, inos: vec![ino] };
         assert_eq!(group.own(Command::Step(reap)).reply, Ok(Outcome::Stepped { more: false }));
-        right(&group);
+        assert_consistent(&group);
     }
     let snapshot = taken(&mut group, "a");
     assert_eq!((snapshot.inodes, snapshot.bytes), (2, 10), "the root and one file");
     reap(&mut group);
     assert_eq!(taken(&mut group, "b").bytes, 10);
-    right(&group);
+    assert_consistent(&group);
 }
 
 #[test]
-fn what_a_snapshot_sees_stays_until_the_last_one_that_does_is_deleted() {
+fn data_is_retained_until_its_last_snapshot_is_deleted() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     let versions = ["first", "second", "third", "fourth"];
@@ -204,7 +204,7 @@ fn what_a_snapshot_sees_stays_until_the_last_one_that_does_is_deleted() {
     }
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("file") }).is_ok());
     reap(&mut group);
-    right(&group);
+    assert_consistent(&group);
     let named =
         |group: &Group| (1..=4).filter(|n| matches!(state(group, *n), ChunkState::Named { .. })).collect::<Vec<_>>();
     assert_eq!(named(&group), [1, 2, 3, 4]);
@@ -238,7 +238,7 @@ fn what_a_snapshot_sees_stays_until_the_last_one_that_does_is_deleted() {
 }
 
 #[test]
-fn thousands_of_snapshots_cost_no_more_each_than_one() {
+fn cost_per_snapshot_stays_constant_with_thousands_of_them() {
     const MANY: u64 = 3000;
     let mut group = Group::new();
     let file = group.create("file").ino;
@@ -252,7 +252,7 @@ fn thousands_of_snapshots_cost_no_more_each_than_one() {
     }
     // The file has one version per snapshot.
     for nth in [0, MANY / 2, MANY - 1] {
-        let records = Counted::new(&group.records);
+        let records = CountingView::new(&group.records);
         let map = Box::new(Query::Map { ino: file, offset: 0, limit: 9 });
         let query = Query::At { epoch: snapshots[nth as usize].epoch, query: map };
         let answer = machine::query(&records, VOLUME, ClientId(0), &Cred::root(), &query);
@@ -267,11 +267,11 @@ fn thousands_of_snapshots_cost_no_more_each_than_one() {
         assert_eq!(matches!(state(&group, nth), ChunkState::Freed { .. }), gone.contains(&nth), "chunk {nth}");
     }
     assert_eq!(list(&group).len(), 2900);
-    right(&group);
+    assert_consistent(&group);
 }
 
 #[test]
-fn thousands_of_changes_are_forgotten_in_bounded_steps() {
+fn snapshot_deletion_reclaims_many_changes_in_bounded_steps() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     for first in [0, 500, 1000] {
@@ -287,7 +287,7 @@ fn thousands_of_changes_are_forgotten_in_bounded_steps() {
     while group.own(Command::Step(Step::FinishCut { volume: VOLUME, ino: file })).reply
         == Ok(Outcome::Stepped { more: true })
     {}
-    right(&group);
+    assert_consistent(&group);
     assert!((0..1500).all(|counter| matches!(state(&group, counter), ChunkState::Named { .. })));
     // Delete the older snapshot while the newer one is being reclaimed.
     delete(&mut group, "again");
@@ -300,7 +300,7 @@ fn thousands_of_changes_are_forgotten_in_bounded_steps() {
 }
 
 #[test]
-fn what_was_removed_before_is_not_held_though_it_waited_for_its_steps() {
+fn snapshot_does_not_retain_data_deleted_before_it() {
     let mut group = Group::new();
     let (gone, cut) = (group.create("gone").ino, group.create("cut").ino);
     assert!(group.ask(commit(gone, vec![piece(0, chunk(CLIENT, 9000), 100)])).is_ok());
@@ -319,14 +319,14 @@ fn what_was_removed_before_is_not_held_though_it_waited_for_its_steps() {
     while group.own(Command::Step(Step::FinishCut { volume: VOLUME, ino: cut })).reply
         == Ok(Outcome::Stepped { more: true })
     {}
-    right(&group);
+    assert_consistent(&group);
     for (counter, free) in [(9000, false), (9001, true), (9002, true), (0, false), (999, false)] {
         assert_eq!(matches!(state(&group, counter), ChunkState::Freed { .. }), free, "chunk {counter}");
     }
 }
 
 #[test]
-fn what_goes_in_many_steps_is_held_by_no_snapshot_taken_meanwhile() {
+fn snapshot_does_not_retain_data_that_is_reclaimed_in_several_steps() {
     let mut group = Group::new();
     let (gone, cut) = (group.create("gone").ino, group.create("cut").ino);
     taken(&mut group, "old");
@@ -340,7 +340,7 @@ fn what_goes_in_many_steps_is_held_by_no_snapshot_taken_meanwhile() {
     for step in [Step::ReapOrphans { volume: VOLUME, inos: vec![gone] }, Step::FinishCut { volume: VOLUME, ino: cut }] {
         for more in [true, false] {
             assert_eq!(group.own(Command::Step(step.clone())).reply, Ok(Outcome::Stepped { more }));
-            right(&group);
+            assert_consistent(&group);
         }
     }
     let held = (0..3000).filter(|counter| !matches!(state(&group, *counter), ChunkState::Freed { .. }));
@@ -348,7 +348,7 @@ fn what_goes_in_many_steps_is_held_by_no_snapshot_taken_meanwhile() {
 }
 
 #[test]
-fn several_volumes_are_seen_in_the_same_moment() {
+fn multi_volume_snapshot_is_atomic() {
     let (other, elsewhere) = (VolumeId(2), VolumeId(3));
     let mut group = Group::new();
     group.attach(other, SPACE);
@@ -365,7 +365,7 @@ fn several_volumes_are_seen_in_the_same_moment() {
     let lost = Op::TakeSnapshot { name: name("b"), id: 5, also: vec![VolumeId(99)] };
     assert!(matches!(group.ask(lost), Err(Refusal::NoVolume { .. })));
     assert_eq!(list(&group), ["cut"], "all volumes or none");
-    right(&group);
+    assert_consistent(&group);
 }
 
 fn list(group: &Group) -> Vec<String> {
@@ -383,7 +383,7 @@ fn list(group: &Group) -> Vec<String> {
 }
 
 #[test]
-fn who_owns_the_root_takes_protects_and_deletes() {
+fn only_the_root_owner_takes_protects_and_deletes_snapshots() {
     let mut group = Group::new();
     let as_user = |group: &mut Group, uid: u32, op: Op| {
         group.seq += 1;
@@ -421,7 +421,7 @@ fn who_owns_the_root_takes_protects_and_deletes() {
 }
 
 #[test]
-fn a_snapshot_waits_for_what_is_held_back() {
+fn snapshot_waits_for_write_leases() {
     let mut group = Group::new();
     let mkdir = Op::Mkdir { parent: Ino::ROOT, name: name("dir"), mode: 0o755 };
     let Ok(Outcome::Created { attr: dir, .. }) = group.ask(mkdir) else { panic!("no directory") };
@@ -435,7 +435,7 @@ fn a_snapshot_waits_for_what_is_held_back() {
 }
 
 #[test]
-fn nothing_changes_a_snapshot_and_questions_about_it_say_so() {
+fn snapshots_are_immutable_and_reject_write_access() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     let snapshot = taken(&mut group, "a");
@@ -456,7 +456,7 @@ fn nothing_changes_a_snapshot_and_questions_about_it_say_so() {
 }
 
 #[test]
-fn a_schedule_takes_and_deletes_its_own() {
+fn schedule_takes_and_expires_only_scheduled_snapshots() {
     let mut group = Group::new();
     let hour = |nth: u64| Timestamp { secs: 1_766_000_000 + nth as i64 * 3600, nanos: 0 };
     taken(&mut group, "by-hand");
@@ -486,7 +486,7 @@ fn a_schedule_takes_and_deletes_its_own() {
 
 /// A complete diff: the changed names, the changed inodes, the number of pages, and the number of records read.
 fn changes(group: &Group, from: &Snapshot, to: Epoch) -> (Vec<String>, Vec<Ino>, usize, usize) {
-    let records = Counted::new(&group.records);
+    let records = CountingView::new(&group.records);
     let (mut names, mut inodes, mut start) = (Vec::new(), Vec::new(), Bytes::new());
     for answers in 1.. {
         let query = Query::Changes { from: from.epoch, to, start };
@@ -504,7 +504,7 @@ fn changes(group: &Group, from: &Snapshot, to: Epoch) -> (Vec<String>, Vec<Ino>,
 }
 
 #[test]
-fn what_differs_is_told_without_a_look_at_the_rest() {
+fn diff_reads_only_changed_records() {
     let mut group = Group::new();
     let files: Vec<Ino> = (0..500).map(|nth| group.create(&nth.to_string()).ino).collect();
     let first = taken(&mut group, "first");
@@ -549,7 +549,7 @@ fn what_differs_is_told_without_a_look_at_the_rest() {
 }
 
 #[test]
-fn what_is_replaced_while_differences_are_told_is_told_too() {
+fn file_replaced_during_a_paginated_diff_is_reported() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     let snapshot = taken(&mut group, "snapshot");
@@ -583,7 +583,7 @@ fn what_is_replaced_while_differences_are_told_is_told_too() {
 }
 
 #[test]
-fn a_volume_goes_with_its_snapshots() {
+fn deleting_a_volume_deletes_its_snapshots() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     for counter in 0..5 {
@@ -592,7 +592,7 @@ fn a_volume_goes_with_its_snapshots() {
     }
     delete(&mut group, "3");
     while group.own(Command::Step(Step::DropVolume { volume: VOLUME })).reply == Ok(Outcome::Stepped { more: true }) {
-        right(&group);
+        assert_consistent(&group);
     }
     assert_eq!(snapshot::unfinished(&group.records, 10), Ok(vec![]));
     assert!(group.records.keys().all(|key| key[0] != 0x10));

@@ -15,7 +15,7 @@ use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, inline, name, pi
 const SLOT: SlotRef = SlotRef { space: SpaceId(9), slot: SlotId(4) };
 
 #[test]
-fn a_volume_is_attached_once() {
+fn attaching_a_volume_is_idempotent() {
     let mut group = Group::new();
     let file = group.create("a");
     group.attach(VOLUME, SPACE);
@@ -33,7 +33,7 @@ fn a_volume_is_attached_once() {
 }
 
 #[test]
-fn a_session_of_one_space_does_not_reach_another() {
+fn session_cannot_access_another_space() {
     let mut group = Group::new();
     group.attach(VolumeId(2), SpaceId(2));
     let mut entry = group.request(group.caller(1), Op::Rmdir { parent: Ino::ROOT, name: name("a") });
@@ -52,7 +52,7 @@ fn a_session_of_one_space_does_not_reach_another() {
 }
 
 #[test]
-fn bytes_are_shared_inside_a_space_and_not_across() {
+fn copy_range_shares_chunks_only_within_a_space() {
     let mut group = Group::new();
     group.attach(VolumeId(2), SPACE);
     group.attach(VolumeId(3), SpaceId(3));
@@ -87,7 +87,7 @@ fn bytes_are_shared_inside_a_space_and_not_across() {
 }
 
 #[test]
-fn junctions_are_the_superusers_and_stay_where_they_are() {
+fn junctions_need_the_superuser_and_cannot_be_renamed_or_unlinked() {
     let mut group = Group::new();
     let make = Op::MakeJunction { parent: Ino::ROOT, name: name("j"), slot: SLOT };
     group.seq += 1;

@@ -18,15 +18,15 @@ use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
 const OTHER: VolumeId = VolumeId(2);
 
 /// Asserts that neither the recount nor the audit finds anything.
-fn right(group: &Group) {
+fn assert_consistent(group: &Group) {
     group.check();
     let mut audit = Audit::new(&group.records, None, 100).expect("in-memory store");
     while audit.step(&group.records, 500).expect("in-memory store") {}
-    assert_eq!(audit.take_wrong(), Vec::<String>::new());
+    assert_eq!(audit.take_findings(), Vec::<String>::new());
 }
 
 #[test]
-fn a_volume_goes_step_by_step_with_every_count_right_and_never_comes_back() {
+fn volume_deletion_is_consistent_after_every_step_and_permanent() {
     let mut group = Group::new();
     group.attach(OTHER, SPACE);
     let empty = group.records.len();
@@ -42,7 +42,7 @@ fn a_volume_goes_step_by_step_with_every_count_right_and_never_comes_back() {
     let mut steps = 0;
     loop {
         let reply = group.own(step()).reply;
-        right(&group);
+        assert_consistent(&group);
         steps += 1;
         // The volume is invisible from the first step on.
         let refused = Err(Refusal::NoVolume { what: VOLUME.to_string() });
@@ -80,7 +80,7 @@ fn drop_volume(group: &mut Group, volume: VolumeId) -> usize {
 }
 
 #[test]
-fn chunks_of_a_space_without_volumes_are_garbage_though_their_uploader_lives() {
+fn chunks_of_a_deleted_space_are_garbage_even_with_an_open_session() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     let (named, stored, foreign) = (chunk(CLIENT, 1), chunk(CLIENT, 2), chunk(ClientId(4711), 1));
@@ -108,12 +108,12 @@ fn chunks_of_a_space_without_volumes_are_garbage_though_their_uploader_lives() {
 }
 
 /// The shape of the large trees. Each file has one extent.
-const FOLDERS: u64 = 50;
+const DIRS: u64 = 50;
 const FILES: u64 = 2000;
 
 fn big_tree(group: &mut Group) {
-    for folder in 0..FOLDERS {
-        let made = group.ask(Op::Mkdir { parent: Ino::ROOT, name: name(&folder.to_string()), mode: 0o755 });
+    for dir in 0..DIRS {
+        let made = group.ask(Op::Mkdir { parent: Ino::ROOT, name: name(&dir.to_string()), mode: 0o755 });
         let Ok(Outcome::Created { attr, .. }) = made else { panic!("{made:?}") };
         for file in 0..FILES {
             let op = Op::Create { parent: attr.ino, name: name(&file.to_string()), mode: 0o644, exclusive: true };
@@ -125,29 +125,29 @@ fn big_tree(group: &mut Group) {
 }
 
 #[test]
-fn a_volume_of_a_hundred_thousand_files_goes_in_bounded_steps_and_leaves_nothing() {
+fn large_volume_is_deleted_completely_in_bounded_steps() {
     let mut group = Group::new();
     big_tree(&mut group);
-    assert!(group.records.len() as u64 > 4 * FOLDERS * FILES);
+    assert!(group.records.len() as u64 > 4 * DIRS * FILES);
     let steps = drop_volume(&mut group, VOLUME);
     // An extent, an inode and a directory entry per file.
-    assert!(steps as u64 >= 3 * FOLDERS * FILES / 1024, "{steps}");
+    assert!(steps as u64 >= 3 * DIRS * FILES / 1024, "{steps}");
     while !forget_some(&mut group) {}
     // The volume's tombstone, the space, the session with its ring of replies, and the clock.
     assert!(group.records.len() <= 1024 + 8, "{}", group.records.len());
 }
 
 #[test]
-fn a_tree_of_a_hundred_thousand_files_is_removed_name_by_name_with_bounded_lists() {
+fn large_tree_is_unlinked_and_reclaimed_with_bounded_queues() {
     let mut group = Group::new();
     big_tree(&mut group);
-    for folder in 0..FOLDERS {
-        let parent = Ino(2 + folder * (FILES + 1));
+    for dir in 0..DIRS {
+        let parent = Ino(2 + dir * (FILES + 1));
         for file in 0..FILES {
             let applied = group.once(Op::Unlink { parent, name: name(&file.to_string()) });
             assert!(applied.reply.is_ok() && applied.changes.len() <= 10);
         }
-        assert!(group.ask(Op::Rmdir { parent: Ino::ROOT, name: name(&folder.to_string()) }).is_ok());
+        assert!(group.ask(Op::Rmdir { parent: Ino::ROOT, name: name(&dir.to_string()) }).is_ok());
     }
     let mut turns = 0;
     loop {
@@ -162,7 +162,7 @@ fn a_tree_of_a_hundred_thousand_files_is_removed_name_by_name_with_bounded_lists
             assert!(applied.reply == Ok(Outcome::Stepped { more: false }) && applied.changes.len() <= 10);
         }
     }
-    assert_eq!(turns, (FOLDERS * (FILES + 1)).div_ceil(MAX_PENDING as u64));
+    assert_eq!(turns, (DIRS * (FILES + 1)).div_ceil(MAX_PENDING as u64));
     group.own(Command::EndSession { client: CLIENT, space: SPACE }).reply.expect("ended");
     while !forget_some(&mut group) {}
     assert!(group.records.len() <= 8, "{}", group.records.len());

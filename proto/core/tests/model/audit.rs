@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use weft_core::machine;
 use weft_core::namespace::audit::Audit;
 
-use crate::{Pair, roll};
+use crate::{Harness, seed};
 
 /// Runs a complete audit, with `piece` records per step and `window` inodes per window.
 fn audit(records: &BTreeMap<Bytes, Bytes>, window: usize, piece: usize) -> Vec<String> {
@@ -15,7 +15,7 @@ fn audit(records: &BTreeMap<Bytes, Bytes>, window: usize, piece: usize) -> Vec<S
     let mut wrong = Vec::new();
     for _ in 0..100_000 {
         let more = audit.step(records, piece).expect("in-memory store");
-        wrong.extend(audit.take_wrong());
+        wrong.extend(audit.take_findings());
         if !more {
             wrong.sort();
             return wrong;
@@ -28,14 +28,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn pieces_find_what_the_whole_finds(
-        rolls in prop::collection::vec(roll(), 1..80),
+    fn audit_matches_the_full_recount(
+        seeds in prop::collection::vec(seed(), 1..80),
         lost in prop::collection::vec(any::<prop::sample::Index>(), 0..4),
         swapped in prop::collection::vec(any::<[prop::sample::Index; 2]>(), 0..3),
         (window, piece) in (1usize..8, 1usize..8),
     ) {
-        let mut pair = Pair::new();
-        rolls.iter().for_each(|roll| pair.step(roll));
+        let mut pair = Harness::new();
+        seeds.iter().for_each(|seed| pair.step(seed));
         let mut records = pair.records.clone();
         prop_assert_eq!(audit(&records, window, piece), Vec::<String>::new());
         // Corrupt the store: delete volume records and reference counts, or overwrite them with another value from

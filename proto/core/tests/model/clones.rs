@@ -16,18 +16,18 @@ use weft_core::namespace::snapshot;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
-use crate::compare::{Eye, check_counts, compare_nodes};
+use crate::compare::{Reader, check_counts, compare_nodes};
 use crate::snapshots::compare_changes;
 use crate::tree::{Tree, VOLUME};
-use crate::{Pair, Roll, SPACE, roll};
+use crate::{Harness, OpSeed, SPACE, seed};
 
 /// The maximum number of volumes at a time.
-const MOST: usize = 5;
+const MAX_VOLUMES: usize = 5;
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     /// An operation on one of the existing volumes.
-    Change(u8, Roll),
+    Change(u8, OpSeed),
     Take(u8),
     DeleteSnapshot(u8),
     /// Clones one of a volume's snapshots, possibly an inherited one.
@@ -38,40 +38,40 @@ enum Act {
     Step,
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn act() -> impl Strategy<Value = Action> {
     prop_oneof![
-        24 => (any::<u8>(), roll()).prop_map(|(at, roll)| Act::Change(at, roll)),
-        3 => any::<u8>().prop_map(Act::Take),
-        2 => any::<u8>().prop_map(Act::DeleteSnapshot),
-        3 => any::<(u8, u8)>().prop_map(|(at, of)| Act::Clone(at, of)),
-        1 => any::<u8>().prop_map(Act::Settle),
-        1 => any::<u8>().prop_map(Act::Drop),
-        6 => Just(Act::Step),
+        24 => (any::<u8>(), seed()).prop_map(|(at, seed)| Action::Change(at, seed)),
+        3 => any::<u8>().prop_map(Action::Take),
+        2 => any::<u8>().prop_map(Action::DeleteSnapshot),
+        3 => any::<(u8, u8)>().prop_map(|(at, of)| Action::Clone(at, of)),
+        1 => any::<u8>().prop_map(Action::Settle),
+        1 => any::<u8>().prop_map(Action::Drop),
+        6 => Just(Action::Step),
     ]
 }
 
 /// Identifies a snapshot by the volume that took it, and its epoch.
-type Taken = (VolumeId, Epoch);
+type SnapshotKey = (VolumeId, Epoch);
 
-struct Live {
+struct ModelVolume {
     tree: Tree,
     /// Its snapshots, including inherited ones.
-    past: BTreeSet<Taken>,
+    past: BTreeSet<SnapshotKey>,
     /// Its origin snapshot, if it still depends on one.
-    on: Option<Taken>,
+    on: Option<SnapshotKey>,
 }
 
 struct World {
-    pair: Pair,
-    volumes: BTreeMap<VolumeId, Live>,
-    snapshots: BTreeMap<Taken, (Name, Tree)>,
+    pair: Harness,
+    volumes: BTreeMap<VolumeId, ModelVolume>,
+    snapshots: BTreeMap<SnapshotKey, (Name, Tree)>,
     made: u64,
 }
 
 impl World {
     fn new() -> World {
-        let pair = Pair { snapshots: true, ..Pair::new() };
-        let first = Live { tree: pair.tree.clone(), past: BTreeSet::new(), on: None };
+        let pair = Harness { snapshots: true, ..Harness::new() };
+        let first = ModelVolume { tree: pair.tree.clone(), past: BTreeSet::new(), on: None };
         World { pair, volumes: [(VOLUME, first)].into(), snapshots: BTreeMap::new(), made: 100 }
     }
 
@@ -79,32 +79,32 @@ impl World {
         *self.volumes.keys().nth(usize::from(dice) % self.volumes.len()).expect("at least one volume exists")
     }
 
-    fn act(&mut self, act: &Act) {
+    fn act(&mut self, act: &Action) {
         match act {
-            Act::Change(at, roll) => {
+            Action::Change(at, seed) => {
                 let volume = self.volumes.get_mut(&self.pick(*at)).expect("the picked volume exists");
                 std::mem::swap(&mut self.pair.tree, &mut volume.tree);
-                self.pair.step(roll);
+                self.pair.step(seed);
                 std::mem::swap(&mut self.pair.tree, &mut volume.tree);
                 // Data gathered for compaction must not be applied to another volume.
                 self.pair.gathered = None;
             }
-            Act::Take(at) => self.take(self.pick(*at)),
-            Act::DeleteSnapshot(dice) => {
+            Action::Take(at) => self.take(self.pick(*at)),
+            Action::DeleteSnapshot(dice) => {
                 let nth = usize::from(*dice) % self.snapshots.len().max(1);
                 if let Some(taken) = self.snapshots.keys().nth(nth).copied() {
                     self.delete_snapshot(taken);
                 }
             }
-            Act::Clone(at, of) => {
+            Action::Clone(at, of) => {
                 let volume = self.pick(*at);
                 let past = &self.volumes[&volume].past;
                 let nth = usize::from(*of) % past.len().max(1);
-                if let Some(taken) = past.iter().nth(nth).copied().filter(|_| self.volumes.len() < MOST) {
+                if let Some(taken) = past.iter().nth(nth).copied().filter(|_| self.volumes.len() < MAX_VOLUMES) {
                     self.clone_of(volume, taken);
                 }
             }
-            Act::Settle(at) => {
+            Action::Settle(at) => {
                 let volume = self.pick(*at);
                 let settled = self.pair.own(Command::Op { volume, op: Op::SettleClone });
                 // The reply is not checked otherwise: a volume is still a clone while its tombstones are removed.
@@ -112,8 +112,8 @@ impl World {
                     assert_eq!(settled, Ok(Outcome::Done));
                 }
             }
-            Act::Drop(at) => self.drop_volume(self.pick(*at)),
-            Act::Step => drop(self.step()),
+            Action::Drop(at) => self.drop_volume(self.pick(*at)),
+            Action::Step => drop(self.step()),
         }
     }
 
@@ -127,14 +127,14 @@ impl World {
         self.snapshots.insert((volume, made.epoch), (name, live.tree.clone()));
     }
 
-    fn resting(&self, on: impl Fn(Taken) -> bool) -> bool {
+    fn has_dependent(&self, on: impl Fn(SnapshotKey) -> bool) -> bool {
         self.volumes.values().any(|volume| volume.on.is_some_and(&on))
     }
 
-    fn delete_snapshot(&mut self, taken: Taken) {
+    fn delete_snapshot(&mut self, taken: SnapshotKey) {
         let name = self.snapshots[&taken].0.clone();
         let deleted = self.pair.own(Command::Op { volume: taken.0, op: Op::DropSnapshot { name } });
-        if self.resting(|on| on == taken) {
+        if self.has_dependent(|on| on == taken) {
             assert!(matches!(deleted, Err(Refusal::Cloned { .. })), "{deleted:?}");
             return;
         }
@@ -142,12 +142,12 @@ impl World {
         self.forget(|known| known == taken);
     }
 
-    fn forget(&mut self, gone: impl Fn(Taken) -> bool) {
+    fn forget(&mut self, gone: impl Fn(SnapshotKey) -> bool) {
         self.snapshots.retain(|taken, _| !gone(*taken));
         self.volumes.values_mut().for_each(|volume| volume.past.retain(|taken| !gone(*taken)));
     }
 
-    fn clone_of(&mut self, of: VolumeId, taken: Taken) {
+    fn clone_of(&mut self, of: VolumeId, taken: SnapshotKey) {
         self.made += 1;
         let volume = VolumeId(self.made);
         let from = Origin { volume: of, epoch: taken.1 };
@@ -156,11 +156,11 @@ impl World {
             assert_eq!(self.pair.own(Command::CloneVolume { volume, from }), Ok(Outcome::Done));
         }
         let (named, holder) = (&self.volumes[&of], &self.volumes[&taken.0]);
-        let mut tree = self.snapshots[&taken].1.without_nameless();
+        let mut tree = self.snapshots[&taken].1.without_orphans();
         (tree.volume, tree.next) = (volume, holder.tree.next);
         (tree.max_bytes, tree.max_inodes) = (named.tree.max_bytes, named.tree.max_inodes);
         let past = named.past.iter().copied().filter(|(_, epoch)| *epoch <= taken.1).collect();
-        self.volumes.insert(volume, Live { tree, past, on: Some(taken) });
+        self.volumes.insert(volume, ModelVolume { tree, past, on: Some(taken) });
     }
 
     fn drop_volume(&mut self, volume: VolumeId) {
@@ -168,7 +168,7 @@ impl World {
             return;
         }
         let step = Command::Step(Step::DropVolume { volume });
-        if self.resting(|on| on.0 == volume) {
+        if self.has_dependent(|on| on.0 == volume) {
             assert!(matches!(self.pair.own(step), Err(Refusal::Cloned { .. })));
             return;
         }
@@ -191,14 +191,14 @@ impl World {
             let usage = crate::usage(&self.pair.records, volume);
             let live = self.volumes.get_mut(&volume).expect("only existing volumes are flattened");
             if usage.cloned.is_none() && live.on.take().is_some() {
-                self.forget_below();
+                self.drop_inherited_snapshots();
             }
         }
         any
     }
 
     /// A flattened volume loses its inherited snapshots, and so do its clones.
-    fn forget_below(&mut self) {
+    fn drop_inherited_snapshots(&mut self) {
         for volume in self.volumes.keys().copied().collect::<Vec<_>>() {
             let (mut line, mut next) = (BTreeSet::new(), Some(volume));
             while let Some(volume) = next {
@@ -210,22 +210,22 @@ impl World {
         }
     }
 
-    fn look(&self) {
+    fn assert_consistent(&self) {
         let records = &self.pair.records;
         check_counts(records);
         for (volume, live) in &self.volumes {
             let volume = *volume;
-            compare_nodes(&Eye { records, volume, at: None, origins: BTreeMap::new() }, &live.tree);
+            compare_nodes(&Reader { records, volume, at: None, origins: BTreeMap::new() }, &live.tree);
             for taken in &live.past {
                 let mut was = self.snapshots[taken].1.clone();
                 was.volume = volume;
-                compare_nodes(&Eye { records, volume, at: Some(taken.1), origins: BTreeMap::new() }, &was);
+                compare_nodes(&Reader { records, volume, at: Some(taken.1), origins: BTreeMap::new() }, &was);
                 compare_changes(records, volume, (taken.1, &was), (Epoch(0), &live.tree));
             }
         }
         let mut audit = Audit::new(records, None, 5).expect("in-memory store");
         while audit.step(records, 7).expect("in-memory store") {}
-        assert_eq!(audit.take_wrong(), Vec::<String>::new());
+        assert_eq!(audit.take_findings(), Vec::<String>::new());
     }
 
     /// A chunk is referenced exactly if some volume contains it.
@@ -242,18 +242,18 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
-    fn clones_go_their_own_ways_and_leave_nothing(acts in prop::collection::vec(act(), 1..160), dice in any::<[u8; 8]>()) {
+    fn clones_diverge_independently_and_leak_nothing(acts in prop::collection::vec(act(), 1..160), dice in any::<[u8; 8]>()) {
         let mut world = World::new();
         for (nth, act) in acts.iter().enumerate() {
             world.act(act);
             if nth % 24 == 0 {
-                world.look();
+                world.assert_consistent();
             }
         }
-        world.look();
+        world.assert_consistent();
         // Delete some volumes, flatten the rest, and delete all snapshots.
         for dice in dice {
-            world.act(&Act::Drop(dice));
+            world.act(&Action::Drop(dice));
         }
         for volume in world.volumes.keys().copied().collect::<Vec<_>>() {
             if world.volumes[&volume].on.is_some() {
@@ -261,12 +261,12 @@ proptest! {
             }
         }
         while world.step() {}
-        world.look();
+        world.assert_consistent();
         for taken in world.snapshots.keys().copied().collect::<Vec<_>>() {
             world.delete_snapshot(taken);
         }
         while world.step() {}
-        world.look();
+        world.assert_consistent();
         world.check_chunks();
         let records = &world.pair.records;
         // No snapshot or clone records are left.

@@ -17,7 +17,7 @@ use super::tree::{Node, Tree, known_bytes};
 /// Compares all queryable state with the model. `chunks` lists every chunk ever uploaded.
 pub(crate) fn compare(records: &dyn View, tree: &Tree, space: SpaceId, chunks: &[ChunkId]) {
     check_counts(records);
-    compare_nodes(&Eye { records, volume: tree.volume, at: None, origins: BTreeMap::new() }, tree);
+    compare_nodes(&Reader { records, volume: tree.volume, at: None, origins: BTreeMap::new() }, tree);
     let named = tree.named();
     for chunk in chunks {
         let state = machine::chunk_state(records, space, *chunk).expect("in-memory store");
@@ -43,34 +43,34 @@ pub(crate) fn check_counts(records: &dyn View) {
 }
 
 /// Compares a volume or snapshot with the model tree, including its usage totals.
-pub(crate) fn compare_nodes(eye: &Eye<'_>, tree: &Tree) {
-    let Ok(Answer::Statfs(used)) = eye.ask(Query::Statfs) else { panic!("no statfs") };
+pub(crate) fn compare_nodes(reader: &Reader<'_>, tree: &Tree) {
+    let Ok(Answer::Statfs(used)) = reader.ask(Query::Statfs) else { panic!("no statfs") };
     let named;
-    let seen = match eye.at {
+    let seen = match reader.at {
         Some(_) => {
-            named = tree.without_nameless();
+            named = tree.without_orphans();
             &named
         }
         None => tree,
     };
     assert_eq!((used.bytes, used.inodes), (seen.used(), seen.nodes.len() as u64));
-    compare_files(eye, seen);
+    compare_files(reader, seen);
     let never = Query::Getattr { ino: Ino(tree.next) };
-    assert!(matches!(eye.ask(never), Err(Refusal::NoInode { .. })));
+    assert!(matches!(reader.ask(never), Err(Refusal::NoInode { .. })));
 }
 
 /// As [`compare_nodes`], without the usage totals.
-pub(crate) fn compare_files(eye: &Eye<'_>, tree: &Tree) {
+pub(crate) fn compare_files(reader: &Reader<'_>, tree: &Tree) {
     for (ino, node) in &tree.nodes {
-        let Ok(Answer::Attr(attr)) = eye.ask(Query::Getattr { ino: Ino(*ino) }) else { panic!("no inode {ino}") };
+        let Ok(Answer::Attr(attr)) = reader.ask(Query::Getattr { ino: Ino(*ino) }) else { panic!("no inode {ino}") };
         assert_eq!(plain_attr(attr), tree.attr(*ino));
-        let Ok(Answer::Names(names)) = eye.ask(Query::ListXattr { ino: Ino(*ino) }) else { panic!("no names") };
+        let Ok(Answer::Names(names)) = reader.ask(Query::ListXattr { ino: Ino(*ino) }) else { panic!("no names") };
         assert_eq!(names, node.xattrs.keys().cloned().map(Bytes::from).collect::<Vec<_>>());
         match node.kind {
-            Kind::Directory => assert_eq!(listing(eye, Ino(*ino)), node.entries),
-            Kind::File => compare_bytes(eye, *ino, node, &tree.compacted),
+            Kind::Directory => assert_eq!(listing(reader, Ino(*ino)), node.entries),
+            Kind::File => compare_bytes(reader, *ino, node, &tree.compacted),
             Kind::Symlink => {
-                assert_eq!(eye.ask(Query::Readlink { ino: Ino(*ino) }), Ok(Answer::Bytes(node.target.clone())));
+                assert_eq!(reader.ask(Query::Readlink { ino: Ino(*ino) }), Ok(Answer::Bytes(node.target.clone())));
             }
             _ => {}
         }
@@ -78,7 +78,7 @@ pub(crate) fn compare_files(eye: &Eye<'_>, tree: &Tree) {
 }
 
 /// Runs queries on a volume, or on one of its snapshots.
-pub(crate) struct Eye<'a> {
+pub(crate) struct Reader<'a> {
     pub(crate) records: &'a dyn View,
     pub(crate) volume: VolumeId,
     /// The snapshot's epoch; `None` for the current state.
@@ -87,7 +87,7 @@ pub(crate) struct Eye<'a> {
     pub(crate) origins: BTreeMap<ChunkId, ChunkId>,
 }
 
-impl Eye<'_> {
+impl Reader<'_> {
     fn ask(&self, query: Query) -> Result<Answer, Refusal> {
         let query = match self.at {
             Some(epoch) => Query::At { epoch, query: Box::new(query) },
@@ -107,16 +107,16 @@ impl Eye<'_> {
 }
 
 /// A directory's names, fetched two at a time.
-fn listing(eye: &Eye<'_>, dir: Ino) -> BTreeMap<Vec<u8>, u64> {
+fn listing(reader: &Reader<'_>, dir: Ino) -> BTreeMap<Vec<u8>, u64> {
     let mut listing = BTreeMap::new();
     let mut after = None;
     loop {
         let query = Query::Readdir { dir, after: after.clone(), limit: 2, with_attrs: true };
-        let Ok(Answer::Entries { entries, end, .. }) = eye.ask(query) else { panic!("no entries") };
+        let Ok(Answer::Entries { entries, end, .. }) = reader.ask(query) else { panic!("no entries") };
         for entry in entries {
             let Dirent::Inode { ino, kind } = entry.dirent else { panic!("unexpected junction") };
             assert_eq!(entry.attr.map(|attr| (attr.ino, attr.kind)), Some((ino, kind)));
-            let found = eye.ask(Query::Lookup { parent: dir, name: entry.name.clone() });
+            let found = reader.ask(Query::Lookup { parent: dir, name: entry.name.clone() });
             assert!(matches!(found, Ok(Answer::Found(Found::Inode(attr))) if attr.ino == ino));
             assert!(listing.insert(entry.name.as_bytes().to_vec(), ino.0).is_none(), "a name was listed twice");
             after = Some(entry.name);
@@ -128,11 +128,11 @@ fn listing(eye: &Eye<'_>, dir: Ino) -> BTreeMap<Vec<u8>, u64> {
 }
 
 /// Compares a file's contents, fetching its map two extents at a time.
-fn compare_bytes(eye: &Eye<'_>, ino: u64, node: &Node, compacted: &BTreeMap<ChunkId, Bytes>) {
+fn compare_bytes(reader: &Reader<'_>, ino: u64, node: &Node, compacted: &BTreeMap<ChunkId, Bytes>) {
     let (mut found, mut from, mut end) = (BTreeMap::new(), Some(0), 0);
     while let Some(offset) = from {
         let query = Query::Map { ino: Ino(ino), offset, limit: 2 };
-        let Ok(Answer::Map { extents, more_from, .. }) = eye.ask(query) else { panic!("no map") };
+        let Ok(Answer::Map { extents, more_from, .. }) = reader.ask(query) else { panic!("no map") };
         for extent in extents {
             assert!(extent.offset >= end, "extents in order, without overlap");
             end = extent.offset + u64::from(extent.len);

@@ -38,7 +38,7 @@ const CHUNK_LEN: u32 = 64;
 
 /// Random input, from which an operation is built according to the current state.
 #[derive(Clone, Debug, Default)]
-struct Roll {
+struct OpSeed {
     what: u8,
     who: u8,
     inodes: [u8; 3],
@@ -49,10 +49,10 @@ struct Roll {
     tick: u8,
 }
 
-fn roll() -> impl Strategy<Value = Roll> {
+fn seed() -> impl Strategy<Value = OpSeed> {
     let head = (any::<u8>(), any::<u8>(), any::<[u8; 3]>(), any::<[u8; 2]>());
     let rest = (any::<u16>(), any::<[(u8, u8); 3]>(), any::<u16>(), any::<u8>());
-    (head, rest).prop_map(|((what, who, inodes, names), (mode, spans, bits, tick))| Roll {
+    (head, rest).prop_map(|((what, who, inodes, names), (mode, spans, bits, tick))| OpSeed {
         what,
         who,
         inodes,
@@ -65,7 +65,7 @@ fn roll() -> impl Strategy<Value = Roll> {
 }
 
 /// The state machine and the model, run in lockstep.
-struct Pair {
+struct Harness {
     records: BTreeMap<Bytes, Bytes>,
     tree: Tree,
     clock: u64,
@@ -82,10 +82,10 @@ struct Pair {
     log: Vec<(Entry, Result<Outcome, Refusal>)>,
 }
 
-impl Pair {
-    fn new() -> Pair {
+impl Harness {
+    fn new() -> Harness {
         let start = 1_000_000_000;
-        let mut pair = Pair {
+        let mut pair = Harness {
             records: BTreeMap::new(),
             tree: Tree::new(Timestamp::from_nanos(start)),
             clock: start,
@@ -121,21 +121,21 @@ impl Pair {
         self.apply(&entry).reply
     }
 
-    fn step(&mut self, roll: &Roll) {
-        if roll.what >= 250 {
-            return self.housekeeping(roll);
+    fn step(&mut self, seed: &OpSeed) {
+        if seed.what >= 250 {
+            return self.housekeeping(seed);
         }
-        if roll.what >= 240 {
-            return self.compaction(roll);
+        if seed.what >= 240 {
+            return self.compaction(seed);
         }
         // The leader's clock may jump back; the group's time never does.
-        self.clock = if roll.tick < 20 { self.clock.saturating_sub(5_000) } else { self.clock + u64::from(roll.tick) };
+        self.clock = if seed.tick < 20 { self.clock.saturating_sub(5_000) } else { self.clock + u64::from(seed.tick) };
         self.last = self.last.max(self.clock);
-        let op = self.op(roll);
-        let at = usize::from(roll.who & 1);
+        let op = self.op(seed);
+        let at = usize::from(seed.who & 1);
         let client = CLIENTS[at];
         self.seqs[at] += 1;
-        let cred = match roll.who >> 1 & 3 {
+        let cred = match seed.who >> 1 & 3 {
             0 | 1 => Cred::root(),
             2 => Cred { uid: 1000, gid: 1000, gids: vec![2000], ..Cred::default() },
             _ => Cred { uid: 1001, gid: 2000, gids: vec![], ..Cred::default() },
@@ -157,20 +157,20 @@ impl Pair {
         self.log.push((entry, applied.reply));
     }
 
-    fn housekeeping(&mut self, roll: &Roll) {
+    fn housekeeping(&mut self, seed: &OpSeed) {
         let pending = machine::pending(&self.records, 100).expect("in-memory store");
         for (volume, ino) in pending.cuts {
             self.own(Command::Step(Step::FinishCut { volume, ino })).expect("a step");
         }
-        if roll.what >= 253 {
+        if seed.what >= 253 {
             // Pick any inode, to check that reclaiming a linked one does nothing.
-            let ino = self.known(roll.inodes[0]);
+            let ino = self.known(seed.inodes[0]);
             let volume = self.tree.volume;
             let more = self.own(Command::Step(Step::ReapOrphans { volume, inos: vec![ino] })).expect("a step");
             assert_eq!(more, Outcome::Stepped { more: false });
             self.tree.reap(ino.0);
         } else {
-            let (max_bytes, max_inodes) = if roll.bits & 1 == 0 { (0, 0) } else { (300, 12) };
+            let (max_bytes, max_inodes) = if seed.bits & 1 == 0 { (0, 0) } else { (300, 12) };
             let volume = self.tree.volume;
             self.own(Command::SetQuota { volume, max_bytes, max_inodes }).expect("a quota");
             (self.tree.max_bytes, self.tree.max_inodes) = (max_bytes, max_inodes);
@@ -178,13 +178,13 @@ impl Pair {
     }
 
     /// Alternates between gathering a file's inline data and, possibly many operations later, compacting it.
-    fn compaction(&mut self, roll: &Roll) {
+    fn compaction(&mut self, seed: &OpSeed) {
         let Some((ino, gathered)) = self.gathered.take() else {
-            let (ino, from) = (self.file(roll.inodes[0]), u64::from(roll.spans[0].0) / 4);
+            let (ino, from) = (self.file(seed.inodes[0]), u64::from(seed.spans[0].0) / 4);
             let volume = self.tree.volume;
             let gathered = compact::gather(&self.records, volume, ino, from).expect("in-memory store");
             self.gathered = gathered.map(|gathered| (ino, gathered));
-            if roll.bits & 1 == 0 {
+            if seed.bits & 1 == 0 {
                 self.compaction_of_all(ino);
             }
             return;
@@ -217,7 +217,7 @@ impl Pair {
     fn compaction_of_all(&mut self, ino: Ino) {
         let Some((_, gathered)) = self.gathered.clone() else { return };
         let from = gathered.pieces.first().map_or(u64::MAX, |piece| piece.offset);
-        self.compaction(&Roll::default());
+        self.compaction(&OpSeed::default());
         let again = compact::gather(&self.records, self.tree.volume, ino, from).expect("in-memory store");
         assert_eq!(again.expect("a file").extents, 0);
     }
@@ -245,27 +245,27 @@ impl Pair {
         if dice >= 240 || files.is_empty() { self.known(dice) } else { Ino(files[usize::from(dice) % files.len()]) }
     }
 
-    fn op(&mut self, roll: &Roll) -> Op {
+    fn op(&mut self, seed: &OpSeed) -> Op {
         let name = |dice: u8| Name::parse(vec![b'a' + dice % 4; 1 + usize::from(dice / 64)]).expect("a valid name");
-        let (parent, name, new_name) = (self.dir(roll.inodes[0]), name(roll.names[0]), name(roll.names[1]));
-        let mode = roll.mode & 0o7777 | if roll.bits & 0x8000 == 0 { 0o700 } else { 0 };
-        let (ino, file) = (self.known(roll.inodes[1]), self.file(roll.inodes[1]));
-        let (offset, len) = (u64::from(roll.spans[0].0) / 2, u64::from(roll.spans[0].1) / 4);
-        match roll.what % 25 {
+        let (parent, name, new_name) = (self.dir(seed.inodes[0]), name(seed.names[0]), name(seed.names[1]));
+        let mode = seed.mode & 0o7777 | if seed.bits & 0x8000 == 0 { 0o700 } else { 0 };
+        let (ino, file) = (self.known(seed.inodes[1]), self.file(seed.inodes[1]));
+        let (offset, len) = (u64::from(seed.spans[0].0) / 2, u64::from(seed.spans[0].1) / 4);
+        match seed.what % 25 {
             0 | 1 => Op::Mkdir { parent, name, mode },
-            2 | 3 => Op::Create { parent, name, mode, exclusive: roll.bits & 1 == 0 },
+            2 | 3 => Op::Create { parent, name, mode, exclusive: seed.bits & 1 == 0 },
             4 => {
                 let kinds = [Kind::File, Kind::Fifo, Kind::Socket, Kind::CharDevice, Kind::BlockDevice];
                 Op::Mknod {
                     parent,
                     name,
-                    kind: kinds[usize::from(roll.bits % 5)],
+                    kind: kinds[usize::from(seed.bits % 5)],
                     mode,
-                    rdev: 0x103 * u32::from(roll.tick % 2),
+                    rdev: 0x103 * u32::from(seed.tick % 2),
                 }
             }
-            5 => Op::Symlink { parent, name, target: Bytes::from(vec![b't'; usize::from(roll.bits % 3)]) },
-            6 => Op::Link { ino: if roll.bits & 3 == 0 { ino } else { file }, parent, name },
+            5 => Op::Symlink { parent, name, target: Bytes::from(vec![b't'; usize::from(seed.bits % 3)]) },
+            6 => Op::Link { ino: if seed.bits & 3 == 0 { ino } else { file }, parent, name },
             7 => Op::Unlink { parent, name },
             8 => Op::Rmdir { parent, name },
             9..=11 => {
@@ -276,22 +276,22 @@ impl Pair {
                     RenameMode::Exchange,
                     RenameMode::WhiteoutNoReplace,
                 ];
-                let new_parent = if roll.bits & 8 == 0 { parent } else { self.dir(roll.inodes[2]) };
-                Op::Rename { parent, name, new_parent, new_name, mode: modes[usize::from(roll.bits % 5)] }
+                let new_parent = if seed.bits & 8 == 0 { parent } else { self.dir(seed.inodes[2]) };
+                Op::Rename { parent, name, new_parent, new_name, mode: modes[usize::from(seed.bits % 5)] }
             }
-            12 | 13 => Op::Setattr { ino, set: set_attr(roll) },
-            14 => Op::Truncate { ino: file, size: offset, set: SetAttr::default(), opened: roll.bits & 1 == 0 },
+            12 | 13 => Op::Setattr { ino, set: set_attr(seed) },
+            14 => Op::Truncate { ino: file, size: offset, set: SetAttr::default(), opened: seed.bits & 1 == 0 },
             15..=19 => {
-                let count = usize::from(roll.bits % 4);
-                let extents = roll.spans.iter().take(count).enumerate();
-                let extents = extents.map(|(nth, span)| self.extent(roll, file, nth, *span)).collect();
+                let count = usize::from(seed.bits % 4);
+                let extents = seed.spans.iter().take(count).enumerate();
+                let extents = extents.map(|(nth, span)| self.extent(seed, file, nth, *span)).collect();
                 Op::Commit(Commit {
                     ino: file,
                     extents,
-                    size_at_least: if roll.bits & 0x40 == 0 { 0 } else { offset },
-                    mtime: (roll.bits & 0x80 == 0).then(|| Timestamp::from_nanos(u64::from(roll.mode))),
-                    set: if roll.bits & 0x300 == 0 { set_attr(roll) } else { SetAttr::default() },
-                    clear_suid: roll.bits & 0x400 == 0,
+                    size_at_least: if seed.bits & 0x40 == 0 { 0 } else { offset },
+                    mtime: (seed.bits & 0x80 == 0).then(|| Timestamp::from_nanos(u64::from(seed.mode))),
+                    set: if seed.bits & 0x300 == 0 { set_attr(seed) } else { SetAttr::default() },
+                    clear_suid: seed.bits & 0x400 == 0,
                 })
             }
             20 | 21 => {
@@ -302,49 +302,49 @@ impl Pair {
                     AllocateMode::ZeroRange,
                     AllocateMode::ZeroRangeKeepSize,
                 ];
-                Op::Allocate { ino: file, mode: modes[usize::from(roll.bits % 5)], offset, len }
+                Op::Allocate { ino: file, mode: modes[usize::from(seed.bits % 5)], offset, len }
             }
             22 => Op::CopyRange {
                 source_volume: self.tree.volume,
-                source: self.file(roll.inodes[2]),
-                source_offset: u64::from(roll.spans[1].0) / 2,
+                source: self.file(seed.inodes[2]),
+                source_offset: u64::from(seed.spans[1].0) / 2,
                 target: file,
                 target_offset: offset,
                 len: len * 3,
             },
             23 => {
                 let modes = [XattrMode::Set, XattrMode::Create, XattrMode::Replace];
-                let mode = modes[usize::from(roll.bits % 3)];
-                Op::SetXattr { ino, name: attribute(roll), value: Bytes::from(vec![1; len as usize]), mode }
+                let mode = modes[usize::from(seed.bits % 3)];
+                Op::SetXattr { ino, name: attribute(seed), value: Bytes::from(vec![1; len as usize]), mode }
             }
-            _ if roll.bits & 1 == 0 => Op::Tmpfile { parent, mode },
-            _ => Op::RemoveXattr { ino, name: attribute(roll) },
+            _ if seed.bits & 1 == 0 => Op::Tmpfile { parent, mode },
+            _ => Op::RemoveXattr { ino, name: attribute(seed) },
         }
     }
 
     /// The chunks that a write to `file` may reuse. With snapshots, the model cannot tell which chunks are freed, so
     /// only those in other files qualify: the write cannot drop their last reference.
     fn known_chunks(&self, file: Ino) -> Vec<ChunkId> {
-        let named = if self.snapshots { self.tree.named_beside(file.0) } else { Default::default() };
+        let named = if self.snapshots { self.tree.chunks_of_other_files(file.0) } else { Default::default() };
         self.chunks.iter().copied().filter(|chunk| !self.snapshots || named.contains(chunk)).collect()
     }
 
-    fn extent(&mut self, roll: &Roll, file: Ino, nth: usize, (offset, len): (u8, u8)) -> Extent {
+    fn extent(&mut self, seed: &OpSeed, file: Ino, nth: usize, (offset, len): (u8, u8)) -> Extent {
         let len = u32::from(len) % 40 + 1;
         let known = self.known_chunks(file);
-        let body = match (roll.bits >> (2 * nth)) % 4 {
-            0 => ExtentBody::Inline((0..len).map(|i| (u32::from(roll.tick) + i) as u8).collect()),
+        let body = match (seed.bits >> (2 * nth)) % 4 {
+            0 => ExtentBody::Inline((0..len).map(|i| (u32::from(seed.tick) + i) as u8).collect()),
             1 => ExtentBody::Zero,
             2 if !known.is_empty() => {
                 // Reuse a chunk that any client uploaded earlier.
-                let chunk = known[usize::from(roll.mode) % known.len()];
-                ExtentBody::Chunk { chunk, pg: PgId(1), at: u32::from(roll.tick) % 24, chunk_len: CHUNK_LEN }
+                let chunk = known[usize::from(seed.mode) % known.len()];
+                ExtentBody::Chunk { chunk, pg: PgId(1), at: u32::from(seed.tick) % 24, chunk_len: CHUNK_LEN }
             }
             _ => {
-                let client = CLIENTS[usize::from(roll.who & 1)];
+                let client = CLIENTS[usize::from(seed.who & 1)];
                 let chunk = ChunkId { client, counter: self.chunks.len() as u64 };
                 self.chunks.push(chunk);
-                ExtentBody::Chunk { chunk, pg: PgId(1), at: u32::from(roll.tick) % 24, chunk_len: CHUNK_LEN }
+                ExtentBody::Chunk { chunk, pg: PgId(1), at: u32::from(seed.tick) % 24, chunk_len: CHUNK_LEN }
             }
         };
         Extent { offset: u64::from(offset) / 2, len, body }
@@ -373,35 +373,35 @@ fn usage(records: &BTreeMap<Bytes, Bytes>, volume: VolumeId) -> Usage {
     }
 }
 
-fn set_attr(roll: &Roll) -> SetAttr {
-    let bit = |n: u16| roll.bits >> n & 1 == 1;
+fn set_attr(seed: &OpSeed) -> SetAttr {
+    let bit = |n: u16| seed.bits >> n & 1 == 1;
     let time = |n: u16| {
-        let time = if bit(n + 1) { SetTime::Now } else { SetTime::To(Timestamp::from_nanos(u64::from(roll.mode))) };
+        let time = if bit(n + 1) { SetTime::Now } else { SetTime::To(Timestamp::from_nanos(u64::from(seed.mode))) };
         bit(n).then_some(time)
     };
     SetAttr {
-        mode: bit(4).then_some(roll.mode & 0o7777),
-        uid: bit(5).then_some([0, 1000, 1001][usize::from(roll.tick % 3)]),
-        gid: bit(6).then_some([0, 1000, 2000][usize::from(roll.tick / 3 % 3)]),
+        mode: bit(4).then_some(seed.mode & 0o7777),
+        uid: bit(5).then_some([0, 1000, 1001][usize::from(seed.tick % 3)]),
+        gid: bit(6).then_some([0, 1000, 2000][usize::from(seed.tick / 3 % 3)]),
         atime: time(10),
         mtime: time(12),
         ctime: None,
     }
 }
 
-fn attribute(roll: &Roll) -> XattrName {
+fn attribute(seed: &OpSeed) -> XattrName {
     let names = ["user.a", "user.ab", "trusted.t", "weft.x", "security.capability"];
-    XattrName::parse(names[usize::from(roll.names[0] % 5)]).expect("a valid name")
+    XattrName::parse(names[usize::from(seed.names[0] % 5)]).expect("a valid name")
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_namespace_does_what_a_plain_tree_does(rolls in prop::collection::vec(roll(), 1..150)) {
-        let mut pair = Pair::new();
-        for (nth, roll) in rolls.iter().enumerate() {
-            pair.step(roll);
+    fn namespace_matches_the_model(seeds in prop::collection::vec(seed(), 1..150)) {
+        let mut pair = Harness::new();
+        for (nth, seed) in seeds.iter().enumerate() {
+            pair.step(seed);
             if nth % 16 == 0 {
                 pair.compare();
             }

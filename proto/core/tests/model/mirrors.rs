@@ -23,16 +23,16 @@ use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use crate::compare::{Eye, check_counts, compare_files, compare_nodes};
+use crate::compare::{Reader, check_counts, compare_files, compare_nodes};
 use crate::tree::{Tree, VOLUME};
-use crate::{GROUP, Pair, Roll, SPACE, roll};
+use crate::{GROUP, Harness, OpSeed, SPACE, seed};
 
 const UPLOADER: ClientId = ClientId(99);
 const TOKEN: u64 = 7;
 
 #[derive(Clone, Debug)]
-enum Act {
-    Change(Roll),
+enum Action {
+    Change(OpSeed),
     /// A snapshot that is unrelated to the mirror.
     Take,
     /// A complete transfer, with a random page size.
@@ -41,17 +41,17 @@ enum Act {
     Begin(u8, u8, bool),
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn act() -> impl Strategy<Value = Action> {
     prop_oneof![
-        14 => roll().prop_map(Act::Change),
-        1 => Just(Act::Take),
-        2 => any::<u8>().prop_map(Act::Mirror),
-        1 => any::<(u8, u8, bool)>().prop_map(|(most, steps, back)| Act::Begin(most, steps, back)),
+        14 => seed().prop_map(Action::Change),
+        1 => Just(Action::Take),
+        2 => any::<u8>().prop_map(Action::Mirror),
+        1 => any::<(u8, u8, bool)>().prop_map(|(most, steps, back)| Action::Begin(most, steps, back)),
     ]
 }
 
 /// The group that holds the destination volume.
-struct Follows {
+struct Destination {
     records: BTreeMap<Bytes, Bytes>,
     clock: u64,
     chunks: u64,
@@ -63,9 +63,9 @@ struct Follows {
     begun: Option<(Snapshot, Tree, Place)>,
 }
 
-impl Follows {
-    fn new() -> Follows {
-        let mut made = Follows {
+impl Destination {
+    fn new() -> Destination {
+        let mut made = Destination {
             records: BTreeMap::new(),
             clock: 1,
             chunks: 0,
@@ -126,7 +126,7 @@ impl Follows {
     }
 
     /// Applies pages until the transfer is complete, or `steps` of them.
-    fn get(&mut self, source: &Pair, most: usize, steps: usize) {
+    fn get(&mut self, source: &Harness, most: usize, steps: usize) {
         for _ in 0..steps {
             let Some((to, tree, place)) = self.begun.take() else { return };
             let from = self.base.as_ref().map_or(Epoch(0), |(base, _)| base.epoch);
@@ -173,7 +173,7 @@ impl Follows {
     }
 
     /// Checks that verification finds no difference, and that it detects an injected one.
-    fn verify(&self, source: &Pair, to: Epoch) {
+    fn verify(&self, source: &Harness, to: Epoch) {
         let book = mirror::book(&self.records, VOLUME).expect("in-memory store");
         let own = (VOLUME, book.target.expect("it is a mirror destination").base.epoch);
         let (mut check, mut next) = (Check::default(), Some(Place::default()));
@@ -200,10 +200,13 @@ impl Follows {
     }
 
     /// Checks that the destination shows its latest complete snapshot.
-    fn look(&self) {
+    fn assert_consistent(&self) {
         let Some((_, tree)) = &self.base else { return };
         check_counts(&self.records);
-        compare_nodes(&Eye { records: &self.records, volume: VOLUME, at: None, origins: self.origins.clone() }, tree);
+        compare_nodes(
+            &Reader { records: &self.records, volume: VOLUME, at: None, origins: self.origins.clone() },
+            tree,
+        );
     }
 }
 
@@ -221,8 +224,8 @@ fn named(tree: &Tree) -> Tree {
 }
 
 struct World {
-    source: Pair,
-    follows: Follows,
+    source: Harness,
+    destination: Destination,
     taken: u64,
 }
 
@@ -243,12 +246,12 @@ impl World {
 
     /// Begins the transfer of a new snapshot, unless one is in progress.
     fn offer(&mut self) {
-        if self.follows.begun.is_some() {
+        if self.destination.begun.is_some() {
             return;
         }
         let (to, tree) = self.take("mirror-");
         let point = |of: &Snapshot| Point { id: of.id, epoch: of.epoch, made: of.made };
-        let base = self.follows.base.as_ref().map(|(base, _)| point(base));
+        let base = self.destination.base.as_ref().map(|(base, _)| point(base));
         let held = base.into_iter().chain([point(&to)]).collect();
         let follower = Follower {
             token: TOKEN,
@@ -272,13 +275,13 @@ impl World {
             tally: Tally::default(),
         };
         let base = base.map_or(0, |base| base.id);
-        self.follows.step(MirrorStep::Begin { base, transfer: Box::new(transfer) });
-        self.follows.begun = Some((to, tree, Place::default()));
+        self.destination.step(MirrorStep::Begin { base, transfer: Box::new(transfer) });
+        self.destination.begun = Some((to, tree, Place::default()));
     }
 
     fn release(&mut self) {
-        if let Some((base, _)) = &self.follows.base
-            && self.follows.begun.is_none()
+        if let Some((base, _)) = &self.destination.base
+            && self.destination.begun.is_none()
         {
             let keep = base.id;
             self.source_step(MirrorStep::Release { token: TOKEN, keep });
@@ -315,24 +318,24 @@ impl World {
         self.source_step(MirrorStep::Publish { id: to.id, name });
     }
 
-    fn act(&mut self, act: &Act) {
+    fn act(&mut self, act: &Action) {
         match act {
-            Act::Change(roll) => return self.source.step(roll),
-            Act::Take => drop(self.take("s")),
-            Act::Mirror(most) => {
+            Action::Change(seed) => return self.source.step(seed),
+            Action::Take => drop(self.take("s")),
+            Action::Mirror(most) => {
                 self.offer();
-                self.follows.get(&self.source, usize::from(*most) / 8 + 1, usize::MAX);
+                self.destination.get(&self.source, usize::from(*most) / 8 + 1, usize::MAX);
                 self.release();
             }
-            Act::Begin(most, steps, back) => {
+            Action::Begin(most, steps, back) => {
                 self.offer();
-                self.follows.get(&self.source, usize::from(*most) / 16 + 1, usize::from(*steps) / 16);
+                self.destination.get(&self.source, usize::from(*most) / 16 + 1, usize::from(*steps) / 16);
                 if *back {
-                    self.follows.undo();
+                    self.destination.undo();
                 }
             }
         }
-        self.follows.look();
+        self.destination.assert_consistent();
     }
 }
 
@@ -340,25 +343,25 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_mirror_shows_what_the_source_was_and_can_be_taken_back(acts in prop::collection::vec(act(), 1..120)) {
-        let source = Pair { snapshots: true, ..Pair::new() };
-        let mut world = World { source, follows: Follows::new(), taken: 0 };
+    fn mirror_shows_a_source_snapshot_and_rolls_back_partial_transfers(acts in prop::collection::vec(act(), 1..120)) {
+        let source = Harness { snapshots: true, ..Harness::new() };
+        let mut world = World { source, destination: Destination::new(), taken: 0 };
         acts.iter().for_each(|act| world.act(act));
-        world.act(&Act::Mirror(255));
-        let (base, tree) = world.follows.base.clone().expect("a transfer has completed");
+        world.act(&Action::Mirror(255));
+        let (base, tree) = world.destination.base.clone().expect("a transfer has completed");
 
         // Promoting during the next transfer yields the last published state.
-        if let Some(Act::Change(roll)) = acts.iter().find(|act| matches!(act, Act::Change(_))) {
-            world.source.step(roll);
+        if let Some(Action::Change(seed)) = acts.iter().find(|act| matches!(act, Action::Change(_))) {
+            world.source.step(seed);
         }
         world.offer();
-        world.follows.get(&world.source, 3, 1);
-        while let Err(refusal) = world.follows.ask(MirrorOp::Promote) {
+        world.destination.get(&world.source, 3, 1);
+        while let Err(refusal) = world.destination.ask(MirrorOp::Promote) {
             prop_assert_eq!(refusal, Refusal::Undoing { volume: VOLUME });
-            world.follows.undo();
+            world.destination.undo();
         }
-        let own = &world.follows;
-        let head = Eye { records: &own.records, volume: VOLUME, at: None, origins: own.origins.clone() };
+        let own = &world.destination;
+        let head = Reader { records: &own.records, volume: VOLUME, at: None, origins: own.origins.clone() };
         compare_nodes(&head, own.base.as_ref().map_or(&tree, |(_, tree)| tree));
 
         // Reverse the mirror. The old source rolls back to the common snapshot, and keeps a snapshot of its unsent
@@ -371,11 +374,11 @@ proptest! {
         }
         prop_assert_eq!(asked, Ok(Outcome::Done));
         // Skip the usage totals, which include unlinked files.
-        let shown = |source: &Pair, tree: &Tree| {
-            compare_files(&Eye { records: &source.records, volume: VOLUME, at: None, origins: BTreeMap::new() }, tree);
+        let shown = |source: &Harness, tree: &Tree| {
+            compare_files(&Reader { records: &source.records, volume: VOLUME, at: None, origins: BTreeMap::new() }, tree);
         };
         shown(&world.source, &before);
-        let (last, last_tree) = world.follows.base.clone().unwrap_or((base, tree));
+        let (last, last_tree) = world.destination.base.clone().unwrap_or((base, tree));
         world.source_step(MirrorStep::Agree { id: last.id });
         while world.source_step(MirrorStep::Undo) == (Outcome::Stepped { more: true }) {}
         shown(&world.source, &before);

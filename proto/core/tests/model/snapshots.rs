@@ -17,13 +17,13 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::snapshot::{self, Target};
 use weft_core::namespace::step::Step;
 
-use crate::compare::{Eye, check_counts, compare, compare_nodes};
+use crate::compare::{Reader, check_counts, compare, compare_nodes};
 use crate::tree::{Tree, VOLUME};
-use crate::{Pair, Roll, SPACE, roll};
+use crate::{Harness, OpSeed, SPACE, seed};
 
 #[derive(Clone, Debug)]
-enum Act {
-    Change(Roll),
+enum Action {
+    Change(OpSeed),
     Take,
     /// Deletes one of the existing snapshots.
     Delete(u8),
@@ -31,12 +31,12 @@ enum Act {
     Free,
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn act() -> impl Strategy<Value = Action> {
     prop_oneof![
-        12 => roll().prop_map(Act::Change),
-        2 => Just(Act::Take),
-        1 => any::<u8>().prop_map(Act::Delete),
-        2 => Just(Act::Free),
+        12 => seed().prop_map(Action::Change),
+        2 => Just(Action::Take),
+        1 => any::<u8>().prop_map(Action::Delete),
+        2 => Just(Action::Free),
     ]
 }
 
@@ -54,14 +54,14 @@ impl Taken {
 }
 
 struct World {
-    pair: Pair,
+    pair: Harness,
     copies: Vec<Taken>,
     taken: u64,
 }
 
 impl World {
     fn new() -> World {
-        let pair = Pair { snapshots: true, ..Pair::new() };
+        let pair = Harness { snapshots: true, ..Harness::new() };
         World { pair, copies: Vec::new(), taken: 0 }
     }
 
@@ -69,22 +69,22 @@ impl World {
         self.pair.own(Command::Op { volume: VOLUME, op }).expect("the operation succeeds")
     }
 
-    fn act(&mut self, act: &Act) {
+    fn act(&mut self, act: &Action) {
         match act {
-            Act::Change(roll) => self.pair.step(roll),
-            Act::Take => {
+            Action::Change(seed) => self.pair.step(seed),
+            Action::Take => {
                 self.taken += 1;
                 let name = Name::parse(format!("s{}", self.taken)).expect("a valid name");
                 let op = Op::TakeSnapshot { name: name.clone(), id: self.taken, also: Vec::new() };
                 let Outcome::Snapshot(made) = self.ask(op) else { panic!("no snapshot") };
                 self.copies.push(Taken { epoch: made.epoch, name, tree: self.pair.tree.clone() });
             }
-            Act::Delete(dice) if !self.copies.is_empty() => {
+            Action::Delete(dice) if !self.copies.is_empty() => {
                 let Taken { name, .. } = self.copies.remove(usize::from(*dice) % self.copies.len());
                 assert_eq!(self.ask(Op::DropSnapshot { name }), Outcome::Done);
             }
-            Act::Delete(_) => {}
-            Act::Free => drop(self.free()),
+            Action::Delete(_) => {}
+            Action::Free => drop(self.free()),
         }
     }
 
@@ -94,12 +94,15 @@ impl World {
         self.pair.own(step).expect("a step") == Outcome::Stepped { more: true }
     }
 
-    fn look(&self) {
+    fn assert_consistent(&self) {
         let records = &self.pair.records;
         check_counts(records);
-        compare_nodes(&Eye { records, volume: VOLUME, at: None, origins: BTreeMap::new() }, &self.pair.tree);
+        compare_nodes(&Reader { records, volume: VOLUME, at: None, origins: BTreeMap::new() }, &self.pair.tree);
         for copy in &self.copies {
-            compare_nodes(&Eye { records, volume: VOLUME, at: Some(copy.epoch), origins: BTreeMap::new() }, &copy.tree);
+            compare_nodes(
+                &Reader { records, volume: VOLUME, at: Some(copy.epoch), origins: BTreeMap::new() },
+                &copy.tree,
+            );
         }
         if let (Some(first), Some(last)) = (self.copies.first(), self.copies.last()) {
             let ((first, last), now) = ((first.state(), last.state()), (Epoch(0), &self.pair.tree));
@@ -109,7 +112,7 @@ impl World {
         }
         let mut audit = Audit::new(records, None, 5).expect("in-memory store");
         while audit.step(records, 7).expect("in-memory store") {}
-        assert_eq!(audit.take_wrong(), Vec::<String>::new());
+        assert_eq!(audit.take_findings(), Vec::<String>::new());
     }
 }
 
@@ -169,25 +172,25 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_snapshot_reads_as_the_tree_was_and_leaves_nothing(
+    fn snapshots_keep_their_contents_and_leak_nothing(
         acts in prop::collection::vec(act(), 1..120),
         order in prop::collection::vec(any::<(u8, bool)>(), 40),
     ) {
         let mut world = World::new();
         acts.iter().for_each(|act| world.act(act));
-        world.look();
+        world.assert_consistent();
         for (dice, free) in order.into_iter().cycle() {
             if world.copies.is_empty() {
                 break;
             }
-            world.act(&Act::Delete(dice));
+            world.act(&Action::Delete(dice));
             if free {
                 world.free();
             }
-            world.look();
+            world.assert_consistent();
         }
         while world.free() {}
-        let Pair { records, tree, chunks, .. } = &world.pair;
+        let Harness { records, tree, chunks, .. } = &world.pair;
         compare(records, tree, SPACE, chunks);
         prop_assert_eq!(snapshot::unfinished(records, 10), Ok(Vec::new()));
         // No snapshot records are left.

@@ -134,7 +134,7 @@ impl Tree {
     }
 
     /// The tree as a snapshot sees it: without unlinked inodes.
-    pub(crate) fn without_nameless(&self) -> Tree {
+    pub(crate) fn without_orphans(&self) -> Tree {
         let mut tree = self.clone();
         tree.nodes.retain(|_, node| node.names > 0);
         tree.never_named.clear();
@@ -150,7 +150,7 @@ impl Tree {
     }
 
     /// The chunks referenced by files other than `ino`.
-    pub(crate) fn named_beside(&self, ino: u64) -> BTreeSet<ChunkId> {
+    pub(crate) fn chunks_of_other_files(&self, ino: u64) -> BTreeSet<ChunkId> {
         let others = self.nodes.iter().filter(|(other, _)| **other != ino);
         others.flat_map(|(_, node)| node.bytes.values()).filter_map(|(_, chunk)| *chunk).collect()
     }

@@ -8,14 +8,14 @@
 //! A clone's epochs continue from those of its origin. An epoch therefore identifies the ancestor that took a snapshot
 //! ([`holder`]), and a clone inherits the snapshots from before it was made.
 //!
-//! *Flattening* ([`settle`]) copies all inherited records into the clone, in steps, after which it is independent.
+//! *Flattening* ([`flatten`]) copies all inherited records into the clone, in steps, after which it is independent.
 
-mod settle;
+mod flatten;
 
 use std::ops::ControlFlow;
 
-pub use self::settle::{Settling, settling};
-pub(crate) use self::settle::{begin, step};
+pub use self::flatten::{Settling, settling};
+pub(crate) use self::flatten::{begin, step};
 use crate::codec::{self, Head};
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;

@@ -8,26 +8,29 @@
 //! - A *write lease* is exclusive and conflicts with every request from another client. Its holder changes the
 //!   directory, and everything that it creates under it, locally, and writes the changes back in batches. It is granted
 //!   only on a directory without subdirectories, so the holder created the whole subtree and other clients can reach it
-//!   only through the leased directory. The holder's cache is [`Local`]. It runs the same code as the group does later,
-//!   with inode numbers reserved with the lease, so both reach the same result.
-//! - A *read lease* is shared. Its holders may cache the directory, its entries and its files ([`Seen`]). It conflicts
+//!   only through the leased directory. The holder's cache is [`WriteBackCache`]. It runs the same code as the group
+//!   does later, with inode numbers reserved with the lease, so both reach the same result.
+//! - A *read lease* is shared. Its holders may cache the directory, its entries and its files ([`ReadCache`]). It
+//! conflicts
 //!   only with mutations by other clients, and not even with those if the holder has acknowledged an invalidation
 //!   ([`Notice`]).
 
-mod local;
+mod deprecated;
+mod invalidation;
 mod memory;
-mod notice;
-mod seen;
+mod read_cache;
 mod table;
+mod write_back;
 
 use bytes::Bytes;
 
-pub use self::local::{Local, Tried, Way};
-pub(crate) use self::notice::Beside;
-pub use self::notice::{Announcement, Notice, NoticeId, announce, may_watch};
-pub use self::seen::{Asked, Change, Seen};
-pub(crate) use self::table::{enter, first_alone, first_of_all, holding, leave, writes};
-pub use self::table::{has, in_the_way, lease_list, leases_in, leases_on, times_lost, write_leases};
+pub use self::deprecated::*;
+pub(crate) use self::invalidation::Beside;
+pub use self::invalidation::{Announcement, Notice, NoticeId, announce, may_watch};
+pub use self::read_cache::{PendingMutation, PendingQuery, ReadCache};
+pub(crate) use self::table::{add_holder, first_alone, first_of_all, holding, remove_holder, writes};
+pub use self::table::{conflicting_leases, has, lease_list, leases_in, leases_on, revocation_count, write_leases};
+pub use self::write_back::{LocalResult, Route, WriteBackCache};
 use crate::codec::{Head, Holding, Lease};
 use crate::entry::Cred;
 use crate::ids::{ClientId, Epoch, Ino, SpaceId, VolumeId};
@@ -45,10 +48,10 @@ use crate::time::Timestamp;
 use crate::view::{Changes, Overlay, View, ViewError};
 
 /// A generous upper bound on the records changed by any operation other than a truncation or a commit.
-const USUAL_CHANGES: usize = 64;
+const MAX_USUAL_CHANGES: usize = 64;
 /// The initial usage counters in a cache's placeholder volume header. Large enough not to underflow when the holder
 /// removes inodes and bytes that only the server has counted.
-const SOME: u64 = 1 << 48;
+const PLACEHOLDER_USAGE: u64 = 1 << 48;
 
 /// A mutation that was applied locally under a write lease and awaits write-back.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +64,7 @@ pub struct Held {
     pub time: Timestamp,
     /// The caller's credentials.
     pub cred: Cred,
-    /// The operation. It must satisfy [`may_hold`].
+    /// The operation. It must satisfy [`can_write_back`].
     pub op: Op,
 }
 
@@ -82,44 +85,44 @@ pub struct LeaseInfo {
 
 /// A requester, for checking lease conflicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asker {
+pub struct Requester {
     /// The requesting client. `None` holds no leases of its own.
     pub client: Option<ClientId>,
     /// Whether the request is a mutation. Queries do not conflict with read leases.
     pub changes: bool,
 }
 
-impl Asker {
+impl Requester {
     /// The group itself, making a change that is visible to clients.
-    pub const GROUP: Asker = Asker { client: None, changes: true };
+    pub const GROUP: Requester = Requester { client: None, changes: true };
     /// A read-only requester without a session.
-    pub const READER: Asker = Asker { client: None, changes: false };
+    pub const READER: Requester = Requester { client: None, changes: false };
 }
 
 /// Whether an operation can ever be part of a write-back batch.
-pub fn may_hold(op: &Op) -> bool {
+pub fn can_write_back(op: &Op) -> bool {
     use WriteLeaseRule::{WriteBack, WriteBackIfMapped, WriteBackIfNew};
     matches!(op.footprint().write_lease, WriteBack | WriteBackIfNew | WriteBackIfMapped)
 }
 
 /// An access to check against leases.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wish {
+pub(crate) struct Intent {
     /// The requesting client.
     pub(crate) client: ClientId,
     /// Whether it is a mutation.
     pub(crate) changes: bool,
     /// Whether it bypasses the client's own write-back cache, which would then be stale.
-    pub(crate) past_own: bool,
+    pub(crate) bypasses_cache: bool,
 }
 
 /// Fails with [`Refusal::Leased`] if an access to a directory, or to a file in it, conflicts with a lease.
-pub(crate) fn guard(view: &dyn View, volume: VolumeId, ino: Ino, inode: &Inode, wish: Wish) -> Result<(), Fail> {
+pub(crate) fn guard(view: &dyn View, volume: VolumeId, ino: Ino, inode: &Inode, wish: Intent) -> Result<(), Fail> {
     // A file with several hard links may no longer be in `parent`, but such a file is not cached under a lease.
     let dir = if inode.kind == Kind::Directory { ino } else { inode.parent };
     let Some(lease) = records::get::<Lease>(view, &keys::lease(volume, dir))? else { return Ok(()) };
     let others = lease.holders.iter().any(|holder| holder.client != wish.client);
-    let refused = if lease.alone { others || wish.past_own } else { others && wish.changes };
+    let refused = if lease.alone { others || wish.bypasses_cache } else { others && wish.changes };
     if refused { Err(Refusal::Leased { volume, dir }.into()) } else { Ok(()) }
 }
 
@@ -144,11 +147,11 @@ pub(crate) fn revoke(out: &mut Overlay<'_>, volume: VolumeId, dir: Ino, client: 
         return Ok(Outcome::Done);
     };
     if !lost.shared {
-        leave(out, volume, dir, client)?;
+        remove_holder(out, volume, dir, client)?;
         return Ok(Outcome::Done);
     }
     for lease in table::of_session(out, client, lost.space)?.into_iter().filter(|lease| lease.shared) {
-        leave(out, lease.volume, lease.dir, client)?;
+        remove_holder(out, lease.volume, lease.dir, client)?;
     }
     let holding = holding(out, client, lost.space)?;
     table::put_holding(out, client, lost.space, Holding { lost: holding.lost + 1, ..holding });
@@ -158,7 +161,7 @@ pub(crate) fn revoke(out: &mut Overlay<'_>, volume: VolumeId, dir: Ino, client: 
 /// Releases all leases of a session.
 pub(crate) fn end_of(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) -> Result<(), ViewError> {
     for lease in table::of_session(out, client, space)? {
-        leave(out, lease.volume, lease.dir, client)?;
+        remove_holder(out, lease.volume, lease.dir, client)?;
     }
     if holding(out, client, space)? != Holding::default() {
         table::put_holding(out, client, space, Holding::default());
@@ -167,7 +170,7 @@ pub(crate) fn end_of(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) ->
 }
 
 /// Allocates `count` consecutive inode numbers and returns the first.
-pub(crate) fn take_numbers(head: &mut Head, count: u32) -> Result<Ino, Refusal> {
+pub(crate) fn allocate_inos(head: &mut Head, count: u32) -> Result<Ino, Refusal> {
     let first = head.next_ino;
     let end = first.0 + u64::from(count);
     if end - 1 > Ino::MAX.0 {
@@ -186,7 +189,7 @@ pub(crate) fn reserved(view: &dyn View, volume: VolumeId, head: &Head, ino: Opti
 }
 
 /// The result of applying a write-back mutation.
-pub(crate) struct Made {
+pub(crate) struct WriteBackResult {
     pub(crate) outcome: Outcome,
     pub(crate) changes: Changes,
     pub(crate) head: Head,
@@ -194,7 +197,7 @@ pub(crate) struct Made {
 
 /// The context in which a write-back mutation is applied.
 #[derive(Clone, Copy)]
-pub(crate) struct Place<'a> {
+pub(crate) struct WriteBackContext<'a> {
     pub(crate) view: &'a dyn View,
     pub(crate) volume: VolumeId,
     pub(crate) head: &'a Head,
@@ -204,9 +207,9 @@ pub(crate) struct Place<'a> {
     pub(crate) used: usize,
 }
 
-impl Place<'_> {
+impl WriteBackContext<'_> {
     /// Applies a mutation in the group, checking that the lease is still held and the quota is met.
-    pub(crate) fn make(self, now: Timestamp, item: &Held) -> Result<Made, Fail> {
+    pub(crate) fn make(self, now: Timestamp, item: &Held) -> Result<WriteBackResult, Fail> {
         if !writes(self.view, self.volume, item.root, self.client)? {
             return Err(Refusal::NoLease { dir: item.root }.into());
         }
@@ -216,13 +219,13 @@ impl Place<'_> {
     }
 
     /// Applies a mutation. Runs first in the lease holder, and later in the group.
-    fn run(self, now: Timestamp, item: &Held) -> Result<Made, Fail> {
-        if !may_hold(&item.op) {
+    fn run(self, now: Timestamp, item: &Held) -> Result<WriteBackResult, Fail> {
+        if !can_write_back(&item.op) {
             return Err(Refusal::Unsupported { what: "holding this change back".into() }.into());
         }
         let most = match &item.op {
-            Op::Truncate { .. } => USUAL_CHANGES + 3 * MAX_CUT_NOW,
-            _ => USUAL_CHANGES,
+            Op::Truncate { .. } => MAX_USUAL_CHANGES + 3 * MAX_CUT_NOW,
+            _ => MAX_USUAL_CHANGES,
         };
         let mut tx = Tx {
             out: Overlay::new(self.view),
@@ -241,18 +244,18 @@ impl Place<'_> {
             return Err(Refusal::TooLarge { what: "the list of changes".into(), size, limit }.into());
         }
         let outcome = ops::run(&mut tx, &item.op)?;
-        Ok(Made { outcome, head: tx.head.clone(), changes: tx.out.into_changes() })
+        Ok(WriteBackResult { outcome, head: tx.head.clone(), changes: tx.out.into_changes() })
     }
 }
 
 /// A placeholder volume header for a cache, which knows only some of the volume's directories.
-fn some_head(space: SpaceId) -> Head {
+fn placeholder_head(space: SpaceId) -> Head {
     Head {
         space,
         epoch: Epoch(1),
         next_ino: Ino::MAX,
-        bytes: SOME,
-        inodes: SOME,
+        bytes: PLACEHOLDER_USAGE,
+        inodes: PLACEHOLDER_USAGE,
         max_bytes: 0,
         max_inodes: 0,
         soft_bytes: 0,

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Asker, LeaseInfo};
+use super::{LeaseInfo, Requester};
 use crate::codec::{self, Holder, Holding, Lease};
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
 use crate::keys;
@@ -45,7 +45,7 @@ pub fn leases_in(view: &dyn View, volume: VolumeId) -> Result<Vec<LeaseInfo>, Vi
 pub fn write_leases(view: &dyn View, volume: Option<VolumeId>) -> Result<Vec<LeaseInfo>, ViewError> {
     let mut found = Vec::new();
     records::scan(view, keys::write_leases(volume), |key, value| {
-        let (volume, dir) = place(key)?;
+        let (volume, dir) = parse_key(key)?;
         let Holder { client, space } = codec::decode(value).map_err(|err| damaged(key, &err))?;
         found.push(LeaseInfo { volume, dir, client, space, shared: false });
         Ok(ControlFlow::Continue(()))
@@ -57,7 +57,12 @@ pub fn write_leases(view: &dyn View, volume: Option<VolumeId>) -> Result<Vec<Lea
 ///
 /// # Errors
 /// The store failed.
-pub fn in_the_way(view: &dyn View, volume: VolumeId, dir: Ino, asker: Asker) -> Result<Vec<LeaseInfo>, ViewError> {
+pub fn conflicting_leases(
+    view: &dyn View,
+    volume: VolumeId,
+    dir: Ino,
+    asker: Requester,
+) -> Result<Vec<LeaseInfo>, ViewError> {
     let mut found = leases_on(view, volume, dir)?;
     // A write lease also conflicts with its own holder's requests that bypass the write-back cache.
     found.retain(|lease| !lease.shared || asker.changes && Some(lease.client) != asker.client);
@@ -76,7 +81,7 @@ pub fn has(view: &dyn View, volume: VolumeId, dir: Ino, client: ClientId) -> Res
 ///
 /// # Errors
 /// The store failed.
-pub fn times_lost(view: &dyn View, client: ClientId, space: SpaceId) -> Result<u64, ViewError> {
+pub fn revocation_count(view: &dyn View, client: ClientId, space: SpaceId) -> Result<u64, ViewError> {
     Ok(holding(view, client, space)?.lost)
 }
 
@@ -123,7 +128,7 @@ pub(super) fn of_session(view: &dyn View, client: ClientId, space: SpaceId) -> R
 
 /// Grants a lease. A write lease (`alone`) requires that the directory has no lease, a read lease that it has no write
 /// lease.
-pub(crate) fn enter(
+pub(crate) fn add_holder(
     out: &mut Overlay<'_>,
     volume: VolumeId,
     dir: Ino,
@@ -146,7 +151,12 @@ pub(crate) fn enter(
 }
 
 /// Removes a client's lease on a directory. Other holders keep theirs.
-pub(crate) fn leave(out: &mut Overlay<'_>, volume: VolumeId, dir: Ino, client: ClientId) -> Result<(), ViewError> {
+pub(crate) fn remove_holder(
+    out: &mut Overlay<'_>,
+    volume: VolumeId,
+    dir: Ino,
+    client: ClientId,
+) -> Result<(), ViewError> {
     let key = keys::lease(volume, dir);
     let Some(mut lease) = records::get::<Lease>(out, &key)? else { return Ok(()) };
     let Some(at) = lease.holders.iter().position(|holder| holder.client == client) else { return Ok(()) };
@@ -184,7 +194,7 @@ fn infos(volume: VolumeId, dir: Ino, lease: &Lease) -> Vec<LeaseInfo> {
 fn list(view: &dyn View, bounds: (Bytes, Bytes)) -> Result<Vec<LeaseInfo>, ViewError> {
     let mut found = Vec::new();
     records::scan(view, bounds, |key, value| {
-        let (volume, dir) = place(key)?;
+        let (volume, dir) = parse_key(key)?;
         let lease: Lease = codec::decode(value).map_err(|err| damaged(key, &err))?;
         found.extend(infos(volume, dir, &lease));
         Ok(ControlFlow::Continue(()))
@@ -195,13 +205,13 @@ fn list(view: &dyn View, bounds: (Bytes, Bytes)) -> Result<Vec<LeaseInfo>, ViewE
 fn first(view: &dyn View, bounds: (Bytes, Bytes)) -> Result<Option<Ino>, ViewError> {
     let mut found = None;
     records::scan(view, bounds, |key, _| {
-        found = Some(place(key)?.1);
+        found = Some(parse_key(key)?.1);
         Ok(ControlFlow::Break(()))
     })?;
     Ok(found)
 }
 
-fn place(key: &[u8]) -> Result<(VolumeId, Ino), ViewError> {
+fn parse_key(key: &[u8]) -> Result<(VolumeId, Ino), ViewError> {
     let (volume, dir) = keys::two_ids(key).map_err(|err| damaged(key, &err))?;
     Ok((VolumeId(volume), Ino(dir)))
 }

@@ -19,7 +19,7 @@ pub(super) fn accessed(tx: &mut Tx<'_>, reads: &[Access]) -> Result<Outcome, Fai
     }
     for read in reads {
         let Some(record) = records::inode_if(&tx.out, tx.volume, read.ino)? else { continue };
-        let inode = tx.as_read(read.ino, record.clone())?;
+        let inode = tx.with_atime(read.ino, record.clone())?;
         let may = |mask| access::may(tx.cred, &inode, mask).is_ok();
         // Executing a program counts as reading it.
         let readable = may(READ) || inode.kind == Kind::File && may(EXECUTE);

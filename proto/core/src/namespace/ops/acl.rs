@@ -19,25 +19,25 @@ const NO_ENTRIES: usize = 4;
 
 /// Which of an inode's two ACLs is meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum List {
+pub(crate) enum AclKind {
     Access,
     Default,
 }
 
 /// The ACL that an xattr name refers to, if any.
-pub(crate) fn which(name: &XattrName) -> Option<List> {
+pub(crate) fn which(name: &XattrName) -> Option<AclKind> {
     match name.as_bytes() {
-        ACCESS => Some(List::Access),
-        DEFAULT => Some(List::Default),
+        ACCESS => Some(AclKind::Access),
+        DEFAULT => Some(AclKind::Default),
         _ => None,
     }
 }
 
 /// The xattr value of an ACL. Like the mode, it needs no permission to read.
-pub(crate) fn value(inode: &Inode, list: List) -> Option<Bytes> {
+pub(crate) fn value(inode: &Inode, list: AclKind) -> Option<Bytes> {
     let acl = match list {
-        List::Access => &inode.acl,
-        List::Default => &inode.default_acl,
+        AclKind::Access => &inode.acl,
+        AclKind::Default => &inode.default_acl,
     };
     acl.as_ref().map(Acl::to_value)
 }
@@ -49,7 +49,7 @@ pub(crate) fn names(inode: &Inode) -> Vec<Bytes> {
     access.into_iter().chain(default).map(Bytes::from_static).collect()
 }
 
-pub(super) fn set(tx: &mut Tx<'_>, ino: Ino, list: List, value: &Bytes, mode: XattrMode) -> Result<Outcome, Fail> {
+pub(super) fn set(tx: &mut Tx<'_>, ino: Ino, list: AclKind, value: &Bytes, mode: XattrMode) -> Result<Outcome, Fail> {
     if value.len() <= NO_ENTRIES {
         return remove(tx, ino, list);
     }
@@ -61,25 +61,25 @@ pub(super) fn set(tx: &mut Tx<'_>, ino: Ino, list: List, value: &Bytes, mode: Xa
         _ => {}
     }
     match list {
-        List::Access => {
+        AclKind::Access => {
             inode.mode = inode.mode & !0o777 | acl.mode();
             if tx.cred.uid != 0 && !access::in_group(tx.cred, inode.gid) {
                 inode.mode &= !SGID;
             }
             inode.acl = (!acl.is_mode()).then_some(acl);
         }
-        List::Default if inode.kind != Kind::Directory => return Err(Refusal::Denied.into()),
-        List::Default => inode.default_acl = Some(acl),
+        AclKind::Default if inode.kind != Kind::Directory => return Err(Refusal::Denied.into()),
+        AclKind::Default => inode.default_acl = Some(acl),
     }
     put(tx, ino, inode)
 }
 
 /// Succeeds even if the ACL does not exist.
-pub(super) fn remove(tx: &mut Tx<'_>, ino: Ino, list: List) -> Result<Outcome, Fail> {
+pub(super) fn remove(tx: &mut Tx<'_>, ino: Ino, list: AclKind) -> Result<Outcome, Fail> {
     let mut inode = owned(tx, ino)?;
     match list {
-        List::Access => inode.acl = None,
-        List::Default => inode.default_acl = None,
+        AclKind::Access => inode.acl = None,
+        AclKind::Default => inode.default_acl = None,
     }
     put(tx, ino, inode)
 }

@@ -20,7 +20,7 @@ use crate::refusal::Refusal;
 use crate::span::Span;
 
 /// The source of a copy.
-pub(super) struct From {
+pub(super) struct Source {
     pub(super) volume: VolumeId,
     pub(super) ino: Ino,
     pub(super) offset: u64,
@@ -28,7 +28,7 @@ pub(super) struct From {
 
 pub(super) fn copy_range(
     tx: &mut Tx<'_>,
-    from: From,
+    from: Source,
     target: Ino,
     target_offset: u64,
     len: u64,
@@ -65,7 +65,7 @@ pub(super) fn copy_range(
     copied(tx, target, inode, at - read.start, to(at))
 }
 
-fn source(tx: &Tx<'_>, from: &From) -> Result<Inode, Fail> {
+fn source(tx: &Tx<'_>, from: &Source) -> Result<Inode, Fail> {
     if from.volume != tx.volume {
         let head = match records::head(&tx.out, from.volume) {
             Err(Fail::Refused(Refusal::NoVolume { .. })) => return Err(Refusal::CrossVolume.into()),
@@ -85,7 +85,7 @@ fn source(tx: &Tx<'_>, from: &From) -> Result<Inode, Fail> {
 }
 
 /// The source's extents within `read`, and the offset up to which that list is complete.
-fn pieces(tx: &Tx<'_>, from: &From, source: &Inode, read: Span) -> Result<(Vec<Extent>, u64), Fail> {
+fn pieces(tx: &Tx<'_>, from: &Source, source: &Inode, read: Span) -> Result<(Vec<Extent>, u64), Fail> {
     let (mut pieces, mut read_to) = (Vec::<Extent>::new(), read.end);
     let seen = tx.seen(from.volume)?;
     records::extents(&seen, from.volume, from.ino, source.generation, read.start, |extent| {

@@ -11,7 +11,7 @@ use crate::refusal::Refusal;
 /// Cannot check that the slot exists, because it may belong to another group.
 pub(super) fn make(tx: &mut Tx<'_>, parent: Ino, name: &Name, slot: SlotRef) -> Result<Outcome, Fail> {
     superuser(tx)?;
-    tx.vacancy(parent, name)?;
+    tx.check_vacant(parent, name)?;
     tx.add_name(parent, name, Dirent::Junction(slot))?;
     Ok(Outcome::Done)
 }

@@ -11,7 +11,7 @@ use crate::machine;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
 use crate::namespace::layers::Layers;
-use crate::namespace::lease::{self, Held, Place};
+use crate::namespace::lease::{self, Held, WriteBackContext};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
 use crate::namespace::snapshot::NONE;
@@ -23,11 +23,11 @@ use crate::view::View;
 ///
 /// The directory must have no subdirectories, because another client could reach those by inode number without going
 /// through it. The volume must have no quota, because write-backs that were already acknowledged might exceed it.
-pub(super) fn take(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<Outcome, Fail> {
+pub(super) fn acquire_write(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<Outcome, Fail> {
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "a lease outside a session".into() }.into());
     };
-    let inode = tx.as_read(dir, records::inode(&tx.out, tx.volume, dir)?)?;
+    let inode = tx.with_atime(dir, records::inode(&tx.out, tx.volume, dir)?)?;
     let before = lease::leases_on(&tx.out, tx.volume, dir)?;
     if before.iter().any(|lease| lease.client != client) {
         return Err(Refusal::Leased { volume: tx.volume, dir }.into());
@@ -48,16 +48,16 @@ pub(super) fn take(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<Outcome, F
         if lease::holding(&tx.out, client, space)?.alone as usize >= MAX_LEASES {
             return Err(Refusal::Unsupported { what: "more leases".into() }.into());
         }
-        lease::leave(&mut tx.out, tx.volume, dir, client)?;
-        lease::enter(&mut tx.out, tx.volume, dir, Holder { client, space }, true)?;
+        lease::remove_holder(&mut tx.out, tx.volume, dir, client)?;
+        lease::add_holder(&mut tx.out, tx.volume, dir, Holder { client, space }, true)?;
     }
-    let first = lease::take_numbers(&mut tx.head, numbers.clamp(1, MAX_LEASE_NUMBERS))?;
+    let first = lease::allocate_inos(&mut tx.head, numbers.clamp(1, MAX_LEASE_NUMBERS))?;
     Ok(Outcome::Leased { first, dir: tx.attr(dir, &inode), now: tx.now })
 }
 
 /// Acquires read leases, skipping directories that cannot be leased. The caller's own write lease is downgraded: other
 /// clients see it as released, and the holder's cache stays valid.
-pub(super) fn share(tx: &mut Tx<'_>, dirs: &[Ino]) -> Result<Outcome, Fail> {
+pub(super) fn acquire_read(tx: &mut Tx<'_>, dirs: &[Ino]) -> Result<Outcome, Fail> {
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "a lease outside a session".into() }.into());
     };
@@ -67,7 +67,7 @@ pub(super) fn share(tx: &mut Tx<'_>, dirs: &[Ino]) -> Result<Outcome, Fail> {
     }
     let space = tx.head.space;
     let mut taken = Vec::new();
-    for dir in there(tx, dirs)? {
+    for dir in linked_dirs(tx, dirs)? {
         let on = lease::leases_on(&tx.out, tx.volume, dir)?;
         let own = on.iter().find(|lease| lease.client == client);
         if own.is_none_or(|own| !own.shared) {
@@ -75,16 +75,16 @@ pub(super) fn share(tx: &mut Tx<'_>, dirs: &[Ino]) -> Result<Outcome, Fail> {
             if refused || lease::holding(&tx.out, client, space)?.shared >= MAX_SHARED {
                 continue;
             }
-            lease::leave(&mut tx.out, tx.volume, dir, client)?;
-            lease::enter(&mut tx.out, tx.volume, dir, Holder { client, space }, false)?;
+            lease::remove_holder(&mut tx.out, tx.volume, dir, client)?;
+            lease::add_holder(&mut tx.out, tx.volume, dir, Holder { client, space }, false)?;
         }
         taken.push(dir);
     }
-    Ok(Outcome::Shared { dirs: taken, lost: lease::times_lost(&tx.out, client, space)? })
+    Ok(Outcome::Shared { dirs: taken, lost: lease::revocation_count(&tx.out, client, space)? })
 }
 
 /// The subset of `dirs` that are linked directories in the state that clients see.
-fn there(tx: &Tx<'_>, dirs: &[Ino]) -> Result<Vec<Ino>, Fail> {
+fn linked_dirs(tx: &Tx<'_>, dirs: &[Ino]) -> Result<Vec<Ino>, Fail> {
     let shown;
     let view: &dyn View = match tx.head.shown {
         NONE => &tx.out,
@@ -105,7 +105,7 @@ fn there(tx: &Tx<'_>, dirs: &[Ino]) -> Result<Vec<Ino>, Fail> {
 
 /// Applies a write-back batch, each mutation independently. One failure does not affect the others. Failures occur only
 /// when a lease was revoked, and then affect all mutations under that lease.
-pub(super) fn make(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> Result<Outcome, Fail> {
+pub(super) fn apply_batch(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> Result<Outcome, Fail> {
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "held-back changes outside a session".into() }.into());
     };
@@ -117,7 +117,7 @@ pub(super) fn make(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> Result<O
     for (at, item) in items.iter().enumerate() {
         // Reserve capacity for the releases: three records each, plus the session's lease counts.
         let used = tx.out.changed() + 3 * give_up.len() + 1;
-        let here = Place { view: &tx.out, volume: tx.volume, head: &tx.head, client, used };
+        let here = WriteBackContext { view: &tx.out, volume: tx.volume, head: &tx.head, client, used };
         match here.make(tx.now, item) {
             Ok(made) => {
                 tx.out.absorb(made.changes);
@@ -128,7 +128,7 @@ pub(super) fn make(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> Result<O
         }
     }
     for dir in give_up {
-        lease::leave(&mut tx.out, tx.volume, *dir, client)?;
+        lease::remove_holder(&mut tx.out, tx.volume, *dir, client)?;
     }
     Ok(Outcome::Held { refused })
 }

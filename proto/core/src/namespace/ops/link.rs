@@ -11,12 +11,12 @@ use crate::refusal::Refusal;
 
 pub(super) fn link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &Name) -> Result<Outcome, Fail> {
     let mut inode = tx.inode(ino)?;
-    tx.vacancy(parent, name)?;
+    tx.check_vacant(parent, name)?;
     if inode.kind == Kind::Directory {
         return Err(Refusal::NotPermitted.into());
     }
     // An unlinked file cannot be relinked, because its data may already be partly reclaimed.
-    if inode.nlink == 0 && !tx.never_named(ino)? {
+    if inode.nlink == 0 && !tx.is_linkable_orphan(ino)? {
         return Err(Refusal::NoEntry.into());
     }
     if inode.nlink == 0 {

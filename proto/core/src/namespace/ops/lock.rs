@@ -13,7 +13,7 @@ use crate::namespace::records;
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 
-pub(super) fn state(tx: &mut Tx<'_>, ino: Ino, held: &LockSet, alone: bool) -> Result<Outcome, Fail> {
+pub(super) fn set_locks(tx: &mut Tx<'_>, ino: Ino, held: &LockSet, alone: bool) -> Result<Outcome, Fail> {
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "a lock outside a session".into() }.into());
     };

@@ -8,7 +8,7 @@ use crate::namespace::outcome::Outcome;
 use crate::namespace::tx::Tx;
 
 pub(super) fn mkdir(tx: &mut Tx<'_>, parent: Ino, name: &Name, mode: u16) -> Result<Outcome, Fail> {
-    let dir = tx.vacancy(parent, name)?;
+    let dir = tx.check_vacant(parent, name)?;
     // A new directory gets set-id bits only from its parent.
     let (ino, inode) = tx.new_inode(parent, &dir, Kind::Directory, mode & 0o1777)?;
     tx.put_inode(ino, &inode);

@@ -16,7 +16,7 @@ pub(super) fn mknod(
     mode: u16,
     rdev: u32,
 ) -> Result<Outcome, Fail> {
-    let dir = tx.vacancy(parent, name)?;
+    let dir = tx.check_vacant(parent, name)?;
     let rdev = match kind {
         Kind::File | Kind::Fifo | Kind::Socket => 0,
         // A whiteout gives access to no device, so it needs no privilege.

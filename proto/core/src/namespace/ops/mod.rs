@@ -52,17 +52,17 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::Commit(commit) => commit::commit(tx, commit),
         Op::Allocate { ino, mode, offset, len } => allocate::allocate(tx, *ino, *mode, *offset, *len),
         Op::CopyRange { source_volume, source, source_offset, target, target_offset, len } => {
-            let from = copy_range::From { volume: *source_volume, ino: *source, offset: *source_offset };
+            let from = copy_range::Source { volume: *source_volume, ino: *source, offset: *source_offset };
             copy_range::copy_range(tx, from, *target, *target_offset, *len)
         }
         Op::SetXattr { ino, name, value, mode } => xattr::set(tx, *ino, name, value, *mode),
         Op::RemoveXattr { ino, name } => xattr::remove(tx, *ino, name),
         Op::MakeJunction { parent, name, slot } => junction::make(tx, *parent, name, *slot),
         Op::RemoveJunction { parent, name } => junction::remove(tx, *parent, name),
-        Op::Lease { dir, numbers } => lease::take(tx, *dir, *numbers),
-        Op::Share { dirs } => lease::share(tx, dirs),
-        Op::Held { items, give_up } => lease::make(tx, items, give_up),
-        Op::Lock { ino, held, alone } => lock::state(tx, *ino, held, *alone),
+        Op::Lease { dir, numbers } => lease::acquire_write(tx, *dir, *numbers),
+        Op::Share { dirs } => lease::acquire_read(tx, dirs),
+        Op::Held { items, give_up } => lease::apply_batch(tx, items, give_up),
+        Op::Lock { ino, held, alone } => lock::set_locks(tx, *ino, held, *alone),
         Op::TakeSnapshot { name, id, also } => snapshot::take(tx, name, *id, also),
         Op::DropSnapshot { name } => snapshot::remove(tx, name),
         Op::ProtectSnapshot { name, on } => snapshot::protect(tx, name, *on),

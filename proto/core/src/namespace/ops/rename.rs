@@ -18,7 +18,7 @@ pub(super) fn rename(
 ) -> Result<Outcome, Fail> {
     let source_dir = tx.directory(source.0)?;
     let target_dir = tx.directory(target.0)?;
-    let (ino, inode) = tx.occupant(source.0, &source_dir, source.1)?;
+    let (ino, inode) = tx.existing_entry(source.0, &source_dir, source.1)?;
     let replaced = match (tx.look(target.0, &target_dir, target.1)?, mode) {
         (Some(taken), RenameMode::NoReplace | RenameMode::WhiteoutNoReplace) => return Err(exists(taken).into()),
         (Some(Dirent::Junction(_)), _) => return Err(junction_busy().into()),
@@ -28,13 +28,13 @@ pub(super) fn rename(
     };
     let exchange = mode == RenameMode::Exchange;
     let other = replaced.as_ref().map(|(other, _)| *other);
-    if inode.kind == Kind::Directory && other != Some(ino) && tx.is_above(ino, target.0)? {
+    if inode.kind == Kind::Directory && other != Some(ino) && tx.is_ancestor(ino, target.0)? {
         return Err(Refusal::Loop { ino }.into());
     }
     if let Some((other, there)) = &replaced
         && there.kind == Kind::Directory
         && *other != ino
-        && tx.is_above(*other, source.0)?
+        && tx.is_ancestor(*other, source.0)?
     {
         let other = *other;
         return Err(if exchange { Refusal::Loop { ino: other } } else { Refusal::NotEmpty { ino: other } }.into());

@@ -31,7 +31,7 @@ pub(super) fn change(
     set: &SetAttr,
     writes: bool,
 ) -> Result<(), Refusal> {
-    may_own(cred, inode, set)?;
+    may_chown(cred, inode, set)?;
     may_set_times(cred, inode, set, writes)?;
     if set.mode.is_some() && !access::owns(cred, inode.uid) {
         return Err(Refusal::NotPermitted);
@@ -64,7 +64,7 @@ pub(super) fn change(
 }
 
 /// Only the superuser may change the owner. The owner may change the group to one of its own.
-fn may_own(cred: &Cred, inode: &Inode, set: &SetAttr) -> Result<(), Refusal> {
+fn may_chown(cred: &Cred, inode: &Inode, set: &SetAttr) -> Result<(), Refusal> {
     let owner = cred.uid == inode.uid;
     let uid_fine = set.uid.is_none_or(|uid| owner && uid == inode.uid);
     let gid_fine = set.gid.is_none_or(|gid| owner && (gid == inode.gid || access::in_group(cred, gid)));

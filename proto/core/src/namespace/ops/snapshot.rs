@@ -13,14 +13,14 @@ use crate::namespace::fail::Fail;
 use crate::namespace::lease;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
-use crate::namespace::snapshot::{Kept, NONE, Schedule, Snapshot, above, give_up, named, owner};
+use crate::namespace::snapshot::{Kept, NONE, Schedule, Snapshot, above, named, owner, queue_reclaim};
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
 /// The retry delay for a multi-volume snapshot if another of the volumes has a pending truncation, which the leader
 /// finishes in the background.
-const CUT_MS: u32 = 200;
+const TRUNCATION_RETRY_MS: u32 = 200;
 
 /// Writes a constant number of records per volume, regardless of its size.
 pub(super) fn take(tx: &mut Tx<'_>, name: &Name, id: u64, also: &[VolumeId]) -> Result<Outcome, Fail> {
@@ -78,17 +78,17 @@ fn prepare(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, left: &mut usize) -> 
         Err(fail) => return Err(fail),
     }
     // Extents past a pending truncation are dead. A snapshot must not retain them, nor a clone count them.
-    if let Some(ino) = first_cut(&seen, volume)? {
+    if let Some(ino) = first_pending_truncation(&seen, volume)? {
         return Err(match volume == tx.volume {
             true => Refusal::CutPending { ino }.into(),
-            false => Refusal::Busy { retry_after_ms: CUT_MS }.into(),
+            false => Refusal::Busy { retry_after_ms: TRUNCATION_RETRY_MS }.into(),
         });
     }
     let known = head.nameless.unwrap_or_default();
     if known.below == Nameless::ALL {
         return Ok(());
     }
-    let (known, next) = count_on(&tx.out, &seen, volume, known, left)?;
+    let (known, next) = count_orphans(&tx.out, &seen, volume, known, left)?;
     put_head(tx, volume, Head { nameless: Some(known), ..head });
     match next {
         Some(ino) => Err(Fail::Unfinished(Refusal::CutPending { ino })),
@@ -97,7 +97,7 @@ fn prepare(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, left: &mut usize) -> 
 }
 
 /// Resumes totalling the unlinked inodes. Also returns the next inode if the budget `left` runs out.
-fn count_on(
+fn count_orphans(
     view: &dyn View,
     seen: &dyn View,
     volume: VolumeId,
@@ -146,7 +146,7 @@ fn add(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, id: u64) -> Result<Snapsh
 }
 
 /// The first file in the volume with a pending truncation to a non-zero size.
-fn first_cut(view: &dyn View, volume: VolumeId) -> Result<Option<Ino>, ViewError> {
+fn first_pending_truncation(view: &dyn View, volume: VolumeId) -> Result<Option<Ino>, ViewError> {
     let mut found = None;
     records::scan(view, keys::cuts_of(volume), |key, _| {
         let ino = Ino(keys::two_ids(key).map_err(|err| damaged(key, &err))?.1);
@@ -187,7 +187,7 @@ pub(crate) fn remove(tx: &mut Tx<'_>, name: &Name) -> Result<Outcome, Fail> {
     tx.out.remove(keys::snapshot(volume, gone.epoch));
     tx.out.remove(keys::snapshot_name(volume, name));
     tx.out.put(keys::kept(volume), codec::encode(&kept));
-    give_up(&mut tx.out, volume, gone.epoch)?;
+    queue_reclaim(&mut tx.out, volume, gone.epoch)?;
     Ok(Outcome::Done)
 }
 

@@ -21,7 +21,7 @@ pub(super) fn symlink(tx: &mut Tx<'_>, parent: Ino, name: &Name, target: &Bytes)
     if target.contains(&0) {
         return Err(Refusal::Invalid { why: "a link's target holds a NUL".into() }.into());
     }
-    let dir = tx.vacancy(parent, name)?;
+    let dir = tx.check_vacant(parent, name)?;
     let (ino, inode) = tx.new_inode(parent, &dir, Kind::Symlink, 0o777)?;
     let inode = Inode { size: target.len() as u64, target: target.clone(), ..inode };
     tx.put_inode(ino, &inode);

@@ -31,10 +31,10 @@ pub(super) fn truncate(tx: &mut Tx<'_>, ino: Ino, size: u64, set: &SetAttr, open
         return Err(Refusal::CutPending { ino }.into());
     }
     if size == 0 {
-        cut_all(tx, ino, &mut inode)?;
+        truncate_to_zero(tx, ino, &mut inode)?;
     } else {
         // Also frees space preallocated past the end, as other file systems do.
-        cut_behind(tx, ino, &mut inode, size)?;
+        truncate_to(tx, ino, &mut inode, size)?;
     }
     inode.size = size;
     inode.version += 1;
@@ -48,8 +48,8 @@ pub(super) fn truncate(tx: &mut Tx<'_>, ino: Ino, size: u64, set: &SetAttr, open
     Ok(Outcome::Attr(tx.attr(ino, &inode)))
 }
 
-fn cut_all(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode) -> Result<(), Fail> {
-    let (first, more) = some_behind(tx, ino, inode, 0)?;
+fn truncate_to_zero(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode) -> Result<(), Fail> {
+    let (first, more) = first_extents_after(tx, ino, inode, 0)?;
     inode.cut_at = None;
     if first.is_empty() {
         return Ok(());
@@ -71,8 +71,8 @@ fn cut_all(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode) -> Result<(), Fail> {
     Ok(())
 }
 
-fn cut_behind(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, size: u64) -> Result<(), Fail> {
-    let (first, more) = some_behind(tx, ino, inode, size)?;
+fn truncate_to(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, size: u64) -> Result<(), Fail> {
+    let (first, more) = first_extents_after(tx, ino, inode, size)?;
     if !more {
         inode.cut_at = None;
         return match map::clear(tx, ino, inode, Span { start: size, end: MAX_FILE })? {
@@ -90,7 +90,7 @@ fn cut_behind(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, size: u64) -> Result
 }
 
 /// The first extents of the current generation that end after `offset`, and whether there are more.
-fn some_behind(tx: &Tx<'_>, ino: Ino, inode: &Inode, offset: u64) -> Result<(Vec<Extent>, bool), Fail> {
+fn first_extents_after(tx: &Tx<'_>, ino: Ino, inode: &Inode, offset: u64) -> Result<(Vec<Extent>, bool), Fail> {
     let (mut some, mut more) = (Vec::new(), false);
     records::extents(&tx.out, tx.volume, ino, inode.generation, offset, |extent| {
         if some.len() == MAX_CUT_NOW {

@@ -11,7 +11,7 @@ use crate::refusal::Refusal;
 
 pub(super) fn unlink(tx: &mut Tx<'_>, parent: Ino, name: &Name) -> Result<Outcome, Fail> {
     let dir = tx.directory(parent)?;
-    let (ino, inode) = tx.occupant(parent, &dir, name)?;
+    let (ino, inode) = tx.existing_entry(parent, &dir, name)?;
     access::may_remove(tx.cred, &dir, &inode)?;
     if inode.kind == Kind::Directory {
         return Err(Refusal::IsDirectory { ino }.into());

@@ -88,54 +88,54 @@ pub(crate) fn listed(name: &XattrName) -> u32 {
 }
 
 /// The xattr namespace (the prefix before the first dot), which determines the access rules.
-enum Space {
+enum Namespace {
     User,
     Trusted,
     Security,
     Other,
 }
 
-fn space(name: &[u8]) -> Space {
+fn namespace(name: &[u8]) -> Namespace {
     match name.split(|byte| *byte == b'.').next() {
-        Some(b"user") => Space::User,
-        Some(b"trusted") => Space::Trusted,
-        Some(b"security") => Space::Security,
-        _ => Space::Other,
+        Some(b"user") => Namespace::User,
+        Some(b"trusted") => Namespace::Trusted,
+        Some(b"security") => Namespace::Security,
+        _ => Namespace::Other,
     }
 }
 
 fn may_write(cred: &Cred, inode: &Inode, name: &XattrName) -> Result<(), Refusal> {
-    match space(name.as_bytes()) {
-        Space::User => {
+    match namespace(name.as_bytes()) {
+        Namespace::User => {
             let sticky = inode.kind == Kind::Directory && inode.mode & STICKY != 0;
             if !matches!(inode.kind, Kind::File | Kind::Directory) || sticky && !access::owns(cred, inode.uid) {
                 return Err(Refusal::NotPermitted);
             }
             access::may(cred, inode, WRITE)
         }
-        Space::Trusted | Space::Security if cred.uid == 0 => Ok(()),
-        Space::Trusted | Space::Security => Err(Refusal::NotPermitted),
-        Space::Other => Err(unsupported(name)),
+        Namespace::Trusted | Namespace::Security if cred.uid == 0 => Ok(()),
+        Namespace::Trusted | Namespace::Security => Err(Refusal::NotPermitted),
+        Namespace::Other => Err(unsupported(name)),
     }
 }
 
 /// Whether the caller may read an attribute.
 pub(crate) fn may_read(cred: &Cred, inode: &Inode, name: &XattrName) -> Result<(), Refusal> {
-    match space(name.as_bytes()) {
-        Space::User if matches!(inode.kind, Kind::File | Kind::Directory) => access::may(cred, inode, READ),
-        Space::User => Err(Refusal::NoXattr),
-        Space::Trusted if cred.uid != 0 => Err(Refusal::NoXattr),
-        Space::Trusted | Space::Security => Ok(()),
-        Space::Other => Err(unsupported(name)),
+    match namespace(name.as_bytes()) {
+        Namespace::User if matches!(inode.kind, Kind::File | Kind::Directory) => access::may(cred, inode, READ),
+        Namespace::User => Err(Refusal::NoXattr),
+        Namespace::Trusted if cred.uid != 0 => Err(Refusal::NoXattr),
+        Namespace::Trusted | Namespace::Security => Ok(()),
+        Namespace::Other => Err(unsupported(name)),
     }
 }
 
 /// Whether listxattr shows an attribute's name to the caller.
 pub(crate) fn is_listed(cred: &Cred, name: &[u8]) -> bool {
-    match space(name) {
-        Space::User | Space::Security => true,
-        Space::Trusted => cred.uid == 0,
-        Space::Other => false,
+    match namespace(name) {
+        Namespace::User | Namespace::Security => true,
+        Namespace::Trusted => cred.uid == 0,
+        Namespace::Other => false,
     }
 }
 

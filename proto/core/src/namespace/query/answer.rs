@@ -15,8 +15,8 @@ use crate::name::{Name, XattrName};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Extent, ExtentBody, Inode, Kind};
 use crate::namespace::layers::Layers;
-use crate::namespace::lease::{self, Wish};
-use crate::namespace::lock::{self, Waiting};
+use crate::namespace::lease::{self, Intent};
+use crate::namespace::lock::{self, LockRequest};
 use crate::namespace::ops::{acl, xattr};
 use crate::namespace::records::{self, attr};
 use crate::namespace::{atime, snapshot, usage};
@@ -40,12 +40,12 @@ pub(crate) fn answer(
         return Ok(Answer::Usage(Box::new(usage::of(view, volume, &head)?)));
     }
     if head.shown > snapshot::NONE {
-        return snapshot::answer_shown(view, volume, cred, &head, query);
+        return snapshot::answer_mirrored(view, volume, cred, &head, query);
     }
-    let ask = Ask { view, volume, client, cred, atimes_apart: atime::lie_apart(&head) };
+    let ask = QueryContext { view, volume, client, cred, separate_atimes: atime::stored_separately(&head) };
     match head.origin {
         None => answer_by(&ask, &head, query),
-        Some(_) => answer_by(&Ask { view: &Layers::now(view, volume, &head)?, ..ask }, &head, query),
+        Some(_) => answer_by(&QueryContext { view: &Layers::now(view, volume, &head)?, ..ask }, &head, query),
     }
 }
 
@@ -57,11 +57,11 @@ pub(crate) fn answer_from(
     cred: &Cred,
     query: &Query,
 ) -> Result<Answer, Fail> {
-    answer_by(&Ask { view, volume, client, cred, atimes_apart: false }, head, query)
+    answer_by(&QueryContext { view, volume, client, cred, separate_atimes: false }, head, query)
 }
 
-fn answer_by(ask: &Ask<'_>, head: &Head, query: &Query) -> Result<Answer, Fail> {
-    let Ask { view, volume, client, cred, .. } = *ask;
+fn answer_by(ask: &QueryContext<'_>, head: &Head, query: &Query) -> Result<Answer, Fail> {
+    let QueryContext { view, volume, client, cred, .. } = *ask;
     match query {
         Query::Lookup { parent, name } => ask.lookup(*parent, name),
         Query::Getattr { ino } => Ok(Answer::Attr(attr(volume, *ino, &ask.inode(*ino)?))),
@@ -85,7 +85,7 @@ fn answer_by(ask: &Ask<'_>, head: &Head, query: &Query) -> Result<Answer, Fail> 
         }
         Query::Obstacle { ino, lock, .. } => {
             ask.inode(*ino)?;
-            let found = lock::obstacles(view, &Waiting { volume, ino: *ino, client, lock: *lock })??;
+            let found = lock::conflicting_locks(view, &LockRequest { volume, ino: *ino, client, lock: *lock })??;
             Ok(Answer::Obstacle(found.first().copied()))
         }
         Query::At { .. }
@@ -99,25 +99,25 @@ fn answer_by(ask: &Ask<'_>, head: &Head, query: &Query) -> Result<Answer, Fail> 
     }
 }
 
-struct Ask<'a> {
+struct QueryContext<'a> {
     view: &'a dyn View,
     volume: VolumeId,
     client: ClientId,
     cred: &'a Cred,
     /// Whether to merge separately stored atimes.
-    atimes_apart: bool,
+    separate_atimes: bool,
 }
 
-impl Ask<'_> {
+impl QueryContext<'_> {
     fn inode(&self, ino: Ino) -> Result<Inode, Fail> {
         let inode = records::inode(self.view, self.volume, ino)?;
         self.guard(ino, &inode)?;
-        self.as_read(ino, inode)
+        self.with_atime(ino, inode)
     }
 
-    fn as_read(&self, ino: Ino, mut inode: Inode) -> Result<Inode, Fail> {
-        if self.atimes_apart {
-            atime::take_in(self.view, self.volume, ino, &mut inode)?;
+    fn with_atime(&self, ino: Ino, mut inode: Inode) -> Result<Inode, Fail> {
+        if self.separate_atimes {
+            atime::merge_into(self.view, self.volume, ino, &mut inode)?;
         }
         Ok(inode)
     }
@@ -128,7 +128,7 @@ impl Ask<'_> {
         if !lease::is_covered(dir, &inode) {
             self.guard(ino, &inode)?;
         }
-        self.as_read(ino, inode)
+        self.with_atime(ino, inode)
     }
 
     /// Fails if another client holds a write lease on the inode, because only that client knows its current state.
@@ -136,7 +136,7 @@ impl Ask<'_> {
         match self.client {
             ClientId(0) => Ok(()),
             client => {
-                let wish = Wish { client, changes: false, past_own: false };
+                let wish = Intent { client, changes: false, bypasses_cache: false };
                 lease::guard(self.view, self.volume, ino, inode, wish)
             }
         }
@@ -246,7 +246,7 @@ impl Ask<'_> {
                 continue;
             }
             if let Answer::Map { attr, extents, more_from: None } = self.map(ino, &inode, 0, OPEN_MAP)? {
-                room = room.saturating_sub(weight(&extents));
+                room = room.saturating_sub(answer_size(&extents));
                 files.push((attr, extents));
             }
             if room == 0 {
@@ -297,7 +297,7 @@ impl Ask<'_> {
 }
 
 /// The approximate size in an answer of a file's extent map and attributes.
-fn weight(extents: &[Extent]) -> usize {
+fn answer_size(extents: &[Extent]) -> usize {
     let body = |extent: &Extent| match &extent.body {
         ExtentBody::Inline(bytes) => 32 + bytes.len(),
         _ => 64,

@@ -106,7 +106,7 @@ pub(super) fn changes(
 
 /// The key ranges of the change markers for the epochs after `from`, up to `until`, oldest first. For epochs before a
 /// clone was made, the markers are in its ancestors.
-fn marks(
+fn marker_ranges(
     view: &dyn View,
     volume: VolumeId,
     from: Epoch,
@@ -127,7 +127,7 @@ fn marks(
 
 /// The phases of a diff. The first byte of a cursor is its phase.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Part {
+enum Phase {
     Names = 1,
     Inodes = 2,
     /// A second pass over the entries, against the current state only. It catches a file that was modified and then
@@ -145,13 +145,13 @@ fn changed_records(
     start: &Bytes,
 ) -> Result<(Vec<Bytes>, Bytes), Fail> {
     let (mut found, mut looked) = (Vec::new(), 0);
-    let stretches = marks(view, volume, from, until)?;
-    let parts = [Part::Names, Part::Inodes, Part::NamesSince];
-    let begun = parts.into_iter().find(|part| start.first() == Some(&(*part as u8))).unwrap_or(Part::Names);
+    let stretches = marker_ranges(view, volume, from, until)?;
+    let parts = [Phase::Names, Phase::Inodes, Phase::NamesSince];
+    let begun = parts.into_iter().find(|part| start.first() == Some(&(*part as u8))).unwrap_or(Phase::Names);
     let rest = start.slice(start.len().min(1)..);
     for part in parts {
         // A diff that fits in one page is atomic and needs no second pass.
-        if part < begun || part == Part::NamesSince && (!may_move || start.is_empty()) {
+        if part < begun || part == Phase::NamesSince && (!may_move || start.is_empty()) {
             continue;
         }
         let mut left = stretches.clone();
@@ -163,15 +163,15 @@ fn changed_records(
             }
         }
         for (holder, start, end) in left {
-            let next = look_through(view, (start, end), &mut looked, |_, epoch, key| {
+            let next = scan_markers(view, (start, end), &mut looked, |_, epoch, key| {
                 // Within an epoch, markers sort as inodes, then entries, then extents and xattrs. The last two are
                 // skipped, because their inodes changed too.
-                let told = if part == Part::Inodes { keys::is_inode(&key) } else { keys::is_dirent(&key) };
+                let told = if part == Phase::Inodes { keys::is_inode(&key) } else { keys::is_dirent(&key) };
                 if told {
                     found.push(keys::moved(&key, volume));
                     return Ok(None);
                 }
-                let ahead = part != Part::Inodes && keys::is_inode(&key);
+                let ahead = part != Phase::Inodes && keys::is_inode(&key);
                 let names = || keys::changed_names(holder, epoch).0;
                 Ok(Some(if ahead { names() } else { keys::changed_between(holder, epoch, None).0 }))
             })?;
@@ -185,7 +185,7 @@ fn changed_records(
 
 /// Visits change markers, with their epoch and record key, until `looked` reaches [`MAX_CHANGES_TOLD`]. Returns the
 /// cursor, which is empty at the end. `each` may return a key to skip ahead to.
-pub(super) fn look_through(
+pub(super) fn scan_markers(
     view: &dyn View,
     (mut start, end): (Bytes, Bytes),
     looked: &mut usize,

@@ -6,17 +6,17 @@
 //! through a layered view ([`super::layers`]), by the same code as the live volume.
 //!
 //! # Invariants
-//! These are checked by [`Review`] and the audit. Every old version:
+//! These are checked by [`SnapshotCheck`] and the audit. Every old version:
 //! - is visible to some snapshot, possibly one that is being deleted;
 //! - holds a chunk reference, if it is an extent, just as a current one does;
 //! - has a *change marker* in the epoch in which it died, so that deleting a snapshot ([`free`]) or computing a diff
 //!   scans only the changes.
 
-mod ask;
 mod changes;
-mod free;
-mod keep;
-mod review;
+mod check;
+mod query;
+mod reclaim;
+mod retain;
 mod schedule;
 
 use std::collections::BTreeSet;
@@ -24,11 +24,11 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-pub(crate) use self::ask::{answer, answer_shown};
 pub use self::changes::{ChangedInode, ChangedName, Changes, Target};
-pub(crate) use self::free::{free, give_up};
-pub(crate) use self::keep::keep;
-pub(crate) use self::review::Review;
+pub(crate) use self::check::SnapshotCheck;
+pub(crate) use self::query::{answer, answer_mirrored};
+pub(crate) use self::reclaim::{free, queue_reclaim};
+pub(crate) use self::retain::keep;
 pub(crate) use self::schedule::schedule;
 pub use self::schedule::{Due, Schedule, due};
 use crate::access;
@@ -119,7 +119,7 @@ pub(crate) fn above(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<O
 }
 
 /// The first snapshot after an epoch that is being reclaimed.
-pub(crate) fn dying_above(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<Option<Epoch>, ViewError> {
+pub(crate) fn next_reclaiming(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<Option<Epoch>, ViewError> {
     let mut found = None;
     records::scan(view, keys::dying_of(volume, epoch), |key, _| {
         let (_, epoch) = keys::two_ids(key).map_err(|err| damaged(key, &err))?;

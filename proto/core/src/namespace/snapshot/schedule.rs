@@ -14,7 +14,7 @@ use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
 /// The name pattern of scheduled snapshots; `0` stands for any digit. Snapshots with other names are never expired.
-const NAMES: &[u8] = b"auto-0000-00-00T0000Z";
+const NAME_PATTERN: &[u8] = b"auto-0000-00-00T0000Z";
 const PREFIX: &str = "auto-";
 
 /// A retention policy: keeps the first scheduled snapshot of each of the last N hours, days, weeks and months. One
@@ -82,10 +82,10 @@ fn name(time: Timestamp) -> Name {
     Name::parse(text).expect("a formatted timestamp is a valid name")
 }
 
-fn is_ours(name: &Name) -> bool {
+fn is_scheduled(name: &Name) -> bool {
     let name = name.as_bytes();
     let fits = |(byte, like): (&u8, &u8)| if *like == b'0' { byte.is_ascii_digit() } else { byte == like };
-    name.len() == NAMES.len() && name.iter().zip(NAMES).all(fits)
+    name.len() == NAME_PATTERN.len() && name.iter().zip(NAME_PATTERN).all(fits)
 }
 
 /// The schedule of a volume.
@@ -131,7 +131,7 @@ fn taken(view: &dyn View, volume: VolumeId) -> Result<Vec<Snapshot>, ViewError> 
     let mut taken = Vec::new();
     records::scan(view, keys::snapshots(volume, NONE), |key, value| {
         let snapshot: Snapshot = codec::decode(value).map_err(|err| damaged(key, &err))?;
-        if is_ours(&snapshot.name) {
+        if is_scheduled(&snapshot.name) {
             taken.push(snapshot);
         }
         Ok(ControlFlow::Continue(()))
@@ -161,17 +161,17 @@ mod tests {
     }
 
     #[test]
-    fn names_say_when_and_others_are_not_ours() {
+    fn scheduled_names_encode_the_time_and_match_only_the_pattern() {
         let made = name(at(1_766_000_000));
         assert_eq!(made.as_bytes(), b"auto-2025-12-17T1933Z");
-        assert!(is_ours(&made));
+        assert!(is_scheduled(&made));
         for other in ["auto-2025-12-17T1933", "auto-2025-12-17T193xZ", "auto-", "monday"] {
-            assert!(!is_ours(&Name::parse(other).expect("a valid name")), "{other}");
+            assert!(!is_scheduled(&Name::parse(other).expect("a valid name")), "{other}");
         }
     }
 
     #[test]
-    fn the_first_of_each_period_stays_for_as_many_periods_as_asked() {
+    fn retention_keeps_the_first_snapshot_of_each_period() {
         let schedule = Schedule { hourly: 3, daily: 2, weekly: 0, monthly: 1 };
         let (mut taken, mut epoch) = (Vec::new(), 0);
         // Every 15 minutes for 40 days from 2025-11-20, with occasional outages of several hours.
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_protected_stays_and_without_a_schedule_all() {
+    fn protected_snapshots_never_expire_nor_any_without_a_schedule() {
         let mut taken: Vec<Snapshot> = (1..6).map(|hour| snapshot(hour, at(hour as i64 * 3600))).collect();
         taken[1].protected = true;
         let schedule = Schedule { hourly: 2, ..Schedule::default() };

@@ -3,13 +3,13 @@
 //! An old version that died between two consecutive snapshots is invisible to the later one and all after it. Each
 //! snapshot is therefore responsible for the epochs up to the next one. Deleting it scans the change markers of that
 //! range, after which the range passes to the previous snapshot. The oldest deletion runs first, so that no range is
-//! scanned twice. Deleting a snapshot just before one whose scan has begun restarts that scan ([`give_up`]).
+//! scanned twice. Deleting a snapshot just before one whose scan has begun restarts that scan ([`queue_reclaim`]).
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Dying, Kept, NONE, above, born, dying_above};
+use super::{Dying, Kept, NONE, above, born, next_reclaiming};
 use crate::broken::{self, Variant};
 use crate::codec::{self, CodecError, Head};
 use crate::ids::{Epoch, VolumeId};
@@ -23,10 +23,10 @@ use crate::namespace::step::release;
 use crate::view::{Overlay, View, ViewError};
 
 /// Queues the deleted snapshot of `epoch` for reclamation.
-pub(crate) fn give_up(out: &mut Overlay<'_>, volume: VolumeId, epoch: Epoch) -> Result<(), ViewError> {
+pub(crate) fn queue_reclaim(out: &mut Overlay<'_>, volume: VolumeId, epoch: Epoch) -> Result<(), ViewError> {
     let next = above(out, volume, epoch)?.map(|next| next.epoch);
     // Restart the next deletion: the versions that it kept for this snapshot may now be garbage.
-    if let Some(dying) = dying_above(out, volume, epoch)?.filter(|dying| next.is_none_or(|next| *dying < next)) {
+    if let Some(dying) = next_reclaiming(out, volume, epoch)?.filter(|dying| next.is_none_or(|next| *dying < next)) {
         out.put(keys::dying(volume, dying), codec::encode(&Dying::default()));
     }
     out.put(keys::dying(volume, epoch), codec::encode(&Dying::default()));
@@ -35,7 +35,7 @@ pub(crate) fn give_up(out: &mut Overlay<'_>, volume: VolumeId, epoch: Epoch) -> 
 
 /// Processes a batch of change markers. Does nothing if no deletion is pending.
 pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, Fail> {
-    let Some(gone) = dying_above(out, volume, NONE)? else { return Ok(Outcome::Stepped { more: false }) };
+    let Some(gone) = next_reclaiming(out, volume, NONE)? else { return Ok(Outcome::Stepped { more: false }) };
     let head = records::head(out, volume)?;
     let Head { space, origin, .. } = head;
     // A clone can be diffed against its origin, which acts as a snapshot older than all its own.
@@ -48,7 +48,7 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
     let above = above(out, volume, gone)?;
     // The previous snapshot that is not deleted.
     let below = above.as_ref().map_or(kept.newest, |above| above.before);
-    let next = dying_above(out, volume, gone)?;
+    let next = next_reclaiming(out, volume, gone)?;
     let until = above.map(|above| above.epoch).into_iter().chain(next).min();
     let (mut from, to) = keys::changed_between(volume, gone, until);
     if !after.is_empty() {

@@ -7,7 +7,7 @@ use weft_core::limits::{MAX_CUT_NOW, MAX_LEASES_AT_ONCE, MAX_SHARED, MAX_SHARERS
 use weft_core::machine;
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::Kind;
-use weft_core::namespace::lease::{self, Announcement, Asker, Change, LeaseInfo, Notice, Seen};
+use weft_core::namespace::lease::{self, Announcement, LeaseInfo, Notice, PendingMutation, ReadCache, Requester};
 use weft_core::namespace::lock::LockSet;
 use weft_core::namespace::op::{Op, RenameMode, SetAttr};
 use weft_core::namespace::outcome::Outcome;
@@ -16,8 +16,8 @@ use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use super::group::{CLIENT, Counted, GROUP, Group, SPACE, VOLUME, commit, inline, name};
-use super::leases::{create, mkdir, op, roll};
+use super::group::{CLIENT, CountingView, GROUP, Group, SPACE, VOLUME, commit, inline, name};
+use super::write_leases::{create, mkdir, op, seed};
 
 const READERS: [ClientId; 3] = [CLIENT, ClientId(78), ClientId(79)];
 
@@ -25,12 +25,12 @@ const READERS: [ClientId; 3] = [CLIENT, ClientId(78), ClientId(79)];
 struct Reader {
     client: ClientId,
     seq: u64,
-    seen: Seen,
+    cache: ReadCache,
 }
 
 impl Reader {
     fn all() -> Vec<Reader> {
-        READERS.map(|client| Reader { client, seq: 0, seen: Seen::new(VOLUME, SPACE) }).into()
+        READERS.map(|client| Reader { client, seq: 0, cache: ReadCache::new(VOLUME, SPACE) }).into()
     }
 
     /// Applies an operation once, without retrying.
@@ -61,40 +61,40 @@ impl Reader {
         let Ok(Outcome::Shared { dirs, lost: 0 }) = self.once(group, &Op::Share { dirs: dirs.into() }) else {
             panic!("acquiring read leases never fails")
         };
-        dirs.iter().for_each(|dir| self.seen.lease(*dir));
+        dirs.iter().for_each(|dir| self.cache.lease(*dir));
         dirs
     }
 
     fn give_up(&mut self, group: &mut Group, dir: Ino) {
-        self.seen.give_up(dir);
+        self.cache.release(dir);
         let ended = self.once(group, &Op::Held { items: Vec::new(), give_up: vec![dir] });
         assert_eq!(ended, Ok(Outcome::Held { refused: Vec::new() }));
     }
 
     /// Runs a query through the cache. Also returns whether it was a hit.
     fn ask(&mut self, group: &Group, query: &Query) -> (Result<Answer, Refusal>, bool) {
-        if let Some(known) = self.seen.answer(&Cred::root(), query) {
+        if let Some(known) = self.cache.answer(&Cred::root(), query) {
             return (known, true);
         }
-        let asked = self.seen.ask();
+        let asked = self.cache.begin_query();
         let answer =
             machine::query(&group.records, VOLUME, self.client, &Cred::root(), query).expect("in-memory store");
         match &answer {
-            Ok(answer) => self.seen.learn(asked, query, answer),
-            Err(_) => self.seen.drop_question(asked),
+            Ok(answer) => self.cache.learn(asked, query, answer),
+            Err(_) => self.cache.cancel_query(asked),
         }
         (answer, false)
     }
 }
 
 /// A delayed reply from the group to a reader.
-type Late = Box<dyn FnOnce(&mut [Reader])>;
+type DelayedReply = Box<dyn FnOnce(&mut [Reader])>;
 
 /// Applies a mutation as a leader does, recalling conflicting leases first, and updates the caller's cache.
 fn change(group: &mut Group, readers: &mut [Reader], who: usize, op: &Op) -> Result<Outcome, Refusal> {
-    let begun = readers[who].seen.begin(op);
+    let begun = readers[who].cache.begin(op);
     let reply = make(group, readers, who, op);
-    readers[who].seen.end(begun, op, reply.as_ref().ok());
+    readers[who].cache.end(begun, op, reply.as_ref().ok());
     reply
 }
 
@@ -102,8 +102,8 @@ fn make(group: &mut Group, readers: &mut [Reader], who: usize, op: &Op) -> Resul
     loop {
         let reply = readers[who].once(group, op);
         let Err(Refusal::Leased { dir, .. }) = reply else { return reply };
-        let asker = Asker { client: Some(readers[who].client), changes: true };
-        let others = lease::in_the_way(&group.records, VOLUME, dir, asker).expect("in-memory store");
+        let asker = Requester { client: Some(readers[who].client), changes: true };
+        let others = lease::conflicting_leases(&group.records, VOLUME, dir, asker).expect("in-memory store");
         assert!(!others.is_empty(), "a lease conflicts with {op:?}");
         for LeaseInfo { client, .. } in others {
             let other = readers.iter_mut().find(|reader| reader.client == client).expect("a known reader");
@@ -113,10 +113,10 @@ fn make(group: &mut Group, readers: &mut [Reader], who: usize, op: &Op) -> Resul
 }
 
 /// Delivers an invalidation. Returns the index and the token of each reader that received it.
-fn heed(readers: &mut [Reader], plan: &Announcement) -> Vec<(usize, Change)> {
+fn invalidate(readers: &mut [Reader], plan: &Announcement) -> Vec<(usize, PendingMutation)> {
     let is_told = |reader: &Reader| plan.leases.iter().any(|lease| lease.client == reader.client);
     let told = readers.iter_mut().enumerate().filter(|(_, reader)| is_told(reader));
-    told.map(|(who, reader)| (who, reader.seen.heed(&plan.notice))).collect()
+    told.map(|(who, reader)| (who, reader.cache.invalidate(&plan.notice))).collect()
 }
 
 fn made(reply: Result<Outcome, Refusal>) -> Ino {
@@ -137,7 +137,7 @@ fn shared() -> (Group, Vec<Reader>, [Ino; 3]) {
 }
 
 #[test]
-fn nobody_changes_what_others_keep() {
+fn read_lease_blocks_mutations_by_other_clients() {
     let (mut group, mut readers, [dir, file, below]) = shared();
     for reader in &mut readers[..2] {
         assert_eq!(reader.share(&mut group, &[dir]), [dir]);
@@ -188,7 +188,7 @@ fn nobody_changes_what_others_keep() {
 }
 
 #[test]
-fn who_is_told_of_a_change_keeps_the_lease_and_all_that_is_not_changed() {
+fn invalidation_keeps_the_lease_and_the_unaffected_cache_entries() {
     let (mut group, mut readers, [dir, file, _]) = shared();
     let other = made(readers[0].once(&mut group, &create(dir, "other")));
     readers[1].share(&mut group, &[dir]);
@@ -196,13 +196,13 @@ fn who_is_told_of_a_change_keeps_the_lease_and_all_that_is_not_changed() {
     let unlink = Op::Unlink { parent: dir, name: name("file") };
     let plan = readers[0].plan(&group, &unlink).expect("an invalidation suffices");
     assert_eq!(plan.notice, Notice { dirs: vec![dir], files: vec![file] });
-    let aside = heed(&mut readers, &plan);
+    let aside = invalidate(&mut readers, &plan);
     let look = |of| Query::Lookup { parent: dir, name: name(of) };
     for _ in 0..2 {
         assert!(!readers[1].ask(&group, &look("file")).1, "the entry is not cached while the mutation is in flight");
     }
     assert!(readers[0].announced(&mut group, &unlink, &plan).is_ok());
-    aside.into_iter().for_each(|(who, change)| readers[who].seen.made(change));
+    aside.into_iter().for_each(|(who, change)| readers[who].cache.end_invalidation(change));
     assert_eq!(lease::has(&group.records, VOLUME, dir, READERS[1]), Ok(true));
     for (query, is_kept) in [(look("file"), false), (look("other"), true), (Query::Getattr { ino: other }, true)] {
         assert_eq!(readers[1].ask(&group, &query), (group.query(query.clone()), is_kept), "{query:?}");
@@ -210,7 +210,7 @@ fn who_is_told_of_a_change_keeps_the_lease_and_all_that_is_not_changed() {
 }
 
 #[test]
-fn a_notice_lets_no_other_change_pass_and_passes_no_other_lease() {
+fn invalidation_covers_only_the_announced_change_and_holders() {
     let (mut group, mut readers, [dir, _, below]) = shared();
     readers[1].share(&mut group, &[dir]);
     let (unlink, refused) =
@@ -244,7 +244,7 @@ fn a_notice_lets_no_other_change_pass_and_passes_no_other_lease() {
 }
 
 #[test]
-fn the_last_reader_may_go_on_alone() {
+fn sole_reader_can_upgrade_to_a_write_lease() {
     let (mut group, mut readers, _) = shared();
     let dir = made(readers[0].once(&mut group, &mkdir(Ino::ROOT, "files")));
     readers.iter_mut().for_each(|reader| drop(reader.share(&mut group, &[dir])));
@@ -265,26 +265,26 @@ fn the_last_reader_may_go_on_alone() {
 }
 
 #[test]
-fn a_silent_reader_loses_all_that_it_has_at_once_and_is_told() {
+fn revocation_drops_all_read_leases_of_a_session_and_is_counted() {
     let (mut group, mut readers, [dir, _, below]) = shared();
     readers[0].share(&mut group, &[dir, below]);
     readers[1].share(&mut group, &[dir]);
     group.own(Command::Revoke { volume: VOLUME, dir, client: CLIENT });
     let left = lease::lease_list(&group.records).expect("in-memory store");
     assert_eq!(left.iter().map(|lease| (lease.dir, lease.client)).collect::<Vec<_>>(), [(dir, READERS[1])]);
-    assert_eq!(lease::times_lost(&group.records, CLIENT, SPACE), Ok(1));
+    assert_eq!(lease::revocation_count(&group.records, CLIENT, SPACE), Ok(1));
     let again = readers[0].once(&mut group, &Op::Share { dirs: vec![dir] });
     assert_eq!(again, Ok(Outcome::Shared { dirs: vec![dir], lost: 1 }));
     for client in READERS {
         group.own(Command::EndSession { client, space: SPACE });
     }
     assert_eq!(lease::lease_list(&group.records), Ok(Vec::new()));
-    assert_eq!(lease::times_lost(&group.records, CLIENT, SPACE), Ok(0), "an ended session leaves no lease state");
+    assert_eq!(lease::revocation_count(&group.records, CLIENT, SPACE), Ok(0), "an ended session leaves no lease state");
     assert_eq!(group.lease_records(), 0);
 }
 
 #[test]
-fn nobody_looks_at_all_leases_for_the_sake_of_a_few() {
+fn lease_operations_do_not_scan_the_whole_table() {
     let (mut group, mut readers, [dir, _, below]) = shared();
     let dirs: Vec<Ino> =
         (0..MAX_LEASES_AT_ONCE).map(|nth| made(readers[0].once(&mut group, &mkdir(below, &nth.to_string())))).collect();
@@ -297,7 +297,7 @@ fn nobody_looks_at_all_leases_for_the_sake_of_a_few() {
         Command::EndSession { client: READERS[2], space: SPACE },
     ];
     for command in commands {
-        let records = Counted::new(&group.records);
+        let records = CountingView::new(&group.records);
         let entry = Entry { time: Timestamp::from_nanos(group.time), caller: None, command };
         let applied = machine::apply(&records, GROUP, &entry).expect("in-memory store");
         assert!(applied.reply.is_ok(), "{:?}", applied.reply);
@@ -306,7 +306,7 @@ fn nobody_looks_at_all_leases_for_the_sake_of_a_few() {
 }
 
 #[test]
-fn so_many_share_a_directory_and_so_many_are_shared() {
+fn holders_per_directory_and_leases_per_session_are_limited() {
     let (mut group, mut readers, [dir, file, below]) = shared();
     let reader = &mut readers[0];
     assert_eq!(
@@ -317,7 +317,7 @@ fn so_many_share_a_directory_and_so_many_are_shared() {
     for nth in 1..=MAX_SHARERS as u64 {
         let client = ClientId(1000 + nth);
         group.open(client);
-        let mut other = Reader { client, seq: 0, seen: Seen::new(VOLUME, SPACE) };
+        let mut other = Reader { client, seq: 0, cache: ReadCache::new(VOLUME, SPACE) };
         assert_eq!(other.share(&mut group, &[dir]).len(), usize::from(nth < MAX_SHARERS as u64));
     }
     let mut dirs = vec![below];
@@ -332,7 +332,7 @@ fn so_many_share_a_directory_and_so_many_are_shared() {
 }
 
 #[test]
-fn what_the_group_does_on_its_own_waits_for_readers_where_they_could_see_it() {
+fn visible_background_steps_recall_read_leases() {
     let (mut group, mut readers, [dir, file, _]) = shared();
     group.seq = readers[0].seq;
     group.scatter(file, 0, 2 * MAX_CUT_NOW as u64, 2);
@@ -349,7 +349,7 @@ fn what_the_group_does_on_its_own_waits_for_readers_where_they_could_see_it() {
 }
 
 #[test]
-fn a_directory_once_listed_needs_no_more_questions() {
+fn listed_directory_is_served_from_the_cache() {
     let (mut group, mut readers, [dir, file, below]) = shared();
     let reader = &mut readers[1];
     reader.share(&mut group, &[dir, below]);
@@ -358,7 +358,7 @@ fn a_directory_once_listed_needs_no_more_questions() {
     for query in [list(dir), list(below), Query::Contents { dir, after: None }] {
         assert!(!reader.ask(&group, &query).1, "{query:?}");
     }
-    let questions = [
+    let queries = [
         list(dir),
         Query::Lookup { parent: dir, name: name("file") },
         Query::Lookup { parent: dir, name: name("missing") },
@@ -367,11 +367,11 @@ fn a_directory_once_listed_needs_no_more_questions() {
         Query::GetXattr { ino: file, name: XattrName::capability() },
         open.clone(),
     ];
-    for query in &questions {
+    for query in &queries {
         let expected = group.query(query.clone());
         assert_eq!(reader.ask(&group, query), (expected, true), "{query:?}");
     }
-    assert_eq!((reader.seen.above(below), reader.seen.below(dir, below).next()), (Some(dir), Some(below)));
+    assert_eq!((reader.cache.above(below), reader.cache.below(dir, below).next()), (Some(dir), Some(below)));
 
     // Its own creations and removals update the cache too.
     change(&mut group, &mut readers, 1, &create(dir, "new")).expect("made");
@@ -381,38 +381,38 @@ fn a_directory_once_listed_needs_no_more_questions() {
         let expected = group.query(query.clone());
         assert_eq!(reader.ask(&group, &query), (expected, true), "{query:?}");
     }
-    assert_eq!((reader.seen.oldest(1).len(), reader.seen.len()), (1, 2));
-    [dir, below].iter().for_each(|dir| reader.seen.give_up(*dir));
-    assert_eq!(reader.seen.bytes(), 0);
+    assert_eq!((reader.cache.oldest(1).len(), reader.cache.len()), (1, 2));
+    [dir, below].iter().for_each(|dir| reader.cache.release(*dir));
+    assert_eq!(reader.cache.bytes(), 0);
 }
 
 #[test]
-fn an_answer_from_before_a_change_is_not_kept() {
+fn answer_that_overlaps_a_mutation_is_not_cached() {
     let (mut group, mut readers, [dir, file, _]) = shared();
     let reader = &mut readers[0];
     reader.share(&mut group, &[dir]);
     let list = Query::Readdir { dir, after: None, limit: 100, with_attrs: true };
     let set = Op::Setattr { ino: file, set: SetAttr { mode: Some(0), ..SetAttr::default() } };
-    let asked = reader.seen.ask();
+    let asked = reader.cache.begin_query();
     let old = group.query(list.clone()).expect("listed");
-    let begun = reader.seen.begin(&set);
-    let during = reader.seen.ask();
+    let begun = reader.cache.begin(&set);
+    let during = reader.cache.begin_query();
     let reply = reader.once(&mut group, &set);
-    reader.seen.end(begun, &set, reply.as_ref().ok());
-    reader.seen.learn(asked, &list, &old);
-    reader.seen.learn(during, &Query::Getattr { ino: file }, &Answer::Attr(group.attr(file)));
-    assert_eq!(reader.seen.answer(&Cred::root(), &Query::Getattr { ino: file }), None);
+    reader.cache.end(begun, &set, reply.as_ref().ok());
+    reader.cache.learn(asked, &list, &old);
+    reader.cache.learn(during, &Query::Getattr { ino: file }, &Answer::Attr(group.attr(file)));
+    assert_eq!(reader.cache.answer(&Cred::root(), &Query::Getattr { ino: file }), None);
     assert_eq!(reader.ask(&group, &list), (group.query(list.clone()), false));
     assert!(reader.ask(&group, &Query::Getattr { ino: file }).1);
 
     // Nothing is cached while the outcome of a mutation is unknown.
-    drop(reader.seen.begin(&set));
+    drop(reader.cache.begin(&set));
     assert!(!reader.ask(&group, &list).1 && !reader.ask(&group, &Query::Getattr { ino: file }).1);
     assert!(!reader.ask(&group, &Query::Getattr { ino: file }).1);
 }
 
 #[test]
-fn what_a_change_left_of_a_file_is_known_unless_another_one_was_on_its_way() {
+fn mutation_outcome_is_cached_unless_another_was_in_flight() {
     let (mut group, mut readers, [dir, file, _]) = shared();
     readers[0].share(&mut group, &[dir]);
     assert!(!readers[0].ask(&group, &Query::Readdir { dir, after: None, limit: 100, with_attrs: true }).1);
@@ -425,54 +425,54 @@ fn what_a_change_left_of_a_file_is_known_unless_another_one_was_on_its_way() {
     }
     // The replies arrive out of order.
     let (first, second, reader) = (chmod(0o640), chmod(0o644), &mut readers[0]);
-    let begun = (reader.seen.begin(&first), reader.seen.begin(&second));
+    let begun = (reader.cache.begin(&first), reader.cache.begin(&second));
     let made = (reader.once(&mut group, &first), reader.once(&mut group, &second));
-    reader.seen.end(begun.1, &second, made.1.as_ref().ok());
-    reader.seen.end(begun.0, &first, made.0.as_ref().ok());
+    reader.cache.end(begun.1, &second, made.1.as_ref().ok());
+    reader.cache.end(begun.0, &first, made.0.as_ref().ok());
     assert_eq!(reader.ask(&group, &stat), (group.query(stat.clone()), false));
     assert!(reader.ask(&group, &stat).1);
     // Another client changes the file before the reply arrives.
-    let begun = reader.seen.begin(&first);
+    let begun = reader.cache.begin(&first);
     let made = reader.once(&mut group, &first);
     reader.give_up(&mut group, dir);
     readers[1].once(&mut group, &second).expect("set");
     readers[0].share(&mut group, &[dir]);
-    readers[0].seen.end(begun, &first, made.as_ref().ok());
+    readers[0].cache.end(begun, &first, made.as_ref().ok());
     assert_eq!(readers[0].ask(&group, &stat), (group.query(stat.clone()), false));
 }
 
 #[test]
-fn the_names_beside_a_directory_are_known_after_it_was_removed_at_an_unknown_time() {
+fn rmdir_at_an_unknown_time_keeps_the_parents_listing_cached() {
     let (mut group, mut readers, [dir, _, below]) = shared();
     let reader = &mut readers[0];
     reader.share(&mut group, &[dir]);
     let list = Query::Readdir { dir, after: None, limit: 100, with_attrs: false };
     assert!(!reader.ask(&group, &list).1);
     let op = Op::Rmdir { parent: dir, name: name("below") };
-    let begun = reader.seen.begin(&op);
+    let begun = reader.cache.begin(&op);
     reader.once(&mut group, &op).expect("removed");
-    reader.seen.removed(begun, below);
-    assert_eq!((reader.seen.above(below), reader.seen.is_listed(dir)), (None, true));
+    reader.cache.removed(begun, below);
+    assert_eq!((reader.cache.above(below), reader.cache.is_listed(dir)), (None, true));
     let stat = Query::Getattr { ino: dir };
     assert_eq!(reader.ask(&group, &stat), (group.query(stat.clone()), false), "the parent's times are unknown");
     assert_eq!(reader.ask(&group, &list), (group.query(list.clone()), true));
 }
 
 #[test]
-fn nor_is_one_from_before_the_lease() {
+fn answer_from_before_the_lease_is_not_cached() {
     let (mut group, mut readers, [dir, file, _]) = shared();
     let stat = Query::Getattr { ino: file };
-    let (asked, old) = (readers[0].seen.ask(), group.query(stat.clone()).expect("it exists"));
+    let (asked, old) = (readers[0].cache.begin_query(), group.query(stat.clone()).expect("it exists"));
     let set = Op::Setattr { ino: file, set: SetAttr { mode: Some(0), ..SetAttr::default() } };
     readers[1].once(&mut group, &set).expect("set");
     readers[0].share(&mut group, &[dir]);
     assert!(!readers[0].ask(&group, &Query::Lookup { parent: dir, name: name("file") }).1);
-    readers[0].seen.learn(asked, &stat, &old);
+    readers[0].cache.learn(asked, &stat, &old);
     assert_eq!(readers[0].ask(&group, &stat), (group.query(stat.clone()), true));
 }
 
 #[test]
-fn nor_one_from_before_a_directory_moved_on() {
+fn answer_from_before_a_directory_rename_is_not_cached() {
     let (mut group, mut readers, [dir, _, below]) = shared();
     let stat = Query::Getattr { ino: below };
     readers[0].share(&mut group, &[Ino::ROOT, dir, below]);
@@ -485,13 +485,13 @@ fn nor_one_from_before_a_directory_moved_on() {
         group.query(stat.clone()).expect("it exists")
     };
     let old = rename(&mut readers, dir, "below", "once");
-    let asked = readers[0].seen.ask();
+    let asked = readers[0].cache.begin_query();
     let new = rename(&mut readers, Ino::ROOT, "once", "twice");
-    readers[0].seen.learn(asked, &stat, &old);
+    readers[0].cache.learn(asked, &stat, &old);
     assert_eq!(readers[0].ask(&group, &stat).0, Ok(new));
 }
 
-fn questions(dirs: &[Ino], files: &[Ino], dice: u8) -> Vec<Query> {
+fn queries(dirs: &[Ino], files: &[Ino], dice: u8) -> Vec<Query> {
     let dir = dirs[usize::from(dice) % dirs.len()];
     let mut all = vec![
         Query::Readdir { dir, after: None, limit: 1 + u32::from(dice % 8), with_attrs: dice & 1 == 0 },
@@ -520,27 +520,27 @@ proptest! {
     /// Applies the same mutations from clients with read leases, and to a reference group without leases. Every answer,
     /// cached or not, must match. Some mutations use invalidations instead of recalls, and some replies are delayed.
     #[test]
-    fn with_leases_or_without_every_answer_is_the_same(
-        rolls in prop::collection::vec((roll(), 0usize..3, 0usize..3, any::<u8>()), 1..80),
+    fn cached_answers_match_a_group_without_leases(
+        seeds in prop::collection::vec((seed(), 0usize..3, 0usize..3, any::<u8>()), 1..80),
     ) {
         let (mut group, mut readers, [dir, file, below]) = shared();
         let (mut plain, mut others, _) = shared();
         let (mut dirs, mut files) = (vec![Ino::ROOT, dir, below], vec![file]);
-        let (mut from_memory, mut late): (usize, Vec<Late>) = (0, Vec::new());
-        for (at, (roll, who, looks, dice)) in rolls.iter().enumerate() {
+        let (mut from_memory, mut late): (usize, Vec<DelayedReply>) = (0, Vec::new());
+        for (at, (seed, who, looks, dice)) in seeds.iter().enumerate() {
             let time = 1_000_000 + 1_000 * at as u64;
             (group.time, plain.time) = (time, time);
             if dice & 3 == 0 {
                 readers[*looks].share(&mut group, &[dirs[usize::from(*dice) % dirs.len()], dir]);
             }
-            let asked = op(roll, &dirs, &files, at as u64);
+            let asked = op(seed, &dirs, &files, at as u64);
             let expected = others[*who].once(&mut plain, &asked);
-            let begun = readers[*who].seen.begin(&asked);
+            let begun = readers[*who].cache.begin(&asked);
             let reply = match readers[*who].plan(&group, &asked).filter(|_| dice & 32 == 0) {
                 Some(plan) => {
-                    for (told, change) in heed(&mut readers, &plan) {
-                        questions(&dirs, &files, *dice).iter().for_each(|query| drop(readers[told].ask(&group, query)));
-                        late.push(Box::new(move |readers| readers[told].seen.made(change)));
+                    for (told, change) in invalidate(&mut readers, &plan) {
+                        queries(&dirs, &files, *dice).iter().for_each(|query| drop(readers[told].ask(&group, query)));
+                        late.push(Box::new(move |readers| readers[told].cache.end_invalidation(change)));
                     }
                     readers[*who].announced(&mut group, &asked, &plan)
                 }
@@ -548,7 +548,7 @@ proptest! {
             };
             prop_assert_eq!(&reply, &expected, "{:?}", asked);
             let (who, made, outcome) = (*who, asked.clone(), reply.clone().ok());
-            late.push(Box::new(move |readers| readers[who].seen.end(begun, &made, outcome.as_ref())));
+            late.push(Box::new(move |readers| readers[who].cache.end(begun, &made, outcome.as_ref())));
             if dice & 8 == 0 {
                 late.drain(..).for_each(|arrive| arrive(&mut readers));
             } else if dice & 16 == 0 {
@@ -557,17 +557,17 @@ proptest! {
             if let Ok(Outcome::Created { attr, fresh: true }) = reply {
                 if attr.kind == Kind::Directory { dirs.push(attr.ino) } else { files.push(attr.ino) }
             }
-            for query in questions(&dirs, &files, *dice) {
+            for query in queries(&dirs, &files, *dice) {
                 let (answer, known) = readers[*looks].ask(&group, &query);
                 from_memory += usize::from(known);
                 prop_assert_eq!(answer, plain.query(query.clone()), "{:?} after {:?}", query, asked);
                 if let Ok(answer) = group.query(query.clone()) {
-                    let question = readers[who].seen.ask();
-                    late.push(Box::new(move |readers| readers[who].seen.learn(question, &query, &answer)));
+                    let question = readers[who].cache.begin_query();
+                    late.push(Box::new(move |readers| readers[who].cache.learn(question, &query, &answer)));
                 }
             }
         }
-        prop_assert!(from_memory > 0 || rolls.len() < 40, "{from_memory}");
+        prop_assert!(from_memory > 0 || seeds.len() < 40, "{from_memory}");
         group.check();
     }
 }

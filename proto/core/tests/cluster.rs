@@ -76,7 +76,7 @@ fn init(groups: u32, replication: u8) -> SiteCommand {
 }
 
 #[test]
-fn a_site_begins_with_one_node_its_groups_and_a_root_volume_to_be_made() {
+fn new_cluster_has_one_node_its_groups_and_a_pending_root_volume() {
     let mut system = System::new();
     let map = system.map();
     assert_eq!((map.version, map.site, &map.name[..]), (1, SITE, "here"));
@@ -93,7 +93,7 @@ fn a_site_begins_with_one_node_its_groups_and_a_root_volume_to_be_made() {
 }
 
 #[test]
-fn a_site_that_can_not_be_is_not_made() {
+fn invalid_cluster_parameters_are_rejected() {
     let mut system = System::default();
     assert_eq!(system.map(), SiteMap::default());
     assert!(matches!(system.ask(SiteCommand::Join(join(2))), Err(Refusal::NotServed { .. })));
@@ -104,7 +104,7 @@ fn a_site_that_can_not_be_is_not_made() {
 }
 
 #[test]
-fn a_folder_keeps_its_number_and_a_lost_one_gives_it_to_the_next() {
+fn node_id_survives_rejoin_and_loss_of_the_data_directory() {
     let mut system = System::new();
     let joined = |node| Ok(SiteOutcome::Joined { node: NodeId(node), site: SITE });
     assert_eq!(system.ask(SiteCommand::Join(join(2))), joined(2));
@@ -134,7 +134,7 @@ fn a_folder_keeps_its_number_and_a_lost_one_gives_it_to_the_next() {
 }
 
 #[test]
-fn a_node_that_gave_up_its_log_is_another_member_of_meta_groups_and_the_same_chunk_server() {
+fn log_reset_changes_the_raft_identity_but_not_the_chunk_identity() {
     let mut system = System::new();
     system.ask(SiteCommand::Join(join(2))).expect("a node");
     let before = system.map().nodes[1].clone();
@@ -159,7 +159,7 @@ fn a_node_that_gave_up_its_log_is_another_member_of_meta_groups_and_the_same_chu
 }
 
 #[test]
-fn a_site_that_lost_its_majority_goes_on_with_other_members_and_later_numbers() {
+fn quorum_loss_recovery_changes_members_and_skips_counters_ahead() {
     let mut system = System::new();
     system.ask(SiteCommand::Join(join(2))).expect("a node");
     system.ask(SiteCommand::Join(NodeJoin { meta: false, ..join(3) })).expect("a node");
@@ -208,7 +208,7 @@ fn a_site_that_lost_its_majority_goes_on_with_other_members_and_later_numbers() 
 }
 
 #[test]
-fn volumes_have_a_name_of_their_own_and_go_where_there_are_fewest() {
+fn volume_names_are_unique_and_volumes_go_to_the_least_loaded_group() {
     let mut system = System::new();
     let first = system.volume("data", 7).expect("a volume");
     assert_eq!(system.volume("data", 7).as_ref(), Ok(&first), "a retry with the same token returns the same volume");
@@ -231,7 +231,7 @@ fn volumes_have_a_name_of_their_own_and_go_where_there_are_fewest() {
 }
 
 #[test]
-fn a_deleted_volume_gives_its_name_back_at_once_and_goes_when_its_group_says_so() {
+fn deleted_volume_frees_its_name_at_once_and_is_removed_when_its_group_confirms() {
     let mut system = System::new();
     let create = |token| SiteCommand::CreateVolume { name: "team".into(), replication: 1, token, tenant: TenantId(0) };
     let Ok(SiteOutcome::Volume(first)) = system.ask(create(1)) else { panic!("no volume") };
@@ -259,7 +259,7 @@ fn a_deleted_volume_gives_its_name_back_at_once_and_goes_when_its_group_says_so(
 }
 
 #[test]
-fn client_ids_are_handed_out_once() {
+fn client_ids_are_unique() {
     let mut system = System::new();
     let mut first_of = |count| match system.ask(SiteCommand::ClientIds { count }) {
         Ok(SiteOutcome::ClientIds { first, count: given, site: SITE }) if given == count => Ok(first),
@@ -271,7 +271,7 @@ fn client_ids_are_handed_out_once() {
 }
 
 #[test]
-fn placement_groups_change_one_epoch_at_a_time_and_all_or_none() {
+fn placement_groups_change_atomically_one_epoch_at_a_time() {
     let mut system = System::new();
     let replica = ReplicaId { node: NodeId(1), incarnation: Incarnation(101) };
     let pg = |id, epoch| Pg {
@@ -289,7 +289,7 @@ fn placement_groups_change_one_epoch_at_a_time_and_all_or_none() {
 }
 
 #[test]
-fn what_the_planner_wants_can_be_applied_and_comes_to_rest() {
+fn planner_commands_apply_and_converge() {
     let mut system = System::new();
     for number in 2..=3 {
         assert!(system.ask(SiteCommand::Join(join(number))).is_ok());
@@ -317,7 +317,7 @@ fn what_the_planner_wants_can_be_applied_and_comes_to_rest() {
 }
 
 #[test]
-fn a_node_is_forgotten_when_it_holds_nothing_or_what_it_held_is_elsewhere() {
+fn node_is_removed_only_when_empty_or_replicated_elsewhere() {
     let mut system = System::new();
     for number in 2..=4 {
         assert!(system.ask(SiteCommand::Join(join(number))).is_ok());
@@ -364,7 +364,7 @@ fn a_node_is_forgotten_when_it_holds_nothing_or_what_it_held_is_elsewhere() {
 }
 
 #[test]
-fn a_clone_is_a_volume_beside_its_origin_and_takes_its_place_at_once() {
+fn clone_shares_its_origins_space_and_promotion_swaps_them_atomically() {
     let mut system = System::new();
     let photos = system.volume("photos", 1).expect("a volume");
     let clone = |token| SiteCommand::CloneVolume {

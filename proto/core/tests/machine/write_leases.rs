@@ -8,7 +8,7 @@ use weft_core::limits::{MAX_HELD, MAX_LEASES};
 use weft_core::machine;
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::{Attr, Extent, ExtentBody};
-use weft_core::namespace::lease::{self, Held, Local, Tried, Way};
+use weft_core::namespace::lease::{self, Held, LocalResult, Route, WriteBackCache};
 use weft_core::namespace::lock::LockSet;
 use weft_core::namespace::op::{Commit, Op, RenameMode, SetAttr, SetTime, XattrMode};
 use weft_core::namespace::outcome::Outcome;
@@ -29,16 +29,16 @@ pub(crate) fn create(parent: Ino, of: &str) -> Op {
 }
 
 /// A group with a directory that [`CLIENT`] has leased, and that client's cache.
-fn leased(numbers: u32) -> (Group, Local, Ino) {
+fn leased(numbers: u32) -> (Group, WriteBackCache, Ino) {
     let mut group = Group::new();
     group.open(OTHER);
     let Ok(Outcome::Created { attr: dir, .. }) = group.ask(mkdir(Ino::ROOT, "dir")) else { panic!("a directory") };
-    let mut local = Local::new(VOLUME, CLIENT, SPACE);
+    let mut local = WriteBackCache::new(VOLUME, CLIENT, SPACE);
     take(&mut group, &mut local, dir.ino, numbers);
     (group, local, dir.ino)
 }
 
-fn take(group: &mut Group, local: &mut Local, dir: Ino, numbers: u32) {
+fn take(group: &mut Group, local: &mut WriteBackCache, dir: Ino, numbers: u32) {
     match group.ask(Op::Lease { dir, numbers }) {
         Ok(Outcome::Leased { first, dir, .. }) => local.lease(&dir, first, numbers),
         other => panic!("{other:?}"),
@@ -56,15 +56,15 @@ fn other_asks(group: &Group, query: &Query) -> Result<Answer, Refusal> {
     machine::query(&group.records, VOLUME, OTHER, &Cred::root(), query).expect("in-memory store")
 }
 
-fn held(local: &mut Local, root: Ino, time: u64, op: &Op) -> (Outcome, Held) {
+fn held(local: &mut WriteBackCache, root: Ino, time: u64, op: &Op) -> (Outcome, Held) {
     match local.apply(root, Timestamp::from_nanos(time), &Cred::root(), op) {
-        Tried::Done(outcome, item, _) => (outcome, *item),
+        LocalResult::Done(outcome, item, _) => (outcome, *item),
         other => panic!("{op:?}: {other:?}"),
     }
 }
 
 #[test]
-fn everybody_else_is_refused_what_is_leased_until_it_is_given_up() {
+fn write_lease_blocks_other_clients_until_released() {
     let (mut group, mut local, dir) = leased(16);
     let refused = Err(Refusal::Leased { volume: VOLUME, dir });
     let (_, item) = held(&mut local, dir, 5_000, &create(dir, "file"));
@@ -114,7 +114,7 @@ fn everybody_else_is_refused_what_is_leased_until_it_is_given_up() {
 }
 
 #[test]
-fn a_directory_is_removed_with_what_was_held_back_in_it() {
+fn leased_directory_can_be_removed_in_its_write_back_batch() {
     let (mut group, mut local, dir) = leased(16);
     let removal = |root| {
         let op = Op::Rmdir { parent: Ino::ROOT, name: name("dir") };
@@ -140,7 +140,7 @@ fn a_directory_is_removed_with_what_was_held_back_in_it() {
 }
 
 #[test]
-fn the_end_of_a_lease_takes_nothing_from_another() {
+fn releasing_one_lease_leaves_the_cache_of_another() {
     let (mut group, mut local, dir) = leased(16);
     let Ok(Outcome::Created { attr, .. }) = group.ask(mkdir(Ino::ROOT, "other")) else { panic!("a directory") };
     let other = attr.ino;
@@ -151,13 +151,13 @@ fn the_end_of_a_lease_takes_nothing_from_another() {
     };
     let (mine, theirs) = (below(dir), below(other));
     assert_eq!((local.dirs_under(dir), local.dirs_under(other)), (vec![dir, mine], vec![other, theirs]));
-    local.give_up(dir);
+    local.release(dir);
     assert_eq!((local.dirs_under(dir), local.dirs_under(other)), (Vec::new(), vec![other, theirs]));
     assert_eq!([dir, mine, other, theirs].map(|ino| local.root_of(ino)), [None, None, Some(other), Some(other)]);
 }
 
 /// Leases a non-empty directory. Returns false if the group refuses or the entries cannot be cached.
-fn adopt(group: &mut Group, local: &mut Local, dir: Ino) -> bool {
+fn adopt(group: &mut Group, local: &mut WriteBackCache, dir: Ino) -> bool {
     let Ok(Outcome::Leased { first, dir: attr, .. }) = group.ask(Op::Lease { dir, numbers: 64 }) else { return false };
     local.lease(&attr, first, 64);
     let all = Query::Readdir { dir, after: None, limit: 100, with_attrs: true };
@@ -165,13 +165,13 @@ fn adopt(group: &mut Group, local: &mut Local, dir: Ino) -> bool {
     let adopted = local.adopt(dir, &entries);
     if !adopted {
         assert!(group.ask(Op::Held { items: Vec::new(), give_up: vec![dir] }).is_ok());
-        local.give_up(dir);
+        local.release(dir);
     }
     adopted
 }
 
 /// Creates a directory with three files and a symlink. With `linked`, one file has a second link outside it.
-fn stocked(group: &mut Group, linked: bool) -> (Ino, Vec<Ino>) {
+fn populated_dir(group: &mut Group, linked: bool) -> (Ino, Vec<Ino>) {
     let Ok(Outcome::Created { attr: dir, .. }) = group.ask(mkdir(Ino::ROOT, "dir")) else { panic!("a directory") };
     let mut files = Vec::new();
     for of in ["a", "b", "c"] {
@@ -189,11 +189,11 @@ fn stocked(group: &mut Group, linked: bool) -> (Ino, Vec<Ino>) {
 }
 
 #[test]
-fn what_was_in_a_directory_is_leased_with_it_for_those_who_know_it() {
+fn write_lease_covers_existing_files_accessed_by_inode_number() {
     let mut group = Group::new();
     group.open(OTHER);
-    let (dir, files) = stocked(&mut group, false);
-    let mut local = Local::new(VOLUME, CLIENT, SPACE);
+    let (dir, files) = populated_dir(&mut group, false);
+    let mut local = WriteBackCache::new(VOLUME, CLIENT, SPACE);
     assert!(adopt(&mut group, &mut local, dir));
     let refused = Err(Refusal::Leased { volume: VOLUME, dir });
     let (Outcome::Removed { attr }, item) = held(&mut local, dir, 5_000, &Op::Unlink { parent: dir, name: name("a") })
@@ -218,34 +218,37 @@ fn what_was_in_a_directory_is_leased_with_it_for_those_who_know_it() {
     }
     // Existing data is read from the server, and writing it releases the lease.
     let open = Query::Open { ino: files[1], read: true, write: true };
-    assert_eq!((local.way_to_ask(&open), local.way(&commit(files[1], Vec::new()))), (Way::Away, Way::Break(vec![dir])));
+    assert_eq!(
+        (local.route_query(&open), local.route(&commit(files[1], Vec::new()))),
+        (Route::Away, Route::Break(vec![dir]))
+    );
     let lock = Op::Lock { ino: files[1], held: LockSet::default(), alone: true };
-    assert_eq!(local.way(&lock), Way::Break(vec![dir]), "a lock holder may need to commit before it unlocks");
+    assert_eq!(local.route(&lock), Route::Break(vec![dir]), "a lock holder may need to commit before it unlocks");
     held(&mut local, dir, 6_000, &Op::Setattr { ino: files[1], set: SetAttr { mode: Some(0), ..SetAttr::default() } });
-    assert_eq!(local.way_to_ask(&open), Way::Through(vec![dir]), "the group has not seen the new permissions yet");
+    assert_eq!(local.route_query(&open), Route::Through(vec![dir]), "the group has not seen the new permissions yet");
     assert!(group.ask(Op::Held { items: vec![item], give_up: vec![dir] }).is_ok());
     assert!(matches!(other_asks(&group, &Query::Getattr { ino: files[0] }), Ok(Answer::Attr(attr)) if attr.nlink == 0));
     assert!(other(&mut group, 4, Op::Setattr { ino: files[1], set: SetAttr::default() }).is_ok());
 }
 
 #[test]
-fn directories_with_ways_around_them_are_not_leased() {
+fn directory_with_hard_links_or_subdirectories_is_not_leased() {
     let mut group = Group::new();
-    let (dir, _) = stocked(&mut group, true);
-    let mut local = Local::new(VOLUME, CLIENT, SPACE);
+    let (dir, _) = populated_dir(&mut group, true);
+    let mut local = WriteBackCache::new(VOLUME, CLIENT, SPACE);
     assert!(!adopt(&mut group, &mut local, dir), "a file has a second link");
     assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name("outside") }).is_ok());
     assert!(!adopt(&mut group, &mut local, dir), "the file's parent hint points elsewhere");
     assert!(group.ask(Op::Unlink { parent: dir, name: name("a") }).is_ok());
     assert!(adopt(&mut group, &mut local, dir));
     assert!(group.ask(Op::Held { items: Vec::new(), give_up: vec![dir] }).is_ok());
-    local.give_up(dir);
+    local.release(dir);
     assert!(local.bytes() < 512 && group.ask(mkdir(dir, "sub")).is_ok());
     assert!(!adopt(&mut group, &mut local, dir), "another client may be using the subdirectory");
 }
 
 #[test]
-fn what_comes_after_its_lease_was_taken_is_refused_one_by_one() {
+fn write_backs_after_revocation_fail_individually() {
     let (mut group, mut local, dir) = leased(16);
     let items: Vec<Held> = ["a", "b"].map(|of| held(&mut local, dir, 5_000, &create(dir, of)).1).into();
     let revoke = |client| Command::Revoke { volume: VOLUME, dir, client };
@@ -259,7 +262,7 @@ fn what_comes_after_its_lease_was_taken_is_refused_one_by_one() {
 }
 
 #[test]
-fn the_end_of_a_session_ends_its_leases() {
+fn ending_a_session_releases_its_leases() {
     let (mut group, _, dir) = leased(16);
     group.own(Command::EndSession { client: CLIENT, space: SPACE });
     assert!(other_asks(&group, &Query::Getattr { ino: dir }).is_ok());
@@ -267,7 +270,7 @@ fn the_end_of_a_session_ends_its_leases() {
 }
 
 #[test]
-fn only_new_directories_are_leased_and_so_many() {
+fn write_leases_are_limited_by_inode_type_count_and_quota() {
     let (mut group, _, dir) = leased(16);
     let unsupported = |reply| matches!(reply, Err(Refusal::Unsupported { .. }));
     let file = group.create("file").ino;
@@ -293,7 +296,7 @@ fn only_new_directories_are_leased_and_so_many() {
 }
 
 #[test]
-fn a_large_directory_is_leased_only_from_its_feature_level_on() {
+fn leasing_a_large_directory_needs_its_feature_level() {
     use weft_core::level::FeatureLevel;
     let (mut group, _, dir) = leased(1);
     assert!(group.ask(Op::Held { items: Vec::new(), give_up: vec![dir] }).is_ok());
@@ -307,7 +310,7 @@ fn a_large_directory_is_leased_only_from_its_feature_level_on() {
 }
 
 #[test]
-fn numbers_must_be_reserved_and_are_used_once() {
+fn inode_numbers_must_be_reserved_and_unused() {
     let (mut group, mut local, dir) = leased(4);
     let (_, item) = held(&mut local, dir, 5_000, &create(dir, "a"));
     let again = Held { op: create(dir, "b"), ..item.clone() };
@@ -323,13 +326,13 @@ fn numbers_must_be_reserved_and_are_used_once() {
         held(&mut local, dir, 6_000, &create(dir, of));
     }
     let more = local.apply(dir, Timestamp::from_nanos(7_000), &Cred::root(), &create(dir, "e"));
-    assert!(matches!(more, Tried::Elsewhere), "{more:?}");
+    assert!(matches!(more, LocalResult::Elsewhere), "{more:?}");
     take(&mut group, &mut local, dir, 4);
     held(&mut local, dir, 8_000, &create(dir, "e"));
 }
 
 #[test]
-fn an_entry_of_held_back_changes_is_bounded() {
+fn write_back_batch_is_bounded() {
     let (mut group, mut local, dir) = leased(4096);
     let item = held(&mut local, dir, 5_000, &create(dir, "a")).1;
     let many = vec![item; MAX_HELD + 1];
@@ -343,7 +346,7 @@ fn an_entry_of_held_back_changes_is_bounded() {
 }
 
 #[test]
-fn the_ends_of_leases_count_as_changes() {
+fn lease_releases_count_towards_the_change_limit() {
     let (mut group, mut local, dir) = leased(64);
     let mut dirs = vec![dir];
     for at in 1..MAX_LEASES {
@@ -378,7 +381,7 @@ fn the_ends_of_leases_count_as_changes() {
 }
 
 #[test]
-fn lists_in_lists_are_refused_before_they_are_taken() {
+fn nested_write_back_batches_do_not_decode() {
     let held = |op| Held { root: Ino(2), new_ino: None, time: Timestamp::default(), cred: Cred::root(), op };
     let nested = Op::Held { items: Vec::new(), give_up: Vec::new() };
     assert!(codec::decode_held(&codec::encode_held(&vec![held(nested)])).is_err());
@@ -387,7 +390,7 @@ fn lists_in_lists_are_refused_before_they_are_taken() {
 }
 
 #[test]
-fn a_request_goes_where_its_answer_is() {
+fn requests_are_routed_to_the_cache_or_the_server() {
     let (mut group, mut local, dir) = leased(64);
     let outside = group.create("outside").ino;
     let (Outcome::Created { attr: file, .. }, _) = held(&mut local, dir, 5_000, &create(dir, "file")) else { panic!() };
@@ -408,31 +411,31 @@ fn a_request_goes_where_its_answer_is() {
             clear_suid: false,
         })
     };
-    assert_eq!(local.way(&create(Ino::ROOT, "x")), Way::Away);
-    assert_eq!(local.way(&rename(dir, dir)), Way::Here(dir));
-    assert_eq!(local.way(&rename(dir, Ino::ROOT)), Way::Break(vec![dir]));
-    assert_eq!(local.way(&rename(Ino::ROOT, dir)), Way::Break(vec![dir]));
-    assert_eq!(local.way(&Op::Link { ino: outside, parent: dir, name: name("l") }), Way::Break(vec![dir]));
-    assert_eq!(local.way(&commit(file.ino)), Way::Here(dir));
-    assert_eq!(local.way(&commit(outside)), Way::Away);
+    assert_eq!(local.route(&create(Ino::ROOT, "x")), Route::Away);
+    assert_eq!(local.route(&rename(dir, dir)), Route::Here(dir));
+    assert_eq!(local.route(&rename(dir, Ino::ROOT)), Route::Break(vec![dir]));
+    assert_eq!(local.route(&rename(Ino::ROOT, dir)), Route::Break(vec![dir]));
+    assert_eq!(local.route(&Op::Link { ino: outside, parent: dir, name: name("l") }), Route::Break(vec![dir]));
+    assert_eq!(local.route(&commit(file.ino)), Route::Here(dir));
+    assert_eq!(local.route(&commit(outside)), Route::Away);
     local.forget_maps(&[file.ino].into());
-    assert_eq!(local.way(&commit(file.ino)), Way::Here(dir), "the map was not evicted");
+    assert_eq!(local.route(&commit(file.ino)), Route::Here(dir), "the map was not evicted");
     local.forget_maps(&Default::default());
-    assert_eq!(local.way(&commit(file.ino)), Way::Through(vec![dir]));
-    assert_eq!(local.way_to_ask(&Query::Open { ino: file.ino, read: true, write: false }), Way::Through(vec![dir]));
-    assert_eq!(local.way_to_ask(&Query::Getattr { ino: file.ino }), Way::Here(dir));
+    assert_eq!(local.route(&commit(file.ino)), Route::Through(vec![dir]));
+    assert_eq!(local.route_query(&Query::Open { ino: file.ino, read: true, write: false }), Route::Through(vec![dir]));
+    assert_eq!(local.route_query(&Query::Getattr { ino: file.ino }), Route::Here(dir));
     let learnt = Attr { size: 1234, version: 9, ..file.clone() };
     local.learn(&learnt);
-    assert_eq!(local.ask(&Cred::root(), &Query::Getattr { ino: file.ino }), Ok(Ok(Answer::Attr(learnt))));
+    assert_eq!(local.query(&Cred::root(), &Query::Getattr { ino: file.ino }), Ok(Ok(Answer::Attr(learnt))));
     let before = local.bytes();
-    local.give_up(dir);
-    assert_eq!(local.way(&create(dir, "x")), Way::Away);
+    local.release(dir);
+    assert_eq!(local.route(&create(dir, "x")), Route::Away);
     assert!(local.bytes() < before && local.roots().is_empty());
 }
 
 /// Random input from which an operation under the leased directory is built.
 #[derive(Clone, Debug)]
-pub(crate) struct Roll {
+pub(crate) struct OpSeed {
     what: u8,
     at: [u8; 2],
     names: [u8; 2],
@@ -441,38 +444,38 @@ pub(crate) struct Roll {
     push: bool,
 }
 
-pub(crate) fn roll() -> impl Strategy<Value = Roll> {
+pub(crate) fn seed() -> impl Strategy<Value = OpSeed> {
     (any::<u8>(), any::<[u8; 2]>(), any::<[u8; 2]>(), any::<u8>(), any::<u8>(), prop::bool::weighted(0.2))
-        .prop_map(|(what, at, names, bits, offset, push)| Roll { what, at, names, bits, offset, push })
+        .prop_map(|(what, at, names, bits, offset, push)| OpSeed { what, at, names, bits, offset, push })
 }
 
-pub(crate) fn op(roll: &Roll, dirs: &[Ino], files: &[Ino], chunk: u64) -> Op {
+pub(crate) fn op(seed: &OpSeed, dirs: &[Ino], files: &[Ino], chunk: u64) -> Op {
     let of = |list: &[Ino], dice: u8| list[usize::from(dice) % list.len()];
     let called = |dice: u8| name(["a", "b", "c", "d"][usize::from(dice) % 4]);
-    let (parent, other_parent) = (of(dirs, roll.at[0]), of(dirs, roll.at[1]));
-    let ino = if files.is_empty() || roll.bits & 64 != 0 { parent } else { of(files, roll.at[1]) };
-    let file = if files.is_empty() { parent } else { of(files, roll.at[1]) };
-    let set = SetAttr { mode: Some(0o600 + u16::from(roll.bits & 7)), mtime: Some(SetTime::Now), ..SetAttr::default() };
-    match roll.what % 14 {
-        0 | 1 => Op::Create { parent, name: called(roll.names[0]), mode: 0o644, exclusive: roll.bits & 1 == 0 },
-        2 => Op::Mkdir { parent, name: called(roll.names[0]), mode: 0o755 },
-        3 => Op::Symlink { parent, name: called(roll.names[0]), target: "target".into() },
-        4 => Op::Link { ino: file, parent, name: called(roll.names[0]) },
-        5 => Op::Unlink { parent, name: called(roll.names[0]) },
-        6 => Op::Rmdir { parent, name: called(roll.names[0]) },
+    let (parent, other_parent) = (of(dirs, seed.at[0]), of(dirs, seed.at[1]));
+    let ino = if files.is_empty() || seed.bits & 64 != 0 { parent } else { of(files, seed.at[1]) };
+    let file = if files.is_empty() { parent } else { of(files, seed.at[1]) };
+    let set = SetAttr { mode: Some(0o600 + u16::from(seed.bits & 7)), mtime: Some(SetTime::Now), ..SetAttr::default() };
+    match seed.what % 14 {
+        0 | 1 => Op::Create { parent, name: called(seed.names[0]), mode: 0o644, exclusive: seed.bits & 1 == 0 },
+        2 => Op::Mkdir { parent, name: called(seed.names[0]), mode: 0o755 },
+        3 => Op::Symlink { parent, name: called(seed.names[0]), target: "target".into() },
+        4 => Op::Link { ino: file, parent, name: called(seed.names[0]) },
+        5 => Op::Unlink { parent, name: called(seed.names[0]) },
+        6 => Op::Rmdir { parent, name: called(seed.names[0]) },
         7 => Op::Rename {
             parent,
-            name: called(roll.names[0]),
+            name: called(seed.names[0]),
             new_parent: other_parent,
-            new_name: called(roll.names[1]),
-            mode: [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange][usize::from(roll.bits % 3)],
+            new_name: called(seed.names[1]),
+            mode: [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange][usize::from(seed.bits % 3)],
         },
         8 => Op::Setattr { ino, set },
-        9 => Op::Truncate { ino: file, size: u64::from(roll.offset / 3), set: SetAttr::default(), opened: true },
+        9 => Op::Truncate { ino: file, size: u64::from(seed.offset / 3), set: SetAttr::default(), opened: true },
         10..=12 => {
-            let len = 1 + u32::from(roll.bits % 32);
-            let body = match roll.bits % 3 {
-                0 => ExtentBody::Inline(vec![roll.offset; len as usize].into()),
+            let len = 1 + u32::from(seed.bits % 32);
+            let body = match seed.bits % 3 {
+                0 => ExtentBody::Inline(vec![seed.offset; len as usize].into()),
                 1 => ExtentBody::Zero,
                 _ => ExtentBody::Chunk {
                     chunk: ChunkId { client: CLIENT, counter: chunk },
@@ -481,19 +484,19 @@ pub(crate) fn op(roll: &Roll, dirs: &[Ino], files: &[Ino], chunk: u64) -> Op {
                     chunk_len: 64,
                 },
             };
-            let extents = vec![Extent { offset: u64::from(roll.offset), len, body }];
-            let set = if roll.bits & 8 == 0 { set } else { SetAttr::default() };
+            let extents = vec![Extent { offset: u64::from(seed.offset), len, body }];
+            let set = if seed.bits & 8 == 0 { set } else { SetAttr::default() };
             Op::Commit(Commit { ino: file, extents, size_at_least: 0, mtime: None, set, clear_suid: false })
         }
         _ => Op::SetXattr {
             ino,
-            name: if roll.bits & 16 == 0 {
+            name: if seed.bits & 16 == 0 {
                 XattrName::capability()
             } else {
                 XattrName::parse("user.x").expect("a name")
             },
-            value: vec![roll.offset; 3].into(),
-            mode: [XattrMode::Set, XattrMode::Create, XattrMode::Replace][usize::from(roll.bits % 3)],
+            value: vec![seed.offset; 3].into(),
+            mode: [XattrMode::Set, XattrMode::Create, XattrMode::Replace][usize::from(seed.bits % 3)],
         },
     }
 }
@@ -504,22 +507,22 @@ proptest! {
     /// Applies the same operations directly to one group, and through the write-back cache to another. All replies and
     /// the final states must match.
     #[test]
-    fn held_back_or_not_it_comes_to_the_same(rolls in prop::collection::vec(roll(), 1..80)) {
+    fn write_back_is_equivalent_to_direct_execution(seeds in prop::collection::vec(seed(), 1..80)) {
         let (mut group, mut local, dir) = leased(1000);
         // A reference group, whose next inode number is the first reserved one.
         let mut plain = Group::new();
         plain.open(OTHER);
         prop_assert!(plain.ask(mkdir(Ino::ROOT, "dir")).is_ok());
         let (mut dirs, mut files, mut queue) = (vec![dir], Vec::new(), Vec::new());
-        for (at, roll) in rolls.iter().enumerate() {
-            let op = op(roll, &dirs, &files, at as u64);
+        for (at, seed) in seeds.iter().enumerate() {
+            let op = op(seed, &dirs, &files, at as u64);
             // Use the time of the reference group's entry for both.
             let expected = plain.ask(op.clone());
-            prop_assert_eq!(local.way(&op), Way::Here(dir));
+            prop_assert_eq!(local.route(&op), Route::Here(dir));
             let time = Timestamp::from_nanos(plain.time);
             group.time = group.time.max(plain.time);
             match local.apply(dir, time, &Cred::root(), &op) {
-                Tried::Done(outcome, item, _) => {
+                LocalResult::Done(outcome, item, _) => {
                     if let Outcome::Created { attr, fresh: true } = &outcome {
                         if attr.kind == weft_core::namespace::inode::Kind::Directory {
                             dirs.push(attr.ino);
@@ -530,21 +533,21 @@ proptest! {
                     prop_assert_eq!(&Ok(outcome), &expected, "{:?}", op);
                     queue.push(*item);
                 }
-                Tried::Refused(refusal) => prop_assert_eq!(&Err(refusal), &expected, "{:?}", op),
-                Tried::Elsewhere => prop_assert!(false, "{op:?}"),
+                LocalResult::Refused(refusal) => prop_assert_eq!(&Err(refusal), &expected, "{:?}", op),
+                LocalResult::Elsewhere => prop_assert!(false, "{op:?}"),
             }
             for ino in dirs.iter().chain(&files) {
                 let query = Query::Getattr { ino: *ino };
-                prop_assert_eq!(local.ask(&Cred::root(), &query).unwrap(), plain.query(query));
+                prop_assert_eq!(local.query(&Cred::root(), &query).unwrap(), plain.query(query));
             }
-            if roll.push {
+            if seed.push {
                 let items = std::mem::take(&mut queue);
                 prop_assert_eq!(group.ask(Op::Held { items, give_up: Vec::new() }), Ok(Outcome::Held { refused: Vec::new() }));
             }
         }
         for dir in &dirs {
             let query = Query::Readdir { dir: *dir, after: None, limit: 100, with_attrs: true };
-            prop_assert_eq!(local.ask(&Cred::root(), &query).unwrap(), plain.query(query));
+            prop_assert_eq!(local.query(&Cred::root(), &query).unwrap(), plain.query(query));
         }
         prop_assert_eq!(
             group.ask(Op::Held { items: queue, give_up: vec![dir] }),
@@ -560,37 +563,37 @@ proptest! {
             prop_assert_eq!(group.query(query.clone()), plain.query(query));
         }
         let before = local.bytes();
-        local.give_up(dir);
+        local.release(dir);
         prop_assert!(local.bytes() <= before && local.bytes() < 512, "{} bytes are left", local.bytes());
     }
 
     /// The same for a directory that was not empty. The lease is released for operations that it cannot serve, and then
     /// reacquired.
     #[test]
-    fn adopted_or_not_it_comes_to_the_same(rolls in prop::collection::vec(roll(), 1..60)) {
+    fn write_back_in_an_adopted_directory_is_equivalent_to_direct_execution(seeds in prop::collection::vec(seed(), 1..60)) {
         let (mut group, mut plain) = (Group::new(), Group::new());
-        let (dir, mut files) = stocked(&mut group, false);
-        prop_assert_eq!(stocked(&mut plain, false), (dir, files.clone()));
-        let mut local = Local::new(VOLUME, CLIENT, SPACE);
+        let (dir, mut files) = populated_dir(&mut group, false);
+        prop_assert_eq!(populated_dir(&mut plain, false), (dir, files.clone()));
+        let mut local = WriteBackCache::new(VOLUME, CLIENT, SPACE);
         let mut leased = adopt(&mut group, &mut local, dir);
         prop_assert!(leased);
         // New inodes get different numbers, because each lease reserves a range.
         let mut numbers = std::collections::BTreeMap::new();
-        for (at, roll) in rolls.iter().enumerate() {
+        for (at, seed) in seeds.iter().enumerate() {
             let known: Vec<Ino> = files.clone();
-            let asked = op(roll, &[dir], &known, at as u64);
-            let translated = op(roll, &[dir], &known.iter().map(|ino| *numbers.get(ino).unwrap_or(ino)).collect::<Vec<_>>(), at as u64);
+            let asked = op(seed, &[dir], &known, at as u64);
+            let translated = op(seed, &[dir], &known.iter().map(|ino| *numbers.get(ino).unwrap_or(ino)).collect::<Vec<_>>(), at as u64);
             let expected = plain.ask(translated);
             group.time = group.time.max(plain.time);
             let time = Timestamp::from_nanos(plain.time);
-            let here = if leased && local.way(&asked) == Way::Here(dir) {
+            let here = if leased && local.route(&asked) == Route::Here(dir) {
                 match local.apply(dir, time, &Cred::root(), &asked) {
-                    Tried::Done(outcome, item, _) => {
+                    LocalResult::Done(outcome, item, _) => {
                         prop_assert_eq!(group.ask(Op::Held { items: vec![*item], give_up: Vec::new() }), Ok(Outcome::Held { refused: Vec::new() }));
                         Some(Ok(outcome))
                     }
-                    Tried::Refused(refusal) => Some(Err(refusal)),
-                    Tried::Elsewhere => None,
+                    LocalResult::Refused(refusal) => Some(Err(refusal)),
+                    LocalResult::Elsewhere => None,
                 }
             } else {
                 None
@@ -600,7 +603,7 @@ proptest! {
                 None => {
                     let ended = group.ask(Op::Held { items: Vec::new(), give_up: vec![dir] });
                     prop_assert!(ended.is_ok());
-                    local.give_up(dir);
+                    local.release(dir);
                     let answer = group.ask(asked.clone());
                     leased = adopt(&mut group, &mut local, dir);
                     answer
@@ -612,7 +615,7 @@ proptest! {
                     files.push(attr.ino);
                 }
             }
-            prop_assert_eq!(told(&answer), told(&expected), "{:?}", asked);
+            prop_assert_eq!(reply_summary(&answer), reply_summary(&expected), "{:?}", asked);
         }
         let ended = group.ask(Op::Held { items: Vec::new(), give_up: vec![dir] });
         prop_assert!(ended.is_ok());
@@ -622,7 +625,7 @@ proptest! {
             prop_assert_eq!(group.map(*ino), plain.map(other));
         }
         let listed = |group: &Group| match group.query(Query::Readdir { dir, after: None, limit: 100, with_attrs: true }) {
-            Ok(Answer::Entries { entries, .. }) => entries.iter().map(|entry| (entry.name.clone(), entry.attr.as_ref().map(plainly))).collect::<Vec<_>>(),
+            Ok(Answer::Entries { entries, .. }) => entries.iter().map(|entry| (entry.name.clone(), entry.attr.as_ref().map(attr_summary))).collect::<Vec<_>>(),
             other => panic!("{other:?}"),
         };
         prop_assert_eq!(listed(&group), listed(&plain));
@@ -630,17 +633,17 @@ proptest! {
 }
 
 /// An inode's attributes, without its number and times.
-fn plainly(attr: &Attr) -> String {
+fn attr_summary(attr: &Attr) -> String {
     format!("{:?} {:o} {} {} {} {}", attr.kind, attr.mode, attr.nlink, attr.size, attr.allocated, attr.xattr_list)
 }
 
 /// A reply, without inode numbers and times.
-fn told(answer: &Result<Outcome, Refusal>) -> String {
+fn reply_summary(answer: &Result<Outcome, Refusal>) -> String {
     match answer {
-        Ok(Outcome::Created { attr, fresh }) => format!("made {fresh} {}", plainly(attr)),
-        Ok(Outcome::Attr(attr) | Outcome::Removed { attr }) => plainly(attr),
+        Ok(Outcome::Created { attr, fresh }) => format!("made {fresh} {}", attr_summary(attr)),
+        Ok(Outcome::Attr(attr) | Outcome::Removed { attr }) => attr_summary(attr),
         Ok(Outcome::Renamed { attr, replaced }) => {
-            format!("moved {} over {:?}", plainly(attr), replaced.as_ref().map(|attr| plainly(attr)))
+            format!("moved {} over {:?}", attr_summary(attr), replaced.as_ref().map(|attr| attr_summary(attr)))
         }
         Ok(other) => format!("{other:?}"),
         // Errors contain inode numbers, which differ.

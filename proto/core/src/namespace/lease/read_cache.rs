@@ -1,10 +1,10 @@
 //! A session's cache of the directories on which it holds read leases. It performs no I/O.
 //!
 //! Other clients cannot change cached state without a recall or an invalidation. The session's own mutations bypass the
-//! cache. [`Seen::begin`] invalidates everything that a mutation touches, and answers to queries that overlap the
-//! mutation are not cached for those inodes. [`Seen::end`] caches the outcome if it fully describes the change,
+//! cache. [`ReadCache::begin`] invalidates everything that a mutation touches, and answers to queries that overlap the
+//! mutation are not cached for those inodes. [`ReadCache::end`] caches the outcome if it fully describes the change,
 //! treating it like the answer to a query sent when the mutation began. Invalidations for other clients' mutations work
-//! the same way ([`Seen::heed`]).
+//! the same way ([`ReadCache::invalidate`]).
 //!
 //! A file is cached only if it has a single link, in the directory whose lease covers it. Queries about a file with
 //! several links, or whose remaining link is not in the directory where it was last linked, go to the group.
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::memory::Memory;
-use super::{Notice, from_attr, some_head};
+use super::{Notice, from_attr, placeholder_head};
 use crate::codec::{self, Head};
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
@@ -34,7 +34,7 @@ use crate::view::Overlay;
 
 /// One session's read-lease cache for one volume.
 #[derive(Debug)]
-pub struct Seen {
+pub struct ReadCache {
     volume: VolumeId,
     head: Head,
     memory: Memory,
@@ -62,10 +62,10 @@ struct Dir {
     listed: Listed,
     /// Whether part of the listing came without attributes, and no listing with attributes has completed since. Only a
     /// hint: the attributes may be cached anyway, or missing for other reasons.
-    is_bare: bool,
+    lacks_attrs: bool,
     /// Its inode record from before its entries changed. The permissions in it are still valid; the times and counts
     /// are not.
-    rights: Option<Bytes>,
+    permissions: Option<Bytes>,
     /// The logical time of its last use, for LRU eviction.
     used: u64,
     /// The logical time at which the latest mutation that touches it began.
@@ -91,20 +91,21 @@ enum Subject {
 
 /// A token for an in-flight query.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Asked(u64);
+pub struct PendingQuery(u64);
 
-/// A token for an in-flight mutation. Pass it to [`Seen::end`], [`Seen::removed`], [`Seen::made`] or [`Seen::leave`].
+/// A token for an in-flight mutation. Pass it to [`ReadCache::end`], [`ReadCache::removed`],
+/// [`ReadCache::end_invalidation`] or [`ReadCache::abandon`].
 #[derive(Debug)]
-pub struct Change {
+pub struct PendingMutation {
     about: BTreeSet<Subject>,
-    aside: Option<Aside>,
+    saved: Option<SavedDir>,
     /// Set if the outcome returns the attributes of the changed inode.
-    asked: Option<Asked>,
+    asked: Option<PendingQuery>,
 }
 
 /// The previous state of a directory, saved for a mutation that only adds or removes one entry in it.
 #[derive(Debug)]
-struct Aside {
+struct SavedDir {
     dir: Ino,
     inode: Inode,
     listed: Listed,
@@ -112,12 +113,12 @@ struct Aside {
     changed: u64,
 }
 
-impl Seen {
+impl ReadCache {
     /// An empty cache with no leases.
-    pub fn new(volume: VolumeId, space: SpaceId) -> Seen {
-        Seen {
+    pub fn new(volume: VolumeId, space: SpaceId) -> ReadCache {
+        ReadCache {
             volume,
-            head: some_head(space),
+            head: placeholder_head(space),
             memory: Memory::default(),
             dirs: BTreeMap::new(),
             files: BTreeMap::new(),
@@ -134,7 +135,7 @@ impl Seen {
         self.clock += 1;
         let used = self.clock;
         self.dirs.entry(dir).or_insert_with(|| Dir { used, ..Dir::default() });
-        self.spoil(&[Subject::Inode(dir), Subject::Names(dir)].into());
+        self.mark_stale(&[Subject::Inode(dir), Subject::Names(dir)].into());
     }
 
     /// Whether a directory is leased.
@@ -188,9 +189,9 @@ impl Seen {
         self.dirs.get(&dir).is_some_and(|dir| dir.listed == Listed::All)
     }
 
-    /// As [`Seen::is_listed`], but if `attrs` is set the listing must have included attributes.
+    /// As [`ReadCache::is_listed`], but if `attrs` is set the listing must have included attributes.
     pub fn is_listed_with(&self, dir: Ino, attrs: bool) -> bool {
-        self.dirs.get(&dir).is_some_and(|dir| dir.listed == Listed::All && !(attrs && dir.is_bare))
+        self.dirs.get(&dir).is_some_and(|dir| dir.listed == Listed::All && !(attrs && dir.lacks_attrs))
     }
 
     /// The number of entries in a directory, if its complete listing is cached.
@@ -201,20 +202,20 @@ impl Seen {
     /// The last known number of entries in a directory, whether or not its listing is cached.
     pub fn last_size(&self, dir: Ino) -> Option<u64> {
         let key = keys::inode(self.volume, dir);
-        let record = self.memory.records.get(&key).or(self.dirs.get(&dir)?.rights.as_ref())?;
+        let record = self.memory.records.get(&key).or(self.dirs.get(&dir)?.permissions.as_ref())?;
         records::born(&key, record).ok().map(|inode: Inode| inode.size)
     }
 
     /// Whether a directory is known to qualify for a write lease: it has no subdirectories or xattrs, and few enough
     /// entries.
-    pub fn is_of_files(&self, dir: Ino) -> bool {
+    pub fn qualifies_for_write_lease(&self, dir: Ino) -> bool {
         let all = self.is_listed_with(dir, true) && self.below(dir, dir).next().is_none();
         let few = |inode: Inode| inode.nlink == 2 && inode.xattr_list == 0 && inode.size <= MAX_LEASED_ENTRIES.into();
         all && dir != Ino::ROOT && self.inode(dir).is_some_and(few)
     }
 
     /// Drops a lease and everything cached under it.
-    pub fn give_up(&mut self, dir: Ino) {
+    pub fn release(&mut self, dir: Ino) {
         let Some(Dir { files, subdirs, .. }) = self.dirs.remove(&dir) else { return };
         files.into_iter().for_each(|file| self.forget_file(file));
         self.forget_above(dir, subdirs);
@@ -228,7 +229,7 @@ impl Seen {
     }
 
     /// The leased directory that covers an inode, if the inode is cached.
-    pub fn home(&self, ino: Ino) -> Option<Ino> {
+    pub fn covering_dir(&self, ino: Ino) -> Option<Ino> {
         match self.files.get(&ino) {
             Some((dir, _)) => Some(*dir),
             None => self.has(ino).then_some(ino),
@@ -253,13 +254,13 @@ impl Seen {
             Query::ListXattr { ino } => (self.inode(*ino)?.xattr_list == 0).then_some(*ino)?,
             _ => return None,
         };
-        let home = self.home(ino)?;
+        let covering_dir = self.covering_dir(ino)?;
         let (mut known, key) = (Overlay::new(&self.memory.records), keys::inode(self.volume, ino));
         match query {
             _ if self.memory.records.contains_key(&key) => {}
             // Path resolution can continue through a directory while other entries in it change.
             Query::Lookup { name, .. } if self.named(ino, name).is_some() => {
-                known.put(key, self.dirs.get(&ino)?.rights.clone()?);
+                known.put(key, self.dirs.get(&ino)?.permissions.clone()?);
             }
             // An inode that is not cached may still exist.
             _ => return None,
@@ -271,60 +272,60 @@ impl Seen {
             Err(Fail::View(_)) => return None,
         };
         self.clock += 1;
-        if let Some(dir) = self.dirs.get_mut(&home) {
+        if let Some(dir) = self.dirs.get_mut(&covering_dir) {
             dir.used = self.clock;
         }
         Some(answer)
     }
 
-    /// Registers a query that is about to be sent. Finish it with [`Seen::learn`] or [`Seen::drop_question`].
-    pub fn ask(&mut self) -> Asked {
+    /// Registers a query that is about to be sent. Finish it with [`ReadCache::learn`] or [`ReadCache::cancel_query`].
+    pub fn begin_query(&mut self) -> PendingQuery {
         self.clock += 1;
         self.asked.insert(self.clock, self.changing.keys().copied().collect());
-        Asked(self.clock)
+        PendingQuery(self.clock)
     }
 
     /// Finishes a query without caching its answer.
-    pub fn drop_question(&mut self, asked: Asked) {
+    pub fn cancel_query(&mut self, asked: PendingQuery) {
         self.asked.remove(&asked.0);
     }
 
     /// Caches the parts of an answer that are covered by leases and cannot be stale.
-    pub fn learn(&mut self, asked: Asked, query: &Query, answer: &Answer) {
-        let Some(spoilt) = self.asked.remove(&asked.0) else { return };
-        let names = |seen: &Seen, dir: Ino| seen.has(dir) && !spoilt.contains(&Subject::Names(dir));
+    pub fn learn(&mut self, asked: PendingQuery, query: &Query, answer: &Answer) {
+        let Some(stale) = self.asked.remove(&asked.0) else { return };
+        let names = |seen: &ReadCache, dir: Ino| seen.has(dir) && !stale.contains(&Subject::Names(dir));
         match (query, answer) {
             (Query::Lookup { parent, name }, Answer::Found(found)) if names(self, *parent) => match found {
                 Found::Inode(attr) => {
                     self.put_name(*parent, name, Dirent::Inode { ino: attr.ino, kind: attr.kind });
-                    self.put_attr(Some(*parent), attr, &spoilt);
+                    self.put_attr(Some(*parent), attr, &stale);
                 }
                 Found::Junction(slot) => self.put_name(*parent, name, Dirent::Junction(*slot)),
             },
             // The entry cannot be cached, but the inode's attributes may be.
             (Query::Lookup { .. }, Answer::Found(Found::Inode(attr))) | (Query::Getattr { .. }, Answer::Attr(attr)) => {
-                self.put_attr(None, attr, &spoilt);
+                self.put_attr(None, attr, &stale);
             }
             (Query::Readdir { dir, after, with_attrs, .. }, Answer::Entries { entries, end, dir: attr }) => {
-                self.put_attr(None, attr, &spoilt);
+                self.put_attr(None, attr, &stale);
                 if names(self, *dir) {
                     if (*end || !with_attrs) && !self.is_listed_with(*dir, true) {
-                        self.dirs.entry(*dir).and_modify(|known| known.is_bare = !with_attrs);
+                        self.dirs.entry(*dir).and_modify(|known| known.lacks_attrs = !with_attrs);
                     }
-                    self.list(*dir, after.as_ref(), entries, *end, &spoilt);
+                    self.list(*dir, after.as_ref(), entries, *end, &stale);
                 }
             }
             (Query::Open { .. }, Answer::Map { attr, extents, more_from: None }) => {
-                self.put_attr(None, attr, &spoilt);
-                self.put_map(attr, extents, &spoilt);
+                self.put_attr(None, attr, &stale);
+                self.put_map(attr, extents, &stale);
             }
             (Query::Contents { dir, .. }, Answer::Contents { files, .. }) if names(self, *dir) => {
                 for (attr, extents) in files {
-                    self.put_attr(Some(*dir), attr, &spoilt);
-                    self.put_map(attr, extents, &spoilt);
+                    self.put_attr(Some(*dir), attr, &stale);
+                    self.put_map(attr, extents, &stale);
                 }
             }
-            (Query::Readlink { ino }, Answer::Bytes(target)) if !spoilt.contains(&Subject::Inode(*ino)) => {
+            (Query::Readlink { ino }, Answer::Bytes(target)) if !stale.contains(&Subject::Inode(*ino)) => {
                 if let Some(inode) = self.files.contains_key(ino).then(|| self.inode(*ino)).flatten() {
                     self.put_inode(*ino, &Inode { target: target.clone(), ..inode });
                     self.files.entry(*ino).and_modify(|(_, whole)| *whole = true);
@@ -335,50 +336,51 @@ impl Seen {
     }
 
     /// Registers a mutation that is about to be sent, and invalidates everything that it touches until it completes.
-    pub fn begin(&mut self, op: &Op) -> Change {
+    pub fn begin(&mut self, op: &Op) -> PendingMutation {
         let footprint = op.footprint();
         let about = self.about(&footprint);
         // Only the group knows the order of concurrent mutations.
         let others: BTreeSet<Subject> = self.changing.keys().copied().collect();
-        let mut aside = None;
+        let mut saved = None;
         if let (CacheUpdate::Created | CacheUpdate::Removed, Some(dir)) = (footprint.cache, footprint.dirs[0])
             && let Some(inode) = self.inode(dir)
             && let Some(known) = self.dirs.get(&dir)
         {
-            aside = Some(Aside { dir, inode, listed: known.listed.clone(), changed: 0 });
+            saved = Some(SavedDir { dir, inode, listed: known.listed.clone(), changed: 0 });
         }
-        let changed = self.put_aside(&about);
-        let aside = aside.map(|aside| Aside { changed, ..aside });
+        let changed = self.begin_change(&about);
+        let saved = saved.map(|saved| SavedDir { changed, ..saved });
         for (dir, name) in footprint.unlinks() {
             self.memory.put(keys::dirent(self.volume, dir, name), None);
         }
         let asked = (footprint.cache == CacheUpdate::Attributes).then(|| {
             self.clock += 1;
             self.asked.insert(self.clock, others);
-            Asked(self.clock)
+            PendingQuery(self.clock)
         });
-        Change { about, aside, asked }
+        PendingMutation { about, saved, asked }
     }
 
-    /// Applies an invalidation for another client's mutation. The inodes stay uncacheable until [`Seen::made`].
-    pub fn heed(&mut self, notice: &Notice) -> Change {
+    /// Applies an invalidation for another client's mutation. The inodes stay uncacheable until
+    /// [`ReadCache::end_invalidation`].
+    pub fn invalidate(&mut self, notice: &Notice) -> PendingMutation {
         let dirs = notice.dirs.iter().flat_map(|dir| [Subject::Names(*dir), Subject::Inode(*dir)]);
         let about = dirs.chain(notice.files.iter().map(|file| Subject::Inode(*file))).collect();
-        self.put_aside(&about);
+        self.begin_change(&about);
         for file in notice.unnamed() {
             self.forget_file(*file);
             notice.dirs.iter().for_each(|dir| self.forget_names(*dir, *file));
         }
-        Change { about, aside: None, asked: None }
+        PendingMutation { about, saved: None, asked: None }
     }
 
     /// Finishes an invalidation: the mutation was applied, or never will be.
-    pub fn made(&mut self, change: Change) {
-        self.over(&change.about);
+    pub fn end_invalidation(&mut self, change: PendingMutation) {
+        self.end_change(&change.about);
     }
 
     /// Invalidates the subjects of a mutation that is starting. Returns the logical time that identifies it.
-    fn put_aside(&mut self, about: &BTreeSet<Subject>) -> u64 {
+    fn begin_change(&mut self, about: &BTreeSet<Subject>) -> u64 {
         self.clock += 1;
         self.changed = self.clock;
         let changed = self.changed;
@@ -394,7 +396,7 @@ impl Seen {
                         // The mutation may move it.
                         dir.parent = None;
                         let record = self.memory.records.get(&keys::inode(self.volume, ino)).cloned();
-                        dir.rights = record.or(dir.rights.take()).filter(|_| of_names);
+                        dir.permissions = record.or(dir.permissions.take()).filter(|_| of_names);
                     }
                 }
             }
@@ -403,25 +405,25 @@ impl Seen {
                 self.forget_map(ino);
             }
         }
-        self.spoil(about);
+        self.mark_stale(about);
         changed
     }
 
     /// Abandons a mutation whose outcome is unknown. It may still be applied, so its subjects are never cached again.
-    pub fn leave(&mut self, change: Change) {
+    pub fn abandon(&mut self, change: PendingMutation) {
         if let Some(asked) = change.asked {
-            self.drop_question(asked);
+            self.cancel_query(asked);
         }
     }
 
     /// Finishes a mutation and caches its outcome. `None` means that it failed and had no effect.
-    pub fn end(&mut self, change: Change, op: &Op, outcome: Option<&Outcome>) {
-        let spoilt = change.asked.and_then(|asked| self.asked.remove(&asked.0));
-        if let (Some(spoilt), Some(Outcome::Attr(attr) | Outcome::Copied { attr, .. })) = (spoilt, outcome) {
-            self.put_attr(None, attr, &spoilt);
+    pub fn end(&mut self, change: PendingMutation, op: &Op, outcome: Option<&Outcome>) {
+        let stale = change.asked.and_then(|asked| self.asked.remove(&asked.0));
+        if let (Some(stale), Some(Outcome::Attr(attr) | Outcome::Copied { attr, .. })) = (stale, outcome) {
+            self.put_attr(None, attr, &stale);
         }
-        self.over(&change.about);
-        let Some(Aside { dir, mut inode, mut listed, changed }) = change.aside else { return };
+        self.end_change(&change.about);
+        let Some(SavedDir { dir, mut inode, mut listed, changed }) = change.saved else { return };
         // The saved state is stale if another mutation has touched the directory since.
         if self.dirs.get(&dir).is_none_or(|dir| dir.changed != changed) {
             return;
@@ -464,9 +466,9 @@ impl Seen {
 
     /// Finishes a mutation that removed the directory `ino` at an unknown time. The parent's listing stays cached, but
     /// its attributes do not.
-    pub fn removed(&mut self, change: Change, ino: Ino) {
-        self.over(&change.about);
-        let Some(Aside { dir, inode, listed, changed }) = change.aside else { return };
+    pub fn removed(&mut self, change: PendingMutation, ino: Ino) {
+        self.end_change(&change.about);
+        let Some(SavedDir { dir, inode, listed, changed }) = change.saved else { return };
         let Some(known) = self.dirs.get_mut(&dir).filter(|known| known.changed == changed) else { return };
         known.subdirs.remove(&ino);
         known.parent = Some(inode.parent);
@@ -476,7 +478,7 @@ impl Seen {
         self.above.remove(&ino);
     }
 
-    fn over(&mut self, about: &BTreeSet<Subject>) {
+    fn end_change(&mut self, about: &BTreeSet<Subject>) {
         for subject in about {
             if let Some(count) = self.changing.get_mut(subject) {
                 *count -= 1;
@@ -489,12 +491,12 @@ impl Seen {
 
     fn about(&self, footprint: &Footprint<'_>) -> BTreeSet<Subject> {
         let dirs = footprint.dirs().flat_map(|dir| [Subject::Names(dir), Subject::Inode(dir)]);
-        let unlinked = footprint.unlinks().flat_map(|(dir, name)| self.behind(dir, name));
+        let unlinked = footprint.unlinks().flat_map(|(dir, name)| self.possible_targets(dir, name));
         dirs.chain(footprint.changes.map(Subject::Inode)).chain(unlinked).collect()
     }
 
     /// The cached inodes that a name may refer to.
-    fn behind(&self, dir: Ino, name: &Name) -> Vec<Subject> {
+    fn possible_targets(&self, dir: Ino, name: &Name) -> Vec<Subject> {
         match self.named(dir, name) {
             Some(Dirent::Inode { ino, .. }) => vec![Subject::Inode(ino)],
             Some(Dirent::Junction(_)) => Vec::new(),
@@ -509,9 +511,9 @@ impl Seen {
         }
     }
 
-    fn spoil(&mut self, subjects: &BTreeSet<Subject>) {
-        for spoilt in self.asked.values_mut() {
-            spoilt.extend(subjects);
+    fn mark_stale(&mut self, subjects: &BTreeSet<Subject>) {
+        for stale in self.asked.values_mut() {
+            stale.extend(subjects);
         }
     }
 
@@ -520,7 +522,7 @@ impl Seen {
     }
 
     /// Caches one page of a directory listing.
-    fn list(&mut self, dir: Ino, after: Option<&Name>, entries: &[ListedEntry], end: bool, spoilt: &BTreeSet<Subject>) {
+    fn list(&mut self, dir: Ino, after: Option<&Name>, entries: &[ListedEntry], end: bool, stale: &BTreeSet<Subject>) {
         if after.is_none()
             && let Some(known) = self.dirs.get_mut(&dir)
         {
@@ -530,7 +532,7 @@ impl Seen {
         for ListedEntry { name, dirent, attr } in entries {
             self.put_name(dir, name, *dirent);
             if let Some(attr) = attr {
-                self.put_attr(Some(dir), attr, spoilt);
+                self.put_attr(Some(dir), attr, stale);
             }
         }
         let Some(known) = self.dirs.get_mut(&dir) else { return };
@@ -570,8 +572,8 @@ impl Seen {
 
     /// Caches attributes that a lease covers: those of a leased directory, or of a file that was looked up in its
     /// leased parent, now (`under`) or earlier.
-    fn put_attr(&mut self, under: Option<Ino>, attr: &Attr, spoilt: &BTreeSet<Subject>) {
-        if is_spoilt(attr, spoilt) {
+    fn put_attr(&mut self, under: Option<Ino>, attr: &Attr, stale: &BTreeSet<Subject>) {
+        if is_stale(attr, stale) {
             return;
         }
         if attr.kind == Kind::Directory {
@@ -602,8 +604,8 @@ impl Seen {
     }
 
     /// Caches the complete extent map of a file whose attributes are cached.
-    fn put_map(&mut self, attr: &Attr, extents: &[Extent], spoilt: &BTreeSet<Subject>) {
-        if attr.kind != Kind::File || is_spoilt(attr, spoilt) {
+    fn put_map(&mut self, attr: &Attr, extents: &[Extent], stale: &BTreeSet<Subject>) {
+        if attr.kind != Kind::File || is_stale(attr, stale) {
             return;
         }
         let Some((_, whole)) = self.files.get_mut(&attr.ino) else { return };
@@ -653,9 +655,9 @@ impl Seen {
 
 /// Whether attributes may have changed since the query was sent. A file's attributes are also stale if its directory's
 /// entries are: other clients may have changed both before the directory was leased.
-fn is_spoilt(attr: &Attr, spoilt: &BTreeSet<Subject>) -> bool {
+fn is_stale(attr: &Attr, stale: &BTreeSet<Subject>) -> bool {
     let of_file = attr.kind != Kind::Directory;
-    spoilt.contains(&Subject::Inode(attr.ino)) || of_file && spoilt.contains(&Subject::Names(attr.parent))
+    stale.contains(&Subject::Inode(attr.ino)) || of_file && stale.contains(&Subject::Names(attr.parent))
 }
 
 /// Updates a directory's version and times after an entry changed. The child's ctime is the time of the log entry.

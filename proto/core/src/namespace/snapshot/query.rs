@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::changes::{changes, look_through};
+use super::changes::{changes, scan_markers};
 use super::{Snapshot, above, born, named, of_epoch, schedule};
 use crate::access::{self, EXECUTE, READ, WRITE};
 use crate::codec::{self, Head};
@@ -43,7 +43,7 @@ pub(crate) fn answer(view: &dyn View, volume: VolumeId, cred: &Cred, query: &Que
         Query::Changes { from, to, start } => changes(view, volume, cred, (*from, *to), start).map(Some),
         Query::OnlyIn { epoch, start } => {
             may(view, volume, cred, EXECUTE)?;
-            only_in(view, volume, *epoch, start).map(Some)
+            unique_bytes(view, volume, *epoch, start).map(Some)
         }
         Query::Mirrors => {
             may(view, volume, cred, EXECUTE)?;
@@ -86,7 +86,7 @@ fn at(view: &dyn View, volume: VolumeId, cred: &Cred, epoch: Epoch, query: &Quer
 }
 
 /// Answers a query on a mirror destination, where clients see the latest complete snapshot.
-pub(crate) fn answer_shown(
+pub(crate) fn answer_mirrored(
     view: &dyn View,
     volume: VolumeId,
     cred: &Cred,
@@ -101,7 +101,7 @@ pub(crate) fn answer_shown(
         }
         // Mirror destinations keep no locks.
         Query::Obstacle { .. } => return Ok(Answer::Obstacle(None)),
-        Query::Readdir { limit, .. } => list_shown(view, volume, cred, head.shown, query, *limit),
+        Query::Readdir { limit, .. } => list_mirrored(view, volume, cred, head.shown, query, *limit),
         query => at(view, volume, cred, head.shown, query),
     };
     match found {
@@ -113,7 +113,7 @@ pub(crate) fn answer_shown(
 }
 
 /// Lists a directory without its junctions, which point to volumes of the source site. `limit` is the limit in `query`.
-fn list_shown(
+fn list_mirrored(
     view: &dyn View,
     volume: VolumeId,
     cred: &Cred,
@@ -167,12 +167,12 @@ fn list(view: &dyn View, volume: VolumeId, after: Option<&Name>, limit: u32) -> 
 
 /// The bytes unique to a snapshot: extents that were born after the previous snapshot and died before the next.
 /// Computed from the change markers of those epochs, one page at a time.
-fn only_in(view: &dyn View, volume: VolumeId, epoch: Epoch, start: &Bytes) -> Result<Answer, Fail> {
+fn unique_bytes(view: &dyn View, volume: VolumeId, epoch: Epoch, start: &Bytes) -> Result<Answer, Fail> {
     let (holder, _) = clone::holder(view, volume, epoch)?;
     let below = of_epoch(view, holder, epoch)?.before;
     let (first, end) = keys::changed_between(holder, epoch, above(view, holder, epoch)?.map(|next| next.epoch));
     let mut bytes = 0;
-    let next = look_through(view, (first.max(start.clone()), end), &mut 0, |mark, death, record| {
+    let next = scan_markers(view, (first.max(start.clone()), end), &mut 0, |mark, death, record| {
         if !keys::is_extent(&record) {
             let (extents, _) = keys::changed_extents(holder, death);
             return Ok(Some(if mark < &extents[..] { extents } else { keys::changed_between(holder, death, None).0 }));

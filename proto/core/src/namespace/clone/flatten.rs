@@ -21,7 +21,7 @@ use crate::namespace::layers::Layers;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
 use crate::namespace::snapshot::{self, Kept};
-use crate::namespace::step::name_again;
+use crate::namespace::step::add_reference;
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
@@ -73,7 +73,8 @@ pub(crate) fn step(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
     };
     let (first, end) = keys::versioned(volume);
     let from = if from.is_empty() { first } else { from };
-    let next = if origin.is_below() { copy(out, volume, &head, (from, end))? } else { sweep(out, (from, end))? };
+    let next =
+        if origin.is_below() { copy(out, volume, &head, (from, end))? } else { remove_tombstones(out, (from, end))? };
     if let Some(from) = next {
         out.put(key, codec::encode(&Settling { from }));
         return Ok(Outcome::Stepped { more: true });
@@ -90,7 +91,7 @@ pub(crate) fn step(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
         if records::get::<Kept>(out, &keys::kept(volume))?.is_none() {
             out.put(keys::kept(volume), codec::encode(&Kept::default()));
         }
-        snapshot::give_up(out, volume, origin.epoch)?;
+        snapshot::queue_reclaim(out, volume, origin.epoch)?;
     }
     out.put(keys::head(volume), codec::encode(&head));
     Ok(Outcome::Stepped { more: origin.is_below() })
@@ -103,14 +104,14 @@ fn copy(
     head: &Head,
     (from, end): (Bytes, Bytes),
 ) -> Result<Option<Bytes>, Fail> {
-    let (copies, small, next) = choose(&*out, volume, head, (&from, &end))?;
+    let (copies, small, next) = select_batch(&*out, volume, head, (&from, &end))?;
     let mut own: u64 = records::get(out, &keys::own(volume))?.unwrap_or_default();
     for (key, value) in copies {
         if keys::is_extent(&key) {
             let extent: Extent = records::born(&key, &value)?;
             own += u64::from(extent.len);
             if let ExtentBody::Chunk { chunk, .. } = extent.body {
-                name_again(out, head.space, chunk)?;
+                add_reference(out, head.space, chunk)?;
             }
         }
         out.put(key, value);
@@ -123,12 +124,17 @@ fn copy(
 }
 
 /// The records to copy, the files to queue for compaction, and the key to resume at.
-type Chosen = (Vec<(Bytes, Bytes)>, BTreeSet<Ino>, Option<Bytes>);
+type CopyBatch = (Vec<(Bytes, Bytes)>, BTreeSet<Ino>, Option<Bytes>);
 
-fn choose(view: &dyn View, volume: VolumeId, head: &Head, (from, end): (&Bytes, &Bytes)) -> Result<Chosen, Fail> {
+fn select_batch(
+    view: &dyn View,
+    volume: VolumeId,
+    head: &Head,
+    (from, end): (&Bytes, &Bytes),
+) -> Result<CopyBatch, Fail> {
     let (mut copies, mut small) = (Vec::new(), BTreeSet::new());
     let Some(below) = Layers::now(view, volume, head)?.inherited() else { return Ok((copies, small, None)) };
-    let (found, next) = below.stretch(from, end, (SETTLED_AT_ONCE / below.count()).max(1))?;
+    let (found, next) = below.read_range(from, end, (SETTLED_AT_ONCE / below.count()).max(1))?;
     let mut last: Option<(Ino, Option<Inode>)> = None;
     for (key, value) in found {
         let Some(value) = value else { continue };
@@ -160,7 +166,7 @@ fn choose(view: &dyn View, volume: VolumeId, head: &Head, (from, end): (&Bytes, 
 }
 
 /// Removes a batch of tombstones. Returns the key to resume at.
-fn sweep(out: &mut Overlay<'_>, bounds: (Bytes, Bytes)) -> Result<Option<Bytes>, ViewError> {
+fn remove_tombstones(out: &mut Overlay<'_>, bounds: (Bytes, Bytes)) -> Result<Option<Bytes>, ViewError> {
     let (mut gone, mut looked, mut next) = (Vec::new(), 0, None);
     records::scan(out, bounds, |key, value| {
         if looked == STEP_RECORDS {

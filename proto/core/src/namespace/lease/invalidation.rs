@@ -13,7 +13,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Asker, LeaseInfo, in_the_way};
+use super::{LeaseInfo, Requester, conflicting_leases};
 use crate::codec::{self, Lease};
 use crate::entry::{Caller, Command, Entry};
 use crate::ids::{ClientId, GroupId, Ino, NodeId, SpaceId, VolumeId};
@@ -137,7 +137,7 @@ pub fn announce(
             let notice = Notice::of(op, &reply).filter(|_| !told.is_empty());
             return Ok(notice.map(|notice| Announcement { notice, leases }));
         };
-        let mut more = in_the_way(view, volume, dir, Asker { client: Some(*client), changes: true })?;
+        let mut more = conflicting_leases(view, volume, dir, Requester { client: Some(*client), changes: true })?;
         more.retain(|lease| !(lease.shared && told.contains(&lease.client)));
         if more.is_empty() || !more.iter().all(|lease| lease.shared && watches(lease)) {
             return Ok(None);

@@ -1,10 +1,11 @@
 //! The write-back cache of a write-lease holder: the leased directories, with the changes made locally. It performs no
-//! I/O. It decides which requests it can serve ([`Local::way`]), serves them, and returns the mutations to write back.
+//! I/O. It decides which requests it can serve ([`WriteBackCache::route`]), serves them, and returns the mutations to
+//! write back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::memory::Memory;
-use super::{Held, Place, from_attr, some_head};
+use super::{Held, WriteBackContext, from_attr, placeholder_head};
 use crate::codec::{self, Head};
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
@@ -24,14 +25,14 @@ use crate::view::ViewError;
 
 /// How a request is routed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Route {
     /// It involves nothing leased: send it to the server.
     Away,
     /// It is confined to this leased directory's subtree: serve it locally.
     Here(Ino),
     /// Write through: it involves files under these leased directories that are not fully cached. Send it to the server
-    /// after the pending write-backs, and cache the reply ([`Local::learn`]). Never used for directories: the server
-    /// would recall the lease from the client that is waiting for its reply.
+    /// after the pending write-backs, and cache the reply ([`WriteBackCache::learn`]). Never used for directories: the
+    /// server would recall the lease from the client that is waiting for its reply.
     Through(Vec<Ino>),
     /// It cannot be served under these leases: release them first.
     Break(Vec<Ino>),
@@ -39,18 +40,18 @@ pub enum Way {
 
 /// The result of applying a mutation locally.
 #[derive(Debug)]
-pub enum Tried {
+pub enum LocalResult {
     /// Applied: the outcome, the mutation to write back, and the number of records that it changes.
     Done(Outcome, Box<Held>, usize),
     /// Rejected, with the error that the server would return.
     Refused(Refusal),
-    /// It cannot be decided locally: proceed as for [`Way::Through`].
+    /// It cannot be decided locally: proceed as for [`Route::Through`].
     Elsewhere,
 }
 
 /// One session's write-back cache for one volume.
 #[derive(Debug)]
-pub struct Local {
+pub struct WriteBackCache {
     volume: VolumeId,
     client: ClientId,
     head: Head,
@@ -59,7 +60,7 @@ pub struct Local {
     roots: BTreeMap<Ino, Ino>,
     /// The leased directories that were not empty when leased.
     adopted: BTreeSet<Ino>,
-    under: BTreeMap<Ino, Under>,
+    under: BTreeMap<Ino, CachedInode>,
     /// The inodes under each leased directory, itself first, so that releasing one lease does not scan the others.
     members: BTreeMap<Ino, Vec<Ino>>,
     /// Ranges of reserved, unused inode numbers.
@@ -68,7 +69,7 @@ pub struct Local {
 
 /// The cache state of a leased directory, or of an inode under one.
 #[derive(Clone, Copy, Debug)]
-struct Under {
+struct CachedInode {
     root: Ino,
     /// Whether the file's whole extent map, or the symlink's target, is cached.
     map: bool,
@@ -78,11 +79,11 @@ struct Under {
     changed: bool,
 }
 
-impl Local {
+impl WriteBackCache {
     /// An empty cache with no leases.
-    pub fn new(volume: VolumeId, client: ClientId, space: SpaceId) -> Local {
-        let head = some_head(space);
-        let mut local = Local {
+    pub fn new(volume: VolumeId, client: ClientId, space: SpaceId) -> WriteBackCache {
+        let head = placeholder_head(space);
+        let mut local = WriteBackCache {
             volume,
             client,
             head: head.clone(),
@@ -97,14 +98,15 @@ impl Local {
         local
     }
 
-    /// Records a new lease, or more inode numbers for an existing one. [`Local::adopt`] caches the directory's entries.
+    /// Records a new lease, or more inode numbers for an existing one. [`WriteBackCache::adopt`] caches the directory's
+    /// entries.
     pub fn lease(&mut self, dir: &Attr, first: Ino, numbers: u32) {
         self.numbers.push((first, Ino(first.0 + u64::from(numbers))));
         if self.roots.contains_key(&dir.ino) {
             return;
         }
         self.roots.insert(dir.ino, dir.parent);
-        self.put_under(dir.ino, Under { root: dir.ino, map: false, old: false, changed: false });
+        self.add_member(dir.ino, CachedInode { root: dir.ino, map: false, old: false, changed: false });
         // Make it look like a child of the root, so that the loop check of a rename stops here.
         let inode = Inode { parent: Ino::ROOT, ..from_attr(dir) };
         self.put_inode(dir.ino, &inode);
@@ -122,7 +124,7 @@ impl Local {
             let Some(attr) = attr else { continue };
             self.memory.put(keys::dirent(self.volume, dir, name), Some(codec::encode_born(self.head.epoch, dirent)));
             self.put_inode(attr.ino, &from_attr(attr));
-            self.put_under(attr.ino, Under { root: dir, map: false, old: true, changed: false });
+            self.add_member(attr.ino, CachedInode { root: dir, map: false, old: true, changed: false });
         }
         self.adopted.insert(dir);
         true
@@ -176,7 +178,7 @@ impl Local {
     }
 
     /// Drops a lease and everything cached under it.
-    pub fn give_up(&mut self, root: Ino) {
+    pub fn release(&mut self, root: Ino) {
         self.roots.remove(&root);
         self.adopted.remove(&root);
         for ino in self.members.remove(&root).unwrap_or_default() {
@@ -192,8 +194,9 @@ impl Local {
     /// Evicts the extent maps of files, to free their inline data; later reads go to the server. The files in `keep`
     /// are skipped, because the server does not have all their changes yet.
     pub fn forget_maps(&mut self, keep: &BTreeSet<Ino>) {
-        let known =
-            |(ino, under): (&Ino, &Under)| (under.map && !keep.contains(ino) && self.is_file(*ino)).then_some(*ino);
+        let known = |(ino, under): (&Ino, &CachedInode)| {
+            (under.map && !keep.contains(ino) && self.is_file(*ino)).then_some(*ino)
+        };
         let gone: Vec<Ino> = self.under.iter().filter_map(known).collect();
         for ino in gone {
             self.forget_map(ino);
@@ -201,49 +204,49 @@ impl Local {
     }
 
     /// Routes a mutation.
-    pub fn way(&self, op: &Op) -> Way {
+    pub fn route(&self, op: &Op) -> Route {
         let footprint = op.footprint();
         if let WriteLeaseRule::Copy { volume, source } = footprint.write_lease {
-            return self.way_to_copy((volume == self.volume).then_some(source).into_iter().chain(footprint.changes));
+            return self.route_copy((volume == self.volume).then_some(source).into_iter().chain(footprint.changes));
         }
         let touched = footprint.dirs().chain(footprint.inode());
         let roots: BTreeSet<Option<Ino>> = touched.map(|ino| self.root_of(ino)).collect();
         let mut roots = roots.into_iter();
         let root = match (roots.next().flatten(), roots.next()) {
-            (None, None) => return Way::Away,
+            (None, None) => return Route::Away,
             (Some(root), None) => root,
-            (one, other) => return Way::Break(one.into_iter().chain(other.flatten()).collect()),
+            (one, other) => return Route::Break(one.into_iter().chain(other.flatten()).collect()),
         };
         // Other clients may have inodes of an adopted directory open, so those stay in it, and their data is written
         // through the group.
         if footprint.crosses_directories() && self.is_adopted(root) {
-            return Way::Break(vec![root]);
+            return Route::Break(vec![root]);
         }
         match (footprint.write_lease, footprint.inode()) {
-            (WriteLeaseRule::WriteBack, _) => Way::Here(root),
-            (_, Some(ino)) if self.is_old(ino) => Way::Break(vec![root]),
+            (WriteLeaseRule::WriteBack, _) => Route::Here(root),
+            (_, Some(ino)) if self.is_old(ino) => Route::Break(vec![root]),
             (WriteLeaseRule::WriteBackIfMapped, Some(ino)) if self.is_file(ino) && !self.knows_map(ino) => {
-                Way::Through(vec![root])
+                Route::Through(vec![root])
             }
-            (WriteLeaseRule::WriteBackIfNew | WriteLeaseRule::WriteBackIfMapped, _) => Way::Here(root),
-            (WriteLeaseRule::WriteThrough, Some(ino)) if self.is_file(ino) => Way::Through(vec![root]),
+            (WriteLeaseRule::WriteBackIfNew | WriteLeaseRule::WriteBackIfMapped, _) => Route::Here(root),
+            (WriteLeaseRule::WriteThrough, Some(ino)) if self.is_file(ino) => Route::Through(vec![root]),
             (WriteLeaseRule::WriteThrough | WriteLeaseRule::Copy { .. } | WriteLeaseRule::Release, _) => {
-                Way::Break(vec![root])
+                Route::Break(vec![root])
             }
         }
     }
 
-    fn way_to_copy(&self, files: impl Iterator<Item = Ino>) -> Way {
+    fn route_copy(&self, files: impl Iterator<Item = Ino>) -> Route {
         let (leased, roots): (Vec<Ino>, Vec<Ino>) = files.filter_map(|ino| Some((ino, self.root_of(ino)?))).unzip();
         match leased.iter().all(|ino| self.is_file(*ino) && self.is_new(*ino)) {
-            _ if roots.is_empty() => Way::Away,
-            true => Way::Through(roots),
-            false => Way::Break(roots),
+            _ if roots.is_empty() => Route::Away,
+            true => Route::Through(roots),
+            false => Route::Break(roots),
         }
     }
 
     /// Routes a query.
-    pub fn way_to_ask(&self, query: &Query) -> Way {
+    pub fn route_query(&self, query: &Query) -> Route {
         let (ino, of_content) = match query {
             Query::Lookup { parent, .. } => (*parent, false),
             Query::Readdir { dir, .. } => (*dir, false),
@@ -254,7 +257,7 @@ impl Local {
             | Query::ListXattr { ino }
             | Query::Access { ino, .. } => (*ino, false),
             // Only the group knows about conflicting locks, and its reply may be slow.
-            Query::Statfs | Query::Obstacle { .. } => return Way::Away,
+            Query::Statfs | Query::Obstacle { .. } => return Route::Away,
             Query::Contents { .. }
             | Query::At { .. }
             | Query::Snapshots { .. }
@@ -263,40 +266,45 @@ impl Local {
             | Query::Usage
             | Query::OnlyIn { .. }
             | Query::Mirrors
-            | Query::Changes { .. } => return Way::Away,
+            | Query::Changes { .. } => return Route::Away,
         };
         match self.under.get(&ino) {
-            None => Way::Away,
+            None => Route::Away,
             Some(under) if of_content && !under.map && self.has_content(ino) => match under.old && !under.changed {
-                true => Way::Away,
-                false => Way::Through(vec![under.root]),
+                true => Route::Away,
+                false => Route::Through(vec![under.root]),
             },
-            Some(under) => Way::Here(under.root),
+            Some(under) => Route::Here(under.root),
         }
     }
 
-    /// Applies a mutation that [`Local::way`] routed to [`Way::Here`].
-    pub fn apply(&mut self, root: Ino, now: Timestamp, cred: &Cred, op: &Op) -> Tried {
+    /// Applies a mutation that [`WriteBackCache::route`] routed to [`Route::Here`].
+    pub fn apply(&mut self, root: Ino, now: Timestamp, cred: &Cred, op: &Op) -> LocalResult {
         let makes = op.footprint().creates_in().is_some();
         let new_ino = makes.then(|| self.numbers.first().map(|(from, _)| *from)).flatten();
         let item = Held { root, new_ino, time: now, cred: cred.clone(), op: op.clone() };
         // Assume the fullest possible batch, so that anything that fits here also fits when the group applies it.
         let used = MAX_HELD_WEIGHT + MAX_LEASES_AT_ONCE + 1;
-        let here =
-            Place { view: &self.memory.records, volume: self.volume, head: &self.head, client: self.client, used };
+        let here = WriteBackContext {
+            view: &self.memory.records,
+            volume: self.volume,
+            head: &self.head,
+            client: self.client,
+            used,
+        };
         let made = match here.run(now, &item) {
             Ok(made) => made,
             // The server takes over if the operation needs several commands, or if no inode number is left.
-            Err(Fail::Unfinished(_)) => return Tried::Elsewhere,
-            Err(Fail::Refused(Refusal::Invalid { .. })) if makes && new_ino.is_none() => return Tried::Elsewhere,
-            Err(Fail::Refused(Refusal::CutPending { .. })) => return Tried::Elsewhere,
-            Err(Fail::Refused(refusal)) => return Tried::Refused(refusal),
+            Err(Fail::Unfinished(_)) => return LocalResult::Elsewhere,
+            Err(Fail::Refused(Refusal::Invalid { .. })) if makes && new_ino.is_none() => return LocalResult::Elsewhere,
+            Err(Fail::Refused(Refusal::CutPending { .. })) => return LocalResult::Elsewhere,
+            Err(Fail::Refused(refusal)) => return LocalResult::Refused(refusal),
             // A record is not cached.
-            Err(Fail::View(_)) => return Tried::Elsewhere,
+            Err(Fail::View(_)) => return LocalResult::Elsewhere,
         };
         let weight = made.changes.len();
         if weight > MAX_HELD_WEIGHT {
-            return Tried::Elsewhere;
+            return LocalResult::Elsewhere;
         }
         self.head = made.head;
         for (key, value) in made.changes {
@@ -312,7 +320,7 @@ impl Local {
         }
         if let Outcome::Created { attr, fresh: true } = &made.outcome {
             let map = matches!(attr.kind, Kind::File | Kind::Symlink);
-            self.put_under(attr.ino, Under { root, map, old: false, changed: true });
+            self.add_member(attr.ino, CachedInode { root, map, old: false, changed: true });
             if let Some((from, to)) = self.numbers.first_mut() {
                 from.0 += 1;
                 if from == to {
@@ -321,19 +329,19 @@ impl Local {
             }
         }
         let outcome = match made.outcome {
-            Outcome::Attr(attr) => Outcome::Attr(self.shown(attr)),
+            Outcome::Attr(attr) => Outcome::Attr(self.with_real_parent(attr)),
             outcome => outcome,
         };
-        Tried::Done(outcome, Box::new(item), weight)
+        LocalResult::Done(outcome, Box::new(item), weight)
     }
 
-    /// Answers a query that [`Local::way_to_ask`] routed to [`Way::Here`].
+    /// Answers a query that [`WriteBackCache::route_query`] routed to [`Route::Here`].
     ///
     /// # Errors
     /// The inner error is the one that the server would return. The outer error means that a record is not cached.
-    pub fn ask(&self, cred: &Cred, query: &Query) -> Result<Result<Answer, Refusal>, ViewError> {
+    pub fn query(&self, cred: &Cred, query: &Query) -> Result<Result<Answer, Refusal>, ViewError> {
         match query::answer(&self.memory.records, self.volume, ClientId(0), cred, query) {
-            Ok(answer) => Ok(Ok(self.show(answer))),
+            Ok(answer) => Ok(Ok(self.restore_parents(answer))),
             Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Ok(Err(refusal)),
             Err(Fail::View(error)) => Err(error),
         }
@@ -373,21 +381,21 @@ impl Local {
         let under = self.under.contains_key(&ino);
         let inode =
             under.then(|| records::inode_if(&self.memory.records, self.volume, ino)).and_then(Result::ok).flatten()?;
-        Some(self.shown(records::attr(self.volume, ino, &inode)))
+        Some(self.with_real_parent(records::attr(self.volume, ino, &inode)))
     }
 
     /// Restores the real parent of a leased directory.
-    fn shown(&self, attr: Attr) -> Attr {
+    fn with_real_parent(&self, attr: Attr) -> Attr {
         match self.roots.get(&attr.ino) {
             Some(parent) => Attr { parent: *parent, ..attr },
             None => attr,
         }
     }
 
-    fn show(&self, answer: Answer) -> Answer {
+    fn restore_parents(&self, answer: Answer) -> Answer {
         match answer {
-            Answer::Attr(attr) => Answer::Attr(self.shown(attr)),
-            Answer::Entries { entries, end, dir } => Answer::Entries { entries, end, dir: self.shown(dir) },
+            Answer::Attr(attr) => Answer::Attr(self.with_real_parent(attr)),
+            Answer::Entries { entries, end, dir } => Answer::Entries { entries, end, dir: self.with_real_parent(dir) },
             answer => answer,
         }
     }
@@ -409,7 +417,7 @@ impl Local {
     }
 
     /// Adds an inode to a lease. It stays a member until the lease ends.
-    fn put_under(&mut self, ino: Ino, under: Under) {
+    fn add_member(&mut self, ino: Ino, under: CachedInode) {
         self.members.entry(under.root).or_default().push(ino);
         self.under.insert(ino, under);
     }

@@ -20,7 +20,7 @@ use weft_core::time::Timestamp;
 
 const REPAIR_AFTER_MS: u64 = 1000;
 /// The number of planner rounds within which every plan must converge.
-const LOOKS: usize = 600;
+const MAX_ROUNDS: usize = 600;
 
 #[derive(Clone, Debug)]
 enum Event {
@@ -33,15 +33,15 @@ enum Event {
     Drain(usize, bool),
     Move(usize, u8),
     /// A disk changes state.
-    Fill(usize, Room),
+    Fill(usize, Disk),
     /// A new leader is elected, and has received no heartbeats yet.
     Elect,
-    Look(u8),
+    Plan(u8),
 }
 
 /// The disk state that a server reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Room {
+enum Disk {
     Enough,
     /// It was full and is still low on space.
     Little,
@@ -57,14 +57,14 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (0..9usize).prop_map(Event::Wipe),
         2 => (0..9usize, any::<bool>()).prop_map(|(node, on)| Event::Drain(node, on)),
         1 => (0..9usize, 0..4u8).prop_map(|(node, rack)| Event::Move(node, rack)),
-        3 => (0..9usize, room()).prop_map(|(node, room)| Event::Fill(node, room)),
+        3 => (0..9usize, disk()).prop_map(|(node, disk)| Event::Fill(node, disk)),
         1 => Just(Event::Elect),
-        6 => (1..12u8).prop_map(Event::Look),
+        6 => (1..12u8).prop_map(Event::Plan),
     ]
 }
 
-fn room() -> impl Strategy<Value = Room> {
-    prop_oneof![Just(Room::Enough), Just(Room::Little), Just(Room::Full), Just(Room::Failed)]
+fn disk() -> impl Strategy<Value = Disk> {
+    prop_oneof![Just(Disk::Enough), Just(Disk::Little), Just(Disk::Full), Just(Disk::Failed)]
 }
 
 /// The true state of a node, which may differ from the cluster map.
@@ -72,7 +72,7 @@ fn room() -> impl Strategy<Value = Room> {
 struct Server {
     replica: ReplicaId,
     silent_ms: Option<u64>,
-    room: Room,
+    disk: Disk,
     /// How long it has been low on space.
     cramped_ms: u64,
     held: BTreeMap<PgId, BTreeSet<u64>>,
@@ -80,15 +80,15 @@ struct Server {
 
 impl Server {
     fn new(replica: ReplicaId) -> Server {
-        Server { replica, silent_ms: None, room: Room::Enough, cramped_ms: 0, held: BTreeMap::new() }
+        Server { replica, silent_ms: None, disk: Disk::Enough, cramped_ms: 0, held: BTreeMap::new() }
     }
 
-    fn fill(&mut self, room: Room, cramped_ms: u64) {
-        (self.room, self.cramped_ms) = (room, if room == Room::Enough { 0 } else { cramped_ms });
+    fn fill(&mut self, disk: Disk, cramped_ms: u64) {
+        (self.disk, self.cramped_ms) = (disk, if disk == Disk::Enough { 0 } else { cramped_ms });
     }
 
     fn takes(&self) -> bool {
-        matches!(self.room, Room::Enough | Room::Little)
+        matches!(self.disk, Disk::Enough | Disk::Little)
     }
 }
 
@@ -157,7 +157,7 @@ impl World {
         self.ask(SiteCommand::UpdateNode { replica, addr: format!("n{}:7400", at + 1), labels, lost_logs: 0 });
     }
 
-    fn happen(&mut self, event: &Event) {
+    fn apply_event(&mut self, event: &Event) {
         let at = |node: &usize| node % self.servers.len();
         match event {
             Event::Join if self.servers.len() < 9 => self.join(),
@@ -187,16 +187,16 @@ impl World {
                 self.ask(SiteCommand::DrainNode { node, on: *on });
             }
             Event::Move(node, rack) => self.rack(at(node), *rack),
-            Event::Fill(node, room) => {
+            Event::Fill(node, disk) => {
                 let at = at(node);
-                self.servers[at].fill(*room, 1);
+                self.servers[at].fill(*disk, 1);
             }
             Event::Elect => self.unsure = true,
-            Event::Look(times) => {
+            Event::Plan(times) => {
                 for _ in 0..*times {
                     self.write();
                     self.copy();
-                    self.look();
+                    self.plan_round();
                 }
             }
         }
@@ -257,7 +257,7 @@ impl World {
                         || (server.takes() && pg.members.iter().any(|m| m.state == MemberState::Serving && there(m)))
                 };
                 let complete = map.pgs.iter().filter(served).map(|pg| (pg.id, pg.epoch)).collect();
-                let (full, failed) = (!server.takes(), server.room == Room::Failed);
+                let (full, failed) = (!server.takes(), server.disk == Disk::Failed);
                 Presence::Alive(Report { complete, full, failed, cramped_ms: server.cramped_ms, ..Report::default() })
             }
         };
@@ -266,7 +266,7 @@ impl World {
     }
 
     /// Runs one planner round. Returns whether it issued any commands.
-    fn look(&mut self) -> bool {
+    fn plan_round(&mut self) -> bool {
         let (before, seen) = (self.map(), self.seen());
         let commands = plan(&before, &seen);
         let idle = commands.is_empty();
@@ -275,7 +275,7 @@ impl World {
         }
         let map = self.map();
         for pg in &map.pgs {
-            self.judge(pg);
+            self.assert_serving_complete(pg);
             let Some(was) = before.pgs.iter().find(|was| was.id == pg.id) else { continue };
             // Nodes that are full now count on neither side of the comparison.
             let open = |servers: Vec<&Server>| -> Vec<ReplicaId> {
@@ -302,7 +302,7 @@ impl World {
     }
 
     /// Asserts that every serving member has all acknowledged chunks.
-    fn judge(&self, pg: &Pg) {
+    fn assert_serving_complete(&self, pg: &Pg) {
         let Some(acked) = self.acked.get(&pg.id) else { return };
         for member in pg.members.iter().filter(|member| member.state == MemberState::Serving) {
             let Some(server) = self.servers.iter().find(|server| server.replica == member.replica) else { continue };
@@ -313,7 +313,7 @@ impl World {
     }
 
     /// Asserts the final state, after the plan has converged.
-    fn judge_rest(&self) {
+    fn assert_converged(&self) {
         let map = self.map();
         let there = |node: &Node| {
             let server = self.servers.iter().find(|server| server.replica == node.replica());
@@ -347,7 +347,7 @@ impl World {
                     let swapped: Vec<NodeId> =
                         nodes.iter().copied().filter(|node| node != from).chain([to.id]).collect();
                     assert!(
-                        close(&map, &swapped) >= close(&map, &nodes),
+                        shared_domains(&map, &swapped) >= shared_domains(&map, &nodes),
                         "node {} would be a better failure domain than {from} in {pg:?}",
                         to.id
                     );
@@ -366,7 +366,7 @@ impl World {
     }
 }
 
-fn close(map: &SiteMap, nodes: &[NodeId]) -> [usize; 3] {
+fn shared_domains(map: &SiteMap, nodes: &[NodeId]) -> [usize; 3] {
     let labels: Vec<&Labels> =
         map.nodes.iter().filter(|node| nodes.contains(&node.id)).map(|node| &node.labels).collect();
     let same = |label: fn(&Labels) -> &String| {
@@ -381,32 +381,32 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, max_shrink_iters: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_site_heals_and_comes_to_rest(
+    fn placement_heals_and_converges(
         nodes in 3..7usize,
         racks in 0..4u8,
         events in prop::collection::vec(event(), 1..25),
     ) {
         let mut world = World::new(nodes, racks);
         for event in &events {
-            world.happen(event);
+            world.apply_event(event);
         }
         world.unsure = false;
         // Nodes that are down now stay down.
         for server in &mut world.servers {
             server.silent_ms = server.silent_ms.map(|_| REPAIR_AFTER_MS);
             // Full disks stay full, and those that are low on space recover.
-            let room = if server.room == Room::Little { Room::Enough } else { server.room };
-            server.fill(room, REPAIR_AFTER_MS);
+            let disk = if server.disk == Disk::Little { Disk::Enough } else { server.disk };
+            server.fill(disk, REPAIR_AFTER_MS);
         }
-        let mut looks = 0;
+        let mut rounds = 0;
         loop {
             world.copy();
-            if !world.look() {
+            if !world.plan_round() {
                 break;
             }
-            looks += 1;
-            prop_assert!(looks < LOOKS, "the plan does not converge");
+            rounds += 1;
+            prop_assert!(rounds < MAX_ROUNDS, "the plan does not converge");
         }
-        world.judge_rest();
+        world.assert_converged();
     }
 }

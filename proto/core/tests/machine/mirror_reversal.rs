@@ -45,7 +45,7 @@ fn keeps(group: &mut Group) -> bool {
 }
 
 #[test]
-fn what_was_still_on_its_way_to_the_mirror_is_kept() {
+fn changes_in_transfer_are_kept_on_reversal() {
     let (mut group, mut held) = (Group::new(), Vec::new());
     group.create("early");
     offer(&mut group, 1, &mut held);
@@ -55,7 +55,7 @@ fn what_was_still_on_its_way_to_the_mirror_is_kept() {
 }
 
 #[test]
-fn what_the_mirror_has_is_not_kept_twice() {
+fn no_snapshot_is_kept_if_the_destination_has_everything() {
     let (mut group, mut held) = (Group::new(), Vec::new());
     group.create("early");
     offer(&mut group, 1, &mut held);

@@ -39,7 +39,7 @@ pub(crate) fn reap_one(tx: &mut Tx<'_>, ino: Ino, room: &mut usize) -> Result<bo
     let Some(mut inode) = records::inode_if(&tx.out, tx.volume, ino)?.filter(|inode| inode.nlink == 0) else {
         return Ok(false);
     };
-    let (extents, more) = some_extents(tx, keys::file_extents(tx.volume, ino), *room)?;
+    let (extents, more) = extent_batch(tx, keys::file_extents(tx.volume, ino), *room)?;
     *room -= extents.len();
     drop_extents(tx, ino, &mut inode, &extents)?;
     let (mut others, mut more_others) = (Vec::new(), false);
@@ -58,7 +58,7 @@ pub(crate) fn reap_one(tx: &mut Tx<'_>, ino: Ino, room: &mut usize) -> Result<bo
         tx.out.remove(key);
     }
     if more || more_others {
-        tx.put_rest(ino, &inode)?;
+        tx.put_partly_reclaimed(ino, &inode)?;
         // It is partly reclaimed, so it must never be linked again.
         tx.put_orphan(ino, true);
         return Ok(true);
@@ -67,7 +67,7 @@ pub(crate) fn reap_one(tx: &mut Tx<'_>, ino: Ino, room: &mut usize) -> Result<bo
     tx.out.remove(keys::inode(tx.volume, ino));
     tx.out.remove(keys::cut(tx.volume, ino));
     tx.out.remove(keys::small(tx.volume, ino));
-    if atime::lie_apart(&tx.head) && tx.out.get(&keys::atime(tx.volume, ino))?.is_some() {
+    if atime::stored_separately(&tx.head) && tx.out.get(&keys::atime(tx.volume, ino))?.is_some() {
         tx.out.remove(keys::atime(tx.volume, ino));
     }
     tx.head.inodes -= 1;
@@ -84,12 +84,12 @@ pub(crate) fn finish_cut(tx: &mut Tx<'_>, ino: Ino) -> Result<Outcome, Fail> {
         return Ok(Outcome::Stepped { more: false });
     }
     let old = keys::old_extents(tx.volume, ino, inode.generation);
-    let (mut extents, mut more) = some_extents(tx, old, STEP_RECORDS)?;
+    let (mut extents, mut more) = extent_batch(tx, old, STEP_RECORDS)?;
     if let Some(cut) = inode.cut_at
         && !more
     {
         let behind = keys::extents(tx.volume, ino, inode.generation, cut);
-        let (rest, more_rest) = some_extents(tx, behind, STEP_RECORDS - extents.len())?;
+        let (rest, more_rest) = extent_batch(tx, behind, STEP_RECORDS - extents.len())?;
         extents.extend(rest);
         more = more_rest;
     }
@@ -110,11 +110,11 @@ pub(crate) fn finish_cut(tx: &mut Tx<'_>, ino: Ino) -> Result<Outcome, Fail> {
     Ok(Outcome::Stepped { more })
 }
 
-type Found = Vec<(u32, Extent)>;
+type ExtentBatch = Vec<(u32, Extent)>;
 
 /// Up to `most` extents in a key range, with their generations, and whether there are more.
-fn some_extents(tx: &Tx<'_>, bounds: (Bytes, Bytes), most: usize) -> Result<(Found, bool), ViewError> {
-    let (mut found, mut more) = (Found::new(), false);
+fn extent_batch(tx: &Tx<'_>, bounds: (Bytes, Bytes), most: usize) -> Result<(ExtentBatch, bool), ViewError> {
+    let (mut found, mut more) = (ExtentBatch::new(), false);
     records::scan(&tx.out, bounds, |key, value| {
         if found.len() >= most {
             more = true;

@@ -83,7 +83,7 @@ pub(crate) fn drop_volume(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Out
 }
 
 /// Adds a reference to a chunk.
-pub(crate) fn name_again(out: &mut Overlay<'_>, space: SpaceId, chunk: ChunkId) -> Result<(), Fail> {
+pub(crate) fn add_reference(out: &mut Overlay<'_>, space: SpaceId, chunk: ChunkId) -> Result<(), Fail> {
     let (key, known) = reference(out, space, chunk)?;
     out.put(key, codec::encode(&ChunkRef { count: known.count + 1, ..known }));
     Ok(())

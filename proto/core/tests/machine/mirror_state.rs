@@ -108,7 +108,7 @@ fn publish(group: &mut Group, to: Point, text: &str) {
 }
 
 #[test]
-fn a_volume_is_one_mirror_at_a_time() {
+fn new_mirror_of_a_destination_volume_replaces_the_old_one() {
     let mut group = Group::new();
     let first = take(&mut group, "first", 1);
     for (token, volume) in [(1, "data"), (2, "copy"), (3, "data")] {
@@ -119,7 +119,7 @@ fn a_volume_is_one_mirror_at_a_time() {
 }
 
 #[test]
-fn a_late_question_of_a_former_mirror_takes_nothing_from_the_present_one() {
+fn delayed_request_of_a_former_mirror_keeps_the_current_mirrors_base() {
     let mut group = Group::new();
     let base = take(&mut group, "mirror-1", 1);
     hold(&mut group, 8, "copy", &[base]);
@@ -132,7 +132,7 @@ fn a_late_question_of_a_former_mirror_takes_nothing_from_the_present_one() {
 }
 
 #[test]
-fn an_old_source_lets_go_of_its_mirror_when_both_have_agreed() {
+fn reversed_source_drops_its_destination_once_the_base_is_agreed() {
     let mut group = Group::new();
     let (common, later) = (take(&mut group, "mirror-1", 1), take(&mut group, "mirror-2", 2));
     hold(&mut group, 1, "data", &[common, later]);
@@ -143,7 +143,7 @@ fn an_old_source_lets_go_of_its_mirror_when_both_have_agreed() {
 }
 
 #[test]
-fn who_follows_is_not_what_was_followed_because_it_is_of_that_site() {
+fn promoted_state_ends_only_when_the_former_source_volume_mirrors_back() {
     let mut group = Group::new();
     group.create("file");
     let common = take(&mut group, "common", 1);
@@ -158,7 +158,7 @@ fn who_follows_is_not_what_was_followed_because_it_is_of_that_site() {
 }
 
 #[test]
-fn a_snapshot_that_was_deleted_is_nothing_in_common() {
+fn deleted_snapshot_is_not_a_common_base() {
     let mut group = Group::new();
     group.create("file");
     let common = take(&mut group, "common", 1);
@@ -171,7 +171,7 @@ fn a_snapshot_that_was_deleted_is_nothing_in_common() {
 }
 
 #[test]
-fn a_chain_whose_middle_is_lost_is_closed_again() {
+fn mirror_chain_reconnects_after_losing_its_middle_site() {
     // The last of three sites has a snapshot that the middle one passed on from the first.
     let mut last = Group::new();
     assert_eq!(follow(&mut last), Ok(Outcome::Done));
@@ -203,7 +203,7 @@ fn a_chain_whose_middle_is_lost_is_closed_again() {
 }
 
 #[test]
-fn what_ends_soon_after_it_began_to_follow_stays_as_it_was_shown() {
+fn ending_a_mirror_before_its_first_transfer_keeps_the_visible_state() {
     for (end, went_back) in
         [(MirrorOp::Promote, false), (MirrorOp::Promote, true), (MirrorOp::Forget, false), (MirrorOp::Forget, true)]
     {
@@ -224,7 +224,7 @@ fn what_ends_soon_after_it_began_to_follow_stays_as_it_was_shown() {
 }
 
 #[test]
-fn a_source_that_was_to_follow_too_early_is_the_source_again() {
+fn promoting_a_prematurely_reversed_source_restores_it() {
     let mut group = Group::new();
     let common = take(&mut group, "mirror-1", 1);
     hold(&mut group, 1, "data", &[common]);
@@ -238,7 +238,7 @@ fn a_source_that_was_to_follow_too_early_is_the_source_again() {
 }
 
 #[test]
-fn a_promoted_volume_that_was_to_follow_again_keeps_what_both_have() {
+fn promoting_again_after_a_resync_attempt_keeps_the_common_base() {
     let mut group = Group::new();
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
     let common = Point { id: 5, epoch: Epoch(9), made: at(1) };
@@ -256,7 +256,7 @@ fn a_promoted_volume_that_was_to_follow_again_keeps_what_both_have() {
 }
 
 #[test]
-fn a_mirror_that_is_dismissed_takes_nothing_from_the_others() {
+fn dismissing_one_mirror_keeps_the_snapshots_of_others() {
     let mut group = Group::new();
     for (id, volume) in [(1, "lost"), (2, "alive")] {
         let base = take(&mut group, &format!("mirror-{id}"), id);
@@ -267,7 +267,7 @@ fn a_mirror_that_is_dismissed_takes_nothing_from_the_others() {
 }
 
 #[test]
-fn a_snapshot_that_was_taken_and_never_held_goes() {
+fn mirror_snapshot_that_was_never_held_is_deleted() {
     let mut group = Group::new();
     let called = |nth: u64| mirror::snapshot_name(at(0), nth << 32).to_string();
     let taken: Vec<Point> = (1..4).map(|nth| take(&mut group, &called(nth), nth << 32)).collect();
@@ -282,7 +282,7 @@ fn a_snapshot_that_was_taken_and_never_held_goes() {
 }
 
 #[test]
-fn how_far_a_mirror_lies_behind_is_told_by_its_own_clock() {
+fn mirror_lag_is_measured_on_the_destinations_clock() {
     let mut group = Group::new();
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
     // The source's clock is far ahead.
@@ -296,7 +296,7 @@ fn how_far_a_mirror_lies_behind_is_told_by_its_own_clock() {
 }
 
 #[test]
-fn late_questions_and_releases_take_nothing_from_a_mirror() {
+fn delayed_holds_and_releases_keep_the_mirrors_base() {
     let mut group = Group::new();
     let release =
         |group: &mut Group, keep| assert_eq!(step(group, MirrorStep::Release { token: 7, keep }), Ok(Outcome::Done));
@@ -333,7 +333,7 @@ fn weight(group: &Group) -> u64 {
 }
 
 #[test]
-fn what_does_not_fit_together_is_found_before_it_is_shown() {
+fn inconsistent_delta_is_detected_before_publishing() {
     let mut source = Group::new();
     let file = source.create("file").ino;
     source.create("other");
@@ -374,7 +374,7 @@ fn what_does_not_fit_together_is_found_before_it_is_shown() {
 }
 
 #[test]
-fn a_stretch_is_as_long_as_one_entry_can_take() {
+fn delta_range_is_limited_to_what_one_log_entry_can_apply() {
     let stretch = |extents: Vec<Extent>| Delta::Stretch { ino: Ino(2), span: Span { start: 0, end: 1 << 20 }, extents };
     let many = |count: usize| (0..count as u64).map(|nth| inline(2 * nth, b"x")).collect();
     assert_eq!(stretch(many(MAX_COMMIT_EXTENTS)).check(), Ok(()));

@@ -18,7 +18,7 @@ use crate::view::{Overlay, View, ViewError};
 
 /// The maximum number of snapshots to walk back to find one from before an inode was unlinked. Beyond that, the file is
 /// assumed to be visible, and its data is reclaimed with the snapshots.
-const LOOKED_BACK: usize = 64;
+const MAX_LOOKBACK: usize = 64;
 
 /// Compares a log entry's pending changes to a volume with the records `before`. Retains the versions that a snapshot
 /// sees, and writes one change marker per record and epoch. `head` is the volume header after the change.
@@ -39,8 +39,8 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
     let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
     let changed: Vec<(Bytes, Option<Bytes>)> =
         out.changes().range::<[u8], _>(range).map(|(key, change)| (key.clone(), change.clone())).collect();
-    let mut eyes = Eyes { before: &seen_before, volume, newest: kept.newest, clone, inode: None };
-    let (held, mut own) = (kept.bytes, Own::default());
+    let mut visibility = Visibility { before: &seen_before, volume, newest: kept.newest, clone, inode: None };
+    let (held, mut own) = (kept.bytes, UnsharedDelta::default());
     for (key, change) in changed {
         let there = before.get(&key)?;
         let gone = there.as_ref().is_some_and(|there| codec::is_gone(there));
@@ -68,7 +68,7 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
             && let Some(lower) = &lower
         {
             // The origin still holds the extent.
-            name_still(before, out, head.space, &key, lower)?;
+            restore_reference(before, out, head.space, &key, lower)?;
         }
         let mut seen = false;
         if let Some(old) = there.or(lower) {
@@ -77,10 +77,10 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
                 // Born in this epoch: it already has a marker, and no snapshot sees it.
                 continue;
             }
-            seen = eyes.see(&key, &old, born)? && !broken::is(Variant::PastForgotten);
+            seen = visibility.is_visible(&key, &old, born)? && !broken::is(Variant::PastForgotten);
             if seen {
                 kept.bytes += bytes(&key, Some(&old))?;
-                name_still(before, out, head.space, &key, &old)?;
+                restore_reference(before, out, head.space, &key, &old)?;
                 out.put(keys::past(&key, head.epoch), old);
             }
         }
@@ -92,18 +92,18 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
     if kept.bytes != held {
         out.put(keys::kept(volume), codec::encode(&kept));
     }
-    own.note(out, volume)
+    own.store(out, volume)
 }
 
 /// The change in a clone's unshared bytes.
 #[derive(Default)]
-struct Own {
+struct UnsharedDelta {
     more: u64,
     less: u64,
 }
 
-impl Own {
-    fn note(self, out: &mut Overlay<'_>, volume: VolumeId) -> Result<(), ViewError> {
+impl UnsharedDelta {
+    fn store(self, out: &mut Overlay<'_>, volume: VolumeId) -> Result<(), ViewError> {
         if self.more != self.less {
             let key = keys::own(volume);
             let own: u64 = records::get(out, &key)?.unwrap_or_default();
@@ -121,7 +121,7 @@ fn bytes(key: &[u8], value: Option<&[u8]>) -> Result<u64, ViewError> {
 
 /// Undoes the operation's release of a chunk reference, because the extent survives as an old version or in a clone's
 /// origin.
-fn name_still(
+fn restore_reference(
     before: &dyn View,
     out: &mut Overlay<'_>,
     space: SpaceId,
@@ -152,7 +152,7 @@ fn name_still(
 }
 
 /// Decides which records the snapshots of a volume see.
-struct Eyes<'a> {
+struct Visibility<'a> {
     before: &'a dyn View,
     volume: VolumeId,
     newest: Epoch,
@@ -161,13 +161,13 @@ struct Eyes<'a> {
     inode: Option<(Ino, Option<(Epoch, Inode)>)>,
 }
 
-impl Eyes<'_> {
+impl Visibility<'_> {
     /// Whether any snapshot sees a current record that was born in the epoch `born`.
-    fn see(&mut self, key: &[u8], value: &[u8], born: Epoch) -> Result<bool, ViewError> {
+    fn is_visible(&mut self, key: &[u8], value: &[u8], born: Epoch) -> Result<bool, ViewError> {
         if self.newest < born {
             return Ok(false);
         }
-        Ok(match self.out_of_sight_since(key, value)? {
+        Ok(match self.unreachable_since(key, value)? {
             Some(since) => self.newest_before(since)? >= born,
             None => true,
         })
@@ -176,7 +176,7 @@ impl Eyes<'_> {
     /// The epoch since which a record has been unreachable, because its inode is unlinked or it awaits removal after a
     /// truncation. Later snapshots do not see it; otherwise they would retain data that was deleted before they were
     /// taken.
-    fn out_of_sight_since(&mut self, key: &[u8], value: &[u8]) -> Result<Option<Epoch>, ViewError> {
+    fn unreachable_since(&mut self, key: &[u8], value: &[u8]) -> Result<Option<Epoch>, ViewError> {
         let (ino, rest) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
         if keys::is_dirent(key) || codec::is_gone(value) {
             return Ok(None);
@@ -211,7 +211,7 @@ impl Eyes<'_> {
     /// The newest snapshot that was taken before an epoch began.
     fn newest_before(&self, epoch: Epoch) -> Result<Epoch, ViewError> {
         let mut found = self.newest;
-        for _ in 0..LOOKED_BACK {
+        for _ in 0..MAX_LOOKBACK {
             if found < epoch {
                 break;
             }
