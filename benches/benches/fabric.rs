@@ -1,8 +1,8 @@
-//! Work on a mount of three nodes, each kind beside what it is measured by: SQLite and a warm tree beside bindfs, a snapshot and a
-//! clone beside their volume, a writer while a snapshot is deleted beside the same writer before.
+//! Workloads on a mount of a three-node cluster, each against a baseline: SQLite and a warm tree against bindfs, a
+//! snapshot and a clone against their volume, and a writer during snapshot deletion against the same writer before it.
 //!
-//! `cargo bench --profile dist -p weft-benches --bench fabric` needs root, `fuse3`, `bindfs` and `sqlite3`. With `-- bindfs`, `-- layers` or
-//! `-- deleting` it runs one part.
+//! `cargo bench --profile dist -p weft-benches --bench fabric` needs root, `fuse3`, `bindfs` and `sqlite3`. Add `--
+//! bindfs`, `-- layers` or `-- deleting` to run one part.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -12,24 +12,24 @@ use std::time::{Duration, Instant};
 
 use weft_tests::{Fabric, run, say, wait_for};
 
-/// Files in one folder.
+/// Files per directory.
 const FOLDER: u64 = 500;
-/// Files that are read.
+/// Number of files in the read workloads.
 const READ: u64 = 5000;
 const LARGE_MIB: usize = 256;
-/// Past records of the snapshot that is deleted: a name, an inode and an extent of each file.
+/// Old record versions held by the deleted snapshot: a directory entry, an inode and an extent per file.
 const PAST: u64 = 100_002;
 const TRANSACTIONS: usize = 1000;
-/// What is compared is run so often, in turns.
+/// Interleaved runs of each compared workload.
 const ROUNDS: usize = 5;
 
-/// A folder of the local disk behind FUSE.
+/// A local directory exposed through FUSE.
 struct Bindfs(PathBuf);
 
 impl Bindfs {
     fn mount(within: &Path) -> Bindfs {
         let [plain, bound] = ["plain", "bound"].map(|name| within.join(name));
-        [&plain, &bound].into_iter().try_for_each(fs::create_dir).expect("make folders");
+        [&plain, &bound].into_iter().try_for_each(fs::create_dir).expect("create directories");
         run("bindfs", &[text(&plain), text(&bound)]);
         Bindfs(bound)
     }
@@ -37,13 +37,13 @@ impl Bindfs {
 
 impl Drop for Bindfs {
     fn drop(&mut self) {
-        // It says what went wrong.
+        // `umount` prints its own errors.
         let _ = Command::new("umount").arg(&self.0).status();
     }
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a plain path")
+    path.to_str().expect("a UTF-8 path")
 }
 
 fn timed<T>(work: impl FnOnce() -> T) -> Duration {
@@ -59,7 +59,7 @@ fn files(root: &Path, count: u64) -> impl Iterator<Item = PathBuf> {
 fn fill(root: &Path, count: u64, len: usize) {
     for (n, path) in (0..).zip(files(root, count)) {
         if n % FOLDER == 0 {
-            fs::create_dir_all(path.parent().expect("it is in a folder")).expect("make a folder");
+            fs::create_dir_all(path.parent().expect("a parent directory")).expect("create a directory");
         }
         fs::write(path, vec![n as u8; len]).expect("write a file");
     }
@@ -69,7 +69,7 @@ fn read_all(root: &Path) {
     files(root, READ).for_each(|path| drop(fs::read(path).expect("read a file")));
 }
 
-/// Does the same in each place, in turns, and says the median times, and the speeds as parts of that in the first place.
+/// Runs `work` at each location in turn, and prints the median times and the speeds relative to the first location.
 fn compare(what: &str, places: &[(&str, &Path)], mut work: impl FnMut(&Path) -> Duration) {
     let mut times = vec![Vec::new(); places.len()];
     for _ in 0..ROUNDS {
@@ -87,20 +87,20 @@ fn beside_bindfs(fabric: &mut Fabric) {
     let places = [("bindfs", &*bindfs.0), ("weft", &*mount.path)];
     let script = "CREATE TABLE t (n);".to_string() + &"INSERT INTO t VALUES (random());".repeat(TRANSACTIONS);
     compare(&format!("SQLite, {TRANSACTIONS} transactions"), &places, |root| {
-        let folder = tempfile::tempdir_in(root).expect("make a folder");
+        let folder = tempfile::tempdir_in(root).expect("create a directory");
         timed(|| run("sqlite3", &[text(&folder.path().join("base")), &script]))
     });
     places.iter().for_each(|(_, root)| fill(root, READ, 4096));
     mount.unmount();
 
-    // One that did not make the files.
+    // A fresh mount, which did not create the files.
     let mut mount = fabric.mount();
     let places = [("bindfs", &*bindfs.0), ("weft", &*mount.path)];
     (0..2).for_each(|_| places.iter().for_each(|(_, root)| read_all(root)));
     let before = fabric.requests("Meta/Query");
     compare("stat of a warm tree", &places, |root| timed(|| assert!(files(root, READ).all(|path| path.is_file()))));
     compare("reading a warm tree", &places, |root| timed(|| read_all(root)));
-    say(&format!("questions to nodes: {before} before, {} after", fabric.requests("Meta/Query")));
+    say(&format!("metadata queries: {before} before, {} after", fabric.requests("Meta/Query")));
     mount.unmount();
 }
 
@@ -125,7 +125,7 @@ fn through_layers(fabric: &mut Fabric) {
     compare(&format!("{LARGE_MIB} MiB on a new mount"), &places, |root| cold(root, read_large));
 }
 
-/// Makes one small write after the other durable while something else is done, and says how long they took.
+/// Issues small synced writes back to back while `meanwhile` runs, and prints their latency.
 fn writing(what: &str, file: &File, meanwhile: impl FnOnce() + Send) {
     let mut took = Vec::new();
     std::thread::scope(|scope| {
@@ -150,9 +150,9 @@ fn deleting(fabric: &mut Fabric) {
     fill(&root, PAST / 3, 100);
     fabric.weft(&["snapshot", "create", "old@then"]);
     fs::remove_dir_all(root.join("tree")).expect("remove the files");
-    wait_for("the files to be in the snapshot alone", || used("inodes") == 1);
-    let file = File::create(root.join("work")).expect("make a file");
-    // Asking takes its part of the machine, so it is done at both times.
+    wait_for("the files to exist only in the snapshot", || used("inodes") == 1);
+    let file = File::create(root.join("work")).expect("create a file");
+    // Polling costs CPU time, so both measurements include it.
     let is_kept = || {
         std::thread::sleep(Duration::from_millis(500));
         used("kept_bytes") > 0
@@ -160,8 +160,11 @@ fn deleting(fabric: &mut Fabric) {
     writing("before a snapshot is deleted", &file, || assert!((0..16).all(|_| is_kept())));
     writing("meanwhile", &file, || {
         fabric.weft(&["snapshot", "delete", "old@then"]);
-        let took = timed(|| wait_for("its records to go", || !is_kept()));
-        say(&format!("{PAST} past records went in {took:.1?}: {:.0} a second", PAST as f64 / took.as_secs_f64()));
+        let took = timed(|| wait_for("the snapshot's records to be freed", || !is_kept()));
+        say(&format!(
+            "{PAST} old record versions freed in {took:.1?}: {:.0} per second",
+            PAST as f64 / took.as_secs_f64()
+        ));
     });
     drop(file);
     mount.unmount();

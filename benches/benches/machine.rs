@@ -1,5 +1,6 @@
-//! What a created file costs the machine of a group: one entry after the other, held back and made in batches, and at the
-//! holder of a write lease. Records lie in memory, so it is the machine alone. `cargo bench --profile dist -p weft-benches`.
+//! The state machine's cost per created file: as individual log entries, as a write-back batch, and in the client that
+//! holds the write lease. Records are in memory, so no storage is measured. `cargo bench --profile dist -p
+//! weft-benches`.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ const GROUP: GroupId = GroupId(1);
 const VOLUME: VolumeId = VolumeId(1);
 const SPACE: SpaceId = SpaceId(1);
 const CLIENT: ClientId = ClientId(77);
-/// Files at a time.
+/// Files per iteration.
 const FILES: u64 = 200;
 
 #[derive(Clone)]
@@ -32,14 +33,14 @@ struct Group {
 impl Group {
     fn apply(&mut self, caller: Option<Caller>, command: Command) -> Outcome {
         let entry = Entry { time: Timestamp::from_nanos(1_000_000 + self.seq), caller, command };
-        let applied = machine::apply(&self.records, GROUP, &entry).expect("a map does not fail");
+        let applied = machine::apply(&self.records, GROUP, &entry).expect("in-memory records cannot fail");
         for (key, change) in applied.changes {
             match change {
                 Some(value) => drop(self.records.insert(key, value)),
                 None => drop(self.records.remove(&key)),
             }
         }
-        applied.reply.expect("not refused")
+        applied.reply.expect("the operation succeeds")
     }
 
     fn ask(&mut self, op: Op) -> Outcome {
@@ -60,7 +61,7 @@ fn write(ino: Ino) -> Op {
     Op::Commit(Commit { ino, extents, size_at_least: 0, mtime: None, set: SetAttr::default(), clear_suid: false })
 }
 
-/// A group with a directory that is leased, and what its holder knows.
+/// A metadata group with a leased directory, and the lease holder's local state.
 fn leased() -> (Group, Local, Ino) {
     let mut group = Group { records: BTreeMap::new(), seq: 0 };
     let attach = AttachVolume { volume: VOLUME, space: SPACE, mode: 0o755, uid: 0, gid: 0 };
@@ -75,7 +76,7 @@ fn leased() -> (Group, Local, Ino) {
     (group, local, dir.ino)
 }
 
-/// Makes and writes files at the holder: what it would send.
+/// Creates and writes files in the lease holder. Returns its write-back batch.
 fn hold(local: &mut Local, dir: Ino) -> Vec<Held> {
     let mut items = Vec::new();
     for nth in 0..FILES {
@@ -104,7 +105,7 @@ fn files(bench: &mut Criterion) {
         b.iter_batched(
             || group.clone(),
             |mut group| {
-                // At the root: nothing below the leased directory is changed past what is held back.
+                // In the root: changes below the leased directory must not bypass the write-back batch.
                 for nth in 0..FILES {
                     let Outcome::Created { attr, .. } = group.ask(create(Ino::ROOT, nth)) else { panic!("a file") };
                     group.ask(write(attr.ino));

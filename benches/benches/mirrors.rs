@@ -1,13 +1,12 @@
-//! A mirror against `rsync`: the same files over the same relay, 200 Mbit/s and 50 ms there and back, without loss and
-//! with one packet in a hundred lost. And a mirror on one machine, where nothing but the two nodes bounds it.
+//! A mirror against `rsync`: the same files over the same relay, at 200 Mbit/s and a 50 ms round trip, with 0% and 1%
+//! packet loss. Also a mirror within one machine, limited only by the two nodes.
 //!
-//! `WEFT_FILES=20000 WEFT_MIB=1024 cargo bench --profile dist -p weft-benches --bench mirrors` takes five minutes where TCP
-//! uses BBR, else most of an hour: with a hundredth lost, Cubic moves a megabyte or two a second. Without the variables it is
-//! a tenth of that.
+//! `WEFT_FILES=20000 WEFT_MIB=1024 cargo bench --profile dist -p weft-benches --bench mirrors` takes five minutes if
+//! TCP uses BBR, otherwise most of an hour: at 1% loss Cubic moves 1 to 2 MB/s. The default sizes are a tenth of these.
 //! Needs root, `/dev/net/tun`, `ip`, `python3` and `rsync`.
 //!
-//! Each site is in a network namespace of its own. `tunnel.py` carries all packets between the two as datagrams through
-//! the relay of `weft-tests`, those of `rsync`'s TCP and those of QUIC alike.
+//! Each site has its own network namespace. `tunnel.py` carries all packets between the two, both `rsync`'s TCP and
+//! QUIC, as datagrams through the relay of `weft-tests`.
 
 use std::fs;
 use std::io::{self, Write};
@@ -29,16 +28,16 @@ const ROAD: Road = Road {
     bytes_per_s: 25_000_000,
     cut: false,
 };
-/// Packets in a thousand that are lost: one table for each.
+/// Packet loss rates to measure, per thousand.
 const LOST: [u32; 2] = [0, 10];
-/// Files that all lie in the records, small ones of which most are chunks, and one large file.
+/// Files stored inline in the records, small files mostly stored as chunks, and one large file.
 const VOLUMES: [&str; 3] = ["even", "small", "large"];
-/// Files in one folder.
+/// Files per directory.
 const PER_FOLDER: u64 = 500;
-/// One in so many is changed.
+/// One file in this many is modified.
 const CHANGED: usize = 100;
 
-/// A site of one node, on a machine of its own as far as the network goes.
+/// A single-node site in its own network namespace.
 struct Host {
     name: &'static str,
     addr: &'static str,
@@ -49,8 +48,8 @@ struct Host {
 impl Host {
     fn new(name: &'static str, addr: &'static str, folder: &Path) -> Host {
         let folder = folder.join(name);
-        fs::create_dir_all(&folder).expect("make a folder");
-        // One may be left of a run that was killed.
+        fs::create_dir_all(&folder).expect("create a directory");
+        // A killed run may have left the namespace behind.
         let _ = Command::new("ip").args(["netns", "delete", name]).stderr(Stdio::null()).status();
         run("ip", &["netns", "add", name]);
         let host = Host { name, addr, folder, running: Vec::new() };
@@ -86,11 +85,11 @@ impl Host {
             command.stdin(OwnedFd::from(socket));
         }
         let log = fs::File::options().create(true).append(true).open(self.folder.join("log")).expect("open a log");
-        command.stdout(log.try_clone().expect("share the log")).stderr(log);
-        self.running.push(command.spawn().expect("start it"));
+        command.stdout(log.try_clone().expect("duplicate the log descriptor")).stderr(log);
+        self.running.push(command.spawn().expect("start the process"));
     }
 
-    /// Makes its interface, whose packets go over a socket of this network.
+    /// Creates the tunnel interface, whose packets go over a socket of the outer namespace.
     fn join(&mut self, socket: UdpSocket, to: Option<&str>) {
         let (tunnel, own) = (concat!(env!("CARGO_MANIFEST_DIR"), "/tunnel.py"), format!("{}/30", self.addr));
         let args: Vec<&str> = [tunnel, "weft0", &own].into_iter().chain(to).collect();
@@ -98,7 +97,7 @@ impl Host {
         wait_for("an interface", || self.try_run("ip", &["address"]).is_ok_and(|shown| shown.contains(self.addr)));
     }
 
-    /// Makes a site and starts it.
+    /// Initialises a cluster and starts its node.
     fn found(&mut self) {
         let config = self.folder.join("node.toml");
         let data = self.folder.join("data");
@@ -108,13 +107,13 @@ impl Host {
         self.weft(&["cluster", "init", "--config", &config, "--name", self.name, "--replication", "1"]);
         self.start(weft(), &["node", "--config", &config], None);
         let is_healthy = |status: String| status.replace(' ', "").contains("\"healthy\":true");
-        wait_for("a site", || self.try_run(weft(), &["cluster", "status", "--json"]).is_ok_and(is_healthy));
+        wait_for("a healthy cluster", || self.try_run(weft(), &["cluster", "status", "--json"]).is_ok_and(is_healthy));
     }
 
-    /// Trusts another site.
+    /// Imports another site's trust bundle.
     fn trust(&self, other: &Host) {
         let card = self.folder.join(format!("{}.site", other.name));
-        fs::write(&card, other.weft(&["site", "trust", "export"])).expect("write the card");
+        fs::write(&card, other.weft(&["site", "trust", "export"])).expect("write the trust bundle");
         self.weft(&["site", "trust", "import", text_of(&card)]);
     }
 }
@@ -126,7 +125,7 @@ impl Drop for Host {
             let _ = Command::new("umount").arg("-l").arg(mount).status();
         }
         for child in &mut self.running {
-            // It may have ended.
+            // It may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -135,10 +134,10 @@ impl Drop for Host {
 }
 
 fn text_of(path: &Path) -> &str {
-    path.to_str().expect("a plain path")
+    path.to_str().expect("a UTF-8 path")
 }
 
-/// Bytes that can't be packed, others for each seed.
+/// Incompressible bytes, different for each seed.
 fn noise(seed: u64, len: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let next = std::iter::repeat_with(|| {
@@ -156,7 +155,7 @@ fn timed(work: impl FnOnce()) -> f64 {
     since.elapsed().as_secs_f64()
 }
 
-/// How long both took for the same, in seconds.
+/// Seconds that `rsync` and Weft took for one workload.
 struct Row {
     what: String,
     lost: u32,
@@ -164,7 +163,7 @@ struct Row {
     weft: f64,
 }
 
-/// The files, as `rsync` and as the first site have them.
+/// The source files: one copy for `rsync`, one in the source site.
 struct Source {
     plain: PathBuf,
     mount: PathBuf,
@@ -175,7 +174,7 @@ impl Source {
     fn write(&self, path: &str, bytes: &[u8]) {
         for root in [&self.plain, &self.mount] {
             let path = root.join(path);
-            fs::create_dir_all(path.parent().expect("it is in a folder")).expect("make a folder");
+            fs::create_dir_all(path.parent().expect("a parent directory")).expect("create a directory");
             fs::write(path, bytes).expect("write a file");
         }
     }
@@ -189,10 +188,10 @@ impl Source {
 }
 
 fn compare(files: u64, mib: u64) -> Vec<Row> {
-    let folder = tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a folder");
+    let folder = tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a temporary directory");
     let mut centre = Host::new("weft-centre", "10.209.0.1", folder.path());
     let mut edge = Host::new("weft-edge", "10.209.0.2", folder.path());
-    let sockets = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").expect("a port for datagrams"));
+    let sockets = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").expect("a UDP port"));
     let [near, far] = sockets;
     let relay = Relay::start(&near.local_addr().expect("an address").to_string(), ROAD);
     centre.join(near, None);
@@ -203,7 +202,7 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
     centre.trust(&edge);
 
     let (plain, mount) = (centre.folder.join("plain"), centre.folder.join("mnt"));
-    fs::create_dir_all(&mount).expect("make the mount point");
+    fs::create_dir_all(&mount).expect("create the mount point");
     centre.start(weft(), &["mount", text_of(&mount)], None);
     wait_for("the mount", || is_mount(&mount));
     for name in VOLUMES {
@@ -211,7 +210,7 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
     }
     let small = (0..files).map(|n| format!("small/d{}/{n}", n / PER_FOLDER)).collect();
     let source = Source { plain, mount, small };
-    say(&format!("writing twice {files} small files and one of {mib} MiB"));
+    say(&format!("writing two sets of {files} small files and one file of {mib} MiB"));
     for (n, path) in source.small.iter().enumerate() {
         let n = n as u64;
         source.write(path, &noise(n, 200 + n * 7919 % 16_000));
@@ -229,7 +228,7 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
         relay.set(Road { lost, ..ROAD });
         let rsync = |what: &str| {
             let to = edge.folder.join(format!("copy{round}/{what}/"));
-            fs::create_dir_all(&to).expect("make a folder");
+            fs::create_dir_all(&to).expect("create a directory");
             let from = format!("rsync://{}:8730/plain/{what}/", centre.addr);
             timed(|| drop(edge.run("rsync", &["-aHAX", "--delete", &from, text_of(&to)])))
         };
@@ -255,7 +254,7 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
         row(format!("1 of {CHANGED} of them changed"), rsync("small"), again);
         edge.weft(&["mirror", "pause", &small]);
         row(format!("one file of {mib} MiB"), rsync("large"), mirror("large"));
-        // What a mirror of the same site has would not be sent in the next round.
+        // Chunks that another mirror on this site already has would not be sent in the next round.
         for name in VOLUMES {
             edge.weft(&["mirror", "delete", &format!("{name}{round}")]);
         }
@@ -263,28 +262,28 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
     rows
 }
 
-/// Seconds of processor time that a process took so far.
+/// CPU seconds that a process has used so far.
 fn processor_s(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process runs");
-    let fields = stat.rsplit(") ").next().expect("fields behind the name").split(' ').skip(11).take(2);
-    // Of a hundredth each, on every Linux that there is.
+    let fields = stat.rsplit(") ").next().expect("fields after the process name").split(' ').skip(11).take(2);
+    // Clock ticks are 10 ms on every Linux.
     fields.map(|ticks| ticks.parse::<f64>().expect("a number") / 100.0).sum()
 }
 
-/// A large file between two nodes of this machine: megabytes per second, and seconds of processor time for a gigabyte.
+/// Mirrors a large file between two nodes on this machine. Returns MB/s and CPU seconds per GB.
 fn beside(mib: u64) -> (f64, f64) {
     let mut north = Fabric::start(1);
     let south = north.start_beside();
     for (here, there, name) in [(&south, &north, "north"), (&north, &south, "south")] {
         let card = here.folder().join(format!("{name}.site"));
-        fs::write(&card, there.weft(&["site", "trust", "export"])).expect("write the card");
+        fs::write(&card, there.weft(&["site", "trust", "export"])).expect("write the trust bundle");
         here.weft(&["site", "trust", "import", text_of(&card), "--as", name]);
     }
     north.weft(&["volume", "create", "data"]);
     let mount = north.mount();
     fs::write(mount.path.join("data/file"), noise(7, mib * MIB)).expect("write a file");
     north.weft(&["sync", text_of(&mount.path)]);
-    let pids = [&north, &south].map(|site| site.nodes[0].pid().expect("it runs"));
+    let pids = [&north, &south].map(|site| site.nodes[0].pid().expect("the node is running"));
     let spent = || pids.into_iter().map(processor_s).sum::<f64>();
     let before = spent();
     let took = timed(|| {
@@ -304,5 +303,5 @@ fn main() -> io::Result<()> {
         let lost = f64::from(lost) / 10.0;
         writeln!(out, "| {what} | {lost} % | {rsync:.1} s | {weft:.1} s | {:.2} |", rsync / weft)?;
     }
-    writeln!(out, "\nOn one machine: {rate:.0} MB/s, {cost:.1} s of processor time for a GB.")
+    writeln!(out, "\nOn one machine: {rate:.0} MB/s, {cost:.1} s of CPU time per GB.")
 }

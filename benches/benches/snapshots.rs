@@ -1,6 +1,5 @@
-//! What snapshots and clones cost the machine of a group over a fjall store, which holds a million files: taking one, what
-//! differs, reading through one, deleting one. `cargo bench --profile dist -p weft-benches --bench snapshots`; `WEFT_FILES` makes it another
-//! number of files.
+//! The state machine's cost of snapshots and clones over a fjall store with a million files: create, diff, read and
+//! delete. `cargo bench --profile dist -p weft-benches --bench snapshots`; `WEFT_FILES` sets the number of files.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,30 +24,30 @@ use weft_node::records::{FjallRecords, RecordStore, RecordStores};
 const GROUP: GroupId = GroupId(1);
 const SPACE: SpaceId = SpaceId(1);
 const CLIENT: ClientId = ClientId(77);
-/// With all the files.
+/// The volume with all the files.
 const LARGE: VolumeId = VolumeId(1);
-/// Without any.
+/// A volume without files.
 const EMPTY: VolumeId = VolumeId(2);
-/// With files that were all changed since its snapshot.
+/// A volume whose files have all changed since its snapshot.
 const CHANGED: VolumeId = VolumeId(3);
-/// Of the large one's snapshot.
+/// A clone of the large volume's snapshot.
 const CLONE: VolumeId = VolumeId(4);
-/// Files in a directory, and entries in a batch.
+/// Files per directory, and entries per batch.
 const FOLDER: u64 = 1_000;
-/// Files that are changed before differences are told.
+/// Files modified before the diff.
 const DIFFERENT: u64 = 1_000;
-/// Files with something in them, which are read.
+/// Files that have data and are read.
 const READ: u64 = 10_000;
-/// Past records of the snapshot that is deleted.
+/// Old record versions held by the deleted snapshot.
 const PAST: u64 = 100_000;
 
-/// A group's records on the disk, as one replica has them.
+/// One replica's on-disk records of a metadata group.
 struct Group {
     store: Arc<dyn RecordStore>,
     seq: u64,
 }
 
-/// Directories of a volume, and the files in them, [`FOLDER`] in each.
+/// The directories of a volume and their files, [`FOLDER`] in each.
 #[derive(Default)]
 struct Tree {
     dirs: Vec<Ino>,
@@ -85,15 +84,15 @@ impl Group {
         let mut outcomes = Vec::new();
         for entry in batch {
             let applied = machine::apply(&overlay, GROUP, entry).expect("the store does not fail");
-            outcomes.push(applied.reply.expect("not refused"));
+            outcomes.push(applied.reply.expect("the operation succeeds"));
             overlay.absorb(applied.changes);
         }
         self.store.write(&overlay.into_changes()).expect("written");
         outcomes
     }
 
-    /// Applies what `next` gives for the last outcome, one entry to a batch, until it gives nothing. Takes all of it back, and
-    /// says how long it took without that.
+    /// Applies the entry that `next` returns for the previous outcome, one per batch, until it returns `None`. Then
+    /// undoes all changes. Returns the time taken, excluding the undo.
     fn tried(&self, mut next: impl FnMut(Option<&Outcome>) -> Option<Entry>) -> Duration {
         let (mut took, mut before, mut last) = (Duration::ZERO, Changes::new(), None);
         while let Some(entry) = next(last.as_ref()) {
@@ -107,19 +106,19 @@ impl Group {
             let began = Instant::now();
             self.store.write(&applied.changes).expect("written");
             took += began.elapsed();
-            last = Some(applied.reply.expect("not refused"));
+            last = Some(applied.reply.expect("the operation succeeds"));
         }
-        self.store.write(&before).expect("taken back");
+        self.store.write(&before).expect("undo the changes");
         took
     }
 
     fn ask(&self, volume: VolumeId, query: &Query) -> Answer {
         let view = self.store.snapshot().expect("the store does not fail");
         let answer = machine::query(&*view, volume, ClientId(0), &Cred::root(), query);
-        answer.expect("the store does not fail").expect("not refused")
+        answer.expect("the store does not fail").expect("the query succeeds")
     }
 
-    /// Makes so many files in a volume.
+    /// Creates `files` files in a volume.
     fn fill(&mut self, volume: VolumeId, files: u64) -> Tree {
         let mut tree = Tree::default();
         for first in (0..files).step_by(FOLDER as usize) {
@@ -135,7 +134,7 @@ impl Group {
         tree
     }
 
-    /// Changes files, each with an entry.
+    /// Modifies files, one log entry each.
     fn change(&mut self, volume: VolumeId, files: impl Iterator<Item = Ino>, op: impl Fn(Ino) -> Op) {
         let entries: Vec<Entry> = files.map(|ino| self.request(volume, op(ino))).collect();
         entries.chunks(FOLDER as usize).for_each(|batch| drop(self.apply(batch)));
@@ -168,7 +167,7 @@ fn snapshots(bench: &mut Criterion) {
     let files = std::env::var("WEFT_FILES").map_or(1_000_000, |text| text.parse::<u64>().expect("a number"));
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
-    let folder = tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a folder");
+    let folder = tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a temporary directory");
     let store = runtime.block_on(FjallRecords::new(64 << 20, 16 << 20).open(folder.path(), GROUP)).expect("a store");
     let mut group = Group { store, seq: 0 };
     for volume in [LARGE, EMPTY, CHANGED] {
@@ -186,7 +185,7 @@ fn snapshots(bench: &mut Criterion) {
     deleting(bench, &mut group);
 }
 
-/// Whatever a volume holds, these cost the same.
+/// Creating a snapshot or a clone costs the same regardless of the volume's size.
 fn taking(bench: &mut Criterion, group: &mut Group, bases: &[(VolumeId, Epoch)]) {
     for (volume, epoch) in bases {
         let of = if *volume == EMPTY { "an empty volume" } else { "a volume with all files" };
@@ -203,7 +202,7 @@ fn taking(bench: &mut Criterion, group: &mut Group, bases: &[(VolumeId, Epoch)])
     }
 }
 
-/// Looks names up and opens the files, in the volume as it is, in its snapshot and in a clone of that.
+/// Looks up and opens files in the live volume, in its snapshot, and in a clone of that snapshot.
 fn reading(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
     let clone = Command::CloneVolume { volume: CLONE, from: Origin { volume: LARGE, epoch: base } };
     group.apply(&[group.own(clone)]);
@@ -218,7 +217,7 @@ fn reading(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
         let mut nth = 0;
         bench.bench_function(what, |b| {
             b.iter(|| {
-                // One here, one there.
+                // A prime stride scatters the accesses.
                 nth = (nth + 7_919) % readable;
                 let parent = tree.dirs[(nth / FOLDER) as usize];
                 let found = group.ask(volume, &through(Query::Lookup { parent, name: name(nth) }));
@@ -231,7 +230,7 @@ fn reading(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
     bench.finish();
 }
 
-/// What differs between a snapshot and now.
+/// Diffs a snapshot against the live volume.
 fn telling(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
     let apart = (tree.files.len() / DIFFERENT as usize).max(1);
     let different = tree.files.iter().copied().step_by(apart).take(DIFFERENT as usize);
@@ -254,7 +253,7 @@ fn telling(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
     });
 }
 
-/// Deletes a snapshot, and all that only it saw.
+/// Deletes a snapshot and frees the records that only it referenced.
 fn deleting(bench: &mut Criterion, group: &mut Group) {
     let tree = group.fill(CHANGED, PAST);
     group.snapshot(CHANGED);
@@ -280,7 +279,7 @@ fn deleting(bench: &mut Criterion, group: &mut Group) {
 
 criterion_group! {
     name = benches;
-    // Beside a disk that stalls now and then, long runs of few samples say no more than short ones.
+    // On a disk that stalls occasionally, long runs of few samples are no more informative than short ones.
     config = Criterion::default().sample_size(20).measurement_time(Duration::from_secs(4));
     targets = snapshots
 }

@@ -1,6 +1,6 @@
-//! What the stores below a node do: the machine over a fjall store, appends to the Raft log, chunks put and read, in
-//! process and over gRPC. Everything on the disk under `TMPDIR`: compare with its own `fdatasync`, measured beside.
-//! `cargo bench --profile dist -p weft-benches --bench stores`.
+//! A node's storage layers: the state machine over a fjall store, Raft log appends, and chunk puts and gets, in process
+//! and over gRPC. All use the disk under `TMPDIR`, whose raw `fdatasync` is measured as a baseline. `cargo bench
+//! --profile dist -p weft-benches --bench stores`.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -47,10 +47,10 @@ fn runtime() -> Runtime {
 }
 
 fn folder() -> tempfile::TempDir {
-    tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a folder")
+    tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a temporary directory")
 }
 
-/// What the disk itself takes for 4 KiB made durable: the others are to be read beside it.
+/// The baseline: the raw disk's time for a durable 4 KiB write.
 fn disk(bench: &mut Criterion) {
     let folder = folder();
     let file = File::create(folder.path().join("file")).expect("a file");
@@ -67,13 +67,13 @@ fn disk(bench: &mut Criterion) {
     });
 }
 
-/// Applies one entry the way a replica does.
+/// Applies a batch of entries as a replica does.
 fn apply(store: &dyn RecordStore, batch: &[Entry]) {
     let base: &dyn View = store;
     let mut overlay = Overlay::new(base);
     for entry in batch {
         let applied = machine::apply(&overlay, GROUP, entry).expect("the store does not fail");
-        applied.reply.expect("not refused");
+        applied.reply.expect("the operation succeeds");
         overlay.absorb(applied.changes);
     }
     store.write(&overlay.into_changes()).expect("written");
@@ -127,7 +127,7 @@ async fn append(log: &GroupLog, index: u64) {
     let (done, wait) = oneshot::channel();
     let told = Box::new(move |result| drop(done.send(result)));
     log.append(vec![(index, Bytes::from_static(&[3; 256]))], told);
-    wait.await.expect("answered").expect("on media");
+    wait.await.expect("answered").expect("a durable append");
 }
 
 fn log(bench: &mut Criterion) {
@@ -137,7 +137,7 @@ fn log(bench: &mut Criterion) {
     let (log, _) = opened.expect("a log");
     let mut group = bench.benchmark_group("append 256 bytes to the log");
     for appenders in [1u32, 64] {
-        // A group each, as many replicas of one node append.
+        // One group per appender, like the replicas of one node.
         let logs: Vec<(GroupLog, AtomicU64)> =
             (0..appenders).map(|n| (log.group(GroupId(100 * appenders + n)), AtomicU64::new(1))).collect();
         group.throughput(Throughput::Elements(u64::from(appenders)));
@@ -147,7 +147,7 @@ fn log(bench: &mut Criterion) {
                     let index = index.fetch_add(1, Ordering::Relaxed);
                     append(log, index).await;
                     if index % 1024 == 0 {
-                        // Given back, as a group does whose records are durable.
+                        // Purge, as a group does once its records are durable.
                         let (done, wait) = oneshot::channel();
                         log.purge_upto(index, Bytes::new(), Box::new(move |result| drop(done.send(result))));
                         wait.await.expect("answered").expect("purged");
@@ -198,7 +198,7 @@ fn chunks(bench: &mut Criterion) {
         group.bench_function(format!("get {} KiB", len >> 10), |b| {
             b.iter(|| {
                 runtime.block_on(async {
-                    store.reader(key).await.expect("there").read(0, len as u32).await.expect("whole")
+                    store.reader(key).await.expect("there").read(0, len as u32).await.expect("intact")
                 })
             });
         });
@@ -207,12 +207,12 @@ fn chunks(bench: &mut Criterion) {
     runtime.block_on(store.shutdown());
 }
 
-/// A site of one node in this process, on the disk.
+/// A single-node cluster in this process, on the real disk.
 async fn site(data: PathBuf) -> Node {
     let settings = Settings { data, listen: "127.0.0.1:0".into(), http: "127.0.0.1:0".into(), ..Settings::default() };
-    let (parts, lock) = real::open(&settings).expect("the folder");
+    let (parts, lock) = real::open(&settings).expect("open the data directory");
     setup::init(&settings, "bench", 1, 1, &parts).await.expect("init");
-    // Kept as long as the process: the node is never opened twice.
+    // Held until the process exits: the node is never reopened.
     std::mem::forget(lock);
     let node = Node::start(settings, parts).await.expect("start the node");
     let mut maps = node.map().watch();
@@ -284,7 +284,7 @@ fn grpc(bench: &mut Criterion) {
 
 criterion_group! {
     name = benches;
-    // Beside a disk that stalls now and then, long runs of few samples say no more than short ones.
+    // On a disk that stalls occasionally, long runs of few samples are no more informative than short ones.
     config = Criterion::default().sample_size(20).measurement_time(Duration::from_secs(4));
     targets = disk, namespace, log, chunks, grpc
 }

@@ -1,1 +1,2 @@
-//! Numbers: `cargo bench --profile dist -p weft-benches`. What is measured lies under `benches/`; here is nothing but this line, as a package needs.
+//! Benchmarks: `cargo bench --profile dist -p weft-benches`. They are in `benches/`; this library is empty and exists
+//! only because a package needs a target.

@@ -1,21 +1,21 @@
-//! A seed in a process of its own: this program again, with other arguments.
+//! Runs a seed in a child process: this program again, with other arguments.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// No seed takes longer than this on any machine; one that does hangs.
+/// A seed that runs longer than this is considered hung.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// How a child ended.
 pub(crate) struct Finished {
     pub(crate) ok: bool,
-    /// What it printed.
+    /// Its standard output.
     pub(crate) line: String,
-    /// What it printed as errors.
+    /// Its standard error.
     pub(crate) errors: String,
 }
 
-/// Runs this program with these arguments to its end.
+/// Runs this program with `args` and waits for it to exit.
 pub(crate) fn run(args: &[String]) -> std::io::Result<Finished> {
     let child = Command::new(std::env::current_exe()?)
         .args(args)
@@ -26,7 +26,7 @@ pub(crate) fn run(args: &[String]) -> std::io::Result<Finished> {
     finish(child)
 }
 
-/// Waits for a child, killing it when it takes too long.
+/// Waits for a child, and kills it on timeout.
 fn finish(mut child: Child) -> std::io::Result<Finished> {
     let pid = child.id();
     let (mut out, mut err) = (child.stdout.take(), child.stderr.take());
@@ -35,19 +35,19 @@ fn finish(mut child: Child) -> std::io::Result<Finished> {
     let watchdog = std::thread::spawn(move || {
         let hangs = watch.recv_timeout(PATIENCE).is_err();
         if hangs {
-            // SAFETY: a signal to our own child, which has not been waited for: the channel says so first.
+            // SAFETY: signals our own child, which has not been reaped: the channel would have reported that first.
             unsafe { libc::kill(pid as i32, libc::SIGKILL) };
         }
         hangs
     });
     let line = read_all(out.as_mut());
     let status = child.wait()?;
-    // The watchdog may have fired and gone.
+    // The watchdog may already have fired and exited.
     let _ = over.send(());
     let mut errors = reader.join().unwrap_or_default();
-    // It ends by itself in either case.
+    // The watchdog exits by itself in either case.
     if watchdog.join().unwrap_or_default() {
-        errors.push_str(&format!("ended after {} s without a verdict: it hangs\n", PATIENCE.as_secs()));
+        errors.push_str(&format!("killed after {} s without a result: the run hangs\n", PATIENCE.as_secs()));
     }
     Ok(Finished { ok: status.success(), line: line.trim().to_string(), errors })
 }
@@ -55,7 +55,7 @@ fn finish(mut child: Child) -> std::io::Result<Finished> {
 fn read_all(from: Option<&mut impl std::io::Read>) -> String {
     let mut bytes = Vec::new();
     if let Some(from) = from {
-        // What could be read is shown; the exit status decides.
+        // Partial output is still shown; the exit status decides the result.
         let _ = from.read_to_end(&mut bytes);
     }
     String::from_utf8_lossy(&bytes).into_owned()

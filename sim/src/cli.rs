@@ -1,4 +1,4 @@
-//! The command line: one process per seed, as many at a time as there are processors.
+//! The command line: one process per seed, one process at a time per CPU.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the program's output")]
 
 use std::path::PathBuf;
@@ -15,12 +15,12 @@ use weft_sim::small;
 use crate::child::{self, Finished};
 use crate::prove::{self, Prove};
 
-/// Simulates whole Weft sites: real nodes and their clients in one thread, under one seed, with crashes, lost folders,
-/// sick disks, cut and slow links, jumping clocks; then checks what the fabric promises.
+/// Deterministic simulator for Weft clusters. Runs real nodes and clients in one thread from one seed, injects crashes,
+/// data loss, disk faults, network faults and clock jumps, then checks invariants.
 #[derive(Parser)]
 #[command(
     name = "weft-sim",
-    after_help = "A failing seed prints the line that replays it. Seeds that found something are in sim/seeds.txt."
+    after_help = "A failing seed prints the command that replays it. Regression seeds are in sim/seeds.txt."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -29,46 +29,46 @@ struct Cli {
 
 #[derive(clap::Args, Clone)]
 struct Shape {
-    /// Simulated seconds with work and faults; checks come after.
+    /// Simulated seconds of workload and faults; the final checks run afterwards.
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Clients at work, every other one under write leases.
+    /// Number of clients; every second one uses write leases.
     #[arg(long, default_value_t = 4)]
     clients: u64,
-    /// Leave the faults out.
+    /// Inject no faults.
     #[arg(long)]
     calm: bool,
-    /// Only these faults, in place of those that the seed draws.
+    /// Inject only these faults, instead of those that the seed selects.
     #[arg(long, value_name = "KIND", value_delimiter = ',', conflicts_with = "calm")]
     faults: Vec<Kind>,
-    /// Let disks acknowledge flushes they did not do: the laws must notice.
+    /// Make disks acknowledge flushes without performing them; an invariant must fail.
     #[arg(long)]
     lying_disks: bool,
-    /// Break a promise on purpose: a variant of `prove`.
+    /// Enable a seeded bug: one of the variants of `prove`.
     #[arg(long, value_name = "VARIANT")]
     broken: Option<Variant>,
-    /// Sites that have mirrors of each other, 1 to 3; unless given, the seed says it: mostly 1.
+    /// Number of sites that mirror each other, 1 to 3; by default chosen by the seed, usually 1.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
     sites: Option<u8>,
 }
 
 #[derive(Subcommand)]
 enum Action {
-    /// Runs many seeds and sums up.
+    /// Run many seeds and print a summary.
     Run {
-        /// How many.
+        /// Number of seeds.
         #[arg(long, default_value_t = 10)]
         seeds: u64,
-        /// The first.
+        /// First seed.
         #[arg(long, default_value_t = 1)]
         from: u64,
-        /// Start no more after so many minutes.
+        /// Start no new seeds after this many minutes.
         #[arg(long)]
         minutes: Option<u64>,
-        /// Seeds at a time; default: as many as there are processors.
+        /// Seeds to run in parallel; default: the number of CPUs.
         #[arg(long)]
         jobs: Option<usize>,
-        /// Run the seeds of sim/seeds.txt instead, each as it was run when it found something.
+        /// Run the regression seeds of sim/seeds.txt instead, each with its recorded arguments.
         #[arg(long, conflicts_with_all = [
             "seeds", "from", "seconds", "clients", "calm", "faults", "lying_disks", "broken", "sites"
         ])]
@@ -76,26 +76,26 @@ enum Action {
         #[command(flatten)]
         shape: Shape,
     },
-    /// Runs one seed in this process.
+    /// Run one seed in this process.
     Replay {
-        /// Which.
+        /// The seed.
         seed: u64,
-        /// Write every event up to debug level into this file, or into one in the folder for temporary files.
+        /// Write all events down to debug level to FILE; default: a file in the temporary directory.
         #[arg(long, value_name = "FILE")]
         trace: Option<Option<PathBuf>>,
-        /// Take every event into the hash, down to the lowest level; slow.
+        /// Include events of every level in the hash; slow.
         #[arg(long)]
         all: bool,
         #[command(flatten)]
         shape: Shape,
     },
-    /// Runs the machines that decide alone, millions of steps a minute.
+    /// Simulate only the state machines, at millions of steps per minute.
     Small(small::Many),
-    /// Breaks promises on purpose, one at a time, and shows that seeds find each.
+    /// Enable seeded bugs one at a time and verify that the simulator finds each.
     Prove(Prove),
-    /// Runs one seed in two processes and compares every event of every crate.
+    /// Check determinism: run one seed in two processes and compare every event of every crate.
     Twice {
-        /// Which.
+        /// The seed.
         seed: u64,
         #[command(flatten)]
         shape: Shape,
@@ -158,8 +158,8 @@ fn replay(seed: u64, trace: Option<PathBuf>, all: bool, shape: &Shape) -> ExitCo
         (false, None) => Level::INFO,
     };
     if let Some(file) = &trace {
-        // At first: a run that panics says nothing after that.
-        println!("every event goes into {}", file.display());
+        // Print this first, since the run may panic.
+        println!("writing the trace to {}", file.display());
     }
     let report = run::one(&shape.plan(seed), trace.as_deref(), taken);
     println!("{report}");
@@ -171,7 +171,7 @@ fn replay_args(seed: u64, shape: &Shape) -> Vec<String> {
     [vec!["replay".into(), seed.to_string()], shape.args()].concat()
 }
 
-/// The runs that found something once: each line of the list is one, its arguments up to the colon.
+/// The regression runs of `seeds.txt`: one per line, with its arguments before the colon.
 fn known_runs() -> Vec<Vec<String>> {
     let lines = include_str!("../seeds.txt").lines().map(str::trim);
     let runs = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -179,10 +179,10 @@ fn known_runs() -> Vec<Vec<String>> {
     runs.map(args).collect()
 }
 
-/// Time between two lines of progress.
+/// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(10);
 
-/// What became of the seeds so far.
+/// Results of the seeds so far.
 #[derive(Default)]
 struct Tally {
     done: u64,
@@ -232,9 +232,9 @@ fn run_many(runs: &[Vec<String>], minutes: Option<u64>, jobs: Option<usize>) -> 
     let Tally { done, mut failed, faults, .. } = tally.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     let took = started.elapsed().as_secs_f64();
     let speed = done as f64 * 60.0 / took / workers.max(1) as f64;
-    println!("{done} seeds in {took:.0} s, {speed:.0} per minute and process; faults that fired: {faults}");
+    println!("{done} seeds in {took:.0} s, {speed:.0} per minute per process; faults injected: {faults}");
     if failed.is_empty() && done > 0 {
-        println!("all lawful");
+        println!("all passed");
         ExitCode::SUCCESS
     } else {
         failed.sort_unstable();
@@ -250,7 +250,7 @@ fn twice(seed: u64, shape: &Shape) -> ExitCode {
         (Ok(a), Ok(b)) => {
             println!("{}\n{}", a.line, b.line);
             let same = a.line == b.line && a.line.contains("hash=");
-            println!("{}", if same { "the same, event for event" } else { "DIFFERENT" });
+            println!("{}", if same { "identical: every event matches" } else { "DIFFERENT" });
             if same && a.ok && b.ok {
                 ExitCode::SUCCESS
             } else {

@@ -1,9 +1,9 @@
-//! Determinism below the language: while a simulation is active on a thread, that thread's clock and randomness come
-//! from the seed, whoever asks. Product code asks through its seams; this catches the libraries (hash seeds, `ring`,
-//! election jitter), which call libc.
+//! Determinism at the libc level: while a simulation is active on a thread, that thread's clock and randomness derive
+//! from the seed. Product code uses its injected environment; this module covers libraries that call libc directly
+//! (hash seeds, `ring`, election jitter).
 //!
-//! `getrandom`, `getentropy`, `clock_gettime` and `syscall` are interposed by defining them in the executable; outside a
-//! simulation each does what libc's does. x86_64 Linux only; the crate does not build elsewhere.
+//! `getrandom`, `getentropy`, `clock_gettime` and `syscall` are interposed by defining them in the executable; outside
+//! a simulation each behaves like libc's. x86_64 Linux only; the crate does not build elsewhere.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_long, c_uint, c_void};
@@ -18,14 +18,14 @@ thread_local! {
 pub const EPOCH_S: u64 = 1_767_225_600;
 const MONOTONIC_START: u64 = 1_000_000_000_000;
 
-/// From here on this thread's clock and randomness are the simulation's.
+/// Switches this thread to the simulated clock and randomness.
 pub fn activate(seed: u64) {
     RANDOM.set(seed ^ 0x5eed_0000_0000_0001);
     NOW.set(MONOTONIC_START);
     ACTIVE.set(true);
 }
 
-/// Back to the real ones.
+/// Switches this thread back to the real clock and randomness.
 pub fn deactivate() {
     ACTIVE.set(false);
 }
@@ -58,16 +58,16 @@ unsafe fn fill(buf: *mut u8, len: usize) {
     while at < len {
         let bytes = next().to_le_bytes();
         let n = (len - at).min(8);
-        // SAFETY: at + n <= len, and the caller vouches for len bytes.
+        // SAFETY: at + n <= len, and the caller guarantees len writable bytes.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), buf.add(at), n) };
         at += n;
     }
 }
 
-/// The system call itself, past libc.
+/// A raw system call that bypasses libc.
 ///
 /// # Safety
-/// As the kernel's contract of call `n` with arguments `a`.
+/// The arguments `a` must satisfy the kernel's contract for call `n`.
 #[inline(always)]
 unsafe fn raw(n: c_long, a: [usize; 6]) -> isize {
     let result: isize;
@@ -80,7 +80,7 @@ unsafe fn raw(n: c_long, a: [usize; 6]) -> isize {
     result
 }
 
-/// A system call's result as libc gives it: -1 and errno on failure.
+/// Converts a raw system call result to libc's convention: -1 and errno on failure.
 fn as_libc(result: isize) -> c_long {
     if (-4095..0).contains(&result) {
         // SAFETY: errno's address is valid for the thread's life.
@@ -98,11 +98,11 @@ fn as_libc(result: isize) -> c_long {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buf: *mut c_void, len: usize, flags: c_uint) -> isize {
     if ACTIVE.get() {
-        // SAFETY: the caller vouches for buf.
+        // SAFETY: the caller guarantees that buf is valid.
         unsafe { fill(buf.cast(), len) };
         return len as isize;
     }
-    // SAFETY: the caller vouches for buf.
+    // SAFETY: the caller guarantees that buf is valid.
     as_libc(unsafe { raw(libc::SYS_getrandom, [buf as usize, len, flags as usize, 0, 0, 0]) }) as isize
 }
 
@@ -112,7 +112,7 @@ pub unsafe extern "C" fn getrandom(buf: *mut c_void, len: usize, flags: c_uint) 
 /// As libc's: `buf` valid for writes of `len` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getentropy(buf: *mut c_void, len: usize) -> c_int {
-    // SAFETY: the caller vouches for buf.
+    // SAFETY: the caller guarantees that buf is valid.
     if unsafe { getrandom(buf, len, 0) } < 0 { -1 } else { 0 }
 }
 
@@ -123,15 +123,15 @@ pub unsafe extern "C" fn getentropy(buf: *mut c_void, len: usize) -> c_int {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn syscall(n: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long {
     if ACTIVE.get() && n == libc::SYS_getrandom {
-        // SAFETY: the caller vouches for the buffer, as it would to the kernel.
+        // SAFETY: the caller guarantees a valid buffer, as the kernel requires.
         unsafe { fill(a as *mut u8, b) };
         return b as c_long;
     }
     if ACTIVE.get() && n == libc::SYS_clock_gettime {
-        // SAFETY: the caller vouches for the pointer, as it would to the kernel.
+        // SAFETY: the caller guarantees a valid pointer, as the kernel requires.
         return c_long::from(unsafe { clock_gettime(a as c_int, b as *mut libc::timespec) });
     }
-    // SAFETY: the caller vouches for the arguments.
+    // SAFETY: the caller guarantees valid arguments.
     as_libc(unsafe { raw(n, [a, b, c, d, e, f]) })
 }
 
@@ -147,15 +147,15 @@ pub unsafe extern "C" fn clock_gettime(id: c_int, time: *mut libc::timespec) -> 
         let base = if wall { EPOCH_S as i64 } else { 0 };
         let value =
             libc::timespec { tv_sec: base + (nanos / 1_000_000_000) as i64, tv_nsec: (nanos % 1_000_000_000) as i64 };
-        // SAFETY: the caller vouches for the pointer.
+        // SAFETY: the caller guarantees a valid pointer.
         unsafe { *time = value };
         return 0;
     }
-    // SAFETY: the caller vouches for the pointer.
+    // SAFETY: the caller guarantees a valid pointer.
     as_libc(unsafe { raw(libc::SYS_clock_gettime, [id as usize, time as usize, 0, 0, 0, 0]) }) as c_int
 }
 
-/// Real monotonic nanoseconds, also while a simulation is active: for watchdogs and speeds.
+/// Real monotonic nanoseconds, even while a simulation is active: for watchdogs and throughput figures.
 pub fn real_nanos() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     let at = &raw mut time;

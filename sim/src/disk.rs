@@ -1,18 +1,17 @@
-//! A simulated disk: the node's folder tree in memory, kept by the harness over the node's crashes.
+//! A simulated disk: a node's data directory in memory, which the harness keeps across the node's crashes.
 //!
-//! Writes are seen by reads at once, and survive a crash for sure only after a flush of their file. At a crash each
-//! unflushed write may be kept, lost, or torn into sectors of 512 bytes of which any subset is kept; that a later write
-//! is kept and an earlier one is not is the reordering the seam allows. Small files, renames and removals are atomic and
-//! durable when they return, as the seam promises. A process that is killed loses nothing of it all: that is the page
-//! cache's, and only what the process still held itself is gone.
+//! Writes are visible to reads immediately, but are durable only after their file is flushed. At a crash each unflushed
+//! write may be kept, lost, or torn into 512-byte sectors of which any subset is kept. A later write may survive an
+//! earlier one, which is the reordering that the `Disk` trait allows. Small-file writes, renames and removals are
+//! atomic and durable on return, as the trait guarantees. Killing only the process loses no writes, since they are in
+//! the page cache.
 //!
-//! After a failed flush the disk does, as the seed says, what Linux does: pages that could not be written count as clean.
-//! Reads see them until their memory is needed for something else, no later flush writes them, and a crash takes them;
-//! only writing to such a page again brings all of it to media. (For ext4 and XFS: Rebello and others, Can Applications
-//! Recover from fsync Failures?, USENIX ATC 2020.)
+//! Depending on the seed, a failed flush behaves as on Linux: pages that could not be written are marked clean. Reads
+//! see them until they are evicted, no later flush writes them, and a crash loses them; only a new write to such a page
+//! makes the whole page durable. (For ext4 and XFS: Rebello and others, Can Applications Recover from fsync Failures?,
+//! USENIX ATC 2020.)
 //!
-//! While it runs, a disk can be told to be slow, to fail everything for a while, to be full, to lie about flushes, or
-//! to stand still; and bits of what it holds can be flipped.
+//! At run time a disk can be made slow, failing, full or stalled, or made to skip flushes, and its bits can be flipped.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -28,12 +27,12 @@ use weft_node::parts::{Disk, DiskFile, OpenMode, Space, WriteDone};
 const PAGE: usize = 4096;
 const SECTOR: usize = 512;
 const TOTAL: u64 = 1 << 40;
-/// How often a disk that stands still looks whether it may go on.
+/// How often a frozen disk polls whether it may resume.
 const STILL: Duration = Duration::from_millis(5);
 
 type Page = Box<[u8; PAGE]>;
 
-/// Bytes of a file, all zero where there is no page.
+/// A file's bytes; missing pages read as zeroes.
 #[derive(Default)]
 struct Sparse(BTreeMap<u64, Page>);
 
@@ -63,7 +62,7 @@ impl Sparse {
     }
 }
 
-/// A write by pages: the page, where in it, and the bytes.
+/// Splits a write into (page, offset in page, bytes).
 fn pieces(mut offset: u64, mut data: &[u8]) -> impl Iterator<Item = (u64, usize, &[u8])> {
     std::iter::from_fn(move || {
         let at = offset as usize % PAGE;
@@ -78,15 +77,15 @@ fn pieces(mut offset: u64, mut data: &[u8]) -> impl Iterator<Item = (u64, usize,
 #[derive(Default)]
 struct File {
     len: u64,
-    /// What reads see.
+    /// The contents that reads see.
     current: Sparse,
-    /// What is on media of the pages where that may be something else; `None` all zero.
+    /// Durable contents of the pages that may differ from `current`; `None` is all zeroes.
     media: BTreeMap<u64, Option<Page>>,
-    /// Written since, in order.
+    /// Writes since the last flush, in order.
     unflushed: VecDeque<Unflushed>,
     /// Number of the next write.
     next: u64,
-    /// Pages that a failed flush gave up: nobody will write them.
+    /// Pages that a failed flush marked clean: they will not be written back.
     given_up: BTreeSet<u64>,
 }
 
@@ -115,7 +114,7 @@ impl File {
         }
     }
 
-    /// All of a page is to be written, before the write of this number.
+    /// Queues a write of the whole page, ordered before write `number`.
     fn dirty(&mut self, page: u64, number: u64) {
         let data = Bytes::copy_from_slice(&self.current.page(page)[..]);
         let whole = Unflushed { number, offset: page * PAGE as u64, data };
@@ -123,7 +122,7 @@ impl File {
         self.unflushed.insert(at, whole);
     }
 
-    /// The writes numbered below come to media. Another handle may have flushed some of them already.
+    /// Makes the writes numbered below `below` durable. Another handle may have flushed some of them already.
     fn flush(&mut self, below: u64) {
         if self.unflushed.back().is_none_or(|last| last.number < below) {
             self.unflushed.clear();
@@ -136,8 +135,8 @@ impl File {
         }
     }
 
-    /// The writes numbered below could not be flushed. Some of their pages are on media all the same; the others count as
-    /// clean, but for those that were written to since.
+    /// Fails the flush of the writes numbered below `below`. Some of their pages become durable anyway. Pages are
+    /// marked clean unless they were written again since.
     fn give_up(&mut self, below: u64, rng: &mut SmallRng) {
         let keep = [0.0, 0.5][rng.random_range(0..2)];
         let mut pages = BTreeSet::new();
@@ -159,7 +158,7 @@ impl File {
         }
     }
 
-    /// The memory of pages that count as clean is needed for something else: reads see what is on media again.
+    /// Evicts the pages that a failed flush marked clean: reads see the durable contents again.
     fn evict(&mut self) {
         for page in std::mem::take(&mut self.given_up) {
             match self.media.remove(&page) {
@@ -170,7 +169,7 @@ impl File {
         }
     }
 
-    /// Whether a read of the span needs no disk, as far as it is known: what was written lately is in memory.
+    /// Whether the range is known to be in the page cache, which holds recently written pages.
     fn is_cached(&self, offset: u64, len: usize) -> bool {
         let (page, end) = (offset / PAGE as u64, (offset + len as u64).div_ceil(PAGE as u64));
         (page..end).all(|page| self.media.contains_key(&page))
@@ -193,7 +192,7 @@ impl File {
             let mut whole = true;
             let mut at = 0;
             while at < data.len() {
-                // Sectors of the disk, not of the write.
+                // Aligned to the disk's sectors, not to the start of the write.
                 let n = (SECTOR - (offset as usize + at) % SECTOR).min(data.len() - at);
                 if rng.random_bool(keep) {
                     reach(&mut self.media, offset + at as u64, &data[at..at + n]);
@@ -214,7 +213,7 @@ impl File {
         hurt
     }
 
-    /// Flips one bit of a page of which nothing is on its way. False if there is none, or it is all zero.
+    /// Flips one bit of a random page. Returns false if that page has unflushed writes or is all zeroes.
     fn rot(&mut self, rng: &mut SmallRng) -> bool {
         let Some(&last) = self.current.0.keys().next_back() else { return false };
         let from = rng.random_range(0..=last);
@@ -228,7 +227,7 @@ impl File {
     }
 }
 
-/// Bytes come to media, in pages that are listed there already.
+/// Makes bytes durable, in pages that `media` already tracks.
 fn reach(media: &mut BTreeMap<u64, Option<Page>>, offset: u64, data: &[u8]) {
     for (page, at, piece) in pieces(offset, data) {
         let bytes = media.entry(page).or_default().get_or_insert_with(|| Box::new([0; PAGE]));
@@ -236,24 +235,24 @@ fn reach(media: &mut BTreeMap<u64, Option<Page>>, offset: u64, data: &[u8]) {
     }
 }
 
-/// How a disk behaves, changeable while it runs.
+/// A disk's latency and faults; can be changed at run time.
 #[derive(Clone, Copy, Debug)]
 pub struct Habits {
-    /// Shortest time of a flush.
+    /// Minimum flush latency.
     pub flush_min: Duration,
-    /// Longest time of a flush.
+    /// Maximum flush latency.
     pub flush_max: Duration,
-    /// Of a thousand flushes and reads, so many take up to [`Habits::stall_max`].
+    /// Flushes and reads per thousand that stall for up to [`Habits::stall_max`].
     pub stalls: u32,
-    /// How long a stall takes at the most.
+    /// Maximum duration of a stall.
     pub stall_max: Duration,
     /// Everything fails with EIO.
     pub fails: bool,
-    /// Nothing that needs room can be written: ENOSPC.
+    /// Operations that allocate space fail with ENOSPC.
     pub full: bool,
-    /// Nothing comes to an end, until it goes on.
+    /// The disk is frozen: no operation completes until this is cleared.
     pub still: bool,
-    /// Flushes are acknowledged but not done: to check that the laws notice.
+    /// Flushes are acknowledged but not performed, to verify that the invariant checks detect it.
     pub lies: bool,
 }
 
@@ -272,16 +271,16 @@ impl Default for Habits {
     }
 }
 
-/// What a disk did to its node.
+/// Counts of the faults that a disk has injected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Hurt {
     /// Unflushed writes lost or torn by crashes.
     pub writes: u64,
-    /// Pages that a failed flush gave up.
+    /// Pages that a failed flush marked clean.
     pub given_up: u64,
     /// Reads, writes and flushes that failed with EIO.
     pub failed: u64,
-    /// Calls that found no room.
+    /// Calls that failed with ENOSPC.
     pub full: u64,
     /// Reads and flushes that stalled.
     pub stalled: u64,
@@ -311,7 +310,7 @@ impl SimDisk {
         SimDisk(Arc::new(Mutex::new(State { files: BTreeMap::new(), rng, habits, hurt: Hurt::default() })))
     }
 
-    /// Power is cut: call while the node is down.
+    /// Simulates a power loss. Call while the node is down.
     pub fn crash(&self) {
         let state = &mut *locked(&self.0);
         for file in state.files.values() {
@@ -319,27 +318,27 @@ impl SimDisk {
         }
     }
 
-    /// A new, empty disk in its place: call while the node is down.
+    /// Erases the disk. Call while the node is down.
     pub fn wipe(&self) {
         locked(&self.0).files.clear();
     }
 
-    /// What it did to its node so far.
+    /// The faults injected so far.
     pub fn hurt(&self) -> Hurt {
         locked(&self.0).hurt
     }
 
-    /// How it behaves.
+    /// The current behaviour.
     pub fn habits(&self) -> Habits {
         locked(&self.0).habits
     }
 
-    /// Changes how it behaves.
+    /// Changes the behaviour.
     pub fn behave(&self, habits: Habits) {
         locked(&self.0).habits = habits;
     }
 
-    /// Flips a bit of some file below a folder, if there is one that holds anything.
+    /// Tries to flip a bit in a random file below `folder`. Returns whether it did.
     pub fn rot(&self, folder: &Path) -> bool {
         let state = &mut *locked(&self.0);
         let files: Vec<_> = state.files.iter().filter(|(path, _)| path.starts_with(folder)).collect();
@@ -352,7 +351,8 @@ impl SimDisk {
         flipped
     }
 
-    /// Waits while the disk stands still, then for `(min, max)` or a stall; then it may fail.
+    /// Waits while the disk is frozen, then for a latency in `(min, max)` or a stall. Then fails if the disk is
+    /// failing.
     async fn turn(&self, (min, max): (Duration, Duration)) -> io::Result<()> {
         while locked(&self.0).habits.still {
             tokio::time::sleep(STILL).await;
@@ -375,10 +375,10 @@ impl SimDisk {
         self.works()
     }
 
-    /// A flush of the writes below a number failed.
+    /// Handles a failed flush of the writes numbered below `below`.
     fn flush_failed(&self, file: &Mutex<File>, below: u64) {
         let state = &mut *locked(&self.0);
-        // Some file systems try again.
+        // Some file systems keep the pages dirty and retry.
         if state.rng.random_bool(0.8) {
             let mut file = locked(file);
             let before = file.given_up.len();
@@ -387,7 +387,7 @@ impl SimDisk {
         }
     }
 
-    /// Now and then memory is short.
+    /// Simulates occasional memory pressure.
     fn may_evict(&self, file: &mut File) {
         if !file.given_up.is_empty() && locked(&self.0).rng.random_ratio(1, 16) {
             file.evict();
@@ -502,7 +502,7 @@ impl Disk for SimDisk {
     }
 }
 
-/// Durable writes that wait, to be told in order.
+/// Completion callbacks of pending durable writes, in order.
 type Waiting = VecDeque<WriteDone>;
 
 struct SimFile {
@@ -512,7 +512,7 @@ struct SimFile {
 }
 
 impl SimFile {
-    /// Queues `done`; the first in an empty queue starts the flusher, which serves all that queue meanwhile together.
+    /// Queues `done`. The first entry in an empty queue starts the flusher, which batches all entries queued meanwhile.
     fn flush_later(&self, done: WriteDone) {
         let mut queue = locked(&self.queue);
         queue.push_back(done);
@@ -529,7 +529,7 @@ impl SimFile {
                     Ok(()) => locked(&file).flush(below),
                     Err(_) => disk.flush_failed(&file, below),
                 }
-                // They stay queued until told, so that a newcomer does not start a second flusher.
+                // Entries stay queued until completed, so that a new write does not start a second flusher.
                 for at in 0..served {
                     let done = std::mem::replace(&mut locked(&queue)[at], Box::new(|_| ()));
                     done(match &flushed {
@@ -581,7 +581,7 @@ impl DiskFile for SimFile {
     async fn sync(&self) -> io::Result<()> {
         let (done, wait) = tokio::sync::oneshot::channel();
         self.flush_later(Box::new(move |result| {
-            // Whoever no longer waits no longer needs the answer.
+            // The caller may have stopped waiting.
             let _ = done.send(result);
         }));
         wait.await.unwrap_or_else(|_| Err(io::Error::other("the disk was shut down")))
@@ -618,7 +618,7 @@ mod tests {
             weft_node::parts::write_durable(&*open, 100, filled(1, 5000)).await.unwrap();
             open.write(100, filled(2, 5000), Box::new(|done| done.unwrap()));
             open.write(20_000, filled(3, 700), Box::new(|done| done.unwrap()));
-            assert_eq!(open.read(100, 5000).await.unwrap(), vec![2; 5000], "reads see it at once");
+            assert_eq!(open.read(100, 5000).await.unwrap(), vec![2; 5000], "a write is visible immediately");
             disk.crash();
             let left = file(&disk).await.read(0, 1 << 16).await.unwrap();
             let old = left[100..5100].iter().filter(|byte| **byte == 1).count();
@@ -632,7 +632,7 @@ mod tests {
             assert!(disk.hurt().writes <= 2);
         }
         assert!(mixed > 5, "{mixed} of 64 are torn");
-        assert!(reordered > 0, "a later write stays without an earlier one");
+        assert!(reordered > 0, "a later write can survive an earlier one");
     }
 
     #[tokio::test(start_paused = true)]
@@ -652,7 +652,7 @@ mod tests {
             seen[5000] = 8;
             disk.crash();
             let left = file(&disk).await.read(0, 8192).await.unwrap();
-            assert_eq!(left[4096..], seen[4096..], "of a page that is written to again all is written");
+            assert_eq!(left[4096..], seen[4096..], "a page that is written again is flushed in full");
             let old = left[..4096].iter().all(|byte| *byte == 0);
             assert!(old || left[..4096] == [7; 4096]);
             lost += usize::from(old && seen[0] == 7);
@@ -731,9 +731,9 @@ mod tests {
     async fn rot_flips_one_bit_of_what_is_on_media() {
         let disk = SimDisk::new(1, Habits::default());
         let open = file(&disk).await;
-        assert!(!disk.rot(Path::new("raft")), "there is nothing yet");
+        assert!(!disk.rot(Path::new("raft")), "the file is empty");
         open.write(0, filled(7, 4096), Box::new(|done| done.unwrap()));
-        assert!(!disk.rot(Path::new("raft")), "it is on its way");
+        assert!(!disk.rot(Path::new("raft")), "the write is unflushed");
         open.sync().await.unwrap();
         assert!(!disk.rot(Path::new("chunks")) && disk.rot(Path::new("raft")));
         let left = open.read(0, 4096).await.unwrap();

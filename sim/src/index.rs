@@ -1,5 +1,5 @@
-//! The chunk index as a database on disk would leave it after a crash: as it was some batches ago, with holes, or gone.
-//! The product must see that and rebuild what is missing from the segments.
+//! A chunk index that a crash damages like an on-disk database: it comes back some batches old, with holes, or empty.
+//! The product must detect this and rebuild the missing entries from the segments.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,10 +10,10 @@ use weft_core::ids::{ChunkId, PgId, SpaceId};
 use weft_node::chunk::index::memory::MemoryIndex;
 use weft_node::chunk::index::{ChunkIndex, ChunkIndexes, ChunkKey, Covered, IndexError, Place};
 
-/// Batches remembered since the last persist; older ones are taken for durable.
+/// Maximum batches kept in the undo log since the last persist; older ones count as durable.
 const MAX_BATCHES: usize = 10_000;
 
-/// The index of one node. Clones share it: keep one over the node's crashes.
+/// One node's index. Clones share it: keep one across the node's crashes.
 #[derive(Clone, Default)]
 pub struct SimIndexes(Arc<Mutex<Arc<SimIndex>>>);
 
@@ -21,21 +21,21 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What a crash made of an index.
+/// The effect of a crash on an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
-    /// Nothing was taken away.
+    /// Nothing was lost.
     None,
-    /// The last batches are gone.
+    /// The latest batches were lost.
     Stale,
-    /// Some chunks are missing from it.
+    /// Some entries were lost.
     Holed,
-    /// All of it is gone.
+    /// The whole index was lost.
     Empty,
 }
 
 impl SimIndexes {
-    /// Power is cut: call while the node is down.
+    /// Simulates a power loss. Call while the node is down.
     pub fn crash(&self, rng: &mut SmallRng) -> Damage {
         let old = locked(&self.0).clone();
         let undo = std::mem::take(&mut *locked(&old.undo));
@@ -64,7 +64,7 @@ impl SimIndexes {
         damage
     }
 
-    /// A new disk in its place: call while the node is down.
+    /// Erases the index. Call while the node is down.
     pub fn clear(&self) {
         *locked(&self.0) = Arc::default();
     }
@@ -85,11 +85,11 @@ impl ChunkIndexes for SimIndexes {
 #[derive(Default)]
 struct SimIndex {
     now: MemoryIndex,
-    /// What takes back each batch since the last persist, oldest first.
+    /// Undo log of the batches since the last persist, oldest first.
     undo: Mutex<Vec<Undo>>,
 }
 
-/// What a batch replaced.
+/// The values that a batch replaced.
 struct Undo {
     places: Vec<(ChunkKey, Option<Place>)>,
     covered: Vec<Covered>,
@@ -100,7 +100,7 @@ impl Undo {
     fn take_back(self, index: &MemoryIndex) {
         let written = index.write(&self.places, &self.covered);
         let forgotten = self.uncovered.into_iter().try_for_each(|segment| index.forget(segment));
-        assert!(written.is_ok() && forgotten.is_ok(), "an index in memory does not fail");
+        assert!(written.is_ok() && forgotten.is_ok(), "an in-memory index cannot fail");
     }
 }
 
@@ -113,7 +113,7 @@ impl SimIndex {
         }
     }
 
-    /// How far a segment is covered now, sorted into what to write back and what to forget again.
+    /// Records in `undo` the current coverage of each segment, or that it has none.
     fn coverage(&self, segments: impl Iterator<Item = u64>, undo: &mut Undo) -> Result<(), IndexError> {
         let known = self.now.covered()?;
         for segment in segments {

@@ -1,4 +1,4 @@
-//! The judgement of a site once nothing breaks any more, and of the others with which it has mirrors.
+//! The final checks of a cluster, and of the sites it has mirrors with, after the faults have stopped.
 
 use std::slice;
 use std::time::Duration;
@@ -8,16 +8,16 @@ use crate::run::Violation;
 use crate::state::NodeState;
 use crate::workload::Shared;
 
-/// Simulated time for the judges, besides that in which all must be served again.
+/// Simulated time allowed for the checks, in addition to the time allowed for recovery.
 pub const JUDGEMENT: Duration = Duration::from_secs(280);
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
-/// After the faults, which last `until`: all is served again and is what it should be, the replicas agree, and every count
-/// is right. `others`: the nodes of other sites, each of which has one.
+/// Waits for the faults to end at `until`, then checks that service has recovered, data is correct, replicas agree and
+/// all counts are right. `others` holds the single node of each other site.
 ///
 /// # Errors
-/// None: what it finds is remembered as the broken law.
+/// Never: a violation is recorded in `shared`.
 pub async fn judge(
     until: Duration,
     clients: u64,
@@ -45,7 +45,7 @@ pub async fn judge(
     Ok(())
 }
 
-/// What nodes have in common is the same on all of them.
+/// Checks that replicated state is the same on all nodes.
 async fn agree(nodes: &[NodeState]) -> Result<(), Violation> {
     laws::whole::check(nodes).await?;
     laws::replicas::check(nodes).await?;
@@ -53,7 +53,7 @@ async fn agree(nodes: &[NodeState]) -> Result<(), Violation> {
     laws::gone::check(nodes).await
 }
 
-/// What can be told without asking anybody.
+/// The checks that need no requests: recounts and recorded histories.
 fn at_rest(shared: &Shared, nodes: &[NodeState]) -> Result<(), Violation> {
     laws::counts::check(nodes)?;
     let mut memory = shared.borrow_mut();

@@ -1,7 +1,7 @@
-//! Whole Weft sites in one thread under one seed: the code that ships, under a simulated network, disk, clock and
-//! randomness.
+//! Deterministic simulation of whole Weft clusters: production code in one thread, with the network, disks, clocks and
+//! randomness derived from one seed.
 //!
-//! Nothing of this is in the release binary. One process runs one seed, since some libraries keep counters per process.
+//! None of this is in the release binary. One process runs one seed, since some libraries keep per-process counters.
 
 pub mod det;
 pub mod disk;

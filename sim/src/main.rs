@@ -1,10 +1,10 @@
-//! `weft-sim`: runs seeds, repeats one, or shows that a seed repeats itself.
+//! `weft-sim`: runs seeds, replays one, or checks that a seed is deterministic.
 
 mod child;
 mod cli;
 mod prove;
 
-/// A tenth of a seed's time went into the C library's allocator.
+/// The C library's allocator costs a tenth of a seed's run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

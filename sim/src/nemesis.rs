@@ -1,5 +1,5 @@
-//! What breaks, and when: decided by the seed alone. Each seed draws the kinds of faults it has, so that some runs are
-//! full of one kind and some have them all.
+//! Fault injection, determined by the seed alone. Each seed selects a subset of the fault kinds (swarm testing), so
+//! some runs concentrate on one kind and others have all of them.
 
 pub mod between;
 mod grave;
@@ -24,66 +24,66 @@ use crate::site::{FIRST, GROUPS, Site, host, node_at};
 use crate::state::{NodeState, Order};
 use crate::world;
 
-/// Part of a run before the first fault, where they do not begin at once: time for the site to be made and filled.
+/// Fraction of a run before the first fault, unless faults start immediately: time to create and fill the cluster.
 const QUIET: f64 = 0.13;
-/// Part of a run that one fault lasts at the most, so that there is room for others.
+/// Maximum duration of one fault as a fraction of the run, to leave time for others.
 const LONGEST: f64 = 0.45;
-/// Nanoseconds by which a clock is wrong at the most in a site with certificates: they and what they lead to are good for some
-/// minutes more than machines differ.
+/// Maximum clock offset in nanoseconds when certificates are in use. Certificates and capabilities tolerate only a few
+/// minutes of skew.
 const TRUSTED: i64 = 60_000_000_000;
-/// A client of which nothing is heard for so long has lost its leases.
+/// A client that is silent for this long has lost its leases.
 const SILENCE_MS: u64 = LEASE_MS as u64 / 10 * 11;
 
-/// A kind of fault, which a seed has or has not.
+/// A kind of fault, enabled or disabled per seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kind {
-    /// A link is cut both ways.
+    /// Partition two nodes in both directions.
     Partition,
-    /// A link is cut one way.
+    /// Partition two nodes in one direction.
     OneWay,
-    /// A node is cut off all others.
+    /// Isolate a node from all other nodes.
     Isolate,
-    /// A client is cut off a node, or off all of them and then for longer than a lease lasts unheard.
+    /// Partition a client from one node, or from all nodes until its leases expire.
     CutClient,
-    /// A link is slow.
+    /// Add latency to a link.
     SlowLink,
-    /// Connections are torn down.
+    /// Reset connections.
     Reset,
-    /// Power is cut.
+    /// Cut a node's power.
     Crash,
-    /// A process is killed: the page cache and the databases stay as they are. Often power is cut soon after.
+    /// Kill a node's process; the page cache and databases survive. A power loss often follows.
     Kill,
-    /// A node stands still.
+    /// Freeze a node's network and disk.
     Suspend,
-    /// A disk is slow.
+    /// Add latency and stalls to a disk.
     SlowDisk,
-    /// A disk fails everything.
+    /// Fail all disk operations with EIO.
     FailingDisk,
-    /// A disk is full.
+    /// Fill a disk.
     FullDisk,
-    /// A bit flips in a chunk.
+    /// Flip a bit in a chunk.
     Rot,
-    /// Bits flip in a Raft log, and its node crashes after a while.
+    /// Flip bits in a Raft log, then crash its node.
     RotLog,
-    /// A folder is lost.
+    /// Erase a node's data directory.
     Wipe,
-    /// A node goes, and is not back before all else is mended.
+    /// Keep a node down until the faults end.
     Die,
-    /// A node is to be emptied, or no longer.
+    /// Start or cancel draining a node.
     Drain,
-    /// A node goes for good, emptied before or dead.
+    /// Remove a drained or dead node permanently.
     Remove,
-    /// A leader hands over.
+    /// Transfer Raft leadership.
     HandOver,
-    /// A clock jumps.
+    /// Step a node's wall clock.
     Clock,
-    /// A site is cut off another one.
+    /// Partition two sites.
     CutSite,
-    /// Datagrams between sites are lost, doubled and late.
+    /// Drop, duplicate and delay datagrams between sites.
     BadLink,
 }
 
-/// Those that befall one site.
+/// The kinds that apply within one cluster.
 const KINDS: [Kind; 20] = [
     Kind::Partition,
     Kind::OneWay,
@@ -107,46 +107,46 @@ const KINDS: [Kind; 20] = [
     Kind::Clock,
 ];
 
-/// What is wrong with a node now, and until when.
+/// A node's active faults, and when each ends.
 #[derive(Clone, Copy, Debug, Default)]
 struct Ails {
     down: Option<Duration>,
     suspended: Option<Duration>,
     disk: Option<Duration>,
-    /// Its disk failed since it was started: it may take no more chunks until it is started again.
+    /// Its disk has failed since it started: it may reject chunks until it is restarted.
     tainted: bool,
-    /// When it ends while it may still be starting.
+    /// When to crash it again, possibly during startup.
     again: Option<Duration>,
-    /// It was killed, and power is to be cut soon after its next start.
+    /// It was killed, and is to lose power soon after its next start.
     cut_soon: bool,
-    /// It is gone for good.
+    /// It was removed permanently.
     removed: bool,
 }
 
-/// Breaks things until its time is over, then mends everything.
+/// Injects faults until its deadline, then heals all of them.
 pub struct Nemesis {
     rng: SmallRng,
     faults_wanted: bool,
     site: Rc<Site>,
     nodes: Vec<NodeState>,
     clients: Vec<String>,
-    /// Hosts of other sites, and who looks after them all.
+    /// Hosts of other sites, and the host of the mirror workload.
     outside: Vec<String>,
     kinds: Vec<Kind>,
-    /// The one node with bits flipped that may not be healed yet, so that no chunk is damaged on all its servers.
+    /// The only node that may have unrepaired bit flips, so that no chunk is corrupt on all its servers.
     rotten: Option<Rotten>,
-    /// The one node that has, or may have, given up its log and is not yet a member like the others again.
+    /// The only node that may have discarded its log and has not yet fully rejoined.
     rotten_log: Option<RottenLog>,
     ails: Vec<Ails>,
-    /// What comes first, as soon as the site is whole: in a short run that may be only once.
+    /// The fault to inject first, as soon as the cluster is healthy: in a short run that may happen only once.
     opening: Option<Kind>,
-    /// Has nodes forgotten.
+    /// Removal requests for the operator.
     operator: Orders,
-    /// Who is to go for good.
+    /// The node being removed.
     leaving: Option<usize>,
-    /// Who lost its folder last, and which life of it is gone.
+    /// The node wiped last, and the incarnation it lost.
     wiped: Option<(usize, Incarnation)>,
-    /// Whether nodes may be cut off the others: then no folder is lost.
+    /// Whether a node may be isolated; no node is wiped meanwhile.
     cut_off: bool,
     late: Option<Duration>,
     next: Duration,
@@ -156,8 +156,8 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// Begins at once or after a quiet start, and mends at `until`. `only` are the kinds of faults, if the seed is not to
-    /// draw them. If no faults are wanted, it only starts who joins late.
+    /// Starts immediately or after a quiet period, and heals all faults at `until`. A non-empty `only` replaces the
+    /// seed's choice of fault kinds. With faults disabled, it only starts the late-joining node.
     pub fn new(
         mut rng: SmallRng,
         (faults_wanted, only): (bool, &[Kind]),
@@ -180,7 +180,7 @@ impl Nemesis {
         }
         let opening = (site.late.is_none() && rng.random_bool(0.6)).then(|| opening(&mut rng, &kinds, &site)).flatten();
         let next = if rng.random_bool(0.3) { Duration::from_millis(50) } else { until.mul_f64(QUIET) };
-        tracing::info!(?kinds, "nemesis: faults of this seed");
+        tracing::info!(?kinds, "nemesis: fault kinds of this seed");
         Nemesis {
             rng,
             faults_wanted,
@@ -205,12 +205,12 @@ impl Nemesis {
         }
     }
 
-    /// There are other hosts with which the site has to do.
+    /// Registers the external hosts that the cluster talks to.
     pub fn knows(&mut self, outside: Vec<String>) {
         self.outside = outside;
     }
 
-    /// Called before the first step: skews the clocks, keeps out who joins late.
+    /// Called before the first step: skews the clocks and stops the late-joining node.
     pub fn before(&mut self, sim: &mut Sim<'_>) {
         if self.late.is_some() {
             sim.crash(host(self.nodes.len() - 1));
@@ -222,7 +222,7 @@ impl Nemesis {
         }
     }
 
-    /// Adds what it did, and what that did to the nodes.
+    /// Adds the injected faults, and their effects on the nodes, to `faults`.
     pub fn count(&self, faults: &mut Faults) {
         faults.add(&self.faults);
         faults.lost_logs += self.map().nodes.iter().map(|node| u64::from(node.lost_logs)).sum::<u64>();
@@ -252,7 +252,7 @@ impl Nemesis {
         if let Some(node) = self.leaving
             && self.operator.removal().is_some_and(|removal| removal.done)
         {
-            tracing::info!(node, "nemesis: a node is gone for good");
+            tracing::info!(node, "nemesis: node removed");
             self.faults.removals += 1;
             sim.crash(host(node));
             self.ails[node] = Ails { removed: true, ..Ails::default() };
@@ -260,7 +260,7 @@ impl Nemesis {
         }
         if due(self.late) {
             let node = self.nodes.len() - 1;
-            tracing::info!(node, "nemesis: a node joins late");
+            tracing::info!(node, "nemesis: late join");
             self.faults.late_joins += 1;
             self.late = None;
             sim.bounce(host(node));
@@ -302,7 +302,7 @@ impl Nemesis {
             }
             self.mended = true;
         } else if self.faults_wanted && now >= self.next && !self.opens(sim, now) {
-            // As many in a short run as in one of half a minute.
+            // Scaled so that a short run has as many faults as one of 30 s.
             let pause = (self.until.as_millis() as u64 / 20).clamp(200, 1500);
             self.next = now + Duration::from_millis(self.rng.random_range(50..pause));
             self.act(sim, now);
@@ -313,13 +313,13 @@ impl Nemesis {
         (self.late.is_none() || node + 1 < self.nodes.len()) && !self.ails[node].removed
     }
 
-    /// How long something lasts, in milliseconds between these, but not for most of the run.
+    /// A random duration between `least` and `most` milliseconds, capped at a fraction of the run.
     fn lasts(&mut self, least: u64, most: u64) -> Duration {
         let most = most.min(self.until.mul_f64(LONGEST).as_millis() as u64).max(least + 1);
         Duration::from_millis(self.rng.random_range(least..most))
     }
 
-    /// Whether the fault that is to come first is waited for, or comes now.
+    /// Injects the opening fault once the cluster is healthy. Returns true if it is still pending or was just injected.
     fn opens(&mut self, sim: &mut Sim<'_>, now: Duration) -> bool {
         let Some(kind) = self.opening else { return false };
         self.next = now + Duration::from_millis(100);
@@ -344,7 +344,7 @@ impl Nemesis {
         }
         let kind = self.kind();
         let a = if kind == Kind::Isolate { self.isolated(now, a) } else { a };
-        // Until what rotted is marked, it can't be told from what a crash tore.
+        // Until corrupted log records are marked durable, they are indistinguishable from a torn write.
         let fresh = |rotten: &RottenLog| rotten.node == a && !rotten.crashed;
         if self.rotten_log.as_ref().is_some_and(fresh) && !matches!(kind, Kind::HandOver | Kind::Drain | Kind::Clock) {
             return;
@@ -363,7 +363,7 @@ impl Nemesis {
             Kind::HandOver => {
                 let group = GroupId(self.rng.random_range(0..=GROUPS));
                 let order = Order::HandOver { group, to: NodeId(self.rng.random_range(1..=FIRST as u32)) };
-                tracing::info!(?order, "nemesis: hand over");
+                tracing::info!(?order, "nemesis: transfer leadership");
                 self.nodes.iter().filter(|node| node.group(group).is_some_and(|group| group.leading)).for_each(
                     |node| {
                         node.order(order);
@@ -373,20 +373,20 @@ impl Nemesis {
             Kind::Clock => {
                 let (nodes, far) = (&self.nodes, self.rng.random_bool(0.2));
                 let most = if far { 600_000_000_000 } else { 3_000_000_000 };
-                // Sites show each other certificates, whatever they do among themselves.
+                // Sites authenticate to each other with certificates, even if they use plain text internally.
                 let trusts = self.site.secure || !self.outside.is_empty();
                 let most = if trusts { TRUSTED.min(most) } else { most };
                 let ahead = self.rng.random_range(-most..most);
-                tracing::info!(node = a, ahead, "nemesis: a clock jumps");
+                tracing::info!(node = a, ahead, "nemesis: clock jump");
                 self.faults.clock_jumps += 1;
                 nodes[a].clock.set_ahead(ahead);
             }
-            // Not of this site alone.
+            // Injected by the `between` module.
             Kind::CutSite | Kind::BadLink => {}
         }
     }
 
-    /// What breaks next. What only a sound site can bear comes first where there is one, or it would hardly ever happen.
+    /// Picks the next fault. Prefers destructive faults while the cluster is healthy, or they would rarely happen.
     fn kind(&mut self) -> Kind {
         let grave = grave(&self.kinds);
         let among = match !grave.is_empty() && self.rng.random_bool(0.5) && self.may_miss_one() {
@@ -396,8 +396,8 @@ impl Nemesis {
         among[self.rng.random_range(0..among.len())]
     }
 
-    /// Whom to cut off, in place of any node `a`: often a leader, and then mostly for so long that another is elected and
-    /// clients find it.
+    /// Picks the node to isolate instead of `a`: often a leader, and usually for long enough that a new leader is
+    /// elected and clients find it.
     fn isolated(&mut self, now: Duration, a: usize) -> usize {
         let group = GroupId(self.rng.random_range(0..=GROUPS));
         let leads = |node: &NodeState| node.group(group).is_some_and(|group| group.leading);
@@ -407,14 +407,14 @@ impl Nemesis {
         if self.rng.random_bool(0.3) { a } else { self.nodes.iter().position(leads).unwrap_or(a) }
     }
 
-    /// Cuts a client off all nodes and lets nothing else happen until its leases can have been taken away.
+    /// Partitions a client from all nodes, and injects nothing else until its leases can have expired.
     fn silence(&mut self, sim: &mut Sim<'_>, now: Duration) {
         if self.clients.is_empty() || self.ails.iter().any(|ails| ails.suspended.is_some()) {
             return;
         }
         let client = self.clients[self.rng.random_range(0..self.clients.len())].clone();
         self.next = now + self.lasts(SILENCE_MS, 12_000);
-        tracing::info!(client, until = ?self.next, "nemesis: cut a client off all nodes");
+        tracing::info!(client, until = ?self.next, "nemesis: partition a client from all nodes");
         self.faults.silenced_clients += 1;
         (0..self.nodes.len()).for_each(|node| sim.partition(host(node), client.as_str()));
     }
@@ -427,10 +427,10 @@ impl Nemesis {
                 let peers: Vec<String> = others.into_iter().chain(self.clients.iter().cloned()).collect();
                 let peer = &peers[self.rng.random_range(0..peers.len())];
                 let ends = world::net().reset(sim.lookup(host(a)), sim.lookup(peer.as_str()));
-                tracing::info!(a, peer, ends, "nemesis: connections are reset");
+                tracing::info!(a, peer, ends, "nemesis: reset connections");
                 self.faults.resets += ends;
             }
-            // The links of a suspended node hold everything: no other state of theirs would outlast that.
+            // A suspended node's links hold all messages; no other link state would survive that.
             _ if self.ails[a].suspended.is_some() || self.ails[b].suspended.is_some() => {}
             Kind::Partition => {
                 tracing::info!(a, b, "nemesis: partition");
@@ -452,7 +452,7 @@ impl Nemesis {
             }
             Kind::CutClient => {
                 let Some(client) = client else { return };
-                tracing::info!(a, client, "nemesis: cut a client off a node");
+                tracing::info!(a, client, "nemesis: partition a client from a node");
                 self.faults.partitions += 1;
                 sim.partition(host(a), client.as_str());
             }
@@ -466,7 +466,7 @@ impl Nemesis {
         }
     }
 
-    /// Mostly one node at a time; now and then several, each for itself.
+    /// Usually one node is down at a time; occasionally several, independently.
     fn crash(&mut self, sim: &mut Sim<'_>, now: Duration, node: usize) {
         let others_down = self.ails.iter().filter(|ails| ails.down.is_some()).count();
         if self.ails[node].down.is_some() || (others_down > 0 && !self.rng.random_bool(0.3)) {
@@ -477,7 +477,7 @@ impl Nemesis {
         self.ails[node].down = Some(back);
     }
 
-    /// One node at a time, as with crashes.
+    /// Kills a process, unless a node is already down.
     fn kill(&mut self, sim: &mut Sim<'_>, now: Duration, node: usize) {
         if self.ails.iter().any(|ails| ails.down.is_some()) {
             return;
@@ -510,7 +510,7 @@ impl Nemesis {
         }
     }
 
-    /// Starts a node; now and then it crashes again while it does.
+    /// Starts a node, and sometimes schedules another crash during its startup.
     fn boot(&mut self, sim: &mut Sim<'_>, node: usize, now: Duration) {
         tracing::info!(node, "nemesis: boot");
         sim.bounce(host(node));
@@ -524,8 +524,8 @@ impl Nemesis {
         }
     }
 
-    /// The node's process goes on, but nothing it sends leaves, nothing sent to it arrives, and its disk stands still:
-    /// what others see of a machine that is stopped.
+    /// The node's process keeps running, but its messages are held in both directions and its disk is frozen. To its
+    /// peers it looks like a paused machine.
     fn suspend(&mut self, sim: &mut Sim<'_>, now: Duration, node: usize) {
         if self.ails.iter().any(|ails| ails.suspended.is_some()) || self.ails[node].down.is_some() {
             return;
@@ -552,7 +552,7 @@ impl Nemesis {
         nodes.chain(self.clients.iter().chain(&self.outside).cloned()).collect()
     }
 
-    /// One sick disk at a time, or none of the promises holds.
+    /// At most one disk is faulty at a time; the guarantees do not hold otherwise.
     fn act_on_disk(&mut self, now: Duration, kind: Kind, node: usize) {
         if self.ails.iter().any(|ails| ails.disk.is_some()) || self.ails[node].suspended.is_some() {
             return;
@@ -567,7 +567,7 @@ impl Nemesis {
                 (Habits { flush_max: slow, stalls: self.rng.random_range(1..100), stall_max, ..habits }, 10_000)
             }
         };
-        tracing::info!(node, ?kind, "nemesis: a disk falls sick");
+        tracing::info!(node, ?kind, "nemesis: disk fault");
         self.faults.sick_disks += 1;
         self.ails[node].tainted |= kind != Kind::SlowDisk;
         self.ails[node].disk = Some(now + self.lasts(50, longest));
@@ -575,19 +575,19 @@ impl Nemesis {
     }
 
     fn heal_disk(&mut self, now: Duration, node: usize) {
-        tracing::info!(node, "nemesis: a disk is well again");
+        tracing::info!(node, "nemesis: disk recovered");
         self.ails[node].disk = None;
         let disk = &self.nodes[node].disk;
         let Habits { still, lies, .. } = disk.habits();
         disk.behave(Habits { still, lies, ..Habits::default() });
-        // Whoever looks after the machine may see that the node needs a new start; at the end, all do.
+        // An operator may restart the node now; all such nodes are restarted at the end.
         if self.ails[node].tainted && self.rng.random_bool(0.5) {
             self.ails[node].again = Some(now + Duration::from_millis(self.rng.random_range(100..3000)));
         }
     }
 
-    /// One node at a time is emptied; what was ordered last stays so. Not before there is placement, which could not be
-    /// made without the node where there are too few.
+    /// Toggles draining, for one node at a time; the last order stays in effect. Waits for placement groups to exist,
+    /// since without the node there may be too few servers to create them.
     fn drain(&mut self, node: usize) {
         let map = self.map();
         if self.leaving.is_some() || !map.pgs.iter().any(|pg| pg.factor == self.site.replication) {
@@ -600,15 +600,15 @@ impl Nemesis {
                 None => return,
             },
         };
-        tracing::info!(?order, "nemesis: a node is to be emptied, or no longer");
+        tracing::info!(?order, "nemesis: start or cancel a drain");
         self.nodes.iter().for_each(|node| {
-            // Those that do not run hear of nothing.
+            // Nodes that are down miss the order.
             node.order(order);
         });
     }
 
     fn mend_links(&mut self, sim: &mut Sim<'_>) {
-        tracing::info!("nemesis: mend all links");
+        tracing::info!("nemesis: heal all links");
         self.cut_off = false;
         for a in (0..self.nodes.len()).filter(|node| self.ails[*node].suspended.is_none()) {
             for b in (0..a).filter(|node| self.ails[*node].suspended.is_none()) {
@@ -622,7 +622,7 @@ impl Nemesis {
     }
 }
 
-/// Whether a node of the site map is the harness's node of that number.
+/// Whether a node of the cluster map is the harness's node `node`.
 fn is_at(known: &Node, node: usize) -> bool {
     node_at(&known.addr) == Some(node)
 }

@@ -1,5 +1,5 @@
-//! The network seams over turmoil: streams that can be torn down in mid-flight, and datagrams that get lost, doubled
-//! and overtaken as the seed says. Latency, partitions and slow links are turmoil's.
+//! The network traits implemented over turmoil: streams that can be reset, and datagrams that are dropped, duplicated
+//! and reordered by the seed. turmoil itself provides latency, partitions and slow links.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -43,7 +43,7 @@ const READING: usize = 0;
 const WRITING: usize = 1;
 
 impl SimNet {
-    /// Tears down all connections between two hosts: both ends hear of it at once. Returns how many ends there were.
+    /// Resets all connections between two hosts; both ends see it immediately. Returns the number of ends reset.
     pub fn reset(&self, a: IpAddr, b: IpAddr) -> u64 {
         let mut wakers = Vec::new();
         let mut ends = 0;
@@ -144,31 +144,31 @@ impl Listen for SimNet {
     }
 }
 
-/// What happens to datagrams on their way, in thousandths, beside turmoil's latency.
+/// Datagram fault rates, per thousand, on top of turmoil's latency.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Weather {
-    /// Lost.
+    /// Dropped.
     pub lost: u32,
     /// Delivered twice.
     pub doubled: u32,
-    /// Held back for up to [`Weather::late_by`], so that later ones overtake them.
+    /// Delayed by up to [`Weather::late_by`], which reorders them.
     pub late: u32,
-    /// How long late ones are held back at the most.
+    /// Maximum extra delay.
     pub late_by: Duration,
 }
 
-/// Datagrams that the weather befell.
+/// Counts of the datagram faults injected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Befallen {
-    /// Lost.
+    /// Dropped.
     pub lost: u64,
     /// Delivered twice.
     pub doubled: u64,
-    /// Held back.
+    /// Delayed.
     pub late: u64,
 }
 
-/// Datagrams through turmoil. Cloning shares the weather and the dice.
+/// Datagrams through turmoil. Clones share the fault rates and the RNG.
 #[derive(Clone)]
 pub struct SimDatagrams(Arc<Mutex<Sky>>);
 
@@ -179,23 +179,23 @@ struct Sky {
 }
 
 impl SimDatagrams {
-    /// Datagrams under a seed.
+    /// A datagram network whose faults derive from `seed`.
     pub fn new(seed: u64, weather: Weather) -> SimDatagrams {
         let sky = Sky { rng: SmallRng::seed_from_u64(seed), weather, befallen: Befallen::default() };
         SimDatagrams(Arc::new(Mutex::new(sky)))
     }
 
-    /// Changes the weather.
+    /// Changes the fault rates.
     pub fn turn(&self, weather: Weather) {
         locked(&self.0).weather = weather;
     }
 
-    /// What happened so far.
+    /// The faults injected so far.
     pub fn befallen(&self) -> Befallen {
         locked(&self.0).befallen
     }
 
-    /// When each copy of a datagram that came in is to be delivered, counted from now.
+    /// The delay of each copy of an incoming datagram; empty if it is dropped.
     fn fate(&self) -> Vec<Duration> {
         let Sky { rng, weather, befallen } = &mut *locked(&self.0);
         let mut happens = |thousandths: u32| thousandths > 0 && rng.random_ratio(thousandths.min(1000), 1000);
@@ -231,9 +231,9 @@ impl Datagrams for SimDatagrams {
     }
 }
 
-/// Datagrams that a socket holds until they are asked for; more than a socket's buffer takes are lost.
+/// Capacity of a socket's receive queue; further datagrams are dropped.
 const INBOX: usize = 1024;
-/// Larger ones are lost, as over Ethernet.
+/// Larger datagrams are dropped, as on Ethernet.
 const MAX_DATAGRAM: usize = 1472;
 
 #[derive(Default)]
@@ -253,7 +253,7 @@ impl Inbox {
     }
 }
 
-/// Moves what turmoil delivers into the inbox, each as its fate is.
+/// Moves datagrams from turmoil into the inbox, applying the faults.
 async fn receive(socket: Arc<UdpSocket>, inbox: Arc<Mutex<Inbox>>, sky: SimDatagrams) {
     let mut buf = vec![0; MAX_DATAGRAM];
     while let Ok((len, from)) = socket.recv_from(&mut buf).await {
@@ -329,7 +329,7 @@ mod tests {
 
     const COUNT: u32 = 1000;
 
-    /// What arrives of [`COUNT`] numbered datagrams, in order.
+    /// Sends [`COUNT`] numbered datagrams, and returns them in order of arrival.
     fn exchange(seed: u64, weather: Weather) -> (Vec<u32>, Befallen) {
         let mut sim = turmoil::Builder::new()
             .rng_seed(seed)
@@ -399,7 +399,7 @@ mod tests {
                     tokio::spawn(async move {
                         let mut byte = [0];
                         while link.read_exact(&mut byte).await.is_ok() {
-                            // The reader on the other side says whether it arrived.
+                            // The client's read checks the echo.
                             let _ = link.write_all(&byte).await;
                         }
                     });
@@ -427,6 +427,6 @@ mod tests {
             });
         }
         sim.run().unwrap();
-        assert!(locked(&net.0).open.values().all(|wire| !wire.reset), "the torn ones are gone");
+        assert!(locked(&net.0).open.values().all(|wire| !wire.reset), "reset connections are removed");
     }
 }

@@ -1,4 +1,4 @@
-//! Whoever looks after the site, at the command line: has it forget nodes that are to go for good.
+//! A simulated operator that removes nodes from the cluster on the nemesis's request.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,37 +11,37 @@ use crate::world;
 
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// A node that is to go.
+/// A request to remove a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Removal {
-    /// Which.
+    /// The node to remove.
     pub node: NodeId,
-    /// It is dead; else it is emptied first.
+    /// The node is dead; otherwise it is drained first.
     pub dead: bool,
-    /// Whether the site has forgotten it.
+    /// Whether the removal has completed.
     pub done: bool,
 }
 
-/// What is to be done, one thing at a time. Clones share it.
+/// The operator's current request. Clones share it.
 #[derive(Clone, Default)]
 pub struct Orders(Rc<RefCell<Option<Removal>>>);
 
 impl Orders {
-    /// What was ordered last.
+    /// The latest request.
     pub fn removal(&self) -> Option<Removal> {
         *self.0.borrow()
     }
 
-    /// Orders something.
+    /// Replaces the current request.
     pub fn remove(&self, removal: Removal) {
         *self.0.borrow_mut() = Some(removal);
     }
 }
 
-/// Does what is ordered until `until` of simulated time. What is not done by then stays undone.
+/// Carries out requests until simulated time `until`. A removal still pending then is abandoned.
 ///
 /// # Errors
-/// None.
+/// Never.
 pub async fn run(until: Duration, orders: Orders) -> Result<(), Box<dyn std::error::Error>> {
     while world::now() < until {
         if let Some(removal) = orders.removal().filter(|removal| !removal.done) {
@@ -61,7 +61,7 @@ async fn remove(Removal { node, dead, .. }: Removal) -> Result<(), Error> {
     let client = Client::connect(options, world::client_parts()).await?;
     let removed = async {
         if !client.refresh_map().await?.nodes.iter().any(|known| known.id == node) {
-            // Done, and the answer was lost.
+            // An earlier attempt succeeded, but its reply was lost.
             return Ok(());
         }
         if !dead {

@@ -1,5 +1,5 @@
-//! Proof that the laws find what they are for: promises are broken on purpose, one at a time, and seeds are run until
-//! one fails. The same seeds with every promise kept must be lawful.
+//! Mutation testing of the simulator: enables seeded bugs one at a time and runs seeds until an invariant fails. As a
+//! control, the same seeds must pass without the bug.
 #![allow(clippy::print_stdout, reason = "this is the program's output")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,22 +15,22 @@ use weft_core::broken::Variant;
 
 use crate::child::{self, Finished};
 
-/// What to prove.
+/// Arguments of `prove`.
 #[derive(clap::Args, Clone)]
 pub(crate) struct Prove {
-    /// Only this variant; all of them unless given.
+    /// Check only this seeded bug; default: all.
     #[arg(long)]
     variant: Option<Broken>,
-    /// Variants at a time; default: as many as there are processors.
+    /// Bugs to check in parallel; default: the number of CPUs.
     #[arg(long)]
     jobs: Option<usize>,
 }
 
-/// What is broken: a promise that the code keeps, or the one that it relies on.
+/// A seeded bug: in the code, or in the disk behaviour that the code relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Broken {
     Promise(Variant),
-    /// Disks acknowledge flushes that they did not do.
+    /// Disks acknowledge flushes without performing them.
     Disks,
 }
 
@@ -65,24 +65,24 @@ impl FromStr for Broken {
     }
 }
 
-/// What finds a variant.
+/// The kind of run that finds a bug.
 #[derive(Clone, Copy)]
 enum By {
-    /// Whole sites with these faults, over so many simulated seconds.
+    /// A whole cluster with these faults, for this many simulated seconds.
     Whole(&'static str, u64),
-    /// The same, with another site that has a mirror.
+    /// The same, with a second site and a mirror.
     Mirrors(&'static str, u64),
-    /// The machines alone.
+    /// The state machine simulation.
     Small,
 }
 
-/// A variant, and within how many seeds it must be found.
+/// A seeded bug, and the seeds within which it must be found.
 struct Case {
     variant: Broken,
     by: By,
-    /// The first seed: one that found it when this was written, so that mostly one is enough.
+    /// The first seed, chosen because it finds the bug, so that one run is usually enough.
     first: u64,
-    /// Seeds after which it counts as not found, whatever a change of the code made of them.
+    /// Maximum number of seeds. Code changes alter which seeds find the bug.
     most: u64,
 }
 
@@ -90,7 +90,7 @@ const fn case(variant: Variant, by: By, first: u64, most: u64) -> Case {
     Case { variant: Broken::Promise(variant), by, first, most }
 }
 
-/// In order of the time that they take, so that the longest do not come last.
+/// Slowest first, so that parallel jobs finish together.
 const CASES: &[Case] = &[
     case(Variant::BaseReleased, By::Mirrors("cut-site", 8), 1, 20),
     case(Variant::FlippedEarly, By::Mirrors("bad-link", 8), 1, 20),
@@ -107,7 +107,7 @@ const CASES: &[Case] = &[
     case(Variant::NoticeUnheeded, By::Whole("crash", 12), 16, 60),
     case(Variant::LeaseRemembered, By::Whole("crash", 6), 5, 30),
     case(Variant::HeldReordered, By::Whole("crash", 6), 7, 30),
-    // Under the first of these seeds, and two of ten after it, there are locks.
+    // The lock workload runs in the first of these seeds, and in two of every ten after it.
     case(Variant::LocksKept, By::Whole("crash", 6), 4, 13),
     case(Variant::WipedVotes, By::Whole("wipe", 6), 9, 10),
     case(Variant::CursorFirst, By::Small, 1, 40),
@@ -138,18 +138,21 @@ impl Case {
         [self.args(seed), vec![self.variant.arg()]].concat()
     }
 
-    /// Breaks the promise under seed after seed until a law notices; says so, and which seeds were tried.
+    /// Runs seeds with the bug until an invariant fails, and prints the result. Returns whether it was found, and the
+    /// seeds tried.
     fn prove(&self) -> (bool, RangeInclusive<u64>) {
         let (started, variant, most) = (Instant::now(), self.variant, self.most);
         let found =
             (self.first..self.first + most).find_map(|seed| Some((seed, lawful(&self.broken_args(seed)).err()?)));
         let Some((seed, what)) = found else {
-            println!("{variant}: NOT FOUND by {most} seeds from {}", self.first);
+            println!("{variant}: NOT FOUND in {most} seeds from {}", self.first);
             return (false, self.first..=self.first + most - 1);
         };
         let (tried, seconds) = (seed - self.first + 1, started.elapsed().as_secs_f64());
         let line = self.broken_args(seed).join(" ");
-        println!("{variant}: found by {tried} of at most {most} seeds, in {seconds:.1} s: {what}\n    weft-sim {line}");
+        println!(
+            "{variant}: found after {tried} of at most {most} seeds, in {seconds:.1} s: {what}\n    weft-sim {line}"
+        );
         (true, self.first..=seed)
     }
 }
@@ -164,7 +167,7 @@ pub(crate) fn run(prove: &Prove) -> ExitCode {
     let cases: Vec<&Case> =
         CASES.iter().filter(|case| prove.variant.is_none_or(|variant| variant == case.variant)).collect();
     if cases.is_empty() {
-        println!("no law is known to find this variant");
+        println!("this variant has no test case");
         return ExitCode::FAILURE;
     }
     let proofs = each(&cases, jobs, |case| case.prove());
@@ -175,16 +178,16 @@ pub(crate) fn run(prove: &Prove) -> ExitCode {
     let unlawful = each(&control, jobs, |args| lawful(args).map_err(|what| (args.join(" "), what)));
     let unlawful: Vec<_> = unlawful.into_iter().filter_map(Result::err).collect();
     for (line, what) in &unlawful {
-        println!("FAILED with every promise kept: {what}\n    weft-sim {line}");
+        println!("FAILED without a seeded bug: {what}\n    weft-sim {line}");
     }
     if unlawful.is_empty() {
         let (count, seconds) = (control.len(), started.elapsed().as_secs_f64());
-        println!("with every promise kept, all {count} of these runs are lawful, in {seconds:.1} s");
+        println!("without seeded bugs, all {count} of these runs passed, in {seconds:.1} s");
     }
     if found && unlawful.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Does something with each, so many at a time; what came of them, in their order.
+/// Maps `work` over `all` on `jobs` threads, preserving order.
 fn each<T: Sync, R: Send>(all: &[T], jobs: usize, work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let (next, done) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
     std::thread::scope(|scope| {
@@ -202,7 +205,7 @@ fn each<T: Sync, R: Send>(all: &[T], jobs: usize, work: impl Fn(&T) -> R + Sync)
     done.into_inner().unwrap_or_else(PoisonError::into_inner).into_values().collect()
 }
 
-/// Runs one seed. `Err` says which law was broken, in a line.
+/// Runs one seed. `Err` describes the violation in one line.
 fn lawful(args: &[String]) -> Result<(), String> {
     match child::run(args) {
         Ok(Finished { ok: true, .. }) => Ok(()),
@@ -211,19 +214,20 @@ fn lawful(args: &[String]) -> Result<(), String> {
     }
 }
 
-/// What a child that failed says of it.
+/// Extracts the violation from a failed child's output.
 ///
 /// # Panics
-/// If it says nothing: it was killed, or is another program. That must not pass for a find.
+/// If there is none: the child was killed or is another program, which must not count as finding the bug.
 fn verdict(finished: &Finished) -> String {
     const LONGEST: usize = 200;
     let violation = finished.line.split_once("VIOLATION ").map(|(_, what)| what.to_string());
     let (mut errors, mut again) = (finished.errors.lines(), finished.errors.lines());
-    // Where it was is in the first line of a panic, why in the second.
+    // A panic's first line has the location, its second the message.
     let panic = || Some([errors.find(|line| line.starts_with("PANIC "))?, errors.next().unwrap_or_default()].join(" "));
     let small = || Some(again.find(|line| line.starts_with("seed "))?.to_string());
     let what = violation.or_else(panic).or_else(small);
-    let what = what.unwrap_or_else(|| panic!("a seed ended without a verdict: {}{}", finished.line, finished.errors));
+    let what = what
+        .unwrap_or_else(|| panic!("a seed failed without reporting a violation: {}{}", finished.line, finished.errors));
     what.chars().take(LONGEST).collect()
 }
 
@@ -239,7 +243,11 @@ mod tests {
             let [case] = cases[..] else { panic!("{broken} has {} cases", cases.len()) };
             let line = book.lines().find(|line| line.starts_with(&format!("| `{broken}` |")));
             let line = line.unwrap_or_else(|| panic!("{broken} is not in docs/internals/simulation.md"));
-            assert!(line.contains(&format!(" | {} | ", case.most)), "by {} seeds at the most: {line}", case.most);
+            assert!(
+                line.contains(&format!(" | {} | ", case.most)),
+                "the table must show a limit of {} seeds: {line}",
+                case.most
+            );
         }
     }
 }

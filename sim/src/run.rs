@@ -1,4 +1,4 @@
-//! One seed from start to verdict.
+//! Runs one seed and reports the result.
 
 use std::fmt;
 use std::path::Path;
@@ -10,28 +10,28 @@ use crate::nemesis::Kind;
 use crate::trace::{Digest, Tracer};
 use crate::{det, world};
 
-/// What to simulate.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Everything random follows from it.
+    /// The source of all randomness.
     pub seed: u64,
-    /// Simulated seconds with work and faults.
+    /// Simulated seconds of workload and faults.
     pub seconds: u64,
-    /// Clients at work.
+    /// Number of clients.
     pub clients: u64,
-    /// Whether anything breaks.
+    /// Whether to inject faults.
     pub faults: bool,
-    /// What breaks; drawn by the seed if empty.
+    /// The fault kinds; chosen by the seed if empty.
     pub kinds: Vec<Kind>,
-    /// Whether disks acknowledge flushes they did not do.
+    /// Whether disks acknowledge flushes without performing them.
     pub lying_disks: bool,
-    /// The promise that is not kept, if any.
+    /// The seeded bug to enable, if any.
     pub broken: Option<Variant>,
-    /// Sites that have mirrors of each other; the seed says how many if nobody does.
+    /// Number of sites that mirror each other; chosen by the seed if `None`.
     pub sites: Option<u8>,
 }
 
-/// Counters that can be added up, written out and read back.
+/// Defines a struct of counters that can be summed, printed and parsed.
 macro_rules! counters {
     ($(#[doc = $about:literal])* $name:ident { $($(#[doc = $doc:literal])* $field:ident,)* }) => {
         $(#[doc = $about])*
@@ -45,7 +45,7 @@ macro_rules! counters {
                 vec![$((stringify!($field), &mut self.$field)),*]
             }
 
-            /// Adds another count.
+            /// Adds `other` to each counter.
             pub fn add(&mut self, other: &$name) {
                 $(self.$field += other.$field;)*
             }
@@ -54,55 +54,55 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Faults that really fired, and work that was really done.
+    /// Counts of the faults injected and the work done. The field names are the keys of the output.
     Faults {
-        /// Nodes killed with loss of unflushed writes.
+        /// Power losses.
         crashes,
-        /// Of these, in the first moments after a start.
+        /// Crashes or kills shortly after a start.
         start_crashes,
-        /// Processes killed without loss of what the machine held in memory.
+        /// Process kills, which preserve the page cache.
         kills,
-        /// Unflushed writes lost or torn by them.
+        /// Unflushed writes lost or torn by crashes.
         hurt_writes,
-        /// Pages that a failed flush left in memory for good.
+        /// Pages that a failed flush marked clean.
         given_up_pages,
-        /// Record stores that fell back to an earlier batch.
+        /// Record stores rolled back to an earlier batch.
         stale_records,
-        /// Chunk indexes that fell back to an earlier batch.
+        /// Chunk indexes rolled back to an earlier batch.
         stale_indexes,
         /// Chunk indexes that came back with holes or empty.
         lost_indexes,
-        /// Folders lost.
+        /// Data directories erased.
         wipes,
-        /// Nodes whose Raft log had bits flipped before they crashed.
+        /// Raft logs corrupted before a crash.
         rotten_logs,
-        /// Damaged logs given up.
+        /// Corrupt Raft logs discarded.
         lost_logs,
-        /// Nodes that went and were not back before the end.
+        /// Nodes kept down until the end.
         deaths,
-        /// Orders to empty a node, or no longer.
+        /// Drains started or cancelled.
         drains,
-        /// Nodes that went for good.
+        /// Nodes removed permanently.
         removals,
-        /// Nodes that joined while others were at work.
+        /// Nodes that joined during the workload.
         late_joins,
-        /// Nodes that ended by themselves, or did not start, and were started again.
+        /// Restarts of nodes that exited or failed to start.
         restarts,
-        /// Nodes stopped for a while and going on later.
+        /// Nodes suspended and resumed.
         suspensions,
-        /// Links cut both ways.
+        /// Two-way partitions.
         partitions,
-        /// Links cut one way.
+        /// One-way partitions.
         one_way,
-        /// Nodes cut off all others.
+        /// Nodes isolated from all others.
         isolations,
-        /// Clients cut off all nodes for longer than a lease lasts unheard.
+        /// Clients partitioned from all nodes until their leases expired.
         silenced_clients,
         /// Links made slow.
         slow_links,
-        /// Ends of connections torn down.
+        /// Connection ends reset.
         resets,
-        /// Disks made slow, full or failing for a while.
+        /// Disks made temporarily slow, full or failing.
         sick_disks,
         /// Calls that failed with EIO.
         disk_errors,
@@ -112,63 +112,63 @@ counters! {
         stalls,
         /// Bits flipped at rest.
         flipped_bits,
-        /// Leads handed over.
+        /// Leadership transfers.
         handed_over,
         /// Wall clocks that jumped.
         clock_jumps,
-        /// Changes acknowledged to clients.
+        /// Mutations acknowledged to clients.
         acknowledged,
-        /// Changes whose outcome stayed unknown.
+        /// Mutations with an unknown outcome.
         unknown,
-        /// Reads compared with what was acknowledged.
+        /// Reads checked against acknowledged data.
         reads,
-        /// Files of other clients read and compared.
+        /// Checked reads of other clients' files.
         looks,
-        /// Reads and writes of the file that is everybody's.
+        /// Reads and writes of the shared register file.
         shared,
         /// Calls of clients that contended for the same names.
         contended,
-        /// Write leases taken.
+        /// Write leases granted.
         leases,
-        /// Read leases taken.
+        /// Read leases granted.
         read_leases,
-        /// Leases wanted back by others.
+        /// Leases recalled.
         recalls,
-        /// Changes of others over which read leases were kept.
+        /// Invalidations received in place of a read lease recall.
         notices,
-        /// Write leases lost by silence, or with what was held back under them.
+        /// Write leases lost through expiry, or together with their write-back batch.
         lost_leases,
-        /// Changes answered under them.
+        /// Mutations applied locally under write leases.
         held,
-        /// Sites with certificates.
+        /// Clusters with TLS.
         secured,
-        /// Turns under a lock that were made durable.
+        /// Durable increments under a lock.
         turns,
-        /// Snapshots taken and looked at.
+        /// Snapshots taken and fingerprinted.
         snapshots,
-        /// Clones that were compared with what they began as, changed, rolled back and deleted.
+        /// Clones compared with their origin, modified, rolled back and deleted.
         clones,
-        /// Histories for which the bound of effort was reached before a verdict.
+        /// Histories for which the linearizability search reached its step limit.
         undecided,
-        /// Sites cut off others.
+        /// Partitions between sites.
         site_cuts,
-        /// Times in which datagrams between sites were lost, doubled and late.
+        /// Periods of datagram faults between sites.
         bad_links,
-        /// Datagrams lost on their way.
+        /// Datagrams dropped.
         lost_datagrams,
-        /// Datagrams held back, so that later ones overtook them.
+        /// Datagrams delayed, and so reordered.
         late_datagrams,
-        /// Snapshots of other sites that came whole and were shown by mirrors.
+        /// Snapshots that mirrors transferred completely and published.
         published,
-        /// Looks at mirrors that showed what their source was.
+        /// Checks in which a mirror matched its source's snapshot.
         mirrored,
-        /// Mirrors promoted, and followed by their old source.
+        /// Mirrors promoted and then reversed.
         promotions,
     }
 }
 
 impl Faults {
-    /// Adds what a report's line says; the small machines have counts of their own.
+    /// Adds the counters of a report line. Ignores the state machine simulation's lines, which have other counters.
     pub fn add_line(&mut self, line: &str) {
         if !line.starts_with("seed=") {
             return;
@@ -188,31 +188,31 @@ impl fmt::Display for Faults {
     }
 }
 
-/// A law was broken.
+/// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{law}: {what}")]
 pub struct Violation {
-    /// Which law.
+    /// The invariant's name.
     pub law: &'static str,
-    /// In what way.
+    /// The details.
     pub what: String,
 }
 
-/// What became of a seed.
+/// The result of one seed.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// Of every event of every crate.
+    /// Hash of every event of every crate.
     pub digest: Digest,
-    /// What fired.
+    /// Faults injected and work done.
     pub faults: Faults,
-    /// The verdict.
+    /// The first violation, if any.
     pub verdict: Result<(), Violation>,
 }
 
 impl Report {
-    /// Whether every law held.
+    /// Whether every invariant held.
     pub fn lawful(&self) -> bool {
         self.verdict.is_ok()
     }
@@ -223,30 +223,30 @@ impl fmt::Display for Report {
         let Digest { hash, events } = self.digest;
         write!(f, "seed={} hash={hash:032x} events={events} {} ", self.seed, self.faults)?;
         match &self.verdict {
-            Ok(()) => f.write_str("lawful"),
+            Ok(()) => f.write_str("passed"),
             Err(violation) => write!(f, "VIOLATION {violation}"),
         }
     }
 }
 
-/// Runs one seed in this process. A process runs one seed only.
+/// Runs one seed in this process. Call at most once per process.
 ///
-/// Events up to `taken` are hashed and, into `trace`, written. Most of the time of a seed can go into them.
+/// Events down to level `taken` are hashed, and written to `trace` if given. Verbose levels can dominate the run time.
 pub fn one(plan: &Plan, trace: Option<&Path>, taken: Level) -> Report {
     broken::choose(plan.broken);
-    let tracer = Tracer::new(trace, taken).unwrap_or_else(|error| panic!("make the trace file: {error}"));
+    let tracer = Tracer::new(trace, taken).unwrap_or_else(|error| panic!("create the trace file: {error}"));
     let last = tracer.clone();
     std::panic::set_hook(Box::new(move |panic| {
-        // A panic in any task ends the process: tokio would swallow it and the run would hang or lie.
+        // Exit on a panic in any task: tokio would swallow it, and the run would hang or pass wrongly.
         det::deactivate();
         last.save();
         let line = format!("PANIC at {:.3} s: {panic}\n", det::now() as f64 / 1e9);
-        // The exit code says it too.
+        // The exit code reports the panic too.
         let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
         std::process::exit(101);
     }));
     let plan = plan.clone();
-    // A thread of its own: every thread-local generator and counter of the libraries begins empty under the seed.
+    // A fresh thread, so that the libraries' thread-local generators and counters are initialised under the seed.
     let run = std::thread::Builder::new().stack_size(64 << 20).spawn(move || {
         det::activate(plan.seed);
         let (faults, verdict) = tracing::subscriber::with_default(tracer.clone(), || world::run(&plan));
@@ -256,6 +256,6 @@ pub fn one(plan: &Plan, trace: Option<&Path>, taken: Level) -> Report {
     match run.map(std::thread::JoinHandle::join) {
         Ok(Ok(report)) => report,
         Ok(Err(_)) => unreachable!("the panic hook ends the process"),
-        Err(error) => panic!("start the thread of the simulation: {error}"),
+        Err(error) => panic!("start the simulation thread: {error}"),
     }
 }

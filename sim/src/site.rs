@@ -1,5 +1,5 @@
-//! Which site a seed simulates: how many nodes of which roles, who joins late, how large segments and logs are, how far
-//! apart the machines lie. Under some seeds there are others besides, of one node each, that have mirrors with it.
+//! The cluster configuration that a seed selects: node counts and roles, a late joiner, segment and log sizes, and
+//! latencies. Some seeds add single-node remote sites for mirrors.
 
 use std::time::Duration;
 
@@ -9,47 +9,47 @@ use weft_node::settings::{RecordStoreKind, Settings};
 
 /// Port on which every node listens.
 pub const PORT: u16 = 7400;
-/// Meta groups for volumes.
+/// Number of metadata groups.
 pub const GROUPS: u32 = 2;
-/// The first nodes hold metadata in every site: clients and joining nodes know them.
+/// Number of bootstrap nodes. They hold metadata in every cluster, and clients and joining nodes know their addresses.
 pub const FIRST: usize = 3;
-/// What the names of a site's hosts begin with: of the one that all is about, and of the others.
+/// Host name prefixes: of the main cluster, then of the remote sites.
 const LETTERS: [char; 3] = ['n', 'x', 'y'];
 
-/// The shape of a simulated site.
+/// The configuration of a simulated cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Site {
-    /// What the names of its hosts begin with.
+    /// Prefix of its host names.
     pub letter: char,
-    /// Nodes with metadata: the first so many.
+    /// Number of metadata nodes; they are the first nodes.
     pub meta: usize,
-    /// Nodes with chunks: the last so many.
+    /// Number of chunk servers; they are the last nodes.
     pub chunk: usize,
     /// Copies of each chunk.
     pub replication: u8,
-    /// When the last node is first started, if not at once.
+    /// When the last node first starts, if it joins late.
     pub late: Option<Duration>,
     /// Shortest and longest latency of a message.
     pub latency: (Duration, Duration),
-    /// For how long each host runs at its turn. Its timers keep their milliseconds; messages arrive between turns, so that with
-    /// longer ones more of them meet.
+    /// Simulated time that each host runs per step. Timers keep millisecond precision; messages arrive between steps,
+    /// so a longer tick delivers more of them together.
     pub tick: Duration,
-    /// MiB of a chunk segment.
+    /// Chunk segment size in MiB.
     pub segment_mib: u64,
-    /// Entries between two snapshot points of a group, and entries kept behind one.
+    /// Log entries between Raft snapshots, and entries retained behind one.
     pub snapshots: (u64, u64),
-    /// Silence after which a node is replaced: short enough that it happens, also to those that come back.
+    /// Downtime after which a node is replaced: short enough to trigger, even for nodes that come back.
     pub repair_after_s: u64,
-    /// Whether the site has an authority: mutual TLS, users, join tokens and capabilities.
+    /// Whether the cluster has a CA: mutual TLS, users, join tokens and capabilities.
     pub secure: bool,
-    /// Whether chunk servers look for what is damaged or missing and heal it. Where they do not, nothing may ever be: so
-    /// healing hides no fault of the rest.
+    /// Whether chunk servers scrub and repair. Without it no chunk may ever be corrupt or missing, so repair cannot
+    /// mask bugs elsewhere.
     pub heals: bool,
 }
 
 impl Site {
-    /// What the seed says, for a run of so much simulated time. Small sites are drawn more often: they run faster, and
-    /// in them each fault weighs more.
+    /// Draws a configuration for a run of length `time`. Favours small clusters: they run faster, and each fault has
+    /// more effect.
     pub fn draw(rng: &mut SmallRng, time: Duration) -> Site {
         let meta = [3, 3, 3, 3, 4, 5][rng.random_range(0..6)];
         let chunk = [3, 3, 3, 3, 4, 4, 5, 6][rng.random_range(0..8)];
@@ -72,7 +72,7 @@ impl Site {
         }
     }
 
-    /// Other sites, so that there are `count` with this one: the same settings, but one node in plain text.
+    /// The remote sites that make `count` sites in total: the same settings, but with one node and no TLS.
     pub fn others(&self, count: usize) -> Vec<Site> {
         let other = |letter: &char| Site {
             letter: *letter,
@@ -87,12 +87,12 @@ impl Site {
         LETTERS[1..].iter().take(count.saturating_sub(1)).map(other).collect()
     }
 
-    /// turmoil's name of a node, from 0.
+    /// turmoil's host name of a node, indexed from 0.
     pub fn host(&self, node: usize) -> String {
         format!("{}{}", self.letter, node + 1)
     }
 
-    /// Where its first nodes answer.
+    /// Addresses of its bootstrap nodes.
     pub fn addrs(&self) -> Vec<String> {
         (0..FIRST.min(self.nodes())).map(|node| format!("{}:{PORT}", self.host(node))).collect()
     }
@@ -128,12 +128,12 @@ impl Site {
         settings.repair_after_s = self.repair_after_s;
         settings.raft.segment_mib = 8;
         if self.latency.1 > Duration::from_millis(4) {
-            // As few as the settings allow: a third of all requests are these.
+            // The lowest rate that the settings allow: heartbeats are a third of all requests.
             settings.raft.heartbeat_ms = settings.raft.election_min_ms / 3;
         }
         settings.chunks.segment_mib = self.segment_mib;
         (settings.chunks.keep_freed_s, settings.chunks.walk_s) = (2, 10);
-        // Found and healed within a run, or never.
+        // Repair either completes within a run or is disabled.
         settings.chunks.scrub_mib_s = if self.heals { 64 } else { 0 };
         settings.chunks.scrub_pause_s = 3;
         settings.chunks.compare_s = 10;
@@ -143,7 +143,7 @@ impl Site {
     }
 }
 
-/// Sites under a seed where nobody says how many: mostly the one.
+/// The default number of sites for a seed: usually one.
 pub fn sites(seed: u64) -> usize {
     match seed % 16 {
         5 => 2,
@@ -152,18 +152,18 @@ pub fn sites(seed: u64) -> usize {
     }
 }
 
-/// turmoil's name of a node of the site that all is about, from 0.
+/// turmoil's host name of a node of the main cluster, indexed from 0.
 pub fn host(node: usize) -> String {
     format!("{}{}", LETTERS[0], node + 1)
 }
 
-/// Which node of its site answers at an address of the site map.
+/// The index, within its cluster, of the node at an address of the cluster map.
 pub fn node_at(addr: &str) -> Option<usize> {
     let (host, _) = addr.split_once(':')?;
     host.strip_prefix(LETTERS)?.parse::<usize>().ok()?.checked_sub(1)
 }
 
-/// Where the first nodes answer.
+/// Addresses of the main cluster's bootstrap nodes.
 pub fn addrs() -> Vec<String> {
     (0..FIRST).map(|node| format!("{}:{PORT}", host(node))).collect()
 }

@@ -1,4 +1,4 @@
-//! What of a node outlives its crashes: the disk, the stores that stand for databases on it, and the machine's clock.
+//! The state of a node that survives crashes: its disk, its simulated databases, and its machine's clock.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -21,7 +21,7 @@ use crate::disk::{Habits, SimDisk};
 use crate::index::{Damage, SimIndexes};
 use crate::{trust, world};
 
-/// Cloning shares it.
+/// A node's persistent state. Clones share it.
 #[derive(Clone)]
 pub struct NodeState {
     /// Its files.
@@ -32,43 +32,43 @@ pub struct NodeState {
     pub indexes: SimIndexes,
     /// Its wall clock.
     pub clock: SimClock,
-    /// Whether the data folder was lost once: then the node joins, also where it began the site.
+    /// Whether the node has been wiped: it then joins, even if it initialised the cluster.
     pub joins: Arc<AtomicBool>,
-    /// With what it joins a site that has certificates, once it was given one.
+    /// Its join token, once issued, in a cluster with TLS.
     pub token: Arc<Mutex<Option<JoinToken>>>,
-    /// How many record stores fell back at crashes.
+    /// Record stores rolled back by crashes.
     pub stale_records: Arc<AtomicU64>,
-    /// How often the node ended by itself and was started again.
+    /// Restarts after the node exited by itself.
     pub restarts: Arc<AtomicU64>,
-    /// How often it handed the lead of a group to another node.
+    /// Leadership transfers that it made.
     pub handed_over: Arc<AtomicU64>,
-    /// How often, leading the system group, it was told to have a node emptied, or no longer.
+    /// Drain orders that it committed as leader of the cluster group.
     pub drains: Arc<AtomicU64>,
     running: Arc<Mutex<Option<Running>>>,
 }
 
-/// What the harness has of a running node.
+/// The harness's handles to a running node.
 struct Running {
     orders: mpsc::UnboundedSender<Order>,
     groups: Weak<Groups>,
     chunks: Weak<ChunkServer>,
 }
 
-/// What the harness asks of a running node.
+/// A command from the harness to a running node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// If it leads the group: let another node do it.
+    /// Transfer leadership of a group, if the node leads it.
     HandOver {
-        /// Of which group.
+        /// The group.
         group: GroupId,
-        /// To whom.
+        /// The new leader.
         to: NodeId,
     },
-    /// If it leads the system group: have a node emptied, or no longer.
+    /// Start or cancel a drain, if the node leads the cluster group.
     Drain {
-        /// Which.
+        /// The node to drain.
         node: NodeId,
-        /// Whether it is to be emptied.
+        /// True to start, false to cancel.
         on: bool,
     },
 }
@@ -84,7 +84,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl NodeState {
-    /// A machine with this disk, on which nothing was ever started.
+    /// A fresh machine with this disk.
     pub fn new(disk: SimDisk) -> NodeState {
         NodeState {
             disk,
@@ -101,28 +101,28 @@ impl NodeState {
         }
     }
 
-    /// Power is cut: unflushed writes are lost or torn, record stores fall back to some batch since their last
-    /// persist, the chunk index too, or it is damaged. Call while the node is down.
+    /// Simulates a power loss: unflushed writes are lost or torn, record stores roll back to some batch since their
+    /// last persist, and the chunk index rolls back or is damaged. Call while the node is down.
     pub fn crash(&self, rng: &mut SmallRng) -> Damage {
         self.disk.crash();
         self.stale_records.fetch_add(self.records.crash(rng.random()), Ordering::Relaxed);
         self.indexes.crash(rng)
     }
 
-    /// The data folder is lost: the node will come back empty. Call while it is down.
+    /// Erases the data directory. Call while the node is down.
     pub fn wipe(&self) {
         self.disk.wipe();
         self.records.clear();
         self.indexes.clear();
         self.joins.store(true, Ordering::Relaxed);
-        // It was good for one folder.
+        // A join token is valid for one data directory.
         *locked(&self.token) = None;
     }
 
-    /// With what it joins: the same word each time, since an answer may be lost.
+    /// The node's join token. Cached, so that a retry after a lost reply uses the same one.
     ///
     /// # Errors
-    /// The site does not answer, or not yet.
+    /// The cluster is not reachable yet.
     pub async fn join_token(&self) -> Result<Option<JoinToken>, weft_client::Error> {
         let known = locked(&self.token).clone();
         if known.is_some() {
@@ -133,7 +133,7 @@ impl NodeState {
         Ok(token)
     }
 
-    /// Where a node that has started hears orders.
+    /// Registers a started node, and returns its channel of orders.
     pub fn listen(&self, node: &Node) -> mpsc::UnboundedReceiver<Order> {
         let (orders, heard) = mpsc::unbounded_channel();
         let groups = node.groups().map(Arc::downgrade).unwrap_or_default();
@@ -142,12 +142,12 @@ impl NodeState {
         heard
     }
 
-    /// Asks something of the node. False if it does not run.
+    /// Sends an order to the node. Returns false if it is not running.
     pub fn order(&self, order: Order) -> bool {
         locked(&self.running).as_ref().is_some_and(|running| running.orders.send(order).is_ok())
     }
 
-    /// What the node knows of a group, if it runs and holds a replica.
+    /// The node's status of a group, if it is running and holds a replica.
     pub fn group(&self, group: GroupId) -> Option<GroupStatus> {
         let groups = locked(&self.running).as_ref()?.groups.upgrade()?;
         Some(groups.group(group)?.status())
@@ -158,19 +158,19 @@ impl NodeState {
         locked(&self.running).as_ref()?.chunks.upgrade()
     }
 
-    /// The site as the node's records have it; empty if it holds none.
+    /// The cluster map in the node's records; empty if it holds none.
     pub fn map(&self) -> SiteMap {
         let store = self.records.group(GroupId::SYSTEM);
         store.and_then(|store| weft_core::site::map(&*store).ok()).unwrap_or_default()
     }
 }
 
-/// The wall clock of a simulated machine: simulated time and an offset, which may jump. Cloning shares it.
+/// A simulated machine's wall clock: simulated time plus an offset that may jump. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct SimClock(Arc<AtomicI64>);
 
 impl SimClock {
-    /// Sets by how many nanoseconds it is ahead.
+    /// Sets the offset in nanoseconds.
     pub fn set_ahead(&self, nanos: i64) {
         self.0.store(nanos, Ordering::Relaxed);
     }

@@ -1,5 +1,5 @@
-//! A subscriber that hashes every event of every crate byte for byte, so that two runs of a seed can be compared, and
-//! writes them out when asked.
+//! A tracing subscriber that hashes every event of every crate, so that two runs of a seed can be compared, and
+//! optionally writes them to a file.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -18,7 +18,7 @@ use crate::det;
 pub struct Digest {
     /// FNV-1a style over all event lines.
     pub hash: u128,
-    /// Events.
+    /// Number of events.
     pub events: u64,
 }
 
@@ -31,13 +31,13 @@ struct State {
 impl State {
     fn flush(&mut self) {
         if let Some(out) = &mut self.out {
-            // A trace that can't be written is missed by who reads it, not by the run.
+            // A failure to write the trace must not affect the run.
             let _ = out.flush();
         }
     }
 }
 
-/// Cloning shares it.
+/// The subscriber. Clones share its state.
 #[derive(Clone)]
 pub struct Tracer {
     state: Arc<Mutex<State>>,
@@ -55,10 +55,10 @@ impl Visit for Fields<'_> {
 }
 
 impl Tracer {
-    /// Hashes events up to `taken`, and writes them into `out`, if given.
+    /// Hashes events down to level `taken`, and writes them to `out` if given.
     ///
     /// # Errors
-    /// The file could not be made.
+    /// The file could not be created.
     pub fn new(out: Option<&Path>, taken: Level) -> std::io::Result<Tracer> {
         let out = out.map(std::fs::File::create).transpose()?.map(std::io::BufWriter::new);
         let digest = Digest { hash: 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, events: 0 };
@@ -66,15 +66,15 @@ impl Tracer {
         Ok(Tracer { state: Arc::new(Mutex::new(state)), spans: Arc::new(AtomicU64::new(1)), taken })
     }
 
-    /// What was hashed so far. Also flushes the file.
+    /// The hash so far. Also flushes the file.
     pub fn digest(&self) -> Digest {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.flush();
         state.digest
     }
 
-    /// For a process that is about to end: what happened last is in the file too. Not if an event was just being written,
-    /// which is where a panic may come from.
+    /// Flushes the file before the process exits. Does nothing while an event is being written, since a panic may come
+    /// from there.
     pub fn save(&self) {
         if let Ok(mut state) = self.state.try_lock() {
             state.flush();

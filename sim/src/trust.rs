@@ -1,5 +1,5 @@
-//! What people keep of a site that has certificates: the administrator's credential, and one for each user. In such a site
-//! every connection is mutual TLS, nodes join with tokens, and chunk servers want capabilities, as everywhere outside of
+//! Credentials for a simulated cluster with TLS: the administrator's, and one per user. In such a cluster every
+//! connection uses mutual TLS, nodes join with tokens, and chunk servers require capabilities, as in any deployment but
 //! `weft dev`.
 
 use std::cell::RefCell;
@@ -16,7 +16,7 @@ use weft_proto::trust::{SecureDial, Trust};
 use crate::state::SimClock;
 use crate::world::{SimDice, addrs, net};
 
-/// Seconds for which a join token is good: longer than any run.
+/// Lifetime of a join token in seconds: longer than any run.
 const TOKEN_S: u32 = 3600;
 const PAUSE: Duration = Duration::from_millis(300);
 
@@ -24,26 +24,26 @@ const PAUSE: Duration = Duration::from_millis(300);
 enum Site {
     /// In plain text.
     Plain,
-    /// With certificates; the administrator's credential, once the first node has made it.
+    /// With TLS; holds the administrator's credential once the first node has created it.
     Secure(Option<Credential>),
 }
 
 thread_local! {
-    /// The site of the simulation on this thread.
+    /// The security mode of this thread's simulation.
     static SITE: RefCell<Site> = const { RefCell::new(Site::Plain) };
 }
 
-/// The site is to have certificates.
+/// Enables TLS for this simulation.
 pub fn begin() {
     SITE.set(Site::Secure(None));
 }
 
-/// The first node made the authority, and this credential.
+/// Stores the administrator's credential, after the first node has created the CA.
 pub fn founded(admin: Credential) {
     SITE.set(Site::Secure(Some(admin)));
 }
 
-/// Parts of a client that may do everything.
+/// The environment of an administrator's client.
 pub fn admin() -> ClientParts {
     match SITE.with_borrow(Site::clone) {
         Site::Plain | Site::Secure(None) => parts(Arc::new(net())),
@@ -51,12 +51,12 @@ pub fn admin() -> ClientParts {
     }
 }
 
-/// Parts of a client of another site, all of which are in plain text.
+/// The environment of a client of a remote site; those use plain text.
 pub fn elsewhere() -> ClientParts {
     parts(Arc::new(net()))
 }
 
-/// Parts of a client that is a user of this name; the user is made if there is none. Waits for the site.
+/// The environment of a client of user `name`, which is created if necessary. Waits for the cluster.
 pub async fn user(name: &str) -> ClientParts {
     if matches!(SITE.with_borrow(Site::clone), Site::Plain) {
         return admin();
@@ -65,31 +65,31 @@ pub async fn user(name: &str) -> ClientParts {
         let new = || NewUser { name: name.into(), uids: IdRanges::all(), gids: IdRanges::all(), ..NewUser::default() };
         let made = ask(async |client| match client.add_user(new()).await {
             Ok(made) => Ok(made),
-            // Perhaps made already, and the answer was lost.
+            // An earlier attempt may have created it and lost the reply.
             Err(_) => client.renew_user(name, 0).await,
         });
         match made.await {
             Ok((_, credential)) => return holding(&credential),
-            Err(error) => tracing::info!(name, %error, "make a user"),
+            Err(error) => tracing::info!(name, %error, "create a user"),
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// A token with which one node may join; `None` in a site in plain text.
+/// A new join token for one node; `None` in a plain-text cluster.
 ///
 /// # Errors
-/// The site does not answer, or not yet.
+/// The cluster is not reachable yet.
 pub async fn token() -> Result<Option<JoinToken>, Error> {
     if matches!(SITE.with_borrow(Site::clone), Site::Plain) {
         return Ok(None);
     }
     let word = ask(async |client| client.join_token(TOKEN_S).await).await?;
-    Ok(Some(word.parse().expect("the site makes good tokens")))
+    Ok(Some(word.parse().expect("the cluster issues valid tokens")))
 }
 
-/// Waits until the administrator has a credential, where the site is to have certificates. Whoever dials before speaks
-/// plain text to nodes that want TLS, and goes on with that until its deadline.
+/// With TLS, waits until the administrator's credential exists. A client that connects earlier would speak plain text
+/// to TLS nodes until its deadline.
 pub async fn ready() {
     while matches!(SITE.with_borrow(Site::clone), Site::Secure(None)) {
         tokio::time::sleep(PAUSE / 10).await;
@@ -112,6 +112,6 @@ fn parts(dial: Arc<dyn Dial>) -> ClientParts {
 
 fn holding(credential: &Credential) -> ClientParts {
     let now = Arc::new(|| Clock::now(&SimClock::default()).secs.max(0).unsigned_abs());
-    let trust = Trust::new(&credential.held, now).expect("clocks differ by less than certificates allow");
+    let trust = Trust::new(&credential.held, now).expect("clock skew is within the certificates' tolerance");
     parts(Arc::new(SecureDial::new(Arc::new(net()), trust)))
 }

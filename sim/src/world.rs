@@ -1,5 +1,5 @@
-//! One simulated site: its nodes and their clients, what breaks, and the judgement at the end. Under some seeds there are other
-//! sites, with which it has mirrors.
+//! Assembles and runs one simulation: nodes, clients, fault injection and final checks. Some seeds add remote sites
+//! with mirrors.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -33,9 +33,9 @@ use crate::{det, operator, state::NodeState, trust};
 
 pub use crate::site::{addrs, host};
 
-/// How long after its end a node is started again by whoever looks after the machine.
+/// Delay before a node that exited is restarted, as by a service manager.
 const RESTART: Duration = Duration::from_millis(500);
-/// The host of whoever keeps mirrors.
+/// The host of the mirror workload.
 const KEEPER: &str = "keeper";
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -55,7 +55,7 @@ pub fn sum(bytes: &[u8]) -> u32 {
     crc32fast::hash(bytes)
 }
 
-/// Seeded dice: the thread's own, so that they differ from throw to throw and from start to start.
+/// An RNG backed by the thread's seeded generator, so that its sequence continues across node restarts.
 pub struct SimDice;
 
 impl Dice for SimDice {
@@ -78,13 +78,12 @@ pub fn net() -> SimNet {
     NET.with(SimNet::clone)
 }
 
-/// Parts of a simulated client of whoever looks after the site.
+/// The environment of an administrator's client.
 pub fn client_parts() -> ClientParts {
     trust::admin()
 }
 
-/// What runs on a node's machine from boot to crash: the node, started again when it ends by itself, as after a failure
-/// of its disk.
+/// Runs a node from boot to crash, restarting it whenever it exits, as after a disk failure.
 async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDatagrams) -> Outcome {
     let parts = Parts {
         clock: Arc::new(state.clock.clone()),
@@ -98,15 +97,15 @@ async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDa
     };
     loop {
         match life(&site, node, &state, &parts).await {
-            Ok(()) => tracing::error!(node, "the node stopped by itself"),
-            Err(error) => tracing::error!(node, %error, "the node did not start"),
+            Ok(()) => tracing::error!(node, "the node exited"),
+            Err(error) => tracing::error!(node, %error, "the node failed to start"),
         }
         state.restarts.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(RESTART).await;
     }
 }
 
-/// Makes the site.
+/// Initialises the cluster.
 async fn found(site: &Site, settings: &Settings, parts: &Parts) -> Outcome {
     let Site { secure, replication, .. } = *site;
     if secure {
@@ -118,7 +117,7 @@ async fn found(site: &Site, settings: &Settings, parts: &Parts) -> Outcome {
     Ok(())
 }
 
-/// Joins it, by another of the first nodes at each turn.
+/// Joins the cluster, through a different bootstrap node at each attempt.
 async fn join(settings: &Settings, turn: usize, state: &NodeState, parts: &Parts) -> Outcome {
     let peers: Vec<String> = addrs().into_iter().filter(|peer| *peer != settings.advertise).collect();
     let token = state.join_token().await?;
@@ -126,7 +125,7 @@ async fn join(settings: &Settings, turn: usize, state: &NodeState, parts: &Parts
     Ok(())
 }
 
-/// One life of a node's process, which ends only if something failed.
+/// Runs a node's process once. Returns only after a failure.
 async fn life(site: &Site, node: usize, state: &NodeState, parts: &Parts) -> Outcome {
     let settings = site.settings(node);
     let mut turn = node;
@@ -171,7 +170,7 @@ async fn life(site: &Site, node: usize, state: &NodeState, parts: &Parts) -> Out
     Ok(())
 }
 
-/// Another site, of one node.
+/// A single-node remote site.
 struct Abroad {
     site: Rc<Site>,
     state: NodeState,
@@ -187,7 +186,7 @@ impl Abroad {
     }
 }
 
-/// Starts the other sites, and whoever keeps mirrors at all of them.
+/// Starts the remote sites and the mirror workload.
 fn begin_mirrors(
     sim: &mut turmoil::Sim<'_>,
     seed: u64,
@@ -212,7 +211,7 @@ fn begin_mirrors(
     sim.client(KEEPER, workload::mirrors::client(seed, until, doors, shared.clone()));
 }
 
-/// Runs a plan: what fired, and the verdict.
+/// Runs a plan, and returns its counters and the first violation.
 pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
     let mut rng = SmallRng::seed_from_u64(plan.seed);
     let until = Duration::from_secs(plan.seconds);

@@ -4,8 +4,8 @@ mod common;
 
 use common::{first_seed, weft_sim};
 
-/// What a hundred seeds must have done, or they prove nothing. Left out is what only happens when many things come
-/// together.
+/// Counters that must be nonzero after a hundred seeds, or the seeds prove nothing. Omits events that need a rare
+/// coincidence.
 const FIRED: [&str; 37] = [
     "crashes",
     "start_crashes",
@@ -48,7 +48,7 @@ const FIRED: [&str; 37] = [
 
 /// A counter of the summary.
 fn count(said: &str, name: &str) -> u64 {
-    let (_, summary) = said.rsplit_once("faults that fired: ").unwrap_or_else(|| panic!("no summary: {said}"));
+    let (_, summary) = said.rsplit_once("faults injected: ").unwrap_or_else(|| panic!("no summary: {said}"));
     let found = summary.split_whitespace().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
     found.and_then(|number| number.parse().ok()).unwrap_or_else(|| panic!("{name} is not counted: {said}"))
 }
@@ -61,11 +61,11 @@ fn a_hundred_seeds_with_faults_are_lawful() {
     assert!(lawful, "{said}");
     let silent: Vec<&str> = FIRED.into_iter().filter(|name| count(&said, name) == 0).collect();
     assert!(silent.is_empty(), "there were no {silent:?}: {said}");
-    // A history that was given up before a verdict proves nothing. Hardly any is.
+    // An undecided history proves nothing, so they must be rare.
     assert!(count(&said, "undecided") < 10, "{said}");
 }
 
-/// Of the hundred so few have several sites that in some ranges no mirror is looked at.
+/// So few of the hundred seeds have several sites that some ranges never check a mirror.
 #[test]
 #[ignore = "long tier: minutes of CPU time"]
 fn seeds_with_two_sites_are_lawful() {

@@ -1,8 +1,8 @@
-//! What ships knows nothing of the simulator.
+//! The release binary contains nothing of the simulator.
 
 use std::process::Command;
 
-/// Everything that is built for a package, and the features that are on.
+/// A package's dependency tree, with the enabled features.
 fn built(package: &str) -> String {
     let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["tree", "--locked", "--prefix", "none", "--edges", "normal,features", "--package", package])
@@ -18,7 +18,7 @@ fn the_binary_has_nothing_of_the_simulator_and_keeps_every_promise() {
     let (weft, sim) = (built("weft"), built("weft-sim"));
     assert!(weft.contains("weft-node "));
     for strange in ["turmoil ", "weft-sim ", "weft-core feature \"broken\""] {
-        assert!(sim.contains(strange), "it would not be noticed: {strange}");
+        assert!(sim.contains(strange), "the check could not detect {strange}");
         assert!(!weft.contains(strange), "{strange}");
     }
 }

@@ -1,4 +1,4 @@
-//! The machines alone: some seeds that are always the same, and minutes of others.
+//! The state machine simulation: a few fixed seeds, and two minutes of fresh ones.
 
 mod common;
 
@@ -39,7 +39,7 @@ fn seeds_are_lawful_and_much_happens_in_them() {
         "unfinished",
         "wipes",
     ] {
-        assert!(happened.iter().any(|tally| tally.of(what) > 0), "nothing was {what} under any seed");
+        assert!(happened.iter().any(|tally| tally.of(what) > 0), "no seed had a {what} event");
     }
 }
 

@@ -1,4 +1,4 @@
-//! What tests do to the files of a node, and look up of them and of its process.
+//! Helpers that corrupt or fill a node's files, and that measure its disk and memory use.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -13,15 +13,15 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-/// Flips so many bits among what was written to the files below a folder.
+/// Flips `times` bits in nonzero bytes of the files below `folder`.
 ///
 /// # Panics
-/// A file can't be read or written, or there is none with anything in it.
+/// A file cannot be read or written, or no file has data.
 pub fn flip(folder: &Path, times: usize, rng: &mut SmallRng) {
     let mut files = Vec::new();
     let mut folders = vec![folder.to_path_buf()];
     while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).expect("list a folder") {
+        for entry in std::fs::read_dir(&folder).expect("list a directory") {
             let path = entry.expect("an entry").path();
             match path.is_dir() {
                 true => folders.push(path),
@@ -29,9 +29,9 @@ pub fn flip(folder: &Path, times: usize, rng: &mut SmallRng) {
             }
         }
     }
-    // The order of a folder is by chance.
+    // Directory order is arbitrary.
     files.sort();
-    // Where nothing was written nothing rots, and a log is mostly room for what is to come.
+    // Only written blocks: a log is mostly preallocated space.
     let files = files.iter().map(|path| (path, written_blocks(path)));
     let files: Vec<_> = files.filter(|(_, blocks)| !blocks.is_empty()).collect();
     let mut flipped = 0;
@@ -51,7 +51,7 @@ pub fn flip(folder: &Path, times: usize, rng: &mut SmallRng) {
     }
 }
 
-/// The blocks of a file that have more in them than zeros.
+/// The blocks of a file that are not all zeroes.
 fn written_blocks(path: &Path) -> Vec<Range<u64>> {
     const ZEROS: [u8; 512] = [0; 512];
     let bytes = std::fs::read(path).expect("read a file");
@@ -59,7 +59,7 @@ fn written_blocks(path: &Path) -> Vec<Range<u64>> {
     blocks.filter(|(block, _)| !ZEROS.starts_with(block)).map(|(block, at)| at..at + block.len() as u64).collect()
 }
 
-/// Bytes of the blocks that a folder takes with all that is in it, as du counts. Nothing if it is missing.
+/// Disk usage of a directory tree in bytes, as `du` counts it; 0 if it is missing.
 pub fn used(path: &Path) -> u64 {
     let Ok(meta) = std::fs::symlink_metadata(path) else { return 0 };
     let below = std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| used(&entry.path()));
@@ -83,7 +83,7 @@ pub fn evict(path: &Path) {
     assert_eq!(failed, 0, "evict {}", path.display());
 }
 
-/// What a process takes of memory, and what it took at the most, in bytes.
+/// A process's current and peak resident memory, in bytes.
 ///
 /// # Panics
 /// There is no such process.
@@ -91,7 +91,7 @@ pub fn resident(pid: u32) -> (u64, u64) {
     (of_status(pid, "VmRSS:"), of_status(pid, "VmHWM:"))
 }
 
-/// What a process takes of memory, without its program and other files: programs that are not optimised are large.
+/// A process's anonymous resident memory. Excludes mapped files, since unoptimised binaries are large.
 ///
 /// # Panics
 /// There is no such process.
@@ -101,29 +101,29 @@ pub fn resident_own(pid: u32) -> u64 {
 
 fn of_status(pid: u32, name: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("the kernel tells it");
+    let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("the field exists");
     line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") << 10
 }
 
-/// What fills up a disk; gone when dropped.
+/// A file that fills a disk; removed on drop.
 pub struct Ballast(PathBuf);
 
 impl Ballast {
-    /// Leaves so many MiB free on the file system of a folder.
+    /// Fills the file system of `folder`, leaving `mib` MiB free.
     ///
     /// # Panics
-    /// Less is free already, or the file system can't reserve room.
+    /// Less is free already, or the file system cannot preallocate.
     pub fn leave(folder: &Path, mib: u64) -> Ballast {
-        let name = CString::new(folder.as_os_str().as_bytes()).expect("a plain path");
+        let name = CString::new(folder.as_os_str().as_bytes()).expect("a UTF-8 path");
         let mut stat = MaybeUninit::<libc::statvfs>::zeroed();
         // SAFETY: the name ends with NUL, `stat` is large enough, and every bit pattern of it is valid.
         let (told, stat) = unsafe { (libc::statvfs(name.as_ptr(), stat.as_mut_ptr()), stat.assume_init()) };
-        assert_eq!(told, 0, "ask for the space of {}", folder.display());
+        assert_eq!(told, 0, "statvfs {}", folder.display());
         let free = stat.f_bavail * stat.f_frsize;
         let len = free.checked_sub(mib << 20).filter(|len| *len > 0);
         let len = len.unwrap_or_else(|| panic!("only {} MiB are free on {}", free >> 20, folder.display()));
         let path = folder.join("ballast");
-        let file = File::create(&path).expect("make the ballast");
+        let file = File::create(&path).expect("create the ballast");
         // SAFETY: it only reads its arguments.
         let failed = unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, len as i64) };
         assert_eq!(failed, 0, "reserve {len} bytes on {}", folder.display());
@@ -133,7 +133,7 @@ impl Ballast {
 
 impl Drop for Ballast {
     fn drop(&mut self) {
-        // It goes with the whole folder otherwise.
+        // Otherwise it is removed with the test's directory.
         let _ = std::fs::remove_file(&self.0);
     }
 }
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn the_little_that_was_written_to_a_large_file_is_found() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let file = File::create(folder.path().join("log")).expect("create");
         file.write_all_at(&[0xff; 4], 32 << 20).expect("write");
         flip(folder.path(), 1, &mut SmallRng::seed_from_u64(1));

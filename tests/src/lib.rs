@@ -1,5 +1,5 @@
-//! A real fabric for tests: real `weft` processes on loopback, each node with a folder and configuration of its own, and
-//! a real mount. Everything is ended and unmounted when the value is dropped, also after a failed test.
+//! A real cluster for tests: `weft` processes on loopback, each node with its own directory and configuration, and real
+//! mounts. Dropping the cluster kills and unmounts everything, even after a failed test.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -23,12 +23,12 @@ pub use support::{PATIENCE, capture_logs, free_port, until};
 pub mod fuzz;
 pub mod tools;
 
-/// Whether this is an optimised build, as the long tier and the benchmarks use. Only there may a test judge by time.
+/// Whether this is an optimised build, as in the long tier and the benchmarks. Only then may a test assert on timing.
 pub const OPTIMISED: bool = !cfg!(debug_assertions);
 
-/// The `weft` binary beside the running test, built if it is not there or not current: as a part of the whole workspace, as the
-/// tests themselves are, since by itself it would have its libraries compiled once more. Or the one that `WEFT_BINARY`
-/// names: a release as it is shipped.
+/// The `weft` binary next to the running test, rebuilt if it is missing or stale. It is built with the whole workspace,
+/// like the tests, so that its libraries are not compiled again with other features. `WEFT_BINARY` overrides it, for
+/// example with a release.
 pub fn weft() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| {
@@ -36,7 +36,7 @@ pub fn weft() -> &'static Path {
             return binary.into();
         }
         let test = std::env::current_exe().expect("path of the test");
-        let folder = test.ancestors().nth(2).expect("target folder");
+        let folder = test.ancestors().nth(2).expect("the target directory");
         // The tests of one run are separate processes, and one build is enough for all of them.
         let built = std::env::var_os("WEFT_TEST_RUN").map(|run| Path::new(&run).join("built"));
         if built.as_ref().is_some_and(|built| built.exists()) {
@@ -44,7 +44,7 @@ pub fn weft() -> &'static Path {
         }
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../Cargo.toml");
         let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        // Build scripts watch what cargo tells a test of its own package: with that all that uses ring would be built again.
+        // Build scripts watch these variables; inheriting them would rebuild everything that depends on ring.
         for (name, _) in std::env::vars_os() {
             if ["CARGO_MANIFEST_", "CARGO_PKG_"]
                 .iter()
@@ -53,7 +53,7 @@ pub fn weft() -> &'static Path {
                 build.env_remove(name);
             }
         }
-        // That test needs the binary, so this makes it.
+        // Building that test builds the binary.
         build.args(["test", "--workspace", "--test", "commands", "--no-run", "--quiet", "--locked", "--manifest-path"]);
         build.arg(manifest);
         if OPTIMISED {
@@ -67,33 +67,36 @@ pub fn weft() -> &'static Path {
     })
 }
 
-/// How much of a test is done: what a variable of the environment says, or the default.
+/// A test size from the environment variable `name`, or `default`.
 ///
 /// # Panics
-/// It says no number.
+/// The variable is not a number.
 pub fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text}")))
+    std::env::var(name)
+        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
 }
 
-/// Says how far a long test is.
+/// Prints a progress message, bypassing output capture.
 pub fn say(text: &str) {
-    // Nobody may be listening.
+    // Stderr may be closed.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Gives this thread a table of open files of its own, empty but for the standard streams. A process that is started closes
-/// those of whoever starts it, and closing a file of a mount waits for the nodes: those that are being started. And the end
-/// of a pipe to a process that somebody else is just starting would stay open here: its output had no end.
+/// Gives this thread a private file descriptor table with only the standard streams.
+///
+/// A spawned process closes the descriptors that it inherits, and closing a file on a mount waits for the nodes, which
+/// may be the very processes being spawned. The private table starts empty because a copied pipe to a process that
+/// another thread is spawning would stay open, and its reader would never see EOF.
 ///
 /// # Panics
-/// The kernel refuses.
+/// The system call fails.
 pub fn own_files() {
-    // SAFETY: it touches no memory, and closes what is of other threads in this thread's copy only.
+    // SAFETY: it touches no memory, and closes other threads' descriptors only in this thread's copy of the table.
     let result = unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
     assert_eq!(result, 0, "unshare the open files: {}", std::io::Error::last_os_error());
 }
 
-/// One cluster at a time in a process: `tests/runner.sh` says why.
+/// Allows one cluster at a time per process; `tests/runner.sh` explains why.
 pub fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -117,16 +120,16 @@ pub struct NodeProcess {
     pub addr: String,
     /// `host:port` of its metrics.
     pub http: String,
-    /// Its folder, with `node.toml`, `data/` and `log`.
+    /// Its directory, with `node.toml`, `data/` and `log`.
     pub folder: PathBuf,
-    /// The program that its next start runs.
+    /// The binary for its next start.
     pub binary: PathBuf,
     child: Option<Child>,
 }
 
 impl NodeProcess {
     fn new(folder: PathBuf, binary: &Path) -> NodeProcess {
-        std::fs::create_dir_all(&folder).expect("make the node's folder");
+        std::fs::create_dir_all(&folder).expect("create the node's directory");
         let addr = format!("127.0.0.1:{}", free_port());
         let http = format!("127.0.0.1:{}", free_port());
         let node = NodeProcess { addr, http, folder, binary: binary.into(), child: None };
@@ -134,7 +137,7 @@ impl NodeProcess {
         node
     }
 
-    /// Writes the configuration, with more lines at its end.
+    /// Writes the configuration, with `more` appended.
     pub fn configure(&self, more: &str) {
         let data = self.folder.join("data");
         let text = format!("data = {data:?}\nlisten = {:?}\nhttp = {:?}\n{more}\n", self.addr, self.http);
@@ -146,14 +149,14 @@ impl NodeProcess {
         self.folder.join("node.toml")
     }
 
-    /// What it printed so far.
+    /// Its output so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.folder.join("log")).unwrap_or_default()
     }
 
     /// Starts it.
     pub fn start(&mut self) {
-        assert!(self.child.is_none(), "the node runs already");
+        assert!(self.child.is_none(), "the node is already running");
         let log = File::options().create(true).append(true).open(self.folder.join("log")).expect("open the log");
         let child = Command::new(&self.binary)
             .arg("node")
@@ -161,21 +164,21 @@ impl NodeProcess {
             .arg(self.config())
             .env("WEFT_LOG", "info")
             .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("share the log"))
+            .stdout(log.try_clone().expect("duplicate the log descriptor"))
             .stderr(log)
             .spawn()
             .expect("start weft node");
         self.child = Some(child);
     }
 
-    /// Its process, if it was started.
+    /// Its process id, if it was started.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Whether its process runs.
+    /// Whether its process is running.
     pub fn runs(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|child| child.try_wait().expect("ask for the process").is_none())
+        self.child.as_mut().is_some_and(|child| child.try_wait().expect("poll the process").is_none())
     }
 
     /// Sends it a signal.
@@ -193,26 +196,26 @@ impl NodeProcess {
         }
     }
 
-    /// Asks it to end and waits.
+    /// Sends SIGTERM and waits for it to exit.
     pub fn stop(&mut self) {
         if let Some(mut child) = self.child.take() {
             signal(child.id(), libc::SIGTERM);
-            assert!(ends(&mut child), "the node did not end on SIGTERM:\n{}", self.log());
+            assert!(ends(&mut child), "the node did not exit on SIGTERM:\n{}", self.log());
         }
     }
 }
 
-/// Sends a signal to a process of ours.
+/// Sends a signal to a child process.
 pub fn signal(pid: u32, signal: i32) {
     // SAFETY: kill has no memory effects; the pid is of a child that was not waited for.
     unsafe { libc::kill(pid as i32, signal) };
 }
 
-/// Waits for a process to end by itself; kills it when it does not.
+/// Waits for a process to exit. On timeout, kills it and returns false.
 pub fn ends(child: &mut Child) -> bool {
     let since = Instant::now();
     while since.elapsed() < PATIENCE {
-        if child.try_wait().expect("ask for the process").is_some() {
+        if child.try_wait().expect("poll the process").is_some() {
             return true;
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -224,7 +227,7 @@ pub fn ends(child: &mut Child) -> bool {
 
 /// A mount and its process.
 pub struct Mount {
-    /// Where.
+    /// The mount point.
     pub path: PathBuf,
     child: Option<Child>,
 }
@@ -234,7 +237,7 @@ impl Mount {
     pub fn unmount(&mut self) {
         if let Some(mut child) = self.child.take() {
             signal(child.id(), libc::SIGTERM);
-            assert!(ends(&mut child), "weft mount did not end on SIGTERM");
+            assert!(ends(&mut child), "weft mount did not exit on SIGTERM");
             assert!(!is_mount(&self.path), "{} is still mounted", self.path.display());
         }
     }
@@ -244,10 +247,10 @@ impl Mount {
         self.child.as_mut()
     }
 
-    /// The process was ended by other means: forget it.
+    /// Reaps the process after it was terminated by other means.
     pub fn forget(&mut self) {
         if let Some(mut child) = self.child.take() {
-            assert!(ends(&mut child), "weft mount did not end");
+            assert!(ends(&mut child), "weft mount did not exit");
         }
     }
 }
@@ -256,7 +259,7 @@ impl Drop for Mount {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
             lazily_unmount(&self.path);
-            // Both may have ended already.
+            // It may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -266,7 +269,7 @@ impl Drop for Mount {
 fn lazily_unmount(path: &Path) {
     let mut unmount = Command::new("umount");
     unmount.arg("-l").arg(path).stdout(Stdio::null()).stderr(Stdio::null());
-    // Nothing may be mounted there any more.
+    // It may be unmounted already.
     let _ = unmount.status();
 }
 
@@ -277,40 +280,40 @@ pub fn is_mount(path: &Path) -> bool {
     mounts.lines().any(|line| line.split(' ').nth(1) == Some(&path))
 }
 
-/// A fabric of real processes.
+/// A cluster of real processes.
 pub struct Fabric {
-    /// From 0; stopped ones too.
+    /// All nodes, including stopped ones.
     pub nodes: Vec<NodeProcess>,
-    /// The program that runs commands and new mounts.
+    /// The binary for commands and new mounts.
     pub binary: PathBuf,
     folder: tempfile::TempDir,
     mounts: usize,
-    /// File systems made for nodes.
+    /// The tmpfs mounts created for nodes.
     disks: Vec<PathBuf>,
-    /// The administrator's credential, where the fabric has certificates.
+    /// The administrator's credential, if the cluster uses TLS.
     credential: Option<PathBuf>,
-    /// But for one that stands beside another.
+    /// `None` for a second cluster started beside the first.
     _alone: Option<MutexGuard<'static, ()>>,
 }
 
 impl Fabric {
-    /// Formats and starts so many nodes, and waits until all groups have that many voters and placement is there.
+    /// Initialises and starts a plain-text cluster of `nodes` nodes, and waits until it is healthy.
     pub fn start(nodes: usize) -> Fabric {
         Fabric::start_on(&vec![None; nodes], "")
     }
 
-    /// The same, each node on a file system of its own with so many MiB, or else on that of the temporary folder; `more`
-    /// are further lines of their configuration.
+    /// Like [`Fabric::start`], with each node on its own tmpfs of the given MiB, or in the temporary directory for
+    /// `None`. `more` is appended to each node's configuration.
     pub fn start_on(disks: &[Option<u64>], more: &str) -> Fabric {
         Fabric::make(weft(), disks, more, false, Some(alone()))
     }
 
-    /// The same with certificates: every connection is mutual TLS, and [`Fabric::weft`] asks as the administrator.
+    /// Like [`Fabric::start`], with mutual TLS. [`Fabric::weft`] runs as the administrator.
     pub fn start_secure(nodes: usize) -> Fabric {
         Fabric::make(weft(), &vec![None; nodes], "", true, Some(alone()))
     }
 
-    /// The same at feature level 0, as if Weft 0.1 had created the cluster.
+    /// Like [`Fabric::start_secure`], at feature level 0, as if Weft 0.1 had created the cluster.
     pub fn start_at_level_0(nodes: usize) -> Fabric {
         let fabric = Fabric::init(weft(), &vec![None; nodes], "", true, Some(alone()));
         let format = format!("format 5\ncrc32 {:08x}\n", crc32fast::hash(b"format 5\n"));
@@ -318,22 +321,22 @@ impl Fabric {
         fabric.boot()
     }
 
-    /// The same, with another build of `weft` for nodes, commands and mounts.
+    /// Like [`Fabric::start_secure`], with another build of `weft` for nodes, commands and mounts.
     pub fn start_secure_with(binary: &Path, nodes: usize) -> Fabric {
         Fabric::make(binary, &vec![None; nodes], "", true, Some(alone()))
     }
 
-    /// Another site of one node, beside this one.
+    /// Starts a second, single-node site.
     pub fn start_beside(&self) -> Fabric {
         self.start_beside_on(None, "")
     }
 
-    /// The same on a file system of its own with so many MiB, if any; `more` are further lines of its configuration.
+    /// Like [`Fabric::start_beside`], with the disk and configuration options of [`Fabric::start_on`].
     pub fn start_beside_on(&self, disk: Option<u64>, more: &str) -> Fabric {
         Fabric::make(weft(), &[disk], more, self.credential.is_some(), None)
     }
 
-    /// Another site of as many nodes beside this one: in plain text if this one has certificates, with them if it has none.
+    /// Starts a second cluster of the same size, with TLS if this one has none, and the reverse.
     pub fn start_other_kind(&self) -> Fabric {
         Fabric::make(weft(), &vec![None; self.nodes.len()], "", self.credential.is_none(), None)
     }
@@ -357,7 +360,7 @@ impl Fabric {
         _alone: Option<MutexGuard<'static, ()>>,
     ) -> Fabric {
         // Short, because the path of a socket below it has at most 108 bytes.
-        let folder = tempfile::Builder::new().prefix("w").tempdir().expect("a folder");
+        let folder = tempfile::Builder::new().prefix("w").tempdir().expect("a directory");
         let mut fabric = Fabric {
             nodes: Vec::new(),
             binary: binary.into(),
@@ -373,9 +376,9 @@ impl Fabric {
         for (n, mib) in disks.iter().enumerate() {
             let folder = fabric.folder.path().join(format!("n{}", n + 1));
             if let Some(mib) = mib {
-                std::fs::create_dir(&folder).expect("make the node's folder");
+                std::fs::create_dir(&folder).expect("create the node's directory");
                 let size = format!("size={mib}m");
-                run("mount", &["-t", "tmpfs", "-o", &size, "weft-test", folder.to_str().expect("a plain path")]);
+                run("mount", &["-t", "tmpfs", "-o", &size, "weft-test", folder.to_str().expect("a UTF-8 path")]);
                 fabric.disks.push(folder.clone());
             }
             let node = NodeProcess::new(folder, binary);
@@ -384,7 +387,7 @@ impl Fabric {
         }
         let replication = fabric.nodes.len().min(3).to_string();
         let config = fabric.nodes[0].config();
-        let config = config.to_str().expect("a plain path");
+        let config = config.to_str().expect("a UTF-8 path");
         let mut init = vec!["cluster", "init", "--config", config, "--name", "test", "--replication", &replication];
         if !secure {
             init.push("--plain");
@@ -404,10 +407,10 @@ impl Fabric {
         self
     }
 
-    /// Makes a node's folder, as a member of the fabric of which another node runs.
+    /// Joins a node to the cluster, which creates its data directory. Another node must be running.
     pub fn join(&self, node: usize) {
         let config = self.nodes[node].config();
-        let config = config.to_str().expect("a plain path");
+        let config = config.to_str().expect("a UTF-8 path");
         let peer = &self.nodes[if node == 0 { 1 } else { 0 }].addr;
         wait_for("a join", || {
             let mut join = vec!["cluster", "join", "--config", config, "--peer", peer];
@@ -424,7 +427,7 @@ impl Fabric {
         });
     }
 
-    /// A folder for what the test needs besides.
+    /// A scratch directory for the test.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
@@ -435,7 +438,7 @@ impl Fabric {
         addrs.join(",")
     }
 
-    /// `weft` as the administrator, who is somebody only where the fabric has certificates.
+    /// A `weft` command, with the administrator's credential if the cluster uses TLS.
     fn command(&self) -> Command {
         let mut command = Command::new(&self.binary);
         command.env("WEFT_CONNECT", self.connect()).env("XDG_CONFIG_HOME", self.folder.path().join("none"));
@@ -457,7 +460,7 @@ impl Fabric {
         self.credential.as_deref()
     }
 
-    /// Runs `weft` with arguments as whom a credential says; `None`: as nobody.
+    /// Runs `weft` with the given credential, or with none.
     pub fn try_weft_as(&self, credential: Option<&Path>, args: &[&str]) -> Output {
         let mut command = self.command();
         match credential {
@@ -467,10 +470,10 @@ impl Fabric {
         command.args(args).output().expect("run weft")
     }
 
-    /// Runs `weft` with arguments; what it printed.
+    /// Runs `weft` and returns its standard output.
     ///
     /// # Panics
-    /// It failed.
+    /// The command failed.
     pub fn weft(&self, args: &[&str]) -> String {
         let output = self.try_weft(args);
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -498,10 +501,10 @@ impl Fabric {
             }
             std::thread::sleep(Duration::from_millis(200));
         }
-        panic!("the fabric did not become whole: {last}\n{}", self.logs());
+        panic!("the cluster did not become healthy: {last}\n{}", self.logs());
     }
 
-    /// The ends of all nodes' logs.
+    /// The tail of each node's log.
     pub fn logs(&self) -> String {
         let tail = |node: &NodeProcess| {
             let log = node.log();
@@ -511,14 +514,14 @@ impl Fabric {
         self.nodes.iter().map(tail).collect::<Vec<_>>().join("\n")
     }
 
-    /// What a node says of itself in `weft cluster status --json`, if it answers.
+    /// A node's own report in `weft cluster status --json`, if available.
     pub fn report(&self, node: usize) -> Option<serde_json::Value> {
         let status = self.status()?;
         let shown = status["nodes"].as_array()?.iter().find(|shown| shown["addr"] == self.nodes[node].addr.as_str())?;
         Some(shown["report"].clone()).filter(|report| !report.is_null())
     }
 
-    /// The node that leads a group, if one does and the site answers.
+    /// The index of a group's leader, if it has one and the cluster responds.
     pub fn leader(&self, group: u64) -> Option<usize> {
         let status = self.status()?;
         let leader = status["groups"].as_array()?.iter().find(|known| known["id"] == group)?["leader"].as_u64()?;
@@ -526,30 +529,30 @@ impl Fabric {
         self.nodes.iter().position(|known| node["addr"] == known.addr.as_str())
     }
 
-    /// Robs a node of its folder and takes it in again.
+    /// Kills a node, deletes its data directory, and joins and starts it again.
     pub fn wipe(&mut self, node: usize) {
         self.nodes[node].kill();
-        std::fs::remove_dir_all(self.nodes[node].folder.join("data")).expect("remove the folder");
+        std::fs::remove_dir_all(self.nodes[node].folder.join("data")).expect("remove the data directory");
         self.join(node);
         self.nodes[node].start();
     }
 
-    /// Mounts the root volume in a fresh folder.
+    /// Mounts the root volume on a new directory.
     pub fn mount(&mut self) -> Mount {
         self.mount_as(None)
     }
 
-    /// The same as whom a credential says; `None`: as the administrator.
+    /// Mounts with the given credential; `None` is the administrator's.
     pub fn mount_as(&mut self, credential: Option<&Path>) -> Mount {
         self.mount_with(credential, &[])
     }
 
-    /// The same with further arguments.
+    /// Like [`Fabric::mount_as`], with extra arguments.
     pub fn mount_with(&mut self, credential: Option<&Path>, args: &[&str]) -> Mount {
         self.mounts += 1;
         let path = self.folder.path().join(format!("mnt{}", self.mounts));
         std::fs::create_dir_all(&path).expect("make the mount point");
-        let log = File::create(self.folder.path().join(format!("mount{}.log", self.mounts))).expect("make a log");
+        let log = File::create(self.folder.path().join(format!("mount{}.log", self.mounts))).expect("create a log");
         let mut command = self.command();
         if let Some(credential) = credential {
             command.env("WEFT_CREDENTIAL", credential);
@@ -559,25 +562,25 @@ impl Fabric {
             .arg(&path)
             .args(args)
             .env("WEFT_LOG", "info")
-            .stdout(log.try_clone().expect("share the log"))
+            .stdout(log.try_clone().expect("duplicate the log descriptor"))
             .stderr(log)
             .spawn()
             .expect("start weft mount");
         let mut mount = Mount { path, child: Some(child) };
         wait_for("the mount", || {
-            let ended = mount.child().is_some_and(|child| child.try_wait().expect("ask").is_some());
-            assert!(!ended, "weft mount ended: {}", self.mount_log());
+            let ended = mount.child().is_some_and(|child| child.try_wait().expect("poll the process").is_some());
+            assert!(!ended, "weft mount exited: {}", self.mount_log());
             is_mount(&mount.path)
         });
         mount
     }
 
-    /// A number on a node's page of metrics, such as `weft_trust_refused_total`.
+    /// The value of one of a node's metrics, such as `weft_trust_refused_total`.
     pub fn metric(&self, node: usize, name: &str) -> Option<u64> {
         self.metrics(node)?.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
     }
 
-    /// How many requests of a kind all nodes have answered, such as `Meta/Query`.
+    /// The number of requests to an RPC, such as `Meta/Query`, summed over all nodes.
     pub fn requests(&self, rpc: &str) -> u64 {
         let name = format!("weft_requests_total{{rpc=\"{rpc}\",");
         let pages: Vec<String> = (0..self.nodes.len()).filter_map(|node| self.metrics(node)).collect();
@@ -585,7 +588,7 @@ impl Fabric {
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
     }
 
-    /// A node's page of metrics, if it answers.
+    /// A node's metrics page, if it responds.
     pub fn metrics(&self, node: usize) -> Option<String> {
         let http = &self.nodes[node].http;
         let mut page = TcpStream::connect(http).ok()?;
@@ -595,7 +598,7 @@ impl Fabric {
         Some(text)
     }
 
-    /// What the newest mount printed.
+    /// The output of the newest mount.
     pub fn mount_log(&self) -> String {
         let path = self.folder.path().join(format!("mount{}.log", self.mounts));
         std::fs::read_to_string(path).unwrap_or_default()
@@ -605,7 +608,7 @@ impl Fabric {
 impl Drop for Fabric {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // What the nodes said goes with the folder otherwise.
+            // The logs are about to be deleted with the directory.
             say(&self.logs());
         }
         for node in &mut self.nodes {
@@ -621,10 +624,10 @@ impl Drop for Fabric {
     }
 }
 
-/// Runs a command; its output as text.
+/// Runs a command and returns its standard output.
 ///
 /// # Panics
-/// It can't be run or fails.
+/// It cannot be run, or fails.
 pub fn run(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).stdin(Stdio::null()).output();
     let output = output.unwrap_or_else(|error: io::Error| panic!("run {program}: {error}"));
@@ -633,8 +636,8 @@ pub fn run(program: &str, args: &[&str]) -> String {
     out.into_owned()
 }
 
-/// Makes a tree like that of a source repository: nested folders, many small files, a few large ones, links, modes.
-/// The same seed makes the same tree.
+/// Creates a tree like a source repository: nested directories, many small files, a few large ones, links and modes.
+/// Deterministic for a given seed.
 pub fn make_tree(root: &Path, files: usize, seed: u64) -> io::Result<()> {
     use rand::{Rng, SeedableRng};
     use std::os::unix::fs::{PermissionsExt, symlink};

@@ -1,4 +1,4 @@
-//! A link between two sites in user space: datagrams that arrive later, in another order, no faster than so, or never.
+//! A user-space UDP relay that emulates a WAN link: delay, reordering, rate limits, loss, corruption and duplication.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -11,37 +11,37 @@ use std::time::{Duration, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// What waits longer for its turn is dropped, as a router does.
+/// Maximum queueing delay; beyond it datagrams are tail-dropped, as by a router.
 const QUEUE: Duration = Duration::from_millis(300);
-/// Bytes of the largest datagram that gets through, as over Ethernet.
+/// Maximum datagram size, as on Ethernet.
 const LARGEST: usize = 1472;
-/// Bytes that the kernel is to hold while a thread waits for a processor: no more is to be lost than the road says.
+/// Socket receive buffer size: large enough that scheduling delays cause no loss beyond the configured rate.
 const HELD: usize = 8 << 20;
-/// How much later the second of two that are the same comes.
+/// Extra delay of a duplicate.
 const AGAIN: Duration = Duration::from_millis(30);
-/// How often a thread looks whether it is over.
+/// How often threads poll for shutdown.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// What happens to datagrams on their way.
+/// The emulated link's properties.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Road {
-    /// Each arrives so much later.
+    /// One-way delay.
     pub delay: Duration,
-    /// And one of a hundred up to so much later still, behind others that were sent after it.
+    /// Maximum extra delay for 1% of datagrams, which reorders them.
     pub jitter: Duration,
-    /// So many of a thousand never do.
+    /// Datagrams dropped, per thousand.
     pub lost: u32,
-    /// So many of a thousand arrive with a bit flipped.
+    /// Datagrams with a flipped bit, per thousand.
     pub harmed: u32,
-    /// So many of a thousand arrive a second time, behind others.
+    /// Datagrams duplicated, per thousand.
     pub doubled: u32,
-    /// Bytes per second in each direction; 0: all.
+    /// Rate limit in each direction; 0 is unlimited.
     pub bytes_per_s: u64,
-    /// Nothing gets through.
+    /// Drop everything.
     pub cut: bool,
 }
 
-/// A datagram on its way.
+/// A datagram in flight.
 struct Late {
     at: Instant,
     nth: u64,
@@ -73,11 +73,11 @@ impl Ord for Late {
 struct Ways {
     road: Road,
     late: BinaryHeap<Reverse<Late>>,
-    /// When each direction can take the next one.
+    /// When each direction is next free to send.
     free: [Instant; 2],
     count: u64,
     rng: SmallRng,
-    /// The socket on which each caller is seen from the other side.
+    /// Each client's outbound socket, like a NAT mapping.
     seen_as: HashMap<SocketAddr, Arc<UdpSocket>>,
 }
 
@@ -91,16 +91,16 @@ struct Shared {
     target: SocketAddr,
 }
 
-/// Stands before a site. Ends with the value.
+/// A relay in front of a site. Stops on drop.
 pub struct Relay {
-    /// Where the site is reached through it.
+    /// The address at which the site is reached through the relay.
     pub addr: String,
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Relay {
-    /// Leads to `target`, `host:port`.
+    /// Starts a relay to `target`, given as `host:port`.
     pub fn start(target: &str, road: Road) -> Relay {
         let front = socket();
         let addr = front.local_addr().expect("an address").to_string();
@@ -127,22 +127,22 @@ impl Relay {
         Relay { addr, shared, threads }
     }
 
-    /// Makes the road another one.
+    /// Changes the link's properties.
     pub fn set(&self, road: Road) {
         self.shared.ways().road = road;
     }
 
-    /// Bytes that got through in both directions.
+    /// Bytes delivered, in both directions.
     pub fn bytes(&self) -> u64 {
         self.shared.bytes.load(Ordering::Relaxed)
     }
 
-    /// Datagrams that callers sent to begin a connection: those of QUIC that have the first bit set.
+    /// Handshake datagrams from clients: QUIC packets with a long header.
     pub fn handshakes(&self) -> u64 {
         self.shared.handshakes.load(Ordering::Relaxed)
     }
 
-    /// Callers have other addresses from now on, as after a router's restart.
+    /// Gives all clients new source addresses, as after a NAT rebinding.
     pub fn renumber(&self) {
         self.shared.ways().seen_as.clear();
     }
@@ -153,16 +153,16 @@ impl Drop for Relay {
         self.shared.over.store(true, Ordering::Relaxed);
         self.shared.more.notify_all();
         for thread in self.threads.drain(..) {
-            // It has said why, if it failed.
+            // A thread that panicked has already reported it.
             let _ = thread.join();
         }
     }
 }
 
 fn socket() -> Arc<UdpSocket> {
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("a port for datagrams");
-    socket.set_read_timeout(Some(LOOK)).expect("a time limit");
-    rustix::net::sockopt::set_socket_recv_buffer_size(&socket, HELD).expect("room for datagrams");
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("a UDP port");
+    socket.set_read_timeout(Some(LOOK)).expect("set the read timeout");
+    rustix::net::sockopt::set_socket_recv_buffer_size(&socket, HELD).expect("set the receive buffer size");
     Arc::new(socket)
 }
 
@@ -198,7 +198,7 @@ impl Shared {
         }
     }
 
-    /// What comes for a caller on the socket that stands for it, until another one does.
+    /// Forwards replies to a client from its outbound socket, until that is replaced.
     fn take_answers(&self, socket: &Arc<UdpSocket>, caller: SocketAddr) {
         let mut buffer = vec![0; 65_536];
         while !self.is_over() && self.ways().seen_as.get(&caller).is_some_and(|known| Arc::ptr_eq(known, socket)) {
@@ -255,7 +255,7 @@ impl Shared {
             }
             if let Some(Reverse(late)) = ways.late.pop() {
                 drop(ways);
-                // A site that is away takes nothing.
+                // Sending fails while the site is down.
                 if late.from.send_to(&late.data, late.to).is_ok() {
                     self.bytes.fetch_add(late.data.len() as u64, Ordering::Relaxed);
                 }

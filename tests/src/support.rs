@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 /// How long a test waits for a condition. Only a hang takes this long, even on a slow and busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(if cfg!(debug_assertions) { 180 } else { 1800 });
 
-/// An even loopback port that, with the next one, is this process's until it exits, also while its node is down.
+/// Reserves an even loopback port and the next one until this process exits, even while its node is down.
 ///
-/// It lies below the kernel's ephemeral range, and an abstract socket of the same name keeps other tests away.
+/// The port is below the kernel's ephemeral range, and an abstract socket named after it keeps other tests off it.
 pub fn free_port() -> u16 {
     let reserve = |port: &u16| {
         let name = SocketAddr::from_abstract_name(format!("weft-test-port-{port}")).expect("a short name");
@@ -20,12 +20,12 @@ pub fn free_port() -> u16 {
             |port| TcpListener::bind(("127.0.0.1", port)).is_ok() && UdpSocket::bind(("127.0.0.1", port)).is_ok();
         is_free(*port) && is_free(port + 1)
     };
-    // Starting apart keeps a test off the ports that the previous one's peers may still be calling.
+    // A per-process start avoids ports that the previous test's peers may still be connecting to.
     let first = std::process::id() % 10_000 * 997;
     (first..first + 10_000).map(|n| 10_000 + 2 * (n % 10_000) as u16).find(reserve).expect("a free port")
 }
 
-/// Prints what the nodes in this process log, as `RUST_LOG` says or from `info` on. It is shown if the test fails.
+/// Captures the logs of in-process nodes, filtered by `RUST_LOG` or at `info`. They are shown if the test fails.
 pub fn capture_logs() {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "warn,weft=info".into());
     // An earlier call has installed it already.

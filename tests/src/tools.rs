@@ -1,4 +1,4 @@
-//! Programs and packages of others, from crates.io and PyPI: installed once, beside what cargo builds.
+//! Third-party tools from crates.io and PyPI, installed once into the target directory.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -6,22 +6,21 @@ use std::process::{Command, Stdio};
 
 use crate::{OPTIMISED, say};
 
-/// Held while something is installed: tests run side by side, also as processes of their own.
+/// A file lock for installation: tests run in parallel, in separate processes.
 fn alone(tools: &Path) -> File {
-    fs::create_dir_all(tools).expect("a folder for tools");
+    fs::create_dir_all(tools).expect("create the tools directory");
     let lock = File::create(tools.join("lock")).expect("a file to lock");
     lock.lock().expect("lock it");
     lock
 }
 
-/// A program of a crate, in exactly this version: the one that was installed into `tools` of the target folder before,
-/// or is now.
+/// The binary of a crate at exactly this version, installed into `target/tools` on first use.
 ///
 /// # Panics
-/// It can't be had.
+/// It cannot be installed.
 pub fn tool(name: &str, version: &str) -> PathBuf {
     let test = std::env::current_exe().expect("path of the test");
-    let target = test.ancestors().nth(3).expect("target folder");
+    let target = test.ancestors().nth(3).expect("the target directory");
     // The quick tier spends far more time on building a tool than on running it.
     let profile = if OPTIMISED { "release" } else { "dev" };
     let root = target.join("tools").join(format!("{name}-{version}-{profile}"));
@@ -37,7 +36,7 @@ pub fn tool(name: &str, version: &str) -> PathBuf {
         .arg("--target-dir")
         .arg(target.join("tools/build"))
         .arg(name)
-        // The repository's settings are no concern of it.
+        // Avoid the repository's own configuration.
         .current_dir(target)
         .env("CARGO_PROFILE_DEV_DEBUG", "false")
         .stdin(Stdio::null())
@@ -45,31 +44,32 @@ pub fn tool(name: &str, version: &str) -> PathBuf {
         .expect("run cargo");
     assert!(
         output.status.success(),
-        "this test needs {name} {version} from crates.io, which could not be installed: put it to {} by hand\n{}",
+        "this test needs {name} {version} from crates.io, which could not be installed; install it at {} by \
+         hand\n{}",
         program.display(),
         String::from_utf8_lossy(&output.stderr)
     );
     program
 }
 
-/// Packages from PyPI in exactly these versions, `NAME==VERSION`, with all that they need among them: the folder that Python
-/// is to find them in. Installed once, into `tools` of the target folder too.
+/// Installs PyPI packages into `target/tools` on first use, and returns the directory for `PYTHONPATH`. `packages`
+/// lists `NAME==VERSION`, and must include all dependencies.
 ///
 /// # Panics
-/// They can't be had.
+/// They cannot be installed.
 pub fn python_packages(packages: &[&str]) -> PathBuf {
     let test = std::env::current_exe().expect("path of the test");
-    let tools = test.ancestors().nth(3).expect("target folder").join("tools");
+    let tools = test.ancestors().nth(3).expect("the target directory").join("tools");
     let folder = tools.join(packages.join("+"));
     let _alone = alone(&tools);
     if folder.exists() {
         return folder;
     }
     say(&format!("installing {} into {}, once", packages.join(" "), folder.display()));
-    // Under its name it is whole.
+    // Install under a temporary name, so that the final directory is always complete.
     let begun = tools.join("packages-begun");
     if begun.exists() {
-        fs::remove_dir_all(&begun).expect("remove what was begun");
+        fs::remove_dir_all(&begun).expect("remove a partial installation");
     }
     let output = Command::new("python3")
         .args(["-m", "pip", "install", "--quiet", "--no-deps", "--only-binary", ":all:", "--disable-pip-version-check"])
@@ -81,11 +81,11 @@ pub fn python_packages(packages: &[&str]) -> PathBuf {
         .expect("run pip");
     assert!(
         output.status.success(),
-        "this test needs {} from PyPI, which could not be installed: put them to {} by hand\n{}",
+        "this test needs {} from PyPI, which could not be installed; install them in {} by hand\n{}",
         packages.join(" "),
         folder.display(),
         String::from_utf8_lossy(&output.stderr)
     );
-    fs::rename(&begun, &folder).expect("give the folder its name");
+    fs::rename(&begun, &folder).expect("rename the installation");
     folder
 }

@@ -1,4 +1,4 @@
-//! The bodies of the fuzzers on the stable toolchain: over a small corpus, real encodings, and seeded harm to both.
+//! Runs the fuzz bodies on the stable toolchain, over a small corpus of real encodings and seeded mutations of it.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -30,7 +30,7 @@ use weft_tests::fuzz::{BODIES, Body, access, chunk, codec, folder, log, machine,
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Harmed inputs per body, unless `WEFT_FUZZ_HARMED` asks for more.
+/// Mutated inputs per body, unless `WEFT_FUZZ_HARMED` overrides it.
 const HARMED: u64 = 6000;
 
 fn harmed() -> u64 {
@@ -60,14 +60,14 @@ fn run(target: &str, body: Body) {
     }
     for seed in 0..harmed() {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let mut bytes = inputs.choose(&mut rng).expect("there are some").clone();
-        let other = inputs.choose(&mut rng).expect("there are some");
+        let mut bytes = inputs.choose(&mut rng).expect("not empty").clone();
+        let other = inputs.choose(&mut rng).expect("not empty");
         mutate(&mut rng, &mut bytes, other);
         try_one(&format!("{target}, seed {seed}"), body, &bytes);
     }
 }
 
-/// Runs a body; where it panics, says on which bytes, which then belong into the corpus.
+/// Runs a body. On a panic, prints the input, which should then be added to the corpus.
 fn try_one(what: &str, body: Body, bytes: &[u8]) {
     if catch_unwind(AssertUnwindSafe(|| body(bytes))).is_err() {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -130,8 +130,8 @@ fn a_data_folder_takes_any_bytes() {
     run("folder", folder::body);
 }
 
-/// The fuzzers are a package of their own, which needs another toolchain and builds libFuzzer: too dear for every change.
-/// There is nothing in them to go wrong, though, as long as each is this and names a [`Body`].
+/// The fuzz targets are a separate package that needs nightly and builds libFuzzer, which is too slow for every change.
+/// So this checks that each target is exactly the boilerplate around a [`Body`].
 #[test]
 fn every_body_has_a_target_and_a_corpus() {
     let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz");
@@ -157,13 +157,13 @@ fn memory_is_counted() {
     assert!(used >= 1 << 20);
 }
 
-/// Writes the corpus anew from real encodings: `cargo test -p weft-tests --test fuzz -- --ignored write_corpus`. Inputs
-/// that found something have names of their own and stay.
+/// Regenerates the corpus from real encodings: `cargo test -p weft-tests --test fuzz -- --ignored write_corpus`.
+/// Regression inputs have their own names and are kept.
 #[test]
 #[ignore = "writes into the source tree"]
 fn write_corpus() {
     let write = |target: &str, name: String, bytes: &[u8]| {
-        fs::create_dir_all(corpus(target)).expect("a folder");
+        fs::create_dir_all(corpus(target)).expect("a directory");
         fs::write(corpus(target).join(name), bytes).expect("a file");
     };
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/core/fixtures/v1");
@@ -181,7 +181,7 @@ fn write_corpus() {
     for (nth, frame) in frames().iter().enumerate() {
         write("codec", format!("frame-{nth}"), frame);
     }
-    // As many as are expected, fewer, and more; what can't be packed, and nothing.
+    // Exactly the expected length, shorter, longer, incompressible, and empty.
     let (text, noise) = (b"weft and warp ".repeat(1000), (0..=255u8).collect::<Vec<u8>>());
     let expected =
         [(&text[..12_800], 200u16), (&text[..6400], 200), (&text[..], 100), (&noise[..], 4), (&text[..0], 0)];
@@ -237,8 +237,8 @@ fn write_corpus() {
 }
 
 fn requests() -> Vec<Vec<u8>> {
-    let name = |text: &'static str| Name::parse(text).expect("a good name");
-    let xattr = || XattrName::parse("user.a").expect("a good name");
+    let name = |text: &'static str| Name::parse(text).expect("a valid name");
+    let xattr = || XattrName::parse("user.a").expect("a valid name");
     let time = Timestamp { secs: 5, nanos: 7 };
     let set = SetAttr {
         mode: Some(0o640),
@@ -303,7 +303,7 @@ fn requests() -> Vec<Vec<u8>> {
     ops.chain(queries).collect()
 }
 
-/// What sites say to each other about a file that is new.
+/// Mirror protocol frames about a new file.
 fn frames() -> Vec<Bytes> {
     let id = ChunkId { client: ClientId(7), counter: 3 };
     let place = Place { key: Bytes::from_static(b"key"), part: Part::Map { from: 5, to: 9 } };
@@ -312,7 +312,7 @@ fn frames() -> Vec<Bytes> {
     let extents = vec![Extent { offset: 0, len: 9, body: chunk }];
     let deltas = vec![
         Delta::Gone { ino: Ino(5) },
-        Delta::Name { dir: Ino::ROOT, name: Name::parse("new").expect("a good name"), is: None },
+        Delta::Name { dir: Ino::ROOT, name: Name::parse("new").expect("a valid name"), is: None },
         Delta::Stretch { ino: Ino(6), span: Span { start: 0, end: 4096 }, extents },
     ];
     let page = Page { deltas, origins: vec![(id, id)], next: Some(place.clone()) };
@@ -354,7 +354,7 @@ fn replies() -> Vec<Vec<u8>> {
     };
     let extents = vec![Extent { offset: 0, len: 5, body: ExtentBody::Zero }];
     let dirent = Dirent::Inode { ino: Ino(3), kind: Kind::File };
-    let listed = ListedEntry { name: Name::parse("f").expect("a good name"), dirent, attr: Some(attr.clone()) };
+    let listed = ListedEntry { name: Name::parse("f").expect("a valid name"), dirent, attr: Some(attr.clone()) };
     vec![
         encode(&apply_reply(&Outcome::Created { attr: attr.clone(), fresh: true })),
         encode(&apply_reply(&Outcome::Renamed { attr: attr.clone(), replaced: Some(Box::new(attr.clone())) })),
@@ -364,7 +364,7 @@ fn replies() -> Vec<Vec<u8>> {
     ]
 }
 
-/// The header of a segment, records with and without sums, a trailer and a table, all with zeroes for most fields.
+/// A segment header, records with and without checksums, a trailer and a table, with most fields zero.
 fn chunk_samples() -> Vec<Vec<u8>> {
     use weft_node::chunk::fuzzing;
     let mut header = b"WSEG\0\x01\0\0".to_vec();
@@ -390,7 +390,7 @@ fn chunk_samples() -> Vec<Vec<u8>> {
     vec![header, put(5), put(9000), delete, trailer, vec![0; 144]]
 }
 
-/// Access lists, a right to chunks, ranges of ids.
+/// ACLs, a chunk capability and id ranges.
 fn access_samples() -> Vec<Vec<u8>> {
     let list = |entries: &[(u16, u16, u32)]| {
         let mut value = 2u32.to_le_bytes().to_vec();

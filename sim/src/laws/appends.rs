@@ -1,34 +1,34 @@
-//! What several clients append to one log lies one behind the other: each record that was made durable is there once and
-//! whole, behind those that its writer appended before.
+//! Concurrent appends to one file are atomic and ordered: each durable record appears exactly once, intact, and after
+//! its writer's earlier records.
 
 use std::collections::BTreeSet;
 
 use crate::run::Violation;
 
-const LAW: &str = "appends lie one behind the other";
+const LAW: &str = "appends are atomic and ordered";
 
-/// A record of the log: who appended it, and how many it had appended then.
+/// A log record: the writer, and its sequence number.
 pub type Record = (u64, u64);
 
-/// A record as it is written, with `len` bytes that say nothing.
+/// Formats a record with `len` bytes of padding.
 pub fn line((who, nth): Record, len: usize) -> String {
     format!("{who} {nth} {len} {}\n", "x".repeat(len))
 }
 
-/// Judges a log that nobody writes to any more, of which `durable` was made durable.
+/// Checks a log after all writers have finished. `durable` holds the records that were synced.
 ///
 /// # Errors
-/// A record is torn, there twice, behind a later one of its writer, or durable and not there.
+/// A record is torn, duplicated, out of order, or durable but missing.
 pub fn check(log: &[u8], durable: &BTreeSet<Record>) -> Result<(), Violation> {
     let broken = |what| Violation { law: LAW, what };
     let found = records(log).map_err(broken)?;
     match durable.difference(&found).next() {
-        Some((who, nth)) => Err(broken(format!("record {nth} of user {who} was durable and is not there"))),
+        Some((who, nth)) => Err(broken(format!("record {nth} of user {who} was durable but is missing"))),
         None => Ok(()),
     }
 }
 
-/// The records of a log, each whole, once, and in the order of its writer.
+/// Parses a log, checking that each record is intact, unique and in its writer's order.
 fn records(log: &[u8]) -> Result<BTreeSet<Record>, String> {
     let mut found = BTreeSet::new();
     for line in log.split_inclusive(|byte| *byte == b'\n') {
@@ -42,7 +42,7 @@ fn records(log: &[u8]) -> Result<BTreeSet<Record>, String> {
             return Err(format!("record {nth} of user {who} is torn"));
         }
         if found.range((who, nth)..=(who, u64::MAX)).next().is_some() {
-            return Err(format!("record {nth} of user {who} lies behind a later one, or is there twice"));
+            return Err(format!("record {nth} of user {who} is out of order or duplicated"));
         }
         found.insert((who, nth));
     }
@@ -53,7 +53,7 @@ fn records(log: &[u8]) -> Result<BTreeSet<Record>, String> {
 mod tests {
     use super::*;
 
-    /// What is held against a log of these records, of which the second of user 1 was made durable.
+    /// Checks a log of these records, in which record 2 of user 1 is durable.
     fn verdict(log: &[Record]) -> Result<(), String> {
         let log: String = log.iter().map(|record| line(*record, 3)).collect();
         check(log.as_bytes(), &BTreeSet::from([(1, 2)])).map_err(|violation| violation.what)
@@ -62,11 +62,11 @@ mod tests {
     #[test]
     fn each_record_is_there_once_and_in_the_order_of_its_writer() {
         assert_eq!(verdict(&[(1, 1), (2, 1), (1, 2), (2, 2)]), Ok(()));
-        assert_eq!(verdict(&[(1, 2), (2, 7)]), Ok(()), "what was not made durable may be lost");
+        assert_eq!(verdict(&[(1, 2), (2, 7)]), Ok(()), "a record that was not synced may be lost");
         for log in [&[(1, 1), (2, 1), (1, 2), (2, 1)][..], &[(1, 2), (1, 1)]] {
-            assert!(verdict(log).is_err_and(|what| what.contains("there twice")), "{log:?}");
+            assert!(verdict(log).is_err_and(|what| what.contains("or duplicated")), "{log:?}");
         }
-        assert!(verdict(&[(1, 1), (1, 3)]).is_err_and(|what| what.contains("is not there")));
+        assert!(verdict(&[(1, 1), (1, 3)]).is_err_and(|what| what.contains("is missing")));
     }
 
     #[test]

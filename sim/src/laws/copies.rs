@@ -1,5 +1,5 @@
-//! What is named is durable on enough replicas: once the fabric is quiet, every chunk that the records name is whole
-//! on every server that serves its placement group. A client that reads sees one copy only; here the others are read too.
+//! Referenced chunks are fully replicated: once the cluster is idle, every referenced chunk is intact on every serving
+//! member of its placement group. A client reads only one copy; this check reads all of them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,16 +15,15 @@ use crate::run::Violation;
 use crate::site::node_at;
 use crate::state::NodeState;
 
-const LAW: &str = "what is named is whole on all who serve it";
-/// Simulated time in which servers that were just started must answer, and in which everything that rotted must be found
-/// and healed.
+const LAW: &str = "referenced chunks are intact on every serving member";
+/// Simulated time allowed for restarted servers to respond, and for all corruption to be found and repaired.
 const QUIET: Duration = Duration::from_secs(40);
 
-/// Reads every copy of every named chunk, from the disk. Call when the replicas of the groups are equal. Placement groups
-/// whose serving member lost its folder are left out: if no other serves, they stay as they are until people decide.
+/// Reads every copy of every referenced chunk from disk. Call once the metadata replicas are equal. Skips placement
+/// groups with a serving member that lost its data directory: if no other member serves, they need an operator.
 ///
 /// # Errors
-/// A copy is missing or damaged.
+/// A copy is missing or corrupt.
 pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
     let since = tokio::time::Instant::now();
     loop {
@@ -36,12 +35,12 @@ pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
     }
 }
 
-/// The first copy that is not whole.
+/// Reports the first copy that is missing or corrupt.
 async fn compare(nodes: &[NodeState]) -> Result<(), String> {
     let map = super::map(nodes);
     for NamedChunk { key, len } in named(nodes, &map)? {
         let pg = map.pgs.iter().find(|pg| pg.id == key.pg);
-        let pg = pg.ok_or_else(|| format!("chunk {} is named in {}, which there is not", key.chunk, key.pg))?;
+        let pg = pg.ok_or_else(|| format!("chunk {} is referenced in {}, which does not exist", key.chunk, key.pg))?;
         if is_lost(&map, pg) {
             continue;
         }
@@ -49,7 +48,7 @@ async fn compare(nodes: &[NodeState]) -> Result<(), String> {
             let place = || format!("chunk {} of {} on node {node}", key.chunk, pg.id);
             match server.store().reread(key).await {
                 Ok(found) if found == len => {}
-                Ok(found) => return Err(format!("{}: {found} bytes, {len} are named", place())),
+                Ok(found) => return Err(format!("{}: {found} bytes, expected {len}", place())),
                 Err(refusal) => return Err(format!("{}: {refusal}", place())),
             }
         }
@@ -62,11 +61,11 @@ struct NamedChunk {
     len: u32,
 }
 
-/// Every chunk that the records name, wherever it is: also one that no server has any more.
+/// Every chunk that the records reference, including those that no server holds.
 fn named(nodes: &[NodeState], map: &SiteMap) -> Result<Vec<NamedChunk>, String> {
     let mut all = Vec::new();
     for group in [GroupId(1), GroupId(2)] {
-        let Some(store) = super::records(nodes, map, group) else { return Err(format!("nobody holds group {group}")) };
+        let Some(store) = super::records(nodes, map, group) else { return Err(format!("no node holds group {group}")) };
         let volumes = machine::volume_list(&*store).map_err(|error| error.to_string())?;
         for space in volumes.into_iter().map(|(_, space)| space).collect::<BTreeSet<_>>() {
             let chunks = machine::named_chunks(&*store, space, None, usize::MAX).map_err(|error| error.to_string())?;
@@ -80,7 +79,7 @@ fn named(nodes: &[NodeState], map: &SiteMap) -> Result<Vec<NamedChunk>, String> 
     Ok(all)
 }
 
-/// Whether a member that serves lost its folder: if no other serves, it stays so until people decide.
+/// Whether a serving member lost its data directory. If no other member serves, only an operator can resolve that.
 fn is_lost(map: &SiteMap, pg: &Pg) -> bool {
     let here = |replica: ReplicaId| map.nodes.iter().any(|node| node.replica() == replica);
     pg.members.iter().any(|member| member.state == MemberState::Serving && !here(member.replica))
@@ -93,5 +92,5 @@ fn servers(nodes: &[NodeState], map: &SiteMap, pg: &Pg) -> Result<Vec<(usize, Ar
         Some((node, nodes[node].chunks()?))
     };
     let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);
-    serving.map(|member| find(member.replica).ok_or_else(|| format!("{} does not run", member.replica))).collect()
+    serving.map(|member| find(member.replica).ok_or_else(|| format!("{} is not running", member.replica))).collect()
 }

@@ -1,5 +1,5 @@
-//! Counts are what a full recount finds, on every replica: references of chunks, links, sizes and numbers of volumes. No
-//! chunk is both named and freed.
+//! On every replica, stored counts equal a full recount: chunk references, link counts, sizes and volume totals. No
+//! chunk is both referenced and freed.
 
 use weft_core::ids::GroupId;
 use weft_core::machine;
@@ -10,7 +10,7 @@ use crate::state::NodeState;
 
 const LAW: &str = "counts equal a full recount";
 
-/// Recounts every group on every node. Holds at any time, since each batch of records is written at once.
+/// Recounts every group on every node. Holds at any time, since each batch of records is written atomically.
 ///
 /// # Errors
 /// A count is wrong.
@@ -53,7 +53,7 @@ mod tests {
         let attach = AttachVolume { volume: VolumeId(1), space: SpaceId(1), mode: 0o755, uid: 0, gid: 0 };
         let entry = Entry { time: Timestamp::from_nanos(1_000), caller: None, command: Command::AttachVolume(attach) };
         let mut records: BTreeMap<Bytes, Bytes> = BTreeMap::new();
-        let applied = machine::apply(&records, GroupId(1), &entry).expect("a map in memory does not fail");
+        let applied = machine::apply(&records, GroupId(1), &entry).expect("in-memory records cannot fail");
         records.extend(applied.changes.into_iter().filter_map(|(key, value)| Some((key, value?))));
         assert_eq!(recount(&records), Ok(()));
         let uncounted = records.keys().filter(|key| {
@@ -61,6 +61,6 @@ mod tests {
             without.remove(*key);
             recount(&without).is_err_and(|what| what.contains("1 inodes, 0 found"))
         });
-        assert_eq!(uncounted.count(), 1, "the root's record is missed");
+        assert_eq!(uncounted.count(), 1, "removing the root inode is detected");
     }
 }

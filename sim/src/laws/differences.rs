@@ -1,5 +1,4 @@
-//! What is told to differ between two states of a volume leads from the one to the other: done to the first, it gives
-//! the second.
+//! Diffs are correct: applying the diff between two states of a volume to the first gives the second.
 
 use std::collections::BTreeMap;
 
@@ -13,26 +12,28 @@ use weft_core::view::View;
 
 use super::snapshots::ask;
 
-/// What it is called where it is broken.
-pub const LAW: &str = "differences lead from one state to the other";
-/// Names, or snapshots, asked for at a time.
+/// The invariant's name in violation reports.
+pub const LAW: &str = "a diff transforms the old state into the new one";
+/// Page size for listing directories and snapshots.
 const PAGE: u32 = 1000;
 
-/// All that has a name in a volume.
+/// All directory entries and reachable inodes of a volume.
 #[derive(Clone, Default)]
 struct State {
     names: BTreeMap<(Ino, Name), Dirent>,
     inodes: BTreeMap<Ino, Attr>,
 }
 
-/// Asks what differs between the first and the last snapshot of a volume, and between each of them and the present. A
-/// clone has the snapshots from before it began. Returns how much that was.
+/// Checks the diffs between a volume's first and last snapshot, and between each of them and the live volume. A clone
+/// inherits the snapshots from before its creation. Returns the number of changes checked.
 ///
 /// # Errors
-/// Something that differs is not told, or something is told that does not.
+/// A diff omits a change or reports a false one.
 pub fn check(view: &dyn View, volume: VolumeId) -> Result<usize, String> {
     let answer = ask(view, volume, None, Query::Snapshots { after: None, limit: PAGE })?;
-    let Answer::Snapshots { snapshots, .. } = answer else { return Err(format!("snapshots are listed as {answer:?}")) };
+    let Answer::Snapshots { snapshots, .. } = answer else {
+        return Err(format!("unexpected answer to a snapshot listing: {answer:?}"));
+    };
     let epochs = || snapshots.iter().map(|snapshot| snapshot.epoch);
     let (Some(first), Some(last)) = (epochs().min(), epochs().max()) else { return Ok(0) };
     let (was, then, is) =
@@ -46,7 +47,7 @@ pub fn check(view: &dyn View, volume: VolumeId) -> Result<usize, String> {
     Ok(told)
 }
 
-/// Does to a state what is told to differ, and looks whether it is the other one then.
+/// Applies the reported diff to one state and compares the result with the other.
 fn leads(
     view: &dyn View,
     volume: VolumeId,
@@ -56,7 +57,9 @@ fn leads(
     let (mut now, mut start, mut told) = (was.clone(), Bytes::new(), 0);
     loop {
         let answer = ask(view, volume, None, Query::Changes { from, to, start })?;
-        let Answer::Changes { changes, next } = answer else { return Err(format!("differences are {answer:?}")) };
+        let Answer::Changes { changes, next } = answer else {
+            return Err(format!("unexpected answer to a diff query: {answer:?}"));
+        };
         told += changes.names.len() + changes.inodes.len();
         now.change(changes, was, is)?;
         if next.is_empty() {
@@ -77,7 +80,7 @@ impl State {
             loop {
                 let answer = ask(view, volume, at, Query::Readdir { dir: ino, after, limit: PAGE, with_attrs: true })?;
                 let Answer::Entries { entries, end, dir } = answer else {
-                    return Err(format!("{ino} is listed as {answer:?}"));
+                    return Err(format!("unexpected answer to a listing of {ino}: {answer:?}"));
                 };
                 state.inodes.insert(ino, dir);
                 after = entries.last().map(|last| last.name.clone());
@@ -98,13 +101,13 @@ impl State {
         Ok(state)
     }
 
-    /// What is new is as the state has it to which this leads.
+    /// Applies one page of a diff. New inodes are taken from `to`.
     fn change(&mut self, changes: Changes, from: &State, to: &State) -> Result<(), String> {
         for ChangedName { dir, name, was, is } in changes.names {
             let place = (dir, name);
             let before = from.names.get(&place).copied();
             if before != was.map(|was| was.dirent) {
-                return Err(format!("{place:?} was {before:?}, and not {was:?}"));
+                return Err(format!("{place:?} was {before:?}, but the diff reports {was:?}"));
             }
             match is.map(|is| is.dirent) {
                 Some(dirent) => self.names.insert(place, dirent),
@@ -114,13 +117,14 @@ impl State {
                 self.inodes.remove(&ino);
             }
             if let Some(Target { dirent: Dirent::Inode { ino, .. }, in_both: false, .. }) = is {
-                let new = to.inodes.get(&ino).ok_or_else(|| format!("inode {ino} is told, and not there"))?;
+                let new =
+                    to.inodes.get(&ino).ok_or_else(|| format!("the diff reports inode {ino}, which does not exist"))?;
                 self.inodes.insert(ino, new.clone());
             }
         }
         for ChangedInode { was, is, .. } in changes.inodes {
             if from.inodes.get(&is.ino) != Some(&was) {
-                return Err(format!("{:?} was not {was:?}", from.inodes.get(&is.ino)));
+                return Err(format!("the inode was {:?}, but the diff reports {was:?}", from.inodes.get(&is.ino)));
             }
             self.inodes.insert(is.ino, is);
         }
@@ -133,7 +137,7 @@ fn equal<K: Ord + std::fmt::Debug, V: PartialEq + std::fmt::Debug>(
     to: &BTreeMap<K, V>,
 ) -> Result<(), String> {
     match led.keys().chain(to.keys()).find(|key| led.get(*key) != to.get(*key)) {
-        Some(key) => Err(format!("{key:?} is {:?}, and by what is told {:?}", to.get(key), led.get(key))),
+        Some(key) => Err(format!("{key:?} is {:?}, but the diff gives {:?}", to.get(key), led.get(key))),
         None => Ok(()),
     }
 }
@@ -156,7 +160,7 @@ mod tests {
         let mut apply = |command: Command| {
             now += 1;
             let entry = Entry { time: Timestamp::from_nanos(now), caller: None, command };
-            let applied = machine::apply(&records, GroupId(1), &entry).expect("a map in memory does not fail");
+            let applied = machine::apply(&records, GroupId(1), &entry).expect("in-memory records cannot fail");
             assert!(applied.reply.is_ok(), "{:?}", applied.reply);
             for (key, value) in applied.changes {
                 match value {
@@ -165,7 +169,7 @@ mod tests {
                 }
             }
         };
-        let name = |text: &'static str| Name::parse(text).expect("a good name");
+        let name = |text: &'static str| Name::parse(text).expect("a valid name");
         apply(Command::AttachVolume(AttachVolume { volume, space: SpaceId(1), mode: 0o755, uid: 0, gid: 0 }));
         let create = |text| Op::Create { parent, name: name(text), mode: 0o644, exclusive: true };
         let mode = RenameMode::Replace;
@@ -179,9 +183,9 @@ mod tests {
         ] {
             apply(Command::Op { volume, op });
         }
-        // Four names at the least, since the first snapshot and since the last, which is the same.
-        assert!(check(&records, volume).expect("all is told") >= 2 * 4);
-        // The marks of what changed lie in a table of their own.
+        // At least four entries each since the first and since the last snapshot, which are the same one.
+        assert!(check(&records, volume).expect("the diff is complete") >= 2 * 4);
+        // Drop the change markers, which have their own table.
         records.retain(|key, _| (key[0], key.get(9)) != (0x10, Some(&0x79)));
         assert!(check(&records, volume).is_err());
     }

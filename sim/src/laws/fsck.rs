@@ -1,5 +1,4 @@
-//! A deep check is clean after the faults stopped: what `weft fsck --deep` asks of a site finds nothing
-//! wrong: what rotted or went missing is healed by then.
+//! `weft fsck --deep` is clean after the faults stop: corrupt and missing chunks have been repaired by then.
 
 use std::time::Duration;
 
@@ -11,14 +10,14 @@ use crate::run::Violation;
 use crate::site::addrs;
 use crate::world;
 
-const LAW: &str = "a deep check is clean after the faults stopped";
-/// Simulated time in which the site must come so far.
+const LAW: &str = "a deep fsck is clean after the faults stop";
+/// Simulated time allowed for the check to become clean.
 const QUIET: Duration = Duration::from_secs(20);
 
-/// Checks the site as a client does. Call when the replicas of the groups are equal and copies are whole.
+/// Runs fsck as a client. Call once the metadata replicas are equal and all chunk copies are intact.
 ///
 /// # Errors
-/// Something is damaged, or cannot be looked at for good.
+/// Something is corrupt, or stays unreachable.
 pub async fn check() -> Result<(), Violation> {
     let since = tokio::time::Instant::now();
     loop {
@@ -41,7 +40,7 @@ async fn once() -> Result<(), String> {
     judge(&report, &map)
 }
 
-/// What a report holds against the site.
+/// Returns the report's first finding as an error.
 fn judge(report: &FsckReport, map: &SiteMap) -> Result<(), String> {
     if let Some(wrong) = report.audits.iter().find_map(|audit| audit.wrong.first()) {
         return Err(wrong.clone());
@@ -49,7 +48,7 @@ fn judge(report: &FsckReport, map: &SiteMap) -> Result<(), String> {
     if let Some(digest) = report.digests.iter().find(|digest| !digest.agree()) {
         return Err(format!("replicas differ: {digest:?}"));
     }
-    // A group whose serving member lost its folder stays as it is until people decide.
+    // A placement group whose serving member lost its data directory needs an operator.
     let lost = |pg| {
         let members = map.pgs.iter().filter(|known| known.id == pg).flat_map(|known| &known.members);
         let mut serving = members.filter(|member| member.state == MemberState::Serving);
@@ -61,7 +60,7 @@ fn judge(report: &FsckReport, map: &SiteMap) -> Result<(), String> {
     }
     let any_lost = map.pgs.iter().any(|pg| lost(pg.id));
     match report.unseen.first() {
-        Some(unseen) if !any_lost => Err(format!("not looked at: {unseen}")),
+        Some(unseen) if !any_lost => Err(format!("not checked: {unseen}")),
         _ => Ok(()),
     }
 }

@@ -1,5 +1,5 @@
-//! What nobody names goes: a while after the faults have stopped, no chunk server holds a chunk that was freed, or that was
-//! never named and whose uploader's session has ended.
+//! Unreferenced chunks are deleted: some time after the faults stop, no chunk server holds a freed chunk, or an orphan
+//! whose uploader's session has ended.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use crate::run::Violation;
 use crate::site::node_at;
 use crate::state::NodeState;
 
-const LAW: &str = "what nobody names goes";
-/// Simulated time for it: some walks of the chunk servers, which are short in simulated settings.
+const LAW: &str = "unreferenced chunks are deleted";
+/// Simulated time allowed: several orphan scans, which the simulator's settings make short.
 const WITHIN: Duration = Duration::from_secs(60);
-/// Chunks asked for at a time.
+/// Page size for listing chunks.
 const PAGE: usize = 1000;
 
-/// Looks through every chunk server. Call when the replicas of the groups are equal. Placement groups are left out that
-/// are not whole: a member that is away deletes nothing. So are those whose serving member lost its folder.
+/// Scans every chunk server. Call once the metadata replicas are equal. Skips degraded placement groups, since a member
+/// that is down deletes nothing, and those with a serving member that lost its data directory.
 ///
 /// # Errors
-/// A chunk is still there.
+/// An unreferenced chunk still exists.
 pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
     let since = tokio::time::Instant::now();
     loop {
@@ -35,7 +35,7 @@ pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
     }
 }
 
-/// The first chunk that should be gone.
+/// Reports the first chunk that should have been deleted.
 fn look(nodes: &[NodeState]) -> Result<(), String> {
     let map = super::map(nodes);
     let known = |replica: ReplicaId| map.nodes.iter().any(|node| node.replica() == replica);
@@ -43,7 +43,7 @@ fn look(nodes: &[NodeState]) -> Result<(), String> {
         if pg.members.iter().any(|member| member.state != MemberState::Serving || !known(member.replica)) {
             continue;
         }
-        // Whoever the site has forgotten hears of nothing any more.
+        // Only nodes in the cluster map: a removed node receives no deletions.
         for node in map.nodes.iter().filter_map(|node| node_at(&node.addr)) {
             let Some(server) = nodes[node].chunks() else { continue };
             for key in chunks(&server, pg.id)? {

@@ -1,55 +1,55 @@
-//! Histories are linearizable: there is one order of all calls, agreeing with time, in which a plain model gives every
-//! answer that was given.
+//! A linearizability checker: searches for a total order of all calls, consistent with real time, in which a sequential
+//! model gives every observed answer.
 //!
-//! The search is Wing and Gong's (Testing and Verifying Concurrent Objects, 1993) with Lowe's memory of configurations
-//! already tried (Testing for Linearizability, 2016), on a list of events as in Porcupine
-//! (<https://github.com/anishathalye/porcupine>). A call whose outcome stayed unknown has no end: it may take effect at
-//! any time after its start, or never. Histories of different directories or files are checked apart, since
-//! linearizability is local.
+//! The search is Wing and Gong's (Testing and Verifying Concurrent Objects, 1993) with Lowe's memoisation of visited
+//! configurations (Testing for Linearizability, 2016), on an event list as in Porcupine
+//! (<https://github.com/anishathalye/porcupine>). A call with an unknown outcome has no end: it may take effect at any
+//! time after its start, or never. Histories of different directories or files are checked separately, since
+//! linearizability is a local property.
 
 use std::collections::BTreeSet;
 
-/// What the calls act on.
+/// The sequential specification of an object.
 pub trait Model {
-    /// What is asked.
+    /// An operation.
     type Op;
-    /// What is answered.
+    /// An operation's result.
     type Answer;
-    /// What the model remembers.
+    /// The object's state.
     type State: Clone + Ord + Default;
 
-    /// The state after `op`, `None` if `op` cannot be answered so in `state`. Without an answer any is possible.
+    /// The state after `op`, or `None` if `op` cannot return `answer` in `state`. A missing answer matches any result.
     fn step(state: &Self::State, op: &Self::Op, answer: Option<&Self::Answer>) -> Option<Self::State>;
 }
 
 /// One call of one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call<O, A> {
-    /// What was asked.
+    /// The operation.
     pub op: O,
-    /// When the client began to ask.
+    /// Invocation time.
     pub start: u64,
-    /// When the answer was there, and what it said; `None` if it stayed unknown.
+    /// Completion time and result; `None` if the outcome is unknown.
     pub end: Option<(u64, A)>,
 }
 
-/// What the search found.
+/// The result of the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order.
+    /// A linearization exists.
     Linearizable,
-    /// There is none. No order that was tried went past the answer of this call.
+    /// No linearization exists. No candidate order got past the completion of this call.
     Broken {
         /// Index of the call.
         call: usize,
     },
-    /// The bound of effort was reached first.
+    /// The step limit was reached first.
     Undecided,
 }
 
 const HEAD: usize = 0;
 
-/// Events in order of time, without those of the calls put into the order so far.
+/// A doubly linked list of events in time order, excluding the calls linearized so far.
 struct Events {
     /// Call of each event, and whether it is the call's end. The first is a sentinel.
     events: Vec<(usize, bool)>,
@@ -66,7 +66,7 @@ impl Events {
             times.push((call.start, false, index));
             times.extend(call.end.iter().map(|(end, _)| (*end, true, index)));
         }
-        // At the same moment starts come first: such calls overlap.
+        // Starts sort before ends at equal times: such calls overlap.
         times.sort_unstable();
         let mut ends = vec![None; calls.len()];
         let mut events = vec![(usize::MAX, false)];
@@ -111,10 +111,10 @@ impl Events {
     }
 }
 
-/// Searches for an order, trying at most `effort` steps of the model.
+/// Searches for a linearization, using at most `effort` steps of the model.
 ///
 /// # Panics
-/// Never: before the last answered call is in the order, its end is among the events.
+/// Never: until the last completed call is linearized, its end is in the event list.
 pub fn check<M: Model>(calls: &[Call<M::Op, M::Answer>], effort: u64) -> Verdict {
     let mut events = Events::new(calls);
     let mut open = events.ends.iter().flatten().count();
@@ -125,7 +125,7 @@ pub fn check<M: Model>(calls: &[Call<M::Op, M::Answer>], effort: u64) -> Verdict
     let (mut steps, mut farthest) = (0, HEAD);
     let mut at = events.next[HEAD];
     while open > 0 {
-        assert!(at != HEAD, "the end of an answered call is among the events");
+        assert!(at != HEAD, "the end of a completed call is in the event list");
         let (call, is_end) = events.events[at];
         if is_end {
             farthest = farthest.max(at);
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(check::<Register>(&calls, 1), Verdict::Undecided);
     }
 
-    /// Tries every order of every set of calls that has all answered ones.
+    /// Tries every order of every subset of calls that includes all completed ones.
     fn brute(calls: &[Call<Op, u8>], left: &mut Vec<usize>, state: u8) -> bool {
         if left.iter().all(|index| calls[*index].end.is_none()) {
             return true;
@@ -287,6 +287,6 @@ mod tests {
             assert_eq!(found == Verdict::Linearizable, expected, "seed {seed}: {calls:?}");
             assert_ne!(found, Verdict::Undecided, "seed {seed}");
         }
-        assert!(counts.iter().all(|count| *count > 2_000), "both kinds are tried: {counts:?}");
+        assert!(counts.iter().all(|count| *count > 2_000), "both verdicts are covered: {counts:?}");
     }
 }

@@ -1,6 +1,6 @@
-//! Mirrors on other sites. What each shows is what its source was at some snapshot, and never an earlier one than before. The
-//! source keeps what a mirror needs. What is promoted is what it showed, and nothing is lost when it changes places with its
-//! source. Once nothing breaks any more, all mirrors have all, and no chunk is sent twice.
+//! Invariants of mirrors. A mirror always matches some snapshot of its source, and never goes back to an earlier one.
+//! The source retains the snapshots that a mirror needs. Promotion preserves a mirror's contents, and reversing source
+//! and destination loses no data. After the faults stop, all mirrors converge and no chunk is sent twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,30 +15,30 @@ use crate::state::NodeState;
 use crate::workload::Shared;
 use crate::world;
 
-const SHOWN: &str = "a mirror shows what its source was at a snapshot";
+const SHOWN: &str = "a mirror matches a snapshot of its source";
 const FORWARD: &str = "a mirror never goes backwards";
-const HELD: &str = "a source keeps the snapshots that its mirrors need";
-const PROMOTED: &str = "a promoted mirror is what it showed";
-/// What is lost where source and mirror change places.
-pub const LOST: &str = "nothing is lost when source and mirror change places";
-/// What does not come to an end.
-pub const CONVERGED: &str = "mirrors have all once nothing breaks any more";
-const ONCE: &str = "no chunk is sent twice without a lost answer";
+const HELD: &str = "a source retains the snapshots that its mirrors need";
+const PROMOTED: &str = "promotion preserves a mirror's contents";
+/// The invariant violated by data loss in a reversal.
+pub const LOST: &str = "reversing a mirror loses no data";
+/// The invariant violated when a mirror does not catch up.
+pub const CONVERGED: &str = "mirrors converge after the faults stop";
+const ONCE: &str = "no chunk is sent twice unless a reply was lost";
 
-/// Simulated time in which a mirror must have all after the last fault: a dead connection is found after half a minute, and
-/// whoever failed again and again pauses as long.
+/// Simulated time allowed for a mirror to converge after the last fault. Detecting a dead connection takes 30 s, and
+/// the retry backoff grows as long.
 pub const WITHIN: Duration = Duration::from_secs(180);
-/// The same for whoever keeps the mirrors to be through with everything.
+/// Simulated time allowed for the mirror workload to finish after the last fault.
 pub const OVER: Duration = Duration::from_secs(360);
-/// Names asked for at a time.
+/// Page size for listing directories.
 const PAGE: u32 = 1000;
 
-/// Why something was not done.
+/// Why a step did not complete.
 #[derive(Debug)]
 pub enum Stopped {
-    /// The fabric did not answer in time, or says no.
+    /// The cluster timed out or returned an error.
     Away(Error),
-    /// A law is broken.
+    /// An invariant is violated.
     Broken(Violation),
 }
 
@@ -54,12 +54,12 @@ impl From<Violation> for Stopped {
     }
 }
 
-/// A law is broken.
+/// Builds a violation of the named invariant.
 pub fn broken(law: &'static str, what: impl Into<String>) -> Stopped {
     Stopped::Broken(Violation { law, what: what.into() })
 }
 
-/// Bytes of a file, in short.
+/// The length and checksum of a file's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Content {
     len: usize,
@@ -67,13 +67,13 @@ pub struct Content {
 }
 
 impl Content {
-    /// In short.
+    /// Summarises `bytes`.
     pub fn of(bytes: &[u8]) -> Content {
         Content { len: bytes.len(), sum: world::sum(bytes) }
     }
 }
 
-/// An inode as programs see it, but for when it was read last.
+/// An inode as applications see it, excluding atime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
     ino: Ino,
@@ -84,7 +84,7 @@ pub struct Seen {
     size: u64,
     allocated: u64,
     times: [Timestamp; 3],
-    /// Of a file.
+    /// Set for regular files.
     pub content: Option<Content>,
 }
 
@@ -104,13 +104,13 @@ impl Seen {
     }
 }
 
-/// All that a volume shows, by path.
+/// A volume's contents, by path.
 pub type Tree = BTreeMap<String, Seen>;
 
-/// All that a volume shows.
+/// Reads a volume's whole tree.
 ///
 /// # Errors
-/// The fabric did not answer in time, or it was changed meanwhile.
+/// The cluster timed out, or the volume changed concurrently.
 pub async fn tree(volume: &Volume) -> Result<Tree, Error> {
     let cred = Cred::root();
     let (mut found, mut left) = (Tree::new(), vec![(String::new(), Ino::ROOT)]);
@@ -147,19 +147,19 @@ async fn read(volume: &Volume, attr: &Attr) -> Result<Content, Error> {
     Ok(Content::of(&bytes))
 }
 
-/// The first place where two trees differ.
+/// Describes the first path at which two trees differ.
 fn differ(there: &Tree, here: &Tree) -> Option<String> {
     let paths: BTreeSet<&String> = there.keys().chain(here.keys()).collect();
     let path = paths.into_iter().find(|path| there.get(*path) != here.get(*path))?;
-    Some(format!("{path}: {:?} at the source, {:?} here", there.get(path), here.get(path)))
+    Some(format!("{path}: {:?} at the source, {:?} at the destination", there.get(path), here.get(path)))
 }
 
-/// What a mirror showed at a moment.
+/// A mirror's contents at one point in time.
 #[derive(Clone, Debug)]
 pub struct Shown {
-    /// Which snapshot that is.
+    /// The mirror's state, which identifies the snapshot.
     pub target: Target,
-    /// All of it.
+    /// The contents.
     pub tree: Tree,
 }
 
@@ -167,10 +167,10 @@ async fn target(mirror: &Volume) -> Result<Option<Target>, Error> {
     Ok(mirror.mirrors(&Cred::root()).await?.target)
 }
 
-/// What a mirror shows; `None` if it went on to the next snapshot meanwhile, or follows nothing.
+/// Reads a mirror; `None` if it advanced to another snapshot meanwhile, or has no source.
 ///
 /// # Errors
-/// The fabric did not answer in time.
+/// The cluster timed out.
 pub async fn shown(mirror: &Volume) -> Result<Option<Shown>, Error> {
     let Some(before) = target(mirror).await?.filter(Target::follows) else { return Ok(None) };
     let tree = tree(mirror).await?;
@@ -178,14 +178,14 @@ pub async fn shown(mirror: &Volume) -> Result<Option<Shown>, Error> {
     Ok(target(mirror).await?.filter(same).map(|target| Shown { target, tree }))
 }
 
-/// Looks at a mirror and, where it has anything whole, at the same snapshot of its source, which is none before the `last`.
-/// Says whether it could.
+/// Compares a mirror with the same snapshot of its source, which must not be older than `last`. Returns whether a
+/// comparison was possible.
 ///
 /// # Errors
-/// A law is broken, or a site did not answer in time.
+/// An invariant is violated, or a site timed out.
 pub async fn look(mirror: &Volume, source: &Volume, last: &mut Epoch) -> Result<bool, Stopped> {
     let Some(Shown { target: following, tree: here }) = shown(mirror).await? else { return Ok(false) };
-    // Before anything has come whole it shows what it held.
+    // Until the first transfer completes, the volume shows its previous contents.
     if following.history.is_empty() {
         return Ok(false);
     }
@@ -199,7 +199,10 @@ pub async fn look(mirror: &Volume, source: &Volume, last: &mut Epoch) -> Result<
         };
     };
     if snapshot.epoch < *last {
-        return Err(broken(FORWARD, format!("it shows snapshot {} of its source after {last}", snapshot.epoch)));
+        return Err(broken(
+            FORWARD,
+            format!("the mirror shows snapshot {} of its source after {last}", snapshot.epoch),
+        ));
     }
     *last = snapshot.epoch;
     match differ(&tree(&source.at(&snapshot)).await?, &here) {
@@ -208,13 +211,13 @@ pub async fn look(mirror: &Volume, source: &Volume, last: &mut Epoch) -> Result<
     }
 }
 
-/// The snapshot of an id. A mirror may have taken it more than once: the last time, then.
+/// The snapshot with this id; the latest one if a mirror has taken it more than once.
 async fn with_id(volume: &Volume, id: u64) -> Result<Option<Snapshot>, Error> {
     let all = volume.snapshots(&Cred::root()).await?.into_iter();
     Ok(all.filter(|snapshot| snapshot.id == id).max_by_key(|snapshot| snapshot.epoch))
 }
 
-/// All that a mirror has that was just promoted: what it showed before, or what it got whole since.
+/// Reads a just-promoted mirror, which must match `before` or a snapshot that it has completed since.
 ///
 /// # Errors
 /// As [`look`].
@@ -232,10 +235,10 @@ pub async fn promoted(mirror: &Volume, before: &Shown) -> Result<Tree, Stopped> 
     }
 }
 
-/// Waits until a mirror has all that its source has, which nobody changes, until `end` of simulated time.
+/// Waits until a mirror equals its idle source, at most until simulated time `end`.
 ///
 /// # Errors
-/// It never has.
+/// The mirror did not converge.
 pub async fn converge(mirror: &Volume, source: &Volume, end: Duration) -> Result<(), Violation> {
     loop {
         let what = match both(mirror, source).await {
@@ -254,41 +257,41 @@ async fn both(mirror: &Volume, source: &Volume) -> Result<Option<String>, Error>
     Ok(differ(&tree(source).await?, &tree(mirror).await?))
 }
 
-/// Chunks that a site names in the space of a volume.
+/// The chunks that a site references in a volume's space.
 pub fn chunks(nodes: &[NodeState], volume: &Volume) -> BTreeSet<ChunkId> {
     let store = super::records(nodes, &super::map(nodes), volume.info().group);
     let named = store.and_then(|store| machine::named_chunks(&*store, volume.info().space, None, usize::MAX).ok());
     named.unwrap_or_default().into_iter().map(|named| named.chunk).collect()
 }
 
-/// Whether each chunk that came in quiet was sent once. Whoever stores them counts them: one that came again has taken a number
-/// that nothing names.
+/// Checks that each chunk transferred without faults was sent once. The destination numbers the chunks it stores
+/// consecutively, so a chunk sent twice leaves a gap among the referenced ids.
 ///
 /// # Errors
-/// One came again.
+/// A chunk was sent twice.
 pub fn once(before: &BTreeSet<ChunkId>, after: &BTreeSet<ChunkId>) -> Result<(), Violation> {
     let mut last: BTreeMap<ClientId, u64> = BTreeMap::new();
     for ChunkId { client, counter } in after.difference(before).copied() {
         if let Some(last) = last.insert(client, counter).filter(|last| last + 1 != counter) {
             let what =
-                format!("of the chunks that client {client} stored, {last} and {counter} are named, and none between");
+                format!("gap in the chunks of client {client}: {last} and {counter} are referenced, none between");
             return Err(Violation { law: ONCE, what });
         }
     }
     Ok(())
 }
 
-/// Waits until whoever keeps mirrors is through.
+/// Waits for the mirror workload to finish.
 ///
 /// # Errors
-/// That takes too long.
+/// It timed out.
 pub async fn settled(shared: &Shared) -> Result<(), Violation> {
     let through = async {
         while !shared.borrow().mirrors_settled {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let what = || format!("that took longer than {} s", OVER.as_secs());
+    let what = || format!("the mirror workload took longer than {} s", OVER.as_secs());
     tokio::time::timeout(OVER, through).await.map_err(|_| Violation { law: CONVERGED, what: what() })
 }
 

@@ -1,23 +1,23 @@
-//! What must hold, one file each. A law looks at what clients were told and at what the fabric holds.
+//! The invariants, one per file. Each checks the results that clients observed, the cluster's stored state, or both.
 //!
-//! | promise | judged by |
+//! | guarantee | checked by |
 //! |---|---|
-//! | acknowledged data is readable and equal, during the faults and after | `readable` |
-//! | what was closed by one client is read by whoever opens next; nobody reads half a change | `register`, and `workload/shared.rs` where clients look at each other's files |
-//! | the namespace is linearizable | `namespace`, with the search of `linearizable` |
-//! | a change is made once, however often it is asked for | `namespace` and `readable`: names are exchanged, and an exchange made twice is undone; the small machines count each request (`small/group/sessions.rs`) |
-//! | a deposed leader answers nothing stale | `stale`; beyond that `namespace` and `register`: what clients that only look were told is part of both histories |
-//! | after the faults stop, everything is served again within a bound of simulated time | `served` |
-//! | placement groups are whole again | `whole` |
+//! | acknowledged data reads back unchanged, during and after the faults | `readable` |
+//! | close-to-open consistency; no torn reads | `register`, and `workload/shared.rs`, where clients read each other's files |
+//! | the namespace is linearizable | `namespace`, using the checker in `linearizable` |
+//! | a retried mutation is applied exactly once | `namespace` and `readable`: an exchange of two names applied twice cancels out; the state machine simulation counts each request (`small/group/sessions.rs`) |
+//! | a deposed leader serves no stale reads | `stale`; also `namespace` and `register`, whose histories include read-only clients |
+//! | service recovers within a bounded simulated time after the faults stop | `served` |
+//! | placement groups return to full replication | `whole` |
 //! | replicas are byte-equal at the same applied id | `replicas` |
-//! | what is named is durable on enough replicas, so no named chunk was deleted | `copies` |
-//! | no freed chunk is named; counts equal a full recount | `counts` |
-//! | what nobody names goes | `gone` |
-//! | a deep check is clean | `fsck` |
-//! | what several clients append lies one behind the other; under a lock nothing is lost, and it goes with who held it | `appends`, and `workload/locked.rs` while they take turns |
-//! | a snapshot never changes, and was a moment; a clone begins as it, and who is rolled back to it shows it | `snapshots` |
-//! | what is told to differ between two snapshots leads from the one to the other | `differences`, asked by the small machines; `workload/snapshots.rs` of a clone and its origin |
-//! | mirrors show what their source was, never go backwards, and have all in the end; nothing is lost on promote and reverse | `mirrors` |
+//! | referenced chunks are durable on enough replicas, so none was deleted | `copies` |
+//! | no freed chunk is referenced; counts equal a full recount | `counts` |
+//! | unreferenced chunks are deleted | `gone` |
+//! | a deep fsck is clean | `fsck` |
+//! | concurrent appends are atomic and ordered; no update under a lock is lost; a dead client's locks are released | `appends` and `workload/locked.rs` |
+//! | a snapshot is immutable and point-in-time; a new clone and a rolled-back volume match it | `snapshots` |
+//! | a diff transforms the old state into the new one | `differences`, in the state machine simulation; `workload/snapshots.rs`, for a clone and its origin |
+//! | mirrors match a snapshot of their source, never go backwards, and converge; promote and reverse lose no data | `mirrors` |
 
 pub mod appends;
 pub mod copies;
@@ -45,17 +45,17 @@ use weft_node::records::RecordStore;
 use crate::site::node_at;
 use crate::state::NodeState;
 
-/// The site as whoever is ahead has it.
+/// The newest cluster map on any node.
 fn map(nodes: &[NodeState]) -> SiteMap {
     nodes.iter().map(NodeState::map).max_by_key(|map| map.version).unwrap_or_default()
 }
 
-/// The harness's node that holds a replica of a meta group, if the site knows it.
+/// The harness's index of the node that holds a metadata replica, if the cluster map lists it.
 fn at(map: &SiteMap, replica: ReplicaId) -> Option<usize> {
     node_at(&map.nodes.iter().find(|node| node.meta_replica() == replica)?.addr)
 }
 
-/// The records of a group on a member. Whoever is none any more has records of former times.
+/// A group's records on a current member. Former members have stale records.
 fn records(nodes: &[NodeState], map: &SiteMap, group: GroupId) -> Option<Arc<dyn RecordStore>> {
     let members = map.groups.iter().filter(|record| record.id == group).flat_map(|record| &record.replicas);
     members.filter_map(|replica| at(map, *replica)).find_map(|node| nodes[node].records.group(group))

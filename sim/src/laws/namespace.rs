@@ -1,99 +1,98 @@
-//! The names of one directory, as [`super::linearizable`] needs them: what clients that contend for the same names ask,
-//! and what a plain directory would answer.
+//! A sequential model of one directory for [`super::linearizable`]: the operations of clients that contend for the same
+//! names, and their expected results.
 
 use std::collections::BTreeMap;
 
 use super::linearizable::{self, Call, Model, Verdict};
 use crate::run::Violation;
 
-/// A name, by its number.
+/// The index of a name.
 pub type NameId = u8;
 
-/// What is asked. Files are known by the inode number that some answer told.
+/// A directory operation. Files are identified by the inode number that an earlier result returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Create a file where there is none. `call` is a number of this call alone: it stands for the file as long as
-    /// nobody saw its inode number.
+    /// Create a file exclusively. `call` is unique, and identifies the file until its inode number is observed.
     Create {
         /// Number of the call.
         call: u64,
-        /// Where.
+        /// The new name.
         name: NameId,
-        /// The inode number that its caller was told, also if that answer counts for nothing any more: the file has it
-        /// if it was made at all.
+        /// The inode number returned to the caller, even if that result was later invalidated: if the file was created
+        /// at all, it has this number.
         told: Option<u64>,
     },
-    /// Another name for a file.
+    /// Create a hard link.
     Link {
         /// Inode number of the file.
         ino: u64,
-        /// Where.
+        /// The new name.
         name: NameId,
     },
     /// Remove a name.
     Unlink {
-        /// Which.
+        /// The name.
         name: NameId,
     },
-    /// Move a name to another one.
+    /// Rename a file.
     Rename {
-        /// From.
+        /// The old name.
         source: NameId,
-        /// To; never the same.
+        /// The new name; never equal to `source`.
         target: NameId,
-        /// What if there is something.
+        /// How an existing target is treated.
         mode: Mode,
     },
     /// Look a name up.
     Lookup {
-        /// Which.
+        /// The name.
         name: NameId,
     },
     /// List all names, in one page.
     List,
 }
 
-/// What a rename does with its target.
+/// How a rename treats its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// It goes.
+    /// The target is replaced.
     Replace,
-    /// There must be none.
+    /// The target must not exist.
     NoReplace,
-    /// The two change places.
+    /// Source and target are swapped.
     Exchange,
 }
 
-/// What is answered.
+/// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Done.
+    /// Success.
     Done,
-    /// Done, or found: this inode.
+    /// The inode that was created or found.
     Inode(u64),
-    /// Refused: nothing there.
+    /// ENOENT.
     NoEntry,
-    /// Refused: something is there.
+    /// EEXIST.
     Exists,
-    /// The names that were there, with their inodes.
+    /// The listed names, with their inodes.
     Names(BTreeMap<NameId, u64>),
 }
 
-/// One directory.
+/// The model's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Directory {
     /// The call that created the file of each name.
     names: BTreeMap<NameId, u64>,
-    /// Inode numbers of files, by the calls that created them, as far as anybody saw them.
+    /// Observed inode numbers, keyed by the call that created the file.
     inodes: BTreeMap<u64, u64>,
 }
 
 impl Directory {
-    /// Whether the file that `call` created may be inode `ino`; if so, it is from now on.
+    /// Whether the file that `call` created can be inode `ino`; if so, binds it to that number.
     fn is(&mut self, call: u64, ino: u64) -> bool {
         match self.inodes.get(&call) {
             Some(known) => *known == ino,
-            // Inode numbers are never used again.
+            // Inode numbers are never reused.
             None if self.inodes.values().any(|known| *known == ino) => false,
             None => {
                 self.inodes.insert(call, ino);
@@ -107,7 +106,7 @@ impl Directory {
         self.names.values().copied().find(|call| self.inodes.get(call) == Some(&ino))
     }
 
-    /// Does what can be done, and answers as far as that is known without inode numbers.
+    /// Applies `op`, and returns its result as far as it is known without inode numbers.
     fn turn(&mut self, op: &Op) -> Answer {
         match *op {
             Op::Create { name, .. } | Op::Link { name, .. } if self.names.contains_key(&name) => Answer::Exists,
@@ -131,7 +130,7 @@ impl Directory {
                 match (self.names.get(&target).copied(), mode) {
                     (Some(_), Mode::NoReplace) => return Answer::Exists,
                     (None, Mode::Exchange) => return Answer::NoEntry,
-                    // Two names of one file: nothing to do.
+                    // Both names link to the same file: a no-op.
                     (Some(there), _) if there == moved => return Answer::Done,
                     (Some(there), Mode::Exchange) => self.names.insert(source, there),
                     _ => self.names.remove(&source),
@@ -156,14 +155,14 @@ impl Directory {
                 listed.keys().eq(names.keys()) && names.iter().all(|(name, call)| self.is(*call, listed[name]))
             }
             (Op::Lookup { .. } | Op::List | Op::Create { .. }, Answer::Done) => false,
-            // A link refused for two reasons may say either.
+            // A link that fails for both reasons may report either.
             (Op::Link { ino, .. }, Answer::NoEntry) => *said != Answer::Done && self.named(*ino).is_none(),
             _ => said == answer,
         }
     }
 }
 
-/// One directory with files.
+/// The model of a directory of files.
 pub struct Names;
 
 impl Model for Names {
@@ -178,14 +177,14 @@ impl Model for Names {
     }
 }
 
-/// Steps of the model after which a history stays undecided.
+/// Step limit, after which a history counts as undecided.
 const EFFORT: u64 = 2_000_000;
 const LAW: &str = "the namespace is linearizable";
 
-/// Judges what all clients were told: whether that could be decided.
+/// Checks the history of all clients. Returns false if the search was undecided.
 ///
 /// # Errors
-/// There is no order of the calls that explains their answers.
+/// The history is not linearizable.
 pub fn check(history: &[Call<Op, Answer>]) -> Result<bool, Violation> {
     match linearizable::check::<Names>(history, EFFORT) {
         Verdict::Linearizable => Ok(true),
@@ -195,9 +194,9 @@ pub fn check(history: &[Call<Op, Answer>]) -> Result<bool, Violation> {
         }
         Verdict::Broken { call } => {
             for (at, Call { op, start, end }) in history.iter().enumerate() {
-                tracing::info!(at, ?op, start, ?end, "call of a history that nothing explains");
+                tracing::info!(at, ?op, start, ?end, "call in a non-linearizable history");
             }
-            let what = format!("no order of {} calls explains {:?}", history.len(), history[call]);
+            let what = format!("no linearization of {} calls explains {:?}", history.len(), history[call]);
             Err(Violation { law: LAW, what })
         }
     }
@@ -209,7 +208,7 @@ mod tests {
     use super::Answer::{Done, Exists, Inode, NoEntry};
     use super::{Answer, BTreeMap, Call, Mode, NameId, Names, Op, Verdict};
 
-    /// Calls one after the other; those without an answer stayed unknown.
+    /// Checks sequential calls; those without an answer have an unknown outcome.
     fn verdict(calls: &[(Op, Option<Answer>)]) -> Verdict {
         let history: Vec<Call<Op, Answer>> = (0..)
             .zip(calls)
@@ -290,7 +289,8 @@ mod tests {
         assert_eq!(verdict(&calls), Verdict::Broken { call: 3 });
     }
 
-    /// What one was told and then lost may have happened all the same, with a link to the file besides.
+    /// A create that was acknowledged under a lease that was then lost may still have been applied, and so may a link
+    /// to it.
     #[test]
     fn a_link_to_a_file_of_a_lost_answer_may_have_been_made() {
         let lost = |told| (Op::Create { call: 0, name: 1, told }, None);

@@ -1,5 +1,5 @@
-//! Acknowledged data is readable and equal: after the faults stopped, a client that knows nothing reads every name and
-//! finds what the last acknowledgement said, or one of the possibilities an unknown outcome left.
+//! Acknowledged data reads back unchanged: after the faults stop, a fresh client reads every file and finds the last
+//! acknowledged contents, or one of the possibilities left by an unknown outcome.
 
 use std::collections::BTreeSet;
 
@@ -8,12 +8,12 @@ use weft_client::{Cred, Error};
 use crate::run::Violation;
 use crate::workload::{self, Shared};
 
-const LAW: &str = "acknowledged data is readable and equal";
+const LAW: &str = "acknowledged data reads back unchanged";
 
-/// Reads everything back. `Err` in the inner result: the law is broken.
+/// Reads everything back. The inner `Err` is a violation.
 ///
 /// # Errors
-/// The fabric did not answer in time.
+/// The cluster timed out.
 pub async fn check(shared: &Shared) -> Result<Result<(), Violation>, Error> {
     let (client, volume) = workload::connect().await?;
     let dir = workload::directory(&volume, workload::DIRECTORY).await?;
@@ -42,12 +42,12 @@ pub async fn check(shared: &Shared) -> Result<Result<(), Violation>, Error> {
     client.close().await?;
     for name in &listed {
         if !expected.get(name).is_some_and(|possible| possible.iter().any(Option::is_some)) {
-            return Ok(Err(Violation { law: LAW, what: format!("{name} is listed though it is not there") }));
+            return Ok(Err(Violation { law: LAW, what: format!("{name} is listed but should not exist") }));
         }
     }
     for (name, possible) in &expected {
         if place(name).is_none() && possible.iter().all(Option::is_some) && !listed.contains(name) {
-            return Ok(Err(Violation { law: LAW, what: format!("{name} is not listed though it is there") }));
+            return Ok(Err(Violation { law: LAW, what: format!("{name} exists but is not listed") }));
         }
     }
     Ok(Ok(()))

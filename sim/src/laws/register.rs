@@ -1,23 +1,22 @@
-//! Data is close-to-open: what was closed by one client is read by whoever opens next. Of a file whose whole content each
-//! write replaces there is one order of all reads and writes, agreeing with time, in which each read finds what was written
-//! last.
+//! Close-to-open consistency: an open sees the data of every earlier close. A file whose whole content is replaced by
+//! each write must behave as a linearizable register.
 
 use std::collections::BTreeMap;
 
 use super::linearizable::{self, Call, Model, Verdict};
 use crate::run::Violation;
 
-/// What it is called.
-pub const LAW: &str = "what was closed is read by whoever opens next";
-/// Steps of the model after which a history stays undecided.
+/// The invariant's name in violation reports.
+pub const LAW: &str = "close-to-open consistency";
+/// Step limit, after which a history counts as undecided.
 const EFFORT: u64 = 500_000;
 
-/// What is asked. Values are written once; 0 is what there is before.
+/// A register operation. Written values are unique; the initial value is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// This value takes the place of the one before.
+    /// Replace the value.
     Write(u64),
-    /// Which value is there?
+    /// Read the value.
     Read,
 }
 
@@ -38,10 +37,10 @@ impl Model for Register {
     }
 }
 
-/// Judges what all clients were told: whether that could be decided.
+/// Checks the history of all clients. Returns false if the search was undecided.
 ///
 /// # Errors
-/// There is no order of the calls that explains what was read.
+/// The history is not linearizable.
 pub fn check(history: &[Call<Op, u64>]) -> Result<bool, Violation> {
     let calls = as_often_as_seen(history);
     match linearizable::check::<Register>(&calls, EFFORT) {
@@ -49,16 +48,16 @@ pub fn check(history: &[Call<Op, u64>]) -> Result<bool, Violation> {
         Verdict::Undecided => Ok(false),
         Verdict::Broken { call } => {
             for Call { op, start, end } in history {
-                tracing::info!(?op, start, ?end, "call on a register that nothing explains");
+                tracing::info!(?op, start, ?end, "call in a non-linearizable register history");
             }
-            let what = format!("no order of {} calls on one file explains {:?}", history.len(), calls[call]);
+            let what = format!("no linearization of {} calls on one file explains {:?}", history.len(), calls[call]);
             Err(Violation { law: LAW, what })
         }
     }
 }
 
-/// A client that was not told whether its bytes were committed keeps them and commits them again: such a write may happen
-/// more than once. So it is put in as often as its value was read; a read without an answer says nothing.
+/// A client that does not know whether its data was committed commits it again, so such a write may take effect more
+/// than once. It is therefore included once for each read of its value. Reads without a result are dropped.
 fn as_often_as_seen(history: &[Call<Op, u64>]) -> Vec<Call<Op, u64>> {
     let mut seen: BTreeMap<u64, usize> = BTreeMap::new();
     for (_, value) in history.iter().filter(|call| call.op == Op::Read).filter_map(|call| call.end) {
@@ -76,7 +75,7 @@ fn as_often_as_seen(history: &[Call<Op, u64>]) -> Vec<Call<Op, u64>> {
 mod tests {
     use super::*;
 
-    /// Calls one after the other; those without an answer stayed unknown.
+    /// Checks sequential calls; those without an answer have an unknown outcome.
     fn verdict(calls: &[(Op, Option<u64>)]) -> bool {
         let history: Vec<_> = (0..)
             .zip(calls)
@@ -90,7 +89,7 @@ mod tests {
         let (write, read) = (|value| (Op::Write(value), Some(value)), |value| (Op::Read, Some(value)));
         assert!(verdict(&[read(0), write(1), read(1), write(2), read(2), (Op::Read, None)]));
         assert!(!verdict(&[write(1), write(2), read(1)]), "stale");
-        assert!(!verdict(&[write(1), read(0)]), "as if it had not been written");
+        assert!(!verdict(&[write(1), read(0)]), "lost write");
         assert!(!verdict(&[write(1), read(u64::MAX)]), "torn");
     }
 
@@ -98,6 +97,9 @@ mod tests {
     fn a_write_of_which_nobody_was_told_may_come_late_and_again() {
         let (write, read) = (|value| (Op::Write(value), Some(value)), |value| (Op::Read, Some(value)));
         assert!(verdict(&[(Op::Write(1), None), read(0), write(2), read(1), write(3), read(1), read(1)]));
-        assert!(!verdict(&[(Op::Write(1), None), write(2), read(1), read(2)]), "what it replaced does not come back");
+        assert!(
+            !verdict(&[(Op::Write(1), None), write(2), read(1), read(2)]),
+            "an overwritten value does not reappear"
+        );
     }
 }

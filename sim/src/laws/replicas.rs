@@ -1,5 +1,5 @@
-//! Replicas are byte-equal at the same applied id. Those that have applied the same must hold the same, whenever one looks;
-//! once the fabric is quiet, all of a group have applied the same.
+//! Replicas are byte-equal at the same applied id, at any time. Once the cluster is idle, all replicas of a group reach
+//! the same applied id.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use crate::run::Violation;
 use crate::state::NodeState;
 
 const LAW: &str = "replicas are byte-equal at the same applied id";
-/// Simulated time in which replicas that may differ by entries still on their way must become equal.
+/// Simulated time allowed for lagging replicas to catch up.
 const QUIET: Duration = Duration::from_secs(30);
 
-/// Compares the groups of all nodes, waiting for those that still apply.
+/// Compares the replicas of every group, waiting for those that lag.
 ///
 /// # Errors
-/// Two replicas differ for good, or at the same applied id.
+/// Two replicas differ at the same applied id, or never converge.
 pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
     let since = tokio::time::Instant::now();
     loop {
@@ -30,12 +30,12 @@ pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
     }
 }
 
-/// How far records have come.
+/// The applied id stored in the records.
 fn position(records: &[(Bytes, Bytes)]) -> Option<&Bytes> {
     records.iter().find(|(key, _)| &key[..] == POSITION).map(|(_, position)| position)
 }
 
-/// What still differs.
+/// Describes a difference that may still be due to lag.
 fn compare(nodes: &[NodeState]) -> Result<Option<String>, Violation> {
     let map = super::map(nodes);
     for group in [GroupId::SYSTEM, GroupId(1), GroupId(2)] {

@@ -1,5 +1,5 @@
-//! After the faults stop, everything is served again within a bound of simulated time: whoever was at work gets an answer,
-//! and a client that knows nothing reads all there is.
+//! Liveness: within a bounded simulated time after the faults stop, every pending request completes and a fresh client
+//! can read all data.
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use super::{readable, snapshots};
 use crate::run::Violation;
 use crate::workload::Shared;
 
-/// What it is called.
-pub const LAW: &str = "all is served again in time";
-/// The bound.
+/// The invariant's name in violation reports.
+pub const LAW: &str = "service recovers in time";
+/// Simulated time allowed for recovery.
 pub const WITHIN: Duration = Duration::from_secs(60);
 
-/// Call when the last fault is over. Waits until `clients` are through with their work.
+/// Call after the last fault. Waits for `clients` workloads to finish, then reads everything back.
 ///
 /// # Errors
-/// Something is not served in time, or what is served is not what was acknowledged.
+/// Recovery timed out, or the data differs from what was acknowledged.
 pub async fn check(shared: &Shared, clients: u64) -> Result<(), Violation> {
     let served = tokio::time::timeout(WITHIN, async {
         while shared.borrow().finished < clients {
@@ -28,12 +28,12 @@ pub async fn check(shared: &Shared, clients: u64) -> Result<(), Violation> {
             };
             match verdict {
                 Ok(verdict) => return verdict,
-                Err(error) => tracing::info!(%error, "not served yet"),
+                Err(error) => tracing::info!(%error, "not recovered yet"),
             }
         }
     });
     served.await.unwrap_or_else(|_| {
-        let what = format!("not everything was served within {} s after the last fault", WITHIN.as_secs());
+        let what = format!("service did not recover within {} s after the last fault", WITHIN.as_secs());
         Err(Violation { law: LAW, what })
     })
 }

@@ -1,5 +1,5 @@
-//! A snapshot's content never changes: whoever looks at it later finds what was there when it was taken, whatever was
-//! changed, deleted or broken meanwhile.
+//! Snapshots are immutable: every later read returns the contents at the time of the snapshot, regardless of changes,
+//! deletions and faults since.
 
 use std::collections::VecDeque;
 
@@ -13,26 +13,26 @@ use weft_core::view::View;
 use crate::run::Violation;
 use crate::workload::{self, Shared};
 
-const LAW: &str = "a snapshot's content never changes";
-/// Names, or extents, asked for at a time.
+const LAW: &str = "snapshots are immutable";
+/// Page size for listing directories and extents.
 const PAGE: u32 = 1000;
-/// Files of one snapshot whose bytes are read.
+/// Approximate number of files per snapshot whose data is read.
 const READ: usize = 6;
 
-/// What a client saw in a snapshot.
+/// A client's observation of a snapshot.
 #[derive(Clone, Debug)]
 pub struct Seen {
-    /// The snapshot, of the root volume.
+    /// A snapshot of the root volume.
     pub snapshot: Snapshot,
-    /// Over everything in it.
+    /// Fingerprint of its contents.
     pub print: u32,
 }
 
-/// A sum over everything that the records say of a volume, as it is or as a snapshot saw it: names, attributes, maps. A clone
-/// has the sum of what it began as.
+/// Fingerprints the records of a live volume or a snapshot: names, attributes and extent maps. A new clone has the
+/// fingerprint of its origin.
 ///
 /// # Errors
-/// A question that is answered for every volume and snapshot was not.
+/// A query failed that must succeed on every volume and snapshot.
 pub fn print_records(view: &dyn View, volume: VolumeId, at: Option<Epoch>) -> Result<u32, String> {
     let ask = |query: Query| ask(view, volume, at, query);
     let mut sum = crc32fast::Hasher::new();
@@ -42,7 +42,7 @@ pub fn print_records(view: &dyn View, volume: VolumeId, at: Option<Epoch>) -> Re
         loop {
             let answer = ask(Query::Readdir { dir, after, limit: PAGE, with_attrs: true })?;
             let Answer::Entries { mut entries, end, dir } = answer else {
-                return Err(format!("{dir} is listed as {answer:?}"));
+                return Err(format!("unexpected answer to a listing of {dir}: {answer:?}"));
             };
             entries.iter_mut().for_each(anywhere);
             sum.update(format!("{entries:?} {:?}", Attr { volume: VolumeId(0), ..dir }).as_bytes());
@@ -55,7 +55,7 @@ pub fn print_records(view: &dyn View, volume: VolumeId, at: Option<Epoch>) -> Re
                         while let Some(offset) = from {
                             let answer = ask(Query::Map { ino, offset, limit: PAGE })?;
                             let Answer::Map { extents, more_from, .. } = answer else {
-                                return Err(format!("{ino} has no map"));
+                                return Err(format!("{ino} has no extent map"));
                             };
                             sum.update(format!("{extents:?}").as_bytes());
                             from = more_from;
@@ -73,7 +73,7 @@ pub fn print_records(view: &dyn View, volume: VolumeId, at: Option<Epoch>) -> Re
     Ok(sum.finalize())
 }
 
-/// Asks the records about a volume as it is, or as a snapshot saw it.
+/// Queries the records of a live volume, or of its snapshot at epoch `at`.
 pub(super) fn ask(view: &dyn View, volume: VolumeId, at: Option<Epoch>, query: Query) -> Result<Answer, String> {
     let query = match at {
         Some(epoch) => Query::At { epoch, query: Box::new(query) },
@@ -83,18 +83,18 @@ pub(super) fn ask(view: &dyn View, volume: VolumeId, at: Option<Epoch>, query: Q
     answer.map_err(|error| error.to_string())?.map_err(|refusal| format!("{query:?}: {refusal}"))
 }
 
-/// Leaves out of which volume an entry is.
+/// Clears an entry's volume id.
 fn anywhere(entry: &mut ListedEntry) {
     if let Some(attr) = &mut entry.attr {
         attr.volume = VolumeId(0);
     }
 }
 
-/// A sum over all names and attributes that a client is told of a snapshot, and over the bytes of some files. A clone has the
-/// sum of what it began as.
+/// Fingerprints a volume through a client: all names and attributes, and the data of some files. A new clone has the
+/// fingerprint of its origin.
 ///
 /// # Errors
-/// The fabric did not answer in time, or the snapshot is gone.
+/// The cluster timed out, or the snapshot was deleted.
 pub async fn print(volume: &Volume) -> Result<u32, Error> {
     let cred = Cred::root();
     let mut sum = crc32fast::Hasher::new();
@@ -118,7 +118,7 @@ pub async fn print(volume: &Volume) -> Result<u32, Error> {
             }
         }
     }
-    // Spread over all there are, the same ones each time.
+    // An evenly spaced sample, the same each time.
     for (ino, size) in files.iter().step_by((files.len() / READ).max(1)) {
         let file = volume.open(&cred, *ino, true, false).await?;
         sum.update(&file.read_at(0, *size as usize).await?);
@@ -126,10 +126,10 @@ pub async fn print(volume: &Volume) -> Result<u32, Error> {
     Ok(sum.finalize())
 }
 
-/// Looks once more at every snapshot that clients remember.
+/// Rechecks every snapshot that clients have recorded.
 ///
 /// # Errors
-/// The fabric did not answer in time.
+/// The cluster timed out.
 pub async fn check(shared: &Shared) -> Result<Result<(), Violation>, Error> {
     let remembered = shared.borrow().snapshots.clone();
     if remembered.is_empty() {
@@ -145,25 +145,25 @@ pub async fn check(shared: &Shared) -> Result<Result<(), Violation>, Error> {
     Ok(Ok(()))
 }
 
-/// Looks at one of them.
+/// Rechecks one snapshot.
 ///
 /// # Errors
-/// The fabric did not answer in time.
+/// The cluster timed out.
 pub async fn look(volume: &Volume, seen: &Seen) -> Result<Result<(), Violation>, Error> {
     let Seen { snapshot, print: before } = seen;
     let what = match print(&volume.at(snapshot)).await {
         Ok(now) if now == *before => return Ok(Ok(())),
-        Ok(now) => format!("{} shows {now:08x}, and showed {before:08x}", snapshot.name),
-        Err(error) if error.errno() == libc::ENOENT => format!("{} is gone", snapshot.name),
+        Ok(now) => format!("{} has fingerprint {now:08x}, previously {before:08x}", snapshot.name),
+        Err(error) if error.errno() == libc::ENOENT => format!("{} no longer exists", snapshot.name),
         Err(error) => return Err(error),
     };
     Ok(Err(Violation { law: LAW, what }))
 }
 
-/// Whether a name is found in a volume.
+/// Whether a name exists in a directory.
 ///
 /// # Errors
-/// The fabric did not answer in time.
+/// The cluster timed out.
 pub async fn has(volume: &Volume, dir: Ino, name: &Name) -> Result<bool, Error> {
     match volume.lookup(&Cred::root(), dir, name.clone()).await {
         Ok(Found::Inode(_) | Found::Junction(_)) => Ok(true),
@@ -193,12 +193,12 @@ mod tests {
         let mut records: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         let mut apply = |command: Command| {
             let entry = Entry { time: Timestamp::from_nanos(1_000), caller: None, command };
-            let applied = machine::apply(&records, GroupId(1), &entry).expect("a map in memory does not fail");
+            let applied = machine::apply(&records, GroupId(1), &entry).expect("in-memory records cannot fail");
             assert!(applied.reply.is_ok(), "{:?}", applied.reply);
             records.extend(applied.changes.into_iter().filter_map(|(key, value)| Some((key, value?))));
         };
         apply(Command::AttachVolume(AttachVolume { volume, space: SpaceId(1), mode: 0o755, uid: 0, gid: 0 }));
-        let name = Name::parse("long").expect("a good name");
+        let name = Name::parse("long").expect("a valid name");
         apply(Command::Op { volume, op: Op::Create { parent: Ino::ROOT, name, mode: 0o644, exclusive: true } });
         let last = u64::from(PAGE);
         let extent = |nth: u64| {
@@ -210,7 +210,7 @@ mod tests {
             let commit = Commit { ino, extents, size_at_least: 0, mtime: None, set, clear_suid: false };
             apply(Command::Op { volume, op: Op::Commit(commit) });
         }
-        let whole = print_records(&records, volume, None).expect("it is there");
+        let whole = print_records(&records, volume, None).expect("the volume exists");
         records.retain(|_, value| !value.ends_with(b"last"));
         assert_ne!(print_records(&records, volume, None), Ok(whole));
     }

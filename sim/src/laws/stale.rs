@@ -1,21 +1,21 @@
-//! Whoever answers knows what was answered before: a leader that was deposed and has not heard of it answers nothing. So
-//! nobody reads what had been overwritten before the question was asked.
+//! No stale reads, even from a leader that does not yet know it was deposed: a read never returns a value that was
+//! overwritten before the read began.
 //!
-//! `register` asks for more, an order of all calls, and has to search for it, within a bound. This needs no search, so that
-//! no history is too long for it, and says which answer was stale.
+//! `register` checks the stronger property of linearizability, but needs a bounded search. This check needs no search,
+//! so it handles histories of any length, and it identifies the stale read.
 
 use super::linearizable::Call;
 use super::register::Op;
 use crate::run::Violation;
 
-const LAW: &str = "a deposed leader answers nothing stale";
+const LAW: &str = "a deposed leader serves no stale reads";
 
-/// Judges what all clients read of one file.
+/// Checks all clients' reads of one file.
 ///
 /// # Errors
-/// A read found a value in whose place another one had come before it was asked for.
+/// A read returned a value that was overwritten before the read began.
 pub fn check(history: &[Call<Op, u64>]) -> Result<(), Violation> {
-    // A write of which its client was not told may come at any time, and again: it says nothing of what is older.
+    // A write with an unknown outcome may take effect at any time, and repeatedly, so it implies no order.
     let written = |call: &Call<Op, u64>| match (call.op, call.end) {
         (Op::Write(value), Some((end, _))) => Some((value, call.start, end)),
         _ => None,
@@ -25,12 +25,12 @@ pub fn check(history: &[Call<Op, u64>]) -> Result<(), Violation> {
         let Some((_, found)) = read.end else { continue };
         let since = match writes.iter().find(|(value, ..)| *value == found) {
             Some((.., end)) => *end,
-            // What there is before anything is written.
+            // The initial value.
             None if found == 0 => 0,
             None => continue,
         };
         if let Some((newer, ..)) = writes.iter().find(|(_, start, end)| *start > since && *end < read.start) {
-            let what = format!("{found} was read at {} ns, after {newer} had taken its place", read.start);
+            let what = format!("{found} was read at {} ns, after {newer} had overwritten it", read.start);
             return Err(Violation { law: LAW, what });
         }
     }
@@ -57,7 +57,11 @@ mod tests {
         assert!(verdict(read(0, 50, 60)).is_err());
         assert_eq!(verdict(read(2, 50, 60)), Ok(()));
         for asked in [25, 35, 40] {
-            assert_eq!(verdict(read(1, asked, 60)), Ok(()), "asked at {asked}, before the other was done");
+            assert_eq!(
+                verdict(read(1, asked, 60)),
+                Ok(()),
+                "the read began at {asked}, before the overwrite completed"
+            );
         }
     }
 

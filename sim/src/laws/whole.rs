@@ -1,5 +1,5 @@
-//! Placement heals: once nothing breaks any more, every placement group has as many serving members as it should have
-//! copies, none of them on a node that is to be emptied, as far as there are enough nodes.
+//! Placement heals: after the faults stop, every placement group has as many serving members as its replication factor,
+//! none on a draining node, provided there are enough nodes.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use weft_core::site::{MemberState, Node, NodeStatus, Pg, PgMember, SiteMap};
 use crate::run::Violation;
 use crate::state::NodeState;
 
-const LAW: &str = "placement groups are whole again";
-/// Simulated time in which what is missing must be copied.
+const LAW: &str = "placement groups return to full replication";
+/// Simulated time allowed for re-replication.
 const QUIET: Duration = Duration::from_secs(100);
 
-/// Waits until all that can be whole is. Placement groups whose serving members lost their folders are left out: they
-/// stay as they are until people decide.
+/// Waits until every placement group that can heal has done so. Skips those whose serving members all lost their data
+/// directories: they need an operator.
 ///
 /// # Errors
-/// Something is not whole in time.
+/// A placement group is still degraded at the deadline.
 pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
     let since = tokio::time::Instant::now();
     loop {
@@ -39,7 +39,7 @@ fn lacks(map: &SiteMap, pg: &Pg) -> Option<String> {
     }
     let stays = |member: &PgMember| serves(member) && able.iter().any(|node| node.replica() == member.replica);
     let whole = pg.members.iter().all(stays) && pg.members.len() == usize::from(pg.factor);
-    (!whole).then(|| format!("{pg:?} with {} nodes to choose from", able.len()))
+    (!whole).then(|| format!("{pg:?} with {} eligible nodes", able.len()))
 }
 
 #[cfg(test)]
@@ -52,7 +52,7 @@ mod tests {
         Node { id: NodeId(id), incarnation: Incarnation(1), chunk: true, ..Node::default() }
     }
 
-    /// Whether a placement group with two copies lacks something, in a site of three nodes.
+    /// Whether a placement group with two copies is degraded, in a cluster of three nodes.
     fn is_short(members: &[(u32, MemberState)], change: impl Fn(&mut [Node])) -> bool {
         let mut nodes = vec![node(1), node(2), node(3)];
         let member = |(id, state): &(u32, MemberState)| PgMember { replica: node(*id).replica(), state: *state };
@@ -76,8 +76,8 @@ mod tests {
     fn nobody_asks_for_what_can_not_be() {
         let here = MemberState::Serving;
         let alone = |nodes: &mut [Node]| nodes[1..].iter_mut().for_each(|node| node.status = NodeStatus::Away);
-        assert!(!is_short(&[(1, here)], alone), "there is nowhere to copy to");
+        assert!(!is_short(&[(1, here)], alone), "no node is available for another copy");
         let lost = |nodes: &mut [Node]| nodes[0].incarnation = Incarnation(2);
-        assert!(!is_short(&[(1, here)], lost), "there is nothing left to copy");
+        assert!(!is_short(&[(1, here)], lost), "no copy is left");
     }
 }

@@ -1,6 +1,6 @@
-//! What breaks between sites, and in those of one node: they are cut off each other, datagrams are lost, doubled and overtaken,
-//! the only node of a site crashes, is killed, or has a slow or full disk. All of it has dice of its own, so that the site that
-//! all is about is befallen by the same as without the others.
+//! Faults between sites and in the single-node remote sites: partitions; lost, duplicated and reordered datagrams;
+//! crashes, kills, and slow or full disks. Uses its own RNG, so that the main cluster gets the same faults with or
+//! without remote sites.
 
 use std::time::Duration;
 
@@ -16,30 +16,30 @@ use crate::run::Faults;
 use crate::state::NodeState;
 
 const KINDS: [Kind; 6] = [Kind::CutSite, Kind::BadLink, Kind::Crash, Kind::Kill, Kind::SlowDisk, Kind::FullDisk];
-/// Milliseconds from one site to another.
+/// Possible one-way latencies between sites, in milliseconds.
 const FAR: [u64; 4] = [2, 10, 40, 80];
 
-/// A site of one node.
+/// A single-node remote site.
 struct Lonely {
     host: String,
     state: NodeState,
-    /// When it is started again.
+    /// When it restarts.
     down: Option<Duration>,
-    /// When its disk is well again.
+    /// When its disk recovers.
     sick: Option<Duration>,
-    /// Its disk was full since it was started: it may take no more chunks until it is started again.
+    /// Its disk has been full since it started: it may reject chunks until it is restarted.
     tainted: bool,
 }
 
-/// Breaks things until its time is over, then mends everything.
+/// Injects faults until its deadline, then heals all of them.
 pub struct Between {
     rng: SmallRng,
     kinds: Vec<Kind>,
-    /// Hosts of the site that all is about.
+    /// Hosts of the main cluster.
     near: Vec<String>,
     lonely: Vec<Lonely>,
     datagrams: SimDatagrams,
-    /// When sites that are cut off are not any more, and when the weather is fair again.
+    /// When the current partition ends, and when the current datagram faults end.
     cut: Option<Duration>,
     bad: Option<Duration>,
     next: Duration,
@@ -49,8 +49,8 @@ pub struct Between {
 }
 
 impl Between {
-    /// Begins soon after the start, and mends at `until`. `only` are the kinds of faults, if the seed is not to draw them; some
-    /// do nothing here.
+    /// Starts early in the run, and heals all faults at `until`. A non-empty `only` replaces the seed's choice of fault
+    /// kinds; kinds that do not apply here are ignored.
     pub fn new(
         seed: u64,
         (wanted, only): (bool, &[Kind]),
@@ -83,7 +83,7 @@ impl Between {
         }
     }
 
-    /// Called before the first step: the sites lie as far apart as the seed says.
+    /// Called before the first step: draws the latency between each pair of sites.
     pub fn before(&mut self, sim: &mut Sim<'_>) {
         for (a, b) in self.pairs() {
             let far = Duration::from_millis(FAR[self.rng.random_range(0..FAR.len())]);
@@ -93,7 +93,7 @@ impl Between {
         }
     }
 
-    /// Adds what it did.
+    /// Adds the injected faults to `faults`.
     pub fn count(&self, faults: &mut Faults) {
         faults.add(&self.faults);
         let befallen = self.datagrams.befallen();
@@ -113,13 +113,13 @@ impl Between {
             self.join(sim);
         }
         if due(self.bad) {
-            tracing::info!("nemesis: fair weather between sites");
+            tracing::info!("nemesis: datagram faults end");
             self.bad = None;
             self.datagrams.turn(Weather::default());
         }
         for site in &mut self.lonely {
             if due(site.sick) {
-                tracing::info!(host = site.host, "nemesis: the disk of a lonely node is well again");
+                tracing::info!(host = site.host, "nemesis: disk of a remote site recovered");
                 site.sick = None;
                 site.state.disk.behave(Habits::default());
                 if site.tainted && site.down.is_none() {
@@ -128,7 +128,7 @@ impl Between {
                 }
             }
             if due(site.down) {
-                tracing::info!(host = site.host, "nemesis: boot a lonely node");
+                tracing::info!(host = site.host, "nemesis: boot a remote site");
                 (site.down, site.tainted) = (None, site.sick.is_some() && site.tainted);
                 sim.bounce(site.host.as_str());
             }
@@ -159,7 +159,7 @@ impl Between {
                     late: self.rng.random_range(0..300),
                     late_by: Duration::from_millis(self.rng.random_range(1..200)),
                 };
-                tracing::info!(?weather, "nemesis: bad weather between sites");
+                tracing::info!(?weather, "nemesis: datagram faults between sites");
                 self.faults.bad_links += 1;
                 self.datagrams.turn(weather);
                 self.bad = Some(now + self.lasts(200, 8000));
@@ -167,7 +167,7 @@ impl Between {
             Kind::Crash | Kind::Kill if self.lonely[at].down.is_none() => {
                 let back = now + self.lasts(20, 4000);
                 let site = &mut self.lonely[at];
-                tracing::info!(host = site.host, ?kind, ?back, "nemesis: a lonely node goes");
+                tracing::info!(host = site.host, ?kind, ?back, "nemesis: crash or kill a remote site");
                 sim.crash(site.host.as_str());
                 site.down = Some(back);
                 if kind == Kind::Kill {
@@ -192,7 +192,7 @@ impl Between {
                     }
                 };
                 let site = &mut self.lonely[at];
-                tracing::info!(host = site.host, ?kind, "nemesis: the disk of a lonely node falls sick");
+                tracing::info!(host = site.host, ?kind, "nemesis: disk fault at a remote site");
                 self.faults.sick_disks += 1;
                 site.tainted |= kind == Kind::FullDisk;
                 site.sick = Some(well);
@@ -202,7 +202,7 @@ impl Between {
         }
     }
 
-    /// Sites by number, two at a time; 0 is the one that all is about.
+    /// All pairs of site indexes; 0 is the main cluster.
     fn pairs(&self) -> Vec<(usize, usize)> {
         let sites = self.lonely.len() + 1;
         (0..sites).flat_map(|b| (0..b).map(move |a| (a, b))).collect()
@@ -215,14 +215,14 @@ impl Between {
         }
     }
 
-    /// Cuts two sites off each other, or lets nothing through one way.
+    /// Partitions two sites, in one or both directions.
     fn cut(&mut self, sim: &mut Sim<'_>, now: Duration) {
         let pairs = self.pairs();
         let (a, b) = pairs[self.rng.random_range(0..pairs.len())];
         let (a, b) = if self.rng.random_bool(0.5) { (a, b) } else { (b, a) };
         let one_way = self.rng.random_bool(0.3);
         let until = now + self.lasts(200, 10_000);
-        tracing::info!(a, b, one_way, ?until, "nemesis: a site is cut off another");
+        tracing::info!(a, b, one_way, ?until, "nemesis: partition two sites");
         self.faults.site_cuts += 1;
         self.cut = Some(until);
         for here in self.hosts(a) {
@@ -236,7 +236,7 @@ impl Between {
     }
 
     fn join(&mut self, sim: &mut Sim<'_>) {
-        tracing::info!("nemesis: all sites reach each other");
+        tracing::info!("nemesis: heal partitions between sites");
         self.cut = None;
         for (a, b) in self.pairs() {
             for here in self.hosts(a) {

@@ -1,5 +1,5 @@
-//! Faults that only a sound site can bear, since each takes away a copy of all that a node holds: lost folders, nodes that go
-//! for long or for good, bits that flip. And the question whether the site is sound.
+//! Destructive faults: wiped data directories, long or permanent node loss, and bit flips. Each can destroy a copy of
+//! any data on a node, so it is injected only while the cluster is fully replicated. That health check is here too.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,22 +15,22 @@ use crate::operator::Removal;
 use crate::site::{FIRST, Site, host};
 use crate::state::NodeState;
 
-/// Folder of the chunks on a node's disk.
+/// The chunk directory on a node's disk.
 const CHUNKS: &str = "chunks";
-/// Folder of its Raft log.
+/// The Raft log directory.
 const LOG: &str = "raft";
-/// After so long everything that a log held when it rotted is marked as durable.
+/// Time after which all records that a log held when it was corrupted are marked durable.
 const MARKED: Duration = Duration::from_millis(300);
 
-/// A node on whose disk bits flipped, and when all of them are healed.
+/// A node with flipped bits in its chunks, and the progress of their repair.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rotten {
     node: usize,
-    /// Set at the first look after the last flip.
+    /// Set at the first check after the last flip.
     goal: Option<Goal>,
 }
 
-/// A node in whose log bits flipped.
+/// A node with flipped bits in its Raft log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RottenLog {
     pub(super) node: usize,
@@ -39,22 +39,22 @@ pub(super) struct RottenLog {
     pub(super) crashed: bool,
 }
 
-/// What the node must have done in this life.
+/// Scrub and comparison counts that the node must reach without a restart.
 #[derive(Clone, Copy, Debug)]
 struct Goal {
-    /// Chunks reread when it was looked at last.
+    /// Chunks scrubbed as of the last check.
     seen: u64,
     reread: u64,
     compared: u64,
 }
 
-/// Kinds that only a sound site can bear.
+/// The destructive kinds among `kinds`.
 pub(super) fn grave(kinds: &[Kind]) -> Vec<Kind> {
     let grave = |kind: &&Kind| matches!(kind, Kind::Rot | Kind::RotLog | Kind::Wipe | Kind::Die | Kind::Remove);
     kinds.iter().filter(grave).copied().collect()
 }
 
-/// One of them to begin with. Few sites can let a node go, so where one can it is that, mostly.
+/// Picks a destructive fault to inject first. Few clusters can spare a node, so those that can usually get a removal.
 pub(super) fn opening(rng: &mut SmallRng, kinds: &[Kind], site: &Site) -> Option<Kind> {
     let mut grave = grave(kinds);
     match site.nodes() > FIRST && grave.contains(&Kind::Remove) {
@@ -66,7 +66,7 @@ pub(super) fn opening(rng: &mut SmallRng, kinds: &[Kind], site: &Site) -> Option
 }
 
 impl Nemesis {
-    /// What only a sound site can bear: each looks for itself whether it is one.
+    /// Injects a destructive fault. Each one checks its own preconditions.
     pub(super) fn strike(&mut self, sim: &mut Sim<'_>, now: Duration, kind: Kind, node: usize) {
         match kind {
             Kind::Rot => self.rot(node),
@@ -78,7 +78,7 @@ impl Nemesis {
         }
     }
 
-    /// Whether any node could go: everything is whole, so that all it holds is held elsewhere, and none is about to go.
+    /// Whether any one node can be lost: all data is fully replicated, and no node is about to leave.
     pub(super) fn may_miss_one(&mut self) -> bool {
         let all_well = self.ails.iter().all(|ails| ails.down.is_none() && ails.suspended.is_none() && !ails.tainted);
         if !all_well || self.leaving.is_some() || self.cut_off || self.late.is_some() || !self.log_is_whole() {
@@ -91,7 +91,7 @@ impl Nemesis {
         why.is_none()
     }
 
-    /// A node loses its folder.
+    /// Erases a node's data directory.
     fn wipe(&mut self, sim: &mut Sim<'_>, now: Duration, node: usize) {
         if !self.may_miss_one() || !self.is_healed() {
             return;
@@ -100,15 +100,15 @@ impl Nemesis {
         let Some(known) = map.nodes.iter().find(|known| is_at(known, node)) else { return };
         self.wiped = Some((node, known.incarnation));
         let back = now + self.lasts(20, 5000);
-        tracing::info!(node, ?back, "nemesis: a folder is lost");
+        tracing::info!(node, ?back, "nemesis: wipe a data directory");
         self.faults.wipes += 1;
         sim.crash(host(node));
         self.nodes[node].wipe();
         self.ails[node].down = Some(back);
     }
 
-    /// A node goes for good, where enough others are left for all that it held: dead at once, or emptied first. The site is
-    /// told until it has forgotten it; what is not done when the faults stop stays undone, and the node is back.
+    /// Removes a node permanently if enough others remain to hold its data, either crashing it or draining it first.
+    /// The operator retries until the removal succeeds; if the faults end first, the node comes back.
     fn remove(&mut self, sim: &mut Sim<'_>, node: usize) {
         let spared = !self.site.is_chunk(node) || self.chunk_servers() > usize::from(self.site.replication);
         if node < FIRST || !spared || !self.may_miss_one() || !self.is_healed() {
@@ -120,7 +120,7 @@ impl Nemesis {
             return;
         }
         let dead = self.rng.random_bool(0.6);
-        tracing::info!(node, dead, "nemesis: a node is to go for good");
+        tracing::info!(node, dead, "nemesis: remove a node");
         if dead {
             self.crash_now(sim, node);
             self.ails[node].down = Some(self.until);
@@ -133,18 +133,19 @@ impl Nemesis {
         (0..self.nodes.len()).filter(|node| self.site.is_chunk(*node) && !self.ails[*node].removed).count()
     }
 
-    /// A node goes for so long that others must take its place: when everything is whole, and enough others are left.
+    /// Keeps a node down for so long that it must be replaced. Only while the cluster is fully replicated.
     fn die(&mut self, sim: &mut Sim<'_>, node: usize) {
         if !self.may_miss_one() {
             return;
         }
-        tracing::info!(node, "nemesis: a node dies");
+        tracing::info!(node, "nemesis: node down until the end");
         self.faults.deaths += 1;
         self.crash_now(sim, node);
         self.ails[node].down = Some(self.until);
     }
 
-    /// A bit flips on the node that has some already, or, when these are healed and everything is whole, on another.
+    /// Flips a bit on the node that already has corruption, or on `node` once that is repaired and the cluster is
+    /// healthy.
     fn rot(&mut self, node: usize) {
         self.is_healed();
         let node = match self.rotten {
@@ -153,13 +154,13 @@ impl Nemesis {
             None => node,
         };
         if self.ails[node].down.is_none() && self.nodes[node].disk.rot(Path::new(CHUNKS)) {
-            tracing::info!(node, "nemesis: a bit flips");
+            tracing::info!(node, "nemesis: corrupt a chunk");
             self.rotten = Some(Rotten { node, goal: None });
         }
     }
 
-    /// Bits flip in the log of a node, which crashes some time later, when what they hit is marked as durable: then it must
-    /// not go on as if nothing were lost. One node at a time, when all groups have all their members.
+    /// Flips bits in a node's Raft log, and crashes the node once the affected records are marked durable. On restart
+    /// it must detect the loss. One node at a time, and only while all groups have all their members.
     fn rot_log(&mut self, now: Duration, node: usize) {
         let ails = self.ails[node];
         let well = ails.down.is_none() && ails.suspended.is_none() && ails.disk.is_none() && !ails.tainted;
@@ -172,12 +173,12 @@ impl Nemesis {
             return;
         }
         let crash = now + MARKED + Duration::from_millis(self.rng.random_range(0..3000));
-        tracing::info!(node, flipped, ?crash, "nemesis: a log rots");
+        tracing::info!(node, flipped, ?crash, "nemesis: corrupt a Raft log");
         self.faults.rotten_logs += 1;
         self.rotten_log = Some(RottenLog { node, crash, crashed: false });
     }
 
-    /// Whether no node may still be about to give up its log, or to be taken in again after it did.
+    /// Whether no node is about to discard its log, or is still rejoining after that.
     fn log_is_whole(&mut self) -> bool {
         let Some(rotten) = self.rotten_log else { return true };
         let up = rotten.crashed && self.ails[rotten.node].down.is_none() && self.ails[rotten.node].again.is_none();
@@ -187,8 +188,8 @@ impl Nemesis {
         self.rotten_log.is_none()
     }
 
-    /// Whether every bit that flipped must have been found and healed: since the last one the node has read everything
-    /// again and compared itself with the others, more than once, in one life.
+    /// Whether all flipped bits must have been repaired: since the last flip, and without a restart, the node has
+    /// scrubbed everything and compared itself with its peers more than once.
     fn is_healed(&mut self) -> bool {
         let Some(rotten) = &mut self.rotten else { return true };
         let Some(server) = self.nodes[rotten.node].chunks() else {
@@ -197,7 +198,7 @@ impl Nemesis {
         };
         let health = server.health();
         let goal = match rotten.goal {
-            // A life with lower counts is another one.
+            // Lower counts mean that the node has restarted.
             Some(goal) if health.reread >= goal.seen => goal,
             _ => Goal {
                 seen: health.reread,
@@ -213,18 +214,18 @@ impl Nemesis {
         healed
     }
 
-    /// The site as whoever is ahead has it.
+    /// The newest cluster map on any node.
     pub(super) fn map(&self) -> SiteMap {
         self.nodes.iter().map(NodeState::map).max_by_key(|map| map.version).unwrap_or_default()
     }
 
-    /// Why a folder must not be lost now; `None` if all that any node holds is held by the others too.
+    /// Why a data directory must not be lost now; `None` if all data is fully replicated.
     fn not_whole(&self) -> Option<String> {
         let map = self.map();
         if let Some((node, incarnation)) = self.wiped
             && map.nodes.iter().any(|known| is_at(known, node) && known.incarnation == incarnation)
         {
-            return Some(format!("node {node} has not come back from its last loss"));
+            return Some(format!("node {node} has not rejoined since its wipe"));
         }
         if map.nodes.len() != self.ails.iter().filter(|ails| !ails.removed).count() {
             return Some(format!("{} nodes have joined", map.nodes.len()));
@@ -253,7 +254,7 @@ impl Nemesis {
         let (mut voters, learners) = (leader.voters.clone(), &leader.learners);
         voters.sort_unstable();
         if wanted.len() < FIRST || voters != wanted || !learners.is_empty() || leader.changing {
-            let changing = if leader.changing { "not settled yet" } else { "settled" };
+            let changing = if leader.changing { "membership changing" } else { "settled" };
             return Some(format!(
                 "group {group} should have {wanted:?}, has {voters:?}, {changing}, learners {learners:?}"
             ));

@@ -1,7 +1,7 @@
-//! Who leads a group, and who holds leases of it, as far as time goes: signs of life that come late or never, holders that fall
-//! silent, leaders that follow each other, clocks that go at different speeds. What the leader decides by is the code that ships.
+//! Lease timing under late and lost heartbeats, silent holders, leader changes and clock drift. The leader's lease
+//! table is the production code.
 //!
-//! Judged by one law: no lease is taken while its holder may still answer by it, as that one counts.
+//! Invariant: no lease is revoked while its holder, by its own clock, may still use it.
 
 use std::time::Duration;
 
@@ -18,14 +18,14 @@ use crate::run::Violation;
 const LAW: &str = "a lease lasts for its term";
 const REPLICAS: usize = 3;
 const HOLDERS: usize = 4;
-/// The directory that all of them share.
+/// The directory that all holders lease.
 const DIR: (VolumeId, Ino) = (VolumeId(1), Ino(7));
-/// Simulated milliseconds.
+/// Length of a run in simulated milliseconds.
 const LENGTH: u64 = 200_000;
-/// How long a holder waits for an answer before it asks again, in milliseconds of its own.
+/// Heartbeat timeout, in milliseconds of the holder's clock.
 const PATIENCE: u64 = 2_000;
 
-/// A clock against the true one, in thousandths.
+/// A clock's rate relative to true time, in thousandths.
 #[derive(Clone, Copy)]
 struct Rate(u64);
 
@@ -44,18 +44,18 @@ struct Replica {
     rate: Rate,
 }
 
-/// Its moments are its own clock's.
+/// A lease holder. Times are by its own clock unless noted.
 struct Holder {
     rate: Rate,
-    /// Until then it answers by its lease.
+    /// When its lease expires.
     until: u64,
-    /// When the question was sent that it waits for.
+    /// When the pending heartbeat was sent.
     asked: Option<u64>,
-    /// Nothing that it says arrives before this true moment.
+    /// It sends nothing before this true time.
     silent_until: u64,
 }
 
-/// What is on its way, of the question that a holder sent at a moment of its own.
+/// A heartbeat or its reply, identified by the holder's send time.
 #[derive(Clone, Copy)]
 enum Message {
     Question { holder: usize, sent: u64, to: usize },
@@ -70,7 +70,7 @@ struct World<'a> {
     replicas: Vec<Replica>,
     leader: usize,
     holders: Vec<Holder>,
-    /// Each with the moment at which it arrives.
+    /// Messages in flight, with their arrival times.
     messages: Vec<(u64, Message)>,
 }
 
@@ -114,7 +114,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Any replica leads from now on, also the one that did. The others know.
+    /// Elects a random replica, possibly the current leader. All replicas learn of it immediately.
     fn elect(&mut self) {
         self.leader = self.rng.random_range(0..REPLICAS);
         for (at, Replica { table, rate }) in self.replicas.iter_mut().enumerate() {
@@ -123,12 +123,12 @@ impl World<'_> {
         }
     }
 
-    /// How long a message takes: now and then as long as a link stands still.
+    /// A message's latency; occasionally seconds, as on a stalled link.
     fn way(&mut self) -> u64 {
         if self.rng.random_ratio(1, 20) { self.rng.random_range(0..8000) } else { self.rng.random_range(0..20) }
     }
 
-    /// A holder says that it lives, unless it waits for the answer to that.
+    /// Sends a heartbeat, unless one is pending.
     fn speak(&mut self, holder: usize) {
         let Holder { rate, asked, silent_until, .. } = self.holders[holder];
         let sent = rate.shows(self.now);
@@ -143,7 +143,7 @@ impl World<'_> {
 
     fn deliver(&mut self, message: Message) {
         match message {
-            // Who does not lead finds that out before it answers.
+            // A replica that is not the leader detects that before it replies.
             Message::Question { holder, sent, to } if to == self.leader => {
                 let Replica { table, rate } = &mut self.replicas[to];
                 table.heard(key(holder), self.base + Duration::from_millis(rate.shows(self.now)));
@@ -153,7 +153,7 @@ impl World<'_> {
             Message::Question { .. } => {}
             Message::Answer { holder, sent } => {
                 let holder = &mut self.holders[holder];
-                // Else it has given that question up.
+                // Otherwise that heartbeat has timed out.
                 if holder.asked == Some(sent) {
                     (holder.asked, holder.until) = (None, sent + u64::from(LEASE_MS));
                 }
@@ -161,7 +161,7 @@ impl World<'_> {
         }
     }
 
-    /// Somebody would change what a holder has leased, and gets the lease taken from who is silent.
+    /// A conflicting mutation recalls a lease, which is revoked if its holder has been silent.
     fn want(&mut self) -> Result<(), Violation> {
         let holder = self.rng.random_range(0..HOLDERS);
         let Replica { table, rate } = &mut self.replicas[self.leader];
@@ -176,9 +176,7 @@ impl World<'_> {
         let left = until.saturating_sub(rate.shows(self.now));
         match left {
             0 => Ok(()),
-            _ => {
-                Err(broken(LAW, format!("at {} ms holder {holder} loses one that it has for {left} ms more", self.now)))
-            }
+            _ => Err(broken(LAW, format!("at {} ms holder {holder} lost a lease with {left} ms remaining", self.now))),
         }
     }
 }

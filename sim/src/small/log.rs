@@ -1,9 +1,9 @@
-//! The log of a node alone, through many lives on one simulated disk: several groups append, vote, truncate and purge,
-//! segments are tiny so that each is soon used again, and a life ends while writes are on their way: power is cut, or only
-//! the process is killed, and before that the disk may fail.
+//! A node's Raft log across many restarts on one simulated disk. Several groups append, vote, truncate and purge.
+//! Segments are tiny, so they are soon reused. Each run of the log ends with writes in flight, by power loss or process
+//! kill, sometimes after a disk failure.
 //!
-//! Judged by one law: after a start the log holds all that was acknowledged, in order, and of what was not a front part.
-//! What one start found counts as acknowledged from then on.
+//! Invariant: after a restart the log holds every acknowledged record, in order, and a prefix of the unacknowledged
+//! ones. Records recovered by one restart count as acknowledged from then on.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,18 +22,18 @@ use super::{Tally, broken};
 use crate::disk::{Habits, SimDisk};
 use crate::run::Violation;
 
-const LAW: &str = "the log holds what it acknowledged";
+const LAW: &str = "the log retains acknowledged records";
 const FOLDER: &str = "log";
 const GROUPS: u32 = 3;
-/// Lives of the log under one seed.
+/// Starts of the log per seed.
 const LIVES: usize = 40;
 
 const SEGMENT: u32 = 8 << 10;
-/// Bytes on their way at the most: more than several segments hold, so that a crash may take the first record of a segment
-/// and leave that of the next one.
+/// Maximum bytes in flight: more than several segments, so that a crash can lose the first record of one segment and
+/// keep that of the next.
 const UNDER_WAY: usize = 80 << 10;
 
-/// Seeded dice.
+/// A seeded RNG.
 struct Rolls(Mutex<SmallRng>);
 
 impl Dice for Rolls {
@@ -42,7 +42,7 @@ impl Dice for Rolls {
     }
 }
 
-/// What one group has in the log.
+/// One group's state in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Part {
     vote: Option<Bytes>,
@@ -60,19 +60,19 @@ impl Part {
 /// The whole log, by group.
 type Content = BTreeMap<u32, Part>;
 
-/// One life of the log, and what it should hold after each record.
+/// One run of the log between restarts, and its expected contents after each record.
 struct Life<'a> {
     rng: &'a mut SmallRng,
     tally: &'a mut Tally,
     disk: SimDisk,
     log: Arc<SegmentLog>,
-    /// The last is now.
+    /// Expected contents after each record; the last is current.
     history: Vec<Content>,
-    /// How far the history was acknowledged.
+    /// Index into `history` of the last acknowledged record.
     acked: Arc<AtomicUsize>,
-    /// Number of the next payload, so that no two are the same.
+    /// A counter that makes each payload unique.
     written: &'a mut u64,
-    /// Bytes of payload since all was acknowledged.
+    /// Payload bytes written since the log was last fully acknowledged.
     under_way: usize,
 }
 
@@ -85,7 +85,7 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
     let mut history = vec![Content::new()];
     let (mut acked, mut written) = (0, 0);
     for life in 0..LIVES {
-        // A runtime per life: with it go the tasks of the life before.
+        // A runtime per start: dropping it cancels that run's tasks.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.map_err(|error| broken("the simulator works", error.to_string()))?;
         (history, acked) = runtime.block_on(async {
@@ -146,7 +146,7 @@ impl Life<'_> {
                 self.change(group, |part| *part = Part::default());
                 self.log.group(GroupId(group)).erase(self.done());
             }
-            // Time for a flush or two, or until the log falls quiet.
+            // Time for a flush or two, or for the log to go idle.
             75..=98 => tokio::time::sleep(Duration::from_micros(self.rng.random_range(10..6000))).await,
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
@@ -158,7 +158,7 @@ impl Life<'_> {
             }
         }
         if self.log.status().broken && !self.disk.habits().fails {
-            return Err(broken(LAW, "the log gave up on a sound disk"));
+            return Err(broken(LAW, "the log failed on a healthy disk"));
         }
         Ok(())
     }
@@ -177,10 +177,10 @@ impl Life<'_> {
         self.history.push(now);
     }
 
-    /// Called when the newest record, and all before, are acknowledged.
+    /// The callback that acknowledges the newest record and all before it.
     fn done(&self) -> WriteDone {
         let (acked, at) = (self.acked.clone(), self.history.len() - 1);
-        // A failed write breaks the log, which is looked at.
+        // A failed write marks the log as broken, which is checked elsewhere.
         Box::new(move |result| drop(result.map(|()| acked.fetch_max(at, Ordering::Relaxed))))
     }
 
@@ -207,7 +207,7 @@ impl Life<'_> {
 
     fn truncate(&mut self, group: u32) {
         let part = self.now(group);
-        // Raft never removes what is purged.
+        // Raft never truncates below the purge point.
         let floor = part.purge.as_ref().map(|(index, _)| *index);
         let keep = part.next().checked_sub(1 + self.rng.random_range(0..4)).max(floor);
         self.change(group, |part| drop(part.entries.split_off(&keep.map_or(0, |keep| keep + 1))));
@@ -244,7 +244,7 @@ fn damaged(error: LogError) -> Violation {
     broken(LAW, error.to_string())
 }
 
-/// A log in a few words.
+/// A short description of a log's contents.
 fn sum_up(content: &Content) -> String {
     let part = |(group, part): (&u32, &Part)| {
         let (first, last) = (part.entries.first_key_value(), part.entries.last_key_value());

@@ -1,10 +1,13 @@
-//! The machines that decide, alone. Without network, disk and clock a seed takes milliseconds, so that millions of steps
-//! a minute can be tried: what a whole simulated site reaches once in a thousand seeds is everyday here.
+//! Simulation of the pure state machines alone. Without a real network, disk or clock it runs millions of steps per
+//! minute, and routinely reaches states that a whole-cluster simulation reaches once in a thousand seeds.
 //!
-//! `group` is a meta group's machine on several replicas, under clients that lose answers and leaders that come and go;
-//! `site` the planner, the heartbeats and the right to acknowledge, under nodes that fall silent, lose their folders and
-//! catch up; `log` a node's log on a disk that crashes; `lease` the terms of leases; `group/mirrors.rs` two groups of which one
-//! mirrors the other. Each keeps to its own laws. The same seed makes the same steps: [`Tally::digest`] says so.
+//! - `group`: a metadata group's state machine on several replicas, with lost replies and leader changes.
+//! - `group/mirrors.rs`: two groups, one mirroring the other.
+//! - `site`: the placement planner, failure detector and fencing, with nodes that fail, are wiped and catch up.
+//! - `log`: a node's Raft log on a disk that crashes.
+//! - `lease`: lease expiry.
+//!
+//! Each checks its own invariants. Runs are deterministic, which [`Tally::digest`] verifies.
 
 mod group;
 mod lease;
@@ -20,12 +23,12 @@ pub use run::{Many, run};
 
 use crate::run::Violation;
 
-/// What was done under a seed, or under many.
+/// Statistics of one or more seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Entries that a replica applied, and events of a site.
+    /// Entries applied and events processed.
     pub steps: u64,
-    /// Over all that was decided: two runs of a seed must agree.
+    /// Hash of all decisions: equal for two runs of a seed.
     pub digest: u32,
     counts: BTreeMap<&'static str, u64>,
 }
@@ -41,14 +44,14 @@ impl Tally {
         self.digest = hasher.finalize();
     }
 
-    /// How often something happened.
+    /// The count of the named event.
     pub fn of(&self, what: &str) -> u64 {
         self.counts.get(what).copied().unwrap_or(0)
     }
 
     fn absorb(&mut self, other: &Tally) {
         self.steps += other.steps;
-        // Of many seeds in whatever order they end.
+        // XOR, so that the order in which seeds finish does not matter.
         self.digest ^= other.digest;
         for (what, count) in &other.counts {
             *self.counts.entry(what).or_default() += count;
@@ -63,10 +66,10 @@ impl fmt::Display for Tally {
     }
 }
 
-/// Runs every machine under one seed.
+/// Runs every simulation with one seed.
 ///
 /// # Errors
-/// The law that was broken; a panic is one.
+/// The first violation; a panic counts as one.
 pub fn one(seed: u64) -> Result<Tally, Violation> {
     let mut tally = Tally::default();
     for machine in [group::run, site::run, log::run, lease::run, group::mirrors::run] {
@@ -74,7 +77,7 @@ pub fn one(seed: u64) -> Result<Tally, Violation> {
             Ok(verdict) => verdict?,
             Err(panic) => {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
-                let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("of some kind");
+                let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown payload");
                 return Err(broken("no panic", text));
             }
         }

@@ -1,4 +1,4 @@
-//! Many seeds, each on whatever thread is free.
+//! Runs many seeds on a pool of threads.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the program's output")]
 
 use std::process::ExitCode;
@@ -10,30 +10,30 @@ use weft_core::broken::{self, Variant};
 
 use super::{Tally, one};
 
-/// Which seeds, and how long.
+/// Arguments of `small`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Many {
-    /// Stop after so many minutes; without a number of seeds, go on until then.
+    /// Stop after this many minutes; without --seeds, run until then.
     #[arg(long)]
     pub minutes: Option<f64>,
-    /// How many; 1000 unless a time is given.
+    /// Number of seeds; default: 1000, or unlimited with --minutes.
     #[arg(long)]
     pub seeds: Option<u64>,
-    /// The first.
+    /// First seed.
     #[arg(long, default_value_t = 1)]
     pub from: u64,
-    /// Seeds at a time; as many as there are processors unless given.
+    /// Seeds to run in parallel; default: the number of CPUs.
     #[arg(long)]
     pub jobs: Option<usize>,
-    /// Break a promise on purpose: a variant of `prove`.
+    /// Enable a seeded bug: one of the variants of `prove`.
     #[arg(long, value_name = "VARIANT")]
     pub broken: Option<Variant>,
 }
 
-/// Seeds after which nothing more is tried: they say the same.
+/// Stop after this many failures: more would add nothing.
 const ENOUGH: usize = 10;
 
-/// Runs the seeds, prints a summary and, for each that broke a law, the line that repeats it.
+/// Runs the seeds, then prints a summary. Prints a replay command for each failure.
 pub fn run(many: &Many) -> ExitCode {
     broken::choose(many.broken);
     let broken = many.broken.map(|variant| format!(" --broken={variant}")).unwrap_or_default();
@@ -61,7 +61,7 @@ pub fn run(many: &Many) -> ExitCode {
                         Ok(tally) => sum.absorb(&tally),
                         Err(violation) => {
                             eprintln!("seed {seed}: {violation}");
-                            eprintln!("repeat with: weft-sim small --seeds 1 --from {seed}{broken}");
+                            eprintln!("replay with: weft-sim small --seeds 1 --from {seed}{broken}");
                             failed.push(seed);
                         }
                     }
@@ -71,9 +71,9 @@ pub fn run(many: &Many) -> ExitCode {
     });
     let (done, tally, failed) = results.into_inner().unwrap_or_else(PoisonError::into_inner);
     let took = started.elapsed().as_secs_f64();
-    println!("{done} seeds in {took:.1} s, {:.0} steps a minute; {tally}", tally.steps as f64 / took * 60.0);
+    println!("{done} seeds in {took:.1} s, {:.0} steps per minute; {tally}", tally.steps as f64 / took * 60.0);
     if failed.is_empty() && done > 0 {
-        println!("all lawful");
+        println!("all passed");
         ExitCode::SUCCESS
     } else {
         println!("{} FAILED: {failed:?}", failed.len());

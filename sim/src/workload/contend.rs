@@ -1,4 +1,4 @@
-//! Clients that contend for the same few names of one directory, each call written down with its moments and its answer.
+//! Clients that contend for a few names in one directory, recording each call's start, end and result.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +11,20 @@ use crate::laws::linearizable::Call;
 use crate::laws::namespace::{Answer, Mode, NameId, Op};
 use crate::world;
 
-/// The directory they contend in.
+/// The contended directory.
 pub const DIRECTORY: &[u8] = b"contended";
-/// Few, so that calls meet.
+/// Few names, so that calls conflict.
 const NAMES: NameId = 4;
 
 /// Calls of all clients.
 pub type History = Vec<Call<Op, Answer>>;
 
-/// Where a call is made, and with that in which history it is written down.
+/// The directory of a call, which also selects its history.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
     /// The directory.
     pub dir: Ino,
-    /// Its number among the arenas, if it is one.
+    /// Its index among the arenas, if it is one.
     pub arena: Option<usize>,
 }
 
@@ -41,7 +41,7 @@ fn parsed(name: NameId) -> Result<Name, Error> {
     Ok(Name::parse(vec![b'a' + name])?)
 }
 
-/// One or two calls, chosen by the dice; their numbers in the history.
+/// Makes one or two random calls, and returns their indexes in the history.
 pub async fn step(rng: &mut SmallRng, volume: &Volume, place: Place, shared: &Shared) -> Vec<usize> {
     let mut calls = Vec::new();
     let name = rng.random_range(0..NAMES);
@@ -65,7 +65,7 @@ pub async fn step(rng: &mut SmallRng, volume: &Volume, place: Place, shared: &Sh
     calls
 }
 
-/// One call that changes nothing.
+/// Makes one read-only call.
 pub async fn look(rng: &mut SmallRng, volume: &Volume, place: Place, shared: &Shared) {
     let op = match rng.random_bool(0.6) {
         true => Op::Lookup { name: rng.random_range(0..NAMES) },
@@ -74,7 +74,7 @@ pub async fn look(rng: &mut SmallRng, volume: &Volume, place: Place, shared: &Sh
     record(volume, place, shared, op).await;
 }
 
-/// Asks and writes down: the number of the call, and `None` if its outcome stayed unknown.
+/// Makes and records a call. Returns its index, and its result unless the outcome is unknown.
 async fn record(volume: &Volume, place: Place, shared: &Shared, mut op: Op) -> (usize, Option<Answer>) {
     let at = place.history(&mut shared.borrow_mut()).len();
     if let Op::Create { call, .. } = &mut op {
@@ -87,7 +87,7 @@ async fn record(volume: &Volume, place: Place, shared: &Shared, mut op: Op) -> (
         Err(error) if error.errno() == libc::ENOENT => Answer::NoEntry,
         Err(error) if error.errno() == libc::EEXIST => Answer::Exists,
         Err(error) => {
-            tracing::info!(?op, %error, "contended call stayed unknown");
+            tracing::info!(?op, %error, "contended call has an unknown outcome");
             return (at, None);
         }
     };
@@ -129,7 +129,7 @@ async fn ask(volume: &Volume, dir: Ino, op: &Op) -> Result<Answer, Error> {
         }
         Op::Lookup { name } => match volume.lookup(&cred, dir, parsed(name)?).await? {
             Found::Inode(attr) => Answer::Inode(attr.ino.0),
-            Found::Junction(_) => unreachable!("nobody makes junctions here"),
+            Found::Junction(_) => unreachable!("this workload creates no junctions"),
         },
         Op::List => {
             let page = volume.readdir(&cred, dir, None, 100, true).await?;

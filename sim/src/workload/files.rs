@@ -1,7 +1,7 @@
-//! Clients at work on files, each remembering what it was told.
+//! The file workload: each client modifies its own files and tracks their expected contents.
 //!
-//! Names belong to one client each, so that what must be there follows from that client's answers alone; directories
-//! are shared. A change whose outcome stayed unknown leaves every possibility open until a read settles it.
+//! Directories are shared, but each name belongs to one client, so its expected contents follow from that client's
+//! results alone. After a mutation with an unknown outcome, every possible result is accepted.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,30 +20,30 @@ use crate::world;
 
 const NAMES_PER_CLIENT: u64 = 12;
 
-/// Works on files of its own names, one call after the other.
+/// Runs sequential operations on its own files.
 pub(crate) struct Worker {
     id: u64,
     rng: SmallRng,
     volume: Volume,
-    /// Where its names are.
+    /// The directory of its files.
     pub(crate) dir: Ino,
     contended: Ino,
     cred: Cred,
     shared: Shared,
-    /// Whether what it is answered may still be lost.
+    /// Whether its acknowledged changes can still be lost, as under a write lease.
     suspects: bool,
-    /// What it found that should not be, if so.
+    /// A tentative violation, which stands only if no changes were lost.
     pub(crate) suspicion: RefCell<Option<Violation>>,
-    /// What its names may have held since all was known to be durable.
+    /// All contents that its files may have had since the last successful sync.
     since: RefCell<BTreeMap<String, Possible>>,
-    /// Names that came to their files since then, after the bytes of those were stored, and saw no change after that.
+    /// Names that were renamed to since then, after their files' data was stored, and have not changed since.
     named: RefCell<BTreeSet<String>>,
 }
 
-/// One client's work until `until` of simulated time.
+/// Runs one client until simulated time `until`.
 ///
 /// # Errors
-/// The fabric could not be reached at all.
+/// The cluster could not be reached at all.
 pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outcome {
     let (client, volume) = connect_as(id, |_| {}).await?;
     let dirs = async || -> Result<(Ino, Ino, Ino), Error> {
@@ -58,7 +58,7 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
     };
     shared.borrow_mut().commons.dirs = Some((dir, register));
     let mut rng = SmallRng::seed_from_u64(seed.wrapping_mul(1_000_003).wrapping_add(id));
-    // Whoever changes nothing notices last that its leader was deposed. The first client works under every seed.
+    // Read-only clients are the last to notice a deposed leader. The first client always writes.
     let looks = id > 0 && rng.random_bool(0.3);
     let vanishes = rng.random_bool(0.5);
     let mut worker = Worker { contended, ..Worker::new(id, rng, &volume, dir, &shared) };
@@ -78,10 +78,10 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
     }
     worker.shared.borrow_mut().finished += 1;
     if vanishes {
-        // As a program that is killed: its sessions stay open, with all replies, until they lapse.
+        // Like a killed process: its sessions, with their cached replies, stay open until they expire.
         return Ok(());
     }
-    // Its session lapses by itself if the fabric does not answer any more.
+    // If the cluster is unreachable, the session expires by itself.
     if let Err(error) = client.close().await {
         tracing::info!(%error, "close client");
     }
@@ -105,18 +105,18 @@ impl Worker {
         }
     }
 
-    /// One whose answers may still be lost.
+    /// A worker whose acknowledged changes can still be lost.
     pub(crate) fn suspecting(id: u64, seed: u64, volume: &Volume, dir: Ino, shared: &Shared) -> Worker {
         Worker { suspects: true, ..Worker::new(id, SmallRng::seed_from_u64(seed), volume, dir, shared) }
     }
 
-    /// All it was answered is durable.
+    /// Records that all acknowledged changes are durable.
     pub(crate) fn settled(&self) {
         self.since.borrow_mut().clear();
         self.named.borrow_mut().clear();
     }
 
-    /// Some of what it was answered since then may be lost.
+    /// Records that changes since the last sync may be lost.
     pub(crate) fn unsettle(&self) {
         for (name, possible) in std::mem::take(&mut *self.since.borrow_mut()) {
             let all = [possible, self.possible(&name)].concat();
@@ -124,8 +124,8 @@ impl Worker {
         }
     }
 
-    /// Bytes of files about which it was answered since then are lost, and nobody knows which. Nothing is known any more of
-    /// those files, but for those whose names came after their bytes: with `in_order` they must be whole.
+    /// Records that the data of unknown files changed since the last sync is lost, and stops checking those files. With
+    /// `in_order`, files renamed after their data was stored must still be intact.
     pub(crate) fn forget(&self, in_order: bool) {
         let named = std::mem::take(&mut *self.named.borrow_mut());
         for (name, possible) in std::mem::take(&mut *self.since.borrow_mut()) {
@@ -157,7 +157,7 @@ impl Worker {
         self.shared.borrow().names.get(name).cloned().unwrap_or_else(|| vec![None])
     }
 
-    /// If what it was answered may still be lost: the name may have come no further than this.
+    /// Records intermediate contents that the file may revert to if changes are lost.
     fn passed(&self, name: &str, possible: &Possible) {
         if self.suspects {
             let before = self.possible(name);
@@ -197,7 +197,7 @@ impl Worker {
         self.on_files().await;
     }
 
-    /// One call on one of its names, or a few.
+    /// Runs one random operation on one of its files.
     pub(crate) async fn on_files(&mut self) {
         let name = self.pick();
         self.shared.borrow_mut().touch(&name);
@@ -215,7 +215,7 @@ impl Worker {
         self.shared.borrow_mut().touch(&name);
     }
 
-    /// Creates or empties the file and writes it whole. Between the two it may be seen empty.
+    /// Creates or truncates the file, then writes all of it. It may be seen empty in between.
     async fn write(&mut self, name: &str) {
         let (before, content) = (self.possible(name), self.content());
         let cut = self.rng.random_range(0..=content.len());
@@ -227,7 +227,7 @@ impl Worker {
             file.write_at(cut as u64, content.slice(cut..)).await?;
             file.close().await
         };
-        // A file that is not synced may have its name before its bytes.
+        // An unsynced file's name may become durable before its data.
         let between = vec![Some(Bytes::new()), Some(content.slice(..cut))];
         match done.await {
             Ok(()) => {
@@ -235,7 +235,7 @@ impl Worker {
                 self.remember(name, vec![Some(content)], true);
             }
             Err(error) => {
-                tracing::info!(name, %error, "write stayed unknown");
+                tracing::info!(name, %error, "write has an unknown outcome");
                 let mut possible = before;
                 possible.extend(between);
                 possible.push(Some(content));
@@ -258,7 +258,7 @@ impl Worker {
         self.settled_as(name, "append", before.clone(), joined, done.await);
     }
 
-    /// Appends a little at a time, each durable before the next: enough for the bytes to move from records into a chunk.
+    /// Makes many small synced appends: often enough to trigger compaction of inline data into a chunk.
     async fn journal(&mut self, name: &str) {
         let before = self.possible(name);
         let [Some(old)] = &before[..] else { return };
@@ -279,7 +279,7 @@ impl Worker {
             let failed = done.is_err();
             self.settled_as(name, "journal", vec![Some(kept)], joined.clone(), done);
             if failed {
-                // What was not stored is tried again in the background, at the latest when the file is closed.
+                // The failed write is retried in the background, at the latest on close.
                 break;
             }
             kept = joined;
@@ -308,7 +308,7 @@ impl Worker {
         self.settled_as(name, "overwrite", before.clone(), after.into(), done.await);
     }
 
-    /// Cuts a file, or lets it grow by a hole.
+    /// Shrinks a file, or extends it with a hole.
     async fn truncate(&mut self, name: &str) {
         let before = self.possible(name);
         let [Some(old)] = &before[..] else { return };
@@ -324,12 +324,12 @@ impl Worker {
         self.settled_as(name, "truncate", before.clone(), after.into(), done.await);
     }
 
-    /// A change of one file was made, or it is unknown whether it was.
+    /// Records the result of a change to one file: applied, or unknown.
     fn settled_as(&self, name: &str, what: &str, before: Possible, after: Bytes, done: Result<(), Error>) {
         match done {
             Ok(()) => self.remember(name, vec![Some(after)], true),
             Err(error) => {
-                tracing::info!(name, what, %error, "stayed unknown");
+                tracing::info!(name, what, %error, "unknown outcome");
                 self.remember(name, [before, vec![Some(after)]].concat(), false);
             }
         }
@@ -342,7 +342,7 @@ impl Worker {
             return;
         }
         let replaced = self.possible(&target);
-        // Done twice, an exchange is undone: where an answer is lost and asked for again, it shows.
+        // An exchange applied twice cancels out, which exposes a retry that is executed again.
         let exchanges = replaced.len() == 1 && replaced[0].is_some() && self.rng.random_bool(0.5);
         let (mode, left) = match exchanges {
             true => (RenameMode::Exchange, replaced[0].clone()),
@@ -364,13 +364,13 @@ impl Worker {
                 if exchanges {
                     self.named.borrow_mut().insert(name.to_string());
                 }
-                // The files are others now, and what is doubted of them goes along.
+                // The uncertainty moves with the files.
                 let mut memory = self.shared.borrow_mut();
                 memory.doubted.extend(doubted[0].then_some(target));
                 memory.doubted.extend((doubted[1] && exchanges).then(|| name.to_string()));
             }
             Err(error) => {
-                tracing::info!(name, %error, "rename stayed unknown");
+                tracing::info!(name, %error, "rename has an unknown outcome");
                 let both = [replaced, before.clone()].concat();
                 self.remember(&target, both, false);
                 self.remember(name, vec![before[0].clone(), left], false);
@@ -385,17 +385,19 @@ impl Worker {
             self.volume.unlink(&self.cred, self.dir, parsed).await
         };
         match done.await {
-            Ok(_) if before.iter().all(Option::is_none) => self.accuse(name, "unlink removed what was not there"),
+            Ok(_) if before.iter().all(Option::is_none) => {
+                self.accuse(name, "unlink succeeded on a file that should not exist")
+            }
             Ok(_) => self.remember(name, vec![None], true),
             Err(error) if error.errno() == libc::ENOENT => {
                 if before.iter().any(Option::is_none) {
                     self.remember(name, vec![None], true);
                 } else {
-                    self.accuse(name, "an acknowledged file is gone");
+                    self.accuse(name, "an acknowledged file is missing");
                 }
             }
             Err(error) => {
-                tracing::info!(name, %error, "unlink stayed unknown");
+                tracing::info!(name, %error, "unlink has an unknown outcome");
                 self.remember(name, [before, vec![None]].concat(), false);
             }
         }
@@ -407,7 +409,7 @@ impl Worker {
             Ok(found) if before.contains(&found) => {
                 let mut memory = self.shared.borrow_mut();
                 memory.faults.reads += 1;
-                // After a change whose outcome is unknown it may be this client's own bytes, which may yet find no disk.
+                // After an unknown outcome the read may return this client's own dirty data, which can still be lost.
                 if !memory.doubted.contains(name) {
                     memory.names.insert(name.to_string(), vec![found]);
                 }
@@ -420,13 +422,13 @@ impl Worker {
     async fn find(&self, name: &str) -> Result<Ino, Error> {
         match self.volume.lookup(&self.cred, self.dir, Name::parse(name.as_bytes().to_vec())?).await? {
             Found::Inode(attr) => Ok(attr.ino),
-            Found::Junction(_) => unreachable!("nobody makes junctions here"),
+            Found::Junction(_) => unreachable!("this workload creates no junctions"),
         }
     }
 
     fn accuse(&self, name: &str, what: &str) {
-        tracing::warn!(name, what, "not as it was answered");
-        let law = "acknowledged data is readable and equal";
+        tracing::warn!(name, what, "result contradicts an acknowledgement");
+        let law = "acknowledged data reads back unchanged";
         let violation = Violation { law, what: format!("{name}: {what}") };
         match self.suspects {
             true => *self.suspicion.borrow_mut() = Some(violation),

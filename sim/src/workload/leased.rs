@@ -1,10 +1,10 @@
-//! Clients that work under leases: in directories of their own, and in *arenas*, directories that one of them makes and all of
-//! them contend in at once. What they keep of what they were answered must be as right as an answer of the fabric: the history
-//! of an arena tells one from the other in nothing. Some have read leases alone, and mostly look.
+//! Clients that use leases, in private directories and in *arenas*: directories that one client creates and all contend
+//! in. Results served from a lease must be as correct as the cluster's, so an arena's history does not distinguish
+//! them. Some clients have only read leases, and mostly read.
 //!
-//! What such a client is answered may still be lost as long as it was not made durable, but only with its lease, and
-//! then the next `sync` says so. After that, whatever it was answered since the last `sync` that did not fail counts as
-//! unknown: changes may have happened or not, and what it read may have been its own.
+//! A change acknowledged under a write lease can be lost with the lease until it is synced, and the next `sync` then
+//! fails. Every result since the last successful `sync` then counts as unknown: changes may or may not have been
+//! applied, and reads may have seen them.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -19,17 +19,17 @@ use super::shared::Peer;
 use super::{Shared, connect, connect_as, contend};
 use crate::world;
 
-/// Worker numbers of these clients begin here, and again at each further multiple with each new directory of their own.
+/// Offset of these clients' worker ids; each new private directory uses a further multiple.
 pub(super) const FIRST: u64 = 1000;
-/// The newest arenas, in which they contend.
+/// Number of newest arenas that clients contend in.
 const OPEN_ARENAS: usize = 3;
-/// Steps of another client during which one of them does nothing but look, and the most looks meanwhile.
+/// Steps of a second client during which this one only reads; and, below, the maximum number of those reads.
 const WATCHED_STEPS: usize = 24;
 const MOST_LOOKS: usize = 400;
 
-/// A directory that clients contend in, and their calls.
+/// A contended directory and its history.
 pub struct Arena {
-    /// Which.
+    /// The directory.
     pub dir: Ino,
     /// The calls.
     pub history: contend::History,
@@ -46,14 +46,14 @@ struct Leased {
     worker: Worker,
     peer: Peer,
     made: u64,
-    /// Calls in arenas since the last `sync`: which arena, which call.
+    /// Arena calls since the last `sync`, as (arena, call) indexes.
     unsettled: Vec<(usize, usize)>,
 }
 
-/// One client's work until `until` of simulated time.
+/// Runs one client until simulated time `until`.
 ///
 /// # Errors
-/// The fabric could not be reached at all.
+/// The cluster could not be reached at all.
 pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Result<(), Box<dyn std::error::Error>> {
     let writes = !(seed.wrapping_add(id / 2)).is_multiple_of(3);
     let leases = |options: &mut ConnectOptions| (options.write_leases, options.read_leases) = (writes, true);
@@ -99,7 +99,7 @@ impl Leased {
                     self.worker.on_files().await;
                 }
                 if let Some(violation) = self.worker.suspicion.take() {
-                    // Unless it was lost with a lease, which the next `sync` would say.
+                    // It is no violation if the change was lost with a lease, in which case `sync` fails.
                     if self.settle().await {
                         self.shared.borrow_mut().broken.get_or_insert(violation);
                     }
@@ -115,7 +115,7 @@ impl Leased {
         made.inspect_err(|error| tracing::info!(%error, kind, "new directory")).ok().map(|attr| attr.ino)
     }
 
-    /// A directory of its own, with files of its own.
+    /// Moves on to a new private directory.
     async fn new_place(&mut self) {
         self.settle().await;
         if let Some(dir) = self.mkdir("own").await {
@@ -146,9 +146,9 @@ impl Leased {
         self.unsettled.extend(calls.into_iter().map(|call| (arena, call)));
     }
 
-    /// Looks into the newest arena all the time while another client works there: often enough to be given notices.
+    /// Reads the newest arena continuously while another client modifies it: often enough to receive invalidations.
     async fn watch(&mut self) {
-        // What it reads from now on can't be lost.
+        // Sync first, so that the following reads cannot depend on changes that get lost.
         self.settle().await;
         let newest = self.shared.borrow().arenas.iter().map(|arena| arena.dir).enumerate().next_back();
         let (Some((arena, dir)), Ok((other, volume))) = (newest, connect().await) else { return };
@@ -172,14 +172,14 @@ impl Leased {
         }
     }
 
-    /// Leaves its directory for good, with the files there that may have been hurt.
+    /// Abandons its directory, whose files may have lost data.
     fn abandon(&mut self) {
-        // With a lease the end of what was answered goes, names too.
+        // Losing a lease drops a suffix of the acknowledged changes, including renames.
         self.worker.forget(self.client.lease_stats().lost == 0);
         self.worker = Worker::suspecting(FIRST + self.id, self.rng.random(), &self.volume, Ino::ROOT, &self.shared);
     }
 
-    /// Makes everything durable. Says whether everything answered so far is; else it is forgotten what was answered.
+    /// Syncs, and returns whether all results so far are durable. If not, they become unknown.
     async fn settle(&mut self) -> bool {
         let result: Result<(), Error> = self.volume.sync().await;
         let unsettled = std::mem::take(&mut self.unsettled);
@@ -189,14 +189,14 @@ impl Leased {
                 true
             }
             Err(error) => {
-                tracing::info!(%error, "answers were lost");
+                tracing::info!(%error, "acknowledged changes were lost");
                 let mut memory = self.shared.borrow_mut();
                 for (arena, call) in unsettled {
                     memory.arenas[arena].history[call].end = None;
                 }
                 drop(memory);
                 match error.refusal() {
-                    // Bytes that found no disk are lost here and there, not from the end: of those files nothing is known.
+                    // Failed chunk writes lose arbitrary data, not a suffix, so nothing is known about those files.
                     Some(Refusal::DiskFailed { .. } | Refusal::NoSpace { .. }) => self.abandon(),
                     _ => self.worker.unsettle(),
                 }

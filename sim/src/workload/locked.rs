@@ -1,9 +1,8 @@
-//! Two users of one file, each with a client of its own, who take turns by its lock: whoever has it adds one to a number in the
-//! file. Between turns they append to a log that both have open.
+//! Two users, each with its own client, increment a counter in one file under a lock. Between increments they append to
+//! a shared log.
 //!
-//! Whoever gets the lock must find the number as the last one left it, and nothing that was written under the lock may come
-//! later. The log is judged by `laws/appends.rs`. In the end somebody vanishes with the lock, and whoever wants it next must
-//! get it.
+//! Each lock holder must read the counter that the previous holder left, and no write made under the lock may land
+//! later. `laws/appends.rs` checks the log. At the end a client dies holding the lock, and the next waiter must get it.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -20,21 +19,21 @@ use crate::laws::served;
 use crate::run::Violation;
 use crate::world;
 
-/// Clients of these users are counted from here, apart from those of others.
+/// Offset of these users' ids, to keep them distinct from other clients'.
 const FIRST: u64 = 100;
-const LAW: &str = "under a lock nothing is lost";
-const END_LAW: &str = "a lock goes with who held it";
+const LAW: &str = "no update under a lock is lost";
+const END_LAW: &str = "a dead client's locks are released";
 const DIRECTORY: &[u8] = b"locked";
 const LOCK: Lock = Lock { kind: LockKind::Range, owner: 1, span: Span { start: 0, end: 8 }, write: true, pid: 1 };
 
-/// What both know.
+/// The expected state, shared by both users.
 #[derive(Default)]
 struct Turns {
-    /// What the number may be for whoever gets the lock.
+    /// The values that the next lock holder may read.
     possible: Vec<u64>,
-    /// Who had the last turn.
+    /// The last user to hold the lock.
     last: u64,
-    /// How often the lock was granted: who was silent for too long may believe to have it still.
+    /// Number of grants, to detect a holder whose lock expired without its knowledge.
     granted: u64,
     /// Records that were made durable.
     durable: BTreeSet<Record>,
@@ -48,10 +47,10 @@ struct User {
     appended: u64,
 }
 
-/// One pair's work until `until` of simulated time.
+/// Runs one pair of users until simulated time `until`.
 ///
 /// # Errors
-/// The fabric could not be reached at all.
+/// The cluster could not be reached at all.
 pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outcome {
     let turns = RefCell::new(Turns { possible: vec![0], ..Turns::default() });
     let names = [0, 1].map(|nth| FIRST + 2 * id + nth);
@@ -60,7 +59,7 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
     one.and(other)?;
     let is_lawful = shared.borrow().broken.is_none();
     if is_lawful && let Err(error) = vanish(names[0]).await {
-        tracing::info!(%error, "take a lock for good");
+        tracing::info!(%error, "take the lock and die");
     }
     while shared.borrow().broken.is_none() {
         match judge(names[0], &shared, &turns).await {
@@ -83,7 +82,7 @@ async fn user(name: u64, seed: u64, until: Duration, shared: &Shared, turns: &Re
     let rng = SmallRng::seed_from_u64(seed.wrapping_mul(32_452_843).wrapping_add(name));
     let mut user = User { name, rng, volume, dir, appended: 0 };
     while world::now() < until && shared.borrow().broken.is_none() {
-        // After an error with new opens: the session may have ended.
+        // Reopen the files after an error: the session may have ended.
         if let Err(error) = user.work(until, shared, turns).await {
             tracing::info!(%error, "work under locks");
         }
@@ -117,7 +116,7 @@ impl User {
             turns.granted
         };
         let done = self.add_one(number, mine, shared, turns).await;
-        // Whatever came of it, the other one gets its turn.
+        // Unlock even after an error.
         number.unlock(LOCK.kind, LOCK.owner, LOCK.span).await?;
         done
     }
@@ -134,10 +133,11 @@ impl User {
             let mut turns = turns.borrow_mut();
             if turns.granted == mine {
                 if !turns.possible.contains(&old) {
-                    let what = format!("the number is {old} for user {}, and may be {:?}", self.name, turns.possible);
+                    let what = format!("user {} read counter {old}, expected one of {:?}", self.name, turns.possible);
                     shared.borrow_mut().broken.get_or_insert(Violation { law: LAW, what });
                 }
-                // Who has turn after turn reads its own bytes. That makes none of them durable: they go with its session.
+                // Consecutive turns of one user read its own dirty data, which is not durable and is lost with its
+                // session.
                 let is_own = std::mem::replace(&mut turns.last, self.name) == self.name;
                 turns.possible.retain(|earlier| is_own && *earlier < old);
                 turns.possible.extend([old, old + 1]);
@@ -145,7 +145,7 @@ impl User {
         }
         number.write_at(0, Bytes::copy_from_slice(&(old + 1).to_be_bytes())).await?;
         if self.rng.random() {
-            // To let go is enough, but then nobody says whether it is there.
+            // Unlocking flushes too, but does not report whether that succeeded.
             return Ok(());
         }
         number.flush().await?;
@@ -169,13 +169,13 @@ impl User {
     }
 }
 
-/// A file that both users of a pair have, and no others.
+/// Opens a file that is private to a pair of users.
 async fn open(volume: &Volume, dir: Ino, kind: &str, user: u64) -> Result<File, Error> {
     let name = Name::parse(format!("{kind}-{}", user / 2))?;
     Ok(volume.create_file(&Cred::root(), dir, name, 0o644, false).await?.0)
 }
 
-/// Takes the lock of a pair's number and is gone, as a program that is killed: it lets nothing go, and ends no session.
+/// Takes a pair's lock and then acts like a killed process: it neither unlocks nor ends its session.
 async fn vanish(user: u64) -> Result<(), Error> {
     let (_client, volume) = connect().await?;
     let dir = directory(&volume, DIRECTORY).await?;
@@ -186,13 +186,13 @@ fn value(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-/// Looks at both files once nobody works on them any more.
+/// Checks both files after the users have finished.
 async fn judge(name: u64, shared: &Shared, turns: &RefCell<Turns>) -> Result<(), Error> {
     let (client, volume) = connect().await?;
     let dir = directory(&volume, DIRECTORY).await?;
     let locked = open(&volume, dir, "number", name).await?;
     let Ok(granted) = tokio::time::timeout(served::WITHIN, locked.lock(LOCK, true)).await else {
-        let what = format!("the lock of number {} is not free though nobody lives who has it", name / 2);
+        let what = format!("the lock of counter {} was not released after its holder died", name / 2);
         shared.borrow_mut().broken.get_or_insert(Violation { law: END_LAW, what });
         return Ok(());
     };
@@ -206,7 +206,7 @@ async fn judge(name: u64, shared: &Shared, turns: &RefCell<Turns>) -> Result<(),
         let turns = turns.borrow();
         let mut verdict = appends::check(&log, &turns.durable);
         if !turns.possible.contains(&number) {
-            let what = format!("the number is {number} in the end, and may be {:?}", turns.possible);
+            let what = format!("the final counter is {number}, expected one of {:?}", turns.possible);
             verdict = Err(Violation { law: LAW, what });
         }
         if let Err(violation) = verdict {

@@ -1,6 +1,6 @@
-//! Somebody who keeps a volume on several sites. It is changed at one, the *source*, and a mirror at another follows. At any time,
-//! whatever is on its way, the mirror is promoted, and its old source follows it from then on. Where there is a third site it
-//! follows the second one, which is a mirror itself half of the time.
+//! The mirror workload. It modifies a volume at the source site while another site mirrors it. At random times, even
+//! during a transfer, it promotes the mirror and reverses the direction. A third site, if any, mirrors the second,
+//! which forms a chain half of the time.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -23,23 +23,23 @@ use crate::state::NodeState;
 use crate::{trust, world};
 
 const VOLUME: &str = "ledger";
-/// Files of which it is known what they hold.
+/// Number of files whose contents are tracked.
 const FILES: u32 = 8;
-/// Files that come in quiet.
+/// Number of files written after the faults stop.
 const QUIET: u64 = 5;
-/// How long one call may take, and the pause before it is tried again.
+/// The deadline of one call; and, below, the delay before a retry.
 const DEADLINE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// A site, as somebody outside knows it.
+/// The information needed to connect to a site.
 pub struct Door {
-    /// What other sites call it.
+    /// Its name at the other sites.
     pub name: &'static str,
-    /// What it is like.
+    /// Its configuration.
     pub site: Rc<Site>,
     /// Its nodes.
     pub nodes: Vec<NodeState>,
-    /// Parts of a client that may do everything there.
+    /// Builds the environment of an administrator's client.
     pub parts: fn() -> ClientParts,
 }
 
@@ -50,10 +50,10 @@ struct Place {
     volume: Volume,
 }
 
-/// What a file may hold; `None`: it is not there.
+/// A file's possible contents; `None` if it may not exist.
 type Possible = Vec<Option<Content>>;
 
-/// Changes the source, and remembers what it was told.
+/// Modifies the source, and tracks the expected contents.
 struct Writer {
     rng: SmallRng,
     files: BTreeMap<String, Possible>,
@@ -63,21 +63,21 @@ struct Writer {
 struct Keeper {
     rng: SmallRng,
     places: Vec<Place>,
-    /// Which of the first two.
+    /// Index of the source: 0 or 1.
     source: usize,
     writer: Writer,
-    /// The last snapshot of its source that each mirror was seen with.
+    /// The source epoch last observed on each mirror.
     last: BTreeMap<usize, Epoch>,
-    /// The last snapshot of each mirror's own that was counted as shown.
+    /// Each mirror's own epoch of the last snapshot counted as published.
     counted: BTreeMap<usize, Epoch>,
     made: u64,
     shared: Shared,
 }
 
-/// Keeps the volume until `until` of simulated time, and then looks whether all sites have all of it.
+/// Runs until simulated time `until`, then checks that all sites converge.
 ///
 /// # Errors
-/// None: a broken law is remembered.
+/// Never: a violation is recorded in `shared`.
 pub async fn client(seed: u64, until: Duration, doors: Vec<Door>, shared: Shared) -> Outcome {
     let mut places = Vec::new();
     for door in doors {
@@ -100,11 +100,11 @@ pub async fn client(seed: u64, until: Duration, doors: Vec<Door>, shared: Shared
 
 async fn close(client: &Client) {
     if let Err(error) = client.close().await {
-        tracing::info!(%error, "close a client of mirrors");
+        tracing::info!(%error, "close a mirror client");
     }
 }
 
-/// Knocks until a site answers and has the volume.
+/// Retries until the site responds and has the volume.
 async fn connect(door: &Door) -> (Client, Volume) {
     let options = ConnectOptions { deadline: DEADLINE, ..ConnectOptions::new(door.site.addrs()) };
     trust::ready().await;
@@ -122,14 +122,14 @@ async fn connect(door: &Door) -> (Client, Volume) {
         let attempt: Result<(Client, Volume), Error> = attempt.await;
         match attempt {
             Ok(connected) => return connected,
-            Err(error) => tracing::info!(site = door.name, %error, "connect for mirrors"),
+            Err(error) => tracing::info!(site = door.name, %error, "connect a mirror client"),
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
 fn name(text: &str) -> Name {
-    Name::parse(text.as_bytes().to_vec()).expect("a good name")
+    Name::parse(text.as_bytes().to_vec()).expect("a valid name")
 }
 
 impl Keeper {
@@ -152,7 +152,7 @@ impl Keeper {
             };
             match done {
                 Ok(()) => {}
-                Err(Stopped::Away(error)) => tracing::info!(%error, "keep mirrors"),
+                Err(Stopped::Away(error)) => tracing::info!(%error, "mirror workload"),
                 stopped => return stopped,
             }
             let pause = self.rng.random_range(1..80);
@@ -161,7 +161,7 @@ impl Keeper {
         self.settle(until.max(world::now()) + laws::WITHIN).await
     }
 
-    /// Tries until it is done: who is away comes back. What is refused for good is not lost without breaking a law.
+    /// Retries `work` until it succeeds, since every site recovers. A permanent error is a violation.
     async fn insist<T>(&self, what: &'static str, work: impl AsyncFn() -> Result<T, Stopped>) -> Result<T, Stopped> {
         loop {
             let error = match work().await {
@@ -179,11 +179,12 @@ impl Keeper {
         }
     }
 
-    /// Every site trusts every other.
+    /// Exchanges trust bundles between all sites.
     async fn introduce(&self) -> Result<(), Stopped> {
         for whom in &self.places {
-            let card = self
-                .insist("ask for a card", async || -> Result<PeerSite, Stopped> { Ok(whom.client.site_card().await?) });
+            let card = self.insist("export a trust bundle", async || -> Result<PeerSite, Stopped> {
+                Ok(whom.client.site_card().await?)
+            });
             let card = PeerSite { name: whom.door.name.into(), addrs: whom.door.site.addrs(), ..card.await? };
             for who in self.places.iter().filter(|who| who.door.name != whom.door.name) {
                 self.insist("trust a site", async || -> Result<(), Stopped> {
@@ -200,7 +201,8 @@ impl Keeper {
         Terms { limit_kbit, every_s: self.rng.random_range(0..2), ..Terms::default() }
     }
 
-    /// Has the volume at one site follow that at another. Returns the name of the snapshot that keeps what the other lacks.
+    /// Makes the volume at `at` a mirror of the one at `of`. Returns the name of the snapshot that preserves its unsent
+    /// changes.
     async fn follow(&mut self, at: usize, of: usize) -> Result<Name, Stopped> {
         self.made += 1;
         let (keep, terms) = (name(&format!("unsent-{}", self.made)), self.terms());
@@ -218,13 +220,13 @@ impl Keeper {
         Ok(keep)
     }
 
-    /// The mirrors there are now, each with its source.
+    /// The current (destination, source) pairs.
     fn mirrors(&self) -> Vec<(usize, usize)> {
         let third = (self.places.len() > 2).then_some((2, 1));
         std::iter::once((1 - self.source, self.source)).chain(third).collect()
     }
 
-    /// Looks at a mirror while the source is changed.
+    /// Checks a mirror while the source is being modified.
     async fn look(&mut self) -> Result<(), Stopped> {
         let mirrors = self.mirrors();
         let (at, of) = mirrors[self.rng.random_range(0..mirrors.len())];
@@ -244,7 +246,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Counts what a mirror has come to show since it was asked last: it remembers some.
+    /// Counts the snapshots that a mirror has published since the last call, from its bounded history.
     async fn count(&mut self, at: usize) -> Result<(), Error> {
         let book = self.places[at].volume.mirrors(&Cred::root()).await?;
         let last = self.counted.entry(at).or_default();
@@ -263,33 +265,33 @@ impl Keeper {
         Ok(mirror.mirror(MirrorOp::Change { terms }).await?)
     }
 
-    /// The mirror becomes the source, and the source its mirror. Both may have changed by themselves in between.
+    /// Promotes the mirror and reverses the direction. The old source may diverge in between.
     async fn change_places(&mut self) -> Result<(), Stopped> {
         let (old, new) = (self.source, 1 - self.source);
         let mirror = self.places[new].volume.clone();
-        // Before anything has come whole there is nothing to promote.
+        // There is nothing to promote until a transfer has completed.
         let Some(before) = laws::shown(&mirror).await?.filter(|shown| shown.target.base.id != 0) else {
             return Ok(());
         };
         self.count(new).await?;
         self.insist("promote", async || -> Result<(), Stopped> { Ok(mirror.mirror(MirrorOp::Promote).await?) }).await?;
         let promoted =
-            self.insist("look at what was promoted", async || laws::promoted(&mirror, &before).await).await?;
+            self.insist("check the promoted volume", async || laws::promoted(&mirror, &before).await).await?;
         let source = self.places[old].volume.clone();
         for _ in 0..self.rng.random_range(0..4) {
             self.writer.step(&source).await;
         }
-        // Nothing that was tried there comes later than this.
+        // Reconnect, so that no pending write of the old client lands later.
         self.open_anew(old).await;
         let source = self.places[old].volume.clone();
         let files = &self.writer.files;
         let known = self
-            .insist("look for what both have", async || -> Result<bool, Stopped> {
+            .insist("find a common snapshot", async || -> Result<bool, Stopped> {
                 is_known(files, &source, &mirror).await
             })
             .await?;
         let keep = self.follow(old, new).await?;
-        let kept = self.insist("look at what was kept", async || -> Result<Option<Tree>, Stopped> {
+        let kept = self.insist("read the preserved snapshot", async || -> Result<Option<Tree>, Stopped> {
             match source.snapshot(&Cred::root(), keep.clone()).await {
                 Ok(kept) => Ok(Some(laws::tree(&source.at(&kept)).await?)),
                 Err(Error::Refused(Refusal::NoSnapshot { .. })) => Ok(None),
@@ -299,7 +301,9 @@ impl Keeper {
         match kept.await? {
             Some(kept) => agree(&self.writer.files, &kept)?,
             None if known => {}
-            None => return Err(broken(laws::LOST, format!("{keep} was not taken, and the other site lacks some"))),
+            None => {
+                return Err(broken(laws::LOST, format!("snapshot {keep} was not taken although changes were unsent")));
+            }
         }
         self.writer.goes_on_from(&promoted);
         self.source = new;
@@ -313,34 +317,33 @@ impl Keeper {
         (place.client, place.volume) = connect(&place.door).await;
     }
 
-    /// Nothing breaks any more: all sites have all, until `end`, and what is new comes once.
+    /// After the faults, checks that all sites converge by `end` and that new chunks are sent once.
     async fn settle(&mut self, end: Duration) -> Result<(), Stopped> {
         for at in 0..self.places.len() {
             self.open_anew(at).await;
         }
         let source = self.places[self.source].volume.clone();
-        let tree =
-            self.insist("look at the source", async || -> Result<Tree, Stopped> { Ok(laws::tree(&source).await?) });
+        let tree = self.insist("read the source", async || -> Result<Tree, Stopped> { Ok(laws::tree(&source).await?) });
         agree(&self.writer.files, &tree.await?)?;
         for (at, _) in self.mirrors() {
             let (mirror, terms) = (&self.places[at].volume, Terms::default());
             let change = async || -> Result<(), Stopped> { Ok(mirror.mirror(MirrorOp::Change { terms }).await?) };
-            self.insist("lift limits", change).await?;
+            self.insist("remove rate limits", change).await?;
         }
         self.converge(end).await?;
         self.in_quiet(&source, end).await?;
         for (at, _) in self.mirrors() {
             self.verify(&self.places[at].volume, end).await?;
             if let Err(error) = self.count(at).await {
-                tracing::info!(%error, "count what was shown");
+                tracing::info!(%error, "count published snapshots");
             }
         }
-        // A source last, or its mirror would ask it again.
+        // The source goes last, or its mirror would register there again.
         for at in self.mirrors().into_iter().map(|(at, _)| at).rev().chain([self.source]) {
             let volume = &self.places[at].volume;
-            self.insist("end mirrors", async || -> Result<(), Stopped> {
+            self.insist("delete mirrors", async || -> Result<(), Stopped> {
                 match volume.mirror(MirrorOp::Forget).await {
-                    // It has none any more.
+                    // It has no mirrors left.
                     Ok(()) | Err(Error::Refused(Refusal::Invalid { .. })) => Ok(()),
                     Err(error) => Err(error.into()),
                 }
@@ -357,16 +360,16 @@ impl Keeper {
         Ok(())
     }
 
-    /// Some files are written, and nothing is in the way of their chunks. Only sites of one node are looked at: in others a
-    /// placement group that was just moved may refuse one, which is then stored in another.
+    /// Writes files without faults, and checks that each chunk is sent once. Checks only single-node sites: elsewhere a
+    /// placement group that just moved may reject a chunk, which is then stored under a new id.
     async fn in_quiet(&mut self, source: &Volume, end: Duration) -> Result<(), Stopped> {
         let chunks = |place: &Place| laws::chunks(&place.door.nodes, &place.volume);
         let before: Vec<_> = self.places.iter().map(chunks).collect();
         for nth in 0..QUIET {
             let content = self.writer.noise(20_000..60_000);
             if let Err(error) = write(source, &format!("quiet-{nth}"), content).await {
-                // One that was tried twice may have had two chunks.
-                tracing::info!(%error, "it is not as quiet as that");
+                // A retried write may have produced two chunks.
+                tracing::info!(%error, "a write failed; skipping the duplicate check");
                 return Ok(());
             }
         }
@@ -379,7 +382,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// The mirror compares itself with its source.
+    /// Runs the mirror's own verification against its source.
     async fn verify(&self, mirror: &Volume, end: Duration) -> Result<(), Stopped> {
         self.insist("compare", async || -> Result<(), Stopped> { Ok(mirror.mirror(MirrorOp::Verify).await?) }).await?;
         while world::now() < end {
@@ -388,16 +391,16 @@ impl Keeper {
             match check {
                 Some(check) if check.differ == 0 => return Ok(()),
                 Some(check) => {
-                    return Err(broken(laws::CONVERGED, format!("it differs by its own word: {}", check.first)));
+                    return Err(broken(laws::CONVERGED, format!("verification found a difference: {}", check.first)));
                 }
                 None => tokio::time::sleep(PAUSE).await,
             }
         }
-        Err(broken(laws::CONVERGED, "it never came to the end of comparing itself with its source"))
+        Err(broken(laws::CONVERGED, "verification did not finish"))
     }
 }
 
-/// Whether a tree holds what a client was told.
+/// Checks that a tree has the expected files.
 fn agree(files: &BTreeMap<String, Possible>, tree: &Tree) -> Result<(), Violation> {
     for (file, possible) in files {
         let found = tree.get(&format!("/{file}")).and_then(|seen| seen.content);
@@ -409,11 +412,11 @@ fn agree(files: &BTreeMap<String, Possible>, tree: &Tree) -> Result<(), Violatio
     Ok(())
 }
 
-/// Whether what a client was told of a volume is in a snapshot that another site has too.
+/// Whether the expected files are in a snapshot that both volumes have.
 async fn is_known(files: &BTreeMap<String, Possible>, volume: &Volume, other: &Volume) -> Result<bool, Stopped> {
     let there: Vec<u64> = other.snapshots(&Cred::root()).await?.iter().map(|snapshot| snapshot.id).collect();
     for snapshot in volume.snapshots(&Cred::root()).await?.iter().rev() {
-        // Those without a number are of one site alone.
+        // Snapshots with id 0 are local to one site.
         let both = snapshot.id != 0 && there.contains(&snapshot.id);
         if both && agree(files, &laws::tree(&volume.at(snapshot)).await?).is_ok() {
             return Ok(true);
@@ -422,7 +425,7 @@ async fn is_known(files: &BTreeMap<String, Possible>, volume: &Volume, other: &V
     Ok(false)
 }
 
-/// Writes a file whole.
+/// Replaces a file's contents.
 async fn write(volume: &Volume, file: &str, content: Bytes) -> Result<(), Error> {
     let (file, _, _) = volume.create_file(&Cred::root(), Ino::ROOT, name(file), 0o644, false).await?;
     file.truncate(0).await?;
@@ -431,7 +434,7 @@ async fn write(volume: &Volume, file: &str, content: Bytes) -> Result<(), Error>
 }
 
 impl Writer {
-    /// One change.
+    /// Makes one random change.
     async fn step(&mut self, volume: &Volume) {
         let file = self.pick();
         match self.rng.random_range(0..10) {
@@ -442,7 +445,7 @@ impl Writer {
         }
     }
 
-    /// Another site goes on from there.
+    /// Resets the expected contents to those of the new source.
     fn goes_on_from(&mut self, tree: &Tree) {
         for (file, possible) in &mut self.files {
             *possible = vec![tree.get(&format!("/{file}")).and_then(|seen| seen.content)];
@@ -473,9 +476,9 @@ impl Writer {
         let after = Some(Content::of(&content));
         let possible = match write(volume, &file, content).await {
             Ok(()) => vec![after],
-            // It may have its name before its bytes.
+            // The file may exist without its data.
             Err(error) => {
-                tracing::info!(%file, %error, "a write at the source stayed unknown");
+                tracing::info!(%file, %error, "a write at the source has an unknown outcome");
                 [self.possible(&file), vec![Some(Content::of(b"")), after]].concat()
             }
         };
@@ -505,7 +508,7 @@ impl Writer {
         self.files.insert(to, there);
     }
 
-    /// Something that mirrors must have too, whether it was done or not.
+    /// Makes an untracked change; mirrors must match the source whether or not it succeeded.
     async fn something(&mut self, volume: &Volume) {
         self.made += 1;
         let (cred, nth) = (Cred::root(), self.rng.random_range(0..4));
@@ -513,11 +516,11 @@ impl Writer {
             0 => volume.mkdir(&cred, Ino::ROOT, name(&format!("dir-{nth}")), 0o750).await.map(drop),
             1 => volume.rmdir(&cred, Ino::ROOT, name(&format!("dir-{nth}"))).await.map(drop),
             2 => volume.symlink(&cred, Ino::ROOT, name(&format!("link-{}", self.made)), "f0".into()).await.map(drop),
-            // Those of people are nothing to mirrors.
+            // User snapshots must not affect mirrors.
             _ => volume.take_snapshot(&cred, name(&format!("people-{}", self.made)), &[]).await.map(drop),
         };
         if let Err(error) = done {
-            tracing::debug!(%error, "something at the source");
+            tracing::debug!(%error, "untracked change at the source");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Clients at work. Every kind of work is a file with a function `client`, in the table of [`start`]: it works until its
-//! time is over, writes what it was told into [`Memory`], and counts itself as finished. Laws judge what they remember.
+//! Client workloads. Each module has a `client` function, which [`start`] spawns. It runs until its deadline, records
+//! its results in [`Memory`], and counts itself as finished. The invariants are checked against those results.
 
 pub mod contend;
 pub mod files;
@@ -25,13 +25,13 @@ use crate::laws::snapshots::Seen;
 use crate::run::{Faults, Violation};
 use crate::{trust, world};
 
-/// Starts the clients of a run, kinds taking turns.
+/// Starts the clients of a run, alternating between workloads.
 pub(crate) fn start(sim: &mut turmoil::Sim<'_>, names: &[String], seed: u64, until: Duration, shared: &Shared) {
     for (id, name) in (0u64..).zip(names) {
         let shared = shared.clone();
         match id % 2 {
             0 => sim.client(name.as_str(), files::client(id, seed, until, shared)),
-            // Under some seeds only, so that most have several clients with leases.
+            // Only for some seeds, so that most runs have several clients with leases.
             _ if id % 4 == 3 && seed % 5 == 3 => sim.client(name.as_str(), snapshots::client(id, seed, until, shared)),
             _ if id % 4 == 3 && matches!(seed % 10, 4 | 6) => {
                 sim.client(name.as_str(), locked::client(id, seed, until, shared));
@@ -41,11 +41,11 @@ pub(crate) fn start(sim: &mut turmoil::Sim<'_>, names: &[String], seed: u64, unt
     }
 }
 
-/// For so long all clients work without a break: short runs have no time for one.
+/// Initial period without long pauses; short runs have no time for them.
 const BUSY: Duration = Duration::from_secs(10);
 
-/// Waits between two steps of a client, for less than `longest_ms`. Later in a run it is now and then for seconds, in which the client
-/// keeps its leases and open files and uses none, and comes back to a site that is another one.
+/// Sleeps between two steps of a client, for less than `longest_ms`. Later in a run it occasionally sleeps for seconds,
+/// so that the client holds idle leases and open files while the cluster changes.
 async fn pause(rng: &mut SmallRng, longest_ms: u64, until: Duration) {
     let now = world::now();
     let rests = now > BUSY && rng.random_ratio(1, 25);
@@ -54,45 +54,45 @@ async fn pause(rng: &mut SmallRng, longest_ms: u64, until: Duration) {
     tokio::time::sleep(pause.min(until.saturating_sub(now))).await;
 }
 
-/// What a name may hold: `None` no file, else the file's bytes. More than one while an outcome is unknown.
+/// A file's possible contents, `None` if it does not exist. More than one while an outcome is unknown.
 pub type Possible = Vec<Option<Bytes>>;
 
-/// What all clients were told.
+/// The results that all clients observed.
 #[derive(Default)]
 pub struct Memory {
-    /// By name in the shared directory.
+    /// Expected contents, by file name.
     pub names: BTreeMap<String, Possible>,
-    /// Names whose owner was told something that others may not see yet, or never.
+    /// Names whose last change has an unknown outcome, so other clients may see it late or never.
     pub doubted: BTreeSet<String>,
-    /// How often a change of a name began or ended.
+    /// Per name, the number of changes begun plus the number ended.
     changes: BTreeMap<String, u64>,
-    /// What clients read of each other.
+    /// State of the cross-client reads.
     pub commons: Commons,
     /// Calls of clients that contend for the same names.
     pub history: contend::History,
-    /// Directories that clients with write leases made and all of them contend in.
+    /// Contended directories created by clients with leases.
     pub arenas: Vec<Arena>,
-    /// The directory of a worker's names, where it is not the shared one.
+    /// The private directory of each worker that has one.
     pub places: BTreeMap<u64, Ino>,
-    /// Snapshots that are there, and what was in them.
+    /// Existing snapshots and their fingerprints.
     pub snapshots: Vec<Seen>,
-    /// Whoever keeps mirrors is through with everything.
+    /// Whether the mirror workload has finished.
     pub mirrors_settled: bool,
-    /// Counts.
+    /// The run's counters.
     pub faults: Faults,
-    /// The first broken law.
+    /// The first violation.
     pub broken: Option<Violation>,
-    /// Clients that are through with their work: only then is what they remember complete.
+    /// Number of clients that have finished; only then are their results complete.
     pub finished: u64,
 }
 
 impl Memory {
-    /// How often a change of a name began or ended: odd while one is under way.
+    /// A name's sequence counter: odd while a change is in progress.
     pub fn touched(&self, name: &str) -> u64 {
         self.changes.get(name).copied().unwrap_or(0)
     }
 
-    /// A change of a name begins or ends.
+    /// Marks the start or the end of a change to a name.
     pub fn touch(&mut self, name: &str) {
         *self.changes.entry(name.to_string()).or_default() += 1;
     }
@@ -106,16 +106,16 @@ type Outcome = Result<(), Box<dyn std::error::Error>>;
 /// The directory all clients work in.
 pub const DIRECTORY: &[u8] = b"work";
 
-/// Connects as whoever looks after the site; asks again until a fabric that is just starting answers.
+/// Connects as the administrator, retrying until the cluster is up.
 ///
 /// # Errors
-/// None that a later attempt could mend.
+/// Never: all errors are retried.
 pub async fn connect() -> Result<(Client, Volume), Error> {
     trust::ready().await;
     connect_with(world::client_parts, |_| {}).await
 }
 
-/// Connects as a user of its own, where the site has any, with other settings.
+/// Connects with modified options, as user `id` if the cluster has users.
 ///
 /// # Errors
 /// As [`connect`].
@@ -148,16 +148,16 @@ async fn connect_with(
     }
 }
 
-/// A shared directory, made by whoever comes first.
+/// Looks up a shared directory, creating it if necessary.
 ///
 /// # Errors
-/// The fabric did not answer in time.
+/// The cluster timed out.
 pub async fn directory(volume: &Volume, name: &'static [u8]) -> Result<Ino, Error> {
     let (cred, name) = (Cred::root(), Name::parse(name)?);
     loop {
         match volume.lookup(&cred, Ino::ROOT, name.clone()).await {
             Ok(Found::Inode(attr)) => return Ok(attr.ino),
-            Ok(Found::Junction(_)) => unreachable!("nobody makes junctions here"),
+            Ok(Found::Junction(_)) => unreachable!("the workloads create no junctions"),
             Err(error) if error.errno() == libc::ENOENT => {}
             Err(error) => return Err(error),
         }
@@ -169,30 +169,30 @@ pub async fn directory(volume: &Volume, name: &'static [u8]) -> Result<Ino, Erro
     }
 }
 
-/// Whose name it is.
+/// The id of the worker that owns a name.
 pub fn worker_of(name: &str) -> u64 {
     let id = name.strip_prefix('c').and_then(|rest| rest.split('-').next());
     id.and_then(|id| id.parse().ok()).unwrap_or(u64::MAX)
 }
 
-/// What a read found that should not be.
+/// Describes a mismatch between expected and found contents.
 pub fn differs(expected: &Possible, found: &Option<Bytes>) -> String {
     let describe = |content: &Option<Bytes>| match content {
         None => "no file".to_string(),
-        Some(bytes) => format!("{} bytes with sum {:08x}", bytes.len(), crate::world::sum(bytes)),
+        Some(bytes) => format!("{} bytes with checksum {:08x}", bytes.len(), crate::world::sum(bytes)),
     };
     let expected: Vec<String> = expected.iter().map(describe).collect();
     format!("found {}, expected {}", describe(found), expected.join(" or "))
 }
 
-/// The whole file behind a name, `None` if there is none.
+/// Reads a whole file by name; `None` if it does not exist.
 ///
 /// # Errors
-/// The fabric did not answer in time, or an error that is no answer to the question.
+/// The cluster timed out, or returned another error.
 pub async fn read_name(volume: &Volume, cred: &Cred, dir: Ino, name: &str) -> Result<Option<Bytes>, Error> {
     let attr = match volume.lookup(cred, dir, Name::parse(name.as_bytes().to_vec())?).await {
         Ok(Found::Inode(attr)) => attr,
-        Ok(Found::Junction(_)) => unreachable!("nobody makes junctions here"),
+        Ok(Found::Junction(_)) => unreachable!("the workloads create no junctions"),
         Err(error) if error.errno() == libc::ENOENT => return Ok(None),
         Err(error) => return Err(error),
     };

@@ -1,8 +1,8 @@
-//! What clients read of each other, through opens of their own: close-to-open.
+//! Cross-client reads, each through a new open, to test close-to-open consistency.
 //!
-//! One file is everybody's: a *register*, whose whole content each write replaces, so that all reads and writes of it have
-//! an order or a law is broken (`laws/register.rs`). And all look into files of others, as long as their owners leave them
-//! alone: then what was acknowledged last is there.
+//! All clients share one *register* file, whose whole content each write replaces; its history must be linearizable
+//! (`laws/register.rs`). Clients also read each other's files, which must hold the last acknowledged contents unless
+//! the owner is changing them.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -17,19 +17,19 @@ use crate::world;
 /// The directory of the register.
 pub const DIRECTORY: &[u8] = b"shared";
 const NAME: &str = "register";
-/// Bytes of the register, one length under each seed: within a record, and in chunks.
+/// Sizes of the register, one per seed: both inline and in chunks.
 const LENGTHS: [usize; 4] = [104, 3000, 9000, 70_000];
 
-/// What everybody knows of the files of all.
+/// State shared by all cross-client reads.
 #[derive(Default)]
 pub struct Commons {
-    /// The directory of the clients' files, and that of the register, once somebody made them.
+    /// The directory of the clients' files and that of the register, once created.
     pub dirs: Option<(Ino, Ino)>,
     /// Calls on the register.
     pub history: Vec<Call<Op, u64>>,
 }
 
-/// A client among others.
+/// A client's part in the cross-client workload.
 pub(crate) struct Peer {
     id: u64,
     rng: SmallRng,
@@ -38,12 +38,12 @@ pub(crate) struct Peer {
     shared: Shared,
     writes: bool,
     len: usize,
-    /// Of its last write of the register it was not told whether it was done. Until another one is, it reads its own.
+    /// Its last register write has an unknown outcome. Until another succeeds, it would read its own dirty data.
     unsure: bool,
 }
 
 impl Peer {
-    /// `seed` is that of the run; a client that only looks does not write.
+    /// `seed` is the run's seed; `writes` is false for a read-only client.
     pub(crate) fn new(id: u64, seed: u64, volume: &Volume, shared: &Shared, writes: bool) -> Peer {
         Peer {
             id,
@@ -57,7 +57,7 @@ impl Peer {
         }
     }
 
-    /// One call, once there is something to share.
+    /// Makes one call, once the shared directories exist.
     pub(crate) async fn step(&mut self) {
         let Some((files, register)) = self.shared.borrow().commons.dirs else { return };
         match self.rng.random_range(0..10) {
@@ -78,7 +78,7 @@ impl Peer {
     }
 
     async fn write(&mut self, dir: Ino) {
-        // The number of the call: no two are the same, and none is 0.
+        // The call's number is unique and never 0.
         let value = self.shared.borrow().commons.history.len() as u64 + 1;
         let content = value.to_be_bytes().repeat(self.len / 8);
         let call = self.begin(Op::Write(value));
@@ -91,7 +91,7 @@ impl Peer {
         self.unsure = done.is_err();
         match done {
             Ok(()) => self.end(call, value),
-            Err(error) => tracing::info!(value, %error, "a write of the register stayed unknown"),
+            Err(error) => tracing::info!(value, %error, "a register write has an unknown outcome"),
         }
     }
 
@@ -99,11 +99,11 @@ impl Peer {
         let call = self.begin(Op::Read);
         match read_name(&self.volume, &self.cred, dir, NAME).await {
             Ok(found) => self.end(call, self.value(found.as_deref().unwrap_or_default())),
-            Err(error) => tracing::info!(%error, "a read of the register failed"),
+            Err(error) => tracing::info!(%error, "a register read failed"),
         }
     }
 
-    /// What the register says; what nobody can have written, if it is torn.
+    /// Parses the register; a torn one gives a value that is never written.
     fn value(&self, content: &[u8]) -> u64 {
         match content.split_first_chunk() {
             None if content.is_empty() => 0,
@@ -112,7 +112,7 @@ impl Peer {
         }
     }
 
-    /// Reads a file of somebody else.
+    /// Reads another client's file.
     async fn look(&mut self, dir: Ino) {
         let chosen = {
             let memory = self.shared.borrow();
@@ -138,7 +138,7 @@ impl Peer {
                     memory.broken.get_or_insert(Violation { law: LAW, what });
                 }
             }
-            Err(error) => tracing::info!(name, %error, "read of another's file failed"),
+            Err(error) => tracing::info!(name, %error, "a read of another client's file failed"),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! A client that takes snapshots while others work, looks at them again and again, makes clones of them, and deletes most.
+//! A client that takes snapshots while others write, rechecks them, clones them, and deletes most of them.
 //!
-//! Each must also be a moment: while one is taken, a client that works under write leases makes a name and holds it back,
-//! and once that is answered another client makes a second one. A snapshot that shows the second shows the first.
+//! It also checks that snapshots are point-in-time. While one is taken, a client creates a file in its write-back
+//! batch, and then another client creates a second file. A snapshot that has the second file must have the first.
 
 use std::time::Duration;
 
@@ -15,33 +15,33 @@ use crate::run::Violation;
 use crate::world;
 
 const DIRECTORY: &[u8] = b"moments";
-/// Snapshots that are kept at the most, now and then.
+/// Number of snapshots left after each round of deletion.
 const KEPT: usize = 4;
-/// Looks at a clone that is settled, ten in a second.
+/// Maximum polls, 100 ms apart, for a flatten to finish.
 const SETTLED_WITHIN: usize = 100;
 
 struct Worker {
     id: u64,
     rng: SmallRng,
     volume: Volume,
-    /// Of a client that works under write leases.
+    /// The same volume through a client with write leases.
     leased: Volume,
     dir: Ino,
     made: u64,
     shared: Shared,
 }
 
-/// One client's work until `until` of simulated time.
+/// Runs one client until simulated time `until`.
 ///
 /// # Errors
-/// The fabric could not be reached at all.
+/// The cluster could not be reached at all.
 pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outcome {
     let (client, volume) = connect().await?;
     let (other, leased) = connect_as(id, |options| options.write_leases = true).await?;
     let dir = loop {
         match directory(&volume, DIRECTORY).await {
             Ok(dir) => break dir,
-            Err(error) => tracing::info!(%error, "directory of moments"),
+            Err(error) => tracing::info!(%error, "directory of the snapshot workload"),
         }
     };
     let rng = SmallRng::seed_from_u64(seed.wrapping_mul(15_485_863).wrapping_add(id));
@@ -55,7 +55,7 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
             _ => worker.delete().await,
         };
         if let Err(error) = done {
-            tracing::info!(%error, "work on snapshots");
+            tracing::info!(%error, "snapshot workload");
         }
         let pause = worker.rng.random_range(20..400);
         tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -95,10 +95,10 @@ impl Worker {
         made?;
         let old = self.volume.at(&taken?);
         if has(&old, self.dir, &second).await? && !has(&old, place, &first).await? {
-            // What a client holds back may be lost with its lease; then it says so.
+            // A write-back batch can be lost with its lease, in which case `sync` fails.
             if self.leased.sync().await.is_ok() {
-                let what = format!("{called} shows {second} without {first}, which was there before");
-                self.shared.borrow_mut().broken.get_or_insert(Violation { law: "a snapshot is a moment", what });
+                let what = format!("{called} has {second} but not the earlier {first}");
+                self.shared.borrow_mut().broken.get_or_insert(Violation { law: "snapshots are point-in-time", what });
             }
         }
         self.volume.delete_snapshot(&cred, called).await
@@ -130,25 +130,25 @@ impl Worker {
         Ok(())
     }
 
-    /// Makes a clone, changes it, and rolls it back: each time it must show what the snapshot did, and stand alone in the end.
+    /// Creates a clone, modifies it, rolls it back and flattens it. It must match the snapshot after creation, rollback
+    /// and flattening.
     async fn fork(&mut self) -> Result<(), Error> {
         let all = self.shared.borrow().snapshots.clone();
         let Some(seen) = all.get(self.rng.random_range(0..all.len().max(1))) else { return Ok(()) };
         let (cred, client) = (Cred::root(), self.volume.client().clone());
         let (fork, left, other) = (self.name("fork")?, self.name("left")?, self.name("other")?);
         let made = client.clone_volume(&self.volume, &seen.snapshot, &fork.to_string(), None).await?;
-        self.equals(&made, seen, "a clone begins as its snapshot").await?;
+        self.equals(&made, seen, "a new clone matches its snapshot").await?;
         let then = made.take_snapshot(&cred, other.clone(), &[]).await?;
         made.mkdir(&cred, Ino::ROOT, other.clone(), 0o755).await?;
         let told = made.diff(&cred, &seen.snapshot, None).all().await?;
         if !matches!(&told[..], [one] if one.how == How::Added && one.path == other.as_bytes()) {
-            let what =
-                format!("{fork} has got {other} since {}, and is told to differ by {told:?}", seen.snapshot.name);
-            let violation = Violation { law: "what differs is what was changed", what };
+            let what = format!("{fork} gained {other} since {}, but the diff is {told:?}", seen.snapshot.name);
+            let violation = Violation { law: "a diff reports exactly the changes", what };
             self.shared.borrow_mut().broken.get_or_insert(violation);
         }
         let back = client.roll_back(&made, &then, &left.to_string(), None).await?;
-        self.equals(&back, seen, "who is rolled back to a snapshot shows it").await?;
+        self.equals(&back, seen, "a rolled-back volume matches its snapshot").await?;
         back.settle_clone(&cred).await?;
         for _ in 0..SETTLED_WITHIN {
             if back.usage().await?.cloned.is_none() {
@@ -156,7 +156,7 @@ impl Worker {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        self.equals(&back, seen, "settling a clone changes nothing that is seen").await?;
+        self.equals(&back, seen, "flattening preserves a clone's contents").await?;
         for volume in [left, fork] {
             client.delete_volume(&volume.to_string()).await?;
         }
@@ -167,7 +167,11 @@ impl Worker {
     async fn equals(&self, volume: &Volume, seen: &Seen, law: &'static str) -> Result<(), Error> {
         let (now, before) = (print(volume).await?, seen.print);
         if now != before {
-            let what = format!("{} shows {now:08x}, and {} {before:08x}", volume.info().name, seen.snapshot.name);
+            let what = format!(
+                "{} has fingerprint {now:08x}, snapshot {} has {before:08x}",
+                volume.info().name,
+                seen.snapshot.name
+            );
             self.shared.borrow_mut().broken.get_or_insert(Violation { law, what });
         }
         Ok(())
@@ -175,7 +179,7 @@ impl Worker {
 
     async fn delete(&mut self) -> Result<(), Error> {
         loop {
-            // Forgotten first: whether it happened may stay unknown.
+            // Stop tracking it first: the deletion's outcome may be unknown.
             let gone = {
                 let mut memory = self.shared.borrow_mut();
                 if memory.snapshots.len() <= KEPT {

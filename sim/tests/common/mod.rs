@@ -1,8 +1,8 @@
-//! What tests of the simulator share.
+//! Helpers for the simulator's tests.
 
 use std::process::Command;
 
-/// Runs `weft-sim`: whether it succeeded, and what it said.
+/// Runs `weft-sim`, and returns whether it succeeded and its output.
 pub(crate) fn weft_sim(args: &[&str]) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_weft-sim")).args(args).output().expect("run weft-sim");
     let text = [&output.stdout[..], &output.stderr[..]].concat();

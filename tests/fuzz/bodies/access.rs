@@ -1,4 +1,4 @@
-//! Access lists as programs set them, rights to chunks as clients show them, ranges of ids as people write them.
+//! Fuzzes ACLs, chunk capabilities and id ranges.
 
 use weft_core::access::Acl;
 use weft_core::access::capability::Capability;
@@ -7,7 +7,7 @@ use weft_core::limits::MAX_ACL;
 
 use super::frugal::frugal;
 
-/// What is taken comes back as it was, and a list keeps its rules whatever the mode becomes.
+/// Accepted input round-trips, and an ACL stays valid under any mode change.
 pub fn body(data: &[u8]) {
     if let Some(acl) = frugal(data.len(), || Acl::parse(data)) {
         let value = acl.to_value();
@@ -18,7 +18,7 @@ pub fn body(data: &[u8]) {
             let changed = acl.clone().with_mode(mode);
             assert_eq!((changed.mode(), Acl::parse(&changed.to_value())), (mode, Some(changed)));
             let (bits, inherited) = acl.inherited(mode);
-            assert_eq!(bits & !mode, 0, "more than was asked for");
+            assert_eq!(bits & !mode, 0, "inheritance granted more than the requested mode");
             assert!(inherited.is_none_or(|list| list.mode() == bits && Acl::parse(&list.to_value()) == Some(list)));
         }
     }

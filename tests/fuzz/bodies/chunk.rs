@@ -1,13 +1,13 @@
-//! Segments of chunks: headers, records, tables and trailers, as they lie on a disk that may have garbled them.
+//! Fuzzes chunk segments: headers, records, tables and trailers.
 
 use weft_node::chunk::fuzzing;
 
 use super::frugal::frugal;
 
-/// Where in their segment the bytes are.
+/// The input's offset in its segment.
 pub const OFFSET: u64 = 8192;
 
-/// The bytes as they are, and as if each sum were right.
+/// Checks the input as is, and with each checksum fixed up.
 pub fn body(data: &[u8]) {
     check(data);
     for seal in [
@@ -21,7 +21,7 @@ pub fn body(data: &[u8]) {
     }
     if let Some((table, entries)) = frugal(data.len(), || fuzzing::table_again(data, OFFSET)) {
         assert_eq!(entries, data.len() / 72);
-        let whole = fuzzing::table_again(&table[..entries * 72], OFFSET).expect("what was just encoded decodes");
+        let whole = fuzzing::table_again(&table[..entries * 72], OFFSET).expect("the encoding round-trips");
         assert_eq!(whole, (table, entries));
     }
 }
@@ -33,7 +33,7 @@ fn check(data: &[u8]) {
     if let Some((record, len)) = frugal(data.len(), || fuzzing::record_again(data, OFFSET)) {
         assert!(len >= 4096 && len.is_multiple_of(4096) && len <= 8 << 20, "a record of {len} bytes");
         assert_eq!(fuzzing::record_again(&record, OFFSET), Some((record, len)));
-        assert!(fuzzing::record_again(data, OFFSET + 4096).is_none(), "a record decodes in another place");
+        assert!(fuzzing::record_again(data, OFFSET + 4096).is_none(), "a record decodes at the wrong offset");
     }
     if let Some((trailer, table)) = frugal(data.len(), || fuzzing::trailer_again(data, OFFSET)) {
         assert_eq!(fuzzing::trailer_again(&trailer, OFFSET), Some((trailer, table)));

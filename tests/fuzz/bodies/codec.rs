@@ -1,4 +1,4 @@
-//! Records, commands, replies, site maps and keys: what replicas write and send to each other, and what sites do.
+//! Fuzzes the core codec: records, commands, replies, cluster maps, keys and mirror frames.
 
 use weft_core::fuzzing;
 use weft_core::limits::{MAX_NAME, MAX_XATTR_NAME};
@@ -6,7 +6,7 @@ use weft_core::name::{Name, XattrName};
 
 use super::frugal::frugal;
 
-/// Whatever decodes says what its bytes say and nothing else: no two byte strings mean the same.
+/// The encoding is canonical: input that decodes encodes to the same bytes.
 pub fn body(data: &[u8]) {
     for (what, bytes) in frugal(data.len(), || fuzzing::again(data)) {
         assert_eq!(&bytes[..], data, "a {what} is encoded in two ways");

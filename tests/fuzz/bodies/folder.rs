@@ -1,4 +1,4 @@
-//! The small files of a data folder that say whose it is, as a disk may have garbled them or a person edited them.
+//! Fuzzes the small identity and state files of a data directory.
 
 use std::path::Path;
 
@@ -12,8 +12,7 @@ thread_local! {
     static RUNTIME: Runtime = Builder::new_current_thread().build().expect("a runtime");
 }
 
-/// The bytes as they are, and as if their sum were right, in the place of each file: what is read can be written, and comes
-/// back.
+/// Uses the input as each file, as is and with a valid checksum. Accepted input round-trips.
 pub fn body(data: &[u8]) {
     let sealed = [data, format!("crc32 {:08x}\n", crc32fast::hash(data)).as_bytes()].concat();
     RUNTIME.with(|runtime| {
@@ -27,30 +26,30 @@ async fn check(bytes: &[u8]) {
     let disk = MemDisk::new();
     let folder = Folder(&disk);
     let some = Identity { site: SiteId(1), site_name: "site".into(), node: NodeId(2), incarnation: Incarnation(3) };
-    folder.set_identity(&some).await.expect("a disk in memory");
+    folder.set_identity(&some).await.expect("an in-memory disk cannot fail");
     for file in ["identity", "bootstrap", "log", "joining", "map", "format"] {
-        disk.write_small(Path::new(file), bytes).await.expect("a disk in memory");
+        disk.write_small(Path::new(file), bytes).await.expect("an in-memory disk cannot fail");
     }
     if let Ok(mark) = folder.bootstrap().await {
-        folder.set_bootstrap(mark).await.expect("a disk in memory");
-        assert_eq!(folder.bootstrap().await.expect("what was just written"), mark);
+        folder.set_bootstrap(mark).await.expect("an in-memory disk cannot fail");
+        assert_eq!(folder.bootstrap().await.expect("read it back"), mark);
     }
     if let Ok(Some(life)) = folder.log_life().await {
-        folder.set_log_life(life).await.expect("a disk in memory");
-        assert_eq!(folder.log_life().await.expect("what was just written"), Some(life));
+        folder.set_log_life(life).await.expect("an in-memory disk cannot fail");
+        assert_eq!(folder.log_life().await.expect("read it back"), Some(life));
     }
     if let Ok(incarnation) = folder.joining(7).await {
-        assert_eq!(folder.joining(8).await.expect("what was just read"), incarnation);
+        assert_eq!(folder.joining(8).await.expect("read it back"), incarnation);
     }
     if let Some(map) = folder.last_map().await {
         assert_eq!(map.len() + 4, bytes.len());
     }
-    // A later version's format is refused whatever else there is; then only the identity is garbled.
+    // A newer format is rejected before anything else is read, so test again with only the identity corrupt.
     drop(folder.identity().await);
-    folder.set_identity(&some).await.expect("a disk in memory");
-    disk.write_small(Path::new("identity"), bytes).await.expect("a disk in memory");
+    folder.set_identity(&some).await.expect("an in-memory disk cannot fail");
+    disk.write_small(Path::new("identity"), bytes).await.expect("an in-memory disk cannot fail");
     if let Ok(Some(identity)) = folder.identity().await {
-        folder.set_identity(&identity).await.expect("a disk in memory");
-        assert_eq!(folder.identity().await.expect("what was just written"), Some(identity));
+        folder.set_identity(&identity).await.expect("an in-memory disk cannot fail");
+        assert_eq!(folder.identity().await.expect("read it back"), Some(identity));
     }
 }

@@ -1,9 +1,9 @@
-//! Memory that a parser may use: no more than some times its input, whatever the input claims.
+//! Bounds a parser's memory to a multiple of its input's size, whatever lengths the input claims.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// Counts what each thread has in use. Whoever runs bodies makes it the global allocator.
+/// Counts each thread's allocated bytes. Programs that run the fuzz bodies install it as the global allocator.
 pub struct Counting;
 
 thread_local! {
@@ -12,7 +12,7 @@ thread_local! {
 }
 
 fn count(bytes: isize) {
-    // A thread that is ending has nothing left to count with.
+    // The thread-locals are gone while a thread exits.
     let _ = USED.try_with(|used| {
         used.set(used.get() + bytes);
         let _ = MOST.try_with(|most| most.set(most.get().max(used.get())));
@@ -23,24 +23,24 @@ fn count(bytes: isize) {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as isize);
-        // SAFETY: as the caller promised.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
         count(-(layout.size() as isize));
-        // SAFETY: as the caller promised.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.dealloc(at, layout) }
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count(size as isize - layout.size() as isize);
-        // SAFETY: as the caller promised.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.realloc(at, layout, size) }
     }
 }
 
-/// What `parse` had in use at the most, besides what was in use before.
+/// Runs `parse`, and returns its result and its peak additional memory.
 pub fn most_used<T>(parse: impl FnOnce() -> T) -> (T, usize) {
     let before = USED.get();
     MOST.set(before);
@@ -48,9 +48,9 @@ pub fn most_used<T>(parse: impl FnOnce() -> T) -> (T, usize) {
     (value, (MOST.get() - before).max(0) as usize)
 }
 
-/// Runs a parser on `len` bytes and panics if it used more than some hundred times as many.
+/// Runs a parser on `len` bytes of input, and panics if it allocates more than 512 times that, plus 64 KiB.
 ///
-/// The factor: one byte of input may announce one item of a list, and the largest items take a few hundred bytes.
+/// One byte of input may announce one list item, and the largest items take a few hundred bytes.
 pub fn frugal<T>(len: usize, parse: impl FnOnce() -> T) -> T {
     let (value, used) = most_used(parse);
     let may = 512 * len + (64 << 10);

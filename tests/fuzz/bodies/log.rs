@@ -1,16 +1,16 @@
-//! Segments of the log: headers and records, as they lie on a disk that may have garbled them.
+//! Fuzzes Raft log segments: headers and records.
 
 use bytes::Bytes;
 use weft_node::meta::log::fuzzing;
 
 use super::frugal::frugal;
 
-/// Of the segment that the bytes are taken for.
+/// The salt of the input's segment.
 pub const SALT: u64 = 0xabcd_1234_5678;
-/// Where in it they are.
+/// The input's position in the log.
 pub const POSITION: u64 = 3 << 32 | 8192;
 
-/// The bytes as they are, and as if stamp, length and sum were right.
+/// Checks the input as is, and with its stamp, length and checksum fixed up.
 pub fn body(data: &[u8]) {
     check(data);
     let mut sealed = data.to_vec();
@@ -25,12 +25,12 @@ pub fn body(data: &[u8]) {
 fn check(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     if let Some((record, len)) = frugal(data.len(), || fuzzing::again(SALT, POSITION, &bytes)) {
-        assert!(len <= data.len(), "a record ends behind its bytes");
-        let twice = fuzzing::again(SALT, POSITION, &record).expect("what was just encoded decodes");
+        assert!(len <= data.len(), "a record extends beyond the input");
+        let twice = fuzzing::again(SALT, POSITION, &record).expect("the encoding round-trips");
         assert_eq!(twice, (record, len));
-        assert!(fuzzing::again(SALT + 1, POSITION, &bytes).is_none(), "a record of a former life decodes");
-        assert!(fuzzing::again(SALT, POSITION + 8, &bytes).is_none(), "a record decodes in another place");
-        assert!(fuzzing::again(SALT, POSITION, &bytes.slice(..len - 1)).is_none(), "a record decodes that is cut off");
+        assert!(fuzzing::again(SALT + 1, POSITION, &bytes).is_none(), "a record decodes with the wrong salt");
+        assert!(fuzzing::again(SALT, POSITION + 8, &bytes).is_none(), "a record decodes at the wrong position");
+        assert!(fuzzing::again(SALT, POSITION, &bytes.slice(..len - 1)).is_none(), "a truncated record decodes");
     }
     if let Some(header) = fuzzing::header_again(data) {
         assert_eq!(fuzzing::header_again(&header), Some(header));

@@ -1,5 +1,5 @@
-//! A change by a stranger, from its bytes into the machine: whatever a client sends may be refused, and neither stops a
-//! replica nor harms its records.
+//! Fuzzes a request from its wire bytes into the state machine. Any request may be rejected, but none may stop a
+//! replica or corrupt its records.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ thread_local! {
     static BEFORE: RefCell<Option<Records>> = const { RefCell::new(None) };
 }
 
-/// The change is applied to a small volume, as it is and as that of the session that is open there.
+/// Applies the request to a small volume, both as is and on behalf of the session that is open there.
 pub fn body(data: &[u8]) {
     if let Some(Ok(ParsedApply { envelope, volume, op, .. })) = decode(data).map(parse_apply) {
         let ours = Caller { client: CLIENT, space: SPACE, seq: Seq(100), acked_below: Seq(100), cred: Cred::root() };
@@ -38,7 +38,7 @@ pub fn body(data: &[u8]) {
             let entry = Entry { time: Timestamp::default(), caller: Some(caller), command };
             let count = apply(&mut records, &entry);
             assert!(count <= MAX_CHANGES);
-            let wrong = machine::recount(&records).expect("sound records");
+            let wrong = machine::recount(&records).expect("readable records");
             assert!(wrong.is_empty(), "{wrong:?} after {op:?}");
         }
     }
@@ -62,7 +62,7 @@ fn make() -> Records {
     let attach = AttachVolume { volume: VOLUME, space: SPACE, mode: 0o777, uid: 0, gid: 0 };
     apply(&mut records, &own(Command::AttachVolume(attach)));
     apply(&mut records, &own(Command::OpenSession { client: CLIENT, space: SPACE }));
-    let name = |text: &'static str| Name::parse(text).expect("a good name");
+    let name = |text: &'static str| Name::parse(text).expect("a valid name");
     let inline = |offset, text: &'static str| Extent {
         offset,
         len: text.len() as u32,
@@ -93,7 +93,7 @@ fn make() -> Records {
 }
 
 fn apply(records: &mut Records, entry: &Entry) -> usize {
-    let applied = machine::apply(records, GROUP, entry).expect("sound records");
+    let applied = machine::apply(records, GROUP, entry).expect("readable records");
     let count = applied.changes.len();
     for (key, value) in applied.changes {
         match value {

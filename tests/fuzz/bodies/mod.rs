@@ -1,8 +1,7 @@
-//! What must hold for any bytes at all, one function for each parser of bytes from outside.
+//! Fuzz bodies: properties that must hold for arbitrary bytes, one module per parser of untrusted input.
 //!
-//! Each `body` takes bytes as a fuzzer or a disk or a stranger makes them, and panics when something does not hold. They
-//! run in two ways: on the stable toolchain over a small corpus and seeded mutations of it (`tests/fuzz.rs`), and under
-//! `cargo fuzz` (`fuzz_targets/`).
+//! Each `body` panics if a property is violated. They run on the stable toolchain over a small corpus and seeded
+//! mutations of it (`tests/fuzz.rs`), and under `cargo fuzz` (`fuzz_targets/`).
 
 pub mod access;
 pub mod chunk;
@@ -18,10 +17,10 @@ pub mod settings;
 pub mod trust;
 pub mod wire;
 
-/// Panics when something does not hold of the bytes.
+/// Panics if the input violates a property.
 pub type Body = fn(&[u8]);
 
-/// The bodies by the name of their target and of their folder in the corpus.
+/// The bodies, by the name of their fuzz target and corpus directory.
 pub const BODIES: [(&str, Body); 11] = [
     ("access", access::body),
     ("chunk", chunk::body),

@@ -1,12 +1,12 @@
-//! Small harm to bytes, by a seed.
+//! Small seeded mutations of an input.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Longest bytes made.
+/// Maximum length of a mutated input.
 const MOST: usize = 16 << 10;
 
-/// Harms `bytes` in one to four ways; `other` is something to splice in.
+/// Applies one to four mutations to `bytes`; `other` is material for splicing.
 pub fn mutate(rng: &mut SmallRng, bytes: &mut Vec<u8>, other: &[u8]) {
     for _ in 0..rng.random_range(1..=4) {
         let at = rng.random_range(0..=bytes.len());
@@ -27,7 +27,7 @@ pub fn mutate(rng: &mut SmallRng, bytes: &mut Vec<u8>, other: &[u8]) {
                 bytes.splice(at..end, other[from..to].iter().copied());
             }
             7 => {
-                // A number where one may be, at the ends of its range.
+                // Overwrite a possible integer field with a boundary value.
                 let number = [0u64, 1, u64::MAX, 1 << 31, 1 << 40, 1 << 50, 4096, 1 << 22][rng.random_range(0..8)];
                 let width = [2, 4, 8][rng.random_range(0..3usize)];
                 let end = (at + width).min(bytes.len());

@@ -1,11 +1,11 @@
-//! Packed pieces of chunks and pages, as other sites send them.
+//! Fuzzes the compressed pieces of chunks and pages that other sites send.
 
 use weft_node::mirror::fuzzing::{PIECE, pack, unpack};
 
 use super::frugal::most_used;
 
-/// The first bytes say how many are expected, and how many of the others come at first. However those are cut, the same
-/// comes of them, and never more than was expected; what is expected takes no memory before it comes.
+/// The first three bytes give the expected output length and a point at which to split the rest. The output does not
+/// depend on the split and never exceeds the expected length, and memory is allocated only as data arrives.
 pub fn body(data: &[u8]) {
     let Some(([high, low, cut], pieces)) = data.split_first_chunk::<3>() else { return };
     let len = usize::from(u16::from_be_bytes([*high, *low])) << 6;

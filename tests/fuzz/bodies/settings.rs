@@ -1,10 +1,10 @@
-//! A node's configuration as a person may write it.
+//! Fuzzes a node's configuration file.
 
 use weft_node::settings::{Settings, SettingsError};
 
 use super::frugal::frugal;
 
-/// What is taken can be printed and comes back the same; what is not is refused with a line that is there.
+/// Accepted input round-trips through printing; an error names a line that exists.
 pub fn body(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match frugal(data.len(), || Settings::parse(text, "weft.toml")) {
@@ -17,6 +17,6 @@ pub fn body(data: &[u8]) {
             assert!((1..=lines).contains(&line), "line {line} of {lines}");
         }
         Err(SettingsError::Invalid { key, why, .. }) => assert!(!key.is_empty() && !why.is_empty()),
-        Err(SettingsError::Read { .. }) => panic!("nothing was read"),
+        Err(SettingsError::Read { .. }) => panic!("parsing text cannot be a read error"),
     }
 }

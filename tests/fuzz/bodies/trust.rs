@@ -1,15 +1,15 @@
-//! What people hand to each other as text, and what a certificate names: credentials, join tokens, sites' cards, names.
+//! Fuzzes the text formats of credentials, join tokens, trust bundles and certificate names.
 
 use weft_node::trust::token::JoinToken;
 use weft_proto::trust::{Credential, Name, parse_card, print_card};
 
 use super::frugal::frugal;
 
-/// What is taken comes back as it was; what is none is refused.
+/// Accepted input round-trips; other input is rejected without a panic.
 pub fn body(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Some(credential) = frugal(data.len(), || Credential::parse(text)) {
-        let again = Credential::parse(&credential.print()).expect("what was just printed is one");
+        let again = Credential::parse(&credential.print()).expect("a printed credential parses");
         let parts = |of: &Credential| {
             let held = &of.held;
             (of.until, held.certificate.clone(), held.key.to_vec(), held.authorities.clone(), held.crosses.clone())

@@ -1,4 +1,4 @@
-//! Messages of clients and other nodes, and their conversion to what is good everywhere.
+//! Fuzzes protobuf messages and their conversion to validated types.
 
 use weft_core::limits::{MAX_COMMIT_EXTENTS, MAX_FILE, MAX_GIDS, MAX_MAP, MAX_READDIR, MAX_SYMLINK, MAX_XATTR_VALUE};
 use weft_core::namespace::op::Op;
@@ -12,12 +12,12 @@ use weft_proto::pb;
 
 use super::frugal::frugal;
 
-/// Every message comes back as sent; what was converted keeps the limits and comes back as sent too.
+/// Every message round-trips. Converted values respect the limits and round-trip too.
 pub fn body(data: &[u8]) {
     for (what, bytes) in frugal(data.len(), || again(data)) {
         let twice = again(&bytes);
         let found = twice.iter().find(|(name, _)| *name == what);
-        assert_eq!(found.map(|(_, bytes)| bytes), Some(&bytes), "a {what} does not come back");
+        assert_eq!(found.map(|(_, bytes)| bytes), Some(&bytes), "a {what} does not round-trip");
     }
     frugal(data.len(), || change(data));
     frugal(data.len(), || question(data));
@@ -65,14 +65,14 @@ fn question(data: &[u8]) {
     assert_eq!(parse_query(through_bytes(&sent)), Ok(parsed));
 }
 
-/// A refusal rides in the details of a status: whatever they are, a refusal comes of it, and goes back.
+/// An error is encoded in a status's details: any details decode to an error that can be encoded again.
 fn status(data: &[u8]) {
     let code = tonic::Code::from(i32::from(data.first().copied().unwrap_or(0)) % 17);
     let text = String::from_utf8_lossy(data);
     let status = tonic::Status::with_details(code, text, data.to_vec().into());
     let refusal = weft_proto::status::from_status(&status);
     let sent = weft_proto::status::to_status(&refusal);
-    // What is too long for the details is cut, once.
+    // An error too long for the details is truncated, but only once.
     let cut = weft_proto::status::from_status(&sent);
     assert_eq!(weft_proto::status::from_status(&weft_proto::status::to_status(&cut)), cut);
 }

@@ -1,4 +1,4 @@
-//! A majority that hangs makes calls wait, not their callers unkillable.
+//! While a quorum hangs, calls on a mount block but remain interruptible.
 
 use std::process::{Command, Stdio};
 
@@ -8,11 +8,11 @@ use weft_tests::{Fabric, ends, signal, wait_for};
 fn a_signal_frees_who_waits_for_a_majority_that_hangs_and_the_others_finish_when_it_wakes() {
     let mut fabric = Fabric::start(3);
     let mut mount = fabric.mount();
-    // Each in a folder of its own: the kernel keeps a folder locked for who changes it, and that wait knows no signals.
+    // Separate directories: the kernel locks a directory during a change, and waiting for that lock is uninterruptible.
     for folder in ["one", "two"] {
-        std::fs::create_dir(mount.path.join(folder)).expect("a folder");
+        std::fs::create_dir(mount.path.join(folder)).expect("a directory");
     }
-    fabric.weft(&["sync", mount.path.to_str().expect("a plain path")]);
+    fabric.weft(&["sync", mount.path.to_str().expect("a UTF-8 path")]);
     for node in &fabric.nodes[..2] {
         node.signal(libc::SIGSTOP);
     }
@@ -22,7 +22,7 @@ fn a_signal_frees_who_waits_for_a_majority_that_hangs_and_the_others_finish_when
         command.spawn().expect("run mkdir")
     };
     let (mut freed, mut patient) = (mkdir("one/freed"), mkdir("two/patient"));
-    // In the call: the kernel shows who waits for FUSE.
+    // `wchan` shows that a process is blocked in FUSE.
     wait_for("both to wait", || {
         [freed.id(), patient.id()].iter().all(|pid| {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/wchan")).unwrap_or_default();
@@ -30,13 +30,13 @@ fn a_signal_frees_who_waits_for_a_majority_that_hangs_and_the_others_finish_when
         })
     });
     signal(freed.id(), libc::SIGTERM);
-    assert!(ends(&mut freed), "a signal frees who waits");
-    assert!(patient.try_wait().expect("ask").is_none(), "nobody can answer yet");
+    assert!(ends(&mut freed), "a signal interrupts the call");
+    assert!(patient.try_wait().expect("poll the process").is_none(), "there is no quorum yet");
     for node in &fabric.nodes[..2] {
         node.signal(libc::SIGCONT);
     }
     assert!(ends(&mut patient));
-    assert!(patient.wait().expect("ask").success(), "who waited on is served: {}", fabric.mount_log());
+    assert!(patient.wait().expect("poll the process").success(), "the blocked call completes: {}", fabric.mount_log());
     assert!(mount.path.join("two/patient").is_dir());
     fabric.wait_whole();
     mount.unmount();

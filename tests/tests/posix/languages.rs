@@ -1,4 +1,4 @@
-//! What compilers and installers do to a file system.
+//! Compilers and package installers on a mount.
 
 use std::fs;
 use std::path::Path;
@@ -8,11 +8,11 @@ use weft_tests::{Fabric, run};
 
 use crate::{number, text};
 
-/// A workspace of a program and a library, without anything from outside.
+/// Creates a Cargo workspace with a binary, a library and no external dependencies.
 pub(crate) fn make_workspace(root: &Path) {
     let file = |path: &str, content: &str| {
         let path = root.join(path);
-        fs::create_dir_all(path.parent().expect("a folder")).expect("make the folder");
+        fs::create_dir_all(path.parent().expect("a parent directory")).expect("create the directory");
         fs::write(path, content).expect("write the source");
     };
     file("Cargo.toml", "[workspace]\nmembers = [\"program\", \"library\"]\nresolver = \"2\"\n");
@@ -49,7 +49,7 @@ fn cargo_builds_into_the_mount() {
     let program = target.join("debug/program");
     assert_eq!(build().matches("Compiling").count(), 2);
     assert_eq!(run(text(&program), &[]), "yes 42\n");
-    // What is newer than what, it tells by times.
+    // Cargo decides freshness by mtime.
     assert_eq!(build().matches("Fresh").count(), 2);
     fs::write(sources.join("library/src/lib.rs"), "pub fn answer() -> u32 { 43 }\n").expect("change the library");
     build();
@@ -57,7 +57,7 @@ fn cargo_builds_into_the_mount() {
     mount.unmount();
 }
 
-/// A package of `argv[2]` modules, as `pip` takes it, without what is needed to build one.
+/// Writes a wheel of `argv[2]` modules directly, without build tools.
 const MAKE_WHEEL: &str = r#"
 import sys, zipfile
 count, info = int(sys.argv[2]), "sample-1.0.dist-info/"
@@ -85,7 +85,7 @@ fn python_compiles_and_installs_on_the_mount() {
     let installed = mount.path.join("installed");
     let pip =
         ["-m", "pip", "install", "--quiet", "--no-index", "--disable-pip-version-check", "--root-user-action=ignore"];
-    // The second time over what is there.
+    // The second run overwrites the first installation.
     for more in [vec![], vec!["--upgrade"]] {
         run("python3", &[&pip[..], &more, &["--target", text(&installed), text(&wheel)]].concat());
         let total =

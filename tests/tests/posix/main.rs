@@ -1,5 +1,5 @@
-//! POSIX to the letter, judged by the suites and programs that find every corner, on a mount of three nodes. Needs root
-//! and fuse3, and cargo to install the suites.
+//! POSIX conformance, tested with standard suites and real programs on a mount of a three-node cluster. Needs root and
+//! fuse3, and cargo to install the suites.
 
 mod hung;
 mod languages;
@@ -14,5 +14,5 @@ use std::path::Path;
 use weft_tests::number;
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a plain path")
+    path.to_str().expect("a UTF-8 path")
 }

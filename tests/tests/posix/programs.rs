@@ -1,4 +1,4 @@
-//! Programs that people use, on the mount.
+//! Common programs on a mount.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -9,12 +9,12 @@ use weft_tests::{Fabric, is_mount, make_tree, run, signal, wait_for};
 
 use crate::{number, text};
 
-/// `WEFT_FILES=3000` for more of them.
+/// Number of files; `WEFT_FILES=3000` for more.
 fn files() -> usize {
     number("WEFT_FILES", 80) as usize
 }
 
-/// By the eyes of rsync: contents by their sums, times, modes, owners, hard links, access lists, attributes.
+/// Compares with rsync: checksums, times, modes, owners, hard links, ACLs and xattrs.
 fn assert_same(a: &Path, b: &Path) {
     let (from, to) = (format!("{}/", a.display()), format!("{}/", b.display()));
     let differences = run("rsync", &["-aHAXn", "--checksum", "--delete", "--itemize-changes", &from, &to]);
@@ -51,7 +51,7 @@ fn copies_in_and_out_are_the_same() {
     run("cp", &["-a", text(&source), text(&inside("cp"))]);
     assert_same(&source, &inside("cp"));
     let by_tar = inside("tar");
-    fs::create_dir(&by_tar).expect("a folder");
+    fs::create_dir(&by_tar).expect("a directory");
     let options = "--acls --xattrs --xattrs-include='*'";
     shell(&format!("tar {options} -C {} -cf - . | tar {options} -C {} -xpf -", source.display(), by_tar.display()));
     assert_same(&source, &by_tar);
@@ -59,7 +59,7 @@ fn copies_in_and_out_are_the_same() {
     mount.unmount();
 }
 
-/// By the eyes of those who list: the same here as where the tree was made. Sizes of folders are each file system's own.
+/// Compares the output of `find`, `ls` and `du`. Ignores directory sizes, which depend on the file system.
 fn assert_listed_alike(a: &Path, b: &Path) {
     let same = |command: &str| {
         let [here, there] = [a, b].map(|root| run("sh", &["-c", &format!("cd {} && {command}", root.display())]));
@@ -72,14 +72,17 @@ fn assert_listed_alike(a: &Path, b: &Path) {
     let no_sizes = r"sed -E 's/^total .*//; s/^(d[^ ]* [0-9]+ [^ ]+ [^ ]+) [0-9]+/\1/'";
     same(&format!("find . -type d | sort | xargs ls -lA --time-style=full-iso | tr -s ' ' | {no_sizes}"));
     same("find . -type f -print0 | sort -z | du --apparent-size -b -l --files0-from=-");
-    // What files take: here to the byte, there in blocks of 4 KiB.
+    // Weft accounts allocated space to the byte, the local file system in 4 KiB blocks.
     let blocks = |root: &Path| -> (u64, u64) {
         let taken = run("find", &[text(root), "-type", "f", "-printf", "%b\n"]);
         let blocks: Vec<u64> = taken.lines().map(|blocks| blocks.parse().expect("a number")).collect();
         (blocks.iter().sum(), blocks.len() as u64)
     };
     let ((there, files), (here, _)) = (blocks(a), blocks(b));
-    assert!(here <= there && there < here + files * 8, "{here} blocks of {files} files, {there} elsewhere");
+    assert!(
+        here <= there && there < here + files * 8,
+        "{files} files take {here} blocks on the mount, {there} locally"
+    );
 }
 
 /// `WEFT_FIO_MIB=1024` for more.
@@ -88,17 +91,17 @@ fn fio_reads_what_it_wrote_in_blocks_of_any_size() {
     let mut fabric = Fabric::start(3);
     let mut mount = fabric.mount();
     let size = format!("--size={}m", number("WEFT_FIO_MIB", 8));
-    // The first in the mount's root, the others in a folder of its own.
+    // The first job runs in the mount's root, the others in a directory that the mount leases.
     let blocks = "--bssplit=512/10:4k/30:12k/20:64k/30:256k/10";
     let pages = "--bssplit=4k/40:12k/30:64k/30";
     let jobs =
         [("", "randwrite", "psync", blocks), ("own", "randrw", "psync", blocks), ("own", "write", "mmap", pages)];
-    fs::create_dir(mount.path.join("own")).expect("a folder");
+    fs::create_dir(mount.path.join("own")).expect("a directory");
     for (folder, pattern, engine, blocks) in jobs {
         let directory = format!("--directory={}", mount.path.join(folder).display());
         let (pattern, engine) = (format!("--rw={pattern}"), format!("--ioengine={engine}"));
         let check = ["--verify=crc32c", "--verify_fatal=1", "--do_verify=1", "--fsync=32", "--randseed=7"];
-        // How far it came, for another run, it would note down where the test is started.
+        // Otherwise fio saves its verification state in the test's working directory.
         let job = ["--name=mixed", "--verify_state_save=0", &directory, &size, &pattern, &engine, blocks];
         run("fio", &[&job[..], &check].concat());
     }
@@ -111,7 +114,7 @@ fn git_works_on_the_mount() {
     let mut mount = fabric.mount();
     let (origin, clone) = (fabric.folder().join("origin"), mount.path.join("clone"));
     make_tree(&origin, files(), 7).expect("make the tree");
-    // Git keeps no empty folders.
+    // Git does not track empty directories.
     run("find", &[text(&origin), "-type", "d", "-empty", "-delete"]);
     let git = "git -c user.name=test -c user.email=test@localhost -c safe.directory='*'";
     shell(&format!("cd {} && git init -q && git add . && {git} commit -qm first", origin.display()));
@@ -127,8 +130,8 @@ fn git_works_on_the_mount() {
     mount.unmount();
 }
 
-/// The mount's process is killed in the middle; what the database acknowledged is there, and it is whole.
-/// `WEFT_TRANSACTIONS=1000` for more of them.
+/// Kills the mount mid-run: the database must be intact and hold every acknowledged transaction.
+/// `WEFT_TRANSACTIONS=1000` for more.
 #[test]
 fn a_database_survives_a_kill_of_the_mount() {
     let transactions = number("WEFT_TRANSACTIONS", 40) as usize;
@@ -152,7 +155,7 @@ fn a_database_survives_a_kill_of_the_mount() {
     let mut input = writer.stdin.take().expect("its input");
     let script = inserts(0, transactions);
     let feeder = std::thread::spawn(move || {
-        // It ends early when the mount is gone.
+        // The write fails once the mount is killed.
         let _ = input.write_all(script.as_bytes());
     });
     let mut done = 0;
@@ -163,7 +166,7 @@ fn a_database_survives_a_kill_of_the_mount() {
             signal(mount.child().expect("a process").id(), libc::SIGKILL);
         }
     }
-    writer.wait().expect("its end");
+    writer.wait().expect("wait for the process");
     feeder.join().expect("the feeder");
     assert!(done >= transactions / 2);
     mount.forget();
@@ -178,7 +181,7 @@ fn a_database_survives_a_kill_of_the_mount() {
     let mut rest = sqlite(&base);
     let script = inserts(found, transactions);
     rest.stdin.take().expect("its input").write_all(script.as_bytes()).expect("feed sqlite3");
-    assert!(rest.wait_with_output().expect("its end").status.success());
+    assert!(rest.wait_with_output().expect("wait for the process").status.success());
     assert_eq!(rows(&base).expect("a number"), transactions);
     assert_eq!(run("sqlite3", &[text(&base), "PRAGMA integrity_check;"]), "ok\n");
     mount.unmount();

@@ -1,4 +1,4 @@
-//! Volumes with a limit: one that gets it while a mount works in it on its own, and one that many fill at once.
+//! Quotas: setting one while a mount has a write-back batch, and many writers filling a volume concurrently.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -12,31 +12,30 @@ fn a_limit_takes_nothing_back_and_refuses_what_is_too_much() {
     let mut fabric = Fabric::start(3);
     let mut mount = fabric.mount();
     let own = mount.path.join("own");
-    fs::create_dir(&own).expect("a folder");
+    fs::create_dir(&own).expect("a directory");
     for n in 0..100 {
         fs::write(own.join(format!("{n}")), vec![n as u8; 5000]).expect("write");
     }
-    // Some of it is still held back.
+    // Some of these files are still in the write-back batch.
     fabric.weft(&["volume", "limit", "root", "--bytes", "8M"]);
     for n in 0..100 {
         assert!(fs::read(own.join(format!("{n}"))).expect("read") == vec![n as u8; 5000], "{n}");
     }
     for folder in [&own, &mount.path] {
         let mut file = File::create(folder.join("large")).expect("create");
-        file.write_all(&vec![7; 9 << 20]).expect("held in memory");
-        assert_eq!(file.sync_all().expect_err("too much").raw_os_error(), Some(libc::EDQUOT));
-        file.set_len(0).expect("cut");
+        file.write_all(&vec![7; 9 << 20]).expect("a buffered write");
+        assert_eq!(file.sync_all().expect_err("over quota").raw_os_error(), Some(libc::EDQUOT));
+        file.set_len(0).expect("truncate");
     }
     fabric.weft(&["volume", "limit", "root", "--bytes", "none"]);
     let mut file = File::create(own.join("large")).expect("create");
     file.write_all(&vec![7; 9 << 20]).expect("write");
-    file.sync_all().expect("there is room again");
+    file.sync_all().expect("the quota is lifted");
     drop(file);
     mount.unmount();
 }
 
-/// Has eight write at once, half of them on each mount, one file after the other until that is refused; how many files
-/// there are of all.
+/// Runs eight writers, four per mount, each creating files until EDQUOT. Returns the total number created.
 fn fill(mounts: [&Path; 2], called: &str, write: impl Fn(&Path) -> io::Result<()> + Sync) -> u64 {
     let until_refused = |writer: usize| {
         for n in 0.. {

@@ -1,4 +1,4 @@
-//! Programs on one mount while others work on the same files through another one.
+//! Programs that share files through two mounts.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -24,7 +24,7 @@ fn what_git_does_on_one_mount_it_finds_on_the_other() {
     make_tree(&both[0], number("WEFT_FILES", 60) as usize, 17).expect("make a tree");
     git(&both[0], &["init", "-q"]);
     for round in 0..number("WEFT_ROUNDS", 4) {
-        // By turns, each going on with what the other has done.
+        // The mounts alternate, each continuing from the other's commit.
         let (here, there) = (&both[round as usize % 2], &both[(round as usize + 1) % 2]);
         fs::write(here.join("changed"), format!("round {round}\n").repeat(round as usize + 1)).expect("write");
         fs::write(here.join(format!("new{round}")), format!("{round}")).expect("write");
@@ -34,7 +34,7 @@ fn what_git_does_on_one_mount_it_finds_on_the_other() {
         }
         git(here, &["add", "."]);
         git(here, &["commit", "-qm", &format!("round {round}")]);
-        // First, while what was known there before is as fresh as it can be.
+        // Check this first, while the other mount's cached state is most likely to be stale.
         assert_eq!(git(there, &["status", "--porcelain"]), "", "after the commit of round {round}");
         assert_eq!(git(there, &["log", "-1", "--format=%s"]), format!("round {round}\n"));
         git(there, &["fsck", "--full", "--strict"]);
@@ -59,17 +59,17 @@ fn cargo_builds_on_one_mount_while_the_tree_is_searched_on_the_other() {
     let search = || {
         let output = Command::new("grep").args(["-rl", "fn answer", text(&there)]).output().expect("run grep");
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-        // Whoever builds also removes files, and directories that others are looking through.
+        // The build also removes files and directories that grep is walking.
         let gone =
             |line: &str| ["No such file or directory", "Stale file handle"].iter().any(|why| line.ends_with(why));
         assert!(errors.lines().all(gone), "{errors}");
         let found = String::from_utf8(output.stdout).expect("UTF-8 from grep");
         assert!(found.lines().any(|path| path.ends_with("library/src/lib.rs")), "{found}");
     };
-    while build.try_wait().expect("ask for the process").is_none() {
+    while build.try_wait().expect("poll the process").is_none() {
         search();
     }
-    assert!(build.wait().expect("its end").success(), "cargo failed: {}", fabric.mount_log());
+    assert!(build.wait().expect("wait for the process").success(), "cargo failed: {}", fabric.mount_log());
     search();
     for workspace in [&here, &there] {
         assert_eq!(run(text(&workspace.join("target/debug/program")), &[]), "yes 42\n");
@@ -78,12 +78,12 @@ fn cargo_builds_on_one_mount_while_the_tree_is_searched_on_the_other() {
     b.unmount();
 }
 
-/// Has SQLite insert rows, each with a transaction of its own, which counts all rows before it. What is acknowledged goes
-/// into a file of the local disk.
+/// Starts SQLite inserting rows, one transaction each, with each row counting all rows before it. Acknowledgements go
+/// to the local file `told`.
 fn insert(base: &Path, who: usize, rows: usize, told: &Path) -> Child {
     let script = told.with_extension("sql");
     let mut out = File::create(&script).expect("make a script");
-    // The removal of the journal is the commit, and must last.
+    // Removing the journal is the commit, and must be durable.
     writeln!(out, ".timeout 600000\n.bail on\nPRAGMA synchronous = EXTRA;").expect("write the script");
     for n in 0..rows {
         writeln!(out, "BEGIN IMMEDIATE; INSERT INTO t SELECT {who}, {n}, 1 + count(*) FROM t; COMMIT;\nSELECT 'done';")
@@ -113,8 +113,8 @@ fn a_data_base_on_two_mounts_survives_the_death_of_one() {
     a.forget();
     for (who, writer) in writers.iter_mut().enumerate() {
         assert!(ends(writer), "writer {who} hangs");
-        // Those on the first mount have lost it, unless they had finished.
-        assert!(who % 2 == 0 || writer.wait().expect("its end").success(), "writer {who} failed");
+        // Writers on the killed mount fail, unless they had finished.
+        assert!(who % 2 == 0 || writer.wait().expect("wait for the process").success(), "writer {who} failed");
     }
     run("umount", &["-l", text(&a.path)]);
     wait_for("the end of the mount", || !is_mount(&a.path));
@@ -126,9 +126,9 @@ fn a_data_base_on_two_mounts_survives_the_death_of_one() {
     for (who, done) in done().into_iter().enumerate() {
         let found = ask(&format!("SELECT count(*), ifnull(max(n) + 1, 0) FROM t WHERE who = {who};"));
         let (count, next) = found.trim().split_once('|').expect("two numbers");
-        assert_eq!(count, next, "writer {who}: none is missing between others");
+        assert_eq!(count, next, "writer {who}: no gaps");
         let count: usize = count.parse().expect("a number");
-        // One may have been committed that nobody heard of.
+        // One more may have committed without an acknowledgement.
         assert!(count == done || count == done + 1, "writer {who}: {done} were acknowledged, {count} are there");
         all += count;
     }

@@ -10,9 +10,9 @@ use weft_tests::{Fabric, say};
 
 use crate::{number, text};
 
-/// What passes on ext4 passes here, but for what ext4 is asked more of: the C library knows no limit of links for FUSE
-/// (`link_count_max` is skipped; `proto/core/tests/machine/posix.rs` tries it), and a FUSE mount can't be remounted by mount(8)
-/// (`erofs`).
+/// Everything that passes on ext4 passes here, except two kinds of test that are skipped: `link_count_max`, because the
+/// C library knows no link limit for FUSE (`proto/core/tests/machine/posix.rs` covers it), and `erofs`, because
+/// mount(8) cannot remount FUSE.
 const PASSED: usize = 384;
 
 const PJDFSTEST: &str = r#"
@@ -49,7 +49,7 @@ posix_fadvise = 1
 copy_file_range = 5
 "#;
 
-/// Other users must be able to walk to the mount.
+/// Other users must be able to traverse the path to the mount.
 fn open_to_all(path: &Path) {
     use std::os::unix::fs::PermissionsExt;
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("chmod");
@@ -64,10 +64,10 @@ fn pjdfstest_finds_no_fault() {
     let config = fabric.folder().join("pjdfstest.toml");
     fs::write(&config, PJDFSTEST).expect("write the configuration");
     let other = fabric.folder().join("other-file-system");
-    fs::create_dir(&other).expect("a folder");
+    fs::create_dir(&other).expect("a directory");
     open_to_all(&other);
     let inside = mount.path.join("p");
-    fs::create_dir(&inside).expect("a folder");
+    fs::create_dir(&inside).expect("a directory");
     let output = Command::new(program)
         .args(["-c", text(&config), "-s", text(&other), "-p", text(&inside)])
         .stdin(Stdio::null())
@@ -79,18 +79,18 @@ fn pjdfstest_finds_no_fault() {
     let summary = said.lines().find(|line| line.starts_with("Summary:")).expect("a summary");
     say(summary);
     let passed = summary.split(", ").find_map(|part| part.strip_suffix(" passed")).expect("how many passed");
-    assert!(passed.parse::<usize>().expect("a number") >= PASSED, "{summary}: at least {PASSED} before");
+    assert!(passed.parse::<usize>().expect("a number") >= PASSED, "{summary}: expected at least {PASSED} to pass");
     mount.unmount();
 }
 
-/// Odd seeds run in the mount's root, where each change waits for a majority. Even ones run below a folder of its own, where
-/// the mount goes on by itself, with what it holds back laid over what is stored.
+/// Odd seeds run in the mount's root, where each change waits for a quorum. Even seeds run in a leased directory, where
+/// reads merge the write-back batch with stored data.
 #[test]
 fn fsx_finds_no_fault() {
     fsx(Fabric::start(3), 300);
 }
 
-/// The same where no disk is waited for, so that it comes far. `.ci/long fsx` runs it at full length.
+/// The same on tmpfs, which allows many more operations. `.ci/long fsx` runs it at full length.
 #[test]
 #[ignore = "long tier: many operations"]
 fn fsx_in_memory_finds_no_fault() {
@@ -98,7 +98,7 @@ fn fsx_in_memory_finds_no_fault() {
 }
 
 fn fsx(mut fabric: Fabric, ops: u64) {
-    /// Seeds that run side by side.
+    /// Seeds that run in parallel.
     const AT_ONCE: usize = 4;
     let program = tool("fsx", "0.3.2");
     let (seeds, ops) = (number("WEFT_FSX_SEEDS", 2), number("WEFT_FSX_OPS", ops).to_string());
@@ -106,7 +106,7 @@ fn fsx(mut fabric: Fabric, ops: u64) {
     let config = fabric.folder().join("fsx.toml");
     fs::write(&config, FSX).expect("write the configuration");
     let own = mount.path.join("own");
-    fs::create_dir(&own).expect("a folder");
+    fs::create_dir(&own).expect("a directory");
     let run = |seed: u64| {
         let file = if seed % 2 == 1 { &mount.path } else { &own }.join(format!("fsx{seed}"));
         let output = Command::new(&program)
@@ -118,7 +118,7 @@ fn fsx(mut fabric: Fabric, ops: u64) {
         let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         let log = fabric.mount_log();
         assert!(output.status.success(), "{}, {ops} operations:\n{said}\n{errors}\n{log}", file.display());
-        say(&format!("fsx: seed {seed}, {ops} operations on {} without a fault", file.display()));
+        say(&format!("fsx: seed {seed}, {ops} operations on {} passed", file.display()));
         fs::remove_file(&file).expect("remove the file");
     };
     let next = AtomicU64::new(1);

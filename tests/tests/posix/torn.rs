@@ -1,4 +1,5 @@
-//! Data before name: a mount that is killed leaves no name over torn content, nor do nodes that are killed with it.
+//! Data is ordered before renames and links: killing a mount, or all nodes with it, never leaves a name pointing to a
+//! torn file.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -13,17 +14,17 @@ use crate::text;
 #[derive(Clone, Copy, Debug)]
 enum Way {
     Rename,
-    /// The new file changes places with the old one.
+    /// `RENAME_EXCHANGE` of the new file with the old one.
     Exchange,
-    /// The same, called the other way round: the old one is moved, and the new one gets its name for it.
+    /// The same, with the arguments swapped.
     ExchangeBack,
-    /// The new file gets a second name, where nothing was.
+    /// A hard link to the new file, under a name that did not exist.
     Link,
 }
 
 fn exchange(a: &Path, b: &Path) {
-    let (a, b) = [a, b].map(|path| CString::new(path.as_os_str().as_bytes()).expect("a plain path")).into();
-    // SAFETY: both are strings ended by NUL that live through the call.
+    let (a, b) = [a, b].map(|path| CString::new(path.as_os_str().as_bytes()).expect("a UTF-8 path")).into();
+    // SAFETY: both are NUL-terminated strings that outlive the call.
     let done =
         unsafe { libc::renameat2(libc::AT_FDCWD, a.as_ptr(), libc::AT_FDCWD, b.as_ptr(), libc::RENAME_EXCHANGE) };
     assert_eq!(done, 0, "{}", std::io::Error::last_os_error());
@@ -42,8 +43,8 @@ fn nor_do_all_nodes_killed_with_it() {
 fn names_are_over_whole_files(nodes_too: bool) {
     let mut fabric = Fabric::start(3);
     let mut mount = fabric.mount();
-    // Below a folder of its own the mount answers before anything is sent.
-    fs::create_dir(mount.path.join("own")).expect("a folder");
+    // In a leased directory the mount acknowledges changes before sending them.
+    fs::create_dir(mount.path.join("own")).expect("a directory");
     let ways = [Way::Rename, Way::Exchange, Way::ExchangeBack, Way::Link];
     let places: Vec<(&str, Way, usize)> = ["", "own"]
         .into_iter()
@@ -57,7 +58,7 @@ fn names_are_over_whole_files(nodes_too: bool) {
         fs::write(&names(&mount.path, *place)[0], vec![b'o'; place.2]).expect("the old content");
     }
     fabric.weft(&["sync", text(&mount.path)]);
-    // The new files stay open, so that nothing but the change of names stores what is in them.
+    // The new files stay open, so that only the rename or link flushes their data.
     let open: Vec<File> = places
         .iter()
         .map(|place| {
@@ -90,7 +91,7 @@ fn names_are_over_whole_files(nodes_too: bool) {
     for place in places {
         let [name, new] = names(&mount.path, place);
         if matches!(place.1, Way::Link) && place.0 == "own" && !name.try_exists().expect("look for the name") {
-            // Held back, and gone with the mount.
+            // The link was still in the write-back batch, and was lost with the mount.
             continue;
         }
         let found = fs::read(&name).expect("a file under the name");

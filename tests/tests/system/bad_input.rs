@@ -1,4 +1,4 @@
-//! Bad input gets a clear error where it came in and stops nobody else.
+//! Bad input gets a clear error and does not affect other clients.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -11,7 +11,7 @@ use weft_tests::{Fabric, weft};
 fn throw(addr: &str, garbage: &[u8]) {
     let mut socket = TcpStream::connect(addr).expect("connect");
     socket.set_read_timeout(Some(Duration::from_secs(5))).expect("set a time-out");
-    // The server may hang up at any point: that is an answer too.
+    // The server may close the connection at any point, which is acceptable.
     let _ = socket.write_all(garbage);
     let _ = socket.read(&mut [0; 1024]);
 }
@@ -79,7 +79,7 @@ fn messages_of_another_version_or_size_are_refused() {
     });
     fabric.wait_whole();
 }
-/// Runs `weft node` on a configuration that must be refused; what it said.
+/// Runs `weft node` with a configuration that it must reject, and returns its error output.
 fn refused(config: &std::path::Path) -> String {
     let output = Command::new(weft()).arg("node").arg("--config").arg(config).output().expect("run weft node");
     assert_eq!(output.status.code(), Some(1), "{output:?}");
@@ -91,7 +91,7 @@ fn a_node_refuses_to_start_with_the_reason() {
     let mut fabric = Fabric::start(1);
     let config = fabric.nodes[0].config();
 
-    // The folder is in use.
+    // The data directory is in use.
     assert!(refused(&config).contains("another"), "{}", refused(&config));
 
     fabric.nodes[0].stop();
@@ -100,7 +100,7 @@ fn a_node_refuses_to_start_with_the_reason() {
     assert!(said.contains("unknown key lsten") && said.contains("line") && said.contains("listen"), "{said}");
 
     fabric.nodes[0].configure("");
-    // A format from the future is tried in weft-node, where one can be written with its sum.
+    // weft-node tests a newer format, since it can write one with a valid checksum.
     let format = fabric.nodes[0].folder.join("data/format");
     let before = fs::read(&format).expect("the format file");
     let garbled = [&before[..], b"garbage"].concat();

@@ -1,4 +1,5 @@
-//! A training set is forked, cleaned, compared, used in its place and put back, on real nodes of which one dies meanwhile.
+//! The life cycle of a clone on a real cluster: a training set is cloned, cleaned, diffed, promoted, reverted and
+//! flattened, with a node failure along the way.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +9,7 @@ use std::path::Path;
 use serde_json::Value;
 use weft_tests::{Fabric, run, wait_for};
 
-/// Small ones, and one of several chunks.
+/// Number of files: small ones, and one of several chunks.
 const PHOTOS: usize = 200;
 const LARGE: usize = 9 << 20;
 
@@ -49,13 +50,13 @@ fn a_training_set_is_forked_cleaned_compared_promoted_and_put_back() {
         fs::create_dir(photos.join(format!("class{class}"))).expect("make a class");
     }
     (0..PHOTOS).for_each(|n| fs::write(path(&photos, n), photo(n)).expect("write"));
-    run("sync", &["-f", photos.to_str().expect("a plain path")]);
+    run("sync", &["-f", photos.to_str().expect("a UTF-8 path")]);
     fabric.weft(&["snapshot", "create", "photos@v1"]);
     fabric.weft(&["volume", "clone", "photos@v1", "clean"]);
     let (first, clean) = (content(&photos), colleague.path.join("clean"));
-    assert!(content(&clean) == first, "a clone begins equal");
+    assert!(content(&clean) == first, "a new clone equals its origin");
 
-    // Cleaned by the one while the other adds to the set, and a node dies.
+    // One mount cleans the clone while the other adds to the origin, with a node down.
     fabric.nodes[1].kill();
     for n in (0..PHOTOS).step_by(5) {
         fs::remove_file(path(&clean, n)).expect("remove");
@@ -72,30 +73,30 @@ fn a_training_set_is_forked_cleaned_compared_promoted_and_put_back() {
     let used = &json(&fabric.weft(&["volume", "info", "clean", "--json"]))["used"]["clone"];
     assert_eq!((&used["of"], &used["own_bytes"]), (&"photos@v1".into(), &7.into()));
 
-    // What is deleted of the origin is not deleted under the clone.
+    // Neither the origin nor its snapshot can be deleted while the clone depends on them.
     for args in [&["snapshot", "delete", "photos@v1"][..], &["volume", "delete", "photos", "--yes"]] {
         let refused = fabric.try_weft(args);
         assert_eq!(refused.status.code(), Some(1));
         assert!(String::from_utf8_lossy(&refused.stderr).contains("volume clean is a clone"), "{refused:?}");
     }
 
-    // In its place, on both mounts; who reads the former state reads on.
+    // Promotion takes effect on both mounts, and open files keep reading the old volume.
     let mut training = fs::File::open(path(&photos, 0)).expect("open");
     let mut begun = vec![0; 1 << 20];
     training.read_exact(&mut begun).expect("read");
     fabric.weft(&["volume", "promote", "clean"]);
     for mount in [&anna.path, &colleague.path] {
-        wait_for("the clone in its new place", || !path(&mount.join("photos"), 0).exists());
+        wait_for("the promotion to be visible", || !path(&mount.join("photos"), 0).exists());
         assert!(content(&mount.join("photos")) == cleaned);
         assert_eq!(content(&mount.join("clean")).len(), PHOTOS + 1);
     }
-    training.read_to_end(&mut begun).expect("read on");
-    assert!(begun == photo(0), "who reads the former state reads on");
+    training.read_to_end(&mut begun).expect("continue reading");
+    assert!(begun == photo(0), "an open file keeps reading the old volume");
     drop(training);
     fabric.weft(&["volume", "promote", "clean", "--as", "photos"]);
-    wait_for("the first state in its place again", || path(&photos, 0).exists());
+    wait_for("the original to be visible again", || path(&photos, 0).exists());
 
-    // For good: the clone stands alone, and what it was made of goes.
+    // Promote for good: flatten the clone and delete its origin.
     fabric.weft(&["volume", "promote", "clean"]);
     fabric.weft(&["volume", "settle", "photos"]);
     fabric.weft(&["volume", "delete", "clean", "--yes"]);
@@ -103,8 +104,8 @@ fn a_training_set_is_forked_cleaned_compared_promoted_and_put_back() {
         let volumes = json(&fabric.weft(&["volume", "list", "--json"]));
         !volumes.as_array().expect("a list").iter().any(|volume| volume["name"] == "clean")
     });
-    wait_for("the clone in its place", || !path(&photos, 0).exists());
-    assert!(content(&photos) == cleaned, "all of it is there without the origin");
+    wait_for("the promotion to be visible", || !path(&photos, 0).exists());
+    assert!(content(&photos) == cleaned, "the flattened clone is complete");
     anna.unmount();
     colleague.unmount();
     let found = fabric.try_weft(&["fsck", "--deep"]);

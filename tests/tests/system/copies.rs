@@ -1,4 +1,4 @@
-//! `weft put`, `get`, `rm` and `ls` on files and names that are out of the ordinary.
+//! `weft put`, `get`, `rm` and `ls` on unusual files and names.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -1,9 +1,8 @@
-//! What is done for snapshots and clones by and by is cut short: all nodes are killed at any moment of it. It goes on by
-//! itself when they are back, every count is right, and in the end nothing of it is left on the disks.
+//! Background work on snapshots and clones is interrupted by killing all nodes at a random time. It must resume by
+//! itself, leave every count correct, and eventually reclaim all space.
 //!
-//! Once with every change. Other moments of more work:
-//! `WEFT_ROUNDS=20 WEFT_FILES=20000 cargo test --release -p weft-tests --test system cut_short -- --nocapture`; `WEFT_SEED` chooses
-//! the moments.
+//! The quick tier runs one round. For more: `WEFT_ROUNDS=20 WEFT_FILES=20000 cargo test --release -p weft-tests --test
+//! system interrupted -- --nocapture`; `WEFT_SEED` selects the kill times.
 
 use std::fs;
 use std::path::Path;
@@ -15,25 +14,25 @@ use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use weft_tests::{Fabric, ends, evict, number, say, wait_for, weft};
 
-/// What is given up leaves the disks soon.
+/// Reclaim unreferenced chunks quickly.
 const SETTINGS: &str = "[chunks]\nkeep_freed_s = 1\nwalk_s = 10\n";
-/// Leaders look for such work once a second: the nodes die within that and a little.
+/// Latest kill time in milliseconds: leaders poll for background work once a second.
 const LATEST: u64 = 1_500;
 
-/// A file as it is written for the nth time: every other one in a record, the others in a chunk.
+/// Version `nth` of a file. Even files are stored inline, odd ones in a chunk.
 fn content(file: u64, nth: u64) -> Vec<u8> {
     let len = if file.is_multiple_of(2) { 300 } else { 5_000 + file as usize % 1_000 };
     vec![(file * 7 + nth) as u8; len]
 }
 
-/// Writes every so manieth file below a directory.
+/// Writes one file in `every` below a directory.
 fn write(dir: &Path, files: u64, every: usize, nth: u64) {
     for file in (0..files).step_by(every) {
         fs::write(dir.join(file.to_string()), content(file, nth)).expect("write");
     }
 }
 
-/// Whether all files are as they were written last: every other one once more than the rest, if `more`.
+/// Whether all files are at version `nth`, or with `more`, the even ones at the next version.
 fn is_as_written(dir: &Path, files: u64, nth: u64, more: bool) -> bool {
     (0..files).all(|file| {
         let nth = if more && file.is_multiple_of(2) { nth + 1 } else { nth };
@@ -50,8 +49,7 @@ fn has_volume(fabric: &Fabric, name: &str) -> bool {
     volumes.as_array().expect("a list").iter().any(|volume| volume["name"] == name)
 }
 
-/// Asks for something, and kills all nodes at a moment of that or of what is done for it afterwards. They come back, and by and
-/// by it is `done`.
+/// Runs a command, kills all nodes during it or its background work, restarts them, and waits until `done`.
 fn cut_short(fabric: &mut Fabric, rng: &mut SmallRng, args: &[&str], done: impl Fn(&Fabric) -> bool) {
     let mut asked = Command::new(weft());
     asked.args(args).env("WEFT_CONNECT", fabric.connect()).env_remove("WEFT_CREDENTIAL");
@@ -61,13 +59,13 @@ fn cut_short(fabric: &mut Fabric, rng: &mut SmallRng, args: &[&str], done: impl 
     fabric.nodes.iter_mut().for_each(|node| node.kill());
     fabric.nodes.iter_mut().for_each(|node| node.start());
     fabric.wait_whole();
-    assert!(ends(&mut asked), "weft {args:?} came to no end");
-    let answered = asked.wait().expect("its end").success();
+    assert!(ends(&mut asked), "weft {args:?} did not exit");
+    let answered = asked.wait().expect("wait for the process").success();
     say(&format!("weft {}: all nodes killed after {moment:?}, answered: {answered}", args.join(" ")));
-    wait_for("work that was cut short", || {
+    wait_for("the interrupted work to finish", || {
         let is_done = done(fabric);
         if !is_done && !answered {
-            // It may have been done or not. Whoever asks twice is refused, or changes nothing.
+            // The outcome is unknown. Repeating the command either fails or changes nothing.
             drop(fabric.try_weft(args));
         }
         is_done
@@ -84,7 +82,7 @@ fn work_on_snapshots_and_clones_goes_on_after_kills_of_everything() {
     fabric.weft(&["volume", "create", "data"]);
     let data = mount.path.join("data");
     for round in 0..rounds {
-        // The clones differ from their origin by some files, and that from its snapshot by all.
+        // The clones differ from their origin in some files, and the origin differs from its snapshot in all.
         let nth = round * 10;
         let names = ["fork", "draft"].map(|name| format!("{name}{round}"));
         let [fork, draft] = names.each_ref().map(|name| mount.path.join(name));
@@ -97,15 +95,15 @@ fn work_on_snapshots_and_clones_goes_on_after_kills_of_everything() {
         write(&fork, files, 2, nth + 1);
         write(&draft, files, 3, nth + 2);
         write(&data, files, 1, nth + 5);
-        fabric.weft(&["sync", mount.path.to_str().expect("a plain path")]);
+        fabric.weft(&["sync", mount.path.to_str().expect("a UTF-8 path")]);
 
         let clone = info(&fabric, fork_name)["id"].clone();
         cut_short(&mut fabric, &mut rng, &["volume", "promote", fork_name], |fabric| {
             info(fabric, "data")["id"] == clone
         });
-        // Both have the other one's name now.
+        // The two volumes have swapped names.
         let as_promoted = || is_as_written(&data, files, nth, true) && is_as_written(&fork, files, nth + 5, false);
-        wait_for("clone and origin to have changed places", as_promoted);
+        wait_for("the clone and its origin to be swapped", as_promoted);
         cut_short(&mut fabric, &mut rng, &["volume", "delete", draft_name, "--yes"], |fabric| {
             !has_volume(fabric, draft_name)
         });
@@ -118,11 +116,11 @@ fn work_on_snapshots_and_clones_goes_on_after_kills_of_everything() {
         });
         evict(&data);
         evict(&fork);
-        assert!(as_promoted(), "nothing of it has changed a file");
+        assert!(as_promoted(), "no file has changed");
         fabric.weft(&["volume", "delete", fork_name, "--yes"]);
-        wait_for("the origin to go", || !has_volume(&fabric, fork_name));
+        wait_for("the origin to be deleted", || !has_volume(&fabric, fork_name));
     }
     mount.unmount();
     fabric.weft(&["volume", "delete", "data", "--yes"]);
-    wait_for("all chunks to go", || (0..3).all(|node| fabric.metric(node, "weft_chunks") == Some(0)));
+    wait_for("all chunks to be deleted", || (0..3).all(|node| fabric.metric(node, "weft_chunks") == Some(0)));
 }

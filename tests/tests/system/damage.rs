@@ -1,6 +1,5 @@
-//! Bytes flip at many places of a node's Raft log, of another node's records, of a third one's chunks while it runs,
-//! and then of all that this one has: every read is right, the nodes mend themselves, and what happened is counted and
-//! shown.
+//! Corrupts one node's Raft log, another's records, a third's chunks while it runs, and then all three on that node.
+//! Every read must be correct, the nodes must repair themselves, and the status must report the corruption.
 
 use std::fs;
 
@@ -9,7 +8,7 @@ use rand::rngs::SmallRng;
 use weft_tests::{Fabric, Mount, flip, wait_for};
 
 const FILES: usize = 60;
-/// Rereads at once and without rest, compares often.
+/// Scrub continuously, and compare replicas often.
 const QUICK: &str = "[chunks]\nscrub_mib_s = 256\nscrub_pause_s = 0\ncompare_s = 2\nmissing_s = 1\n";
 
 fn content(n: usize) -> Vec<u8> {
@@ -22,14 +21,14 @@ fn check(mount: &Mount) {
     }
 }
 
-/// The node that leads the system group: whose damage is felt most.
+/// The leader of the cluster group, where corruption has the most impact.
 fn leader(fabric: &Fabric) -> usize {
     let mut found = None;
     wait_for("a leader", || {
         found = fabric.leader(0);
         found.is_some()
     });
-    found.expect("somebody leads")
+    found.expect("a leader")
 }
 
 fn number(fabric: &Fabric, node: usize, pointer: &str) -> u64 {
@@ -46,7 +45,7 @@ fn a_node_with_flipped_bytes_mends_itself() {
     }
     let mut rng = SmallRng::seed_from_u64(3);
 
-    // The log of the one that leads: what it voted for and what it acknowledged can't be trusted any more.
+    // The leader's log: its votes and acknowledgements can no longer be trusted.
     let hurt = leader(&fabric);
     fabric.nodes[hurt].stop();
     flip(&fabric.nodes[hurt].folder.join("data/raft"), 20, &mut rng);
@@ -58,7 +57,7 @@ fn a_node_with_flipped_bytes_mends_itself() {
     assert!(text.contains("gave up a damaged Raft log once"), "{text}");
     fs::write(mount.path.join("after"), "the log").expect("write");
 
-    // The records of another one: they come back from its log or from the leader.
+    // Another node's records: they are rebuilt from its log or from the leader.
     let hurt = (hurt + 1) % 3;
     fabric.nodes[hurt].stop();
     flip(&fabric.nodes[hurt].folder.join("data/records"), 60, &mut rng);
@@ -69,7 +68,7 @@ fn a_node_with_flipped_bytes_mends_itself() {
     assert_eq!(number(&fabric, hurt, "/lost_logs"), 0);
     assert!(fabric.weft(&["cluster", "status"]).contains("found records of a group damaged"));
 
-    // The chunks of the third, while it runs.
+    // The third node's chunks, while it runs.
     let hurt = (hurt + 1) % 3;
     fabric.nodes[hurt].configure(QUICK);
     fabric.nodes[hurt].stop();
@@ -78,7 +77,7 @@ fn a_node_with_flipped_bytes_mends_itself() {
     flip(&fabric.nodes[hurt].folder.join("data/chunks/segments"), 40, &mut rng);
     let mut fresh = fabric.mount();
     check(&fresh);
-    wait_for("the chunks to be healed", || {
+    wait_for("the chunks to be repaired", || {
         let Some(report) = fabric.report(hurt) else { return false };
         let health = &report["chunk_health"];
         health["healed"].as_u64() > Some(5) && health["waiting"] == 0
@@ -88,7 +87,7 @@ fn a_node_with_flipped_bytes_mends_itself() {
     assert_eq!(fs::read(fresh.path.join("after")).expect("read"), b"the log");
     fresh.unmount();
 
-    // The index of its chunks is lost: it is made anew, and nothing has to be fetched.
+    // A lost chunk index is rebuilt without fetching anything.
     fabric.nodes[hurt].stop();
     fs::remove_dir_all(fabric.nodes[hurt].folder.join("data/chunks/index")).expect("remove the index");
     fabric.nodes[hurt].start();
@@ -100,7 +99,7 @@ fn a_node_with_flipped_bytes_mends_itself() {
     check(&fresh);
     fresh.unmount();
 
-    // All at once, as on a disk that goes bad.
+    // All at once, as on a failing disk.
     assert_eq!(number(&fabric, hurt, "/lost_logs"), 0);
     fabric.nodes[hurt].stop();
     for (part, times) in [("raft", 20), ("records", 60), ("chunks/segments", 60)] {
@@ -111,7 +110,7 @@ fn a_node_with_flipped_bytes_mends_itself() {
     check(&fresh);
     fabric.wait_whole();
     assert_eq!(number(&fabric, hurt, "/lost_logs"), 1, "{}", fabric.nodes[hurt].log());
-    // It rereads without rest: in the end no copy is damaged any more.
+    // With continuous scrubbing every copy is eventually repaired.
     wait_for("a deep check to be clean", || fabric.try_weft(&["fsck", "--deep"]).status.success());
     assert!(number(&fabric, hurt, "/chunk_health/healed") > 0);
     check(&fresh);

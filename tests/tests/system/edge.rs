@@ -1,5 +1,5 @@
-//! A small machine at the edge: it calls the centre, works alone for as long as it must, catches up by itself, and
-//! takes little memory.
+//! An edge node: it connects outbound to the centre, works while disconnected, catches up by itself, and uses little
+//! memory.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -9,9 +9,9 @@ use weft_tests::{Fabric, PATIENCE, Relay, Road, resident, resident_own, say, wai
 use crate::mirrors::{ROAD, caught_up, noise, same, status, trust_by};
 
 const MIB: u64 = 1 << 20;
-/// What a node at the edge takes of memory when it has nothing to do.
+/// Memory limit of an idle edge node.
 const MOST: u64 = 150 * MIB;
-/// Nobody listens there.
+/// An address with no listener.
 const NOWHERE: &str = "127.0.0.1:9";
 
 #[test]
@@ -19,7 +19,7 @@ fn a_small_machine_works_alone_and_catches_up_by_itself() {
     let mut centre = Fabric::start(1);
     let mut edge = centre.start_beside_on(None, "role = \"edge\"");
     let relay = Relay::start(&centre.nodes[0].addr, ROAD);
-    // The centre has no way to the edge, which calls. Data goes both ways.
+    // The centre cannot reach the edge, so the edge connects outbound. Data flows both ways.
     trust_by(&edge, &centre, "centre", &["--at", &relay.addr, "--call"]);
     trust_by(&centre, &edge, "edge", &["--at", NOWHERE]);
     centre.weft(&["volume", "create", "models"]);
@@ -39,29 +39,29 @@ fn a_small_machine_works_alone_and_catches_up_by_itself() {
     };
     same_again(&centre, &edge);
 
-    // Cut off, also over a restart: both sites go on with what is theirs, and can read what is not.
+    // Partitioned, and across a restart: both sites can write their own volumes and read their mirrors.
     relay.set(Road { cut: true, ..ROAD });
     edge.nodes[0].kill();
     edge.nodes[0].start();
     fs::write(there.path.join("models/new"), b"made in the centre").expect("write in the centre");
     noise(here.path.join("photos/new"), 20, 2 * MIB);
-    wait_for("word of a link that is gone", || !status(&edge, "models")["trouble"].is_null());
+    wait_for("the link failure to be reported", || !status(&edge, "models")["trouble"].is_null());
     assert!(here.path.join("models/0").exists() && !here.path.join("models/new").exists());
     for (mount, mirror) in [(&here, "models/mine"), (&there, "photos/mine")] {
-        let refused = fs::write(mount.path.join(mirror), b"x").expect_err("a volume has one writer");
+        let refused = fs::write(mount.path.join(mirror), b"x").expect_err("a mirror is read-only");
         assert_eq!(refused.raw_os_error(), Some(libc::EROFS));
     }
     relay.set(ROAD);
     same_again(&centre, &edge);
 
-    let pid = edge.nodes[0].pid().expect("it runs");
+    let pid = edge.nodes[0].pid().expect("the process is running");
     let takes = || if cfg!(debug_assertions) { resident_own(pid) } else { resident(pid).0 };
     let since = Instant::now();
-    // What was kept for a moment goes.
+    // Wait for temporary buffers to be released.
     while takes() >= MOST {
-        assert!(since.elapsed() < PATIENCE, "{} MiB of memory are taken with nothing to do", takes() / MIB);
+        assert!(since.elapsed() < PATIENCE, "the idle node uses {} MiB of memory", takes() / MIB);
         std::thread::sleep(Duration::from_secs(1));
     }
     let (now, most) = resident(pid);
-    say(&format!("a node at the edge: {} MiB, at the most {} MiB", now / MIB, most / MIB));
+    say(&format!("edge node: {} MiB, peak {} MiB", now / MIB, most / MIB));
 }

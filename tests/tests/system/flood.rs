@@ -1,6 +1,6 @@
-//! Strangers crowd at the door of a node while others work: connections that say nothing, and handshakes that are none.
-//! The full load, with the share of throughput that is left:
-//! `WEFT_FLOOD=full cargo test --release -p weft-tests --test system flood -- --nocapture`.
+//! A connection flood against a node under load: idle connections and invalid TLS handshakes. For the full load, which
+//! also measures the remaining throughput: `WEFT_FLOOD=full cargo test --release -p weft-tests --test system flood --
+//! --nocapture`.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -13,28 +13,28 @@ use weft_tests::{Fabric, resident, say, wait_for};
 
 use crate::memory::more_files;
 
-/// What a node may take meanwhile.
+/// Memory limit of the node during the flood.
 const NODE_MOST: u64 = 512 << 20;
-/// Files and connections that it may have open: far fewer than knock.
+/// Limit on its open descriptors: far fewer than the connection attempts.
 const OPEN_MOST: usize = 900;
-/// Share of the throughput that must be left under the full load.
+/// Minimum fraction of the throughput under the full flood.
 const LEFT: f64 = 0.7;
-/// How long the full load is measured, without strangers and with them.
+/// Duration of each measurement, without and with the flood.
 const MEASURED: Duration = Duration::from_secs(20);
 
 const SENSELESS: [&[u8]; 3] = [
     b"GET / HTTP/1.1\r\nhost: weft\r\n\r\n",
-    // A hello that says it is longer than it is.
+    // A ClientHello that is shorter than its declared length.
     &[22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3, 7, 7, 7, 7, 7, 7, 7, 7],
     &[0xff; 300],
 ];
 
-/// Writes, reads and removes small files until told to stop; how often.
+/// Writes, reads and removes small files until `stop`. Returns the number of files.
 fn work(fabric: &Fabric, stop: &AtomicBool) -> usize {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let credential = Credential::load(fabric.credential().expect("it has certificates")).expect("a credential");
+    let credential = Credential::load(fabric.credential().expect("the cluster uses TLS")).expect("a credential");
     runtime.expect("a runtime").block_on(async {
-        let parts = ClientParts::with_credential(&credential).expect("it is good");
+        let parts = ClientParts::with_credential(&credential).expect("a valid credential");
         let client = Client::connect(ConnectOptions::new([fabric.connect()]), parts).await.expect("connect");
         let volume = client.volume("root").await.expect("the root volume");
         let tasks = (0..4u8).map(|task| {
@@ -61,7 +61,7 @@ fn work(fabric: &Fabric, stop: &AtomicBool) -> usize {
     })
 }
 
-/// Knocks so often without sense, over so long a time, while so many stand at the door and say nothing.
+/// Opens `senseless` connections that send garbage and `silent` idle ones, over the time `spread`.
 fn crowd(addr: &str, senseless: usize, silent: usize, spread: Duration) -> Vec<TcpStream> {
     let (began, mut standing) = (Instant::now(), Vec::new());
     for n in 0..senseless.max(silent) {
@@ -86,7 +86,7 @@ fn a_crowd_of_strangers_holds_up_nobody_and_takes_little() {
     let (senseless, silent) = if full { (10_000, 2_000) } else { (1_000, 1_500) };
     more_files();
     let fabric = Fabric::start_secure(1);
-    let (addr, pid) = (fabric.nodes[0].addr.clone(), fabric.nodes[0].pid().expect("it runs"));
+    let (addr, pid) = (fabric.nodes[0].addr.clone(), fabric.nodes[0].pid().expect("the process is running"));
     let timed = |stop: &AtomicBool| {
         std::thread::sleep(MEASURED);
         stop.store(true, Ordering::Relaxed);
@@ -109,23 +109,23 @@ fn a_crowd_of_strangers_holds_up_nobody_and_takes_little() {
             most_open.fetch_max(open, Ordering::Relaxed);
             std::thread::sleep(Duration::from_millis(20));
         }
-        let standing = crowding.join().expect("they all knocked");
+        let standing = crowding.join().expect("the flood finishes");
         stop.store(true, Ordering::Relaxed);
         let done = working.join().expect("work without an error");
         drop(standing);
         done
     });
-    wait_for("most of them to be counted", || {
+    wait_for("most connections to be counted", || {
         let count = |name: &str| fabric.metric(0, name).unwrap_or(0) as usize;
         count("weft_trust_refused_total") + count("weft_trust_crowded_total") > (senseless + silent) / 2
     });
     let (open, (_, most)) = (most_open.load(Ordering::Relaxed), resident(pid));
-    say(&format!("{open} files and connections open at the most, {} MiB", most >> 20));
-    assert!(open < OPEN_MOST, "{open} files and connections were open");
-    assert!(most < NODE_MOST, "the node took {} MiB", most >> 20);
+    say(&format!("peak: {open} open descriptors, {} MiB", most >> 20));
+    assert!(open < OPEN_MOST, "{open} descriptors were open");
+    assert!(most < NODE_MOST, "the node used {} MiB", most >> 20);
     if let Some(alone) = alone {
         let left = done as f64 / alone as f64;
-        say(&format!("throughput under the crowd: {left:.2} of {alone} files in {MEASURED:?}"));
+        say(&format!("throughput under the flood: {left:.2} of {alone} files in {MEASURED:?}"));
         assert!(left > LEFT, "less than {LEFT} of the throughput is left");
     }
 }

@@ -1,4 +1,4 @@
-//! `weft fsck` against real processes: clean, also while others work, then bytes flipped in segments, found and named.
+//! `weft fsck` on a real cluster: it is clean even under load, and it finds corrupt chunks and names their files.
 
 use std::fs;
 use std::io::Read;
@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use weft_tests::{Fabric, OPTIMISED, own_files, say};
 
-/// Flips a byte in the middle of the first `needle` near the beginning of each file of a folder. Says how often.
+/// In each file of a directory, flips a bit in the first occurrence of `needle` within 4 MiB. Returns the number of
+/// flips.
 fn flip(folder: &Path, needle: &[u8]) -> usize {
     let mut flipped = 0;
     for entry in fs::read_dir(folder).expect("list the segments") {
@@ -27,12 +28,12 @@ fn flip(folder: &Path, needle: &[u8]) -> usize {
 
 #[test]
 fn rot_on_one_node_is_found_and_the_file_is_named() {
-    // The scrubber would race the check to the damage.
+    // Otherwise the scrubber could repair the corruption before fsck finds it.
     let mut fabric = Fabric::start_on(&[None; 3], "[chunks]\nscrub_mib_s = 0\n");
     let content: Vec<u8> = (0..200_000u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
     let file = fabric.folder().join("content");
     fs::write(&file, &content).expect("write a file");
-    let file = file.to_str().expect("a plain path").to_string();
+    let file = file.to_str().expect("a UTF-8 path").to_string();
     fabric.weft(&["mkdir", "-p", "/some/where"]);
     for name in ["one", "two"] {
         fabric.weft(&["put", &file, &format!("/some/where/{name}")]);
@@ -43,7 +44,7 @@ fn rot_on_one_node_is_found_and_the_file_is_named() {
     assert!(fabric.weft(&["fsck"]).ends_with("clean\n"));
     assert_eq!(fabric.try_weft(&["fsck", "nothing"]).status.code(), Some(1), "no such volume");
 
-    // While it runs: a node that was away would fetch what it no longer has.
+    // Corrupt it while it runs: after a restart it would fetch what it has lost.
     let segments = |node: usize| fabric.nodes[node].folder.join("data/chunks/segments");
     assert_eq!(flip(&segments(1), &content[100_000..100_064]), 1, "the first copy in the segment");
     let damaged = fabric.try_weft(&["fsck", "--deep", "--rate", "1000"]);
@@ -53,7 +54,7 @@ fn rot_on_one_node_is_found_and_the_file_is_named() {
     assert!(named && said.contains("on node 2: rotten") && said.contains("another copy is whole"), "{said}");
     assert!(!said.contains("NO WHOLE COPY"), "{said}");
 
-    // What rots on all nodes nobody can heal.
+    // A chunk that is corrupt on all nodes cannot be repaired.
     let lost: Vec<u8> = content.iter().map(|byte| byte ^ 0x5a).collect();
     fs::write(&file, &lost).expect("write a file");
     fabric.weft(&["put", &file, "/some/where/lost"]);
@@ -66,13 +67,13 @@ fn rot_on_one_node_is_found_and_the_file_is_named() {
     assert!(said.contains("NO WHOLE COPY is left") && said.contains("in /some/where/lost"), "{said}");
     fabric.weft(&["rm", "/some/where/lost"]);
 
-    // A node that is away has copies that nobody can look at.
+    // The copies on a node that is down cannot be checked.
     fabric.nodes[1].kill();
     let away = fabric.try_weft(&["fsck", "--timeout", "10"]);
     assert_eq!(away.status.code(), Some(4), "{away:?}");
 }
 
-/// Files that come and go while a check looks are no damage, and nobody waits for it.
+/// Files created and removed during a check are not reported as damage, and the check blocks no writer.
 #[test]
 fn a_site_is_checked_while_others_work() {
     const CHECKS: usize = 3;
@@ -82,7 +83,7 @@ fn a_site_is_checked_while_others_work() {
     let (done, written) = (AtomicBool::new(false), AtomicU64::new(0));
     let work = |root: &Path| {
         own_files();
-        fs::create_dir(root).expect("make a folder");
+        fs::create_dir(root).expect("create a directory");
         for n in 0u64.. {
             if done.load(Ordering::Relaxed) {
                 return;
@@ -111,7 +112,7 @@ fn a_site_is_checked_while_others_work() {
     });
     say(&format!("{} checks while {} files were written", checks.len(), written.into_inner()));
     for check in checks {
-        // 4: somebody was too busy to answer.
+        // Exit code 4: a node was too busy to answer.
         assert!(matches!(check.status.code(), Some(0 | 4)), "{check:?}");
     }
     mount.unmount();

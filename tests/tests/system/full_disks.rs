@@ -1,5 +1,5 @@
-//! Disks that fill up: one, and writes go to the others; all, and there is a clear error, nothing is lost, and things go
-//! on once something was removed; to the brim, and what can be removed still can.
+//! Full disks. With one full, writes go to the others. With all full, writes fail with ENOSPC, nothing is lost, and
+//! they resume once space is freed. Even on critically full disks, files can be removed.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -7,7 +7,7 @@ use std::path::Path;
 
 use weft_tests::{Ballast, Fabric, evict, wait_for};
 
-/// Room is kept for the log and the records, so little is left for chunks.
+/// A large reserve for the log and the records, which leaves little space for chunks.
 const SETTINGS: &str = "[chunks]\nsegment_mib = 16\nreserve_mib = 400\n";
 const SMALL: Option<u64> = Some(900);
 const FILE: usize = 8 << 20;
@@ -47,7 +47,7 @@ fn writes_go_past_a_server_that_is_full() {
     let ballast = Ballast::leave(&fabric.nodes[3].folder, 390);
     let mut files = 4;
     // Three of four servers hold each chunk.
-    wait_for("the small server to be known as full", || {
+    wait_for("the small server to be marked full", || {
         write_all(&fabric, &mount.path, files..files + 1);
         files += 1;
         status_of(&fabric, 4).as_deref() == Some("full")
@@ -60,7 +60,7 @@ fn writes_go_past_a_server_that_is_full() {
         fs::remove_file(mount.path.join(format!("f{n}"))).expect("remove");
     }
     drop(ballast);
-    wait_for("the small server to have room again", || status_of(&fabric, 4).as_deref() == Some("up"));
+    wait_for("the small server to have space again", || status_of(&fabric, 4).as_deref() == Some("up"));
     fabric.wait_whole();
     mount.unmount();
 }
@@ -78,8 +78,8 @@ fn one_full_disk_of_three_stops_nobody() {
     write_all(&fabric, &mount.path, 0..4);
     let ballast = Ballast::leave(&fabric.nodes[2].folder, 390);
     let mut files = 4;
-    // Each chunk has a copy on each server, while there is room.
-    wait_for("the third server to be known as full", || {
+    // Each chunk has a copy on each server while there is space.
+    wait_for("the third server to be marked full", || {
         write_all(&fabric, &mount.path, files..files + 1);
         files += 1;
         status_of(&fabric, 3).as_deref() == Some("full")
@@ -90,7 +90,7 @@ fn one_full_disk_of_three_stops_nobody() {
     check(&mount.path, 0..files);
     fs::remove_file(mount.path.join("f0")).expect("remove");
     drop(ballast);
-    // It has room, fetches what it missed, and is counted on again.
+    // With space again, the server backfills and rejoins.
     fabric.wait_whole();
     write_all(&fabric, &mount.path, files..files + 1);
     let mut fresh = fabric.mount();
@@ -104,13 +104,15 @@ fn on_disks_full_to_the_brim_things_can_be_removed() {
     let mut fabric = Fabric::start_on(&[SMALL; 3], SETTINGS);
     let mut mount = fabric.mount();
     let (root, own) = (mount.path.clone(), mount.path.join("own"));
-    fs::create_dir(&own).expect("make a folder");
+    fs::create_dir(&own).expect("create a directory");
     for n in 0..200 {
         fs::write(own.join(n.to_string()), "few bytes lie in the records").expect("write a little");
     }
     write_all(&fabric, &root, 0..2);
     let ballast: Vec<Ballast> = fabric.nodes.iter().map(|node| Ballast::leave(&node.folder, 190)).collect();
-    wait_for("all to be known as packed", || (1..=3).all(|id| status_of(&fabric, id).as_deref() == Some("packed")));
+    wait_for("all servers to be marked critically full", || {
+        (1..=3).all(|id| status_of(&fabric, id).as_deref() == Some("packed"))
+    });
     let full = |result: std::io::Result<()>| match result {
         Ok(()) => false,
         Err(error) => {
@@ -120,9 +122,9 @@ fn on_disks_full_to_the_brim_things_can_be_removed() {
     };
     assert!(full(fs::create_dir(root.join("new"))));
     assert!(full(fs::File::create(root.join("new")).map(drop)));
-    // The mount made things there on its own, until it had to give up that right.
+    // The mount can create files there until it has to give up its write lease.
     let mut made = 0;
-    wait_for("the mount's own folder to take nothing", || {
+    wait_for("creates in the leased directory to fail", || {
         made += 1;
         full(fs::File::create(own.join(format!("more{made}"))).and_then(|file| file.sync_all()))
     });
@@ -130,14 +132,14 @@ fn on_disks_full_to_the_brim_things_can_be_removed() {
         std::io::Write::write_all(&mut file, b"more")?;
         file.sync_all()
     })));
-    // Whatever gives back room is done.
+    // Operations that free space still succeed.
     fs::rename(root.join("f0"), root.join("own/f0")).expect("rename");
     fs::File::options().write(true).open(root.join("f1")).and_then(|file| file.set_len(0)).expect("truncate");
-    fs::remove_dir_all(&own).expect("remove a folder and all in it");
+    fs::remove_dir_all(&own).expect("remove a directory tree");
     drop(ballast);
-    wait_for("room for something new", || !full(fs::create_dir(root.join("new"))));
-    // The chunk servers look at their disks once a second.
-    wait_for("room for chunks", || !full(write(&root, 5)));
+    wait_for("space for a new directory", || !full(fs::create_dir(root.join("new"))));
+    // Chunk servers check their free space once a second.
+    wait_for("space for chunks", || !full(write(&root, 5)));
     check(&root, 5..6);
     mount.unmount();
 }
@@ -156,19 +158,19 @@ fn full_servers_refuse_clearly_and_go_on_when_there_is_room() {
     };
     assert_eq!(error.kind(), ErrorKind::StorageFull, "after {files} files: {error}\n{}", fabric.logs());
     assert!(files > 4, "only {files} files");
-    // Not acknowledged: it may be there in part, and must not be taken for whole.
-    fs::remove_file(mount.path.join(format!("f{files}"))).expect("remove what was refused");
+    // The failed file may be partially written, so it is not checked.
+    fs::remove_file(mount.path.join(format!("f{files}"))).expect("remove the failed file");
     evict(&mount.path);
     check(&mount.path, 0..files);
-    // Names need no chunks.
-    fs::create_dir(mount.path.join("folder")).expect("make a folder");
+    // Namespace operations need no chunks.
+    fs::create_dir(mount.path.join("folder")).expect("create a directory");
     fs::rename(mount.path.join("f0"), mount.path.join("folder/f0")).expect("rename");
     fs::write(mount.path.join("note"), b"few bytes lie in the records").expect("write a little");
     for n in 1..=files / 2 {
         fs::remove_file(mount.path.join(format!("f{n}"))).expect("remove");
     }
     let mut again = files + 1;
-    wait_for("room for another file", || {
+    wait_for("space for another file", || {
         again += 1;
         match write(&mount.path, again) {
             Ok(()) => true,

@@ -1,22 +1,22 @@
-//! What is removed through the mount leaves the disks of the nodes, once no snapshot and no clone has it any more.
+//! The disk space of removed files is reclaimed once no snapshot or clone references them.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use weft_tests::{Fabric, run, say, used, wait_for};
 
-/// Bound for the grace, the reaping and a walk, on a slow machine.
+/// Time allowed for the GC grace period, reaping and an orphan scan, on a slow machine.
 const LONGEST: Duration = Duration::from_secs(180);
 
-/// Bytes that each node's data folder takes.
+/// Disk usage of each node's data directory.
 fn taken(fabric: &Fabric) -> Vec<u64> {
     fabric.nodes.iter().map(|node| used(&node.folder.join("data"))).collect()
 }
 
-/// The same once nothing is being made ready any more: a node that was just started writes segments for what may come.
+/// Disk usage once it is stable: a node preallocates segments after it starts.
 fn settled(fabric: &Fabric) -> Vec<u64> {
     let mut looks = vec![taken(fabric)];
-    wait_for("the nodes to come to rest", || {
+    wait_for("disk usage to stabilise", || {
         std::thread::sleep(Duration::from_secs(1));
         looks.push(taken(fabric));
         looks.len() > 5 && looks[looks.len() - 5..].iter().all(|look| Some(look) == looks.last())
@@ -48,7 +48,7 @@ fn after_everything_is_removed_the_disks_are_as_empty_as_before() {
     let root = mount.path.join("much");
     for folder in 0..20 {
         let folder = root.join(format!("{folder}"));
-        fs::create_dir_all(&folder).expect("make a folder");
+        fs::create_dir_all(&folder).expect("create a directory");
         for file in 0..150 {
             fs::write(folder.join(format!("{file}")), vec![file as u8; 5000 + file * 100]).expect("write a file");
         }
@@ -56,7 +56,7 @@ fn after_everything_is_removed_the_disks_are_as_empty_as_before() {
     for file in 0..3 {
         fs::write(root.join(format!("large{file}")), vec![file; 70 << 20]).expect("write a large file");
     }
-    run("sync", &["-f", root.to_str().expect("a plain path")]);
+    run("sync", &["-f", root.to_str().expect("a UTF-8 path")]);
     let full = taken(&fabric);
     for (before, after) in at_first.iter().zip(&full) {
         assert!(after - before > 200 << 20, "{before} then {after} bytes of blocks");
@@ -64,9 +64,9 @@ fn after_everything_is_removed_the_disks_are_as_empty_as_before() {
     fabric.weft(&["snapshot", "create", "root@full"]);
     fabric.weft(&["volume", "clone", "root@full", "fork"]);
     fs::remove_dir_all(&root).expect("remove it all");
-    // Ends the session, so that what was stored and never named goes too.
+    // Ends the session, so that orphan chunks are deleted too.
     mount.unmount();
-    // Both have all of it.
+    // The snapshot and the clone still have all the data.
     fabric.weft(&["fsck", "--deep"]);
     let mut mount = fabric.mount();
     for seen in ["fork", ".snapshot/full"] {
@@ -76,7 +76,7 @@ fn after_everything_is_removed_the_disks_are_as_empty_as_before() {
     mount.unmount();
     fabric.weft(&["volume", "delete", "fork", "--yes"]);
     // Refused until the clone is gone.
-    wait_for("the snapshot to go", || fabric.try_weft(&["snapshot", "delete", "root@full"]).status.success());
+    wait_for("the snapshot to be deleted", || fabric.try_weft(&["snapshot", "delete", "root@full"]).status.success());
     let begun = Instant::now();
     loop {
         let (left, now) = (chunks(&fabric), taken(&fabric));
@@ -88,7 +88,7 @@ fn after_everything_is_removed_the_disks_are_as_empty_as_before() {
         assert!(begun.elapsed() < LONGEST, "{left:?} chunks, {now:?} bytes of blocks, {at_first:?} at first");
         std::thread::sleep(Duration::from_millis(500));
     }
-    // And there is room for more.
+    // The reclaimed space is usable.
     let mut mount = fabric.mount();
     fs::write(mount.path.join("again"), vec![7; 10 << 20]).expect("write again");
     assert!(fs::read(mount.path.join("again")).expect("read") == vec![7; 10 << 20]);

@@ -1,5 +1,5 @@
-//! The guides' commands, as they stand in the books: a site on three machines with a user and a mount, two sites of
-//! which one follows the other, and the drill for when one of them is lost. Only addresses and paths are others here.
+//! Runs the commands of the guides verbatim: a three-machine cluster with a user and a mount, a mirror between two
+//! sites, and the disaster recovery drill. Only addresses and paths are substituted.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use crate::mirrors::{caught_up, same, trust};
 const GUIDE: &str = include_str!("../../../docs/operating/README.md");
 const SITES: &str = include_str!("../../../docs/guide/sites.md");
 const DRILL: &str = include_str!("../../../docs/operating/disaster.md");
-/// What the drill calls the snapshot of what only the lost site had.
+/// The drill's name for the snapshot of the lost site's unsent changes.
 const UNSENT: &str = "unsent-2026-12-17T0640Z-3f2a";
 
-/// Somebody at a machine: where its files are, and what was exported.
+/// A user's shell on one machine: its files and its exported variables.
 struct Seat {
     /// For `/etc/weft`, `~` and the mount point.
     folder: PathBuf,
@@ -24,7 +24,7 @@ struct Seat {
 
 impl Seat {
     fn new(folder: PathBuf) -> Seat {
-        std::fs::create_dir_all(folder.join(".config/weft")).expect("make a home folder");
+        std::fs::create_dir_all(folder.join(".config/weft")).expect("create a home directory");
         Seat { folder, exported: BTreeMap::new() }
     }
 
@@ -34,8 +34,11 @@ impl Seat {
 
     fn shell(&self, script: &str) -> Command {
         let mut command = Command::new("sh");
-        let path =
-            format!("{}:{}", weft().parent().expect("a folder").display(), std::env::var("PATH").expect("a path"));
+        let path = format!(
+            "{}:{}",
+            weft().parent().expect("a parent directory").display(),
+            std::env::var("PATH").expect("a path")
+        );
         command.args(["-e", "-c", script]).current_dir(&self.folder).stdin(Stdio::null());
         command.env("PATH", path).env("HOME", &self.folder).env_remove("XDG_CONFIG_HOME").env_remove("WEFT_CREDENTIAL");
         command.envs(&self.exported);
@@ -43,14 +46,14 @@ impl Seat {
     }
 }
 
-/// Processes that end with the test.
+/// Processes that are killed at the end of the test.
 #[derive(Default)]
 struct Running(Vec<Child>);
 
 impl Drop for Running {
     fn drop(&mut self) {
         for child in &mut self.0 {
-            // It may have ended.
+            // It may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -65,7 +68,7 @@ fn block(after: &str) -> &'static str {
 #[test]
 fn the_commands_of_the_guide_make_a_site_with_a_user() {
     let _alone = alone();
-    let folder = tempfile::Builder::new().prefix("weft-guide-").tempdir().expect("a folder");
+    let folder = tempfile::Builder::new().prefix("weft-guide-").tempdir().expect("a directory");
     let port = free_port();
     let mut seats: Vec<Seat> = (1..=3).map(|n| Seat::new(folder.path().join(format!("machine{n}")))).collect();
     for (n, seat) in seats.iter().enumerate() {
@@ -81,7 +84,7 @@ fn the_commands_of_the_guide_make_a_site_with_a_user() {
                 _ if whose.starts_with("machine 1") => vec![0],
                 _ if whose.starts_with("machines 2 and 3") => vec![1, 2],
                 _ if whose.starts_with("anna's machine, with the file at ~/.config/weft/credential") => vec![3],
-                _ => panic!("whose machine is that: {whose}"),
+                _ => panic!("unknown machine: {whose}"),
             };
             if at == [3] {
                 let theirs = seats[3].folder.join(".config/weft/credential");
@@ -119,7 +122,7 @@ fn the_commands_of_the_guide_make_a_site_with_a_user() {
     assert_eq!(count, 10, "the guide has ten commands");
 }
 
-/// Runs a command as somebody who tries again when the other machine is not there yet.
+/// Runs a command, retrying while another machine is not up yet.
 fn done(seat: &Seat, line: &str) -> Output {
     let mut last = None;
     wait_for(line, || {
@@ -129,7 +132,7 @@ fn done(seat: &Seat, line: &str) -> Output {
         assert!(output.status.success() || passes.iter().any(|why| said.contains(why)), "{line}: {said}");
         output.status.success() && last.replace(output).is_none()
     });
-    last.expect("it was done")
+    last.expect("the command succeeded")
 }
 
 fn mounted(seat: &Seat, line: &str) {
@@ -138,14 +141,14 @@ fn mounted(seat: &Seat, line: &str) {
     let mut child = seat.command(line).stderr(Stdio::null()).spawn().expect("mount");
     let _unmount = Unmount(&path);
     wait_for("the mount", || {
-        assert!(child.try_wait().expect("ask for it").is_none(), "the mount ended");
+        assert!(child.try_wait().expect("poll the process").is_none(), "the mount exited");
         is_mount(&path)
     });
     let file = path.join("hello");
-    wait_for("two nodes that take chunks", || std::fs::write(&file, vec![7; 100_000]).is_ok());
+    wait_for("two nodes that accept chunks", || std::fs::write(&file, vec![7; 100_000]).is_ok());
     assert_eq!(std::fs::read(&file).expect("read"), vec![7; 100_000]);
     signal(child.id(), libc::SIGTERM);
-    assert!(ends(&mut child), "the mount did not end");
+    assert!(ends(&mut child), "the mount did not exit");
 }
 
 struct Unmount<'a>(&'a Path);
@@ -153,7 +156,7 @@ struct Unmount<'a>(&'a Path);
 impl Drop for Unmount<'_> {
     fn drop(&mut self) {
         if is_mount(self.0) {
-            run("umount", &["-l", self.0.to_str().expect("a plain path")]);
+            run("umount", &["-l", self.0.to_str().expect("a UTF-8 path")]);
         }
     }
 }
@@ -161,11 +164,11 @@ impl Drop for Unmount<'_> {
 #[test]
 fn the_commands_for_two_sites_end_with_the_same_files() {
     let _alone = alone();
-    let folder = tempfile::Builder::new().prefix("weft-sites-").tempdir().expect("a folder");
+    let folder = tempfile::Builder::new().prefix("weft-sites-").tempdir().expect("a directory");
     let seat = Seat::new(folder.path().join("somebody"));
     let photos = seat.folder.join("photos");
     make_tree(&photos, 60, 5).expect("make some photos");
-    // Each takes the next port for its metrics.
+    // Each site uses the next port for its metrics.
     let next_is_free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", port + 1)).is_ok();
     let port = || std::iter::repeat_with(free_port).find(next_is_free).expect("two free ports").to_string();
     let ports = [port(), port()];
@@ -173,7 +176,7 @@ fn the_commands_for_two_sites_end_with_the_same_files() {
     let chapter = chapter.split("\n## ").next().expect("it begins somewhere");
     let own = |text: &str| {
         let text = text.replace("/tmp/", &format!("{}/", folder.path().display()));
-        let text = text.replace("~/some/photos", photos.to_str().expect("a plain path"));
+        let text = text.replace("~/some/photos", photos.to_str().expect("a UTF-8 path"));
         text.replace("7400", &ports[0]).replace("7500", &ports[1])
     };
     let blocks = chapter.split("```sh\n").skip(1).filter_map(|block| block.split("```").next());
@@ -193,7 +196,7 @@ fn the_commands_for_two_sites_end_with_the_same_files() {
     assert!(output.status.success() && said.contains("the same"), "{script}\n{said}\n{errors}");
     for mut child in running.0.drain(..) {
         signal(child.id(), libc::SIGTERM);
-        assert!(ends(&mut child), "a site did not end");
+        assert!(ends(&mut child), "a site did not exit");
     }
 }
 
@@ -224,7 +227,7 @@ fn the_commands_of_the_drill_lead_to_the_other_site_and_back() {
     // What is written from here on is lost with the site.
     branch.weft(&["mirror", "pause", "data"]);
     std::fs::write(source.join("report"), b"not sent").expect("write in the centre");
-    centre.weft(&["sync", source.to_str().expect("a plain path")]);
+    centre.weft(&["sync", source.to_str().expect("a UTF-8 path")]);
     centre.nodes[0].kill();
     drill(gone);
     std::fs::write(mirror.join("news"), b"written at the branch").expect("write at the branch");
@@ -237,7 +240,7 @@ fn the_commands_of_the_drill_lead_to_the_other_site_and_back() {
     let names = listed.as_array().expect("a list").iter().filter_map(|snapshot| snapshot["name"].as_str());
     let kept: Vec<&str> = names.filter(|name| name.starts_with("unsent-")).collect();
     assert_eq!(kept.len(), 1, "{listed}");
-    let own = |path: &Path| path.to_str().expect("a plain path").to_string();
+    let own = |path: &Path| path.to_str().expect("a UTF-8 path").to_string();
     let unsent = unsent.replace(UNSENT, kept[0]);
     let said = drill(&unsent.replace("/mnt/centre", &own(&there.path)).replace("/mnt/branch", &own(&here.path)));
     assert!(said.contains("report"), "{said}");

@@ -1,10 +1,9 @@
-//! Nodes are killed, stopped and robbed of their folders at random, while some writers append numbered records with
-//! fsync and others make, rename and remove files. Nothing that was acknowledged may be missing or torn, no call on the
-//! mount may fail, and none may hang: for longer than 10 s with optimised programs, as the README's command starts them.
+//! Crash test. Randomly kills, pauses and wipes nodes while some writers append numbered records with fsync and others
+//! create, rename and remove files. No acknowledged data may be missing or torn, and no call on the mount may fail or
+//! hang. In optimised builds, as with the README's command, no call may take more than 10 s.
 //!
-//! A few rounds run with every change, one of each kind. The full length:
-//! `WEFT_ROUNDS=50 cargo test --release -p weft-tests --test system kills -- --nocapture`. `WEFT_SEED` chooses other
-//! faults than the usual ones, `WEFT_LONGEST_WAIT_S` another limit.
+//! The quick tier runs one round of each fault. For the full length: `WEFT_ROUNDS=50 cargo test --release -p weft-tests
+//! --test system kills -- --nocapture`. `WEFT_SEED` selects other faults, and `WEFT_LONGEST_WAIT_S` another limit.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -21,30 +20,30 @@ use weft_tests::{Fabric, OPTIMISED, own_files, say, wait_for};
 
 const APPENDERS: u64 = 4;
 const NAMERS: u64 = 4;
-/// Files of each at the most: all are read twice after each round.
+/// Maximum files per worker: all are read twice after each round.
 const FILES: usize = 100;
 /// Bytes of a record.
 const RECORD: usize = 64;
 /// Records that each appender writes before and after a fault.
 const WORK: u64 = if OPTIMISED { 300 } else { 20 };
-/// What a call on the mount may take. The quick tier does not judge by time.
+/// Latency limit of a call on the mount. The quick tier does not assert on timing.
 const LONGEST: Duration = if OPTIMISED { Duration::from_secs(10) } else { Duration::MAX };
-/// The longest time for which a node stays down, in milliseconds.
+/// Maximum downtime of a node, in milliseconds.
 const DOWN_MS: u64 = if OPTIMISED { 6000 } else { 1500 };
 /// Between two operations of a worker. In the quick tier, eight at full speed would starve the nodes' recovery.
 const PAUSE: Duration = Duration::from_millis(if OPTIMISED { 0 } else { 40 });
 
-/// What all workers share with the one who breaks things.
+/// State shared between the workers and the fault injector.
 #[derive(Default)]
 struct Shared {
-    /// Rises when every worker shall look through what it has; `u64::MAX` ends them.
+    /// Incremented to make every worker verify its files; `u64::MAX` stops them.
     round: AtomicU64,
-    /// The longest call of any worker in this round, and what it was.
+    /// The duration and description of this round's slowest call.
     longest: Mutex<(Duration, String)>,
 }
 
 impl Shared {
-    /// Does one call on the mount and takes the time.
+    /// Makes and times one call on the mount.
     fn timed<T>(&self, what: &str, path: &Path, call: impl FnOnce() -> std::io::Result<T>) -> T {
         let began = Instant::now();
         let result = call();
@@ -57,7 +56,7 @@ impl Shared {
         result.unwrap_or_else(|error| panic!("{what} {} after {took:?}: {error}", path.display()))
     }
 
-    /// The longest call since this was last asked, and what it was.
+    /// Returns the slowest call since the last time, and resets it.
     fn take_longest(&self) -> (Duration, String) {
         std::mem::take(&mut *self.longest.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -93,22 +92,22 @@ fn append(shared: &Shared, path: &Path, writer: u64, acked: &AtomicU64) {
     }
 }
 
-/// All records that were acknowledged are in the file, each in its place, and none is torn.
+/// Checks that all acknowledged records are in the file, in order and intact.
 fn check_records(shared: &Shared, path: &Path, writer: u64, acked: u64) {
     let bytes = shared.timed("read", path, || fs::read(path));
     assert!(bytes.len() >= acked as usize * RECORD, "{}: {} bytes, {acked} acknowledged", path.display(), bytes.len());
     for (n, found) in bytes.chunks(RECORD).enumerate() {
         let expected = record(writer, n as u64);
-        assert!(expected[..found.len()] == *found, "{}: record {n} of {acked} is damaged", path.display());
+        assert!(expected[..found.len()] == *found, "{}: record {n} of {acked} is corrupt", path.display());
     }
 }
 
-/// Where a worker changes names: below the mount it works on, and below another one, which sees what the nodes have.
+/// A worker's mount, and a second mount through which it verifies what the nodes have.
 struct Place {
     own: PathBuf,
     other: PathBuf,
-    /// The other mount has looked into the folder, so that the first holds no write lease on it: what is answered is on the
-    /// nodes already. Else it gets a new folder after each look.
+    /// Whether the second mount has listed the directory, so that the first holds no write lease and its changes are
+    /// durable when acknowledged. Otherwise the worker takes a new directory after each verification.
     is_shared: bool,
 }
 
@@ -124,7 +123,7 @@ impl Place {
     }
 }
 
-/// Makes, writes over, renames and removes files in a folder of its own, and looks through it when asked to.
+/// Creates, overwrites, renames and removes files in its own directory, and verifies them on request.
 fn change_names(shared: &Shared, place: &Place, worker: u64, looked: &AtomicU64) {
     own_files();
     let (mut folder, mut seen) = place.folder(shared, worker, 0);
@@ -137,7 +136,7 @@ fn change_names(shared: &Shared, place: &Place, worker: u64, looked: &AtomicU64)
         let round = shared.round.load(Ordering::Acquire);
         if looked.load(Ordering::Acquire) != round {
             check_names(shared, &folder, &files);
-            // What the mount may hold back is promised from here on.
+            // From here on the mount's write-back batch is guaranteed to be durable.
             shared.timed("sync", &folder, || File::open(&folder)?.sync_all());
             check_names(shared, &seen, &files);
             if round != u64::MAX && !place.is_shared {
@@ -213,22 +212,22 @@ fn check_names(shared: &Shared, folder: &Path, files: &BTreeMap<String, Vec<u8>>
     }
 }
 
-/// What is done to the nodes in one round.
+/// The fault of one round.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    /// `kill -9`, and a start a moment later.
+    /// `kill -9` of one node, then a restart.
     Kill,
-    /// All of them at once.
+    /// The same for all nodes at once.
     KillAll,
     /// SIGSTOP, and SIGCONT a moment later.
     Stop,
-    /// Killed, its folder gone, joined again as if it were new.
+    /// Kill a node, delete its data directory, and rejoin it as new.
     Wipe,
 }
 
 const FAULTS: [Fault; 4] = [Fault::Kill, Fault::KillAll, Fault::Stop, Fault::Wipe];
 
-/// The node that leads a group: the one whose death is noticed most.
+/// The leader of a random group, whose failure has the most impact.
 fn leader(fabric: &Fabric, rng: &mut SmallRng) -> usize {
     let status = fabric.status();
     let groups = status.as_ref().and_then(|status| status["groups"].as_array());
@@ -261,7 +260,7 @@ fn strike(fabric: &mut Fabric, rng: &mut SmallRng, fault: Fault) {
             fabric.nodes[victim].signal(libc::SIGCONT);
         }
         Fault::Wipe => {
-            // What the others lack would be lost with it.
+            // Wait for full replication, or the wipe could destroy sole copies.
             fabric.wait_whole();
             fabric.wipe(victim);
         }
@@ -277,7 +276,7 @@ fn let_them_work(logs: &[(PathBuf, Arc<AtomicU64>)], workers: &[JoinHandle<()>])
     });
 }
 
-/// A worker ends with a panic if anything is not as promised.
+/// Stops the workers, and propagates a worker's panic.
 fn finish(workers: Vec<JoinHandle<()>>, shared: &Shared) {
     shared.round.store(u64::MAX, Ordering::Release);
     for worker in workers {
@@ -294,7 +293,7 @@ fn kills_without_end_lose_nothing() {
     let longest = number("WEFT_LONGEST_WAIT_S").map_or(LONGEST, Duration::from_secs);
     let mut rng = SmallRng::seed_from_u64(number("WEFT_SEED").unwrap_or(1));
     let mut fabric = Fabric::start(3);
-    // One works, the other looks: what it sees, it was told by the nodes.
+    // One mount does the work; the other verifies what the nodes have.
     let (mut mount, mut other) = (fabric.mount(), fabric.mount());
     let shared = Arc::new(Shared::default());
     let logs: Vec<(PathBuf, Arc<AtomicU64>)> =
@@ -313,7 +312,7 @@ fn kills_without_end_lose_nothing() {
 
     for round in 1..=rounds {
         let fault = match round {
-            // Each kind once, then as they come.
+            // Each kind once, then at random.
             round if round <= FAULTS.len() as u64 => FAULTS[round as usize - 1],
             _ => FAULTS[rng.random_range(0..FAULTS.len())],
         };
@@ -328,7 +327,7 @@ fn kills_without_end_lose_nothing() {
         }
         fresh.unmount();
         shared.round.store(round, Ordering::Release);
-        wait_for("all workers to look through their files", || {
+        wait_for("all workers to verify their files", || {
             let alive = workers.iter().all(|worker| !worker.is_finished());
             !alive || looked.iter().all(|looked| looked.load(Ordering::Acquire) == round)
         });
@@ -341,7 +340,7 @@ fn kills_without_end_lose_nothing() {
         assert!(waited <= longest, "{what} took {waited:?} in round {round}");
     }
     finish(workers, &shared);
-    // What was under way when the last round was judged has returned by now.
+    // Calls that were in progress at the last round's check have returned by now.
     let (waited, what) = shared.take_longest();
     assert!(waited <= longest, "{what} took {waited:?} after the last round");
     fabric.wait_whole();

@@ -1,5 +1,5 @@
-//! Mirrors over links that are far, slow and bad, while either side is killed and disks fill up: how much is sent, and
-//! that only whole snapshots are shown. Short with every change; `docs/internals/testing.md` has the full lengths.
+//! Mirrors over slow, lossy, high-latency links, with either side killed or out of space. Checks how much is sent, and
+//! that only complete snapshots are visible. `docs/internals/testing.md` has the full sizes.
 
 use std::fs;
 use std::io::{self, Write};
@@ -16,7 +16,7 @@ use weft_tests::{Ballast, Fabric, Relay, Road, number, own_files, run, say, wait
 use crate::mirrors::{ROAD, caught_up, noise, status, trust};
 
 const MIB: u64 = 1 << 20;
-/// 200 Mbit/s, 50 ms there and back, and one datagram in a hundred is lost.
+/// 200 Mbit/s, a 50 ms round trip, and 1% loss.
 const FAR: Road = Road {
     delay: Duration::from_millis(25),
     jitter: Duration::from_millis(5),
@@ -26,10 +26,10 @@ const FAR: Road = Road {
     bytes_per_s: 25_000_000,
     cut: false,
 };
-/// Files in one folder.
+/// Files per directory.
 const PER_FOLDER: u64 = 500;
 
-/// Two sites, the second of which reaches the first by a road, and a volume at the first.
+/// Two sites, the second reaching the first through a relay, and a volume at the first.
 fn apart(road: Road, disk: Option<u64>, more: &str) -> (Fabric, Fabric, Relay) {
     let north = Fabric::start(1);
     let south = north.start_beside_on(disk, more);
@@ -41,14 +41,14 @@ fn apart(road: Road, disk: Option<u64>, more: &str) -> (Fabric, Fabric, Relay) {
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a plain path")
+    path.to_str().expect("a UTF-8 path")
 }
 
-/// By the eyes of rsync: contents by their sums, times, modes, owners, hard links, access lists, attributes.
+/// Compares with rsync: checksums, times, modes, owners, hard links, ACLs and xattrs.
 fn same_to_rsync(one: &Path, other: &Path) {
     let (from, to) = (format!("{}/", text(one)), format!("{}/", text(other)));
-    // A mount may show for a second what it knew.
-    wait_for("two trees that are the same to rsync", || {
+    // A mount may serve cached state for a second.
+    wait_for("rsync to find no differences", || {
         run("rsync", &["-aHAXn", "--checksum", "--delete", "--itemize-changes", &from, &to]).is_empty()
     });
 }
@@ -63,7 +63,7 @@ fn a_far_link_is_used_well_and_carries_chunks_once() {
     for n in 0..files {
         let folder = there.path.join(format!("data/d{}", n / PER_FOLDER));
         if n % PER_FOLDER == 0 {
-            fs::create_dir(&folder).expect("make a folder");
+            fs::create_dir(&folder).expect("create a directory");
         }
         noise(folder.join(n.to_string()), n, len);
     }
@@ -75,7 +75,7 @@ fn a_far_link_is_used_well_and_carries_chunks_once() {
     say(&format!("{} MiB in {files} files took {took:.1} s: {:.0} % of the link", all / MIB, share * 100.0));
     assert!(!is_full || share >= 0.6, "{share} of the link was used");
 
-    // The same once more, over a link that is gone every few seconds. What another mirror has would not be sent.
+    // Repeat over a link that drops every few seconds. Delete the first mirror, or its chunks would not be sent again.
     south.weft(&["mirror", "delete", "first"]);
     let given = || north.metric(0, "weft_mirror_given_bytes_total").expect("a number");
     let before = given();
@@ -106,14 +106,14 @@ fn what_changes_little_takes_little() {
     let path = |n: u64| root.join(format!("d{}/{n}", n / PER_FOLDER));
     for n in 0..files {
         if n % PER_FOLDER == 0 {
-            fs::create_dir(root.join(format!("d{}", n / PER_FOLDER))).expect("make a folder");
+            fs::create_dir(root.join(format!("d{}", n / PER_FOLDER))).expect("create a directory");
         }
         fs::write(path(n), format!("file {n} as it was at first\n").repeat(20)).expect("write");
     }
     noise(root.join("d0/large"), 1, mib * MIB);
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "copy", "--continuous", "--wait"]);
 
-    // What one change takes: statements told, bytes of files sent, and time.
+    // Measures one change: deltas sent, file bytes sent, and time.
     let takes = |what: &str, change: &dyn Fn()| {
         south.weft(&["mirror", "pause", "copy"]);
         let before = status(&south, "copy")["history"].as_array().expect("a list").last().cloned();
@@ -127,29 +127,29 @@ fn what_changes_little_takes_little() {
         let count = |of: &serde_json::Value, name: &str| of[name].as_u64().expect("a number");
         let (told, sent) =
             done.fold((0, 0), |(told, sent), done| (told + count(done, "changes"), sent + count(done, "sent_bytes")));
-        say(&format!("{what}: {told} statements, {sent} bytes of files, {took:?}"));
+        say(&format!("{what}: {told} deltas, {sent} bytes of files, {took:?}"));
         (told, sent)
     };
     let changed = files / 100;
     let (told, _) = takes(&format!("{changed} of {files} files changed"), &|| {
         (0..files).step_by(100).for_each(|n| fs::write(path(n), b"another content").expect("write"));
     });
-    assert!(told >= changed && told <= 8 * changed + 50, "{told} statements for {changed} files");
-    let (told, sent) = takes("a folder got another name", &|| {
+    assert!(told >= changed && told <= 8 * changed + 50, "{told} deltas for {changed} files");
+    let (told, sent) = takes("a directory was renamed", &|| {
         fs::rename(root.join("d0"), root.join("renamed")).expect("rename");
     });
-    assert!(told < 50 && sent == 0, "{told} statements and {sent} bytes for a name");
+    assert!(told < 50 && sent == 0, "{told} deltas and {sent} bytes for a rename");
     south.weft(&["mirror", "verify", "copy"]);
 }
 
-/// Files that are written in turns, each in its place when all of it is there.
+/// Number of files that each round rewrites, in order and by atomic rename.
 const TURNED: usize = 8;
 
 fn write_turn(root: &Path, turn: u64) -> io::Result<()> {
     for n in 0..TURNED {
         let fresh = root.join("fresh");
         let mut file = fs::File::create(&fresh)?;
-        // Some lie in the records, some in chunks.
+        // Some are stored inline, some in chunks.
         file.write_all(&turn.to_be_bytes().repeat(100 << n))?;
         file.sync_all()?;
         fs::rename(fresh, root.join(n.to_string()))?;
@@ -157,12 +157,12 @@ fn write_turn(root: &Path, turn: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Something of each kind that a tree can hold.
+/// Creates every kind of file and attribute.
 fn write_kinds(root: &Path) {
     let file = root.join("file");
-    fs::create_dir(root).expect("make a folder");
+    fs::create_dir(root).expect("create a directory");
     fs::write(&file, b"somebody's, under two names").expect("write");
-    chown(&file, Some(1000), Some(100)).expect("give it away");
+    chown(&file, Some(1000), Some(100)).expect("change the owner");
     fs::hard_link(&file, root.join("twin")).expect("link");
     symlink("file", root.join("link")).expect("make a symbolic link");
     run("setfattr", &["-n", "user.origin", "-v", "a test", text(&file)]);
@@ -173,7 +173,7 @@ fn write_kinds(root: &Path) {
     sparse.write_all_at(b"behind a hole", 8 * MIB).expect("write");
 }
 
-/// Of which turn each file is. An error: the snapshot went meanwhile.
+/// The round that wrote each file. Fails if the snapshot is deleted meanwhile.
 fn turns(snapshot: &Path) -> io::Result<Vec<u64>> {
     let turn = |n: usize| -> io::Result<u64> {
         let bytes = fs::read(snapshot.join(n.to_string()))?;
@@ -208,14 +208,14 @@ fn whoever_is_killed_a_mirror_shows_whole_snapshots() {
             0
         })
     };
-    // A snapshot is a moment of whoever writes in order: no file is newer than the one before it, and none lags by two
-    // turns.
+    // A snapshot is point-in-time and the files are written in order, so no file is newer than its predecessor and none
+    // lags by two rounds.
     let mut last = 0;
     let mut look = || {
         let snapshots = fs::read_dir(mirror.join(".snapshot")).into_iter().flatten().flatten();
         let mut seen = 0;
         for snapshot in snapshots.map(|entry| entry.path()) {
-            // One that is needed no more goes while it is read.
+            // An obsolete snapshot may be deleted while it is read.
             let Ok(turns) = turns(&snapshot) else { continue };
             let in_order = turns.windows(2).all(|pair| pair[0] >= pair[1]);
             assert!(in_order && turns[0] - turns[TURNED - 1] <= 1, "{} has turns {turns:?}", snapshot.display());
@@ -235,16 +235,16 @@ fn whoever_is_killed_a_mirror_shows_whole_snapshots() {
         site.nodes[0].kill();
         site.nodes[0].start();
         let seen = look();
-        say(&format!("round {round}: the {whose} was killed; {seen} snapshots are whole"));
+        say(&format!("round {round}: the {whose} was killed; {seen} snapshots are consistent"));
     }
     over.store(true, Ordering::Relaxed);
     let written = writer.join().expect("the writer");
     caught_up(&south, "copy");
     wait_for("the last turn", || turns(&mirror).is_ok_and(|turns| turns == vec![written; TURNED]));
-    assert!(look() > 0, "no snapshot can be looked at");
+    assert!(look() > 0, "no snapshot is readable");
     south.weft(&["mirror", "verify", "copy"]);
     same_to_rsync(&source, &mirror);
-    // To rsync a hole is as good as zeroes.
+    // rsync does not distinguish holes from zeroes.
     let sparse = fs::metadata(mirror.join("kinds/sparse")).expect("a file with a hole");
     assert!(sparse.len() > 8 * MIB && sparse.blocks() * 512 < MIB, "{} blocks", sparse.blocks());
 }
@@ -260,7 +260,7 @@ fn a_mirror_on_a_full_disk_says_so_and_goes_on_when_there_is_room() {
     let ballast = Ballast::leave(&south.nodes[0].folder, 390);
     (1..4).for_each(|n| noise(file(n), n, 8 * MIB));
     let trouble = || status(&south, "copy")["trouble"].as_str().unwrap_or_default().to_string();
-    wait_for("word of the full disk", || trouble().contains("no space left"));
+    wait_for("the full disk to be reported", || trouble().contains("no space left"));
     assert_eq!(status(&south, "copy")["state"], "running");
     drop(ballast);
     let status = caught_up(&south, "copy");

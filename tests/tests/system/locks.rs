@@ -1,5 +1,4 @@
-//! Locks between two mounts of one fabric, held by real programs: across the death of a node and of a mount, and the sleep of
-//! one.
+//! File locks between two mounts, held by real programs, across node failures and killed or paused mounts.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -9,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use weft_tests::{Fabric, Mount, ends, number, run, say, signal, wait_for};
 
-/// Locks a byte, says so, and once it is told to goes on to another, or waits to be let go.
+/// Locks a byte, reports it, and waits for input. Then locks a second byte, if one is given, or exits.
 const LOCKER: &str = "
 import errno, fcntl, sys
 file = open(sys.argv[1], 'r+')
@@ -25,7 +24,7 @@ if len(sys.argv) > 3:
         print('EDEADLK' if error.errno == errno.EDEADLK else error, flush=True)
 ";
 
-/// Locks a file, says so, and once it is told to writes over its first bytes.
+/// Locks a file, reports it, and waits for input. Then overwrites its first bytes.
 const WRITER: &str = "
 import errno, fcntl, os, sys
 file = os.open(sys.argv[1], os.O_RDWR)
@@ -40,7 +39,7 @@ except OSError as error:
     print(errno.errorcode[error.errno], flush=True)
 ";
 
-/// Locks a byte and lets it go, again and again.
+/// Locks and unlocks bytes in a loop.
 const MANY: &str = "
 import fcntl, sys
 file = open(sys.argv[1], 'r+')
@@ -49,7 +48,7 @@ for n in range(int(sys.argv[2])):
     fcntl.lockf(file, fcntl.LOCK_UN, 1, n)
 ";
 
-/// A holder of locks is given up after five seconds and a half of silence; machines are busy.
+/// Time allowed for revoking a silent holder's locks: 5.5 s, plus a margin for busy machines.
 const GIVEN_UP: Duration = Duration::from_secs(30);
 
 struct Locker {
@@ -74,17 +73,17 @@ impl Locker {
     }
 
     fn go_on(&mut self) {
-        self.child.stdin.take().expect("its input").write_all(b"go on\n").expect("tell it");
+        self.child.stdin.take().expect("its input").write_all(b"go on\n").expect("write to its stdin");
     }
 
     fn says(&mut self) -> String {
         let mut line = String::new();
-        self.out.read_line(&mut line).expect("hear of it");
+        self.out.read_line(&mut line).expect("read its stdout");
         line.trim().to_string()
     }
 }
 
-/// Whether the first byte of a file is locked for somebody else.
+/// Whether another process has locked the first byte of a file.
 fn is_locked(file: &Path) -> bool {
     let script = "
 import fcntl, sys
@@ -99,7 +98,7 @@ except BlockingIOError:
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a plain path")
+    path.to_str().expect("a UTF-8 path")
 }
 
 #[test]
@@ -109,7 +108,7 @@ fn a_lock_outlives_nodes_and_goes_with_its_mount() {
     fs::write(a.path.join("file"), b"x").expect("write");
     let (here, there) = (a.path.join("file"), b.path.join("file"));
     let mut holder = Locker::start(&here, &["0"]);
-    // One of them leads the group.
+    // One of them is the group's leader.
     for node in 0..3 {
         fabric.nodes[node].kill();
         assert!(is_locked(&there) && is_locked(&here));
@@ -117,7 +116,7 @@ fn a_lock_outlives_nodes_and_goes_with_its_mount() {
         fabric.wait_whole();
     }
 
-    // Two who wait for each other over two mounts: one is told, the other goes on.
+    // A deadlock across two mounts: one process gets EDEADLK, and the other proceeds.
     let mut lockers = [Locker::start(&here, &["1", "2"]), Locker::start(&there, &["2", "1"])];
     lockers.iter_mut().for_each(Locker::go_on);
     let mut heard: Vec<String> = lockers.iter_mut().map(Locker::says).collect();
@@ -127,7 +126,7 @@ fn a_lock_outlives_nodes_and_goes_with_its_mount() {
 
     a.child().expect("a process").kill().expect("kill the mount");
     a.forget();
-    wait_for("the lock of a mount that is gone", || !is_locked(&there));
+    wait_for("the dead mount's lock to be released", || !is_locked(&there));
     holder.go_on();
     assert!(ends(&mut holder.child));
     b.unmount();
@@ -160,13 +159,13 @@ fn a_stopped_mount_loses_its_locks_and_what_it_would_write_under_them() {
     let stopped = Instant::now();
     let mut other = Locker::run(WRITER, &there, &["other"]);
     let waited = stopped.elapsed();
-    say(&format!("the lock of a stopped mount was given to another one after {waited:.1?}"));
+    say(&format!("the lock of a stopped mount was granted to another after {waited:.1?}"));
     assert!(waited < GIVEN_UP, "{waited:?}");
     other.go_on();
     assert_eq!(other.says(), "written");
     signal(pid, libc::SIGCONT);
     sleeper.go_on();
-    assert_eq!(sleeper.says(), "EIO", "it believed to have the lock");
+    assert_eq!(sleeper.says(), "EIO", "a write under a lost lock must fail");
     for mut locker in [sleeper, other] {
         assert!(ends(&mut locker.child));
     }
@@ -193,7 +192,7 @@ fn a_data_base_is_shared_by_two_mounts() {
             let mut out = File::create(&script).expect("make a script");
             writeln!(out, ".timeout 600000\n.bail on").expect("write the script");
             for n in 0..each {
-                // Each builds on what all did before.
+                // Each transaction depends on all earlier ones.
                 writeln!(out, "BEGIN IMMEDIATE; INSERT INTO t SELECT {who}, {n}, 1 + count(*) FROM t; COMMIT;")
                     .expect("write the script");
             }
@@ -202,7 +201,7 @@ fn a_data_base_is_shared_by_two_mounts() {
         })
         .collect();
     for mut writer in writers {
-        assert!(ends(&mut writer) && writer.wait().expect("its end").success());
+        assert!(ends(&mut writer) && writer.wait().expect("wait for the process").success());
     }
     for mount in [&a, &b] {
         let found = run("sqlite3", &[text(&base(mount)), "SELECT count(*), max(sum), count(DISTINCT sum) FROM t;"]);

@@ -1,4 +1,4 @@
-//! What a fabric promises, tried on real processes with a real mount. Needs root and fuse3.
+//! System tests of a cluster's guarantees, with real processes and real mounts. Needs root and fuse3.
 
 mod bad_input;
 mod clones;

@@ -1,4 +1,4 @@
-//! What a fabric takes of memory under many open files and many clients, all of whom write and read at a time. The full load:
+//! Memory use with many open files and many clients that read and write concurrently. For the full load:
 //! `WEFT_FILES=10000 WEFT_CLIENTS=1000 cargo test --release -p weft-tests --test system memory -- --nocapture`.
 
 use std::fs::{self, File};
@@ -12,14 +12,14 @@ use weft_tests::{Fabric, resident, say};
 
 const NODE_MOST: u64 = 512 << 20;
 const MOUNT_MOST: u64 = 384 << 20;
-/// Open files below one folder.
+/// Open files per directory.
 const PER_FOLDER: usize = 500;
 
 fn load(name: &str, usual: usize) -> usize {
     std::env::var(name).map_or(usual, |text| text.parse().expect("a number"))
 }
 
-/// Lets this process have as many files open as it may.
+/// Raises this process's open file limit to the hard limit.
 pub(crate) fn more_files() {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: both calls only read or write the struct given to them.
@@ -31,10 +31,11 @@ pub(crate) fn more_files() {
     assert_eq!(raised, 0, "raise the limit of open files: {}", std::io::Error::last_os_error());
 }
 
-/// A whole chunk: what takes most of a server's memory.
+/// A full-size chunk, which costs a server the most memory.
 const CHUNK: usize = 4 << 20;
 
-/// All clients write a chunk at a time, then read one that another wrote. Whom a server has no room for waits for its turn.
+/// All clients write a chunk concurrently, then read another client's. Servers apply backpressure when out of buffer
+/// space.
 async fn all_at_once(sessions: &[(Arc<Client>, weft_client::File)]) {
     let whole = |n: usize| Bytes::from(vec![n as u8 | 1; CHUNK]);
     let written = sessions.iter().enumerate().map(|(n, (_, file))| async move {
@@ -53,7 +54,7 @@ async fn all_at_once(sessions: &[(Arc<Client>, weft_client::File)]) {
             let piece = file.read_at(at as u64, 1 << 20).await?;
             assert!(
                 !piece.is_empty() && piece.iter().all(|byte| *byte == of as u8 | 1),
-                "client {n} reads others' bytes"
+                "client {n} reads another client's data"
             );
             at += piece.len();
         }
@@ -64,7 +65,7 @@ async fn all_at_once(sessions: &[(Arc<Client>, weft_client::File)]) {
     }
 }
 
-/// So many sessions of the library at once, each of which makes a file, writes it and keeps it open.
+/// Connects `count` library clients, each of which creates a file, writes it and keeps it open.
 async fn clients(addrs: Vec<String>, count: usize) -> Vec<(Arc<Client>, weft_client::File)> {
     let mut made = Vec::new();
     for n in 0..count {
@@ -89,7 +90,7 @@ fn memory_is_bounded_under_many_open_files_and_clients() {
     for n in 0..files {
         let folder = mount.path.join(format!("d{}", n / PER_FOLDER));
         if n % PER_FOLDER == 0 {
-            fs::create_dir(&folder).expect("make a folder");
+            fs::create_dir(&folder).expect("create a directory");
         }
         let mut file =
             File::options().create(true).read(true).write(true).truncate(true).open(folder.join(n.to_string()));
@@ -112,14 +113,14 @@ fn memory_is_bounded_under_many_open_files_and_clients() {
     }
     let mib = |bytes: u64| bytes >> 20;
     for (n, node) in fabric.nodes.iter().enumerate() {
-        let (now, most) = resident(node.pid().expect("it runs"));
-        say(&format!("node {}: {} MiB, at the most {} MiB", n + 1, mib(now), mib(most)));
-        assert!(most < NODE_MOST, "node {} took {} MiB", n + 1, mib(most));
+        let (now, most) = resident(node.pid().expect("the process is running"));
+        say(&format!("node {}: {} MiB, peak {} MiB", n + 1, mib(now), mib(most)));
+        assert!(most < NODE_MOST, "node {} used {} MiB", n + 1, mib(most));
     }
-    let pid = mount.child().expect("it runs").id();
+    let pid = mount.child().expect("the process is running").id();
     let (now, most) = resident(pid);
-    say(&format!("mount: {} MiB, at the most {} MiB, {files} files open, {count} clients", mib(now), mib(most)));
-    assert!(most < MOUNT_MOST, "the mount took {} MiB", mib(most));
+    say(&format!("mount: {} MiB, peak {} MiB, {files} files open, {count} clients", mib(now), mib(most)));
+    assert!(most < MOUNT_MOST, "the mount used {} MiB", mib(most));
     runtime.block_on(async {
         for (client, file) in sessions {
             file.close().await.expect("close");

@@ -1,4 +1,4 @@
-//! Two sites that mirror volumes to each other over a bad link, while links break and machines die.
+//! Mirrors between two sites over a bad link, with link and node failures.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -11,7 +11,7 @@ use weft_tests::{Fabric, Relay, Road, make_tree, run, wait_for};
 
 const MIB: u64 = 1 << 20;
 
-/// A long way that loses some, harms some, and brings some twice.
+/// A WAN link with some loss, corruption and duplication.
 pub(crate) const ROAD: Road = Road {
     delay: Duration::from_millis(10),
     jitter: Duration::from_millis(4),
@@ -22,22 +22,22 @@ pub(crate) const ROAD: Road = Road {
     cut: false,
 };
 
-/// Has `here` trust `there`, and reach it at an address of its choice.
+/// Makes `here` trust `there`, and reach it at address `at`.
 pub(crate) fn trust(here: &Fabric, there: &Fabric, name: &str, at: &str) {
     trust_by(here, there, name, &["--at", at]);
 }
 
-/// The same by other arguments.
+/// Imports the trust bundle of `there` into `here`, with extra arguments.
 pub(crate) fn trust_by(here: &Fabric, there: &Fabric, name: &str, args: &[&str]) {
     let card = here.folder().join(format!("{name}.site"));
-    fs::write(&card, there.weft(&["site", "trust", "export"])).expect("write the card");
-    let card = card.to_str().expect("a plain path");
+    fs::write(&card, there.weft(&["site", "trust", "export"])).expect("write the trust bundle");
+    let card = card.to_str().expect("a UTF-8 path");
     here.weft(&[&["site", "trust", "import", card, "--as", name][..], args].concat());
 }
 
-/// What `find` says of a tree, but for inode numbers.
+/// A tree's listing by `find`, without inode numbers.
 fn listing(root: &Path) -> Vec<String> {
-    let root = root.to_str().expect("a plain path");
+    let root = root.to_str().expect("a UTF-8 path");
     let output =
         Command::new("find").args([root, "-printf", "%P %y %m %U %G %n %s %T@ %l\\n"]).output().expect("run find");
     let mut lines: Vec<String> = String::from_utf8_lossy(&output.stdout).lines().map(String::from).collect();
@@ -45,26 +45,26 @@ fn listing(root: &Path) -> Vec<String> {
     lines
 }
 
-/// Waits until two trees are the same, down to the bytes. A mount may show for a second what it knew.
+/// Waits until two trees are identical, including their data. A mount may serve cached state for a second.
 pub(crate) fn same(one: &Path, other: &Path) {
     wait_for("the same tree", || listing(one) == listing(other));
-    assert!(listing(one).len() > 1, "there is something");
-    let paths = [one, other].map(|path| path.to_str().expect("a plain path"));
+    assert!(listing(one).len() > 1, "the tree is not empty");
+    let paths = [one, other].map(|path| path.to_str().expect("a UTF-8 path"));
     run("diff", &["-r", "--no-dereference", paths[0], paths[1]]);
 }
 
-/// Waits until a mirror has what its source has now.
+/// Waits until a mirror has caught up with its source.
 pub(crate) fn caught_up(site: &Fabric, volume: &str) -> serde_json::Value {
     wait_for("a mirror", || site.try_weft(&["mirror", "status", volume, "--wait"]).status.success());
     status(site, volume)
 }
 
-/// What a mirror says of itself.
+/// A mirror's status.
 pub(crate) fn status(site: &Fabric, volume: &str) -> serde_json::Value {
     serde_json::from_str(&site.weft(&["mirror", "status", volume, "--json"])).expect("JSON from weft")
 }
 
-/// A file that can't be packed, and shares nothing with those of other seeds.
+/// Writes an incompressible file that shares no data with those of other seeds.
 pub(crate) fn noise(path: PathBuf, seed: u64, len: u64) {
     use rand::{Rng, SeedableRng};
     let mut bytes = vec![0u8; len as usize];
@@ -87,11 +87,11 @@ fn a_mirror_survives_what_links_and_machines_do() {
         noise(source.join(format!("big{n}")), n, 12 * MIB);
     }
     let all: u64 = {
-        let used = run("du", &["-s", "--apparent-size", "-B1", source.to_str().expect("a plain path")]);
+        let used = run("du", &["-s", "--apparent-size", "-B1", source.to_str().expect("a UTF-8 path")]);
         used.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).expect("a number")
     };
 
-    // First the source dies, then the link, then the mirror's own machine.
+    // Fail the source, then the link, then the destination.
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "copy", "--continuous"]);
     wait_for("the first quarter", || relay.bytes() > all / 4);
     north.nodes[0].kill();
@@ -103,47 +103,47 @@ fn a_mirror_survives_what_links_and_machines_do() {
     std::thread::sleep(Duration::from_secs(1));
     relay.set(ROAD);
     wait_for("three quarters", || relay.bytes() > all / 4 * 3);
-    assert_eq!(relay.handshakes(), handshakes, "another address and a cut ended the connection");
+    assert_eq!(relay.handshakes(), handshakes, "the connection must survive an address change and an outage");
     if mirror.join("big0").exists() {
-        assert!(relay.bytes() > 6 * 12 * MIB, "nothing is shown before all of it is there");
+        assert!(relay.bytes() > 6 * 12 * MIB, "an incomplete snapshot must not be visible");
     }
     south.nodes[0].kill();
     south.nodes[0].start();
     let status = caught_up(&south, "copy");
     same(&source, &mirror);
-    // As the mirror counts them: how many datagrams are repeated depends on how busy this machine is.
+    // Use the mirror's own count: retransmissions on the link depend on this machine's load.
     let counted = status["history"][0]["sent_bytes"].as_u64().expect("a number");
     assert!(counted > 0 && counted <= all, "{counted} bytes of chunks were sent for {all}: {status}");
     let sent = relay.bytes();
 
-    // Names cost nothing.
+    // Renames transfer no file data.
     fs::rename(source.join("tree"), source.join("moved")).expect("rename");
     fs::rename(source.join("big0"), source.join("moved/big")).expect("rename");
     caught_up(&south, "copy");
     same(&source, &mirror);
-    assert!(relay.bytes() - sent < MIB, "{} bytes were sent for two names", relay.bytes() - sent);
-    let refused = fs::write(mirror.join("mine"), b"x").expect_err("only the mirror changes it");
+    assert!(relay.bytes() - sent < MIB, "{} bytes were sent for two renames", relay.bytes() - sent);
+    let refused = fs::write(mirror.join("mine"), b"x").expect_err("a mirror is read-only");
     assert_eq!(refused.raw_os_error(), Some(libc::EROFS));
 
-    // The link is gone for good: both go on by themselves.
+    // The link fails permanently, and the sites diverge.
     relay.set(Road { cut: true, ..ROAD });
     fs::write(source.join("late"), b"not sent").expect("write");
     south.weft(&["mirror", "promote", "copy"]);
-    fs::write(mirror.join("new"), b"written here").expect("a volume like any other");
+    fs::write(mirror.join("new"), b"written here").expect("a promoted mirror is writable");
     fs::remove_file(mirror.join("big1")).expect("remove");
 
-    // The old source follows, and keeps what only it had.
+    // The old source becomes the mirror, and preserves its unsent changes.
     north.weft(&["mirror", "reverse", "data", "--continuous", "--clone", "salvage"]);
     caught_up(&north, "data");
     same(&mirror, &source);
     let kept = fs::read_dir(source.join(".snapshot")).expect("snapshots").map(|entry| entry.expect("an entry").path());
     let kept: Vec<PathBuf> =
         kept.filter(|path| path.file_name().is_some_and(|name| name.as_bytes().starts_with(b"unsent-"))).collect();
-    assert_eq!(fs::read(kept[0].join("late")).expect("what was not sent"), b"not sent");
-    // In its clone somebody can go on with it.
+    assert_eq!(fs::read(kept[0].join("late")).expect("the unsent file"), b"not sent");
+    // The unsent changes are writable in the clone.
     let salvaged = there.path.join("salvage/late");
-    wait_for("a volume of what was not sent", || fs::read(&salvaged).is_ok_and(|bytes| bytes == b"not sent"));
-    fs::write(&salvaged, b"looked through").expect("write to what was not sent");
+    wait_for("the clone of the unsent changes", || fs::read(&salvaged).is_ok_and(|bytes| bytes == b"not sent"));
+    fs::write(&salvaged, b"looked through").expect("write to the clone");
 }
 
 #[test]
@@ -159,21 +159,21 @@ fn a_reverse_or_a_promote_by_mistake_is_taken_back() {
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "copy", "--continuous", "--wait"]);
     assert_eq!(status(&south, "copy")["history"][0]["sent_bytes"], 12, "small files count too");
 
-    // Nobody has promoted the mirror.
+    // A mistaken reverse: the mirror was not promoted.
     north.weft(&["mirror", "reverse", "data"]);
     north.weft(&["mirror", "promote", "data"]);
     fs::write(source.join("second"), b"the source again").expect("write");
     caught_up(&south, "copy");
     same(&source, &mirror);
 
-    // The source was not lost after all.
+    // A mistaken promote: the source was not lost after all.
     assert!(south.weft(&["mirror", "promote", "copy"]).contains("weft mirror reverse data"));
     [&source, &mirror].iter().for_each(|root| fs::write(root.join("own"), root.as_os_str().as_bytes()).expect("write"));
-    wait_for("word of it", || south.weft(&["mirror", "list"]).contains("both changed"));
+    wait_for("the divergence to be reported", || south.weft(&["mirror", "list"]).contains("both changed"));
     let advice = ["mirror", "reverse", "copy", "--from", "north:data"];
     let said = south.weft(&["mirror", "status", "copy"]);
     assert!(said.contains(&advice.join(" ")) && said.trim_end().ends_with("own"), "{said}");
-    assert!(!south.try_weft(&advice[..3]).status.success(), "it may have been meant for the other site");
+    assert!(!south.try_weft(&advice[..3]).status.success(), "reversing without --from is ambiguous");
     south.weft(&[&advice[..], &["--continuous"]].concat());
     caught_up(&south, "copy");
     same(&source, &mirror);
@@ -185,27 +185,27 @@ fn a_site_with_certificates_lets_in_whom_it_trusts() {
     let south = north.start_beside();
     north.weft(&["volume", "create", "data"]);
     trust(&south, &north, "north", &north.nodes[0].addr);
-    // Its door is open, for somebody else.
+    // The source accepts mirror connections, but from another site.
     let west = south.start_beside();
     trust(&north, &west, "west", &west.nodes[0].addr);
     drop(west);
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "data", "--continuous"]);
     let trouble = || status(&south, "data")["trouble"].as_str().unwrap_or_default().to_string();
-    wait_for("a refusal", || trouble().contains("weft site trust import"));
+    wait_for("an error", || trouble().contains("weft site trust import"));
     let audit = north.nodes[0].folder.join("data/audit/log");
-    wait_for("a line about it", || fs::read_to_string(&audit).is_ok_and(|lines| lines.contains("is not trusted here")));
+    wait_for("an audit record", || fs::read_to_string(&audit).is_ok_and(|lines| lines.contains("is not trusted here")));
 
     trust(&north, &south, "south", &south.nodes[0].addr);
     let status = caught_up(&south, "data");
     assert_eq!((&status["whole"], &status["trouble"]), (&true.into(), &serde_json::Value::Null));
 
-    // Whoever may not look into one volume is shown the others.
+    // A user without access to one volume still sees the others.
     north.weft(&["volume", "create", "closed"]);
     let mount = north.mount();
     fs::set_permissions(mount.path.join("closed"), fs::Permissions::from_mode(0o700)).expect("close a volume");
     let anna = north.folder().join("anna.credential");
-    north.weft(&["user", "add", "anna", "--uids", "1000", "--out", anna.to_str().expect("a plain path")]);
-    wait_for("a list that passes over one volume", || {
+    north.weft(&["user", "add", "anna", "--uids", "1000", "--out", anna.to_str().expect("a UTF-8 path")]);
+    wait_for("a listing that skips one volume", || {
         let listed = north.try_weft_as(Some(&anna), &["mirror", "list"]);
         let (shown, told) = (String::from_utf8_lossy(&listed.stdout), String::from_utf8_lossy(&listed.stderr));
         assert!(listed.status.success() && shown.contains("followed"), "{shown}{told}");

@@ -1,8 +1,8 @@
-//! A volume with many files, in which two mounts write, and a snapshot of it five times a second: each opens, and is one
-//! moment of both mounts.
+//! Takes five snapshots per second of a volume with many files while two mounts write to it. Each snapshot must be
+//! readable, and point-in-time across both mounts.
 //!
-//! A few files and seconds with every change. The full length:
-//! `WEFT_FILES=200000 WEFT_SECONDS=60 cargo test --release -p weft-tests --test system moments -- --nocapture`.
+//! The quick tier uses few files and seconds. For the full length: `WEFT_FILES=200000 WEFT_SECONDS=60 cargo test
+//! --release -p weft-tests --test system point_in_time -- --nocapture`.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -14,22 +14,22 @@ use weft_tests::{Fabric, PATIENCE, number, say};
 
 use crate::snapshots::Stops;
 
-/// From one snapshot to the next, where taking it and looking at it takes no longer.
+/// Interval between snapshots, unless taking and checking one takes longer.
 const EVERY: Duration = Duration::from_millis(200);
-/// Files in one directory.
+/// Files per directory.
 const FOLDER: u64 = 1000;
 const WRITERS: u64 = 2;
 
-/// What one writer has below the root of a mount, or of a snapshot.
+/// One writer's paths below the root of a mount or a snapshot.
 struct Places<'a> {
     root: &'a Path,
     writer: u64,
-    /// In the volume, those of all writers.
+    /// Number of files in the volume, for all writers together.
     files: u64,
 }
 
 impl Places<'_> {
-    /// Where it works through one mount, and where through the other.
+    /// The directory that it writes first, through one mount; `last` is the one written through the other.
     fn first(&self) -> PathBuf {
         self.root.join(format!("first{}", self.writer))
     }
@@ -38,14 +38,14 @@ impl Places<'_> {
         self.root.join(format!("last{}", self.writer))
     }
 
-    /// The one of the many files whose turn it is in a round.
+    /// The file of the large set that a round writes.
     fn one_of_many(&self, round: u64) -> PathBuf {
         let nth = (round * WRITERS + self.writer) % self.files;
         self.root.join(format!("many/{}/{nth}", nth / FOLDER))
     }
 }
 
-/// Writes a number in the place of the one that is there.
+/// Overwrites a file's number in place.
 fn put(path: &Path, n: u64) {
     let file = File::options().create(true).truncate(false).write(true).open(path);
     let done = file.and_then(|mut file| file.write_all(format!("{n:020}").as_bytes()));
@@ -54,11 +54,11 @@ fn put(path: &Path, n: u64) {
 
 fn get(path: &Path) -> u64 {
     let text = fs::read_to_string(path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()));
-    text.parse().unwrap_or_else(|_| panic!("{}: {text:?} is no number", path.display()))
+    text.parse().unwrap_or_else(|_| panic!("{}: {text:?} is not a number", path.display()))
 }
 
-/// One round after the other: its number goes into a file on the one mount, into the name of another one there, into one of
-/// the many, and into a file on the other mount.
+/// Each round writes its number to a file, a file name and one of the large set through one mount, then to a file
+/// through the other.
 fn write(here: &Places<'_>, there: &Places<'_>, stop: &AtomicBool) {
     let at = |round: u64| here.first().join(format!("at-{round}"));
     for round in 1.. {
@@ -72,8 +72,7 @@ fn write(here: &Places<'_>, there: &Places<'_>, stop: &AtomicBool) {
     }
 }
 
-/// Looks at what a writer had done in a moment: whatever is there, all that came before it is there too. Says which round was
-/// the last that it had finished.
+/// Checks that a snapshot has a prefix of a writer's operations. Returns its last finished round.
 fn look(places: &Places<'_>) -> u64 {
     let (root, writer) = (places.root.display(), places.writer);
     let (begun, done) = (get(&places.first().join("number")), get(&places.last().join("number")));
@@ -92,7 +91,7 @@ fn look(places: &Places<'_>) -> u64 {
 
 #[test]
 fn snapshots_five_times_a_second_are_each_one_moment_of_many_files() {
-    // Two of a writer at the least, so that the one of a finished round is not written in the next.
+    // At least two per writer, so that the next round does not overwrite the last finished round's file.
     let files = number("WEFT_FILES", 400).next_multiple_of(WRITERS).max(2 * WRITERS);
     let length = Duration::from_secs(number("WEFT_SECONDS", 2));
     let mut fabric = Fabric::start(3);
@@ -101,18 +100,18 @@ fn snapshots_five_times_a_second_are_each_one_moment_of_many_files() {
     for nth in 0..files {
         let folder = a.path.join(format!("many/{}", nth / FOLDER));
         if nth % FOLDER == 0 {
-            fs::create_dir_all(&folder).expect("make a directory");
+            fs::create_dir_all(&folder).expect("create a directory");
         }
         put(&folder.join(nth.to_string()), 0);
     }
-    say(&format!("{files} files made in {:.1?}", began.elapsed()));
-    // Each begins on another mount, which makes the directory and may lease it.
+    say(&format!("{files} files created in {:.1?}", began.elapsed()));
+    // Each writer starts on a different mount, which creates the directory and may lease it.
     let sides = [(&a.path, &b.path), (&b.path, &a.path)].into_iter().zip(0..WRITERS);
     let sides = sides.map(|((here, there), writer)| [here, there].map(|root| Places { root, writer, files }));
     let sides: Vec<[Places<'_>; 2]> = sides.collect();
     for [here, there] in &sides {
         for folder in [here.first(), there.last()] {
-            fs::create_dir(&folder).expect("make a directory");
+            fs::create_dir(&folder).expect("create a directory");
             put(&folder.join("number"), 0);
         }
         put(&here.first().join("at-0"), 0);
@@ -140,7 +139,7 @@ fn snapshots_five_times_a_second_are_each_one_moment_of_many_files() {
         }
     });
     say(&format!("{} snapshots, each taken within {longest:.1?}", seen.len()));
-    // Nothing that came later has changed them.
+    // Later writes have not changed the snapshots.
     for nth in (0..seen.len()).step_by(seen.len().div_ceil(10)) {
         assert_eq!(look_at(nth), seen[nth], "snapshot {nth}");
     }

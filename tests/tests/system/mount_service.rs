@@ -15,7 +15,7 @@ fn errors(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Closed files in a new directory, where the mount holds them back.
+/// Writes and closes files in a new directory, where they stay in the mount's write-back batch.
 fn write_files(dir: &Path) {
     fs::create_dir(dir).unwrap();
     (0..200).for_each(|n| fs::write(dir.join(n.to_string()), vec![n as u8; 6000]).unwrap());
@@ -91,7 +91,7 @@ fn unmount_fails_while_data_cannot_be_stored() {
     let mut file = File::create(mount.path.join("file")).unwrap();
     fabric.nodes[0].signal(libc::SIGSTOP);
     std::io::Write::write_all(&mut file, b"held").unwrap();
-    // Its own descriptors are out of the way: closing an inherited one would wait for the node.
+    // Use a private descriptor table: closing an inherited descriptor would wait for the stopped node.
     let failed = std::thread::scope(|scope| {
         let unmount = scope.spawn(|| {
             weft_tests::own_files();
@@ -124,7 +124,7 @@ fn fstab_mounts_a_subdirectory_in_the_background_and_over_a_dead_mount() {
     let line =
         format!("{} {} {kind} _netdev,credential_group_readable,{options} 0 0\n", fabric.connect(), text(&point.0));
     fs::write(&fstab, line).unwrap();
-    // The second time, the mount table shows that nothing is to do.
+    // The second run finds it in the mount table and does nothing.
     for _ in 0..2 {
         let mounted = mount(&["--all", "--fstab", text(&fstab)]);
         assert!(mounted.status.success(), "{}", errors(&mounted));

@@ -1,4 +1,4 @@
-//! Nodes whose addresses change, whose links are slow, or whose listening socket cannot reach everybody.
+//! Nodes with changed addresses, slow links, or a listening socket that cannot reach every peer.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -19,7 +19,7 @@ fn nodes_that_all_restart_at_new_addresses_elect_a_leader() {
     let mut silent = Vec::new();
     for node in &mut fabric.nodes {
         node.stop();
-        // An old address takes connections and never answers, which costs as much as one that drops packets.
+        // The old address accepts connections and never replies, which is as slow as dropping packets.
         silent.push(TcpListener::bind(&node.addr).unwrap());
         node.addr = format!("localhost:{}", free_port());
     }
@@ -69,7 +69,7 @@ fn a_new_leader_commits_over_a_slow_link() {
         fabric.nodes[node].start();
         fabric.wait_whole();
     }
-    // Small synced writes ride in log entries, and a probe carries half of the log.
+    // Small synced writes are inline in log entries, and a replication probe carries half of the log.
     let mut mount = fabric.mount();
     let mut file = File::create(mount.path.join("file")).unwrap();
     (0..300).for_each(|_| file.write_all(&[7; 16 << 10]).and_then(|()| file.sync_all()).unwrap());

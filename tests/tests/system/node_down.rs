@@ -1,4 +1,4 @@
-//! One node down, any: reads and writes go on without an error, and it catches up when it comes back.
+//! With any one node down, reads and writes continue without errors, and the node catches up when it returns.
 
 use std::fs;
 
@@ -9,14 +9,14 @@ fn any_one_node_may_be_down() {
     let mut fabric = Fabric::start(3);
     let mut mount = fabric.mount();
     let root = mount.path.clone();
-    // Some at the root, at the server one by one; some in directories that the mount makes and leases.
+    // Some files go in the root, one request each; others in directories that the mount creates and leases.
     let place = |round: usize, n: usize| match n % 2 {
         0 => root.join(format!("r{round}-{n}")),
         _ => root.join(format!("d{round}/{n}")),
     };
     let content = |round: usize, n: usize| vec![(round * 50 + n) as u8; 3000 + n * 1500];
     let write = |round: usize| {
-        fs::create_dir(root.join(format!("d{round}"))).expect("make a directory");
+        fs::create_dir(root.join(format!("d{round}"))).expect("create a directory");
         for n in 0..40 {
             let path = place(round, n);
             fs::write(&path, content(round, n)).unwrap_or_else(|error| panic!("write {}: {error}", path.display()));
@@ -32,7 +32,7 @@ fn any_one_node_may_be_down() {
     write(0);
     for node in 0..3 {
         fabric.nodes[node].kill();
-        // What the kernel has cached proves nothing.
+        // Reads from the kernel's cache would prove nothing.
         evict(&root);
         for round in 0..=node {
             check(round);

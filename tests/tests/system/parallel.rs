@@ -1,5 +1,5 @@
-//! Sixteen clients at once in one directory, creating, renaming and unlinking at random: the final tree equals a plain
-//! model fed with the group's log in its order.
+//! Sixteen concurrent clients randomly create, rename and unlink in one directory. The final tree must equal a
+//! reference model that replays the group's log.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,14 +21,14 @@ const CLIENTS: u64 = 16;
 const OPS: usize = 60;
 const NAMES: u64 = 40;
 
-/// The obvious tree: one directory of names, each standing for a number.
+/// The reference model: one directory that maps names to inode numbers.
 #[derive(Default)]
 struct Model {
     names: BTreeMap<Bytes, u64>,
-    /// Names of each inode.
+    /// Link count of each inode.
     links: BTreeMap<u64, u32>,
     next: u64,
-    /// Requests carried out already: a retried one is in the log twice.
+    /// Requests already applied: a retried one is in the log twice.
     done: std::collections::BTreeSet<(u64, u64)>,
 }
 
@@ -78,7 +78,9 @@ impl Model {
                         self.names.insert(from, target);
                         self.names.insert(to, moved);
                     }
-                    (RenameMode::Whiteout | RenameMode::WhiteoutNoReplace, _) => panic!("nobody asked for a whiteout"),
+                    (RenameMode::Whiteout | RenameMode::WhiteoutNoReplace, _) => {
+                        panic!("the workload makes no whiteouts")
+                    }
                     (RenameMode::Replace | RenameMode::NoReplace, _) => {
                         self.drop_name(&to);
                         self.names.remove(&from);
@@ -86,7 +88,7 @@ impl Model {
                     }
                 }
             }
-            other => panic!("nobody asked for {other:?}"),
+            other => panic!("unexpected operation {other:?}"),
         }
     }
 }
@@ -171,9 +173,9 @@ fn sixteen_clients_leave_the_tree_that_the_log_says() {
     assert_eq!(found, expected);
 }
 
-/// The entries of a group's log, in order, as a stopped node holds them.
+/// The entries of a group's log on a stopped node, in order.
 async fn logged(data: &Path, group: GroupId) -> Vec<(u64, Entry)> {
-    read_log(Arc::new(RealDisk::open(data).expect("open the folder")), Arc::new(OsDice), group)
+    read_log(Arc::new(RealDisk::open(data).expect("open the data directory")), Arc::new(OsDice), group)
         .await
         .expect("read the log")
 }

@@ -1,4 +1,4 @@
-//! Nodes that are emptied and taken away, and nodes that die for good: others take over what they held.
+//! Placement: other nodes take over the data of nodes that are drained and removed, or that fail permanently.
 
 use std::path::Path;
 
@@ -15,16 +15,16 @@ fn write_tree(fabric: &mut Fabric) -> (std::path::PathBuf, weft_tests::Mount) {
 }
 
 fn compare(source: &Path, mount: &weft_tests::Mount) {
-    // What the kernel has cached proves nothing.
+    // Reads from the kernel's cache would prove nothing.
     evict(&mount.path.join("copy"));
     run("diff", &["-r", text(source), text(&mount.path.join("copy"))]);
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a plain path")
+    path.to_str().expect("a UTF-8 path")
 }
 
-/// Members of all placement groups, by state, on a node.
+/// The number of placement groups with a member on `node`.
 fn members_on(status: &Value, node: u64) -> usize {
     let groups = status["placement"].as_array().expect("placement groups").iter();
     groups.filter(|pg| pg["members"].as_array().expect("members").iter().any(|member| member["node"] == node)).count()
@@ -41,19 +41,19 @@ fn a_drained_node_can_be_taken_away() {
     fabric.nodes[1].kill();
     compare(&source, &mount);
     fabric.wait_whole();
-    wait_for("the site to forget the node", || fabric.try_weft(&["node", "remove", "2"]).status.success());
+    wait_for("the node to be removed", || fabric.try_weft(&["node", "remove", "2"]).status.success());
     let nodes: Value = serde_json::from_str(&fabric.weft(&["node", "list", "--json"])).expect("JSON");
     assert_eq!(nodes.as_array().expect("nodes").len(), 3, "{nodes}");
-    // Three nodes are left, and three copies: from here on a drain leads nowhere, and says so.
+    // With three nodes left and three copies, a further drain stalls and reports why.
     let stuck: Value =
         serde_json::from_str(&fabric.weft(&["node", "drain", "3", "--no-wait", "--json"])).expect("JSON");
     assert_eq!(stuck["safe"], false, "{stuck}");
     assert!(stuck["stalls"].to_string().contains("3 other chunk nodes with room are needed, there are 2"), "{stuck}");
     fabric.weft(&["node", "undrain", "3"]);
-    // Who was removed and comes back is told so, and does no harm.
+    // A removed node that returns learns of its removal, and does no harm.
     fabric.nodes[1].start();
     let node = &fabric.nodes[1];
-    wait_for("the removed node to be told so", || node.log().contains("was removed from this site"));
+    wait_for("the removed node to report its removal", || node.log().contains("was removed from this site"));
     compare(&source, &mount);
     mount.unmount();
 }
@@ -69,7 +69,7 @@ fn a_node_that_dies_for_good_is_replaced() {
     fabric.wait_whole();
     let (source, mut mount) = write_tree(&mut fabric);
     fabric.nodes[3].kill();
-    wait_for("others to take the place of the dead node", || {
+    wait_for("the dead node to be replaced", || {
         let Some(status) = fabric.status() else { return false };
         let pgs = status["placement"].as_array().expect("placement groups").iter();
         let many = |pg: &Value| pg["factor"].as_u64() > Some(1);

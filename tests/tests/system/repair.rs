@@ -1,8 +1,7 @@
-//! A lost copy is made again, as fast as the settings allow, while others go on working.
+//! A lost copy is re-replicated within the configured rate limit, while clients keep working.
 //!
-//! With every change, little data under a tight limit. As a measurement, without a limit, with so many MiB:
-//! `WEFT_MIB=2048 cargo test --release -p weft-tests --test system repair -- --nocapture` prints how fast it was, and what it
-//! cost those who worked meanwhile.
+//! The quick tier uses little data and a tight limit. As a benchmark without a limit, `WEFT_MIB=2048 cargo test
+//! --release -p weft-tests --test system repair -- --nocapture` prints the repair rate and its effect on write latency.
 
 use std::fs::File;
 use std::io::Write;
@@ -13,14 +12,14 @@ use std::time::{Duration, Instant};
 
 use weft_tests::{Fabric, OPTIMISED, PATIENCE, say};
 
-/// MiB of data, and a second that a node may fetch, where nobody measures.
+/// The quick tier's data size in MiB; and, below, its rate limit in MiB/s.
 const LITTLE: u64 = 48;
 const LIMIT: u64 = 8;
-/// What may be under way beyond the limit: chunks fetched at the same time, and the one that begins at once.
+/// Burst allowed above the limit: the concurrently fetched chunks, and one that starts immediately.
 const AT_ONCE: u64 = 5 * (4 << 20);
 const FILE_MIB: u64 = 16;
 
-/// One small write made durable, again and again: how long each took.
+/// Issues small synced writes until `end`, and returns their sorted latencies.
 fn work(path: &Path, end: impl Fn() -> bool) -> Vec<Duration> {
     let file = File::options().create(true).truncate(false).write(true).open(path).expect("open");
     let mut took = Vec::new();
@@ -40,7 +39,7 @@ fn told(what: &str, took: &[Duration]) {
     say(&format!("{what}: {} writes, median {:?}, p99 {:?}", took.len(), at(0.5), at(0.99)));
 }
 
-/// Follows a node until the fabric is whole. Returns how often its progress was seen.
+/// Polls a node's progress until the cluster is healthy. Returns how often progress was reported.
 fn follow(fabric: &Fabric, node: usize, limit: Option<u64>) -> u32 {
     let mut looks = 0;
     let began = Instant::now();
@@ -90,14 +89,14 @@ fn a_lost_copy_is_made_again_within_the_limit() {
         let worker = scope.spawn(|| work(&path, || done.load(Ordering::Relaxed)));
         let looks = follow(&fabric, 2, (limit > 0).then_some(limit << 20));
         done.store(true, Ordering::Relaxed);
-        told("meanwhile", &worker.join().expect("it works"));
-        assert!(!OPTIMISED || limit == 0 || looks > 0, "its progress was never shown");
+        told("meanwhile", &worker.join().expect("the writer"));
+        assert!(!OPTIMISED || limit == 0 || looks > 0, "no progress was ever reported");
     });
     let took = began.elapsed();
-    // A lower bound, which a slow machine meets all the more.
+    // A lower bound, so a slow machine cannot fail it.
     assert!(limit == 0 || took.as_secs() >= (mib - (AT_ONCE >> 20)) / limit, "{mib} MiB were fetched in {took:?}");
-    say(&format!("{mib} MiB whole again after {took:?}: {:.0} MB/s", mib as f64 * 1.048_576 / took.as_secs_f64()));
-    let held = fabric.report(2).expect("it answers")["chunk_bytes"].as_u64();
+    say(&format!("{mib} MiB repaired in {took:?}: {:.0} MB/s", mib as f64 * 1.048_576 / took.as_secs_f64()));
+    let held = fabric.report(2).expect("the node's report")["chunk_bytes"].as_u64();
     assert!(held >= Some(mib << 20), "the node holds {held:?} bytes");
     mount.unmount();
 }

@@ -1,5 +1,5 @@
-//! Bytes flip at many places of one node's chunks while it is stopped: reads stay right, the damage is counted, healed
-//! and shown, and in the end its copies are whole.
+//! Corrupts many chunks of a stopped node. Reads must stay correct, and the corruption must be counted, reported and
+//! fully repaired.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use weft_tests::{Fabric, flip, wait_for};
 
-/// Rereads at once and without rest, compares often.
+/// Scrub continuously, and compare replicas often.
 const QUICK: &str = "[chunks]\nscrub_mib_s = 256\nscrub_pause_s = 0\ncompare_s = 2\nmissing_s = 1\n";
 
 #[test]
@@ -25,7 +25,7 @@ fn rot_on_one_node_is_healed() {
     fabric.nodes[1].configure(QUICK);
     fabric.nodes[1].start();
 
-    // Another mount has nothing in its cache.
+    // A fresh mount has an empty cache.
     let mut fresh = fabric.mount();
     for n in 0..40 {
         let found = fs::read(fresh.path.join(format!("f{n}"))).expect("read");
@@ -36,9 +36,9 @@ fn rot_on_one_node_is_healed() {
         let node = status["nodes"].as_array()?.iter().find(|node| node["addr"] == fabric.nodes[1].addr.as_str())?;
         Some((status["healthy"] == true, node["report"]["chunk_health"].clone()))
     };
-    // Two more rounds over everything after the last chunk was healed.
+    // Wait for two more scrub passes after the last repair.
     let mut calm = None;
-    wait_for("the node to be whole", || {
+    wait_for("the node to be repaired", || {
         let Some((true, now)) = health(&fabric) else { return false };
         let number = |key: &str| now[key].as_u64().unwrap_or(0);
         let (ill, reread) = (number("damaged") + number("missing"), number("reread"));
@@ -54,7 +54,7 @@ fn rot_on_one_node_is_healed() {
     assert_eq!((&now["waiting"], &now["unhealed"]), (&0.into(), &0.into()), "{now}");
     assert!(now["healed"].as_u64() > Some(10), "{now}");
 
-    // Its copies are whole: with both others gone one after the other, each file is read from two nodes, then again.
+    // Its copies are intact: read every file with each of the other nodes stopped in turn.
     let damaged = now["damaged"].clone();
     for gone in [0, 2] {
         fabric.nodes[gone].stop();
@@ -67,7 +67,7 @@ fn rot_on_one_node_is_healed() {
         fabric.wait_whole();
     }
     let (_, now) = health(&fabric).expect("the status");
-    assert_eq!(now["damaged"], damaged, "nothing else was damaged");
+    assert_eq!(now["damaged"], damaged, "no further corruption was found");
     fresh.unmount();
     mount.unmount();
 }

@@ -1,4 +1,4 @@
-//! The disk under one node fails: writes go on without it, the status says which it is, and it serves again when it works.
+//! One node's disk fails: writes continue without it, the status names it, and it serves again after repair.
 
 use std::fs;
 use std::io::Write;
@@ -41,7 +41,7 @@ fn a_disk_that_fails_takes_its_node_out_and_nobody_else() {
     for fail in [SickDisk::turn_read_only, SickDisk::pull_out] {
         more(&fabric, 3);
         fail(&disk);
-        wait_for("the disk to be known as failed", || {
+        wait_for("the disk to be reported as failed", || {
             more(&fabric, 1);
             let said = fabric.try_weft(&["cluster", "status"]);
             let said = String::from_utf8_lossy(&said.stdout).into_owned();
@@ -54,7 +54,7 @@ fn a_disk_that_fails_takes_its_node_out_and_nobody_else() {
         fabric.nodes[2].start();
         fabric.wait_whole();
     }
-    // Nothing is in its caches.
+    // A fresh mount has empty caches.
     let files = more(&fabric, 0);
     let mut fresh = fabric.mount();
     check(&fresh.path, files);

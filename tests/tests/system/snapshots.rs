@@ -1,5 +1,5 @@
-//! Snapshots of a fabric in which two mounts work: each is a moment, whatever the mounts hold back, and stays as it is while
-//! nodes die.
+//! Snapshots while two mounts write: each is point-in-time despite write-back batches, and is unchanged by node
+//! failures.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,11 +16,10 @@ fn names(dir: &Path) -> Vec<String> {
     entries.map(|entry| entry.expect("an entry").file_name().into_string().expect("UTF-8")).collect()
 }
 
-/// Files made in each directory between two snapshots, at the most: whoever looks through them must not fall behind.
+/// Maximum files created per directory between two snapshots, so that the checks keep up.
 const BETWEEN: usize = 20;
 
-/// Makes a file on the one mount, then one on the other, and so on, as many as are wanted by now; a third one gets a new name
-/// each time.
+/// Creates files alternately on the two mounts, up to `wanted`, and renames a marker file after each pair.
 fn work(here: &Path, there: &Path, wanted: &AtomicUsize, stop: &AtomicBool) {
     for n in 0.. {
         while n >= wanted.load(Ordering::Relaxed) && !stop.load(Ordering::Relaxed) {
@@ -35,7 +34,7 @@ fn work(here: &Path, there: &Path, wanted: &AtomicUsize, stop: &AtomicBool) {
     }
 }
 
-/// Files in both directories of a snapshot, which must have been there in one moment.
+/// Checks that both directories of a snapshot are from one point in time. Returns the number of file pairs.
 fn look(root: &Path, name: &str) -> usize {
     let snapshot = root.join(".snapshot").join(name);
     let (mut one, two) = (names(&snapshot.join("one")), names(&snapshot.join("two")));
@@ -45,7 +44,7 @@ fn look(root: &Path, name: &str) -> usize {
     assert!((two.len()..=two.len() + 1).contains(&one.len()), "{name}: {} and {} files", one.len(), two.len());
     for n in 0..two.len() {
         let (file, content) = (format!("f{n}"), vec![n as u8; LEN]);
-        // The last file may be just being written, unless there is one that was made after it.
+        // The last file may be incomplete, unless a later one exists.
         let whole = if n + 1 < one.len() { &["one", "two"][..] } else { &["one"] };
         for dir in whole {
             assert!(fs::read(snapshot.join(dir).join(&file)).expect("read") == content, "{name}: {dir}/{file}");
@@ -54,7 +53,7 @@ fn look(root: &Path, name: &str) -> usize {
     two.len()
 }
 
-/// Ends the work, also where a check has failed.
+/// Stops the workers on drop, even after a failed check.
 pub(crate) struct Stops<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for Stops<'_> {
@@ -68,8 +67,8 @@ fn each_snapshot_is_a_moment_and_stays_one() {
     let mut fabric = Fabric::start(3);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     let (one, two) = (a.path.join("one"), b.path.join("two"));
-    fs::create_dir(&one).expect("make a directory");
-    fs::create_dir(&two).expect("make a directory");
+    fs::create_dir(&one).expect("create a directory");
+    fs::create_dir(&two).expect("create a directory");
     fs::write(one.join("at-0"), b"chain").expect("write");
     let (wanted, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     let mut seen = BTreeMap::new();
@@ -84,11 +83,11 @@ fn each_snapshot_is_a_moment_and_stays_one() {
             seen.insert(name.clone(), look(root, &name));
         }
         drop(stops);
-        worker.join().expect("the work");
+        worker.join().expect("the worker");
     });
-    assert!(seen["s11"] > seen["s0"], "there was work in between: {seen:?}");
+    assert!(seen["s11"] > seen["s0"], "the worker made progress: {seen:?}");
 
-    // All of it goes, and most snapshots; a node dies in the midst of that.
+    // Delete all files and most snapshots, and kill a node during the cleanup.
     fs::remove_dir_all(&one).expect("remove");
     fs::remove_dir_all(&two).expect("remove");
     let gone: Vec<String> = (0..12).filter(|n| n % 4 != 1).map(|n| format!("root@s{n}")).collect();
@@ -96,7 +95,7 @@ fn each_snapshot_is_a_moment_and_stays_one() {
     fabric.weft(&delete);
     fabric.nodes[0].kill();
     for name in ["s1", "s5", "s9"] {
-        assert_eq!(look(&b.path, name), seen[name], "{name} with a node less");
+        assert_eq!(look(&b.path, name), seen[name], "{name} with one node down");
     }
     fabric.nodes[0].start();
     fabric.wait_whole();

@@ -1,9 +1,9 @@
-//! Two mounts work against each other: both unpack an archive into the same directory, and both rename what the other is
-//! renaming, while whoever leads is killed every five seconds. Nobody waits for ever, nothing is lost or there twice, and
-//! whatever one has changed the other shows as soon as that returned.
+//! Two mounts contend: both unpack an archive into one directory and rename the same files, while the leader is killed
+//! every few seconds. There must be no deadlock, no lost or duplicated file, and each change must be visible on the
+//! other mount as soon as it returns.
 //!
-//! Some seconds with every change. The full length:
-//! `WEFT_SECONDS=300 WEFT_FILES=3000 cargo test --release -p weft-tests --test system storm -- --nocapture`.
+//! The quick tier runs for a few seconds. For the full length: `WEFT_SECONDS=300 WEFT_FILES=3000 cargo test --release
+//! -p weft-tests --test system contention -- --nocapture`.
 
 use std::ffi::CString;
 use std::fs;
@@ -21,31 +21,31 @@ use serde_json::Value;
 use weft_tests::{Fabric, OPTIMISED, PATIENCE, make_tree, number, run, say, wait_for};
 
 const KILL_EVERY: Duration = Duration::from_secs(if OPTIMISED { 5 } else { 3 });
-/// How long whoever was killed is away.
+/// Downtime of a killed node.
 const AWAY: Duration = Duration::from_secs(1);
-/// After a minute a call fails that no majority answers. One that takes longer waits for somebody who waits for it.
+/// A call without a quorum fails after a minute, so one that takes longer than this is deadlocked.
 const STUCK: Duration = Duration::from_secs(90);
-/// Renamed at a time, through each mount.
+/// Renaming threads per mount.
 const RENAMERS: u64 = 2;
 const FILES: usize = 8;
 const BOXES: [&str; 2] = ["box0", "box1"];
-/// Where files and boxes may be, for as long as the boxes are where that says.
+/// The directories in which files and boxes may be, depending on where the boxes are.
 const FOLDERS: [&str; 5] = ["", "box0", "box1", "box0/box1", "box1/box0"];
-/// What may be said where others rename too: there is no such name, or it is taken, or it would lie in itself; and by the kernel
-/// where it believes that a directory is still where it was.
+/// Errors expected under concurrent renames: the name is missing or taken, or a directory would move into itself. The
+/// last two come from the kernel's stale view of a directory's location.
 const IN_VAIN: [i32; 6] = [libc::ENOENT, libc::EEXIST, libc::ENOTEMPTY, libc::EINVAL, libc::ESTALE, libc::ELOOP];
 
-/// When a thread began its present call, and what that is.
+/// The start time and description of a thread's current call.
 type Call = Arc<Mutex<(Instant, String)>>;
 
-/// Somebody who makes one call after the other until the end, under the eyes of a watchdog.
+/// A thread that makes calls until it is stopped, monitored by a watchdog.
 struct Worker {
     thread: JoinHandle<()>,
     call: Call,
 }
 
 impl Worker {
-    /// `work` does some calls, and says before each what it is.
+    /// `work` makes some calls, and reports each to its argument first.
     fn start(stop: &Arc<AtomicBool>, mut work: impl FnMut(&dyn Fn(String)) + Send + 'static) -> Worker {
         let call: Call = Arc::new(Mutex::new((Instant::now(), String::new())));
         let (told, stop) = (call.clone(), stop.clone());
@@ -58,7 +58,7 @@ impl Worker {
         Worker { thread, call }
     }
 
-    /// Says so if it hangs. Returns whether it has ended.
+    /// Panics if the worker hangs. Returns whether it has finished.
     fn watch(&self) -> bool {
         let (since, what) = &*self.call.lock().unwrap_or_else(PoisonError::into_inner);
         let ended = self.thread.is_finished();
@@ -67,7 +67,7 @@ impl Worker {
     }
 }
 
-/// Renames whatever is below a folder.
+/// Renames random files and directories below `root`.
 fn rename_all(root: PathBuf, seed: u64) -> impl FnMut(&dyn Fn(String)) + Send + 'static {
     let mut rng = SmallRng::seed_from_u64(seed);
     move |tell: &dyn Fn(String)| {
@@ -82,8 +82,7 @@ fn rename_all(root: PathBuf, seed: u64) -> impl FnMut(&dyn Fn(String)) + Send + 
     }
 }
 
-/// Puts a new file in the place of the last one through one folder and looks for it through the other, which is the same on
-/// another mount; then the other way round.
+/// Replaces a file through one mount and reads it through the other, alternating between them.
 fn replace_and_look(folders: [PathBuf; 2]) -> impl FnMut(&dyn Fn(String)) + Send + 'static {
     let mut round = 0usize;
     move |tell: &dyn Fn(String)| {
@@ -94,13 +93,13 @@ fn replace_and_look(folders: [PathBuf; 2]) -> impl FnMut(&dyn Fn(String)) + Send
         fs::write(here.join("new"), &text).expect("write");
         tell(format!("rename it below {}", here.display()));
         fs::rename(here.join("new"), here.join("file")).expect("rename over");
-        tell(format!("look for it below {}", there.display()));
+        tell(format!("read it below {}", there.display()));
         assert_eq!(fs::read_to_string(there.join("file")).expect("read"), text, "below {}", there.display());
         assert!(!there.join("new").exists(), "{text}: it was renamed");
     }
 }
 
-/// A path at which there may be a box, or a file.
+/// A random path for a box (a directory) or a file.
 fn place(rng: &mut SmallRng, is_box: bool) -> String {
     let folder = FOLDERS[rng.random_range(0..FOLDERS.len())];
     let name = match is_box {
@@ -113,15 +112,15 @@ fn place(rng: &mut SmallRng, is_box: bool) -> String {
 /// `renameat2`.
 pub(crate) fn rename(source: &Path, target: &Path, flags: libc::c_uint) -> io::Result<()> {
     let [source, target] =
-        [source, target].map(|path| CString::new(path.as_os_str().as_bytes()).expect("a plain path"));
-    // SAFETY: both are strings ended by NUL that live through the call.
+        [source, target].map(|path| CString::new(path.as_os_str().as_bytes()).expect("a UTF-8 path"));
+    // SAFETY: both are NUL-terminated strings that outlive the call.
     match unsafe { libc::renameat2(libc::AT_FDCWD, source.as_ptr(), libc::AT_FDCWD, target.as_ptr(), flags) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// What all files below a directory hold, and each directory, in order.
+/// The sorted contents of all files below `root`, with one marker per directory.
 fn census(root: &Path) -> io::Result<Vec<String>> {
     let (mut found, mut folders) = (Vec::new(), vec![root.to_path_buf()]);
     while let Some(folder) = folders.pop() {
@@ -140,7 +139,7 @@ fn census(root: &Path) -> io::Result<Vec<String>> {
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a plain path")
+    path.to_str().expect("a UTF-8 path")
 }
 
 #[test]
@@ -153,12 +152,12 @@ fn two_mounts_against_each_other_end_with_everything_once_whoever_leads() {
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     let mounts = [a.path.clone(), b.path.clone()];
     for folder in ["unpacked", "replaced", "renamed", "renamed/box0", "renamed/box1"] {
-        fs::create_dir(a.path.join(folder)).expect("make a directory");
+        fs::create_dir(a.path.join(folder)).expect("create a directory");
     }
     for n in 0..FILES {
         fs::write(a.path.join(format!("renamed/file{n}")), format!("file {n}")).expect("write");
     }
-    let all = census(&a.path.join("renamed")).expect("look through it");
+    let all = census(&a.path.join("renamed")).expect("walk the tree");
     assert_eq!(all.len(), FILES + BOXES.len());
 
     let stop = Arc::new(AtomicBool::new(false));
@@ -167,7 +166,7 @@ fn two_mounts_against_each_other_end_with_everything_once_whoever_leads() {
     workers.push(Worker::start(&stop, replace_and_look(mounts.each_ref().map(|mount| mount.join("replaced")))));
     let unpack = |mount: &PathBuf| {
         let (archive, target) = (archive.clone(), mount.join("unpacked"));
-        // What the other one has made stays: each file is made by one of them.
+        // Skip existing files, so that each is created by one of the two.
         std::thread::spawn(move || run("tar", &["-C", text(&target), "--skip-old-files", "-xf", text(&archive)]))
     };
     let unpackers: Vec<JoinHandle<String>> = mounts.iter().map(unpack).collect();
@@ -178,13 +177,13 @@ fn two_mounts_against_each_other_end_with_everything_once_whoever_leads() {
     while began.elapsed() < length || unpackers.iter().any(|thread| !thread.is_finished()) {
         assert!(began.elapsed() < length + PATIENCE, "a deadlock? An archive is not unpacked after {PATIENCE:?}");
         if workers.iter().any(Worker::watch) {
-            // It failed, and says how when it is joined.
+            // It has failed; joining it reports why.
             break;
         }
         if killed.elapsed() >= KILL_EVERY
             && let Some(leader) = fabric.leader(group)
         {
-            say(&format!("kill node {}, which leads", leader + 1));
+            say(&format!("kill node {}, the leader", leader + 1));
             fabric.nodes[leader].kill();
             killed = Instant::now();
             std::thread::sleep(AWAY);
@@ -194,19 +193,19 @@ fn two_mounts_against_each_other_end_with_everything_once_whoever_leads() {
     }
     stop.store(true, Ordering::Relaxed);
     wait_for("the last calls", || workers.iter().all(Worker::watch));
-    workers.into_iter().for_each(|worker| worker.thread.join().expect("nothing is refused or stale that may not be"));
+    workers.into_iter().for_each(|worker| worker.thread.join().expect("no unexpected error or stale read"));
     unpackers.into_iter().for_each(|thread| drop(thread.join().expect("the archive is unpacked")));
 
     fabric.wait_whole();
     for mount in &mounts {
         run("diff", &["-r", "--no-dereference", text(&source), text(&mount.join("unpacked"))]);
-        // The kernel may refuse to look until it has put the boxes where they are. What it shows is right.
+        // The walk may fail until the kernel has learnt where the boxes are, but it never returns wrong data.
         let mut found = None;
-        wait_for("a look at everything", || {
+        wait_for("a successful walk", || {
             found = census(&mount.join("renamed")).ok();
             found.is_some()
         });
-        assert_eq!(found.as_ref(), Some(&all), "everything is there once, below {}", mount.display());
+        assert_eq!(found.as_ref(), Some(&all), "every file exists exactly once below {}", mount.display());
     }
     a.unmount();
     b.unmount();

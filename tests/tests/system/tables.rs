@@ -1,8 +1,8 @@
-//! A Delta table as people who work on data have them, to which four processes on two mounts append while snapshots are
-//! taken. No commit is lost, and each snapshot shows the table at one of its versions, with all files that belong to it, also
-//! after the live table has thrown them out.
+//! Four processes on two mounts append to a Delta Lake table while snapshots are taken. No commit may be lost, and each
+//! snapshot must hold one complete version of the table, even after the live table is vacuumed.
 //!
-//! `.ci/long delta` runs it. With `WEFT_TIMED=1` it also compares the time on two mounts with that on the disk under `TMPDIR`.
+//! `.ci/long delta` runs it. With `WEFT_TIMED=1` it also compares the time on two mounts with that on the disk under
+//! `TMPDIR`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -13,12 +13,12 @@ use weft_tests::{Fabric, PATIENCE, ends, evict, number, say};
 
 const PACKAGES: [&str; 5] =
     ["deltalake==1.6.6", "arro3-core==0.9.1", "deprecated==1.3.1", "wrapt==2.5.2", "typing_extensions==4.16.0"];
-/// Between two snapshots.
+/// Interval between snapshots.
 const PAUSE: Duration = Duration::from_millis(200);
-/// The time on two mounts may be so many times that on the disk.
+/// Maximum slowdown of two mounts relative to the local disk.
 const SLOWER: u32 = 3;
 
-/// Appends rows to a table, each with a commit of its own; the first one makes the table. Who loses a race tries again.
+/// Appends rows, one commit each; the first creates the table. Conflicting commits are retried.
 const APPEND: &str = r#"
 import sys
 from arro3.core import Array, DataType, Table
@@ -29,7 +29,7 @@ for n in range(count):
     write_deltalake(path, row, mode="append", commit_properties=CommitProperties(max_commit_retries=1000))
 "#;
 
-/// Reads tables whole: the version of each, its rows, and how many of them differ.
+/// Prints each table's version, row count and distinct row count.
 const READ: &str = r#"
 import sys
 from deltalake import DeltaTable, QueryBuilder
@@ -39,7 +39,7 @@ for path in sys.argv[1:]:
     print(table.version(), rows.num_rows, len(set(zip(rows["who"].to_pylist(), rows["n"].to_pylist()))))
 "#;
 
-/// Puts all rows into one file and removes the others at once; how many.
+/// Compacts the table into one file, vacuums it, and prints the number of files removed.
 const VACUUM: &str = r#"
 import sys
 from deltalake import DeltaTable
@@ -63,7 +63,7 @@ impl Python {
         command.arg(table).args([who.to_string(), count.to_string()]).spawn().expect("run python3")
     }
 
-    /// Makes a table with one row, and has a process for each path to it append rows.
+    /// Creates a table with one row, and starts an appending process for each path to it.
     fn begin(&self, table: [&Path; 4], commits: u64) -> Vec<Child> {
         finish([self.append(table[0], 0, 1)]);
         table.into_iter().zip(1..).map(|(path, who)| self.append(path, who, commits)).collect()
@@ -89,7 +89,10 @@ impl Python {
 
 fn finish(writers: impl IntoIterator<Item = Child>) {
     for mut writer in writers {
-        assert!(ends(&mut writer) && writer.wait().expect("its end").success(), "a writer of the table failed");
+        assert!(
+            ends(&mut writer) && writer.wait().expect("wait for the process").success(),
+            "a writer of the table failed"
+        );
     }
 }
 
@@ -123,8 +126,8 @@ fn every_snapshot_of_a_table_is_one_of_its_versions_while_two_mounts_write_to_it
         fabric.weft(&["snapshot", "create", &format!("data@{name}")]);
         snapshots.push(name);
     };
-    while writers.iter_mut().any(|writer| writer.try_wait().expect("ask for the process").is_none()) {
-        assert!(began.elapsed() < PATIENCE, "the writers of the table come to no end");
+    while writers.iter_mut().any(|writer| writer.try_wait().expect("poll the process").is_none()) {
+        assert!(began.elapsed() < PATIENCE, "the writers did not finish");
         snapshot();
         std::thread::sleep(PAUSE);
     }
@@ -148,10 +151,10 @@ fn every_snapshot_of_a_table_is_one_of_its_versions_while_two_mounts_write_to_it
     assert!(versions.is_sorted() && versions.last() == Some(&(last, last + 1)), "{versions:?}");
 
     let gone = python.said(VACUUM, &tables[1..]);
-    assert_eq!(gone.trim(), (last + 1).to_string(), "a file for each row is thrown out");
+    assert_eq!(gone.trim(), (last + 1).to_string(), "vacuum removes one file per row");
     assert_eq!(python.read(&tables[1..])[0].1, last + 1, "the live table has all rows in another file");
     evict(&b.path.join(".snapshot"));
-    assert_eq!(shown(&b.path), versions, "snapshots have all files of then");
+    assert_eq!(shown(&b.path), versions, "snapshots retain the vacuumed files");
     a.unmount();
     b.unmount();
 }

@@ -1,6 +1,6 @@
-//! What certificates cost: the same work on a site with them and on one in plain text, in turns, so that both meet the
-//! same machine. At full length, with the shares that must be left:
-//! `WEFT_TLS=full cargo test --release -p weft-tests --test system tls -- --nocapture`.
+//! The cost of TLS: the same work on a TLS cluster and a plain-text one, interleaved so that both see the same machine
+//! load. For the full length, which enforces the limits: `WEFT_TLS=full cargo test --release -p weft-tests --test
+//! system tls -- --nocapture`.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -10,18 +10,18 @@ use futures::future::join_all;
 use weft_client::{Client, ClientParts, ConnectOptions, Cred, Credential, Found, Ino, Name};
 use weft_tests::{Fabric, number, say};
 
-/// Shares of what is done in plain text that must be left under the full load: of bytes, and of files.
+/// Minimum throughput with TLS as a fraction of plain text: for bytes, and for files.
 const BYTES_LEFT: f64 = 0.7;
 const FILES_LEFT: f64 = 0.85;
 const MIB: usize = 1 << 20;
-/// Tasks that make, look up and remove files beside each other.
+/// Concurrent tasks that create, look up and remove files.
 const TASKS: usize = 8;
 
 #[derive(Clone, Copy)]
 struct Load {
-    /// Of one large file.
+    /// Size of the large file.
     mib: usize,
-    /// Small files of each task.
+    /// Small files per task.
     files: usize,
     rounds: usize,
 }
@@ -34,7 +34,7 @@ async fn client(fabric: &Fabric) -> Client {
     let parts = match fabric.credential() {
         Some(path) => {
             let credential = Credential::load(path).expect("a credential");
-            ClientParts::with_credential(&credential).expect("it is good")
+            ClientParts::with_credential(&credential).expect("a valid credential")
         }
         None => ClientParts::real(),
     };
@@ -46,7 +46,7 @@ fn rate(amount: usize, began: Instant) -> f64 {
     amount as f64 / began.elapsed().as_secs_f64()
 }
 
-/// Does something with each small file; how many in a second.
+/// Runs `work` on each small file, and returns the rate per second.
 async fn each<F: Future<Output = ()>>(files: usize, work: impl Fn(Name) -> F) -> f64 {
     let (began, work) = (Instant::now(), &work);
     let task = |task: usize| async move {
@@ -58,13 +58,13 @@ async fn each<F: Future<Output = ()>>(files: usize, work: impl Fn(Name) -> F) ->
     rate(TASKS * files, began)
 }
 
-/// How much a site does in a second. Whoever reads is another client than the one that wrote, and knows nothing yet.
+/// Measures a cluster's rates. Reads use a fresh client with empty caches.
 async fn work(fabric: &Fabric, load: Load, round: usize) -> [(&'static str, f64); 5] {
     let cred = &Cred::root();
     let block = |n: usize| Bytes::from(vec![(round + n) as u8; MIB]);
     let writer = client(fabric).await;
     let volume = &writer.volume("root").await.expect("the root volume");
-    let folder = volume.mkdir(cred, Ino::ROOT, name(&format!("round{round}")), 0o755).await.expect("a folder").ino;
+    let folder = volume.mkdir(cred, Ino::ROOT, name(&format!("round{round}")), 0o755).await.expect("a directory").ino;
     let began = Instant::now();
     let (large, ..) = volume.create_file(cred, folder, name("large"), 0o644, true).await.expect("create");
     for n in 0..load.mib {
@@ -88,7 +88,7 @@ async fn work(fabric: &Fabric, load: Load, round: usize) -> [(&'static str, f64)
     let large = volume.open(cred, attr.ino, true, false).await.expect("open");
     let began = Instant::now();
     for n in 0..load.mib {
-        assert!(large.read_at((n * MIB) as u64, MIB).await.expect("read") == block(n), "what was written is read");
+        assert!(large.read_at((n * MIB) as u64, MIB).await.expect("read") == block(n), "the data reads back");
     }
     let read = rate(load.mib, began);
     let looked = each(load.files, |name| async move {
@@ -104,7 +104,7 @@ async fn work(fabric: &Fabric, load: Load, round: usize) -> [(&'static str, f64)
     [
         ("MiB written", written),
         ("MiB read", read),
-        ("files made", made),
+        ("files created", made),
         ("files looked up", looked),
         ("files removed", removed),
     ]
@@ -121,7 +121,7 @@ fn the_same_work_is_done_with_certificates_and_in_plain_text() {
     let secure = plain.start_other_kind();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
-    // The best of each: what is slower was slower for something else.
+    // Keep the best round of each: slower ones were disturbed by other load.
     let mut best = BTreeMap::<&str, [f64; 2]>::new();
     for round in 0..load.rounds {
         for kind in [round % 2, 1 - round % 2] {
@@ -134,11 +134,11 @@ fn the_same_work_is_done_with_certificates_and_in_plain_text() {
     let mut too_slow = Vec::new();
     for (what, [plain, secure]) in best {
         let left = secure / plain;
-        say(&format!("{what} in a second: {plain:.0} in plain text, {secure:.0} with certificates: {left:.2}"));
+        say(&format!("{what} per second: {plain:.0} in plain text, {secure:.0} with TLS: {left:.2}"));
         let least = if what.starts_with("MiB") { BYTES_LEFT } else { FILES_LEFT };
         if left < least {
             too_slow.push(what);
         }
     }
-    assert!(!full || too_slow.is_empty(), "certificates cost too much: {too_slow:?}");
+    assert!(!full || too_slow.is_empty(), "TLS costs too much: {too_slow:?}");
 }

@@ -1,4 +1,4 @@
-//! A source tree goes in through the mount and comes out equal, whatever happens to the nodes between.
+//! Files written through a mount read back unchanged after all nodes are restarted or killed.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -11,7 +11,7 @@ use weft_tests::{Fabric, OPTIMISED, make_tree, own_files, run, wait_for};
 const FILES: usize = if OPTIMISED { 3000 } else { 300 };
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a plain path")
+    path.to_str().expect("a UTF-8 path")
 }
 
 /// Contents by `diff -r`; modes, owners, times, links and sizes by what `find` prints.
@@ -55,10 +55,10 @@ fn a_tree_survives_a_restart_of_everything() {
     mount.unmount();
 }
 
-/// A name, and what its file holds.
+/// A file's name and acknowledged contents.
 type Promise = (String, Vec<u8>);
 
-/// Writers note down what they closed or fsynced; after `kill -9` of everything at once all of it is there.
+/// Writers record the files that they closed or fsynced. All must survive `kill -9` of every node at once.
 #[test]
 fn what_was_closed_or_fsynced_survives_kill_9_of_all_nodes_at_once() {
     let mut fabric = Fabric::start(3);
@@ -87,7 +87,7 @@ fn what_was_closed_or_fsynced_survives_kill_9_of_all_nodes_at_once() {
                     })();
                     match done {
                         Ok(()) => promised.lock().expect("promises").push((name, bytes)),
-                        // The servers are gone: nothing was promised of this one.
+                        // The nodes are down, and this file was never acknowledged.
                         Err(_) => return,
                     }
                 }

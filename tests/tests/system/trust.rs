@@ -1,4 +1,4 @@
-//! A fabric with certificates, as people use it: users, credentials, mounts, new keys under way.
+//! A TLS cluster end to end: users, credentials, mounts, and key rotation under load.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use weft_tests::{Fabric, wait_for, weft};
 
 fn said(output: &Output) -> String {
-    assert!(!output.status.success(), "it was done: {}", String::from_utf8_lossy(&output.stdout));
+    assert!(!output.status.success(), "the command succeeded: {}", String::from_utf8_lossy(&output.stdout));
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -17,11 +17,11 @@ fn said(output: &Output) -> String {
 fn a_site_with_users_lets_in_whom_it_knows() {
     let mut fabric = Fabric::start_secure(1);
     let anna = fabric.folder().join("anna.credential");
-    let anna_path = anna.to_str().expect("a plain path").to_string();
+    let anna_path = anna.to_str().expect("a UTF-8 path").to_string();
     fabric.weft(&["user", "add", "anna", "--uids", "1000", "--out", &anna_path]);
     assert_eq!(anna.metadata().expect("the credential").permissions().mode() & 0o777, 0o600);
 
-    // Nobody, a user, and what a user may not.
+    // No credential, a user's credential, and an operation that the user may not perform.
     let nobody = said(&fabric.try_weft_as(None, &["--timeout", "5", "ls", "/"]));
     assert!(nobody.contains("--credential"), "{nobody}");
     let listed = fabric.try_weft_as(Some(&anna), &["ls", "/"]);
@@ -30,15 +30,15 @@ fn a_site_with_users_lets_in_whom_it_knows() {
     assert!(refused.contains("role admin"), "{refused}");
     let open = fabric.folder().join("open.credential");
     std::fs::copy(&anna, &open).expect("copy the credential");
-    std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o644)).expect("open it");
+    std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o644)).expect("make it world-readable");
     let open_said = said(&fabric.try_weft_as(Some(&open), &["ls", "/"]));
     assert!(open_said.contains("644") && open_said.contains("chmod 600"), "{open_said}");
 
     root_of_a_machine_is_nobody(&mut fabric, &anna);
 
-    // What ends soon is told to its holder, and to whoever looks after the site.
+    // A credential that expires soon is reported to its holder and to the administrator.
     let soon = fabric.folder().join("bert.credential");
-    let soon_path = soon.to_str().expect("a plain path");
+    let soon_path = soon.to_str().expect("a UTF-8 path");
     fabric.weft(&["user", "add", "bert", "--uids", "1001", "--days", "10", "--out", soon_path]);
     let told = fabric.try_weft_as(Some(&soon), &["ls", "/"]);
     let told = String::from_utf8_lossy(&told.stderr);
@@ -52,24 +52,24 @@ fn a_site_with_users_lets_in_whom_it_knows() {
         String::from_utf8_lossy(&output.stderr).contains("revoked")
     });
 
-    // What is secret is nowhere else.
+    // The private key does not leak into logs.
     let text = std::fs::read_to_string(&anna).expect("the credential");
     let key = text.split("PRIVATE KEY-----\n").nth(1).and_then(|key| key.lines().next()).expect("a key");
     for node in &fabric.nodes {
         let audit = std::fs::read_to_string(node.folder.join("data/audit/log")).unwrap_or_default();
         assert!(!node.log().contains(key) && !audit.contains(key));
-        let mode = node.folder.join("data").metadata().expect("the data folder").permissions().mode();
-        assert_eq!(mode & 0o077, 0, "the data folder is its owner's alone");
+        let mode = node.folder.join("data").metadata().expect("the data directory").permissions().mode();
+        assert_eq!(mode & 0o077, 0, "the data directory is private to its owner");
     }
 }
 
-/// A mount by root, that all users of the machine reach, with a credential that lists one of them.
+/// Root mounts for all local users, with a credential for only one of them: root is squashed, and others are denied.
 fn root_of_a_machine_is_nobody(fabric: &mut Fabric, anna: &Path) {
     let reached = std::fs::Permissions::from_mode(0o711);
     std::fs::set_permissions(fabric.folder(), reached).expect("let others reach the mount");
     let mut mount = fabric.mount_as(Some(anna));
     let dir = mount.path.join("shared");
-    std::fs::create_dir(&dir).expect("make a directory");
+    std::fs::create_dir(&dir).expect("create a directory");
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o777)).expect("open it to all");
     let write = |uid: u32, called: &str| {
         let script = format!("echo {called} > {}", dir.join(called).display());
@@ -91,7 +91,7 @@ fn root_of_a_machine_is_nobody(fabric: &mut Fabric, anna: &Path) {
     assert_eq!(there.lines().count(), 40, "{there}");
 }
 
-/// Every key of a fabric changes while it is written to, until nothing that was good at the beginning is.
+/// Rotates every key of a cluster under write load, until none of the original ones is valid.
 #[test]
 fn all_keys_change_under_load_without_an_error() {
     let mut fabric = Fabric::start_secure(3);
@@ -105,7 +105,7 @@ fn all_keys_change_under_load_without_an_error() {
             let path = mount.path.join(format!("file{writer}-{}", n % 20));
             let bytes = vec![(writer + n) as u8; 200_000 + n];
             let back = std::fs::write(&path, &bytes).and_then(|()| std::fs::read(&path));
-            assert!(back.expect("no error on the mount") == bytes, "what was written is read");
+            assert!(back.expect("no error on the mount") == bytes, "the data reads back");
             written.fetch_add(1, Ordering::Relaxed);
         }
     };
@@ -122,7 +122,7 @@ fn all_keys_change_under_load_without_an_error() {
                 })
             })
             .collect();
-        // Whatever fails below, the writers end.
+        // Stop the writers even if something below fails.
         let _stop = StopAtEnd(&stop);
         more();
         fabric.weft(&["cluster", "rotate", "--authority"]);
@@ -132,16 +132,14 @@ fn all_keys_change_under_load_without_an_error() {
         });
         let early = said(&fabric.try_weft(&["cluster", "rotate", "--drop"]));
         assert!(early.contains("your own credential"), "{early}");
-        let credential = fabric.credential().expect("it has certificates").to_str().expect("a plain path").to_string();
+        let credential = fabric.credential().expect("the cluster uses TLS").to_str().expect("a UTF-8 path").to_string();
         fabric.weft(&["user", "renew", "admin", "--out", &credential, "--replace"]);
-        wait_for("the mount to take it up", || fabric.mount_log().contains("a new credential is in use"));
-        // The leader hears of new certificates with the next heartbeats.
-        wait_for("the former authority to be dropped", || {
-            fabric.try_weft(&["cluster", "rotate", "--drop"]).status.success()
-        });
+        wait_for("the mount to reload its credential", || fabric.mount_log().contains("a new credential is in use"));
+        // The leader learns of new certificates from the next heartbeats.
+        wait_for("the old CA to be dropped", || fabric.try_weft(&["cluster", "rotate", "--drop"]).status.success());
         fabric.weft(&["cluster", "rotate", "--now"]);
         more();
-        // Connections that stand prove nothing: all of one node are made anew.
+        // Established connections prove nothing, so restart a node to force new handshakes.
         fabric.nodes[1].stop();
         fabric.nodes[1].start();
         fabric.wait_whole();
@@ -164,7 +162,7 @@ impl Drop for StopAtEnd<'_> {
 
 #[test]
 fn plain_text_stays_on_this_machine() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let config = folder.path().join("node.toml");
     let data = folder.path().join("data");
     let text = format!("data = {data:?}\nlisten = \"0.0.0.0:7499\"\nadvertise = \"10.1.2.3:7499\"\nhttp = \"\"\n");

@@ -1,6 +1,6 @@
-//! Two mounts of one fabric: what one makes or changes the other sees at once, whatever it knew; what nobody changes is known
-//! without a request; and a mount that is killed or stopped holds nobody up for longer than its leases last, and loses nothing
-//! that it promised.
+//! Cache coherence between mounts. A change on one is immediately visible on the other, whatever that had cached.
+//! Unchanged data is served without requests. A killed or stopped mount blocks others only until its leases expire, and
+//! loses no durable data.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -34,7 +34,7 @@ fn what_one_mount_makes_the_other_sees_at_once() {
     for round in 0..25usize {
         let dir = format!("round {round}");
         let (here, there) = (a.path.join(&dir), b.path.join(&dir));
-        fs::create_dir(&here).expect("make a directory");
+        fs::create_dir(&here).expect("create a directory");
         fs::create_dir(here.join("below")).expect("make another below");
         let content = |n: usize| vec![(round + n) as u8; 100 + n * 1000];
         for n in 0..20 {
@@ -42,14 +42,14 @@ fn what_one_mount_makes_the_other_sees_at_once() {
         }
         fs::rename(here.join("below/f0"), here.join("g0")).expect("rename");
         fs::remove_file(here.join("below/f1")).expect("remove");
-        // Nothing of it needs to have been sent by now. The other one asks, and has it all.
+        // All of this may still be in the write-back batch; the other mount must see it anyway.
         match round % 4 {
             0 => assert_eq!(names(&there), ["below", "g0"]),
             1 => assert_eq!(fs::read(there.join("below/f7")).expect("read"), content(7)),
             2 => assert_eq!(exclusive(&there.join("g0")).expect_err("it is taken").kind(), ErrorKind::AlreadyExists),
             _ => fs::remove_file(there.join("below/f2")).expect("remove what the other made"),
         }
-        // And the other way round: what the first looked up in vain before.
+        // The other direction, after the first mount has cached a negative lookup.
         assert!(!here.join("new").exists());
         exclusive(&there.join("new")).expect("make").write_all(b"from b").expect("write");
         assert_eq!(exclusive(&here.join("new")).expect_err("it is taken").kind(), ErrorKind::AlreadyExists);
@@ -66,7 +66,7 @@ fn what_one_mount_makes_the_other_sees_at_once() {
     b.unmount();
 }
 
-/// Gives a name to one of many. Some need a file of one's own for it, which comes first.
+/// An operation that creates a name exclusively. The first argument is an existing file, which some of them need.
 type Claim = fn(&Path, &Path) -> io::Result<()>;
 
 const CLAIMS: [Claim; 4] = [
@@ -80,15 +80,15 @@ const CLAIMS: [Claim; 4] = [
 fn of_two_who_claim_a_name_at_the_same_time_one_gets_it() {
     let mut fabric = Fabric::start(3);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
-    fs::create_dir(a.path.join("dir")).expect("make a directory");
+    fs::create_dir(a.path.join("dir")).expect("create a directory");
     let dirs = [a.path.join("dir"), b.path.join("dir")];
-    // Each way against each, twice.
+    // Every pair of operations, twice.
     for round in 0..2 * CLAIMS.len() * CLAIMS.len() {
         let ways = [round % CLAIMS.len(), round / CLAIMS.len() % CLAIMS.len()];
         let places = [0, 1].map(|who| {
             let (own, name) = (dirs[who].join(format!("own {who} {round}")), dirs[who].join(format!("name {round}")));
             fs::write(&own, b"mine").expect("write");
-            assert!(!name.exists(), "both know that it is free");
+            assert!(!name.exists(), "both mounts cache the negative lookup");
             (own, name)
         });
         let start = Barrier::new(2);
@@ -107,7 +107,7 @@ fn of_two_who_claim_a_name_at_the_same_time_one_gets_it() {
         let got = claimed.map(|claimed| claimed.is_ok());
         assert_eq!(got.iter().filter(|got| **got).count(), 1, "{ways:?}: {got:?}");
         let [here, there] = dirs.each_ref().map(|dir| {
-            let about = fs::symlink_metadata(dir.join(format!("name {round}"))).expect("somebody has it");
+            let about = fs::symlink_metadata(dir.join(format!("name {round}"))).expect("the name exists");
             (about.ino(), about.is_dir())
         });
         assert_eq!(here, there, "{ways:?}");
@@ -133,9 +133,10 @@ impl Mapped {
         Mapped { at, len }
     }
 
-    /// Whether all of it is this byte at the moment.
+    /// Whether every byte currently equals `byte`.
     fn is_all(&self, byte: u8) -> bool {
-        // SAFETY: the mapping has `len` bytes and lives as long as `self`; others change them, so each is read by itself.
+        // SAFETY: the mapping has `len` bytes and lives as long as `self`; other processes change them, so each read is
+        // volatile.
         (0..self.len).all(|at| unsafe { self.at.cast::<u8>().add(at).read_volatile() } == byte)
     }
 }
@@ -147,22 +148,22 @@ impl Drop for Mapped {
     }
 }
 
-/// Whether somebody who owns nothing there can read a file.
+/// Whether an unrelated user can read a file.
 fn is_public(dir: &Path, name: &str) -> bool {
     let mut cat = Command::new("setpriv");
-    // From there, since the way to the mount is closed to others.
+    // Start in the directory, since other users cannot traverse the path to the mount.
     cat.current_dir(dir).args(["--reuid=4000", "--regid=4000", "--clear-groups", "cat", name]);
     cat.stdout(Stdio::null()).stderr(Stdio::null()).status().expect("run setpriv").success()
 }
 
-/// Everything here was looked at there right before it is changed. `WEFT_ROUNDS=10000` for more of it.
+/// Each item is cached on one mount just before another changes it. `WEFT_ROUNDS=10000` for more.
 #[test]
 fn whatever_a_mount_knows_it_sees_the_others_changes_when_they_return() {
     let mut fabric = Fabric::start(3);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     let mut strict = fabric.mount_with(None, &["--durability", "strict"]);
     let mounts = [a.path.clone(), b.path.clone(), strict.path.clone()];
-    fs::create_dir(mounts[0].join("dir")).expect("make a directory");
+    fs::create_dir(mounts[0].join("dir")).expect("create a directory");
     for name in ["target", "gone", "cut", "mode", "mapped"] {
         fs::write(mounts[0].join("dir").join(name), vec![0; 5000]).expect("write");
     }
@@ -179,7 +180,7 @@ fn whatever_a_mount_knows_it_sees_the_others_changes_when_they_return() {
         let new = format!("new {round}");
         assert!(!there.join(&new).exists());
         assert!(!names(&there).contains(&new));
-        exclusive(&here.join(&new)).expect("make what the other looked up in vain");
+        exclusive(&here.join(&new)).expect("create a name that the other mount cached as missing");
         assert!(names(&there).contains(&new), "{round}");
         assert_eq!(exclusive(&there.join(&new)).expect_err("it is taken").kind(), ErrorKind::AlreadyExists);
 
@@ -195,7 +196,7 @@ fn whatever_a_mount_knows_it_sees_the_others_changes_when_they_return() {
         assert_eq!(fs::metadata(there.join(&new)).expect_err("it is gone").kind(), ErrorKind::NotFound);
 
         assert_eq!(fs::read(there.join("cut")).expect("read").len(), 5000);
-        OpenOptions::new().write(true).open(here.join("cut")).expect("open").set_len(round as u64).expect("cut");
+        OpenOptions::new().write(true).open(here.join("cut")).expect("open").set_len(round as u64).expect("truncate");
         assert_eq!(fs::metadata(there.join("cut")).expect("there").len(), round as u64);
         assert_eq!(fs::read(there.join("cut")).expect("read").len(), round);
         fs::write(there.join("cut"), &bytes).expect("write back");
@@ -224,12 +225,12 @@ fn a_name_that_a_mount_gave_by_a_rename_is_taken_back_like_any_other() {
     let mut fabric = Fabric::start(3);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     for dir in ["dir/below", "elsewhere"] {
-        fs::create_dir_all(b.path.join(dir)).expect("make a directory");
+        fs::create_dir_all(b.path.join(dir)).expect("create a directory");
     }
-    // Where it is leased too, and where it is not.
+    // Into a directory that is also leased, and into one that is not.
     for (from, to) in [("dir/one", "dir/moved"), ("dir/other", "elsewhere/moved")] {
         fs::write(b.path.join(from), from).expect("write");
-        // Names are not believed where somebody has just changed them.
+        // Entries of a recently changed directory are not cached.
         names(&a.path.join("dir"));
         std::thread::sleep(Duration::from_millis(1300));
         names(&a.path.join("dir"));
@@ -248,9 +249,9 @@ fn a_mount_that_keeps_looking_where_another_changes_things_keeps_its_lease_and_s
     let mut fabric = Fabric::start(3);
     let (mut writer, mut reader) = (fabric.mount(), fabric.mount_with(None, &["--stats"]));
     let (here, there) = (writer.path.join("dir"), reader.path.join("dir"));
-    fs::create_dir(&here).expect("make a directory");
+    fs::create_dir(&here).expect("create a directory");
     (0..FILES).for_each(|file| fs::write(here.join(file.to_string()), "old").expect("write"));
-    // The names of files that were left alone for a while are believed.
+    // Entries are cached only for files that have been unchanged for a while.
     std::thread::sleep(Duration::from_millis(500));
     let mut open = Vec::new();
     for file in 0..FILES {
@@ -276,12 +277,12 @@ fn a_mount_that_keeps_looking_where_another_changes_things_keeps_its_lease_and_s
         assert_eq!(names(&there), names(&here), "{file}");
         open.push((mapped, read));
     }
-    // An open file that leaves the directory leaves its lease, too.
+    // An open file that moves out of the directory is no longer covered by its lease.
     let (moved, away) = (open.pop().expect("the last one is there"), writer.path.join("away"));
     fs::rename(here.join((FILES - 1).to_string()), &away).expect("rename");
     assert!(moved.0.is_all(b'n'));
     OpenOptions::new().write(true).open(&away).and_then(|mut file| file.write_all(b"x")).expect("write");
-    wait_for("what was written to a file that was moved", || moved.0.is_all(b'x'));
+    wait_for("the write to the moved file to be visible", || moved.0.is_all(b'x'));
     drop((open, moved));
     reader.unmount();
     writer.unmount();
@@ -303,7 +304,7 @@ fn a_warm_tree_takes_no_request() {
     }
     maker.unmount();
     let mut mount = fabric.mount_with(None, &["--stats"]);
-    // Names, attributes and bytes.
+    // Read names, attributes and data.
     let walk = || {
         let (mut dirs, mut files) = (vec![mount.path.join("tree")], 0);
         while let Some(dir) = dirs.pop() {
@@ -323,7 +324,7 @@ fn a_warm_tree_takes_no_request() {
     };
     let asked = || ["Meta/Query", "Meta/Apply"].map(|rpc| fabric.requests(rpc));
     walk();
-    assert!(asked()[0] > 0, "they are counted");
+    assert!(asked()[0] > 0, "requests are counted");
     wait_for("a walk without a request", || {
         // Longer than the kernel caches anything, so that the mount has to answer.
         std::thread::sleep(Duration::from_millis(1500));
@@ -346,7 +347,7 @@ fn two_mounts_append_to_one_file() {
         .iter()
         .enumerate()
         .map(|(who, mount)| {
-            // Of one that may read too the kernel parts lines where its pages end.
+            // For a descriptor that is also readable, the kernel splits writes at page boundaries.
             let mut log =
                 OpenOptions::new().append(true).read(who == 0).open(mount.path.join("log")).expect("open the log");
             std::thread::spawn(move || {
@@ -366,7 +367,7 @@ fn two_mounts_append_to_one_file() {
             let mut words = line.split(' ');
             let mut number = || words.next().expect("a word").parse::<usize>().expect("a number");
             let (who, nth) = (number(), number());
-            assert_eq!(nth, next[who], "each in its order, and once");
+            assert_eq!(nth, next[who], "each line once, in its writer's order");
             assert_eq!(words.next().map(str::len), Some((nth * 37) % 3000));
             next[who] += 1;
         }
@@ -381,31 +382,32 @@ fn a_mount_that_dies_loses_only_what_was_not_promised() {
     let mut fabric = Fabric::start(3);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     let dir = a.path.join("dir");
-    fs::create_dir(&dir).expect("make a directory");
+    fs::create_dir(&dir).expect("create a directory");
     for n in 0..200 {
         fs::write(dir.join(format!("{n}")), vec![n as u8; 5000]).expect("write");
     }
-    let synced = fabric.try_weft(&["sync", dir.to_str().expect("a plain path")]);
+    let synced = fabric.try_weft(&["sync", dir.to_str().expect("a UTF-8 path")]);
     assert!(synced.status.success(), "{}", String::from_utf8_lossy(&synced.stderr));
     for n in 200..400 {
         fs::write(dir.join(format!("{n}")), vec![n as u8; 5000]).expect("write");
     }
     a.child().expect("a process").kill().expect("kill the mount");
     a.forget();
-    // The second mount waits for the leases of the first to run out, and then has everything up to some point.
+    // The second mount waits for the first one's leases to expire, then sees a prefix of its changes.
     let there = b.path.join("dir");
     let found = names(&there).len();
     assert!((200..=400).contains(&found), "{found} files");
     for n in 0..found {
         let content = fs::read(there.join(format!("{n}"))).expect("read: files are lost from the end only");
-        // The bytes of the last ones may be missing, as of any file that was not synced.
+        // The data of the last files may be missing, as for any unsynced file.
         assert!(content == vec![n as u8; 5000] || n >= 200 && content.is_empty(), "{n}");
     }
     fs::write(there.join("after"), b"it").expect("write");
     b.unmount();
 }
 
-/// What was closed, on a mount with `--durability strict`; on any other, what `fsync` of a file or a directory came after.
+/// Durable means closed on a mount with `--durability strict`, and otherwise followed by `fsync` of a file or
+/// directory.
 #[test]
 fn what_was_promised_is_there_when_its_mount_dies() {
     const FILES: u8 = 50;
@@ -417,7 +419,7 @@ fn what_was_promised_is_there_when_its_mount_dies() {
         let strict: &[&str] = if promise == "closed" { &["--durability", "strict"] } else { &[] };
         let mut mount = fabric.mount_with(None, strict);
         let dir = mount.path.join(promise);
-        fs::create_dir(&dir).expect("make a directory");
+        fs::create_dir(&dir).expect("create a directory");
         for n in 0..FILES {
             fs::write(dir.join(n.to_string()), content(n)).expect("write");
         }
@@ -432,7 +434,7 @@ fn what_was_promised_is_there_when_its_mount_dies() {
     for promise in ["closed", "file", "directory"] {
         let there = other.path.join(promise);
         assert_eq!(names(&there).len(), usize::from(FILES), "{promise}");
-        // With a file come all names before it, and its own bytes.
+        // Syncing a file makes its own data and all earlier names durable.
         let first = if promise == "file" { FILES - 1 } else { 0 };
         for n in first..FILES {
             assert!(fs::read(there.join(n.to_string())).expect("read") == content(n), "{promise} {n}");
@@ -446,7 +448,7 @@ fn a_stopped_mount_holds_nobody_up_and_serves_nothing_stale() {
     let mut fabric = Fabric::start(3);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     let (here, there) = (a.path.join("dir"), b.path.join("dir"));
-    fs::create_dir(&here).expect("make a directory");
+    fs::create_dir(&here).expect("create a directory");
     fs::write(here.join("one"), b"1").expect("write");
     let mut open = File::create(here.join("two")).expect("create");
     open.write_all(b"2").expect("write");
@@ -475,7 +477,7 @@ fn nor_does_one_that_was_stopped_while_it_read() {
     let mut fabric = Fabric::start(3);
     let (mut a, mut b) = (fabric.mount(), fabric.mount());
     let (here, there) = (a.path.join("dir"), b.path.join("dir"));
-    fs::create_dir(&there).expect("make a directory");
+    fs::create_dir(&there).expect("create a directory");
     ["named", "open"].iter().for_each(|name| fs::write(there.join(name), b"old").expect("write"));
     let open = File::open(here.join("open")).expect("open");
     let read = || {
@@ -483,7 +485,7 @@ fn nor_does_one_that_was_stopped_while_it_read() {
         std::os::unix::fs::FileExt::read_exact_at(&open, &mut bytes, 0).expect("read");
         bytes
     };
-    wait_for("all to be known without a question", || {
+    wait_for("all reads to be served from the cache", || {
         let before = fabric.requests("Meta/Query");
         let old = &read() == b"old" && fs::read(here.join("named")).expect("read") == b"old";
         old && !here.join("new").exists() && fabric.requests("Meta/Query") == before
@@ -494,8 +496,8 @@ fn nor_does_one_that_was_stopped_while_it_read() {
     signal(pid, libc::SIGCONT);
     assert_eq!(fs::read(here.join("named")).expect("read"), b"new");
     assert!(here.join("new").exists());
-    // Nobody could take the kernel's pages of it meanwhile.
-    wait_for("the pages of an open file to go", || &read() == b"new");
+    // The kernel's pages could not be invalidated while the mount was stopped.
+    wait_for("the open file's pages to be invalidated", || &read() == b"new");
     drop(open);
     a.unmount();
     b.unmount();

@@ -1,4 +1,4 @@
-//! Clients: they number their requests, ask again where no answer came, and remember what they were told.
+//! Simulated clients: they number their requests, retry unanswered ones, and remember the replies.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,9 @@ use super::sessions::{Reply, is_passing};
 use crate::run::Violation;
 use crate::small::broken;
 
-/// Requests that one client has under way at the most.
+/// Maximum requests in flight per client.
 const AT_ONCE: usize = 8;
-/// Answers that it remembers.
+/// Replies remembered per client.
 const REMEMBERED: usize = 64;
 
 #[derive(Clone)]
@@ -27,11 +27,11 @@ pub(super) struct Request {
     pub(super) cred: Cred,
 }
 
-/// A message on its way to whoever leads.
+/// A message in flight to the leader.
 #[derive(Clone)]
 pub(super) struct Message {
     pub(super) entry: Entry,
-    /// Who waits for the answer.
+    /// The client and sequence number that await the reply.
     pub(super) from: Option<(ClientId, u64)>,
 }
 
@@ -41,9 +41,9 @@ pub(super) struct Client {
     next: u64,
     open: BTreeMap<u64, Request>,
     heard: BTreeMap<u64, Reply>,
-    /// Chunks it has uploaded.
+    /// Number of chunks it has uploaded.
     pub(super) chunks: u64,
-    /// It was told that its session is over.
+    /// It has learnt that its session ended.
     pub(super) over: bool,
 }
 
@@ -63,13 +63,13 @@ impl Client {
         self.message(seq)
     }
 
-    /// One of the requests that no answer has come to.
+    /// Retries a random unanswered request.
     pub(super) fn ask_again(&self, rng: &mut SmallRng) -> Option<Message> {
         let nth = rng.random_range(0..self.open.len().max(1));
         self.open.keys().nth(nth).map(|seq| self.message(*seq))
     }
 
-    /// All of them, in order.
+    /// Retries all unanswered requests, in order.
     pub(super) fn ask_all_again(&self) -> Vec<Message> {
         self.open.keys().map(|seq| self.message(*seq)).collect()
     }
@@ -83,7 +83,7 @@ impl Client {
         Message { entry, from: Some((self.id, seq)) }
     }
 
-    /// A number that no honest client would use: none, an old one, one far ahead, with a mark that lies.
+    /// A request with an invalid sequence number (zero, old or far ahead) and a false acknowledgement watermark.
     pub(super) fn forge(&self, rng: &mut SmallRng, request: Request) -> Message {
         let about = |rng: &mut SmallRng| match rng.random_range(0..6u32) {
             0 => 0,
@@ -92,7 +92,7 @@ impl Client {
             _ => self.next.saturating_sub(rng.random_range(0..20)),
         };
         let (seq, acked) = (about(rng), about(rng));
-        // A mark far ahead would shut the honest client out for good, and nothing more be tried.
+        // A watermark far ahead would lock the real client out, and nothing more would be tested.
         let acked_below = acked.min(*self.open.keys().next().unwrap_or(&self.next));
         let Request { volume, op, cred } = request;
         let caller = Caller { client: self.id, space: self.space, seq: Seq(seq), acked_below: Seq(acked_below), cred };
@@ -100,7 +100,7 @@ impl Client {
         Message { entry: Entry { time: Timestamp::default(), caller: Some(caller), command }, from: None }
     }
 
-    /// An answer came.
+    /// Handles a reply.
     pub(super) fn hear(&mut self, seq: u64, reply: Reply) -> Result<(), Violation> {
         if matches!(reply, Err(Refusal::SessionEnded { .. })) {
             self.over = true;
@@ -109,7 +109,10 @@ impl Client {
         if let Err(Refusal::SeqTooLow { .. }) = reply
             && self.open.contains_key(&seq)
         {
-            return Err(broken("exactly once", format!("client {} waits for {seq}, and is told it need not", self.id)));
+            return Err(broken(
+                "exactly once",
+                format!("client {} got SeqTooLow for its pending request {seq}", self.id),
+            ));
         }
         if is_passing(&reply) {
             return Ok(());
@@ -118,7 +121,7 @@ impl Client {
         if let Some(before) = self.heard.get(&seq)
             && *before != reply
         {
-            let what = format!("client {} was told {before:?} of request {seq}, then {reply:?}", self.id);
+            let what = format!("client {} got {before:?} for request {seq}, then {reply:?}", self.id);
             return Err(broken("exactly once", what));
         }
         self.heard.insert(seq, reply);

@@ -1,4 +1,4 @@
-//! Clones among the volumes: made of any snapshot, worked on like the others, settled, and deleted again.
+//! Clones: created from any snapshot, modified like other volumes, flattened and deleted.
 
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -15,11 +15,11 @@ use super::{VOLUMES, World, broken, unexpected};
 use crate::laws::snapshots::print_records;
 use crate::run::Violation;
 
-/// Clones at a time.
+/// Maximum number of clones at a time.
 const MOST: usize = 4;
 
 impl World<'_> {
-    /// What somebody wants of clones.
+    /// A random command that creates, flattens or deletes a clone.
     pub(super) fn on_clones(&mut self) -> Option<Command> {
         let clones: Vec<VolumeId> = self.volumes[VOLUMES.len()..].iter().map(|(volume, _)| *volume).collect();
         let snapshots: Vec<(VolumeId, Epoch)> = self.snapshots.keys().copied().collect();
@@ -37,7 +37,7 @@ impl World<'_> {
         }
     }
 
-    /// What a leader goes on with, by its own records.
+    /// Some of the flatten and delete steps that are pending in the leader's own records.
     pub(super) fn clones_to_settle(&mut self) -> Result<Vec<Command>, Violation> {
         let settling = clone::settling(&self.replicas[self.leader].records, 10).map_err(|error| damaged(&error))?;
         let mut steps: Vec<Step> = settling.into_iter().map(|volume| Step::Settle { volume }).collect();
@@ -45,7 +45,7 @@ impl World<'_> {
         Ok(steps.into_iter().filter(|_| self.rng.random()).map(Command::Step).collect())
     }
 
-    /// Goes on with all of them; whether there was anything to do.
+    /// Runs one step of every pending flatten and delete. Returns whether there were any.
     pub(super) fn finish_clones(&mut self) -> Result<bool, Violation> {
         let settling = clone::settling(&self.truth, 10).map_err(|error| damaged(&error))?;
         let dropping: Vec<VolumeId> = self.dropping.iter().copied().collect();
@@ -58,13 +58,13 @@ impl World<'_> {
         Ok(!settling.is_empty() || !dropping.is_empty())
     }
 
-    /// What a volume shows before a step that must change nothing of it.
+    /// A volume's fingerprint before a flatten step, which must not change it.
     pub(super) fn print_before(&self, command: &Command) -> Option<(VolumeId, u32)> {
         let Command::Step(Step::Settle { volume }) = command else { return None };
         Some((*volume, print_records(&self.truth, *volume, None).ok()?))
     }
 
-    /// Looks whether a clone is what it should be after an entry, and remembers which there are.
+    /// Checks the clone invariants after an entry, and tracks which clones exist.
     pub(super) fn note_clones(
         &mut self,
         command: &Command,
@@ -75,8 +75,8 @@ impl World<'_> {
         if let Some((volume, before)) = before {
             let now = print(volume, None)?;
             if now != before {
-                let what = format!("volume {volume} shows {now:08x}, and showed {before:08x}");
-                return Err(broken("settling a clone changes nothing that is seen", what));
+                let what = format!("volume {volume} has fingerprint {now:08x}, previously {before:08x}");
+                return Err(broken("flattening preserves a clone's contents", what));
             }
         }
         match (command, reply) {
@@ -85,8 +85,9 @@ impl World<'_> {
             {
                 let (began, now) = (print(from.volume, Some(from.epoch))?, print(*volume, None)?);
                 if began != now {
-                    let what = format!("{volume} of {from:?} shows {now:08x}, and the snapshot {began:08x}");
-                    return Err(broken("a clone begins as its snapshot", what));
+                    let what =
+                        format!("clone {volume} of {from:?} has fingerprint {now:08x}, the snapshot {began:08x}");
+                    return Err(broken("a new clone matches its snapshot", what));
                 }
                 self.tally.count("clones");
                 let of = self.volumes.iter().find(|(known, _)| *known == from.volume);

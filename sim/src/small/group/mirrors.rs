@@ -1,9 +1,8 @@
-//! Two sites, of which one has a volume that follows the other's, entry by entry: pages and chunks that come in any order, links
-//! that break, a process that dies between two entries, mirrors that are promoted whatever is under way and followed by their old
-//! source.
+//! A mirror between two sites, simulated entry by entry: pages and chunks arrive in any order, links break, the
+//! transfer process dies between entries, and the mirror is promoted and reversed at any point.
 //!
-//! The machines are those that ship. What `node/src/mirror/follow.rs` and `serve.rs` do around them is done here in few lines,
-//! without sockets and clocks.
+//! The state machines are the production ones. The drivers around them (`node/src/mirror/follow.rs` and `serve.rs`) are
+//! reimplemented here in brief, without sockets or clocks.
 
 mod picture;
 mod process;
@@ -41,23 +40,23 @@ use crate::run::Violation;
 use crate::small::{Tally, broken};
 
 const SPACE: SpaceId = SpaceId(3);
-/// What both sites call the volume.
+/// The volume's name at both sites.
 const NAME: &str = "data";
 const EVENTS: usize = 1500;
-/// Between two recounts.
+/// Events between recounts.
 const STRETCH: usize = 300;
 
-const HELD: &str = "a source keeps the snapshots that its mirrors need";
-const PROMOTED: &str = "a promoted mirror is what it showed";
-const LOST: &str = "nothing is lost when source and mirror change places";
-const CONVERGED: &str = "mirrors have all once nothing breaks any more";
+const HELD: &str = "a source retains the snapshots that its mirrors need";
+const PROMOTED: &str = "promotion preserves a mirror's contents";
+const LOST: &str = "reversing a mirror loses no data";
+const CONVERGED: &str = "mirrors converge after the faults stop";
 
-/// A site: the group that has the volume, and who works there.
+/// One site: the records of the volume's group, and its client.
 struct Side {
     site: SiteId,
     records: Records,
     client: Client,
-    /// What its copies are copies of.
+    /// The origin of each chunk copied to this site.
     origins: BTreeMap<ChunkId, ChunkId>,
 }
 
@@ -69,13 +68,13 @@ struct World<'a> {
     source: usize,
     known: Known,
     process: Option<Process>,
-    /// Client ids and names that were given out.
+    /// Counter for client ids and names.
     given: u64,
-    /// By origin, until they are named.
+    /// Transfer counts by origin, for chunks not yet referenced.
     sent: BTreeMap<ChunkId, Sent>,
-    /// The last snapshot of the source that was shown.
+    /// The source epoch that the mirror published last.
     last: Epoch,
-    /// What only an old source had, and what that shows.
+    /// Snapshots of a former source's unsent changes: site, epoch and fingerprint.
     kept: Vec<(usize, Epoch, u32)>,
 }
 
@@ -93,7 +92,7 @@ pub(in crate::small) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violatio
 }
 
 fn name(text: String) -> Name {
-    Name::parse(text).expect("a good name")
+    Name::parse(text).expect("a valid name")
 }
 
 fn step(step: MirrorStep) -> Entry {
@@ -161,7 +160,7 @@ impl World<'_> {
         }
     }
 
-    /// Applies an entry at a site, with the steps that it waits for, as leaders do.
+    /// Applies an entry at a site, first running any steps that block it, as a leader does.
     fn apply(&mut self, at: usize, mut entry: Entry) -> Result<Reply, Violation> {
         for _ in 0..PATIENCE * PATIENCE {
             let reply = self.apply_once(at, &mut entry)?;
@@ -172,7 +171,7 @@ impl World<'_> {
             };
             self.apply_once(at, &mut own(Command::Step(waits_for)).entry)?.map_err(unexpected)?;
         }
-        Err(broken("steps come to an end", format!("{:?} is never done", entry.command)))
+        Err(broken("background work terminates", format!("{:?} never completes", entry.command)))
     }
 
     fn apply_once(&mut self, at: usize, entry: &mut Entry) -> Result<Reply, Violation> {
@@ -186,7 +185,7 @@ impl World<'_> {
         Ok(applied.reply)
     }
 
-    /// A change at the source.
+    /// Applies a random mutation at the source.
     fn work(&mut self) -> Result<(), Violation> {
         let client = &mut self.sides[self.source].client;
         let mut ground = Ground { known: &mut self.known, volume: VOLUME, other: VOLUME, wide: true };
@@ -200,7 +199,7 @@ impl World<'_> {
         }
     }
 
-    /// What a leader does unasked.
+    /// Runs a leader's background steps.
     fn tidy(&mut self, at: usize) -> Result<(), Violation> {
         let records = &self.sides[at].records;
         let pending = machine::pending_steps(records).map_err(|error| damaged(&error))?;
@@ -218,23 +217,23 @@ impl World<'_> {
         Ok(())
     }
 
-    /// What a site shows, now or in a snapshot.
+    /// The fingerprint of a site's live volume or snapshot.
     fn picture(&self, at: usize, epoch: Option<Epoch>) -> Result<u32, Violation> {
         let Side { records, origins, .. } = &self.sides[at];
-        picture(records, VOLUME, epoch, origins).map_err(|what| broken("records sound", what))
+        picture(records, VOLUME, epoch, origins).map_err(|what| broken("records are readable", what))
     }
 
     fn target(&self, at: usize) -> Result<Option<Target>, Violation> {
         Ok(mirror::book(&self.sides[at].records, VOLUME).map_err(|error| damaged(&error))?.target)
     }
 
-    /// The mirror does the next thing. Says whether there is none.
+    /// Advances the mirror by one step. Returns true if it is up to date.
     fn go_on(&mut self) -> Result<bool, Violation> {
         let at = 1 - self.source;
         if let Some(process) = self.process.take() {
             return self.get(process).map(|()| false);
         }
-        let Some(target) = self.target(at)? else { return Err(broken(LOST, "the mirror follows nothing any more")) };
+        let Some(target) = self.target(at)? else { return Err(broken(LOST, "the mirror has lost its source")) };
         match target.transfer.clone() {
             Some(transfer) if transfer.undo => {
                 self.apply(at, step(MirrorStep::Undo))?.map_err(unexpected)?;
@@ -248,7 +247,7 @@ impl World<'_> {
         }
     }
 
-    /// Asks whether there is anything new, and has it held. Says whether there is nothing.
+    /// Polls the source for a new snapshot and places a hold on it. Returns true if there is nothing new.
     fn look(&mut self, target: &Target) -> Result<bool, Violation> {
         let (at, from) = (1 - self.source, self.source);
         let known = if target.known.is_empty() { slice::from_ref(&target.base) } else { &target.known[..] };
@@ -265,15 +264,15 @@ impl World<'_> {
             let name = name(format!("{PREFIX}{}-{:08x}", self.given, id >> 32));
             let taken = self.apply(from, ask(Op::TakeSnapshot { name, id, also: Vec::new() }))?;
             let Outcome::Snapshot(taken) = taken.map_err(unexpected)? else {
-                return Err(broken("steps are taken", "no snapshot"));
+                return Err(broken("background steps succeed", "no snapshot"));
             };
             latest = Some(*taken);
-            // Whoever was to have it held may be gone by now.
+            // The destination may die before it places the hold.
             if self.rng.random_range(0..20u32) == 0 {
                 return Ok(false);
             }
         }
-        let Some(latest) = latest else { return Err(broken(HELD, "there is no snapshot at all")) };
+        let Some(latest) = latest else { return Err(broken(HELD, "the source has no snapshot")) };
         let base = base.as_ref().map(point);
         let mut held: Vec<Point> = base.into_iter().chain([point(&latest)]).collect();
         held.dedup_by_key(|point| point.id);
@@ -316,7 +315,8 @@ impl World<'_> {
         Ok(false)
     }
 
-    /// A volume follows that of the other site. Returns what its snapshot is called that keeps what only it has.
+    /// Makes the volume at `at` a mirror of the one at `of`. Returns the name of the snapshot that preserves its unsent
+    /// changes.
     fn have_follow(&mut self, at: usize, of: usize) -> Result<Name, Violation> {
         self.given += 1;
         let keep = name(format!("unsent-{}", self.given));
@@ -329,7 +329,7 @@ impl World<'_> {
             keep: keep.clone(),
         };
         let done = self.apply(at, ask(Op::Mirror(follow)))?;
-        done.map_err(|refusal| broken(LOST, format!("it can't follow: {refusal}")))?;
+        done.map_err(|refusal| broken(LOST, format!("creating the mirror failed: {refusal}")))?;
         Ok(keep)
     }
 
@@ -338,11 +338,11 @@ impl World<'_> {
         let answer = machine::query(&self.sides[at].records, VOLUME, ClientId(0), &Cred::root(), &query);
         match answer.map_err(|error| damaged(&error))? {
             Ok(Answer::Snapshots { snapshots, .. }) => Ok(snapshots),
-            other => Err(broken("records sound", format!("a list of snapshots: {other:?}"))),
+            other => Err(broken("records are readable", format!("unexpected answer to a snapshot listing: {other:?}"))),
         }
     }
 
-    /// The mirror is promoted, both go on for a while, and the old source follows it.
+    /// Promotes the mirror, writes some more to the old source, then reverses the mirror.
     fn change_places(&mut self) -> Result<(), Violation> {
         let (old, new) = (self.source, 1 - self.source);
         if self.target(new)?.is_none_or(|target| target.base.id == 0) {
@@ -354,7 +354,7 @@ impl World<'_> {
         let shown = self.picture(new, None)?;
         self.apply(new, ask(Op::Mirror(MirrorOp::Promote)))?.map_err(unexpected)?;
         if self.picture(new, None)? != shown {
-            return Err(broken(PROMOTED, "it is something else"));
+            return Err(broken(PROMOTED, "the contents changed"));
         }
         self.tally.count("promoted");
         for _ in 0..self.rng.random_range(0..20) {
@@ -368,19 +368,19 @@ impl World<'_> {
         }
         let keep = self.have_follow(old, new)?;
         if self.picture(old, None)? != before {
-            return Err(broken(LOST, "it shows something else as soon as it follows"));
+            return Err(broken(LOST, "the contents changed when the volume became a mirror"));
         }
         match self.snapshots(old)?.into_iter().find(|snapshot| snapshot.name == keep) {
             Some(kept) => self.kept.push((old, kept.epoch, before)),
             None if known => {}
-            None => return Err(broken(LOST, "what only the old source had is in no snapshot of its own")),
+            None => return Err(broken(LOST, "no snapshot preserves the old source's unsent changes")),
         }
         self.source = new;
         self.given += 1;
         let client = ClientId(self.given);
         self.sides[new].client = Client::new(client, SPACE);
         self.apply(new, own(Command::OpenSession { client, space: SPACE }).entry)?.map_err(unexpected)?;
-        // Their numbers are of the other site.
+        // These chunk ids belong to the other site.
         self.known.chunks.clear();
         self.sent.clear();
         self.last = Epoch(0);
@@ -397,21 +397,21 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Nothing breaks any more: the mirror comes to have all, and what was kept is as it was.
+    /// With faults stopped, checks that the mirror converges and that preserved snapshots are unchanged.
     fn finish(&mut self) -> Result<(), Violation> {
         let mut left = PATIENCE * PATIENCE * PATIENCE;
         while !self.go_on()? {
             left -= 1;
             if left == 0 {
-                return Err(broken(CONVERGED, "there is always more to get"));
+                return Err(broken(CONVERGED, "the transfer never finishes"));
             }
         }
         if self.picture(0, None)? != self.picture(1, None)? {
-            return Err(broken(CONVERGED, "it rests, and lacks something"));
+            return Err(broken(CONVERGED, "the mirror is idle but differs from its source"));
         }
         for (at, epoch, before) in &self.kept {
             if self.picture(*at, Some(*epoch))? != *before {
-                return Err(broken(LOST, "what was kept is not what it was"));
+                return Err(broken(LOST, "a preserved snapshot changed"));
             }
         }
         self.recount()

@@ -1,9 +1,9 @@
-//! A meta group's machine: clients that ask again, leaders that come and go, entries that are proposed twice or never
-//! taken, replicas that apply the same log in batches of their own and fall back when they crash.
+//! A metadata group's state machine under client retries, leader changes, duplicated and dropped proposals, and
+//! replicas that apply the log in different batches and roll back when they crash.
 //!
-//! One copy of the records, the *truth*, is applied entry by entry as the log grows; the laws are asked of it, and every
-//! replica must come to the same. Under every other seed a plain tree is fed the same operations and must give the same
-//! answers; under the others files have thousands of extents, and there are several volumes and spaces.
+//! A reference copy of the records, `truth`, applies each entry as it is committed. The invariants are checked on it,
+//! and every replica must match it. With odd seeds a reference model of the tree runs the same operations and must give
+//! the same replies. With even seeds files have thousands of extents, and there are several volumes and spaces.
 
 mod clients;
 mod clones;
@@ -12,7 +12,7 @@ mod replica;
 mod roll;
 mod sessions;
 
-/// The slow and obvious file system of `weft-core`'s own tests.
+/// The reference model from the tests of `weft-core`.
 #[path = "../../../../proto/core/tests/model/compare.rs"]
 mod compare;
 #[allow(dead_code, reason = "the tests of weft-core use all of it")]
@@ -52,17 +52,17 @@ use crate::run::Violation;
 
 const REPLICAS: usize = 3;
 const CLIENTS: usize = 5;
-/// Between two looks at the laws.
+/// Events between invariant checks.
 const STRETCH: usize = 500;
 const STRETCHES: usize = 6;
-/// Times that a request is asked again at the end, with the steps in between that it waits for.
+/// Maximum retries of a request at the end, and maximum steps run between retries.
 const PATIENCE: usize = 64;
 
-/// Volume and space; the first is the plain tree's.
+/// Volumes and their spaces; the first is the reference model's.
 const VOLUMES: [(VolumeId, SpaceId); 3] =
     [(tree::VOLUME, SpaceId(3)), (VolumeId(8), SpaceId(3)), (VolumeId(9), SpaceId(4))];
 
-/// What a leader put before the others, and under which leadership.
+/// A proposed entry, and the term in which it was proposed.
 struct Proposal {
     message: Message,
     term: u64,
@@ -83,7 +83,7 @@ struct World<'a> {
     replicas: [Replica; REPLICAS],
     leader: usize,
     term: u64,
-    /// Nanoseconds, and how far the replicas' clocks are from it.
+    /// True time in nanoseconds, and each replica's offset from it.
     now: u64,
     skews: [i64; REPLICAS],
     messages: Vec<Message>,
@@ -94,14 +94,14 @@ struct World<'a> {
     sessions: Sessions,
     tree: Option<Tree>,
     known: Known,
-    /// Chunks that may be deleted: nothing may name them again.
+    /// Chunks that may be deleted, and so must never be referenced again.
     given_up: BTreeSet<(SpaceId, ChunkId)>,
-    /// Those that are there: the first ones, and clones.
+    /// Existing volumes: the initial ones, then clones.
     volumes: Vec<(VolumeId, SpaceId)>,
     next_volume: u64,
     /// Volumes whose records are being removed.
     dropping: BTreeSet<VolumeId>,
-    /// What was in each snapshot that is there, when it was taken.
+    /// The name and original fingerprint of each existing snapshot.
     snapshots: BTreeMap<(VolumeId, Epoch), (Name, u32)>,
 }
 
@@ -199,7 +199,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// A client asks for something.
+    /// A random client sends a request.
     fn ask(&mut self) {
         let at = self.rng.random_range(0..self.clients.len());
         if self.clients[at].over {
@@ -217,9 +217,9 @@ impl World<'_> {
             }
             let mine: Vec<VolumeId> =
                 volumes.iter().filter(|(_, space)| *space == client.space).map(|(volume, _)| *volume).collect();
-            // Now and then one of another space.
+            // Occasionally pick a volume of another space.
             let stray = rng.random_range(0..40u32) == 0;
-            if stray { VOLUMES[rng.random_range(0..3)].0 } else { *mine.choose(rng).expect("every space has one") }
+            if stray { VOLUMES[rng.random_range(0..3)].0 } else { *mine.choose(rng).expect("every space has a volume") }
         };
         let (volume, other) = (pick(rng, self.wide), pick(rng, self.wide));
         let mut ground = Ground { known: &mut self.known, volume, other, wide: self.wide };
@@ -234,7 +234,7 @@ impl World<'_> {
         self.messages.push(message);
     }
 
-    /// Messages reach the leader, in any order, some twice, some never.
+    /// Delivers messages to the leader in any order, dropping and duplicating some.
     fn deliver(&mut self) {
         for _ in 0..self.rng.random_range(1..4) {
             if self.messages.is_empty() {
@@ -263,7 +263,7 @@ impl World<'_> {
         self.proposals.push(Proposal { message, term: self.term });
     }
 
-    /// Proposals become entries, or don't.
+    /// Commits some proposals, dropping and duplicating a few.
     fn take_proposals(&mut self) -> Result<(), Violation> {
         for _ in 0..self.rng.random_range(1..5) {
             if self.proposals.is_empty() {
@@ -287,7 +287,7 @@ impl World<'_> {
     fn commit_and_tell(&mut self, message: Message, term: u64) -> Result<(), Violation> {
         let from = message.from;
         let reply = self.commit(message)?;
-        // Only who proposed it can tell, and it may be gone.
+        // Only the proposing leader can reply, and it may have been deposed.
         if let Some((client, seq)) = from
             && term == self.term
             && self.rng.random_range(0..8u32) > 0
@@ -334,7 +334,7 @@ impl World<'_> {
         self.tally.count("new_leaders");
         self.leader = self.rng.random_range(0..REPLICAS);
         self.term += 1;
-        // What the former one proposed is taken or not.
+        // The former leader's proposals may or may not be committed.
         let keep = self.rng.random_range(0..=self.proposals.len());
         self.proposals.truncate(keep);
         if self.rng.random_range(0..4u32) == 0 {
@@ -342,7 +342,7 @@ impl World<'_> {
         }
     }
 
-    /// What a leader does unasked, by its own records, which may be behind.
+    /// Proposes a leader's background work, based on its own records, which may lag.
     fn housekeeping(&mut self) -> Result<(), Violation> {
         let mut steps = self.clones_to_settle()?;
         let seen = &self.replicas[self.leader].records;
@@ -361,7 +361,7 @@ impl World<'_> {
         }
         let unfinished = snapshot::unfinished(seen, 10).map_err(|error| damaged(&error))?;
         steps.extend(unfinished.into_iter().map(|volume| Command::Step(Step::FreePast { volume })));
-        let (volume, space) = *self.volumes.choose(&mut self.rng).expect("the first ones stay");
+        let (volume, space) = *self.volumes.choose(&mut self.rng).expect("the initial volumes are never deleted");
         match self.rng.random_range(0..12u32) {
             0 => steps
                 .push(Command::Step(Step::ReapOrphans { volume, inos: vec![self.known.any(&mut self.rng, volume)] })),
@@ -372,7 +372,7 @@ impl World<'_> {
                 steps.push(Command::Step(Step::ForgetFreed { space, chunks }));
             }
             4 => {
-                let client = self.clients.choose(&mut self.rng).expect("there are some");
+                let client = self.clients.choose(&mut self.rng).expect("there are clients");
                 self.tally.count("ended_sessions");
                 steps.push(Command::EndSession { client: client.id, space: client.space });
             }
@@ -388,7 +388,7 @@ impl World<'_> {
             }
             7 => steps.push(attach(VOLUMES[0].0, VOLUMES[0].1).entry.command),
             8 => steps.push(Command::RaiseFeatureLevel(self.rng.random_range(0..3))),
-            // Of what the plain tree does not know.
+            // The reference model has no snapshots or clones.
             9 | 10 if self.wide => steps.push(self.on_snapshots(volume)),
             11 if self.wide => steps.extend(self.on_clones()),
             _ => {}
@@ -397,14 +397,14 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Takes a snapshot, perhaps of several volumes, or deletes one.
+    /// Takes a snapshot, possibly of several volumes, or deletes one.
     fn on_snapshots(&mut self, volume: VolumeId) -> Command {
         let there: Vec<&Name> =
             self.snapshots.iter().filter(|((of, _), _)| *of == volume).map(|(_, (name, _))| name).collect();
         let op = match there.choose(&mut self.rng) {
             Some(name) if self.rng.random_range(0..8) < there.len() => Op::DropSnapshot { name: (*name).clone() },
             _ => {
-                let name = Name::parse(format!("s{}", self.log.len())).expect("a good name");
+                let name = Name::parse(format!("s{}", self.log.len())).expect("a valid name");
                 let other = self.volumes.choose(&mut self.rng).map(|(volume, _)| *volume);
                 let also = other.filter(|_| self.rng.random()).into_iter().collect();
                 Op::TakeSnapshot { name, id: self.rng.random(), also }
@@ -413,7 +413,7 @@ impl World<'_> {
         Command::Op { volume, op }
     }
 
-    /// Remembers what is in a snapshot that was taken, and forgets one that was deleted.
+    /// Records the fingerprint of a new snapshot, or drops that of a deleted one.
     fn note_snapshots(&mut self, command: &Command, reply: &Reply) -> Result<(), Violation> {
         match (command, reply) {
             (Command::Op { volume, op: Op::TakeSnapshot { name, also, .. } }, Ok(Outcome::Snapshot(_))) => {
@@ -422,7 +422,7 @@ impl World<'_> {
                     let query = Query::Snapshot { name: name.clone() };
                     let found = machine::query(&self.truth, *volume, ClientId(0), &Cred::root(), &query);
                     let Ok(Answer::Snapshots { snapshots, .. }) = found.map_err(|error| damaged(&error))? else {
-                        return Err(broken("snapshots", format!("{name} was taken and is not there")));
+                        return Err(broken("snapshots", format!("snapshot {name} was taken but does not exist")));
                     };
                     for Snapshot { epoch, name, .. } in snapshots {
                         let print = print_records(&self.truth, *volume, Some(epoch))
@@ -444,7 +444,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Takes steps for deleted snapshots; whether there is more to do.
+    /// Runs one cleanup step for each volume with deleted snapshots. Returns whether there were any.
     fn free_past(&mut self) -> Result<bool, Violation> {
         let volumes = snapshot::unfinished(&self.truth, 10).map_err(|error| damaged(&error))?;
         for volume in &volumes {
@@ -453,9 +453,9 @@ impl World<'_> {
         Ok(!volumes.is_empty())
     }
 
-    /// A question to any replica, wherever it is: its records are whole.
+    /// Queries a random replica: its records must be consistent however far it lags.
     fn question(&mut self) -> Result<(), Violation> {
-        let volume = self.volumes.choose(&mut self.rng).expect("the first ones stay").0;
+        let volume = self.volumes.choose(&mut self.rng).expect("the initial volumes are never deleted").0;
         let query = roll::question(&mut self.rng, &self.known, volume);
         let cred = roll::cred(&mut self.rng);
         let at = self.rng.random_range(0..REPLICAS);
@@ -464,12 +464,12 @@ impl World<'_> {
         answer.map(drop).map_err(|error| damaged(&error))
     }
 
-    /// Puts an entry into the log, applies it to the truth, and asks the laws of one entry.
+    /// Appends an entry to the log, applies it to `truth`, and checks the per-entry invariants.
     fn commit(&mut self, message: Message) -> Result<Reply, Violation> {
         let bytes = codec::encode_entry(&message.entry);
         let entry = codec::decode_entry(&bytes).map_err(|error| broken("codec", error.to_string()))?;
         if entry != message.entry {
-            return Err(broken("codec", format!("{:?} came back as {entry:?}", message.entry)));
+            return Err(broken("codec", format!("{:?} decoded as {entry:?}", message.entry)));
         }
         let expected = match &entry {
             Entry { caller: Some(caller), command: Command::Op { .. }, .. } => Some(self.sessions.expected(caller)),
@@ -485,21 +485,21 @@ impl World<'_> {
         write(&mut self.truth, changes);
         self.log.push(Logged { bytes, print });
         if count > MAX_CHANGES + MAX_KEPT {
-            return Err(broken("few changes", format!("{count} by {entry:?}")));
+            return Err(broken("an entry changes a bounded number of records", format!("{count} by {entry:?}")));
         }
         self.obeys_quota(&before)?;
         match (&expected, &entry.caller, &entry.command) {
             (Some(Expected::Exactly(expected)), _, _) => {
                 if **expected != reply || count > 0 {
-                    let what = format!("{entry:?}: {reply:?} with {count} changes, where {expected:?} was due");
+                    let what = format!("{entry:?}: {reply:?} with {count} changes, expected {expected:?}");
                     return Err(broken("exactly once", what));
                 }
             }
             (Some(Expected::Done), Some(caller), Command::Op { volume, op }) => {
-                // A reply, a session's mark, the clock: nothing else.
+                // An error may write only the reply, the session's watermark and the clock.
                 if reply.is_err() && !is_passing(&reply) && count > 3 {
                     return Err(broken(
-                        "a refusal changes nothing",
+                        "a failed operation changes nothing",
                         format!("{count} records by {entry:?}: {reply:?}"),
                     ));
                 }
@@ -511,8 +511,8 @@ impl World<'_> {
                     let wanted = tree.run(now, caller.client, &caller.cred, op);
                     let (found, wanted) = (compare::plain(reply.clone()), compare::plain(wanted));
                     if found != wanted {
-                        let what = format!("{op:?} by {}: {found:?}, not {wanted:?}", caller.cred.uid);
-                        return Err(broken("as a plain tree", what));
+                        let what = format!("{op:?} by {}: {found:?}, expected {wanted:?}", caller.cred.uid);
+                        return Err(broken("replies match the reference model", what));
                     }
                 }
                 self.sessions.done(caller, &reply);
@@ -528,7 +528,7 @@ impl World<'_> {
         Ok(reply)
     }
 
-    /// What the leader does changes the plain tree too.
+    /// Applies a leader's command to the reference model.
     fn tell_tree(&mut self, command: &Command) {
         let Some(tree) = &mut self.tree else { return };
         match command {
@@ -558,7 +558,7 @@ impl World<'_> {
         Ok(uses)
     }
 
-    /// What is used grows only within the limits.
+    /// Checks that usage did not grow beyond a quota.
     fn obeys_quota(&self, before: &BTreeMap<VolumeId, VolumeUse>) -> Result<(), Violation> {
         let over = |now: u64, was: u64, max: u64| max != 0 && now > was && now > max;
         for (volume, now) in self.uses()? {
@@ -570,13 +570,13 @@ impl World<'_> {
         Ok(())
     }
 
-    /// The laws of all records.
+    /// Checks the invariants that cover all records.
     fn judge(&mut self) -> Result<(), Violation> {
         for replica in &mut self.replicas {
             self.tally.steps += replica.advance(&self.log, usize::MAX)?;
             if replica.records != self.truth {
                 let differ = replica.records.iter().find(|(key, value)| self.truth.get(*key) != Some(*value));
-                return Err(broken("replicas equal", format!("they differ, first at {differ:?}")));
+                return Err(broken("replicas are equal", format!("first difference at {differ:?}")));
             }
         }
         let wrong = machine::recount(&self.truth).map_err(|error| damaged(&error))?;
@@ -594,14 +594,17 @@ impl World<'_> {
         for (space, chunk) in &self.given_up {
             let state = machine::chunk_state(&self.truth, *space, *chunk).map_err(|error| damaged(&error))?;
             if !matches!(state, ChunkState::Freed { .. } | ChunkState::Abandoned) {
-                return Err(broken("given up for good", format!("chunk {chunk} of space {space} is {state:?} again")));
+                return Err(broken(
+                    "a freed chunk is never referenced again",
+                    format!("chunk {chunk} of space {space} is {state:?} again"),
+                ));
             }
         }
         for ((volume, epoch), (name, before)) in &self.snapshots {
             let now = print_records(&self.truth, *volume, Some(*epoch)).map_err(|what| broken("snapshots", what))?;
             if now != *before {
-                let what = format!("{name} of volume {volume} shows {now:08x}, and showed {before:08x}");
-                return Err(broken("a snapshot's content never changes", what));
+                let what = format!("{name} of volume {volume} has fingerprint {now:08x}, previously {before:08x}");
+                return Err(broken("snapshots are immutable", what));
             }
         }
         for (volume, _) in &self.volumes {
@@ -617,7 +620,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Nothing is lost any more: every request is answered in the end, and no work is left over.
+    /// With faults stopped, checks that every request is answered and that background work terminates.
     fn finish(&mut self) -> Result<(), Violation> {
         self.messages.retain(|message| message.entry.caller.is_none());
         for message in std::mem::take(&mut self.messages) {
@@ -632,7 +635,7 @@ impl World<'_> {
         }
         for _ in 0..PATIENCE * PATIENCE {
             let mut pending = machine::pending_steps(&self.truth).map_err(|error| damaged(&error))?;
-            // What is left of a volume that is being removed goes with it.
+            // Pending work of a volume that is being deleted is dropped with it.
             pending.orphans.retain(|(volume, _)| !self.dropping.contains(volume));
             pending.cuts.retain(|(volume, _)| !self.dropping.contains(volume));
             if pending.orphans.is_empty() && pending.cuts.is_empty() {
@@ -646,7 +649,7 @@ impl World<'_> {
                 self.step(Step::FinishCut { volume, ino })?.map_err(unexpected)?;
             }
         }
-        Err(broken("steps come to an end", "there is always more to do"))
+        Err(broken("background work terminates", "steps are still pending"))
     }
 
     fn ask_until_answered(&mut self, mut message: Message) -> Result<(), Violation> {
@@ -667,7 +670,7 @@ impl World<'_> {
                 }
             }
         }
-        Err(broken("every request is answered", format!("{:?} is never finished", message.entry)))
+        Err(broken("every request is answered", format!("{:?} never completes", message.entry)))
     }
 
     fn step(&mut self, step: Step) -> Result<Reply, Violation> {
@@ -676,7 +679,7 @@ impl World<'_> {
 }
 
 fn unexpected(refusal: Refusal) -> Violation {
-    broken("steps are taken", refusal.to_string())
+    broken("background steps succeed", refusal.to_string())
 }
 
 fn attach(volume: VolumeId, space: SpaceId) -> Message {

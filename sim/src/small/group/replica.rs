@@ -1,4 +1,4 @@
-//! A replica of the group's records: applies the log in batches of its own, falls back when it crashes.
+//! A replica of the group's records: applies the log in its own batches, and rolls back when it crashes.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ pub(in crate::small) type Records = BTreeMap<Bytes, Bytes>;
 
 pub(super) const GROUP: GroupId = GroupId(1);
 
-/// An entry of the log, and what came of it where it was applied first.
+/// A log entry, and the fingerprint of its first application.
 pub(super) struct Logged {
     pub(super) bytes: Bytes,
     pub(super) print: u32,
 }
 
-/// What an entry came to, in short.
+/// A checksum of an entry's reply and changes.
 pub(super) fn print(reply: &Reply, changes: &Changes) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&codec::encode_reply(reply));
@@ -48,7 +48,7 @@ pub(super) struct Replica {
     pub(super) records: Records,
     /// Entries applied.
     pub(super) applied: usize,
-    /// What a crash leaves.
+    /// The state that survives a crash.
     saved: (Records, usize),
 }
 
@@ -61,8 +61,8 @@ impl Replica {
             let entry = codec::decode_entry(&logged.bytes).map_err(|error| broken("codec", error.to_string()))?;
             let applied = machine::apply(&overlay, GROUP, &entry).map_err(|error| damaged(&error))?;
             if print(&applied.reply, &applied.changes) != logged.print {
-                let what = format!("entry {at} came to something else on another replica: {:?}", applied.reply);
-                return Err(broken("replicas equal", what));
+                let what = format!("entry {at} had a different result on another replica: {:?}", applied.reply);
+                return Err(broken("replicas are equal", what));
             }
             overlay.absorb(applied.changes);
         }
@@ -73,7 +73,7 @@ impl Replica {
         Ok(count as u64)
     }
 
-    /// What there is now survives a crash.
+    /// Persists the current state.
     pub(super) fn save(&mut self) {
         self.saved = (self.records.clone(), self.applied);
     }
@@ -82,7 +82,7 @@ impl Replica {
         (self.records, self.applied) = self.saved.clone();
     }
 
-    /// Takes another replica's records, as from a snapshot.
+    /// Copies another replica's records, like installing a Raft snapshot.
     pub(super) fn install(&mut self, from: &Replica) {
         *self = Replica { records: from.records.clone(), applied: from.applied, saved: Default::default() };
         self.save();
@@ -90,5 +90,5 @@ impl Replica {
 }
 
 pub(super) fn damaged(error: &ViewError) -> Violation {
-    broken("records sound", error.to_string())
+    broken("records are readable", error.to_string())
 }

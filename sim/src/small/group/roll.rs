@@ -1,4 +1,4 @@
-//! Operations at random, mostly on what there is.
+//! Generates random operations, mostly on inodes that exist.
 
 use std::collections::BTreeMap;
 
@@ -19,14 +19,14 @@ use weft_core::time::Timestamp;
 use super::clients::Client;
 use super::sessions::Reply;
 
-/// Bytes of a small chunk; the plain tree knows no others.
+/// Size of a small chunk, the only size that the reference model supports.
 const SMALL_CHUNK: u32 = 64;
-/// Inodes of a kind that are remembered of a volume.
+/// Inodes remembered per volume and kind.
 const REMEMBERED: usize = 40;
-/// Chunks that are remembered of a space.
+/// Chunks remembered per space.
 const CHUNKS: usize = 400;
 
-/// A chunk that somebody uploaded.
+/// An uploaded chunk.
 #[derive(Clone, Copy)]
 pub(super) struct Uploaded {
     pub(super) chunk: ChunkId,
@@ -34,18 +34,18 @@ pub(super) struct Uploaded {
     len: u32,
 }
 
-/// What is known to be there, or to have been.
+/// Inodes and chunks that exist or once existed.
 #[derive(Default)]
 pub(super) struct Known {
     inodes: BTreeMap<(VolumeId, bool), Vec<Ino>>,
     others: BTreeMap<VolumeId, Vec<Ino>>,
-    /// A file of each volume that grows large.
+    /// One file per volume that grows large.
     large: BTreeMap<VolumeId, Ino>,
     pub(super) chunks: BTreeMap<SpaceId, Vec<Uploaded>>,
 }
 
 impl Known {
-    /// Learns from what came of an operation.
+    /// Updates the known inodes from an operation's reply.
     pub(super) fn learn(&mut self, rng: &mut SmallRng, volume: VolumeId, reply: &Reply) {
         if let Err(Refusal::NoInode { volume, ino }) = reply
             && self.large.get(volume) == Some(ino)
@@ -66,7 +66,7 @@ impl Known {
         }
     }
 
-    /// A volume begins as a snapshot of another one.
+    /// Gives a new clone the known inodes of its origin.
     pub(super) fn clone_of(&mut self, of: VolumeId, clone: VolumeId) {
         for directory in [false, true] {
             let there = self.inodes.get(&(of, directory)).cloned().unwrap_or_default();
@@ -104,13 +104,13 @@ impl Known {
     }
 }
 
-/// Where operations go.
+/// The target of generated operations.
 pub(super) struct Ground<'a> {
     pub(super) known: &'a mut Known,
     pub(super) volume: VolumeId,
-    /// Another volume of the group, maybe the same, maybe of another space.
+    /// A second volume of the group; may be the same one, or in another space.
     pub(super) other: VolumeId,
-    /// Large files, long names and junctions too: what the plain tree does not know.
+    /// Also generate large files, long names and junctions, which the reference model does not support.
     pub(super) wide: bool,
 }
 
@@ -125,17 +125,17 @@ pub(super) fn cred(rng: &mut SmallRng) -> Cred {
 fn name(rng: &mut SmallRng, wide: bool) -> Name {
     let letter = b'a' + rng.random_range(0..4u8);
     let len = if wide && rng.random_range(0..40u32) == 0 { 255 } else { rng.random_range(1..4) };
-    Name::parse(vec![letter; len]).expect("a good name")
+    Name::parse(vec![letter; len]).expect("a valid name")
 }
 
 fn mode(rng: &mut SmallRng) -> u16 {
-    // Mostly such that others get on with it.
+    // Usually world-accessible, so that other users' operations succeed.
     rng.random_range(0..0o10000u16) | if rng.random_range(0..8u32) > 0 { 0o777 } else { 0 }
 }
 
 fn attribute(rng: &mut SmallRng) -> XattrName {
     let names = ["user.a", "user.ab", "trusted.t", "weft.x"];
-    XattrName::parse(*names.choose(rng).expect("there are some")).expect("a good name")
+    XattrName::parse(*names.choose(rng).expect("not empty")).expect("a valid name")
 }
 
 fn set_attr(rng: &mut SmallRng) -> SetAttr {
@@ -155,7 +155,7 @@ fn set_attr(rng: &mut SmallRng) -> SetAttr {
     }
 }
 
-/// An operation of a client.
+/// A random client operation.
 pub(super) fn op(rng: &mut SmallRng, ground: &mut Ground<'_>, client: &mut Client) -> Op {
     let (volume, wide) = (ground.volume, ground.wide);
     if wide && rng.random_range(0..7u32) == 0 {
@@ -173,7 +173,7 @@ pub(super) fn op(rng: &mut SmallRng, ground: &mut Ground<'_>, client: &mut Clien
         7..=17 => Op::Create { parent, name: name(rng), mode: mode(rng), exclusive: rng.random() },
         18..=20 => {
             let kinds = [Kind::File, Kind::Fifo, Kind::Socket, Kind::CharDevice, Kind::BlockDevice];
-            let kind = *kinds.choose(rng).expect("there are some");
+            let kind = *kinds.choose(rng).expect("not empty");
             Op::Mknod { parent, name: name(rng), kind, mode: mode(rng), rdev: 0x103 }
         }
         21..=22 => {
@@ -190,7 +190,7 @@ pub(super) fn op(rng: &mut SmallRng, ground: &mut Ground<'_>, client: &mut Clien
             let modes = [RenameMode::Replace, RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange];
             let new_parent = if rng.random() { parent } else { ground.known.directory(rng, volume) };
             let (from, to) = (name(rng), name(rng));
-            let mode = *modes.choose(rng).expect("there are some");
+            let mode = *modes.choose(rng).expect("not empty");
             Op::Rename { parent, name: from, new_parent, new_name: to, mode }
         }
         46..=51 => Op::Setattr { ino: ground.known.any(rng, volume), set: set_attr(rng) },
@@ -229,7 +229,7 @@ pub(super) fn op(rng: &mut SmallRng, ground: &mut Ground<'_>, client: &mut Clien
         }
         90..=95 => {
             let modes = [XattrMode::Set, XattrMode::Create, XattrMode::Replace];
-            let mode = *modes.choose(rng).expect("there are some");
+            let mode = *modes.choose(rng).expect("not empty");
             let value = Bytes::from(vec![1; rng.random_range(0..40)]);
             Op::SetXattr { ino: ground.known.any(rng, volume), name: attribute(rng), value, mode }
         }
@@ -251,10 +251,10 @@ fn allocate_mode(rng: &mut SmallRng) -> AllocateMode {
         AllocateMode::ZeroRange,
         AllocateMode::ZeroRangeKeepSize,
     ];
-    *modes.choose(rng).expect("there are some")
+    *modes.choose(rng).expect("not empty")
 }
 
-/// One uploaded before, by whomever, or a new one of the client's.
+/// A chunk that any client uploaded earlier, or a new one from this client.
 fn chunk(rng: &mut SmallRng, ground: &mut Ground<'_>, client: &mut Client, len: u32) -> Uploaded {
     let list = ground.known.chunks.entry(client.space).or_default();
     if rng.random()
@@ -286,7 +286,7 @@ fn small_extent(rng: &mut SmallRng, ground: &mut Ground<'_>, client: &mut Client
         _ => {
             let at = rng.random_range(0..=SMALL_CHUNK - 40);
             let Uploaded { chunk, pg, len } = chunk(rng, ground, client, SMALL_CHUNK);
-            // Now and then somebody claims another place for it.
+            // Occasionally claim the wrong placement group.
             let pg = if ground.wide && rng.random_range(0..30u32) == 0 { PgId(pg.0 + 1) } else { pg };
             ExtentBody::Chunk { chunk, pg, at, chunk_len: len }
         }
@@ -294,7 +294,7 @@ fn small_extent(rng: &mut SmallRng, ground: &mut Ground<'_>, client: &mut Client
     Extent { offset: rng.random_range(0..128), len, body }
 }
 
-/// Operations on files of thousands of extents, so that the bounds of one command are reached.
+/// Operations on files with thousands of extents, to reach the limits of one command.
 fn large(rng: &mut SmallRng, ground: &mut Ground<'_>, client: &mut Client) -> Op {
     const STRIDE: u64 = 16;
     let known = ground.known.large.get(&ground.volume).copied().unwrap_or(Ino(2));
@@ -310,7 +310,7 @@ fn large(rng: &mut SmallRng, ground: &mut Ground<'_>, client: &mut Client) -> Op
         0..=4 => {
             let count = rng.random_range(200..=512u64);
             let first = rng.random_range(0..places - count);
-            // All of one chunk, or each of its own: then taking one away changes three records.
+            // Either all extents share a chunk or each has its own, in which case removing one changes three records.
             let single = rng.random::<bool>();
             let one = chunk(rng, ground, client, 4096);
             let extents = (first..first + count).map(|place| {
@@ -368,7 +368,7 @@ fn large(rng: &mut SmallRng, ground: &mut Ground<'_>, client: &mut Client) -> Op
     }
 }
 
-/// A question about a volume.
+/// A random query.
 pub(super) fn question(rng: &mut SmallRng, known: &Known, volume: VolumeId) -> Query {
     let ino = known.any(rng, volume);
     match rng.random_range(0..10u32) {

@@ -1,4 +1,4 @@
-//! What a session must say to a request, as plainly as can be: a map of replies.
+//! A reference model of sessions: a map of cached replies.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use weft_core::refusal::Refusal;
 
 pub(super) type Reply = Result<Outcome, Refusal>;
 
-/// What a request must come to.
+/// The expected handling of a request.
 #[derive(Clone, Debug)]
 pub(super) enum Expected {
-    /// This, and nothing may change.
+    /// This reply, with no changes to the records.
     Exactly(Box<Reply>),
-    /// It is done now.
+    /// The request is executed now.
     Done,
 }
 
@@ -23,7 +23,7 @@ pub(super) enum Expected {
 struct Session {
     ended: bool,
     acked_below: u64,
-    /// By place in the window: the number and its reply.
+    /// Sequence number and reply, by position in the window.
     replies: BTreeMap<u64, (u64, Reply)>,
 }
 
@@ -32,7 +32,7 @@ struct Session {
 pub(super) struct Sessions(BTreeMap<(SpaceId, ClientId), Session>);
 
 impl Sessions {
-    /// What the request must come to.
+    /// The expected handling of this caller's request.
     pub(super) fn expected(&self, caller: &Caller) -> Expected {
         let Caller { client, space, seq: Seq(seq), .. } = *caller;
         let Some(session) = self.0.get(&(space, client)) else {
@@ -54,17 +54,17 @@ impl Sessions {
         }
     }
 
-    /// A request was done, and this came of it.
+    /// Records the reply of an executed request.
     pub(super) fn done(&mut self, caller: &Caller, reply: &Reply) {
         if is_passing(reply) {
             return;
         }
-        let session = self.0.get_mut(&(caller.space, caller.client)).expect("only a session's request is done");
+        let session = self.0.get_mut(&(caller.space, caller.client)).expect("an executed request has a session");
         session.acked_below = session.acked_below.max(caller.acked_below.0);
         session.replies.insert(caller.seq.0 % MAX_WINDOW, (caller.seq.0, reply.clone()));
     }
 
-    /// An entry of the leader's own was applied.
+    /// Tracks the opening and ending of sessions.
     pub(super) fn note(&mut self, entry: &Entry, reply: &Reply) {
         match &entry.command {
             Command::OpenSession { client, space } if reply.is_ok() => {
@@ -84,7 +84,7 @@ impl Sessions {
     }
 }
 
-/// Whether the answer says nothing about the request, so that it may yet be done.
+/// Whether the reply means that the request was not executed this time, and is not cached.
 pub(super) fn is_passing(reply: &Reply) -> bool {
     use Refusal::{Busy, CutPending, NoSession, SeqTooLow, SessionEnded, WindowFull};
     matches!(

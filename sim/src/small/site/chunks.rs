@@ -1,4 +1,4 @@
-//! Clients that put chunks, and servers that fetch what they missed.
+//! Chunk uploads, and backfill of missed chunks.
 
 use super::*;
 
@@ -6,7 +6,7 @@ impl World<'_> {
     pub(super) fn put(&mut self) {
         let delay = self.rng.random_range(1..200);
         self.at(delay, Event::Put);
-        // Clients hold maps of any age.
+        // Clients may hold stale maps.
         let back = self.rng.random_range(0..self.maps.len().max(1));
         let Some(map) = self.maps.iter().rev().nth(back * usize::from(self.rng.random::<bool>())) else { return };
         let Some(pg) = map.pgs.choose(&mut self.rng).cloned() else { return };
@@ -102,7 +102,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// The first member answers its client once all have the chunk.
+    /// The first member acknowledges to the client once all members have the chunk.
     pub(super) fn acknowledge(&mut self, chunk: u64) -> Result<(), Violation> {
         let Some(put) = self.puts.get(&chunk) else { return Ok(()) };
         if !put.begun || !put.stored || !put.others.is_empty() || put.until < self.now {
@@ -154,6 +154,4 @@ impl World<'_> {
             self.at(delay, Event::List { from, to, pg: pg.id, epoch: pg.epoch, version, after });
         }
     }
-
-    // ---- faults ----
 }

@@ -1,4 +1,4 @@
-//! What happens in a site.
+//! The events of the cluster simulation.
 
 use std::rc::Rc;
 
@@ -7,56 +7,56 @@ use weft_core::ids::{PgEpoch, PgId};
 use weft_core::site::SiteMap;
 use weft_node::site::beats::Beat;
 
-/// A process in one of its lives.
+/// A process, and its boot count at the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Who {
     pub(super) process: usize,
     pub(super) boot: u64,
 }
 
-/// What happens, and to whom.
-#[expect(clippy::large_enum_variant, reason = "most of what happens is a heartbeat that arrives")]
+/// A scheduled event.
+#[expect(clippy::large_enum_variant, reason = "most events are heartbeat arrivals")]
 pub(super) enum Event {
     /// A process sends a heartbeat.
     Beat(usize),
-    /// It reaches a process that may lead.
+    /// A heartbeat reaches a process that may be the leader.
     BeatAt { from: Who, to: usize, sent: Instant, beat: Beat },
-    /// A majority has confirmed that leader, or has not.
+    /// That leader's quorum check completes, successfully or not.
     Confirmed { from: Who, by: Who, sent: Instant },
-    /// The answer is back.
+    /// The heartbeat's reply arrives.
     Granted { to: Who, sent: Instant, lease: bool, map: Rc<SiteMap> },
-    /// A process looks after the site, if it leads.
+    /// A process runs the planner, if it is the leader.
     Look(usize),
     /// A process without an id asks to join.
     Join(usize),
-    /// The oldest proposal becomes an entry.
+    /// The oldest proposal is committed.
     Commit,
-    /// A former leader hears of the new one.
+    /// A former leader learns that it was deposed.
     Deposed { process: usize, term: u64 },
     /// Another leader is elected.
     Elect,
-    /// The leader is missed, if it is gone.
+    /// The election timeout fires; has an effect only if the leader is unreachable.
     Missed,
-    /// A former leader gets back what it lost a moment ago.
+    /// A just-deposed leader is re-elected.
     ElectAgain(usize),
     /// A client uploads a chunk.
     Put,
     /// A chunk reaches a member.
     PutAt { to: usize, put: u64, tries: u32 },
-    /// It is on the member's media.
+    /// The chunk is durable on that member.
     Stored { at: Who, put: u64 },
-    /// A member's answer reaches the first one.
+    /// A member's acknowledgement reaches the first member.
     Forwarded { to: Who, put: u64, by: usize },
-    /// Processes that are behind look what they miss.
+    /// A process advances the backfill of its placement groups.
     CatchUp(usize),
-    /// A process asks another for the next ids.
+    /// A process asks a peer for the next page of chunk ids.
     List { from: Who, to: usize, pg: PgId, epoch: PgEpoch, version: u64, after: u64 },
-    /// The answer.
+    /// That page arrives.
     Listed { to: Who, source: usize, pg: PgId, epoch: PgEpoch, page: Vec<u64>, end: bool },
-    /// The chunks of it are there.
+    /// The page's chunks have been fetched.
     Fetched { at: Who, source: Who, pg: PgId, epoch: PgEpoch, page: Vec<u64>, end: bool },
-    /// Something breaks.
+    /// A fault is injected.
     Fault,
-    /// What was broken of a process works again.
+    /// A process's fault ends.
     Repair(usize),
 }

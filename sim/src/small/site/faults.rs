@@ -1,4 +1,4 @@
-//! What breaks, and how it is mended.
+//! Fault injection and recovery.
 
 use super::*;
 
@@ -48,7 +48,8 @@ impl World<'_> {
                 return Ok(());
             }
             16 if self.others_stay(at) && self.processes[at].replica.node.0 > 0 => {
-                // A new folder at the same address, while the old one is only cut off, and is back one day.
+                // A new data directory at the same address, while the old process is only partitioned and returns
+                // later.
                 self.tally.count("replaced");
                 self.processes[at].cut = true;
                 let addr = self.processes[at].addr.clone();
@@ -80,7 +81,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// An operator has a node emptied, or no longer.
+    /// An operator starts or cancels draining a node.
     fn drain(&mut self, at: usize) {
         let node = self.processes[at].replica.node;
         let Some(known) = self.map.nodes.iter().find(|known| known.id == node) else { return };
@@ -89,7 +90,7 @@ impl World<'_> {
         self.order(SiteCommand::DrainNode { node, on });
     }
 
-    /// An operator has the site forget a node that is dead.
+    /// An operator removes a dead node.
     fn remove(&mut self) {
         let dead = |node: ReplicaId| self.processes.iter().any(|process| process.replica == node && process.dead);
         let gone: Vec<NodeId> = self.map.nodes.iter().filter(|node| dead(node.replica())).map(|node| node.id).collect();
@@ -112,7 +113,7 @@ impl World<'_> {
         self.proposals.push_back(Proposal { id: self.next, term: self.term, command, waiter: Waiter::Nobody });
     }
 
-    /// A process that ends leads nothing when it is back.
+    /// A process that exits loses its leadership.
     pub(super) fn no_leader(&mut self, at: usize) -> Result<(), Violation> {
         let delay = self.rng.random_range(500..4_000);
         self.at(delay, Event::Missed);
@@ -126,7 +127,7 @@ impl World<'_> {
         }
         process.cut = false;
         if !process.alive {
-            // The map in the folder is as old as its last writing.
+            // The map on disk is only as recent as its last write.
             let back = self.rng.random_range(0..3usize);
             let map = self.maps.get(self.maps.len().saturating_sub(1 + back)).cloned().unwrap_or_default();
             let map = if map.version < process.map.version { map } else { process.map.clone() };
@@ -134,7 +135,7 @@ impl World<'_> {
         }
     }
 
-    /// Whether the site goes on without this one: its group would be lost with the last members.
+    /// Whether the cluster survives losing this process: the cluster group needs remaining members.
     pub(super) fn others_stay(&self, at: usize) -> bool {
         let stays = |process: &&Process| {
             !process.wiped && process.addr != self.processes[at].addr && knows(&self.map, process.replica)
@@ -142,7 +143,7 @@ impl World<'_> {
         self.processes.iter().filter(stays).count() >= 2
     }
 
-    /// The folder is lost; a new one takes its place at the same address.
+    /// Erases a process's data directory, and starts a new process at the same address.
     pub(super) fn wipe(&mut self, at: usize) -> Result<(), Violation> {
         self.lose_folder(at)?;
         let addr = self.processes[at].addr.clone();
@@ -152,7 +153,7 @@ impl World<'_> {
 
     pub(super) fn lose_folder(&mut self, at: usize) -> Result<(), Violation> {
         let replica = self.processes[at].replica;
-        // Who is behind may be about to serve: its report is on its way.
+        // A backfilling member may be about to serve: its completion report may be in flight.
         let counts =
             |pg: &&Pg| pg.members.iter().any(|member| member.replica == replica && member.state != MemberState::Away);
         self.hurt.extend(self.map.pgs.iter().filter(counts).map(|pg| pg.id));
@@ -165,7 +166,7 @@ impl World<'_> {
     pub(super) fn calm_down(&mut self) -> Result<(), Violation> {
         self.calm = true;
         self.slow_until = 0;
-        // Whoever still wants to join asks again; of two at one address one will be gone by then.
+        // Pending joins are retried; by then only one process is left at each address.
         self.proposals.retain(|proposal| !matches!(proposal.waiter, Waiter::Join(_)));
         self.at(1_000, Event::Missed);
         // One disk may stay full.
@@ -180,12 +181,11 @@ impl World<'_> {
             }
             self.repair(at);
         }
-        // Of two processes at one address one stays, that which the site knows if it knows one; an operator has seen to
-        // it.
+        // An operator resolves two processes at one address, keeping the one in the cluster map, if any.
         let there: Vec<usize> = (0..self.processes.len()).filter(|at| !self.processes[*at].wiped).collect();
         for at in &there {
             let Process { replica, addr, .. } = &self.processes[*at];
-            // By its folder: it may not have heard yet which node it is.
+            // Match by incarnation: the process may not know its node id yet.
             let known = |of: ReplicaId| self.map.nodes.iter().any(|node| node.incarnation == of.incarnation);
             let rival = there.iter().map(|other| (*other, &self.processes[*other])).find(|(other, process)| {
                 other != at && process.addr == *addr && (known(process.replica) || (other > at && !known(*replica)))
@@ -196,6 +196,4 @@ impl World<'_> {
         }
         Ok(())
     }
-
-    // ---- laws ----
 }

@@ -1,9 +1,9 @@
-//! What must hold, and the judgement at the end.
+//! The invariants of the cluster simulation, and its final checks.
 
 use super::*;
 
 impl World<'_> {
-    /// How the site stands, for whoever looks into a broken law.
+    /// Describes the cluster's state for a violation report.
     pub(super) fn describe(&self) -> String {
         let mut text = format!("at {} ms map {} leader {:?}", self.now, self.map.version, self.leader);
         for (at, process) in self.processes.iter().enumerate().filter(|(_, process)| !process.wiped) {
@@ -18,7 +18,8 @@ impl World<'_> {
         text
     }
 
-    /// Who passes the check for the right to acknowledge is a member that counts, whatever it may know itself.
+    /// Checks that a process that passed the fencing check is a live member in the committed map, whatever its own map
+    /// says.
     pub(super) fn must_count(&self, process: usize, pg: PgId) -> Result<(), Violation> {
         let replica = self.processes[process].replica;
         let pg = self.map.pgs.iter().find(|known| known.id == pg);
@@ -26,13 +27,13 @@ impl World<'_> {
         match member {
             Some(member) if member.state != MemberState::Away => Ok(()),
             found => {
-                let what = format!("{replica} acknowledged at {} ms, and is {found:?} in {pg:?}", self.now);
-                Err(broken("who was removed acknowledges nothing", what))
+                let what = format!("{replica} acknowledged at {} ms, but is {found:?} in {pg:?}", self.now);
+                Err(broken("a fenced server acknowledges nothing", what))
             }
         }
     }
 
-    /// Who serves has everything that was acknowledged.
+    /// Checks that every serving member has every acknowledged chunk.
     pub(super) fn judge_pg(&self, id: PgId) -> Result<(), Violation> {
         let Some(pg) = self.map.pgs.iter().find(|pg| pg.id == id) else { return Ok(()) };
         let Some(acked) = self.acked.get(&id) else { return Ok(()) };
@@ -43,18 +44,18 @@ impl World<'_> {
             serves = true;
             if let Some(lost) = acked.iter().find(|chunk| !holder.holds(id, **chunk)) {
                 let what = format!("{} serves {pg:?} without chunk {lost} at {} ms", member.replica, self.now);
-                return Err(broken("who serves has what was acknowledged", what));
+                return Err(broken("serving members have every acknowledged chunk", what));
             }
         }
         if !serves && !self.hurt.contains(&id) {
-            return Err(broken("somebody serves", format!("{pg:?} at {} ms", self.now)));
+            return Err(broken("a placement group has a serving member", format!("{pg:?} at {} ms", self.now)));
         }
         Ok(())
     }
 
     pub(super) fn judge_map(&self, before: &SiteMap) -> Result<(), Violation> {
         if self.map.version <= before.version {
-            return Err(broken("versions rise", format!("from {} to {}", before.version, self.map.version)));
+            return Err(broken("map versions increase", format!("from {} to {}", before.version, self.map.version)));
         }
         for pg in &self.map.pgs {
             let was = before.pgs.iter().find(|was| was.id == pg.id);
@@ -62,7 +63,7 @@ impl World<'_> {
                 continue;
             }
             if pg.epoch.0 != was.map_or(0, |was| was.epoch.0) + 1 {
-                return Err(broken("epochs rise one by one", format!("{was:?} became {pg:?}")));
+                return Err(broken("epochs increase by one", format!("{was:?} became {pg:?}")));
             }
             self.judge_pg(pg.id)?;
         }
@@ -81,8 +82,8 @@ impl World<'_> {
         nodes.map(site::Node::replica).collect()
     }
 
-    /// Nothing has broken for a while: everybody serves, nothing is left to change, and every placement group that can
-    /// take chunks does.
+    /// After a period without faults, checks that all members serve, the planner is idle, and every placement group
+    /// that can accept chunks does.
     pub(super) fn finish(&mut self) -> Result<(), Violation> {
         let mut uploads = Vec::new();
         for pg in self.map.pgs.clone() {
@@ -95,26 +96,26 @@ impl World<'_> {
             let able = self.able();
             let serving = members.clone().filter(|member| member.state == MemberState::Serving);
             if !serving.clone().any(|member| current(member.replica)) {
-                // Whoever had everything lost its folder: what is left of it waits for a decision of people.
+                // Every complete member lost its data directory: the group needs an operator.
                 self.tally.count("lost_groups");
                 continue;
             }
             let goes = |replica: ReplicaId| !able.contains(&replica);
             let enough = able.len() >= usize::from(pg.factor);
             if enough && (members.len() != usize::from(pg.factor) || members.clone().any(|m| goes(m.replica))) {
-                return Err(broken("placement heals", format!("{pg:?} with {able:?} to choose from")));
+                return Err(broken("placement heals", format!("{pg:?} with eligible nodes {able:?}")));
             }
             let stuck = members.clone().find(|member| !goes(member.replica) && member.state != MemberState::Serving);
             if let Some(stuck) = stuck {
                 let process = self.processes.iter().find(|process| process.replica == stuck.replica);
                 let progress = process.and_then(|process| process.catch_up.get(&pg.id));
-                let what = format!("{stuck:?} of {pg:?} does not serve, and is at {progress:?}");
-                return Err(broken("everybody serves again", what));
+                let what = format!("{stuck:?} of {pg:?} is not serving; its backfill is at {progress:?}");
+                return Err(broken("all members serve again", what));
             }
             if members.clone().any(|member| member.state.is_live() && self.is_full(member.replica)) {
                 let open = serving.filter(|member| current(member.replica) && !self.is_full(member.replica)).count();
                 if open >= site::fewest(pg.factor) {
-                    return Err(broken("a full disk stops no group that can do without it", format!("{pg:?}")));
+                    return Err(broken("a full disk blocks no group that has enough other members", format!("{pg:?}")));
                 }
                 self.tally.count("full_groups");
                 continue;
@@ -131,27 +132,31 @@ impl World<'_> {
         self.until(self.now + 4_000)?;
         for (pg, chunk) in uploads {
             if !self.acked.get(&pg.id).is_some_and(|acked| acked.contains(&chunk)) {
-                return Err(broken("every group takes chunks", format!("{pg:?} did not")));
+                return Err(broken("every group accepts chunks", format!("{pg:?} did not")));
             }
         }
         if !self.processes.iter().any(|process| process.alive && process.replica.node.0 != 0) {
-            // Every node of the site died or lost its folder: there is nobody left to ask.
+            // Every node died or was wiped: nothing is left to check.
             self.tally.count("lost_sites");
             return Ok(());
         }
         let waits = self.processes.iter().find(|process| !process.wiped && process.replica.node.0 == 0);
         if let Some(waits) = waits {
-            return Err(broken("who asks may join", format!("{} at {}", waits.replica, waits.addr)));
+            return Err(broken("joins complete", format!("{} at {}", waits.replica, waits.addr)));
         }
         let dead = |node: ReplicaId| self.processes.iter().any(|process| process.replica == node && process.dead);
         let expected = |node: &site::Node| if self.is_full(node.replica()) { NodeStatus::Full } else { NodeStatus::Up };
         let away = self.map.nodes.iter().find(|node| node.status != expected(node) && !dead(node.replica()));
         if let Some(away) = away {
-            return Err(broken("everybody serves again", format!("{away:?}")));
+            return Err(broken("all members serve again", format!("{away:?}")));
         }
-        let Some(leader) = self.leader else { return Err(broken("somebody leads", "nobody does")) };
+        let Some(leader) = self.leader else { return Err(broken("a leader is elected", "there is no leader")) };
         let leading = &self.processes[leader];
         let left = plan(&self.map, &seen(leading, &self.map, leading.clock(self.now)));
-        if left.is_empty() { Ok(()) } else { Err(broken("a plan comes to rest", format!("{left:?} is left to do"))) }
+        if left.is_empty() {
+            Ok(())
+        } else {
+            Err(broken("the planner converges", format!("{left:?} is still planned")))
+        }
     }
 }

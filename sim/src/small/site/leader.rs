@@ -1,4 +1,4 @@
-//! The leader of the system group: elections, proposals, and what is applied.
+//! The leader of the cluster group: elections, proposals and their application.
 
 use super::*;
 
@@ -26,7 +26,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// The leader is one no more. Of what it proposed the first part may have reached the next one.
+    /// Deposes the leader. A prefix of its proposals may still be committed.
     pub(super) fn depose(&mut self) -> Result<(), Violation> {
         let kept = self.rng.random_range(0..=self.proposals.len());
         let kept: Vec<Proposal> = self.proposals.drain(..).take(kept).collect();
@@ -70,7 +70,7 @@ impl World<'_> {
             return;
         }
         if self.leader == Some(at) {
-            // Its own replica may be a little behind.
+            // Its own replica may lag slightly.
             let back = self.rng.random_range(0..3usize).min(self.maps.len().saturating_sub(1));
             let map = self.maps[self.maps.len() - 1 - back].clone();
             self.processes[at].offer(&map);
@@ -82,7 +82,7 @@ impl World<'_> {
         self.go_on(at);
     }
 
-    /// Proposes the next of what a leader has planned.
+    /// Proposes the leader's next planned command.
     pub(super) fn go_on(&mut self, at: usize) {
         let (who, limit) = (self.who(at), self.now + PROPOSE_LIMIT);
         let process = &mut self.processes[at];
@@ -107,13 +107,13 @@ impl World<'_> {
         self.next += 1;
         let id = self.next;
         duty.waits = Some((id, limit));
-        // What a former leader proposes reaches nobody.
+        // A deposed leader's proposals are lost.
         if self.leader == Some(at) && self.term == term {
             self.proposals.push_back(Proposal { id, term, command, waiter: Waiter::Duty(who) });
         }
     }
 
-    /// A proposal is on a majority and applied.
+    /// Commits and applies a proposal, and notifies its waiter.
     pub(super) fn settle(&mut self, proposal: Proposal) -> Result<(), Violation> {
         let Proposal { id, term, command, waiter } = proposal;
         let outcome = self.apply(&command)?;
@@ -161,7 +161,7 @@ impl World<'_> {
             meta: true,
             chunk: true,
         };
-        // Whoever joins at the address of a node takes that node's place: not while it lives.
+        // Joining at a node's address replaces that node, which is not allowed while it is alive.
         let leading = &self.processes[leader];
         let there =
             leading.map.nodes.iter().find(|node| node.addr == join.addr && node.incarnation != join.incarnation);
@@ -175,11 +175,11 @@ impl World<'_> {
         }
     }
 
-    /// Applies a command to the system group. `None`: it was refused.
+    /// Applies a command to the cluster group. Returns `None` if it failed.
     pub(super) fn apply(&mut self, command: &SiteCommand) -> Result<Option<SiteOutcome>, Violation> {
         let time = Timestamp::from_nanos(self.now * 1_000_000);
         let entry = Entry { time, caller: None, command: Command::Site(command.clone()) };
-        let damaged = |error: weft_core::view::ViewError| broken("records sound", error.to_string());
+        let damaged = |error: weft_core::view::ViewError| broken("records are readable", error.to_string());
         let applied = machine::apply(&self.records, GroupId::SYSTEM, &entry).map_err(damaged)?;
         self.tally.fold(&codec::encode_reply(&applied.reply));
         write(&mut self.records, applied.changes);
@@ -198,6 +198,4 @@ impl World<'_> {
             _ => None,
         })
     }
-
-    // ---- chunks ----
 }

@@ -1,10 +1,10 @@
-//! A site's decisions: the planner, the leader's view of heartbeats, leases and the right to acknowledge, under nodes
-//! that fall silent, stop and go on, lose their folders, fill up, come back and catch up, die for good, are emptied and
-//! forgotten, and under leaders that change in the midst of it. Disks and networks are sets and delays here; what decides is the code that ships.
+//! The cluster's control plane: the placement planner, the failure detector, node leases and fencing. Nodes are
+//! partitioned, paused, wiped, filled, restarted, killed, drained and removed, while leaders change. Disks and networks
+//! are modelled as sets and delays; the decisions are made by production code.
 //!
-//! Judged by: who serves a placement group has every chunk that was acknowledged for it; nobody acknowledges who is not
-//! a member that counts; epochs rise one by one; and once nothing breaks any more, everybody serves again. A disk may stay
-//! full for ever: it stops no group that can do without it, and others take its place.
+//! Invariants: every serving member of a placement group has all its acknowledged chunks; only live members
+//! acknowledge; epochs increase by one; and after the faults stop, all members serve again. A disk may stay full
+//! forever: it is replaced, and blocks no group that has enough other members.
 
 mod chunks;
 mod event;
@@ -37,38 +37,38 @@ use super::group::{Records, write};
 use super::{Tally, broken};
 use crate::run::Violation;
 
-/// Simulated milliseconds with faults, and without any after them.
+/// Simulated milliseconds with faults, and then without.
 const BUSY: u64 = 60_000;
 const CALM: u64 = 600_000;
-/// Silence after which others take a node's place.
+/// Downtime after which a node is replaced.
 const REPAIR_AFTER: u64 = 6_000;
-/// Times between two of the same kind, in milliseconds.
+/// Intervals of the periodic events, in milliseconds.
 const BEAT: u64 = 700;
 const LOOK: u64 = 200;
 const CATCH_UP: u64 = 400;
-/// How long an answer to a heartbeat, a proposal and an upload is waited for.
+/// Timeouts of a heartbeat, a proposal and an upload.
 const BEAT_LIMIT: u64 = 2_500;
 const PROPOSE_LIMIT: u64 = 3_000;
 const PUT_LIMIT: u64 = 8_000;
-/// Ids in one answer.
+/// Chunk ids per backfill page.
 const PAGE: usize = 3;
 
 struct Put {
     pg: PgId,
     epoch: PgEpoch,
     first: usize,
-    /// Members whose answers are waited for; empty before the first one has begun.
+    /// Members that have yet to acknowledge; empty until the first member has begun.
     others: BTreeSet<usize>,
     begun: bool,
     stored: bool,
     until: u64,
 }
 
-/// Who waits for a proposal.
+/// The waiter on a proposal.
 enum Waiter {
     Duty(Who),
     Join(Who),
-    /// An operator, who sees for himself.
+    /// An operator's command, which needs no notification.
     Nobody,
 }
 
@@ -86,22 +86,22 @@ struct World<'a> {
     base: Instant,
     events: BTreeMap<(u64, u64), Event>,
     next: u64,
-    /// The system group as its majority has it.
+    /// The committed records of the cluster group.
     records: Records,
     map: Rc<SiteMap>,
-    /// The maps of late, which somebody may still hold.
+    /// Recent maps, which processes and clients may still hold.
     maps: VecDeque<Rc<SiteMap>>,
     leader: Option<usize>,
     term: u64,
-    /// How long a leader leads at the most: some things need a change, others a long term.
+    /// Maximum length of a term: some bugs need frequent elections, others a long term.
     terms: u64,
     proposals: VecDeque<Proposal>,
-    /// Disks are so slow that nothing is written to the log until then, though everybody is there.
+    /// Until this time disks are so slow that nothing is committed, although all nodes are up.
     slow_until: u64,
     processes: Vec<Process>,
     puts: BTreeMap<u64, Put>,
     acked: BTreeMap<PgId, BTreeSet<u64>>,
-    /// Placement groups of which a member that counts lost its folder: what it alone had is gone.
+    /// Placement groups in which a live member lost its data directory, and with it any sole copies.
     hurt: BTreeSet<PgId>,
     calm: bool,
 }
@@ -165,7 +165,7 @@ impl World<'_> {
     fn until(&mut self, end: u64) -> Result<(), Violation> {
         while let Some(((at, _), event)) = self.events.pop_first() {
             if at > end {
-                // Those that repeat themselves go on in the next part.
+                // Requeue it, so that periodic events continue in the next phase.
                 self.events.insert((at, self.next), event);
                 self.next += 1;
                 break;
@@ -194,7 +194,7 @@ impl World<'_> {
         Who { process, boot: self.processes[process].boot }
     }
 
-    /// Whether this life of the process is still there and can do something now.
+    /// Whether the process is alive and has not restarted since.
     fn is(&self, who: Who) -> bool {
         let process = &self.processes[who.process];
         process.alive && process.boot == who.boot
@@ -205,12 +205,12 @@ impl World<'_> {
         process.alive && !process.cut
     }
 
-    /// A process on a folder of its own, at an address of its own unless it takes another's place.
+    /// Starts a process with an empty data directory, at `addr` or at a new address.
     fn new_process(&mut self, addr: Option<String>) -> usize {
         let at = self.processes.len();
         let addr = addr.unwrap_or_else(|| format!("n{at}:7400"));
         let replica = ReplicaId { node: NodeId(0), incarnation: Incarnation(self.rng.random()) };
-        // Clocks differ by less than the tenth that leases leave.
+        // Clock rates differ by less than the 10% margin of leases.
         let rate = self.rng.random_range(960..=1040);
         self.processes.push(Process::new(replica, addr, rate, self.base));
         let start = self.rng.random_range(0..BEAT);
@@ -223,7 +223,7 @@ impl World<'_> {
         at
     }
 
-    /// The process that an event is about, for those that wait while it is stopped.
+    /// How long an event must wait because its process is paused.
     fn stopped(&self, event: &Event) -> Option<u64> {
         let process = match event {
             Event::Beat(process) | Event::Look(process) | Event::CatchUp(process) | Event::Join(process) => *process,
@@ -398,7 +398,7 @@ impl World<'_> {
             return;
         }
         let (sent, beat, from) = (sender.clock(self.now), sender.beat(self.now), self.who(process));
-        // Whoever is thought to lead; now and then that is wrong.
+        // Usually the leader; occasionally the sender guesses wrong.
         let to = match self.leader {
             Some(leader) if self.calm || self.rng.random_range(0..8u32) > 0 => leader,
             _ => self.rng.random_range(0..self.processes.len()),
@@ -406,16 +406,14 @@ impl World<'_> {
         let delay = self.delay();
         self.at(delay, Event::BeatAt { from, to, sent, beat });
     }
-
-    // ---- the leader ----
 }
 
-/// Whether the map lists this life of the node.
+/// Whether the map lists this incarnation of the node.
 fn knows(map: &SiteMap, replica: ReplicaId) -> bool {
     map.nodes.iter().any(|node| node.replica() == replica)
 }
 
-/// What the planner needs to know of who was heard of.
+/// The planner's input from the leader's failure detector.
 fn seen(leader: &Process, map: &SiteMap, now: Instant) -> Seen {
     let presence = |replica: ReplicaId| leader.beats.heard(now, replica).presence();
     let nodes = map.nodes.iter().map(|node| (node.id, presence(node.replica()))).collect();

@@ -1,4 +1,4 @@
-//! A node's process as far as the site's decisions go: what it stores, what it knows, what it was granted.
+//! The control-plane state of a node's process: its chunks, its cluster map and its lease.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -13,21 +13,21 @@ use weft_node::site::beats::{Beat, Beats};
 
 pub(super) const LEASE: Duration = Duration::from_millis(3000);
 
-/// How far a process has caught up with a placement group.
+/// A process's backfill progress in one placement group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Progress {
     pub(super) epoch: PgEpoch,
     pub(super) after: u64,
     pub(super) complete: bool,
-    /// An answer is waited for until then.
+    /// When the pending request times out.
     pub(super) busy_until: u64,
 }
 
-/// What a leader of the system group is about to propose.
+/// The commands that the cluster group's leader is about to propose.
 pub(super) struct Duty {
     pub(super) map: Rc<SiteMap>,
     pub(super) commands: VecDeque<SiteCommand>,
-    /// The proposal under way, and when it is given up.
+    /// The pending proposal's id and deadline.
     pub(super) waits: Option<(u64, u64)>,
 }
 
@@ -35,21 +35,21 @@ pub(super) struct Process {
     /// Node 0 before it has joined.
     pub(super) replica: ReplicaId,
     pub(super) addr: String,
-    /// Its folder is gone, and it will not be back.
+    /// Its data directory is lost, and it will not return.
     pub(super) wiped: bool,
-    /// Nor is there another in its place.
+    /// It has no replacement either.
     pub(super) dead: bool,
     pub(super) alive: bool,
-    /// Rises at every start: what was under way before is nobody's any more.
+    /// Incremented at every start, which invalidates earlier events.
     pub(super) boot: u64,
-    /// Nobody reaches it, and it nobody.
+    /// It is partitioned from all others.
     pub(super) cut: bool,
     pub(super) paused_until: u64,
-    /// Its disk takes nothing.
+    /// Its disk is full.
     pub(super) full: bool,
-    /// Since when it has been full, or has hardly had room.
+    /// Since when it has been full or low on space.
     pub(super) cramped_since: Option<u64>,
-    /// Its clock against the true one, in thousandths.
+    /// Its clock's rate relative to true time, in thousandths.
     rate: u64,
     base: Instant,
     pub(super) map: Rc<SiteMap>,
@@ -57,7 +57,7 @@ pub(super) struct Process {
     pub(super) store: BTreeMap<PgId, BTreeSet<u64>>,
     pub(super) catch_up: BTreeMap<PgId, Progress>,
     pub(super) beats: Beats,
-    /// The term in which it believes to lead.
+    /// The term in which it considers itself the leader.
     pub(super) leads: Option<u64>,
     pub(super) duty: Option<Duty>,
 }
@@ -87,12 +87,12 @@ impl Process {
         }
     }
 
-    /// Its clock.
+    /// Its clock's reading at true time `now`.
     pub(super) fn clock(&self, now: u64) -> Instant {
         self.base + Duration::from_millis(now * self.rate / 1000)
     }
 
-    /// Memory is lost, the disk is not; the map may be an older one.
+    /// Restarts it, keeping the disk and losing memory. `map` may be older than the one it had.
     pub(super) fn restart(&mut self, now: u64, map: Rc<SiteMap>) {
         self.boot += 1;
         self.alive = true;
@@ -125,12 +125,12 @@ impl Process {
         may_acknowledge(&self.map, self.replica, held, pg, epoch, Deed::Store)
     }
 
-    /// Its state in a placement group, as far as it knows.
+    /// Its state in `pg`.
     pub(super) fn state(&self, pg: &Pg) -> Option<MemberState> {
         pg.members.iter().find(|member| member.replica == self.replica).map(|member| member.state)
     }
 
-    /// Its disk takes nothing from now on, or something again: much, or only a little.
+    /// Sets its disk to full, low on space (`little`), or neither.
     pub(super) fn fill(&mut self, now: u64, full: bool, little: bool) {
         self.full = full;
         self.cramped_since = if full || little { self.cramped_since.or(Some(now)) } else { None };

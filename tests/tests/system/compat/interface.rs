@@ -125,7 +125,7 @@ fn survey_output(home: &mut Fabric, found: &mut BTreeSet<String>) {
     home.weft(&["cluster", "join", "--config", &config, "--peer", &home.nodes[0].addr, "--token", token.trim()]);
     json(home, "node drain", "2 --no-wait");
     json(home, "node undrain", "2");
-    wait_for("the spare node to count as away", || home.status().is_some_and(|of| of["nodes"][1]["status"] == "away"));
+    wait_for("the spare node to be marked down", || home.status().is_some_and(|of| of["nodes"][1]["status"] == "away"));
     json(home, "node remove", "2 --force");
 
     for page in [home.metrics(0), edge.metrics(0)] {

@@ -82,7 +82,7 @@ fn formats(fabric: &Fabric) -> Vec<u32> {
     fabric.nodes.iter().map(|node| format_of(&node.folder.join("data"))).collect()
 }
 
-/// The nodes that `weft cluster upgrade` refuses for.
+/// The nodes that block `weft cluster upgrade`.
 fn blockers(fabric: &Fabric) -> Vec<u64> {
     let output = fabric.try_weft(&["cluster", "upgrade", "--json"]);
     let (json, errors) = (serde_json::from_slice::<Value>(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -129,7 +129,7 @@ fn the_upgrade_command_names_a_stopped_node_and_then_raises_the_level_under_a_wr
     wait_for("every node to report its level", || levels(&fabric) == (Some(0), max));
 
     fabric.nodes[2].stop();
-    wait_for("the node to count as away", || fabric.status().is_some_and(|of| of["nodes"][2]["status"] == "away"));
+    wait_for("the node to be marked down", || fabric.status().is_some_and(|of| of["nodes"][2]["status"] == "away"));
     assert!(blockers(&fabric).contains(&3));
     assert_eq!(formats(&fabric), [5; 3]);
 

@@ -1,4 +1,4 @@
-//! Data directories that Weft 0.1 wrote (`fixtures/format-5/make.sh`) open whole, and can be upgraded.
+//! Data directories that Weft 0.1 wrote (`fixtures/format-5/make.sh`) open intact, and can be upgraded.
 //!
 //! The nodes run in this process on the real disk and stores. Their clock starts at the time when the fixture was
 //! written, so its certificates never expire, and the addresses in it are mapped to free ports.

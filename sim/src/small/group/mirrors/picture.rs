@@ -1,5 +1,5 @@
-//! What a volume shows, so that it can be compared with what another site has of it: without what each site decides for itself,
-//! and with chunks called as they were where they came from.
+//! A volume fingerprint that is comparable across sites: it omits site-local attributes, and identifies chunks by their
+//! origin.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +12,7 @@ use weft_core::namespace::inode::{Attr, Dirent, Extent, ExtentBody, Kind};
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::view::View;
 
-/// A sum over everything in a volume, as everybody sees it or as a snapshot saw it.
+/// A checksum of the visible contents of a live volume or a snapshot.
 pub(super) fn picture(
     view: &dyn View,
     volume: VolumeId,
@@ -40,7 +40,7 @@ pub(super) fn picture(
                 sum.update(told(dir).as_bytes());
             }
             for entry in &entries {
-                // Junctions lead to volumes of one site.
+                // Junctions are local to a site.
                 let (Dirent::Inode { ino, kind }, Some(attr)) = (entry.dirent, entry.attr.clone()) else { continue };
                 sum.update(format!("{} {ino} {}", entry.name, told(attr)).as_bytes());
                 match kind {
@@ -50,7 +50,7 @@ pub(super) fn picture(
                     _ => {}
                 }
                 let Answer::Names(names) = ask(Query::ListXattr { ino })? else {
-                    return Err(format!("{ino} has no names"));
+                    return Err(format!("{ino} has no xattr list"));
                 };
                 for name in names {
                     let name = XattrName::parse(name).map_err(|refusal| refusal.to_string())?;
@@ -66,12 +66,12 @@ pub(super) fn picture(
     Ok(sum.finalize())
 }
 
-/// Attributes as another site is told them. What a file holds is counted with what steps have yet to cut off.
+/// The attributes that are mirrored. `allocated` is omitted: it includes extents whose truncation is still pending.
 fn told(attr: Attr) -> String {
     format!("{:?}", Attr { volume: VolumeId(0), generation: 0, version: 0, allocated: 0, ..attr })
 }
 
-/// Adds the bytes of a file, however its map is cut into records.
+/// Hashes a file's extents, regardless of how they are split into records.
 fn map(
     sum: &mut crc32fast::Hasher,
     ask: impl Fn(u64) -> Result<Answer, String>,
@@ -79,7 +79,9 @@ fn map(
 ) -> Result<(), String> {
     let (mut last, mut from): (Option<Extent>, _) = (None, Some(0));
     while let Some(offset) = from {
-        let Answer::Map { extents, more_from, .. } = ask(offset)? else { return Err("a file without a map".into()) };
+        let Answer::Map { extents, more_from, .. } = ask(offset)? else {
+            return Err("a file without an extent map".into());
+        };
         for mut extent in extents {
             if let ExtentBody::Chunk { chunk, .. } = &mut extent.body {
                 *chunk = origins.get(chunk).copied().unwrap_or(*chunk);
@@ -106,7 +108,7 @@ fn map(
     Ok(())
 }
 
-/// Whether an extent is where the one before it ends, in the file and in what holds the bytes.
+/// Whether `next` is contiguous with `last`, both in the file and in its backing data.
 fn goes_on(last: &Extent, next: &Extent) -> bool {
     let same = match (&last.body, &next.body) {
         (ExtentBody::Inline(_), ExtentBody::Inline(_)) | (ExtentBody::Zero, ExtentBody::Zero) => true,

@@ -1,4 +1,4 @@
-//! Who gets a snapshot of the source, until it is shown or the process dies.
+//! The destination's transfer of one snapshot, until it is published or the process dies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,17 +22,17 @@ use super::{HELD, SPACE, World, step};
 use crate::run::Violation;
 use crate::small::broken;
 
-/// Records of one entry, roughly, and pages that one answer is made of at the most.
+/// Approximate records per entry; and, below, the maximum pages merged into one reply.
 const RECORDS: usize = 384;
 const TURNS: usize = 8;
-/// Where junctions of another site lead.
+/// The target given to junctions from another site.
 const NOWHERE: SlotRef = SlotRef { space: SpaceId(0), slot: SlotId(0) };
 
-const SHOWN: &str = "a mirror shows what its source was at a snapshot";
+const SHOWN: &str = "a mirror matches a snapshot of its source";
 const FORWARD: &str = "a mirror never goes backwards";
-const ONCE: &str = "no chunk is sent twice without a lost answer";
+const ONCE: &str = "no chunk is sent twice unless a reply was lost";
 
-/// Who gets a snapshot, with all that dies with the process.
+/// The volatile state of a transfer.
 pub(super) struct Process {
     transfer: Transfer,
     planner: Planner,
@@ -42,20 +42,20 @@ pub(super) struct Process {
     asked: Option<Place>,
     coming: Vec<Want>,
     pages: VecDeque<Came>,
-    /// What is being laid of the first page, and how often the first of it was tried.
+    /// The entries left to apply for the first page, and the attempts made at the first of them.
     entries: VecDeque<Laid>,
     tried: usize,
-    /// Chunks that are stored and that nothing names yet, by origin.
+    /// Chunks that are stored but not yet referenced, by origin.
     stored: BTreeMap<ChunkId, Copy>,
 }
 
-/// A page that came, and of which chunks those are copies that it names.
+/// A received page, and the origins of the chunks that it references.
 struct Came {
     page: Page,
     origins: BTreeMap<ChunkId, ChunkId>,
 }
 
-/// How often a chunk was sent, and how often that came to nothing.
+/// How often a chunk was sent, and how many of those transfers were lost.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Sent {
     times: u32,
@@ -83,7 +83,7 @@ impl World<'_> {
         })
     }
 
-    /// The link breaks: no answer comes any more to what was asked.
+    /// Breaks the link: pending requests get no reply.
     pub(super) fn cut(&mut self) {
         let Some(process) = &mut self.process else { return };
         process.linked = false;
@@ -97,7 +97,7 @@ impl World<'_> {
         }
     }
 
-    /// The process dies. What it stored and did not name is lost.
+    /// Kills the process. Chunks that it stored but did not reference are lost.
     pub(super) fn die(&mut self, process: Process) -> Result<(), Violation> {
         self.tally.count("dead_mirrors");
         let coming = process.coming.iter().map(|want| want.chunk);
@@ -107,13 +107,13 @@ impl World<'_> {
         self.end(&process)
     }
 
-    /// Whoever leads next ends the session of the one before.
+    /// The next leader ends its predecessor's upload session.
     fn end(&mut self, process: &Process) -> Result<(), Violation> {
         let end = Command::EndSession { client: process.uploader, space: SPACE };
         self.apply(1 - self.source, own(end).entry)?.map(drop).map_err(unexpected)
     }
 
-    /// Does all that the planner says, and then something arrives.
+    /// Performs all of the planner's actions, then one random event.
     pub(super) fn get(&mut self, mut process: Process) -> Result<(), Violation> {
         while let Some(todo) = process.planner.todo() {
             match todo {
@@ -122,13 +122,13 @@ impl World<'_> {
                     let Sent { times, lost } = self.sent.entry(want.chunk).or_default();
                     *times += 1;
                     if *times > *lost + 1 || self.here(&process, want.chunk)?.is_some() {
-                        return Err(broken(ONCE, format!("chunk {} was here, or on its way", want.chunk)));
+                        return Err(broken(ONCE, format!("chunk {} was already present or in flight", want.chunk)));
                     }
                     process.coming.push(want);
                 }
                 Todo::Lay => match self.prepare(&process)? {
                     Some(entries) => (process.entries, process.tried) = (entries, 0),
-                    // A chunk that was here went meanwhile: it begins again where it was.
+                    // A chunk that was present has been freed meanwhile: restart from the cursor.
                     None => return self.die(process),
                 },
                 Todo::Publish => return self.publish(&process),
@@ -152,7 +152,7 @@ impl World<'_> {
             }
             _ if !process.entries.is_empty() => {
                 let in_parts = self.lay(&mut process)?;
-                // It dies most where that hurts most.
+                // Prefer to die while an entry is partially applied.
                 if in_parts && self.rng.random_range(0..8u32) == 0 {
                     return self.die(process);
                 }
@@ -163,14 +163,14 @@ impl World<'_> {
         Ok(())
     }
 
-    /// The chunk that the mirror has of an origin, named or not.
+    /// The destination's copy of a chunk, referenced or not.
     fn here(&self, process: &Process, origin: ChunkId) -> Result<Option<Copy>, Violation> {
         let records = &self.sides[1 - self.source].records;
         let named = copies::find(records, SPACE, origin).map_err(|error| damaged(&error))?;
         Ok(named.or_else(|| process.stored.get(&origin).copied()))
     }
 
-    /// A page arrives.
+    /// Delivers the requested page.
     fn page(&mut self, process: &mut Process) -> Result<(), Violation> {
         let Some(mut place) = process.asked.take() else { return Ok(()) };
         let between = (process.transfer.from, process.transfer.to.epoch);
@@ -203,7 +203,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// The first page in entries, with everything called as it is called here. `None`: a chunk is missing.
+    /// Splits the first page into entries, translated to local ids. `None` if a chunk is missing.
     fn prepare(&self, process: &Process) -> Result<Option<VecDeque<Laid>>, Violation> {
         let Some(came) = process.pages.front() else { return Ok(None) };
         let entry = || Laid {
@@ -252,12 +252,12 @@ impl World<'_> {
         Ok(Some(entries))
     }
 
-    /// One entry of the first page is applied. Says whether there was no room for all of it, so that the same is to be said again.
+    /// Applies one entry of the first page. Returns true if it was only partially applied and must be proposed again.
     fn lay(&mut self, process: &mut Process) -> Result<bool, Violation> {
         let Some(laid) = process.entries.front().cloned() else { return Ok(false) };
         process.tried += 1;
         if process.tried > PATIENCE * PATIENCE {
-            return Err(broken("steps come to an end", "an entry of a mirror never does"));
+            return Err(broken("background work terminates", "a mirror entry never completes"));
         }
         let done = self.apply(1 - self.source, step(MirrorStep::Lay(Box::new(laid))))?.map_err(unexpected)?;
         if done == (Outcome::Stepped { more: true }) {
@@ -278,7 +278,7 @@ impl World<'_> {
         Ok(false)
     }
 
-    /// Shows what came: it is what the source was.
+    /// Publishes the transferred snapshot, and checks it against the source.
     fn publish(&mut self, process: &Process) -> Result<(), Violation> {
         let (at, from) = (1 - self.source, self.source);
         let Transfer { to, name, .. } = &process.transfer;
@@ -287,7 +287,8 @@ impl World<'_> {
         self.tally.count("mirrored");
         let (there, here) = (self.picture(from, Some(to.epoch))?, self.picture(at, None)?);
         if there != here {
-            let what = format!("it shows {here:08x}, and the source {there:08x} in snapshot {}", to.epoch);
+            let what =
+                format!("the mirror has fingerprint {here:08x}, the source {there:08x} in snapshot {}", to.epoch);
             return Err(broken(SHOWN, what));
         }
         if to.epoch <= self.last {
@@ -295,7 +296,7 @@ impl World<'_> {
         }
         self.last = to.epoch;
         self.sent.clear();
-        // What is not released now is with the next offer.
+        // A hold that is not released now is released at the next poll.
         if self.rng.random_range(0..8u32) > 0
             && let Some(target) = self.target(at)?
         {
@@ -314,7 +315,7 @@ impl Came {
         })
     }
 
-    /// What both sites call a chunk.
+    /// The origin id of a chunk, which both sites share.
     fn origin(&self, chunk: ChunkId) -> ChunkId {
         self.origins.get(&chunk).copied().unwrap_or(chunk)
     }
