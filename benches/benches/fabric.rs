@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use weft_tests::{Fabric, run, say, wait_for};
+use weft_tests::{Cluster, run, say, wait_for};
 
 /// Files per directory.
-const FOLDER: u64 = 500;
+const FILES_PER_DIR: u64 = 500;
 /// Number of files in the read workloads.
 const READ: u64 = 5000;
 const LARGE_MIB: usize = 256;
@@ -53,12 +53,12 @@ fn timed<T>(work: impl FnOnce() -> T) -> Duration {
 }
 
 fn files(root: &Path, count: u64) -> impl Iterator<Item = PathBuf> {
-    (0..count).map(move |n| root.join(format!("tree/{}/{n}", n / FOLDER)))
+    (0..count).map(move |n| root.join(format!("tree/{}/{n}", n / FILES_PER_DIR)))
 }
 
 fn fill(root: &Path, count: u64, len: usize) {
     for (n, path) in (0..).zip(files(root, count)) {
-        if n % FOLDER == 0 {
+        if n % FILES_PER_DIR == 0 {
             fs::create_dir_all(path.parent().expect("a parent directory")).expect("create a directory");
         }
         fs::write(path, vec![n as u8; len]).expect("write a file");
@@ -82,40 +82,40 @@ fn compare(what: &str, places: &[(&str, &Path)], mut work: impl FnMut(&Path) -> 
     }
 }
 
-fn beside_bindfs(fabric: &mut Fabric) {
-    let (bindfs, mut mount) = (Bindfs::mount(fabric.folder()), fabric.mount());
+fn beside_bindfs(cluster: &mut Cluster) {
+    let (bindfs, mut mount) = (Bindfs::mount(cluster.directory()), cluster.mount());
     let places = [("bindfs", &*bindfs.0), ("weft", &*mount.path)];
     let script = "CREATE TABLE t (n);".to_string() + &"INSERT INTO t VALUES (random());".repeat(TRANSACTIONS);
     compare(&format!("SQLite, {TRANSACTIONS} transactions"), &places, |root| {
-        let folder = tempfile::tempdir_in(root).expect("create a directory");
-        timed(|| run("sqlite3", &[text(&folder.path().join("base")), &script]))
+        let directory = tempfile::tempdir_in(root).expect("create a directory");
+        timed(|| run("sqlite3", &[text(&directory.path().join("base")), &script]))
     });
     places.iter().for_each(|(_, root)| fill(root, READ, 4096));
     mount.unmount();
 
     // A fresh mount, which did not create the files.
-    let mut mount = fabric.mount();
+    let mut mount = cluster.mount();
     let places = [("bindfs", &*bindfs.0), ("weft", &*mount.path)];
     (0..2).for_each(|_| places.iter().for_each(|(_, root)| read_all(root)));
-    let before = fabric.requests("Meta/Query");
+    let before = cluster.requests("Meta/Query");
     compare("stat of a warm tree", &places, |root| timed(|| assert!(files(root, READ).all(|path| path.is_file()))));
     compare("reading a warm tree", &places, |root| timed(|| read_all(root)));
-    say(&format!("metadata queries: {before} before, {} after", fabric.requests("Meta/Query")));
+    say(&format!("metadata queries: {before} before, {} after", cluster.requests("Meta/Query")));
     mount.unmount();
 }
 
-fn through_layers(fabric: &mut Fabric) {
-    fabric.weft(&["volume", "create", "data"]);
-    let mut mount = fabric.mount();
+fn through_layers(cluster: &mut Cluster) {
+    cluster.weft(&["volume", "create", "data"]);
+    let mut mount = cluster.mount();
     fill(&mount.path.join("data"), READ, 4096);
     fs::write(mount.path.join("data/large"), vec![7; LARGE_MIB << 20]).expect("write a file");
     mount.unmount();
-    fabric.weft(&["snapshot", "create", "data@then"]);
-    fabric.weft(&["volume", "clone", "data@then", "fork"]);
+    cluster.weft(&["snapshot", "create", "data@then"]);
+    cluster.weft(&["volume", "clone", "data@then", "fork"]);
     let places = [("live", "data"), ("snapshot", "data/.snapshot/then"), ("clone", "fork")];
     let places = places.map(|(name, path)| (name, Path::new(path)));
     let mut cold = |root: &Path, work: fn(&Path)| {
-        let mut mount = fabric.mount();
+        let mut mount = cluster.mount();
         let took = timed(|| work(&mount.path.join(root)));
         mount.unmount();
         took
@@ -139,16 +139,16 @@ fn writing(what: &str, file: &File, meanwhile: impl FnOnce() + Send) {
     say(&format!("{what}: {} writes, median {:.1?}, p99 {:.1?}", took.len(), at(50), at(99)));
 }
 
-fn deleting(fabric: &mut Fabric) {
-    fabric.weft(&["volume", "create", "old"]);
-    let mut mount = fabric.mount();
+fn deleting(cluster: &mut Cluster) {
+    cluster.weft(&["volume", "create", "old"]);
+    let mut mount = cluster.mount();
     let root = mount.path.join("old");
     let used = |what: &str| {
-        let info = serde_json::from_str::<serde_json::Value>(&fabric.weft(&["volume", "info", "old", "--json"]));
+        let info = serde_json::from_str::<serde_json::Value>(&cluster.weft(&["volume", "info", "old", "--json"]));
         info.expect("JSON")["used"][what].as_u64().expect("a number")
     };
     fill(&root, PAST / 3, 100);
-    fabric.weft(&["snapshot", "create", "old@then"]);
+    cluster.weft(&["snapshot", "create", "old@then"]);
     fs::remove_dir_all(root.join("tree")).expect("remove the files");
     wait_for("the files to exist only in the snapshot", || used("inodes") == 1);
     let file = File::create(root.join("work")).expect("create a file");
@@ -159,7 +159,7 @@ fn deleting(fabric: &mut Fabric) {
     };
     writing("before a snapshot is deleted", &file, || assert!((0..16).all(|_| is_kept())));
     writing("meanwhile", &file, || {
-        fabric.weft(&["snapshot", "delete", "old@then"]);
+        cluster.weft(&["snapshot", "delete", "old@then"]);
         let took = timed(|| wait_for("the snapshot's records to be freed", || !is_kept()));
         say(&format!(
             "{PAST} old record versions freed in {took:.1?}: {:.0} per second",
@@ -172,10 +172,10 @@ fn deleting(fabric: &mut Fabric) {
 
 fn main() {
     let wanted = std::env::args().skip(1).find(|word| !word.starts_with('-'));
-    let parts = [("bindfs", beside_bindfs as fn(&mut Fabric)), ("layers", through_layers), ("deleting", deleting)];
+    let parts = [("bindfs", beside_bindfs as fn(&mut Cluster)), ("layers", through_layers), ("deleting", deleting)];
     for (name, part) in parts {
         if wanted.as_ref().is_none_or(|wanted| wanted == name) {
-            part(&mut Fabric::start(3));
+            part(&mut Cluster::start(3));
         }
     }
 }

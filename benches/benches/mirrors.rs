@@ -16,15 +16,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use weft_tests::{Fabric, Relay, Road, is_mount, number, run, say, wait_for, weft};
+use weft_tests::{Cluster, LinkProfile, Relay, is_mount, number, run, say, wait_for, weft};
 
 const MIB: u64 = 1 << 20;
-const ROAD: Road = Road {
+const WAN_LINK: LinkProfile = LinkProfile {
     delay: Duration::from_millis(25),
     jitter: Duration::ZERO,
     lost: 0,
-    harmed: 0,
-    doubled: 0,
+    corrupted: 0,
+    duplicated: 0,
     bytes_per_s: 25_000_000,
     cut: false,
 };
@@ -33,7 +33,7 @@ const LOST: [u32; 2] = [0, 10];
 /// Files stored inline in the records, small files mostly stored as chunks, and one large file.
 const VOLUMES: [&str; 3] = ["even", "small", "large"];
 /// Files per directory.
-const PER_FOLDER: u64 = 500;
+const FILES_PER_DIR: u64 = 500;
 /// One file in this many is modified.
 const CHANGED: usize = 100;
 
@@ -41,18 +41,18 @@ const CHANGED: usize = 100;
 struct Host {
     name: &'static str,
     addr: &'static str,
-    folder: PathBuf,
+    directory: PathBuf,
     running: Vec<Child>,
 }
 
 impl Host {
-    fn new(name: &'static str, addr: &'static str, folder: &Path) -> Host {
-        let folder = folder.join(name);
-        fs::create_dir_all(&folder).expect("create a directory");
+    fn new(name: &'static str, addr: &'static str, directory: &Path) -> Host {
+        let directory = directory.join(name);
+        fs::create_dir_all(&directory).expect("create a directory");
         // A killed run may have left the namespace behind.
         let _ = Command::new("ip").args(["netns", "delete", name]).stderr(Stdio::null()).status();
         run("ip", &["netns", "add", name]);
-        let host = Host { name, addr, folder, running: Vec::new() };
+        let host = Host { name, addr, directory, running: Vec::new() };
         host.run("ip", &["link", "set", "lo", "up"]);
         host
     }
@@ -61,7 +61,7 @@ impl Host {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.name)).arg(program.as_ref()).args(args);
         command.env("WEFT_CONNECT", format!("{}:7400", self.addr));
-        command.env("WEFT_CREDENTIAL", self.folder.join("credential")).stdin(Stdio::null());
+        command.env("WEFT_CREDENTIAL", self.directory.join("credential")).stdin(Stdio::null());
         command
     }
 
@@ -84,7 +84,7 @@ impl Host {
         if let Some(socket) = input {
             command.stdin(OwnedFd::from(socket));
         }
-        let log = fs::File::options().create(true).append(true).open(self.folder.join("log")).expect("open a log");
+        let log = fs::File::options().create(true).append(true).open(self.directory.join("log")).expect("open a log");
         command.stdout(log.try_clone().expect("duplicate the log descriptor")).stderr(log);
         self.running.push(command.spawn().expect("start the process"));
     }
@@ -99,8 +99,8 @@ impl Host {
 
     /// Initialises a cluster and starts its node.
     fn found(&mut self) {
-        let config = self.folder.join("node.toml");
-        let data = self.folder.join("data");
+        let config = self.directory.join("node.toml");
+        let data = self.directory.join("data");
         let text = format!("data = {data:?}\nlisten = \"{}:7400\"\nhttp = \"\"\n", self.addr);
         fs::write(&config, text).expect("write the configuration");
         let config = text_of(&config).to_string();
@@ -112,7 +112,7 @@ impl Host {
 
     /// Imports another site's trust bundle.
     fn trust(&self, other: &Host) {
-        let card = self.folder.join(format!("{}.site", other.name));
+        let card = self.directory.join(format!("{}.site", other.name));
         fs::write(&card, other.weft(&["site", "trust", "export"])).expect("write the trust bundle");
         self.weft(&["site", "trust", "import", text_of(&card)]);
     }
@@ -120,7 +120,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        let mount = self.folder.join("mnt");
+        let mount = self.directory.join("mnt");
         if is_mount(&mount) {
             let _ = Command::new("umount").arg("-l").arg(mount).status();
         }
@@ -188,12 +188,12 @@ impl Source {
 }
 
 fn compare(files: u64, mib: u64) -> Vec<Row> {
-    let folder = tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a temporary directory");
-    let mut centre = Host::new("weft-centre", "10.209.0.1", folder.path());
-    let mut edge = Host::new("weft-edge", "10.209.0.2", folder.path());
+    let directory = tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a temporary directory");
+    let mut centre = Host::new("weft-centre", "10.209.0.1", directory.path());
+    let mut edge = Host::new("weft-edge", "10.209.0.2", directory.path());
     let sockets = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").expect("a UDP port"));
     let [near, far] = sockets;
-    let relay = Relay::start(&near.local_addr().expect("an address").to_string(), ROAD);
+    let relay = Relay::start(&near.local_addr().expect("an address").to_string(), WAN_LINK);
     centre.join(near, None);
     edge.join(far, Some(&relay.addr));
     centre.found();
@@ -201,14 +201,14 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
     edge.trust(&centre);
     centre.trust(&edge);
 
-    let (plain, mount) = (centre.folder.join("plain"), centre.folder.join("mnt"));
+    let (plain, mount) = (centre.directory.join("plain"), centre.directory.join("mnt"));
     fs::create_dir_all(&mount).expect("create the mount point");
     centre.start(weft(), &["mount", text_of(&mount)], None);
     wait_for("the mount", || is_mount(&mount));
     for name in VOLUMES {
         centre.weft(&["volume", "create", name]);
     }
-    let small = (0..files).map(|n| format!("small/d{}/{n}", n / PER_FOLDER)).collect();
+    let small = (0..files).map(|n| format!("small/d{}/{n}", n / FILES_PER_DIR)).collect();
     let source = Source { plain, mount, small };
     say(&format!("writing two sets of {files} small files and one file of {mib} MiB"));
     for (n, path) in source.small.iter().enumerate() {
@@ -218,16 +218,16 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
     }
     source.write("large/file", &noise(1 << 40, mib * MIB));
     centre.weft(&["sync", text_of(&source.mount)]);
-    let config = centre.folder.join("rsyncd.conf");
+    let config = centre.directory.join("rsyncd.conf");
     let text = format!("uid = 0\ngid = 0\nuse chroot = no\n[plain]\npath = {}\n", source.plain.display());
     fs::write(&config, text).expect("write the configuration");
     centre.start("rsync", &["--daemon", "--no-detach", "--port=8730", "--config", text_of(&config)], None);
 
     let mut rows = Vec::new();
     for (round, lost) in LOST.into_iter().enumerate() {
-        relay.set(Road { lost, ..ROAD });
+        relay.set(LinkProfile { lost, ..WAN_LINK });
         let rsync = |what: &str| {
-            let to = edge.folder.join(format!("copy{round}/{what}/"));
+            let to = edge.directory.join(format!("copy{round}/{what}/"));
             fs::create_dir_all(&to).expect("create a directory");
             let from = format!("rsync://{}:8730/plain/{what}/", centre.addr);
             timed(|| drop(edge.run("rsync", &["-aHAX", "--delete", &from, text_of(&to)])))
@@ -272,10 +272,10 @@ fn processor_s(pid: u32) -> f64 {
 
 /// Mirrors a large file between two nodes on this machine. Returns MB/s and CPU seconds per GB.
 fn beside(mib: u64) -> (f64, f64) {
-    let mut north = Fabric::start(1);
+    let mut north = Cluster::start(1);
     let south = north.start_beside();
     for (here, there, name) in [(&south, &north, "north"), (&north, &south, "south")] {
-        let card = here.folder().join(format!("{name}.site"));
+        let card = here.directory().join(format!("{name}.site"));
         fs::write(&card, there.weft(&["site", "trust", "export"])).expect("write the trust bundle");
         here.weft(&["site", "trust", "import", text_of(&card), "--as", name]);
     }

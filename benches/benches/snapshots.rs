@@ -33,7 +33,7 @@ const CHANGED: VolumeId = VolumeId(3);
 /// A clone of the large volume's snapshot.
 const CLONE: VolumeId = VolumeId(4);
 /// Files per directory, and entries per batch.
-const FOLDER: u64 = 1_000;
+const FILES_PER_DIR: u64 = 1_000;
 /// Files modified before the diff.
 const DIFFERENT: u64 = 1_000;
 /// Files that have data and are read.
@@ -47,7 +47,7 @@ struct Group {
     seq: u64,
 }
 
-/// The directories of a volume and their files, [`FOLDER`] in each.
+/// The directories of a volume and their files, [`FILES_PER_DIR`] in each.
 #[derive(Default)]
 struct Tree {
     dirs: Vec<Ino>,
@@ -93,7 +93,7 @@ impl Group {
 
     /// Applies the entry that `next` returns for the previous outcome, one per batch, until it returns `None`. Then
     /// undoes all changes. Returns the time taken, excluding the undo.
-    fn tried(&self, mut next: impl FnMut(Option<&Outcome>) -> Option<Entry>) -> Duration {
+    fn time_and_undo(&self, mut next: impl FnMut(Option<&Outcome>) -> Option<Entry>) -> Duration {
         let (mut took, mut before, mut last) = (Duration::ZERO, Changes::new(), None);
         while let Some(entry) = next(last.as_ref()) {
             let began = Instant::now();
@@ -121,12 +121,12 @@ impl Group {
     /// Creates `files` files in a volume.
     fn fill(&mut self, volume: VolumeId, files: u64) -> Tree {
         let mut tree = Tree::default();
-        for first in (0..files).step_by(FOLDER as usize) {
-            let mkdir = Op::Mkdir { parent: Ino::ROOT, name: name(first / FOLDER), mode: 0o755 };
+        for first in (0..files).step_by(FILES_PER_DIR as usize) {
+            let mkdir = Op::Mkdir { parent: Ino::ROOT, name: name(first / FILES_PER_DIR), mode: 0o755 };
             let mkdir = self.request(volume, mkdir);
             let parent = made(self.apply(&[mkdir]))[0];
             let create = |nth: u64| Op::Create { parent, name: name(nth), mode: 0o644, exclusive: true };
-            let last = files.min(first + FOLDER);
+            let last = files.min(first + FILES_PER_DIR);
             let creates: Vec<Entry> = (first..last).map(|nth| self.request(volume, create(nth))).collect();
             tree.files.extend(made(self.apply(&creates)));
             tree.dirs.push(parent);
@@ -137,7 +137,7 @@ impl Group {
     /// Modifies files, one log entry each.
     fn change(&mut self, volume: VolumeId, files: impl Iterator<Item = Ino>, op: impl Fn(Ino) -> Op) {
         let entries: Vec<Entry> = files.map(|ino| self.request(volume, op(ino))).collect();
-        entries.chunks(FOLDER as usize).for_each(|batch| drop(self.apply(batch)));
+        entries.chunks(FILES_PER_DIR as usize).for_each(|batch| drop(self.apply(batch)));
     }
 
     fn snapshot(&mut self, volume: VolumeId) -> Epoch {
@@ -167,8 +167,8 @@ fn snapshots(bench: &mut Criterion) {
     let files = std::env::var("WEFT_FILES").map_or(1_000_000, |text| text.parse::<u64>().expect("a number"));
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
-    let folder = tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a temporary directory");
-    let store = runtime.block_on(FjallRecords::new(64 << 20, 16 << 20).open(folder.path(), GROUP)).expect("a store");
+    let directory = tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a temporary directory");
+    let store = runtime.block_on(FjallRecords::new(64 << 20, 16 << 20).open(directory.path(), GROUP)).expect("a store");
     let mut group = Group { store, seq: 0 };
     for volume in [LARGE, EMPTY, CHANGED] {
         let attach = AttachVolume { volume, space: SPACE, mode: 0o755, uid: 0, gid: 0 };
@@ -181,7 +181,7 @@ fn snapshots(bench: &mut Criterion) {
     taking(bench, &mut group, &bases);
     let (_, base) = bases[1];
     reading(bench, &mut group, &tree, base);
-    telling(bench, &mut group, &tree, base);
+    diffing(bench, &mut group, &tree, base);
     deleting(bench, &mut group);
 }
 
@@ -194,7 +194,7 @@ fn taking(bench: &mut Criterion, group: &mut Group, bases: &[(VolumeId, Epoch)])
         for (what, entry) in [("snapshot", take), ("clone", group.own(clone))] {
             bench.bench_function(&format!("{what} of {of}"), |b| {
                 b.iter_custom(|times| {
-                    let once = |_| group.tried(|last| last.is_none().then(|| entry.clone()));
+                    let once = |_| group.time_and_undo(|last| last.is_none().then(|| entry.clone()));
                     (0..times).map(once).sum()
                 });
             });
@@ -219,7 +219,7 @@ fn reading(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
             b.iter(|| {
                 // A prime stride scatters the accesses.
                 nth = (nth + 7_919) % readable;
-                let parent = tree.dirs[(nth / FOLDER) as usize];
+                let parent = tree.dirs[(nth / FILES_PER_DIR) as usize];
                 let found = group.ask(volume, &through(Query::Lookup { parent, name: name(nth) }));
                 let Answer::Found(Found::Inode(attr)) = found else { panic!("{found:?}") };
                 let opened = group.ask(volume, &through(Query::Open { ino: attr.ino, read: true, write: false }));
@@ -231,7 +231,7 @@ fn reading(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
 }
 
 /// Diffs a snapshot against the live volume.
-fn telling(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
+fn diffing(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
     let apart = (tree.files.len() / DIFFERENT as usize).max(1);
     let different = tree.files.iter().copied().step_by(apart).take(DIFFERENT as usize);
     let count = different.clone().count();
@@ -265,7 +265,7 @@ fn deleting(bench: &mut Criterion, group: &mut Group) {
     bench.bench_function(format!("with {PAST} past records"), |b| {
         b.iter_custom(|times| {
             let once = |_| {
-                group.tried(|last| match last {
+                group.time_and_undo(|last| match last {
                     None => Some(delete.clone()),
                     Some(Outcome::Stepped { more: false }) => None,
                     Some(_) => Some(step.clone()),

@@ -46,14 +46,14 @@ fn runtime() -> Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime")
 }
 
-fn folder() -> tempfile::TempDir {
+fn directory() -> tempfile::TempDir {
     tempfile::Builder::new().prefix("weft-bench-").tempdir().expect("a temporary directory")
 }
 
 /// The baseline: the raw disk's time for a durable 4 KiB write.
 fn disk(bench: &mut Criterion) {
-    let folder = folder();
-    let file = File::create(folder.path().join("file")).expect("a file");
+    let directory = directory();
+    let file = File::create(directory.path().join("file")).expect("a file");
     file.set_len(64 << 20).expect("a length");
     file.write_all_at(&vec![1; 64 << 20], 0).expect("filled");
     file.sync_all().expect("synced");
@@ -80,9 +80,9 @@ fn apply(store: &dyn RecordStore, batch: &[Entry]) {
 }
 
 fn namespace(bench: &mut Criterion) {
-    let (runtime, folder) = (runtime(), folder());
+    let (runtime, directory) = (runtime(), directory());
     let stores = FjallRecords::new(64 << 20, 16 << 20);
-    let store = runtime.block_on(stores.open(folder.path(), GROUP)).expect("a store");
+    let store = runtime.block_on(stores.open(directory.path(), GROUP)).expect("a store");
     let entry = |seq: u64, caller: bool, command: Command| Entry {
         time: Timestamp::from_nanos(1_000_000 + seq),
         caller: caller.then(|| Caller {
@@ -131,8 +131,8 @@ async fn append(log: &GroupLog, index: u64) {
 }
 
 fn log(bench: &mut Criterion) {
-    let (runtime, folder) = (runtime(), folder());
-    let disk = Arc::new(RealDisk::open(folder.path()).expect("a disk"));
+    let (runtime, directory) = (runtime(), directory());
+    let disk = Arc::new(RealDisk::open(directory.path()).expect("a disk"));
     let opened = runtime.block_on(SegmentLog::open(disk, Path::new("raft"), Arc::new(OsDice)));
     let (log, _) = opened.expect("a log");
     let mut group = bench.benchmark_group("append 256 bytes to the log");
@@ -167,8 +167,8 @@ fn chunk(counter: u64, len: usize) -> NewChunk {
 }
 
 fn chunks(bench: &mut Criterion) {
-    let (runtime, folder) = (runtime(), folder());
-    let disk = Arc::new(RealDisk::open(folder.path()).expect("a disk"));
+    let (runtime, directory) = (runtime(), directory());
+    let disk = Arc::new(RealDisk::open(directory.path()).expect("a disk"));
     let indexes = SledIndexes::new(disk.root(), 64 << 20);
     let settings = StoreSettings { reserve_bytes: 0, ..StoreSettings::default() };
     let store = runtime.block_on(Store::open(disk, &indexes, Arc::new(OsDice), settings)).expect("a store");
@@ -222,8 +222,8 @@ async fn site(data: PathBuf) -> Node {
 }
 
 fn grpc(bench: &mut Criterion) {
-    let (runtime, folder) = (runtime(), folder());
-    let node = runtime.block_on(site(folder.path().join("data")));
+    let (runtime, directory) = (runtime(), directory());
+    let node = runtime.block_on(site(directory.path().join("data")));
     let pg = node.map().get().pgs.iter().find(|pg| pg.factor == 1).cloned().expect("a placement group");
     let channel = runtime.block_on(async { link::channel(Arc::new(Tcp), node.addr()) }).expect("an address");
     let client =

@@ -4,7 +4,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// A seed that runs longer than this is considered hung.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How a child ended.
 pub(crate) struct Finished {
@@ -33,7 +33,7 @@ fn finish(mut child: Child) -> std::io::Result<Finished> {
     let reader = std::thread::spawn(move || read_all(err.as_mut()));
     let (over, watch) = std::sync::mpsc::channel::<()>();
     let watchdog = std::thread::spawn(move || {
-        let hangs = watch.recv_timeout(PATIENCE).is_err();
+        let hangs = watch.recv_timeout(TIMEOUT).is_err();
         if hangs {
             // SAFETY: signals our own child, which has not been reaped: the channel would have reported that first.
             unsafe { libc::kill(pid as i32, libc::SIGKILL) };
@@ -47,7 +47,7 @@ fn finish(mut child: Child) -> std::io::Result<Finished> {
     let mut errors = reader.join().unwrap_or_default();
     // The watchdog exits by itself in either case.
     if watchdog.join().unwrap_or_default() {
-        errors.push_str(&format!("killed after {} s without a result: the run hangs\n", PATIENCE.as_secs()));
+        errors.push_str(&format!("killed after {} s without a result: the run hangs\n", TIMEOUT.as_secs()));
     }
     Ok(Finished { ok: status.success(), line: line.trim().to_string(), errors })
 }

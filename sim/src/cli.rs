@@ -28,7 +28,7 @@ struct Cli {
 }
 
 #[derive(clap::Args, Clone)]
-struct Shape {
+struct RunOptions {
     /// Simulated seconds of workload and faults; the final checks run afterwards.
     #[arg(long, default_value_t = 30)]
     seconds: u64,
@@ -36,7 +36,7 @@ struct Shape {
     #[arg(long, default_value_t = 4)]
     clients: u64,
     /// Inject no faults.
-    #[arg(long)]
+    #[arg(long = "no-faults", alias = "calm")]
     calm: bool,
     /// Inject only these faults, instead of those that the seed selects.
     #[arg(long, value_name = "KIND", value_delimiter = ',', conflicts_with = "calm")]
@@ -45,7 +45,7 @@ struct Shape {
     #[arg(long)]
     lying_disks: bool,
     /// Enable a seeded bug: one of the variants of `prove`.
-    #[arg(long, value_name = "VARIANT")]
+    #[arg(long = "bug", alias = "broken", value_name = "VARIANT")]
     broken: Option<Variant>,
     /// Number of sites that mirror each other, 1 to 3; by default chosen by the seed, usually 1.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
@@ -74,7 +74,7 @@ enum Action {
         ])]
         known: bool,
         #[command(flatten)]
-        shape: Shape,
+        options: RunOptions,
     },
     /// Run one seed in this process.
     Replay {
@@ -87,7 +87,7 @@ enum Action {
         #[arg(long)]
         all: bool,
         #[command(flatten)]
-        shape: Shape,
+        options: RunOptions,
     },
     /// Simulate only the state machines, at millions of steps per minute.
     Small(small::Many),
@@ -98,11 +98,11 @@ enum Action {
         /// The seed.
         seed: u64,
         #[command(flatten)]
-        shape: Shape,
+        options: RunOptions,
     },
 }
 
-impl Shape {
+impl RunOptions {
     fn plan(&self, seed: u64) -> Plan {
         Plan {
             seed,
@@ -119,14 +119,14 @@ impl Shape {
     fn args(&self) -> Vec<String> {
         let mut args = vec![format!("--seconds={}", self.seconds), format!("--clients={}", self.clients)];
         if self.calm {
-            args.push("--calm".into());
+            args.push("--no-faults".into());
         }
         let kinds = self.faults.iter().filter_map(ValueEnum::to_possible_value);
         args.extend(kinds.map(|kind| format!("--faults={}", kind.get_name())));
         if self.lying_disks {
             args.push("--lying-disks".into());
         }
-        args.extend(self.broken.map(|variant| format!("--broken={variant}")));
+        args.extend(self.broken.map(|variant| format!("--bug={variant}")));
         args.extend(self.sites.map(|sites| format!("--sites={sites}")));
         args
     }
@@ -134,24 +134,24 @@ impl Shape {
 
 pub(crate) fn main() -> ExitCode {
     match Cli::parse().command {
-        Action::Run { seeds, from, minutes, jobs, known, shape } => {
+        Action::Run { seeds, from, minutes, jobs, known, options } => {
             let runs = match known {
                 true => known_runs(),
-                false => (from..from.saturating_add(seeds)).map(|seed| replay_args(seed, &shape)).collect(),
+                false => (from..from.saturating_add(seeds)).map(|seed| replay_args(seed, &options)).collect(),
             };
             run_many(&runs, minutes, jobs)
         }
-        Action::Replay { seed, trace, all, shape } => {
+        Action::Replay { seed, trace, all, options } => {
             let somewhere = || std::env::temp_dir().join(format!("seed-{seed}.trace"));
-            replay(seed, trace.map(|file| file.unwrap_or_else(somewhere)), all, &shape)
+            replay(seed, trace.map(|file| file.unwrap_or_else(somewhere)), all, &options)
         }
         Action::Small(many) => small::run(&many),
         Action::Prove(what) => prove::run(&what),
-        Action::Twice { seed, shape } => twice(seed, &shape),
+        Action::Twice { seed, options } => twice(seed, &options),
     }
 }
 
-fn replay(seed: u64, trace: Option<PathBuf>, all: bool, shape: &Shape) -> ExitCode {
+fn replay(seed: u64, trace: Option<PathBuf>, all: bool, options: &RunOptions) -> ExitCode {
     let taken = match (all, &trace) {
         (true, _) => Level::TRACE,
         (false, Some(_)) => Level::DEBUG,
@@ -161,14 +161,14 @@ fn replay(seed: u64, trace: Option<PathBuf>, all: bool, shape: &Shape) -> ExitCo
         // Print this first, since the run may panic.
         println!("writing the trace to {}", file.display());
     }
-    let report = run::one(&shape.plan(seed), trace.as_deref(), taken);
+    let report = run::one(&options.plan(seed), trace.as_deref(), taken);
     println!("{report}");
-    if report.lawful() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if report.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Arguments of a child that runs one seed.
-fn replay_args(seed: u64, shape: &Shape) -> Vec<String> {
-    [vec!["replay".into(), seed.to_string()], shape.args()].concat()
+fn replay_args(seed: u64, options: &RunOptions) -> Vec<String> {
+    [vec!["replay".into(), seed.to_string()], options.args()].concat()
 }
 
 /// The regression runs of `seeds.txt`: one per line, with its arguments before the colon.
@@ -243,8 +243,8 @@ fn run_many(runs: &[Vec<String>], minutes: Option<u64>, jobs: Option<usize>) -> 
     }
 }
 
-fn twice(seed: u64, shape: &Shape) -> ExitCode {
-    let args = [replay_args(seed, shape), vec!["--all".into()]].concat();
+fn twice(seed: u64, options: &RunOptions) -> ExitCode {
+    let args = [replay_args(seed, options), vec!["--all".into()]].concat();
     let both = (child::run(&args), child::run(&args));
     match both {
         (Ok(a), Ok(b)) => {
@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_known_seed_has_arguments_that_this_program_takes() {
+    fn every_regression_seed_has_valid_arguments() {
         let runs = known_runs();
         assert!(!runs.is_empty());
         for run in runs {
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_that_is_printed_repeats_the_run() {
+    fn printed_replay_command_reproduces_the_plan() {
         let parse = |args: Vec<String>| {
             let args = [vec!["weft-sim".to_string()], args].concat();
             Cli::try_parse_from(args).unwrap_or_else(|error| panic!("{error}")).command
@@ -292,16 +292,19 @@ mod tests {
             "run",
             "run --seconds=12 --clients=3 --calm",
             "run --seconds=12 --faults=wipe,crash --lying-disks --broken=read-alone --sites=2",
+            "run --faults=rot,rot-log,hand-over --bug=read-alone",
         ] {
-            let Action::Run { shape, .. } = parse(run.split(' ').map(String::from).collect()) else { panic!("{run}") };
-            let line = replay_args(7, &shape);
-            let Action::Replay { seed: 7, shape: again, .. } = parse(line.clone()) else { panic!("{line:?}") };
-            assert_eq!(format!("{:?}", again.plan(7)), format!("{:?}", shape.plan(7)), "{line:?}");
+            let Action::Run { options, .. } = parse(run.split(' ').map(String::from).collect()) else {
+                panic!("{run}")
+            };
+            let line = replay_args(7, &options);
+            let Action::Replay { seed: 7, options: again, .. } = parse(line.clone()) else { panic!("{line:?}") };
+            assert_eq!(format!("{:?}", again.plan(7)), format!("{:?}", options.plan(7)), "{line:?}");
         }
     }
 
     #[test]
-    fn a_trace_needs_no_name() {
+    fn trace_file_name_is_optional() {
         let trace = |args: &[&str]| match Cli::try_parse_from(["weft-sim", "replay", "7"].iter().chain(args)) {
             Ok(Cli { command: Action::Replay { seed: 7, trace, .. } }) => trace,
             other => panic!("{args:?}: {:?}", other.err()),

@@ -28,7 +28,7 @@ const PAGE: usize = 4096;
 const SECTOR: usize = 512;
 const TOTAL: u64 = 1 << 40;
 /// How often a frozen disk polls whether it may resume.
-const STILL: Duration = Duration::from_millis(5);
+const FROZEN_POLL: Duration = Duration::from_millis(5);
 
 type Page = Box<[u8; PAGE]>;
 
@@ -214,7 +214,7 @@ impl File {
     }
 
     /// Flips one bit of a random page. Returns false if that page has unflushed writes or is all zeroes.
-    fn rot(&mut self, rng: &mut SmallRng) -> bool {
+    fn flip_bit(&mut self, rng: &mut SmallRng) -> bool {
         let Some(&last) = self.current.0.keys().next_back() else { return false };
         let from = rng.random_range(0..=last);
         let Some((page, bytes)) = self.current.0.range_mut(from..).next() else { return false };
@@ -237,12 +237,12 @@ fn reach(media: &mut BTreeMap<u64, Option<Page>>, offset: u64, data: &[u8]) {
 
 /// A disk's latency and faults; can be changed at run time.
 #[derive(Clone, Copy, Debug)]
-pub struct Habits {
+pub struct Behaviour {
     /// Minimum flush latency.
     pub flush_min: Duration,
     /// Maximum flush latency.
     pub flush_max: Duration,
-    /// Flushes and reads per thousand that stall for up to [`Habits::stall_max`].
+    /// Flushes and reads per thousand that stall for up to [`Behaviour::stall_max`].
     pub stalls: u32,
     /// Maximum duration of a stall.
     pub stall_max: Duration,
@@ -251,21 +251,21 @@ pub struct Habits {
     /// Operations that allocate space fail with ENOSPC.
     pub full: bool,
     /// The disk is frozen: no operation completes until this is cleared.
-    pub still: bool,
+    pub frozen: bool,
     /// Flushes are acknowledged but not performed, to verify that the invariant checks detect it.
     pub lies: bool,
 }
 
-impl Default for Habits {
+impl Default for Behaviour {
     fn default() -> Self {
-        Habits {
+        Behaviour {
             flush_min: Duration::from_micros(50),
             flush_max: Duration::from_millis(3),
             stalls: 0,
             stall_max: Duration::ZERO,
             fails: false,
             full: false,
-            still: false,
+            frozen: false,
             lies: false,
         }
     }
@@ -273,7 +273,7 @@ impl Default for Habits {
 
 /// Counts of the faults that a disk has injected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Hurt {
+pub struct DiskFaults {
     /// Unflushed writes lost or torn by crashes.
     pub writes: u64,
     /// Pages that a failed flush marked clean.
@@ -291,8 +291,8 @@ pub struct Hurt {
 struct State {
     files: BTreeMap<PathBuf, Arc<Mutex<File>>>,
     rng: SmallRng,
-    habits: Habits,
-    hurt: Hurt,
+    behaviour: Behaviour,
+    hurt: DiskFaults,
 }
 
 /// One node's disk. Cloning shares it.
@@ -305,9 +305,9 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl SimDisk {
     /// An empty disk.
-    pub fn new(seed: u64, habits: Habits) -> SimDisk {
+    pub fn new(seed: u64, behaviour: Behaviour) -> SimDisk {
         let rng = SmallRng::seed_from_u64(seed);
-        SimDisk(Arc::new(Mutex::new(State { files: BTreeMap::new(), rng, habits, hurt: Hurt::default() })))
+        SimDisk(Arc::new(Mutex::new(State { files: BTreeMap::new(), rng, behaviour, hurt: DiskFaults::default() })))
     }
 
     /// Simulates a power loss. Call while the node is down.
@@ -324,29 +324,29 @@ impl SimDisk {
     }
 
     /// The faults injected so far.
-    pub fn hurt(&self) -> Hurt {
+    pub fn hurt(&self) -> DiskFaults {
         locked(&self.0).hurt
     }
 
     /// The current behaviour.
-    pub fn habits(&self) -> Habits {
-        locked(&self.0).habits
+    pub fn behaviour(&self) -> Behaviour {
+        locked(&self.0).behaviour
     }
 
     /// Changes the behaviour.
-    pub fn behave(&self, habits: Habits) {
-        locked(&self.0).habits = habits;
+    pub fn behave(&self, behaviour: Behaviour) {
+        locked(&self.0).behaviour = behaviour;
     }
 
     /// Tries to flip a bit in a random file below `folder`. Returns whether it did.
-    pub fn rot(&self, folder: &Path) -> bool {
+    pub fn flip_bit(&self, folder: &Path) -> bool {
         let state = &mut *locked(&self.0);
         let files: Vec<_> = state.files.iter().filter(|(path, _)| path.starts_with(folder)).collect();
         if files.is_empty() {
             return false;
         }
         let (_, file) = files[state.rng.random_range(0..files.len())];
-        let flipped = locked(file).rot(&mut state.rng);
+        let flipped = locked(file).flip_bit(&mut state.rng);
         state.hurt.flipped += u64::from(flipped);
         flipped
     }
@@ -354,16 +354,16 @@ impl SimDisk {
     /// Waits while the disk is frozen, then for a latency in `(min, max)` or a stall. Then fails if the disk is
     /// failing.
     async fn turn(&self, (min, max): (Duration, Duration)) -> io::Result<()> {
-        while locked(&self.0).habits.still {
-            tokio::time::sleep(STILL).await;
+        while locked(&self.0).behaviour.frozen {
+            tokio::time::sleep(FROZEN_POLL).await;
         }
         let wait = {
             let state = &mut *locked(&self.0);
-            let habits = state.habits;
-            match habits.stalls > 0 && state.rng.random_ratio(habits.stalls.min(1000), 1000) {
+            let behaviour = state.behaviour;
+            match behaviour.stalls > 0 && state.rng.random_ratio(behaviour.stalls.min(1000), 1000) {
                 true => {
                     state.hurt.stalled += 1;
-                    state.rng.random_range(min..=habits.stall_max.max(min))
+                    state.rng.random_range(min..=behaviour.stall_max.max(min))
                 }
                 false if max.is_zero() => Duration::ZERO,
                 false => state.rng.random_range(min..=max),
@@ -395,22 +395,22 @@ impl SimDisk {
     }
 
     fn flushes(&self) -> (Duration, Duration) {
-        let habits = self.habits();
-        (habits.flush_min, habits.flush_max)
+        let behaviour = self.behaviour();
+        (behaviour.flush_min, behaviour.flush_max)
     }
 
     fn works(&self) -> io::Result<()> {
         let state = &mut *locked(&self.0);
-        if state.habits.fails {
+        if state.behaviour.fails {
             state.hurt.failed += 1;
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         Ok(())
     }
 
-    fn has_room(&self) -> io::Result<()> {
+    fn check_space(&self) -> io::Result<()> {
         let state = &mut *locked(&self.0);
-        if state.habits.full {
+        if state.behaviour.full {
             state.hurt.full += 1;
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
@@ -432,7 +432,7 @@ impl Disk for SimDisk {
         let file = match (known, mode) {
             (Some(file), _) => file,
             (None, OpenMode::Create { .. } | OpenMode::Reserve { .. }) => {
-                self.has_room()?;
+                self.check_space()?;
                 let file = Arc::<Mutex<File>>::default();
                 locked(&self.0).files.insert(path.to_path_buf(), file.clone());
                 file
@@ -442,7 +442,7 @@ impl Disk for SimDisk {
         if let Some(len) = mode.makes()
             && locked(&file).len < len
         {
-            self.has_room()?;
+            self.check_space()?;
             locked(&file).len = len;
         }
         Ok(Arc::new(SimFile { disk: self.clone(), file, queue: Arc::default() }))
@@ -489,7 +489,7 @@ impl Disk for SimDisk {
 
     async fn write_small(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         self.turn(self.flushes()).await?;
-        self.has_room()?;
+        self.check_space()?;
         let mut file = File { len: bytes.len() as u64, ..File::default() };
         file.current.write(0, bytes);
         locked(&self.0).files.insert(path.to_path_buf(), Arc::new(Mutex::new(file)));
@@ -498,7 +498,7 @@ impl Disk for SimDisk {
 
     async fn space(&self) -> io::Result<Space> {
         self.works()?;
-        Ok(Space { total_bytes: TOTAL, free_bytes: if self.habits().full { 0 } else { TOTAL / 2 } })
+        Ok(Space { total_bytes: TOTAL, free_bytes: if self.behaviour().full { 0 } else { TOTAL / 2 } })
     }
 }
 
@@ -525,7 +525,7 @@ impl SimFile {
                 let (served, below) = (locked(&queue).len(), locked(&file).next);
                 let flushed = disk.turn(disk.flushes()).await;
                 match &flushed {
-                    Ok(()) if disk.habits().lies => {}
+                    Ok(()) if disk.behaviour().lies => {}
                     Ok(()) => locked(&file).flush(below),
                     Err(_) => disk.flush_failed(&file, below),
                 }
@@ -610,10 +610,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_crash_takes_any_subset_of_sectors_but_nothing_that_was_flushed() {
+    async fn crash_loses_any_subset_of_unflushed_sectors() {
         let (mut mixed, mut reordered) = (0, 0);
         for seed in 0..64 {
-            let disk = SimDisk::new(seed, Habits::default());
+            let disk = SimDisk::new(seed, Behaviour::default());
             let open = file(&disk).await;
             weft_node::parts::write_durable(&*open, 100, filled(1, 5000)).await.unwrap();
             open.write(100, filled(2, 5000), Box::new(|done| done.unwrap()));
@@ -636,16 +636,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_failed_flush_gave_up_is_read_until_a_crash_unless_it_is_written_again() {
+    async fn pages_of_a_failed_flush_are_lost_at_a_crash_unless_rewritten() {
         let (mut lost, mut kept) = (0, 0);
         for seed in 0..64 {
-            let disk = SimDisk::new(seed, Habits::default());
+            let disk = SimDisk::new(seed, Behaviour::default());
             let open = file(&disk).await;
-            disk.behave(Habits { fails: true, ..Habits::default() });
+            disk.behave(Behaviour { fails: true, ..Behaviour::default() });
             let failed = weft_node::parts::write_durable(&*open, 0, filled(7, 8192)).await;
             assert_eq!(failed.unwrap_err().to_string(), io::Error::from_raw_os_error(libc::EIO).to_string());
             assert!(open.read(9000, 1).await.is_err() && disk.space().await.is_err());
-            disk.behave(Habits::default());
+            disk.behave(Behaviour::default());
             open.sync().await.unwrap();
             let mut seen = open.read(0, 8192).await.unwrap().to_vec();
             weft_node::parts::write_durable(&*open, 5000, filled(8, 1)).await.unwrap();
@@ -662,10 +662,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_disk_takes_what_needs_no_room() {
-        let disk = SimDisk::new(1, Habits::default());
+    async fn full_disk_accepts_writes_to_allocated_space() {
+        let disk = SimDisk::new(1, Behaviour::default());
         let open = file(&disk).await;
-        disk.behave(Habits { full: true, ..Habits::default() });
+        disk.behave(Behaviour { full: true, ..Behaviour::default() });
         let refused = disk.open(Path::new("chunks/1"), OpenMode::Create { len: 4096 }).await.err();
         assert_eq!(refused.and_then(|error| error.raw_os_error()), Some(libc::ENOSPC));
         assert!(disk.write_small(Path::new("map"), b"x").await.is_err());
@@ -674,10 +674,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_disk_that_lies_loses_what_it_acknowledged() {
+    async fn lying_disk_loses_acknowledged_writes() {
         let mut lost = 0;
         for seed in 0..64 {
-            let disk = SimDisk::new(seed, Habits { lies: true, ..Habits::default() });
+            let disk = SimDisk::new(seed, Behaviour { lies: true, ..Behaviour::default() });
             let open = file(&disk).await;
             weft_node::parts::write_durable(&*open, 0, filled(7, 4096)).await.unwrap();
             disk.crash();
@@ -687,17 +687,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_disk_takes_the_time_that_its_seed_says() {
+    async fn slow_disk_latency_is_determined_by_the_seed() {
         let (quick, slow, stalled) = (Duration::from_millis(5), Duration::from_millis(50), Duration::from_secs(1));
         let flushes = async |seed| {
-            let disk = SimDisk::new(seed, Habits::default());
+            let disk = SimDisk::new(seed, Behaviour::default());
             let open = file(&disk).await;
-            disk.behave(Habits {
+            disk.behave(Behaviour {
                 flush_min: quick,
                 flush_max: slow,
                 stalls: 100,
                 stall_max: stalled,
-                ..Habits::default()
+                ..Behaviour::default()
             });
             let mut took = Vec::new();
             for _ in 0..200 {
@@ -716,26 +716,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_disk_that_stands_still_goes_on_later() {
-        let disk = SimDisk::new(1, Habits::default());
+    async fn frozen_disk_resumes_later() {
+        let disk = SimDisk::new(1, Behaviour::default());
         let open = file(&disk).await;
-        disk.behave(Habits { still: true, ..Habits::default() });
+        disk.behave(Behaviour { frozen: true, ..Behaviour::default() });
         let write = weft_node::parts::write_durable(&*open, 0, filled(7, 4096));
         tokio::pin!(write);
         assert!(tokio::time::timeout(Duration::from_secs(60), &mut write).await.is_err());
-        disk.behave(Habits::default());
+        disk.behave(Behaviour::default());
         write.await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rot_flips_one_bit_of_what_is_on_media() {
-        let disk = SimDisk::new(1, Habits::default());
+    async fn corruption_flips_one_bit_of_flushed_data() {
+        let disk = SimDisk::new(1, Behaviour::default());
         let open = file(&disk).await;
-        assert!(!disk.rot(Path::new("raft")), "the file is empty");
+        assert!(!disk.flip_bit(Path::new("raft")), "the file is empty");
         open.write(0, filled(7, 4096), Box::new(|done| done.unwrap()));
-        assert!(!disk.rot(Path::new("raft")), "the write is unflushed");
+        assert!(!disk.flip_bit(Path::new("raft")), "the write is unflushed");
         open.sync().await.unwrap();
-        assert!(!disk.rot(Path::new("chunks")) && disk.rot(Path::new("raft")));
+        assert!(!disk.flip_bit(Path::new("chunks")) && disk.flip_bit(Path::new("raft")));
         let left = open.read(0, 4096).await.unwrap();
         assert_eq!(left.iter().map(|byte| (byte ^ 7).count_ones()).sum::<u32>(), 1);
         assert_eq!(disk.hurt().flipped, 1);

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_crash_leaves_whole_batches_or_holes_or_nothing() {
+    async fn crash_leaves_the_index_stale_holed_or_empty() {
         let mut seen = Vec::new();
         for seed in 0..64 {
             let indexes = SimIndexes::default();

@@ -5,9 +5,9 @@
 
 pub mod det;
 pub mod disk;
+pub mod final_checks;
 pub mod index;
-pub mod judge;
-pub mod laws;
+pub mod invariants;
 pub mod nemesis;
 pub mod net;
 pub mod operator;
@@ -19,3 +19,11 @@ pub mod trace;
 pub mod trust;
 pub mod workload;
 pub mod world;
+
+// Former module paths.
+#[doc(hidden)]
+pub use final_checks as judge;
+#[doc(hidden)]
+pub mod laws {
+    pub use crate::invariants::{diffs as differences, garbage as gone, liveness as served, placement as whole, *};
+}

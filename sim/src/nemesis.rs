@@ -1,8 +1,12 @@
 //! Fault injection, determined by the seed alone. Each seed selects a subset of the fault kinds (swarm testing), so
 //! some runs concentrate on one kind and others have all of them.
 
-pub mod between;
-mod grave;
+pub mod cross_site;
+mod destructive;
+
+// Former module path.
+#[doc(hidden)]
+pub use cross_site as between;
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -15,8 +19,8 @@ use weft_core::ids::{GroupId, Incarnation, NodeId};
 use weft_core::limits::LEASE_MS;
 use weft_core::site::Node;
 
-use self::grave::{Rotten, RottenLog, grave, opening};
-use crate::disk::Habits;
+use self::destructive::{CorruptLog, CorruptNode, destructive, opening};
+use crate::disk::Behaviour;
 use crate::index::Damage;
 use crate::operator::Orders;
 use crate::run::Faults;
@@ -25,12 +29,12 @@ use crate::state::{NodeState, Order};
 use crate::world;
 
 /// Fraction of a run before the first fault, unless faults start immediately: time to create and fill the cluster.
-const QUIET: f64 = 0.13;
+const WARM_UP_FRACTION: f64 = 0.13;
 /// Maximum duration of one fault as a fraction of the run, to leave time for others.
-const LONGEST: f64 = 0.45;
+const MAX_FAULT_FRACTION: f64 = 0.45;
 /// Maximum clock offset in nanoseconds when certificates are in use. Certificates and capabilities tolerate only a few
 /// minutes of skew.
-const TRUSTED: i64 = 60_000_000_000;
+const MAX_SKEW_WITH_TLS_NS: i64 = 60_000_000_000;
 /// A client that is silent for this long has lost its leases.
 const SILENCE_MS: u64 = LEASE_MS as u64 / 10 * 11;
 
@@ -62,9 +66,11 @@ pub enum Kind {
     /// Fill a disk.
     FullDisk,
     /// Flip a bit in a chunk.
-    Rot,
+    #[value(alias = "rot")]
+    CorruptChunk,
     /// Flip bits in a Raft log, then crash its node.
-    RotLog,
+    #[value(alias = "rot-log")]
+    CorruptLog,
     /// Erase a node's data directory.
     Wipe,
     /// Keep a node down until the faults end.
@@ -74,7 +80,8 @@ pub enum Kind {
     /// Remove a drained or dead node permanently.
     Remove,
     /// Transfer Raft leadership.
-    HandOver,
+    #[value(alias = "hand-over")]
+    TransferLeader,
     /// Step a node's wall clock.
     Clock,
     /// Partition two sites.
@@ -97,19 +104,19 @@ const KINDS: [Kind; 20] = [
     Kind::SlowDisk,
     Kind::FailingDisk,
     Kind::FullDisk,
-    Kind::Rot,
-    Kind::RotLog,
+    Kind::CorruptChunk,
+    Kind::CorruptLog,
     Kind::Wipe,
     Kind::Die,
     Kind::Drain,
     Kind::Remove,
-    Kind::HandOver,
+    Kind::TransferLeader,
     Kind::Clock,
 ];
 
 /// A node's active faults, and when each ends.
 #[derive(Clone, Copy, Debug, Default)]
-struct Ails {
+struct NodeFaults {
     down: Option<Duration>,
     suspended: Option<Duration>,
     disk: Option<Duration>,
@@ -134,10 +141,10 @@ pub struct Nemesis {
     outside: Vec<String>,
     kinds: Vec<Kind>,
     /// The only node that may have unrepaired bit flips, so that no chunk is corrupt on all its servers.
-    rotten: Option<Rotten>,
+    corrupt: Option<CorruptNode>,
     /// The only node that may have discarded its log and has not yet fully rejoined.
-    rotten_log: Option<RottenLog>,
-    ails: Vec<Ails>,
+    corrupt_log: Option<CorruptLog>,
+    node_faults: Vec<NodeFaults>,
     /// The fault to inject first, as soon as the cluster is healthy: in a short run that may happen only once.
     opening: Option<Kind>,
     /// Removal requests for the operator.
@@ -151,7 +158,7 @@ pub struct Nemesis {
     late: Option<Duration>,
     next: Duration,
     until: Duration,
-    mended: bool,
+    healed: bool,
     faults: Faults,
 }
 
@@ -173,19 +180,19 @@ impl Nemesis {
             kinds = only.to_vec();
         }
         if !site.heals {
-            kinds.retain(|kind| *kind != Kind::Rot);
+            kinds.retain(|kind| *kind != Kind::CorruptChunk);
         }
         if kinds.is_empty() {
             kinds.push(Kind::Crash);
         }
         let opening = (site.late.is_none() && rng.random_bool(0.6)).then(|| opening(&mut rng, &kinds, &site)).flatten();
-        let next = if rng.random_bool(0.3) { Duration::from_millis(50) } else { until.mul_f64(QUIET) };
+        let next = if rng.random_bool(0.3) { Duration::from_millis(50) } else { until.mul_f64(WARM_UP_FRACTION) };
         tracing::info!(?kinds, "nemesis: fault kinds of this seed");
         Nemesis {
             rng,
             faults_wanted,
             late: site.late,
-            ails: vec![Ails::default(); nodes.len()],
+            node_faults: vec![NodeFaults::default(); nodes.len()],
             opening,
             operator,
             leaving: None,
@@ -194,13 +201,13 @@ impl Nemesis {
             clients,
             outside: Vec::new(),
             kinds,
-            rotten: None,
-            rotten_log: None,
+            corrupt: None,
+            corrupt_log: None,
             wiped: None,
             cut_off: false,
             next,
             until,
-            mended: false,
+            healed: false,
             faults: Faults::default(),
         }
     }
@@ -243,7 +250,7 @@ impl Nemesis {
 
     /// Called before each step of the simulation.
     pub fn turn(&mut self, sim: &mut Sim<'_>) {
-        if self.mended {
+        if self.healed {
             return;
         }
         let now = sim.elapsed();
@@ -255,7 +262,7 @@ impl Nemesis {
             tracing::info!(node, "nemesis: node removed");
             self.faults.removals += 1;
             sim.crash(host(node));
-            self.ails[node] = Ails { removed: true, ..Ails::default() };
+            self.node_faults[node] = NodeFaults { removed: true, ..NodeFaults::default() };
             self.leaving = None;
         }
         if due(self.late) {
@@ -265,42 +272,42 @@ impl Nemesis {
             self.late = None;
             sim.bounce(host(node));
         }
-        if let Some(rotten) = self.rotten_log.filter(|rotten| !rotten.crashed && now >= rotten.crash) {
-            self.rotten_log = Some(RottenLog { crashed: true, ..rotten });
-            self.crash_now(sim, rotten.node);
-            self.ails[rotten.node].down = Some(now + self.lasts(20, 3000));
+        if let Some(corrupt) = self.corrupt_log.filter(|corrupt| !corrupt.crashed && now >= corrupt.crash) {
+            self.corrupt_log = Some(CorruptLog { crashed: true, ..corrupt });
+            self.crash_now(sim, corrupt.node);
+            self.node_faults[corrupt.node].down = Some(now + self.lasts(20, 3000));
         }
         for node in 0..self.nodes.len() {
-            if due(self.ails[node].suspended) {
+            if due(self.node_faults[node].suspended) {
                 self.resume(sim, node);
             }
-            if due(self.ails[node].disk) {
+            if due(self.node_faults[node].disk) {
                 self.heal_disk(now, node);
             }
-            if due(self.ails[node].down) {
+            if due(self.node_faults[node].down) {
                 self.boot(sim, node, now);
             }
-            if due(self.ails[node].again) {
-                self.ails[node].again = None;
-                if !over && self.ails[node].down.is_none() {
+            if due(self.node_faults[node].again) {
+                self.node_faults[node].again = None;
+                if !over && self.node_faults[node].down.is_none() {
                     self.faults.start_crashes += 1;
-                    match self.ails[node].tainted && self.rng.random_bool(0.5) {
+                    match self.node_faults[node].tainted && self.rng.random_bool(0.5) {
                         true => self.kill_now(sim, node),
                         false => self.crash_now(sim, node),
                     }
-                    self.ails[node].down = Some(now + self.lasts(20, 2000));
+                    self.node_faults[node].down = Some(now + self.lasts(20, 2000));
                 }
             }
         }
         if over {
-            self.mend_links(sim);
+            self.heal_links(sim);
             for node in 0..self.nodes.len() {
-                if self.ails[node].tainted {
+                if self.node_faults[node].tainted {
                     self.crash_now(sim, node);
                     self.boot(sim, node, now);
                 }
             }
-            self.mended = true;
+            self.healed = true;
         } else if self.faults_wanted && now >= self.next && !self.opens(sim, now) {
             // Scaled so that a short run has as many faults as one of 30 s.
             let pause = (self.until.as_millis() as u64 / 20).clamp(200, 1500);
@@ -310,12 +317,12 @@ impl Nemesis {
     }
 
     fn is_here(&self, node: usize) -> bool {
-        (self.late.is_none() || node + 1 < self.nodes.len()) && !self.ails[node].removed
+        (self.late.is_none() || node + 1 < self.nodes.len()) && !self.node_faults[node].removed
     }
 
     /// A random duration between `least` and `most` milliseconds, capped at a fraction of the run.
     fn lasts(&mut self, least: u64, most: u64) -> Duration {
-        let most = most.min(self.until.mul_f64(LONGEST).as_millis() as u64).max(least + 1);
+        let most = most.min(self.until.mul_f64(MAX_FAULT_FRACTION).as_millis() as u64).max(least + 1);
         Duration::from_millis(self.rng.random_range(least..most))
     }
 
@@ -323,11 +330,11 @@ impl Nemesis {
     fn opens(&mut self, sim: &mut Sim<'_>, now: Duration) -> bool {
         let Some(kind) = self.opening else { return false };
         self.next = now + Duration::from_millis(100);
-        if self.may_miss_one() || now > self.until / 2 {
+        if self.can_spare_a_node() || now > self.until / 2 {
             self.opening = None;
             let first = if kind == Kind::Remove { FIRST } else { 0 };
             let node = self.rng.random_range(first..self.nodes.len());
-            self.strike(sim, now, kind, node);
+            self.inject_destructive(sim, now, kind, node);
         }
         true
     }
@@ -337,7 +344,7 @@ impl Nemesis {
         let a = self.rng.random_range(0..count);
         let b = (a + self.rng.random_range(1..count)) % count;
         if self.rng.random_bool(0.3) {
-            return self.mend_links(sim);
+            return self.heal_links(sim);
         }
         if !self.is_here(a) || !self.is_here(b) {
             return;
@@ -345,8 +352,10 @@ impl Nemesis {
         let kind = self.kind();
         let a = if kind == Kind::Isolate { self.isolated(now, a) } else { a };
         // Until corrupted log records are marked durable, they are indistinguishable from a torn write.
-        let fresh = |rotten: &RottenLog| rotten.node == a && !rotten.crashed;
-        if self.rotten_log.as_ref().is_some_and(fresh) && !matches!(kind, Kind::HandOver | Kind::Drain | Kind::Clock) {
+        let fresh = |corrupt: &CorruptLog| corrupt.node == a && !corrupt.crashed;
+        if self.corrupt_log.as_ref().is_some_and(fresh)
+            && !matches!(kind, Kind::TransferLeader | Kind::Drain | Kind::Clock)
+        {
             return;
         }
         match kind {
@@ -358,11 +367,13 @@ impl Nemesis {
             Kind::Kill => self.kill(sim, now, a),
             Kind::Suspend => self.suspend(sim, now, a),
             Kind::SlowDisk | Kind::FailingDisk | Kind::FullDisk => self.act_on_disk(now, kind, a),
-            Kind::Rot | Kind::RotLog | Kind::Wipe | Kind::Die | Kind::Remove => self.strike(sim, now, kind, a),
+            Kind::CorruptChunk | Kind::CorruptLog | Kind::Wipe | Kind::Die | Kind::Remove => {
+                self.inject_destructive(sim, now, kind, a)
+            }
             Kind::Drain => self.drain(a),
-            Kind::HandOver => {
+            Kind::TransferLeader => {
                 let group = GroupId(self.rng.random_range(0..=GROUPS));
-                let order = Order::HandOver { group, to: NodeId(self.rng.random_range(1..=FIRST as u32)) };
+                let order = Order::TransferLeader { group, to: NodeId(self.rng.random_range(1..=FIRST as u32)) };
                 tracing::info!(?order, "nemesis: transfer leadership");
                 self.nodes.iter().filter(|node| node.group(group).is_some_and(|group| group.leading)).for_each(
                     |node| {
@@ -375,22 +386,22 @@ impl Nemesis {
                 let most = if far { 600_000_000_000 } else { 3_000_000_000 };
                 // Sites authenticate to each other with certificates, even if they use plain text internally.
                 let trusts = self.site.secure || !self.outside.is_empty();
-                let most = if trusts { TRUSTED.min(most) } else { most };
+                let most = if trusts { MAX_SKEW_WITH_TLS_NS.min(most) } else { most };
                 let ahead = self.rng.random_range(-most..most);
                 tracing::info!(node = a, ahead, "nemesis: clock jump");
                 self.faults.clock_jumps += 1;
                 nodes[a].clock.set_ahead(ahead);
             }
-            // Injected by the `between` module.
+            // Injected by the `cross_site` module.
             Kind::CutSite | Kind::BadLink => {}
         }
     }
 
     /// Picks the next fault. Prefers destructive faults while the cluster is healthy, or they would rarely happen.
     fn kind(&mut self) -> Kind {
-        let grave = grave(&self.kinds);
-        let among = match !grave.is_empty() && self.rng.random_bool(0.5) && self.may_miss_one() {
-            true => &grave,
+        let destructive = destructive(&self.kinds);
+        let among = match !destructive.is_empty() && self.rng.random_bool(0.5) && self.can_spare_a_node() {
+            true => &destructive,
             false => &self.kinds,
         };
         among[self.rng.random_range(0..among.len())]
@@ -409,7 +420,7 @@ impl Nemesis {
 
     /// Partitions a client from all nodes, and injects nothing else until its leases can have expired.
     fn silence(&mut self, sim: &mut Sim<'_>, now: Duration) {
-        if self.clients.is_empty() || self.ails.iter().any(|ails| ails.suspended.is_some()) {
+        if self.clients.is_empty() || self.node_faults.iter().any(|node_faults| node_faults.suspended.is_some()) {
             return;
         }
         let client = self.clients[self.rng.random_range(0..self.clients.len())].clone();
@@ -431,7 +442,7 @@ impl Nemesis {
                 self.faults.resets += ends;
             }
             // A suspended node's links hold all messages; no other link state would survive that.
-            _ if self.ails[a].suspended.is_some() || self.ails[b].suspended.is_some() => {}
+            _ if self.node_faults[a].suspended.is_some() || self.node_faults[b].suspended.is_some() => {}
             Kind::Partition => {
                 tracing::info!(a, b, "nemesis: partition");
                 self.faults.partitions += 1;
@@ -442,7 +453,7 @@ impl Nemesis {
                 self.faults.one_way += 1;
                 sim.partition_oneway(host(a), host(b));
             }
-            Kind::Isolate if self.ails.iter().all(|ails| ails.suspended.is_none()) => {
+            Kind::Isolate if self.node_faults.iter().all(|node_faults| node_faults.suspended.is_none()) => {
                 tracing::info!(a, "nemesis: isolate");
                 self.faults.isolations += 1;
                 self.cut_off = true;
@@ -468,36 +479,36 @@ impl Nemesis {
 
     /// Usually one node is down at a time; occasionally several, independently.
     fn crash(&mut self, sim: &mut Sim<'_>, now: Duration, node: usize) {
-        let others_down = self.ails.iter().filter(|ails| ails.down.is_some()).count();
-        if self.ails[node].down.is_some() || (others_down > 0 && !self.rng.random_bool(0.3)) {
+        let others_down = self.node_faults.iter().filter(|node_faults| node_faults.down.is_some()).count();
+        if self.node_faults[node].down.is_some() || (others_down > 0 && !self.rng.random_bool(0.3)) {
             return;
         }
         let back = now + self.lasts(20, 5000);
         self.crash_now(sim, node);
-        self.ails[node].down = Some(back);
+        self.node_faults[node].down = Some(back);
     }
 
     /// Kills a process, unless a node is already down.
     fn kill(&mut self, sim: &mut Sim<'_>, now: Duration, node: usize) {
-        if self.ails.iter().any(|ails| ails.down.is_some()) {
+        if self.node_faults.iter().any(|node_faults| node_faults.down.is_some()) {
             return;
         }
         self.kill_now(sim, node);
-        self.ails[node].down = Some(now + self.lasts(20, 2000));
+        self.node_faults[node].down = Some(now + self.lasts(20, 2000));
     }
 
     fn kill_now(&mut self, sim: &mut Sim<'_>, node: usize) {
-        if self.ails[node].suspended.is_some() {
+        if self.node_faults[node].suspended.is_some() {
             self.resume(sim, node);
         }
         tracing::info!(node, "nemesis: kill");
         self.faults.kills += 1;
         sim.crash(host(node));
-        self.ails[node].cut_soon = self.rng.random_bool(0.7);
+        self.node_faults[node].cut_soon = self.rng.random_bool(0.7);
     }
 
     fn crash_now(&mut self, sim: &mut Sim<'_>, node: usize) {
-        if self.ails[node].suspended.is_some() {
+        if self.node_faults[node].suspended.is_some() {
             self.resume(sim, node);
         }
         tracing::info!(node, "nemesis: crash");
@@ -514,37 +525,39 @@ impl Nemesis {
     fn boot(&mut self, sim: &mut Sim<'_>, node: usize, now: Duration) {
         tracing::info!(node, "nemesis: boot");
         sim.bounce(host(node));
-        self.ails[node].down = None;
-        let habits = self.nodes[node].disk.habits();
-        self.ails[node].tainted = habits.fails || habits.full;
-        if std::mem::take(&mut self.ails[node].cut_soon) {
-            self.ails[node].again = Some(now + Duration::from_millis(self.rng.random_range(100..2500)));
+        self.node_faults[node].down = None;
+        let behaviour = self.nodes[node].disk.behaviour();
+        self.node_faults[node].tainted = behaviour.fails || behaviour.full;
+        if std::mem::take(&mut self.node_faults[node].cut_soon) {
+            self.node_faults[node].again = Some(now + Duration::from_millis(self.rng.random_range(100..2500)));
         } else if self.rng.random_bool(0.2) {
-            self.ails[node].again = Some(now + Duration::from_millis(self.rng.random_range(5..400)));
+            self.node_faults[node].again = Some(now + Duration::from_millis(self.rng.random_range(5..400)));
         }
     }
 
     /// The node's process keeps running, but its messages are held in both directions and its disk is frozen. To its
     /// peers it looks like a paused machine.
     fn suspend(&mut self, sim: &mut Sim<'_>, now: Duration, node: usize) {
-        if self.ails.iter().any(|ails| ails.suspended.is_some()) || self.ails[node].down.is_some() {
+        if self.node_faults.iter().any(|node_faults| node_faults.suspended.is_some())
+            || self.node_faults[node].down.is_some()
+        {
             return;
         }
         let back = now + self.lasts(100, 8000);
         tracing::info!(node, ?back, "nemesis: suspend");
         self.faults.suspensions += 1;
-        self.ails[node].suspended = Some(back);
+        self.node_faults[node].suspended = Some(back);
         self.peers(node).iter().for_each(|peer| sim.hold(host(node), peer.as_str()));
         let disk = &self.nodes[node].disk;
-        disk.behave(Habits { still: true, ..disk.habits() });
+        disk.behave(Behaviour { frozen: true, ..disk.behaviour() });
     }
 
     fn resume(&mut self, sim: &mut Sim<'_>, node: usize) {
         tracing::info!(node, "nemesis: resume");
-        self.ails[node].suspended = None;
+        self.node_faults[node].suspended = None;
         self.peers(node).iter().for_each(|peer| sim.release(host(node), peer.as_str()));
         let disk = &self.nodes[node].disk;
-        disk.behave(Habits { still: false, ..disk.habits() });
+        disk.behave(Behaviour { frozen: false, ..disk.behaviour() });
     }
 
     fn peers(&self, node: usize) -> Vec<String> {
@@ -554,35 +567,37 @@ impl Nemesis {
 
     /// At most one disk is faulty at a time; the guarantees do not hold otherwise.
     fn act_on_disk(&mut self, now: Duration, kind: Kind, node: usize) {
-        if self.ails.iter().any(|ails| ails.disk.is_some()) || self.ails[node].suspended.is_some() {
+        if self.node_faults.iter().any(|node_faults| node_faults.disk.is_some())
+            || self.node_faults[node].suspended.is_some()
+        {
             return;
         }
-        let habits = self.nodes[node].disk.habits();
-        let (habits, longest) = match kind {
-            Kind::FailingDisk => (Habits { fails: true, ..habits }, 3000),
-            Kind::FullDisk => (Habits { full: true, ..habits }, 8000),
+        let behaviour = self.nodes[node].disk.behaviour();
+        let (behaviour, longest) = match kind {
+            Kind::FailingDisk => (Behaviour { fails: true, ..behaviour }, 3000),
+            Kind::FullDisk => (Behaviour { full: true, ..behaviour }, 8000),
             _ => {
                 let slow = Duration::from_millis(self.rng.random_range(3..60));
                 let stall_max = Duration::from_millis(self.rng.random_range(50..1500));
-                (Habits { flush_max: slow, stalls: self.rng.random_range(1..100), stall_max, ..habits }, 10_000)
+                (Behaviour { flush_max: slow, stalls: self.rng.random_range(1..100), stall_max, ..behaviour }, 10_000)
             }
         };
         tracing::info!(node, ?kind, "nemesis: disk fault");
         self.faults.sick_disks += 1;
-        self.ails[node].tainted |= kind != Kind::SlowDisk;
-        self.ails[node].disk = Some(now + self.lasts(50, longest));
-        self.nodes[node].disk.behave(habits);
+        self.node_faults[node].tainted |= kind != Kind::SlowDisk;
+        self.node_faults[node].disk = Some(now + self.lasts(50, longest));
+        self.nodes[node].disk.behave(behaviour);
     }
 
     fn heal_disk(&mut self, now: Duration, node: usize) {
         tracing::info!(node, "nemesis: disk recovered");
-        self.ails[node].disk = None;
+        self.node_faults[node].disk = None;
         let disk = &self.nodes[node].disk;
-        let Habits { still, lies, .. } = disk.habits();
-        disk.behave(Habits { still, lies, ..Habits::default() });
+        let Behaviour { frozen, lies, .. } = disk.behaviour();
+        disk.behave(Behaviour { frozen, lies, ..Behaviour::default() });
         // An operator may restart the node now; all such nodes are restarted at the end.
-        if self.ails[node].tainted && self.rng.random_bool(0.5) {
-            self.ails[node].again = Some(now + Duration::from_millis(self.rng.random_range(100..3000)));
+        if self.node_faults[node].tainted && self.rng.random_bool(0.5) {
+            self.node_faults[node].again = Some(now + Duration::from_millis(self.rng.random_range(100..3000)));
         }
     }
 
@@ -607,11 +622,11 @@ impl Nemesis {
         });
     }
 
-    fn mend_links(&mut self, sim: &mut Sim<'_>) {
+    fn heal_links(&mut self, sim: &mut Sim<'_>) {
         tracing::info!("nemesis: heal all links");
         self.cut_off = false;
-        for a in (0..self.nodes.len()).filter(|node| self.ails[*node].suspended.is_none()) {
-            for b in (0..a).filter(|node| self.ails[*node].suspended.is_none()) {
+        for a in (0..self.nodes.len()).filter(|node| self.node_faults[*node].suspended.is_none()) {
+            for b in (0..a).filter(|node| self.node_faults[*node].suspended.is_none()) {
                 sim.repair(host(a), host(b));
                 sim.set_link_max_message_latency(host(a), host(b), self.site.latency.1);
             }

@@ -146,12 +146,12 @@ impl Listen for SimNet {
 
 /// Datagram fault rates, per thousand, on top of turmoil's latency.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Weather {
+pub struct DatagramFaults {
     /// Dropped.
     pub lost: u32,
     /// Delivered twice.
     pub doubled: u32,
-    /// Delayed by up to [`Weather::late_by`], which reorders them.
+    /// Delayed by up to [`DatagramFaults::late_by`], which reorders them.
     pub late: u32,
     /// Maximum extra delay.
     pub late_by: Duration,
@@ -159,7 +159,7 @@ pub struct Weather {
 
 /// Counts of the datagram faults injected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Befallen {
+pub struct DatagramCounts {
     /// Dropped.
     pub lost: u64,
     /// Delivered twice.
@@ -170,46 +170,47 @@ pub struct Befallen {
 
 /// Datagrams through turmoil. Clones share the fault rates and the RNG.
 #[derive(Clone)]
-pub struct SimDatagrams(Arc<Mutex<Sky>>);
+pub struct SimDatagrams(Arc<Mutex<DatagramState>>);
 
-struct Sky {
+struct DatagramState {
     rng: SmallRng,
-    weather: Weather,
-    befallen: Befallen,
+    fault_rates: DatagramFaults,
+    injected: DatagramCounts,
 }
 
 impl SimDatagrams {
     /// A datagram network whose faults derive from `seed`.
-    pub fn new(seed: u64, weather: Weather) -> SimDatagrams {
-        let sky = Sky { rng: SmallRng::seed_from_u64(seed), weather, befallen: Befallen::default() };
+    pub fn new(seed: u64, fault_rates: DatagramFaults) -> SimDatagrams {
+        let sky =
+            DatagramState { rng: SmallRng::seed_from_u64(seed), fault_rates, injected: DatagramCounts::default() };
         SimDatagrams(Arc::new(Mutex::new(sky)))
     }
 
     /// Changes the fault rates.
-    pub fn turn(&self, weather: Weather) {
-        locked(&self.0).weather = weather;
+    pub fn turn(&self, fault_rates: DatagramFaults) {
+        locked(&self.0).fault_rates = fault_rates;
     }
 
     /// The faults injected so far.
-    pub fn befallen(&self) -> Befallen {
-        locked(&self.0).befallen
+    pub fn injected(&self) -> DatagramCounts {
+        locked(&self.0).injected
     }
 
     /// The delay of each copy of an incoming datagram; empty if it is dropped.
     fn fate(&self) -> Vec<Duration> {
-        let Sky { rng, weather, befallen } = &mut *locked(&self.0);
+        let DatagramState { rng, fault_rates, injected } = &mut *locked(&self.0);
         let mut happens = |thousandths: u32| thousandths > 0 && rng.random_ratio(thousandths.min(1000), 1000);
-        if happens(weather.lost) {
-            befallen.lost += 1;
+        if happens(fault_rates.lost) {
+            injected.lost += 1;
             return Vec::new();
         }
-        let twice = happens(weather.doubled);
-        befallen.doubled += u64::from(twice);
+        let twice = happens(fault_rates.doubled);
+        injected.doubled += u64::from(twice);
         let mut copies = Vec::new();
         for _ in 0..=u8::from(twice) {
-            let late = weather.late > 0 && rng.random_ratio(weather.late.min(1000), 1000);
-            befallen.late += u64::from(late);
-            copies.push(if late { rng.random_range(Duration::ZERO..=weather.late_by) } else { Duration::ZERO });
+            let late = fault_rates.late > 0 && rng.random_ratio(fault_rates.late.min(1000), 1000);
+            injected.late += u64::from(late);
+            copies.push(if late { rng.random_range(Duration::ZERO..=fault_rates.late_by) } else { Duration::ZERO });
         }
         copies
     }
@@ -330,13 +331,13 @@ mod tests {
     const COUNT: u32 = 1000;
 
     /// Sends [`COUNT`] numbered datagrams, and returns them in order of arrival.
-    fn exchange(seed: u64, weather: Weather) -> (Vec<u32>, Befallen) {
+    fn exchange(seed: u64, fault_rates: DatagramFaults) -> (Vec<u32>, DatagramCounts) {
         let mut sim = turmoil::Builder::new()
             .rng_seed(seed)
             .udp_capacity(4096)
             .max_message_latency(Duration::from_millis(1))
             .build();
-        let sky = SimDatagrams::new(seed, weather);
+        let sky = SimDatagrams::new(seed, fault_rates);
         let got = Arc::new(Mutex::new(Vec::new()));
         let (there, seen) = (sky.clone(), got.clone());
         sim.host("receiver", move || {
@@ -365,28 +366,28 @@ mod tests {
         });
         sim.run().unwrap();
         let got = locked(&got).clone();
-        (got, sky.befallen())
+        (got, sky.injected())
     }
 
     #[test]
-    fn in_fair_weather_all_arrive_in_order() {
-        let (got, befallen) = exchange(1, Weather::default());
-        assert_eq!((got, befallen), ((0..COUNT).collect(), Befallen::default()));
+    fn datagrams_arrive_in_order_without_faults() {
+        let (got, injected) = exchange(1, DatagramFaults::default());
+        assert_eq!((got, injected), ((0..COUNT).collect(), DatagramCounts::default()));
     }
 
     #[test]
-    fn in_foul_weather_some_are_lost_doubled_and_overtaken_and_the_same_ones_each_time() {
-        let foul = Weather { lost: 50, doubled: 30, late: 100, late_by: Duration::from_millis(50) };
-        let (got, befallen) = exchange(7, foul);
-        assert!(befallen.lost > 20 && befallen.doubled > 10 && befallen.late > 50, "{befallen:?}");
-        assert_eq!(got.len() as u64, u64::from(COUNT) - befallen.lost + befallen.doubled);
+    fn datagrams_are_dropped_duplicated_and_reordered_deterministically() {
+        let foul = DatagramFaults { lost: 50, doubled: 30, late: 100, late_by: Duration::from_millis(50) };
+        let (got, injected) = exchange(7, foul);
+        assert!(injected.lost > 20 && injected.doubled > 10 && injected.late > 50, "{injected:?}");
+        assert_eq!(got.len() as u64, u64::from(COUNT) - injected.lost + injected.doubled);
         assert!(got.windows(2).filter(|pair| pair[0] > pair[1]).count() > 20, "overtaken");
-        assert_eq!(exchange(7, foul), (got.clone(), befallen));
+        assert_eq!(exchange(7, foul), (got.clone(), injected));
         assert_ne!(exchange(8, foul).0, got);
     }
 
     #[test]
-    fn a_reset_is_heard_by_both_ends_and_by_nobody_else() {
+    fn reset_affects_both_ends_and_no_other_connection() {
         let mut sim = turmoil::Builder::new().build();
         let net = SimNet::default();
         let serving = net.clone();

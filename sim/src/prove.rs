@@ -20,7 +20,7 @@ use crate::child::{self, Finished};
 pub(crate) struct Prove {
     /// Check only this seeded bug; default: all.
     #[arg(long)]
-    variant: Option<Broken>,
+    variant: Option<SeededBug>,
     /// Bugs to check in parallel; default: the number of CPUs.
     #[arg(long)]
     jobs: Option<usize>,
@@ -28,48 +28,48 @@ pub(crate) struct Prove {
 
 /// A seeded bug: in the code, or in the disk behaviour that the code relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Broken {
-    Promise(Variant),
+enum SeededBug {
+    Code(Variant),
     /// Disks acknowledge flushes without performing them.
     Disks,
 }
 
 const LYING_DISKS: &str = "lying-disks";
 
-impl Broken {
+impl SeededBug {
     fn arg(self) -> String {
         match self {
-            Broken::Promise(variant) => format!("--broken={variant}"),
-            Broken::Disks => format!("--{LYING_DISKS}"),
+            SeededBug::Code(variant) => format!("--bug={variant}"),
+            SeededBug::Disks => format!("--{LYING_DISKS}"),
         }
     }
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for SeededBug {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Broken::Promise(variant) => variant.fmt(f),
-            Broken::Disks => f.write_str(LYING_DISKS),
+            SeededBug::Code(variant) => variant.fmt(f),
+            SeededBug::Disks => f.write_str(LYING_DISKS),
         }
     }
 }
 
-impl FromStr for Broken {
+impl FromStr for SeededBug {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Broken, String> {
+    fn from_str(text: &str) -> Result<SeededBug, String> {
         match text {
-            LYING_DISKS => Ok(Broken::Disks),
-            _ => text.parse().map(Broken::Promise).map_err(|why: String| format!("{why}, {LYING_DISKS}")),
+            LYING_DISKS => Ok(SeededBug::Disks),
+            _ => text.parse().map(SeededBug::Code).map_err(|why: String| format!("{why}, {LYING_DISKS}")),
         }
     }
 }
 
 /// The kind of run that finds a bug.
 #[derive(Clone, Copy)]
-enum By {
+enum FoundBy {
     /// A whole cluster with these faults, for this many simulated seconds.
-    Whole(&'static str, u64),
+    Cluster(&'static str, u64),
     /// The same, with a second site and a mirror.
     Mirrors(&'static str, u64),
     /// The state machine simulation.
@@ -78,59 +78,59 @@ enum By {
 
 /// A seeded bug, and the seeds within which it must be found.
 struct Case {
-    variant: Broken,
-    by: By,
+    variant: SeededBug,
+    by: FoundBy,
     /// The first seed, chosen because it finds the bug, so that one run is usually enough.
     first: u64,
     /// Maximum number of seeds. Code changes alter which seeds find the bug.
     most: u64,
 }
 
-const fn case(variant: Variant, by: By, first: u64, most: u64) -> Case {
-    Case { variant: Broken::Promise(variant), by, first, most }
+const fn case(variant: Variant, by: FoundBy, first: u64, most: u64) -> Case {
+    Case { variant: SeededBug::Code(variant), by, first, most }
 }
 
 /// Slowest first, so that parallel jobs finish together.
 const CASES: &[Case] = &[
-    case(Variant::BaseReleased, By::Mirrors("cut-site", 8), 1, 20),
-    case(Variant::FlippedEarly, By::Mirrors("bad-link", 8), 1, 20),
-    case(Variant::RotUnhealed, By::Whole("rot", 10), 3, 40),
-    case(Variant::DeletionFeigned, By::Whole("crash", 6), 1, 20),
-    case(Variant::PositionFirst, By::Whole("crash", 6), 11, 20),
-    case(Variant::ChunkUnflushed, By::Whole("crash", 6), 17, 20),
-    case(Variant::ExtentFirst, By::Whole("crash", 6), 10, 20),
-    case(Variant::RepliesForgotten, By::Whole("wipe,crash", 12), 12, 60),
-    Case { variant: Broken::Disks, by: By::Whole("crash", 6), first: 11, most: 20 },
-    case(Variant::ReadAlone, By::Whole("isolate", 10), 10, 30),
-    case(Variant::TermCutShort, By::Whole("cut-client", 12), 41, 60),
-    case(Variant::GrantAfterRecall, By::Whole("crash", 12), 10, 60),
-    case(Variant::NoticeUnheeded, By::Whole("crash", 12), 16, 60),
-    case(Variant::LeaseRemembered, By::Whole("crash", 6), 5, 30),
-    case(Variant::HeldReordered, By::Whole("crash", 6), 7, 30),
+    case(Variant::BaseReleased, FoundBy::Mirrors("cut-site", 8), 1, 20),
+    case(Variant::FlippedEarly, FoundBy::Mirrors("bad-link", 8), 1, 20),
+    case(Variant::RotUnhealed, FoundBy::Cluster("corrupt-chunk", 10), 3, 40),
+    case(Variant::DeletionFeigned, FoundBy::Cluster("crash", 6), 1, 20),
+    case(Variant::PositionFirst, FoundBy::Cluster("crash", 6), 11, 20),
+    case(Variant::ChunkUnflushed, FoundBy::Cluster("crash", 6), 17, 20),
+    case(Variant::ExtentFirst, FoundBy::Cluster("crash", 6), 10, 20),
+    case(Variant::RepliesForgotten, FoundBy::Cluster("wipe,crash", 12), 12, 60),
+    Case { variant: SeededBug::Disks, by: FoundBy::Cluster("crash", 6), first: 11, most: 20 },
+    case(Variant::ReadAlone, FoundBy::Cluster("isolate", 10), 10, 30),
+    case(Variant::TermCutShort, FoundBy::Cluster("cut-client", 12), 41, 60),
+    case(Variant::GrantAfterRecall, FoundBy::Cluster("crash", 12), 10, 60),
+    case(Variant::NoticeUnheeded, FoundBy::Cluster("crash", 12), 16, 60),
+    case(Variant::LeaseRemembered, FoundBy::Cluster("crash", 6), 5, 30),
+    case(Variant::HeldReordered, FoundBy::Cluster("crash", 6), 7, 30),
     // The lock workload runs in the first of these seeds, and in two of every ten after it.
-    case(Variant::LocksKept, By::Whole("crash", 6), 4, 13),
-    case(Variant::WipedVotes, By::Whole("wipe", 6), 9, 10),
-    case(Variant::CursorFirst, By::Small, 1, 40),
-    case(Variant::TornTail, By::Small, 1, 20),
-    case(Variant::RemovedAcknowledges, By::Small, 9, 40),
-    case(Variant::PlaceEmpty, By::Small, 1, 20),
-    case(Variant::LogUnflushed, By::Small, 1, 10),
-    case(Variant::GraceSkipped, By::Small, 1, 10),
-    case(Variant::SegmentUnsalted, By::Small, 1, 10),
-    case(Variant::SplitUncounted, By::Small, 1, 10),
-    case(Variant::DoneAgain, By::Small, 1, 10),
-    case(Variant::PastForgotten, By::Small, 2, 10),
-    case(Variant::MarksDropped, By::Small, 5, 10),
-    case(Variant::GoneForgotten, By::Small, 2, 10),
-    case(Variant::CloneUncounted, By::Small, 2, 20),
+    case(Variant::LocksKept, FoundBy::Cluster("crash", 6), 4, 13),
+    case(Variant::WipedVotes, FoundBy::Cluster("wipe", 6), 9, 10),
+    case(Variant::CursorFirst, FoundBy::Small, 1, 40),
+    case(Variant::TornTail, FoundBy::Small, 1, 20),
+    case(Variant::RemovedAcknowledges, FoundBy::Small, 9, 40),
+    case(Variant::PlaceEmpty, FoundBy::Small, 1, 20),
+    case(Variant::LogUnflushed, FoundBy::Small, 1, 10),
+    case(Variant::GraceSkipped, FoundBy::Small, 1, 10),
+    case(Variant::SegmentUnsalted, FoundBy::Small, 1, 10),
+    case(Variant::SplitUncounted, FoundBy::Small, 1, 10),
+    case(Variant::DoneAgain, FoundBy::Small, 1, 10),
+    case(Variant::PastForgotten, FoundBy::Small, 2, 10),
+    case(Variant::MarksDropped, FoundBy::Small, 5, 10),
+    case(Variant::GoneForgotten, FoundBy::Small, 2, 10),
+    case(Variant::CloneUncounted, FoundBy::Small, 2, 20),
 ];
 
 impl Case {
     fn args(&self, seed: u64) -> Vec<String> {
         match self.by {
-            By::Whole(kinds, seconds) => whole(seed, kinds, seconds),
-            By::Mirrors(kinds, seconds) => [whole(seed, kinds, seconds), vec!["--sites=2".into()]].concat(),
-            By::Small => vec!["small".into(), "--seeds=1".into(), format!("--from={seed}"), "--jobs=1".into()],
+            FoundBy::Cluster(kinds, seconds) => cluster_args(seed, kinds, seconds),
+            FoundBy::Mirrors(kinds, seconds) => [cluster_args(seed, kinds, seconds), vec!["--sites=2".into()]].concat(),
+            FoundBy::Small => vec!["small".into(), "--seeds=1".into(), format!("--from={seed}"), "--jobs=1".into()],
         }
     }
 
@@ -143,7 +143,7 @@ impl Case {
     fn prove(&self) -> (bool, RangeInclusive<u64>) {
         let (started, variant, most) = (Instant::now(), self.variant, self.most);
         let found =
-            (self.first..self.first + most).find_map(|seed| Some((seed, lawful(&self.broken_args(seed)).err()?)));
+            (self.first..self.first + most).find_map(|seed| Some((seed, passed(&self.broken_args(seed)).err()?)));
         let Some((seed, what)) = found else {
             println!("{variant}: NOT FOUND in {most} seeds from {}", self.first);
             return (false, self.first..=self.first + most - 1);
@@ -157,7 +157,7 @@ impl Case {
     }
 }
 
-fn whole(seed: u64, kinds: &str, seconds: u64) -> Vec<String> {
+fn cluster_args(seed: u64, kinds: &str, seconds: u64) -> Vec<String> {
     vec!["replay".into(), seed.to_string(), format!("--seconds={seconds}"), format!("--faults={kinds}")]
 }
 
@@ -175,16 +175,16 @@ pub(crate) fn run(prove: &Prove) -> ExitCode {
     let tried = cases.iter().zip(proofs).flat_map(|(case, (_, seeds))| seeds.map(|seed| case.args(seed)));
     let control: Vec<Vec<String>> = tried.collect::<BTreeSet<_>>().into_iter().collect();
     let started = Instant::now();
-    let unlawful = each(&control, jobs, |args| lawful(args).map_err(|what| (args.join(" "), what)));
-    let unlawful: Vec<_> = unlawful.into_iter().filter_map(Result::err).collect();
-    for (line, what) in &unlawful {
+    let failures = each(&control, jobs, |args| passed(args).map_err(|what| (args.join(" "), what)));
+    let failures: Vec<_> = failures.into_iter().filter_map(Result::err).collect();
+    for (line, what) in &failures {
         println!("FAILED without a seeded bug: {what}\n    weft-sim {line}");
     }
-    if unlawful.is_empty() {
+    if failures.is_empty() {
         let (count, seconds) = (control.len(), started.elapsed().as_secs_f64());
         println!("without seeded bugs, all {count} of these runs passed, in {seconds:.1} s");
     }
-    if found && unlawful.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if found && failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Maps `work` over `all` on `jobs` threads, preserving order.
@@ -206,7 +206,7 @@ fn each<T: Sync, R: Send>(all: &[T], jobs: usize, work: impl Fn(&T) -> R + Sync)
 }
 
 /// Runs one seed. `Err` describes the violation in one line.
-fn lawful(args: &[String]) -> Result<(), String> {
+fn passed(args: &[String]) -> Result<(), String> {
     match child::run(args) {
         Ok(Finished { ok: true, .. }) => Ok(()),
         Ok(finished) => Err(verdict(&finished)),
@@ -219,7 +219,7 @@ fn lawful(args: &[String]) -> Result<(), String> {
 /// # Panics
 /// If there is none: the child was killed or is another program, which must not count as finding the bug.
 fn verdict(finished: &Finished) -> String {
-    const LONGEST: usize = 200;
+    const MAX_LEN: usize = 200;
     let violation = finished.line.split_once("VIOLATION ").map(|(_, what)| what.to_string());
     let (mut errors, mut again) = (finished.errors.lines(), finished.errors.lines());
     // A panic's first line has the location, its second the message.
@@ -228,7 +228,7 @@ fn verdict(finished: &Finished) -> String {
     let what = violation.or_else(panic).or_else(small);
     let what = what
         .unwrap_or_else(|| panic!("a seed failed without reporting a violation: {}{}", finished.line, finished.errors));
-    what.chars().take(LONGEST).collect()
+    what.chars().take(MAX_LEN).collect()
 }
 
 #[cfg(test)]
@@ -236,9 +236,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_variant_has_one_case_and_a_line_in_the_book() {
+    fn every_variant_has_one_case_and_is_documented() {
         let book = include_str!("../../docs/internals/simulation.md");
-        for broken in Variant::ALL.iter().copied().map(Broken::Promise).chain([Broken::Disks]) {
+        for broken in Variant::ALL.iter().copied().map(SeededBug::Code).chain([SeededBug::Disks]) {
             let cases: Vec<&Case> = CASES.iter().filter(|case| case.variant == broken).collect();
             let [case] = cases[..] else { panic!("{broken} has {} cases", cases.len()) };
             let line = book.lines().find(|line| line.starts_with(&format!("| `{broken}` |")));

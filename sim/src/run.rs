@@ -190,10 +190,10 @@ impl fmt::Display for Faults {
 
 /// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{law}: {what}")]
+#[error("{invariant}: {what}")]
 pub struct Violation {
     /// The invariant's name.
-    pub law: &'static str,
+    pub invariant: &'static str,
     /// The details.
     pub what: String,
 }
@@ -213,7 +213,7 @@ pub struct Report {
 
 impl Report {
     /// Whether every invariant held.
-    pub fn lawful(&self) -> bool {
+    pub fn passed(&self) -> bool {
         self.verdict.is_ok()
     }
 }

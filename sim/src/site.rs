@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_site_has_what_it_needs_and_all_kinds_are_drawn() {
+    fn drawn_clusters_are_valid_and_cover_all_sizes() {
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..300 {
             let time = Duration::from_secs(30);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn other_sites_have_one_node_and_hosts_of_their_own() {
+    fn remote_sites_have_one_node_and_distinct_hosts() {
         let site = Site::draw(&mut SmallRng::seed_from_u64(1), Duration::from_secs(30));
         assert!(site.others(1).is_empty());
         let others = site.others(3);

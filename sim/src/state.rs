@@ -17,7 +17,7 @@ use weft_node::records::memory::MemoryRecords;
 use weft_node::trust::token::JoinToken;
 
 use crate::det;
-use crate::disk::{Habits, SimDisk};
+use crate::disk::{Behaviour, SimDisk};
 use crate::index::{Damage, SimIndexes};
 use crate::{trust, world};
 
@@ -58,7 +58,7 @@ struct Running {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     /// Transfer leadership of a group, if the node leads it.
-    HandOver {
+    TransferLeader {
         /// The group.
         group: GroupId,
         /// The new leader.
@@ -75,7 +75,7 @@ pub enum Order {
 
 impl Default for NodeState {
     fn default() -> Self {
-        NodeState::new(SimDisk::new(0, Habits::default()))
+        NodeState::new(SimDisk::new(0, Behaviour::default()))
     }
 }
 

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_ends_in_the_midst_has_written_what_happened_last() {
+    fn save_flushes_the_last_event() {
         let path = std::env::temp_dir().join(format!("weft-sim-{}.trace", std::process::id()));
         let tracer = Tracer::new(Some(&path), Level::INFO).unwrap();
         tracing::subscriber::with_default(tracer.clone(), || tracing::info!(number = 7, "the last event"));

@@ -14,7 +14,7 @@ use weft_proto::link::Dial;
 use weft_proto::trust::{SecureDial, Trust};
 
 use crate::state::SimClock;
-use crate::world::{SimDice, addrs, net};
+use crate::world::{SimRng, addrs, net};
 
 /// Lifetime of a join token in seconds: longer than any run.
 const TOKEN_S: u32 = 3600;
@@ -107,7 +107,7 @@ async fn ask<T>(question: impl AsyncFnOnce(&Client) -> Result<T, Error>) -> Resu
 }
 
 fn parts(dial: Arc<dyn Dial>) -> ClientParts {
-    ClientParts { dial, clock: Arc::new(SimClock::default()), dice: Arc::new(SimDice) }
+    ClientParts { dial, clock: Arc::new(SimClock::default()), dice: Arc::new(SimRng) }
 }
 
 fn holding(credential: &Credential) -> ClientParts {

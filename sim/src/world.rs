@@ -18,17 +18,17 @@ use weft_node::parts::{Dice, Parts};
 use weft_node::settings::Settings;
 use weft_node::site::setup;
 
-use crate::disk::{Habits, SimDisk};
-use crate::judge::{JUDGEMENT, judge};
-use crate::laws::{mirrors, served};
+use crate::disk::{Behaviour, SimDisk};
+use crate::final_checks::{CHECK_TIMEOUT, run_final_checks};
+use crate::invariants::{liveness, mirrors};
 use crate::nemesis::Nemesis;
-use crate::nemesis::between::Between;
-use crate::net::{SimDatagrams, SimNet, Weather};
+use crate::nemesis::cross_site::CrossSiteNemesis;
+use crate::net::{DatagramFaults, SimDatagrams, SimNet};
 use crate::run::{Faults, Plan, Violation};
 use crate::site::{self, Site};
 use crate::state::Order;
-use crate::workload::mirrors::Door;
-use crate::workload::{self, Memory, Shared};
+use crate::workload::mirrors::Endpoint;
+use crate::workload::{self, Observations, Shared};
 use crate::{det, operator, state::NodeState, trust};
 
 pub use crate::site::{addrs, host};
@@ -56,9 +56,9 @@ pub fn sum(bytes: &[u8]) -> u32 {
 }
 
 /// An RNG backed by the thread's seeded generator, so that its sequence continues across node restarts.
-pub struct SimDice;
+pub struct SimRng;
 
-impl Dice for SimDice {
+impl Dice for SimRng {
     fn roll(&self) -> u64 {
         let mut bytes = [0; 8];
         // SAFETY: the buffer has eight bytes. The interposed call never fails.
@@ -67,7 +67,7 @@ impl Dice for SimDice {
     }
 }
 
-impl weft_client::parts::Dice for SimDice {
+impl weft_client::parts::Dice for SimRng {
     fn roll(&self) -> u64 {
         Dice::roll(self)
     }
@@ -87,7 +87,7 @@ pub fn client_parts() -> ClientParts {
 async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDatagrams) -> Outcome {
     let parts = Parts {
         clock: Arc::new(state.clock.clone()),
-        dice: Arc::new(SimDice),
+        dice: Arc::new(SimRng),
         disk: Arc::new(state.disk.clone()),
         dial: Arc::new(net()),
         listen: Arc::new(net()),
@@ -148,7 +148,7 @@ async fn life(site: &Site, node: usize, state: &NodeState, parts: &Parts) -> Out
             biased;
             () = running.wait() => break,
             Some(order) = orders.recv() => match order {
-                Order::HandOver { group, to } => {
+                Order::TransferLeader { group, to } => {
                     let led = running.groups().and_then(|groups| groups.group(group)).filter(|group| group.leading());
                     if let Some(group) = led && group.transfer_lead(to).await.is_ok() {
                         state.handed_over.fetch_add(1, Ordering::Relaxed);
@@ -171,14 +171,14 @@ async fn life(site: &Site, node: usize, state: &NodeState, parts: &Parts) -> Out
 }
 
 /// A single-node remote site.
-struct Abroad {
+struct RemoteSite {
     site: Rc<Site>,
     state: NodeState,
 }
 
-impl Abroad {
-    fn new(seed: u64, site: Site) -> Abroad {
-        Abroad { site: Rc::new(site), state: NodeState::new(SimDisk::new(seed, Habits::default())) }
+impl RemoteSite {
+    fn new(seed: u64, site: Site) -> RemoteSite {
+        RemoteSite { site: Rc::new(site), state: NodeState::new(SimDisk::new(seed, Behaviour::default())) }
     }
 
     fn host(&self) -> String {
@@ -192,23 +192,23 @@ fn begin_mirrors(
     seed: u64,
     until: Duration,
     (site, nodes): (&Rc<Site>, &[NodeState]),
-    others: &[Abroad],
+    others: &[RemoteSite],
     datagrams: &SimDatagrams,
     shared: &Shared,
 ) {
-    for Abroad { site, state } in others {
+    for RemoteSite { site, state } in others {
         let (site, state, datagrams) = (site.clone(), state.clone(), datagrams.clone());
         sim.host(site.host(0), move || machine(site.clone(), 0, state.clone(), datagrams.clone()));
     }
-    let home = Door { name: "home", site: site.clone(), nodes: nodes.to_vec(), parts: trust::admin };
-    let abroad = ["abroad", "beyond"].into_iter().zip(others).map(|(name, other)| Door {
+    let home = Endpoint { name: "home", site: site.clone(), nodes: nodes.to_vec(), parts: trust::admin };
+    let abroad = ["abroad", "beyond"].into_iter().zip(others).map(|(name, other)| Endpoint {
         name,
         site: other.site.clone(),
         nodes: vec![other.state.clone()],
         parts: trust::elsewhere,
     });
-    let doors = std::iter::once(home).chain(abroad).collect();
-    sim.client(KEEPER, workload::mirrors::client(seed, until, doors, shared.clone()));
+    let endpoints = std::iter::once(home).chain(abroad).collect();
+    sim.client(KEEPER, workload::mirrors::client(seed, until, endpoints, shared.clone()));
 }
 
 /// Runs a plan, and returns its counters and the first violation.
@@ -221,34 +221,34 @@ pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
         trust::begin();
     }
     let others = site.others(plan.sites.map_or_else(|| site::sites(plan.seed), usize::from));
-    let others: Vec<Abroad> = (1..).zip(others).map(|(nth, site)| Abroad::new(plan.seed + nth, site)).collect();
-    let longer = if others.is_empty() { Duration::ZERO } else { mirrors::OVER + JUDGEMENT };
+    let others: Vec<RemoteSite> = (1..).zip(others).map(|(nth, site)| RemoteSite::new(plan.seed + nth, site)).collect();
+    let longer = if others.is_empty() { Duration::ZERO } else { mirrors::FINISH_TIMEOUT + CHECK_TIMEOUT };
     let mut sim = turmoil::Builder::new()
         .rng_seed(plan.seed)
         .tick_duration(site.tick)
-        .simulation_duration(until + served::WITHIN + JUDGEMENT + longer)
+        .simulation_duration(until + liveness::RECOVERY_TIMEOUT + CHECK_TIMEOUT + longer)
         .min_message_latency(site.latency.0)
         .max_message_latency(site.latency.1)
         .tcp_capacity(1 << 16)
         .udp_capacity(1 << 12)
         .enable_random_order()
         .build();
-    let datagrams = SimDatagrams::new(rng.random(), Weather::default());
+    let datagrams = SimDatagrams::new(rng.random(), DatagramFaults::default());
     let nodes: Vec<NodeState> = (0..site.nodes())
         .map(|_| {
-            let habits = Habits { lies: plan.lying_disks, ..Habits::default() };
-            NodeState::new(SimDisk::new(rng.random(), habits))
+            let behaviour = Behaviour { lies: plan.lying_disks, ..Behaviour::default() };
+            NodeState::new(SimDisk::new(rng.random(), behaviour))
         })
         .collect();
     for (node, state) in nodes.iter().enumerate() {
         let (site, state, datagrams) = (site.clone(), state.clone(), datagrams.clone());
         sim.host(host(node), move || machine(site.clone(), node, state.clone(), datagrams.clone()));
     }
-    let shared: Shared = Rc::new(RefCell::new(Memory::default()));
+    let shared: Shared = Rc::new(RefCell::new(Observations::default()));
     let clients: Vec<String> = (0..plan.clients).map(|id| format!("c{id}")).collect();
     workload::start(&mut sim, &clients, plan.seed, until, &shared);
-    let lonely = others.iter().map(|other| other.state.clone()).collect();
-    sim.client("judge", judge(until, plan.clients, shared.clone(), nodes.clone(), lonely));
+    let remote = others.iter().map(|other| other.state.clone()).collect();
+    sim.client("judge", run_final_checks(until, plan.clients, shared.clone(), nodes.clone(), remote));
     let rng = SmallRng::seed_from_u64(rng.random());
     let orders = operator::Orders::default();
     sim.client("operator", operator::run(until, orders.clone()));
@@ -256,11 +256,11 @@ pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
     let mut nemesis = Nemesis::new(rng, wanted, site.clone(), (nodes.clone(), clients), orders, until);
     if !others.is_empty() {
         begin_mirrors(&mut sim, plan.seed, until, (&site, &nodes), &others, &datagrams, &shared);
-        nemesis.knows(others.iter().map(Abroad::host).chain([KEEPER.to_string()]).collect());
+        nemesis.knows(others.iter().map(RemoteSite::host).chain([KEEPER.to_string()]).collect());
     }
     let near = (0..nodes.len()).map(host).collect();
-    let lonely = others.iter().map(|other| (other.host(), other.state.clone())).collect();
-    let mut between = Between::new(plan.seed, wanted, near, lonely, datagrams, until);
+    let remote = others.iter().map(|other| (other.host(), other.state.clone())).collect();
+    let mut between = CrossSiteNemesis::new(plan.seed, wanted, near, remote, datagrams, until);
     nemesis.before(&mut sim);
     between.before(&mut sim);
     loop {
@@ -271,7 +271,7 @@ pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
             Ok(true) => break,
             Ok(false) => {}
             Err(error) => {
-                let violation = Violation { law: served::LAW, what: error.to_string() };
+                let violation = Violation { invariant: liveness::INVARIANT, what: error.to_string() };
                 shared.borrow_mut().broken.get_or_insert(violation);
                 break;
             }

@@ -9,12 +9,12 @@ fn prove(args: &[&str]) {
 }
 
 #[test]
-fn seeds_find_a_broken_promise() {
+fn one_seeded_bug_is_found() {
     prove(&["--variant", "deletion-feigned"]);
 }
 
 #[test]
 #[ignore = "long tier: minutes of CPU time"]
-fn seeds_find_every_broken_promise() {
+fn every_seeded_bug_is_found() {
     prove(&[]);
 }

@@ -55,10 +55,10 @@ fn count(said: &str, name: &str) -> u64 {
 
 #[test]
 #[ignore = "long tier: minutes of CPU time"]
-fn a_hundred_seeds_with_faults_are_lawful() {
+fn a_hundred_seeds_with_faults_keep_the_invariants() {
     let first = first_seed();
-    let (lawful, said) = weft_sim(&["run", "--seeds", "100", "--from", &first, "--seconds", "10"]);
-    assert!(lawful, "{said}");
+    let (passed, said) = weft_sim(&["run", "--seeds", "100", "--from", &first, "--seconds", "10"]);
+    assert!(passed, "{said}");
     let silent: Vec<&str> = FIRED.into_iter().filter(|name| count(&said, name) == 0).collect();
     assert!(silent.is_empty(), "there were no {silent:?}: {said}");
     // An undecided history proves nothing, so they must be rare.
@@ -68,10 +68,10 @@ fn a_hundred_seeds_with_faults_are_lawful() {
 /// So few of the hundred seeds have several sites that some ranges never check a mirror.
 #[test]
 #[ignore = "long tier: minutes of CPU time"]
-fn seeds_with_two_sites_are_lawful() {
+fn seeds_with_two_sites_keep_the_invariants() {
     let first = first_seed();
-    let (lawful, said) = weft_sim(&["run", "--seeds", "12", "--from", &first, "--seconds", "20", "--sites", "2"]);
-    assert!(lawful, "{said}");
+    let (passed, said) = weft_sim(&["run", "--seeds", "12", "--from", &first, "--seconds", "20", "--sites", "2"]);
+    assert!(passed, "{said}");
     for name in ["site_cuts", "published", "mirrored"] {
         assert!(count(&said, name) > 0, "{name} is 0: {said}");
     }
@@ -95,20 +95,20 @@ fn repeats(seed: &str, seconds: &str) {
 }
 
 #[test]
-fn a_seed_repeats_itself_event_for_event() {
+fn a_seed_is_deterministic() {
     repeats("11", "3");
 }
 
 #[test]
 #[ignore = "long tier: half a minute of CPU time"]
-fn longer_seeds_repeat_themselves_event_for_event() {
+fn longer_seeds_are_deterministic() {
     // The last one has two sites.
     ["11", "12", "5"].into_iter().for_each(|seed| repeats(seed, "6"));
 }
 
 #[test]
 #[ignore = "long tier: minutes of CPU time"]
-fn seeds_that_found_something_are_lawful() {
-    let (lawful, said) = weft_sim(&["run", "--known"]);
-    assert!(lawful, "{said}");
+fn regression_seeds_keep_the_invariants() {
+    let (passed, said) = weft_sim(&["run", "--known"]);
+    assert!(passed, "{said}");
 }

@@ -14,7 +14,7 @@ fn built(package: &str) -> String {
 }
 
 #[test]
-fn the_binary_has_nothing_of_the_simulator_and_keeps_every_promise() {
+fn release_binary_has_no_simulator_and_no_seeded_bugs() {
     let (weft, sim) = (built("weft"), built("weft-sim"));
     assert!(weft.contains("weft-node "));
     for strange in ["turmoil ", "weft-sim ", "weft-core feature \"broken\""] {

@@ -6,7 +6,7 @@ use weft_sim::small::{Tally, one};
 
 #[test]
 #[ignore = "long tier: a minute of CPU time"]
-fn seeds_are_lawful_and_much_happens_in_them() {
+fn fixed_seeds_pass_and_cover_every_event() {
     let happened: Vec<Tally> =
         (1..=12).map(|seed| one(seed).unwrap_or_else(|broken| panic!("seed {seed}: {broken}"))).collect();
     for what in [
@@ -44,7 +44,7 @@ fn seeds_are_lawful_and_much_happens_in_them() {
 }
 
 #[test]
-fn a_seed_repeats_itself() {
+fn a_seed_is_deterministic() {
     let [first, second] = [3, 3].map(|seed| std::thread::spawn(move || one(seed))).map(|run| run.join().unwrap());
     assert!(first.is_ok(), "{first:?}");
     assert_eq!(first, second);
@@ -52,8 +52,8 @@ fn a_seed_repeats_itself() {
 
 #[test]
 #[ignore = "long tier: bounded by time, so its seeds depend on speed"]
-fn two_minutes_of_other_seeds_are_lawful() {
+fn two_minutes_of_fresh_seeds_keep_the_invariants() {
     let from = common::first_seed();
-    let (lawful, said) = common::weft_sim(&["small", "--minutes", "2", "--from", &from]);
-    assert!(lawful, "{said}");
+    let (passed, said) = common::weft_sim(&["small", "--minutes", "2", "--from", &from]);
+    assert!(passed, "{said}");
 }

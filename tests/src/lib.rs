@@ -9,14 +9,14 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-mod harm;
+mod faulty_disk;
+mod files;
 mod relay;
-mod sick_disk;
 mod support;
 
-pub use harm::{Ballast, evict, flip, resident, resident_own, used};
-pub use relay::{Relay, Road};
-pub use sick_disk::SickDisk;
+pub use faulty_disk::FaultyDisk;
+pub use files::{Ballast, evict, flip, resident, resident_own, used};
+pub use relay::{LinkProfile, Relay};
 pub use support::{PATIENCE, capture_logs, free_port, until};
 
 #[path = "../fuzz/bodies/mod.rs"]
@@ -36,11 +36,11 @@ pub fn weft() -> &'static Path {
             return binary.into();
         }
         let test = std::env::current_exe().expect("path of the test");
-        let folder = test.ancestors().nth(2).expect("the target directory");
+        let directory = test.ancestors().nth(2).expect("the target directory");
         // The tests of one run are separate processes, and one build is enough for all of them.
         let built = std::env::var_os("WEFT_TEST_RUN").map(|run| Path::new(&run).join("built"));
         if built.as_ref().is_some_and(|built| built.exists()) {
-            return folder.join("weft");
+            return directory.join("weft");
         }
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../Cargo.toml");
         let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -57,13 +57,13 @@ pub fn weft() -> &'static Path {
         build.args(["test", "--workspace", "--test", "commands", "--no-run", "--quiet", "--locked", "--manifest-path"]);
         build.arg(manifest);
         if OPTIMISED {
-            build.arg("--profile").arg(folder.file_name().expect("the profile's directory"));
+            build.arg("--profile").arg(directory.file_name().expect("the profile's directory"));
         }
         assert!(build.status().expect("run cargo").success(), "build the weft binary");
         if let Some(built) = built {
             File::create(built).expect("note the build");
         }
-        folder.join("weft")
+        directory.join("weft")
     })
 }
 
@@ -90,7 +90,7 @@ pub fn say(text: &str) {
 ///
 /// # Panics
 /// The system call fails.
-pub fn own_files() {
+pub fn unshare_fd_table() {
     // SAFETY: it touches no memory, and closes other threads' descriptors only in this thread's copy of the table.
     let result = unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
     assert_eq!(result, 0, "unshare the open files: {}", std::io::Error::last_os_error());
@@ -121,43 +121,43 @@ pub struct NodeProcess {
     /// `host:port` of its metrics.
     pub http: String,
     /// Its directory, with `node.toml`, `data/` and `log`.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The binary for its next start.
     pub binary: PathBuf,
     child: Option<Child>,
 }
 
 impl NodeProcess {
-    fn new(folder: PathBuf, binary: &Path) -> NodeProcess {
-        std::fs::create_dir_all(&folder).expect("create the node's directory");
+    fn new(directory: PathBuf, binary: &Path) -> NodeProcess {
+        std::fs::create_dir_all(&directory).expect("create the node's directory");
         let addr = format!("127.0.0.1:{}", free_port());
         let http = format!("127.0.0.1:{}", free_port());
-        let node = NodeProcess { addr, http, folder, binary: binary.into(), child: None };
+        let node = NodeProcess { addr, http, directory, binary: binary.into(), child: None };
         node.configure("");
         node
     }
 
     /// Writes the configuration, with `more` appended.
     pub fn configure(&self, more: &str) {
-        let data = self.folder.join("data");
+        let data = self.directory.join("data");
         let text = format!("data = {data:?}\nlisten = {:?}\nhttp = {:?}\n{more}\n", self.addr, self.http);
         std::fs::write(self.config(), text).expect("write the configuration");
     }
 
     /// Its configuration file.
     pub fn config(&self) -> PathBuf {
-        self.folder.join("node.toml")
+        self.directory.join("node.toml")
     }
 
     /// Its output so far.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.directory.join("log")).unwrap_or_default()
     }
 
     /// Starts it.
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "the node is already running");
-        let log = File::options().create(true).append(true).open(self.folder.join("log")).expect("open the log");
+        let log = File::options().create(true).append(true).open(self.directory.join("log")).expect("open the log");
         let child = Command::new(&self.binary)
             .arg("node")
             .arg("--config")
@@ -281,12 +281,12 @@ pub fn is_mount(path: &Path) -> bool {
 }
 
 /// A cluster of real processes.
-pub struct Fabric {
+pub struct Cluster {
     /// All nodes, including stopped ones.
     pub nodes: Vec<NodeProcess>,
     /// The binary for commands and new mounts.
     pub binary: PathBuf,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     mounts: usize,
     /// The tmpfs mounts created for nodes.
     disks: Vec<PathBuf>,
@@ -296,49 +296,49 @@ pub struct Fabric {
     _alone: Option<MutexGuard<'static, ()>>,
 }
 
-impl Fabric {
+impl Cluster {
     /// Initialises and starts a plain-text cluster of `nodes` nodes, and waits until it is healthy.
-    pub fn start(nodes: usize) -> Fabric {
-        Fabric::start_on(&vec![None; nodes], "")
+    pub fn start(nodes: usize) -> Cluster {
+        Cluster::start_on(&vec![None; nodes], "")
     }
 
-    /// Like [`Fabric::start`], with each node on its own tmpfs of the given MiB, or in the temporary directory for
+    /// Like [`Cluster::start`], with each node on its own tmpfs of the given MiB, or in the temporary directory for
     /// `None`. `more` is appended to each node's configuration.
-    pub fn start_on(disks: &[Option<u64>], more: &str) -> Fabric {
-        Fabric::make(weft(), disks, more, false, Some(alone()))
+    pub fn start_on(disks: &[Option<u64>], more: &str) -> Cluster {
+        Cluster::make(weft(), disks, more, false, Some(alone()))
     }
 
-    /// Like [`Fabric::start`], with mutual TLS. [`Fabric::weft`] runs as the administrator.
-    pub fn start_secure(nodes: usize) -> Fabric {
-        Fabric::make(weft(), &vec![None; nodes], "", true, Some(alone()))
+    /// Like [`Cluster::start`], with mutual TLS. [`Cluster::weft`] runs as the administrator.
+    pub fn start_secure(nodes: usize) -> Cluster {
+        Cluster::make(weft(), &vec![None; nodes], "", true, Some(alone()))
     }
 
-    /// Like [`Fabric::start_secure`], at feature level 0, as if Weft 0.1 had created the cluster.
-    pub fn start_at_level_0(nodes: usize) -> Fabric {
-        let fabric = Fabric::init(weft(), &vec![None; nodes], "", true, Some(alone()));
+    /// Like [`Cluster::start_secure`], at feature level 0, as if Weft 0.1 had created the cluster.
+    pub fn start_at_level_0(nodes: usize) -> Cluster {
+        let cluster = Cluster::init(weft(), &vec![None; nodes], "", true, Some(alone()));
         let format = format!("format 5\ncrc32 {:08x}\n", crc32fast::hash(b"format 5\n"));
-        std::fs::write(fabric.nodes[0].folder.join("data/format"), format).expect("write the format");
-        fabric.boot()
+        std::fs::write(cluster.nodes[0].directory.join("data/format"), format).expect("write the format");
+        cluster.boot()
     }
 
-    /// Like [`Fabric::start_secure`], with another build of `weft` for nodes, commands and mounts.
-    pub fn start_secure_with(binary: &Path, nodes: usize) -> Fabric {
-        Fabric::make(binary, &vec![None; nodes], "", true, Some(alone()))
+    /// Like [`Cluster::start_secure`], with another build of `weft` for nodes, commands and mounts.
+    pub fn start_secure_with(binary: &Path, nodes: usize) -> Cluster {
+        Cluster::make(binary, &vec![None; nodes], "", true, Some(alone()))
     }
 
     /// Starts a second, single-node site.
-    pub fn start_beside(&self) -> Fabric {
+    pub fn start_beside(&self) -> Cluster {
         self.start_beside_on(None, "")
     }
 
-    /// Like [`Fabric::start_beside`], with the disk and configuration options of [`Fabric::start_on`].
-    pub fn start_beside_on(&self, disk: Option<u64>, more: &str) -> Fabric {
-        Fabric::make(weft(), &[disk], more, self.credential.is_some(), None)
+    /// Like [`Cluster::start_beside`], with the disk and configuration options of [`Cluster::start_on`].
+    pub fn start_beside_on(&self, disk: Option<u64>, more: &str) -> Cluster {
+        Cluster::make(weft(), &[disk], more, self.credential.is_some(), None)
     }
 
     /// Starts a second cluster of the same size, with TLS if this one has none, and the reverse.
-    pub fn start_other_kind(&self) -> Fabric {
-        Fabric::make(weft(), &vec![None; self.nodes.len()], "", self.credential.is_none(), None)
+    pub fn start_other_kind(&self) -> Cluster {
+        Cluster::make(weft(), &vec![None; self.nodes.len()], "", self.credential.is_none(), None)
     }
 
     fn make(
@@ -347,8 +347,8 @@ impl Fabric {
         more: &str,
         secure: bool,
         alone: Option<MutexGuard<'static, ()>>,
-    ) -> Fabric {
-        Fabric::init(binary, disks, more, secure, alone).boot()
+    ) -> Cluster {
+        Cluster::init(binary, disks, more, secure, alone).boot()
     }
 
     /// Configures the nodes, and runs `weft cluster init` for the first.
@@ -358,52 +358,52 @@ impl Fabric {
         more: &str,
         secure: bool,
         _alone: Option<MutexGuard<'static, ()>>,
-    ) -> Fabric {
+    ) -> Cluster {
         // Short, because the path of a socket below it has at most 108 bytes.
-        let folder = tempfile::Builder::new().prefix("w").tempdir().expect("a directory");
-        let mut fabric = Fabric {
+        let directory = tempfile::Builder::new().prefix("w").tempdir().expect("a directory");
+        let mut cluster = Cluster {
             nodes: Vec::new(),
             binary: binary.into(),
-            folder,
+            directory,
             mounts: 0,
             disks: Vec::new(),
             credential: None,
             _alone,
         };
         if secure {
-            fabric.credential = Some(fabric.folder.path().join("admin.credential"));
+            cluster.credential = Some(cluster.directory.path().join("admin.credential"));
         }
         for (n, mib) in disks.iter().enumerate() {
-            let folder = fabric.folder.path().join(format!("n{}", n + 1));
+            let directory = cluster.directory.path().join(format!("n{}", n + 1));
             if let Some(mib) = mib {
-                std::fs::create_dir(&folder).expect("create the node's directory");
+                std::fs::create_dir(&directory).expect("create the node's directory");
                 let size = format!("size={mib}m");
-                run("mount", &["-t", "tmpfs", "-o", &size, "weft-test", folder.to_str().expect("a UTF-8 path")]);
-                fabric.disks.push(folder.clone());
+                run("mount", &["-t", "tmpfs", "-o", &size, "weft-test", directory.to_str().expect("a UTF-8 path")]);
+                cluster.disks.push(directory.clone());
             }
-            let node = NodeProcess::new(folder, binary);
+            let node = NodeProcess::new(directory, binary);
             node.configure(more);
-            fabric.nodes.push(node);
+            cluster.nodes.push(node);
         }
-        let replication = fabric.nodes.len().min(3).to_string();
-        let config = fabric.nodes[0].config();
+        let replication = cluster.nodes.len().min(3).to_string();
+        let config = cluster.nodes[0].config();
         let config = config.to_str().expect("a UTF-8 path");
         let mut init = vec!["cluster", "init", "--config", config, "--name", "test", "--replication", &replication];
         if !secure {
             init.push("--plain");
         }
-        fabric.weft(&init);
-        fabric
+        cluster.weft(&init);
+        cluster
     }
 
     /// Starts the first node, and joins and starts the others.
-    fn boot(mut self) -> Fabric {
+    fn boot(mut self) -> Cluster {
         self.nodes[0].start();
         for node in 1..self.nodes.len() {
             self.join(node);
             self.nodes[node].start();
         }
-        self.wait_whole();
+        self.wait_healthy();
         self
     }
 
@@ -428,8 +428,8 @@ impl Fabric {
     }
 
     /// A scratch directory for the test.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Addresses of all nodes, as `--connect` takes them.
@@ -441,7 +441,7 @@ impl Fabric {
     /// A `weft` command, with the administrator's credential if the cluster uses TLS.
     fn command(&self) -> Command {
         let mut command = Command::new(&self.binary);
-        command.env("WEFT_CONNECT", self.connect()).env("XDG_CONFIG_HOME", self.folder.path().join("none"));
+        command.env("WEFT_CONNECT", self.connect()).env("XDG_CONFIG_HOME", self.directory.path().join("none"));
         match &self.credential {
             Some(credential) => command.env("WEFT_CREDENTIAL", credential),
             None => command.env_remove("WEFT_CREDENTIAL"),
@@ -489,7 +489,7 @@ impl Fabric {
     }
 
     /// Waits until every node is up, every group has all its voters, and placement groups are served by all members.
-    pub fn wait_whole(&self) {
+    pub fn wait_healthy(&self) {
         let mut last = String::new();
         let since = Instant::now();
         while since.elapsed() < PATIENCE {
@@ -509,7 +509,7 @@ impl Fabric {
         let tail = |node: &NodeProcess| {
             let log = node.log();
             let lines: Vec<&str> = log.lines().collect();
-            format!("--- {}\n{}", node.folder.display(), lines[lines.len().saturating_sub(30)..].join("\n"))
+            format!("--- {}\n{}", node.directory.display(), lines[lines.len().saturating_sub(30)..].join("\n"))
         };
         self.nodes.iter().map(tail).collect::<Vec<_>>().join("\n")
     }
@@ -532,7 +532,7 @@ impl Fabric {
     /// Kills a node, deletes its data directory, and joins and starts it again.
     pub fn wipe(&mut self, node: usize) {
         self.nodes[node].kill();
-        std::fs::remove_dir_all(self.nodes[node].folder.join("data")).expect("remove the data directory");
+        std::fs::remove_dir_all(self.nodes[node].directory.join("data")).expect("remove the data directory");
         self.join(node);
         self.nodes[node].start();
     }
@@ -547,12 +547,12 @@ impl Fabric {
         self.mount_with(credential, &[])
     }
 
-    /// Like [`Fabric::mount_as`], with extra arguments.
+    /// Like [`Cluster::mount_as`], with extra arguments.
     pub fn mount_with(&mut self, credential: Option<&Path>, args: &[&str]) -> Mount {
         self.mounts += 1;
-        let path = self.folder.path().join(format!("mnt{}", self.mounts));
+        let path = self.directory.path().join(format!("mnt{}", self.mounts));
         std::fs::create_dir_all(&path).expect("make the mount point");
-        let log = File::create(self.folder.path().join(format!("mount{}.log", self.mounts))).expect("create a log");
+        let log = File::create(self.directory.path().join(format!("mount{}.log", self.mounts))).expect("create a log");
         let mut command = self.command();
         if let Some(credential) = credential {
             command.env("WEFT_CREDENTIAL", credential);
@@ -600,12 +600,12 @@ impl Fabric {
 
     /// The output of the newest mount.
     pub fn mount_log(&self) -> String {
-        let path = self.folder.path().join(format!("mount{}.log", self.mounts));
+        let path = self.directory.path().join(format!("mount{}.log", self.mounts));
         std::fs::read_to_string(path).unwrap_or_default()
     }
 }
 
-impl Drop for Fabric {
+impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             // The logs are about to be deleted with the directory.
@@ -615,7 +615,7 @@ impl Drop for Fabric {
             node.kill();
         }
         for n in 1..=self.mounts {
-            let path = self.folder.path().join(format!("mnt{n}"));
+            let path = self.directory.path().join(format!("mnt{n}"));
             if is_mount(&path) {
                 lazily_unmount(&path);
             }
@@ -642,16 +642,16 @@ pub fn make_tree(root: &Path, files: usize, seed: u64) -> io::Result<()> {
     use rand::{Rng, SeedableRng};
     use std::os::unix::fs::{PermissionsExt, symlink};
     let mut rng = rand::rngs::SmallRng::seed_from_u64(seed);
-    let mut folders = vec![root.to_path_buf()];
+    let mut directories = vec![root.to_path_buf()];
     std::fs::create_dir_all(root)?;
     for n in 0..files {
         if n % 12 == 0 {
-            let parent = &folders[rng.random_range(0..folders.len())];
-            let folder = parent.join(format!("dir{n}"));
-            std::fs::create_dir(&folder)?;
-            folders.push(folder);
+            let parent = &directories[rng.random_range(0..directories.len())];
+            let directory = parent.join(format!("dir{n}"));
+            std::fs::create_dir(&directory)?;
+            directories.push(directory);
         }
-        let folder = &folders[rng.random_range(0..folders.len())];
+        let directory = &directories[rng.random_range(0..directories.len())];
         let len = match rng.random_range(0..100) {
             0..5 => 0,
             5..50 => rng.random_range(1..4096),
@@ -661,16 +661,16 @@ pub fn make_tree(root: &Path, files: usize, seed: u64) -> io::Result<()> {
         };
         let mut bytes = vec![0u8; len];
         rng.fill(&mut bytes[..]);
-        let path = folder.join(format!("file{n}.src"));
+        let path = directory.join(format!("file{n}.src"));
         std::fs::write(&path, bytes)?;
         if n % 17 == 0 {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))?;
         }
         if n % 40 == 0 {
-            symlink(format!("file{n}.src"), folder.join(format!("link{n}")))?;
+            symlink(format!("file{n}.src"), directory.join(format!("link{n}")))?;
         }
         if n % 60 == 0 {
-            std::fs::hard_link(&path, folder.join(format!("hard{n}")))?;
+            std::fs::hard_link(&path, directory.join(format!("hard{n}")))?;
         }
     }
     Ok(())

@@ -12,19 +12,19 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 /// Maximum queueing delay; beyond it datagrams are tail-dropped, as by a router.
-const QUEUE: Duration = Duration::from_millis(300);
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum datagram size, as on Ethernet.
-const LARGEST: usize = 1472;
+const MAX_DATAGRAM: usize = 1472;
 /// Socket receive buffer size: large enough that scheduling delays cause no loss beyond the configured rate.
-const HELD: usize = 8 << 20;
+const RECV_BUFFER: usize = 8 << 20;
 /// Extra delay of a duplicate.
-const AGAIN: Duration = Duration::from_millis(30);
+const DUPLICATE_DELAY: Duration = Duration::from_millis(30);
 /// How often threads poll for shutdown.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The emulated link's properties.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Road {
+pub struct LinkProfile {
     /// One-way delay.
     pub delay: Duration,
     /// Maximum extra delay for 1% of datagrams, which reorders them.
@@ -32,9 +32,9 @@ pub struct Road {
     /// Datagrams dropped, per thousand.
     pub lost: u32,
     /// Datagrams with a flipped bit, per thousand.
-    pub harmed: u32,
+    pub corrupted: u32,
     /// Datagrams duplicated, per thousand.
-    pub doubled: u32,
+    pub duplicated: u32,
     /// Rate limit in each direction; 0 is unlimited.
     pub bytes_per_s: u64,
     /// Drop everything.
@@ -42,7 +42,7 @@ pub struct Road {
 }
 
 /// A datagram in flight.
-struct Late {
+struct InFlight {
     at: Instant,
     nth: u64,
     from: Arc<UdpSocket>,
@@ -50,29 +50,29 @@ struct Late {
     data: Vec<u8>,
 }
 
-impl PartialEq for Late {
-    fn eq(&self, other: &Late) -> bool {
+impl PartialEq for InFlight {
+    fn eq(&self, other: &InFlight) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Late {}
+impl Eq for InFlight {}
 
-impl PartialOrd for Late {
-    fn partial_cmp(&self, other: &Late) -> Option<std::cmp::Ordering> {
+impl PartialOrd for InFlight {
+    fn partial_cmp(&self, other: &InFlight) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Late {
-    fn cmp(&self, other: &Late) -> std::cmp::Ordering {
+impl Ord for InFlight {
+    fn cmp(&self, other: &InFlight) -> std::cmp::Ordering {
         (self.at, self.nth).cmp(&(other.at, other.nth))
     }
 }
 
-struct Ways {
-    road: Road,
-    late: BinaryHeap<Reverse<Late>>,
+struct LinkState {
+    profile: LinkProfile,
+    late: BinaryHeap<Reverse<InFlight>>,
     /// When each direction is next free to send.
     free: [Instant; 2],
     count: u64,
@@ -82,7 +82,7 @@ struct Ways {
 }
 
 struct Shared {
-    ways: Mutex<Ways>,
+    link: Mutex<LinkState>,
     more: Condvar,
     bytes: AtomicU64,
     handshakes: AtomicU64,
@@ -101,12 +101,12 @@ pub struct Relay {
 
 impl Relay {
     /// Starts a relay to `target`, given as `host:port`.
-    pub fn start(target: &str, road: Road) -> Relay {
+    pub fn start(target: &str, profile: LinkProfile) -> Relay {
         let front = socket();
         let addr = front.local_addr().expect("an address").to_string();
         let now = Instant::now();
-        let ways = Ways {
-            road,
+        let link = LinkState {
+            profile,
             late: BinaryHeap::new(),
             free: [now; 2],
             count: 0,
@@ -114,7 +114,7 @@ impl Relay {
             seen_as: HashMap::new(),
         };
         let shared = Arc::new(Shared {
-            ways: Mutex::new(ways),
+            link: Mutex::new(link),
             more: Condvar::new(),
             bytes: AtomicU64::new(0),
             handshakes: AtomicU64::new(0),
@@ -123,13 +123,14 @@ impl Relay {
             target: target.parse().expect("an address"),
         });
         let (calls, waits) = (shared.clone(), shared.clone());
-        let threads = vec![std::thread::spawn(move || calls.take_calls()), std::thread::spawn(move || waits.deliver())];
+        let threads =
+            vec![std::thread::spawn(move || calls.forward_requests()), std::thread::spawn(move || waits.deliver())];
         Relay { addr, shared, threads }
     }
 
     /// Changes the link's properties.
-    pub fn set(&self, road: Road) {
-        self.shared.ways().road = road;
+    pub fn set(&self, profile: LinkProfile) {
+        self.shared.link().profile = profile;
     }
 
     /// Bytes delivered, in both directions.
@@ -144,7 +145,7 @@ impl Relay {
 
     /// Gives all clients new source addresses, as after a NAT rebinding.
     pub fn renumber(&self) {
-        self.shared.ways().seen_as.clear();
+        self.shared.link().seen_as.clear();
     }
 }
 
@@ -161,21 +162,21 @@ impl Drop for Relay {
 
 fn socket() -> Arc<UdpSocket> {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a UDP port");
-    socket.set_read_timeout(Some(LOOK)).expect("set the read timeout");
-    rustix::net::sockopt::set_socket_recv_buffer_size(&socket, HELD).expect("set the receive buffer size");
+    socket.set_read_timeout(Some(POLL_INTERVAL)).expect("set the read timeout");
+    rustix::net::sockopt::set_socket_recv_buffer_size(&socket, RECV_BUFFER).expect("set the receive buffer size");
     Arc::new(socket)
 }
 
 impl Shared {
-    fn ways(&self) -> MutexGuard<'_, Ways> {
-        self.ways.lock().unwrap_or_else(PoisonError::into_inner)
+    fn link(&self) -> MutexGuard<'_, LinkState> {
+        self.link.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_over(&self) -> bool {
         self.over.load(Ordering::Relaxed)
     }
 
-    fn take_calls(self: Arc<Shared>) {
+    fn forward_requests(self: Arc<Shared>) {
         let mut buffer = vec![0; 65_536];
         let mut answers = Vec::new();
         while !self.is_over() {
@@ -183,12 +184,12 @@ impl Shared {
             if len > 0 && buffer[0] & 0x80 != 0 {
                 self.handshakes.fetch_add(1, Ordering::Relaxed);
             }
-            let known = self.ways().seen_as.get(&caller).cloned();
+            let known = self.link().seen_as.get(&caller).cloned();
             let seen_as = known.unwrap_or_else(|| {
                 let fresh = socket();
-                self.ways().seen_as.insert(caller, fresh.clone());
+                self.link().seen_as.insert(caller, fresh.clone());
                 let (shared, back) = (self.clone(), fresh.clone());
-                answers.push(std::thread::spawn(move || shared.take_answers(&back, caller)));
+                answers.push(std::thread::spawn(move || shared.forward_replies(&back, caller)));
                 fresh
             });
             self.send(0, &seen_as, self.target, &buffer[..len]);
@@ -199,9 +200,9 @@ impl Shared {
     }
 
     /// Forwards replies to a client from its outbound socket, until that is replaced.
-    fn take_answers(&self, socket: &Arc<UdpSocket>, caller: SocketAddr) {
+    fn forward_replies(&self, socket: &Arc<UdpSocket>, caller: SocketAddr) {
         let mut buffer = vec![0; 65_536];
-        while !self.is_over() && self.ways().seen_as.get(&caller).is_some_and(|known| Arc::ptr_eq(known, socket)) {
+        while !self.is_over() && self.link().seen_as.get(&caller).is_some_and(|known| Arc::ptr_eq(known, socket)) {
             if let Ok((len, _)) = socket.recv_from(&mut buffer) {
                 self.send(1, &self.front, caller, &buffer[..len]);
             }
@@ -210,56 +211,57 @@ impl Shared {
 
     fn send(&self, way: usize, from: &Arc<UdpSocket>, to: SocketAddr, data: &[u8]) {
         let now = Instant::now();
-        let mut ways = self.ways();
-        let ways = &mut *ways;
-        let road = ways.road;
-        if road.cut || data.len() > LARGEST || ways.rng.random_range(0..1000) < road.lost {
+        let mut link = self.link();
+        let link = &mut *link;
+        let profile = link.profile;
+        if profile.cut || data.len() > MAX_DATAGRAM || link.rng.random_range(0..1000) < profile.lost {
             return;
         }
         let mut at = now;
-        if road.bytes_per_s > 0 {
-            at = ways.free[way].max(now);
-            if at > now + QUEUE {
+        if profile.bytes_per_s > 0 {
+            at = link.free[way].max(now);
+            if at > now + MAX_QUEUE_DELAY {
                 return;
             }
-            at += Duration::from_secs_f64(data.len() as f64 / road.bytes_per_s as f64);
-            ways.free[way] = at;
+            at += Duration::from_secs_f64(data.len() as f64 / profile.bytes_per_s as f64);
+            link.free[way] = at;
         }
-        at += road.delay;
-        if ways.rng.random_range(0..100) == 0 {
-            at += road.jitter.mul_f64(ways.rng.random());
+        at += profile.delay;
+        if link.rng.random_range(0..100) == 0 {
+            at += profile.jitter.mul_f64(link.rng.random());
         }
         let mut data = data.to_vec();
-        if !data.is_empty() && ways.rng.random_range(0..1000) < road.harmed {
-            let at = ways.rng.random_range(0..data.len());
-            data[at] ^= 1 << ways.rng.random_range(0..8);
+        if !data.is_empty() && link.rng.random_range(0..1000) < profile.corrupted {
+            let at = link.rng.random_range(0..data.len());
+            data[at] ^= 1 << link.rng.random_range(0..8);
         }
-        ways.count += 1;
-        if ways.rng.random_range(0..1000) < road.doubled {
-            let twin = Late { at: at + AGAIN, nth: ways.count, from: from.clone(), to, data: data.clone() };
-            ways.late.push(Reverse(twin));
-            ways.count += 1;
+        link.count += 1;
+        if link.rng.random_range(0..1000) < profile.duplicated {
+            let twin =
+                InFlight { at: at + DUPLICATE_DELAY, nth: link.count, from: from.clone(), to, data: data.clone() };
+            link.late.push(Reverse(twin));
+            link.count += 1;
         }
-        ways.late.push(Reverse(Late { at, nth: ways.count, from: from.clone(), to, data }));
+        link.late.push(Reverse(InFlight { at, nth: link.count, from: from.clone(), to, data }));
         self.more.notify_one();
     }
 
     fn deliver(&self) {
-        let mut ways = self.ways();
+        let mut link = self.link();
         while !self.is_over() {
             let now = Instant::now();
-            let wait = ways.late.peek().map_or(LOOK, |next| next.0.at.saturating_duration_since(now));
+            let wait = link.late.peek().map_or(POLL_INTERVAL, |next| next.0.at.saturating_duration_since(now));
             if !wait.is_zero() {
-                ways = self.more.wait_timeout(ways, wait).unwrap_or_else(PoisonError::into_inner).0;
+                link = self.more.wait_timeout(link, wait).unwrap_or_else(PoisonError::into_inner).0;
                 continue;
             }
-            if let Some(Reverse(late)) = ways.late.pop() {
-                drop(ways);
+            if let Some(Reverse(late)) = link.late.pop() {
+                drop(link);
                 // Sending fails while the site is down.
                 if late.from.send_to(&late.data, late.to).is_ok() {
                     self.bytes.fetch_add(late.data.len() as u64, Ordering::Relaxed);
                 }
-                ways = self.ways();
+                link = self.link();
             }
         }
     }

@@ -60,12 +60,12 @@ pub fn tool(name: &str, version: &str) -> PathBuf {
 pub fn python_packages(packages: &[&str]) -> PathBuf {
     let test = std::env::current_exe().expect("path of the test");
     let tools = test.ancestors().nth(3).expect("the target directory").join("tools");
-    let folder = tools.join(packages.join("+"));
+    let directory = tools.join(packages.join("+"));
     let _alone = alone(&tools);
-    if folder.exists() {
-        return folder;
+    if directory.exists() {
+        return directory;
     }
-    say(&format!("installing {} into {}, once", packages.join(" "), folder.display()));
+    say(&format!("installing {} into {}, once", packages.join(" "), directory.display()));
     // Install under a temporary name, so that the final directory is always complete.
     let begun = tools.join("packages-begun");
     if begun.exists() {
@@ -83,9 +83,9 @@ pub fn python_packages(packages: &[&str]) -> PathBuf {
         output.status.success(),
         "this test needs {} from PyPI, which could not be installed; install them in {} by hand\n{}",
         packages.join(" "),
-        folder.display(),
+        directory.display(),
         String::from_utf8_lossy(&output.stderr)
     );
-    fs::rename(&begun, &folder).expect("rename the installation");
-    folder
+    fs::rename(&begun, &directory).expect("rename the installation");
+    directory
 }

@@ -23,19 +23,19 @@ use weft_core::time::Timestamp;
 use weft_node::settings::Settings;
 use weft_proto::convert::{Envelope, apply_reply, apply_request, query_reply, query_request};
 use weft_proto::fuzzing::encode;
-use weft_tests::fuzz::frugal::{Counting, most_used};
+use weft_tests::fuzz::alloc_limit::{Counting, peak_allocation};
 use weft_tests::fuzz::mutate::mutate;
 use weft_tests::fuzz::{BODIES, Body, access, chunk, codec, folder, log, machine, pieces, raft, settings, trust, wire};
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Mutated inputs per body, unless `WEFT_FUZZ_HARMED` overrides it.
-const HARMED: u64 = 6000;
+/// Mutated inputs per body, unless `WEFT_FUZZ_MUTATIONS` overrides it.
+const MUTATIONS: u64 = 6000;
 
-fn harmed() -> u64 {
-    let asked = std::env::var("WEFT_FUZZ_HARMED").ok();
-    asked.map_or(HARMED, |text| text.parse().expect("WEFT_FUZZ_HARMED is a number"))
+fn mutations() -> u64 {
+    let asked = std::env::var("WEFT_FUZZ_MUTATIONS").ok();
+    asked.map_or(MUTATIONS, |text| text.parse().expect("WEFT_FUZZ_MUTATIONS is a number"))
 }
 
 fn corpus(target: &str) -> PathBuf {
@@ -58,7 +58,7 @@ fn run(target: &str, body: Body) {
     for (nth, input) in inputs.iter().enumerate() {
         try_one(&format!("{target}, input {nth}"), body, input);
     }
-    for seed in 0..harmed() {
+    for seed in 0..mutations() {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut bytes = inputs.choose(&mut rng).expect("not empty").clone();
         let other = inputs.choose(&mut rng).expect("not empty");
@@ -76,57 +76,57 @@ fn try_one(what: &str, body: Body, bytes: &[u8]) {
 }
 
 #[test]
-fn the_codec_takes_any_bytes() {
+fn codec_survives_arbitrary_bytes() {
     run("codec", codec::body);
 }
 
 #[test]
-fn the_wire_takes_any_bytes() {
+fn wire_messages_survive_arbitrary_bytes() {
     run("wire", wire::body);
 }
 
 #[test]
-fn the_machine_takes_any_request() {
+fn state_machine_survives_arbitrary_requests() {
     run("machine", machine::body);
 }
 
 #[test]
-fn the_log_takes_any_bytes() {
+fn log_segments_survive_arbitrary_bytes() {
     run("log", log::body);
 }
 
 #[test]
-fn chunk_segments_take_any_bytes() {
+fn chunk_segments_survive_arbitrary_bytes() {
     run("chunk", chunk::body);
 }
 
 #[test]
-fn replicas_take_any_bytes() {
+fn raft_messages_survive_arbitrary_bytes() {
     run("raft", raft::body);
 }
 
 #[test]
-fn what_sites_pack_takes_any_bytes() {
+fn mirror_decompression_survives_arbitrary_bytes() {
     run("pieces", pieces::body);
 }
 
 #[test]
-fn settings_take_any_text() {
+fn settings_survive_arbitrary_text() {
     run("settings", settings::body);
 }
 
 #[test]
-fn access_lists_and_rights_take_any_bytes() {
+fn acls_and_capabilities_survive_arbitrary_bytes() {
     run("access", access::body);
 }
 
 #[test]
-fn credentials_and_tokens_take_any_text() {
+fn credentials_and_tokens_survive_arbitrary_text() {
     run("trust", trust::body);
 }
 
 #[test]
-fn a_data_folder_takes_any_bytes() {
+fn data_directory_files_survive_arbitrary_bytes() {
     run("folder", folder::body);
 }
 
@@ -139,7 +139,7 @@ fn every_body_has_a_target_and_a_corpus() {
     let manifest = read(fuzz.join("Cargo.toml"));
     for (target, _) in BODIES {
         let expected = format!(
-            "#![no_main]\n\nuse weft_tests::fuzz::{{{target}, frugal::Counting}};\n\n#[global_allocator]\n\
+            "#![no_main]\n\nuse weft_tests::fuzz::{{{target}, alloc_limit::Counting}};\n\n#[global_allocator]\n\
              static ALLOCATOR: Counting = Counting;\n\n\
              libfuzzer_sys::fuzz_target!(|data: &[u8]| {target}::body(data));\n"
         );
@@ -152,7 +152,7 @@ fn every_body_has_a_target_and_a_corpus() {
 
 #[test]
 fn memory_is_counted() {
-    let (value, used) = most_used(|| vec![0u8; 1 << 20].len());
+    let (value, used) = peak_allocation(|| vec![0u8; 1 << 20].len());
     assert_eq!(value, 1 << 20);
     assert!(used >= 1 << 20);
 }

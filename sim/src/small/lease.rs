@@ -15,7 +15,7 @@ use weft_node::meta::LeaseTable;
 use super::{Tally, broken};
 use crate::run::Violation;
 
-const LAW: &str = "a lease lasts for its term";
+const INVARIANT: &str = "a lease lasts for its term";
 const REPLICAS: usize = 3;
 const HOLDERS: usize = 4;
 /// The directory that all holders lease.
@@ -23,7 +23,7 @@ const DIR: (VolumeId, Ino) = (VolumeId(1), Ino(7));
 /// Length of a run in simulated milliseconds.
 const LENGTH: u64 = 200_000;
 /// Heartbeat timeout, in milliseconds of the holder's clock.
-const PATIENCE: u64 = 2_000;
+const HEARTBEAT_TIMEOUT: u64 = 2_000;
 
 /// A clock's rate relative to true time, in thousandths.
 #[derive(Clone, Copy)]
@@ -58,7 +58,7 @@ struct Holder {
 /// A heartbeat or its reply, identified by the holder's send time.
 #[derive(Clone, Copy)]
 enum Message {
-    Question { holder: usize, sent: u64, to: usize },
+    Heartbeat { holder: usize, sent: u64, to: usize },
     Answer { holder: usize, sent: u64 },
 }
 
@@ -132,25 +132,25 @@ impl World<'_> {
     fn speak(&mut self, holder: usize) {
         let Holder { rate, asked, silent_until, .. } = self.holders[holder];
         let sent = rate.shows(self.now);
-        if self.now < silent_until || asked.is_some_and(|asked| sent < asked + PATIENCE) {
+        if self.now < silent_until || asked.is_some_and(|asked| sent < asked + HEARTBEAT_TIMEOUT) {
             return;
         }
         self.holders[holder].asked = Some(sent);
         let to = if self.rng.random_ratio(1, 10) { self.rng.random_range(0..REPLICAS) } else { self.leader };
         let at = self.now + self.way();
-        self.messages.push((at, Message::Question { holder, sent, to }));
+        self.messages.push((at, Message::Heartbeat { holder, sent, to }));
     }
 
     fn deliver(&mut self, message: Message) {
         match message {
             // A replica that is not the leader detects that before it replies.
-            Message::Question { holder, sent, to } if to == self.leader => {
+            Message::Heartbeat { holder, sent, to } if to == self.leader => {
                 let Replica { table, rate } = &mut self.replicas[to];
                 table.heard(key(holder), self.base + Duration::from_millis(rate.shows(self.now)));
                 let at = self.now + self.rng.random_range(0..1000u64) + self.way();
                 self.messages.push((at, Message::Answer { holder, sent }));
             }
-            Message::Question { .. } => {}
+            Message::Heartbeat { .. } => {}
             Message::Answer { holder, sent } => {
                 let holder = &mut self.holders[holder];
                 // Otherwise that heartbeat has timed out.
@@ -176,7 +176,10 @@ impl World<'_> {
         let left = until.saturating_sub(rate.shows(self.now));
         match left {
             0 => Ok(()),
-            _ => Err(broken(LAW, format!("at {} ms holder {holder} lost a lease with {left} ms remaining", self.now))),
+            _ => Err(broken(
+                INVARIANT,
+                format!("at {} ms holder {holder} lost a lease with {left} ms remaining", self.now),
+            )),
         }
     }
 }

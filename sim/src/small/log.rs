@@ -19,24 +19,24 @@ use weft_node::meta::log::{LogError, LogSettings, SegmentLog};
 use weft_node::parts::{Dice, WriteDone};
 
 use super::{Tally, broken};
-use crate::disk::{Habits, SimDisk};
+use crate::disk::{Behaviour, SimDisk};
 use crate::run::Violation;
 
-const LAW: &str = "the log retains acknowledged records";
-const FOLDER: &str = "log";
+const INVARIANT: &str = "the log retains acknowledged records";
+const DIRECTORY: &str = "log";
 const GROUPS: u32 = 3;
 /// Starts of the log per seed.
-const LIVES: usize = 40;
+const STARTS: usize = 40;
 
 const SEGMENT: u32 = 8 << 10;
 /// Maximum bytes in flight: more than several segments, so that a crash can lose the first record of one segment and
 /// keep that of the next.
-const UNDER_WAY: usize = 80 << 10;
+const MAX_IN_FLIGHT_BYTES: usize = 80 << 10;
 
 /// A seeded RNG.
-struct Rolls(Mutex<SmallRng>);
+struct SeededRng(Mutex<SmallRng>);
 
-impl Dice for Rolls {
+impl Dice for SeededRng {
     fn roll(&self) -> u64 {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).random()
     }
@@ -61,7 +61,7 @@ impl Part {
 type Content = BTreeMap<u32, Part>;
 
 /// One run of the log between restarts, and its expected contents after each record.
-struct Life<'a> {
+struct LogRun<'a> {
     rng: &'a mut SmallRng,
     tally: &'a mut Tally,
     disk: SimDisk,
@@ -79,34 +79,34 @@ struct Life<'a> {
 /// Runs one seed.
 pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
     let mut rng = SmallRng::seed_from_u64(seed ^ 0x106);
-    let disk = SimDisk::new(rng.random(), Habits::default());
-    let dice = Arc::new(Rolls(Mutex::new(SmallRng::seed_from_u64(rng.random()))));
+    let disk = SimDisk::new(rng.random(), Behaviour::default());
+    let dice = Arc::new(SeededRng(Mutex::new(SmallRng::seed_from_u64(rng.random()))));
     let settings = LogSettings { segment_bytes: SEGMENT, cache_bytes: 2 << 10, quiet: Duration::from_millis(20) };
     let mut history = vec![Content::new()];
     let (mut acked, mut written) = (0, 0);
-    for life in 0..LIVES {
+    for life in 0..STARTS {
         // A runtime per start: dropping it cancels that run's tasks.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.map_err(|error| broken("the simulator works", error.to_string()))?;
         (history, acked) = runtime.block_on(async {
-            let opened = SegmentLog::open_with(Arc::new(disk.clone()), Path::new(FOLDER), dice.clone(), settings);
+            let opened = SegmentLog::open_with(Arc::new(disk.clone()), Path::new(DIRECTORY), dice.clone(), settings);
             let (log, _) = opened.await.map_err(damaged)?;
             let found = content(&log).await.map_err(damaged)?;
             if !history[acked..].contains(&found) {
                 let due = &history[acked];
                 let what = format!("start {life}: found {}, acknowledged {}", sum_up(&found), sum_up(due));
-                return Err(broken(LAW, what));
+                return Err(broken(INVARIANT, what));
             }
             tally.fold(format!("{found:?}").as_bytes());
             let (history, acked, written) = (vec![found], Arc::default(), &mut written);
             let (rng, tally, disk) = (&mut rng, &mut *tally, disk.clone());
-            let mut life = Life { rng, tally, disk, log, history, acked, written, under_way: 0 };
+            let mut life = LogRun { rng, tally, disk, log, history, acked, written, under_way: 0 };
             let acts = life.rng.random_range(0..60);
             let failure = life.rng.random_ratio(1, 4).then(|| life.rng.random_range(0..60));
             for act in 0..acts {
                 if failure == Some(act) {
                     life.tally.count("log_failures");
-                    life.disk.behave(Habits { fails: true, ..Habits::default() });
+                    life.disk.behave(Behaviour { fails: true, ..Behaviour::default() });
                 }
                 life.act().await?;
                 if life.log.status().broken {
@@ -118,7 +118,7 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
             Ok((life.history, acked))
         })?;
         drop(runtime);
-        disk.behave(Habits::default());
+        disk.behave(Behaviour::default());
         if rng.random_bool(0.3) {
             tally.count("log_kills");
         } else {
@@ -129,7 +129,7 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
     Ok(())
 }
 
-impl Life<'_> {
+impl LogRun<'_> {
     async fn act(&mut self) -> Result<(), Violation> {
         self.tally.steps += 1;
         let group = self.rng.random_range(0..GROUPS);
@@ -151,14 +151,14 @@ impl Life<'_> {
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
         tokio::task::yield_now().await;
-        while self.under_way > UNDER_WAY {
+        while self.under_way > MAX_IN_FLIGHT_BYTES {
             tokio::time::sleep(Duration::from_millis(1)).await;
             if self.acked.load(Ordering::Relaxed) + 1 == self.history.len() || self.log.status().broken {
                 self.under_way = 0;
             }
         }
-        if self.log.status().broken && !self.disk.habits().fails {
-            return Err(broken(LAW, "the log failed on a healthy disk"));
+        if self.log.status().broken && !self.disk.behaviour().fails {
+            return Err(broken(INVARIANT, "the log failed on a healthy disk"));
         }
         Ok(())
     }
@@ -241,7 +241,7 @@ async fn content(log: &SegmentLog) -> Result<Content, LogError> {
 }
 
 fn damaged(error: LogError) -> Violation {
-    broken(LAW, error.to_string())
+    broken(INVARIANT, error.to_string())
 }
 
 /// A short description of a log's contents.

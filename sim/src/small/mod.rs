@@ -85,6 +85,6 @@ pub fn one(seed: u64) -> Result<Tally, Violation> {
     Ok(tally)
 }
 
-fn broken(law: &'static str, what: impl Into<String>) -> Violation {
-    Violation { law, what: what.into() }
+fn broken(invariant: &'static str, what: impl Into<String>) -> Violation {
+    Violation { invariant, what: what.into() }
 }

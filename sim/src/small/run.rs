@@ -26,17 +26,17 @@ pub struct Many {
     #[arg(long)]
     pub jobs: Option<usize>,
     /// Enable a seeded bug: one of the variants of `prove`.
-    #[arg(long, value_name = "VARIANT")]
+    #[arg(long = "bug", alias = "broken", value_name = "VARIANT")]
     pub broken: Option<Variant>,
 }
 
 /// Stop after this many failures: more would add nothing.
-const ENOUGH: usize = 10;
+const MAX_FAILURES: usize = 10;
 
 /// Runs the seeds, then prints a summary. Prints a replay command for each failure.
 pub fn run(many: &Many) -> ExitCode {
     broken::choose(many.broken);
-    let broken = many.broken.map(|variant| format!(" --broken={variant}")).unwrap_or_default();
+    let broken = many.broken.map(|variant| format!(" --bug={variant}")).unwrap_or_default();
     let seeds = many.seeds.unwrap_or(if many.minutes.is_some() { u64::MAX } else { 1000 });
     let end = many.from.saturating_add(seeds);
     let limit = many.minutes.map(|minutes| Duration::from_secs_f64(60.0 * minutes.max(0.0)));
@@ -50,7 +50,7 @@ pub fn run(many: &Many) -> ExitCode {
                 loop {
                     let late = limit.is_some_and(|limit| started.elapsed() >= limit);
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let enough = results.lock().unwrap_or_else(PoisonError::into_inner).2.len() >= ENOUGH;
+                    let enough = results.lock().unwrap_or_else(PoisonError::into_inner).2.len() >= MAX_FAILURES;
                     if late || enough || seed >= end {
                         return;
                     }

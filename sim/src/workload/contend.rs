@@ -6,9 +6,9 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use weft_client::{Cred, Error, Found, Ino, Name, RenameMode, Volume};
 
-use super::{Memory, Shared};
-use crate::laws::linearizable::Call;
-use crate::laws::namespace::{Answer, Mode, NameId, Op};
+use super::{Observations, Shared};
+use crate::invariants::linearizable::Call;
+use crate::invariants::namespace::{Answer, Mode, NameId, Op};
 use crate::world;
 
 /// The contended directory.
@@ -21,15 +21,15 @@ pub type History = Vec<Call<Op, Answer>>;
 
 /// The directory of a call, which also selects its history.
 #[derive(Clone, Copy, Debug)]
-pub struct Place {
+pub struct Location {
     /// The directory.
     pub dir: Ino,
     /// Its index among the arenas, if it is one.
     pub arena: Option<usize>,
 }
 
-impl Place {
-    fn history(self, memory: &mut Memory) -> &mut History {
+impl Location {
+    fn history(self, memory: &mut Observations) -> &mut History {
         match self.arena {
             Some(arena) => &mut memory.arenas[arena].history,
             None => &mut memory.history,
@@ -42,7 +42,7 @@ fn parsed(name: NameId) -> Result<Name, Error> {
 }
 
 /// Makes one or two random calls, and returns their indexes in the history.
-pub async fn step(rng: &mut SmallRng, volume: &Volume, place: Place, shared: &Shared) -> Vec<usize> {
+pub async fn step(rng: &mut SmallRng, volume: &Volume, place: Location, shared: &Shared) -> Vec<usize> {
     let mut calls = Vec::new();
     let name = rng.random_range(0..NAMES);
     let target = (name + rng.random_range(1..NAMES)) % NAMES;
@@ -66,7 +66,7 @@ pub async fn step(rng: &mut SmallRng, volume: &Volume, place: Place, shared: &Sh
 }
 
 /// Makes one read-only call.
-pub async fn look(rng: &mut SmallRng, volume: &Volume, place: Place, shared: &Shared) {
+pub async fn look(rng: &mut SmallRng, volume: &Volume, place: Location, shared: &Shared) {
     let op = match rng.random_bool(0.6) {
         true => Op::Lookup { name: rng.random_range(0..NAMES) },
         false => Op::List,
@@ -75,7 +75,7 @@ pub async fn look(rng: &mut SmallRng, volume: &Volume, place: Place, shared: &Sh
 }
 
 /// Makes and records a call. Returns its index, and its result unless the outcome is unknown.
-async fn record(volume: &Volume, place: Place, shared: &Shared, mut op: Op) -> (usize, Option<Answer>) {
+async fn record(volume: &Volume, place: Location, shared: &Shared, mut op: Op) -> (usize, Option<Answer>) {
     let at = place.history(&mut shared.borrow_mut()).len();
     if let Op::Create { call, .. } = &mut op {
         *call = at as u64;

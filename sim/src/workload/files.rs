@@ -31,9 +31,9 @@ pub(crate) struct Worker {
     cred: Cred,
     shared: Shared,
     /// Whether its acknowledged changes can still be lost, as under a write lease.
-    suspects: bool,
+    write_back: bool,
     /// A tentative violation, which stands only if no changes were lost.
-    pub(crate) suspicion: RefCell<Option<Violation>>,
+    pub(crate) tentative_violation: RefCell<Option<Violation>>,
     /// All contents that its files may have had since the last successful sync.
     since: RefCell<BTreeMap<String, Possible>>,
     /// Names that were renamed to since then, after their files' data was stored, and have not changed since.
@@ -56,7 +56,7 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
             Err(error) => tracing::info!(%error, "shared directories"),
         }
     };
-    shared.borrow_mut().commons.dirs = Some((dir, register));
+    shared.borrow_mut().cross_reads.dirs = Some((dir, register));
     let mut rng = SmallRng::seed_from_u64(seed.wrapping_mul(1_000_003).wrapping_add(id));
     // Read-only clients are the last to notice a deposed leader. The first client always writes.
     let looks = id > 0 && rng.random_bool(0.3);
@@ -69,7 +69,7 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
         match looks {
             _ if among_others => peer.step().await,
             true => {
-                let place = contend::Place { dir: contended, arena: None };
+                let place = contend::Location { dir: contended, arena: None };
                 contend::look(&mut worker.rng, &worker.volume, place, &worker.shared).await;
             }
             false => worker.step().await,
@@ -98,16 +98,16 @@ impl Worker {
             contended: dir,
             cred: Cred::root(),
             shared: shared.clone(),
-            suspects: false,
-            suspicion: RefCell::default(),
+            write_back: false,
+            tentative_violation: RefCell::default(),
             since: RefCell::default(),
             named: RefCell::default(),
         }
     }
 
     /// A worker whose acknowledged changes can still be lost.
-    pub(crate) fn suspecting(id: u64, seed: u64, volume: &Volume, dir: Ino, shared: &Shared) -> Worker {
-        Worker { suspects: true, ..Worker::new(id, SmallRng::seed_from_u64(seed), volume, dir, shared) }
+    pub(crate) fn with_write_back(id: u64, seed: u64, volume: &Volume, dir: Ino, shared: &Shared) -> Worker {
+        Worker { write_back: true, ..Worker::new(id, SmallRng::seed_from_u64(seed), volume, dir, shared) }
     }
 
     /// Records that all acknowledged changes are durable.
@@ -159,7 +159,7 @@ impl Worker {
 
     /// Records intermediate contents that the file may revert to if changes are lost.
     fn passed(&self, name: &str, possible: &Possible) {
-        if self.suspects {
+        if self.write_back {
             let before = self.possible(name);
             let mut since = self.since.borrow_mut();
             let all = since.entry(name.to_string()).or_insert(before);
@@ -188,8 +188,8 @@ impl Worker {
         if self.rng.random_bool(0.3) {
             let newest = self.shared.borrow().arenas.iter().enumerate().next_back().map(|(at, arena)| (at, arena.dir));
             let place = match newest.filter(|_| self.rng.random_bool(0.5)) {
-                Some((at, dir)) => contend::Place { dir, arena: Some(at) },
-                None => contend::Place { dir: self.contended, arena: None },
+                Some((at, dir)) => contend::Location { dir, arena: Some(at) },
+                None => contend::Location { dir: self.contended, arena: None },
             };
             contend::step(&mut self.rng, &self.volume, place, &self.shared).await;
             return;
@@ -386,14 +386,14 @@ impl Worker {
         };
         match done.await {
             Ok(_) if before.iter().all(Option::is_none) => {
-                self.accuse(name, "unlink succeeded on a file that should not exist")
+                self.report_violation(name, "unlink succeeded on a file that should not exist")
             }
             Ok(_) => self.remember(name, vec![None], true),
             Err(error) if error.errno() == libc::ENOENT => {
                 if before.iter().any(Option::is_none) {
                     self.remember(name, vec![None], true);
                 } else {
-                    self.accuse(name, "an acknowledged file is missing");
+                    self.report_violation(name, "an acknowledged file is missing");
                 }
             }
             Err(error) => {
@@ -414,7 +414,7 @@ impl Worker {
                     memory.names.insert(name.to_string(), vec![found]);
                 }
             }
-            Ok(found) => self.accuse(name, &differs(&before, &found)),
+            Ok(found) => self.report_violation(name, &differs(&before, &found)),
             Err(error) => tracing::info!(name, %error, "read failed"),
         }
     }
@@ -426,12 +426,12 @@ impl Worker {
         }
     }
 
-    fn accuse(&self, name: &str, what: &str) {
+    fn report_violation(&self, name: &str, what: &str) {
         tracing::warn!(name, what, "result contradicts an acknowledgement");
-        let law = "acknowledged data reads back unchanged";
-        let violation = Violation { law, what: format!("{name}: {what}") };
-        match self.suspects {
-            true => *self.suspicion.borrow_mut() = Some(violation),
+        let invariant = "acknowledged data reads back unchanged";
+        let violation = Violation { invariant, what: format!("{name}: {what}") };
+        match self.write_back {
+            true => *self.tentative_violation.borrow_mut() = Some(violation),
             false => drop(self.shared.borrow_mut().broken.get_or_insert(violation)),
         }
     }

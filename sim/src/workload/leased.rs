@@ -25,7 +25,7 @@ pub(super) const FIRST: u64 = 1000;
 const OPEN_ARENAS: usize = 3;
 /// Steps of a second client during which this one only reads; and, below, the maximum number of those reads.
 const WATCHED_STEPS: usize = 24;
-const MOST_LOOKS: usize = 400;
+const MAX_WATCH_READS: usize = 400;
 
 /// A contended directory and its history.
 pub struct Arena {
@@ -59,7 +59,7 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Resu
     let leases = |options: &mut ConnectOptions| (options.write_leases, options.read_leases) = (writes, true);
     let (client, volume) = connect_as(id, leases).await?;
     let mut rng = SmallRng::seed_from_u64(seed.wrapping_mul(7_368_787).wrapping_add(id));
-    let worker = Worker::suspecting(FIRST + id, rng.random(), &volume, Ino::ROOT, &shared);
+    let worker = Worker::with_write_back(FIRST + id, rng.random(), &volume, Ino::ROOT, &shared);
     let peer = Peer::new(id, seed, &volume, &shared, true);
     let mut leased = Leased { id, rng, client, volume, writes, shared, worker, peer, made: 0, unsettled: Vec::new() };
     leased.new_place().await;
@@ -98,7 +98,7 @@ impl Leased {
                 if self.worker.dir != Ino::ROOT {
                     self.worker.on_files().await;
                 }
-                if let Some(violation) = self.worker.suspicion.take() {
+                if let Some(violation) = self.worker.tentative_violation.take() {
                     // It is no violation if the change was lost with a lease, in which case `sync` fails.
                     if self.settle().await {
                         self.shared.borrow_mut().broken.get_or_insert(violation);
@@ -121,7 +121,7 @@ impl Leased {
         if let Some(dir) = self.mkdir("own").await {
             let id = self.id + FIRST * (self.made + 1);
             self.shared.borrow_mut().places.insert(id, dir);
-            self.worker = Worker::suspecting(id, self.rng.random(), &self.volume, dir, &self.shared);
+            self.worker = Worker::with_write_back(id, self.rng.random(), &self.volume, dir, &self.shared);
         }
     }
 
@@ -138,7 +138,7 @@ impl Leased {
         }
         let arena = self.rng.random_range(arenas.saturating_sub(OPEN_ARENAS)..arenas);
         let dir = self.shared.borrow().arenas[arena].dir;
-        let place = contend::Place { dir, arena: Some(arena) };
+        let place = contend::Location { dir, arena: Some(arena) };
         if !self.writes && self.rng.random_bool(0.8) {
             return contend::look(&mut self.rng, &self.volume, place, &self.shared).await;
         }
@@ -152,7 +152,7 @@ impl Leased {
         self.settle().await;
         let newest = self.shared.borrow().arenas.iter().map(|arena| arena.dir).enumerate().next_back();
         let (Some((arena, dir)), Ok((other, volume))) = (newest, connect().await) else { return };
-        let (place, shared) = (contend::Place { dir, arena: Some(arena) }, &self.shared);
+        let (place, shared) = (contend::Location { dir, arena: Some(arena) }, &self.shared);
         let (mut rng, is_over) = (SmallRng::seed_from_u64(self.rng.random()), Cell::new(false));
         let works = async {
             for _ in 0..WATCHED_STEPS {
@@ -161,7 +161,7 @@ impl Leased {
             is_over.set(true);
         };
         let looks = async {
-            for _ in (0..MOST_LOOKS).take_while(|_| !is_over.get()) {
+            for _ in (0..MAX_WATCH_READS).take_while(|_| !is_over.get()) {
                 contend::look(&mut self.rng, &self.volume, place, shared).await;
                 tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..4))).await;
             }
@@ -176,7 +176,8 @@ impl Leased {
     fn abandon(&mut self) {
         // Losing a lease drops a suffix of the acknowledged changes, including renames.
         self.worker.forget(self.client.lease_stats().lost == 0);
-        self.worker = Worker::suspecting(FIRST + self.id, self.rng.random(), &self.volume, Ino::ROOT, &self.shared);
+        self.worker =
+            Worker::with_write_back(FIRST + self.id, self.rng.random(), &self.volume, Ino::ROOT, &self.shared);
     }
 
     /// Syncs, and returns whether all results so far are durable. If not, they become unknown.

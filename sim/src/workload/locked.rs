@@ -2,7 +2,8 @@
 //! a shared log.
 //!
 //! Each lock holder must read the counter that the previous holder left, and no write made under the lock may land
-//! later. `laws/appends.rs` checks the log. At the end a client dies holding the lock, and the next waiter must get it.
+//! later. `invariants/appends.rs` checks the log. At the end a client dies holding the lock, and the next waiter must
+//! get it.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -14,15 +15,15 @@ use rand::{Rng, SeedableRng};
 use weft_client::{Cred, Error, File, Ino, Lock, LockKind, Name, Span, Volume};
 
 use super::{Outcome, Shared, connect, connect_as, directory, read_name};
-use crate::laws::appends::{self, Record};
-use crate::laws::served;
+use crate::invariants::appends::{self, Record};
+use crate::invariants::liveness;
 use crate::run::Violation;
 use crate::world;
 
 /// Offset of these users' ids, to keep them distinct from other clients'.
 const FIRST: u64 = 100;
-const LAW: &str = "no update under a lock is lost";
-const END_LAW: &str = "a dead client's locks are released";
+const INVARIANT: &str = "no update under a lock is lost";
+const RELEASE_INVARIANT: &str = "a dead client's locks are released";
 const DIRECTORY: &[u8] = b"locked";
 const LOCK: Lock = Lock { kind: LockKind::Range, owner: 1, span: Span { start: 0, end: 8 }, write: true, pid: 1 };
 
@@ -57,12 +58,12 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
     let (one, other) =
         tokio::join!(user(names[0], seed, until, &shared, &turns), user(names[1], seed, until, &shared, &turns));
     one.and(other)?;
-    let is_lawful = shared.borrow().broken.is_none();
-    if is_lawful && let Err(error) = vanish(names[0]).await {
+    let has_passed = shared.borrow().broken.is_none();
+    if has_passed && let Err(error) = vanish(names[0]).await {
         tracing::info!(%error, "take the lock and die");
     }
     while shared.borrow().broken.is_none() {
-        match judge(names[0], &shared, &turns).await {
+        match check_invariants(names[0], &shared, &turns).await {
             Ok(()) => break,
             Err(error) => tracing::info!(%error, "read what was written under locks"),
         }
@@ -134,7 +135,7 @@ impl User {
             if turns.granted == mine {
                 if !turns.possible.contains(&old) {
                     let what = format!("user {} read counter {old}, expected one of {:?}", self.name, turns.possible);
-                    shared.borrow_mut().broken.get_or_insert(Violation { law: LAW, what });
+                    shared.borrow_mut().broken.get_or_insert(Violation { invariant: INVARIANT, what });
                 }
                 // Consecutive turns of one user read its own dirty data, which is not durable and is lost with its
                 // session.
@@ -187,13 +188,13 @@ fn value(bytes: &[u8]) -> u64 {
 }
 
 /// Checks both files after the users have finished.
-async fn judge(name: u64, shared: &Shared, turns: &RefCell<Turns>) -> Result<(), Error> {
+async fn check_invariants(name: u64, shared: &Shared, turns: &RefCell<Turns>) -> Result<(), Error> {
     let (client, volume) = connect().await?;
     let dir = directory(&volume, DIRECTORY).await?;
     let locked = open(&volume, dir, "number", name).await?;
-    let Ok(granted) = tokio::time::timeout(served::WITHIN, locked.lock(LOCK, true)).await else {
+    let Ok(granted) = tokio::time::timeout(liveness::RECOVERY_TIMEOUT, locked.lock(LOCK, true)).await else {
         let what = format!("the lock of counter {} was not released after its holder died", name / 2);
-        shared.borrow_mut().broken.get_or_insert(Violation { law: END_LAW, what });
+        shared.borrow_mut().broken.get_or_insert(Violation { invariant: RELEASE_INVARIANT, what });
         return Ok(());
     };
     granted?;
@@ -207,7 +208,7 @@ async fn judge(name: u64, shared: &Shared, turns: &RefCell<Turns>) -> Result<(),
         let mut verdict = appends::check(&log, &turns.durable);
         if !turns.possible.contains(&number) {
             let what = format!("the final counter is {number}, expected one of {:?}", turns.possible);
-            verdict = Err(Violation { law: LAW, what });
+            verdict = Err(Violation { invariant: INVARIANT, what });
         }
         if let Err(violation) = verdict {
             shared.borrow_mut().broken.get_or_insert(violation);

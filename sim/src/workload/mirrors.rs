@@ -16,7 +16,7 @@ use weft_client::{
 };
 
 use super::{Outcome, Shared};
-use crate::laws::mirrors::{self as laws, Content, Stopped, Tree, broken};
+use crate::invariants::mirrors::{self as invariants, Content, StepError, Tree, broken};
 use crate::run::Violation;
 use crate::site::Site;
 use crate::state::NodeState;
@@ -26,13 +26,13 @@ const VOLUME: &str = "ledger";
 /// Number of files whose contents are tracked.
 const FILES: u32 = 8;
 /// Number of files written after the faults stop.
-const QUIET: u64 = 5;
+const FINAL_FILES: u64 = 5;
 /// The deadline of one call; and, below, the delay before a retry.
 const DEADLINE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// The information needed to connect to a site.
-pub struct Door {
+pub struct Endpoint {
     /// Its name at the other sites.
     pub name: &'static str,
     /// Its configuration.
@@ -44,8 +44,8 @@ pub struct Door {
 }
 
 /// The volume at one site.
-struct Place {
-    door: Door,
+struct SiteVolume {
+    endpoint: Endpoint,
     client: Client,
     volume: Volume,
 }
@@ -60,9 +60,9 @@ struct Writer {
     made: u64,
 }
 
-struct Keeper {
+struct MirrorWorkload {
     rng: SmallRng,
-    places: Vec<Place>,
+    places: Vec<SiteVolume>,
     /// Index of the source: 0 or 1.
     source: usize,
     writer: Writer,
@@ -78,21 +78,22 @@ struct Keeper {
 ///
 /// # Errors
 /// Never: a violation is recorded in `shared`.
-pub async fn client(seed: u64, until: Duration, doors: Vec<Door>, shared: Shared) -> Outcome {
+pub async fn client(seed: u64, until: Duration, endpoints: Vec<Endpoint>, shared: Shared) -> Outcome {
     let mut places = Vec::new();
-    for door in doors {
-        let (client, volume) = connect(&door).await;
-        places.push(Place { door, client, volume });
+    for endpoint in endpoints {
+        let (client, volume) = connect(&endpoint).await;
+        places.push(SiteVolume { endpoint, client, volume });
     }
     let rng = SmallRng::seed_from_u64(seed.wrapping_mul(32_452_843));
     let writer = Writer { rng: SmallRng::seed_from_u64(!seed), files: BTreeMap::new(), made: 0 };
     let (last, counted) = (BTreeMap::new(), BTreeMap::new());
-    let mut keeper = Keeper { rng, places, source: 0, writer, last, counted, made: 0, shared: shared.clone() };
-    if let Err(Stopped::Broken(violation)) = keeper.work(until).await {
+    let mut workload =
+        MirrorWorkload { rng, places, source: 0, writer, last, counted, made: 0, shared: shared.clone() };
+    if let Err(StepError::Broken(violation)) = workload.work(until).await {
         shared.borrow_mut().broken.get_or_insert(violation);
     }
     shared.borrow_mut().mirrors_settled = true;
-    for place in &keeper.places {
+    for place in &workload.places {
         close(&place.client).await;
     }
     Ok(())
@@ -105,15 +106,15 @@ async fn close(client: &Client) {
 }
 
 /// Retries until the site responds and has the volume.
-async fn connect(door: &Door) -> (Client, Volume) {
-    let options = ConnectOptions { deadline: DEADLINE, ..ConnectOptions::new(door.site.addrs()) };
+async fn connect(endpoint: &Endpoint) -> (Client, Volume) {
+    let options = ConnectOptions { deadline: DEADLINE, ..ConnectOptions::new(endpoint.site.addrs()) };
     trust::ready().await;
     loop {
         let attempt = async {
-            let client = Client::connect(options.clone(), (door.parts)()).await?;
+            let client = Client::connect(options.clone(), (endpoint.parts)()).await?;
             let volume = match client.volume(VOLUME).await {
                 Err(Error::Refused(Refusal::NoVolume { .. })) => {
-                    client.create_volume(VOLUME, door.site.replication, None).await
+                    client.create_volume(VOLUME, endpoint.site.replication, None).await
                 }
                 found => found,
             };
@@ -122,7 +123,7 @@ async fn connect(door: &Door) -> (Client, Volume) {
         let attempt: Result<(Client, Volume), Error> = attempt.await;
         match attempt {
             Ok(connected) => return connected,
-            Err(error) => tracing::info!(site = door.name, %error, "connect a mirror client"),
+            Err(error) => tracing::info!(site = endpoint.name, %error, "connect a mirror client"),
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -132,9 +133,9 @@ fn name(text: &str) -> Name {
     Name::parse(text.as_bytes().to_vec()).expect("a valid name")
 }
 
-impl Keeper {
-    async fn work(&mut self, until: Duration) -> Result<(), Stopped> {
-        self.introduce().await?;
+impl MirrorWorkload {
+    async fn work(&mut self, until: Duration) -> Result<(), StepError> {
+        self.exchange_trust().await?;
         self.follow(1, 0).await?;
         if self.places.len() > 2 {
             self.follow(2, 1).await?;
@@ -148,46 +149,46 @@ impl Keeper {
                 }
                 60..92 => self.look().await,
                 92..96 => self.change_terms().await,
-                _ => self.change_places().await,
+                _ => self.promote_and_reverse().await,
             };
             match done {
                 Ok(()) => {}
-                Err(Stopped::Away(error)) => tracing::info!(%error, "mirror workload"),
+                Err(StepError::Unavailable(error)) => tracing::info!(%error, "mirror workload"),
                 stopped => return stopped,
             }
             let pause = self.rng.random_range(1..80);
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
-        self.settle(until.max(world::now()) + laws::WITHIN).await
+        self.settle(until.max(world::now()) + invariants::CONVERGE_TIMEOUT).await
     }
 
     /// Retries `work` until it succeeds, since every site recovers. A permanent error is a violation.
-    async fn insist<T>(&self, what: &'static str, work: impl AsyncFn() -> Result<T, Stopped>) -> Result<T, Stopped> {
+    async fn retry<T>(&self, what: &'static str, work: impl AsyncFn() -> Result<T, StepError>) -> Result<T, StepError> {
         loop {
             let error = match work().await {
-                Err(Stopped::Away(error)) => error,
+                Err(StepError::Unavailable(error)) => error,
                 done => return done,
             };
             if let Some(Refusal::Invalid { why }) = error.refusal() {
-                return Err(broken(laws::LOST, format!("{what}: {why}")));
+                return Err(broken(invariants::NO_DATA_LOST, format!("{what}: {why}")));
             }
             tracing::info!(what, %error, "not done yet");
             if self.shared.borrow().broken.is_some() {
-                return Err(Stopped::Away(error));
+                return Err(StepError::Unavailable(error));
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
     /// Exchanges trust bundles between all sites.
-    async fn introduce(&self) -> Result<(), Stopped> {
+    async fn exchange_trust(&self) -> Result<(), StepError> {
         for whom in &self.places {
-            let card = self.insist("export a trust bundle", async || -> Result<PeerSite, Stopped> {
+            let card = self.retry("export a trust bundle", async || -> Result<PeerSite, StepError> {
                 Ok(whom.client.site_card().await?)
             });
-            let card = PeerSite { name: whom.door.name.into(), addrs: whom.door.site.addrs(), ..card.await? };
-            for who in self.places.iter().filter(|who| who.door.name != whom.door.name) {
-                self.insist("trust a site", async || -> Result<(), Stopped> {
+            let card = PeerSite { name: whom.endpoint.name.into(), addrs: whom.endpoint.site.addrs(), ..card.await? };
+            for who in self.places.iter().filter(|who| who.endpoint.name != whom.endpoint.name) {
+                self.retry("trust a site", async || -> Result<(), StepError> {
                     Ok(who.client.trust_site(&card).await?)
                 })
                 .await?;
@@ -203,19 +204,19 @@ impl Keeper {
 
     /// Makes the volume at `at` a mirror of the one at `of`. Returns the name of the snapshot that preserves its unsent
     /// changes.
-    async fn follow(&mut self, at: usize, of: usize) -> Result<Name, Stopped> {
+    async fn follow(&mut self, at: usize, of: usize) -> Result<Name, StepError> {
         self.made += 1;
         let (keep, terms) = (name(&format!("unsent-{}", self.made)), self.terms());
         let (mirror, source) = (&self.places[at].volume, &self.places[of]);
         let follow = MirrorOp::Follow {
             token: mirror.new_token(),
             site: source.client.site_map().site,
-            site_name: source.door.name.into(),
+            site_name: source.endpoint.name.into(),
             volume: VOLUME.into(),
             terms,
             keep: keep.clone(),
         };
-        self.insist("follow", async || -> Result<(), Stopped> { Ok(mirror.mirror(follow.clone()).await?) }).await?;
+        self.retry("follow", async || -> Result<(), StepError> { Ok(mirror.mirror(follow.clone()).await?) }).await?;
         self.last.remove(&at);
         Ok(keep)
     }
@@ -227,7 +228,7 @@ impl Keeper {
     }
 
     /// Checks a mirror while the source is being modified.
-    async fn look(&mut self) -> Result<(), Stopped> {
+    async fn look(&mut self) -> Result<(), StepError> {
         let mirrors = self.mirrors();
         let (at, of) = mirrors[self.rng.random_range(0..mirrors.len())];
         let changed = self.places[self.source].volume.clone();
@@ -239,7 +240,7 @@ impl Keeper {
                 writer.step(&changed).await;
             }
         };
-        let ((), looked) = tokio::join!(work, laws::look(mirror, source, last));
+        let ((), looked) = tokio::join!(work, invariants::check_mirror(mirror, source, last));
         let looked = looked?;
         self.shared.borrow_mut().faults.mirrored += u64::from(looked);
         self.count(at).await?;
@@ -259,41 +260,42 @@ impl Keeper {
         Ok(())
     }
 
-    async fn change_terms(&mut self) -> Result<(), Stopped> {
+    async fn change_terms(&mut self) -> Result<(), StepError> {
         let terms = self.terms();
         let mirror = &self.places[1 - self.source].volume;
         Ok(mirror.mirror(MirrorOp::Change { terms }).await?)
     }
 
     /// Promotes the mirror and reverses the direction. The old source may diverge in between.
-    async fn change_places(&mut self) -> Result<(), Stopped> {
+    async fn promote_and_reverse(&mut self) -> Result<(), StepError> {
         let (old, new) = (self.source, 1 - self.source);
         let mirror = self.places[new].volume.clone();
         // There is nothing to promote until a transfer has completed.
-        let Some(before) = laws::shown(&mirror).await?.filter(|shown| shown.target.base.id != 0) else {
+        let Some(before) = invariants::shown(&mirror).await?.filter(|shown| shown.target.base.id != 0) else {
             return Ok(());
         };
         self.count(new).await?;
-        self.insist("promote", async || -> Result<(), Stopped> { Ok(mirror.mirror(MirrorOp::Promote).await?) }).await?;
+        self.retry("promote", async || -> Result<(), StepError> { Ok(mirror.mirror(MirrorOp::Promote).await?) })
+            .await?;
         let promoted =
-            self.insist("check the promoted volume", async || laws::promoted(&mirror, &before).await).await?;
+            self.retry("check the promoted volume", async || invariants::promoted(&mirror, &before).await).await?;
         let source = self.places[old].volume.clone();
         for _ in 0..self.rng.random_range(0..4) {
             self.writer.step(&source).await;
         }
         // Reconnect, so that no pending write of the old client lands later.
-        self.open_anew(old).await;
+        self.reconnect(old).await;
         let source = self.places[old].volume.clone();
         let files = &self.writer.files;
         let known = self
-            .insist("find a common snapshot", async || -> Result<bool, Stopped> {
+            .retry("find a common snapshot", async || -> Result<bool, StepError> {
                 is_known(files, &source, &mirror).await
             })
             .await?;
         let keep = self.follow(old, new).await?;
-        let kept = self.insist("read the preserved snapshot", async || -> Result<Option<Tree>, Stopped> {
+        let kept = self.retry("read the preserved snapshot", async || -> Result<Option<Tree>, StepError> {
             match source.snapshot(&Cred::root(), keep.clone()).await {
-                Ok(kept) => Ok(Some(laws::tree(&source.at(&kept)).await?)),
+                Ok(kept) => Ok(Some(invariants::tree(&source.at(&kept)).await?)),
                 Err(Error::Refused(Refusal::NoSnapshot { .. })) => Ok(None),
                 Err(error) => Err(error.into()),
             }
@@ -302,7 +304,10 @@ impl Keeper {
             Some(kept) => agree(&self.writer.files, &kept)?,
             None if known => {}
             None => {
-                return Err(broken(laws::LOST, format!("snapshot {keep} was not taken although changes were unsent")));
+                return Err(broken(
+                    invariants::NO_DATA_LOST,
+                    format!("snapshot {keep} was not taken although changes were unsent"),
+                ));
             }
         }
         self.writer.goes_on_from(&promoted);
@@ -311,27 +316,28 @@ impl Keeper {
         Ok(())
     }
 
-    async fn open_anew(&mut self, at: usize) {
+    async fn reconnect(&mut self, at: usize) {
         let place = &mut self.places[at];
         close(&place.client).await;
-        (place.client, place.volume) = connect(&place.door).await;
+        (place.client, place.volume) = connect(&place.endpoint).await;
     }
 
     /// After the faults, checks that all sites converge by `end` and that new chunks are sent once.
-    async fn settle(&mut self, end: Duration) -> Result<(), Stopped> {
+    async fn settle(&mut self, end: Duration) -> Result<(), StepError> {
         for at in 0..self.places.len() {
-            self.open_anew(at).await;
+            self.reconnect(at).await;
         }
         let source = self.places[self.source].volume.clone();
-        let tree = self.insist("read the source", async || -> Result<Tree, Stopped> { Ok(laws::tree(&source).await?) });
+        let tree =
+            self.retry("read the source", async || -> Result<Tree, StepError> { Ok(invariants::tree(&source).await?) });
         agree(&self.writer.files, &tree.await?)?;
         for (at, _) in self.mirrors() {
             let (mirror, terms) = (&self.places[at].volume, Terms::default());
-            let change = async || -> Result<(), Stopped> { Ok(mirror.mirror(MirrorOp::Change { terms }).await?) };
-            self.insist("remove rate limits", change).await?;
+            let change = async || -> Result<(), StepError> { Ok(mirror.mirror(MirrorOp::Change { terms }).await?) };
+            self.retry("remove rate limits", change).await?;
         }
         self.converge(end).await?;
-        self.in_quiet(&source, end).await?;
+        self.check_duplicate_sends(&source, end).await?;
         for (at, _) in self.mirrors() {
             self.verify(&self.places[at].volume, end).await?;
             if let Err(error) = self.count(at).await {
@@ -341,7 +347,7 @@ impl Keeper {
         // The source goes last, or its mirror would register there again.
         for at in self.mirrors().into_iter().map(|(at, _)| at).rev().chain([self.source]) {
             let volume = &self.places[at].volume;
-            self.insist("delete mirrors", async || -> Result<(), Stopped> {
+            self.retry("delete mirrors", async || -> Result<(), StepError> {
                 match volume.mirror(MirrorOp::Forget).await {
                     // It has no mirrors left.
                     Ok(()) | Err(Error::Refused(Refusal::Invalid { .. })) => Ok(()),
@@ -355,17 +361,17 @@ impl Keeper {
 
     async fn converge(&self, end: Duration) -> Result<(), Violation> {
         for (at, of) in self.mirrors() {
-            laws::converge(&self.places[at].volume, &self.places[of].volume, end).await?;
+            invariants::converge(&self.places[at].volume, &self.places[of].volume, end).await?;
         }
         Ok(())
     }
 
     /// Writes files without faults, and checks that each chunk is sent once. Checks only single-node sites: elsewhere a
     /// placement group that just moved may reject a chunk, which is then stored under a new id.
-    async fn in_quiet(&mut self, source: &Volume, end: Duration) -> Result<(), Stopped> {
-        let chunks = |place: &Place| laws::chunks(&place.door.nodes, &place.volume);
+    async fn check_duplicate_sends(&mut self, source: &Volume, end: Duration) -> Result<(), StepError> {
+        let chunks = |place: &SiteVolume| invariants::chunks(&place.endpoint.nodes, &place.volume);
         let before: Vec<_> = self.places.iter().map(chunks).collect();
-        for nth in 0..QUIET {
+        for nth in 0..FINAL_FILES {
             let content = self.writer.noise(20_000..60_000);
             if let Err(error) = write(source, &format!("quiet-{nth}"), content).await {
                 // A retried write may have produced two chunks.
@@ -375,28 +381,31 @@ impl Keeper {
         }
         self.converge(end).await?;
         for (at, _) in self.mirrors() {
-            if self.places[at].door.nodes.len() == 1 {
-                laws::once(&before[at], &chunks(&self.places[at]))?;
+            if self.places[at].endpoint.nodes.len() == 1 {
+                invariants::check_sent_once(&before[at], &chunks(&self.places[at]))?;
             }
         }
         Ok(())
     }
 
     /// Runs the mirror's own verification against its source.
-    async fn verify(&self, mirror: &Volume, end: Duration) -> Result<(), Stopped> {
-        self.insist("compare", async || -> Result<(), Stopped> { Ok(mirror.mirror(MirrorOp::Verify).await?) }).await?;
+    async fn verify(&self, mirror: &Volume, end: Duration) -> Result<(), StepError> {
+        self.retry("compare", async || -> Result<(), StepError> { Ok(mirror.mirror(MirrorOp::Verify).await?) }).await?;
         while world::now() < end {
             let book = mirror.mirrors(&Cred::root()).await;
             let check = book.ok().and_then(|book| book.target?.check).filter(|check| check.done.is_some());
             match check {
                 Some(check) if check.differ == 0 => return Ok(()),
                 Some(check) => {
-                    return Err(broken(laws::CONVERGED, format!("verification found a difference: {}", check.first)));
+                    return Err(broken(
+                        invariants::CONVERGED,
+                        format!("verification found a difference: {}", check.first),
+                    ));
                 }
                 None => tokio::time::sleep(PAUSE).await,
             }
         }
-        Err(broken(laws::CONVERGED, "verification did not finish"))
+        Err(broken(invariants::CONVERGED, "verification did not finish"))
     }
 }
 
@@ -406,19 +415,19 @@ fn agree(files: &BTreeMap<String, Possible>, tree: &Tree) -> Result<(), Violatio
         let found = tree.get(&format!("/{file}")).and_then(|seen| seen.content);
         if !possible.contains(&found) {
             let what = format!("{file}: found {found:?}, expected one of {possible:?}");
-            return Err(Violation { law: laws::LOST, what });
+            return Err(Violation { invariant: invariants::NO_DATA_LOST, what });
         }
     }
     Ok(())
 }
 
 /// Whether the expected files are in a snapshot that both volumes have.
-async fn is_known(files: &BTreeMap<String, Possible>, volume: &Volume, other: &Volume) -> Result<bool, Stopped> {
+async fn is_known(files: &BTreeMap<String, Possible>, volume: &Volume, other: &Volume) -> Result<bool, StepError> {
     let there: Vec<u64> = other.snapshots(&Cred::root()).await?.iter().map(|snapshot| snapshot.id).collect();
     for snapshot in volume.snapshots(&Cred::root()).await?.iter().rev() {
         // Snapshots with id 0 are local to one site.
         let both = snapshot.id != 0 && there.contains(&snapshot.id);
-        if both && agree(files, &laws::tree(&volume.at(snapshot)).await?).is_ok() {
+        if both && agree(files, &invariants::tree(&volume.at(snapshot)).await?).is_ok() {
             return Ok(true);
         }
     }
@@ -441,7 +450,7 @@ impl Writer {
             0..6 => self.write(volume, file).await,
             6 => self.unlink(volume, file).await,
             7 => self.rename(volume, file).await,
-            _ => self.something(volume).await,
+            _ => self.untracked_change(volume).await,
         }
     }
 
@@ -509,7 +518,7 @@ impl Writer {
     }
 
     /// Makes an untracked change; mirrors must match the source whether or not it succeeded.
-    async fn something(&mut self, volume: &Volume) {
+    async fn untracked_change(&mut self, volume: &Volume) {
         self.made += 1;
         let (cred, nth) = (Cred::root(), self.rng.random_range(0..4));
         let done = match self.rng.random_range(0..4) {

@@ -1,5 +1,5 @@
 //! Client workloads. Each module has a `client` function, which [`start`] spawns. It runs until its deadline, records
-//! its results in [`Memory`], and counts itself as finished. The invariants are checked against those results.
+//! its results in [`Observations`], and counts itself as finished. The invariants are checked against those results.
 
 pub mod contend;
 pub mod files;
@@ -20,8 +20,8 @@ use rand::rngs::SmallRng;
 use weft_client::{Client, ClientParts, ConnectOptions, Cred, Error, Found, Ino, Name, Volume};
 
 use self::leased::Arena;
-use self::shared::Commons;
-use crate::laws::snapshots::Seen;
+use self::shared::CrossReads;
+use crate::invariants::snapshots::SnapshotFingerprint;
 use crate::run::{Faults, Violation};
 use crate::{trust, world};
 
@@ -59,7 +59,7 @@ pub type Possible = Vec<Option<Bytes>>;
 
 /// The results that all clients observed.
 #[derive(Default)]
-pub struct Memory {
+pub struct Observations {
     /// Expected contents, by file name.
     pub names: BTreeMap<String, Possible>,
     /// Names whose last change has an unknown outcome, so other clients may see it late or never.
@@ -67,7 +67,7 @@ pub struct Memory {
     /// Per name, the number of changes begun plus the number ended.
     changes: BTreeMap<String, u64>,
     /// State of the cross-client reads.
-    pub commons: Commons,
+    pub cross_reads: CrossReads,
     /// Calls of clients that contend for the same names.
     pub history: contend::History,
     /// Contended directories created by clients with leases.
@@ -75,7 +75,7 @@ pub struct Memory {
     /// The private directory of each worker that has one.
     pub places: BTreeMap<u64, Ino>,
     /// Existing snapshots and their fingerprints.
-    pub snapshots: Vec<Seen>,
+    pub snapshots: Vec<SnapshotFingerprint>,
     /// Whether the mirror workload has finished.
     pub mirrors_settled: bool,
     /// The run's counters.
@@ -86,7 +86,7 @@ pub struct Memory {
     pub finished: u64,
 }
 
-impl Memory {
+impl Observations {
     /// A name's sequence counter: odd while a change is in progress.
     pub fn touched(&self, name: &str) -> u64 {
         self.changes.get(name).copied().unwrap_or(0)
@@ -99,7 +99,7 @@ impl Memory {
 }
 
 /// Shared by the clients of one simulation.
-pub type Shared = Rc<RefCell<Memory>>;
+pub type Shared = Rc<RefCell<Observations>>;
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 

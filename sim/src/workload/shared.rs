@@ -1,16 +1,16 @@
 //! Cross-client reads, each through a new open, to test close-to-open consistency.
 //!
 //! All clients share one *register* file, whose whole content each write replaces; its history must be linearizable
-//! (`laws/register.rs`). Clients also read each other's files, which must hold the last acknowledged contents unless
-//! the owner is changing them.
+//! (`invariants/register.rs`). Clients also read each other's files, which must hold the last acknowledged contents
+//! unless the owner is changing them.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use weft_client::{Cred, Error, Ino, Name, Volume};
 
 use super::{Shared, differs, leased, read_name, worker_of};
-use crate::laws::linearizable::Call;
-use crate::laws::register::{LAW, Op};
+use crate::invariants::linearizable::Call;
+use crate::invariants::register::{INVARIANT, Op};
 use crate::run::Violation;
 use crate::world;
 
@@ -22,7 +22,7 @@ const LENGTHS: [usize; 4] = [104, 3000, 9000, 70_000];
 
 /// State shared by all cross-client reads.
 #[derive(Default)]
-pub struct Commons {
+pub struct CrossReads {
     /// The directory of the clients' files and that of the register, once created.
     pub dirs: Option<(Ino, Ino)>,
     /// Calls on the register.
@@ -59,7 +59,7 @@ impl Peer {
 
     /// Makes one call, once the shared directories exist.
     pub(crate) async fn step(&mut self) {
-        let Some((files, register)) = self.shared.borrow().commons.dirs else { return };
+        let Some((files, register)) = self.shared.borrow().cross_reads.dirs else { return };
         match self.rng.random_range(0..10) {
             0..3 if self.writes => self.write(register).await,
             0..6 if !self.unsure => self.read(register).await,
@@ -68,18 +68,18 @@ impl Peer {
     }
 
     fn begin(&self, op: Op) -> usize {
-        let history = &mut self.shared.borrow_mut().commons.history;
+        let history = &mut self.shared.borrow_mut().cross_reads.history;
         history.push(Call { op, start: world::now().as_nanos() as u64, end: None });
         history.len() - 1
     }
 
     fn end(&self, call: usize, answer: u64) {
-        self.shared.borrow_mut().commons.history[call].end = Some((world::now().as_nanos() as u64, answer));
+        self.shared.borrow_mut().cross_reads.history[call].end = Some((world::now().as_nanos() as u64, answer));
     }
 
     async fn write(&mut self, dir: Ino) {
         // The call's number is unique and never 0.
-        let value = self.shared.borrow().commons.history.len() as u64 + 1;
+        let value = self.shared.borrow().cross_reads.history.len() as u64 + 1;
         let content = value.to_be_bytes().repeat(self.len / 8);
         let call = self.begin(Op::Write(value));
         let done = async {
@@ -135,7 +135,7 @@ impl Peer {
                 memory.faults.looks += 1;
                 if !expected.contains(&found) {
                     let what = format!("{name}, read by client {}: {}", self.id, differs(&expected, &found));
-                    memory.broken.get_or_insert(Violation { law: LAW, what });
+                    memory.broken.get_or_insert(Violation { invariant: INVARIANT, what });
                 }
             }
             Err(error) => tracing::info!(name, %error, "a read of another client's file failed"),

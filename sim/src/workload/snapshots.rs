@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use weft_client::{Client, Cred, Error, How, Ino, Name, Volume};
 
 use super::{Outcome, Shared, connect, connect_as, directory};
-use crate::laws::snapshots::{Seen, has, look, print};
+use crate::invariants::snapshots::{SnapshotFingerprint, fingerprint, has, look};
 use crate::run::Violation;
 use crate::world;
 
@@ -18,7 +18,7 @@ const DIRECTORY: &[u8] = b"moments";
 /// Number of snapshots left after each round of deletion.
 const KEPT: usize = 4;
 /// Maximum polls, 100 ms apart, for a flatten to finish.
-const SETTLED_WITHIN: usize = 100;
+const FLATTEN_POLLS: usize = 100;
 
 struct Worker {
     id: u64,
@@ -48,7 +48,7 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
     let mut worker = Worker { id, rng, volume, leased, dir, made: 0, shared };
     while world::now() < until && worker.shared.borrow().broken.is_none() {
         let done = match worker.rng.random_range(0..10) {
-            0..3 => worker.moment().await,
+            0..3 => worker.check_point_in_time().await,
             3..6 => worker.take().await,
             6..8 => worker.look().await,
             8 => worker.fork().await,
@@ -78,7 +78,7 @@ impl Worker {
         Ok(Name::parse(format!("{kind}-{}-{}", self.id, self.made))?)
     }
 
-    async fn moment(&mut self) -> Result<(), Error> {
+    async fn check_point_in_time(&mut self) -> Result<(), Error> {
         let cred = Cred::root();
         let (place, first, second) = (self.name("place")?, self.name("first")?, self.name("second")?);
         let (called, pause) = (self.name("moment")?, self.rng.random_range(0..30));
@@ -98,7 +98,10 @@ impl Worker {
             // A write-back batch can be lost with its lease, in which case `sync` fails.
             if self.leased.sync().await.is_ok() {
                 let what = format!("{called} has {second} but not the earlier {first}");
-                self.shared.borrow_mut().broken.get_or_insert(Violation { law: "snapshots are point-in-time", what });
+                self.shared
+                    .borrow_mut()
+                    .broken
+                    .get_or_insert(Violation { invariant: "snapshots are point-in-time", what });
             }
         }
         self.volume.delete_snapshot(&cred, called).await
@@ -107,7 +110,7 @@ impl Worker {
     async fn take(&mut self) -> Result<(), Error> {
         let called = self.name("kept")?;
         let snapshot = self.volume.take_snapshot(&Cred::root(), called, &[]).await?;
-        let seen = Seen { print: print(&self.volume.at(&snapshot)).await?, snapshot };
+        let seen = SnapshotFingerprint { fingerprint: fingerprint(&self.volume.at(&snapshot)).await?, snapshot };
         let mut memory = self.shared.borrow_mut();
         memory.faults.snapshots += 1;
         memory.snapshots.push(seen);
@@ -144,13 +147,13 @@ impl Worker {
         let told = made.diff(&cred, &seen.snapshot, None).all().await?;
         if !matches!(&told[..], [one] if one.how == How::Added && one.path == other.as_bytes()) {
             let what = format!("{fork} gained {other} since {}, but the diff is {told:?}", seen.snapshot.name);
-            let violation = Violation { law: "a diff reports exactly the changes", what };
+            let violation = Violation { invariant: "a diff reports exactly the changes", what };
             self.shared.borrow_mut().broken.get_or_insert(violation);
         }
         let back = client.roll_back(&made, &then, &left.to_string(), None).await?;
         self.equals(&back, seen, "a rolled-back volume matches its snapshot").await?;
         back.settle_clone(&cred).await?;
-        for _ in 0..SETTLED_WITHIN {
+        for _ in 0..FLATTEN_POLLS {
             if back.usage().await?.cloned.is_none() {
                 break;
             }
@@ -164,15 +167,15 @@ impl Worker {
         Ok(())
     }
 
-    async fn equals(&self, volume: &Volume, seen: &Seen, law: &'static str) -> Result<(), Error> {
-        let (now, before) = (print(volume).await?, seen.print);
+    async fn equals(&self, volume: &Volume, seen: &SnapshotFingerprint, invariant: &'static str) -> Result<(), Error> {
+        let (now, before) = (fingerprint(volume).await?, seen.fingerprint);
         if now != before {
             let what = format!(
                 "{} has fingerprint {now:08x}, snapshot {} has {before:08x}",
                 volume.info().name,
                 seen.snapshot.name
             );
-            self.shared.borrow_mut().broken.get_or_insert(Violation { law, what });
+            self.shared.borrow_mut().broken.get_or_insert(Violation { invariant, what });
         }
         Ok(())
     }

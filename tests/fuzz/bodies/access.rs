@@ -5,11 +5,11 @@ use weft_core::access::capability::Capability;
 use weft_core::access::principal::IdRanges;
 use weft_core::limits::MAX_ACL;
 
-use super::frugal::frugal;
+use super::alloc_limit::with_alloc_limit;
 
 /// Accepted input round-trips, and an ACL stays valid under any mode change.
 pub fn body(data: &[u8]) {
-    if let Some(acl) = frugal(data.len(), || Acl::parse(data)) {
+    if let Some(acl) = with_alloc_limit(data.len(), || Acl::parse(data)) {
         let value = acl.to_value();
         assert_eq!(value.len(), data.len());
         assert!(value.len() <= 4 + 8 * MAX_ACL);
@@ -26,7 +26,7 @@ pub fn body(data: &[u8]) {
         assert_eq!((&capability.encode()[..], [body, sum].concat()), (body, data.to_vec()));
     }
     if let Ok(text) = std::str::from_utf8(data)
-        && let Ok(ranges) = frugal(data.len(), || text.parse::<IdRanges>())
+        && let Ok(ranges) = with_alloc_limit(data.len(), || text.parse::<IdRanges>())
     {
         assert_eq!(ranges.to_string().parse(), Ok(ranges));
     }

@@ -2,7 +2,7 @@
 
 use weft_node::chunk::fuzzing;
 
-use super::frugal::frugal;
+use super::alloc_limit::with_alloc_limit;
 
 /// The input's offset in its segment.
 pub const OFFSET: u64 = 8192;
@@ -19,7 +19,7 @@ pub fn body(data: &[u8]) {
         seal(&mut sealed);
         check(&sealed);
     }
-    if let Some((table, entries)) = frugal(data.len(), || fuzzing::table_again(data, OFFSET)) {
+    if let Some((table, entries)) = with_alloc_limit(data.len(), || fuzzing::table_again(data, OFFSET)) {
         assert_eq!(entries, data.len() / 72);
         let whole = fuzzing::table_again(&table[..entries * 72], OFFSET).expect("the encoding round-trips");
         assert_eq!(whole, (table, entries));
@@ -27,15 +27,15 @@ pub fn body(data: &[u8]) {
 }
 
 fn check(data: &[u8]) {
-    if let Some(header) = frugal(data.len(), || fuzzing::header_again(data)) {
+    if let Some(header) = with_alloc_limit(data.len(), || fuzzing::header_again(data)) {
         assert_eq!(fuzzing::header_again(&header), Some(header));
     }
-    if let Some((record, len)) = frugal(data.len(), || fuzzing::record_again(data, OFFSET)) {
+    if let Some((record, len)) = with_alloc_limit(data.len(), || fuzzing::record_again(data, OFFSET)) {
         assert!(len >= 4096 && len.is_multiple_of(4096) && len <= 8 << 20, "a record of {len} bytes");
         assert_eq!(fuzzing::record_again(&record, OFFSET), Some((record, len)));
         assert!(fuzzing::record_again(data, OFFSET + 4096).is_none(), "a record decodes at the wrong offset");
     }
-    if let Some((trailer, table)) = frugal(data.len(), || fuzzing::trailer_again(data, OFFSET)) {
+    if let Some((trailer, table)) = with_alloc_limit(data.len(), || fuzzing::trailer_again(data, OFFSET)) {
         assert_eq!(fuzzing::trailer_again(&trailer, OFFSET), Some((trailer, table)));
     }
 }

@@ -4,11 +4,11 @@ use weft_core::fuzzing;
 use weft_core::limits::{MAX_NAME, MAX_XATTR_NAME};
 use weft_core::name::{Name, XattrName};
 
-use super::frugal::frugal;
+use super::alloc_limit::with_alloc_limit;
 
 /// The encoding is canonical: input that decodes encodes to the same bytes.
 pub fn body(data: &[u8]) {
-    for (what, bytes) in frugal(data.len(), || fuzzing::again(data)) {
+    for (what, bytes) in with_alloc_limit(data.len(), || fuzzing::again(data)) {
         assert_eq!(&bytes[..], data, "a {what} is encoded in two ways");
     }
     fuzzing::take_key_apart(data);

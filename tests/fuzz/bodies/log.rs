@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use weft_node::meta::log::fuzzing;
 
-use super::frugal::frugal;
+use super::alloc_limit::with_alloc_limit;
 
 /// The salt of the input's segment.
 pub const SALT: u64 = 0xabcd_1234_5678;
@@ -24,7 +24,7 @@ pub fn body(data: &[u8]) {
 
 fn check(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
-    if let Some((record, len)) = frugal(data.len(), || fuzzing::again(SALT, POSITION, &bytes)) {
+    if let Some((record, len)) = with_alloc_limit(data.len(), || fuzzing::again(SALT, POSITION, &bytes)) {
         assert!(len <= data.len(), "a record extends beyond the input");
         let twice = fuzzing::again(SALT, POSITION, &record).expect("the encoding round-trips");
         assert_eq!(twice, (record, len));

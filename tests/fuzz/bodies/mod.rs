@@ -4,10 +4,10 @@
 //! mutations of it (`tests/fuzz.rs`), and under `cargo fuzz` (`fuzz_targets/`).
 
 pub mod access;
+pub mod alloc_limit;
 pub mod chunk;
 pub mod codec;
 pub mod folder;
-pub mod frugal;
 pub mod log;
 pub mod machine;
 pub mod mutate;

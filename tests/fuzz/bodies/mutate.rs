@@ -4,7 +4,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 /// Maximum length of a mutated input.
-const MOST: usize = 16 << 10;
+const MAX_LEN: usize = 16 << 10;
 
 /// Applies one to four mutations to `bytes`; `other` is material for splicing.
 pub fn mutate(rng: &mut SmallRng, bytes: &mut Vec<u8>, other: &[u8]) {
@@ -36,5 +36,5 @@ pub fn mutate(rng: &mut SmallRng, bytes: &mut Vec<u8>, other: &[u8]) {
             _ => bytes.push(rng.random()),
         }
     }
-    bytes.truncate(MOST);
+    bytes.truncate(MAX_LEN);
 }

@@ -2,12 +2,12 @@
 
 use weft_node::settings::{Settings, SettingsError};
 
-use super::frugal::frugal;
+use super::alloc_limit::with_alloc_limit;
 
 /// Accepted input round-trips through printing; an error names a line that exists.
 pub fn body(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    match frugal(data.len(), || Settings::parse(text, "weft.toml")) {
+    match with_alloc_limit(data.len(), || Settings::parse(text, "weft.toml")) {
         Ok(settings) => {
             let printed = settings.documented_toml();
             assert_eq!(Settings::parse(&printed, "weft.toml"), Ok(settings), "{printed}");

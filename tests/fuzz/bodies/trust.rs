@@ -3,12 +3,12 @@
 use weft_node::trust::token::JoinToken;
 use weft_proto::trust::{Credential, Name, parse_card, print_card};
 
-use super::frugal::frugal;
+use super::alloc_limit::with_alloc_limit;
 
 /// Accepted input round-trips; other input is rejected without a panic.
 pub fn body(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    if let Some(credential) = frugal(data.len(), || Credential::parse(text)) {
+    if let Some(credential) = with_alloc_limit(data.len(), || Credential::parse(text)) {
         let again = Credential::parse(&credential.print()).expect("a printed credential parses");
         let parts = |of: &Credential| {
             let held = &of.held;
@@ -17,13 +17,13 @@ pub fn body(data: &[u8]) {
         assert_eq!(parts(&again), parts(&credential));
         assert!(!credential.held.authorities.is_empty());
     }
-    if let Some(site) = frugal(data.len(), || parse_card(text)) {
+    if let Some(site) = with_alloc_limit(data.len(), || parse_card(text)) {
         assert_eq!(parse_card(&print_card(&site)), Some(site));
     }
     if let Ok(token) = text.parse::<JoinToken>() {
         assert_eq!(token.word().parse(), Ok(token));
     }
-    if let Ok(name) = frugal(data.len(), || text.parse::<Name>()) {
+    if let Ok(name) = with_alloc_limit(data.len(), || text.parse::<Name>()) {
         assert_eq!(name.to_string().parse().ok(), Some(name));
     }
 }

@@ -10,17 +10,17 @@ use weft_proto::convert::{
 use weft_proto::fuzzing::{again, decode, through_bytes};
 use weft_proto::pb;
 
-use super::frugal::frugal;
+use super::alloc_limit::with_alloc_limit;
 
 /// Every message round-trips. Converted values respect the limits and round-trip too.
 pub fn body(data: &[u8]) {
-    for (what, bytes) in frugal(data.len(), || again(data)) {
+    for (what, bytes) in with_alloc_limit(data.len(), || again(data)) {
         let twice = again(&bytes);
         let found = twice.iter().find(|(name, _)| *name == what);
         assert_eq!(found.map(|(_, bytes)| bytes), Some(&bytes), "a {what} does not round-trip");
     }
-    frugal(data.len(), || change(data));
-    frugal(data.len(), || question(data));
+    with_alloc_limit(data.len(), || change(data));
+    with_alloc_limit(data.len(), || question(data));
     if let Some(Ok(outcome)) = decode(data).map(parse_apply_reply) {
         let sent: pb::ApplyReply = through_bytes(&apply_reply(&outcome));
         assert_eq!(parse_apply_reply(sent), Ok(outcome));

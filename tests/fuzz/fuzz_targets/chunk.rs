@@ -1,6 +1,6 @@
 #![no_main]
 
-use weft_tests::fuzz::{chunk, frugal::Counting};
+use weft_tests::fuzz::{chunk, alloc_limit::Counting};
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;

@@ -1,6 +1,6 @@
 #![no_main]
 
-use weft_tests::fuzz::{trust, frugal::Counting};
+use weft_tests::fuzz::{trust, alloc_limit::Counting};
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;

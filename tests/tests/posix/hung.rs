@@ -2,18 +2,18 @@
 
 use std::process::{Command, Stdio};
 
-use weft_tests::{Fabric, ends, signal, wait_for};
+use weft_tests::{Cluster, ends, signal, wait_for};
 
 #[test]
-fn a_signal_frees_who_waits_for_a_majority_that_hangs_and_the_others_finish_when_it_wakes() {
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+fn calls_blocked_on_a_hung_quorum_are_interruptible_and_resume() {
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     // Separate directories: the kernel locks a directory during a change, and waiting for that lock is uninterruptible.
-    for folder in ["one", "two"] {
-        std::fs::create_dir(mount.path.join(folder)).expect("a directory");
+    for directory in ["one", "two"] {
+        std::fs::create_dir(mount.path.join(directory)).expect("a directory");
     }
-    fabric.weft(&["sync", mount.path.to_str().expect("a UTF-8 path")]);
-    for node in &fabric.nodes[..2] {
+    cluster.weft(&["sync", mount.path.to_str().expect("a UTF-8 path")]);
+    for node in &cluster.nodes[..2] {
         node.signal(libc::SIGSTOP);
     }
     let mkdir = |name: &str| {
@@ -32,12 +32,12 @@ fn a_signal_frees_who_waits_for_a_majority_that_hangs_and_the_others_finish_when
     signal(freed.id(), libc::SIGTERM);
     assert!(ends(&mut freed), "a signal interrupts the call");
     assert!(patient.try_wait().expect("poll the process").is_none(), "there is no quorum yet");
-    for node in &fabric.nodes[..2] {
+    for node in &cluster.nodes[..2] {
         node.signal(libc::SIGCONT);
     }
     assert!(ends(&mut patient));
-    assert!(patient.wait().expect("poll the process").success(), "the blocked call completes: {}", fabric.mount_log());
+    assert!(patient.wait().expect("poll the process").success(), "the blocked call completes: {}", cluster.mount_log());
     assert!(mount.path.join("two/patient").is_dir());
-    fabric.wait_whole();
+    cluster.wait_healthy();
     mount.unmount();
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use weft_tests::{Fabric, run};
+use weft_tests::{Cluster, run};
 
 use crate::{number, text};
 
@@ -30,9 +30,9 @@ pub(crate) fn make_workspace(root: &Path) {
 
 #[test]
 fn cargo_builds_into_the_mount() {
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
-    let (sources, target) = (fabric.folder().join("workspace"), mount.path.join("target"));
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
+    let (sources, target) = (cluster.directory().join("workspace"), mount.path.join("target"));
     make_workspace(&sources);
     let build = || {
         let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
@@ -77,10 +77,10 @@ with zipfile.ZipFile(sys.argv[1], "w") as wheel:
 #[test]
 #[ignore = "long tier: creates a virtual environment with pip"]
 fn python_compiles_and_installs_on_the_mount() {
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     let modules = number("WEFT_FILES", 200);
-    let wheel = fabric.folder().join("sample-1.0-py3-none-any.whl");
+    let wheel = cluster.directory().join("sample-1.0-py3-none-any.whl");
     run("python3", &["-c", MAKE_WHEEL, text(&wheel), &modules.to_string()]);
     let installed = mount.path.join("installed");
     let pip =

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use weft_tests::{Fabric, is_mount, make_tree, run, signal, wait_for};
+use weft_tests::{Cluster, is_mount, make_tree, run, signal, wait_for};
 
 use crate::{number, text};
 
@@ -26,10 +26,10 @@ fn shell(command: &str) {
 }
 
 #[test]
-fn copies_in_and_out_are_the_same() {
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
-    let source = fabric.folder().join("source");
+fn rsync_cp_and_tar_preserve_everything() {
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
+    let source = cluster.directory().join("source");
     make_tree(&source, files(), 6).expect("make the tree");
     let some: Vec<_> = fs::read_dir(&source).expect("list").map(|entry| entry.expect("an entry").path()).collect();
     for path in some.iter().filter(|path| !path.is_symlink()).take(20) {
@@ -45,7 +45,7 @@ fn copies_in_and_out_are_the_same() {
     let (from, by_rsync) = (format!("{}/", source.display()), inside("rsync"));
     run("rsync", &["-aHAX", "--checksum", &from, text(&by_rsync)]);
     assert_same(&source, &by_rsync);
-    let back = fabric.folder().join("back");
+    let back = cluster.directory().join("back");
     run("rsync", &["-aHAX", "--checksum", &format!("{}/", by_rsync.display()), text(&back)]);
     assert_same(&source, &back);
     run("cp", &["-a", text(&source), text(&inside("cp"))]);
@@ -87,9 +87,9 @@ fn assert_listed_alike(a: &Path, b: &Path) {
 
 /// `WEFT_FIO_MIB=1024` for more.
 #[test]
-fn fio_reads_what_it_wrote_in_blocks_of_any_size() {
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+fn fio_verifies_mixed_block_sizes() {
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     let size = format!("--size={}m", number("WEFT_FIO_MIB", 8));
     // The first job runs in the mount's root, the others in a directory that the mount leases.
     let blocks = "--bssplit=512/10:4k/30:12k/20:64k/30:256k/10";
@@ -97,8 +97,8 @@ fn fio_reads_what_it_wrote_in_blocks_of_any_size() {
     let jobs =
         [("", "randwrite", "psync", blocks), ("own", "randrw", "psync", blocks), ("own", "write", "mmap", pages)];
     fs::create_dir(mount.path.join("own")).expect("a directory");
-    for (folder, pattern, engine, blocks) in jobs {
-        let directory = format!("--directory={}", mount.path.join(folder).display());
+    for (directory, pattern, engine, blocks) in jobs {
+        let directory = format!("--directory={}", mount.path.join(directory).display());
         let (pattern, engine) = (format!("--rw={pattern}"), format!("--ioengine={engine}"));
         let check = ["--verify=crc32c", "--verify_fatal=1", "--do_verify=1", "--fsync=32", "--randseed=7"];
         // Otherwise fio saves its verification state in the test's working directory.
@@ -110,9 +110,9 @@ fn fio_reads_what_it_wrote_in_blocks_of_any_size() {
 
 #[test]
 fn git_works_on_the_mount() {
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
-    let (origin, clone) = (fabric.folder().join("origin"), mount.path.join("clone"));
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
+    let (origin, clone) = (cluster.directory().join("origin"), mount.path.join("clone"));
     make_tree(&origin, files(), 7).expect("make the tree");
     // Git does not track empty directories.
     run("find", &[text(&origin), "-type", "d", "-empty", "-delete"]);
@@ -135,8 +135,8 @@ fn git_works_on_the_mount() {
 #[test]
 fn a_database_survives_a_kill_of_the_mount() {
     let transactions = number("WEFT_TRANSACTIONS", 40) as usize;
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     let inserts = |from: usize, to: usize| {
         let mut script = String::from(".bail on\nPRAGMA synchronous = FULL;\n");
         for n in from..to {
@@ -172,7 +172,7 @@ fn a_database_survives_a_kill_of_the_mount() {
     mount.forget();
     shell(&format!("umount -l {}", mount.path.display()));
     wait_for("the end of the mount", || !is_mount(&mount.path));
-    let mut mount = fabric.mount();
+    let mut mount = cluster.mount();
     let base = mount.path.join("base.db");
     assert_eq!(run("sqlite3", &[text(&base), "PRAGMA integrity_check;"]), "ok\n");
     let rows = |base: &Path| run("sqlite3", &[text(base), "SELECT count(*) FROM t;"]).trim().parse::<usize>();

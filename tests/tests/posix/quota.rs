@@ -5,29 +5,29 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use serde_json::Value;
-use weft_tests::Fabric;
+use weft_tests::Cluster;
 
 #[test]
-fn a_limit_takes_nothing_back_and_refuses_what_is_too_much() {
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+fn a_new_quota_keeps_acknowledged_writes_and_rejects_excess() {
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     let own = mount.path.join("own");
     fs::create_dir(&own).expect("a directory");
     for n in 0..100 {
         fs::write(own.join(format!("{n}")), vec![n as u8; 5000]).expect("write");
     }
     // Some of these files are still in the write-back batch.
-    fabric.weft(&["volume", "limit", "root", "--bytes", "8M"]);
+    cluster.weft(&["volume", "limit", "root", "--bytes", "8M"]);
     for n in 0..100 {
         assert!(fs::read(own.join(format!("{n}"))).expect("read") == vec![n as u8; 5000], "{n}");
     }
-    for folder in [&own, &mount.path] {
-        let mut file = File::create(folder.join("large")).expect("create");
+    for directory in [&own, &mount.path] {
+        let mut file = File::create(directory.join("large")).expect("create");
         file.write_all(&vec![7; 9 << 20]).expect("a buffered write");
         assert_eq!(file.sync_all().expect_err("over quota").raw_os_error(), Some(libc::EDQUOT));
         file.set_len(0).expect("truncate");
     }
-    fabric.weft(&["volume", "limit", "root", "--bytes", "none"]);
+    cluster.weft(&["volume", "limit", "root", "--bytes", "none"]);
     let mut file = File::create(own.join("large")).expect("create");
     file.write_all(&vec![7; 9 << 20]).expect("write");
     file.sync_all().expect("the quota is lifted");
@@ -55,14 +55,14 @@ fn fill(mounts: [&Path; 2], called: &str, write: impl Fn(&Path) -> io::Result<()
 }
 
 #[test]
-fn many_writers_fill_a_volume_to_the_last_file_that_fits() {
+fn concurrent_writers_fill_a_quota_exactly() {
     const LEN: u64 = 10_000;
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
-    fabric.weft(&["volume", "create", "small"]);
-    fabric.weft(&["volume", "limit", "small", "--bytes", "1M"]);
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    cluster.weft(&["volume", "create", "small"]);
+    cluster.weft(&["volume", "limit", "small", "--bytes", "1M"]);
     let used = |what: &str| {
-        let info: Value = serde_json::from_str(&fabric.weft(&["volume", "info", "small", "--json"])).expect("JSON");
+        let info: Value = serde_json::from_str(&cluster.weft(&["volume", "info", "small", "--json"])).expect("JSON");
         info["used"][what].as_u64().expect("a number")
     };
     let written = fill([&a.path, &b.path], "written", |path| {
@@ -73,7 +73,7 @@ fn many_writers_fill_a_volume_to_the_last_file_that_fits() {
     assert_eq!((written, used("bytes")), ((1 << 20) / LEN, written * LEN));
 
     let most = used("inodes") + 20;
-    fabric.weft(&["volume", "limit", "small", "--bytes", "none", "--files", &most.to_string()]);
+    cluster.weft(&["volume", "limit", "small", "--bytes", "none", "--files", &most.to_string()]);
     let made = fill([&a.path, &b.path], "made", |path| File::create_new(path).map(drop));
     assert_eq!((made, used("inodes")), (20, most));
     a.unmount();

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use weft_tests::{Fabric, ends, is_mount, make_tree, run, signal, wait_for};
+use weft_tests::{Cluster, ends, is_mount, make_tree, run, signal, wait_for};
 
 use crate::languages::make_workspace;
 use crate::{number, text};
@@ -17,9 +17,9 @@ fn git(repository: &Path, args: &[&str]) -> String {
 
 /// `WEFT_ROUNDS=50` for more commits, `WEFT_FILES=3000` for more files.
 #[test]
-fn what_git_does_on_one_mount_it_finds_on_the_other() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+fn git_commits_alternate_between_two_mounts() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     let both = [&a, &b].map(|mount| mount.path.join("repository"));
     make_tree(&both[0], number("WEFT_FILES", 60) as usize, 17).expect("make a tree");
     git(&both[0], &["init", "-q"]);
@@ -45,8 +45,8 @@ fn what_git_does_on_one_mount_it_finds_on_the_other() {
 
 #[test]
 fn cargo_builds_on_one_mount_while_the_tree_is_searched_on_the_other() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     let [here, there] = [&a, &b].map(|mount| mount.path.join("workspace"));
     make_workspace(&here);
     let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
@@ -69,7 +69,7 @@ fn cargo_builds_on_one_mount_while_the_tree_is_searched_on_the_other() {
     while build.try_wait().expect("poll the process").is_none() {
         search();
     }
-    assert!(build.wait().expect("wait for the process").success(), "cargo failed: {}", fabric.mount_log());
+    assert!(build.wait().expect("wait for the process").success(), "cargo failed: {}", cluster.mount_log());
     search();
     for workspace in [&here, &there] {
         assert_eq!(run(text(&workspace.join("target/debug/program")), &[]), "yes 42\n");
@@ -96,13 +96,13 @@ fn insert(base: &Path, who: usize, rows: usize, told: &Path) -> Child {
 
 /// `WEFT_TRANSACTIONS=200` for more of them.
 #[test]
-fn a_data_base_on_two_mounts_survives_the_death_of_one() {
+fn a_database_on_two_mounts_survives_a_kill_of_one() {
     let rows = number("WEFT_TRANSACTIONS", 12) as usize;
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     let [here, there] = [&a, &b].map(|mount| mount.path.join("base.db"));
     run("sqlite3", &[text(&here), "CREATE TABLE t (who INTEGER, n INTEGER, sum INTEGER);"]);
-    let told: Vec<PathBuf> = (0..4).map(|who| fabric.folder().join(format!("told{who}"))).collect();
+    let told: Vec<PathBuf> = (0..4).map(|who| cluster.directory().join(format!("told{who}"))).collect();
     let bases = [&here, &there, &here, &there];
     let mut writers: Vec<Child> = (0..4).map(|who| insert(bases[who], who, rows, &told[who])).collect();
     let done = || -> Vec<usize> {
@@ -119,7 +119,7 @@ fn a_data_base_on_two_mounts_survives_the_death_of_one() {
     run("umount", &["-l", text(&a.path)]);
     wait_for("the end of the mount", || !is_mount(&a.path));
 
-    let mut fresh = fabric.mount();
+    let mut fresh = cluster.mount();
     let ask = |query: &str| run("sqlite3", &[text(&fresh.path.join("base.db")), query]);
     assert_eq!(ask("PRAGMA integrity_check;"), "ok\n");
     let mut all = 0;

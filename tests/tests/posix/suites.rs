@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use weft_tests::tools::tool;
-use weft_tests::{Fabric, say};
+use weft_tests::{Cluster, say};
 
 use crate::{number, text};
 
@@ -56,14 +56,14 @@ fn open_to_all(path: &Path) {
 }
 
 #[test]
-fn pjdfstest_finds_no_fault() {
+fn pjdfstest_passes() {
     let program = tool("pjdfstest", "0.2.2");
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
-    open_to_all(fabric.folder());
-    let config = fabric.folder().join("pjdfstest.toml");
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
+    open_to_all(cluster.directory());
+    let config = cluster.directory().join("pjdfstest.toml");
     fs::write(&config, PJDFSTEST).expect("write the configuration");
-    let other = fabric.folder().join("other-file-system");
+    let other = cluster.directory().join("other-file-system");
     fs::create_dir(&other).expect("a directory");
     open_to_all(&other);
     let inside = mount.path.join("p");
@@ -75,7 +75,7 @@ fn pjdfstest_finds_no_fault() {
         .expect("run pjdfstest");
     let said = String::from_utf8_lossy(&output.stdout);
     let faults: Vec<&str> = said.split("\n\n").filter(|part| part.contains("FAILED")).collect();
-    assert!(output.status.success() && faults.is_empty(), "{}\n{}", faults.join("\n"), fabric.mount_log());
+    assert!(output.status.success() && faults.is_empty(), "{}\n{}", faults.join("\n"), cluster.mount_log());
     let summary = said.lines().find(|line| line.starts_with("Summary:")).expect("a summary");
     say(summary);
     let passed = summary.split(", ").find_map(|part| part.strip_suffix(" passed")).expect("how many passed");
@@ -86,37 +86,37 @@ fn pjdfstest_finds_no_fault() {
 /// Odd seeds run in the mount's root, where each change waits for a quorum. Even seeds run in a leased directory, where
 /// reads merge the write-back batch with stored data.
 #[test]
-fn fsx_finds_no_fault() {
-    fsx(Fabric::start(3), 300);
+fn fsx_passes() {
+    fsx(Cluster::start(3), 300);
 }
 
 /// The same on tmpfs, which allows many more operations. `.ci/long fsx` runs it at full length.
 #[test]
 #[ignore = "long tier: many operations"]
-fn fsx_in_memory_finds_no_fault() {
-    fsx(Fabric::start_on(&[Some(4096)], ""), 5000);
+fn fsx_in_memory_passes() {
+    fsx(Cluster::start_on(&[Some(4096)], ""), 5000);
 }
 
-fn fsx(mut fabric: Fabric, ops: u64) {
+fn fsx(mut cluster: Cluster, ops: u64) {
     /// Seeds that run in parallel.
     const AT_ONCE: usize = 4;
     let program = tool("fsx", "0.3.2");
     let (seeds, ops) = (number("WEFT_FSX_SEEDS", 2), number("WEFT_FSX_OPS", ops).to_string());
-    let mut mount = fabric.mount();
-    let config = fabric.folder().join("fsx.toml");
+    let mut mount = cluster.mount();
+    let config = cluster.directory().join("fsx.toml");
     fs::write(&config, FSX).expect("write the configuration");
     let own = mount.path.join("own");
     fs::create_dir(&own).expect("a directory");
     let run = |seed: u64| {
         let file = if seed % 2 == 1 { &mount.path } else { &own }.join(format!("fsx{seed}"));
         let output = Command::new(&program)
-            .args(["-f", text(&config), "-S", &seed.to_string(), "-N", &ops, "-P", text(fabric.folder())])
+            .args(["-f", text(&config), "-S", &seed.to_string(), "-N", &ops, "-P", text(cluster.directory())])
             .arg(&file)
             .stdin(Stdio::null())
             .output()
             .expect("run fsx");
         let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        let log = fabric.mount_log();
+        let log = cluster.mount_log();
         assert!(output.status.success(), "{}, {ops} operations:\n{said}\n{errors}\n{log}", file.display());
         say(&format!("fsx: seed {seed}, {ops} operations on {} passed", file.display()));
         fs::remove_file(&file).expect("remove the file");

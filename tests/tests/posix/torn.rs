@@ -7,7 +7,7 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use weft_tests::{Fabric, NodeProcess, is_mount, run, signal, wait_for};
+use weft_tests::{Cluster, NodeProcess, is_mount, run, signal, wait_for};
 
 use crate::text;
 
@@ -31,33 +31,33 @@ fn exchange(a: &Path, b: &Path) {
 }
 
 #[test]
-fn a_killed_mount_leaves_no_name_over_torn_content() {
-    names_are_over_whole_files(false);
+fn killing_the_mount_leaves_no_torn_file() {
+    check_no_torn_files(false);
 }
 
 #[test]
-fn nor_do_all_nodes_killed_with_it() {
-    names_are_over_whole_files(true);
+fn killing_the_mount_and_all_nodes_leaves_no_torn_file() {
+    check_no_torn_files(true);
 }
 
-fn names_are_over_whole_files(nodes_too: bool) {
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+fn check_no_torn_files(nodes_too: bool) {
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     // In a leased directory the mount acknowledges changes before sending them.
     fs::create_dir(mount.path.join("own")).expect("a directory");
     let ways = [Way::Rename, Way::Exchange, Way::ExchangeBack, Way::Link];
     let places: Vec<(&str, Way, usize)> = ["", "own"]
         .into_iter()
-        .flat_map(|folder| ways.into_iter().flat_map(move |way| [(folder, way, 1000), (folder, way, 300_000)]))
+        .flat_map(|directory| ways.into_iter().flat_map(move |way| [(directory, way, 1000), (directory, way, 300_000)]))
         .collect();
-    let names = |root: &Path, (folder, way, len): (&str, Way, usize)| -> [PathBuf; 2] {
-        let name = root.join(folder).join(format!("{way:?}{len}"));
+    let names = |root: &Path, (directory, way, len): (&str, Way, usize)| -> [PathBuf; 2] {
+        let name = root.join(directory).join(format!("{way:?}{len}"));
         [name.clone(), name.with_extension("new")]
     };
     for place in places.iter().filter(|place| !matches!(place.1, Way::Link)) {
         fs::write(&names(&mount.path, *place)[0], vec![b'o'; place.2]).expect("the old content");
     }
-    fabric.weft(&["sync", text(&mount.path)]);
+    cluster.weft(&["sync", text(&mount.path)]);
     // The new files stay open, so that only the rename or link flushes their data.
     let open: Vec<File> = places
         .iter()
@@ -76,18 +76,18 @@ fn names_are_over_whole_files(nodes_too: bool) {
         .collect();
     signal(mount.child().expect("a process").id(), libc::SIGKILL);
     if nodes_too {
-        fabric.nodes.iter_mut().for_each(NodeProcess::kill);
+        cluster.nodes.iter_mut().for_each(NodeProcess::kill);
     }
     mount.forget();
     drop(open);
     run("umount", &["-l", text(&mount.path)]);
     wait_for("the end of the mount", || !is_mount(&mount.path));
     if nodes_too {
-        fabric.nodes.iter_mut().for_each(NodeProcess::start);
-        fabric.wait_whole();
+        cluster.nodes.iter_mut().for_each(NodeProcess::start);
+        cluster.wait_healthy();
     }
 
-    let mut mount = fabric.mount();
+    let mut mount = cluster.mount();
     for place in places {
         let [name, new] = names(&mount.path, place);
         if matches!(place.1, Way::Link) && place.0 == "own" && !name.try_exists().expect("look for the name") {

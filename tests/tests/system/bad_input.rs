@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
-use weft_tests::{Fabric, weft};
+use weft_tests::{Cluster, weft};
 
 fn throw(addr: &str, garbage: &[u8]) {
     let mut socket = TcpStream::connect(addr).expect("connect");
@@ -17,8 +17,8 @@ fn throw(addr: &str, garbage: &[u8]) {
 }
 
 #[test]
-fn garbage_stops_nobody() {
-    let mut fabric = Fabric::start(1);
+fn garbage_input_does_not_disturb_a_node() {
+    let mut cluster = Cluster::start(1);
     let mut random = vec![0u8; 100_000];
     let mut state = 1u32;
     for byte in &mut random {
@@ -26,7 +26,7 @@ fn garbage_stops_nobody() {
         *byte = (state >> 24) as u8;
     }
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-    for addr in [fabric.nodes[0].addr.clone(), fabric.nodes[0].http.clone()] {
+    for addr in [cluster.nodes[0].addr.clone(), cluster.nodes[0].http.clone()] {
         throw(&addr, b"");
         throw(&addr, &random);
         throw(&addr, b"GET / HTTP/1.1\r\n\r\n");
@@ -34,10 +34,10 @@ fn garbage_stops_nobody() {
         throw(&addr, &[&preface[..], &random[..]].concat());
         throw(&addr, &vec![b'A'; 1 << 20]);
     }
-    assert!(fabric.nodes[0].runs(), "{}", fabric.logs());
-    fabric.wait_whole();
+    assert!(cluster.nodes[0].runs(), "{}", cluster.logs());
+    cluster.wait_healthy();
     let http = {
-        let mut socket = TcpStream::connect(&fabric.nodes[0].http).expect("connect");
+        let mut socket = TcpStream::connect(&cluster.nodes[0].http).expect("connect");
         socket.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").expect("ask for metrics");
         let mut text = String::new();
         socket.read_to_string(&mut text).expect("read the metrics");
@@ -46,11 +46,11 @@ fn garbage_stops_nobody() {
     assert!(http.starts_with("HTTP/1.1 200") && http.contains("weft_"), "{http}");
 
     // Names and paths that are too long, through the mount and through the command line.
-    let mut mount = fabric.mount();
+    let mut mount = cluster.mount();
     let long = "x".repeat(256);
     let error = fs::write(mount.path.join(&long), b"").expect_err("a name of 256 bytes");
     assert_eq!(error.raw_os_error(), Some(libc::ENAMETOOLONG));
-    let refused = fabric.try_weft(&["mkdir", &format!("/{long}")]);
+    let refused = cluster.try_weft(&["mkdir", &format!("/{long}")]);
     assert_eq!(refused.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&refused.stderr).contains("longer than 255"), "{refused:?}");
     fs::write(mount.path.join("still"), b"alive").expect("write after all that");
@@ -61,8 +61,8 @@ fn garbage_stops_nobody() {
 #[test]
 fn messages_of_another_version_or_size_are_refused() {
     use weft_proto::pb;
-    let fabric = Fabric::start(1);
-    let addr = fabric.nodes[0].addr.clone();
+    let cluster = Cluster::start(1);
+    let addr = cluster.nodes[0].addr.clone();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
         let channel = weft_proto::link::channel(std::sync::Arc::new(weft_proto::link::Tcp), &addr).expect("a channel");
@@ -77,7 +77,7 @@ fn messages_of_another_version_or_size_are_refused() {
         let put = pb::PutRequest { envelope: Some(envelope), data: vec![0; 20 << 20].into(), ..Default::default() };
         chunks.put(put).await.expect_err("a message of 20 MiB");
     });
-    fabric.wait_whole();
+    cluster.wait_healthy();
 }
 /// Runs `weft node` with a configuration that it must reject, and returns its error output.
 fn refused(config: &std::path::Path) -> String {
@@ -87,21 +87,21 @@ fn refused(config: &std::path::Path) -> String {
 }
 
 #[test]
-fn a_node_refuses_to_start_with_the_reason() {
-    let mut fabric = Fabric::start(1);
-    let config = fabric.nodes[0].config();
+fn a_node_that_cannot_start_reports_why() {
+    let mut cluster = Cluster::start(1);
+    let config = cluster.nodes[0].config();
 
     // The data directory is in use.
     assert!(refused(&config).contains("another"), "{}", refused(&config));
 
-    fabric.nodes[0].stop();
-    fabric.nodes[0].configure("lsten = \"127.0.0.1:1\"");
+    cluster.nodes[0].stop();
+    cluster.nodes[0].configure("lsten = \"127.0.0.1:1\"");
     let said = refused(&config);
     assert!(said.contains("unknown key lsten") && said.contains("line") && said.contains("listen"), "{said}");
 
-    fabric.nodes[0].configure("");
+    cluster.nodes[0].configure("");
     // weft-node tests a newer format, since it can write one with a valid checksum.
-    let format = fabric.nodes[0].folder.join("data/format");
+    let format = cluster.nodes[0].directory.join("data/format");
     let before = fs::read(&format).expect("the format file");
     let garbled = [&before[..], b"garbage"].concat();
     fs::write(&format, garbled).expect("write the format file");
@@ -109,11 +109,11 @@ fn a_node_refuses_to_start_with_the_reason() {
     assert!(said.contains("format") && said.contains("damaged"), "{said}");
     fs::write(&format, before).expect("write the format file");
 
-    let empty = fabric.folder().join("empty.toml");
-    fs::write(&empty, format!("data = {:?}\n", fabric.folder().join("empty"))).expect("write a configuration");
+    let empty = cluster.directory().join("empty.toml");
+    fs::write(&empty, format!("data = {:?}\n", cluster.directory().join("empty"))).expect("write a configuration");
     let said = refused(&empty);
     assert!(said.contains("weft cluster init") && said.contains("weft cluster join"), "{said}");
 
-    fabric.nodes[0].start();
-    fabric.wait_whole();
+    cluster.nodes[0].start();
+    cluster.wait_healthy();
 }

@@ -7,7 +7,7 @@ use std::io::Read;
 use std::path::Path;
 
 use serde_json::Value;
-use weft_tests::{Fabric, run, wait_for};
+use weft_tests::{Cluster, run, wait_for};
 
 /// Number of files: small ones, and one of several chunks.
 const PHOTOS: usize = 200;
@@ -41,41 +41,41 @@ fn json(text: &str) -> Value {
 }
 
 #[test]
-fn a_training_set_is_forked_cleaned_compared_promoted_and_put_back() {
-    let mut fabric = Fabric::start(3);
-    let (mut anna, mut colleague) = (fabric.mount(), fabric.mount());
-    fabric.weft(&["volume", "create", "photos"]);
+fn a_volume_is_cloned_diffed_promoted_reverted_and_flattened() {
+    let mut cluster = Cluster::start(3);
+    let (mut anna, mut colleague) = (cluster.mount(), cluster.mount());
+    cluster.weft(&["volume", "create", "photos"]);
     let photos = anna.path.join("photos");
     for class in 0..4 {
         fs::create_dir(photos.join(format!("class{class}"))).expect("make a class");
     }
     (0..PHOTOS).for_each(|n| fs::write(path(&photos, n), photo(n)).expect("write"));
     run("sync", &["-f", photos.to_str().expect("a UTF-8 path")]);
-    fabric.weft(&["snapshot", "create", "photos@v1"]);
-    fabric.weft(&["volume", "clone", "photos@v1", "clean"]);
+    cluster.weft(&["snapshot", "create", "photos@v1"]);
+    cluster.weft(&["volume", "clone", "photos@v1", "clean"]);
     let (first, clean) = (content(&photos), colleague.path.join("clean"));
     assert!(content(&clean) == first, "a new clone equals its origin");
 
     // One mount cleans the clone while the other adds to the origin, with a node down.
-    fabric.nodes[1].kill();
+    cluster.nodes[1].kill();
     for n in (0..PHOTOS).step_by(5) {
         fs::remove_file(path(&clean, n)).expect("remove");
     }
     fs::write(path(&clean, 1), b"smaller").expect("write");
     fs::write(path(&photos, PHOTOS), photo(PHOTOS)).expect("write");
-    fabric.nodes[1].start();
-    fabric.wait_whole();
+    cluster.nodes[1].start();
+    cluster.wait_healthy();
     assert!(content(&photos).len() == PHOTOS + 1 && path(&photos, 0).exists(), "nothing is missing in the origin");
     let cleaned = content(&clean);
-    let found = json(&fabric.weft(&["snapshot", "diff", "clean@v1", "--json"]));
+    let found = json(&cluster.weft(&["snapshot", "diff", "clean@v1", "--json"]));
     let count = |change: &str| found.as_array().expect("a list").iter().filter(|one| one["change"] == change).count();
     assert_eq!((count("removed"), count("changed"), count("added")), (PHOTOS / 5, 1, 0), "{found}");
-    let used = &json(&fabric.weft(&["volume", "info", "clean", "--json"]))["used"]["clone"];
+    let used = &json(&cluster.weft(&["volume", "info", "clean", "--json"]))["used"]["clone"];
     assert_eq!((&used["of"], &used["own_bytes"]), (&"photos@v1".into(), &7.into()));
 
     // Neither the origin nor its snapshot can be deleted while the clone depends on them.
     for args in [&["snapshot", "delete", "photos@v1"][..], &["volume", "delete", "photos", "--yes"]] {
-        let refused = fabric.try_weft(args);
+        let refused = cluster.try_weft(args);
         assert_eq!(refused.status.code(), Some(1));
         assert!(String::from_utf8_lossy(&refused.stderr).contains("volume clean is a clone"), "{refused:?}");
     }
@@ -84,7 +84,7 @@ fn a_training_set_is_forked_cleaned_compared_promoted_and_put_back() {
     let mut training = fs::File::open(path(&photos, 0)).expect("open");
     let mut begun = vec![0; 1 << 20];
     training.read_exact(&mut begun).expect("read");
-    fabric.weft(&["volume", "promote", "clean"]);
+    cluster.weft(&["volume", "promote", "clean"]);
     for mount in [&anna.path, &colleague.path] {
         wait_for("the promotion to be visible", || !path(&mount.join("photos"), 0).exists());
         assert!(content(&mount.join("photos")) == cleaned);
@@ -93,21 +93,21 @@ fn a_training_set_is_forked_cleaned_compared_promoted_and_put_back() {
     training.read_to_end(&mut begun).expect("continue reading");
     assert!(begun == photo(0), "an open file keeps reading the old volume");
     drop(training);
-    fabric.weft(&["volume", "promote", "clean", "--as", "photos"]);
+    cluster.weft(&["volume", "promote", "clean", "--as", "photos"]);
     wait_for("the original to be visible again", || path(&photos, 0).exists());
 
     // Promote for good: flatten the clone and delete its origin.
-    fabric.weft(&["volume", "promote", "clean"]);
-    fabric.weft(&["volume", "settle", "photos"]);
-    fabric.weft(&["volume", "delete", "clean", "--yes"]);
+    cluster.weft(&["volume", "promote", "clean"]);
+    cluster.weft(&["volume", "settle", "photos"]);
+    cluster.weft(&["volume", "delete", "clean", "--yes"]);
     wait_for("the origin to be gone", || {
-        let volumes = json(&fabric.weft(&["volume", "list", "--json"]));
+        let volumes = json(&cluster.weft(&["volume", "list", "--json"]));
         !volumes.as_array().expect("a list").iter().any(|volume| volume["name"] == "clean")
     });
     wait_for("the promotion to be visible", || !path(&photos, 0).exists());
     assert!(content(&photos) == cleaned, "the flattened clone is complete");
     anna.unmount();
     colleague.unmount();
-    let found = fabric.try_weft(&["fsck", "--deep"]);
+    let found = cluster.try_weft(&["fsck", "--deep"]);
     assert_eq!(found.status.code(), Some(0), "{}", String::from_utf8_lossy(&found.stdout));
 }

@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use weft_client::{Client, ClientParts, ConnectOptions, Cred, Credential, Ino, Name};
-use weft_tests::{Fabric, resident, say, wait_for};
+use weft_tests::{Cluster, resident, say, wait_for};
 
-use crate::memory::more_files;
+use crate::memory::raise_open_file_limit;
 
 /// Memory limit of the node during the flood.
-const NODE_MOST: u64 = 512 << 20;
+const MAX_NODE_MEMORY: u64 = 512 << 20;
 /// Limit on its open descriptors: far fewer than the connection attempts.
-const OPEN_MOST: usize = 900;
+const MAX_OPEN_FDS: usize = 900;
 /// Minimum fraction of the throughput under the full flood.
-const LEFT: f64 = 0.7;
+const MIN_THROUGHPUT: f64 = 0.7;
 /// Duration of each measurement, without and with the flood.
 const MEASURED: Duration = Duration::from_secs(20);
 
-const SENSELESS: [&[u8]; 3] = [
+const GARBAGE: [&[u8]; 3] = [
     b"GET / HTTP/1.1\r\nhost: weft\r\n\r\n",
     // A ClientHello that is shorter than its declared length.
     &[22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3, 7, 7, 7, 7, 7, 7, 7, 7],
@@ -30,12 +30,12 @@ const SENSELESS: [&[u8]; 3] = [
 ];
 
 /// Writes, reads and removes small files until `stop`. Returns the number of files.
-fn work(fabric: &Fabric, stop: &AtomicBool) -> usize {
+fn work(cluster: &Cluster, stop: &AtomicBool) -> usize {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let credential = Credential::load(fabric.credential().expect("the cluster uses TLS")).expect("a credential");
+    let credential = Credential::load(cluster.credential().expect("the cluster uses TLS")).expect("a credential");
     runtime.expect("a runtime").block_on(async {
         let parts = ClientParts::with_credential(&credential).expect("a valid credential");
-        let client = Client::connect(ConnectOptions::new([fabric.connect()]), parts).await.expect("connect");
+        let client = Client::connect(ConnectOptions::new([cluster.connect()]), parts).await.expect("connect");
         let volume = client.volume("root").await.expect("the root volume");
         let tasks = (0..4u8).map(|task| {
             let volume = volume.clone();
@@ -62,7 +62,7 @@ fn work(fabric: &Fabric, stop: &AtomicBool) -> usize {
 }
 
 /// Opens `senseless` connections that send garbage and `silent` idle ones, over the time `spread`.
-fn crowd(addr: &str, senseless: usize, silent: usize, spread: Duration) -> Vec<TcpStream> {
+fn flood(addr: &str, senseless: usize, silent: usize, spread: Duration) -> Vec<TcpStream> {
     let (began, mut standing) = (Instant::now(), Vec::new());
     for n in 0..senseless.max(silent) {
         if n < silent {
@@ -72,7 +72,7 @@ fn crowd(addr: &str, senseless: usize, silent: usize, spread: Duration) -> Vec<T
             && let Ok(mut stream) = TcpStream::connect(addr)
         {
             // It may have been closed already.
-            let _ = stream.write_all(SENSELESS[n % SENSELESS.len()]);
+            let _ = stream.write_all(GARBAGE[n % GARBAGE.len()]);
         }
         let due = spread.mul_f64(n as f64 / senseless.max(silent) as f64);
         std::thread::sleep(due.saturating_sub(began.elapsed()));
@@ -81,12 +81,12 @@ fn crowd(addr: &str, senseless: usize, silent: usize, spread: Duration) -> Vec<T
 }
 
 #[test]
-fn a_crowd_of_strangers_holds_up_nobody_and_takes_little() {
+fn a_connection_flood_blocks_no_client_and_uses_bounded_resources() {
     let full = std::env::var_os("WEFT_FLOOD").is_some();
     let (senseless, silent) = if full { (10_000, 2_000) } else { (1_000, 1_500) };
-    more_files();
-    let fabric = Fabric::start_secure(1);
-    let (addr, pid) = (fabric.nodes[0].addr.clone(), fabric.nodes[0].pid().expect("the process is running"));
+    raise_open_file_limit();
+    let cluster = Cluster::start_secure(1);
+    let (addr, pid) = (cluster.nodes[0].addr.clone(), cluster.nodes[0].pid().expect("the process is running"));
     let timed = |stop: &AtomicBool| {
         std::thread::sleep(MEASURED);
         stop.store(true, Ordering::Relaxed);
@@ -95,15 +95,15 @@ fn a_crowd_of_strangers_holds_up_nobody_and_takes_little() {
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| timed(&stop));
-            work(&fabric, &stop)
+            work(&cluster, &stop)
         })
     });
 
     let spread = if full { MEASURED } else { Duration::ZERO };
     let (stop, most_open) = (AtomicBool::new(false), AtomicUsize::new(0));
     let done = std::thread::scope(|scope| {
-        let working = scope.spawn(|| work(&fabric, &stop));
-        let crowding = scope.spawn(|| crowd(&addr, senseless, silent, spread));
+        let working = scope.spawn(|| work(&cluster, &stop));
+        let crowding = scope.spawn(|| flood(&addr, senseless, silent, spread));
         while !crowding.is_finished() {
             let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the node runs").count();
             most_open.fetch_max(open, Ordering::Relaxed);
@@ -116,16 +116,16 @@ fn a_crowd_of_strangers_holds_up_nobody_and_takes_little() {
         done
     });
     wait_for("most connections to be counted", || {
-        let count = |name: &str| fabric.metric(0, name).unwrap_or(0) as usize;
+        let count = |name: &str| cluster.metric(0, name).unwrap_or(0) as usize;
         count("weft_trust_refused_total") + count("weft_trust_crowded_total") > (senseless + silent) / 2
     });
     let (open, (_, most)) = (most_open.load(Ordering::Relaxed), resident(pid));
     say(&format!("peak: {open} open descriptors, {} MiB", most >> 20));
-    assert!(open < OPEN_MOST, "{open} descriptors were open");
-    assert!(most < NODE_MOST, "the node used {} MiB", most >> 20);
+    assert!(open < MAX_OPEN_FDS, "{open} descriptors were open");
+    assert!(most < MAX_NODE_MEMORY, "the node used {} MiB", most >> 20);
     if let Some(alone) = alone {
         let left = done as f64 / alone as f64;
         say(&format!("throughput under the flood: {left:.2} of {alone} files in {MEASURED:?}"));
-        assert!(left > LEFT, "less than {LEFT} of the throughput is left");
+        assert!(left > MIN_THROUGHPUT, "less than {MIN_THROUGHPUT} of the throughput is left");
     }
 }

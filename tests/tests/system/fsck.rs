@@ -7,13 +7,13 @@ use std::path::Path;
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use weft_tests::{Fabric, OPTIMISED, own_files, say};
+use weft_tests::{Cluster, OPTIMISED, say, unshare_fd_table};
 
 /// In each file of a directory, flips a bit in the first occurrence of `needle` within 4 MiB. Returns the number of
 /// flips.
-fn flip(folder: &Path, needle: &[u8]) -> usize {
+fn flip(directory: &Path, needle: &[u8]) -> usize {
     let mut flipped = 0;
-    for entry in fs::read_dir(folder).expect("list the segments") {
+    for entry in fs::read_dir(directory).expect("list the segments") {
         let path = entry.expect("an entry").path();
         let file = fs::File::options().read(true).write(true).open(path).expect("open a segment");
         let mut bytes = Vec::new();
@@ -27,27 +27,27 @@ fn flip(folder: &Path, needle: &[u8]) -> usize {
 }
 
 #[test]
-fn rot_on_one_node_is_found_and_the_file_is_named() {
+fn corruption_is_found_and_its_file_is_named() {
     // Otherwise the scrubber could repair the corruption before fsck finds it.
-    let mut fabric = Fabric::start_on(&[None; 3], "[chunks]\nscrub_mib_s = 0\n");
+    let mut cluster = Cluster::start_on(&[None; 3], "[chunks]\nscrub_mib_s = 0\n");
     let content: Vec<u8> = (0..200_000u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
-    let file = fabric.folder().join("content");
+    let file = cluster.directory().join("content");
     fs::write(&file, &content).expect("write a file");
     let file = file.to_str().expect("a UTF-8 path").to_string();
-    fabric.weft(&["mkdir", "-p", "/some/where"]);
+    cluster.weft(&["mkdir", "-p", "/some/where"]);
     for name in ["one", "two"] {
-        fabric.weft(&["put", &file, &format!("/some/where/{name}")]);
+        cluster.weft(&["put", &file, &format!("/some/where/{name}")]);
     }
-    let found: serde_json::Value = serde_json::from_str(&fabric.weft(&["fsck", "--deep", "--json"])).expect("JSON");
+    let found: serde_json::Value = serde_json::from_str(&cluster.weft(&["fsck", "--deep", "--json"])).expect("JSON");
     assert_eq!((&found["verdict"], &found["chunks"], &found["copies"]), (&"clean".into(), &2.into(), &6.into()));
     assert!(found["groups"].as_array().expect("groups").iter().all(|group| group["equal"] == true), "{found}");
-    assert!(fabric.weft(&["fsck"]).ends_with("clean\n"));
-    assert_eq!(fabric.try_weft(&["fsck", "nothing"]).status.code(), Some(1), "no such volume");
+    assert!(cluster.weft(&["fsck"]).ends_with("clean\n"));
+    assert_eq!(cluster.try_weft(&["fsck", "nothing"]).status.code(), Some(1), "no such volume");
 
     // Corrupt it while it runs: after a restart it would fetch what it has lost.
-    let segments = |node: usize| fabric.nodes[node].folder.join("data/chunks/segments");
+    let segments = |node: usize| cluster.nodes[node].directory.join("data/chunks/segments");
     assert_eq!(flip(&segments(1), &content[100_000..100_064]), 1, "the first copy in the segment");
-    let damaged = fabric.try_weft(&["fsck", "--deep", "--rate", "1000"]);
+    let damaged = cluster.try_weft(&["fsck", "--deep", "--rate", "1000"]);
     let said = String::from_utf8_lossy(&damaged.stdout);
     assert_eq!(damaged.status.code(), Some(3), "{damaged:?}");
     let named = said.contains("in /some/where/one") || said.contains("in /some/where/two");
@@ -57,32 +57,32 @@ fn rot_on_one_node_is_found_and_the_file_is_named() {
     // A chunk that is corrupt on all nodes cannot be repaired.
     let lost: Vec<u8> = content.iter().map(|byte| byte ^ 0x5a).collect();
     fs::write(&file, &lost).expect("write a file");
-    fabric.weft(&["put", &file, "/some/where/lost"]);
+    cluster.weft(&["put", &file, "/some/where/lost"]);
     for node in 0..3 {
         assert_eq!(flip(&segments(node), &lost[100_000..100_064]), 1, "node {}", node + 1);
     }
-    let damaged = fabric.try_weft(&["fsck", "--deep"]);
+    let damaged = cluster.try_weft(&["fsck", "--deep"]);
     let said = String::from_utf8_lossy(&damaged.stdout);
     assert_eq!(damaged.status.code(), Some(3), "{damaged:?}");
     assert!(said.contains("NO WHOLE COPY is left") && said.contains("in /some/where/lost"), "{said}");
-    fabric.weft(&["rm", "/some/where/lost"]);
+    cluster.weft(&["rm", "/some/where/lost"]);
 
     // The copies on a node that is down cannot be checked.
-    fabric.nodes[1].kill();
-    let away = fabric.try_weft(&["fsck", "--timeout", "10"]);
+    cluster.nodes[1].kill();
+    let away = cluster.try_weft(&["fsck", "--timeout", "10"]);
     assert_eq!(away.status.code(), Some(4), "{away:?}");
 }
 
 /// Files created and removed during a check are not reported as damage, and the check blocks no writer.
 #[test]
-fn a_site_is_checked_while_others_work() {
+fn fsck_is_clean_under_load() {
     const CHECKS: usize = 3;
     const FILES: u64 = if OPTIMISED { 500 } else { 100 };
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     let (done, written) = (AtomicBool::new(false), AtomicU64::new(0));
     let work = |root: &Path| {
-        own_files();
+        unshare_fd_table();
         fs::create_dir(root).expect("create a directory");
         for n in 0u64.. {
             if done.load(Ordering::Relaxed) {
@@ -105,7 +105,7 @@ fn a_site_is_checked_while_others_work() {
         while (checks.len() < CHECKS || written.load(Ordering::Relaxed) < FILES)
             && workers.iter().all(|worker| !worker.is_finished())
         {
-            checks.push(fabric.try_weft(&["fsck", "--deep"]));
+            checks.push(cluster.try_weft(&["fsck", "--deep"]));
         }
         done.store(true, Ordering::Relaxed);
         checks
@@ -116,5 +116,5 @@ fn a_site_is_checked_while_others_work() {
         assert!(matches!(check.status.code(), Some(0 | 4)), "{check:?}");
     }
     mount.unmount();
-    fabric.weft(&["fsck", "--deep"]);
+    cluster.weft(&["fsck", "--deep"]);
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use weft_tests::{Ballast, Fabric, evict, wait_for};
+use weft_tests::{Ballast, Cluster, evict, wait_for};
 
 /// A large reserve for the log and the records, which leaves little space for chunks.
 const SETTINGS: &str = "[chunks]\nsegment_mib = 16\nreserve_mib = 400\n";
@@ -33,26 +33,26 @@ fn check(root: &Path, files: impl Iterator<Item = usize>) {
     }
 }
 
-fn status_of(fabric: &Fabric, node: usize) -> Option<String> {
-    let status = fabric.status()?;
+fn status_of(cluster: &Cluster, node: usize) -> Option<String> {
+    let status = cluster.status()?;
     let nodes = status["nodes"].as_array()?;
     nodes.iter().find(|known| known["id"] == node as u64)?["status"].as_str().map(String::from)
 }
 
 #[test]
-fn writes_go_past_a_server_that_is_full() {
-    let mut fabric = Fabric::start_on(&[None, None, None, SMALL], SETTINGS);
-    let mut mount = fabric.mount();
-    write_all(&fabric, &mount.path, 0..4);
-    let ballast = Ballast::leave(&fabric.nodes[3].folder, 390);
+fn writes_avoid_a_full_server() {
+    let mut cluster = Cluster::start_on(&[None, None, None, SMALL], SETTINGS);
+    let mut mount = cluster.mount();
+    write_all(&cluster, &mount.path, 0..4);
+    let ballast = Ballast::leave(&cluster.nodes[3].directory, 390);
     let mut files = 4;
     // Three of four servers hold each chunk.
     wait_for("the small server to be marked full", || {
-        write_all(&fabric, &mount.path, files..files + 1);
+        write_all(&cluster, &mount.path, files..files + 1);
         files += 1;
-        status_of(&fabric, 4).as_deref() == Some("full")
+        status_of(&cluster, 4).as_deref() == Some("full")
     });
-    write_all(&fabric, &mount.path, files..files + 8);
+    write_all(&cluster, &mount.path, files..files + 8);
     files += 8;
     evict(&mount.path);
     check(&mount.path, 0..files);
@@ -60,63 +60,63 @@ fn writes_go_past_a_server_that_is_full() {
         fs::remove_file(mount.path.join(format!("f{n}"))).expect("remove");
     }
     drop(ballast);
-    wait_for("the small server to have space again", || status_of(&fabric, 4).as_deref() == Some("up"));
-    fabric.wait_whole();
+    wait_for("the small server to have space again", || status_of(&cluster, 4).as_deref() == Some("up"));
+    cluster.wait_healthy();
     mount.unmount();
 }
 
-fn write_all(fabric: &Fabric, root: &Path, files: std::ops::Range<usize>) {
+fn write_all(cluster: &Cluster, root: &Path, files: std::ops::Range<usize>) {
     for n in files {
-        write(root, n).unwrap_or_else(|error| panic!("write file {n}: {error}\n{}", fabric.logs()));
+        write(root, n).unwrap_or_else(|error| panic!("write file {n}: {error}\n{}", cluster.logs()));
     }
 }
 
 #[test]
-fn one_full_disk_of_three_stops_nobody() {
-    let mut fabric = Fabric::start_on(&[None, None, SMALL], SETTINGS);
-    let mut mount = fabric.mount();
-    write_all(&fabric, &mount.path, 0..4);
-    let ballast = Ballast::leave(&fabric.nodes[2].folder, 390);
+fn one_full_disk_of_three_blocks_no_writes() {
+    let mut cluster = Cluster::start_on(&[None, None, SMALL], SETTINGS);
+    let mut mount = cluster.mount();
+    write_all(&cluster, &mount.path, 0..4);
+    let ballast = Ballast::leave(&cluster.nodes[2].directory, 390);
     let mut files = 4;
     // Each chunk has a copy on each server while there is space.
     wait_for("the third server to be marked full", || {
-        write_all(&fabric, &mount.path, files..files + 1);
+        write_all(&cluster, &mount.path, files..files + 1);
         files += 1;
-        status_of(&fabric, 3).as_deref() == Some("full")
+        status_of(&cluster, 3).as_deref() == Some("full")
     });
-    write_all(&fabric, &mount.path, files..files + 4);
+    write_all(&cluster, &mount.path, files..files + 4);
     files += 4;
     evict(&mount.path);
     check(&mount.path, 0..files);
     fs::remove_file(mount.path.join("f0")).expect("remove");
     drop(ballast);
     // With space again, the server backfills and rejoins.
-    fabric.wait_whole();
-    write_all(&fabric, &mount.path, files..files + 1);
-    let mut fresh = fabric.mount();
+    cluster.wait_healthy();
+    write_all(&cluster, &mount.path, files..files + 1);
+    let mut fresh = cluster.mount();
     check(&fresh.path, 1..=files);
     fresh.unmount();
     mount.unmount();
 }
 
 #[test]
-fn on_disks_full_to_the_brim_things_can_be_removed() {
-    let mut fabric = Fabric::start_on(&[SMALL; 3], SETTINGS);
-    let mut mount = fabric.mount();
+fn files_can_be_removed_on_critically_full_disks() {
+    let mut cluster = Cluster::start_on(&[SMALL; 3], SETTINGS);
+    let mut mount = cluster.mount();
     let (root, own) = (mount.path.clone(), mount.path.join("own"));
     fs::create_dir(&own).expect("create a directory");
     for n in 0..200 {
         fs::write(own.join(n.to_string()), "few bytes lie in the records").expect("write a little");
     }
-    write_all(&fabric, &root, 0..2);
-    let ballast: Vec<Ballast> = fabric.nodes.iter().map(|node| Ballast::leave(&node.folder, 190)).collect();
+    write_all(&cluster, &root, 0..2);
+    let ballast: Vec<Ballast> = cluster.nodes.iter().map(|node| Ballast::leave(&node.directory, 190)).collect();
     wait_for("all servers to be marked critically full", || {
-        (1..=3).all(|id| status_of(&fabric, id).as_deref() == Some("packed"))
+        (1..=3).all(|id| status_of(&cluster, id).as_deref() == Some("packed"))
     });
     let full = |result: std::io::Result<()>| match result {
         Ok(()) => false,
         Err(error) => {
-            assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}\n{}", fabric.logs());
+            assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}\n{}", cluster.logs());
             true
         }
     };
@@ -145,9 +145,9 @@ fn on_disks_full_to_the_brim_things_can_be_removed() {
 }
 
 #[test]
-fn full_servers_refuse_clearly_and_go_on_when_there_is_room() {
-    let mut fabric = Fabric::start_on(&[SMALL; 3], SETTINGS);
-    let mut mount = fabric.mount();
+fn full_servers_return_enospc_and_resume_when_space_is_freed() {
+    let mut cluster = Cluster::start_on(&[SMALL; 3], SETTINGS);
+    let mut mount = cluster.mount();
     let mut files = 0;
     let error = loop {
         match write(&mount.path, files) {
@@ -156,7 +156,7 @@ fn full_servers_refuse_clearly_and_go_on_when_there_is_room() {
         }
         assert!(files * FILE < 2 << 30, "the disks never fill up");
     };
-    assert_eq!(error.kind(), ErrorKind::StorageFull, "after {files} files: {error}\n{}", fabric.logs());
+    assert_eq!(error.kind(), ErrorKind::StorageFull, "after {files} files: {error}\n{}", cluster.logs());
     assert!(files > 4, "only {files} files");
     // The failed file may be partially written, so it is not checked.
     fs::remove_file(mount.path.join(format!("f{files}"))).expect("remove the failed file");

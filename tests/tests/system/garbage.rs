@@ -3,29 +3,29 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use weft_tests::{Fabric, run, say, used, wait_for};
+use weft_tests::{Cluster, run, say, used, wait_for};
 
 /// Time allowed for the GC grace period, reaping and an orphan scan, on a slow machine.
-const LONGEST: Duration = Duration::from_secs(180);
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Disk usage of each node's data directory.
-fn taken(fabric: &Fabric) -> Vec<u64> {
-    fabric.nodes.iter().map(|node| used(&node.folder.join("data"))).collect()
+fn taken(cluster: &Cluster) -> Vec<u64> {
+    cluster.nodes.iter().map(|node| used(&node.directory.join("data"))).collect()
 }
 
 /// Disk usage once it is stable: a node preallocates segments after it starts.
-fn settled(fabric: &Fabric) -> Vec<u64> {
-    let mut looks = vec![taken(fabric)];
+fn settled(cluster: &Cluster) -> Vec<u64> {
+    let mut looks = vec![taken(cluster)];
     wait_for("disk usage to stabilise", || {
         std::thread::sleep(Duration::from_secs(1));
-        looks.push(taken(fabric));
+        looks.push(taken(cluster));
         looks.len() > 5 && looks[looks.len() - 5..].iter().all(|look| Some(look) == looks.last())
     });
     looks.pop().unwrap_or_default()
 }
 
-fn chunks(fabric: &Fabric) -> Vec<u64> {
-    let status = fabric.nodes.iter().map(|node| {
+fn chunks(cluster: &Cluster) -> Vec<u64> {
+    let status = cluster.nodes.iter().map(|node| {
         let page = run("curl", &["-s", &format!("http://{}/metrics", node.http)]);
         let line = page.lines().find_map(|line| line.strip_prefix("weft_chunks "));
         line.and_then(|value| value.parse().ok()).unwrap_or(u64::MAX)
@@ -35,61 +35,61 @@ fn chunks(fabric: &Fabric) -> Vec<u64> {
 
 #[test]
 #[ignore = "long tier: writes 750 MB; node/tests/sites/garbage.rs is the quick one"]
-fn after_everything_is_removed_the_disks_are_as_empty_as_before() {
-    let mut fabric = Fabric::start(3);
-    for node in &mut fabric.nodes {
+fn removing_everything_reclaims_all_space() {
+    let mut cluster = Cluster::start(3);
+    for node in &mut cluster.nodes {
         node.stop();
         node.configure("[chunks]\nkeep_freed_s = 1\nwalk_s = 10");
         node.start();
     }
-    fabric.wait_whole();
-    let at_first = settled(&fabric);
-    let mut mount = fabric.mount();
+    cluster.wait_healthy();
+    let at_first = settled(&cluster);
+    let mut mount = cluster.mount();
     let root = mount.path.join("much");
-    for folder in 0..20 {
-        let folder = root.join(format!("{folder}"));
-        fs::create_dir_all(&folder).expect("create a directory");
+    for directory in 0..20 {
+        let directory = root.join(format!("{directory}"));
+        fs::create_dir_all(&directory).expect("create a directory");
         for file in 0..150 {
-            fs::write(folder.join(format!("{file}")), vec![file as u8; 5000 + file * 100]).expect("write a file");
+            fs::write(directory.join(format!("{file}")), vec![file as u8; 5000 + file * 100]).expect("write a file");
         }
     }
     for file in 0..3 {
         fs::write(root.join(format!("large{file}")), vec![file; 70 << 20]).expect("write a large file");
     }
     run("sync", &["-f", root.to_str().expect("a UTF-8 path")]);
-    let full = taken(&fabric);
+    let full = taken(&cluster);
     for (before, after) in at_first.iter().zip(&full) {
         assert!(after - before > 200 << 20, "{before} then {after} bytes of blocks");
     }
-    fabric.weft(&["snapshot", "create", "root@full"]);
-    fabric.weft(&["volume", "clone", "root@full", "fork"]);
+    cluster.weft(&["snapshot", "create", "root@full"]);
+    cluster.weft(&["volume", "clone", "root@full", "fork"]);
     fs::remove_dir_all(&root).expect("remove it all");
     // Ends the session, so that orphan chunks are deleted too.
     mount.unmount();
     // The snapshot and the clone still have all the data.
-    fabric.weft(&["fsck", "--deep"]);
-    let mut mount = fabric.mount();
+    cluster.weft(&["fsck", "--deep"]);
+    let mut mount = cluster.mount();
     for seen in ["fork", ".snapshot/full"] {
         let file = mount.path.join(seen).join("much/large1");
         assert!(fs::read(&file).expect("read") == vec![1; 70 << 20], "{}", file.display());
     }
     mount.unmount();
-    fabric.weft(&["volume", "delete", "fork", "--yes"]);
+    cluster.weft(&["volume", "delete", "fork", "--yes"]);
     // Refused until the clone is gone.
-    wait_for("the snapshot to be deleted", || fabric.try_weft(&["snapshot", "delete", "root@full"]).status.success());
+    wait_for("the snapshot to be deleted", || cluster.try_weft(&["snapshot", "delete", "root@full"]).status.success());
     let begun = Instant::now();
     loop {
-        let (left, now) = (chunks(&fabric), taken(&fabric));
+        let (left, now) = (chunks(&cluster), taken(&cluster));
         let gone = left.iter().all(|left| *left == 0);
         if gone && at_first.iter().zip(&now).all(|(first, now)| *now <= first + first / 20) {
             say(&format!("{at_first:?} bytes at first, {full:?} then, {now:?} now"));
             break;
         }
-        assert!(begun.elapsed() < LONGEST, "{left:?} chunks, {now:?} bytes of blocks, {at_first:?} at first");
+        assert!(begun.elapsed() < RECLAIM_TIMEOUT, "{left:?} chunks, {now:?} bytes of blocks, {at_first:?} at first");
         std::thread::sleep(Duration::from_millis(500));
     }
     // The reclaimed space is usable.
-    let mut mount = fabric.mount();
+    let mut mount = cluster.mount();
     fs::write(mount.path.join("again"), vec![7; 10 << 20]).expect("write again");
     assert!(fs::read(mount.path.join("again")).expect("read") == vec![7; 10 << 20]);
     mount.unmount();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-use weft_tests::{Fabric, alone, ends, free_port, is_mount, make_tree, run, signal, wait_for, weft};
+use weft_tests::{Cluster, alone, ends, free_port, is_mount, make_tree, run, signal, wait_for, weft};
 
 use crate::mirrors::{caught_up, same, trust};
 
@@ -16,16 +16,16 @@ const DRILL: &str = include_str!("../../../docs/operating/disaster.md");
 const UNSENT: &str = "unsent-2026-12-17T0640Z-3f2a";
 
 /// A user's shell on one machine: its files and its exported variables.
-struct Seat {
+struct Shell {
     /// For `/etc/weft`, `~` and the mount point.
-    folder: PathBuf,
+    directory: PathBuf,
     exported: BTreeMap<String, String>,
 }
 
-impl Seat {
-    fn new(folder: PathBuf) -> Seat {
-        std::fs::create_dir_all(folder.join(".config/weft")).expect("create a home directory");
-        Seat { folder, exported: BTreeMap::new() }
+impl Shell {
+    fn new(directory: PathBuf) -> Shell {
+        std::fs::create_dir_all(directory.join(".config/weft")).expect("create a home directory");
+        Shell { directory, exported: BTreeMap::new() }
     }
 
     fn command(&self, line: &str) -> Command {
@@ -39,8 +39,12 @@ impl Seat {
             weft().parent().expect("a parent directory").display(),
             std::env::var("PATH").expect("a path")
         );
-        command.args(["-e", "-c", script]).current_dir(&self.folder).stdin(Stdio::null());
-        command.env("PATH", path).env("HOME", &self.folder).env_remove("XDG_CONFIG_HOME").env_remove("WEFT_CREDENTIAL");
+        command.args(["-e", "-c", script]).current_dir(&self.directory).stdin(Stdio::null());
+        command
+            .env("PATH", path)
+            .env("HOME", &self.directory)
+            .env_remove("XDG_CONFIG_HOME")
+            .env_remove("WEFT_CREDENTIAL");
         command.envs(&self.exported);
         command
     }
@@ -66,17 +70,17 @@ fn block(after: &str) -> &'static str {
 }
 
 #[test]
-fn the_commands_of_the_guide_make_a_site_with_a_user() {
+fn the_operating_guide_creates_a_cluster_with_a_user() {
     let _alone = alone();
-    let folder = tempfile::Builder::new().prefix("weft-guide-").tempdir().expect("a directory");
+    let directory = tempfile::Builder::new().prefix("weft-guide-").tempdir().expect("a directory");
     let port = free_port();
-    let mut seats: Vec<Seat> = (1..=3).map(|n| Seat::new(folder.path().join(format!("machine{n}")))).collect();
+    let mut seats: Vec<Shell> = (1..=3).map(|n| Shell::new(directory.path().join(format!("machine{n}")))).collect();
     for (n, seat) in seats.iter().enumerate() {
-        let data = seat.folder.join("data");
+        let data = seat.directory.join("data");
         let text = format!("data = {data:?}\nlisten = \"127.0.0.{}:{port}\"\nhttp = \"\"\n", n + 1);
-        std::fs::write(seat.folder.join("node.toml"), text).expect("write the configuration");
+        std::fs::write(seat.directory.join("node.toml"), text).expect("write the configuration");
     }
-    seats.push(Seat::new(folder.path().join("anna")));
+    seats.push(Shell::new(directory.path().join("anna")));
     let (mut running, mut tokens, mut at, mut count) = (Running::default(), Vec::<String>::new(), vec![0], 0);
     for line in block("## A cluster of three machines").lines().filter(|line| !line.is_empty()) {
         if let Some(whose) = line.strip_prefix("# ") {
@@ -87,8 +91,8 @@ fn the_commands_of_the_guide_make_a_site_with_a_user() {
                 _ => panic!("unknown machine: {whose}"),
             };
             if at == [3] {
-                let theirs = seats[3].folder.join(".config/weft/credential");
-                std::fs::rename(seats[0].folder.join("anna.credential"), theirs).expect("hand the credential over");
+                let theirs = seats[3].directory.join(".config/weft/credential");
+                std::fs::rename(seats[0].directory.join("anna.credential"), theirs).expect("hand the credential over");
             }
             continue;
         }
@@ -96,7 +100,7 @@ fn the_commands_of_the_guide_make_a_site_with_a_user() {
         let line = line.split("  #").next().expect("a command").trim_end();
         for seat in &at {
             let seat = &mut seats[*seat];
-            let own = |path: &str| seat.folder.join(path).display().to_string();
+            let own = |path: &str| seat.directory.join(path).display().to_string();
             let mut line = line
                 .replace("10.0.0.", "127.0.0.")
                 .replace(":7400", &format!(":{port}"))
@@ -123,7 +127,7 @@ fn the_commands_of_the_guide_make_a_site_with_a_user() {
 }
 
 /// Runs a command, retrying while another machine is not up yet.
-fn done(seat: &Seat, line: &str) -> Output {
+fn done(seat: &Shell, line: &str) -> Output {
     let mut last = None;
     wait_for(line, || {
         let output = seat.command(line).output().expect("run it");
@@ -135,8 +139,8 @@ fn done(seat: &Seat, line: &str) -> Output {
     last.expect("the command succeeded")
 }
 
-fn mounted(seat: &Seat, line: &str) {
-    let path = seat.folder.join("mnt");
+fn mounted(seat: &Shell, line: &str) {
+    let path = seat.directory.join("mnt");
     std::fs::create_dir(&path).expect("make the mount point");
     let mut child = seat.command(line).stderr(Stdio::null()).spawn().expect("mount");
     let _unmount = Unmount(&path);
@@ -162,11 +166,11 @@ impl Drop for Unmount<'_> {
 }
 
 #[test]
-fn the_commands_for_two_sites_end_with_the_same_files() {
+fn the_sites_guide_mirrors_the_files() {
     let _alone = alone();
-    let folder = tempfile::Builder::new().prefix("weft-sites-").tempdir().expect("a directory");
-    let seat = Seat::new(folder.path().join("somebody"));
-    let photos = seat.folder.join("photos");
+    let directory = tempfile::Builder::new().prefix("weft-sites-").tempdir().expect("a directory");
+    let seat = Shell::new(directory.path().join("somebody"));
+    let photos = seat.directory.join("photos");
     make_tree(&photos, 60, 5).expect("make some photos");
     // Each site uses the next port for its metrics.
     let next_is_free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", port + 1)).is_ok();
@@ -175,7 +179,7 @@ fn the_commands_for_two_sites_end_with_the_same_files() {
     let chapter = SITES.split("## Five minutes, one machine").nth(1).expect("the chapter is there");
     let chapter = chapter.split("\n## ").next().expect("it begins somewhere");
     let own = |text: &str| {
-        let text = text.replace("/tmp/", &format!("{}/", folder.path().display()));
+        let text = text.replace("/tmp/", &format!("{}/", directory.path().display()));
         let text = text.replace("~/some/photos", photos.to_str().expect("a UTF-8 path"));
         text.replace("7400", &ports[0]).replace("7500", &ports[1])
     };
@@ -183,7 +187,7 @@ fn the_commands_for_two_sites_end_with_the_same_files() {
     let blocks: Vec<String> = blocks.map(own).collect();
     assert_eq!(blocks.len(), 4, "the sites, their trust, a mirror, and another name");
 
-    let mounts = ["centre-files", "edge-files"].map(|name| folder.path().join(name));
+    let mounts = ["centre-files", "edge-files"].map(|name| directory.path().join(name));
     let mut running = Running::default();
     let _unmount = mounts.each_ref().map(|mount| Unmount(mount));
     for line in blocks[0].lines() {
@@ -201,8 +205,8 @@ fn the_commands_for_two_sites_end_with_the_same_files() {
 }
 
 #[test]
-fn the_commands_of_the_drill_lead_to_the_other_site_and_back() {
-    let mut centre = Fabric::start(1);
+fn the_disaster_drill_fails_over_and_back() {
+    let mut centre = Cluster::start(1);
     let mut branch = centre.start_beside();
     trust(&branch, &centre, "centre", &centre.nodes[0].addr);
     trust(&centre, &branch, "branch", &branch.nodes[0].addr);
@@ -214,8 +218,8 @@ fn the_commands_of_the_drill_lead_to_the_other_site_and_back() {
 
     let blocks: Vec<&str> = DRILL.split("```sh\n").skip(1).filter_map(|block| block.split("```").next()).collect();
     let [before, gone, back, unsent, home] = blocks[..] else { panic!("the drill has {} parts", blocks.len()) };
-    let seat = Seat::new(centre.folder().join("somebody"));
-    let site = |name: &str, site: &Fabric| format!("{name}() {{ weft --connect {} \"$@\"; }}\n", site.connect());
+    let seat = Shell::new(centre.directory().join("somebody"));
+    let site = |name: &str, site: &Cluster| format!("{name}() {{ weft --connect {} \"$@\"; }}\n", site.connect());
     let sites = site("centre", &centre) + &site("branch", &branch);
     let drill = |commands: &str| {
         let output = seat.shell(&format!("{sites}{commands}")).output().expect("run the commands");

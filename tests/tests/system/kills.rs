@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use weft_tests::{Fabric, OPTIMISED, own_files, say, wait_for};
+use weft_tests::{Cluster, OPTIMISED, say, unshare_fd_table, wait_for};
 
 const APPENDERS: u64 = 4;
 const NAMERS: u64 = 4;
@@ -27,7 +27,7 @@ const RECORD: usize = 64;
 /// Records that each appender writes before and after a fault.
 const WORK: u64 = if OPTIMISED { 300 } else { 20 };
 /// Latency limit of a call on the mount. The quick tier does not assert on timing.
-const LONGEST: Duration = if OPTIMISED { Duration::from_secs(10) } else { Duration::MAX };
+const MAX_LATENCY: Duration = if OPTIMISED { Duration::from_secs(10) } else { Duration::MAX };
 /// Maximum downtime of a node, in milliseconds.
 const DOWN_MS: u64 = if OPTIMISED { 6000 } else { 1500 };
 /// Between two operations of a worker. In the quick tier, eight at full speed would starve the nodes' recovery.
@@ -76,7 +76,7 @@ fn record(writer: u64, n: u64) -> Vec<u8> {
 /// Appends records, each synced before the next; `acked` counts those.
 fn append(shared: &Shared, path: &Path, writer: u64, acked: &AtomicU64) {
     let open = || OpenOptions::new().append(true).create(true).open(path);
-    own_files();
+    unshare_fd_table();
     let mut file = shared.timed("open", path, open);
     for n in 0.. {
         if shared.ended() {
@@ -103,7 +103,7 @@ fn check_records(shared: &Shared, path: &Path, writer: u64, acked: u64) {
 }
 
 /// A worker's mount, and a second mount through which it verifies what the nodes have.
-struct Place {
+struct WorkerMounts {
     own: PathBuf,
     other: PathBuf,
     /// Whether the second mount has listed the directory, so that the first holds no write lease and its changes are
@@ -111,8 +111,8 @@ struct Place {
     is_shared: bool,
 }
 
-impl Place {
-    fn folder(&self, shared: &Shared, worker: u64, round: u64) -> (PathBuf, PathBuf) {
+impl WorkerMounts {
+    fn directory(&self, shared: &Shared, worker: u64, round: u64) -> (PathBuf, PathBuf) {
         let name = format!("names{worker}-{}", if self.is_shared { 0 } else { round });
         let (own, other) = (self.own.join(&name), self.other.join(&name));
         shared.timed("make", &own, || fs::create_dir(&own));
@@ -124,9 +124,9 @@ impl Place {
 }
 
 /// Creates, overwrites, renames and removes files in its own directory, and verifies them on request.
-fn change_names(shared: &Shared, place: &Place, worker: u64, looked: &AtomicU64) {
-    own_files();
-    let (mut folder, mut seen) = place.folder(shared, worker, 0);
+fn change_names(shared: &Shared, place: &WorkerMounts, worker: u64, looked: &AtomicU64) {
+    unshare_fd_table();
+    let (mut directory, mut seen) = place.directory(shared, worker, 0);
     let mut rng = SmallRng::seed_from_u64(worker);
     let mut files: BTreeMap<String, Vec<u8>> = BTreeMap::new();
     let pick = |rng: &mut SmallRng, files: &BTreeMap<String, Vec<u8>>| {
@@ -135,16 +135,16 @@ fn change_names(shared: &Shared, place: &Place, worker: u64, looked: &AtomicU64)
     for n in 0u64.. {
         let round = shared.round.load(Ordering::Acquire);
         if looked.load(Ordering::Acquire) != round {
-            check_names(shared, &folder, &files);
+            check_names(shared, &directory, &files);
             // From here on the mount's write-back batch is guaranteed to be durable.
-            shared.timed("sync", &folder, || File::open(&folder)?.sync_all());
+            shared.timed("sync", &directory, || File::open(&directory)?.sync_all());
             check_names(shared, &seen, &files);
             if round != u64::MAX && !place.is_shared {
-                for path in files.keys().map(|name| folder.join(name)) {
+                for path in files.keys().map(|name| directory.join(name)) {
                     shared.timed("remove", &path, || fs::remove_file(&path));
                 }
-                shared.timed("remove", &folder, || fs::remove_dir(&folder));
-                (folder, seen) = place.folder(shared, worker, round);
+                shared.timed("remove", &directory, || fs::remove_dir(&directory));
+                (directory, seen) = place.directory(shared, worker, round);
                 files.clear();
             }
             looked.store(round, Ordering::Release);
@@ -154,7 +154,7 @@ fn change_names(shared: &Shared, place: &Place, worker: u64, looked: &AtomicU64)
         }
         std::thread::sleep(PAUSE);
         let fresh = format!("{worker}-{n}");
-        let path = folder.join(&fresh);
+        let path = directory.join(&fresh);
         match if files.len() < FILES { rng.random_range(0..10) } else { 9 } {
             0..5 => {
                 let len = [0, 10, 4000, 20_000, 200_000][rng.random_range(0..5)];
@@ -165,13 +165,15 @@ fn change_names(shared: &Shared, place: &Place, worker: u64, looked: &AtomicU64)
             5..7 => {
                 let Some(old) = pick(&mut rng, &files) else { continue };
                 let target = if rng.random_bool(0.5) { fresh } else { pick(&mut rng, &files).unwrap_or(fresh) };
-                shared.timed("rename", &folder.join(&old), || fs::rename(folder.join(&old), folder.join(&target)));
+                shared.timed("rename", &directory.join(&old), || {
+                    fs::rename(directory.join(&old), directory.join(&target))
+                });
                 let content = files.remove(&old).unwrap_or_default();
                 files.insert(target, content);
             }
             7 => {
                 let Some(old) = pick(&mut rng, &files) else { continue };
-                let path = folder.join(&old);
+                let path = directory.join(&old);
                 let mut file = shared.timed("open", &path, || OpenOptions::new().write(true).open(&path));
                 let at = rng.random_range(0..5000u64);
                 let bytes = vec![n as u8; 3000];
@@ -187,26 +189,26 @@ fn change_names(shared: &Shared, place: &Place, worker: u64, looked: &AtomicU64)
             }
             _ => {
                 let Some(old) = pick(&mut rng, &files) else { continue };
-                shared.timed("remove", &folder.join(&old), || fs::remove_file(folder.join(&old)));
+                shared.timed("remove", &directory.join(&old), || fs::remove_file(directory.join(&old)));
                 files.remove(&old);
             }
         }
     }
 }
 
-fn names(shared: &Shared, folder: &Path) -> Vec<String> {
-    let entries = shared.timed("list", folder, || fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>());
+fn names(shared: &Shared, directory: &Path) -> Vec<String> {
+    let entries = shared.timed("list", directory, || fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>());
     let mut found: Vec<String> =
         entries.into_iter().map(|entry| entry.file_name().into_string().expect("UTF-8")).collect();
     found.sort();
     found
 }
 
-fn check_names(shared: &Shared, folder: &Path, files: &BTreeMap<String, Vec<u8>>) {
-    let found = names(shared, folder);
-    assert!(found.iter().eq(files.keys()), "{}: {found:?} instead of {:?}", folder.display(), files.keys());
+fn check_names(shared: &Shared, directory: &Path, files: &BTreeMap<String, Vec<u8>>) {
+    let found = names(shared, directory);
+    assert!(found.iter().eq(files.keys()), "{}: {found:?} instead of {:?}", directory.display(), files.keys());
     for (name, content) in files {
-        let path = folder.join(name);
+        let path = directory.join(name);
         let bytes = shared.timed("read", &path, || fs::read(&path));
         assert!(bytes == *content, "{}: {} bytes differ from {}", path.display(), bytes.len(), content.len());
     }
@@ -228,41 +230,41 @@ enum Fault {
 const FAULTS: [Fault; 4] = [Fault::Kill, Fault::KillAll, Fault::Stop, Fault::Wipe];
 
 /// The leader of a random group, whose failure has the most impact.
-fn leader(fabric: &Fabric, rng: &mut SmallRng) -> usize {
-    let status = fabric.status();
+fn leader(cluster: &Cluster, rng: &mut SmallRng) -> usize {
+    let status = cluster.status();
     let groups = status.as_ref().and_then(|status| status["groups"].as_array());
     let leaders: Vec<u64> = groups.into_iter().flatten().filter_map(|group| group["leader"].as_u64()).collect();
     match leaders.is_empty() {
-        true => rng.random_range(0..fabric.nodes.len()),
+        true => rng.random_range(0..cluster.nodes.len()),
         false => leaders[rng.random_range(0..leaders.len())] as usize - 1,
     }
 }
 
-fn strike(fabric: &mut Fabric, rng: &mut SmallRng, fault: Fault) {
-    let any = rng.random_range(0..fabric.nodes.len());
-    let victim = if rng.random_bool(0.5) { leader(fabric, rng) } else { any };
+fn inject(cluster: &mut Cluster, rng: &mut SmallRng, fault: Fault) {
+    let any = rng.random_range(0..cluster.nodes.len());
+    let victim = if rng.random_bool(0.5) { leader(cluster, rng) } else { any };
     say(&format!("{fault:?} node {}", victim + 1));
     let pause = Duration::from_millis(rng.random_range(0..DOWN_MS));
     match fault {
         Fault::Kill => {
-            fabric.nodes[victim].kill();
+            cluster.nodes[victim].kill();
             std::thread::sleep(pause);
-            fabric.nodes[victim].start();
+            cluster.nodes[victim].start();
         }
         Fault::KillAll => {
-            fabric.nodes.iter_mut().for_each(|node| node.kill());
+            cluster.nodes.iter_mut().for_each(|node| node.kill());
             std::thread::sleep(pause / 4);
-            fabric.nodes.iter_mut().for_each(|node| node.start());
+            cluster.nodes.iter_mut().for_each(|node| node.start());
         }
         Fault::Stop => {
-            fabric.nodes[victim].signal(libc::SIGSTOP);
+            cluster.nodes[victim].signal(libc::SIGSTOP);
             std::thread::sleep(pause);
-            fabric.nodes[victim].signal(libc::SIGCONT);
+            cluster.nodes[victim].signal(libc::SIGCONT);
         }
         Fault::Wipe => {
             // Wait for full replication, or the wipe could destroy sole copies.
-            fabric.wait_whole();
-            fabric.wipe(victim);
+            cluster.wait_healthy();
+            cluster.wipe(victim);
         }
     }
 }
@@ -287,14 +289,14 @@ fn finish(workers: Vec<JoinHandle<()>>, shared: &Shared) {
 }
 
 #[test]
-fn kills_without_end_lose_nothing() {
+fn random_kills_lose_no_acknowledged_data() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let rounds = number("WEFT_ROUNDS").unwrap_or(FAULTS.len() as u64);
-    let longest = number("WEFT_LONGEST_WAIT_S").map_or(LONGEST, Duration::from_secs);
+    let longest = number("WEFT_LONGEST_WAIT_S").map_or(MAX_LATENCY, Duration::from_secs);
     let mut rng = SmallRng::seed_from_u64(number("WEFT_SEED").unwrap_or(1));
-    let mut fabric = Fabric::start(3);
+    let mut cluster = Cluster::start(3);
     // One mount does the work; the other verifies what the nodes have.
-    let (mut mount, mut other) = (fabric.mount(), fabric.mount());
+    let (mut mount, mut other) = (cluster.mount(), cluster.mount());
     let shared = Arc::new(Shared::default());
     let logs: Vec<(PathBuf, Arc<AtomicU64>)> =
         (0..APPENDERS).map(|n| (PathBuf::from(format!("log{n}")), Arc::default())).collect();
@@ -305,7 +307,7 @@ fn kills_without_end_lose_nothing() {
     }
     let looked: Vec<Arc<AtomicU64>> = (0..NAMERS).map(|_| Arc::default()).collect();
     for (n, looked) in looked.iter().enumerate() {
-        let place = Place { own: mount.path.clone(), other: other.path.clone(), is_shared: n % 2 == 0 };
+        let place = WorkerMounts { own: mount.path.clone(), other: other.path.clone(), is_shared: n % 2 == 0 };
         let (shared, looked) = (shared.clone(), looked.clone());
         workers.push(std::thread::spawn(move || change_names(&shared, &place, n as u64, &looked)));
     }
@@ -317,11 +319,11 @@ fn kills_without_end_lose_nothing() {
             _ => FAULTS[rng.random_range(0..FAULTS.len())],
         };
         let_them_work(&logs, &workers);
-        strike(&mut fabric, &mut rng, fault);
+        inject(&mut cluster, &mut rng, fault);
         let_them_work(&logs, &workers);
         // A new mount has nothing cached, so it shows what the nodes have.
         let acked: Vec<u64> = logs.iter().map(|(_, acked)| acked.load(Ordering::Acquire)).collect();
-        let mut fresh = fabric.mount();
+        let mut fresh = cluster.mount();
         for (writer, (name, _)) in logs.iter().enumerate() {
             check_records(&shared, &fresh.path.join(name), writer as u64, acked[writer]);
         }
@@ -343,7 +345,7 @@ fn kills_without_end_lose_nothing() {
     // Calls that were in progress at the last round's check have returned by now.
     let (waited, what) = shared.take_longest();
     assert!(waited <= longest, "{what} took {waited:?} after the last round");
-    fabric.wait_whole();
+    cluster.wait_healthy();
     for (writer, (name, acked)) in logs.iter().enumerate() {
         let acked = acked.load(Ordering::Acquire);
         assert!(acked > 0, "{} was never written", name.display());
@@ -351,5 +353,5 @@ fn kills_without_end_lose_nothing() {
     }
     mount.unmount();
     other.unmount();
-    fabric.weft(&["fsck", "--deep"]);
+    cluster.weft(&["fsck", "--deep"]);
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use weft_tests::{Fabric, Mount, ends, number, run, say, signal, wait_for};
+use weft_tests::{Cluster, Mount, ends, number, run, say, signal, wait_for};
 
 /// Locks a byte, reports it, and waits for input. Then locks a second byte, if one is given, or exits.
 const LOCKER: &str = "
@@ -49,7 +49,7 @@ for n in range(int(sys.argv[2])):
 ";
 
 /// Time allowed for revoking a silent holder's locks: 5.5 s, plus a margin for busy machines.
-const GIVEN_UP: Duration = Duration::from_secs(30);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Locker {
     child: Child,
@@ -102,18 +102,18 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
-fn a_lock_outlives_nodes_and_goes_with_its_mount() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+fn locks_survive_node_failures_and_are_released_with_their_mount() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     fs::write(a.path.join("file"), b"x").expect("write");
     let (here, there) = (a.path.join("file"), b.path.join("file"));
     let mut holder = Locker::start(&here, &["0"]);
     // One of them is the group's leader.
     for node in 0..3 {
-        fabric.nodes[node].kill();
+        cluster.nodes[node].kill();
         assert!(is_locked(&there) && is_locked(&here));
-        fabric.nodes[node].start();
-        fabric.wait_whole();
+        cluster.nodes[node].start();
+        cluster.wait_healthy();
     }
 
     // A deadlock across two mounts: one process gets EDEADLK, and the other proceeds.
@@ -133,13 +133,13 @@ fn a_lock_outlives_nodes_and_goes_with_its_mount() {
 }
 
 #[test]
-fn whoever_locks_a_file_alone_hardly_asks_for_it() {
+fn uncontended_locks_need_few_requests() {
     const TIMES: u64 = 2000;
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     let file = mount.path.join("file");
     fs::write(&file, b"x").expect("write");
-    let asked = || ["Meta/Apply", "Meta/Query", "Meta/Recalls"].map(|rpc| fabric.requests(rpc)).iter().sum::<u64>();
+    let asked = || ["Meta/Apply", "Meta/Query", "Meta/Recalls"].map(|rpc| cluster.requests(rpc)).iter().sum::<u64>();
     let before = asked();
     run("python3", &["-c", MANY, text(&file), &TIMES.to_string()]);
     let requests = asked() - before;
@@ -148,9 +148,9 @@ fn whoever_locks_a_file_alone_hardly_asks_for_it() {
 }
 
 #[test]
-fn a_stopped_mount_loses_its_locks_and_what_it_would_write_under_them() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+fn a_stopped_mount_loses_its_locks_and_its_writes_are_fenced() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     let [here, there] = [&a, &b].map(|mount| mount.path.join("file"));
     fs::write(&here, b"first").expect("write");
     let mut sleeper = Locker::run(WRITER, &here, &["sleep"]);
@@ -160,7 +160,7 @@ fn a_stopped_mount_loses_its_locks_and_what_it_would_write_under_them() {
     let mut other = Locker::run(WRITER, &there, &["other"]);
     let waited = stopped.elapsed();
     say(&format!("the lock of a stopped mount was granted to another after {waited:.1?}"));
-    assert!(waited < GIVEN_UP, "{waited:?}");
+    assert!(waited < REVOKE_TIMEOUT, "{waited:?}");
     other.go_on();
     assert_eq!(other.says(), "written");
     signal(pid, libc::SIGCONT);
@@ -178,17 +178,17 @@ fn a_stopped_mount_loses_its_locks_and_what_it_would_write_under_them() {
 
 /// `WEFT_TRANSACTIONS=200` for more of them.
 #[test]
-fn a_data_base_is_shared_by_two_mounts() {
+fn a_database_is_shared_by_two_mounts() {
     let each = number("WEFT_TRANSACTIONS", 6);
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     let base = |mount: &Mount| mount.path.join("base.db");
     run("sqlite3", &[text(&base(&a)), "CREATE TABLE t (who INTEGER, n INTEGER, sum INTEGER);"]);
     let writers: Vec<Child> = [&a, &b, &a, &b]
         .iter()
         .enumerate()
         .map(|(who, mount)| {
-            let script = fabric.folder().join(format!("{who}.sql"));
+            let script = cluster.directory().join(format!("{who}.sql"));
             let mut out = File::create(&script).expect("make a script");
             writeln!(out, ".timeout 600000\n.bail on").expect("write the script");
             for n in 0..each {

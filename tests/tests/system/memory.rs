@@ -8,19 +8,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use weft_client::{Client, ClientParts, ConnectOptions, Cred};
-use weft_tests::{Fabric, resident, say};
+use weft_tests::{Cluster, resident, say};
 
-const NODE_MOST: u64 = 512 << 20;
-const MOUNT_MOST: u64 = 384 << 20;
+const MAX_NODE_MEMORY: u64 = 512 << 20;
+const MAX_MOUNT_MEMORY: u64 = 384 << 20;
 /// Open files per directory.
-const PER_FOLDER: usize = 500;
+const FILES_PER_DIR: usize = 500;
 
 fn load(name: &str, usual: usize) -> usize {
     std::env::var(name).map_or(usual, |text| text.parse().expect("a number"))
 }
 
 /// Raises this process's open file limit to the hard limit.
-pub(crate) fn more_files() {
+pub(crate) fn raise_open_file_limit() {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: both calls only read or write the struct given to them.
     let raised = unsafe {
@@ -83,22 +83,22 @@ async fn clients(addrs: Vec<String>, count: usize) -> Vec<(Arc<Client>, weft_cli
 #[test]
 fn memory_is_bounded_under_many_open_files_and_clients() {
     let (files, count) = (load("WEFT_FILES", 500), load("WEFT_CLIENTS", 16));
-    more_files();
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+    raise_open_file_limit();
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     let mut open = Vec::new();
     for n in 0..files {
-        let folder = mount.path.join(format!("d{}", n / PER_FOLDER));
-        if n % PER_FOLDER == 0 {
-            fs::create_dir(&folder).expect("create a directory");
+        let directory = mount.path.join(format!("d{}", n / FILES_PER_DIR));
+        if n % FILES_PER_DIR == 0 {
+            fs::create_dir(&directory).expect("create a directory");
         }
         let mut file =
-            File::options().create(true).read(true).write(true).truncate(true).open(folder.join(n.to_string()));
+            File::options().create(true).read(true).write(true).truncate(true).open(directory.join(n.to_string()));
         let file_ = file.as_mut().expect("create");
         file_.write_all(&vec![n as u8; 10_000]).expect("write");
         open.push(file.expect("created"));
     }
-    let addrs: Vec<String> = fabric.nodes.iter().map(|node| node.addr.clone()).collect();
+    let addrs: Vec<String> = cluster.nodes.iter().map(|node| node.addr.clone()).collect();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     let sessions = runtime.block_on(clients(addrs, count));
@@ -112,15 +112,15 @@ fn memory_is_bounded_under_many_open_files_and_clients() {
         assert_eq!(byte[0], n as u8);
     }
     let mib = |bytes: u64| bytes >> 20;
-    for (n, node) in fabric.nodes.iter().enumerate() {
+    for (n, node) in cluster.nodes.iter().enumerate() {
         let (now, most) = resident(node.pid().expect("the process is running"));
         say(&format!("node {}: {} MiB, peak {} MiB", n + 1, mib(now), mib(most)));
-        assert!(most < NODE_MOST, "node {} used {} MiB", n + 1, mib(most));
+        assert!(most < MAX_NODE_MEMORY, "node {} used {} MiB", n + 1, mib(most));
     }
     let pid = mount.child().expect("the process is running").id();
     let (now, most) = resident(pid);
     say(&format!("mount: {} MiB, peak {} MiB, {files} files open, {count} clients", mib(now), mib(most)));
-    assert!(most < MOUNT_MOST, "the mount used {} MiB", mib(most));
+    assert!(most < MAX_MOUNT_MEMORY, "the mount used {} MiB", mib(most));
     runtime.block_on(async {
         for (client, file) in sessions {
             file.close().await.expect("close");

@@ -7,29 +7,29 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use weft_tests::{Fabric, Relay, Road, make_tree, run, wait_for};
+use weft_tests::{Cluster, LinkProfile, Relay, make_tree, run, wait_for};
 
 const MIB: u64 = 1 << 20;
 
 /// A WAN link with some loss, corruption and duplication.
-pub(crate) const ROAD: Road = Road {
+pub(crate) const WAN_LINK: LinkProfile = LinkProfile {
     delay: Duration::from_millis(10),
     jitter: Duration::from_millis(4),
     lost: 5,
-    harmed: 2,
-    doubled: 5,
+    corrupted: 2,
+    duplicated: 5,
     bytes_per_s: 24 << 20,
     cut: false,
 };
 
 /// Makes `here` trust `there`, and reach it at address `at`.
-pub(crate) fn trust(here: &Fabric, there: &Fabric, name: &str, at: &str) {
+pub(crate) fn trust(here: &Cluster, there: &Cluster, name: &str, at: &str) {
     trust_by(here, there, name, &["--at", at]);
 }
 
 /// Imports the trust bundle of `there` into `here`, with extra arguments.
-pub(crate) fn trust_by(here: &Fabric, there: &Fabric, name: &str, args: &[&str]) {
-    let card = here.folder().join(format!("{name}.site"));
+pub(crate) fn trust_by(here: &Cluster, there: &Cluster, name: &str, args: &[&str]) {
+    let card = here.directory().join(format!("{name}.site"));
     fs::write(&card, there.weft(&["site", "trust", "export"])).expect("write the trust bundle");
     let card = card.to_str().expect("a UTF-8 path");
     here.weft(&[&["site", "trust", "import", card, "--as", name][..], args].concat());
@@ -54,13 +54,13 @@ pub(crate) fn same(one: &Path, other: &Path) {
 }
 
 /// Waits until a mirror has caught up with its source.
-pub(crate) fn caught_up(site: &Fabric, volume: &str) -> serde_json::Value {
+pub(crate) fn caught_up(site: &Cluster, volume: &str) -> serde_json::Value {
     wait_for("a mirror", || site.try_weft(&["mirror", "status", volume, "--wait"]).status.success());
     status(site, volume)
 }
 
 /// A mirror's status.
-pub(crate) fn status(site: &Fabric, volume: &str) -> serde_json::Value {
+pub(crate) fn status(site: &Cluster, volume: &str) -> serde_json::Value {
     serde_json::from_str(&site.weft(&["mirror", "status", volume, "--json"])).expect("JSON from weft")
 }
 
@@ -73,10 +73,10 @@ pub(crate) fn noise(path: PathBuf, seed: u64, len: u64) {
 }
 
 #[test]
-fn a_mirror_survives_what_links_and_machines_do() {
-    let mut north = Fabric::start(1);
+fn a_mirror_survives_link_and_node_failures() {
+    let mut north = Cluster::start(1);
     let mut south = north.start_beside();
-    let relay = Relay::start(&north.nodes[0].addr, ROAD);
+    let relay = Relay::start(&north.nodes[0].addr, WAN_LINK);
     trust(&south, &north, "north", &relay.addr);
     trust(&north, &south, "south", &south.nodes[0].addr);
     north.weft(&["volume", "create", "data"]);
@@ -99,9 +99,9 @@ fn a_mirror_survives_what_links_and_machines_do() {
     wait_for("half of it", || relay.bytes() > all / 2);
     let handshakes = relay.handshakes();
     relay.renumber();
-    relay.set(Road { cut: true, ..ROAD });
+    relay.set(LinkProfile { cut: true, ..WAN_LINK });
     std::thread::sleep(Duration::from_secs(1));
-    relay.set(ROAD);
+    relay.set(WAN_LINK);
     wait_for("three quarters", || relay.bytes() > all / 4 * 3);
     assert_eq!(relay.handshakes(), handshakes, "the connection must survive an address change and an outage");
     if mirror.join("big0").exists() {
@@ -126,7 +126,7 @@ fn a_mirror_survives_what_links_and_machines_do() {
     assert_eq!(refused.raw_os_error(), Some(libc::EROFS));
 
     // The link fails permanently, and the sites diverge.
-    relay.set(Road { cut: true, ..ROAD });
+    relay.set(LinkProfile { cut: true, ..WAN_LINK });
     fs::write(source.join("late"), b"not sent").expect("write");
     south.weft(&["mirror", "promote", "copy"]);
     fs::write(mirror.join("new"), b"written here").expect("a promoted mirror is writable");
@@ -147,8 +147,8 @@ fn a_mirror_survives_what_links_and_machines_do() {
 }
 
 #[test]
-fn a_reverse_or_a_promote_by_mistake_is_taken_back() {
-    let mut north = Fabric::start(1);
+fn a_mistaken_reverse_or_promote_can_be_undone() {
+    let mut north = Cluster::start(1);
     let mut south = north.start_beside();
     trust(&south, &north, "north", &north.nodes[0].addr);
     trust(&north, &south, "south", &south.nodes[0].addr);
@@ -180,8 +180,8 @@ fn a_reverse_or_a_promote_by_mistake_is_taken_back() {
 }
 
 #[test]
-fn a_site_with_certificates_lets_in_whom_it_trusts() {
-    let mut north = Fabric::start_secure(1);
+fn a_tls_cluster_serves_only_trusted_sites() {
+    let mut north = Cluster::start_secure(1);
     let south = north.start_beside();
     north.weft(&["volume", "create", "data"]);
     trust(&south, &north, "north", &north.nodes[0].addr);
@@ -192,7 +192,7 @@ fn a_site_with_certificates_lets_in_whom_it_trusts() {
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "data", "--continuous"]);
     let trouble = || status(&south, "data")["trouble"].as_str().unwrap_or_default().to_string();
     wait_for("an error", || trouble().contains("weft site trust import"));
-    let audit = north.nodes[0].folder.join("data/audit/log");
+    let audit = north.nodes[0].directory.join("data/audit/log");
     wait_for("an audit record", || fs::read_to_string(&audit).is_ok_and(|lines| lines.contains("is not trusted here")));
 
     trust(&north, &south, "south", &south.nodes[0].addr);
@@ -203,7 +203,7 @@ fn a_site_with_certificates_lets_in_whom_it_trusts() {
     north.weft(&["volume", "create", "closed"]);
     let mount = north.mount();
     fs::set_permissions(mount.path.join("closed"), fs::Permissions::from_mode(0o700)).expect("close a volume");
-    let anna = north.folder().join("anna.credential");
+    let anna = north.directory().join("anna.credential");
     north.weft(&["user", "add", "anna", "--uids", "1000", "--out", anna.to_str().expect("a UTF-8 path")]);
     wait_for("a listing that skips one volume", || {
         let listed = north.try_weft_as(Some(&anna), &["mirror", "list"]);

@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use weft_tests::{Fabric, ends, is_mount, run, signal, wait_for, weft};
+use weft_tests::{Cluster, ends, is_mount, run, signal, wait_for, weft};
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
@@ -30,8 +30,8 @@ fn check_files(dir: &Path) {
 struct Point(PathBuf);
 
 impl Point {
-    fn new(fabric: &Fabric) -> Point {
-        let point = Point(fabric.folder().join("mnt-point"));
+    fn new(cluster: &Cluster) -> Point {
+        let point = Point(cluster.directory().join("mnt-point"));
         fs::create_dir(&point.0).unwrap();
         point
     }
@@ -53,76 +53,76 @@ impl Drop for Point {
 
 #[test]
 fn sighup_ends_a_mount_cleanly() {
-    let mut fabric = Fabric::start(1);
-    let mut mount = fabric.mount();
+    let mut cluster = Cluster::start(1);
+    let mut mount = cluster.mount();
     write_files(&mount.path.join("dir"));
     let child = mount.child().unwrap();
     signal(child.id(), libc::SIGHUP);
     assert!(ends(child) && child.wait().unwrap().success());
     assert!(!is_mount(&mount.path));
-    check_files(&fabric.mount().path.join("dir"));
+    check_files(&cluster.mount().path.join("dir"));
 }
 
 #[test]
 fn unmount_returns_once_every_volume_is_durable() {
-    let mut fabric = Fabric::start(1);
-    fabric.weft(&["volume", "create", "team", "--at", "/team"]);
-    let mut mount = fabric.mount();
+    let mut cluster = Cluster::start(1);
+    cluster.weft(&["volume", "create", "team", "--at", "/team"]);
+    let mut mount = cluster.mount();
     let held = File::open(&mount.path).unwrap();
-    let busy = fabric.try_weft(&["unmount", text(&mount.path)]);
+    let busy = cluster.try_weft(&["unmount", text(&mount.path)]);
     assert!(errors(&busy).contains("in use") && !busy.status.success() && is_mount(&mount.path), "{}", errors(&busy));
     drop(held);
     mount.unmount();
 
-    let mut mount = fabric.mount();
+    let mut mount = cluster.mount();
     ["dir", "team/dir"].iter().for_each(|dir| write_files(&mount.path.join(dir)));
-    fabric.weft(&["unmount", text(&mount.path)]);
+    cluster.weft(&["unmount", text(&mount.path)]);
     mount.child().unwrap().kill().unwrap();
     assert!(!is_mount(&mount.path));
-    assert!(errors(&fabric.try_weft(&["unmount", text(&mount.path)])).contains("not a weft mount point"));
-    let mount = fabric.mount();
+    assert!(errors(&cluster.try_weft(&["unmount", text(&mount.path)])).contains("not a weft mount point"));
+    let mount = cluster.mount();
     ["dir", "team/dir"].iter().for_each(|dir| check_files(&mount.path.join(dir)));
 }
 
 #[test]
 fn unmount_fails_while_data_cannot_be_stored() {
-    let mut fabric = Fabric::start(1);
-    let mount = fabric.mount_with(None, &["--timeout", "3s"]);
+    let mut cluster = Cluster::start(1);
+    let mount = cluster.mount_with(None, &["--timeout", "3s"]);
     let mut file = File::create(mount.path.join("file")).unwrap();
-    fabric.nodes[0].signal(libc::SIGSTOP);
+    cluster.nodes[0].signal(libc::SIGSTOP);
     std::io::Write::write_all(&mut file, b"held").unwrap();
     // Use a private descriptor table: closing an inherited descriptor would wait for the stopped node.
     let failed = std::thread::scope(|scope| {
         let unmount = scope.spawn(|| {
-            weft_tests::own_files();
-            fabric.try_weft(&["unmount", text(&mount.path)])
+            weft_tests::unshare_fd_table();
+            cluster.try_weft(&["unmount", text(&mount.path)])
         });
         unmount.join().unwrap()
     });
-    fabric.nodes[0].signal(libc::SIGCONT);
+    cluster.nodes[0].signal(libc::SIGCONT);
     assert!(errors(&failed).contains("could not be made durable") && is_mount(&mount.path), "{}", errors(&failed));
 }
 
 #[test]
 fn fstab_mounts_a_subdirectory_in_the_background_and_over_a_dead_mount() {
-    let mut fabric = Fabric::start_secure(1);
-    fabric.weft(&["volume", "create", "team", "--at", "/team"]);
-    let (whole, point) = (fabric.mount(), Point::new(&fabric));
+    let mut cluster = Cluster::start_secure(1);
+    cluster.weft(&["volume", "create", "team", "--at", "/team"]);
+    let (whole, point) = (cluster.mount(), Point::new(&cluster));
     fs::create_dir_all(whole.path.join("team/models/churn")).unwrap();
     fs::write(whole.path.join("team/models/churn/weights"), "7").unwrap();
-    let (credential, fstab) = (fabric.folder().join("shared.credential"), fabric.folder().join("fstab"));
-    fs::copy(fabric.credential().unwrap(), &credential).unwrap();
+    let (credential, fstab) = (cluster.directory().join("shared.credential"), cluster.directory().join("fstab"));
+    fs::copy(cluster.credential().unwrap(), &credential).unwrap();
     fs::set_permissions(&credential, fs::Permissions::from_mode(0o440)).unwrap();
     let mount =
-        |args: &[&str]| Command::new("mount").args(args).env("XDG_STATE_HOME", fabric.folder()).output().unwrap();
+        |args: &[&str]| Command::new("mount").args(args).env("XDG_STATE_HOME", cluster.directory()).output().unwrap();
     // `mount` ignores PATH, and the binary is not installed. So its path stands for the `weft` of `fuse.weft`.
     let kind = format!("fuse.{}", text(weft()));
     let options = format!("ro,volume=team,subdir=/models,credential={}", text(&credential));
-    let refused = mount(&["-t", &kind, &fabric.connect(), text(&point.0), "-o", &options]);
+    let refused = mount(&["-t", &kind, &cluster.connect(), text(&point.0), "-o", &options]);
     assert!(!refused.status.success() && errors(&refused).contains("group-readable"), "{}", errors(&refused));
 
     let line =
-        format!("{} {} {kind} _netdev,credential_group_readable,{options} 0 0\n", fabric.connect(), text(&point.0));
+        format!("{} {} {kind} _netdev,credential_group_readable,{options} 0 0\n", cluster.connect(), text(&point.0));
     fs::write(&fstab, line).unwrap();
     // The second run finds it in the mount table and does nothing.
     for _ in 0..2 {
@@ -140,18 +140,23 @@ fn fstab_mounts_a_subdirectory_in_the_background_and_over_a_dead_mount() {
     let mounted = mount(&["--fstab", text(&fstab), text(&point.0)]);
     assert!(mounted.status.success(), "{}", errors(&mounted));
     assert_eq!(fs::read(point.0.join("churn/weights")).unwrap(), b"7");
-    fabric.weft(&["unmount", text(&point.0)]);
+    cluster.weft(&["unmount", text(&point.0)]);
     assert!(!is_mount(&point.0), "the dead mount is gone too");
 }
 
 #[test]
 fn supplementary_groups_count_outside_the_mounts_pid_namespace() {
-    let fabric = Fabric::start(1);
-    let point = Point::new(&fabric);
-    fs::set_permissions(fabric.folder(), fs::Permissions::from_mode(0o755)).unwrap();
+    let cluster = Cluster::start(1);
+    let point = Point::new(&cluster);
+    fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755)).unwrap();
     let mut unshare = Command::new("unshare");
-    unshare.args(["--pid", "--kill-child"]).arg(weft()).args(["--connect", &fabric.connect(), "mount", text(&point.0)]);
-    let mut mount = unshare.env("XDG_CONFIG_HOME", fabric.folder()).spawn().unwrap();
+    unshare.args(["--pid", "--kill-child"]).arg(weft()).args([
+        "--connect",
+        &cluster.connect(),
+        "mount",
+        text(&point.0),
+    ]);
+    let mut mount = unshare.env("XDG_CONFIG_HOME", cluster.directory()).spawn().unwrap();
     wait_for("the mount", || is_mount(&point.0));
     let dir = point.0.join("team");
     fs::create_dir(&dir).unwrap();
@@ -171,7 +176,7 @@ fn supplementary_groups_count_outside_the_mounts_pid_namespace() {
     for script in ["touch $0/f", "cat $0/shared"] {
         assert!(errors(&in_group("501", script)).contains("Permission denied"), "{script}");
     }
-    fabric.weft(&["unmount", text(&point.0)]);
+    cluster.weft(&["unmount", text(&point.0)]);
     assert!(ends(&mut mount));
     mount.wait().unwrap();
 }

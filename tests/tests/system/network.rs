@@ -8,30 +8,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use weft_tests::{Fabric, free_port, run};
+use weft_tests::{Cluster, free_port, run};
 
 use crate::mirrors::caught_up;
 
 #[test]
 fn nodes_that_all_restart_at_new_addresses_elect_a_leader() {
-    let mut fabric = Fabric::start_secure(3);
-    fabric.weft(&["mkdir", "/before"]);
+    let mut cluster = Cluster::start_secure(3);
+    cluster.weft(&["mkdir", "/before"]);
     let mut silent = Vec::new();
-    for node in &mut fabric.nodes {
+    for node in &mut cluster.nodes {
         node.stop();
         // The old address accepts connections and never replies, which is as slow as dropping packets.
         silent.push(TcpListener::bind(&node.addr).unwrap());
         node.addr = format!("localhost:{}", free_port());
     }
-    let peers = format!("peers = {:?}", fabric.connect().split(',').collect::<Vec<_>>());
-    for node in &mut fabric.nodes {
+    let peers = format!("peers = {:?}", cluster.connect().split(',').collect::<Vec<_>>());
+    for node in &mut cluster.nodes {
         node.configure(&peers);
         node.start();
     }
-    fabric.wait_whole();
-    fabric.weft(&["mkdir", "/after"]);
-    assert_eq!(fabric.weft(&["ls", "/"]), "after\nbefore\n");
-    assert!((0..3).all(|node| fabric.report(node).is_some()), "the map has the names, not what they resolve to");
+    cluster.wait_healthy();
+    cluster.weft(&["mkdir", "/after"]);
+    assert_eq!(cluster.weft(&["ls", "/"]), "after\nbefore\n");
+    assert!((0..3).all(|node| cluster.report(node).is_some()), "the map has the names, not what they resolve to");
 }
 
 /// Forwards connections to `to`; while `slow` is set, at 2 MiB/s each.
@@ -61,25 +61,25 @@ fn proxy(to: String, slow: Arc<AtomicBool>) -> String {
 
 #[test]
 fn a_new_leader_commits_over_a_slow_link() {
-    let (mut fabric, slow) = (Fabric::start(3), Arc::new(AtomicBool::new(false)));
+    let (mut cluster, slow) = (Cluster::start(3), Arc::new(AtomicBool::new(false)));
     for node in 0..3 {
-        let outside = proxy(fabric.nodes[node].addr.clone(), slow.clone());
-        fabric.nodes[node].stop();
-        fabric.nodes[node].configure(&format!("advertise = {outside:?}"));
-        fabric.nodes[node].start();
-        fabric.wait_whole();
+        let outside = proxy(cluster.nodes[node].addr.clone(), slow.clone());
+        cluster.nodes[node].stop();
+        cluster.nodes[node].configure(&format!("advertise = {outside:?}"));
+        cluster.nodes[node].start();
+        cluster.wait_healthy();
     }
     // Small synced writes are inline in log entries, and a replication probe carries half of the log.
-    let mut mount = fabric.mount();
+    let mut mount = cluster.mount();
     let mut file = File::create(mount.path.join("file")).unwrap();
     (0..300).for_each(|_| file.write_all(&[7; 16 << 10]).and_then(|()| file.sync_all()).unwrap());
     drop(file);
     mount.unmount();
-    fabric.nodes.iter_mut().for_each(|node| node.stop());
+    cluster.nodes.iter_mut().for_each(|node| node.stop());
     slow.store(true, Ordering::Relaxed);
-    fabric.nodes[..2].iter_mut().for_each(|node| node.start());
+    cluster.nodes[..2].iter_mut().for_each(|node| node.start());
     weft_tests::wait_for("a commit", || {
-        fabric.try_weft(&["--timeout", "10", "mkdir", "-p", "/after"]).status.success()
+        cluster.try_weft(&["--timeout", "10", "mkdir", "-p", "/after"]).status.success()
     });
 }
 
@@ -107,7 +107,7 @@ fn ip(command: &str) {
 #[test]
 fn a_node_on_loopback_mirrors_from_a_second_address_of_a_wildcard_socket() {
     let cloud = Namespace::create();
-    let mut source = Fabric::start_secure(1);
+    let mut source = Cluster::start_secure(1);
     let edge = Namespace::create();
     ip(&format!("link add edge type veth peer name cloud netns {}", source.nodes[0].pid().unwrap()));
     ip("address add 10.77.0.9/24 dev edge");
@@ -126,10 +126,10 @@ fn a_node_on_loopback_mirrors_from_a_second_address_of_a_wildcard_socket() {
     node.configure(&format!("advertise = {outside:?}"));
     node.addr = loopback;
     node.start();
-    source.wait_whole();
+    source.wait_healthy();
     source.weft(&["volume", "create", "data", "--at", "/data"]);
     source.weft(&["mkdir", "/data/mirrored"]);
-    let card = source.folder().join("card");
+    let card = source.directory().join("card");
     fs::write(&card, edge_card).unwrap();
     source.weft(&["site", "trust", "import", card.to_str().unwrap(), "--as", "edge"]);
     fs::write(&card, source.weft(&["site", "trust", "export"])).unwrap();

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use weft_tests::{Fabric, evict, wait_for};
+use weft_tests::{Cluster, evict, wait_for};
 
 #[test]
 fn any_one_node_may_be_down() {
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     let root = mount.path.clone();
     // Some files go in the root, one request each; others in directories that the mount creates and leases.
     let place = |round: usize, n: usize| match n % 2 {
@@ -31,7 +31,7 @@ fn any_one_node_may_be_down() {
     };
     write(0);
     for node in 0..3 {
-        fabric.nodes[node].kill();
+        cluster.nodes[node].kill();
         // Reads from the kernel's cache would prove nothing.
         evict(&root);
         for round in 0..=node {
@@ -39,11 +39,11 @@ fn any_one_node_may_be_down() {
         }
         write(node + 1);
         check(node + 1);
-        fabric.nodes[node].start();
-        fabric.wait_whole();
+        cluster.nodes[node].start();
+        cluster.wait_healthy();
         let id = node as u64 + 1;
         wait_for("the node to catch up with its groups", || {
-            let Some(status) = fabric.status() else { return false };
+            let Some(status) = cluster.status() else { return false };
             let groups = status["groups"].as_array().expect("groups").clone();
             groups.iter().all(|group| {
                 let replicas = group["members"].as_array().expect("members");

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rustix::fs::{FallocateFlags, fallocate};
-use weft_tests::{Fabric, Mount, OPTIMISED, number, run, wait_for};
+use weft_tests::{Cluster, Mount, OPTIMISED, number, run, wait_for};
 
-fn two_mounts() -> (Mount, Mount, Fabric) {
-    let mut fabric = Fabric::start(3);
-    (fabric.mount(), fabric.mount(), fabric)
+fn two_mounts() -> (Mount, Mount, Cluster) {
+    let mut cluster = Cluster::start(3);
+    (cluster.mount(), cluster.mount(), cluster)
 }
 
 fn open(path: &Path) -> File {
@@ -165,7 +165,7 @@ fn descriptors_on_two_mounts_follow_one_model() {
 }
 
 #[test]
-fn gathered_appends_of_two_mounts_are_not_torn() {
+fn vectored_appends_of_two_mounts_are_not_torn() {
     let (a, b, _fabric) = two_mounts();
     for (parts, len, records) in [(600, 50, 400), (200, 5000, 8)] {
         let name = format!("log-{parts}");
@@ -188,8 +188,8 @@ fn gathered_appends_of_two_mounts_are_not_torn() {
 
 #[test]
 fn a_large_direct_append_keeps_its_order() {
-    let mut fabric = Fabric::start(1);
-    let mount = fabric.mount();
+    let mut cluster = Cluster::start(1);
+    let mount = cluster.mount();
     let path = mount.path.join("log");
     let record: Vec<u8> = (0..4u8).flat_map(|mib| std::iter::repeat_n(mib, 1 << 20)).collect();
     let mut file =
@@ -231,7 +231,7 @@ fn a_reader_follows_a_writer_that_never_pauses_or_closes() {
 
 #[test]
 fn ctime_stays_as_fstat_showed_it() {
-    let (a, b, fabric) = two_mounts();
+    let (a, b, cluster) = two_mounts();
     let times = |found: fs::Metadata| ((found.ctime(), found.ctime_nsec()), (found.mtime(), found.mtime_nsec()));
     let mut shown = Vec::new();
     for n in 0..20 {
@@ -241,7 +241,7 @@ fn ctime_stays_as_fstat_showed_it() {
         file.write_all(b"x").unwrap();
         shown.push((name, times(file.metadata().unwrap())));
     }
-    fabric.weft(&["sync", a.path.to_str().unwrap()]);
+    cluster.weft(&["sync", a.path.to_str().unwrap()]);
     for (name, (ctime, mtime)) in shown {
         assert!(ctime >= mtime);
         for mount in [&b, &a] {
@@ -252,19 +252,19 @@ fn ctime_stays_as_fstat_showed_it() {
 
 #[test]
 fn a_large_directory_is_changed_in_batches() {
-    let (a, b, fabric) = two_mounts();
+    let (a, b, cluster) = two_mounts();
     let files = number("WEFT_FILES", 5000);
     fs::create_dir(a.path.join("dir")).unwrap();
     (0..files).for_each(|n| drop(File::create(a.path.join(format!("dir/{n}"))).unwrap()));
-    fabric.weft(&["sync", a.path.to_str().unwrap()]);
-    let before = fabric.requests("Meta/Apply");
+    cluster.weft(&["sync", a.path.to_str().unwrap()]);
+    let before = cluster.requests("Meta/Apply");
     let dir = b.path.join("dir");
     for n in 0..500 {
         File::create(dir.join(format!("new{n}"))).unwrap();
         fs::rename(dir.join(n.to_string()), dir.join(format!("moved{n}"))).unwrap();
     }
     run("rm", &["-rf", dir.to_str().unwrap()]);
-    let requests = fabric.requests("Meta/Apply") - before;
+    let requests = cluster.requests("Meta/Apply") - before;
     assert!(requests < 600 + files / 50, "{requests} requests for {files} files");
     assert!(!a.path.join("dir").exists());
 }
@@ -295,9 +295,9 @@ assert count(later) == 3 and later.execute('PRAGMA integrity_check').fetchone() 
 
 #[test]
 fn sqlite_in_wal_mode_works_on_one_mount_at_a_time() {
-    let (a, b, fabric) = two_mounts();
+    let (a, b, cluster) = two_mounts();
     run("python3", &["-c", WAL, a.path.to_str().unwrap(), b.path.to_str().unwrap()]);
-    assert!(fabric.mount_log().contains("WAL mode"), "{}", fabric.mount_log());
+    assert!(cluster.mount_log().contains("WAL mode"), "{}", cluster.mount_log());
 
     // A file that stays is free for another mount after its last close.
     let lock = |mount: &Mount| {

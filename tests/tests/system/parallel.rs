@@ -15,7 +15,7 @@ use weft_core::namespace::op::Op;
 use weft_node::disk::RealDisk;
 use weft_node::meta::read_log;
 use weft_node::real::OsDice;
-use weft_tests::Fabric;
+use weft_tests::Cluster;
 
 const CLIENTS: u64 = 16;
 const OPS: usize = 60;
@@ -128,9 +128,9 @@ async fn work(client: Client, dir: Ino, seed: u64) {
 }
 
 #[test]
-fn sixteen_clients_leave_the_tree_that_the_log_says() {
-    let mut fabric = Fabric::start(3);
-    let addrs: Vec<String> = fabric.nodes.iter().map(|node| node.addr.clone()).collect();
+fn concurrent_clients_match_a_replay_of_the_log() {
+    let mut cluster = Cluster::start(3);
+    let addrs: Vec<String> = cluster.nodes.iter().map(|node| node.addr.clone()).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
     let (group, dir, found) = runtime.block_on(async {
         let client = connect(addrs.clone()).await;
@@ -160,11 +160,11 @@ fn sixteen_clients_leave_the_tree_that_the_log_says() {
         client.close().await.expect("close");
         (group, dir, found)
     });
-    for node in &mut fabric.nodes {
+    for node in &mut cluster.nodes {
         node.stop();
     }
     let mut model = Model::default();
-    for (_, entry) in runtime.block_on(logged(&fabric.nodes[0].folder.join("data"), group)) {
+    for (_, entry) in runtime.block_on(logged(&cluster.nodes[0].directory.join("data"), group)) {
         model.feed(&entry, dir);
     }
     let expected: BTreeMap<Bytes, (u64, u32)> =

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use weft_tests::{Fabric, OPTIMISED, PATIENCE, say};
+use weft_tests::{Cluster, OPTIMISED, PATIENCE, say};
 
 /// The quick tier's data size in MiB; and, below, its rate limit in MiB/s.
 const LITTLE: u64 = 48;
@@ -40,17 +40,17 @@ fn told(what: &str, took: &[Duration]) {
 }
 
 /// Polls a node's progress until the cluster is healthy. Returns how often progress was reported.
-fn follow(fabric: &Fabric, node: usize, limit: Option<u64>) -> u32 {
+fn follow(cluster: &Cluster, node: usize, limit: Option<u64>) -> u32 {
     let mut looks = 0;
     let began = Instant::now();
     loop {
-        assert!(began.elapsed() < PATIENCE, "not repaired:\n{}", fabric.logs());
+        assert!(began.elapsed() < PATIENCE, "not repaired:\n{}", cluster.logs());
         std::thread::sleep(Duration::from_millis(100));
-        let Some(status) = fabric.status() else { continue };
+        let Some(status) = cluster.status() else { continue };
         if status["healthy"] == true {
             return looks;
         }
-        let report = fabric.report(node).unwrap_or_default();
+        let report = cluster.report(node).unwrap_or_default();
         let progress = &report["chunk_health"]["catch_up"];
         let number = |key: &str| progress[key].as_u64().unwrap_or_default();
         if progress.is_null() || number("unknown") > 0 || number("bytes") + number("done_bytes") == 0 {
@@ -65,11 +65,11 @@ fn follow(fabric: &Fabric, node: usize, limit: Option<u64>) -> u32 {
 }
 
 #[test]
-fn a_lost_copy_is_made_again_within_the_limit() {
+fn a_lost_copy_is_repaired_within_the_rate_limit() {
     let measured = std::env::var("WEFT_MIB").ok().map(|text| text.parse::<u64>().expect("a number"));
     let (mib, limit) = (measured.unwrap_or(LITTLE), if measured.is_some() { 0 } else { LIMIT });
-    let mut fabric = Fabric::start_on(&[None, None, None], &format!("[chunks]\ncatch_up_mib_s = {limit}\n"));
-    let mut mount = fabric.mount();
+    let mut cluster = Cluster::start_on(&[None, None, None], &format!("[chunks]\ncatch_up_mib_s = {limit}\n"));
+    let mut mount = cluster.mount();
     for n in 0..mib.div_ceil(FILE_MIB) {
         let mut file = File::create(mount.path.join(format!("f{n}"))).expect("create");
         for piece in 0..FILE_MIB {
@@ -82,12 +82,12 @@ fn a_lost_copy_is_made_again_within_the_limit() {
         let began = Instant::now();
         told("before", &work(&path, || began.elapsed() > Duration::from_secs(10)));
     }
-    fabric.wait_whole();
-    fabric.wipe(2);
+    cluster.wait_healthy();
+    cluster.wipe(2);
     let (began, done) = (Instant::now(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let worker = scope.spawn(|| work(&path, || done.load(Ordering::Relaxed)));
-        let looks = follow(&fabric, 2, (limit > 0).then_some(limit << 20));
+        let looks = follow(&cluster, 2, (limit > 0).then_some(limit << 20));
         done.store(true, Ordering::Relaxed);
         told("meanwhile", &worker.join().expect("the writer"));
         assert!(!OPTIMISED || limit == 0 || looks > 0, "no progress was ever reported");
@@ -96,7 +96,7 @@ fn a_lost_copy_is_made_again_within_the_limit() {
     // A lower bound, so a slow machine cannot fail it.
     assert!(limit == 0 || took.as_secs() >= (mib - (AT_ONCE >> 20)) / limit, "{mib} MiB were fetched in {took:?}");
     say(&format!("{mib} MiB repaired in {took:?}: {:.0} MB/s", mib as f64 * 1.048_576 / took.as_secs_f64()));
-    let held = fabric.report(2).expect("the node's report")["chunk_bytes"].as_u64();
+    let held = cluster.report(2).expect("the node's report")["chunk_bytes"].as_u64();
     assert!(held >= Some(mib << 20), "the node holds {held:?} bytes");
     mount.unmount();
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use weft_tests::Fabric;
+use weft_tests::Cluster;
 
 const LEN: usize = 6000;
 
@@ -35,7 +35,7 @@ fn work(here: &Path, there: &Path, wanted: &AtomicUsize, stop: &AtomicBool) {
 }
 
 /// Checks that both directories of a snapshot are from one point in time. Returns the number of file pairs.
-fn look(root: &Path, name: &str) -> usize {
+fn check_snapshot(root: &Path, name: &str) -> usize {
     let snapshot = root.join(".snapshot").join(name);
     let (mut one, two) = (names(&snapshot.join("one")), names(&snapshot.join("two")));
     let chains = one.iter().filter(|name| name.starts_with("at-")).count();
@@ -54,18 +54,18 @@ fn look(root: &Path, name: &str) -> usize {
 }
 
 /// Stops the workers on drop, even after a failed check.
-pub(crate) struct Stops<'a>(pub(crate) &'a AtomicBool);
+pub(crate) struct StopOnDrop<'a>(pub(crate) &'a AtomicBool);
 
-impl Drop for Stops<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn each_snapshot_is_a_moment_and_stays_one() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+fn snapshots_are_point_in_time_and_immutable() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     let (one, two) = (a.path.join("one"), b.path.join("two"));
     fs::create_dir(&one).expect("create a directory");
     fs::create_dir(&two).expect("create a directory");
@@ -73,14 +73,14 @@ fn each_snapshot_is_a_moment_and_stays_one() {
     let (wanted, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     let mut seen = BTreeMap::new();
     std::thread::scope(|scope| {
-        let stops = Stops(&stop);
+        let stops = StopOnDrop(&stop);
         let worker = scope.spawn(|| work(&one, &two, &wanted, &stop));
         for n in 0..12 {
             let name = format!("s{n}");
             wanted.fetch_add(BETWEEN, Ordering::Relaxed);
-            fabric.weft(&["snapshot", "create", &format!("root@{name}")]);
+            cluster.weft(&["snapshot", "create", &format!("root@{name}")]);
             let root = if n % 2 == 0 { &a.path } else { &b.path };
-            seen.insert(name.clone(), look(root, &name));
+            seen.insert(name.clone(), check_snapshot(root, &name));
         }
         drop(stops);
         worker.join().expect("the worker");
@@ -92,18 +92,18 @@ fn each_snapshot_is_a_moment_and_stays_one() {
     fs::remove_dir_all(&two).expect("remove");
     let gone: Vec<String> = (0..12).filter(|n| n % 4 != 1).map(|n| format!("root@s{n}")).collect();
     let delete: Vec<&str> = ["snapshot", "delete"].into_iter().chain(gone.iter().map(String::as_str)).collect();
-    fabric.weft(&delete);
-    fabric.nodes[0].kill();
+    cluster.weft(&delete);
+    cluster.nodes[0].kill();
     for name in ["s1", "s5", "s9"] {
-        assert_eq!(look(&b.path, name), seen[name], "{name} with one node down");
+        assert_eq!(check_snapshot(&b.path, name), seen[name], "{name} with one node down");
     }
-    fabric.nodes[0].start();
-    fabric.wait_whole();
+    cluster.nodes[0].start();
+    cluster.wait_healthy();
     for name in ["s1", "s5", "s9"] {
-        assert_eq!(look(&a.path, name), seen[name], "{name} later");
+        assert_eq!(check_snapshot(&a.path, name), seen[name], "{name} later");
     }
     a.unmount();
     b.unmount();
-    let found = fabric.try_weft(&["fsck", "--deep"]);
+    let found = cluster.try_weft(&["fsck", "--deep"]);
     assert_eq!(found.status.code(), Some(0), "{}", String::from_utf8_lossy(&found.stdout));
 }

@@ -8,11 +8,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures::future::join_all;
 use weft_client::{Client, ClientParts, ConnectOptions, Cred, Credential, Found, Ino, Name};
-use weft_tests::{Fabric, number, say};
+use weft_tests::{Cluster, number, say};
 
 /// Minimum throughput with TLS as a fraction of plain text: for bytes, and for files.
-const BYTES_LEFT: f64 = 0.7;
-const FILES_LEFT: f64 = 0.85;
+const MIN_BYTE_RATIO: f64 = 0.7;
+const MIN_FILE_RATIO: f64 = 0.85;
 const MIB: usize = 1 << 20;
 /// Concurrent tasks that create, look up and remove files.
 const TASKS: usize = 8;
@@ -30,15 +30,15 @@ fn name(text: &str) -> Name {
     Name::parse(text.as_bytes().to_vec()).expect("a name")
 }
 
-async fn client(fabric: &Fabric) -> Client {
-    let parts = match fabric.credential() {
+async fn client(cluster: &Cluster) -> Client {
+    let parts = match cluster.credential() {
         Some(path) => {
             let credential = Credential::load(path).expect("a credential");
             ClientParts::with_credential(&credential).expect("a valid credential")
         }
         None => ClientParts::real(),
     };
-    let addrs = fabric.nodes.iter().map(|node| node.addr.clone());
+    let addrs = cluster.nodes.iter().map(|node| node.addr.clone());
     Client::connect(ConnectOptions::new(addrs), parts).await.expect("connect")
 }
 
@@ -59,21 +59,22 @@ async fn each<F: Future<Output = ()>>(files: usize, work: impl Fn(Name) -> F) ->
 }
 
 /// Measures a cluster's rates. Reads use a fresh client with empty caches.
-async fn work(fabric: &Fabric, load: Load, round: usize) -> [(&'static str, f64); 5] {
+async fn work(cluster: &Cluster, load: Load, round: usize) -> [(&'static str, f64); 5] {
     let cred = &Cred::root();
     let block = |n: usize| Bytes::from(vec![(round + n) as u8; MIB]);
-    let writer = client(fabric).await;
+    let writer = client(cluster).await;
     let volume = &writer.volume("root").await.expect("the root volume");
-    let folder = volume.mkdir(cred, Ino::ROOT, name(&format!("round{round}")), 0o755).await.expect("a directory").ino;
+    let directory =
+        volume.mkdir(cred, Ino::ROOT, name(&format!("round{round}")), 0o755).await.expect("a directory").ino;
     let began = Instant::now();
-    let (large, ..) = volume.create_file(cred, folder, name("large"), 0o644, true).await.expect("create");
+    let (large, ..) = volume.create_file(cred, directory, name("large"), 0o644, true).await.expect("create");
     for n in 0..load.mib {
         large.write_at((n * MIB) as u64, block(n)).await.expect("write");
     }
     large.flush().await.expect("flush");
     let written = rate(load.mib, began);
     let made = each(load.files, |name| async move {
-        let (file, ..) = volume.create_file(cred, folder, name, 0o644, true).await.expect("create");
+        let (file, ..) = volume.create_file(cred, directory, name, 0o644, true).await.expect("create");
         file.write_at(0, Bytes::from_static(&[7; 4096])).await.expect("write");
         file.flush().await.expect("flush");
     });
@@ -81,9 +82,9 @@ async fn work(fabric: &Fabric, load: Load, round: usize) -> [(&'static str, f64)
     drop(large);
     writer.close().await.expect("end the session");
 
-    let reader = client(fabric).await;
+    let reader = client(cluster).await;
     let volume = &reader.volume("root").await.expect("the root volume");
-    let found = volume.lookup(cred, folder, name("large")).await.expect("it is there");
+    let found = volume.lookup(cred, directory, name("large")).await.expect("it is there");
     let Found::Inode(attr) = found else { panic!("{found:?}") };
     let large = volume.open(cred, attr.ino, true, false).await.expect("open");
     let began = Instant::now();
@@ -92,14 +93,14 @@ async fn work(fabric: &Fabric, load: Load, round: usize) -> [(&'static str, f64)
     }
     let read = rate(load.mib, began);
     let looked = each(load.files, |name| async move {
-        volume.lookup(cred, folder, name).await.expect("it is there");
+        volume.lookup(cred, directory, name).await.expect("it is there");
     });
     let looked = looked.await;
     let removed = each(load.files, |name| async move {
-        volume.unlink(cred, folder, name).await.expect("remove");
+        volume.unlink(cred, directory, name).await.expect("remove");
     });
     let removed = removed.await;
-    volume.unlink(cred, folder, name("large")).await.expect("remove");
+    volume.unlink(cred, directory, name("large")).await.expect("remove");
     reader.close().await.expect("end the session");
     [
         ("MiB written", written),
@@ -111,13 +112,13 @@ async fn work(fabric: &Fabric, load: Load, round: usize) -> [(&'static str, f64)
 }
 
 #[test]
-fn the_same_work_is_done_with_certificates_and_in_plain_text() {
+fn tls_throughput_is_close_to_plain_text() {
     let full = std::env::var_os("WEFT_TLS").is_some();
     let (nodes, load) = match full {
         true => (3, Load { mib: number("WEFT_MIB", 256) as usize, files: 250, rounds: 5 }),
         false => (1, Load { mib: 8, files: 5, rounds: 1 }),
     };
-    let plain = Fabric::start(nodes);
+    let plain = Cluster::start(nodes);
     let secure = plain.start_other_kind();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
@@ -135,7 +136,7 @@ fn the_same_work_is_done_with_certificates_and_in_plain_text() {
     for (what, [plain, secure]) in best {
         let left = secure / plain;
         say(&format!("{what} per second: {plain:.0} in plain text, {secure:.0} with TLS: {left:.2}"));
-        let least = if what.starts_with("MiB") { BYTES_LEFT } else { FILES_LEFT };
+        let least = if what.starts_with("MiB") { MIN_BYTE_RATIO } else { MIN_FILE_RATIO };
         if left < least {
             too_slow.push(what);
         }

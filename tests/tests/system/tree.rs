@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use weft_tests::{Fabric, OPTIMISED, make_tree, own_files, run, wait_for};
+use weft_tests::{Cluster, OPTIMISED, make_tree, run, unshare_fd_table, wait_for};
 
 const FILES: usize = if OPTIMISED { 3000 } else { 300 };
 
@@ -32,23 +32,23 @@ fn assert_equal_trees(expected: &Path, found: &Path) {
 }
 
 #[test]
-fn a_tree_survives_a_restart_of_everything() {
-    let mut fabric = Fabric::start(3);
-    let source = fabric.folder().join("source");
+fn a_tree_survives_a_restart_of_all_nodes() {
+    let mut cluster = Cluster::start(3);
+    let source = cluster.directory().join("source");
     make_tree(&source, FILES, 1).expect("make the tree");
-    let mut mount = fabric.mount();
+    let mut mount = cluster.mount();
     let target = mount.path.join("tree");
     run("cp", &["-a", text(&source), text(&target)]);
     assert_equal_trees(&source, &target);
     mount.unmount();
-    for node in &mut fabric.nodes {
+    for node in &mut cluster.nodes {
         node.stop();
     }
-    for node in &mut fabric.nodes {
+    for node in &mut cluster.nodes {
         node.start();
     }
-    fabric.wait_whole();
-    let mut mount = fabric.mount();
+    cluster.wait_healthy();
+    let mut mount = cluster.mount();
     assert_equal_trees(&source, &mount.path.join("tree"));
     run("rm", &["-rf", text(&mount.path.join("tree"))]);
     assert_eq!(fs::read_dir(&mount.path).expect("list").count(), 0);
@@ -60,16 +60,16 @@ type Promise = (String, Vec<u8>);
 
 /// Writers record the files that they closed or fsynced. All must survive `kill -9` of every node at once.
 #[test]
-fn what_was_closed_or_fsynced_survives_kill_9_of_all_nodes_at_once() {
-    let mut fabric = Fabric::start(3);
-    let mut mount = fabric.mount();
+fn closed_and_fsynced_files_survive_kill_9_of_all_nodes() {
+    let mut cluster = Cluster::start(3);
+    let mut mount = cluster.mount();
     let promised: Arc<Mutex<Vec<Promise>>> = Arc::default();
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..4)
         .map(|writer| {
             let (root, promised, stop) = (mount.path.clone(), promised.clone(), stop.clone());
             std::thread::spawn(move || {
-                own_files();
+                unshare_fd_table();
                 for n in 0.. {
                     if stop.load(Ordering::Relaxed) {
                         return;
@@ -95,19 +95,19 @@ fn what_was_closed_or_fsynced_survives_kill_9_of_all_nodes_at_once() {
         })
         .collect();
     wait_for("a hundred files to be written", || promised.lock().expect("promises").len() >= 100);
-    for node in &mut fabric.nodes {
+    for node in &mut cluster.nodes {
         node.kill();
     }
     stop.store(true, Ordering::Relaxed);
-    for node in &mut fabric.nodes {
+    for node in &mut cluster.nodes {
         node.start();
     }
-    fabric.wait_whole();
+    cluster.wait_healthy();
     for writer in writers {
         writer.join().expect("a writer");
     }
     mount.unmount();
-    let mut mount = fabric.mount();
+    let mut mount = cluster.mount();
     let promised = promised.lock().expect("promises");
     for (name, bytes) in promised.iter() {
         let found = fs::read(mount.path.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use weft_tests::{Fabric, wait_for, weft};
+use weft_tests::{Cluster, wait_for, weft};
 
 fn said(output: &Output) -> String {
     assert!(!output.status.success(), "the command succeeded: {}", String::from_utf8_lossy(&output.stdout));
@@ -14,60 +14,60 @@ fn said(output: &Output) -> String {
 }
 
 #[test]
-fn a_site_with_users_lets_in_whom_it_knows() {
-    let mut fabric = Fabric::start_secure(1);
-    let anna = fabric.folder().join("anna.credential");
+fn a_tls_cluster_authenticates_and_authorises_users() {
+    let mut cluster = Cluster::start_secure(1);
+    let anna = cluster.directory().join("anna.credential");
     let anna_path = anna.to_str().expect("a UTF-8 path").to_string();
-    fabric.weft(&["user", "add", "anna", "--uids", "1000", "--out", &anna_path]);
+    cluster.weft(&["user", "add", "anna", "--uids", "1000", "--out", &anna_path]);
     assert_eq!(anna.metadata().expect("the credential").permissions().mode() & 0o777, 0o600);
 
     // No credential, a user's credential, and an operation that the user may not perform.
-    let nobody = said(&fabric.try_weft_as(None, &["--timeout", "5", "ls", "/"]));
+    let nobody = said(&cluster.try_weft_as(None, &["--timeout", "5", "ls", "/"]));
     assert!(nobody.contains("--credential"), "{nobody}");
-    let listed = fabric.try_weft_as(Some(&anna), &["ls", "/"]);
+    let listed = cluster.try_weft_as(Some(&anna), &["ls", "/"]);
     assert!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr));
-    let refused = said(&fabric.try_weft_as(Some(&anna), &["volume", "create", "mine"]));
+    let refused = said(&cluster.try_weft_as(Some(&anna), &["volume", "create", "mine"]));
     assert!(refused.contains("role admin"), "{refused}");
-    let open = fabric.folder().join("open.credential");
+    let open = cluster.directory().join("open.credential");
     std::fs::copy(&anna, &open).expect("copy the credential");
     std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o644)).expect("make it world-readable");
-    let open_said = said(&fabric.try_weft_as(Some(&open), &["ls", "/"]));
+    let open_said = said(&cluster.try_weft_as(Some(&open), &["ls", "/"]));
     assert!(open_said.contains("644") && open_said.contains("chmod 600"), "{open_said}");
 
-    root_of_a_machine_is_nobody(&mut fabric, &anna);
+    check_root_squash(&mut cluster, &anna);
 
     // A credential that expires soon is reported to its holder and to the administrator.
-    let soon = fabric.folder().join("bert.credential");
+    let soon = cluster.directory().join("bert.credential");
     let soon_path = soon.to_str().expect("a UTF-8 path");
-    fabric.weft(&["user", "add", "bert", "--uids", "1001", "--days", "10", "--out", soon_path]);
-    let told = fabric.try_weft_as(Some(&soon), &["ls", "/"]);
+    cluster.weft(&["user", "add", "bert", "--uids", "1001", "--days", "10", "--out", soon_path]);
+    let told = cluster.try_weft_as(Some(&soon), &["ls", "/"]);
     let told = String::from_utf8_lossy(&told.stderr);
     assert!(told.contains("expires in") && told.contains("weft user renew"), "{told}");
-    let status = fabric.weft(&["cluster", "status"]);
+    let status = cluster.weft(&["cluster", "status"]);
     assert!(status.contains("the credential of user bert expires in"), "{status}");
 
-    fabric.weft(&["user", "revoke", "anna"]);
+    cluster.weft(&["user", "revoke", "anna"]);
     wait_for("anna to be refused", || {
-        let output = fabric.try_weft_as(Some(&anna), &["--timeout", "5", "ls", "/"]);
+        let output = cluster.try_weft_as(Some(&anna), &["--timeout", "5", "ls", "/"]);
         String::from_utf8_lossy(&output.stderr).contains("revoked")
     });
 
     // The private key does not leak into logs.
     let text = std::fs::read_to_string(&anna).expect("the credential");
     let key = text.split("PRIVATE KEY-----\n").nth(1).and_then(|key| key.lines().next()).expect("a key");
-    for node in &fabric.nodes {
-        let audit = std::fs::read_to_string(node.folder.join("data/audit/log")).unwrap_or_default();
+    for node in &cluster.nodes {
+        let audit = std::fs::read_to_string(node.directory.join("data/audit/log")).unwrap_or_default();
         assert!(!node.log().contains(key) && !audit.contains(key));
-        let mode = node.folder.join("data").metadata().expect("the data directory").permissions().mode();
+        let mode = node.directory.join("data").metadata().expect("the data directory").permissions().mode();
         assert_eq!(mode & 0o077, 0, "the data directory is private to its owner");
     }
 }
 
 /// Root mounts for all local users, with a credential for only one of them: root is squashed, and others are denied.
-fn root_of_a_machine_is_nobody(fabric: &mut Fabric, anna: &Path) {
+fn check_root_squash(cluster: &mut Cluster, anna: &Path) {
     let reached = std::fs::Permissions::from_mode(0o711);
-    std::fs::set_permissions(fabric.folder(), reached).expect("let others reach the mount");
-    let mut mount = fabric.mount_as(Some(anna));
+    std::fs::set_permissions(cluster.directory(), reached).expect("let others reach the mount");
+    let mut mount = cluster.mount_as(Some(anna));
     let dir = mount.path.join("shared");
     std::fs::create_dir(&dir).expect("create a directory");
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o777)).expect("open it to all");
@@ -86,16 +86,16 @@ fn root_of_a_machine_is_nobody(fabric: &mut Fabric, anna: &Path) {
     let owner = |called: &str| dir.join(called).metadata().expect("it is there").uid();
     assert_eq!((owner("own7"), owner("root7")), (1000, 65_534));
     mount.unmount();
-    assert!(!fabric.mount_log().contains("are lost"), "{}", fabric.mount_log());
-    let there = fabric.weft(&["ls", "/shared"]);
+    assert!(!cluster.mount_log().contains("are lost"), "{}", cluster.mount_log());
+    let there = cluster.weft(&["ls", "/shared"]);
     assert_eq!(there.lines().count(), 40, "{there}");
 }
 
 /// Rotates every key of a cluster under write load, until none of the original ones is valid.
 #[test]
-fn all_keys_change_under_load_without_an_error() {
-    let mut fabric = Fabric::start_secure(3);
-    let mut mount = fabric.mount();
+fn key_rotation_under_load_causes_no_error() {
+    let mut cluster = Cluster::start_secure(3);
+    let mut mount = cluster.mount();
     let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
     let write = |writer: usize| {
         for n in 0.. {
@@ -125,24 +125,25 @@ fn all_keys_change_under_load_without_an_error() {
         // Stop the writers even if something below fails.
         let _stop = StopAtEnd(&stop);
         more();
-        fabric.weft(&["cluster", "rotate", "--authority"]);
-        fabric.weft(&["cluster", "rotate"]);
+        cluster.weft(&["cluster", "rotate", "--authority"]);
+        cluster.weft(&["cluster", "rotate"]);
         wait_for("every node to have a new certificate", || {
-            fabric.nodes.iter().all(|node| node.log().contains("this node has a new certificate"))
+            cluster.nodes.iter().all(|node| node.log().contains("this node has a new certificate"))
         });
-        let early = said(&fabric.try_weft(&["cluster", "rotate", "--drop"]));
+        let early = said(&cluster.try_weft(&["cluster", "rotate", "--drop"]));
         assert!(early.contains("your own credential"), "{early}");
-        let credential = fabric.credential().expect("the cluster uses TLS").to_str().expect("a UTF-8 path").to_string();
-        fabric.weft(&["user", "renew", "admin", "--out", &credential, "--replace"]);
-        wait_for("the mount to reload its credential", || fabric.mount_log().contains("a new credential is in use"));
+        let credential =
+            cluster.credential().expect("the cluster uses TLS").to_str().expect("a UTF-8 path").to_string();
+        cluster.weft(&["user", "renew", "admin", "--out", &credential, "--replace"]);
+        wait_for("the mount to reload its credential", || cluster.mount_log().contains("a new credential is in use"));
         // The leader learns of new certificates from the next heartbeats.
-        wait_for("the old CA to be dropped", || fabric.try_weft(&["cluster", "rotate", "--drop"]).status.success());
-        fabric.weft(&["cluster", "rotate", "--now"]);
+        wait_for("the old CA to be dropped", || cluster.try_weft(&["cluster", "rotate", "--drop"]).status.success());
+        cluster.weft(&["cluster", "rotate", "--now"]);
         more();
         // Established connections prove nothing, so restart a node to force new handshakes.
-        fabric.nodes[1].stop();
-        fabric.nodes[1].start();
-        fabric.wait_whole();
+        cluster.nodes[1].stop();
+        cluster.nodes[1].start();
+        cluster.wait_healthy();
         more();
         stop.store(true, Ordering::Relaxed);
         for writer in writers {
@@ -161,10 +162,10 @@ impl Drop for StopAtEnd<'_> {
 }
 
 #[test]
-fn plain_text_stays_on_this_machine() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let config = folder.path().join("node.toml");
-    let data = folder.path().join("data");
+fn plain_text_is_restricted_to_loopback() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let config = directory.path().join("node.toml");
+    let data = directory.path().join("data");
     let text = format!("data = {data:?}\nlisten = \"0.0.0.0:7499\"\nadvertise = \"10.1.2.3:7499\"\nhttp = \"\"\n");
     std::fs::write(&config, text).expect("write the configuration");
     let init = Command::new(weft())

@@ -11,9 +11,9 @@ use std::process::{Command, Stdio};
 use std::sync::Barrier;
 use std::time::Duration;
 
-use weft_tests::{Fabric, number, say, signal, wait_for};
+use weft_tests::{Cluster, number, say, signal, wait_for};
 
-use crate::storm::rename;
+use crate::contention::rename;
 
 fn names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("list {}: {error}", dir.display()));
@@ -28,9 +28,9 @@ fn exclusive(path: &Path) -> std::io::Result<File> {
 }
 
 #[test]
-fn what_one_mount_makes_the_other_sees_at_once() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+fn write_back_changes_are_visible_on_the_other_mount() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     for round in 0..25usize {
         let dir = format!("round {round}");
         let (here, there) = (a.path.join(&dir), b.path.join(&dir));
@@ -77,9 +77,9 @@ const CLAIMS: [Claim; 4] = [
 ];
 
 #[test]
-fn of_two_who_claim_a_name_at_the_same_time_one_gets_it() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+fn exactly_one_of_two_racing_exclusive_creates_succeeds() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     fs::create_dir(a.path.join("dir")).expect("create a directory");
     let dirs = [a.path.join("dir"), b.path.join("dir")];
     // Every pair of operations, twice.
@@ -158,10 +158,10 @@ fn is_public(dir: &Path, name: &str) -> bool {
 
 /// Each item is cached on one mount just before another changes it. `WEFT_ROUNDS=10000` for more.
 #[test]
-fn whatever_a_mount_knows_it_sees_the_others_changes_when_they_return() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
-    let mut strict = fabric.mount_with(None, &["--durability", "strict"]);
+fn cached_state_is_coherent_across_mounts() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut strict = cluster.mount_with(None, &["--durability", "strict"]);
     let mounts = [a.path.clone(), b.path.clone(), strict.path.clone()];
     fs::create_dir(mounts[0].join("dir")).expect("create a directory");
     for name in ["target", "gone", "cut", "mode", "mapped"] {
@@ -221,9 +221,9 @@ fn whatever_a_mount_knows_it_sees_the_others_changes_when_they_return() {
 }
 
 #[test]
-fn a_name_that_a_mount_gave_by_a_rename_is_taken_back_like_any_other() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+fn a_name_created_by_rename_is_invalidated_like_any_other() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     for dir in ["dir/below", "elsewhere"] {
         fs::create_dir_all(b.path.join(dir)).expect("create a directory");
     }
@@ -244,10 +244,10 @@ fn a_name_that_a_mount_gave_by_a_rename_is_taken_back_like_any_other() {
 }
 
 #[test]
-fn a_mount_that_keeps_looking_where_another_changes_things_keeps_its_lease_and_sees_each_change() {
+fn a_frequent_reader_keeps_its_lease_and_sees_each_change() {
     const FILES: usize = 90;
-    let mut fabric = Fabric::start(3);
-    let (mut writer, mut reader) = (fabric.mount(), fabric.mount_with(None, &["--stats"]));
+    let mut cluster = Cluster::start(3);
+    let (mut writer, mut reader) = (cluster.mount(), cluster.mount_with(None, &["--stats"]));
     let (here, there) = (writer.path.join("dir"), reader.path.join("dir"));
     fs::create_dir(&here).expect("create a directory");
     (0..FILES).for_each(|file| fs::write(here.join(file.to_string()), "old").expect("write"));
@@ -286,14 +286,14 @@ fn a_mount_that_keeps_looking_where_another_changes_things_keeps_its_lease_and_s
     drop((open, moved));
     reader.unmount();
     writer.unmount();
-    let said = fabric.mount_log();
+    let said = cluster.mount_log();
     assert!(said.contains("kept over ") && !said.contains("kept over 0 "), "{said}");
 }
 
 #[test]
-fn a_warm_tree_takes_no_request() {
-    let mut fabric = Fabric::start(3);
-    let mut maker = fabric.mount();
+fn a_warm_tree_needs_no_request() {
+    let mut cluster = Cluster::start(3);
+    let mut maker = cluster.mount();
     for dir in 0..20 {
         let below = maker.path.join(format!("tree/{dir}/below"));
         fs::create_dir_all(&below).expect("make directories");
@@ -303,7 +303,7 @@ fn a_warm_tree_takes_no_request() {
         }
     }
     maker.unmount();
-    let mut mount = fabric.mount_with(None, &["--stats"]);
+    let mut mount = cluster.mount_with(None, &["--stats"]);
     // Read names, attributes and data.
     let walk = || {
         let (mut dirs, mut files) = (vec![mount.path.join("tree")], 0);
@@ -322,7 +322,7 @@ fn a_warm_tree_takes_no_request() {
         }
         assert_eq!(files, 600);
     };
-    let asked = || ["Meta/Query", "Meta/Apply"].map(|rpc| fabric.requests(rpc));
+    let asked = || ["Meta/Query", "Meta/Apply"].map(|rpc| cluster.requests(rpc));
     walk();
     assert!(asked()[0] > 0, "requests are counted");
     wait_for("a walk without a request", || {
@@ -333,15 +333,15 @@ fn a_warm_tree_takes_no_request() {
         asked() == before
     });
     mount.unmount();
-    let said = fabric.mount_log();
+    let said = cluster.mount_log();
     assert!(said.contains("questions answered without a request"), "{said}");
 }
 
 #[test]
 fn two_mounts_append_to_one_file() {
     const EACH: usize = 1_500;
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     File::create(a.path.join("log")).expect("make the file");
     let writers: Vec<_> = [&a, &b]
         .iter()
@@ -378,15 +378,15 @@ fn two_mounts_append_to_one_file() {
 }
 
 #[test]
-fn a_mount_that_dies_loses_only_what_was_not_promised() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+fn a_killed_mount_loses_only_a_suffix_of_unsynced_changes() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     let dir = a.path.join("dir");
     fs::create_dir(&dir).expect("create a directory");
     for n in 0..200 {
         fs::write(dir.join(format!("{n}")), vec![n as u8; 5000]).expect("write");
     }
-    let synced = fabric.try_weft(&["sync", dir.to_str().expect("a UTF-8 path")]);
+    let synced = cluster.try_weft(&["sync", dir.to_str().expect("a UTF-8 path")]);
     assert!(synced.status.success(), "{}", String::from_utf8_lossy(&synced.stderr));
     for n in 200..400 {
         fs::write(dir.join(format!("{n}")), vec![n as u8; 5000]).expect("write");
@@ -409,15 +409,15 @@ fn a_mount_that_dies_loses_only_what_was_not_promised() {
 /// Durable means closed on a mount with `--durability strict`, and otherwise followed by `fsync` of a file or
 /// directory.
 #[test]
-fn what_was_promised_is_there_when_its_mount_dies() {
+fn durable_changes_survive_a_kill_of_the_mount() {
     const FILES: u8 = 50;
-    let mut fabric = Fabric::start(3);
-    let mut other = fabric.mount();
+    let mut cluster = Cluster::start(3);
+    let mut other = cluster.mount();
     let content = |n: u8| vec![n; 5000];
     let sync = |path: &Path| File::open(path).expect("open").sync_all().expect("sync");
     for promise in ["closed", "file", "directory"] {
         let strict: &[&str] = if promise == "closed" { &["--durability", "strict"] } else { &[] };
-        let mut mount = fabric.mount_with(None, strict);
+        let mut mount = cluster.mount_with(None, strict);
         let dir = mount.path.join(promise);
         fs::create_dir(&dir).expect("create a directory");
         for n in 0..FILES {
@@ -444,9 +444,9 @@ fn what_was_promised_is_there_when_its_mount_dies() {
 }
 
 #[test]
-fn a_stopped_mount_holds_nobody_up_and_serves_nothing_stale() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+fn a_stopped_writer_blocks_no_mount_and_serves_nothing_stale() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     let (here, there) = (a.path.join("dir"), b.path.join("dir"));
     fs::create_dir(&here).expect("create a directory");
     fs::write(here.join("one"), b"1").expect("write");
@@ -464,7 +464,7 @@ fn a_stopped_mount_holds_nobody_up_and_serves_nothing_stale() {
     // It was written back before the stop, so losing the lease is no error.
     open.sync_all().expect("sync");
     assert_eq!(fs::read(there.join("two")).expect("read"), b"2");
-    let counted = |name: &str| (0..3).filter_map(|node| fabric.metric(node, name)).sum::<u64>();
+    let counted = |name: &str| (0..3).filter_map(|node| cluster.metric(node, name)).sum::<u64>();
     for name in ["leases_given", "leases_recalled", "leases_expired", "lease_waits"] {
         assert!(counted(&format!("weft_{name}_total")) > 0, "{name}");
     }
@@ -473,9 +473,9 @@ fn a_stopped_mount_holds_nobody_up_and_serves_nothing_stale() {
 }
 
 #[test]
-fn nor_does_one_that_was_stopped_while_it_read() {
-    let mut fabric = Fabric::start(3);
-    let (mut a, mut b) = (fabric.mount(), fabric.mount());
+fn a_stopped_reader_blocks_no_mount_and_serves_nothing_stale() {
+    let mut cluster = Cluster::start(3);
+    let (mut a, mut b) = (cluster.mount(), cluster.mount());
     let (here, there) = (a.path.join("dir"), b.path.join("dir"));
     fs::create_dir(&there).expect("create a directory");
     ["named", "open"].iter().for_each(|name| fs::write(there.join(name), b"old").expect("write"));
@@ -486,9 +486,9 @@ fn nor_does_one_that_was_stopped_while_it_read() {
         bytes
     };
     wait_for("all reads to be served from the cache", || {
-        let before = fabric.requests("Meta/Query");
+        let before = cluster.requests("Meta/Query");
         let old = &read() == b"old" && fs::read(here.join("named")).expect("read") == b"old";
-        old && !here.join("new").exists() && fabric.requests("Meta/Query") == before
+        old && !here.join("new").exists() && cluster.requests("Meta/Query") == before
     });
     let pid = a.child().expect("a process").id();
     signal(pid, libc::SIGSTOP);

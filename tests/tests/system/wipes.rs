@@ -1,27 +1,27 @@
 //! Wipes each node in turn, waiting for repair in between. No original copy remains, yet all data must be intact.
 
-use weft_tests::{Fabric, OPTIMISED, make_tree, run, say};
+use weft_tests::{Cluster, OPTIMISED, make_tree, run, say};
 
 #[test]
-fn a_tree_outlives_the_folders_of_all_nodes() {
-    let mut fabric = Fabric::start(3);
-    let source = fabric.folder().join("source");
+fn a_tree_survives_wiping_every_node_in_turn() {
+    let mut cluster = Cluster::start(3);
+    let source = cluster.directory().join("source");
     std::fs::create_dir(&source).expect("create a directory");
     make_tree(&source, if OPTIMISED { 300 } else { 60 }, 5).expect("make a tree");
-    let mut mount = fabric.mount();
+    let mut mount = cluster.mount();
     let (from, to) = (source.display().to_string(), mount.path.join("tree").display().to_string());
     run("cp", &["-a", &from, &to]);
-    fabric.weft(&["sync", &mount.path.display().to_string()]);
+    cluster.weft(&["sync", &mount.path.display().to_string()]);
     for node in 0..3 {
-        fabric.wait_whole();
+        cluster.wait_healthy();
         say(&format!("wiping node {}", node + 1));
-        fabric.wipe(node);
+        cluster.wipe(node);
     }
-    fabric.wait_whole();
-    fabric.weft(&["fsck", "--deep"]);
+    cluster.wait_healthy();
+    cluster.weft(&["fsck", "--deep"]);
     run("diff", &["-r", &from, &to]);
     // Again with empty caches.
-    let mut fresh = fabric.mount();
+    let mut fresh = cluster.mount();
     run("diff", &["-r", &from, &fresh.path.join("tree").display().to_string()]);
     fresh.unmount();
     mount.unmount();

@@ -11,12 +11,12 @@ use weft_core::namespace::op::Op;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use super::sessions::{Reply, is_passing};
+use super::sessions::{Reply, is_transient};
 use crate::run::Violation;
 use crate::small::broken;
 
 /// Maximum requests in flight per client.
-const AT_ONCE: usize = 8;
+const MAX_IN_FLIGHT: usize = 8;
 /// Replies remembered per client.
 const REMEMBERED: usize = 64;
 
@@ -53,7 +53,7 @@ impl Client {
     }
 
     pub(super) fn may_ask(&self) -> bool {
-        !self.over && self.open.len() < AT_ONCE
+        !self.over && self.open.len() < MAX_IN_FLIGHT
     }
 
     pub(super) fn ask(&mut self, request: Request) -> Message {
@@ -114,7 +114,7 @@ impl Client {
                 format!("client {} got SeqTooLow for its pending request {seq}", self.id),
             ));
         }
-        if is_passing(&reply) {
+        if is_transient(&reply) {
             return Ok(());
         }
         self.open.remove(&seq);

@@ -12,11 +12,11 @@ use weft_core::namespace::step::Step;
 use super::replica::damaged;
 use super::sessions::Reply;
 use super::{VOLUMES, World, broken, unexpected};
-use crate::laws::snapshots::print_records;
+use crate::invariants::snapshots::fingerprint_records;
 use crate::run::Violation;
 
 /// Maximum number of clones at a time.
-const MOST: usize = 4;
+const MAX_CLONES: usize = 4;
 
 impl World<'_> {
     /// A random command that creates, flattens or deletes a clone.
@@ -27,7 +27,7 @@ impl World<'_> {
         match self.rng.random_range(0..6u32) {
             0 => Some(Command::Op { volume: volume?, op: Op::SettleClone }),
             1 => Some(Command::Step(Step::DropVolume { volume: volume? })),
-            _ if clones.len() >= MOST => None,
+            _ if clones.len() >= MAX_CLONES => None,
             _ => {
                 let (of, epoch) = *snapshots.choose(&mut self.rng)?;
                 self.next_volume += 1;
@@ -38,7 +38,7 @@ impl World<'_> {
     }
 
     /// Some of the flatten and delete steps that are pending in the leader's own records.
-    pub(super) fn clones_to_settle(&mut self) -> Result<Vec<Command>, Violation> {
+    pub(super) fn pending_clone_steps(&mut self) -> Result<Vec<Command>, Violation> {
         let settling = clone::settling(&self.replicas[self.leader].records, 10).map_err(|error| damaged(&error))?;
         let mut steps: Vec<Step> = settling.into_iter().map(|volume| Step::Settle { volume }).collect();
         steps.extend(self.dropping.iter().map(|volume| Step::DropVolume { volume: *volume }));
@@ -59,9 +59,9 @@ impl World<'_> {
     }
 
     /// A volume's fingerprint before a flatten step, which must not change it.
-    pub(super) fn print_before(&self, command: &Command) -> Option<(VolumeId, u32)> {
+    pub(super) fn fingerprint_before(&self, command: &Command) -> Option<(VolumeId, u32)> {
         let Command::Step(Step::Settle { volume }) = command else { return None };
-        Some((*volume, print_records(&self.truth, *volume, None).ok()?))
+        Some((*volume, fingerprint_records(&self.truth, *volume, None).ok()?))
     }
 
     /// Checks the clone invariants after an entry, and tracks which clones exist.
@@ -71,9 +71,10 @@ impl World<'_> {
         reply: &Reply,
         before: Option<(VolumeId, u32)>,
     ) -> Result<(), Violation> {
-        let print = |volume, at| print_records(&self.truth, volume, at).map_err(|what| broken("clones", what));
+        let fingerprint =
+            |volume, at| fingerprint_records(&self.truth, volume, at).map_err(|what| broken("clones", what));
         if let Some((volume, before)) = before {
-            let now = print(volume, None)?;
+            let now = fingerprint(volume, None)?;
             if now != before {
                 let what = format!("volume {volume} has fingerprint {now:08x}, previously {before:08x}");
                 return Err(broken("flattening preserves a clone's contents", what));
@@ -83,7 +84,7 @@ impl World<'_> {
             (Command::CloneVolume { volume, from }, Ok(_))
                 if !self.volumes.iter().any(|(known, _)| known == volume) =>
             {
-                let (began, now) = (print(from.volume, Some(from.epoch))?, print(*volume, None)?);
+                let (began, now) = (fingerprint(from.volume, Some(from.epoch))?, fingerprint(*volume, None)?);
                 if began != now {
                     let what =
                         format!("clone {volume} of {from:?} has fingerprint {now:08x}, the snapshot {began:08x}");

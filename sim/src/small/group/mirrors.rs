@@ -4,7 +4,7 @@
 //! The state machines are the production ones. The drivers around them (`node/src/mirror/follow.rs` and `serve.rs`) are
 //! reimplemented here in brief, without sockets or clocks.
 
-mod picture;
+mod fingerprint;
 mod process;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,14 +28,14 @@ use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use self::picture::picture;
+use self::fingerprint::fingerprint;
 use self::process::{Process, Sent};
 use super::clients::{Client, Request};
-use super::replica::{GROUP, Records, damaged, print, write};
-use super::roll::{self, Ground, Known};
+use super::generate::{self, Known, OpScope};
+use super::replica::{GROUP, Records, damaged, entry_fingerprint, write};
 use super::sessions::Reply;
 use super::tree::VOLUME;
-use super::{PATIENCE, attach, own, unexpected};
+use super::{MAX_RETRIES, attach, own, unexpected};
 use crate::run::Violation;
 use crate::small::{Tally, broken};
 
@@ -44,11 +44,11 @@ const SPACE: SpaceId = SpaceId(3);
 const NAME: &str = "data";
 const EVENTS: usize = 1500;
 /// Events between recounts.
-const STRETCH: usize = 300;
+const RECOUNT_EVERY: usize = 300;
 
-const HELD: &str = "a source retains the snapshots that its mirrors need";
+const BASE_RETAINED: &str = "a source retains the snapshots that its mirrors need";
 const PROMOTED: &str = "promotion preserves a mirror's contents";
-const LOST: &str = "reversing a mirror loses no data";
+const NO_DATA_LOST: &str = "reversing a mirror loses no data";
 const CONVERGED: &str = "mirrors converge after the faults stop";
 
 /// One site: the records of the volume's group, and its client.
@@ -84,7 +84,7 @@ pub(in crate::small) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violatio
     world.begin()?;
     for nth in 0..EVENTS {
         world.event()?;
-        if nth % STRETCH == 0 {
+        if nth % RECOUNT_EVERY == 0 {
             world.recount()?;
         }
     }
@@ -136,7 +136,7 @@ impl World<'_> {
             let client = self.sides[at].client.id;
             self.apply(at, own(Command::OpenSession { client, space: SPACE }).entry)?.map_err(unexpected)?;
         }
-        self.have_follow(1, 0).map(drop)
+        self.create_mirror(1, 0).map(drop)
     }
 
     fn event(&mut self) -> Result<(), Violation> {
@@ -156,13 +156,13 @@ impl World<'_> {
                 Some(process) => self.die(process),
                 None => Ok(()),
             },
-            _ => self.change_places(),
+            _ => self.promote_and_reverse(),
         }
     }
 
     /// Applies an entry at a site, first running any steps that block it, as a leader does.
     fn apply(&mut self, at: usize, mut entry: Entry) -> Result<Reply, Violation> {
-        for _ in 0..PATIENCE * PATIENCE {
+        for _ in 0..MAX_RETRIES * MAX_RETRIES {
             let reply = self.apply_once(at, &mut entry)?;
             let waits_for = match &reply {
                 Err(Refusal::CutPending { ino }) => Step::FinishCut { volume: VOLUME, ino: *ino },
@@ -180,7 +180,7 @@ impl World<'_> {
         let records = &mut self.sides[at].records;
         let applied = machine::apply(records, GROUP, entry).map_err(|error| damaged(&error))?;
         self.tally.steps += 1;
-        self.tally.fold(&print(&applied.reply, &applied.changes).to_be_bytes());
+        self.tally.fold(&entry_fingerprint(&applied.reply, &applied.changes).to_be_bytes());
         write(records, applied.changes);
         Ok(applied.reply)
     }
@@ -188,9 +188,9 @@ impl World<'_> {
     /// Applies a random mutation at the source.
     fn work(&mut self) -> Result<(), Violation> {
         let client = &mut self.sides[self.source].client;
-        let mut ground = Ground { known: &mut self.known, volume: VOLUME, other: VOLUME, wide: true };
-        let op = roll::op(&mut self.rng, &mut ground, client);
-        let message = client.ask(Request { volume: VOLUME, op, cred: roll::cred(&mut self.rng) });
+        let mut scope = OpScope { known: &mut self.known, volume: VOLUME, other: VOLUME, wide: true };
+        let op = generate::op(&mut self.rng, &mut scope, client);
+        let message = client.ask(Request { volume: VOLUME, op, cred: generate::cred(&mut self.rng) });
         let reply = self.apply(self.source, message.entry)?;
         self.known.learn(&mut self.rng, VOLUME, &reply);
         match message.from {
@@ -218,9 +218,9 @@ impl World<'_> {
     }
 
     /// The fingerprint of a site's live volume or snapshot.
-    fn picture(&self, at: usize, epoch: Option<Epoch>) -> Result<u32, Violation> {
+    fn fingerprint(&self, at: usize, epoch: Option<Epoch>) -> Result<u32, Violation> {
         let Side { records, origins, .. } = &self.sides[at];
-        picture(records, VOLUME, epoch, origins).map_err(|what| broken("records are readable", what))
+        fingerprint(records, VOLUME, epoch, origins).map_err(|what| broken("records are readable", what))
     }
 
     fn target(&self, at: usize) -> Result<Option<Target>, Violation> {
@@ -233,7 +233,7 @@ impl World<'_> {
         if let Some(process) = self.process.take() {
             return self.get(process).map(|()| false);
         }
-        let Some(target) = self.target(at)? else { return Err(broken(LOST, "the mirror has lost its source")) };
+        let Some(target) = self.target(at)? else { return Err(broken(NO_DATA_LOST, "the mirror has lost its source")) };
         match target.transfer.clone() {
             Some(transfer) if transfer.undo => {
                 self.apply(at, step(MirrorStep::Undo))?.map_err(unexpected)?;
@@ -256,7 +256,7 @@ impl World<'_> {
             standing(&self.sides[from].records, VOLUME, target.token, &have).map_err(|error| damaged(&error))?;
         let Standing { base, mut latest, quiet, .. } = found.map_err(unexpected)?;
         if base.is_none() && !have.is_empty() {
-            return Err(broken(HELD, format!("none of {have:?} is at the source")));
+            return Err(broken(BASE_RETAINED, format!("none of {have:?} is at the source")));
         }
         if !quiet {
             self.given += 1;
@@ -272,7 +272,7 @@ impl World<'_> {
                 return Ok(false);
             }
         }
-        let Some(latest) = latest else { return Err(broken(HELD, "the source has no snapshot")) };
+        let Some(latest) = latest else { return Err(broken(BASE_RETAINED, "the source has no snapshot")) };
         let base = base.as_ref().map(point);
         let mut held: Vec<Point> = base.into_iter().chain([point(&latest)]).collect();
         held.dedup_by_key(|point| point.id);
@@ -317,7 +317,7 @@ impl World<'_> {
 
     /// Makes the volume at `at` a mirror of the one at `of`. Returns the name of the snapshot that preserves its unsent
     /// changes.
-    fn have_follow(&mut self, at: usize, of: usize) -> Result<Name, Violation> {
+    fn create_mirror(&mut self, at: usize, of: usize) -> Result<Name, Violation> {
         self.given += 1;
         let keep = name(format!("unsent-{}", self.given));
         let follow = MirrorOp::Follow {
@@ -329,7 +329,7 @@ impl World<'_> {
             keep: keep.clone(),
         };
         let done = self.apply(at, ask(Op::Mirror(follow)))?;
-        done.map_err(|refusal| broken(LOST, format!("creating the mirror failed: {refusal}")))?;
+        done.map_err(|refusal| broken(NO_DATA_LOST, format!("creating the mirror failed: {refusal}")))?;
         Ok(keep)
     }
 
@@ -343,7 +343,7 @@ impl World<'_> {
     }
 
     /// Promotes the mirror, writes some more to the old source, then reverses the mirror.
-    fn change_places(&mut self) -> Result<(), Violation> {
+    fn promote_and_reverse(&mut self) -> Result<(), Violation> {
         let (old, new) = (self.source, 1 - self.source);
         if self.target(new)?.is_none_or(|target| target.base.id == 0) {
             return Ok(());
@@ -351,29 +351,29 @@ impl World<'_> {
         if let Some(process) = self.process.take() {
             self.die(process)?;
         }
-        let shown = self.picture(new, None)?;
+        let shown = self.fingerprint(new, None)?;
         self.apply(new, ask(Op::Mirror(MirrorOp::Promote)))?.map_err(unexpected)?;
-        if self.picture(new, None)? != shown {
+        if self.fingerprint(new, None)? != shown {
             return Err(broken(PROMOTED, "the contents changed"));
         }
         self.tally.count("promoted");
         for _ in 0..self.rng.random_range(0..20) {
             self.work()?;
         }
-        let before = self.picture(old, None)?;
+        let before = self.fingerprint(old, None)?;
         let there: BTreeSet<u64> = self.snapshots(new)?.iter().map(|snapshot| snapshot.id).collect();
         let mut known = false;
         for both in self.snapshots(old)?.iter().filter(|snapshot| snapshot.id != 0 && there.contains(&snapshot.id)) {
-            known |= self.picture(old, Some(both.epoch))? == before;
+            known |= self.fingerprint(old, Some(both.epoch))? == before;
         }
-        let keep = self.have_follow(old, new)?;
-        if self.picture(old, None)? != before {
-            return Err(broken(LOST, "the contents changed when the volume became a mirror"));
+        let keep = self.create_mirror(old, new)?;
+        if self.fingerprint(old, None)? != before {
+            return Err(broken(NO_DATA_LOST, "the contents changed when the volume became a mirror"));
         }
         match self.snapshots(old)?.into_iter().find(|snapshot| snapshot.name == keep) {
             Some(kept) => self.kept.push((old, kept.epoch, before)),
             None if known => {}
-            None => return Err(broken(LOST, "no snapshot preserves the old source's unsent changes")),
+            None => return Err(broken(NO_DATA_LOST, "no snapshot preserves the old source's unsent changes")),
         }
         self.source = new;
         self.given += 1;
@@ -399,19 +399,19 @@ impl World<'_> {
 
     /// With faults stopped, checks that the mirror converges and that preserved snapshots are unchanged.
     fn finish(&mut self) -> Result<(), Violation> {
-        let mut left = PATIENCE * PATIENCE * PATIENCE;
+        let mut left = MAX_RETRIES * MAX_RETRIES * MAX_RETRIES;
         while !self.go_on()? {
             left -= 1;
             if left == 0 {
                 return Err(broken(CONVERGED, "the transfer never finishes"));
             }
         }
-        if self.picture(0, None)? != self.picture(1, None)? {
+        if self.fingerprint(0, None)? != self.fingerprint(1, None)? {
             return Err(broken(CONVERGED, "the mirror is idle but differs from its source"));
         }
         for (at, epoch, before) in &self.kept {
-            if self.picture(*at, Some(*epoch))? != *before {
-                return Err(broken(LOST, "a preserved snapshot changed"));
+            if self.fingerprint(*at, Some(*epoch))? != *before {
+                return Err(broken(NO_DATA_LOST, "a preserved snapshot changed"));
             }
         }
         self.recount()

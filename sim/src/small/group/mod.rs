@@ -7,9 +7,9 @@
 
 mod clients;
 mod clones;
+mod generate;
 pub(super) mod mirrors;
 mod replica;
-mod roll;
 mod sessions;
 
 /// The reference model from the tests of `weft-core`.
@@ -40,23 +40,23 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
 use self::clients::{Client, Message, Request};
-use self::replica::{GROUP, Logged, Replica, damaged, print};
+use self::generate::{Known, OpScope};
+use self::replica::{GROUP, Logged, Replica, damaged, entry_fingerprint};
 pub(super) use self::replica::{Records, write};
-use self::roll::{Ground, Known};
-use self::sessions::{Expected, Reply, Sessions, is_passing};
+use self::sessions::{Expected, Reply, Sessions, is_transient};
 use self::tree::Tree;
 use super::{Tally, broken};
-use crate::laws::differences;
-use crate::laws::snapshots::print_records;
+use crate::invariants::diffs;
+use crate::invariants::snapshots::fingerprint_records;
 use crate::run::Violation;
 
 const REPLICAS: usize = 3;
 const CLIENTS: usize = 5;
 /// Events between invariant checks.
-const STRETCH: usize = 500;
-const STRETCHES: usize = 6;
+const EVENTS_PER_CHECK: usize = 500;
+const CHECKS: usize = 6;
 /// Maximum retries of a request at the end, and maximum steps run between retries.
-const PATIENCE: usize = 64;
+const MAX_RETRIES: usize = 64;
 
 /// Volumes and their spaces; the first is the reference model's.
 const VOLUMES: [(VolumeId, SpaceId); 3] =
@@ -68,7 +68,7 @@ struct Proposal {
     term: u64,
 }
 
-struct Told {
+struct PendingReply {
     client: ClientId,
     seq: u64,
     reply: Reply,
@@ -88,7 +88,7 @@ struct World<'a> {
     skews: [i64; REPLICAS],
     messages: Vec<Message>,
     proposals: Vec<Proposal>,
-    answers: Vec<Told>,
+    answers: Vec<PendingReply>,
     clients: Vec<Client>,
     next_client: u64,
     sessions: Sessions,
@@ -109,11 +109,11 @@ struct World<'a> {
 pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
     let mut world = World::new(seed, tally);
     world.begin()?;
-    for _ in 0..STRETCHES {
-        for _ in 0..STRETCH {
+    for _ in 0..CHECKS {
+        for _ in 0..EVENTS_PER_CHECK {
             world.event()?;
         }
-        world.judge()?;
+        world.check_invariants()?;
     }
     world.finish()
 }
@@ -222,9 +222,9 @@ impl World<'_> {
             if stray { VOLUMES[rng.random_range(0..3)].0 } else { *mine.choose(rng).expect("every space has a volume") }
         };
         let (volume, other) = (pick(rng, self.wide), pick(rng, self.wide));
-        let mut ground = Ground { known: &mut self.known, volume, other, wide: self.wide };
-        let op = roll::op(rng, &mut ground, client);
-        let request = Request { volume, op, cred: roll::cred(rng) };
+        let mut scope = OpScope { known: &mut self.known, volume, other, wide: self.wide };
+        let op = generate::op(rng, &mut scope, client);
+        let request = Request { volume, op, cred: generate::cred(rng) };
         let message = if rng.random_range(0..60u32) == 0 {
             self.tally.count("forged");
             client.forge(rng, request)
@@ -292,7 +292,7 @@ impl World<'_> {
             && term == self.term
             && self.rng.random_range(0..8u32) > 0
         {
-            self.answers.push(Told { client, seq, reply });
+            self.answers.push(PendingReply { client, seq, reply });
         }
         Ok(())
     }
@@ -303,7 +303,7 @@ impl World<'_> {
                 break;
             }
             let at = self.rng.random_range(0..self.answers.len());
-            let Told { client, seq, reply } = self.answers.swap_remove(at);
+            let PendingReply { client, seq, reply } = self.answers.swap_remove(at);
             if let Some(client) = self.clients.iter_mut().find(|known| known.id == client) {
                 client.hear(seq, reply)?;
             }
@@ -344,7 +344,7 @@ impl World<'_> {
 
     /// Proposes a leader's background work, based on its own records, which may lag.
     fn housekeeping(&mut self) -> Result<(), Violation> {
-        let mut steps = self.clones_to_settle()?;
+        let mut steps = self.pending_clone_steps()?;
         let seen = &self.replicas[self.leader].records;
         let pending = machine::pending_steps(seen).map_err(|error| damaged(&error))?;
         let mut due: BTreeMap<VolumeId, Vec<Ino>> = BTreeMap::new();
@@ -425,9 +425,9 @@ impl World<'_> {
                         return Err(broken("snapshots", format!("snapshot {name} was taken but does not exist")));
                     };
                     for Snapshot { epoch, name, .. } in snapshots {
-                        let print = print_records(&self.truth, *volume, Some(epoch))
+                        let fingerprint = fingerprint_records(&self.truth, *volume, Some(epoch))
                             .map_err(|what| broken("snapshots", what))?;
-                        self.snapshots.insert((*volume, epoch), (name, print));
+                        self.snapshots.insert((*volume, epoch), (name, fingerprint));
                     }
                 }
             }
@@ -456,8 +456,8 @@ impl World<'_> {
     /// Queries a random replica: its records must be consistent however far it lags.
     fn question(&mut self) -> Result<(), Violation> {
         let volume = self.volumes.choose(&mut self.rng).expect("the initial volumes are never deleted").0;
-        let query = roll::question(&mut self.rng, &self.known, volume);
-        let cred = roll::cred(&mut self.rng);
+        let query = generate::question(&mut self.rng, &self.known, volume);
+        let cred = generate::cred(&mut self.rng);
         let at = self.rng.random_range(0..REPLICAS);
         self.tally.steps += 1;
         let answer = machine::query(&self.replicas[at].records, volume, ClientId(0), &cred, &query);
@@ -476,14 +476,14 @@ impl World<'_> {
             _ => None,
         };
         let group_time = machine::group_time(&self.truth).map_err(|error| damaged(&error))?;
-        let (before, shown) = (self.uses()?, self.print_before(&entry.command));
+        let (before, shown) = (self.uses()?, self.fingerprint_before(&entry.command));
         let machine::Applied { reply, changes } =
             machine::apply(&self.truth, GROUP, &entry).map_err(|error| damaged(&error))?;
         self.tally.steps += 1;
-        let (count, print) = (changes.len(), print(&reply, &changes));
-        self.tally.fold(&print.to_be_bytes());
+        let (count, fingerprint) = (changes.len(), entry_fingerprint(&reply, &changes));
+        self.tally.fold(&fingerprint.to_be_bytes());
         write(&mut self.truth, changes);
-        self.log.push(Logged { bytes, print });
+        self.log.push(Logged { bytes, fingerprint });
         if count > MAX_CHANGES + MAX_KEPT {
             return Err(broken("an entry changes a bounded number of records", format!("{count} by {entry:?}")));
         }
@@ -497,7 +497,7 @@ impl World<'_> {
             }
             (Some(Expected::Done), Some(caller), Command::Op { volume, op }) => {
                 // An error may write only the reply, the session's watermark and the clock.
-                if reply.is_err() && !is_passing(&reply) && count > 3 {
+                if reply.is_err() && !is_transient(&reply) && count > 3 {
                     return Err(broken(
                         "a failed operation changes nothing",
                         format!("{count} records by {entry:?}: {reply:?}"),
@@ -571,7 +571,7 @@ impl World<'_> {
     }
 
     /// Checks the invariants that cover all records.
-    fn judge(&mut self) -> Result<(), Violation> {
+    fn check_invariants(&mut self) -> Result<(), Violation> {
         for replica in &mut self.replicas {
             self.tally.steps += replica.advance(&self.log, usize::MAX)?;
             if replica.records != self.truth {
@@ -601,14 +601,15 @@ impl World<'_> {
             }
         }
         for ((volume, epoch), (name, before)) in &self.snapshots {
-            let now = print_records(&self.truth, *volume, Some(*epoch)).map_err(|what| broken("snapshots", what))?;
+            let now =
+                fingerprint_records(&self.truth, *volume, Some(*epoch)).map_err(|what| broken("snapshots", what))?;
             if now != *before {
                 let what = format!("{name} of volume {volume} has fingerprint {now:08x}, previously {before:08x}");
                 return Err(broken("snapshots are immutable", what));
             }
         }
         for (volume, _) in &self.volumes {
-            if differences::check(&self.truth, *volume).map_err(|what| broken(differences::LAW, what))? > 0 {
+            if diffs::check(&self.truth, *volume).map_err(|what| broken(diffs::INVARIANT, what))? > 0 {
                 self.tally.count("compared");
             }
         }
@@ -633,14 +634,14 @@ impl World<'_> {
         for message in open {
             self.ask_until_answered(message)?;
         }
-        for _ in 0..PATIENCE * PATIENCE {
+        for _ in 0..MAX_RETRIES * MAX_RETRIES {
             let mut pending = machine::pending_steps(&self.truth).map_err(|error| damaged(&error))?;
             // Pending work of a volume that is being deleted is dropped with it.
             pending.orphans.retain(|(volume, _)| !self.dropping.contains(volume));
             pending.cuts.retain(|(volume, _)| !self.dropping.contains(volume));
             if pending.orphans.is_empty() && pending.cuts.is_empty() {
                 while self.finish_clones()? || self.free_past()? {}
-                return self.judge();
+                return self.check_invariants();
             }
             for (volume, ino) in pending.orphans {
                 self.step(Step::ReapOrphans { volume, inos: vec![ino] })?.map_err(unexpected)?;
@@ -654,17 +655,17 @@ impl World<'_> {
 
     fn ask_until_answered(&mut self, mut message: Message) -> Result<(), Violation> {
         message.entry.time = Timestamp::from_nanos(self.now);
-        for _ in 0..PATIENCE {
+        for _ in 0..MAX_RETRIES {
             let reply = self.commit(message.clone())?;
             let Err(Refusal::CutPending { ino }) = reply else {
                 return match reply {
                     Err(Refusal::NoSession { .. } | Refusal::SessionEnded { .. } | Refusal::SeqTooLow { .. }) => Ok(()),
-                    reply if is_passing(&reply) => Err(broken("every request is answered", format!("{reply:?}"))),
+                    reply if is_transient(&reply) => Err(broken("every request is answered", format!("{reply:?}"))),
                     _ => Ok(()),
                 };
             };
             let Command::Op { volume, .. } = message.entry.command else { return Ok(()) };
-            for _ in 0..PATIENCE {
+            for _ in 0..MAX_RETRIES {
                 if self.step(Step::FinishCut { volume, ino })? == Ok(Outcome::Stepped { more: false }) {
                     break;
                 }

@@ -19,11 +19,11 @@ pub(super) const GROUP: GroupId = GroupId(1);
 /// A log entry, and the fingerprint of its first application.
 pub(super) struct Logged {
     pub(super) bytes: Bytes,
-    pub(super) print: u32,
+    pub(super) fingerprint: u32,
 }
 
 /// A checksum of an entry's reply and changes.
-pub(super) fn print(reply: &Reply, changes: &Changes) -> u32 {
+pub(super) fn entry_fingerprint(reply: &Reply, changes: &Changes) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&codec::encode_reply(reply));
     for (key, value) in changes {
@@ -60,7 +60,7 @@ impl Replica {
         for (at, logged) in log.iter().enumerate().take(end).skip(self.applied) {
             let entry = codec::decode_entry(&logged.bytes).map_err(|error| broken("codec", error.to_string()))?;
             let applied = machine::apply(&overlay, GROUP, &entry).map_err(|error| damaged(&error))?;
-            if print(&applied.reply, &applied.changes) != logged.print {
+            if entry_fingerprint(&applied.reply, &applied.changes) != logged.fingerprint {
                 let what = format!("entry {at} had a different result on another replica: {:?}", applied.reply);
                 return Err(broken("replicas are equal", what));
             }

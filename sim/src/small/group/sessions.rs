@@ -56,7 +56,7 @@ impl Sessions {
 
     /// Records the reply of an executed request.
     pub(super) fn done(&mut self, caller: &Caller, reply: &Reply) {
-        if is_passing(reply) {
+        if is_transient(reply) {
             return;
         }
         let session = self.0.get_mut(&(caller.space, caller.client)).expect("an executed request has a session");
@@ -85,7 +85,7 @@ impl Sessions {
 }
 
 /// Whether the reply means that the request was not executed this time, and is not cached.
-pub(super) fn is_passing(reply: &Reply) -> bool {
+pub(super) fn is_transient(reply: &Reply) -> bool {
     use Refusal::{Busy, CutPending, NoSession, SeqTooLow, SessionEnded, WindowFull};
     matches!(
         reply,

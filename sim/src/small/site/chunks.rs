@@ -79,7 +79,7 @@ impl World<'_> {
         self.at(delay, Event::Stored { at, put: chunk });
     }
 
-    pub(super) fn stored(&mut self, at: Who, chunk: u64) -> Result<(), Violation> {
+    pub(super) fn stored(&mut self, at: ProcessRef, chunk: u64) -> Result<(), Violation> {
         let Some(put) = self.puts.get_mut(&chunk).filter(|_| self.processes[at.process].boot == at.boot) else {
             return Ok(());
         };
@@ -96,7 +96,7 @@ impl World<'_> {
         if process.may_acknowledge(self.now, pg, epoch).is_err() {
             return Ok(());
         }
-        self.must_count(at.process, pg)?;
+        self.check_not_fenced(at.process, pg)?;
         let (to, delay) = (self.who(first), self.delay());
         self.at(delay, Event::Forwarded { to, put: chunk, by: at.process });
         Ok(())
@@ -116,8 +116,8 @@ impl World<'_> {
         }
         self.tally.count("acknowledged");
         self.acked.entry(pg).or_default().insert(chunk);
-        self.must_count(first, pg)?;
-        self.judge_pg(pg)
+        self.check_not_fenced(first, pg)?;
+        self.check_pg(pg)
     }
 
     pub(super) fn catch_up(&mut self, at: usize) {

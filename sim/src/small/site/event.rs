@@ -9,7 +9,7 @@ use weft_node::site::beats::Beat;
 
 /// A process, and its boot count at the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Who {
+pub(super) struct ProcessRef {
     pub(super) process: usize,
     pub(super) boot: u64,
 }
@@ -20,11 +20,11 @@ pub(super) enum Event {
     /// A process sends a heartbeat.
     Beat(usize),
     /// A heartbeat reaches a process that may be the leader.
-    BeatAt { from: Who, to: usize, sent: Instant, beat: Beat },
+    BeatAt { from: ProcessRef, to: usize, sent: Instant, beat: Beat },
     /// That leader's quorum check completes, successfully or not.
-    Confirmed { from: Who, by: Who, sent: Instant },
+    Confirmed { from: ProcessRef, by: ProcessRef, sent: Instant },
     /// The heartbeat's reply arrives.
-    Granted { to: Who, sent: Instant, lease: bool, map: Rc<SiteMap> },
+    Granted { to: ProcessRef, sent: Instant, lease: bool, map: Rc<SiteMap> },
     /// A process runs the planner, if it is the leader.
     Look(usize),
     /// A process without an id asks to join.
@@ -44,17 +44,17 @@ pub(super) enum Event {
     /// A chunk reaches a member.
     PutAt { to: usize, put: u64, tries: u32 },
     /// The chunk is durable on that member.
-    Stored { at: Who, put: u64 },
+    Stored { at: ProcessRef, put: u64 },
     /// A member's acknowledgement reaches the first member.
-    Forwarded { to: Who, put: u64, by: usize },
+    Forwarded { to: ProcessRef, put: u64, by: usize },
     /// A process advances the backfill of its placement groups.
     CatchUp(usize),
     /// A process asks a peer for the next page of chunk ids.
-    List { from: Who, to: usize, pg: PgId, epoch: PgEpoch, version: u64, after: u64 },
+    List { from: ProcessRef, to: usize, pg: PgId, epoch: PgEpoch, version: u64, after: u64 },
     /// That page arrives.
-    Listed { to: Who, source: usize, pg: PgId, epoch: PgEpoch, page: Vec<u64>, end: bool },
+    Listed { to: ProcessRef, source: usize, pg: PgId, epoch: PgEpoch, page: Vec<u64>, end: bool },
     /// The page's chunks have been fetched.
-    Fetched { at: Who, source: Who, pg: PgId, epoch: PgEpoch, page: Vec<u64>, end: bool },
+    Fetched { at: ProcessRef, source: ProcessRef, pg: PgId, epoch: PgEpoch, page: Vec<u64>, end: bool },
     /// A fault is injected.
     Fault,
     /// A process's fault ends.

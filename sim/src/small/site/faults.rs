@@ -61,7 +61,7 @@ impl World<'_> {
             }
             19 if self.others_stay(at) && self.processes[at].replica.node.0 > 0 => {
                 self.tally.count("deaths");
-                self.lose_folder(at)?;
+                self.lose_data_dir(at)?;
                 self.processes[at].dead = true;
                 return Ok(());
             }
@@ -145,13 +145,13 @@ impl World<'_> {
 
     /// Erases a process's data directory, and starts a new process at the same address.
     pub(super) fn wipe(&mut self, at: usize) -> Result<(), Violation> {
-        self.lose_folder(at)?;
+        self.lose_data_dir(at)?;
         let addr = self.processes[at].addr.clone();
         self.new_process(Some(addr));
         Ok(())
     }
 
-    pub(super) fn lose_folder(&mut self, at: usize) -> Result<(), Violation> {
+    pub(super) fn lose_data_dir(&mut self, at: usize) -> Result<(), Violation> {
         let replica = self.processes[at].replica;
         // A backfilling member may be about to serve: its completion report may be in flight.
         let counts =
@@ -163,7 +163,7 @@ impl World<'_> {
         self.no_leader(at)
     }
 
-    pub(super) fn calm_down(&mut self) -> Result<(), Violation> {
+    pub(super) fn stop_faults(&mut self) -> Result<(), Violation> {
         self.calm = true;
         self.slow_until = 0;
         // Pending joins are retried; by then only one process is left at each address.
@@ -191,7 +191,7 @@ impl World<'_> {
                 other != at && process.addr == *addr && (known(process.replica) || (other > at && !known(*replica)))
             });
             if rival.is_some() && !self.processes[*at].wiped {
-                self.lose_folder(*at)?;
+                self.lose_data_dir(*at)?;
             }
         }
         Ok(())

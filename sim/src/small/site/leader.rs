@@ -191,7 +191,7 @@ impl World<'_> {
             if self.maps.len() > 12 {
                 self.maps.pop_front();
             }
-            self.judge_map(&before)?;
+            self.check_map(&before)?;
         }
         Ok(match applied.reply {
             Ok(Outcome::Site(outcome)) => Some(outcome),

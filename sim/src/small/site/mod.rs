@@ -9,7 +9,7 @@
 mod chunks;
 mod event;
 mod faults;
-mod laws;
+mod invariants;
 mod leader;
 mod process;
 
@@ -31,7 +31,7 @@ use weft_core::site::{self, MemberState, NodeJoin, NodeStatus, Pg, SiteCommand, 
 use weft_core::time::Timestamp;
 use weft_node::site::beats::Heard;
 
-use self::event::{Event, Who};
+use self::event::{Event, ProcessRef};
 use self::process::{Duty, LEASE, Process, Progress};
 use super::group::{Records, write};
 use super::{Tally, broken};
@@ -66,8 +66,8 @@ struct Put {
 
 /// The waiter on a proposal.
 enum Waiter {
-    Duty(Who),
-    Join(Who),
+    Duty(ProcessRef),
+    Join(ProcessRef),
     /// An operator's command, which needs no notification.
     Nobody,
 }
@@ -111,9 +111,11 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
     let mut world = World::new(seed, tally);
     world.begin()?;
     world.until(BUSY)?;
-    world.calm_down()?;
+    world.stop_faults()?;
     world.until(BUSY + CALM)?;
-    world.finish().map_err(|Violation { law, what }| Violation { law, what: format!("{what}; {}", world.describe()) })
+    world
+        .finish()
+        .map_err(|Violation { invariant, what }| Violation { invariant, what: format!("{what}; {}", world.describe()) })
 }
 
 impl World<'_> {
@@ -190,12 +192,12 @@ impl World<'_> {
         }
     }
 
-    fn who(&self, process: usize) -> Who {
-        Who { process, boot: self.processes[process].boot }
+    fn who(&self, process: usize) -> ProcessRef {
+        ProcessRef { process, boot: self.processes[process].boot }
     }
 
     /// Whether the process is alive and has not restarted since.
-    fn is(&self, who: Who) -> bool {
+    fn is(&self, who: ProcessRef) -> bool {
         let process = &self.processes[who.process];
         process.alive && process.boot == who.boot
     }
@@ -383,7 +385,7 @@ impl World<'_> {
         Ok(())
     }
 
-    fn replica(&self, who: Who) -> ReplicaId {
+    fn replica(&self, who: ProcessRef) -> ReplicaId {
         self.processes[who.process].replica
     }
 

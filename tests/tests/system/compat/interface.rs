@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use std::io::Write;
 
 use serde_json::Value;
-use weft_tests::{Fabric, free_port, wait_for};
+use weft_tests::{Cluster, free_port, wait_for};
 
 use super::fixture;
 use crate::mirrors::trust;
 
 /// Commands, flags and environment variables that the help of a command and its subcommands shows.
-fn survey_help(fabric: &Fabric, command: &[&str], found: &mut BTreeSet<String>) {
-    let help = fabric.weft(&[command, &["--help"]].concat());
+fn survey_help(cluster: &Cluster, command: &[&str], found: &mut BTreeSet<String>) {
+    let help = cluster.weft(&[command, &["--help"]].concat());
     let name = command.join(" ");
     // An option's own line is indented by 2 or 6 columns, its description by more.
     let options = help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"));
@@ -29,7 +29,7 @@ fn survey_help(fabric: &Fabric, command: &[&str], found: &mut BTreeSet<String>) 
     for subcommand in subcommands.filter(|word| !["", "help"].contains(word)) {
         let command = [command, &[subcommand]].concat();
         found.insert(format!("command {}", command.join(" ")));
-        survey_help(fabric, &command, found);
+        survey_help(cluster, &command, found);
     }
 }
 
@@ -38,10 +38,10 @@ fn is_flag(word: &&str) -> bool {
 }
 
 /// Whether a command or flag that the help does not show is still accepted, as a hidden alias.
-fn is_accepted(fabric: &Fabric, line: &str) -> bool {
+fn is_accepted(cluster: &Cluster, line: &str) -> bool {
     let Some(words) = line.strip_prefix("command ").or(line.strip_prefix("flag ")) else { return false };
     let words: Vec<&str> = words.split([' ', ':']).filter(|word| !word.is_empty()).chain(["--help"]).collect();
-    let output = fabric.try_weft(&words);
+    let output = cluster.try_weft(&words);
     output.status.success() || String::from_utf8_lossy(&output.stderr).contains("a value is required")
 }
 
@@ -57,11 +57,11 @@ fn keys(path: &str, value: &Value, found: &mut BTreeSet<String>) {
 }
 
 /// Runs every command that has `--json`, on two clusters with a mirror between them, and then reads the metrics.
-fn survey_output(home: &mut Fabric, found: &mut BTreeSet<String>) {
+fn survey_output(home: &mut Cluster, found: &mut BTreeSet<String>) {
     let edge = home.start_beside();
     trust(home, &edge, "edge", &edge.nodes[0].addr);
     trust(&edge, home, "home", &home.nodes[0].addr);
-    let dir = home.folder().to_str().unwrap().to_string();
+    let dir = home.directory().to_str().unwrap().to_string();
     std::fs::write(format!("{dir}/file"), vec![7; 100_000]).unwrap();
     std::fs::write(format!("{dir}/other"), "other").unwrap();
     edge.weft(&["volume", "create", "photos"]);
@@ -72,10 +72,10 @@ fn survey_output(home: &mut Fabric, found: &mut BTreeSet<String>) {
     std::fs::write(format!("{dir}/spare.toml"), settings).unwrap();
     let (token, config) = (home.weft(&["cluster", "token"]), format!("{dir}/spare.toml"));
 
-    let mut json = |fabric: &Fabric, command: &str, args: &str| {
+    let mut json = |cluster: &Cluster, command: &str, args: &str| {
         let args = args.replace("DIR", &dir);
         let words: Vec<&str> = command.split(' ').chain(args.split_whitespace()).chain(["--json"]).collect();
-        let output = fabric.weft(&words);
+        let output = cluster.weft(&words);
         for value in serde_json::Deserializer::from_str(&output).into_iter() {
             keys(&format!("json {command}: "), &value.unwrap_or_else(|error| panic!("{error}: {output}")), found);
         }
@@ -142,7 +142,7 @@ fn survey_output(home: &mut Fabric, found: &mut BTreeSet<String>) {
 
 #[test]
 fn nothing_that_was_released_has_disappeared() {
-    let mut home = Fabric::start_secure(1);
+    let mut home = Cluster::start_secure(1);
     let mut found = BTreeSet::new();
     survey_help(&home, &[], &mut found);
     survey_output(&mut home, &mut found);

@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use serde_json::Value;
 use weft_client::FeatureLevel;
 use weft_node::identity::FORMAT;
-use weft_tests::{Fabric, free_port, make_tree, wait_for, weft};
+use weft_tests::{Cluster, free_port, make_tree, wait_for, weft};
 
 use super::format_of;
 use crate::mirrors::{caught_up, same, trust};
@@ -40,7 +40,7 @@ impl Writer {
         let (written, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
         let (count, stopped) = (written.clone(), stop.clone());
         let thread = std::thread::spawn(move || {
-            weft_tests::own_files();
+            weft_tests::unshare_fd_table();
             fs::create_dir(&dir).unwrap();
             for n in (0..).take_while(|_| !stopped.load(Ordering::Relaxed)) {
                 let mut file = File::create(dir.join("partial")).unwrap();
@@ -69,27 +69,27 @@ impl Writer {
     }
 }
 
-fn restart(fabric: &mut Fabric, node: usize, binary: &Path, writer: &Writer) {
-    fabric.nodes[node].stop();
+fn restart(cluster: &mut Cluster, node: usize, binary: &Path, writer: &Writer) {
+    cluster.nodes[node].stop();
     writer.advances();
-    fabric.nodes[node].binary = binary.into();
-    fabric.nodes[node].start();
-    fabric.wait_whole();
+    cluster.nodes[node].binary = binary.into();
+    cluster.nodes[node].start();
+    cluster.wait_healthy();
     writer.advances();
 }
 
-fn formats(fabric: &Fabric) -> Vec<u32> {
-    fabric.nodes.iter().map(|node| format_of(&node.folder.join("data"))).collect()
+fn formats(cluster: &Cluster) -> Vec<u32> {
+    cluster.nodes.iter().map(|node| format_of(&node.directory.join("data"))).collect()
 }
 
 /// The nodes that block `weft cluster upgrade`.
-fn blockers(fabric: &Fabric) -> Vec<u64> {
-    let output = fabric.try_weft(&["cluster", "upgrade", "--json"]);
+fn blockers(cluster: &Cluster) -> Vec<u64> {
+    let output = cluster.try_weft(&["cluster", "upgrade", "--json"]);
     let (json, errors) = (serde_json::from_slice::<Value>(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(1), "{errors}");
     let nodes: Vec<u64> =
         json.expect(&errors)["blockers"].as_array().unwrap().iter().map(|of| of["node"].as_u64().unwrap()).collect();
-    let named = |node: &u64| errors.contains(&format!("node {node} at {}", fabric.nodes[*node as usize - 1].addr));
+    let named = |node: &u64| errors.contains(&format!("node {node} at {}", cluster.nodes[*node as usize - 1].addr));
     assert!(nodes.iter().all(named), "{errors}");
     nodes
 }
@@ -108,36 +108,36 @@ fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (u32, std::time::SystemTime)> {
 }
 
 /// The message with which the released binary fails.
-fn released_fails(fabric: &mut Fabric, args: &[&str]) -> String {
-    fabric.binary = released();
-    let output = fabric.try_weft(args);
-    fabric.binary = weft().into();
+fn released_fails(cluster: &mut Cluster, args: &[&str]) -> String {
+    cluster.binary = released();
+    let output = cluster.try_weft(args);
+    cluster.binary = weft().into();
     assert_eq!(output.status.code(), Some(1));
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 #[test]
 fn the_upgrade_command_names_a_stopped_node_and_then_raises_the_level_under_a_writer() {
-    let mut fabric = Fabric::start_at_level_0(3);
-    let mount = fabric.mount();
+    let mut cluster = Cluster::start_at_level_0(3);
+    let mount = cluster.mount();
     let writer = Writer::start(mount.path.join("files"));
-    let levels = |fabric: &Fabric| {
-        let status = fabric.status().unwrap();
+    let levels = |cluster: &Cluster| {
+        let status = cluster.status().unwrap();
         (status["feature_level"].as_u64(), status["upgrade_to"].as_u64())
     };
     let max = Some(FeatureLevel::MAX.0.into());
-    wait_for("every node to report its level", || levels(&fabric) == (Some(0), max));
+    wait_for("every node to report its level", || levels(&cluster) == (Some(0), max));
 
-    fabric.nodes[2].stop();
-    wait_for("the node to be marked down", || fabric.status().is_some_and(|of| of["nodes"][2]["status"] == "away"));
-    assert!(blockers(&fabric).contains(&3));
-    assert_eq!(formats(&fabric), [5; 3]);
+    cluster.nodes[2].stop();
+    wait_for("the node to be marked down", || cluster.status().is_some_and(|of| of["nodes"][2]["status"] == "away"));
+    assert!(blockers(&cluster).contains(&3));
+    assert_eq!(formats(&cluster), [5; 3]);
 
-    fabric.nodes[2].start();
-    wait_for("the upgrade", || fabric.try_weft(&["cluster", "upgrade"]).status.success());
-    assert_eq!(levels(&fabric), (max, None));
-    wait_for("every data directory to be fenced", || formats(&fabric) == [FORMAT; 3]);
-    assert!(fabric.weft(&["cluster", "upgrade"]).contains("already at feature level"));
+    cluster.nodes[2].start();
+    wait_for("the upgrade", || cluster.try_weft(&["cluster", "upgrade"]).status.success());
+    assert_eq!(levels(&cluster), (max, None));
+    wait_for("every data directory to be fenced", || formats(&cluster) == [FORMAT; 3]);
+    assert!(cluster.weft(&["cluster", "upgrade"]).contains("already at feature level"));
     writer.advances();
     writer.finish();
 }
@@ -146,67 +146,67 @@ fn the_upgrade_command_names_a_stopped_node_and_then_raises_the_level_under_a_wr
 #[ignore = "long tier: needs the released binary"]
 fn a_rolling_upgrade_loses_nothing_and_can_be_undone_until_the_level_is_raised() {
     let (old, new) = (released(), weft());
-    let mut fabric = Fabric::start_secure_with(&old, 3);
-    let old_mount = fabric.mount();
+    let mut cluster = Cluster::start_secure_with(&old, 3);
+    let old_mount = cluster.mount();
     let writer = Writer::start(old_mount.path.join("files"));
-    fabric.binary = new.into();
-    assert_eq!(blockers(&fabric), [1, 2, 3]);
+    cluster.binary = new.into();
+    assert_eq!(blockers(&cluster), [1, 2, 3]);
 
     for node in 0..3 {
-        restart(&mut fabric, node, new, &writer);
+        restart(&mut cluster, node, new, &writer);
         if node == 0 {
-            assert_eq!(blockers(&fabric), [2, 3]);
-            let versions = [0, 1].map(|node| fabric.report(node).unwrap()["version"].clone());
+            assert_eq!(blockers(&cluster), [2, 3]);
+            let versions = [0, 1].map(|node| cluster.report(node).unwrap()["version"].clone());
             assert_eq!(versions, [env!("CARGO_PKG_VERSION"), "0.1.0"]);
         }
     }
-    assert!(fabric.weft(&["cluster", "status"]).contains("feature level 0 (every node supports"));
+    assert!(cluster.weft(&["cluster", "status"]).contains("feature level 0 (every node supports"));
     // Written by the new nodes and a new client, and read by the old nodes below.
-    fabric.weft(&["snapshot", "create", "root@new-nodes"]);
-    fabric.weft(&["volume", "clone", "root@new-nodes", "fork"]);
-    assert_eq!(formats(&fabric), [5; 3]);
+    cluster.weft(&["snapshot", "create", "root@new-nodes"]);
+    cluster.weft(&["volume", "clone", "root@new-nodes", "fork"]);
+    assert_eq!(formats(&cluster), [5; 3]);
 
-    (0..3).for_each(|node| restart(&mut fabric, node, &old, &writer));
+    (0..3).for_each(|node| restart(&mut cluster, node, &old, &writer));
     assert_eq!(fs::read(old_mount.path.join("fork/files/0")).unwrap(), content(0));
-    (0..3).for_each(|node| restart(&mut fabric, node, new, &writer));
+    (0..3).for_each(|node| restart(&mut cluster, node, new, &writer));
 
-    assert!(fabric.weft(&["cluster", "upgrade"]).contains("raised the feature level from 0"));
-    assert_eq!(formats(&fabric), [FORMAT; 3]);
+    assert!(cluster.weft(&["cluster", "upgrade"]).contains("raised the feature level from 0"));
+    assert_eq!(formats(&cluster), [FORMAT; 3]);
     writer.advances();
 
-    fabric.nodes[2].stop();
-    let (data, config) = (fabric.nodes[2].folder.join("data"), fabric.nodes[2].config());
+    cluster.nodes[2].stop();
+    let (data, config) = (cluster.nodes[2].directory.join("data"), cluster.nodes[2].config());
     let before = fingerprint(&data);
-    let message = released_fails(&mut fabric, &["node", "--config", config.to_str().unwrap()]);
+    let message = released_fails(&mut cluster, &["node", "--config", config.to_str().unwrap()]);
     assert!(message.contains(&format!("has format {FORMAT}")) && message.contains("nothing was changed"), "{message}");
     assert_eq!(fingerprint(&data), before);
-    restart(&mut fabric, 2, new, &writer);
+    restart(&mut cluster, 2, new, &writer);
 
-    let (config, data) = (fabric.folder().join("late.toml"), fabric.folder().join("late"));
+    let (config, data) = (cluster.directory().join("late.toml"), cluster.directory().join("late"));
     fs::write(&config, format!("data = {data:?}\nlisten = \"127.0.0.1:{}\"\n", free_port())).unwrap();
-    let (token, peer) = (fabric.weft(&["cluster", "token"]), fabric.nodes[0].addr.clone());
+    let (token, peer) = (cluster.weft(&["cluster", "token"]), cluster.nodes[0].addr.clone());
     let join = ["cluster", "join", "--config", config.to_str().unwrap(), "--peer", &peer, "--token", token.trim()];
-    let message = released_fails(&mut fabric, &join);
+    let message = released_fails(&mut cluster, &join);
     assert!(message.contains("install a newer weft"), "{message}");
 
     let written = writer.finish();
-    let new_mount = fabric.mount();
-    fabric.binary = old;
-    let fresh_old_mount = fabric.mount();
+    let new_mount = cluster.mount();
+    cluster.binary = old;
+    let fresh_old_mount = cluster.mount();
     for mount in [&new_mount, &fresh_old_mount] {
         assert_eq!(fs::read_dir(mount.path.join("files")).unwrap().count() as u64, written);
         for n in 0..written {
             assert!(fs::read(mount.path.join(format!("files/{n}"))).unwrap() == content(n), "file {n} differs");
         }
     }
-    fabric.weft(&["fsck", "--deep"]);
+    cluster.weft(&["fsck", "--deep"]);
     weft_tests::say(&format!("{written} files written across 10 restarts"));
 }
 
 #[test]
 #[ignore = "long tier: needs the released binary"]
 fn mirrors_run_between_the_released_version_and_this_one_in_both_directions() {
-    let mut old = Fabric::start_secure_with(&released(), 1);
+    let mut old = Cluster::start_secure_with(&released(), 1);
     let mut new = old.start_beside();
     assert_eq!([formats(&old), formats(&new)], [[5], [FORMAT]]);
     trust(&old, &new, "new", &new.nodes[0].addr);

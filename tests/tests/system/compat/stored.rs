@@ -176,7 +176,7 @@ async fn write(client: &Client, volume: &str, file: &str, text: &'static str) {
 }
 
 /// Everything that `make.sh` stored.
-async fn assert_whole(home: &Client, alice: &Client) {
+async fn assert_intact(home: &Client, alice: &Client) {
     let root = Cred::root();
     let files = [
         ("/data/inline", "small\n".to_string()),
@@ -239,7 +239,7 @@ async fn propose_level_1(nodes: &[Running]) -> Result<Outcome, Refusal> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn format_5_opens_whole_and_stays_format_5_until_the_upgrade() {
+async fn format_5_opens_intact_and_stays_format_5_until_the_upgrade() {
     let stored = Stored::unpack();
     let unapplied = Stored::unpack();
     for n in 1..=3 {
@@ -253,7 +253,7 @@ async fn format_5_opens_whole_and_stays_format_5_until_the_upgrade() {
 
     nodes.push(stored.start(3).await);
     let alice = stored.connect("alice", 1).await;
-    assert_whole(&home, &alice).await;
+    assert_intact(&home, &alice).await;
     let refused = Refusal::UpgradeRequired { needed: FeatureLevel::EXTENSIONS, current: FeatureLevel::BASE };
     assert_eq!(propose_level_1(&nodes).await, Err(refused));
     write(&home, "data", "before-upgrade", "old level").await;
@@ -262,7 +262,7 @@ async fn format_5_opens_whole_and_stays_format_5_until_the_upgrade() {
     until("the upgrade", async || home.upgrade().await.unwrap().blockers.is_empty()).await;
     assert_eq!(stored.formats(), [FORMAT; 3]);
     assert!(matches!(propose_level_1(&nodes).await, Err(Refusal::NoVolume { .. })), "it reaches the state machine");
-    assert_whole(&home, &alice).await;
+    assert_intact(&home, &alice).await;
     assert_eq!(read_as(&home, &Cred::root(), "/data/before-upgrade").await, Ok("old level".into()));
 
     // The mirror resumes, from a cluster that is still at level 0.

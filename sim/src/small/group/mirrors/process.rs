@@ -17,8 +17,8 @@ use weft_core::namespace::outcome::Outcome;
 
 use super::super::replica::damaged;
 use super::super::tree::VOLUME;
-use super::super::{PATIENCE, own, unexpected};
-use super::{HELD, SPACE, World, step};
+use super::super::{MAX_RETRIES, own, unexpected};
+use super::{BASE_RETAINED, SPACE, World, step};
 use crate::run::Violation;
 use crate::small::broken;
 
@@ -28,9 +28,9 @@ const TURNS: usize = 8;
 /// The target given to junctions from another site.
 const NOWHERE: SlotRef = SlotRef { space: SpaceId(0), slot: SlotId(0) };
 
-const SHOWN: &str = "a mirror matches a snapshot of its source";
-const FORWARD: &str = "a mirror never goes backwards";
-const ONCE: &str = "no chunk is sent twice unless a reply was lost";
+const MATCHES_SOURCE: &str = "a mirror matches a snapshot of its source";
+const MONOTONIC: &str = "a mirror never goes backwards";
+const SENT_ONCE: &str = "no chunk is sent twice unless a reply was lost";
 
 /// The volatile state of a transfer.
 pub(super) struct Process {
@@ -41,7 +41,7 @@ pub(super) struct Process {
     linked: bool,
     asked: Option<Place>,
     coming: Vec<Want>,
-    pages: VecDeque<Came>,
+    pages: VecDeque<ReceivedPage>,
     /// The entries left to apply for the first page, and the attempts made at the first of them.
     entries: VecDeque<Laid>,
     tried: usize,
@@ -50,7 +50,7 @@ pub(super) struct Process {
 }
 
 /// A received page, and the origins of the chunks that it references.
-struct Came {
+struct ReceivedPage {
     page: Page,
     origins: BTreeMap<ChunkId, ChunkId>,
 }
@@ -122,7 +122,10 @@ impl World<'_> {
                     let Sent { times, lost } = self.sent.entry(want.chunk).or_default();
                     *times += 1;
                     if *times > *lost + 1 || self.here(&process, want.chunk)?.is_some() {
-                        return Err(broken(ONCE, format!("chunk {} was already present or in flight", want.chunk)));
+                        return Err(broken(
+                            SENT_ONCE,
+                            format!("chunk {} was already present or in flight", want.chunk),
+                        ));
                     }
                     process.coming.push(want);
                 }
@@ -179,7 +182,7 @@ impl World<'_> {
         for _ in 0..self.rng.random_range(1..=TURNS) {
             let records = &self.sides[self.source].records;
             let some = delta::page(records, VOLUME, between, &place, most).map_err(|error| damaged(&error))?;
-            let some = some.map_err(|refusal| broken(HELD, refusal.to_string()))?;
+            let some = some.map_err(|refusal| broken(BASE_RETAINED, refusal.to_string()))?;
             page.deltas.extend(some.deltas);
             page.origins.extend(some.origins);
             page.next = some.next;
@@ -189,7 +192,7 @@ impl World<'_> {
             }
         }
         page.deltas.iter().try_for_each(Delta::check).map_err(unexpected)?;
-        let came = Came { origins: page.origins.iter().copied().collect(), page };
+        let came = ReceivedPage { origins: page.origins.iter().copied().collect(), page };
         let mut wanted: BTreeMap<ChunkId, Want> = BTreeMap::new();
         for extent in came.extents() {
             let ExtentBody::Chunk { chunk, chunk_len: len, .. } = extent.body else { continue };
@@ -256,7 +259,7 @@ impl World<'_> {
     fn lay(&mut self, process: &mut Process) -> Result<bool, Violation> {
         let Some(laid) = process.entries.front().cloned() else { return Ok(false) };
         process.tried += 1;
-        if process.tried > PATIENCE * PATIENCE {
+        if process.tried > MAX_RETRIES * MAX_RETRIES {
             return Err(broken("background work terminates", "a mirror entry never completes"));
         }
         let done = self.apply(1 - self.source, step(MirrorStep::Lay(Box::new(laid))))?.map_err(unexpected)?;
@@ -282,17 +285,17 @@ impl World<'_> {
     fn publish(&mut self, process: &Process) -> Result<(), Violation> {
         let (at, from) = (1 - self.source, self.source);
         let Transfer { to, name, .. } = &process.transfer;
-        let Some(name) = name.clone() else { return Err(broken(SHOWN, "a snapshot without a name")) };
+        let Some(name) = name.clone() else { return Err(broken(MATCHES_SOURCE, "a snapshot without a name")) };
         self.apply(at, step(MirrorStep::Publish { id: to.id, name }))?.map_err(unexpected)?;
         self.tally.count("mirrored");
-        let (there, here) = (self.picture(from, Some(to.epoch))?, self.picture(at, None)?);
+        let (there, here) = (self.fingerprint(from, Some(to.epoch))?, self.fingerprint(at, None)?);
         if there != here {
             let what =
                 format!("the mirror has fingerprint {here:08x}, the source {there:08x} in snapshot {}", to.epoch);
-            return Err(broken(SHOWN, what));
+            return Err(broken(MATCHES_SOURCE, what));
         }
         if to.epoch <= self.last {
-            return Err(broken(FORWARD, format!("snapshot {} after {}", to.epoch, self.last)));
+            return Err(broken(MONOTONIC, format!("snapshot {} after {}", to.epoch, self.last)));
         }
         self.last = to.epoch;
         self.sent.clear();
@@ -307,7 +310,7 @@ impl World<'_> {
     }
 }
 
-impl Came {
+impl ReceivedPage {
     fn extents(&self) -> impl Iterator<Item = &Extent> {
         self.page.deltas.iter().flat_map(|delta| match delta {
             Delta::Stretch { extents, .. } => &extents[..],

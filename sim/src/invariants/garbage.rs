@@ -1,0 +1,79 @@
+//! Unreferenced chunks are deleted: some time after the faults stop, no chunk server holds a freed chunk, or an orphan
+//! whose uploader's session has ended.
+
+use std::time::Duration;
+
+use weft_core::ids::{GroupId, ReplicaId, SpaceId};
+use weft_core::machine::{self, ChunkState};
+use weft_core::site::{MemberState, SiteMap};
+use weft_node::chunk::ChunkServer;
+use weft_node::chunk::index::ChunkKey;
+
+use crate::run::Violation;
+use crate::site::node_at;
+use crate::state::NodeState;
+
+const INVARIANT: &str = "unreferenced chunks are deleted";
+/// Simulated time allowed: several orphan scans, which the simulator's settings make short.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Page size for listing chunks.
+const PAGE: usize = 1000;
+
+/// Scans every chunk server. Call once the metadata replicas are equal. Skips degraded placement groups, since a member
+/// that is down deletes nothing, and those with a serving member that lost its data directory.
+///
+/// # Errors
+/// An unreferenced chunk still exists.
+pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
+    let since = tokio::time::Instant::now();
+    loop {
+        match look(nodes) {
+            Ok(()) => return Ok(()),
+            Err(what) if since.elapsed() > TIMEOUT => return Err(Violation { invariant: INVARIANT, what }),
+            Err(_) => tokio::time::sleep(Duration::from_millis(500)).await,
+        }
+    }
+}
+
+/// Reports the first chunk that should have been deleted.
+fn look(nodes: &[NodeState]) -> Result<(), String> {
+    let map = super::map(nodes);
+    let known = |replica: ReplicaId| map.nodes.iter().any(|node| node.replica() == replica);
+    for pg in &map.pgs {
+        if pg.members.iter().any(|member| member.state != MemberState::Serving || !known(member.replica)) {
+            continue;
+        }
+        // Only nodes in the cluster map: a removed node receives no deletions.
+        for node in map.nodes.iter().filter_map(|node| node_at(&node.addr)) {
+            let Some(server) = nodes[node].chunks() else { continue };
+            for key in chunks(&server, pg.id)? {
+                if let Some(state) = is_garbage(nodes, &map, key) {
+                    return Err(format!("chunk {} of {} on node {node} is {state:?}", key.chunk, pg.id));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn chunks(server: &ChunkServer, pg: weft_core::ids::PgId) -> Result<Vec<ChunkKey>, String> {
+    let mut found = Vec::new();
+    let mut after: Option<(SpaceId, _)> = None;
+    loop {
+        let page = server.store().list(pg, after, PAGE).map_err(|refusal| refusal.to_string())?;
+        after = page.last().map(|(key, _)| (key.space, key.chunk));
+        let end = page.len() < PAGE;
+        found.extend(page.into_iter().map(|(key, _)| key));
+        if end {
+            return Ok(found);
+        }
+    }
+}
+
+fn is_garbage(nodes: &[NodeState], map: &SiteMap, key: ChunkKey) -> Option<ChunkState> {
+    [GroupId(1), GroupId(2)].into_iter().find_map(|group| {
+        let store = super::records(nodes, map, group)?;
+        let state = machine::chunk_state(&*store, key.space, key.chunk).ok()?;
+        matches!(state, ChunkState::Freed { .. } | ChunkState::Abandoned).then_some(state)
+    })
+}

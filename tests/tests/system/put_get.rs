@@ -1,0 +1,82 @@
+//! `weft put`, `get`, `rm` and `ls` on unusual files and names.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::Value;
+use weft_tests::{Cluster, run};
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+fn json(cluster: &Cluster, args: &[&str]) -> Value {
+    serde_json::from_str(&cluster.weft(&[args, &["--json"]].concat())).unwrap()
+}
+
+#[test]
+fn put_and_get_preserve_holes() {
+    let cluster = Cluster::start(1);
+    let (source, back) = (cluster.directory().join("sparse"), cluster.directory().join("back"));
+    for data in [&[][..], &[0], &[5 << 20], &[4096, 9 << 20, (64 << 20) - 4096]] {
+        let file = File::create(&source).unwrap();
+        file.set_len(64 << 20).unwrap();
+        data.iter().for_each(|at| file.write_all_at(&[7; 4096], *at).unwrap());
+        cluster.weft(&["put", text(&source), "/"]);
+        let stored = json(&cluster, &["stat", "/sparse"]);
+        assert_eq!((&stored["size"], &stored["allocated"]), (&(64 << 20).into(), &(4096 * data.len()).into()));
+        cluster.weft(&["get", "/sparse", text(&back)]);
+        run("cmp", &[text(&source), text(&back)]);
+        assert!(back.metadata().unwrap().blocks() * 512 < 1 << 20);
+    }
+}
+
+#[test]
+fn directories_keep_their_modes_and_times() {
+    let cluster = Cluster::start(1);
+    let tree = cluster.directory().join("tree");
+    fs::create_dir_all(tree.join("inner")).unwrap();
+    fs::write(tree.join("inner/file"), "x").unwrap();
+    for dir in [tree.join("inner"), tree.clone()] {
+        File::open(&dir).unwrap().set_modified(UNIX_EPOCH + Duration::new(1000, 5)).unwrap();
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o555)).unwrap();
+    }
+    cluster.weft(&["put", "-rp", text(&tree), "/"]);
+    for dir in ["/tree", "/tree/inner"] {
+        let stored = json(&cluster, &["stat", dir]);
+        assert_eq!(
+            (stored["mode"].as_str(), stored["mtime"].as_str()),
+            (Some("0555"), Some("1000.000000005")),
+            "{dir}"
+        );
+    }
+    cluster.weft(&["put", "-r", text(&tree), "/plain"]);
+    assert_eq!(json(&cluster, &["stat", "/plain/inner"])["mode"], "0555");
+}
+
+#[test]
+fn rm_refuses_a_path_that_ends_in_a_dot() {
+    let cluster = Cluster::start(1);
+    cluster.weft(&["mkdir", "-p", "/dir/inner"]);
+    for path in ["/dir/.", "/dir/./", "/dir/inner/.."] {
+        assert!(!cluster.try_weft(&["rm", "-rf", path]).status.success(), "{path}");
+    }
+    assert_eq!(cluster.weft(&["ls", "/dir"]), "inner\n");
+}
+
+#[test]
+fn json_distinguishes_a_byte_from_its_escape() {
+    let cluster = Cluster::start(1);
+    let dir = cluster.directory().join("names");
+    fs::create_dir(&dir).unwrap();
+    for name in [&b"\xe9"[..], br"\xe9"] {
+        fs::write(dir.join(OsStr::from_bytes(name)), "").unwrap();
+    }
+    cluster.weft(&["put", "-r", text(&dir), "/"]);
+    let listed = json(&cluster, &["ls", "/names"]);
+    assert_eq!((listed[0]["name"].as_str(), listed[1]["name"].as_str()), (Some(r"\\xe9"), Some(r"\xe9")));
+}
