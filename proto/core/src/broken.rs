@@ -1,24 +1,25 @@
-//! Faults put in on purpose, to prove that the simulator finds them: one line each where the promise is kept, silent
-//! unless chosen. Without the feature `broken` none can be chosen, and what asks for them compiles to nothing.
+//! Deliberate bugs, used to prove that the simulator detects them (mutation testing).
 //!
-//! It lies here because every crate that keeps a promise knows this one. Only the simulator switches the feature on.
+//! Each is a one-line check in the code that provides a guarantee, and is inactive unless selected. Without the
+//! `broken` feature, which only the simulator enables, the checks compile to nothing. The module is in this crate
+//! because all the affected crates depend on it.
 
 use std::fmt;
 use std::str::FromStr;
 
 macro_rules! variants {
     ($($(#[doc = $doc:literal])* $name:ident = $text:literal,)*) => {
-        /// A promise that is not kept.
+        /// A deliberate bug that violates one guarantee.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Variant {
             $($(#[doc = $doc])* $name,)*
         }
 
         impl Variant {
-            /// All of them.
+            /// All variants.
             pub const ALL: &'static [Variant] = &[$(Variant::$name),*];
 
-            /// As it is written on the command line of the simulator.
+            /// The name on the simulator's command line.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Variant::$name => $text,)*
@@ -29,63 +30,64 @@ macro_rules! variants {
 }
 
 variants! {
-    /// The log answers before its records are on media.
+    /// The log acknowledges records before they are durable.
     LogUnflushed = "log-unflushed",
-    /// The chunk store answers before a chunk is on media.
+    /// The chunk store acknowledges a chunk before it is durable.
     ChunkUnflushed = "chunk-unflushed",
-    /// Whoever believes to lead answers reads without asking the majority.
+    /// A leader serves reads without confirming its leadership with a quorum.
     ReadAlone = "read-alone",
-    /// A request that is asked again is done again.
+    /// A retried request is executed again.
     DoneAgain = "done-again",
-    /// A snapshot that is installed lacks the replies of sessions.
+    /// An installed Raft snapshot lacks the stored session replies.
     RepliesForgotten = "replies-forgotten",
-    /// A chunk counts as stored once it is sent, so that its extent may be committed first.
+    /// A chunk counts as stored as soon as it is sent, so its extent may be committed before it is durable.
     ExtentFirst = "extent-first",
     /// An extent that is split in two counts as one reference to its chunk.
     SplitUncounted = "split-uncounted",
-    /// How far the records have come is written before the records.
+    /// The applied log position is written before the records.
     PositionFirst = "position-first",
-    /// The log takes a record whose sum is wrong.
+    /// The log accepts a record with a bad checksum.
     TornTail = "torn-tail",
-    /// A node that lost its folder comes back as the replica it was.
+    /// A node that lost its data directory rejoins as the same replica.
     WipedVotes = "wiped-votes",
-    /// A log segment is used again under its former salt and number.
+    /// A log segment is reused with its old salt and number.
     SegmentUnsalted = "segment-unsalted",
-    /// A chunk server acknowledges without a lease, though it may have been taken out of its placement group.
+    /// A chunk server acknowledges writes without a lease, although it may have been removed from its placement group.
     RemovedAcknowledges = "removed-acknowledges",
-    /// What is changed is not kept for the snapshots that see it.
+    /// Old record versions are not preserved for the snapshots that see them.
     PastForgotten = "past-forgotten",
-    /// Deleting a snapshot drops all marks of what changed, also of what another one sees.
+    /// Deleting a snapshot drops all change markers, including those that another snapshot needs.
     MarksDropped = "marks-dropped",
-    /// What is removed in a clone leaves no mark, so that it comes to light again from below.
+    /// A deletion in a clone leaves no tombstone, so the record of the lower layer reappears.
     GoneForgotten = "gone-forgotten",
-    /// An extent that a clone splits or removes counts as gone, though the volume below has it still.
+    /// A clone that splits or removes an extent drops its chunk reference, although the lower layer still has the
+    /// extent.
     CloneUncounted = "clone-uncounted",
-    /// A lease is given back while what was answered under it still answers.
+    /// A lease is released without invalidating the data cached under it.
     LeaseRemembered = "lease-remembered",
-    /// A lease is taken from its holder at once, who goes on alone for the rest of its term.
+    /// A lease is revoked immediately, while its holder keeps using it for the rest of its term.
     TermCutShort = "term-cut-short",
-    /// A read lease that others wanted back before the answer came that gives it is believed all the same.
+    /// A client uses a read lease whose recall arrived before its grant.
     GrantAfterRecall = "grant-after-recall",
-    /// A new leader takes leases at once, though their holders spoke to the one before it.
+    /// A new leader skips the grace period and revokes leases that the previous leader renewed.
     GraceSkipped = "grace-skipped",
-    /// A change is made before those who keep their read leases over it have heeded its notice.
+    /// A mutation is applied before the read lease holders have acknowledged its invalidation.
     NoticeUnheeded = "notice-unheeded",
-    /// Of what is held back about the bytes of files, the last goes out before the one before it.
+    /// The last two file data changes of a write-back batch are sent in reverse order.
     HeldReordered = "held-reordered",
-    /// Whoever died keeps its locks: its session is not ended for the sake of those who want them.
+    /// A dead client keeps its locks: its session is not ended when other clients wait for them.
     LocksKept = "locks-kept",
-    /// A mirror shows a snapshot before the last of it is in the records.
+    /// A mirror publishes a snapshot before all of it has been applied.
     FlippedEarly = "flipped-early",
-    /// A source lets go of the snapshot that a mirror has while it still tells what differs from that.
+    /// A source releases the mirror's base snapshot while it still sends deltas against it.
     BaseReleased = "base-released",
-    /// How far a transfer came is written with the first of the records that lie before that, and not with the last.
+    /// A transfer's cursor is written with the first of the records that it covers instead of the last.
     CursorFirst = "cursor-first",
-    /// What is found damaged or missing on a chunk server stays so.
+    /// A chunk server does not repair chunks that it finds corrupt or missing.
     RotUnhealed = "rot-unhealed",
-    /// A chunk server says that it has deleted what it keeps.
+    /// A chunk server acknowledges deletions without deleting.
     DeletionFeigned = "deletion-feigned",
-    /// Nobody takes the place of a server that is gone or is to be emptied.
+    /// A server that is down or draining is never replaced in its placement groups.
     PlaceEmpty = "place-empty",
 }
 
@@ -102,12 +104,12 @@ impl FromStr for Variant {
         let found = Variant::ALL.iter().copied().find(|variant| variant.name() == text);
         found.ok_or_else(|| {
             let names: Vec<&str> = Variant::ALL.iter().map(|variant| variant.name()).collect();
-            format!("no such variant; there are {}", names.join(", "))
+            format!("unknown variant; expected one of: {}", names.join(", "))
         })
     }
 }
 
-/// Whether this fault is put in.
+/// Whether this bug is enabled.
 #[cfg(not(feature = "broken"))]
 #[inline(always)]
 pub const fn is(_: Variant) -> bool {
@@ -123,15 +125,15 @@ mod chosen {
 
     use super::Variant;
 
-    /// 0 for none, else one above the variant.
+    /// 0 for none, otherwise the variant's index plus one.
     static CHOSEN: AtomicUsize = AtomicUsize::new(0);
 
-    /// Puts a fault into this process, or none.
+    /// Enables one bug, or none, for the whole process.
     pub fn choose(variant: Option<Variant>) {
         CHOSEN.store(variant.map_or(0, |variant| variant as usize + 1), Ordering::Relaxed);
     }
 
-    /// Whether this fault is put in.
+    /// Whether this bug is enabled.
     pub fn is(variant: Variant) -> bool {
         CHOSEN.load(Ordering::Relaxed) == variant as usize + 1
     }

@@ -1,4 +1,4 @@
-//! What one entry of a group's Raft log says.
+//! The entries of a group's Raft log.
 
 use crate::ids::{ClientId, Ino, PrincipalId, Seq, SpaceId, TenantId, VolumeId};
 use crate::namespace::clone::Origin;
@@ -9,33 +9,33 @@ use crate::namespace::volume::AttachVolume;
 use crate::site::SiteCommand;
 use crate::time::Timestamp;
 
-/// One entry: the leader's time, who asked, and the command.
+/// A log entry: the leader's timestamp, the caller and the command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The leader's wall clock when it proposed. Applying uses the larger of this and the group's last time.
     pub time: Timestamp,
-    /// Who asked; `None` for what the leader itself proposes.
+    /// The caller; `None` for entries that the leader proposes itself.
     pub caller: Option<Caller>,
-    /// What to do.
+    /// The command to apply.
     pub command: Command,
 }
 
-/// The session, the place in it and the credentials of a request: what exactly-once replies and verdicts need.
+/// The session, sequence number and credentials of a request, for exactly-once execution and permission checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     /// The session's client.
     pub client: ClientId,
     /// The session's space.
     pub space: SpaceId,
-    /// The request's number in the session.
+    /// The request's sequence number in the session.
     pub seq: Seq,
-    /// Replies to lower numbers have arrived and may be forgotten.
+    /// Replies with a lower sequence number have been received and may be discarded.
     pub acked_below: Seq,
-    /// On whose behalf.
+    /// The caller's credentials.
     pub cred: Cred,
 }
 
-/// On whose behalf a request is made.
+/// The identity under which a request runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cred {
     /// Effective user id.
@@ -44,18 +44,18 @@ pub struct Cred {
     pub gid: u32,
     /// Supplementary groups.
     pub gids: Vec<u32>,
-    /// The asking process, for logs.
+    /// The calling process, for logs.
     pub pid: u32,
-    /// Mode bits that what it makes does not get, where the directory has no default access list.
+    /// Mode bits to clear on new inodes, unless the parent directory has a default ACL.
     pub umask: u16,
-    /// Whom the certificate names; 0 until certificates are in use.
+    /// The user that the certificate identifies; 0 in a plaintext cluster.
     pub principal: PrincipalId,
-    /// The tenant of the asking principal.
+    /// The principal's tenant.
     pub tenant: TenantId,
 }
 
 impl Cred {
-    /// The superuser, for what the fabric does itself.
+    /// The superuser, for internal operations.
     pub fn root() -> Cred {
         Cred::default()
     }
@@ -64,100 +64,102 @@ impl Cred {
 /// Everything that can change a group's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Changes what the system group keeps. Only in the system group.
+    /// Changes the cluster's state. Valid only in the cluster group.
     Site(SiteCommand),
-    /// Makes a session known to this group. Repeating it changes nothing.
+    /// Opens a session in this group. Idempotent.
     OpenSession {
-        /// Whose.
+        /// The session's client.
         client: ClientId,
-        /// For the volumes of which space.
+        /// The space whose volumes the session accesses.
         space: SpaceId,
     },
-    /// The same for a user: nobody else may ask in that session. Refused if it is another's.
+    /// Opens a session that only `owner` may use. Fails if the session belongs to another user.
     OwnSession {
-        /// Whose.
+        /// The session's client.
         client: ClientId,
-        /// For the volumes of which space.
+        /// The space whose volumes the session accesses.
         space: SpaceId,
-        /// The user.
+        /// The user that owns the session.
         owner: PrincipalId,
     },
-    /// Ends a session: its later requests are refused, its orphans lose their holder, its unreferenced chunks may go.
+    /// Ends a session. Its later requests are rejected, it no longer holds orphans open, and its unreferenced chunks
+    /// may be deleted.
     EndSession {
-        /// Whose.
+        /// The session's client.
         client: ClientId,
-        /// Of which space.
+        /// The session's space.
         space: SpaceId,
     },
-    /// A client said that it will not name chunks below a counter any more: from now on it can't.
+    /// Records a client's promise not to reference its unreferenced chunks below a counter. The group enforces it from
+    /// now on.
     NameNoneBelow {
-        /// Whose.
+        /// The session's client.
         client: ClientId,
-        /// Of which space.
+        /// The session's space.
         space: SpaceId,
-        /// The lowest it may still name for the first time.
+        /// The lowest chunk counter that may still gain a first reference.
         counter: u64,
     },
-    /// Makes a volume's records in its group. Repeating it changes nothing.
+    /// Creates a volume's records in its group. Idempotent.
     AttachVolume(AttachVolume),
-    /// Makes a volume that begins as a snapshot of another one, and costs no more than its head. Repeating it changes nothing.
+    /// Creates a clone of a snapshot, writing only the new volume's head. Idempotent.
     CloneVolume {
-        /// The new volume, of the same space.
+        /// The new volume, in the same space.
         volume: VolumeId,
         /// The snapshot.
         from: Origin,
     },
-    /// Sets a volume's limits; 0 is none. What is there already stays, even above them. `Done`.
+    /// Sets a volume's hard quotas; 0 means none. Existing data stays even if it exceeds them. Returns `Done`.
     SetQuota {
         /// The volume.
         volume: VolumeId,
-        /// Most bytes that extents may hold.
+        /// The maximum number of bytes in extents.
         max_bytes: u64,
-        /// Most inodes.
+        /// The maximum number of inodes.
         max_inodes: u64,
     },
-    /// Sets from where on it is told that a volume holds much; 0: never. `Done`.
+    /// Sets a volume's soft quotas, which are only reported when exceeded; 0 means none. Returns `Done`.
     SetSoftLimits {
         /// The volume.
         volume: VolumeId,
-        /// Bytes that extents hold.
+        /// The soft quota for bytes in extents.
         bytes: u64,
-        /// Inodes.
+        /// The soft quota for inodes.
         inodes: u64,
     },
-    /// A client's change of a volume's namespace.
+    /// A client's mutation of a volume's namespace.
     Op {
         /// The volume.
         volume: VolumeId,
-        /// The change.
+        /// The mutation.
         op: Op,
     },
-    /// The same, of which holders of read leases were told before. Where it would change anything else than they were told, their
-    /// leases are in its way as ever.
+    /// A mutation for which read lease holders have acknowledged an invalidation, so their leases do not conflict with
+    /// it. If it changes anything that the invalidation does not cover, their leases conflict as usual.
     Announced {
         /// The volume.
         volume: VolumeId,
-        /// The change.
+        /// The mutation.
         op: Box<Op>,
-        /// What they have put aside.
+        /// The invalidation.
         notice: Notice,
-        /// Who has.
+        /// The clients that acknowledged it.
         told: Vec<ClientId>,
     },
-    /// Takes a write lease away from a holder that was silent for too long. What it still holds back is refused.
+    /// Revokes a write lease from an unresponsive holder. Its pending write-back batches will be rejected.
     Revoke {
         /// The volume.
         volume: VolumeId,
         /// The directory.
         dir: Ino,
-        /// From whom; nothing happens if another holds it by now.
+        /// The holder. The command has no effect if another client holds the lease by now.
         client: ClientId,
     },
     /// A bounded piece of background work, proposed by the leader.
     Step(Step),
-    /// Lets later entries use what this level added. Never lowers it.
+    /// Allows later entries to use the features of this level. Never lowers the level.
     RaiseFeatureLevel(u32),
-    /// Changes nothing: every replica keeps for a while how its records stand here, so that they can be compared. The
-    /// number tells one mark from another. `Done`.
+    /// A checkpoint for comparing replicas. It changes no record; each replica temporarily retains its state at this
+    /// log position. The number identifies the checkpoint. Returns `Done`.
     Mark(u64),
 }

@@ -1,7 +1,7 @@
-//! Doors for tests that feed bytes to what is private here. Not part of the interface.
+//! Entry points that let fuzz tests reach private decoders. Not part of the public API.
 //!
-//! They are always built: behind a feature, what is tested would be another build than what ships, and a door that
-//! nobody calls leaves nothing in a binary.
+//! They are always compiled, because a feature flag would make the tested build differ from the released one. The
+//! linker drops them from binaries that do not call them.
 
 use bytes::Bytes;
 
@@ -20,27 +20,27 @@ use crate::site::peers::PeerSite;
 use crate::site::records::SiteHead;
 use crate::site::{Group, Node, Pg, SiteMap, Volume};
 
-/// Everything that the bytes decode as, with the bytes that it encodes to.
+/// Tries to decode `bytes` as each type, and returns the name and re-encoding of every type that succeeds.
 pub fn again(bytes: &[u8]) -> Vec<(&'static str, Bytes)> {
     let found = [
         one::<Entry>("entry", bytes),
         one::<Result<Outcome, Refusal>>("reply", bytes),
         one::<Refusal>("refusal", bytes),
-        one::<SiteMap>("site map", bytes),
+        one::<SiteMap>("cluster map", bytes),
         one::<Head>("head", bytes),
         one::<Session>("session", bytes),
         one::<StoredReply>("stored reply", bytes),
         one::<ChunkRef>("chunk reference", bytes),
-        one::<SiteHead>("site head", bytes),
+        one::<SiteHead>("cluster head", bytes),
         one::<Node>("node", bytes),
         one::<Group>("group", bytes),
         one::<Volume>("volume", bytes),
         one::<Pg>("placement group", bytes),
         one::<Snapshot>("snapshot", bytes),
         one::<Book>("mirror", bytes),
-        one::<Ask>("question of another site", bytes),
-        one::<Told>("answer of another site", bytes),
-        one::<PeerSite>("trusted site", bytes),
+        one::<Ask>("mirror request", bytes),
+        one::<Told>("mirror response", bytes),
+        one::<PeerSite>("peer site", bytes),
         one::<Inode>("inode, bare", bytes),
         one::<Dirent>("name, bare", bytes),
         one::<Extent>("extent, bare", bytes),
@@ -62,9 +62,9 @@ fn born<T: Code>(what: &'static str, bytes: &[u8]) -> Option<(&'static str, Byte
     Some((what, codec::encode_born(epoch, &value)))
 }
 
-/// Takes the bytes for a key in every way that keys are taken apart.
+/// Runs every key parser on `key`.
 pub fn take_key_apart(key: &[u8]) {
-    // What comes of it says nothing; that it comes back does.
+    // The results are irrelevant; the parsers only must not panic.
     let _ = keys::two_ids(key);
     let _ = keys::head_volume(key);
     let _ = keys::space_chunk(key);

@@ -1,4 +1,4 @@
-//! Identities, each a type of its own, so that one can't be passed for another.
+//! Identifiers. Each is a newtype, so that they cannot be mixed up.
 
 use std::fmt;
 
@@ -17,31 +17,33 @@ macro_rules! id {
 }
 
 id!(
-    /// A cluster, one Raft domain. 24 random bits, fixed at init, never zero.
+    /// A cluster (site): 24 random bits, fixed at init, never zero.
     SiteId(u32)
 );
 id!(
-    /// One `weft node` process, numbered from 1 by the system group, never reused.
+    /// A `weft node` process. The cluster group assigns these ids from 1 and never reuses them.
     NodeId(u32)
 );
 id!(
-    /// One life of a data folder: 64 random bits, new whenever the folder is made afresh.
+    /// The incarnation of a data directory: 64 random bits, chosen whenever the directory is initialised.
     Incarnation(u64)
 );
 id!(
-    /// A Raft group of meta nodes. [`GroupId::SYSTEM`] holds nodes, volumes, placement; volumes live in 1..n.
+    /// A Raft group of metadata nodes. [`GroupId::SYSTEM`] is the cluster group; volumes are stored in groups 1..n.
     GroupId(u32)
 );
 id!(
-    /// A subtree with inode numbers, policies and quota of its own. Unique in a site, never reused, from 1.
+    /// A volume: a subtree with its own inode numbers, policies and quota. Unique in a cluster, assigned from 1, never
+    /// reused.
     VolumeId(u64)
 );
 id!(
-    /// A family of volumes joined by cloning; chunks and sessions belong to one space. Never reused, from 1.
+    /// A space: a family of volumes related by cloning, which share chunks. Each chunk and session belongs to one
+    /// space. Assigned from 1, never reused.
     SpaceId(u64)
 );
 id!(
-    /// What a junction names: the place of a volume in the namespace. The site's map says which volume is there.
+    /// A slot: the target of a junction. The cluster map says which volume occupies it.
     SlotId(u64)
 );
 id!(
@@ -49,11 +51,11 @@ id!(
     Ino(u64)
 );
 id!(
-    /// The high 24 bits of `st_ino`: which volume (or snapshot) of a site a file seen on a mount belongs to.
+    /// A view: the high 24 bits of `st_ino`, which identify the volume or snapshot that a file on a mount belongs to.
     ViewId(u32)
 );
 id!(
-    /// A client process: site (24 bits) and a counter of the system group (40 bits). Never reused.
+    /// A client process: the cluster's id (24 bits) and a counter of the cluster group (40 bits). Never reused.
     ClientId(u64)
 );
 id!(
@@ -61,66 +63,67 @@ id!(
     PgId(u32)
 );
 id!(
-    /// Version of a placement group's member list; rises with every change of it.
+    /// The version of a placement group's member list, incremented by every change.
     PgEpoch(u64)
 );
 id!(
-    /// A volume's snapshot counter; every record carries the epoch in which it was born.
+    /// A volume's snapshot counter. Every record carries its birth epoch, in which it was written.
     Epoch(u64)
 );
 id!(
-    /// A client's request number within a session, from 1.
+    /// A request's sequence number within its session, from 1.
     Seq(u64)
 );
 id!(
-    /// Who the credentials say is asking; 0 until certificates name principals.
+    /// An authenticated user; 0 in a plaintext cluster.
     PrincipalId(u64)
 );
 id!(
-    /// Whom a volume belongs to; 0 is the site's own tenant.
+    /// The tenant that owns a volume; 0 means cluster-wide.
     TenantId(u32)
 );
 
 impl GroupId {
-    /// The group that holds nodes, volumes, slots of spaces, placement and client ids.
+    /// The cluster group, which stores nodes, volumes, slots, placement groups and client ids.
     pub const SYSTEM: GroupId = GroupId(0);
 }
 
 impl Ino {
     /// The root directory of every volume.
     pub const ROOT: Ino = Ino(1);
-    /// Inode numbers end here, so that a view and an inode fit into `st_ino`.
+    /// The highest inode number, chosen so that a view id and an inode number fit into `st_ino`.
     pub const MAX: Ino = Ino((1 << 40) - 1);
 }
 
 impl ClientId {
-    /// Joins a site and a number given out by its system group.
+    /// Combines a cluster's id with a counter value allocated by its cluster group.
     pub fn new(site: SiteId, counter: u64) -> ClientId {
         assert!(site.0 < 1 << 24 && counter < 1 << 40, "site ids have 24 bits and client counters 40");
         ClientId((u64::from(site.0) << 40) | counter)
     }
 
-    /// The site that gave the id out.
+    /// The cluster that allocated the id.
     pub fn site(self) -> SiteId {
         SiteId((self.0 >> 40) as u32)
     }
 }
 
-/// One member of a Raft group: a node and the life of its data folder. A node whose folder was wiped is another
-/// replica, since it has forgotten its vote and its entries.
+/// A member of a Raft group: a node and the incarnation of its data directory. A wiped node is a different replica,
+/// because it has lost its vote and its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId {
     /// The node.
     pub node: NodeId,
-    /// The life of its data folder.
+    /// The incarnation of its data directory.
     pub incarnation: Incarnation,
 }
 
 impl ReplicaId {
-    /// The member of meta groups that a node is after it gave up so many damaged logs: one that has promised nothing.
+    /// The node's identity in metadata groups after it has discarded `count` corrupt logs: a new member, not bound by
+    /// earlier votes or acknowledgements.
     #[must_use]
     pub fn after_lost_logs(self, count: u32) -> ReplicaId {
-        // In the half that is shown.
+        // Change the upper half, which `Display` prints.
         let incarnation = Incarnation(self.incarnation.0.wrapping_add(u64::from(count) << 32));
         ReplicaId { incarnation, ..self }
     }
@@ -132,13 +135,13 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// An immutable run of at most [`crate::limits::MAX_CHUNK`] file bytes. Unique over all sites, chosen by the client
-/// that uploads it.
+/// A chunk: an immutable sequence of at most [`crate::limits::MAX_CHUNK`] bytes of file data. The uploading client
+/// chooses the id, which is unique across all sites.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChunkId {
-    /// Who uploaded it.
+    /// The client that uploaded it.
     pub client: ClientId,
-    /// Its number among the chunks of that client.
+    /// Its number among that client's chunks.
     pub counter: u64,
 }
 

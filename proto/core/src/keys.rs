@@ -1,12 +1,12 @@
-//! Where every record lies: one place for all keys of a meta group.
+//! The key layout of a metadata group's records.
 //!
-//! A key is a table byte, fixed-width big-endian ids, and for names the name's bytes with a NUL behind them, so that
-//! key order is id order and name order. Tables of one volume lie together (`VOLUME`, volume, table, key).
+//! A key is a table byte, followed by fixed-width big-endian ids and possibly a NUL-terminated name, so keys sort by id
+//! and by name. The tables of one volume are contiguous (`VOLUME`, volume, table, key).
 //!
-//! **Extents are keyed by the offset where they END.** Extents of one map never overlap, so in order of their ends
-//! they are also in order of their starts, and whatever overlaps a span is found by one forward scan that begins at
-//! the first end beyond the span's start. With starts as keys the first overlapping extent would lie before the span,
-//! and the view has no backward scan.
+//! **Extents are keyed by their end offset.** The extents of a file never overlap, so ordering by end also orders them
+//! by start, and one forward scan from the first end beyond a span's start finds all extents that overlap the span.
+//! With start offsets as keys, the first overlapping extent could sort before the span, and a view has no backward
+//! scan.
 
 mod mirrors;
 mod snapshots;
@@ -20,10 +20,10 @@ use crate::codec::wire::{Code, Reader};
 use crate::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgId, PrincipalId, SpaceId, VolumeId};
 use crate::name::{Name, XattrName};
 
-/// First byte of keys that belong to whoever holds the records (the applied log id, for instance); no key of this
-/// crate begins with it.
+/// The first byte reserved for the record store's own keys, such as the applied log id. No key of this crate starts
+/// with it.
 pub const OUTSIDE: u8 = 0x00;
-/// First byte that lies above all keys.
+/// A first byte that sorts after all keys.
 pub const END: u8 = 0xff;
 
 const GROUP: u8 = 0x01;
@@ -51,7 +51,7 @@ const DIRENT: u8 = 0x02;
 const EXTENT: u8 = 0x03;
 const XATTR: u8 = 0x04;
 
-/// A key being put together.
+/// A key builder.
 struct Key(BytesMut);
 
 impl Key {
@@ -92,7 +92,7 @@ impl Key {
     }
 }
 
-/// All keys that begin with `prefix`: from it (inclusive) to the second (exclusive).
+/// The half-open range of all keys that start with `prefix`.
 pub(crate) fn prefixed(prefix: &[u8]) -> (Bytes, Bytes) {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -104,7 +104,7 @@ pub(crate) fn prefixed(prefix: &[u8]) -> (Bytes, Bytes) {
     (Bytes::copy_from_slice(prefix), end.into())
 }
 
-/// The group's last time.
+/// The group's clock.
 pub(crate) fn clock() -> Bytes {
     Key::of(GROUP).u8(1).done()
 }
@@ -114,42 +114,42 @@ pub(crate) fn feature_level() -> Bytes {
     Key::of(GROUP).u8(2).done()
 }
 
-/// The site's own record.
+/// The cluster's head record.
 pub(crate) fn site() -> Bytes {
     Key::of(SITE).u8(1).done()
 }
 
-/// A node of the site.
+/// A node of the cluster.
 pub(crate) fn site_node(node: NodeId) -> Bytes {
     Key::of(SITE).u8(2).u32(node.0).done()
 }
 
-/// A group of the site.
+/// A metadata group of the cluster.
 pub(crate) fn site_group(group: GroupId) -> Bytes {
     Key::of(SITE).u8(3).u32(group.0).done()
 }
 
-/// A volume of the site.
+/// A volume of the cluster.
 pub(crate) fn site_volume(volume: VolumeId) -> Bytes {
     Key::of(SITE).u8(4).u64(volume.0).done()
 }
 
-/// A placement group of the site.
+/// A placement group of the cluster.
 pub(crate) fn site_pg(pg: PgId) -> Bytes {
     Key::of(SITE).u8(5).u32(pg.0).done()
 }
 
-/// What the members of a placement group have seen.
+/// The membership history of a placement group.
 pub(crate) fn site_past(pg: PgId) -> Bytes {
     Key::of(SITE).u8(6).u32(pg.0).done()
 }
 
-/// What the site keeps of trust.
+/// The cluster's trust record.
 pub(crate) fn site_trust() -> Bytes {
     Key::of(SITE).u8(80).done()
 }
 
-/// A user of the site.
+/// A user of the cluster.
 pub(crate) fn site_user(user: PrincipalId) -> Bytes {
     Key::of(SITE).u8(81).u64(user.0).done()
 }
@@ -159,7 +159,7 @@ pub(crate) fn site_token(id: u64) -> Bytes {
     Key::of(SITE).u8(82).u64(id).done()
 }
 
-/// All nodes, groups, volumes or placement groups: the bounds of the table of `sample`, a key of it.
+/// The range of the cluster table (nodes, groups, volumes and so on) that contains the key `sample`.
 pub(crate) fn site_table(sample: &[u8]) -> (Bytes, Bytes) {
     prefixed(&sample[..2])
 }
@@ -169,33 +169,33 @@ pub(crate) fn head(volume: VolumeId) -> Bytes {
     Key::of(HEADS).u64(volume.0).done()
 }
 
-/// All heads.
+/// All volume heads.
 pub(crate) fn heads() -> (Bytes, Bytes) {
     prefixed(&[HEADS])
 }
 
-/// A volume that is being deleted, or was.
+/// Marks a volume that is deleted or being deleted.
 pub(crate) fn dropped(volume: VolumeId) -> Bytes {
     Key::of(DROPPED).u64(volume.0).done()
 }
 
-/// All of them.
+/// All deleted volumes.
 pub(crate) fn all_dropped() -> (Bytes, Bytes) {
     prefixed(&[DROPPED])
 }
 
-/// Everything that a volume has in tables of its own, and what waits to be done for it, table by table. Its leases are
-/// gone before.
+/// The ranges of a volume's own tables and of its pending work. Leases are not included, because they are removed
+/// first.
 pub(crate) fn all_of_volume(volume: VolumeId) -> [(Bytes, Bytes); 6] {
     [VOLUME, ORPHANS, CUTS, SMALL, LOCKS, ATIMES].map(|table| prefixed(&Key::of(table).u64(volume.0).done()))
 }
 
-/// When an inode that snapshots may see was read, since it was changed last.
+/// The atime of an inode that snapshots may see, if it was read after its last change.
 pub(crate) fn atime(volume: VolumeId, ino: Ino) -> Bytes {
     Key::of(ATIMES).u64(volume.0).u64(ino.0).done()
 }
 
-/// An inode that has no name any more.
+/// An orphan: an inode without links.
 pub(crate) fn orphan(volume: VolumeId, ino: Ino) -> Bytes {
     Key::of(ORPHANS).u64(volume.0).u64(ino.0).done()
 }
@@ -205,27 +205,27 @@ pub(crate) fn orphans() -> (Bytes, Bytes) {
     prefixed(&[ORPHANS])
 }
 
-/// Those of a volume from an inode on.
+/// A volume's orphans, starting at inode `from`.
 pub(crate) fn orphans_of(volume: VolumeId, from: Ino) -> (Bytes, Bytes) {
     (orphan(volume, from), prefixed(&Key::of(ORPHANS).u64(volume.0).done()).1)
 }
 
-/// A file with extents that a truncation cut off and no step has removed.
+/// A file with a pending truncation: background steps have yet to remove its extents beyond the end.
 pub(crate) fn cut(volume: VolumeId, ino: Ino) -> Bytes {
     Key::of(CUTS).u64(volume.0).u64(ino.0).done()
 }
 
-/// All such files.
+/// All files with a pending truncation.
 pub(crate) fn cuts() -> (Bytes, Bytes) {
     prefixed(&[CUTS])
 }
 
-/// A file with so many extents of bytes that it waits for compaction.
+/// A file that has enough inline extents to be queued for compaction.
 pub(crate) fn small(volume: VolumeId, ino: Ino) -> Bytes {
     Key::of(SMALL).u64(volume.0).u64(ino.0).done()
 }
 
-/// All such files.
+/// All files queued for compaction.
 pub(crate) fn all_small() -> (Bytes, Bytes) {
     prefixed(&[SMALL])
 }
@@ -240,12 +240,12 @@ pub(crate) fn sessions() -> (Bytes, Bytes) {
     prefixed(&[SESSIONS])
 }
 
-/// The place of a reply in its session's ring.
+/// A slot in a session's ring of stored replies.
 pub(crate) fn reply(space: SpaceId, client: ClientId, place: u16) -> Bytes {
     Key::of(REPLIES).u64(space.0).u64(client.0).u16(place).done()
 }
 
-/// Whether a record is a reply of a session.
+/// Whether `key` is the key of a stored session reply.
 #[doc(hidden)]
 pub fn is_reply(key: &[u8]) -> bool {
     key.first() == Some(&REPLIES)
@@ -256,17 +256,17 @@ pub(crate) fn replies(space: SpaceId, client: ClientId) -> (Bytes, Bytes) {
     prefixed(&Key::of(REPLIES).u64(space.0).u64(client.0).done())
 }
 
-/// That a space lives in this group.
+/// Marks a space as hosted by this group.
 pub(crate) fn space(space: SpaceId) -> Bytes {
     Key::of(SPACES).u64(space.0).done()
 }
 
-/// Who has a lease on a directory.
+/// The holders of the lease on a directory.
 pub(crate) fn lease(volume: VolumeId, dir: Ino) -> Bytes {
     Key::of(LEASES).u64(volume.0).u64(dir.0).done()
 }
 
-/// Whether a key is that of a [`lease`].
+/// Whether `key` is a [`lease`] key.
 pub(crate) fn is_lease(key: &[u8]) -> bool {
     key.first() == Some(&LEASES)
 }
@@ -276,7 +276,7 @@ pub(crate) fn leases() -> (Bytes, Bytes) {
     prefixed(&[LEASES])
 }
 
-/// Who has the write lease on a directory.
+/// The holder of the write lease on a directory.
 pub(crate) fn write_lease(volume: VolumeId, dir: Ino) -> Bytes {
     Key::of(WRITE_LEASES).u64(volume.0).u64(dir.0).done()
 }
@@ -290,7 +290,7 @@ pub(crate) fn write_leases(volume: Option<VolumeId>) -> (Bytes, Bytes) {
     prefixed(&key.done())
 }
 
-/// That a session has a lease on a directory.
+/// An entry in the index of leases by session.
 pub(crate) fn held_lease(space: SpaceId, client: ClientId, volume: VolumeId, dir: Ino) -> Bytes {
     Key::of(HELD_LEASES).u64(space.0).u64(client.0).u64(volume.0).u64(dir.0).done()
 }
@@ -300,7 +300,7 @@ pub(crate) fn held_leases(space: SpaceId, client: ClientId) -> (Bytes, Bytes) {
     prefixed(&Key::of(HELD_LEASES).u64(space.0).u64(client.0).done())
 }
 
-/// On which directory it is.
+/// The volume and directory in a [`held_lease`] key.
 pub(crate) fn held_dir(key: &[u8]) -> Result<(VolumeId, Ino), CodecError> {
     let mut from = Reader::new(key);
     from.u8()?;
@@ -309,17 +309,17 @@ pub(crate) fn held_dir(key: &[u8]) -> Result<(VolumeId, Ino), CodecError> {
     Ok(dir)
 }
 
-/// How many leases a session has.
+/// A session's lease counts.
 pub(crate) fn holding(space: SpaceId, client: ClientId) -> Bytes {
     Key::of(HOLDINGS).u64(space.0).u64(client.0).done()
 }
 
-/// What a session holds of a file's locks.
+/// A session's locks on a file.
 pub(crate) fn locks(volume: VolumeId, ino: Ino, client: ClientId) -> Bytes {
     Key::of(LOCKS).u64(volume.0).u64(ino.0).u64(client.0).done()
 }
 
-/// What all sessions hold of a file's locks.
+/// The locks of all sessions on a file.
 pub(crate) fn locks_of(volume: VolumeId, ino: Ino) -> (Bytes, Bytes) {
     prefixed(&Key::of(LOCKS).u64(volume.0).u64(ino.0).done())
 }
@@ -329,7 +329,7 @@ pub(crate) fn all_locks() -> (Bytes, Bytes) {
     prefixed(&[LOCKS])
 }
 
-/// Which file and whose session a record of locks is about.
+/// The volume, inode and client in a [`locks`] key.
 pub(crate) fn lock_holder(key: &[u8]) -> Result<(VolumeId, Ino, ClientId), CodecError> {
     let mut from = Reader::new(key);
     from.u8()?;
@@ -338,22 +338,22 @@ pub(crate) fn lock_holder(key: &[u8]) -> Result<(VolumeId, Ino, ClientId), Codec
     Ok((volume, ino, client))
 }
 
-/// How often a chunk is named.
+/// A chunk's reference count.
 pub(crate) fn chunk(space: SpaceId, chunk: ChunkId) -> Bytes {
     Key::of(CHUNKS).u64(space.0).u64(chunk.client.0).u64(chunk.counter).done()
 }
 
-/// All chunks that are named.
+/// All referenced chunks.
 pub(crate) fn chunks() -> (Bytes, Bytes) {
     prefixed(&[CHUNKS])
 }
 
-/// All chunks of a space that are named.
+/// All referenced chunks of a space.
 pub(crate) fn chunks_of(space: SpaceId) -> (Bytes, Bytes) {
     prefixed(&Key::of(CHUNKS).u64(space.0).done())
 }
 
-/// A chunk that is named no more.
+/// A freed chunk: one that has lost its last reference.
 pub(crate) fn freed(space: SpaceId, chunk: ChunkId) -> Bytes {
     Key::of(FREED).u64(space.0).u64(chunk.client.0).u64(chunk.counter).done()
 }
@@ -382,16 +382,17 @@ pub(crate) fn inodes(volume: VolumeId) -> (Bytes, Bytes) {
     prefixed(&table(volume, INODE).done())
 }
 
-/// A name in a directory.
+/// A directory entry.
 pub(crate) fn dirent(volume: VolumeId, dir: Ino, name: &Name) -> Bytes {
     table(volume, DIRENT).u64(dir.0).name(name.as_bytes()).done()
 }
 
-/// The names of a directory, those behind `after` only.
+/// A directory's entries, or only those after `after`.
 pub(crate) fn dirents(volume: VolumeId, dir: Ino, after: Option<&Name>) -> (Bytes, Bytes) {
     let (first, end) = prefixed(&table(volume, DIRENT).u64(dir.0).done());
     let from = match after {
-        // The NUL behind the name becomes a 1: above the name itself, below whatever it is a prefix of.
+        // Replacing the terminating NUL with 1 sorts after the name itself, and not after any name that it is a prefix
+        // of.
         Some(name) => {
             let mut key = BytesMut::from(&first[..]);
             key.put_slice(name.as_bytes());
@@ -403,28 +404,28 @@ pub(crate) fn dirents(volume: VolumeId, dir: Ino, after: Option<&Name>) -> (Byte
     (from, end)
 }
 
-/// All names of a volume.
+/// All directory entries of a volume.
 pub(crate) fn all_dirents(volume: VolumeId) -> (Bytes, Bytes) {
     prefixed(&table(volume, DIRENT).done())
 }
 
-/// An extent, by the offset where it ends.
+/// An extent, keyed by its end offset.
 pub(crate) fn extent(volume: VolumeId, ino: Ino, generation: u32, end: u64) -> Bytes {
     table(volume, EXTENT).u64(ino.0).u32(generation).u64(end).done()
 }
 
-/// The extents of a file's map that end behind `offset`.
+/// The extents of one generation of a file that end after `offset`.
 pub(crate) fn extents(volume: VolumeId, ino: Ino, generation: u32, offset: u64) -> (Bytes, Bytes) {
     let from = extent(volume, ino, generation, offset.saturating_add(1));
     (from, prefixed(&table(volume, EXTENT).u64(ino.0).u32(generation).done()).1)
 }
 
-/// The extents of a file's earlier maps, up to but without generation `below`.
+/// A file's extents of all generations lower than `below`.
 pub(crate) fn old_extents(volume: VolumeId, ino: Ino, below: u32) -> (Bytes, Bytes) {
     (extent(volume, ino, 0, 0), extent(volume, ino, below, 0))
 }
 
-/// All extents of a file, of whatever generation.
+/// A file's extents of all generations.
 pub(crate) fn file_extents(volume: VolumeId, ino: Ino) -> (Bytes, Bytes) {
     prefixed(&table(volume, EXTENT).u64(ino.0).done())
 }
@@ -454,12 +455,13 @@ pub(crate) fn is_of_volume(key: &[u8]) -> bool {
     key.first() == Some(&VOLUME)
 }
 
-/// Whether a key is the count of a chunk.
+/// Whether `key` is the key of a chunk's reference count.
 pub(crate) fn is_chunk(key: &[u8]) -> bool {
     key.first() == Some(&CHUNKS)
 }
 
-/// Two ids behind the table byte: volume and inode of an orphan or a cut, space and client of a session.
+/// The two ids after the table byte: volume and inode for an orphan or a pending truncation, space and client for a
+/// session.
 pub(crate) fn two_ids(key: &[u8]) -> Result<(u64, u64), CodecError> {
     let mut from = Reader::new(key);
     from.u8()?;
@@ -468,28 +470,28 @@ pub(crate) fn two_ids(key: &[u8]) -> Result<(u64, u64), CodecError> {
     Ok(ids)
 }
 
-/// The volume of a head.
+/// The volume in a [`head`] key.
 pub(crate) fn head_volume(key: &[u8]) -> Result<VolumeId, CodecError> {
     let mut from = Reader::new(key);
     from.u8()?;
     Code::take(&mut from)
 }
 
-/// Space and chunk of a reference or a freed chunk.
+/// The space and chunk in a [`chunk`] or [`freed`] key.
 pub(crate) fn space_chunk(key: &[u8]) -> Result<(SpaceId, ChunkId), CodecError> {
     let mut from = Reader::new(key);
     from.u8()?;
     Code::take(&mut from)
 }
 
-/// The inode that a key of a volume's table is about, and what is behind it.
+/// Splits a key of a volume's table into the inode number and the suffix after it.
 pub(crate) fn ino_and_rest(key: &[u8]) -> Result<(Ino, &[u8]), CodecError> {
     let rest = key.get(10..).ok_or(CodecError::Short)?;
     let (ino, rest) = rest.split_first_chunk::<8>().ok_or(CodecError::Short)?;
     Ok((Ino(u64::from_be_bytes(*ino)), rest))
 }
 
-/// Generation and end of an extent, from what is behind its inode.
+/// The generation and end offset in the suffix of an extent key.
 pub(crate) fn extent_rest(rest: &[u8]) -> Result<(u32, u64), CodecError> {
     let mut from = Reader::new(rest);
     let place = Code::take(&mut from)?;
@@ -497,7 +499,7 @@ pub(crate) fn extent_rest(rest: &[u8]) -> Result<(u32, u64), CodecError> {
     Ok(place)
 }
 
-/// The name behind an inode, without its NUL.
+/// The name in a key suffix, without its NUL.
 pub(crate) fn name_rest(rest: &[u8]) -> Result<&[u8], CodecError> {
     match rest.split_last() {
         Some((0, name)) => Ok(name),

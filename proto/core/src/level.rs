@@ -1,9 +1,9 @@
 //! Feature levels: what a cluster may write, and what a peer can decode.
 //!
 //! Invariant: a command enters a group's log only if the group's level is at least [`Command::level`], and a level is
-//! raised only when every node supports it. Until then the previous release can be put back on any node.
+//! raised only when every node supports it. Until then any node can be rolled back to the previous release.
 //!
-//! The matches here have no wildcard, so a new command, operation or refusal does not compile until it has a level.
+//! The matches here have no wildcard, so a new command, operation or error does not compile until it has a level.
 
 use std::fmt;
 
@@ -225,9 +225,9 @@ impl SiteCommand {
 }
 
 impl Refusal {
-    /// The closest refusal that a peer of level `peer` can decode, with the same errno.
+    /// The closest error that a peer of level `peer` can decode, with the same errno.
     ///
-    /// A client takes a refusal that it cannot decode for a lost reply: it retries until its deadline and then fails
+    /// A client treats an error that it cannot decode as a lost reply: it retries until its deadline and then fails
     /// with EIO.
     #[must_use]
     pub fn for_level(self, peer: FeatureLevel) -> Refusal {
@@ -299,7 +299,7 @@ impl Refusal {
 }
 
 impl Outcome {
-    /// The same outcome with every nested refusal mapped by [`Refusal::for_level`].
+    /// The same outcome with every nested error mapped by [`Refusal::for_level`].
     #[must_use]
     pub fn for_level(self, peer: FeatureLevel) -> Outcome {
         let Outcome::Held { refused } = self else { return self };
@@ -308,7 +308,7 @@ impl Outcome {
 }
 
 impl Told {
-    /// The answer to send to a mirror of level `peer`: a refusal in place of a page that it could not decode.
+    /// The response to send to a mirror of level `peer`: an error in place of a page that it could not decode.
     #[must_use]
     pub fn for_level(self, peer: FeatureLevel) -> Told {
         let deltas = match self {

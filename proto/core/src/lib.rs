@@ -1,8 +1,8 @@
-//! What Weft decides: the namespace, placement and access as functions of values.
+//! Weft's deterministic core: the namespace, placement and access control as pure functions.
 //!
-//! Nothing here touches a clock, a disk, a socket, a thread or a die: time, ids and random numbers come in with the
-//! command, records come in through [`view::View`]. The same log applied to the same records gives the same bytes on
-//! every replica and in the simulator.
+//! This crate uses no clock, disk, socket, thread or RNG. Time, ids and random numbers are part of the command, and
+//! records are read through [`view::View`]. Applying the same log to the same records therefore produces identical
+//! bytes on every replica and in the simulator.
 
 pub mod access;
 #[doc(hidden)]

@@ -1,136 +1,139 @@
-//! Every bound in one place, with what happens when it is reached.
+//! All limits, and what happens when each is reached.
 
-/// Bytes of file data in one chunk. Longer writes become several chunks.
+/// Maximum bytes of file data in a chunk. Longer writes are split into several chunks.
 pub const MAX_CHUNK: u32 = 4 << 20;
-/// Bytes under one checksum.
+/// Bytes covered by one checksum.
 pub const BLOCK: u32 = 4096;
-/// Bytes of file data kept inside an extent record. More goes into a chunk.
+/// Maximum bytes of file data stored inline in an extent record. Larger data goes into a chunk.
 pub const MAX_INLINE: u32 = 4096;
-/// Length of one extent; longer stretches are several extents, so that any span touches few of them.
+/// Maximum length of an extent. Longer ranges are split, which bounds the search for the extents that overlap a span.
 pub const MAX_EXTENT: u64 = MAX_CHUNK as u64;
-/// Bytes of one name in a directory: `ENAMETOOLONG` beyond.
+/// Maximum length of a file name in bytes; `ENAMETOOLONG` beyond it.
 pub const MAX_NAME: usize = 255;
-/// Bytes of a symbolic link's target: `ENAMETOOLONG` beyond.
+/// Maximum length of a symbolic link's target in bytes; `ENAMETOOLONG` beyond it.
 pub const MAX_SYMLINK: usize = 4095;
-/// Hard links of one file: `EMLINK` beyond.
+/// Maximum hard links to a file; `EMLINK` beyond it.
 pub const MAX_LINKS: u32 = 65_000;
-/// Size of a file in bytes: `EFBIG` beyond.
+/// Maximum file size in bytes; `EFBIG` beyond it.
 pub const MAX_FILE: u64 = 1 << 50;
-/// Depth of a directory tree, walked by the loop check of rename: `ELOOP` beyond.
+/// Maximum directory depth that the cycle check of rename walks; `ELOOP` beyond it.
 pub const MAX_DEPTH: u32 = 4096;
-/// Bytes of an extended attribute's name (Linux): `ERANGE` beyond.
+/// Maximum length of an extended attribute's name, as on Linux; `ERANGE` beyond it.
 pub const MAX_XATTR_NAME: usize = 255;
-/// Bytes of an extended attribute's value (Linux): `E2BIG` beyond.
+/// Maximum length of an extended attribute's value, as on Linux; `E2BIG` beyond it.
 pub const MAX_XATTR_VALUE: usize = 65_536;
-/// Bytes of all names that listxattr returns for one inode (Linux): `ENOSPC` when a set would exceed it.
+/// Maximum length of an inode's listxattr result, as on Linux; `ENOSPC` if a setxattr would exceed it.
 pub const MAX_XATTR_LIST: usize = 65_536;
-/// Entries of one POSIX access list: a longer one is refused as invalid.
+/// Maximum entries in a POSIX ACL. A longer ACL is rejected as invalid.
 pub const MAX_ACL: usize = 128;
-/// Policy labels on one inode.
+/// Maximum policy labels on an inode.
 pub const MAX_LABELS: usize = 16;
-/// Extents in one commit. The client cuts longer lists into several commits.
+/// Maximum extents in a commit. The client splits longer lists into several commits.
 pub const MAX_COMMIT_EXTENTS: usize = 512;
-/// Records one command changes at the most. What would exceed it is cut in one record and finished in steps. Only a
-/// session that ends takes all that it has with it, in up to [`MAX_KEPT`] more: no snapshot keeps anything of that.
+/// Maximum records that one command changes. Larger work is noted in one record and finished by background steps. The
+/// exception is ending a session, which may remove up to [`MAX_KEPT`] more records, since snapshots preserve none of
+/// them.
 pub const MAX_CHANGES: usize = 4096;
-/// Records that one command keeps or marks for snapshots at the most, beside what it changes: two for each of those.
+/// Maximum additional records that one command writes for snapshots: an old version and a change marker per changed
+/// record.
 pub const MAX_KEPT: usize = 2 * MAX_CHANGES;
-/// Extents of bytes in one file from which on they are compacted into chunks.
+/// The number of inline extents at which a file is compacted into chunks.
 pub const COMPACT_FROM: u32 = 64;
-/// Records one background step removes.
+/// Maximum records that one background step removes.
 pub const STEP_RECORDS: usize = 1024;
-/// Marks of changed records that one step looks at for a deleted snapshot: few, since nothing else is applied meanwhile.
+/// Maximum change markers that one step examines for a deleted snapshot. Small, because the step blocks other entries.
 pub const FREED_AT_ONCE: usize = 64;
-/// Clones of clones: beyond it one of them is to be settled first.
+/// Maximum depth of a chain of clones. To go deeper, one of them must be flattened first.
 pub const MAX_CLONED: usize = 16;
-/// Records that one step looks at to settle a clone, over all volumes that it rests on.
+/// Maximum records that one flatten step examines, across all the clone's lower layers.
 pub const SETTLED_AT_ONCE: usize = 1024;
-/// Clones that are named in one answer about the use of a volume.
+/// Maximum clones listed in a volume usage response.
 pub const MAX_CLONES_TOLD: usize = 1024;
-/// Inodes without a name that one command counts before it takes the first snapshot of volumes: with more of them it is
-/// tried again and goes on from there.
+/// Maximum orphan inodes that one command counts before a volume's first snapshot. If there are more, the command is
+/// retried and resumes the count.
 pub const COUNTED_AT_ONCE: usize = 1024;
-/// Volumes of which one command takes a snapshot.
+/// Maximum volumes that one command snapshots.
 pub const MAX_SNAPPED: usize = 64;
-/// Marks of changed records that one answer about differences looks at.
+/// Maximum change markers that one snapshot diff query examines.
 pub const MAX_CHANGES_TOLD: usize = 1024;
-/// Snapshots in one answer to a question about them.
+/// Maximum snapshots in one listing response.
 pub const MAX_SNAPSHOTS_LISTED: u32 = 1024;
-/// Orphans that one background step looks at: few, since nothing else is applied meanwhile.
+/// Maximum orphans that one background step examines. Small, because the step blocks other entries.
 pub const STEP_ORPHANS: usize = 16;
-/// Entries in one answer to a readdir.
+/// Maximum entries in one readdir response.
 pub const MAX_READDIR: u32 = 4096;
-/// Extents in one answer to a map query.
+/// Maximum extents in one extent map response.
 pub const MAX_MAP: u32 = 4096;
-/// Requests of one session in flight or unacknowledged. Beyond it the server answers `WindowFull`.
+/// Maximum in-flight or unacknowledged requests per session; `WindowFull` beyond it.
 pub const MAX_WINDOW: u64 = 1024;
-/// Supplementary groups in an envelope; further ones are refused.
+/// Maximum supplementary groups in a request envelope. A request with more is rejected.
 pub const MAX_GIDS: usize = 1024;
-/// Bytes of one encoded command: `TooLarge` beyond.
+/// Maximum size of an encoded command in bytes; `TooLarge` beyond it.
 pub const MAX_COMMAND: usize = 4 << 20;
-/// Bytes of one gRPC message: refused by the transport beyond.
+/// Maximum size of a gRPC message in bytes. The transport rejects larger ones.
 pub const MAX_MESSAGE: usize = 8 << 20;
-/// Seconds a leader's time may run ahead of its followers'.
+/// Maximum seconds by which a leader's clock may be ahead of its followers' clocks.
 pub const MAX_TIME_AHEAD_S: u64 = 5;
-/// Largest replication factor.
+/// Maximum replication factor.
 pub const MAX_REPLICATION: u8 = 3;
-/// Placement groups made for each replication factor at the least.
+/// Minimum placement groups per replication factor.
 pub const PGS_PER_FACTOR: u32 = 16;
-/// Placement groups of a factor for each chunk server, where that is more.
+/// Placement groups per chunk server and replication factor, if that gives more than [`PGS_PER_FACTOR`].
 pub const PGS_PER_SERVER: u32 = 4;
-/// Placement groups for which one chunk server copies at a time because the planner moved them there; others wait.
+/// Maximum concurrent backfills that the planner assigns to one chunk server. Further moves wait.
 pub const MOVES_PER_NODE: usize = 4;
-/// Members that are copying to become new members, in the whole site; others wait.
+/// Maximum concurrent backfills of new members in the whole cluster. Further moves wait.
 pub const MOVES_PER_SITE: usize = 16;
-/// Placement groups that move at a time only so that servers hold equally many.
+/// Maximum placement groups that move concurrently only for rebalancing.
 pub const SPREADS_AT_ONCE: usize = 4;
-/// Voters of a meta group at the most; further meta nodes hold no replica of it.
+/// Maximum voters in a metadata group. Further metadata nodes hold no replica of it.
 pub const MAX_VOTERS: usize = 5;
-/// Client ids handed out in one call at the most.
+/// Maximum client ids allocated in one call.
 pub const MAX_CLIENT_IDS: u32 = 1024;
-/// Placement groups of one replication factor at the most; more chunk servers share them.
+/// Maximum placement groups per replication factor, however many chunk servers there are.
 pub const MAX_PGS_PER_FACTOR: u32 = 256;
-/// Bytes that one fallocate reserves at the most: `ENOSPC` beyond.
+/// Maximum bytes that one fallocate reserves; `ENOSPC` beyond it.
 pub const MAX_RESERVE: u64 = 256 << 30;
-/// Extents of a file that a truncation removes at once; more are left to steps.
+/// Maximum extents that a truncate removes immediately. Background steps remove the rest.
 pub const MAX_CUT_NOW: usize = 512;
-/// Pieces of the source's map that one copy-range shares; what is left is the caller's to ask for again.
+/// Maximum source extents that one copy-range shares. The caller repeats the call for the rest.
 pub const MAX_COPY_PIECES: usize = 512;
-/// Extents of a file's map that come along with the answer to an open.
+/// Maximum extents of a file's map included in the response to an open.
 pub const OPEN_MAP: u32 = 256;
-/// Entries of a directory that can be leased with what is in it: one answer to a readdir.
+/// Maximum entries of an existing directory that can be write-leased: one readdir response.
 pub const MAX_LEASED_ENTRIES: u32 = MAX_READDIR;
-/// The same from [`crate::level::FeatureLevel::LARGE_LEASES`] on: as many as the holder's memory takes.
+/// Replaces [`MAX_LEASED_ENTRIES`] from [`crate::level::FeatureLevel::LARGE_LEASES`] on. Sized for the holder's memory.
 pub const MAX_LARGE_LEASED_ENTRIES: u32 = 128 << 10;
-/// Write leases of one session at the most: asking for another is refused, and the client works without.
+/// Maximum write leases per session. Further requests are rejected, and the client proceeds without a lease.
 pub const MAX_LEASES: usize = 64;
-/// Read leases of one session at the most: no further one is given, and the client asks each time.
+/// Maximum read leases per session. No more are granted, and the client queries the leader each time.
 pub const MAX_SHARED: u32 = 2048;
-/// Sessions that share a lease at the most. Whoever comes later asks each time.
+/// Maximum sessions that share a read lease. Further clients query the leader each time.
 pub const MAX_SHARERS: usize = 64;
-/// Leases taken or given up in one entry: more are refused.
+/// Maximum leases acquired or released in one entry. A request for more is rejected.
 pub const MAX_LEASES_AT_ONCE: usize = 128;
-/// For so long the holder of leases goes on by itself, counted from the sending of the last request that was
-/// answered with them still held, in milliseconds.
+/// The lease term in milliseconds. The holder measures it from when it sent the last request whose response confirmed
+/// its leases.
 pub const LEASE_MS: u32 = 5_000;
-/// Reads that one entry tells of: few, since nothing else is applied meanwhile. More are refused.
+/// Maximum atime updates in one entry; more are rejected. Small, because the entry blocks other entries.
 pub const MAX_ACCESSES: usize = 256;
-/// Inode numbers given with one answer to a request for a write lease.
+/// Maximum inode numbers reserved with one write lease request.
 pub const MAX_LEASE_NUMBERS: u32 = 65_536;
-/// Held-back changes in one entry.
+/// Maximum operations in a write-back batch.
 pub const MAX_HELD: usize = 1024;
-/// Records that one entry of held-back changes changes, as its client counted them; well below [`MAX_CHANGES`].
+/// Maximum records that a write-back batch changes, as counted by the client. Well below [`MAX_CHANGES`].
 pub const MAX_HELD_WEIGHT: usize = 2048;
-/// Locks that the users of one client hold on one file at the most: `ENOLCK` beyond.
+/// Maximum locks that one client holds on one file; `ENOLCK` beyond it.
 pub const MAX_LOCKS: usize = 1024;
-/// Bytes of file data and maps in one answer about the files of a directory, roughly.
+/// Approximate maximum bytes of file data and extent maps in one directory contents response.
 pub const MAX_CONTENTS: usize = 512 << 10;
-/// Names that it looks at: nothing is applied meanwhile.
+/// Maximum entries that one directory contents query examines, because it blocks the application of log entries.
 pub const MAX_CONTENTS_NAMES: usize = 512;
-/// Orphans and cuts that one list of pending steps names.
+/// Maximum orphans, and maximum truncations, in one list of pending steps.
 pub const MAX_PENDING: usize = 8192;
 
-/// Directories of a volume that one session watches: it is told of changes there, and keeps its read lease.
+/// Maximum directories per volume that one session watches. For these it receives invalidations and keeps its read
+/// lease.
 pub const MAX_WATCHED: usize = 64;
-/// Changes of a group that such sessions were told of and that are not over. For more their leases are wanted back.
+/// Maximum outstanding invalidations per group. Beyond it, read leases are recalled instead.
 pub const MAX_NOTICES: usize = 256;

@@ -1,4 +1,4 @@
-//! The state machine of a group: one entry in, one reply and the changed records out.
+//! A group's state machine: applying an entry yields a reply and a set of record changes.
 
 use std::ops::ControlFlow;
 
@@ -26,16 +26,17 @@ use crate::site;
 use crate::time::Timestamp;
 use crate::view::{Changes, Overlay, View, ViewError};
 
-/// What came of one entry.
+/// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// What the caller is told.
+    /// The reply to the caller.
     pub reply: Result<Outcome, Refusal>,
-    /// What to write, in one batch with the applied log id. A refusal may change records too (its reply is kept).
+    /// The changes to write, in one batch with the applied log id. A failed request may also change records, because
+    /// its reply is stored.
     pub changes: Changes,
 }
 
-/// Applies one entry. The same entry on the same records gives the same answer and the same changes everywhere.
+/// Applies one entry. Deterministic: the same entry and records give the same reply and changes on every replica.
 ///
 /// # Errors
 /// The store failed; the replica must stop using it.
@@ -54,22 +55,22 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
         (Command::Op { volume, op }, None) => step_on(view, now, *volume, |tx| ops::run(tx, op))?,
         (command, _) => apply_own(view, group, now, command)?,
     };
-    // An entry that changes nothing (a repeated request, say) leaves no trace of its time either.
+    // An entry that changes nothing, such as a retry, does not advance the group's clock either.
     if out.changed() > 0 && last != Some(now) {
         out.put(keys::clock(), codec::encode(&now));
     }
     let changes = out.into_changes();
     assert!(
         changes.len() <= MAX_CHANGES + MAX_KEPT,
-        "every operation asks for room before it changes records in number"
+        "every operation checks the record limit before making bulk changes"
     );
     Ok(Applied { reply, changes })
 }
 
-/// What an entry came to: its reply, and the records with its changes.
+/// An entry's reply, and an overlay with its changes.
 type Reply<'a> = (Result<Outcome, Refusal>, Overlay<'a>);
 
-/// A client's request: done once, however often it comes.
+/// Applies a client request exactly once: a retry gets the stored reply.
 fn apply_called<'a>(
     view: &'a dyn View,
     now: Timestamp,
@@ -99,7 +100,7 @@ fn apply_called<'a>(
     Ok((reply, out))
 }
 
-/// What the leader proposes by itself; each of these may be repeated.
+/// Applies a command that the leader proposes outside any session. These are all safe to repeat.
 fn apply_own<'a>(
     view: &'a dyn View,
     group: GroupId,
@@ -109,7 +110,7 @@ fn apply_own<'a>(
     let mut out = Overlay::new(view);
     let done = match command {
         Command::Site(command) if group == GroupId::SYSTEM => site::apply(&mut out, now, command).map(Outcome::Site),
-        Command::Site(_) => Err(Refusal::NotServed { what: format!("the site, in group {group}") }.into()),
+        Command::Site(_) => Err(Refusal::NotServed { what: format!("cluster commands, in group {group}") }.into()),
         Command::OpenSession { client, space } => session::open(&mut out, *client, *space, PrincipalId(0)),
         Command::OwnSession { client, space, owner } => session::open(&mut out, *client, *space, *owner),
         Command::EndSession { client, space } => session::end(&mut out, *client, *space),
@@ -142,9 +143,9 @@ fn apply_own<'a>(
             return step_on(view, now, *volume, |tx| compact::swap(tx, *ino, *chunk, *pg, pieces));
         }
         Command::Announced { .. } => {
-            Err(Refusal::Invalid { why: "only changes of clients are announced".into() }.into())
+            Err(Refusal::Invalid { why: "only client mutations can carry an invalidation".into() }.into())
         }
-        Command::Op { .. } => unreachable!("operations are told apart before"),
+        Command::Op { .. } => unreachable!("`apply` handles operations itself"),
     };
     match done {
         Ok(outcome) => Ok((Ok(outcome), out)),
@@ -153,7 +154,7 @@ fn apply_own<'a>(
     }
 }
 
-/// Runs something on a volume for the leader itself.
+/// Runs `run` on a volume as the superuser, outside any session.
 fn step_on<'a>(
     view: &'a dyn View,
     now: Timestamp,
@@ -164,8 +165,8 @@ fn step_on<'a>(
     Ok((reply, out.unwrap_or_else(|| Overlay::new(view))))
 }
 
-/// Runs something on a volume. No records come back when it was refused; with `CutPending` some do when it went as
-/// far as one command may.
+/// Runs `run` in a transaction on a volume. An error discards the changes, except that `Fail::Unfinished` (such as
+/// `CutPending`) keeps the progress made up to the per-command limit.
 #[allow(clippy::type_complexity)]
 fn on_volume<'a>(
     view: &'a dyn View,
@@ -183,7 +184,7 @@ fn on_volume<'a>(
     let clone;
     let seen: &dyn View = match before.origin {
         None => view,
-        // It sees what lies below as if it were its own.
+        // A clone sees its lower layers as its own records.
         Some(_) => {
             clone = Layers::now(view, volume, &before)?;
             &clone
@@ -213,7 +214,7 @@ fn raise(out: &mut Overlay<'_>, level: u32) -> Result<Outcome, Fail> {
     Ok(Outcome::Done)
 }
 
-/// What a request came to, if it was answered before.
+/// The reply to a request, if it can be given without applying the request: a stored reply or a session error.
 ///
 /// # Errors
 /// The store failed; the replica must stop using it.
@@ -221,14 +222,14 @@ pub fn answered(view: &dyn View, caller: &Caller) -> Result<Option<Result<Outcom
     match session::place(view, caller) {
         Ok(Place::Answered(reply)) => Ok(Some(reply)),
         Ok(Place::New(_)) => Ok(None),
-        // It may not ask: that comes first.
+        // A session error takes precedence over executing the request.
         Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Ok(Some(Err(refusal))),
         Err(Fail::View(err)) => Err(err),
     }
 }
 
-/// Answers a question about a volume of this group, asked by a client ([`ClientId`] 0: by the node itself, which is
-/// shown a leased directory as it is in the records).
+/// Runs a client's query on a volume of this group. [`ClientId`] 0 is the node itself, which reads a write-leased
+/// directory from the records as they are.
 ///
 /// # Errors
 /// The store failed; the replica must stop using it.
@@ -246,7 +247,7 @@ pub fn query(
     }
 }
 
-/// The level of features that entries of this group may use.
+/// The feature level that this group's entries may use.
 ///
 /// # Errors
 /// The store failed.
@@ -259,7 +260,7 @@ pub fn feature_level_in(key: &[u8], value: &[u8]) -> Option<FeatureLevel> {
     (key == keys::feature_level()).then(|| codec::decode(value).ok())?
 }
 
-/// The group's time: that of the last entry that changed anything.
+/// The group's clock: the time of the last entry that changed a record.
 ///
 /// # Errors
 /// The store failed.
@@ -267,7 +268,7 @@ pub fn group_time(view: &dyn View) -> Result<Option<Timestamp>, ViewError> {
     records::get(view, &keys::clock())
 }
 
-/// Background work that waits in this group, at most `limit` of each kind, and at most [`MAX_PENDING`].
+/// The group's pending background work: at most `limit` items of each kind, capped at [`MAX_PENDING`].
 ///
 /// # Errors
 /// The store failed; the replica must stop using it.
@@ -275,7 +276,7 @@ pub fn pending(view: &dyn View, limit: usize) -> Result<PendingSteps, ViewError>
     pending_behind(view, None, limit)
 }
 
-/// The same with the orphans behind one of them: those before it may be open for long.
+/// Like [`pending`], but lists the orphans after `after`, because earlier ones may stay open for a long time.
 ///
 /// # Errors
 /// The store failed; the replica must stop using it.
@@ -302,7 +303,7 @@ pub fn pending_behind(
     Ok(PendingSteps { orphans: list(orphans)?, cuts: list(keys::cuts())? })
 }
 
-/// As much of [`pending`] as one list holds.
+/// [`pending`] with the maximum limit.
 ///
 /// # Errors
 /// The store failed; the replica must stop using it.
@@ -310,7 +311,7 @@ pub fn pending_steps(view: &dyn View) -> Result<PendingSteps, ViewError> {
     pending(view, MAX_PENDING)
 }
 
-/// Whether a session is open in this group: `NoSession` or `SessionEnded` if not.
+/// Checks that a session is open in this group. The inner error is `NoSession` or `SessionEnded`.
 ///
 /// # Errors
 /// The store failed; the replica must stop using it.
@@ -323,7 +324,7 @@ pub fn session(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Resu
     })
 }
 
-/// The same, and whether a user may ask in it: `NotTrusted` if it is another's.
+/// Like [`session`], but the inner error is `NotTrusted` if the session belongs to another user.
 ///
 /// # Errors
 /// As [`session`].
@@ -340,7 +341,7 @@ pub fn session_of(
     }
 }
 
-/// All open sessions of this group, in order.
+/// All open sessions of this group, in key order.
 ///
 /// # Errors
 /// The store failed; the replica must stop using it.
@@ -349,20 +350,20 @@ pub fn sessions(view: &dyn View) -> Result<Vec<(ClientId, SpaceId)>, ViewError> 
     Ok(open.map(|session| (session.client, session.space)).collect())
 }
 
-/// A session as its group knows it.
+/// The state of a session in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
-    /// Whose.
+    /// The session's client.
     pub client: ClientId,
-    /// Of which space.
+    /// The session's space.
     pub space: SpaceId,
-    /// Replies to lower numbers have arrived.
+    /// Replies with a lower sequence number have been acknowledged.
     pub acked_below: Seq,
     /// Whether it has ended.
     pub ended: bool,
 }
 
-/// All sessions of the group, the ended ones among them.
+/// All sessions of the group, including ended ones.
 ///
 /// # Errors
 /// The store failed.
@@ -378,7 +379,7 @@ pub fn session_list(view: &dyn View) -> Result<Vec<SessionInfo>, ViewError> {
     Ok(found)
 }
 
-/// The volumes whose records this group has, and their spaces.
+/// The volumes in this group, with their spaces.
 ///
 /// # Errors
 /// The store failed.
@@ -393,10 +394,10 @@ pub fn volume_list(view: &dyn View) -> Result<Vec<(VolumeId, SpaceId)>, ViewErro
     Ok(found)
 }
 
-/// The root directory of a volume.
+/// The attributes of a volume's root directory. The inner error is [`Refusal::NoVolume`].
 ///
 /// # Errors
-/// The store failed. The refusal: [`Refusal::NoVolume`].
+/// The store failed.
 pub fn volume_root(view: &dyn View, volume: VolumeId) -> Result<Result<Attr, Refusal>, ViewError> {
     let root = records::inode_if(&Layers::of(view, volume)?, volume, Ino::ROOT)?;
     Ok(root
@@ -404,34 +405,35 @@ pub fn volume_root(view: &dyn View, volume: VolumeId) -> Result<Result<Attr, Ref
         .ok_or_else(|| Refusal::NoVolume { what: volume.to_string() }))
 }
 
-/// What is known of a chunk of a space.
+/// The reference state of a chunk in a space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkState {
-    /// Extent records name it.
+    /// Extent records reference the chunk.
     Named {
-        /// How many.
+        /// The reference count.
         count: u64,
-        /// Where its replicas are.
+        /// The placement group that stores it.
         pg: PgId,
-        /// Its bytes.
+        /// Its length in bytes.
         len: u32,
     },
-    /// It was named, is no more, and never will be again: its replicas may go.
+    /// The chunk lost its last reference and can never be referenced again. Its replicas may be deleted.
     Freed {
-        /// Where its replicas are.
+        /// The placement group that stores it.
         pg: PgId,
-        /// Its bytes.
+        /// Its length in bytes.
         len: u32,
     },
-    /// Nothing names it, but its uploader may yet.
+    /// The chunk is unreferenced, but its uploader may still reference it.
     Open,
-    /// Nothing names it, and its uploader can't any more: its session has ended, or it said so. Its replicas may go.
+    /// The chunk is unreferenced, and its uploader can no longer reference it: the session has ended or promised not
+    /// to. Its replicas may be deleted.
     Abandoned,
-    /// The group does not know the uploader's session, nor the chunk: its replicas must stay.
+    /// The group knows neither the chunk nor the uploader's session. Its replicas must be kept.
     Unknown,
 }
 
-/// What is known of a chunk. Only [`ChunkState::Freed`] and [`ChunkState::Abandoned`] allow its deletion.
+/// The reference state of a chunk. Only [`ChunkState::Freed`] and [`ChunkState::Abandoned`] allow its deletion.
 ///
 /// # Errors
 /// The store failed.
@@ -449,18 +451,18 @@ pub fn chunk_state(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<Ch
     })
 }
 
-/// A chunk that extent records name.
+/// A chunk that extent records reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NamedChunk {
-    /// Which.
+    /// The chunk's id.
     pub chunk: ChunkId,
-    /// Where its replicas are.
+    /// The placement group that stores it.
     pub pg: PgId,
-    /// Its bytes.
+    /// Its length in bytes.
     pub len: u32,
 }
 
-/// Named chunks of a space behind `after` in key order, at most `limit`.
+/// Up to `limit` referenced chunks of a space after `after`, in key order.
 ///
 /// # Errors
 /// The store failed.
@@ -487,18 +489,18 @@ pub fn named_chunks(
     Ok(found)
 }
 
-/// A chunk that is named no more.
+/// A chunk that has lost its last reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FreedChunk {
-    /// Which.
+    /// The chunk's id.
     pub chunk: ChunkId,
-    /// Where its replicas are.
+    /// The placement group that stores it.
     pub pg: PgId,
-    /// Its bytes.
+    /// Its length in bytes.
     pub len: u32,
 }
 
-/// Freed chunks of a space behind `after`, at most `limit`.
+/// Up to `limit` freed chunks of a space after `after`, in key order.
 ///
 /// # Errors
 /// The store failed.

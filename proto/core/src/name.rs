@@ -1,4 +1,4 @@
-//! Names of directory entries and of extended attributes: parsed once, good everywhere after.
+//! Validated names of directory entries and extended attributes.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::refusal::Refusal;
 pub struct Name(Bytes);
 
 impl Name {
-    /// Checks and takes a name.
+    /// Validates a name.
     ///
     /// # Errors
     /// [`Refusal::NameTooLong`] beyond [`MAX_NAME`]; [`Refusal::BadName`] for an empty name, `.`, `..`, `/` or NUL.
@@ -26,12 +26,12 @@ impl Name {
         Ok(Name(bytes))
     }
 
-    /// Its bytes.
+    /// The name as a byte slice.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Its bytes, shared.
+    /// The name as shared bytes, without copying.
     pub fn to_bytes(&self) -> Bytes {
         self.0.clone()
     }
@@ -48,7 +48,7 @@ impl std::fmt::Display for Name {
 pub struct XattrName(Bytes);
 
 impl XattrName {
-    /// Checks and takes a name.
+    /// Validates a name.
     ///
     /// # Errors
     /// [`Refusal::XattrNameTooLong`] beyond [`MAX_XATTR_NAME`]; [`Refusal::BadName`] for an empty name or NUL.
@@ -63,17 +63,17 @@ impl XattrName {
         Ok(XattrName(bytes))
     }
 
-    /// What a program may do beyond whoever runs it. A change of the file's content or owner ends it.
+    /// The attribute that holds Linux file capabilities. Changing the file's content or owner removes it.
     pub fn capability() -> XattrName {
         XattrName(Bytes::from_static(b"security.capability"))
     }
 
-    /// Its bytes.
+    /// The name as a byte slice.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Its bytes, shared.
+    /// The name as shared bytes, without copying.
     pub fn to_bytes(&self) -> Bytes {
         self.0.clone()
     }

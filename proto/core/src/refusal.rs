@@ -1,251 +1,248 @@
-//! Refusals are answers: what was asked can't be, and why, with the values needed to act on it.
+//! The errors that a request can return, each with the values needed to act on it.
 
 use crate::ids::{ClientId, GroupId, Ino, NodeId, PgEpoch, PgId, Seq, SlotId, SpaceId, VolumeId};
 use crate::level::FeatureLevel;
 
-/// Why a request was refused. One table in `weft-proto` turns it into a gRPC status, [`Refusal::errno`] into errno.
+/// The error of a request. `weft-proto` maps it to a gRPC status, and [`Refusal::errno`] to an errno.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    // -- the namespace's own --
+    // -- namespace --
     /// ENOENT.
     #[error("no such entry")]
     NoEntry,
-    /// ESTALE: an inode that does not exist (any more).
+    /// ESTALE: the inode does not exist, or no longer does.
     #[error("inode {ino} of volume {volume} does not exist")]
     NoInode {
-        /// Of which volume.
+        /// The volume.
         volume: VolumeId,
-        /// Which.
+        /// The inode.
         ino: Ino,
     },
     /// EEXIST.
-    #[error("the name is taken by inode {ino}")]
+    #[error("the name already exists (inode {ino})")]
     Exists {
-        /// By which inode.
+        /// The inode that has the name.
         ino: Ino,
     },
     /// ENOTDIR.
     #[error("inode {ino} is not a directory")]
     NotDirectory {
-        /// Which.
+        /// The inode.
         ino: Ino,
     },
     /// EISDIR.
     #[error("inode {ino} is a directory")]
     IsDirectory {
-        /// Which.
+        /// The inode.
         ino: Ino,
     },
     /// ENOTEMPTY.
     #[error("directory {ino} is not empty")]
     NotEmpty {
-        /// Which.
+        /// The directory.
         ino: Ino,
     },
     /// EINVAL: a rename of a directory into itself.
     #[error("directory {ino} would become its own descendant")]
     Loop {
-        /// Which.
+        /// The directory.
         ino: Ino,
     },
     /// ELOOP: a tree deeper than [`crate::limits::MAX_DEPTH`].
-    #[error("the tree is too deep")]
+    #[error("the directory tree is too deep")]
     TooDeep,
     /// EMLINK.
     #[error("inode {ino} has too many links")]
     TooManyLinks {
-        /// Which.
+        /// The inode.
         ino: Ino,
     },
     /// ENAMETOOLONG.
-    #[error("a name of {len} bytes is longer than 255")]
+    #[error("name too long: {len} bytes, at most 255")]
     NameTooLong {
-        /// Its length.
+        /// The name's length in bytes.
         len: u64,
     },
     /// EINVAL.
-    #[error("not a name: empty, `.`, `..`, or with `/` or NUL")]
+    #[error("invalid name: it must not be empty, `.` or `..`, or contain `/` or NUL")]
     BadName,
-    /// EACCES: the mode bits say no.
+    /// EACCES: the mode bits or the ACL deny access.
     #[error("permission denied")]
     Denied,
-    /// EPERM: only the owner or the superuser may.
+    /// EPERM: the operation requires the owner or the superuser.
     #[error("operation not permitted")]
     NotPermitted,
     /// EFBIG.
     #[error("a file of {size} bytes is too large")]
     FileTooBig {
-        /// The size asked for.
+        /// The requested size.
         size: u64,
     },
     /// EINVAL.
     #[error("invalid argument: {why}")]
     Invalid {
-        /// What is wrong with it.
+        /// The reason.
         why: String,
     },
     /// EOPNOTSUPP.
     #[error("not supported: {what}")]
     Unsupported {
-        /// What.
+        /// The unsupported feature.
         what: String,
     },
     /// ENODATA: no such extended attribute.
     #[error("no such attribute")]
     NoXattr,
-    /// EEXIST: the extended attribute is there already.
-    #[error("the attribute exists")]
+    /// EEXIST: the extended attribute already exists.
+    #[error("the attribute already exists")]
     XattrExists,
     /// ERANGE.
-    #[error("an attribute name of {len} bytes is longer than 255")]
+    #[error("attribute name too long: {len} bytes, at most 255")]
     XattrNameTooLong {
-        /// Its length.
+        /// The name's length in bytes.
         len: u64,
     },
     /// E2BIG.
-    #[error("an attribute value of {len} bytes is longer than 64 KiB")]
+    #[error("attribute value too large: {len} bytes, at most 64 KiB")]
     XattrTooBig {
-        /// Its length.
+        /// The value's length in bytes.
         len: u64,
     },
     /// ENOSPC: more attribute names than listxattr could return.
     #[error("too many attributes on inode {ino}")]
     TooManyXattrs {
-        /// On which.
+        /// The inode.
         ino: Ino,
     },
     /// EDQUOT.
-    #[error("the volume's quota is used up")]
+    #[error("volume quota exceeded")]
     QuotaExceeded,
     /// ENOSPC.
     #[error("no space left: {why}")]
     NoSpace {
-        /// What ran out.
+        /// The exhausted resource.
         why: String,
     },
     /// EXDEV.
-    #[error("the two are in different volumes")]
+    #[error("source and destination are in different volumes")]
     CrossVolume,
-    /// EBUSY: a junction or a volume root can't be removed or renamed this way.
+    /// EBUSY: the object is in use, such as a junction or a protected snapshot.
     #[error("busy: {why}")]
     InUse {
-        /// Why.
+        /// The reason.
         why: String,
     },
-    /// ENOENT: the volume has no such snapshot (any more).
+    /// ENOENT: the snapshot does not exist, or no longer does.
     #[error("no such snapshot: {name}")]
     NoSnapshot {
         /// Its name or number.
         name: String,
     },
     /// EEXIST: the volume has a snapshot of that name.
-    #[error("a snapshot named {name} exists")]
+    #[error("a snapshot named {name} already exists")]
     SnapshotExists {
         /// The name.
         name: String,
     },
-    /// EBUSY: a clone rests on the snapshot, or on one of the volume.
-    #[error("volume number {clone} is a clone of it, and rests on it: settle the clone, or delete it first")]
+    /// EBUSY: a clone depends on the snapshot, or on a snapshot of the volume.
+    #[error("a clone (volume {clone}) depends on it: flatten or delete the clone first")]
     Cloned {
-        /// Which.
+        /// The clone.
         clone: VolumeId,
     },
-    /// EROFS: a snapshot never changes.
-    #[error("snapshots can't be changed")]
+    /// EROFS: snapshots are read-only.
+    #[error("snapshots are read-only")]
     ReadOnly,
-    /// EROFS: the volume is shown as another site has it.
-    #[error(
-        "this volume is a mirror of another site's, and changed only there; `weft mirror promote` makes it one of its own"
-    )]
+    /// EROFS: the volume is the destination of a mirror.
+    #[error("this volume is a read-only mirror: write to its source, or run `weft mirror promote` to make it writable")]
     Mirrored,
-    /// What a mirror was getting is taken back: the leader takes the next step and tries again.
-    #[error("volume {volume} is being taken back to what it showed last")]
+    /// A partial mirror transfer is being rolled back. The leader runs the next step and retries.
+    #[error("volume {volume} is being rolled back to its last published snapshot")]
     Undoing {
-        /// Which.
+        /// The volume.
         volume: VolumeId,
     },
-    /// Another client has a lease on the directory that is in the way (or the asker itself works on it alone, and changes
-    /// it past what it holds back): the leader recalls it and tries again.
+    /// A lease on the directory conflicts: another client's, or the caller's own write lease if the mutation bypasses
+    /// its write-back batch. The leader recalls the lease and retries.
     #[error("directory {dir} of volume {volume} is leased")]
     Leased {
-        /// Of which volume.
+        /// The volume.
         volume: VolumeId,
-        /// Which.
+        /// The directory.
         dir: Ino,
     },
-    /// EAGAIN: the users of another session hold a lock that is in the way. With `yields` it gives way: the leader asks
-    /// for it and tries again.
+    /// EAGAIN: another session holds a conflicting lock. If `yields` is set, the leader recalls the lock and retries.
     #[error("inode {ino} is locked by client {client}")]
     Locked {
-        /// Of which file.
+        /// The file.
         ino: Ino,
-        /// Whose session.
+        /// The holder's client.
         client: ClientId,
-        /// Of which space.
+        /// The holder's space.
         space: SpaceId,
-        /// Whether it gives way.
+        /// Whether the lock can be recalled.
         yields: bool,
     },
-    /// EDEADLK: whoever would have to let go waits for this one.
-    #[error("to wait for this lock would be to wait for oneself")]
+    /// EDEADLK: the lock's holder is waiting for the caller.
+    #[error("deadlock detected")]
     Deadlock,
     /// ENOLCK.
     #[error("too many locks on inode {ino}")]
     TooManyLocks {
-        /// On which file.
+        /// The file.
         ino: Ino,
     },
-    /// EIO: a held-back change came after its write lease was taken away.
+    /// EIO: a write-back operation arrived after its write lease was revoked.
     #[error("the write lease on directory {dir} is no longer held")]
     NoLease {
-        /// On which directory.
+        /// The directory.
         dir: Ino,
     },
-    /// An earlier truncation of the file is still being finished: the leader takes its next step and tries again. So it
-    /// does where a snapshot needs more than one command.
-    #[error("truncation of inode {ino} is still being finished")]
+    /// An earlier truncation of the file is unfinished, or a snapshot needs more than one command. The leader runs the
+    /// next step and retries.
+    #[error("truncation of inode {ino} is still in progress")]
     CutPending {
-        /// Of which file.
+        /// The file.
         ino: Ino,
     },
 
     // -- sessions and exactly-once --
-    /// EIO: the session was ended; unanswered requests of it are lost, never repeated under a new one.
+    /// EIO: the session has ended. Its unanswered requests are lost, and are never retried in a new session.
     #[error("the session of client {client} in space {space} has ended")]
     SessionEnded {
-        /// Whose.
+        /// The session's client.
         client: ClientId,
-        /// Of which space.
+        /// The session's space.
         space: SpaceId,
     },
-    /// The session is not known here: open it first.
+    /// The group does not know the session; open it first.
     #[error("the session of client {client} in space {space} is not open")]
     NoSession {
-        /// Whose.
+        /// The session's client.
         client: ClientId,
-        /// Of which space.
+        /// The session's space.
         space: SpaceId,
     },
-    /// The number lies below the client's own acknowledged mark.
-    #[error("request {seq} was acknowledged before")]
+    /// The client has already acknowledged the reply to this sequence number.
+    #[error("request {seq} was already acknowledged")]
     SeqTooLow {
-        /// The number.
+        /// The sequence number.
         seq: Seq,
     },
-    /// More than [`crate::limits::MAX_WINDOW`] requests unacknowledged: wait for answers first.
+    /// More than [`crate::limits::MAX_WINDOW`] requests are unacknowledged; wait for replies first.
     #[error("too many requests in flight: {seq} is beyond the window")]
     WindowFull {
-        /// The number.
+        /// The sequence number.
         seq: Seq,
     },
-    /// EIO: the client names a chunk that it may not name.
-    #[error("chunk may not be named: {why}")]
+    /// EIO: the client may not reference this chunk.
+    #[error("invalid chunk reference: {why}")]
     ChunkNotYours {
-        /// Why.
+        /// The chunk and the reason.
         why: String,
     },
 
-    // -- where and when --
+    // -- volumes, routing and availability --
     /// ENOENT: no such volume.
     #[error("no such volume: {what}")]
     NoVolume {
@@ -253,7 +250,7 @@ pub enum Refusal {
         what: String,
     },
     /// EEXIST: the volume's name is taken.
-    #[error("a volume named {name} exists")]
+    #[error("a volume named {name} already exists")]
     VolumeExists {
         /// The name.
         name: String,
@@ -261,41 +258,41 @@ pub enum Refusal {
     /// ENOENT.
     #[error("no such slot: {slot}")]
     NoSlot {
-        /// Which.
+        /// The slot.
         slot: SlotId,
     },
-    /// This replica does not lead the group: ask the leader.
-    #[error("this node does not lead group {group}")]
+    /// This replica is not the group's leader; retry at the leader.
+    #[error("this node is not the leader of group {group}")]
     NotLeader {
-        /// Which group.
+        /// The group.
         group: GroupId,
-        /// Who leads it as far as this node knows.
+        /// The leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// The node holds no replica of the group, or no such role.
+    /// The node has no replica of the group, or lacks the required role.
     #[error("this node does not serve {what}")]
     NotServed {
-        /// What.
+        /// The group or service.
         what: String,
     },
     /// Try again later.
     #[error("busy: try again in {retry_after_ms} ms")]
     Busy {
-        /// When.
+        /// The suggested delay.
         retry_after_ms: u32,
     },
-    /// The answer did not come in time: what was asked may or may not have happened.
+    /// The request timed out, and may or may not have taken effect.
     #[error("unknown outcome: {why}")]
     Unknown {
-        /// What stood in the way.
+        /// The cause.
         why: String,
     },
-    /// The two speak different protocol versions.
-    #[error("protocol version {theirs} is not spoken here: {ours}")]
+    /// The caller and the server use different protocol versions.
+    #[error("unsupported protocol version {theirs}: the server uses version {ours}")]
     WrongVersion {
-        /// What the caller speaks.
+        /// The caller's version.
         theirs: u32,
-        /// What the answerer speaks.
+        /// The server's version.
         ours: u32,
     },
     /// EOPNOTSUPP: the cluster's feature level is too low for this request. Nothing was changed.
@@ -309,55 +306,55 @@ pub enum Refusal {
     /// The message exceeds a limit.
     #[error("{what} is too large: {size}, at most {limit}")]
     TooLarge {
-        /// Of what.
+        /// The item that is too large.
         what: String,
         /// Its size.
         size: u64,
         /// The limit.
         limit: u64,
     },
-    /// The node is of another life or another site than the caller thinks.
+    /// The request was meant for another incarnation of the node, or for another cluster.
     #[error("wrong recipient: {why}")]
     WrongRecipient {
-        /// In what way.
+        /// The mismatch.
         why: String,
     },
 
-    /// EACCES: who asks is not believed, or may not ask this. The same request may succeed with another credential.
+    /// EACCES: the caller is not authenticated or not authorised. The request may succeed with another credential.
     #[error("not trusted: {why}")]
     NotTrusted {
-        /// Why.
+        /// The reason.
         why: String,
     },
 
     // -- chunks --
-    /// The caller's placement table is older than the server's: fetch the site map and try again.
-    #[error("placement group {pg} is at epoch {epoch}")]
+    /// The caller's placement group epoch is stale; refresh the cluster map and retry.
+    #[error("stale cluster map: placement group {pg} is at epoch {epoch}")]
     StalePlacement {
-        /// Which group.
+        /// The placement group.
         pg: PgId,
         /// The server's epoch.
         epoch: PgEpoch,
     },
-    /// The server may not acknowledge: it is no serving member of the group, or its lease ran out.
-    #[error("may not acknowledge: {why}")]
+    /// The server is fenced: it is not a serving member of the placement group, or its lease has expired.
+    #[error("the chunk server cannot accept writes: {why}")]
     MayNotAcknowledge {
-        /// Why.
+        /// The reason.
         why: String,
     },
     /// The chunk is not on this server.
-    #[error("chunk is not here")]
+    #[error("chunk not found on this server")]
     NoChunk,
-    /// Bytes on media or on the way do not match their sums.
+    /// Data on disk or in transit does not match its checksums.
     #[error("checksum mismatch: {what}")]
     BadSum {
-        /// Of what.
+        /// The corrupt data.
         what: String,
     },
     /// EIO: the disk failed.
     #[error("disk failure: {why}")]
     DiskFailed {
-        /// How.
+        /// The cause.
         why: String,
     },
 }
@@ -395,7 +392,7 @@ pub mod errno {
 }
 
 impl Refusal {
-    /// What a mount tells the kernel: one table, no wildcard.
+    /// The errno that a mount returns to the kernel. The match has no wildcard, so a new variant must choose one.
     pub fn errno(&self) -> i32 {
         use errno::*;
         match self {

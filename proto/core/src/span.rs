@@ -1,6 +1,6 @@
-//! Half-open spans of bytes.
+//! Half-open byte ranges.
 
-/// Bytes `start..end` of something.
+/// The byte range `start..end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span {
     /// First byte.
@@ -10,7 +10,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// `len` bytes from `start`; `None` where the end would not fit.
+    /// The `len` bytes from `start`; `None` if the end overflows.
     pub fn new(start: u64, len: u64) -> Option<Span> {
         Some(Span { start, end: start.checked_add(len)? })
     }
@@ -20,12 +20,12 @@ impl Span {
         self.end - self.start
     }
 
-    /// Whether there are none.
+    /// Whether the range is empty.
     pub fn is_empty(self) -> bool {
         self.start == self.end
     }
 
-    /// The part that both have, if it is not empty.
+    /// The intersection, if it is not empty.
     pub fn overlap(self, other: Span) -> Option<Span> {
         let (start, end) = (self.start.max(other.start), self.end.min(other.end));
         (start < end).then_some(Span { start, end })

@@ -1,4 +1,4 @@
-//! Time as a value. Nobody in this crate can ask what time it is.
+//! Timestamps as plain values. This crate never reads a clock.
 
 /// Wall-clock time: seconds since 1970 (negative before) and nanoseconds below one billion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -15,13 +15,13 @@ impl Timestamp {
         Timestamp { secs: (nanos / 1_000_000_000) as i64, nanos: (nanos % 1_000_000_000) as u32 }
     }
 
-    /// Days since 1970-01-01, by UTC.
+    /// Days since 1970-01-01, in UTC.
     pub fn days(self) -> i64 {
         self.secs.div_euclid(86_400)
     }
 
-    /// Year, month and day in the proleptic Gregorian calendar, by UTC. Counts in eras of 400 years that begin on the first
-    /// of March, so that the leap day is the last of its year.
+    /// Year, month and day in the proleptic Gregorian calendar, in UTC. The algorithm uses 400-year eras that begin on
+    /// 1 March, so that the leap day is the last day of its year.
     pub fn date(self) -> (i64, i64, i64) {
         let shifted = self.days() + 719_468;
         let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
@@ -34,7 +34,7 @@ impl Timestamp {
         (year, month, day)
     }
 
-    /// So much later.
+    /// Adds a duration, saturating on overflow.
     pub fn after(self, later: std::time::Duration) -> Timestamp {
         let nanos = u64::from(self.nanos) + u64::from(later.subsec_nanos());
         let secs = i64::try_from(later.as_secs()).unwrap_or(i64::MAX);

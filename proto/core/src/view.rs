@@ -1,27 +1,28 @@
-//! How the machine reads records, and how its changes pile up before they are written.
+//! The state machine's read interface to records, and overlays that buffer changes before they are written.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 
-/// The record store could not answer: the replica must stop using it. Never a refusal to a client.
+/// A failure of the record store. The replica must stop using the store; this is never returned to a client as a
+/// request error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record store: {0}")]
 pub struct ViewError(pub String);
 
-/// Records in key order, as of one moment.
+/// A consistent, ordered, read-only view of records.
 pub trait View {
     /// The value of a key.
     ///
     /// # Errors
-    /// The store failed or found damage.
+    /// The store failed or detected corruption.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError>;
 
-    /// Calls `each` for the records with `from <= key < to`, in key order, until it breaks or none is left.
+    /// Calls `each` for the records with `from <= key < to`, in key order, until it breaks.
     ///
     /// # Errors
-    /// The store failed or found damage.
+    /// The store failed or detected corruption.
     fn scan(
         &self,
         from: &[u8],
@@ -30,22 +31,22 @@ pub trait View {
     ) -> Result<(), ViewError>;
 }
 
-/// What commands change: key -> new value, or `None` for a removal.
+/// A set of record changes: each key maps to its new value, or to `None` for a removal.
 pub type Changes = BTreeMap<Bytes, Option<Bytes>>;
 
-/// A view with changes laid over it, which later reads see.
+/// A view with buffered changes on top, which later reads see.
 pub struct Overlay<'a> {
     base: &'a dyn View,
     changes: Changes,
 }
 
 impl<'a> Overlay<'a> {
-    /// Nothing changed yet.
+    /// An overlay without changes.
     pub fn new(base: &'a dyn View) -> Overlay<'a> {
         Overlay { base, changes: Changes::new() }
     }
 
-    /// These changes laid over `base`.
+    /// An overlay that starts with `changes`.
     pub fn with(base: &'a dyn View, changes: Changes) -> Overlay<'a> {
         Overlay { base, changes }
     }
@@ -60,27 +61,27 @@ impl<'a> Overlay<'a> {
         self.changes.insert(key.into(), None);
     }
 
-    /// Lays further changes over these.
+    /// Merges later changes into the overlay.
     pub fn absorb(&mut self, changes: Changes) {
         self.changes.extend(changes);
     }
 
-    /// Takes a change back: the record is as it was below.
+    /// Discards the change to `key`, so that reads see the base again.
     pub(crate) fn undo(&mut self, key: &[u8]) {
         self.changes.remove(key);
     }
 
-    /// What is changed so far.
+    /// The changes so far.
     pub(crate) fn changes(&self) -> &Changes {
         &self.changes
     }
 
-    /// How many records are changed.
+    /// The number of changed records.
     pub fn changed(&self) -> usize {
         self.changes.len()
     }
 
-    /// What was changed.
+    /// Consumes the overlay and returns its changes.
     pub fn into_changes(self) -> Changes {
         self.changes
     }
@@ -101,11 +102,11 @@ impl View for Overlay<'_> {
     }
 }
 
-/// A view with changes laid over it that somebody else keeps.
+/// Like [`Overlay`], but read-only and with borrowed changes.
 pub struct Laid<'a> {
-    /// What lies below.
+    /// The underlying view.
     pub base: &'a dyn View,
-    /// What differs from that.
+    /// The changes on top of it.
     pub changes: &'a Changes,
 }
 
@@ -159,7 +160,7 @@ impl View for Laid<'_> {
     }
 }
 
-/// The obvious view: an ordered map. For tests and small tools.
+/// An in-memory view, for tests and small tools.
 impl View for BTreeMap<Bytes, Bytes> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         Ok(BTreeMap::get(self, key).cloned())

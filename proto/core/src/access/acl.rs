@@ -1,7 +1,7 @@
-//! POSIX access lists, as acl(5) describes them and Linux reads them: who beside owner, group and others may do what.
+//! POSIX ACLs, as specified in acl(5) and evaluated by Linux.
 //!
-//! An inode has an *access list* only where its mode bits do not say the same; its mode then shows the mask as the
-//! group's bits. A directory may have a *default list* too, which what is made in it inherits.
+//! An inode has an *access ACL* only if its mode bits cannot express the same permissions; the group bits of its mode
+//! then show the mask. A directory may also have a *default ACL*, which new inodes in it inherit.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -9,35 +9,36 @@ use super::in_group;
 use crate::entry::Cred;
 use crate::limits::MAX_ACL;
 
-/// The version of the extended attribute's value.
+/// The format version in the extended attribute's value.
 const VERSION: u32 = 2;
-/// The id of entries that name nobody.
+/// The id of entries that have no qualifier (`ACL_UNDEFINED_ID`).
 const NOBODY: u32 = u32::MAX;
 
-/// Whom an entry is about. The order is that of a list.
+/// The tag and qualifier of an ACL entry. Variants are in the order in which entries are sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Who {
     /// The owner.
     Owner,
-    /// This user.
+    /// A named user.
     User(u32),
     /// The owning group.
     OwningGroup,
-    /// This group.
+    /// A named group.
     Group(u32),
-    /// The most that named users, groups and the owning group may do.
+    /// The upper bound on the permissions of named users, named groups and the owning group.
     Mask,
-    /// Everybody else.
+    /// All other users.
     Others,
 }
 
-/// A list: sorted, each [`Who`] once, with owner, owning group and others, and a mask where anybody is named.
+/// A valid ACL: sorted, without duplicate [`Who`] entries, and with entries for the owner, the owning group and others.
+/// It has a mask if it has a named user or group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl(Vec<(Who, u8)>);
 
 impl Acl {
-    /// The list in the value of `system.posix_acl_access` or `_default`. `None`: it breaks a rule of lists, or has more
-    /// than [`MAX_ACL`] entries. A value without entries is no list and not asked for here.
+    /// Parses the value of `system.posix_acl_access` or `_default`. Returns `None` if the ACL is invalid or has more
+    /// than [`MAX_ACL`] entries. A value without entries means "no ACL"; the caller handles that case.
     pub fn parse(value: &[u8]) -> Option<Acl> {
         let (version, rest) = value.split_first_chunk::<4>()?;
         let (entries, left) = rest.as_chunks::<8>();
@@ -57,7 +58,7 @@ impl Acl {
         acl.is_valid().then_some(acl)
     }
 
-    /// The value of the extended attribute.
+    /// Encodes the ACL as an extended attribute value.
     pub fn to_value(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(4 + 8 * self.0.len());
         out.put_u32_le(VERSION);
@@ -84,19 +85,20 @@ impl Acl {
         self.0.iter().find(|(who, _)| *who == wanted).map(|(_, rights)| *rights)
     }
 
-    /// The permission bits that a mode shows for it: those of the group are the mask, where there is one.
+    /// The permission bits of the corresponding mode. The group bits are the mask, if there is one.
     pub fn mode(&self) -> u16 {
         let of = |who| u16::from(self.rights(who).unwrap_or(0));
         let group = self.rights(Who::Mask).or(self.rights(Who::OwningGroup)).unwrap_or(0);
         of(Who::Owner) << 6 | u16::from(group) << 3 | of(Who::Others)
     }
 
-    /// Whether mode bits alone say the same.
+    /// Whether this is a minimal ACL, which mode bits alone can express.
     pub fn is_mode(&self) -> bool {
         self.0.len() == 3
     }
 
-    /// After chmod: owner, mask (the owning group where there is none) and others get the mode's bits.
+    /// Applies a chmod: the owner, mask and others entries take the mode's bits. Without a mask, the owning group takes
+    /// the group bits.
     pub fn with_mode(mut self, mode: u16) -> Acl {
         let group = if self.rights(Who::Mask).is_some() { Who::Mask } else { Who::OwningGroup };
         for (who, rights) in &mut self.0 {
@@ -111,15 +113,15 @@ impl Acl {
         self
     }
 
-    /// What a new inode gets that is made with `mode` in a directory with this default list: its mode, and its access
-    /// list where the mode does not say all.
+    /// The mode and access ACL of an inode created with `mode` in a directory that has this default ACL. The ACL is
+    /// `None` if the mode alone expresses it.
     pub fn inherited(&self, mode: u16) -> (u16, Option<Acl>) {
         let bits = mode & self.mode() & 0o777;
         let acl = self.clone().with_mode(bits);
         (mode & !0o777 | bits, (!acl.is_mode()).then_some(acl))
     }
 
-    /// Rights of `mask` that it does not give to a caller who is not the owner: `Err` with those missing.
+    /// The permissions in `mask` that the ACL does not grant to the caller, who must not be the owner.
     pub(super) fn missing(&self, cred: &Cred, owning_group: u32, mask: u8) -> u8 {
         let most = self.rights(Who::Mask).unwrap_or(7);
         if let Some(rights) = self.rights(Who::User(cred.uid)) {
@@ -131,7 +133,7 @@ impl Acl {
             _ => false,
         };
         let groups = self.0.iter().filter(|(who, _)| mine(who)).map(|(_, rights)| mask & !(rights & most));
-        // One group must give all of it; being in any that is named keeps a caller from being one of the others.
+        // A single group entry must grant all permissions. The others entry applies only if no group entry matches.
         groups.min_by_key(|missing| missing.count_ones()).unwrap_or(mask & !self.rights(Who::Others).unwrap_or(0))
     }
 }
@@ -165,7 +167,7 @@ mod tests {
 
     fn list(entries: &[(Who, u8)]) -> Acl {
         let value = Acl(entries.to_vec()).to_value();
-        Acl::parse(&value).expect("a good list")
+        Acl::parse(&value).expect("a valid ACL")
     }
 
     fn cred(uid: u32, gid: u32) -> Cred {
@@ -202,7 +204,7 @@ mod tests {
         assert_eq!((changed.rights(Who::Mask), changed.rights(Who::OwningGroup)), (Some(4), Some(4)));
         assert_eq!(changed.mode(), 0o740);
         let base = list(&[(Who::Owner, 7), (Who::OwningGroup, 5), (Who::Others, 5)]);
-        assert_eq!(base.inherited(0o2666), (0o2644, None), "the mode says it all");
+        assert_eq!(base.inherited(0o2666), (0o2644, None), "a minimal ACL is dropped");
         assert_eq!(changed.inherited(0o666).0, 0o640);
         assert!(changed.inherited(0o666).1.is_some());
     }
@@ -217,13 +219,13 @@ mod tests {
             (Who::Mask, 6),
             (Who::Others, 7),
         ]);
-        assert_eq!(acl.missing(&cred(7, 10), 10, 6), 0, "the named user, not the group");
-        assert_eq!(acl.missing(&cred(7, 10), 10, 1), 1, "not more than the mask");
+        assert_eq!(acl.missing(&cred(7, 10), 10, 6), 0, "the named user entry takes precedence over groups");
+        assert_eq!(acl.missing(&cred(7, 10), 10, 1), 1, "the mask limits the permissions");
         assert_eq!(acl.missing(&cred(8, 10), 10, 4), 0);
         assert_eq!(acl.missing(&cred(8, 20), 10, 2), 0);
         let both = Cred { gids: vec![20], ..cred(8, 10) };
-        assert_eq!(acl.missing(&both, 10, 6).count_ones(), 1, "no one group gives both");
-        assert_eq!(acl.missing(&cred(8, 20), 10, 1), 1, "a member is none of the others");
+        assert_eq!(acl.missing(&both, 10, 6).count_ones(), 1, "no single group grants both");
+        assert_eq!(acl.missing(&cred(8, 20), 10, 1), 1, "the others entry does not apply to a group member");
         assert_eq!(acl.missing(&cred(9, 9), 10, 7), 0);
     }
 }

@@ -1,55 +1,57 @@
-//! The right to the chunks of a space, as a leader of the space's group writes it down and any chunk server reads it
-//! without asking anybody. Bytes and their sum are one; who knows the key makes and checks the sum (`weft-node`).
+//! Capabilities: tokens that grant access to the chunks of a space.
+//!
+//! The leader of the space's metadata group issues them, and any chunk server verifies them locally. A token is the
+//! encoded [`Capability`] followed by a MAC, which `weft-node` computes and verifies with a shared key.
 
 use crate::ids::{ClientId, PrincipalId, SpaceId, TenantId};
 use crate::refusal::Refusal;
 
-/// To read chunks, and to say that one looks damaged.
+/// Permission to read chunks and to report them as corrupt.
 pub const READ: u8 = 1;
-/// To store chunks.
+/// Permission to store chunks.
 pub const WRITE: u8 = 2;
-/// Seconds for which a capability is good. A session's keep-alives bring fresh ones, every few seconds.
+/// The lifetime of a capability in seconds. Session keep-alives renew it every few seconds.
 pub const GOOD_S: i64 = 180;
-/// Bytes of one, without its sum.
+/// The encoded length, without the MAC.
 const LEN: usize = 1 + 4 + 8 + 8 + 8 + 4 + 1 + 4 + 8;
 const VERSION: u8 = 2;
 
-/// What a capability says.
+/// The claims of a capability.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capability {
-    /// Version of the key of its sum.
+    /// The version of the MAC key.
     pub key: u32,
-    /// Whose: nobody else can use it, whoever saw it.
+    /// The user it was issued to. It is useless to any other user who obtains it.
     pub user: PrincipalId,
-    /// Of which client of that user.
+    /// The client it was issued to.
     pub client: ClientId,
-    /// To the chunks of which space.
+    /// The space whose chunks it covers.
     pub space: SpaceId,
-    /// Of which tenant.
+    /// The tenant it was issued for.
     pub tenant: TenantId,
-    /// [`READ`] and [`WRITE`].
+    /// A bit set of [`READ`] and [`WRITE`].
     pub rights: u8,
     /// Class of service.
     pub qos: u32,
-    /// Until when it is good, in seconds since 1970.
+    /// The expiry time, in Unix seconds.
     pub until: i64,
 }
 
-/// What somebody wants to do with chunks.
+/// A chunk access to check against a capability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// Who, as the connection proves.
+    /// The user that the connection authenticated.
     pub user: PrincipalId,
-    /// From which client.
+    /// The requesting client.
     pub client: ClientId,
-    /// With those of which space.
+    /// The space of the chunks.
     pub space: SpaceId,
     /// [`READ`] or [`WRITE`].
     pub right: u8,
 }
 
 impl Capability {
-    /// Its bytes, without a sum.
+    /// Encodes the claims, without a MAC.
     pub fn encode(&self) -> Vec<u8> {
         let Capability { key, user, client, space, tenant, rights, qos, until } = self;
         let mut out = Vec::with_capacity(LEN);
@@ -65,7 +67,8 @@ impl Capability {
         out
     }
 
-    /// From its bytes with the sum behind them; what it says is nothing before the sum is checked.
+    /// Splits a token into its claims, the bytes that the MAC covers, and the MAC. Do not trust the claims before
+    /// verifying the MAC.
     pub fn decode(bytes: &[u8]) -> Option<(Capability, &[u8], &[u8])> {
         let (body, sum) = bytes.split_at_checked(LEN)?;
         let mut left = body;
@@ -83,7 +86,7 @@ impl Capability {
         Some((capability, body, sum))
     }
 
-    /// Whether it lets its holder do this now.
+    /// Checks that the capability permits this access at time `now`.
     ///
     /// # Errors
     /// [`Refusal::NotTrusted`], with the reason.
@@ -91,13 +94,13 @@ impl Capability {
         let Asked { user, client, space, right } = asked;
         let no = |why: &str| Err(Refusal::NotTrusted { why: why.into() });
         if self.user != user {
-            no("the capability is another user's")
+            no("the capability was issued to another user")
         } else if self.client != client {
-            no("the capability is another client's")
+            no("the capability was issued to another client")
         } else if self.space != space {
             no("the capability is for another space")
         } else if self.rights & right != right {
-            no("the capability does not give this right")
+            no("the capability does not grant this permission")
         } else if self.until <= now {
             no("the capability has expired")
         } else {

@@ -1,9 +1,8 @@
-//! Who may do what: one verdict, asked for every request. Mode bits and POSIX access lists as Linux reads them;
-//! expressions come later and will narrow what these allow.
+//! Permission checks: mode bits and POSIX ACLs, evaluated as on Linux. Every request goes through [`verdict`].
 //!
-//! The trust boundary: reading a file's map, committing data and truncating through an open file are not asked again
-//! here, since POSIX lets the check at open count and only the mount knows what is open. Whoever holds a session of a
-//! space is trusted that far, until capabilities name single files.
+//! Trust boundary: reading a file's extent map, committing data and truncating an open file are not checked here,
+//! because POSIX checks permissions at open and only the mount knows which files are open. Any holder of a session in a
+//! space is trusted to that extent, since capabilities do not cover individual files.
 
 mod acl;
 
@@ -16,32 +15,32 @@ use crate::entry::Cred;
 use crate::namespace::inode::{Inode, Kind};
 use crate::refusal::Refusal;
 
-/// To read a file or list a directory.
+/// Permission to read a file or list a directory.
 pub const READ: u8 = 4;
-/// To write a file or change a directory's names.
+/// Permission to write a file or modify a directory's entries.
 pub const WRITE: u8 = 2;
-/// To run a file or search a directory.
+/// Permission to execute a file or search a directory.
 pub const EXECUTE: u8 = 1;
 
 /// Set-user-id.
 pub const SUID: u16 = 0o4000;
 /// Set-group-id.
 pub const SGID: u16 = 0o2000;
-/// Only owners remove names.
+/// The sticky bit: only the owner of a file or of the directory may remove the entry.
 pub const STICKY: u16 = 0o1000;
 
-/// What a verdict looks at.
+/// The inode attributes that a permission check uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Object<'a> {
-    /// What it is.
+    /// The file type.
     pub kind: Kind,
-    /// `0o7777`.
+    /// The permission bits (`0o7777`).
     pub mode: u16,
     /// Owner.
     pub uid: u32,
     /// Owning group.
     pub gid: u32,
-    /// The access list, where the mode does not say all.
+    /// The access ACL, if the mode alone does not express the permissions.
     pub acl: Option<&'a Acl>,
 }
 
@@ -52,33 +51,33 @@ impl<'a> From<&'a Inode> for Object<'a> {
     }
 }
 
-/// The answer, with its reason.
+/// The result of a permission check, with its reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The superuser may.
+    /// Allowed because the caller is the superuser.
     AllowedSuperuser,
-    /// Mode bits of this class (6 owner, 3 group, 0 others: how far they are shifted), or an access list, allow it.
+    /// Allowed by the mode bits or the ACL.
     Allowed {
-        /// Which class.
+        /// The caller's class, as the shift of its mode bits: 6 owner, 3 group, 0 others.
         shift: u8,
     },
-    /// Mode bits of this class do not.
+    /// Denied by the mode bits or the ACL.
     Denied {
-        /// Which class.
+        /// The caller's class, as in [`Verdict::Allowed`].
         shift: u8,
-        /// The rights asked for that it lacks.
+        /// The requested permissions that were not granted.
         missing: u8,
     },
 }
 
 impl Verdict {
-    /// Whether it is a yes.
+    /// Whether access is allowed.
     pub fn is_allowed(self) -> bool {
         !matches!(self, Verdict::Denied { .. })
     }
 }
 
-/// Whether `cred` has all rights of `mask` ([`READ`], [`WRITE`], [`EXECUTE`]) on `object`.
+/// Checks whether `cred` has all permissions in `mask` ([`READ`], [`WRITE`], [`EXECUTE`]) on `object`.
 pub fn verdict(cred: &Cred, object: Object<'_>, mask: u8) -> Verdict {
     let shift = if cred.uid == object.uid {
         6
@@ -91,7 +90,7 @@ pub fn verdict(cred: &Cred, object: Object<'_>, mask: u8) -> Verdict {
         Some(acl) if shift != 6 => acl.missing(cred, object.gid, mask),
         _ => mask & !((object.mode >> shift) as u8 & 7),
     };
-    // Nobody runs a file without a single execute bit, not even the superuser.
+    // Even the superuser cannot execute a file that has no execute bit set.
     let runnable = object.kind == Kind::Directory || mask & EXECUTE == 0 || object.mode & 0o111 != 0;
     if cred.uid == 0 && runnable {
         Verdict::AllowedSuperuser
@@ -102,7 +101,7 @@ pub fn verdict(cred: &Cred, object: Object<'_>, mask: u8) -> Verdict {
     }
 }
 
-/// [`verdict`] as a refusal.
+/// Like [`verdict`], but returns an error on denial.
 ///
 /// # Errors
 /// [`Refusal::Denied`].
@@ -110,20 +109,20 @@ pub(crate) fn may(cred: &Cred, inode: &Inode, mask: u8) -> Result<(), Refusal> {
     if verdict(cred, inode.into(), mask).is_allowed() { Ok(()) } else { Err(Refusal::Denied) }
 }
 
-/// Whether `gid` is the caller's own group or one of the supplementary ones.
+/// Whether `gid` is the caller's primary group or one of its supplementary groups.
 pub fn in_group(cred: &Cred, gid: u32) -> bool {
     cred.gid == gid || cred.gids.contains(&gid)
 }
 
-/// Whether the caller may do what only the owner may.
+/// Whether the caller is the owner `uid` or the superuser.
 pub fn owns(cred: &Cred, uid: u32) -> bool {
     cred.uid == 0 || cred.uid == uid
 }
 
-/// Whether the caller may remove or move the name of `victim` in `dir`.
+/// Checks that the caller may unlink or rename the entry of `victim` in `dir`.
 ///
 /// # Errors
-/// [`Refusal::Denied`] by the mode bits, [`Refusal::NotPermitted`] by a sticky directory.
+/// [`Refusal::Denied`] if the directory's permissions forbid it, [`Refusal::NotPermitted`] if its sticky bit does.
 pub(crate) fn may_remove(cred: &Cred, dir: &Inode, victim: &Inode) -> Result<(), Refusal> {
     may(cred, dir, WRITE | EXECUTE)?;
     if dir.mode & STICKY != 0 && !owns(cred, victim.uid) && !owns(cred, dir.uid) {
@@ -132,7 +131,7 @@ pub(crate) fn may_remove(cred: &Cred, dir: &Inode, victim: &Inode) -> Result<(),
     Ok(())
 }
 
-/// The mode a file is left with when somebody without privilege changes its bytes.
+/// The mode of a file after an unprivileged write: without setuid, and without setgid if the file is group-executable.
 pub(crate) fn without_privilege(inode: &Inode) -> u16 {
     if inode.kind != Kind::File {
         return inode.mode;

@@ -1,8 +1,8 @@
-//! Who asks, as a verified certificate says, and for whom that credential may speak.
+//! Principals: authenticated users, and the uids and gids that they may act as.
 //!
-//! What always holds: a request of a user acts as a uid, and with groups, that the user's credential lists; the superuser
-//! of a client is nobody unless the credential lists uid 0. Clients ask [`Principal::speak`] for what they answer on their
-//! own, nodes for everything that comes in; asked twice it says the same.
+//! Invariants: a request acts only with a uid and groups that the user's credential lists. A client's root is squashed
+//! to [`NOBODY`] unless the credential lists uid 0. Nodes apply [`Principal::speak`] to every incoming request, and
+//! clients apply it to requests that they serve locally; it is idempotent.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,57 +11,60 @@ use crate::entry::Cred;
 use crate::ids::{PrincipalId, TenantId};
 use crate::refusal::Refusal;
 
-/// The user and the group without rights of their own.
+/// The uid and gid of the unprivileged `nobody` account.
 pub const NOBODY: u32 = 65_534;
-/// The role that may change the site: volumes, nodes, users.
+/// The role that may administer the cluster: volumes, nodes and users.
 pub const ADMIN: &str = "admin";
-/// Letters of a name of a user, a group or a role at the most.
+/// The maximum length of a user, group or role name.
 pub const MAX_WORD: usize = 64;
-/// Groups, roles or ranges of numbers in one credential at the most.
+/// The maximum length of each list in a credential: groups, roles, uid ranges and gid ranges.
 pub const MAX_LIST: usize = 64;
 
-/// A user of the site.
+/// A user of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Principal {
-    /// Its number, never used again.
+    /// The user's id. Ids are never reused.
     pub id: PrincipalId,
-    /// What people call it.
+    /// The user name.
     pub name: String,
-    /// Whose volumes it sees; 0: those of all.
+    /// The tenant whose volumes the user sees; 0 for all tenants.
     pub tenant: TenantId,
-    /// Groups of people, for expressions.
+    /// Named groups, reserved for access policies.
     pub groups: Vec<String>,
-    /// Roles; [`ADMIN`] may change the site.
+    /// Roles; [`ADMIN`] may administer the cluster.
     pub roles: Vec<String>,
-    /// User ids it may speak for.
+    /// The uids that the user may act as.
     pub uids: IdRanges,
-    /// Group ids it may speak for.
+    /// The gids that the user may act as.
     pub gids: IdRanges,
-    /// Class of service of its requests; 0 is the usual one.
+    /// The class of service of the user's requests; 0 is the default.
     pub qos: u32,
 }
 
 impl Principal {
-    /// Whether it may change the site, or with a tenant what is that tenant's.
+    /// Whether the user is an administrator: of its tenant if it has one, otherwise of the cluster.
     pub fn is_admin(&self) -> bool {
         self.roles.iter().any(|role| role == ADMIN)
     }
 
-    /// Whether it may change what is everybody's: nodes, users, keys.
+    /// Whether the user may change cluster-wide state: nodes, users and keys.
     pub fn rules_site(&self) -> bool {
         self.is_admin() && self.tenant.0 == 0
     }
 
-    /// Whether it sees volumes of a tenant: those of its own and those of the site itself; a principal of the site sees all.
+    /// Whether the user sees the volumes of `tenant`. A tenant's users see that tenant's volumes and those without a
+    /// tenant; other users see all.
     pub fn sees(&self, tenant: TenantId) -> bool {
         self.tenant.0 == 0 || tenant.0 == 0 || self.tenant == tenant
     }
 
-    /// What becomes of credentials that a client of this user sends. Groups that it may not speak for are left out; the
-    /// superuser, where it may not speak for uid 0, is nobody, and so may be whoever says so.
+    /// Maps the credentials that a client sent to those that this user may act with.
+    ///
+    /// Groups that the credential does not list are dropped. Root is squashed to [`NOBODY`] unless uid 0 is listed, and
+    /// any user may act as [`NOBODY`].
     ///
     /// # Errors
-    /// [`Refusal::NotTrusted`]: it may not speak for that uid.
+    /// [`Refusal::NotTrusted`] if the user may not act as that uid.
     pub fn speak(&self, said: &Cred) -> Result<Cred, Refusal> {
         let gid = if self.gids.contains(said.gid) { said.gid } else { NOBODY };
         let mut cred = Cred {
@@ -77,14 +80,14 @@ impl Principal {
             return Ok(cred);
         }
         if said.uid != 0 && said.uid != NOBODY {
-            let why = format!("the credential of user {} does not speak for uid {}", self.name, said.uid);
+            let why = format!("the credential of user {} may not act as uid {}", self.name, said.uid);
             return Err(Refusal::NotTrusted { why });
         }
         (cred.uid, cred.gid, cred.gids) = (NOBODY, NOBODY, Vec::new());
         Ok(cred)
     }
 
-    /// Whether what it is made of may stand in a certificate.
+    /// Checks that the names and lists are valid for a certificate.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] or [`Refusal::TooLarge`].
@@ -106,17 +109,17 @@ impl Principal {
     }
 }
 
-/// A name is one word of plain letters, digits, `.`, `_` and `-`.
+/// A valid name consists of ASCII letters, digits, `.`, `_` and `-`.
 fn check_word(word: &str) -> Result<(), Refusal> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     if word.is_empty() || word.len() > MAX_WORD || !word.chars().all(plain) {
-        let why = format!("{word:?} is not a name: 1 to {MAX_WORD} letters, digits, `.`, `_` or `-`");
+        let why = format!("invalid name {word:?}: use 1 to {MAX_WORD} letters, digits, `.`, `_` or `-`");
         return Err(Refusal::Invalid { why });
     }
     Ok(())
 }
 
-/// Sets of user or group ids, as text `0,1000-1999`; `*` is all.
+/// A set of uids or gids, written as `0,1000-1999`, or `*` for all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdRanges(pub Vec<(u32, u32)>);
 
@@ -126,7 +129,7 @@ impl IdRanges {
         IdRanges(vec![(0, u32::MAX)])
     }
 
-    /// Whether an id is among them.
+    /// Whether the set contains `id`.
     pub fn contains(&self, id: u32) -> bool {
         self.0.iter().any(|(first, last)| (*first..=*last).contains(&id))
     }
@@ -196,7 +199,7 @@ mod tests {
         assert_eq!(
             (cred.principal, cred.tenant),
             (PrincipalId(5), TenantId(2)),
-            "who it is is not the client's to say"
+            "the principal and tenant sent by the client are ignored"
         );
         assert_eq!(anna().speak(&said(1000, 27, &[27])).unwrap().gid, NOBODY);
         let refused = anna().speak(&said(1001, 100, &[])).unwrap_err();
@@ -243,7 +246,7 @@ mod tests {
                 prop_assert!(anna().uids.contains(cred.uid) || cred.uid == NOBODY);
                 prop_assert!(anna().gids.contains(cred.gid) || cred.gid == NOBODY);
                 prop_assert!(cred.gids.iter().all(|gid| anna().gids.contains(*gid)));
-                prop_assert_eq!(anna().speak(&cred), Ok(cred), "what a client has asked already stays so");
+                prop_assert_eq!(anna().speak(&cred), Ok(cred), "the mapping is idempotent");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Entries and every command in them.
+//! Encoding of log entries and their commands.
 
 use super::wire::{Code, CodecError, Reader, Tagged, Writer, code_enum, code_new, code_struct};
 use crate::entry::{Caller, Command, Cred, Entry};
@@ -70,7 +70,7 @@ impl Code for Name {
 
     #[cfg(test)]
     fn any(dice: &mut super::tests::Dice) -> Self {
-        Name::parse(format!("name {}", dice.below(100)).into_bytes()).expect("a good name")
+        Name::parse(format!("name {}", dice.below(100)).into_bytes()).expect("a valid name")
     }
 }
 
@@ -85,7 +85,7 @@ impl Code for XattrName {
 
     #[cfg(test)]
     fn any(dice: &mut super::tests::Dice) -> Self {
-        XattrName::parse(format!("user.{}", dice.below(100)).into_bytes()).expect("a good name")
+        XattrName::parse(format!("user.{}", dice.below(100)).into_bytes()).expect("a valid name")
     }
 }
 
@@ -169,7 +169,7 @@ impl Code for Held {
         let (time, cred) = Code::take(from)?;
         // Checked before decoding: nested batches could overflow the stack.
         if from.peek() == Some(Op::Held { items: Vec::new(), give_up: Vec::new() }.tag()) {
-            return Err(CodecError::Invalid("held-back change"));
+            return Err(CodecError::Invalid("write-back operation"));
         }
         Ok(Held { root, new_ino, time, cred, op: Code::take(from)? })
     }

@@ -1,7 +1,7 @@
-//! Inodes and attributes, with their optional extension.
+//! Encoding of inodes and attributes, with their optional extension.
 //!
-//! The high bit of the kind byte says that an [`Extension`] follows the last field. An inode without one therefore keeps
-//! the bytes that it has in format 5, also inside replies and mirror pages.
+//! The high bit of the kind byte is set if an [`Extension`] follows the last field. An inode without one therefore has
+//! the same encoding as in format 5, including inside replies and mirror pages.
 
 use super::wire::{Code, CodecError, Reader, Tagged, Writer, code_enum, code_struct};
 use crate::namespace::inode::{Attr, Digest, Extension, Inode, Kind};

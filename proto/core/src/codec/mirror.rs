@@ -1,4 +1,4 @@
-//! Mirrors: their records, and what sites say to each other about them.
+//! Encoding of mirror records and of the mirror protocol between sites.
 
 use super::wire::{code_enum, code_struct};
 use crate::mirror::delta::{Delta, Page, Part, Place};

@@ -1,11 +1,10 @@
-//! Bytes of records, commands and what is sent between replicas.
+//! The binary encoding of records, commands and messages between replicas.
 //!
-//! Every encoded value opens with a version byte. Integers are big-endian and of fixed width, lists and byte strings
-//! carry a 32-bit count, enums a tag byte that is never used again for something else. Decoding takes any bytes: it
-//! answers with an error rather than panic, and reserves no more memory than the input could fill.
+//! Every encoded value starts with a version byte. Integers are big-endian and fixed-width. Lists and byte strings have
+//! a 32-bit length prefix. Enums have a tag byte, and tags are never reused. Decoding accepts arbitrary input: it
+//! returns an error instead of panicking, and allocates no more memory than the input could fill.
 //!
-//! One file per kind of value: `wire` the reader, the writer and the trait between them, `command`, `record`,
-//! `reply`, `site` what is written with them.
+//! `wire` has the reader, the writer and the `Code` trait. Each other file implements the trait for one kind of value.
 
 mod command;
 mod inode;
@@ -40,15 +39,15 @@ use crate::time::Timestamp;
 /// The version byte. Frozen: formats grow by new tags and keys under a [`FeatureLevel`].
 pub const VERSION: u8 = 1;
 
-/// Bytes of a log entry.
+/// Encodes a log entry.
 pub fn encode_entry(entry: &Entry) -> Bytes {
     encode(entry)
 }
 
-/// A log entry from its bytes.
+/// Decodes a log entry.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_entry`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_entry`].
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, CodecError> {
     decode(bytes)
 }
@@ -66,124 +65,124 @@ pub(crate) fn op_tag(op: &Op) -> u8 {
     op.tag()
 }
 
-/// Bytes of what came of an entry.
+/// Encodes the result of applying an entry.
 pub fn encode_reply(reply: &Result<Outcome, Refusal>) -> Bytes {
     encode(reply)
 }
 
-/// What came of an entry, from its bytes.
+/// Decodes the result of applying an entry.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_reply`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_reply`].
 pub fn decode_reply(bytes: &[u8]) -> Result<Result<Outcome, Refusal>, CodecError> {
     decode(bytes)
 }
 
-/// Bytes of a refusal, for the details of a status.
+/// Encodes an error, for the details of a gRPC status.
 pub fn encode_refusal(refusal: &Refusal) -> Bytes {
     encode(refusal)
 }
 
-/// A refusal from its bytes.
+/// Decodes an error.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_refusal`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_refusal`].
 pub fn decode_refusal(bytes: &[u8]) -> Result<Refusal, CodecError> {
     decode(bytes)
 }
 
-/// Bytes of held-back changes.
+/// Encodes a write-back batch.
 pub fn encode_held(items: &Vec<Held>) -> Bytes {
     encode(items)
 }
 
-/// Held-back changes from their bytes.
+/// Decodes a write-back batch.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_held`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_held`].
 pub fn decode_held(bytes: &[u8]) -> Result<Vec<Held>, CodecError> {
     decode(bytes)
 }
 
-/// Bytes of what was refused of held-back changes.
+/// Encodes the rejected operations of a write-back batch.
 pub fn encode_refused(refused: &Vec<(u32, Refusal)>) -> Bytes {
     encode(refused)
 }
 
-/// What was refused of held-back changes, from its bytes.
+/// Decodes the rejected operations of a write-back batch.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_refused`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_refused`].
 pub fn decode_refused(bytes: &[u8]) -> Result<Vec<(u32, Refusal)>, CodecError> {
     decode(bytes)
 }
 
-/// Bytes of what is asked of a mirror.
+/// Encodes a mirror operation.
 pub fn encode_mirror(op: &MirrorOp) -> Bytes {
     encode(op)
 }
 
-/// What is asked of a mirror, from its bytes.
+/// Decodes a mirror operation.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_mirror`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_mirror`].
 pub fn decode_mirror(bytes: &[u8]) -> Result<MirrorOp, CodecError> {
     decode(bytes)
 }
 
-/// Bytes of what a volume has to do with mirrors.
+/// Encodes a volume's mirror state.
 pub fn encode_book(book: &Book) -> Bytes {
     encode(book)
 }
 
-/// What a volume has to do with mirrors, from its bytes.
+/// Decodes a volume's mirror state.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_book`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_book`].
 pub fn decode_book(bytes: &[u8]) -> Result<Book, CodecError> {
     decode(bytes)
 }
 
-/// Bytes of what a site shows to others.
+/// Encodes the description of a peer site.
 pub fn encode_peer(peer: &PeerSite) -> Bytes {
     encode(peer)
 }
 
-/// What a site shows to others, from its bytes.
+/// Decodes the description of a peer site.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_peer`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_peer`].
 pub fn decode_peer(bytes: &[u8]) -> Result<PeerSite, CodecError> {
     decode(bytes)
 }
 
-/// Bytes of a site map.
+/// Encodes a cluster map.
 pub fn encode_sitemap(map: &SiteMap) -> Bytes {
     encode(map)
 }
 
-/// A site map from its bytes.
+/// Decodes a cluster map.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_sitemap`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_sitemap`].
 pub fn decode_sitemap(bytes: &[u8]) -> Result<SiteMap, CodecError> {
     decode(bytes)
 }
 
-/// Bytes of what every node knows of trust.
+/// Encodes the trust state that is distributed to every node.
 pub fn encode_trust(news: &TrustNews) -> Bytes {
     encode(news)
 }
 
-/// What every node knows of trust, from its bytes.
+/// Decodes the trust state that is distributed to every node.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_trust`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_trust`].
 pub fn decode_trust(bytes: &[u8]) -> Result<TrustNews, CodecError> {
     decode(bytes)
 }
 
-/// Version byte and body.
+/// Encodes a value: version byte, then body.
 pub(crate) fn encode<T: Code>(value: &T) -> Bytes {
     let mut out = Writer::new();
     out.u8(VERSION);
@@ -191,7 +190,7 @@ pub(crate) fn encode<T: Code>(value: &T) -> Bytes {
     out.finish()
 }
 
-/// What [`encode`] wrote, and nothing after it.
+/// Decodes the output of [`encode`]. Trailing bytes are an error.
 pub(crate) fn decode<T: Code>(bytes: &[u8]) -> Result<T, CodecError> {
     let mut from = Reader::new(bytes);
     version(&mut from)?;
@@ -200,7 +199,7 @@ pub(crate) fn decode<T: Code>(bytes: &[u8]) -> Result<T, CodecError> {
     Ok(value)
 }
 
-/// A record of a volume: version byte, birth epoch, body.
+/// Encodes a volume record: version byte, birth epoch, body.
 pub(crate) fn encode_born<T: Code>(born: Epoch, value: &T) -> Bytes {
     let mut out = Writer::new();
     out.u8(VERSION);
@@ -209,7 +208,7 @@ pub(crate) fn encode_born<T: Code>(born: Epoch, value: &T) -> Bytes {
     out.finish()
 }
 
-/// What [`encode_born`] wrote.
+/// Decodes the output of [`encode_born`].
 pub(crate) fn decode_born<T: Code>(bytes: &[u8]) -> Result<(Epoch, T), CodecError> {
     let mut from = Reader::new(bytes);
     version(&mut from)?;

@@ -1,4 +1,4 @@
-//! Records of a meta group.
+//! Records of a metadata group, and their encoding.
 
 use bytes::Bytes;
 
@@ -9,54 +9,55 @@ use crate::namespace::clone::Origin;
 use crate::namespace::inode::Dirent;
 use crate::namespace::lock::LockSet;
 
-/// The head of a volume: what its operations share.
+/// The head record of a volume: its volume-wide state and counters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
-    /// Its space.
     pub(crate) space: SpaceId,
-    /// Its snapshot counter.
+    /// The current epoch, which each snapshot increments.
     pub(crate) epoch: Epoch,
-    /// The number its next inode gets.
+    /// The next inode number to allocate.
     pub(crate) next_ino: Ino,
-    /// The sum of `allocated` over its inodes.
+    /// The sum of `allocated` over all inodes.
     pub(crate) bytes: u64,
-    /// Its inodes, orphans among them.
+    /// The number of inodes, including orphans.
     pub(crate) inodes: u64,
-    /// 0: no limit.
+    /// The hard byte quota; 0 for none.
     pub(crate) max_bytes: u64,
-    /// 0: no limit.
+    /// The hard inode quota; 0 for none.
     pub(crate) max_inodes: u64,
-    /// Above this its owner is told. 0: never.
+    /// The soft byte quota, which is reported when exceeded; 0 for none.
     pub(crate) soft_bytes: u64,
-    /// The same for inodes.
+    /// The soft inode quota; 0 for none.
     pub(crate) soft_inodes: u64,
-    /// Those of its inodes that snapshots do not see. Counted as long as there are any snapshots; `None`: by nobody.
+    /// Totals of the orphan inodes, which snapshots do not see. Maintained only while there are snapshots; `None`
+    /// otherwise.
     pub(crate) nameless: Option<Nameless>,
-    /// What it was cloned from, as long as not all of its records are its own.
+    /// The snapshot that the volume was cloned from, until the clone is flattened.
     pub(crate) origin: Option<Origin>,
-    /// Of a mirror, the snapshot that everybody sees instead of what it has here; 0: that.
+    /// For a mirror, the epoch of the published snapshot, which readers see instead of the current records; otherwise
+    /// 0.
     pub(crate) shown: Epoch,
 }
 
-/// Inodes without a name, counted in the order of their numbers.
+/// Totals of a volume's orphan (unlinked) inodes, counted incrementally in inode number order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Nameless {
-    /// Those with a lower number are in it.
+    /// The cursor: orphans with a lower inode number are included.
     pub(crate) below: Ino,
-    /// How many.
+    /// The number of orphans.
     pub(crate) inodes: u64,
-    /// The sum of what they have allocated.
+    /// The sum of their `allocated` bytes.
     pub(crate) bytes: u64,
 }
 
 impl Nameless {
-    /// Above every number: all are in it.
+    /// The cursor value once all orphans are included.
     pub(crate) const ALL: Ino = Ino(u64::MAX);
 }
 
 code_struct!(Nameless { below, inodes, bytes });
 
-/// What most volumes have nothing of.
+/// The fields of [`Head`] that most volumes leave at their defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rare {
     soft_bytes: u64,
@@ -68,7 +69,7 @@ pub(super) struct Rare {
 
 code_struct!(Rare { soft_bytes, soft_inodes, nameless, origin, shown });
 
-/// Nearly every change writes it, so what is rare takes one byte where there is none of it.
+/// Nearly every mutation writes the head, so the [`Rare`] fields take a single byte when they all have their defaults.
 impl Code for Head {
     fn put(&self, out: &mut Writer) {
         let Head { space, epoch, next_ino, bytes, inodes, max_bytes, max_inodes, .. } = self;
@@ -87,7 +88,7 @@ impl Code for Head {
         let (max_bytes, max_inodes) = Code::take(from)?;
         let rare: Option<Rare> = Code::take(from)?;
         if rare == Some(Rare::default()) {
-            return Err(CodecError::Invalid("head of a volume"));
+            return Err(CodecError::Invalid("volume head"));
         }
         let Rare { soft_bytes, soft_inodes, nameless, origin, shown } = rare.unwrap_or_default();
         Ok(Head {
@@ -126,27 +127,27 @@ impl Code for Head {
     }
 }
 
-/// A session of a client in a space.
+/// A client's session in a space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Session {
-    /// Replies below are forgotten.
+    /// Replies with a lower sequence number have been acknowledged and may be discarded.
     pub(crate) acked_below: Seq,
-    /// A tombstone: its requests are refused for ever.
+    /// Marks a tombstone: the session's requests are rejected permanently.
     pub(crate) ended: bool,
-    /// Chunks of the session with a lower counter are never named for the first time any more.
+    /// Chunks uploaded in this session with a lower counter can no longer gain their first reference.
     pub(crate) named_below: u64,
-    /// Who opened it, and alone may ask in it; 0: anybody, in a site in plain text.
+    /// The user that opened the session and alone may use it; 0 in a plaintext cluster.
     pub(crate) owner: PrincipalId,
 }
 
 code_struct!(Session { acked_below, ended, named_below, owner });
 
-/// The reply to one request of a session.
+/// The stored reply to one request of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StoredReply {
-    /// To which.
+    /// The request's sequence number.
     pub(crate) seq: Seq,
-    /// As [`super::encode_reply`] wrote it.
+    /// The output of [`super::encode_reply`].
     pub(crate) reply: Bytes,
 }
 
@@ -155,57 +156,55 @@ code_struct!(StoredReply { seq, reply });
 /// A lease on a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Lease {
-    /// A write lease, of one holder. Else a read lease, which several may share.
+    /// True for a write lease, which has one holder; false for a read lease, which may have several.
     pub(crate) alone: bool,
-    /// At least one.
+    /// Never empty.
     pub(crate) holders: Vec<Holder>,
 }
 
 code_struct!(Lease { alone, holders });
 
-/// A session that has a lease.
+/// A session that holds a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Holder {
-    /// Whose.
     pub(crate) client: ClientId,
-    /// Of which space.
     pub(crate) space: SpaceId,
 }
 
 code_struct!(Holder { client, space });
 
-/// How many leases a session has.
+/// The lease counts of a session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Holding {
     /// Write leases.
     pub(crate) alone: u32,
     /// Read leases.
     pub(crate) shared: u32,
-    /// How often all its read leases were taken from it.
+    /// The number of times that all its read leases were revoked.
     pub(crate) lost: u64,
 }
 
 code_struct!(Holding { alone, shared, lost });
 
-/// What a session holds of a file's locks.
+/// A session's locks on one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Locks {
-    /// It decides alone: what its users hold it alone knows.
+    /// Whether locking is delegated to the client, which then grants locks locally without reporting them.
     pub(crate) alone: bool,
-    /// What it stated last.
+    /// The locks that the client last reported.
     pub(crate) held: LockSet,
 }
 
 code_struct!(Locks { alone, held });
 
-/// How often a chunk is named, and what whoever deletes it needs.
+/// A chunk's reference count, and the information needed to delete it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChunkRef {
-    /// Extent records of the space that name it; 0 in a record of the freed.
+    /// The number of extent records in the space that reference the chunk; 0 in the record of a freed chunk.
     pub(crate) count: u64,
-    /// Where its replicas are.
+    /// The placement group that stores it.
     pub(crate) pg: PgId,
-    /// Bytes of the whole chunk.
+    /// The length of the whole chunk in bytes.
     pub(crate) len: u32,
 }
 
@@ -213,7 +212,7 @@ code_struct!(ChunkRef { count, pg, len });
 
 code_enum!(Dirent { 1 => Inode { ino, kind }, 2 => Junction(slot) });
 
-/// As the extended attribute has it, with its entries in order.
+/// Encoded as the extended attribute value, with sorted entries.
 impl Code for Acl {
     fn put(&self, out: &mut Writer) {
         self.to_value().put(out);
@@ -221,8 +220,8 @@ impl Code for Acl {
 
     fn take(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let value = Bytes::take(from)?;
-        // What is tolerated from programs, as entries in another order, is never written here.
-        Acl::parse(&value).filter(|acl| acl.to_value() == value).ok_or(CodecError::Invalid("access list"))
+        // `parse` tolerates unsorted entries from applications, but a stored ACL must be canonical.
+        Acl::parse(&value).filter(|acl| acl.to_value() == value).ok_or(CodecError::Invalid("ACL"))
     }
 
     #[cfg(test)]
@@ -233,6 +232,6 @@ impl Code for Acl {
             value.extend((dice.below(8) as u16).to_le_bytes());
             value.extend(id.to_le_bytes());
         }
-        Acl::parse(&value).expect("a good list")
+        Acl::parse(&value).expect("a valid ACL")
     }
 }

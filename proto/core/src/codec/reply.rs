@@ -1,4 +1,4 @@
-//! Outcomes and refusals.
+//! Encoding of outcomes and errors.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum};
 use crate::namespace::outcome::Outcome;

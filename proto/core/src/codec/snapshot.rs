@@ -1,4 +1,4 @@
-//! Snapshots, what is kept for them, and clones.
+//! Encoding of snapshot and clone records.
 
 use bytes::Bytes;
 
@@ -15,8 +15,7 @@ code_struct!(Schedule { hourly, daily, weekly, monthly });
 code_struct!(Origin { volume, epoch });
 code_struct!(Settling { from });
 
-/// Bytes of the mark that a clone has in place of a record which it has no more since an epoch, and which would come to
-/// light from below.
+/// Encodes a tombstone, which hides a record of a clone's lower layers from epoch `since` on.
 pub(crate) fn encode_gone(since: Epoch) -> Bytes {
     let mut out = Writer::new();
     out.u8(VERSION);
@@ -24,12 +23,12 @@ pub(crate) fn encode_gone(since: Epoch) -> Bytes {
     out.finish()
 }
 
-/// Whether this is such a mark. Every record has at least one byte behind its epoch.
+/// Whether `bytes` is a tombstone. Every other record has at least one byte after its epoch.
 pub(crate) fn is_gone(bytes: &[u8]) -> bool {
     bytes.len() == size_of::<u8>() + size_of::<u64>()
 }
 
-/// The epoch in which a record of a volume was born, without the rest of it.
+/// Decodes only the birth epoch of a volume record.
 pub(crate) fn birth(bytes: &[u8]) -> Result<Epoch, CodecError> {
     let mut from = Reader::new(bytes);
     super::version(&mut from)?;
@@ -64,7 +63,10 @@ mod tests {
         let mark = encode_gone(Epoch(7));
         assert!(is_gone(&mark));
         assert_eq!(birth(&mark), Ok(Epoch(7)));
-        assert!(!is_gone(&crate::codec::encode_born(Epoch(7), &true)), "the shortest record there can be");
+        assert!(
+            !is_gone(&crate::codec::encode_born(Epoch(7), &true)),
+            "the shortest possible record is not a tombstone"
+        );
     }
 
     #[test]
@@ -72,7 +74,7 @@ mod tests {
         let snapshot = Snapshot {
             id: 0x0102_0304_0506_0708,
             epoch: Epoch(9),
-            name: Name::parse("monday").expect("a good name"),
+            name: Name::parse("monday").expect("a valid name"),
             made: Timestamp { secs: 10, nanos: 11 },
             protected: true,
             bytes: 12,

@@ -1,4 +1,4 @@
-//! Round trips of every type with bytes, and decoding of arbitrary bytes.
+//! Round trips of every encoded type, and decoding of arbitrary bytes.
 
 use std::fmt::Debug;
 
@@ -23,7 +23,7 @@ use crate::site::records::SiteHead;
 use crate::site::trust::{Token, TrustCommand, TrustNews, TrustRecord, User};
 use crate::site::{SiteCommand, SiteMap};
 
-/// Numbers that follow from a seed.
+/// A seeded pseudo-random number generator (SplitMix64).
 pub(crate) struct Dice(u64);
 
 impl Dice {
@@ -43,7 +43,7 @@ impl Dice {
         self.next() % end
     }
 
-    /// Small, large and the ends of the range alike.
+    /// A number biased towards small values and the ends of the range.
     pub(crate) fn number(&mut self) -> u64 {
         match self.below(5) {
             0 => 0,
@@ -58,7 +58,7 @@ impl Dice {
     }
 }
 
-/// Every entry: each command, each operation, step and site command.
+/// One entry for each command, operation, step and cluster command.
 fn entries(dice: &mut Dice) -> Vec<Entry> {
     let mut commands = Command::each(dice);
     commands.extend(Op::each(dice).into_iter().map(|op| Command::Op { volume: Code::any(dice), op }));
@@ -79,7 +79,7 @@ fn round_trips<T: Code + PartialEq + Debug>(values: &[T]) {
     }
 }
 
-/// Whatever decodes is what its bytes say and nothing else, so no two byte strings mean the same.
+/// Checks that bytes which decode also re-encode to themselves, so each value has exactly one encoding.
 fn is_canonical<T: Code>(bytes: &[u8]) -> Result<(), TestCaseError> {
     if let Ok(value) = decode::<T>(bytes) {
         prop_assert_eq!(&encode(&value)[..], bytes);

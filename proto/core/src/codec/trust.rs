@@ -1,4 +1,4 @@
-//! What the system group keeps of trust.
+//! Encoding of the cluster group's trust records.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_new, code_struct};
 use crate::access::principal::{IdRanges, Principal};
@@ -27,7 +27,7 @@ code_enum!(TrustCommand {
 });
 code_enum!(TrustOutcome { 1 => Done, 2 => User(user) });
 
-/// As any bytes; what is read is overwritten when it is dropped.
+/// Encoded as a byte string. The decoded copy is zeroised on drop.
 impl Code for Secret {
     fn put(&self, out: &mut Writer) {
         out.count(self.bytes().len());

@@ -1,43 +1,42 @@
-//! The reader, the writer, and [`Code`]: what has bytes of its own.
+//! The reader, the writer, and the [`Code`] trait of encodable types.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Bytes that don't decode.
+/// A decoding error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// Written by another, probably newer, version.
-    #[error("format version {found} is unknown: this program reads {known}")]
+    #[error("unknown format version {found}: this build reads version {known}")]
     Version {
         /// The version byte.
         found: u8,
-        /// What this code knows.
+        /// The version that this build supports.
         known: u8,
     },
-    /// The bytes end within a value.
-    #[error("the bytes end too early")]
+    /// The input ends in the middle of a value.
+    #[error("unexpected end of input")]
     Short,
     /// Bytes are left over after the value.
-    #[error("{0} bytes too many")]
+    #[error("{0} trailing bytes")]
     Trailing(usize),
-    /// A tag stands for nothing.
-    #[error("{tag} is no tag of {of}")]
+    /// An unknown tag.
+    #[error("unknown tag {tag} for {of}")]
     Tag {
-        /// Of which type.
+        /// The type being decoded.
         of: &'static str,
         /// The tag.
         tag: u8,
     },
-    /// A value breaks a rule of its type.
-    #[error("not a valid {0}")]
+    /// A value violates an invariant of its type.
+    #[error("invalid {0}")]
     Invalid(&'static str),
 }
 
-/// Appends to bytes being encoded.
+/// An output buffer for encoding.
 #[derive(Default)]
 pub(crate) struct Writer(BytesMut);
 
 impl Writer {
-    /// Nothing written yet.
     pub(crate) fn new() -> Writer {
         Writer(BytesMut::with_capacity(128))
     }
@@ -47,28 +46,27 @@ impl Writer {
         self.0.put_u8(value);
     }
 
-    /// Appends bytes as they are.
+    /// Appends bytes without a length prefix.
     pub(crate) fn raw(&mut self, bytes: &[u8]) {
         self.0.put_slice(bytes);
     }
 
-    /// Appends a count.
+    /// Appends a length prefix.
     pub(crate) fn count(&mut self, count: usize) {
         let count = u32::try_from(count).expect("limits keep every list and byte string far below 4 GiB");
         self.0.put_u32(count);
     }
 
-    /// What was written.
+    /// Returns the encoded bytes.
     pub(crate) fn finish(self) -> Bytes {
         self.0.freeze()
     }
 }
 
-/// Takes values from the front of bytes.
+/// A cursor that decodes values from a byte slice.
 pub(crate) struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// At the first byte.
     pub(crate) fn new(bytes: &'a [u8]) -> Reader<'a> {
         Reader(bytes)
     }
@@ -82,7 +80,7 @@ impl<'a> Reader<'a> {
         Ok(byte)
     }
 
-    /// The next byte, left where it is.
+    /// Returns the next byte without consuming it.
     pub(crate) fn peek(&self) -> Option<u8> {
         self.0.first().copied()
     }
@@ -107,8 +105,8 @@ impl<'a> Reader<'a> {
         Ok(head)
     }
 
-    /// Takes a count. Every counted item has at least one byte, so a count above the bytes left is refused here,
-    /// before anything is reserved for it.
+    /// Takes a length prefix. Every item occupies at least one byte, so a length greater than the remaining input is
+    /// rejected here, before any allocation.
     ///
     /// # Errors
     /// [`CodecError::Short`].
@@ -117,7 +115,7 @@ impl<'a> Reader<'a> {
         if count > self.0.len() { Err(CodecError::Short) } else { Ok(count) }
     }
 
-    /// Checks that nothing is left.
+    /// Checks that the input is exhausted.
     ///
     /// # Errors
     /// [`CodecError::Trailing`].
@@ -126,18 +124,18 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What has bytes of its own: at least one, so that counts bound memory.
+/// An encodable type. An encoding is at least one byte long, so the input length bounds memory use.
 pub(crate) trait Code: Sized {
-    /// Appends the value.
+    /// Encodes the value.
     fn put(&self, out: &mut Writer);
 
-    /// Takes a value.
+    /// Decodes a value.
     ///
     /// # Errors
-    /// [`CodecError`] for bytes that [`Code::put`] does not write.
+    /// [`CodecError`] if the bytes are not an output of [`Code::put`].
     fn take(from: &mut Reader<'_>) -> Result<Self, CodecError>;
 
-    /// Any value that the dice give.
+    /// Generates a random value.
     #[cfg(test)]
     fn any(dice: &mut super::tests::Dice) -> Self;
 
@@ -265,7 +263,7 @@ impl<T: Code> Code for Option<T> {
     }
 }
 
-/// The bytes of what it holds.
+/// Encoded as the boxed value.
 impl<T: Code> Code for Box<T> {
     fn put(&self, out: &mut Writer) {
         (**self).put(out);
@@ -320,7 +318,7 @@ impl<A: Code, B: Code> Code for (A, B) {
     }
 }
 
-/// Newtypes: the bytes of what they hold.
+/// Implements [`Code`] for newtypes, which are encoded as the inner value.
 macro_rules! code_new {
     ($($name:ident),* $(,)?) => {$(
         impl $crate::codec::wire::Code for $name {
@@ -342,7 +340,7 @@ macro_rules! code_new {
     )*};
 }
 
-/// Structs: their fields in the order given here, which is the format.
+/// Implements [`Code`] for a struct. The field order given here defines the format.
 macro_rules! code_struct {
     ($name:ident { $($field:ident),* $(,)? }) => {
         impl $crate::codec::wire::Code for $name {
@@ -366,7 +364,7 @@ macro_rules! code_struct {
     };
 }
 
-/// Enums: the tag given here, then the fields.
+/// Implements [`Code`] for an enum: the tag given here, then the fields.
 macro_rules! code_enum {
     ($name:ident {
         $( $tag:literal => $variant:ident $( { $($field:ident),* $(,)? } )? $( ( $($item:ident),* ) )? ),* $(,)?
@@ -411,7 +409,7 @@ macro_rules! code_enum {
             }
 
             #[cfg(test)]
-            #[allow(unused_variables, reason = "an enum without fields rolls no dice")]
+            #[allow(unused_variables, reason = "an enum without fields does not use the RNG")]
             fn each(dice: &mut $crate::codec::tests::Dice) -> Vec<Self> {
                 vec![ $( {
                     $( $( let $field = $crate::codec::wire::Code::any(dice); )* )?

@@ -1,7 +1,7 @@
-//! Keys of what a volume keeps for its snapshots. But for one they lie in the volume's own tables, so that they go with it.
+//! Keys of snapshots and clones. Most are in the volume's own tables, so they are deleted with the volume.
 //!
-//! *Past* records lie in the order of the records that they were: by key, and of one key by the epoch in which each died.
-//! No key of a volume's record begins with all of another one, so that holds for whole tables.
+//! Old versions (`past` records) sort by their original key, then by the epoch in which they were superseded. No key of
+//! a volume's record is a prefix of another, so this order holds across whole tables.
 
 use bytes::{BufMut, Bytes};
 
@@ -11,7 +11,7 @@ use crate::codec::wire::{Code, Reader};
 use crate::ids::{Epoch, VolumeId};
 use crate::name::Name;
 
-/// Apart from the volumes, so that a leader finds all that is to be done in one place.
+/// Outside the per-volume tables, so that a leader finds all pending work with one scan.
 const DYING: u8 = 120;
 const SCHEDULES: u8 = 121;
 const CLONES: u8 = 122;
@@ -24,7 +24,7 @@ const SNAPSHOT_NAME: u8 = 123;
 const KEPT: u8 = 124;
 const OWN: u8 = 125;
 
-/// Where a volume's key says its table: behind the first byte and the volume.
+/// The offset of the table byte in a volume's key, after the first byte and the volume id.
 const TABLE_AT: usize = 9;
 
 impl Key {
@@ -34,12 +34,13 @@ impl Key {
     }
 }
 
-/// The records of a volume that snapshots see: inodes, names, extents, attributes.
+/// The range of a volume's versioned records, which snapshots see: inodes, directory entries, extents and extended
+/// attributes.
 pub(crate) fn versioned(volume: VolumeId) -> (Bytes, Bytes) {
     (table(volume, INODE).done(), prefixed(&table(volume, XATTR).done()).1)
 }
 
-/// Whether a key is of one of these records.
+/// Whether `key` is the key of a versioned record of `volume`.
 pub(crate) fn is_versioned(volume: VolumeId, key: &[u8]) -> bool {
     key.len() > TABLE_AT
         && key[0] == VOLUME
@@ -47,32 +48,32 @@ pub(crate) fn is_versioned(volume: VolumeId, key: &[u8]) -> bool {
         && (INODE..=XATTR).contains(&key[TABLE_AT])
 }
 
-/// Where another volume has the same record. Also for the ends of stretches of such records.
+/// The same key in another volume. Also works for the bounds of key ranges.
 pub(crate) fn moved(key: &[u8], volume: VolumeId) -> Bytes {
     Key::of(VOLUME).u64(volume.0).raw(&key[TABLE_AT..]).done()
 }
 
-/// Whether such a key is an inode's.
+/// Whether a versioned key is that of an inode.
 pub(crate) fn is_inode(key: &[u8]) -> bool {
     key.get(TABLE_AT) == Some(&INODE)
 }
 
-/// Whether such a key is an extent's.
+/// Whether a versioned key is that of an extent.
 pub(crate) fn is_extent(key: &[u8]) -> bool {
     key.get(TABLE_AT) == Some(&EXTENT)
 }
 
-/// Whether such a key is an attribute's.
+/// Whether a versioned key is that of an extended attribute.
 pub(crate) fn is_xattr(key: &[u8]) -> bool {
     key.get(TABLE_AT) == Some(&XATTR)
 }
 
-/// Whether such a key is a name's.
+/// Whether a versioned key is that of a directory entry.
 pub(crate) fn is_dirent(key: &[u8]) -> bool {
     key.get(TABLE_AT) == Some(&DIRENT)
 }
 
-/// What a record was until it was changed or removed in an epoch.
+/// The old version of a record that was changed or removed in epoch `death`.
 pub(crate) fn past(key: &[u8], death: Epoch) -> Bytes {
     past_from(key).u64(death.0).done()
 }
@@ -81,12 +82,12 @@ fn past_from(key: &[u8]) -> Key {
     Key::of(VOLUME).raw(&key[1..TABLE_AT]).u8(PAST).raw(&key[TABLE_AT..])
 }
 
-/// What a record was, in order, beginning with what died after an epoch.
+/// The old versions of a record that were superseded after `epoch`, oldest first.
 pub(crate) fn past_after(key: &[u8], epoch: Epoch) -> (Bytes, Bytes) {
     (past(key, Epoch(epoch.0.saturating_add(1))), prefixed(&past_from(key).done()).1)
 }
 
-/// What the records between two keys were; the first is one of a record that snapshots see, or begins like one.
+/// The old versions of the records between two keys. `from` must be a versioned key or a prefix of one.
 pub(crate) fn past_between(volume: VolumeId, from: &[u8], to: &[u8]) -> (Bytes, Bytes) {
     let start = table(volume, PAST).raw(from.get(TABLE_AT..).unwrap_or_default()).done();
     let end = match to.get(TABLE_AT..) {
@@ -96,50 +97,50 @@ pub(crate) fn past_between(volume: VolumeId, from: &[u8], to: &[u8]) -> (Bytes, 
     (start, end)
 }
 
-/// Everything that records of a volume were.
+/// All old versions in a volume.
 pub(crate) fn all_past(volume: VolumeId) -> (Bytes, Bytes) {
     prefixed(&table(volume, PAST).done())
 }
 
-/// What extents of a volume were.
+/// All old versions of a volume's extents.
 pub(crate) fn past_extents(volume: VolumeId) -> (Bytes, Bytes) {
     prefixed(&table(volume, PAST).u8(EXTENT).done())
 }
 
-/// Whether a key is of one of these.
+/// Whether `key` is the key of an old version of an extent.
 pub(crate) fn is_past_extent(key: &[u8]) -> bool {
     key.get(TABLE_AT..TABLE_AT + 2).is_some_and(|tables| tables == [PAST, EXTENT])
 }
 
-/// Which record it was, and when it died.
+/// Splits a [`past`] key into the original key and the epoch in which the version was superseded.
 pub(crate) fn past_parts(key: &[u8]) -> Result<(Bytes, Epoch), CodecError> {
     let rest = key.get(TABLE_AT + 1..).ok_or(CodecError::Short)?;
     let (rest, death) = rest.split_last_chunk::<8>().ok_or(CodecError::Short)?;
     Ok((Key::of(VOLUME).raw(&key[1..TABLE_AT]).raw(rest).done(), Epoch(u64::from_be_bytes(*death))))
 }
 
-/// That a record was made, changed or removed in an epoch.
+/// A change marker: the record was created, changed or removed in `epoch`.
 pub(crate) fn changed(epoch: Epoch, key: &[u8]) -> Bytes {
     Key::of(VOLUME).raw(&key[1..TABLE_AT]).u8(CHANGED).u64(epoch.0).raw(&key[TABLE_AT..]).done()
 }
 
-/// All such marks of the epochs behind `after`, up to and with `until`.
+/// The change markers of the epochs after `after`, up to and including `until`.
 pub(crate) fn changed_between(volume: VolumeId, after: Epoch, until: Option<Epoch>) -> (Bytes, Bytes) {
     let behind = |epoch: Epoch| table(volume, CHANGED).u64(epoch.0.saturating_add(1)).done();
     (behind(after), until.map_or_else(|| prefixed(&table(volume, CHANGED).done()).1, behind))
 }
 
-/// Those of one epoch that are about names.
+/// One epoch's change markers for directory entries.
 pub(crate) fn changed_names(volume: VolumeId, epoch: Epoch) -> (Bytes, Bytes) {
     prefixed(&table(volume, CHANGED).u64(epoch.0).u8(DIRENT).done())
 }
 
-/// Those of one epoch that are about extents.
+/// One epoch's change markers for extents.
 pub(crate) fn changed_extents(volume: VolumeId, epoch: Epoch) -> (Bytes, Bytes) {
     prefixed(&table(volume, CHANGED).u64(epoch.0).u8(EXTENT).done())
 }
 
-/// In which epoch, and which record.
+/// Splits a [`changed`] key into the epoch and the record's key.
 pub(crate) fn changed_parts(key: &[u8]) -> Result<(Epoch, Bytes), CodecError> {
     let rest = key.get(TABLE_AT + 1..).ok_or(CodecError::Short)?;
     let (epoch, rest) = rest.split_first_chunk::<8>().ok_or(CodecError::Short)?;
@@ -151,25 +152,25 @@ pub(crate) fn snapshot(volume: VolumeId, epoch: Epoch) -> Bytes {
     table(volume, SNAPSHOT).u64(epoch.0).done()
 }
 
-/// The snapshots of a volume behind an epoch, in order.
+/// A volume's snapshots after an epoch, oldest first.
 pub(crate) fn snapshots(volume: VolumeId, after: Epoch) -> (Bytes, Bytes) {
     (snapshot(volume, Epoch(after.0.saturating_add(1))), prefixed(&table(volume, SNAPSHOT).done()).1)
 }
 
-/// The epoch of the snapshot of a name.
+/// Maps a snapshot's name to its epoch.
 pub(crate) fn snapshot_name(volume: VolumeId, name: &Name) -> Bytes {
     table(volume, SNAPSHOT_NAME).name(name.as_bytes()).done()
 }
 
-/// The names of a volume's snapshots, those behind `after` only.
+/// A volume's snapshot names, or only those after `after`.
 pub(crate) fn snapshot_names(volume: VolumeId, after: Option<&Name>) -> (Bytes, Bytes) {
     let (first, end) = prefixed(&table(volume, SNAPSHOT_NAME).done());
-    // As with the names in a directory: above the name itself, below whatever it is a prefix of.
+    // As for directory entries: sorts after the name itself, and not after any name that it is a prefix of.
     let from = after.map(|name| table(volume, SNAPSHOT_NAME).raw(name.as_bytes()).u8(1).done());
     (from.unwrap_or(first), end)
 }
 
-/// What a volume keeps for its snapshots, summed up.
+/// The totals of the data that a volume retains for its snapshots.
 pub(crate) fn kept(volume: VolumeId) -> Bytes {
     table(volume, KEPT).done()
 }
@@ -179,17 +180,17 @@ pub(crate) fn dying(volume: VolumeId, epoch: Epoch) -> Bytes {
     Key::of(DYING).u64(volume.0).u64(epoch.0).done()
 }
 
-/// Those of a volume behind an epoch, in order.
+/// A volume's snapshots after an epoch that are being deleted, oldest first.
 pub(crate) fn dying_of(volume: VolumeId, after: Epoch) -> (Bytes, Bytes) {
     (dying(volume, Epoch(after.0.saturating_add(1))), prefixed(&Key::of(DYING).u64(volume.0).done()).1)
 }
 
-/// All of them, from a volume on.
+/// All snapshots that are being deleted, starting at volume `from`.
 pub(crate) fn all_dying(from: VolumeId) -> (Bytes, Bytes) {
     (Key::of(DYING).u64(from.0).done(), prefixed(&[DYING]).1)
 }
 
-/// When snapshots of a volume are taken by themselves.
+/// A volume's snapshot schedule.
 pub(crate) fn schedule(volume: VolumeId) -> Bytes {
     Key::of(SCHEDULES).u64(volume.0).done()
 }
@@ -199,12 +200,12 @@ pub(crate) fn schedules() -> (Bytes, Bytes) {
     prefixed(&[SCHEDULES])
 }
 
-/// That a volume was cloned from a snapshot of another one, and rests on it.
+/// Records that `volume` is a clone that depends on a snapshot of volume `of`.
 pub(crate) fn clone(of: VolumeId, epoch: Epoch, volume: VolumeId) -> Bytes {
     Key::of(CLONES).u64(of.0).u64(epoch.0).u64(volume.0).done()
 }
 
-/// All clones that rest on a volume, or on one snapshot of it.
+/// All clones that depend on a volume, or on one of its snapshots.
 pub(crate) fn clones_of(of: VolumeId, epoch: Option<Epoch>) -> (Bytes, Bytes) {
     let all = Key::of(CLONES).u64(of.0);
     let key = match epoch {
@@ -214,7 +215,7 @@ pub(crate) fn clones_of(of: VolumeId, epoch: Option<Epoch>) -> (Bytes, Bytes) {
     prefixed(&key.done())
 }
 
-/// On which snapshot one rests, and which it is.
+/// The snapshot's epoch and the clone's id in a [`clone`] key.
 pub(crate) fn clone_parts(key: &[u8]) -> Result<(Epoch, VolumeId), CodecError> {
     let mut from = Reader::new(key.get(TABLE_AT..).ok_or(CodecError::Short)?);
     let parts = Code::take(&mut from)?;
@@ -222,22 +223,22 @@ pub(crate) fn clone_parts(key: &[u8]) -> Result<(Epoch, VolumeId), CodecError> {
     Ok(parts)
 }
 
-/// That a clone gets records of its own for all that it sees.
+/// The progress of a clone that is being flattened.
 pub(crate) fn settling(volume: VolumeId) -> Bytes {
     Key::of(SETTLING).u64(volume.0).done()
 }
 
-/// All such clones.
+/// All clones that are being flattened.
 pub(crate) fn all_settling() -> (Bytes, Bytes) {
     prefixed(&[SETTLING])
 }
 
-/// How many bytes a clone has extents of its own for.
+/// The number of bytes in a clone's own extents.
 pub(crate) fn own(volume: VolumeId) -> Bytes {
     table(volume, OWN).done()
 }
 
-/// The files of a volume with something cut off that no step has removed.
+/// A volume's files with a pending truncation.
 pub(crate) fn cuts_of(volume: VolumeId) -> (Bytes, Bytes) {
     prefixed(&Key::of(CUTS).u64(volume.0).done())
 }
@@ -256,7 +257,7 @@ mod tests {
     const VOLUME_7: VolumeId = VolumeId(7);
 
     fn name(text: &'static str) -> Name {
-        Name::parse(text).expect("a good name")
+        Name::parse(text).expect("a valid name")
     }
 
     #[test]
@@ -279,7 +280,7 @@ mod tests {
             let later: Vec<&Bytes> = all.iter().filter(|past| from <= **past && **past < to).collect();
             assert_eq!(later, [&past(key, Epoch(3)), &past(key, Epoch(300))]);
         }
-        // The names behind one, as a listing asks for them.
+        // The entries after a given name, as a paginated readdir requests them.
         let (from, to) = keys::dirents(VOLUME_7, Ino(5), Some(&names[0]));
         let (from, to) = past_between(VOLUME_7, &from, &to);
         let behind = all.iter().filter(|past| from <= **past && **past < to).count();

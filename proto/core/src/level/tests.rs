@@ -76,12 +76,12 @@ fn an_old_mirror_gets_a_refusal_in_place_of_extended_inodes() {
     let page = |extended| Told::Page(Page { deltas: vec![inode(extended)], ..Page::default() });
     assert_eq!(page(false).for_level(BASE), page(false));
     assert_eq!(page(true).for_level(FeatureLevel::MAX), page(true));
-    let Told::Refused(Refusal::Unsupported { what }) = page(true).for_level(BASE) else { panic!("not refused") };
+    let Told::Refused(Refusal::Unsupported { what }) = page(true).for_level(BASE) else { panic!("expected an error") };
     assert!(what.contains("weft cluster upgrade"), "{what}");
     assert_eq!(Told::Refused(UPGRADE).for_level(BASE), Told::Refused(UPGRADE.for_level(BASE)));
 }
 
-/// The `v1` fixtures hold every refusal that Weft 0.1 can decode.
+/// The `v1` fixtures hold every error that Weft 0.1 can decode.
 #[test]
 fn every_refusal_maps_to_one_that_the_first_release_decodes() {
     let released = include_str!("../../fixtures/v1/replies.txt");

@@ -1,10 +1,10 @@
-//! Whether what was told fits together. A name of nothing would stop whoever looks it up, and a file with more names than it
-//! says would be gone under the last of them: so all is weighed before anybody can see it.
+//! Checks that a transfer's directory entries and inodes are consistent before it is published. A dangling entry would
+//! make lookups fail, and a file with more links than its `nlink` would be deleted while it still has a name.
 //!
-//! Each name weighs something for the inode that it stands for, and for the directory that it is in. Each inode takes away as
-//! much for every name that it says it has, and for every one in it. Where all fits together a volume comes to 0. So it is with
-//! what is shown, and then what was changed since must come to 0 as well: nothing else has to be looked at. The first time
-//! everything is new, and the volume is weighed as it lies, which takes a scan and no look at single records.
+//! The check is an additive hash. Each directory entry adds one hash for its inode and one for its directory. Each
+//! inode subtracts the first for every link that it claims, and the second for every entry that it claims to contain. A
+//! consistent volume sums to 0. The published snapshot is consistent, so only the changes since then need to be summed.
+//! The first transfer sums the whole volume instead, in one scan without point lookups.
 
 use std::ops::ControlFlow;
 
@@ -21,14 +21,14 @@ use crate::namespace::records::{self, damaged};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
-/// Where the number of an inode's kind would be, for the names in a directory.
+/// Replaces the inode kind in the hash for "an entry of this directory".
 const WITHIN: u8 = u8::MAX;
 
-/// What some of the changes weigh that a transfer made, and behind which mark to go on. `seed` is random, and the same for all:
-/// whoever tells the changes can't choose faults that make up for each other.
+/// Sums the next batch of a transfer's changes after the cursor `after`, and returns the sum and the next cursor.
+/// `seed` must be random and the same for all batches, so that the source cannot craft errors that cancel out.
 ///
 /// # Errors
-/// The store failed. The refusal: there is no such volume.
+/// The store failed. The inner error: the volume does not exist.
 pub fn weigh(
     view: &dyn View,
     volume: VolumeId,
@@ -41,7 +41,7 @@ pub fn weigh(
             return Ok(weigh_all(view, volume, seed, after)?);
         }
         let was = Layers::at(view, volume, shown)?;
-        // No snapshot is taken of a mirror but the one that is shown next, so each record has one mark.
+        // A mirror takes no snapshot until it publishes, so each record has exactly one change marker.
         let mut changed = Vec::new();
         let next = some(view, keys::changed_between(volume, shown, None), after, |mark, _| {
             let (_, key) = keys::changed_parts(mark).map_err(|err| damaged(mark, &err))?;
@@ -64,7 +64,7 @@ pub fn weigh(
     }
 }
 
-/// The same of all inodes and names.
+/// Like [`weigh`], over all inodes and directory entries.
 fn weigh_all(view: &dyn View, volume: VolumeId, seed: u64, after: &Bytes) -> Result<(u64, Option<Bytes>), ViewError> {
     let mut sum = 0u64;
     let next = some(view, (keys::inodes(volume).0, keys::all_dirents(volume).1), after, |key, record| {
@@ -74,7 +74,7 @@ fn weigh_all(view: &dyn View, volume: VolumeId, seed: u64, after: &Bytes) -> Res
     Ok((sum, next))
 }
 
-/// Looks at some records behind a key, and says behind which to go on.
+/// Visits a bounded batch of records after `after`, and returns the cursor for the next batch.
 fn some(
     view: &dyn View,
     (from, to): (Bytes, Bytes),
@@ -91,7 +91,7 @@ fn some(
     Ok(next)
 }
 
-/// What the record of a name or an inode weighs.
+/// The contribution of a directory entry or an inode to the sum.
 fn weight(key: &[u8], record: &Bytes, seed: u64) -> Result<u64, ViewError> {
     let of = |ino: Ino, what: u8| {
         let mut bytes = [what; 9];
@@ -107,7 +107,7 @@ fn weight(key: &[u8], record: &Bytes, seed: u64) -> Result<u64, ViewError> {
         return Ok(of(own, WITHIN).wrapping_add(named));
     }
     let inode: Inode = records::born(key, record)?;
-    // What has no name is in no snapshot.
+    // Snapshots do not contain unlinked inodes.
     if inode.nlink == 0 {
         return Ok(0);
     }

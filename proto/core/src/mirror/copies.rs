@@ -1,7 +1,8 @@
-//! Which chunks are copies of which: a chunk that came from another site has an id of this one, and remembers the one it had.
+//! The mapping between mirrored chunks and their originals. A chunk received from another site gets a local id.
 //!
-//! What two sites call the same chunk is its *origin*: the id under which it was uploaded first. A site says it of each
-//! chunk that it names to another, so a chunk is known again wherever it comes from, also back where it began.
+//! Across sites a chunk is identified by its *origin*: the id under which it was first uploaded. A source sends the
+//! origin of every chunk that it references, so a chunk is deduplicated by whichever route it arrives, even back at its
+//! original site.
 
 use std::collections::BTreeSet;
 
@@ -12,18 +13,18 @@ use crate::namespace::fail::Fail;
 use crate::namespace::records;
 use crate::view::{Overlay, View, ViewError};
 
-/// A chunk of this site.
+/// A local chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Copy {
-    /// Its id here.
+    /// Its local id.
     pub chunk: ChunkId,
-    /// Where its replicas are.
+    /// The placement group that stores it.
     pub pg: PgId,
-    /// Its bytes.
+    /// Its length in bytes.
     pub len: u32,
 }
 
-/// Of chunks of a space, those that came from elsewhere, with their origins.
+/// Those of `chunks` that came from another site, each with its origin.
 pub(crate) fn origins(
     view: &dyn View,
     space: SpaceId,
@@ -38,7 +39,8 @@ pub(crate) fn origins(
     Ok(found)
 }
 
-/// The chunk that a space has of an origin, if something names it. One that nothing names is as good as gone.
+/// Finds a space's chunk with the given origin. An unreferenced chunk counts as absent, since it may be deleted at any
+/// time.
 ///
 /// # Errors
 /// The store failed.
@@ -52,19 +54,19 @@ pub fn find(view: &dyn View, space: SpaceId, origin: ChunkId) -> Result<Option<C
     Ok(None)
 }
 
-/// Remembers of which chunk one is a copy.
+/// Records that `copy` is a copy of `origin`.
 pub(crate) fn remember(out: &mut Overlay<'_>, space: SpaceId, copy: ChunkId, origin: ChunkId) {
     out.put(keys::origin(space, copy), codec::encode(&origin));
     out.put(keys::copy(space, origin), codec::encode(&copy));
 }
 
-/// A chunk is gone for good, and with it what it was a copy of.
+/// Removes the mapping of a chunk that has been deleted.
 pub(crate) fn forget(out: &mut Overlay<'_>, space: SpaceId, chunk: ChunkId) -> Result<(), Fail> {
     let key = keys::origin(space, chunk);
     let Some(origin) = records::get::<ChunkId>(out, &key)? else { return Ok(()) };
     out.remove(key);
     let back = keys::copy(space, origin);
-    // There may be another copy by now.
+    // The origin may map to a newer copy by now.
     if records::get::<ChunkId>(out, &back)? == Some(chunk) {
         out.remove(back);
     }

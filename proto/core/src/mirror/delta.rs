@@ -1,4 +1,4 @@
-//! What differs between two states of a volume, as statements about the later one.
+//! The difference between two states of a volume, as deltas that describe the later state.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -19,108 +19,108 @@ use crate::refusal::Refusal;
 use crate::span::Span;
 use crate::view::{View, ViewError};
 
-/// Bytes of one page, roughly.
+/// The approximate size limit of a page in bytes.
 const PAGE_BYTES: usize = 1 << 20;
-/// A chunk weighs as much as one of so many parts of its bytes. A page is in the records once all of its chunks are here: until then
-/// they must be sent again if the node that gets them dies.
+/// A referenced chunk counts towards the page size with its length divided by this. A page is applied only once all its
+/// chunks have arrived, so this bounds the data that is sent again if the receiving node crashes.
 const CHUNK_PARTS: usize = 16;
 
-/// How something is.
+/// The new state of one item of a volume. Applying a delta is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delta {
-    /// An inode, but for its map, which is told in stretches. At and beyond `cut_at` it has nothing.
+    /// An inode, without its extents, which [`Delta::Stretch`] carries. It has no data at or beyond `cut_at`.
     Inode {
-        /// Which.
+        /// The inode number.
         ino: Ino,
-        /// What it is.
+        /// The new inode.
         inode: Box<Inode>,
     },
-    /// There is no such inode, nor anything that belonged to it.
+    /// The inode is deleted, with its extents and attributes.
     Gone {
-        /// Which.
+        /// The inode number.
         ino: Ino,
     },
-    /// What a name in a directory stands for.
+    /// A directory entry.
     Name {
         /// The directory.
         dir: Ino,
         /// The name.
         name: Name,
-        /// `None`: nothing.
+        /// The entry's target; `None` if the entry is deleted.
         is: Option<Dirent>,
     },
-    /// All that a stretch of a file holds. What no extent covers is a hole.
+    /// The complete contents of a byte range of a file. Gaps between the extents are holes.
     Stretch {
         /// The file.
         ino: Ino,
-        /// The stretch.
+        /// The byte range.
         span: Span,
-        /// In order, within the stretch.
+        /// Sorted, and within `span`.
         extents: Vec<Extent>,
     },
     /// An extended attribute.
     Attribute {
-        /// Of which inode.
+        /// The inode.
         ino: Ino,
         /// Its name.
         name: XattrName,
-        /// `None`: there is none.
+        /// Its value; `None` if the attribute is deleted.
         value: Option<Bytes>,
     },
 }
 
-/// Up to where a difference was told.
+/// A cursor in the stream of deltas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place {
-    /// The last record that was looked at, or its mark; empty: none yet.
+    /// The key of the last record or change marker visited; empty at the start.
     pub key: Bytes,
-    /// What of it was left over.
+    /// The part of that record that remains to be sent.
     pub part: Part,
 }
 
-/// What of a record was too much for one page.
+/// The part of a record that did not fit into a page.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Part {
-    /// Nothing.
+    /// Nothing remains.
     #[default]
     Nothing,
-    /// This stretch of the file's map; and its attributes, if the stretch has no end.
+    /// This byte range of the file remains. If the range is unbounded, so do its extended attributes.
     Map {
         /// First byte.
         from: u64,
         /// One past the last.
         to: u64,
     },
-    /// The attributes behind this record.
+    /// The extended attributes after `after` remain.
     Attributes {
-        /// The last one that was told; empty: none yet.
+        /// The key of the last attribute sent; empty if none was.
         after: Bytes,
     },
 }
 
-/// Some of a difference.
+/// A batch of deltas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// In an order in which an inode comes before what belongs to it.
+    /// The deltas. An inode precedes its extents and attributes.
     pub deltas: Vec<Delta>,
-    /// Of the chunks that they name, those that came from another site: their ids here and there.
+    /// The local id and the origin of each referenced chunk that came from another site.
     pub origins: Vec<(ChunkId, ChunkId)>,
-    /// Where to go on; `None`: that was all.
+    /// The cursor of the next page; `None` on the last page.
     pub next: Option<Place>,
 }
 
 impl Page {
-    /// Whether it is enough for one answer.
+    /// Whether the page is large enough to send.
     pub fn is_full(&self) -> bool {
         let bytes: usize = self.deltas.iter().map(Delta::weight).sum();
         bytes >= PAGE_BYTES / 2
     }
 }
 
-/// What of a snapshot differs from an earlier one, or all of it (`from` 0): about `most` records at a time.
+/// One page, of about `most` records, of the difference between two snapshots. With `from` 0 it is a full transfer.
 ///
 /// # Errors
-/// The store failed. The refusal: there is no such snapshot; the place is none.
+/// The store failed. The inner error: a snapshot does not exist, or the cursor is invalid.
 pub fn page(
     view: &dyn View,
     volume: VolumeId,
@@ -148,7 +148,7 @@ pub fn page(
     }
 }
 
-/// The chunks that deltas name, each once.
+/// The set of chunks that `deltas` reference.
 pub fn chunks(deltas: &[Delta]) -> BTreeSet<ChunkId> {
     let extents = deltas.iter().flat_map(|delta| match delta {
         Delta::Stretch { extents, .. } => &extents[..],
@@ -163,7 +163,7 @@ pub fn chunks(deltas: &[Delta]) -> BTreeSet<ChunkId> {
 }
 
 impl Delta {
-    /// Bytes that are to be sent for it besides a few.
+    /// The delta's contribution to the page size, excluding fixed overhead.
     fn weight(&self) -> usize {
         match self {
             Delta::Stretch { extents, .. } => extents.iter().map(weight).sum(),
@@ -172,12 +172,12 @@ impl Delta {
         }
     }
 
-    /// Checks what no honest site says.
+    /// Validates a delta received from another site.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] and those of the limits.
+    /// [`Refusal::Invalid`], or the error of an exceeded limit.
     pub fn check(&self) -> Result<(), Refusal> {
-        let wrong = |why: &str| Err(Refusal::Invalid { why: format!("a mirrored record: {why}") });
+        let wrong = |why: &str| Err(Refusal::Invalid { why: format!("invalid mirrored record: {why}") });
         let sound = |ino: &Ino| (Ino::ROOT..=Ino::MAX).contains(ino);
         match self {
             Delta::Inode { ino, inode } => {
@@ -185,37 +185,39 @@ impl Delta {
                 let target = &inode.target;
                 let linked = !target.is_empty() && target.len() <= MAX_SYMLINK && !target.contains(&0);
                 if !sound(ino) || !named || inode.mode > 0o7777 || (inode.kind == Kind::Symlink) != linked {
-                    return wrong("no such inode can be");
+                    return wrong("malformed inode");
                 }
-                // It goes on from there.
+                // Leave room for the version to keep increasing.
                 if inode.version > u64::MAX / 2 {
-                    return wrong("no inode is changed so often");
+                    return wrong("inode version out of range");
                 }
                 if inode.size > MAX_FILE { Err(Refusal::FileTooBig { size: inode.size }) } else { Ok(()) }
             }
             Delta::Gone { ino } if sound(ino) && *ino != Ino::ROOT => Ok(()),
-            Delta::Gone { .. } => wrong("the root is not gone"),
+            Delta::Gone { .. } => wrong("deletion of the root or of an invalid inode number"),
             Delta::Name { dir, name, is } => {
                 let hidden = *dir == Ino::ROOT && name.as_bytes() == snapshot::DIRECTORY;
                 match is {
-                    Some(Dirent::Inode { ino, .. }) if !sound(ino) || *ino == Ino::ROOT => wrong("a name of nothing"),
-                    _ if !sound(dir) || hidden => wrong("no such name can be"),
+                    Some(Dirent::Inode { ino, .. }) if !sound(ino) || *ino == Ino::ROOT => {
+                        wrong("directory entry points to an invalid inode number")
+                    }
+                    _ if !sound(dir) || hidden => wrong("invalid directory or reserved name"),
                     _ => Ok(()),
                 }
             }
             Delta::Stretch { ino, span, extents } => {
                 if !sound(ino) || span.start >= span.end || span.end > MAX_FILE {
-                    return wrong("no such stretch can be");
+                    return wrong("invalid byte range");
                 }
-                // All of it goes into one entry, which changes so many records and no more.
+                // The delta must fit into one entry, which can change only a limited number of records.
                 if extents.len() > MAX_COMMIT_EXTENTS {
-                    return wrong("more extents than are told at once");
+                    return wrong("too many extents in one delta");
                 }
                 let mut at = span.start;
                 for extent in extents {
                     extent.check()?;
                     if extent.offset < at || extent.span().end > span.end {
-                        return wrong("extents beyond their stretch, or out of order");
+                        return wrong("extents are out of order or outside their range");
                     }
                     at = extent.span().end;
                 }
@@ -223,34 +225,34 @@ impl Delta {
             }
             Delta::Attribute { ino, value, .. } => match value {
                 Some(value) if value.len() > MAX_XATTR_VALUE => Err(Refusal::XattrTooBig { len: value.len() as u64 }),
-                _ if !sound(ino) => wrong("no such attribute can be"),
+                _ if !sound(ino) => wrong("attribute of an invalid inode number"),
                 _ => Ok(()),
             },
         }
     }
 }
 
-/// Two states of a volume.
+/// Computes the deltas between two states of a volume.
 pub(crate) struct Between<'a> {
     pub(crate) volume: VolumeId,
-    /// Where the marks are of what changed.
+    /// The view that holds the change markers.
     pub(crate) view: &'a dyn View,
-    /// How it was, and the epoch behind which it changed; `None`: there was nothing.
+    /// The old state, and the epoch after which it changed; `None` for a full transfer.
     pub(crate) was: Option<(&'a dyn View, Epoch)>,
-    /// How it is.
+    /// The new state.
     pub(crate) is: &'a dyn View,
-    /// The last epoch in which it changed; `None`: the present one.
+    /// The last epoch of changes to include; `None` for the current one, which is the case in a rollback.
     pub(crate) until: Option<Epoch>,
 }
 
-/// A page being filled.
+/// A page under construction.
 struct Filling {
     deltas: Vec<Delta>,
     left: usize,
     bytes: usize,
-    /// The inode asked for last, as it was and as it is.
+    /// The most recently read inode, in the old and the new state.
     known: Option<(Ino, Option<Inode>, Option<Inode>)>,
-    /// The file of the last stretch, and where that ends.
+    /// The file and end offset of the last range emitted.
     stated: Option<(Ino, u64)>,
 }
 
@@ -276,7 +278,7 @@ impl Filling {
 }
 
 impl Between<'_> {
-    /// States how everything is that changed, from a place on: about `most` records, and where to go on.
+    /// Emits the deltas of about `most` records from the cursor `place` on, and returns them with the next cursor.
     pub(crate) fn gather(&self, place: &Place, most: usize) -> Result<(Vec<Delta>, Option<Place>), Fail> {
         let mut page = Filling { deltas: Vec::new(), left: most.max(1), bytes: 0, known: None, stated: None };
         if place.part != Part::Nothing {
@@ -301,13 +303,13 @@ impl Between<'_> {
 
     fn weight(&self, extent: &Extent) -> usize {
         match extent.body {
-            // What is taken back needs no bytes from elsewhere.
+            // A rollback transfers no chunks.
             ExtentBody::Chunk { .. } if self.until.is_none() => 0,
             _ => weight(extent),
         }
     }
 
-    /// Marks of what changed; where there was nothing, all inodes and names themselves.
+    /// The key range to scan: the change markers, or all inodes and directory entries for a full transfer.
     fn bounds(&self) -> (Bytes, Bytes) {
         match self.was {
             Some((_, after)) => keys::changed_between(self.volume, after, self.until),
@@ -315,9 +317,9 @@ impl Between<'_> {
         }
     }
 
-    /// The inode of which some was left over. A place comes from another site, which may say anything.
+    /// The inode of a partially sent record. The cursor comes from another site, so it is validated.
     fn inode_at(&self, key: &Bytes) -> Result<Ino, Fail> {
-        let none = || Fail::from(Refusal::Invalid { why: "the place in the difference is none".into() });
+        let none = || Fail::from(Refusal::Invalid { why: "invalid delta cursor".into() });
         let (from, to) = self.bounds();
         if !(from..to).contains(key) {
             return Err(none());
@@ -329,7 +331,7 @@ impl Between<'_> {
         keys::ino_and_rest(&record).map(|(ino, _)| ino).map_err(|_| none())
     }
 
-    /// Records to look at behind a place, each with its own place, and whether there are more.
+    /// The next records after a cursor, as pairs of cursor key and record key, and whether more follow.
     fn records_behind(&self, place: &Bytes, most: usize) -> Result<(Vec<(Bytes, Bytes)>, bool), ViewError> {
         let (mut from, to) = self.bounds();
         if !place.is_empty() {
@@ -356,7 +358,7 @@ impl Between<'_> {
         Ok((found, more))
     }
 
-    /// An inode as it was and as it is. Without a name it is in no snapshot.
+    /// An inode in the old and the new state. An unlinked inode counts as absent, since snapshots do not contain it.
     fn both(&self, ino: Ino, page: &mut Filling) -> Result<(Option<Inode>, Option<Inode>), ViewError> {
         if let Some((known, was, is)) = &page.known
             && *known == ino
@@ -372,7 +374,7 @@ impl Between<'_> {
         Ok((was, is))
     }
 
-    /// States how a record is, and what belongs to it if that is new. Says what is left over.
+    /// Emits the deltas for one record, including the contents of a new inode. Returns the part that did not fit.
     fn tell(&self, key: &[u8], page: &mut Filling) -> Result<Option<Part>, ViewError> {
         let (ino, rest) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
         if keys::is_dirent(key) {
@@ -390,7 +392,7 @@ impl Between<'_> {
         if keys::is_inode(key) {
             return self.inode(ino, was, is, page);
         }
-        // What belongs to an inode that is new is told with it, and of one that is gone nothing is left.
+        // The contents of a new inode are emitted with the inode, and a deleted inode has none.
         let (Some(was), Some(is)) = (was, is) else { return Ok(None) };
         let Some((before, _)) = self.was else { return Ok(None) };
         if !keys::is_extent(key) {
@@ -421,14 +423,16 @@ impl Between<'_> {
                 page.push_stretch(ino, Span { start, end }, vec![extent], bytes);
                 Ok(None)
             }
-            // Others lie there now, or none.
+            // The range now holds other extents, or a hole.
             _ => self.rest(ino, Part::Map { from: start, to: end }, page),
         }
     }
 
-    /// Where a stretch begins that is stated from `start` on. What is taken back changes the very state that it is
-    /// compared with: an extent that lies across the start would be cut there, and its front would stay, since nothing
-    /// before the marks that were passed is looked at again. So the front is stated with it.
+    /// The offset at which to begin a range that must cover `start`.
+    ///
+    /// A rollback modifies the state that it compares against. An extent that straddles `start` would be split there,
+    /// and its front part would survive, because change markers before the cursor are never revisited. The range is
+    /// therefore extended to include the front part.
     fn begin(&self, ino: Ino, generation: u32, start: u64, page: &Filling) -> Result<u64, ViewError> {
         let Some((was, _)) = self.was.filter(|_| self.until.is_none()) else { return Ok(start) };
         let mut begin = start;
@@ -436,7 +440,7 @@ impl Between<'_> {
             begin = begin.min(extent.offset);
             ControlFlow::Break(())
         })?;
-        // But for what this page has stated already.
+        // Exclude the range that this page already covers.
         let stated = page.stated.filter(|(known, end)| *known == ino && *end <= start);
         Ok(stated.map_or(begin, |(_, end)| begin.max(end)))
     }
@@ -449,14 +453,14 @@ impl Between<'_> {
         page: &mut Filling,
     ) -> Result<Option<Part>, ViewError> {
         let Some(is) = is else {
-            // Also one that had no name is to be removed with what it has.
+            // An unlinked inode must be deleted too, with its contents.
             let there = self.was.map(|(was, _)| records::inode_if(was, self.volume, ino)).transpose()?.flatten();
             if there.is_some() {
                 page.push(Delta::Gone { ino }, 0);
             }
             return Ok(None);
         };
-        // With another generation all of its former map is gone, and no mark says so.
+        // A new generation discards all old extents without writing change markers.
         let whole = was.is_none_or(|was| was.generation != is.generation);
         let lists = [&is.acl, &is.default_acl].into_iter().flatten().map(|acl| acl.to_value().len());
         let labels = is.extension.iter().flat_map(|extension| &extension.labels).map(String::len);
@@ -465,7 +469,7 @@ impl Between<'_> {
         if whole { self.rest(ino, Part::Map { from: 0, to: MAX_FILE }, page) } else { Ok(None) }
     }
 
-    /// States what belongs to an inode, from some part of it on.
+    /// Emits an inode's extents and attributes, starting at `part`.
     fn rest(&self, ino: Ino, mut part: Part, page: &mut Filling) -> Result<Option<Part>, ViewError> {
         let (_, Some(is)) = self.both(ino, page)? else { return Ok(None) };
         if let Part::Map { from, to } = part {
@@ -485,7 +489,7 @@ impl Between<'_> {
         }
     }
 
-    /// States a stretch of a file's map, and says where it had to stop.
+    /// Emits a byte range of a file. Returns the offset at which to resume if the page filled up.
     fn map(&self, ino: Ino, is: &Inode, span: Span, page: &mut Filling) -> Result<Option<u64>, ViewError> {
         if span.is_empty() {
             return Ok(None);

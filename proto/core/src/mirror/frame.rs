@@ -1,7 +1,7 @@
-//! What two sites say to each other about mirrors. Each question has a stream of its own, and so have many at a time.
+//! Messages of the mirror protocol between sites. Each request has its own stream, so many can be in flight.
 //!
-//! Whoever reads takes at most so many bytes, and decodes them like anything that comes from outside: what a length claims
-//! reserves no memory.
+//! The receiver limits the size of each message and decodes it as untrusted input: a length field never causes an
+//! allocation beyond the input.
 
 use bytes::Bytes;
 
@@ -17,169 +17,170 @@ use crate::time::Timestamp;
 pub const PROTOCOL: u32 = 2;
 /// The TLS protocol name of feature level 0.
 pub const ALPN: &[u8] = b"weft-mirror/2";
-/// Bytes of a question at the most.
+/// The maximum size of a request in bytes.
 pub const MAX_ASK: usize = 256 << 10;
-/// Bytes of an answer at the most, but for those of a chunk.
+/// The maximum size of a response in bytes, excluding chunk data.
 pub const MAX_TOLD: usize = 16 << 20;
-/// Pages that a question passes over at the most.
+/// The maximum number of pages that a prefetch request skips.
 pub const MAX_SKIP: u32 = 8;
 
-/// A question.
+/// A request from a mirror's destination to its source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ask {
-    /// The first on each connection: who calls. `Hello`.
+    /// The first request on each connection, which identifies the caller. The response is `Hello`.
     Hello(Hello),
-    /// Is there anything new in a volume? `Offered`, and what was offered is held until it is released.
+    /// Asks for a volume's latest snapshot. The response is `Offered`, and the offered snapshots are retained until
+    /// released.
     Offer(Offer),
-    /// What differs between two snapshots? `Page`.
+    /// Asks for a page of the difference between two snapshots. The response is `Page`.
     Page {
-        /// Of which volume.
+        /// The source volume.
         volume: VolumeId,
-        /// The earlier one; 0: all that there is.
+        /// The earlier snapshot; 0 for a full transfer.
         from: Epoch,
-        /// The later one.
+        /// The later snapshot.
         to: Epoch,
-        /// From where on.
+        /// The cursor at which the page starts.
         place: Place,
     },
-    /// The same of a page that comes later. `Later`, or `Done` where there are fewer.
+    /// Prefetches a later page. The response is `Later`, or `Done` if there are not that many pages.
     Later {
-        /// Of which volume.
+        /// The source volume.
         volume: VolumeId,
         /// The earlier snapshot.
         from: Epoch,
-        /// The later one.
+        /// The later snapshot.
         to: Epoch,
-        /// From where on pages are counted.
+        /// The cursor from which pages are counted.
         place: Place,
-        /// How many come before it, up to [`MAX_SKIP`].
+        /// The number of pages to skip, at most [`MAX_SKIP`].
         skip: u32,
     },
-    /// The bytes of a chunk. `Chunk`, and then the bytes.
+    /// Asks for a chunk's data. The response is `Chunk`, followed by the data.
     Chunk {
-        /// A volume that names it.
+        /// A volume that references the chunk.
         volume: VolumeId,
-        /// Which.
+        /// The chunk's id on the source.
         chunk: ChunkId,
-        /// Where its replicas are.
+        /// The placement group that stores it.
         pg: PgId,
-        /// All its bytes.
+        /// The length of the whole chunk.
         len: u32,
-        /// The first that is wanted; at the beginning of a block.
+        /// The offset of the first byte wanted; block-aligned.
         from: u32,
-        /// Whoever asks would rather have them packed, where that spares some.
+        /// Whether to compress the data, if that makes it smaller.
         packs: bool,
     },
-    /// A mirror has a snapshot whole, and needs no earlier one; 0: it needs none any more. `Done`.
+    /// Reports that the destination has a complete snapshot and needs no earlier one. The response is `Done`.
     Release {
-        /// Of which volume.
+        /// The source volume's name.
         volume: String,
-        /// Which mirror.
+        /// The mirror's token.
         token: u64,
-        /// The snapshot's id.
+        /// The snapshot's id; 0 releases all snapshots.
         keep: u64,
     },
-    /// Was a volume changed since a snapshot? `Changed`.
+    /// Asks whether a volume has changed since a snapshot. The response is `Changed`.
     Changed {
-        /// Which volume.
+        /// The volume's name.
         volume: String,
         /// The snapshot's id.
         since: u64,
     },
 }
 
-/// An answer.
+/// A response from a mirror's source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// Who answers.
+    /// Identifies the responder.
     Hello(Hello),
-    /// What a volume has to offer.
+    /// The snapshots that a volume offers.
     Offered(Offered),
-    /// Some of a difference.
+    /// A page of deltas.
     Page(Page),
-    /// The same, for whoever does not know where it begins.
+    /// A prefetched page, with its starting cursor, which the requester does not know yet.
     Later {
-        /// There.
+        /// The cursor at which the page starts.
         at: Place,
         /// The page.
         page: Box<Page>,
     },
-    /// Sums of the blocks that follow, seeded as on the site that sends them.
+    /// The checksums of the blocks that follow, seeded with the sender's chunk id.
     Chunk {
-        /// One for each block.
+        /// One checksum per block.
         sums: Vec<u32>,
-        /// The blocks come in packed pieces.
+        /// Whether the blocks follow in compressed pieces.
         packed: bool,
     },
-    /// It is done.
+    /// Success, with no data.
     Done,
-    /// Whether it was.
+    /// Whether the volume has changed.
     Changed(bool),
-    /// Another node of the site leads the group of that volume.
+    /// A redirect: another node of the site leads the volume's group.
     Elsewhere {
-        /// Which.
+        /// The leader.
         node: NodeId,
-        /// Where it answers, `host:port`.
+        /// Its address, as `host:port`.
         addr: String,
     },
-    /// It can't be.
+    /// The request failed.
     Refused(Refusal),
-    /// Another answer, in packed pieces.
+    /// Another response, in compressed pieces.
     Packed {
-        /// Its bytes unpacked.
+        /// The uncompressed length.
         len: u32,
-        /// The pieces.
+        /// The compressed pieces.
         pieces: Bytes,
     },
 }
 
-/// Who speaks.
+/// The handshake message that identifies a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The version that it speaks.
+    /// The protocol version.
     pub protocol: u32,
-    /// Its site.
+    /// The sender's site.
     pub site: SiteId,
-    /// What its site is called.
+    /// The name of the sender's site.
     pub name: String,
-    /// The node.
+    /// The sending node.
     pub node: NodeId,
-    /// Where that answers.
+    /// The node's address.
     pub addr: String,
-    /// Whether it answers questions over this connection too.
+    /// Whether the sender also serves requests on this connection.
     pub serves: bool,
 }
 
-/// A mirror asks for something new.
+/// A destination's request for the latest snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// The volume that it follows.
+    /// The source volume's name.
     pub volume: String,
-    /// A random number that tells this mirror from any other.
+    /// A random number that identifies the mirror.
     pub token: u64,
-    /// The volume that it is.
+    /// The destination volume's name.
     pub follower: String,
-    /// Ids of snapshots with which a transfer can begin.
+    /// The ids of the destination's snapshots that can serve as the base of a transfer.
     pub have: Vec<u64>,
 }
 
-/// What a volume has to offer.
+/// The snapshots that a source volume offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offered {
-    /// Its number.
+    /// The source volume's id.
     pub volume: VolumeId,
-    /// The newest snapshot that both have, with the epoch that it has there; id 0: none.
+    /// The newest common snapshot, with its epoch on the source; its id is 0 if there is none.
     pub base: super::Point,
-    /// The newest one there is: the same as the base if there is nothing new.
+    /// The newest snapshot; equal to `base` if there is nothing new.
     pub latest: super::Point,
-    /// What that is called.
+    /// The name of `latest`.
     pub name: Name,
-    /// Bytes that the volume held then.
+    /// The bytes that the volume held at `latest`.
     pub bytes: u64,
 }
 
 impl Offered {
-    /// When the source had nothing newer than this.
+    /// Returns `asked`, the time of the request, if the destination was up to date.
     pub fn current(&self, asked: Timestamp) -> Option<Timestamp> {
         (self.base.id == self.latest.id).then_some(asked)
     }
@@ -200,28 +201,28 @@ fn alpn_name(level: u32) -> Vec<u8> {
     format!("weft-mirror/{}", PROTOCOL + level).into_bytes()
 }
 
-/// Bytes of a question.
+/// Encodes a request.
 pub fn encode_ask(ask: &Ask) -> Bytes {
     codec::encode(ask)
 }
 
-/// A question from its bytes.
+/// Decodes a request.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_ask`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_ask`].
 pub fn decode_ask(bytes: &[u8]) -> Result<Ask, CodecError> {
     codec::decode(bytes)
 }
 
-/// Bytes of an answer.
+/// Encodes a response.
 pub fn encode_told(told: &Told) -> Bytes {
     codec::encode(told)
 }
 
-/// An answer from its bytes.
+/// Decodes a response.
 ///
 /// # Errors
-/// [`CodecError`] for bytes that no [`encode_told`] wrote.
+/// [`CodecError`] if the bytes are not an output of [`encode_told`].
 pub fn decode_told(bytes: &[u8]) -> Result<Told, CodecError> {
     codec::decode(bytes)
 }

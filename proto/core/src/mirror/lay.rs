@@ -1,8 +1,8 @@
-//! Makes a volume as deltas say.
+//! Applies deltas to a volume.
 //!
-//! What a site decides for itself stays its own: how a file's map is cut into records, its generation, and the version by
-//! which clients tell whether what they keep of a file is right. The version rises with all that is said of an inode, so it
-//! never comes back to one that stood for other bytes, whatever is taken back.
+//! Some state stays local to each site: how a file is split into extent records, its generation, and the inode version
+//! that clients use to validate their caches. Every inode delta increases the version, so a version is never reused for
+//! different data, even after a rollback.
 
 use std::collections::BTreeSet;
 
@@ -20,15 +20,15 @@ use crate::namespace::tx::{HeldTx, Tx};
 use crate::refusal::Refusal;
 use crate::span::Span;
 
-/// Records that one delta changes at the least before it can be cut short.
+/// The record budget that a delta needs to make progress before it can be interrupted.
 const LEAST: usize = 16;
 
-/// Does what the deltas say, and leaves room for some more records. True: there was no room for all of it, and the same
-/// must be said again.
+/// Applies `deltas`, reserving `spare` records of the entry's budget for the caller. Returns true if the budget ran
+/// out, in which case the same deltas must be applied again.
 pub(crate) fn lay(tx: &mut Tx<'_>, deltas: &[Delta], spare: usize) -> Result<bool, Fail> {
     deltas.iter().try_for_each(Delta::check)?;
     let pinned = pin(tx, delta::chunks(deltas))?;
-    // Room for what comes after the deltas is left as for changes that came before them.
+    // The reservation is accounted like the earlier operations of a write-back batch.
     tx.held = Some(HeldTx { new_ino: None, used: pinned.len() + spare });
     let mut more = false;
     for delta in deltas {
@@ -44,8 +44,8 @@ pub(crate) fn lay(tx: &mut Tx<'_>, deltas: &[Delta], spare: usize) -> Result<boo
     Ok(more)
 }
 
-/// What one delta takes from a file another may give to the next: a chunk that is named here stays named until all are
-/// done.
+/// Takes a temporary reference on each of `chunks` that is already referenced. One delta may drop a chunk's last
+/// reference before a later one adds another, and a freed chunk can never be referenced again.
 fn pin(tx: &mut Tx<'_>, chunks: BTreeSet<ChunkId>) -> Result<Vec<ChunkId>, Fail> {
     let space = tx.head.space;
     let mut pinned = Vec::new();
@@ -58,7 +58,7 @@ fn pin(tx: &mut Tx<'_>, chunks: BTreeSet<ChunkId>) -> Result<Vec<ChunkId>, Fail>
     Ok(pinned)
 }
 
-/// Whether there is more of it.
+/// Applies one delta. Returns true if it is unfinished.
 fn one(tx: &mut Tx<'_>, delta: &Delta) -> Result<bool, Fail> {
     match delta {
         Delta::Inode { ino, inode } => lay_inode(tx, *ino, inode),
@@ -89,7 +89,7 @@ fn one(tx: &mut Tx<'_>, delta: &Delta) -> Result<bool, Fail> {
     }
 }
 
-/// An inode without what each site decides for itself.
+/// An inode without its site-local fields.
 pub(crate) fn told(inode: &Inode) -> Inode {
     Inode { allocated: 0, small: 0, generation: 0, cut_at: None, version: 0, ..inode.clone() }
 }
@@ -97,8 +97,8 @@ pub(crate) fn told(inode: &Inode) -> Inode {
 fn lay_inode(tx: &mut Tx<'_>, ino: Ino, told: &Inode) -> Result<bool, Fail> {
     let mut own = records::inode_if(&tx.out, tx.volume, ino)?;
     let version = own.as_ref().map_or(told.version, |own| own.version.max(told.version) + 1);
-    // Another file had the number, where both sites went on by themselves; or it has no name. Whoever tells takes that
-    // for gone, and says nothing of what it had.
+    // The number belongs to a different file, because the two sites diverged, or to an unlinked one. The sender treats
+    // that inode as absent and sends no deltas for its contents.
     if own.as_ref().is_some_and(|own| own.kind != told.kind || own.nlink == 0) {
         if remove_inode(tx, ino)? {
             return Ok(true);
@@ -119,7 +119,7 @@ fn lay_inode(tx: &mut Tx<'_>, ino: Ino, told: &Inode) -> Result<bool, Fail> {
     Ok(more)
 }
 
-/// Takes away what an inode has, and then the inode. Until then it is an orphan like any other.
+/// Removes an inode's contents and then the inode, which is an ordinary orphan in between. Returns true if unfinished.
 fn remove_inode(tx: &mut Tx<'_>, ino: Ino) -> Result<bool, Fail> {
     let Some(mut inode) = records::inode_if(&tx.out, tx.volume, ino)? else { return Ok(false) };
     if inode.nlink > 0 {
@@ -127,7 +127,7 @@ fn remove_inode(tx: &mut Tx<'_>, ino: Ino) -> Result<bool, Fail> {
         tx.lose_name(ino, &inode, true);
         tx.put_inode(ino, &inode);
     }
-    // An extent that goes changes three records.
+    // Removing an extent changes three records.
     let mut room = (tx.room().saturating_sub(LEAST) / 4).min(STEP_RECORDS);
     Ok(room == 0 || step::reap_one(tx, ino, &mut room)?)
 }
@@ -135,7 +135,10 @@ fn remove_inode(tx: &mut Tx<'_>, ino: Ino) -> Result<bool, Fail> {
 fn lay_stretch(tx: &mut Tx<'_>, ino: Ino, span: Span, extents: &[Extent]) -> Result<bool, Fail> {
     let before = records::inode_if(&tx.out, tx.volume, ino)?.filter(|inode| inode.kind == Kind::File);
     let Some(before) = before else {
-        return Err(Refusal::Invalid { why: format!("bytes of inode {ino}, which is no file here") }.into());
+        return Err(Refusal::Invalid {
+            why: format!("mirrored data for inode {ino}, which is not a regular file here"),
+        }
+        .into());
     };
     let mut inode = before.clone();
     let mut at = span.start;

@@ -1,18 +1,19 @@
-//! Mirrors: volumes that follow volumes of other sites, one way.
+//! Mirrors: asynchronous one-way replication of a volume from another site.
 //!
-//! The follower asks, whoever dialled. It names the last snapshot that both have, gets what differs between that and a
-//! later one ([`delta`]), asks for the chunks that it lacks, and says all of it to its own group ([`lay`]). All this time
-//! the head of its volume is a building site that nobody sees: readers get the snapshot that was completed last. One entry
-//! takes a snapshot of the head and shows it, so a mirror goes from one whole state to the next ([`step`]).
+//! The destination pulls, regardless of which site opened the connection. It names the last common snapshot, fetches
+//! the deltas from there to a later one ([`delta`]) and the chunks that it lacks, and applies them through its own
+//! group ([`lay`]). Meanwhile the volume's current records (its *head*) are inconsistent and hidden: readers see the
+//! last published snapshot. One entry snapshots the head and publishes it, so a mirror moves atomically between
+//! consistent states ([`step`]).
 //!
-//! What always holds. A [`Delta`] states how something is in the later snapshot, not what was done to it: told twice, or in
-//! another order, it comes to the same. So a transfer that was broken off goes on from a [`Place`] that may lie before what was
-//! said last. And what was begun can be taken back in the same way, by stating how the head was ([`step`], `Undo`): that is all
-//! that `promote` and `reverse` need.
+//! Invariants: a [`Delta`] describes a state in the later snapshot, not an operation, so repeating or reordering deltas
+//! gives the same result. An interrupted transfer can therefore resume from a [`Place`] earlier than the last applied
+//! delta. A partial transfer is rolled back the same way, by applying deltas that describe the old state ([`step`],
+//! `Undo`); `promote` and `reverse` need nothing more.
 //!
-//! A chunk that comes from another site gets an id of this one, since ids are used once and the rules for naming and deleting
-//! chunks know of one site only. Which is which is remembered as long as the chunk is ([`copies`]), so that no chunk is sent
-//! that is here already, whichever way it came.
+//! A chunk from another site gets a local id, because ids are single-use and the rules for referencing and deleting
+//! chunks apply within one cluster. The mapping is kept for the chunk's lifetime ([`copies`]), so a chunk that is
+//! already present is never sent, whichever route it came by.
 
 pub mod check;
 pub mod copies;
@@ -43,158 +44,159 @@ use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
-/// Transfers of which a mirror remembers how they went.
+/// The number of completed transfers that a mirror keeps in its history.
 pub const MAX_HISTORY: usize = 16;
-/// Followers of one volume.
+/// The maximum number of mirrors of one volume.
 pub const MAX_FOLLOWERS: usize = 64;
-/// How names of snapshots begin that are taken for mirrors.
+/// The name prefix of snapshots taken for mirrors.
 pub const PREFIX: &str = "mirror-";
 
-/// What a volume has to do with mirrors.
+/// A volume's mirror state, as a destination and as a source. Also available as [`MirrorState`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Book {
-    /// What it follows, or did until it was promoted.
+    /// The mirror of which this volume is the destination, or was until it was promoted.
     pub target: Option<Target>,
-    /// Who follows it.
+    /// The mirrors of which this volume is the source.
     pub followers: Vec<Follower>,
-    /// Snapshots that are there for mirrors alone. Each goes when none needs it any more.
+    /// Snapshots that exist only for mirrors. Each is deleted once no mirror needs it.
     pub made: Vec<Epoch>,
 }
 
-/// A snapshot that two sites have.
+/// A snapshot that two sites have in common.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Point {
-    /// The same on both; 0: none, the volume was empty.
+    /// The snapshot's id, which is the same on both sites; 0 stands for an empty volume.
     pub id: u64,
-    /// On the site that says it.
+    /// Its epoch on the site that reports it.
     pub epoch: Epoch,
-    /// When it was taken, on the site that took it first.
+    /// When it was taken, by the clock of the site that first took it.
     pub made: Timestamp,
 }
 
-/// The mirror that a volume is.
+/// The state of a mirror on its destination volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// A random number that tells this mirror from any other.
+    /// A random number that identifies the mirror.
     pub token: u64,
-    /// The site that it follows.
+    /// The source site.
     pub site: SiteId,
-    /// What this site calls that one.
+    /// The local name of the source site.
     pub site_name: String,
-    /// The volume there.
+    /// The source volume's name.
     pub volume: String,
-    /// When and how fast.
+    /// The schedule and bandwidth limit.
     pub terms: Terms,
-    /// Whether it follows.
+    /// The run state.
     pub state: State,
-    /// Snapshots that were here when it began to follow, until it is agreed which of them the source has.
+    /// The candidates for the base: snapshots that existed when the mirror was created. Cleared once the source
+    /// confirms one.
     pub known: Vec<Point>,
-    /// How the head is when nothing is under way.
+    /// The snapshot that the head equals when no transfer is in progress.
     pub base: Point,
-    /// What is under way.
+    /// The transfer in progress.
     pub transfer: Option<Transfer>,
-    /// Until when the source is known to have had nothing newer than the base, by the clock of this site; 0: not known yet.
+    /// The last local time at which the source was known to have nothing newer than the base; 0 if not yet known.
     pub current: Timestamp,
-    /// What stands in its way.
+    /// The last error, while it persists.
     pub trouble: Option<Trouble>,
-    /// The last transfers, the oldest first.
+    /// The most recent transfers, oldest first.
     pub history: Vec<Done>,
-    /// The last comparison with the source.
+    /// The last verification against the source.
     pub check: Option<Check>,
 }
 
-/// Whether a mirror follows its source.
+/// The run state of a mirror.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It does.
+    /// Replicating.
     Running,
-    /// It waits until somebody says so.
+    /// Paused until an administrator resumes it.
     Paused,
-    /// It is being made a volume like any other: what is under way is taken back first.
+    /// Being promoted to a writable volume, after any partial transfer has been rolled back.
     Ending,
-    /// It is a volume like any other, and remembers what it followed.
+    /// Promoted to a writable volume at this time. The former source is remembered.
     Promoted(Timestamp),
 }
 
-/// A transfer under way.
+/// A transfer in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transfer {
-    /// The snapshot that the head is becoming; epochs are those of the source.
+    /// The snapshot being transferred. Epochs here are those of the source.
     pub to: Point,
-    /// What that is called.
+    /// That snapshot's name.
     pub name: Option<Name>,
-    /// The epoch of the base there; 0: all is new.
+    /// The epoch of the base on the source; 0 for a full transfer.
     pub from: Epoch,
-    /// The number of the volume there.
+    /// The source volume's id.
     pub volume: VolumeId,
-    /// Up to where everything was said.
+    /// The cursor up to which all deltas are applied.
     pub place: Place,
-    /// Everything was said.
+    /// Whether all deltas are applied.
     pub complete: bool,
-    /// The head is being taken back instead: to the base, or to what is shown if the mirror ends.
+    /// Whether this is a rollback of the head: to the base, or to the published snapshot if the mirror is ending.
     pub undo: bool,
-    /// When it began, by the clock of this site: before the source was asked for it.
+    /// The local start time, taken before the request to the source.
     pub began: Timestamp,
-    /// Bytes by which the volume grows with it: so many come at the least, or were here.
+    /// The bytes by which the volume grows: a lower bound on the data that is sent or deduplicated.
     pub bytes: u64,
-    /// What it took so far.
+    /// The statistics so far.
     pub tally: Tally,
 }
 
-/// What a transfer took.
+/// The statistics of a transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Changes that were told.
+    /// Deltas received.
     pub deltas: u64,
-    /// Chunks that were sent.
+    /// Chunks received.
     pub chunks: u64,
-    /// Their bytes, and those of files that lie in the records.
+    /// Bytes received in chunks and inline extents.
     pub sent_bytes: u64,
-    /// Bytes of chunks that were here already.
+    /// Bytes of chunks that were already present.
     pub saved_bytes: u64,
 }
 
-/// A transfer that was completed.
+/// A completed transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Done {
-    /// What has been shown since.
+    /// The snapshot that it published.
     pub point: Point,
     /// When it began.
     pub began: Timestamp,
-    /// When it was shown.
+    /// When the snapshot was published.
     pub shown: Timestamp,
-    /// What it took.
+    /// Its statistics.
     pub tally: Tally,
 }
 
-/// What stands in a mirror's way.
+/// The error that blocks a mirror.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
-    /// Since when.
+    /// When it first occurred.
     pub since: Timestamp,
-    /// What it is.
+    /// The error message.
     pub why: String,
 }
 
-/// A mirror of this volume on another site.
+/// The state that a source keeps about one of its destinations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Follower {
     /// As in [`Target::token`].
     pub token: u64,
-    /// The site.
+    /// The destination site.
     pub site: SiteId,
-    /// What this site calls that one.
+    /// The local name of the destination site.
     pub site_name: String,
-    /// The volume there.
+    /// The destination volume's name.
     pub volume: String,
-    /// Snapshots that it may need, in order: the last one that it has, and those that it was offered since.
+    /// The snapshots retained for it, oldest first: the last one that it has, and those offered since.
     pub held: Vec<Point>,
-    /// When it was heard of last.
+    /// When it was last seen.
     pub heard: Timestamp,
 }
 
 impl Tally {
-    /// Both together.
+    /// The field-wise saturating sum.
     #[must_use]
     pub fn and(self, more: Tally) -> Tally {
         Tally {
@@ -207,17 +209,17 @@ impl Tally {
 }
 
 impl Target {
-    /// Whether the volume is shown as it was, and only the mirror changes it.
+    /// Whether the volume is still a read-only destination, which only the mirror modifies.
     pub fn follows(&self) -> bool {
         !matches!(self.state, State::Promoted(_))
     }
 
-    /// Whether the volume that is followed, or was, is that of a follower.
+    /// Whether `follower` is this mirror's current or former source volume.
     pub fn is(&self, follower: &Follower) -> bool {
         (self.site, &self.volume) == (follower.site, &follower.volume)
     }
 
-    /// One more transfer is complete.
+    /// Adds a completed transfer to the history.
     fn remember(&mut self, done: Done) {
         if self.history.len() >= MAX_HISTORY {
             self.history.remove(0);
@@ -225,22 +227,22 @@ impl Target {
         self.history.push(done);
     }
 
-    /// Seconds that what readers see lies behind the source at the most.
+    /// An upper bound on the replication lag, in seconds.
     pub fn lag_s(&self, now: Timestamp) -> u64 {
-        // When the base was made is known by another site's clock only: that is for want of anything better.
+        // The base's creation time comes from another site's clock, so it is only a fallback.
         let current = if self.current == Timestamp::default() { self.base.made } else { self.current };
         u64::try_from(now.secs.saturating_sub(current.secs)).unwrap_or(0)
     }
 
-    /// Snapshots of the source that are newer than what readers see: one while it is on its way, since a source takes the
-    /// next one when its mirror asks for more.
+    /// The number of source snapshots newer than the published one. It is 1 during a transfer and never more, because a
+    /// source takes the next snapshot only on request.
     pub fn lag_snapshots(&self) -> u64 {
         u64::from(self.transfer.as_ref().is_some_and(|transfer| !transfer.undo))
     }
 }
 
 impl Book {
-    /// Whether a snapshot is needed for a mirror.
+    /// Whether any mirror needs the snapshot of `epoch`.
     fn needs(&self, epoch: Epoch) -> bool {
         let most = if broken::is(Variant::BaseReleased) { 1 } else { usize::MAX };
         let mut held = self.followers.iter().flat_map(|follower| follower.held.iter().rev().take(most));
@@ -251,20 +253,22 @@ impl Book {
     }
 }
 
-/// What a snapshot is called that is taken for mirrors, `mirror-2026-12-17T064030Z-1a2b3c4d`: the same on all sites that have it.
+/// The name of a snapshot taken for mirrors, such as `mirror-2026-12-17T064030Z-1a2b3c4d`. It is the same on every
+/// site.
 pub fn snapshot_name(time: Timestamp, id: u64) -> Name {
     let ((year, month, day), of_day) = (time.date(), time.secs.rem_euclid(86_400));
     let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
     let text = format!("{PREFIX}{year:04}-{month:02}-{day:02}T{hour:02}{minute:02}{second:02}Z{}", ending(id));
-    Name::parse(text).expect("digits and dashes")
+    Name::parse(text).expect("a generated snapshot name is valid")
 }
 
-/// What a mirror calls a snapshot that it has already and takes once more, in an epoch of its own.
+/// The name of a snapshot that a destination already has and takes again in a new local epoch.
 fn again(epoch: Epoch, id: u64) -> Name {
-    Name::parse(format!("{PREFIX}again-{epoch}{}", ending(id))).expect("digits and dashes")
+    Name::parse(format!("{PREFIX}again-{epoch}{}", ending(id))).expect("a generated snapshot name is valid")
 }
 
-/// Whether a snapshot was taken for mirrors. People may begin names like that too, but do not end them with its random id.
+/// Whether a snapshot was taken for mirrors. Users may use the same prefix, but not the suffix derived from the random
+/// id.
 fn is_for_mirrors(snapshot: &Snapshot) -> bool {
     let name = snapshot.name.as_bytes();
     name.starts_with(PREFIX.as_bytes()) && name.ends_with(ending(snapshot.id).as_bytes())
@@ -274,7 +278,7 @@ fn ending(id: u64) -> String {
     format!("-{:08x}", id >> 32)
 }
 
-/// Refuses a clone that has not all of its records itself: what differs between its snapshots is known in several volumes.
+/// Rejects a clone that is not flattened, because its change markers are spread over several volumes.
 pub(crate) fn stands_alone(head: &Head) -> Result<(), Refusal> {
     match head.origin {
         None => Ok(()),
@@ -282,7 +286,7 @@ pub(crate) fn stands_alone(head: &Head) -> Result<(), Refusal> {
     }
 }
 
-/// The book of a volume; empty if it has none.
+/// A volume's mirror state; empty if it has no mirrors.
 ///
 /// # Errors
 /// The store failed.
@@ -290,12 +294,12 @@ pub fn book(view: &dyn View, volume: VolumeId) -> Result<Book, ViewError> {
     Ok(records::get(view, &keys::mirror(volume))?.unwrap_or_default())
 }
 
-/// Whether the head of a volume is being built, so that its names need not fit its inodes.
+/// Whether a transfer is in progress, so that the volume's directory entries and inodes may be inconsistent.
 pub(crate) fn is_building(view: &dyn View, volume: VolumeId) -> Result<bool, ViewError> {
     Ok(book(view, volume)?.target.is_some_and(|target| target.transfer.is_some()))
 }
 
-/// All volumes of a group that have to do with mirrors.
+/// The mirror state of every volume in the group that has any.
 ///
 /// # Errors
 /// The store failed.

@@ -1,4 +1,7 @@
-//! What people ask of mirrors.
+//! Administrative operations on mirrors.
+//!
+//! The error reasons in this file are stored in session replies and must not change; `refusal/wording.rs` has the text
+//! that users see.
 
 use std::ops::ControlFlow;
 
@@ -18,61 +21,65 @@ use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 
-/// What is to become of a volume's mirrors. For the superuser.
+/// An operation on a volume's mirrors. Requires the superuser.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MirrorOp {
-    /// The volume follows one of another site from now on: an empty one, or one that has followed that or was followed
-    /// by it. What it has and the other lacks stays in a snapshot. It shows what it held until the first transfer is
-    /// complete, or it is known that there is nothing newer than what both have. `Done`.
+    /// Makes the volume the destination of a mirror. It must be empty or share a snapshot with the source from an
+    /// earlier mirror. Data that the source lacks is preserved in a snapshot. Readers see the old contents until the
+    /// first transfer completes, or the source turns out to have nothing newer than the common snapshot. Returns
+    /// `Done`.
     Follow {
-        /// Random; asked again with the same one, nothing happens.
+        /// A random idempotency token, which also identifies the mirror.
         token: u64,
-        /// The site.
+        /// The source site.
         site: SiteId,
-        /// What this site calls that one.
+        /// The local name of the source site.
         site_name: String,
-        /// The volume there.
+        /// The source volume's name.
         volume: String,
-        /// When and how fast.
+        /// The schedule and bandwidth limit.
         terms: Terms,
-        /// What the snapshot is called that keeps what is there.
+        /// The name of the snapshot that preserves the current contents.
         keep: Name,
     },
-    /// The mirror waits, or goes on. `Done`.
+    /// Pauses or resumes the mirror. Returns `Done`.
     Pause {
-        /// Whether it waits.
+        /// True to pause, false to resume.
         on: bool,
     },
-    /// When and how fast, from now on. `Done`.
+    /// Replaces the schedule and bandwidth limit. Returns `Done`.
     Change {
-        /// All of it.
+        /// The complete new policy.
         terms: Terms,
     },
-    /// What it shows is compared with the source, when nothing else is under way. `Done`.
+    /// Requests a comparison of the published snapshot with the source, to run when no transfer is in progress. Returns
+    /// `Done`.
     Verify,
-    /// The volume is one like any other from now on, as it was shown last. One that has not yet agreed with its new source on
-    /// what both have is as before it was to follow. `Done`.
+    /// Makes the volume writable, with the contents of the last published snapshot. A mirror that has not yet agreed on
+    /// a base with its new source reverts to its state before `Follow`. Returns `Done`.
     Promote,
-    /// The same, and nothing is remembered of its mirrors; also those that follow it need none of its snapshots. `Done`.
+    /// Like `Promote`, and also discards all mirror state, which releases the snapshots retained for destinations.
+    /// Returns `Done`.
     Forget,
-    /// One of those that follow it needs none of its snapshots any more. `Done`.
+    /// Removes one destination and releases the snapshots retained for it. Returns `Done`.
     Dismiss {
-        /// Its site.
+        /// The destination site.
         site: SiteId,
-        /// Its volume there.
+        /// The destination volume's name.
         volume: String,
     },
 }
 
-/// Refuses what would change a volume that is shown as another site has it. Locks are not refused: what nobody changes
-/// needs none, and programs ask for them.
+/// Rejects operations that would modify a mirror's destination. Locks always succeed without being recorded:
+/// applications request them, and read-only data needs none.
 pub(crate) fn gate(tx: &mut Tx<'_>, op: &Op) -> Result<Option<Outcome>, Fail> {
     match op {
         _ if tx.head.shown == NONE => Ok(None),
-        // Whoever reads may keep what is shown until something else is.
+        // Read leases are allowed; they are recalled before the next snapshot is published.
         Op::Mirror(_) | Op::Share { .. } => Ok(None),
         Op::Held { items, .. } if items.is_empty() => Ok(None),
-        // Snapshots that only people need are theirs, such as the one that keeps what the source never had.
+        // Users may manage the snapshots that no mirror needs, such as the one that preserves data that the source
+        // never had.
         Op::DropSnapshot { name } | Op::ProtectSnapshot { name, .. } => {
             let (_, snapshot) = named(&tx.out, tx.volume, name)?;
             if snapshot.epoch == tx.head.shown || book(&tx.out, tx.volume)?.needs(snapshot.epoch) {
@@ -160,7 +167,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             }
             sweep(tx, &mut book)?;
         }
-        // What was under way is taken back before it is tried again.
+        // Keep the state change: the rollback runs before the operation is retried.
         Err(Fail::Unfinished(_)) => {}
         Err(_) => return done.map(|()| Outcome::Done),
     }
@@ -180,12 +187,13 @@ fn sound(terms: Terms) -> Result<Terms, Fail> {
     if terms.are_sound() { Ok(terms) } else { Err(Refusal::Invalid { why: "a day has 24 hours".into() }.into()) }
 }
 
-/// Makes a mirror a volume like any other, once its head is what is shown.
+/// Promotes a mirror if its head equals the published snapshot, and otherwise starts the rollback to it.
 fn end(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> {
     if !target.follows() {
         return Ok(());
     }
-    // After `reverse` the head goes back to what both sites have, while what was there is shown until something new is whole.
+    // After `reverse` the head is rolled back to the common snapshot, while the old contents stay published until the
+    // first transfer completes.
     let is_shown = target.base.id == 0 || target.base.epoch == tx.head.shown;
     if target.transfer.is_none() && is_shown {
         return promote(tx, target);
@@ -197,11 +205,11 @@ fn end(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> {
     Err(Fail::Unfinished(Refusal::Undoing { volume: tx.volume }))
 }
 
-/// Ends a mirror that has changed nothing yet, and keeps what the volume has in common with others.
+/// Cancels a mirror that has not changed anything yet, keeping the snapshots that the volume shares with other sites.
 fn turn_back(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
     let Some(mut target) = book.target.take() else { return Err(none()) };
     promote(tx, &mut target)?;
-    // The source of the other one again, or promoted as it was.
+    // The volume becomes the other one's source again, or returns to being a promoted mirror.
     if !book.followers.iter().any(|follower| target.is(follower)) {
         target.base = target.known.drain(..).max_by_key(|point| point.epoch).unwrap_or_default();
         book.target = Some(target);
@@ -209,8 +217,8 @@ fn turn_back(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
     Ok(())
 }
 
-/// Snapshots that others have too, or had, and that are still here: who follow this volume, and what it followed.
-/// `only`: with whom alone.
+/// The existing snapshots that this volume shares with its destinations and its former source. `only` restricts the
+/// result to one remote volume.
 fn shared(tx: &Tx<'_>, book: &Book, only: Option<(SiteId, &String)>) -> Result<Vec<Point>, Fail> {
     let followers = book.followers.iter().map(|known| ((known.site, &known.volume), &known.held[..]));
     let former = book.target.iter().filter(|known| known.base.id != 0);
@@ -221,7 +229,7 @@ fn shared(tx: &Tx<'_>, book: &Book, only: Option<(SiteId, &String)>) -> Result<V
             match of_epoch(&tx.out, tx.volume, point.epoch) {
                 Ok(_) if points.contains(point) => {}
                 Ok(_) => points.push(*point),
-                // Somebody unprotected and deleted it here.
+                // A user unprotected and deleted it on this site.
                 Err(Fail::Refused(_)) => {}
                 Err(fail) => return Err(fail),
             }
@@ -243,7 +251,7 @@ fn follow(tx: &mut Tx<'_>, book: &mut Book, mut target: Target, keep: &Name) -> 
         }
         _ => {}
     }
-    // What mounts have answered belongs to what is kept, and what was cut off must not come back to light.
+    // The preserved snapshot must include writes that mounts have acknowledged, and truncated data must not reappear.
     forgotten(tx)?;
     let mut cut = None;
     records::scan(&tx.out, keys::cuts_of(volume), |key, _| {
@@ -256,8 +264,8 @@ fn follow(tx: &mut Tx<'_>, book: &mut Book, mut target: Target, keep: &Name) -> 
     let root = records::named_inode(&tx.out, volume, Ino::ROOT)?;
     let empty = tx.head.inodes == 1 && root.size == 0;
     let mut known = shared(tx, book, Some((target.site, &target.volume)))?;
-    // The two never had to do with each other. What came from a third one, or went there, may be of the same source all
-    // the same: so a chain is closed again whose middle is lost.
+    // The two volumes never mirrored each other, but may share a snapshot through a third one. This reconnects a chain
+    // of mirrors whose middle site is lost.
     if known.is_empty() && !empty {
         known = shared(tx, book, None)?;
     }
@@ -268,7 +276,8 @@ fn follow(tx: &mut Tx<'_>, book: &mut Book, mut target: Target, keep: &Name) -> 
         );
         return Err(Refusal::Invalid { why }.into());
     }
-    // A later one may have been on its way still. Then only this volume has it, and lets it go with others made for mirrors.
+    // Use the oldest: a later snapshot may never have reached the other site, and is then deleted here with the other
+    // mirror snapshots.
     let oldest = known.iter().map(|point| point.epoch).min();
     tx.head.shown = match oldest {
         Some(epoch) if !changed_since(&tx.out, volume, epoch)? => epoch,

@@ -1,8 +1,8 @@
-//! What a mirror should do next in a transfer. Asks for pages ahead of those that are in the records, for the chunks that
-//! they name and that are not here, and has a page laid once all of its chunks are stored.
+//! The scheduler of a transfer, as a state machine without I/O. It prefetches pages, fetches the missing chunks that
+//! they reference, and applies a page once all its chunks are stored.
 //!
-//! What always holds: pages are laid in order; each once all that it names is here; no chunk is asked for twice but where the
-//! link broke before it came; so much is under way at a time and no more.
+//! Invariants: pages are applied in order, each only after all its chunks are present. A chunk is requested again only
+//! if the link broke before it arrived. The amount of work in flight is bounded.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,82 +10,83 @@ use super::delta::Place;
 use crate::broken::{self, Variant};
 use crate::ids::ChunkId;
 
-/// Pages asked for before the first of them is in the records.
+/// The maximum number of pages that are requested but not yet applied.
 pub const PAGES_AHEAD: usize = 4;
-/// Chunks on their way at a time: small ones are many, since each costs a trip.
+/// The maximum number of chunk fetches in flight. It is high because each small chunk costs a round trip.
 pub const MAX_FETCHES: usize = 448;
-/// Bytes of them, but for a single one. Fewer where a link is known to take few ([`Planner::within`]).
+/// The maximum bytes of chunks in flight, except that one chunk is always allowed. [`Planner::within`] lowers it for
+/// slow links.
 pub const MAX_BYTES: u64 = 24 << 20;
 
-/// A chunk that is not here.
+/// A missing chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Want {
-    /// Which, by its origin.
+    /// The chunk's origin id.
     pub chunk: ChunkId,
-    /// Its bytes.
+    /// Its length in bytes.
     pub len: u32,
 }
 
-/// What is to be done now. Each is told once, and answered by the method that its name says.
+/// An action for the driver. Each is returned once, and the driver reports its result through the method named here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Todo {
-    /// Ask for the difference from a place on. [`Planner::page`] or [`Planner::no_page`].
+    /// Request the page at this cursor, then call [`Planner::page`] or [`Planner::no_page`].
     Ask(Place),
-    /// Get a chunk and store it. [`Planner::stored`] or [`Planner::failed`].
+    /// Fetch and store a chunk, then call [`Planner::stored`] or [`Planner::failed`].
     Fetch(Want),
-    /// Put the first page into the records. [`Planner::laid`].
+    /// Apply the oldest pending page, then call [`Planner::laid`].
     Lay,
-    /// Show it: all is there.
+    /// Publish the snapshot: the transfer is complete.
     Publish,
 }
 
-/// One transfer.
+/// The scheduler of one transfer.
 #[derive(Debug, Default)]
 pub struct Planner {
     linked: bool,
-    /// What is to be asked for; `None`: everything was told.
+    /// The cursor of the next page to request; `None` once the last page has arrived.
     next: Option<Place>,
     asked: bool,
-    /// Of each page that is not in the records, what it lacks.
+    /// The missing chunks of each page that is not yet applied.
     pages: VecDeque<BTreeSet<ChunkId>>,
     laying: bool,
     queue: VecDeque<Want>,
     under_way: BTreeMap<ChunkId, Want>,
     bytes: u64,
-    /// As many as there may be.
+    /// The limit on `bytes`.
     most: u64,
     published: bool,
 }
 
 impl Planner {
-    /// Goes on from a place; `None`: everything was laid already.
+    /// Resumes at a cursor; `None` if all pages are already applied.
     pub fn new(next: Option<Place>) -> Planner {
         Planner { next, most: MAX_BYTES, ..Planner::default() }
     }
 
-    /// Has no more than so many bytes of chunks on their way. All that are share the link: where it takes few, each of
-    /// many would stand still for longer than anybody waits.
+    /// Limits the bytes of chunks in flight. Concurrent fetches share the link, so on a slow link too many of them
+    /// would all time out.
     #[must_use]
     pub fn within(self, most: u64) -> Planner {
         Planner { most: most.min(MAX_BYTES), ..self }
     }
 
-    /// There is a link to the source.
+    /// Reports that the link to the source is up.
     pub fn linked(&mut self) {
         self.linked = true;
     }
 
-    /// There is none any more. What is under way is answered all the same: as failed, if it did not get through.
+    /// Reports that the link is down. The driver must still report the result of each action in flight.
     pub fn lost(&mut self) {
         self.linked = false;
     }
 
-    /// No page came.
+    /// Reports that the page request failed.
     pub fn no_page(&mut self) {
         self.asked = false;
     }
 
-    /// A chunk did not come.
+    /// Reports that a fetch failed, which queues it again.
     pub fn failed(&mut self, chunk: ChunkId) {
         if let Some(want) = self.under_way.remove(&chunk) {
             self.bytes -= u64::from(want.len);
@@ -93,13 +94,13 @@ impl Planner {
         }
     }
 
-    /// A page came. `wanted`: the chunks that it names and that are not here.
+    /// Reports a received page. `wanted` lists the missing chunks that it references.
     pub fn page(&mut self, next: Option<Place>, wanted: Vec<Want>) {
         self.asked = false;
         self.next = next;
         let mut lacking = BTreeSet::new();
         for want in wanted {
-            // What an earlier page lacks waits for its turn, or is on its way.
+            // A chunk that an earlier page lacks is already queued or in flight.
             if lacking.insert(want.chunk) && !self.pages.iter().any(|earlier| earlier.contains(&want.chunk)) {
                 self.queue.push_back(want);
             }
@@ -107,7 +108,7 @@ impl Planner {
         self.pages.push_back(lacking);
     }
 
-    /// A chunk is here.
+    /// Reports that a chunk is stored.
     pub fn stored(&mut self, chunk: ChunkId) {
         if let Some(want) = self.under_way.remove(&chunk) {
             self.bytes -= u64::from(want.len);
@@ -117,13 +118,13 @@ impl Planner {
         }
     }
 
-    /// The first page is in the records.
+    /// Reports that the oldest pending page is applied.
     pub fn laid(&mut self) {
         self.laying = false;
         self.pages.pop_front();
     }
 
-    /// The next thing to do; `None`: to wait.
+    /// The next action; `None` to wait.
     pub fn todo(&mut self) -> Option<Todo> {
         if !self.laying && self.pages.front().is_some_and(BTreeSet::is_empty) {
             self.laying = true;
@@ -173,13 +174,13 @@ mod tests {
         Want { chunk: ChunkId { client: ClientId(1), counter: number.into() }, len }
     }
 
-    /// What a source has, and what of it is here.
+    /// A model of the source, the destination and the link.
     struct World {
         pages: Vec<BTreeSet<u8>>,
         here: BTreeSet<u8>,
         came: usize,
         laid: usize,
-        /// On their way: an answer, or nothing if the link breaks first.
+        /// The requests in flight, which fail if the link breaks first.
         asked: Option<usize>,
         fetches: Vec<u8>,
         laying: bool,
@@ -190,10 +191,10 @@ mod tests {
     }
 
     impl World {
-        /// Does all that the planner says, and checks that it may say it.
+        /// Performs all actions that the planner returns, and checks that each is allowed.
         fn heed(&mut self, planner: &mut Planner) {
             while let Some(todo) = planner.todo() {
-                assert!(!self.published, "nothing is left to do");
+                assert!(!self.published, "no action may follow publishing");
                 match todo {
                     Todo::Ask(at) => {
                         assert!(self.asked.is_none() && at == place(self.came) && !self.lost);
@@ -220,7 +221,7 @@ mod tests {
             }
         }
 
-        /// Something happens.
+        /// Delivers one random event.
         fn act(&mut self, planner: &mut Planner, dice: u8) {
             match dice {
                 0..20 if !self.lost => {
@@ -230,7 +231,7 @@ mod tests {
                     if self.asked.take().is_some() {
                         planner.no_page();
                     }
-                    // Some came whole and are only being stored.
+                    // Some chunks have arrived completely and only remain to be stored.
                     for (nth, number) in std::mem::take(&mut self.fetches).into_iter().enumerate() {
                         if nth % 3 == 0 {
                             self.here.insert(number);
@@ -282,7 +283,7 @@ mod tests {
                 world.act(&mut planner, dice);
                 world.heed(&mut planner);
             }
-            // Nothing breaks any more: it comes to its end.
+            // Without further link failures the transfer must finish.
             for dice in (20..=255u8).cycle().take(200_000) {
                 if world.published {
                     break;
@@ -303,7 +304,7 @@ mod tests {
             planner.page(None, (0..40).map(want).collect());
             std::iter::from_fn(|| planner.todo()).filter(|todo| matches!(todo, Todo::Fetch(_))).count()
         };
-        // The first of them is a large one, and goes by itself.
+        // The first chunk exceeds the limit, so it is fetched alone.
         assert_eq!(fetches(Planner::new(Some(place(0))).within(3000)), 1);
         assert_eq!(fetches(Planner::new(Some(place(0))).within((4 << 20) + 3000)), 4);
         assert!(fetches(Planner::new(Some(place(0))).within(u64::MAX)) > 4);

@@ -1,4 +1,4 @@
-//! What the leader of a volume's group does for its mirrors, entry by entry. Each may be said again.
+//! The log entries that the leader of a volume's group proposes to run its mirrors. Each is safe to repeat.
 
 use std::ops::ControlFlow;
 
@@ -26,84 +26,86 @@ use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
-/// Records that one step takes back, roughly.
+/// The approximate number of records that one step rolls back.
 const UNDONE_AT_ONCE: usize = 256;
-/// Snapshots that one step lets go.
+/// The maximum number of snapshots that one step deletes.
 const SWEPT_AT_ONCE: usize = 64;
-/// Snapshots held for a mirror that asks again and again and gets none.
+/// The maximum number of snapshots retained for a destination that keeps requesting new ones without completing a
+/// transfer.
 const MOST_HELD: usize = 8;
-/// Numbers of inodes that a volume leaves out when it is promoted: its source may give out the next ones until it hears of
-/// that.
+/// The inode numbers that a volume skips on promotion, because its source may go on allocating the next ones until it
+/// learns of the promotion.
 const GAP: u64 = 1 << 24;
 
-/// A piece of work of a mirror.
+/// One step of a mirror's work.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MirrorStep {
-    /// A mirror on another site may need these snapshots of this volume, beside those from before: the question can be a late one, of
-    /// a node that leads there no more. `Done`.
+    /// Retains these snapshots for a destination. Earlier holds are kept, because the request may be a delayed one from
+    /// a former leader. Returns `Done`.
     Hold(Box<Follower>),
-    /// Another site's mirror has this snapshot and needs no earlier one; 0: it needs none any more. `Done`.
+    /// Releases the snapshots before `keep` that are retained for a destination. Returns `Done`.
     Release {
-        /// Which mirror.
+        /// The mirror's token.
         token: u64,
-        /// What it has.
+        /// The id of the snapshot that the destination has; 0 releases all snapshots.
         keep: u64,
     },
-    /// Of the snapshots that were there when the volume began to follow, the source has this one too. `Done`.
+    /// Selects the base: one of the snapshots that existed when the mirror was created, and that the source has too.
+    /// Returns `Done`.
     Agree {
-        /// Its id.
+        /// The snapshot's id.
         id: u64,
     },
-    /// A later snapshot of the source is going to be told. `Done`.
+    /// Starts the transfer of a newer snapshot. Returns `Done`.
     Begin {
-        /// What the head must be.
+        /// The id of the snapshot that the head must equal.
         base: u64,
-        /// What it becomes.
+        /// The new transfer.
         transfer: Box<Transfer>,
     },
-    /// Some of what differs. `Stepped`: with `more` the same is to be said again.
+    /// Applies a batch of deltas. Returns `Stepped`; if `more` is set, the same step must be proposed again.
     Lay(Box<Laid>),
-    /// Everything was said: readers see it from now on. `Done`.
+    /// Publishes a completed transfer to readers. Returns `Done`.
     Publish {
-        /// The snapshot that the source has of it.
+        /// The id of the source's snapshot.
         id: u64,
-        /// What it is called.
+        /// The snapshot's name.
         name: Name,
     },
-    /// Takes some of a transfer back. `Stepped`.
+    /// Rolls back part of a transfer. Returns `Stepped`.
     Undo,
-    /// What a comparison with the source came to. `Done`.
+    /// Records the result of a verification against the source. Returns `Done`.
     Checked(Check),
-    /// How it goes. `Done`.
+    /// Updates the mirror's status. Returns `Done`.
     Say {
-        /// Until when the source had nothing newer, if that is known now. Then the base is shown, if nothing of it was
-        /// yet.
+        /// A time at which the source had nothing newer, if known. This also publishes the base if nothing has been
+        /// published yet.
         current: Option<Timestamp>,
-        /// What stands in the way; empty: nothing.
+        /// The current error; empty for none.
         trouble: String,
     },
 }
 
-/// Some of what differs, with all chunks that it names on this site.
+/// A batch of deltas whose chunks are all stored locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Laid {
-    /// The snapshot of which it tells.
+    /// The id of the snapshot being transferred.
     pub to: u64,
-    /// Who stored the chunks that are new.
+    /// The client that stored the new chunks.
     pub uploader: ClientId,
-    /// What is said.
+    /// The deltas to apply.
     pub deltas: Vec<Delta>,
-    /// Chunks that are new here, with their origins.
+    /// The new local chunks, with their origins.
     pub copies: Vec<(ChunkId, ChunkId)>,
-    /// With this all was said up to there.
+    /// The transfer's cursor after this batch.
     pub place: Option<Place>,
-    /// With this everything was said.
+    /// Whether this is the last batch.
     pub complete: bool,
-    /// What it took.
+    /// The statistics of this batch.
     pub tally: Tally,
 }
 
-/// Does one piece.
+/// Applies one step.
 pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> {
     let mut book = book(&tx.out, tx.volume)?;
     let before = book.clone();
@@ -120,13 +122,14 @@ pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> 
         }
         MirrorStep::Undo => undo(tx, &mut book)?,
         _ => {
-            // Also of one that was promoted there is something to say.
+            // A promoted mirror still has a status.
             let says = matches!(step, MirrorStep::Say { .. });
             let Some(target) = book.target.as_mut().filter(|target| target.follows() || says) else {
-                return Err(invalid("the volume follows none"));
+                return Err(invalid("the volume is not a mirror destination"));
             };
             if let MirrorStep::Agree { .. } = step {
-                // The two have changed places: what both have is the base from now on.
+                // The direction was reversed: the former destination is now the source, and the common snapshot is the
+                // base.
                 book.followers.retain(|follower| !target.is(follower));
             }
             follow(tx, target, &mut book.made, step)?
@@ -137,7 +140,7 @@ pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> 
     Ok(outcome)
 }
 
-/// Writes the book back if it changed.
+/// Writes the mirror state back if it changed.
 pub(crate) fn write(tx: &mut Tx<'_>, before: &Book, book: &Book) {
     if book == before {
         return;
@@ -164,14 +167,15 @@ fn hold(tx: &mut Tx<'_>, book: &mut Book, follower: &Follower) -> Result<Outcome
     }
     let oldest = follower.held.iter().map(|point| point.epoch).min().unwrap_or(NONE);
     adopt(tx, book, oldest)?;
-    // Whoever is followed by what it followed is its source from now on. Not by a question that has been on its way since the two
-    // changed places the last time but one: it knows nothing of the snapshot that both have now, which would go.
+    // A promoted volume whose former source now mirrors it stops being a destination. The check of the base rejects a
+    // request delayed since an earlier reversal, which would release the current common snapshot.
     let followed =
         |target: &Target| target.is(follower) && follower.held.iter().any(|point| point.id == target.base.id);
     if book.target.as_ref().is_some_and(|target| !target.follows() && followed(target)) {
         book.target = None;
     }
-    // A volume is one mirror at a time. Tokens don't tell which of two is the later, so the one takes over what the other held.
+    // A volume is the destination of one mirror at a time. Tokens are unordered, so a new token inherits the holds of
+    // the old one.
     let same = |known: &Follower| {
         known.token == follower.token || (known.site, &known.volume) == (follower.site, &follower.volume)
     };
@@ -180,19 +184,21 @@ fn hold(tx: &mut Tx<'_>, book: &mut Book, follower: &Follower) -> Result<Outcome
     held.sort_by_key(|point| point.epoch);
     held.dedup();
     if held.len() > MOST_HELD {
-        // It has one of the first, and is getting one of the last.
+        // The destination has one of the oldest and is receiving one of the newest.
         held.drain(MOST_HELD / 2..held.len() - MOST_HELD / 2);
     }
     book.followers.retain(|known| !same(known));
     if book.followers.len() >= MAX_FOLLOWERS {
-        return Err(Refusal::NoSpace { why: format!("{MAX_FOLLOWERS} mirrors follow this volume") }.into());
+        return Err(
+            Refusal::NoSpace { why: format!("the volume already has the maximum of {MAX_FOLLOWERS} mirrors") }.into()
+        );
     }
     book.followers.push(Follower { held, heard: tx.now, ..follower.clone() });
     Ok(Outcome::Done)
 }
 
-/// Snapshots that were taken for a mirror and never held for it, since a node died in between, go like any other that none
-/// needs. Only those older than what is held here: a later one may be about to be held for another mirror.
+/// Adds to `made`, for garbage collection, the mirror snapshots that were never held because a node crashed after
+/// taking them. Only those older than `oldest` qualify: a later one may be about to be held for another mirror.
 fn adopt(tx: &Tx<'_>, book: &mut Book, oldest: Epoch) -> Result<(), ViewError> {
     records::scan(&tx.out, keys::snapshots(tx.volume, NONE), |key, value| {
         let snapshot: Snapshot = codec::decode(value).map_err(|err| damaged(key, &err))?;
@@ -213,14 +219,14 @@ fn protect(tx: &mut Tx<'_>, snapshot: Snapshot, on: bool) {
     }
 }
 
-/// Lets go of snapshots that were there for mirrors, and that none needs.
+/// Deletes the mirror snapshots that no mirror needs any more.
 pub(crate) fn sweep(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
     let shown = tx.head.shown;
     let is_done = |epoch: &Epoch| *epoch != shown && !book.needs(*epoch);
     let done: Vec<Epoch> = book.made.iter().copied().filter(is_done).collect();
     let mut goes = Vec::new();
     for epoch in done {
-        // One that a clone rests on goes with the clone.
+        // A snapshot is kept while a clone depends on it.
         if goes.len() < SWEPT_AT_ONCE && clone::resting(&tx.out, tx.volume, Some(epoch), 1)?.is_empty() {
             goes.push(epoch);
         }
@@ -232,7 +238,7 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
                 protect(tx, snapshot.clone(), false);
                 ops::snapshot::remove(tx, &snapshot.name)?;
             }
-            // Somebody unprotected and deleted it.
+            // A user has already unprotected and deleted it.
             Err(Fail::Refused(_) | Fail::Unfinished(_)) => {}
             Err(err) => return Err(err),
         }
@@ -244,7 +250,7 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
     match step {
         MirrorStep::Agree { id } => {
             let Some(base) = target.known.iter().find(|point| point.id == *id).copied() else {
-                return Err(invalid("no such snapshot was known when the volume began to follow"));
+                return Err(invalid("the base snapshot did not exist when the mirror was created"));
             };
             target.base = base;
             target.known.clear();
@@ -253,10 +259,10 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
         }
         MirrorStep::Begin { base, transfer } => {
             if target.transfer.is_some() || !target.known.is_empty() || target.base.id != *base {
-                return Err(invalid("the head is not what the transfer begins with"));
+                return Err(invalid("the volume is not at the transfer's base snapshot"));
             }
             if target.state == State::Ending {
-                return Err(invalid("the mirror is being ended"));
+                return Err(invalid("the mirror is being promoted or deleted"));
             }
             target.transfer = Some(Transfer { undo: false, complete: false, ..(**transfer).clone() });
             Ok(Outcome::Done)
@@ -286,10 +292,10 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
         MirrorStep::Publish { id, name } => {
             let Transfer { to, began, tally, .. } = *match under_way(target, *id)? {
                 transfer if transfer.complete || broken::is(Variant::FlippedEarly) => transfer,
-                _ => return Err(invalid("not everything was told yet")),
+                _ => return Err(invalid("the transfer is not complete")),
             };
             target.base = Point { id: *id, epoch: show(tx, made, name, *id)?, made: to.made };
-            // The source was asked after that, and had nothing newer. Its own clock may say anything.
+            // The source had nothing newer at some time after `began`. Its own clock is not trusted.
             target.current = target.current.max(began);
             target.transfer = None;
             target.trouble = None;
@@ -297,7 +303,7 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
             Ok(Outcome::Done)
         }
         MirrorStep::Checked(check) => {
-            // Somebody may have asked for another one meanwhile.
+            // Another verification may have been requested meanwhile.
             if target.check.as_ref().is_some_and(|known| known.asked == check.asked) {
                 target.check = Some(Check { done: Some(tx.now), ..check.clone() });
             }
@@ -315,11 +321,13 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
             };
             Ok(Outcome::Done)
         }
-        MirrorStep::Hold(_) | MirrorStep::Release { .. } | MirrorStep::Undo => unreachable!("told apart before"),
+        MirrorStep::Hold(_) | MirrorStep::Release { .. } | MirrorStep::Undo => {
+            unreachable!("`step` handles these itself")
+        }
     }
 }
 
-/// Takes a snapshot of the head, and shows it from now on.
+/// Takes a snapshot of the head and publishes it.
 fn show(tx: &mut Tx<'_>, made: &mut Vec<Epoch>, name: &Name, id: u64) -> Result<Epoch, Fail> {
     forgotten(tx)?;
     let taken = ops::snapshot::take_one(tx, name, id)?;
@@ -330,15 +338,15 @@ fn show(tx: &mut Tx<'_>, made: &mut Vec<Epoch>, name: &Name, id: u64) -> Result<
     Ok(epoch)
 }
 
-/// The source has nothing newer than the base. Where nothing was transferred yet the volume may show what only it had
-/// when it began to follow: the head went back to the base meanwhile, and is shown now.
+/// Handles the source having nothing newer than the base. Before the first transfer, readers may still see data that
+/// only this volume had. The head has been rolled back to the base by now, so this publishes it.
 fn rest(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, asked: Timestamp) -> Result<(), Fail> {
     let is_base = target.transfer.is_none() && target.known.is_empty() && target.base.id != 0;
     if !target.follows() || !is_base || !target.history.is_empty() {
         return Ok(());
     }
     if target.base.epoch != tx.head.shown {
-        // The base itself is older than what was shown, and marks of what changed are compared with the newest.
+        // Take a new snapshot: the base is older than the published one, and change markers are relative to the newest.
         let name = super::again(tx.head.epoch, target.base.id);
         target.base.epoch = show(tx, made, &name, target.base.id)?;
     }
@@ -346,15 +354,15 @@ fn rest(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, asked: Time
     Ok(())
 }
 
-/// The transfer of a snapshot, if it goes on.
+/// The transfer of snapshot `to`, if it is still in progress.
 fn under_way(target: &mut Target, to: u64) -> Result<&mut Transfer, Fail> {
     let ending = target.state == State::Ending;
     let transfer = target.transfer.as_mut().filter(|transfer| transfer.to.id == to && !transfer.undo && !ending);
-    transfer.ok_or_else(|| invalid("this transfer is over"))
+    transfer.ok_or_else(|| invalid("the transfer is no longer in progress"))
 }
 
 impl Transfer {
-    /// One that takes back what another did.
+    /// A transfer that rolls back the head.
     pub(crate) fn undoing(now: Timestamp) -> Transfer {
         Transfer {
             to: Point::default(),
@@ -371,8 +379,8 @@ impl Transfer {
     }
 }
 
-/// States some of how the head was, and ends the mirror if that is what it is done for. That was within the limits
-/// once, which may have been lowered since: they stand in the way of nobody who gives up a mirror.
+/// Rolls back part of the head, and promotes the volume at the end if the mirror is ending. Quotas are ignored: the old
+/// state fitted once, and a quota lowered since must not block a promotion.
 fn undo(tx: &mut Tx<'_>, book: &mut Book) -> Result<Outcome, Fail> {
     tx.unlimited = true;
     let Some(target) = book.target.as_mut().filter(|target| target.follows()) else {
@@ -382,7 +390,8 @@ fn undo(tx: &mut Tx<'_>, book: &mut Book) -> Result<Outcome, Fail> {
         if !transfer.undo {
             *transfer = Transfer::undoing(tx.now);
         }
-        // What ends is as it was shown. That is not the base where its first transfer after `reverse` has not come to its end.
+        // An ending mirror returns to the published snapshot. That differs from the base until the first transfer after
+        // `reverse` completes.
         let after = if target.state == State::Ending { tx.head.shown } else { target.base.epoch };
         let (deltas, next) = {
             let is = Layers::at(&tx.out, tx.volume, after)?;
@@ -404,7 +413,8 @@ fn undo(tx: &mut Tx<'_>, book: &mut Book) -> Result<Outcome, Fail> {
     Ok(Outcome::Stepped { more })
 }
 
-/// Refuses to show something else in a volume as long as somebody keeps what was shown.
+/// Fails with `Leased` while any client holds a lease in the volume: caches must be invalidated before the visible
+/// state changes.
 pub(crate) fn forgotten(tx: &Tx<'_>) -> Result<(), Fail> {
     match lease::first_of_all(&tx.out, tx.volume)? {
         Some(dir) => Err(Refusal::Leased { volume: tx.volume, dir }.into()),
@@ -412,7 +422,7 @@ pub(crate) fn forgotten(tx: &Tx<'_>) -> Result<(), Fail> {
     }
 }
 
-/// The volume is one like any other. Nothing may be under way.
+/// Makes the volume writable. No transfer may be in progress.
 pub(crate) fn promote(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> {
     forgotten(tx)?;
     tx.head.shown = NONE;
@@ -422,25 +432,26 @@ pub(crate) fn promote(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> 
     Ok(())
 }
 
-/// What a volume can give to a mirror that has some snapshots of it.
+/// The snapshots that a source volume can offer to a destination.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// The newest of these that is here too.
+    /// The newest snapshot that both have.
     pub base: Option<Snapshot>,
-    /// The newest snapshot that can be given; of a volume that is a mirror itself, what it shows.
+    /// The newest snapshot that can be offered. For a volume that is itself a destination, this is its published
+    /// snapshot.
     pub latest: Option<Snapshot>,
-    /// Nothing was changed since that was taken.
+    /// Whether nothing has changed since `latest`.
     pub quiet: bool,
-    /// What the volume follows itself, if anything.
+    /// The volume's own source, if it is itself a destination.
     pub follows: Option<Target>,
-    /// What is held for this mirror already.
+    /// The snapshots already retained for this destination.
     pub held: Vec<Point>,
 }
 
-/// How a volume stands to a mirror, told by its token, that has snapshots of these ids.
+/// Determines what a volume can offer to the mirror `token`, whose destination has the snapshots with the ids `have`.
 ///
 /// # Errors
-/// The store failed. The refusal: there is no such volume.
+/// The store failed. The inner error: the volume does not exist, or is a clone that is not flattened.
 pub fn standing(
     view: &dyn View,
     volume: VolumeId,
@@ -481,7 +492,7 @@ pub fn standing(
     }
 }
 
-/// Whether a volume was changed since it had the snapshot of an id; so it was where that is gone.
+/// Whether a volume has changed since the snapshot with id `since`. True if that snapshot no longer exists.
 ///
 /// # Errors
 /// The store failed.
@@ -490,7 +501,7 @@ pub fn changed(view: &dyn View, volume: VolumeId, since: u64) -> Result<bool, Vi
     found.map_or(Ok(true), |snapshot| changed_since(view, volume, snapshot.epoch))
 }
 
-/// The snapshot of an id that a volume has. Sites that have it too mostly call it the same.
+/// Finds a volume's newest snapshot with the given id. Other sites that have it usually use the same name.
 ///
 /// # Errors
 /// The store failed.
@@ -498,7 +509,7 @@ pub fn of_id(view: &dyn View, volume: VolumeId, id: u64) -> Result<Option<Snapsh
     let (mut from, mut found) = (NONE, None);
     while let Some(snapshot) = crate::namespace::snapshot::above(view, volume, from)? {
         from = snapshot.epoch;
-        // A mirror may have taken it more than once.
+        // A destination may have taken it more than once.
         if snapshot.id == id {
             found = Some(snapshot);
         }
@@ -506,7 +517,7 @@ pub fn of_id(view: &dyn View, volume: VolumeId, id: u64) -> Result<Option<Snapsh
     Ok(found)
 }
 
-/// Whether anything of a volume was changed since a snapshot, as far as its group knows.
+/// Whether a volume may have changed since a snapshot: it has change markers, or a client holds a write lease in it.
 pub(crate) fn changed_since(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<bool, ViewError> {
     let mut changed = false;
     records::scan(view, keys::changed_between(volume, epoch, None), |_, _| {

@@ -1,24 +1,25 @@
-//! When a mirror works, and how fast.
+//! The policy of a mirror: its schedule and bandwidth limit.
 
 use crate::time::Timestamp;
 
 const DAY_MINUTES: u16 = 24 * 60;
 
-/// When a mirror works, and how fast.
+/// A mirror's schedule and bandwidth limit. Also available as [`super::MirrorPolicy`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Terms {
-    /// Seconds between two looks at the source; 0: again and again.
+    /// The polling interval in seconds; 0 for continuous replication.
     pub every_s: u32,
-    /// Kilobits per second at the most; 0: as many as the link takes.
+    /// The bandwidth limit in kilobits per second; 0 for none.
     pub limit_kbit: u64,
-    /// Minutes of the day, UTC, from and until which it may send; equal: always. The end may lie on the next day.
+    /// The start and end of the daily transfer window, in minutes since midnight UTC. Equal values mean always. The
+    /// window may span midnight.
     pub window: (u16, u16),
-    /// The source calls: this site never dials it.
+    /// Whether the destination waits for the source to connect and never connects itself.
     pub waits: bool,
 }
 
 impl Terms {
-    /// Whether it may send now.
+    /// Whether `now` is within the transfer window.
     pub fn open(&self, now: Timestamp) -> bool {
         let (from, until) = self.window;
         let minute = (now.secs.rem_euclid(86_400) / 60) as u16;
@@ -29,12 +30,12 @@ impl Terms {
         }
     }
 
-    /// Whether the numbers make sense.
+    /// Whether the window's bounds are valid times of day.
     pub(crate) fn are_sound(&self) -> bool {
         self.window.0 < DAY_MINUTES && self.window.1 < DAY_MINUTES
     }
 
-    /// Bytes per second; `None`: no limit.
+    /// The bandwidth limit in bytes per second, if any.
     pub fn bytes_per_s(&self) -> Option<u64> {
         (self.limit_kbit > 0).then(|| self.limit_kbit.saturating_mul(125))
     }

@@ -1,7 +1,7 @@
-//! Whether a mirror has what its source says: each statement about the source's snapshot is held against what is shown here.
+//! Verifies a mirror by comparing each delta of the source's snapshot with the published snapshot.
 //!
-//! Two chunks are the same if they have the same origin: their sums were checked when the bytes came, and are again by whoever
-//! reads them. Where this site has moved bytes from records into a chunk of its own, the bytes are to be compared.
+//! Two chunks are equal if they have the same origin: their checksums were verified on arrival and are verified again
+//! on every read. If this site has compacted inline data into a chunk of its own, the data itself must be compared.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -21,26 +21,26 @@ use crate::span::Span;
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
-/// Directories above a file that its path names at the most.
+/// The maximum number of ancestors in a reported path.
 const DEPTH: usize = 64;
 
-/// A comparison of a mirror with its source.
+/// The status of a verification of a mirror against its source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Check {
-    /// When somebody asked for it.
+    /// When it was requested.
     pub asked: Timestamp,
-    /// When it was done; `None`: not yet.
+    /// When it finished; `None` until then.
     pub done: Option<Timestamp>,
-    /// Inodes and names that were compared.
+    /// The number of inodes and directory entries compared.
     pub compared: u64,
-    /// Those that differ, or are on one site alone.
+    /// The number of items that differ or exist on only one site.
     pub differ: u64,
-    /// One of them.
+    /// The first difference found.
     pub first: String,
 }
 
 impl Check {
-    /// Something differs.
+    /// Records a difference.
     pub fn differs(&mut self, what: String) {
         if self.differ == 0 {
             self.first = what;
@@ -49,27 +49,28 @@ impl Check {
     }
 }
 
-/// Bytes that the source has in a record, and this site in a chunk.
+/// Data that is inline on the source and in a chunk on this site, and must be compared by reading the chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Doubt {
-    /// Of which file.
+    /// The file.
     pub ino: Ino,
-    /// What the source has.
+    /// The source's data.
     pub bytes: Bytes,
-    /// The chunk here.
+    /// The local chunk.
     pub chunk: ChunkId,
-    /// Where that is.
+    /// The placement group that stores it.
     pub pg: PgId,
-    /// All its bytes.
+    /// The length of the whole chunk.
     pub len: u32,
-    /// Where in it they should be.
+    /// The offset of the data in the chunk.
     pub at: u32,
 }
 
-/// Holds what the source says of a snapshot against the one here of an epoch. Returns what only its bytes can tell.
+/// Compares a page of the source's deltas with the local snapshot of an epoch. Returns the ranges whose data the caller
+/// must compare.
 ///
 /// # Errors
-/// The store failed. The refusal: there is no such volume.
+/// The store failed. The inner error: the volume does not exist.
 pub fn compare(
     view: &dyn View,
     (volume, epoch): (VolumeId, Epoch),
@@ -88,7 +89,7 @@ pub fn compare(
                 compare.ours.extend(copies::origins(view, space, &named)?);
             }
             if !compare.holds(delta)? {
-                // To find out where it is takes time: one will do.
+                // Resolving a path is slow, so only the first difference gets one.
                 let first = if check.differ == 0 { path(&is, volume, delta)? } else { String::new() };
                 check.differs(first);
             }
@@ -106,7 +107,7 @@ pub fn compare(
 struct Compare<'a> {
     volume: VolumeId,
     is: &'a dyn View,
-    /// Origins of chunks there and here.
+    /// The origins of the source's chunks, and (in `ours`) of the local ones.
     theirs: BTreeMap<ChunkId, ChunkId>,
     ours: BTreeMap<ChunkId, ChunkId>,
     doubts: Vec<Doubt>,
@@ -121,7 +122,7 @@ impl Compare<'_> {
             }
             Delta::Gone { ino } => records::inode_if(self.is, self.volume, *ino)?.is_none_or(|inode| inode.nlink == 0),
             Delta::Name { dir, name, is } => match (records::dirent(self.is, self.volume, *dir, name)?, is) {
-                // They lead to volumes of the site that they are on.
+                // Junction targets are local to each site.
                 (Some(Dirent::Junction(_)), Some(Dirent::Junction(_))) => true,
                 (own, is) => own == *is,
             },
@@ -150,7 +151,7 @@ impl Compare<'_> {
         Ok(found)
     }
 
-    /// Whether two maps hold the same bytes, wherever each is cut into extents.
+    /// Whether two extent lists hold the same data, regardless of where each is split.
     fn same(&mut self, ino: Ino, theirs: Vec<Extent>, ours: Vec<Extent>) -> bool {
         let (mut theirs, mut ours) = (theirs.into_iter(), ours.into_iter());
         let (mut one, mut other) = (theirs.next(), ours.next());
@@ -192,7 +193,7 @@ impl Compare<'_> {
     }
 }
 
-/// Where something is, for people: as far as that can be found out here.
+/// A best-effort path of the item that a delta describes, for messages.
 fn path(is: &dyn View, volume: VolumeId, delta: &Delta) -> Result<String, ViewError> {
     let (mut ino, mut path) = match delta {
         Delta::Name { dir, name, .. } => (*dir, format!("/{}", String::from_utf8_lossy(name.as_bytes()))),

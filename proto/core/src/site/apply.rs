@@ -1,4 +1,4 @@
-//! Applying a [`SiteCommand`]: the only way the site's records change.
+//! Applies a [`SiteCommand`]. This is the only way in which the cluster's records change.
 
 use super::clone;
 use super::loss;
@@ -17,13 +17,12 @@ use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{Overlay, View};
 
-/// Numbers of clients end here: 40 bits.
+/// The exclusive upper bound of client counters, which have 40 bits.
 const CLIENTS_END: u64 = 1 << 40;
-/// View numbers end here: 24 bits.
+/// The exclusive upper bound of view ids, which have 24 bits.
 const VIEWS_END: u32 = 1 << 24;
 
-/// Applies one command to the records of the system group. What is refused may leave changes in `out` that the caller
-/// must throw away.
+/// Applies one command to the cluster group's records. On error, the caller must discard any changes in `out`.
 pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand) -> Result<SiteOutcome, Fail> {
     let head = match (records::head(out)?, command) {
         (Some(head), SiteCommand::Init { site, first, .. }) => return init_again(out, &head, *site, first),
@@ -31,11 +30,13 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
         (None, SiteCommand::Init { site, name, groups, replication, first }) => {
             return init(out, now, *site, name, *groups, *replication, first);
         }
-        (None, _) => return Err(Refusal::NotServed { what: "a site: none has been made here".into() }.into()),
+        (None, _) => {
+            return Err(Refusal::NotServed { what: "a cluster: none has been initialised on this node".into() }.into());
+        }
     };
     let mut next = head.clone();
     let outcome = match command {
-        SiteCommand::Init { .. } => return Err(invalid("the site exists").into()),
+        SiteCommand::Init { .. } => return Err(invalid("the cluster is already initialised").into()),
         SiteCommand::Join(join) => self::join(out, &mut next, join)?,
         SiteCommand::UpdateNode { replica, addr, labels, lost_logs } => {
             update_node(out, &mut next, *replica, addr, labels, *lost_logs)?
@@ -77,13 +78,13 @@ fn init(
     first: &NodeJoin,
 ) -> Result<SiteOutcome, Fail> {
     if site.0 == 0 || site.0 >= 1 << 24 {
-        return Err(invalid("a site id has 24 bits and is not zero").into());
+        return Err(invalid("a cluster id must be a non-zero 24-bit number").into());
     }
     if groups == 0 || groups > 1024 {
-        return Err(invalid("a site has 1 to 1024 groups for volumes").into());
+        return Err(invalid("the number of metadata groups must be 1 to 1024").into());
     }
     if !first.meta {
-        return Err(invalid("the first node must hold meta replicas").into());
+        return Err(invalid("the first node must be a metadata node").into());
     }
     let mut head = SiteHead {
         version: 0,
@@ -101,7 +102,7 @@ fn init(
     for id in (0..=groups).map(GroupId) {
         out.put(keys::site_group(id), codec::encode(&Group { id, replicas: vec![replica] }));
     }
-    // The root volume is of the site itself; its token is never asked for.
+    // The root volume belongs to no tenant, and its idempotency token is never used.
     create_volume(out, &mut head, now, ROOT_VOLUME, replication, 0, TenantId(0))?;
     head.version = 1;
     out.put(keys::site(), codec::encode(&head));
@@ -114,12 +115,12 @@ fn init_again(view: &dyn View, head: &SiteHead, site: SiteId, first: &NodeJoin) 
         Some(node) if head.site == site && node.incarnation == first.incarnation => {
             Ok(SiteOutcome::Joined { node: node.id, site })
         }
-        _ => Err(invalid("another site lives here").into()),
+        _ => Err(invalid("this node already belongs to another cluster").into()),
     }
 }
 
-/// The same life of a folder keeps its number. Another life at the address of a known node is that node after its
-/// folder was lost: it keeps the number too, and the planner replaces what the old life held.
+/// Joining is idempotent for one incarnation. A new incarnation at a known node's address is that node after it lost
+/// its data directory: it keeps the node id, and the planner replaces the replicas of the old incarnation.
 fn join(out: &mut Overlay<'_>, head: &mut SiteHead, join: &NodeJoin) -> Result<SiteOutcome, Fail> {
     let nodes = records::nodes(out)?;
     let known = nodes
@@ -174,7 +175,7 @@ fn update_node(
 ) -> Result<SiteOutcome, Fail> {
     let Some(mut node) = records::node(out, replica.node)?.filter(|node| node.incarnation == replica.incarnation)
     else {
-        return Err(Refusal::WrongRecipient { why: format!("{replica} is no node of this site") }.into());
+        return Err(Refusal::WrongRecipient { why: format!("{replica} is not a node of this cluster") }.into());
     };
     if node.addr != addr || node.labels != *labels || node.lost_logs < lost_logs {
         node.addr = addr.to_owned();
@@ -191,10 +192,10 @@ fn node_status(
     head: &mut SiteHead,
     changes: &[(NodeId, NodeStatus)],
 ) -> Result<SiteOutcome, Fail> {
-    few("changes of nodes", changes.len())?;
+    few("the list of node status changes", changes.len())?;
     for (id, status) in changes {
         let Some(mut node) = records::node(out, *id)? else {
-            return Err(Refusal::WrongRecipient { why: format!("node {id} is not of this site") }.into());
+            return Err(Refusal::WrongRecipient { why: format!("node {id} is not in this cluster") }.into());
         };
         if node.status != *status {
             node.status = *status;
@@ -218,7 +219,7 @@ fn set_group(
     nodes.sort();
     nodes.dedup();
     if replicas.is_empty() || nodes.len() != replicas.len() {
-        return Err(invalid("a group has at least one replica, and one per node").into());
+        return Err(invalid("a group needs at least one replica, and at most one per node").into());
     }
     if known.replicas != replicas {
         out.put(keys::site_group(id), codec::encode(&Group { id, replicas: replicas.to_vec() }));
@@ -228,7 +229,7 @@ fn set_group(
 }
 
 fn set_pgs(out: &mut Overlay<'_>, head: &mut SiteHead, pgs: &[Pg]) -> Result<SiteOutcome, Fail> {
-    few("placement groups", pgs.len())?;
+    few("the list of placement groups", pgs.len())?;
     for pg in pgs {
         let known = records::pg(out, pg.id)?;
         let epoch = known.as_ref().map_or(PgEpoch(0), |known| known.epoch);
@@ -239,7 +240,7 @@ fn set_pgs(out: &mut Overlay<'_>, head: &mut SiteHead, pgs: &[Pg]) -> Result<Sit
         nodes.sort();
         nodes.dedup();
         if nodes.is_empty() || nodes.len() != pg.members.len() || !(1..=MAX_REPLICATION).contains(&pg.factor) {
-            return Err(invalid("a placement group has a factor of 1 to 3 and each member once").into());
+            return Err(invalid("a placement group needs a replication factor of 1 to 3 and distinct members").into());
         }
         let past = records::past(out, pg.id)?.unwrap_or_else(|| PgPast { pg: pg.id, ..PgPast::default() });
         out.put(keys::site_past(pg.id), codec::encode(&past.then(pg)));
@@ -259,7 +260,7 @@ fn create_volume(
     tenant: TenantId,
 ) -> Result<SiteOutcome, Fail> {
     if !(1..=MAX_REPLICATION).contains(&replication) {
-        return Err(invalid("a volume keeps 1 to 3 copies").into());
+        return Err(invalid("the replication factor must be 1 to 3").into());
     }
     if let Some(known) = volume_of_name(out, name, token)? {
         return Ok(SiteOutcome::Volume(known));
@@ -271,7 +272,7 @@ fn create_volume(
         .map(|group| group.id)
         .filter(|group| *group != GroupId::SYSTEM)
         .min_by_key(|group| (load(*group), *group))
-        .ok_or_else(|| Refusal::NotServed { what: "volumes: the site has no group for them".into() })?;
+        .ok_or_else(|| Refusal::NotServed { what: "volumes: the cluster has no metadata group for them".into() })?;
     let space = SpaceId(head.next_space);
     let name = name.to_owned();
     let like = Volume { name, space, group, replication, tenant, created: now, token, ..Volume::default() };
@@ -280,7 +281,8 @@ fn create_volume(
     Ok(SiteOutcome::Volume(made))
 }
 
-/// The volume that was made under a name with the same token, if the name is taken.
+/// Checks a new volume's name. Returns the existing volume if this is a retry with the same token, and fails if the
+/// name is otherwise taken.
 pub(super) fn volume_of_name(view: &dyn View, name: &str, token: u64) -> Result<Option<Volume>, Fail> {
     Name::parse(name.as_bytes().to_vec())?;
     let known = records::volumes(view)?.into_iter().find(|volume| volume.name == name && !volume.deleting);
@@ -292,10 +294,10 @@ pub(super) fn volume_of_name(view: &dyn View, name: &str, token: u64) -> Result<
     }
 }
 
-/// Adds a volume like this one, with numbers of its own and no records yet.
+/// Adds a volume based on `like`, with new ids and marked as not ready.
 pub(super) fn add_volume(out: &mut Overlay<'_>, head: &mut SiteHead, like: Volume) -> Result<Volume, Fail> {
     if head.next_view >= VIEWS_END {
-        return Err(Refusal::NoSpace { why: "all view numbers are used up".into() }.into());
+        return Err(Refusal::NoSpace { why: "view ids are exhausted".into() }.into());
     }
     let volume = Volume {
         id: VolumeId(head.next_volume),
@@ -329,10 +331,10 @@ fn delete_volume(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Re
         return Err(Refusal::NoVolume { what: id.to_string() }.into());
     };
     if volume.name == ROOT_VOLUME && !volume.deleting {
-        return Err(invalid("the root volume is not deleted").into());
+        return Err(invalid("the root volume cannot be deleted").into());
     }
     if !volume.ready {
-        // Its group may yet be making its records.
+        // Its group may still be creating its records.
         return Err(Refusal::Busy { retry_after_ms: 200 }.into());
     }
     if !volume.deleting {
@@ -344,7 +346,7 @@ fn delete_volume(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Re
 }
 
 fn volume_gone(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Result<SiteOutcome, Fail> {
-    // A clone whose snapshot was deleted before it was made never comes to be.
+    // A clone whose snapshot was deleted before the clone was created never becomes ready.
     if records::volume(out, id)?.is_some_and(|volume| volume.deleting || !volume.ready && volume.origin.is_some()) {
         out.remove(keys::site_volume(id));
         head.version += 1;
@@ -352,20 +354,20 @@ fn volume_gone(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Resu
     Ok(SiteOutcome::Done)
 }
 
-/// Client ids are no part of the map, so its version stays.
+/// Client ids are not part of the cluster map, so its version does not change.
 fn client_ids(head: &mut SiteHead, count: u32) -> Result<SiteOutcome, Fail> {
     if count == 0 || count > MAX_CLIENT_IDS {
-        return Err(invalid("client ids are handed out 1 to 1024 at a time").into());
+        return Err(invalid("the number of client ids requested must be 1 to 1024").into());
     }
     let first = head.next_client;
     if first + u64::from(count) > CLIENTS_END {
-        return Err(Refusal::NoSpace { why: "all client ids are used up".into() }.into());
+        return Err(Refusal::NoSpace { why: "client ids are exhausted".into() }.into());
     }
     head.next_client += u64::from(count);
     Ok(SiteOutcome::ClientIds { site: head.site, first, count })
 }
 
-/// Bounds what one command changes.
+/// Limits the number of records that one command changes.
 fn few(what: &str, count: usize) -> Result<(), Refusal> {
     let limit = MAX_CHANGES / 2;
     if count <= limit {

@@ -1,4 +1,4 @@
-//! Volumes that are made of others, and volumes that change places.
+//! Creation and promotion of clones in the cluster map.
 
 use super::apply::{add_volume, invalid, volume_of_name};
 use super::records::{self, SiteHead};
@@ -12,7 +12,7 @@ use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{Overlay, View};
 
-/// Names a volume that will begin as a snapshot of another one: it shares that one's chunks, and so its space.
+/// Registers a clone of a snapshot. The clone shares its origin's chunks, and therefore its space.
 pub(super) fn clone(
     out: &mut Overlay<'_>,
     head: &mut SiteHead,
@@ -30,8 +30,8 @@ pub(super) fn clone(
     Ok(SiteOutcome::Volume(made))
 }
 
-/// A volume gets a name and the place in the namespace that goes with it, and whoever had them gets its own, all in this one
-/// entry: who comes by the name or the path finds the other one from now on. Repeating it changes nothing.
+/// Atomically swaps the names and slots of `volume` and the volume called `name`, so that this name and its path
+/// resolve to `volume` from now on. Idempotent.
 pub(super) fn promote(
     out: &mut Overlay<'_>,
     head: &mut SiteHead,
@@ -46,10 +46,10 @@ pub(super) fn promote(
     let there = there.ok_or_else(|| Refusal::NoVolume { what: name.to_owned() })?;
     let there = usable(out, there.id)?;
     if volume.space != there.space {
-        return Err(invalid(&format!("{} and {name} are not cloned from one another", volume.name)).into());
+        return Err(invalid(&format!("volumes {} and {name} are not related by cloning", volume.name)).into());
     }
     if [&volume, &there].iter().any(|volume| volume.name == ROOT_VOLUME) {
-        return Err(invalid("the root volume stays where it is: every mount holds on to it").into());
+        return Err(invalid("the root volume cannot be swapped with a clone: every mount uses it").into());
     }
     let promoted = Volume { name: there.name.clone(), slot: there.slot, ..volume.clone() };
     let former = Volume { name: volume.name, slot: volume.slot, ..there };
@@ -60,7 +60,7 @@ pub(super) fn promote(
     Ok(SiteOutcome::Done)
 }
 
-/// A volume that is there, with its records.
+/// Looks up a volume that is ready and not being deleted.
 fn usable(view: &dyn View, id: VolumeId) -> Result<Volume, Fail> {
     match records::volume(view, id)? {
         None => Err(Refusal::NoVolume { what: id.to_string() }.into()),

@@ -1,8 +1,8 @@
-//! A site whose majority is lost for good, and that goes on from what one node has.
+//! Forced recovery from a permanent loss of quorum, using the state of one surviving node.
 //!
-//! Whatever the others had beyond that is gone: entries that were acknowledged, and with them numbers that were handed
-//! out and placement that was changed. Nothing of it may be taken for something of the time after. So every meta node is
-//! another member of its groups from now on, and every number and version goes on far beyond what can have been lost.
+//! Entries that only the lost nodes had are gone, even if acknowledged, and with them id allocations and placement
+//! changes. None of these may be confused with later state. Every metadata node therefore gets a new Raft identity, and
+//! every id and version skips far beyond anything that can have been lost.
 
 use super::apply::invalid;
 use super::records::{self, SiteHead};
@@ -13,14 +13,14 @@ use crate::keys;
 use crate::namespace::fail::Fail;
 use crate::view::Overlay;
 
-/// Versions, epochs and client ids that are passed over.
+/// The number of versions, epochs, client ids and user ids to skip.
 const MANY: u64 = 1 << 20;
-/// Volumes, and what is counted with them; nodes.
+/// The number of volume, space, slot, view and node ids to skip.
 const SOME: u32 = 64;
-/// Logs: a node that gave one up may have said so in an entry that is lost.
+/// The amount to add to a node's `lost_logs`, since a lost entry may have increased it.
 const LOGS: u32 = 8;
 
-/// The site goes on alone with `survivor`, which is the member of its groups that has given up so many logs.
+/// Continues the cluster from `survivor` alone, whose count of discarded logs becomes `lost_logs`.
 pub(super) fn accept(
     out: &mut Overlay<'_>,
     head: &mut SiteHead,
@@ -29,7 +29,7 @@ pub(super) fn accept(
 ) -> Result<SiteOutcome, Fail> {
     let nodes = records::nodes(out)?;
     if !nodes.iter().any(|node| node.meta && node.replica() == survivor) {
-        return Err(invalid(&format!("{survivor} holds no metadata of this site")).into());
+        return Err(invalid(&format!("{survivor} is not a metadata node of this cluster")).into());
     }
     for mut node in nodes.into_iter().filter(|node| node.meta) {
         node.lost_logs = if node.replica() == survivor { lost_logs } else { node.lost_logs.saturating_add(LOGS) };
@@ -37,7 +37,7 @@ pub(super) fn accept(
     }
     let later = |epoch: PgEpoch| PgEpoch(epoch.0 + MANY);
     for pg in records::pgs(out)? {
-        // Who has what stays as it is known.
+        // Shift the history too, which preserves the knowledge of which members are complete.
         if let Some(PgPast { pg, took, served }) = records::past(out, pg.id)? {
             let served = served.into_iter().map(|(replica, epoch)| (replica, later(epoch))).collect();
             out.put(keys::site_past(pg), codec::encode(&PgPast { pg, took: later(took), served }));
@@ -45,7 +45,7 @@ pub(super) fn accept(
         out.put(keys::site_pg(pg.id), codec::encode(&Pg { epoch: later(pg.epoch), ..pg }));
     }
     if let Some(mut record) = trust::record(out)? {
-        // Nodes that ran on may have heard more, and users that are forgotten here still have certificates.
+        // Surviving nodes may have seen later versions, and users created in lost entries still have certificates.
         record.version += MANY;
         record.next_user += MANY;
         out.put(keys::site_trust(), codec::encode(&record));

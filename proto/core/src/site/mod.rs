@@ -1,4 +1,4 @@
-//! What the system group keeps: nodes, groups, volumes, spaces, placement, client ids.
+//! The state of the cluster group: nodes, metadata groups, volumes, spaces, placement groups and client ids.
 
 mod apply;
 mod clone;
@@ -21,284 +21,281 @@ use crate::namespace::clone::Origin;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 
-/// A change of what the system group keeps.
+/// A command that changes the cluster group's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SiteCommand {
-    /// The first entry of a site: its id, its first node, its groups (all on that node), the root volume (not ready).
-    /// Repeating it changes nothing. `Joined`.
+    /// Initialises a cluster: its id, its first node, its groups (all on that node) and the root volume (not yet
+    /// ready). Idempotent. Returns `Joined`.
     Init {
-        /// The site.
+        /// The cluster's id.
         site: SiteId,
-        /// What people call it.
+        /// The cluster's name.
         name: String,
-        /// How many meta groups for volumes, 1..=n.
+        /// The number of metadata groups for volumes, numbered 1..=n.
         groups: u32,
-        /// Copies of each chunk of the root volume, 1 to 3.
+        /// The root volume's replication factor, 1 to 3.
         replication: u8,
-        /// Its first node, which gets id 1.
+        /// The first node, which gets id 1.
         first: NodeJoin,
     },
-    /// A data folder asks in. The same incarnation gets the same id again. `Joined`.
+    /// Adds a node. The same incarnation always gets the same id. Returns `Joined`.
     Join(NodeJoin),
-    /// A node's address changed (it was restarted with another configuration), or it gave up a damaged log. `Done`.
+    /// Updates a node that restarted with a new address or labels, or discarded a corrupt log. Returns `Done`.
     UpdateNode {
-        /// Which life of which node.
+        /// The node and its incarnation.
         replica: ReplicaId,
-        /// Its address now, `host:port`.
+        /// Its current address, as `host:port`.
         addr: String,
-        /// Where its machine stands now.
+        /// Its current failure domain labels.
         labels: Labels,
-        /// How many logs it gave up. A lower number than before changes nothing.
+        /// The number of logs that it has discarded. A lower value than the recorded one is ignored.
         lost_logs: u32,
     },
-    /// Nodes came or went. `Done`.
+    /// Changes the status of nodes. Returns `Done`.
     NodeStatus {
-        /// New status of each.
+        /// The new status of each node.
         changes: Vec<(NodeId, NodeStatus)>,
     },
-    /// Who should hold replicas of a group. `Done`.
+    /// Sets the desired replicas of a metadata group. Returns `Done`.
     SetGroup {
-        /// Which.
+        /// The group.
         group: GroupId,
-        /// All of them.
+        /// The complete list of replicas.
         replicas: Vec<ReplicaId>,
     },
-    /// New or changed placement groups. Each must have an epoch one above the record's (1 for a new one), else the
-    /// whole command is refused. `Done`.
+    /// Creates or updates placement groups. Each epoch must be exactly one above the recorded one (1 for a new group),
+    /// or the whole command is rejected. Returns `Done`.
     SetPgs {
         /// The new records.
         pgs: Vec<Pg>,
     },
-    /// Names a new volume. Its group makes its records next, then [`SiteCommand::VolumeReady`]. Repeating it with the
-    /// same token gives the same volume. `Volume`.
+    /// Registers a new volume. Its group then creates its records, followed by [`SiteCommand::VolumeReady`]. A retry
+    /// with the same token returns the same volume. Returns `Volume`.
     CreateVolume {
-        /// Unique in the site.
+        /// The name, unique in the cluster.
         name: String,
-        /// Copies of each chunk, 1 to 3.
+        /// The replication factor, 1 to 3.
         replication: u8,
-        /// Random number of the asker.
+        /// A random idempotency token.
         token: u64,
-        /// Whose.
+        /// The owning tenant.
         tenant: TenantId,
     },
-    /// Names a volume that is to begin as a snapshot of another one, as [`SiteCommand::CreateVolume`] names an empty one.
-    /// `Volume`.
+    /// Like [`SiteCommand::CreateVolume`], but registers a clone of a snapshot. Returns `Volume`.
     CloneVolume {
-        /// Unique in the site.
+        /// The name, unique in the cluster.
         name: String,
         /// The snapshot.
         from: Origin,
-        /// Random number of the asker.
+        /// A random idempotency token.
         token: u64,
     },
-    /// A volume gets the name and the slot of another one that is cloned from it or it from that, and that one gets its
-    /// own. Repeating it changes nothing. `Done`.
+    /// Swaps the names and slots of two volumes that are related by cloning. Idempotent. Returns `Done`.
     PromoteVolume {
-        /// Which.
+        /// The volume to promote.
         volume: VolumeId,
-        /// The other's name.
+        /// The name of the other volume.
         name: String,
     },
-    /// Begins to delete a volume: its name is free, its group removes its records next, then
-    /// [`SiteCommand::VolumeGone`]. Not the root volume. Repeating it changes nothing. `Done`.
+    /// Starts deleting a volume other than the root volume, and frees its name. Its group then removes its records,
+    /// followed by [`SiteCommand::VolumeGone`]. Idempotent. Returns `Done`.
     DeleteVolume {
-        /// Which.
+        /// The volume.
         volume: VolumeId,
     },
-    /// The records of a volume that is being deleted are gone, or those of a clone can't be made. `Done`.
+    /// Reports that a deleted volume's records are removed, or that a clone could not be created. Returns `Done`.
     VolumeGone {
-        /// Which.
+        /// The volume.
         volume: VolumeId,
     },
-    /// The volume's records are there. `Done`.
+    /// Reports that a volume's records exist. Returns `Done`.
     VolumeReady {
-        /// Which.
+        /// The volume.
         volume: VolumeId,
     },
-    /// Hands out client ids. `ClientIds`.
+    /// Allocates client ids. Returns `ClientIds`.
     ClientIds {
-        /// How many.
+        /// The number of ids.
         count: u32,
     },
-    /// A node is to be emptied, or no longer. `Done`.
+    /// Starts or cancels the drain of a node. Returns `Done`.
     DrainNode {
-        /// Which.
+        /// The node.
         node: NodeId,
-        /// Whether it is to be emptied.
+        /// True to start, false to cancel.
         on: bool,
     },
-    /// A node is gone for good: the site forgets it. Refused while it holds anything. `Done`.
+    /// Permanently removes a node from the cluster. Rejected while the node holds any replica. Returns `Done`.
     RemoveNode {
-        /// Which.
+        /// The node.
         node: NodeId,
-        /// Also where it is away and holds replicas, or placement groups with one copy: those are lost with it.
+        /// Remove a node that is down even if it holds replicas. Its placement groups with a single copy are lost.
         force: bool,
     },
-    /// A change of whom the site trusts. `Trust`.
+    /// Changes the cluster's CAs, users, tokens or keys. Returns `Trust`.
     Trust(trust::TrustCommand),
-    /// A change of which other sites it trusts. `Done`.
+    /// Changes the trusted peer sites. Returns `Done`.
     Peer(peers::PeerCommand),
-    /// The majority of the nodes with metadata is lost for good, and the site goes on from what one of them has. Written
-    /// into the log of that node while it does not run. `Done`.
+    /// Recovers from the permanent loss of a majority of the metadata nodes, using the state of one survivor. Written
+    /// offline into that node's log. Returns `Done`.
     AcceptLoss {
-        /// The one that is left.
+        /// The surviving node.
         survivor: ReplicaId,
-        /// How many logs it has given up from now on, as [`Node::lost_logs`]; the others count as if each had given up some more.
+        /// The survivor's new [`Node::lost_logs`]. The counts of the other metadata nodes are increased too.
         lost_logs: u32,
     },
 }
 
-/// What came of a [`SiteCommand`].
+/// The result of a [`SiteCommand`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SiteOutcome {
-    /// Done.
+    /// Success, with no data.
     Done,
-    /// The node's id and the site's.
+    /// The node is a member of the cluster.
     Joined {
-        /// The node.
+        /// The node's id.
         node: NodeId,
-        /// The site.
+        /// The cluster's id.
         site: SiteId,
     },
     /// The volume as recorded.
     Volume(Volume),
-    /// Counters `first..first + count` are the caller's.
+    /// The client counters `first..first + count` are allocated to the caller.
     ClientIds {
-        /// The site.
+        /// The cluster's id.
         site: SiteId,
-        /// First counter.
+        /// The first counter.
         first: u64,
-        /// How many.
+        /// The number of counters.
         count: u32,
     },
-    /// Of a change of trust.
+    /// The result of a trust command.
     Trust(trust::TrustOutcome),
 }
 
-/// What a data folder says when it asks in.
+/// A node's request to join the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeJoin {
-    /// The life of the folder.
+    /// The incarnation of its data directory.
     pub incarnation: Incarnation,
-    /// Where its node answers, `host:port`.
+    /// Its address, as `host:port`.
     pub addr: String,
-    /// Holds meta replicas.
+    /// Whether it hosts metadata replicas.
     pub meta: bool,
-    /// Holds chunks.
+    /// Whether it stores chunks.
     pub chunk: bool,
 }
 
-/// Where a node's machine stands: what may fail together with others. An empty label says that it is not known.
+/// A node's failure domains. An empty label means unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Labels {
     /// The machine.
     pub host: String,
-    /// The rack it is in.
+    /// The rack.
     pub rack: String,
     /// The zone, room or building.
     pub zone: String,
 }
 
-/// A node of the site.
+/// A node of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     /// Its id.
     pub id: NodeId,
-    /// The life of its data folder.
+    /// The incarnation of its data directory.
     pub incarnation: Incarnation,
-    /// Where it answers, `host:port`.
+    /// Its address, as `host:port`.
     pub addr: String,
-    /// Holds meta replicas.
+    /// Whether it hosts metadata replicas.
     pub meta: bool,
-    /// Holds chunks.
+    /// Whether it stores chunks.
     pub chunk: bool,
-    /// Whether it is there.
+    /// Its liveness and disk status.
     pub status: NodeStatus,
-    /// Where its machine stands.
+    /// Its failure domains.
     pub labels: Labels,
-    /// Whether it is to be emptied: it gets nothing new, and what it holds moves away.
+    /// Whether it is draining: it gets no new replicas, and its existing ones move to other nodes.
     pub draining: bool,
-    /// How many damaged logs this life of its folder gave up, with all votes in them.
+    /// The number of corrupt Raft logs, including their votes, that this incarnation has discarded.
     pub lost_logs: u32,
 }
 
 impl Node {
-    /// The node in its present life.
+    /// The node's current incarnation.
     pub fn replica(&self) -> ReplicaId {
         ReplicaId { node: self.id, incarnation: self.incarnation }
     }
 
-    /// The node as a member of meta groups: another one after each log that it gave up.
+    /// The node's identity in metadata groups, which changes with each discarded log.
     pub fn meta_replica(&self) -> ReplicaId {
         self.replica().after_lost_logs(self.lost_logs)
     }
 }
 
-/// Whether a node is there.
+/// A node's liveness and disk status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NodeStatus {
-    /// It sends heartbeats.
+    /// The node sends heartbeats.
     #[default]
     Up,
-    /// Its lease ran out without one.
+    /// Down: its lease expired without a heartbeat.
     Away,
-    /// It sends heartbeats but takes no new chunks: its disk is full.
+    /// Up, but accepts no new chunks because its disk is full.
     Full,
-    /// It sends heartbeats but takes no new chunks: its disk failed.
+    /// Up, but accepts no new chunks because its disk has failed.
     Failed,
-    /// It sends heartbeats, and its disk is so full that what is left is kept for removals: neither chunks nor records may
-    /// grow there.
+    /// Up, but critically full: the remaining space is reserved for deletions, so neither chunks nor metadata may grow.
     Packed,
 }
 
 impl NodeStatus {
-    /// Whether the node is there and takes no new chunks all the same.
+    /// Whether the node is up but accepts no new chunks.
     pub fn is_closed(self) -> bool {
         matches!(self, NodeStatus::Full | NodeStatus::Failed | NodeStatus::Packed)
     }
 }
 
-/// A meta group.
+/// A metadata group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     /// Its id.
     pub id: GroupId,
-    /// Who should hold replicas of it. Membership of the Raft group follows.
+    /// The desired replicas. The Raft membership converges to this list.
     pub replicas: Vec<ReplicaId>,
 }
 
-/// A volume as the site knows it.
+/// A volume's entry in the cluster map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Volume {
     /// Its id.
     pub id: VolumeId,
-    /// Its name, unique in the site.
+    /// Its name, unique in the cluster.
     pub name: String,
     /// Its space.
     pub space: SpaceId,
-    /// The group its space lives in.
+    /// The metadata group that hosts its space.
     pub group: GroupId,
-    /// The slot that holds it.
+    /// The slot that it occupies.
     pub slot: SlotId,
     /// The high bits of its inode numbers on mounts.
     pub view: ViewId,
-    /// Copies of each chunk.
+    /// The replication factor of its chunks.
     pub replication: u8,
-    /// Whose.
+    /// The owning tenant.
     pub tenant: TenantId,
-    /// When it was named.
+    /// When it was registered.
     pub created: Timestamp,
-    /// Whether its records are there.
+    /// Whether its group has created its records.
     pub ready: bool,
-    /// The asker's random number.
+    /// The idempotency token of the request that created it.
     pub token: u64,
-    /// It is being deleted: its name is free, its files are no more, its records are being removed.
+    /// Whether it is being deleted: its name is free, its files are inaccessible, and its records are being removed.
     pub deleting: bool,
-    /// What it began as, if it was cloned. Whether it rests on that still its group knows.
+    /// The snapshot that it was cloned from, if any. Only its group knows whether it has been flattened since.
     pub origin: Option<Origin>,
 }
 
-/// The root volume's name: what `weft mount` shows, with the other volumes at junctions in it.
+/// The name of the root volume, which `weft mount` shows. Other volumes appear at junctions in it.
 pub const ROOT_VOLUME: &str = "root";
 
 /// A placement group.
@@ -306,11 +303,11 @@ pub const ROOT_VOLUME: &str = "root";
 pub struct Pg {
     /// Its id.
     pub id: PgId,
-    /// For volumes with this replication factor.
+    /// The replication factor of the volumes that use it.
     pub factor: u8,
-    /// Version of the member list.
+    /// The version of the member list.
     pub epoch: PgEpoch,
-    /// Chunk servers that hold its chunks; in order, the first serving one is asked first.
+    /// The chunk servers that store its chunks. Clients try the first serving member first.
     pub members: Vec<PgMember>,
 }
 
@@ -319,46 +316,47 @@ pub struct Pg {
 pub struct PgMember {
     /// The server.
     pub replica: ReplicaId,
-    /// What it can be counted on for.
+    /// Its state in this placement group.
     pub state: MemberState,
 }
 
-/// What a member of a placement group can be counted on for.
+/// The state of a placement group member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    /// Has every chunk of the group and takes new ones.
+    /// Has every chunk of the group and accepts new ones.
     Serving,
-    /// Not there; writes go on without it.
+    /// Down; writes proceed without it.
     Away,
-    /// Was away or is new: takes new chunks, but lacks some that were written before.
+    /// Backfilling after being down or newly added: accepts new chunks, but lacks some older ones.
     Behind,
-    /// Is to go, or its disk takes nothing: takes and acknowledges no chunk at this epoch. Once it has adopted the epoch it
-    /// is no member any more, or behind when its disk takes chunks again. What was there before is still there to be read,
-    /// and is deleted like anywhere else.
+    /// Draining out, or its disk accepts no writes: it stores and acknowledges no chunk at this epoch. Once it has
+    /// adopted the epoch it is removed, or starts backfilling when its disk accepts chunks again. Its existing chunks
+    /// can still be read and deleted.
     Leaving,
 }
 
 impl MemberState {
-    /// Whether a chunk is acknowledged only once this member has it too.
+    /// Whether a write must reach this member before it is acknowledged.
     pub fn is_live(self) -> bool {
         matches!(self, MemberState::Serving | MemberState::Behind)
     }
 }
 
-/// What the members of a placement group have seen: whoever plans needs it when all who served are lost. Kept by what
-/// applies [`SiteCommand::SetPgs`], so it can't be left out.
+/// The membership history of a placement group, which the planner needs when all serving members are lost. Applying
+/// [`SiteCommand::SetPgs`] updates it, so it is always complete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PgPast {
-    /// Which.
+    /// The placement group.
     pub pg: PgId,
-    /// The last epoch at which a chunk can have been acknowledged: there were enough live members.
+    /// The last epoch with enough live members to acknowledge a write.
     pub took: PgEpoch,
-    /// Of each member that ever served, the last epoch at which it did. Everything acknowledged up to then is there.
+    /// For each member that has ever served, the last epoch at which it did. It has every chunk acknowledged up to that
+    /// epoch.
     pub served: Vec<(ReplicaId, PgEpoch)>,
 }
 
 impl PgPast {
-    /// The past with one more epoch.
+    /// The history extended by the new epoch `pg`.
     #[must_use]
     pub fn then(&self, pg: &Pg) -> PgPast {
         let live = pg.members.iter().filter(|member| member.state.is_live()).count();
@@ -379,52 +377,54 @@ impl PgPast {
     }
 }
 
-/// Copies without which no chunk is acknowledged.
+/// The minimum number of copies needed to acknowledge a write.
 pub fn fewest(factor: u8) -> usize {
     usize::from(factor.min(2))
 }
 
-/// The whole of it, as nodes and clients hold it: a small site fits into one message.
+/// The cluster map, which every node and client caches. For a small cluster it fits into one message. Also available as
+/// [`ClusterMap`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiteMap {
-    /// Rises with every change; a larger one is newer.
+    /// Increases with every change.
     pub version: u64,
-    /// The site.
+    /// The cluster's id.
     pub site: SiteId,
-    /// What people call it.
+    /// The cluster's name.
     pub name: String,
-    /// By id.
+    /// The nodes, sorted by id.
     pub nodes: Vec<Node>,
-    /// By id.
+    /// The metadata groups, sorted by id.
     pub groups: Vec<Group>,
-    /// By id.
+    /// The volumes, sorted by id.
     pub volumes: Vec<Volume>,
-    /// By id.
+    /// The placement groups, sorted by id.
     pub pgs: Vec<Pg>,
-    /// By id of the placement group.
+    /// The placement groups' histories, sorted by id.
     pub pasts: Vec<PgPast>,
-    /// Other sites, by id.
+    /// The trusted peer sites, sorted by id.
     pub peers: Vec<peers::PeerSite>,
 }
 
 impl SiteMap {
-    /// Whether the records of a group may grow: the disks of a majority of its voters are not packed. `known` tells of nodes of
-    /// which more is known than the site has heard.
+    /// Whether a group's records may grow, which requires a majority of voters that are not critically full. `known`
+    /// overrides the map for nodes about which the caller has newer information.
     pub fn may_grow(&self, voters: &[ReplicaId], known: impl Fn(NodeId) -> Option<bool>) -> bool {
         let said = |id: NodeId| self.nodes.iter().any(|node| node.id == id && node.status == NodeStatus::Packed);
         let packed = voters.iter().filter(|voter| known(voter.node).unwrap_or_else(|| said(voter.node))).count();
         packed == 0 || 2 * (voters.len() - packed) > voters.len()
     }
 
-    /// The first live member of a placement group whose disk takes no chunks: until it is called out, the group takes none.
+    /// The first live member of a placement group whose disk accepts no chunks. The group accepts no writes until that
+    /// member is marked as leaving.
     pub fn closed_member(&self, pg: &Pg) -> Option<&Node> {
         let live = pg.members.iter().filter(|member| member.state.is_live());
         live.filter_map(|member| self.nodes.iter().find(|node| node.replica() == member.replica))
             .find(|node| node.status.is_closed())
     }
 
-    /// Why no chunk can be stored in so many copies, if disks that are full or failed are the reason. `None` also while it is
-    /// a matter of time: enough members of some group have room, and the others are called out, or come back.
+    /// The error to report if full or failed disks prevent storing `factor` copies. `None` also if the problem is
+    /// transient: some group has enough members with free space, and the rest will be marked as leaving or come back.
     pub fn no_room(&self, factor: u8) -> Option<Refusal> {
         let may_take = |pg: &Pg| {
             let members = pg.members.iter();
@@ -441,12 +441,14 @@ impl SiteMap {
             return None;
         }
         let names = names.join(", ");
-        // Where both are so, room is what can be made at once.
+        // With both full and failed disks, report the lack of space, which is quicker to fix.
         Some(match closed.iter().any(|node| node.status != NodeStatus::Failed) {
-            true => {
-                Refusal::NoSpace { why: format!("the disks of node {names} take no chunks, too few others are left") }
+            true => Refusal::NoSpace {
+                why: format!("too few nodes can accept chunks (full or failed disks on node {names})"),
+            },
+            false => {
+                Refusal::DiskFailed { why: format!("too few nodes can accept chunks (failed disks on node {names})") }
             }
-            false => Refusal::DiskFailed { why: format!("the disks of node {names} failed, too few others are left") },
         })
     }
 }

@@ -1,7 +1,7 @@
-//! Other sites that this one trusts: what they prove with who they are, and where they answer.
+//! Trusted peer sites: their CA certificates and addresses.
 //!
-//! Trust is given one way. Where both sites have each other's card, either may mirror volumes of the other, and whoever can
-//! reach the other dials.
+//! Trust is one-way. Once two sites have each other's trust bundle, either may mirror the other's volumes, and either
+//! may open the connection.
 
 use bytes::Bytes;
 
@@ -15,42 +15,43 @@ use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 
-/// Sites that are trusted at a time.
+/// The maximum number of trusted sites.
 pub const MAX_PEERS: usize = 64;
-/// Authorities, addresses and volumes that one of them has at the most.
+/// The maximum number of CAs, of addresses and of allowed volumes for one peer.
 const MAX_EACH: usize = 64;
-/// Bytes of one of these.
+/// The maximum length in bytes of each of these.
 const MAX_LEN: usize = 8192;
 
-/// Another site.
+/// A trusted peer site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerSite {
-    /// Which.
+    /// The peer's id.
     pub site: SiteId,
-    /// What this site calls it.
+    /// The local name of the peer.
     pub name: String,
-    /// Certificates of its authorities, DER.
+    /// Its CA certificates, in DER.
     pub authorities: Vec<Bytes>,
-    /// Where its nodes answer, `host:port`; empty: it calls.
+    /// The addresses of its nodes, as `host:port`; empty if only the peer opens connections.
     pub addrs: Vec<String>,
-    /// This site keeps a connection to it, for what it wants from here: for sites that can't be reached from outside.
+    /// Whether this site keeps an outbound connection open for the peer's requests. For sites that accept no inbound
+    /// connections.
     pub call: bool,
-    /// Names of the volumes that it may mirror; empty: all.
+    /// The names of the volumes that the peer may mirror; empty for all.
     pub only: Vec<String>,
 }
 
-/// A change of whom this site trusts.
+/// A command that changes the trusted peer sites.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerCommand {
-    /// The authority with which a site in plain text proves to others who it is. The first one stays.
+    /// Sets the CA with which a plaintext cluster authenticates to its peers. Ignored if one is already set.
     Face(Authority),
-    /// Trusts a site, or knows it anew.
+    /// Adds or updates a peer.
     Trust(PeerSite),
-    /// Trusts it no more.
+    /// Removes a peer.
     Forget(SiteId),
 }
 
-/// The authority of a site in plain text, if it needed one.
+/// The CA with which a plaintext cluster authenticates to its peers, if it has created one.
 ///
 /// # Errors
 /// The store failed.
@@ -77,26 +78,39 @@ pub(super) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCo
             let many =
                 [peer.authorities.len(), peer.addrs.len(), peer.only.len()].into_iter().any(|len| len > MAX_EACH);
             if peer.authorities.is_empty() || many || lens.max().unwrap_or(0) > MAX_LEN {
-                return Err(invalid("no such site can be").into());
+                return Err(invalid(
+                    "the peer site has no CA certificate, or too many or too long certificates, addresses or \
+                 volume names",
+                )
+                .into());
             }
             if peer.site == head.site {
-                return Err(invalid("it is this very site").into());
+                return Err(invalid("a site cannot be its own peer").into());
             }
             if peer.name.is_empty() || peer.name.len() > 64 || peer.name.contains([':', '/']) {
-                return Err(invalid("a site is called by 1 to 64 bytes without `:` and `/`: --as NAME").into());
+                return Err(invalid(
+                    "a site name must be 1 to 64 bytes long, without `:` or `/`: choose one with --as NAME",
+                )
+                .into());
             }
             if known.iter().any(|other| other.name == peer.name && other.site != peer.site) {
-                return Err(invalid(&format!("another site is called {} here: --as NAME", peer.name)).into());
+                return Err(invalid(&format!(
+                    "another trusted site is already named {}: choose a different name with --as NAME",
+                    peer.name
+                ))
+                .into());
             }
             let fresh = known.iter().all(|other| other.site != peer.site);
             if fresh && known.len() >= MAX_PEERS {
-                return Err(Refusal::NoSpace { why: format!("{MAX_PEERS} sites are trusted") }.into());
+                return Err(
+                    Refusal::NoSpace { why: format!("the limit of {MAX_PEERS} trusted sites is reached") }.into()
+                );
             }
             out.put(keys::site_peer(peer.site), codec::encode(peer));
         }
         PeerCommand::Forget(site) => {
             if !all(out)?.iter().any(|known| known.site == *site) {
-                return Err(invalid("that site is not trusted here").into());
+                return Err(invalid("that site is not trusted").into());
             }
             out.remove(keys::site_peer(*site));
         }

@@ -1,4 +1,4 @@
-//! The records of the system group, and the map made of them.
+//! The cluster group's records, and the cluster map built from them.
 
 use std::ops::ControlFlow;
 
@@ -11,7 +11,7 @@ use crate::ids::{GroupId, NodeId, PgId, SiteId, VolumeId};
 use crate::keys;
 use crate::view::{View, ViewError};
 
-/// The site's own record: its name and the next of every number it hands out.
+/// The cluster's head record: its name and its id counters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SiteHead {
     /// As in [`SiteMap::version`].
@@ -26,7 +26,7 @@ pub(crate) struct SiteHead {
     pub(crate) next_client: u64,
 }
 
-/// The whole of what the system group keeps. Empty, with version 0, before the site is made.
+/// Builds the cluster map. It is empty, with version 0, before the cluster is initialised.
 ///
 /// # Errors
 /// The store failed, or a record does not decode.

@@ -1,7 +1,7 @@
-//! Nodes that go for good: emptied first, then forgotten.
+//! Draining and permanently removing nodes.
 //!
-//! What always holds: no placement group of more than one copy loses the last member that has everything, and no meta
-//! group its last replica.
+//! Invariants: a placement group with more than one copy never loses its last complete member, and a metadata group
+//! never loses its last replica.
 
 use super::apply::invalid;
 use super::plan::lacks_nothing;
@@ -24,13 +24,11 @@ pub(super) fn drain(out: &mut Overlay<'_>, head: &mut SiteHead, id: NodeId, on: 
     Ok(SiteOutcome::Done)
 }
 
-/// Asked again after it is done, it says that there is no such node.
+/// Not idempotent: a retry after success reports an unknown node.
 pub(super) fn remove(out: &mut Overlay<'_>, head: &mut SiteHead, id: NodeId, force: bool) -> Result<SiteOutcome, Fail> {
     let Some(node) = records::node(out, id)? else { return Err(unknown(id).into()) };
     if force && node.status != NodeStatus::Away {
-        return Err(
-            invalid(&format!("node {id} is there: stop it first, or drain it and remove it without force")).into()
-        );
+        return Err(invalid(&format!("node {id} is up: stop it first, or drain it and remove it without force")).into());
     }
     if !node.draining && node.status != NodeStatus::Away {
         return Err(invalid(&format!("node {id} is in use: drain it first")).into());
@@ -43,11 +41,12 @@ pub(super) fn remove(out: &mut Overlay<'_>, head: &mut SiteHead, id: NodeId, for
     Ok(SiteOutcome::Done)
 }
 
-/// What stands in the way of forgetting a node. With `force`, only what could not be made whole without it.
+/// The reason why a node cannot be removed, if any. With `force`, only replicas that cannot be rebuilt without the node
+/// count.
 fn holds(view: &dyn View, id: NodeId, force: bool) -> Result<Option<String>, Fail> {
     for group in records::groups(view)? {
         let held = group.replicas.iter().any(|replica| replica.node == id);
-        // A group without its majority can't even let go of a member.
+        // A group without a quorum cannot even remove a member.
         let majority_stays = 2 * (group.replicas.len().saturating_sub(1)) > group.replicas.len();
         if held && !(force && majority_stays) {
             return Ok(Some(format!("node {id} still holds a replica of metadata group {}", group.id)));
@@ -65,10 +64,12 @@ fn holds(view: &dyn View, id: NodeId, force: bool) -> Result<Option<String>, Fai
     Ok(match (held, needed, force) {
         (0, ..) | (_, 0, true) => None,
         (_, 0, false) => Some(format!("node {id} is still a member of {held} placement groups")),
-        (_, needed, _) => Some(format!("{needed} placement groups are served by node {id} alone: it must come back")),
+        (_, needed, _) => {
+            Some(format!("node {id} has the only complete copy of {needed} placement groups: bring it back online"))
+        }
     })
 }
 
 fn unknown(id: NodeId) -> Refusal {
-    Refusal::Invalid { why: format!("this site has no node {id}") }
+    Refusal::Invalid { why: format!("the cluster has no node {id}") }
 }

@@ -1,39 +1,39 @@
-//! The right to acknowledge a chunk, as a function of values.
+//! Fencing: decides whether a chunk server may acknowledge a write or a deletion.
 //!
-//! A member loses its place in one of two ways. Who is silent is called away or taken out after its lease has run out:
-//! what it may still believe, it acknowledges nothing. Who is there is first called leaving, at an epoch at which it has
-//! no right; once it says that it has adopted that epoch, it is taken out. Until it says so, it may acknowledge at the
-//! epoch before, and may be asked to: its place among the members is not gone yet.
+//! A member is removed in one of two ways. An unresponsive member is marked down or removed only after its lease has
+//! expired, so it acknowledges nothing even if its map is stale. A responsive member is first marked as leaving, in an
+//! epoch in which it may not store chunks, and is removed once it reports that it has adopted that epoch. Until then it
+//! may still be asked to acknowledge at the previous epoch, which is safe because it is still a member.
 
 use super::{MemberState, Pg, PgMember, SiteMap};
 use crate::broken::{self, Variant};
 use crate::ids::{PgEpoch, PgId, ReplicaId};
 use crate::refusal::Refusal;
 
-/// What a chunk server holds from the leader of the system group.
+/// The state of the lease that a chunk server holds from the cluster group's leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Held {
-    /// Whether its lease still runs.
+    /// Whether the lease is still valid.
     pub runs: bool,
-    /// The site map that the lease was given for: its holder must know this one or a newer.
+    /// The cluster map version that the lease was granted for. The holder must have this version or a newer one.
     pub map_version: u64,
 }
 
-/// What a server is asked to answer for.
+/// The operation that a server is asked to acknowledge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deed {
-    /// A chunk is stored.
+    /// Storing a chunk.
     Store,
-    /// Chunks are deleted. Who is leaving may say so too: it fetches nothing, so nothing comes back through it, and a full
-    /// disk has no other way to get room.
+    /// Deleting chunks. A leaving member may acknowledge this too: it does not backfill, so it cannot resurrect a
+    /// chunk, and a full disk has no other way to regain space.
     Delete,
 }
 
-/// The placement group at the named epoch, if this server may say "done" for it: only while its lease runs, only as a
-/// member that is not called away, and only at the epoch that the caller named.
+/// Returns the placement group if this server may acknowledge the operation: its lease is valid, it is a member that is
+/// not marked down, and the group is at the caller's epoch.
 ///
 /// # Errors
-/// `StalePlacement`: the caller or this server must learn a newer map. `MayNotAcknowledge`.
+/// `StalePlacement` if the caller or this server needs a newer cluster map, otherwise `MayNotAcknowledge`.
 pub fn may_acknowledge(
     map: &SiteMap,
     server: ReplicaId,
@@ -50,9 +50,9 @@ pub fn may_acknowledge(
     }
     let no = |why: String| Err(Refusal::MayNotAcknowledge { why });
     match found.members.iter().find(|member| member.replica == server) {
-        None => return no(format!("{server} is no member of placement group {pg}")),
+        None => return no(format!("{server} is not a member of placement group {pg}")),
         Some(PgMember { state: MemberState::Away, .. }) => {
-            return no(format!("{server} is called away in placement group {pg}"));
+            return no(format!("{server} is marked down in placement group {pg}"));
         }
         Some(PgMember { state: MemberState::Leaving, .. }) if deed == Deed::Store => {
             return no(format!("{server} is leaving placement group {pg}"));
@@ -60,10 +60,13 @@ pub fn may_acknowledge(
         Some(_) => {}
     }
     if !held.runs && !broken::is(Variant::RemovedAcknowledges) {
-        return no("the lease ran out".into());
+        return no("its lease has expired".into());
     }
     if map.version < held.map_version {
-        return no(format!("the lease is for site map {}, this is {}", held.map_version, map.version));
+        return no(format!(
+            "its lease requires cluster map version {}, but it has version {}",
+            held.map_version, map.version
+        ));
     }
     Ok(found)
 }

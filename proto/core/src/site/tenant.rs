@@ -1,5 +1,5 @@
-//! Whose volumes are, what an administrator of a tenant may do with them, and which names lead to them for whom.
-//! Tenant 0 is the site itself.
+//! Tenant isolation: volume ownership, the permissions of a tenant's administrator, and the visibility of junctions.
+//! Tenant 0 means cluster-wide.
 
 use super::{SiteMap, Volume};
 use crate::access::principal::Principal;
@@ -9,46 +9,48 @@ use crate::namespace::inode::Dirent;
 use crate::namespace::query::{Answer, Found, Query};
 use crate::refusal::Refusal;
 
-/// Whose a new volume is that somebody of a tenant makes for another one, or with 0 does not say for whom.
+/// The owner of a volume that a user of tenant `asker` creates for tenant `wanted` (0 if unspecified).
 ///
 /// # Errors
-/// [`Refusal::NotTrusted`]: a tenant makes volumes for itself alone.
+/// [`Refusal::NotTrusted`]: a tenant may create volumes only for itself.
 pub fn of_new(asker: TenantId, wanted: TenantId) -> Result<TenantId, Refusal> {
     match (asker.0, wanted.0) {
         (0, _) => Ok(wanted),
         (_, 0) => Ok(asker),
         (own, theirs) if own == theirs => Ok(asker),
         (own, _) => {
-            let why = format!("an administrator of tenant {own} makes volumes for no other");
+            let why = format!("an administrator of tenant {own} cannot create volumes for another tenant");
             Err(Refusal::NotTrusted { why })
         }
     }
 }
 
-/// Whether somebody of a tenant may delete a volume, clone it or put another one in its place.
+/// Checks that a user of tenant `asker` may delete, clone or replace a volume.
 ///
 /// # Errors
-/// [`Refusal::NoVolume`] for another tenant's, as if there were none; [`Refusal::NotTrusted`] for one of the site.
+/// [`Refusal::NoVolume`] for another tenant's volume, which hides its existence; [`Refusal::NotTrusted`] for a
+/// cluster-wide one.
 pub fn may_rule(asker: TenantId, volume: &Volume) -> Result<(), Refusal> {
     match (asker.0, volume.tenant.0) {
         (0, _) => Ok(()),
         (own, theirs) if own == theirs => Ok(()),
         (own, 0) => {
-            let why = format!("volume {} is the site's, and not for an administrator of tenant {own}", volume.name);
+            let why =
+                format!("volume {} is cluster-wide: an administrator of tenant {own} cannot manage it", volume.name);
             Err(Refusal::NotTrusted { why })
         }
         _ => Err(Refusal::NoVolume { what: volume.id.to_string() }),
     }
 }
 
-/// An answer as a user is shown it: without the names that lead to volumes of other tenants. `None`: nothing is left of
-/// this page of a listing, and the question is about the next one now. A name that leads to nothing that the map knows
-/// is shown.
+/// Removes junctions to other tenants' volumes from a query result. Junctions whose target is not in the map are kept.
+///
+/// Returns `None` if that empties a page of a listing; `query` is then advanced to the next page.
 ///
 /// # Errors
-/// [`Refusal::NoEntry`]: the question was about such a name.
+/// [`Refusal::NoEntry`] if the query looked up such a junction.
 pub fn shown(map: &SiteMap, to: &Principal, query: &mut Query, mut answer: Answer) -> Result<Option<Answer>, Refusal> {
-    // All volumes of a space are of one tenant, whichever is in the slot.
+    // All volumes of a space belong to one tenant, so it does not matter which one is in the slot.
     let hidden = |space: SpaceId| map.volumes.iter().any(|volume| volume.space == space && !to.sees(volume.tenant));
     let hides = |dirent: &Dirent| matches!(dirent, Dirent::Junction(slot) if hidden(slot.space));
     match &mut answer {
@@ -113,7 +115,7 @@ mod tests {
         assert_eq!([new(0, 0), new(0, 3), new(3, 0), new(3, 3), new(3, 4)], [Some(0), Some(3), Some(3), Some(3), None]);
         let delete = |asker, tenant| may_rule(TenantId(asker), &volume(tenant));
         assert_eq!([delete(0, 0), delete(0, 3), delete(3, 3)], [Ok(()), Ok(()), Ok(())]);
-        assert!(matches!(delete(3, 4), Err(Refusal::NoVolume { .. })), "it is not there for them");
+        assert!(matches!(delete(3, 4), Err(Refusal::NoVolume { .. })), "another tenant's volume is hidden");
         assert!(matches!(delete(3, 0), Err(Refusal::NotTrusted { .. })));
     }
 
@@ -121,7 +123,7 @@ mod tests {
         Name::parse(text).unwrap()
     }
 
-    /// A name for the volume of a tenant.
+    /// A junction to a tenant's volume.
     fn junction(tenant: u64) -> Dirent {
         Dirent::Junction(SlotRef { space: SpaceId(tenant), slot: SlotId(7) })
     }
@@ -180,7 +182,7 @@ mod tests {
             ("theirs", junction(3)),
             ("void", junction(9)),
         ];
-        assert_eq!(listed(&of(0), &all, false).0.unwrap().len(), 5, "who is of no tenant sees those of all");
+        assert_eq!(listed(&of(0), &all, false).0.unwrap().len(), 5, "a cluster-wide user sees all junctions");
         assert_eq!(listed(&of(2), &all, false).0.unwrap(), ["all", "file", "own", "void"]);
         assert_eq!(listed(&of(2), &all[3..4], true).0.unwrap(), Vec::<String>::new());
         // An empty page would look like the end.
@@ -189,7 +191,7 @@ mod tests {
         assert_eq!((none, next), (None, Query::At { epoch: Epoch(1), query: Box::new(behind) }));
 
         let found = |to: &Principal, dirent: Dirent| {
-            let Dirent::Junction(slot) = dirent else { unreachable!("it is one") };
+            let Dirent::Junction(slot) = dirent else { unreachable!("the entry is a junction") };
             let mut query = Query::Lookup { parent: Ino::ROOT, name: name("name") };
             shown(&map, to, &mut query, Answer::Found(Found::Junction(slot)))
         };
@@ -207,7 +209,7 @@ mod tests {
         let answer = Answer::Changes { changes: Changes { names, inodes: Vec::new() }, next: Default::default() };
         let mut query = Query::Changes { from: Epoch(1), to: Epoch(0), start: Default::default() };
         let Ok(Some(Answer::Changes { changes, .. })) = shown(&map, &of(2), &mut query, answer) else {
-            panic!("no changes")
+            panic!("expected a list of changes")
         };
         assert_eq!(changes.names, [changed(None, Some(file)), changed(None, Some(junction(2)))]);
     }

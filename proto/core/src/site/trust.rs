@@ -1,8 +1,7 @@
-//! What the system group keeps of trust: the site's authorities, its users, join tokens, and the keys under which
-//! capabilities are made.
+//! The cluster's trust state: CAs, users, join tokens and capability keys.
 //!
-//! What always holds: there is one trust record from the first entry on, or none for ever (a site in plain text). A token
-//! lets one data folder in. A name belongs to one user at a time, and a number to one user for ever.
+//! Invariants: the trust record exists from the cluster's initialisation on, or never (a plaintext cluster). A join
+//! token admits one data directory. A user name belongs to one user at a time, and a user id is never reused.
 
 use std::fmt;
 
@@ -21,33 +20,34 @@ use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{Overlay, View, ViewError};
 
-/// Join tokens that are good at a time.
+/// The maximum number of unexpired join tokens.
 pub const MAX_TOKENS: usize = 256;
-/// Users that are not revoked.
+/// The maximum number of users that are not revoked.
 pub const MAX_USERS: usize = 10_000;
-/// Revoked users that are remembered; the oldest are forgotten, whose certificates have expired long since.
+/// The maximum length of the revocation list. The oldest entries are dropped, on the assumption that their certificates
+/// have long expired.
 pub const MAX_REVOKED: usize = 10_000;
-/// Authorities that are believed at a time.
+/// The maximum number of CAs trusted at once.
 pub const MAX_AUTHORITIES: usize = 4;
-/// Keys of capabilities that are good at a time.
+/// The number of capability keys that are valid at once.
 pub const LIVE_KEYS: usize = 2;
 
-/// Seconds after which every node that serves has heard of a new key: several leases, and clocks that differ a little.
+/// The seconds until every serving node knows a new key: several lease terms, plus clock skew.
 pub const SETTLED_S: i64 = 10;
-/// Seconds before and after its end for which it is told that a credential expires.
+/// The seconds before and after a credential's expiry during which it is reported as expiring.
 pub const SOON_S: i64 = 14 * 86_400;
 
-/// Bytes that nobody is shown, and that are overwritten once they are dropped.
+/// Secret bytes: hidden from `Debug` output and zeroised on drop.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {
-    /// A copy of them.
+    /// Copies `bytes` into a new secret.
     pub fn new(bytes: &[u8]) -> Secret {
         Secret(Zeroizing::new(bytes.to_vec()))
     }
 
-    /// For whoever uses them.
+    /// Exposes the secret bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
@@ -59,67 +59,67 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// One authority: its certificate, and the key with which it signs.
+/// A certificate authority (CA): its certificate and signing key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Authority {
-    /// From 1; tells the authorities of a site apart.
+    /// The CA's number within the cluster, from 1.
     pub number: u32,
-    /// DER, signed by itself.
+    /// The self-signed certificate, in DER.
     pub certificate: Bytes,
-    /// The same key, certified by the authority before it: so those who believe only that one believe this one too.
-    /// Empty for the first.
+    /// A cross-certificate for the same key, signed by the previous CA, so that peers that trust only that one accept
+    /// this one too. Empty for the first CA.
     pub cross: Bytes,
-    /// PKCS#8.
+    /// The private key, in PKCS#8.
     pub key: Secret,
 }
 
-/// A key of capabilities.
+/// A MAC key for capabilities.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkKey {
-    /// Rises with every key.
+    /// Increases with every new key.
     pub version: u32,
     /// 32 random bytes.
     pub secret: Secret,
-    /// When it was made.
+    /// When it was created.
     pub made: Timestamp,
 }
 
 /// The trust record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustRecord {
-    /// Rises with every change.
+    /// Increases with every change.
     pub version: u64,
-    /// The last one signs; all are believed.
+    /// The trusted CAs. The last one signs new certificates.
     pub authorities: Vec<Authority>,
-    /// Users that are refused although their certificates may still run.
+    /// The revocation list: users that are rejected even if their certificates are still valid.
     pub revoked: Vec<PrincipalId>,
-    /// The last one makes capabilities; all are believed.
+    /// The accepted capability keys, oldest first.
     pub keys: Vec<ChunkKey>,
-    /// The number of the next user.
+    /// The next user id to allocate.
     pub next_user: u64,
 }
 
-/// What every node knows of trust: the record without what only signs.
+/// The trust state that is distributed to every node: the trust record without the CA keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustNews {
-    /// As in [`TrustRecord`]; 0: this site has none.
+    /// As in [`TrustRecord`]; 0 for a plaintext cluster.
     pub version: u64,
-    /// Certificates of the authorities, DER.
+    /// The CA certificates, in DER.
     pub authorities: Vec<Bytes>,
-    /// What leads from a former authority to a later one, DER.
+    /// The cross-certificates from each CA to its successor, in DER.
     pub crosses: Vec<Bytes>,
-    /// Users that are refused.
+    /// The revocation list.
     pub revoked: Vec<PrincipalId>,
-    /// Keys of capabilities.
+    /// The capability keys.
     pub keys: Vec<ChunkKey>,
 }
 
-/// A user, as the site remembers it.
+/// A user's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
-    /// Who.
+    /// The user's identity and permissions.
     pub principal: Principal,
-    /// Until when the credential is good, in seconds since 1970.
+    /// The credential's expiry time, in Unix seconds.
     pub until: i64,
     /// Whether it was revoked.
     pub revoked: bool,
@@ -128,82 +128,82 @@ pub struct User {
 /// A join token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// Which.
+    /// The token's id.
     pub id: u64,
     /// SHA-256 of its secret.
     pub hash: Bytes,
-    /// Until when it is good, in seconds since 1970.
+    /// The expiry time, in Unix seconds.
     pub until: i64,
-    /// The data folder that used it.
+    /// The incarnation of the data directory that used it.
     pub used: Option<Incarnation>,
 }
 
-/// A change of trust.
+/// A command that changes the trust state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TrustCommand {
-    /// The first: the site's authority, its first key of capabilities, and its administrator, who is user 1. Repeating it
-    /// changes nothing.
+    /// Initialises the trust state with the first CA, the first capability key and the administrator, who is user 1.
+    /// Idempotent.
     Found {
-        /// The authority.
+        /// The CA.
         authority: Authority,
-        /// The first key of capabilities.
+        /// The first capability key.
         key: Secret,
         /// The administrator.
         admin: Principal,
-        /// Until when its credential is good.
+        /// The expiry time of the administrator's credential.
         until: i64,
     },
-    /// A new user; its number is given here. `User`.
+    /// Adds a user and allocates its id. Returns `User`.
     AddUser {
-        /// Who; the number does not matter.
+        /// The user; its id is ignored.
         principal: Principal,
-        /// Until when the credential is good.
+        /// The credential's expiry time.
         until: i64,
     },
-    /// The same user gets another credential. `User`.
+    /// Records a new credential for an existing user. Returns `User`.
     RenewUser {
-        /// Who.
+        /// The user's name.
         name: String,
-        /// Until when it is good.
+        /// The new credential's expiry time.
         until: i64,
     },
-    /// A user is refused from now on. `User`.
+    /// Revokes a user. Returns `User`.
     RevokeUser {
-        /// Who.
+        /// The user's name.
         name: String,
     },
-    /// Lets somebody join. `Done`.
+    /// Adds a join token. Returns `Done`.
     AddToken(Token),
-    /// A data folder joins with a token. The same folder may ask again. `Done`.
+    /// Redeems a join token. The same data directory may retry. Returns `Done`.
     UseToken {
-        /// Which.
+        /// The token's id.
         id: u64,
-        /// SHA-256 of the secret that was shown.
+        /// SHA-256 of the secret that the node presented.
         hash: Bytes,
-        /// The folder.
+        /// The incarnation of the joining data directory.
         incarnation: Incarnation,
     },
-    /// A new key of capabilities; all but the last two are forgotten. `Done`.
+    /// Adds a capability key and drops all but the last two. Returns `Done`.
     AddKey {
         /// 32 random bytes.
         secret: Secret,
     },
-    /// A new authority, which signs from now on; the former ones are still believed. `Done`.
+    /// Adds a CA, which signs from now on. The earlier CAs remain trusted. Returns `Done`.
     AddAuthority(Authority),
-    /// Only the newest authority is believed from now on. `Done`.
+    /// Stops trusting all CAs but the newest. Returns `Done`.
     DropAuthorities,
 }
 
-/// What came of a [`TrustCommand`].
+/// The result of a [`TrustCommand`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TrustOutcome {
-    /// Done.
+    /// Success, with no data.
     Done,
     /// The user as recorded.
     User(User),
 }
 
-/// The trust record, if the site has one.
+/// The trust record, if the cluster has one.
 ///
 /// # Errors
 /// The store failed, or the record does not decode.
@@ -211,7 +211,7 @@ pub fn record(view: &dyn View) -> Result<Option<TrustRecord>, ViewError> {
     get(view, &keys::site_trust())
 }
 
-/// What every node is to know of trust.
+/// The trust state to distribute to every node.
 ///
 /// # Errors
 /// As [`record`].
@@ -219,7 +219,7 @@ pub fn news(view: &dyn View) -> Result<TrustNews, ViewError> {
     Ok(record(view)?.map(|record| record.news()).unwrap_or_default())
 }
 
-/// All users, by number; those revoked too.
+/// All users, including revoked ones, sorted by id.
 ///
 /// # Errors
 /// As [`record`].
@@ -227,13 +227,13 @@ pub fn users(view: &dyn View) -> Result<Vec<User>, ViewError> {
     table(view, &keys::site_user(PrincipalId(0)))
 }
 
-/// Whether people should hear of a credential's end, which lies ahead or is just over.
+/// Whether a credential expires soon or has expired recently, and so deserves a warning.
 pub fn expires_soon(until: i64, now: i64) -> bool {
     (now - SOON_S..now + SOON_S).contains(&until)
 }
 
-/// Whether a data folder may join with a token now. Asked before [`TrustCommand::UseToken`] is proposed, so that strangers
-/// leave nothing in the log, and again when it is applied.
+/// Checks that a data directory may join with a token now. It is called before [`TrustCommand::UseToken`] is proposed,
+/// so that unauthenticated callers cannot write to the log, and again when the command is applied.
 ///
 /// # Errors
 /// As [`record`].
@@ -246,23 +246,23 @@ pub fn check_token(
 ) -> Result<Result<Token, Refusal>, ViewError> {
     let no = |why: &str| Ok(Err(Refusal::NotTrusted { why: why.into() }));
     let token: Option<Token> = get(view, &keys::site_token(id))?;
-    // A wrong secret learns nothing about the token.
+    // A wrong secret reveals nothing about the token.
     let Some(token) = token.filter(|token| token.hash == hash) else {
-        return no("the join token is not of this site");
+        return no("the join token is not valid for this cluster");
     };
     if token.until <= now {
-        return no("the join token has expired: ask for another one (weft cluster token)");
+        return no("the join token has expired: create a new one with `weft cluster token`");
     }
     match token.used {
         Some(used) if used != incarnation => {
-            no("the join token was used already: ask for another one (weft cluster token)")
+            no("the join token has already been used: create a new one with `weft cluster token`")
         }
         _ => Ok(Ok(token)),
     }
 }
 
 impl TrustNews {
-    /// The key under which capabilities are made now: the newest of which every node has heard.
+    /// The key for new capabilities: the newest one that has propagated to every node.
     pub fn key_in_use(&self, now: i64) -> Option<&ChunkKey> {
         let settled = |key: &&ChunkKey| key.made.secs + SETTLED_S <= now;
         self.keys.iter().rev().find(settled).or(self.keys.first())
@@ -270,27 +270,27 @@ impl TrustNews {
 }
 
 impl TrustRecord {
-    /// Whether another key of capabilities can be made now without anybody's being refused: the oldest key is forgotten then.
+    /// Checks that adding a capability key, which drops the oldest one, would not invalidate capabilities in use.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`]: capabilities under the oldest key are good yet.
+    /// [`Refusal::Invalid`] if capabilities issued under the oldest key may still be valid.
     pub fn may_add_key(&self, now: i64) -> Result<(), Refusal> {
         let [_, .., last] = &self.keys[..] else { return Ok(()) };
         match last.made.secs + SETTLED_S + GOOD_S - now {
             left if left > 0 => Err(invalid(&format!(
-                "the last key is new, and what was made under the one before it is good for {left} s: ask again then, or \
-                 with --now if a key was stolen"
+                "the key was rotated recently, and capabilities issued under the previous key are valid for \
+                 another {left} s: retry then, or use --now if a key was stolen"
             ))),
             _ => Ok(()),
         }
     }
 
-    /// Without what only signs.
+    /// The part of the record that is distributed to every node, which omits the CA keys.
     pub fn news(&self) -> TrustNews {
         TrustNews {
             version: self.version,
             authorities: self.authorities.iter().map(|authority| authority.certificate.clone()).collect(),
-            // Also after the former one was dropped: so who still believes only that one is told so in words.
+            // Kept after the previous CA is dropped, so that a peer that trusts only that CA gets a readable error.
             crosses: self.authorities.iter().map(|each| each.cross.clone()).filter(|der| !der.is_empty()).collect(),
             revoked: self.revoked.clone(),
             keys: self.keys.clone(),
@@ -306,11 +306,11 @@ pub(super) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &TrustComman
             return found(out, now, known, authority, key, admin, *until);
         }
         (Some(record), _) => record,
-        (None, _) => return Err(Refusal::NotServed { what: "credentials: this site has no authority".into() }.into()),
+        (None, _) => return Err(Refusal::NotServed { what: "credentials: the cluster has no CA".into() }.into()),
     };
     let before = record.clone();
     let outcome = match command {
-        TrustCommand::Found { .. } => return Err(invalid("the site has an authority").into()),
+        TrustCommand::Found { .. } => return Err(invalid("the cluster already has a CA").into()),
         TrustCommand::AddUser { principal, until } => add_user(out, &mut record, principal, *until)?,
         TrustCommand::RenewUser { name, until } => renew_user(out, name, *until)?,
         TrustCommand::RevokeUser { name } => revoke_user(out, &mut record, name)?,
@@ -323,7 +323,7 @@ pub(super) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &TrustComman
         TrustCommand::AddAuthority(authority) => {
             if !record.authorities.iter().any(|known| known.certificate == authority.certificate) {
                 if record.authorities.len() >= MAX_AUTHORITIES {
-                    return Err(invalid("too many authorities are believed: end an earlier rotation first").into());
+                    return Err(invalid("too many CAs are trusted: finish an earlier rotation first").into());
                 }
                 record.authorities.push(authority.clone());
             }
@@ -353,7 +353,7 @@ fn found(
     if let Some(known) = known {
         return match known.authorities.contains(authority) {
             true => Ok(TrustOutcome::Done),
-            false => Err(invalid("the site has another authority").into()),
+            false => Err(invalid("the cluster already has a different CA").into()),
         };
     }
     let mut record = TrustRecord { authorities: vec![authority.clone()], next_user: 1, ..TrustRecord::default() };
@@ -366,7 +366,7 @@ fn found(
 
 fn add_key(record: &mut TrustRecord, secret: &Secret, made: Timestamp) -> Result<(), Fail> {
     if secret.bytes().len() != 32 {
-        return Err(invalid("a key of capabilities has 32 bytes").into());
+        return Err(invalid("a capability key must be 32 bytes long").into());
     }
     let version = record.keys.last().map_or(1, |last| last.version + 1);
     record.keys.push(ChunkKey { version, secret: secret.clone(), made });
@@ -384,12 +384,14 @@ fn add_user(
     principal.check()?;
     let live: Vec<User> = users(out)?.into_iter().filter(|user| !user.revoked).collect();
     if live.iter().any(|user| user.principal.name == principal.name) {
-        return Err(
-            invalid(&format!("there is a user {}: revoke it first, or choose another name", principal.name)).into()
-        );
+        return Err(invalid(&format!(
+            "user {} already exists: revoke it first, or choose another name",
+            principal.name
+        ))
+        .into());
     }
     if live.len() >= MAX_USERS {
-        return Err(Refusal::NoSpace { why: format!("{MAX_USERS} users are enough: revoke some") }.into());
+        return Err(Refusal::NoSpace { why: format!("the limit of {MAX_USERS} users is reached: revoke some") }.into());
     }
     let id = PrincipalId(record.next_user);
     record.next_user += 1;
@@ -400,17 +402,17 @@ fn add_user(
 
 fn renew_user(out: &mut Overlay<'_>, name: &str, until: i64) -> Result<TrustOutcome, Fail> {
     let live = users(out)?.into_iter().find(|user| user.principal.name == name && !user.revoked);
-    let Some(user) = live else { return Err(invalid(&format!("there is no user {name}")).into()) };
+    let Some(user) = live else { return Err(invalid(&format!("no such user: {name}")).into()) };
     let user = User { until, ..user };
     out.put(keys::site_user(user.principal.id), codec::encode(&user));
     Ok(TrustOutcome::User(user))
 }
 
-/// Asked again, it says the same.
+/// Idempotent.
 fn revoke_user(out: &mut Overlay<'_>, record: &mut TrustRecord, name: &str) -> Result<TrustOutcome, Fail> {
     let named: Vec<User> = users(out)?.into_iter().filter(|user| user.principal.name == name).collect();
     let live = named.iter().find(|user| !user.revoked);
-    let Some(user) = live.or(named.last()) else { return Err(invalid(&format!("there is no user {name}")).into()) };
+    let Some(user) = live.or(named.last()) else { return Err(invalid(&format!("no such user: {name}")).into()) };
     let user = User { revoked: true, ..user.clone() };
     if !record.revoked.contains(&user.principal.id) {
         record.revoked.push(user.principal.id);
@@ -433,7 +435,7 @@ fn add_token(out: &mut Overlay<'_>, now: Timestamp, token: &Token) -> Result<Tru
     }
     if good.len() >= MAX_TOKENS {
         return Err(Refusal::NoSpace {
-            why: format!("{MAX_TOKENS} join tokens are good at a time: wait for some to expire"),
+            why: format!("the limit of {MAX_TOKENS} valid join tokens is reached: wait for some to expire"),
         }
         .into());
     }

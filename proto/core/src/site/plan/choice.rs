@@ -1,8 +1,9 @@
-//! How members of placement groups are chosen: apart from each other first, then so that all servers hold their share.
+//! Selection of placement group members: first by failure domain separation, then by load.
 //!
-//! What always holds: whoever is chosen to go makes the group stand no closer together than before, and of those choices
-//! it is one whose server holds most. So what was added because it is better is never what is dropped next, and every
-//! plan ends: each move brings members further apart, or else takes from a server that holds more than the other will.
+//! Invariant: the member chosen for removal leaves the group at least as well separated as any other choice, and among
+//! equal choices its server is the most loaded. A member that was added as an improvement is therefore never the next
+//! one removed, and planning converges: each move either improves separation or relieves a server that is more loaded
+//! than the recipient will be.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,20 +13,20 @@ use crate::ids::NodeId;
 use crate::limits::MOVES_PER_NODE;
 use crate::site::{Labels, MemberState, Node, Pg, PgMember};
 
-/// Pairs of members that may fail together: on one host, in one rack, in one zone.
+/// The numbers of member pairs that share a host, a rack and a zone. Lower is better.
 pub(super) type Close = (usize, usize, usize);
 
-/// How full a server is of placement groups, against its size.
+/// A server's number of placement groups, relative to its weight.
 pub(super) type Share = u64;
 
-/// Of disks that differ by more than this, the larger ones get more.
+/// Servers are weighted by disk size only if the sizes differ by more than this factor.
 const MUCH: u64 = 2;
 
-/// Members of placement groups on each server, for each replication factor.
+/// The number of placement groups on each server, per replication factor.
 pub(super) struct Loads {
     held: BTreeMap<(u8, NodeId), u64>,
     weights: BTreeMap<NodeId, u64>,
-    /// Placement groups that a server copies now.
+    /// The number of placement groups that each server is backfilling.
     pub(super) coming: BTreeMap<NodeId, usize>,
 }
 
@@ -48,14 +49,14 @@ impl Loads {
         *held = held.saturating_sub(1);
     }
 
-    /// The share of a server with so many members more.
+    /// A server's load if it had `more` additional placement groups.
     pub(super) fn share(&self, factor: u8, node: NodeId, more: u64) -> Share {
         let held = self.held.get(&(factor, node)).copied().unwrap_or_default() + more;
         let weight = self.weights.get(&node).copied().unwrap_or(1);
         held.saturating_mul(1 << 32) / weight
     }
 
-    /// Who of the members should stay: no more than the group should have copies.
+    /// Chooses the members to keep, at most as many as the replication factor.
     pub(super) fn choose(&mut self, look: &Look<'_>, pg: &Pg) -> Vec<NodeId> {
         let mut kept = stay(look, pg);
         let state = |node: NodeId| pg.members.iter().find(|member| member.replica.node == node).map(|m| m.state);
@@ -73,18 +74,18 @@ impl Loads {
         kept
     }
 
-    /// The best server that can join these members, if any can.
+    /// The best server to add to the members `kept`, if any.
     pub(super) fn candidate(&self, look: &Look<'_>, pg: &Pg, kept: &[NodeId]) -> Option<NodeId> {
         let is_member = |node: &Node| pg.members.iter().any(|member| member.replica.node == node.id);
         let busy = |node: &Node| self.coming.get(&node.id).is_some_and(|coming| *coming >= MOVES_PER_NODE);
         let free = |node: NodeId| look.report(node).map_or(0, |report| report.free_bytes);
-        // What leaves a full disk goes where there is room, else the next one is full, and it would never end.
+        // Move data off a full disk only to a server with ample free space, or the moves would never end.
         let for_room = pg.members.iter().any(|member| look.is_full_for_long(member.replica.node));
         let able = look.servers().filter(|node| !is_member(node) && (!for_room || look.is_roomy(node.id)));
         let best = able.min_by_key(|node| {
             let close = closeness(look, kept.iter().copied().chain([node.id]));
-            // Among equals who can begin at once; a better place is worth waiting for. Then whose disk is not nearly
-            // full, whatever else lies on it.
+            // Better separation is worth waiting for. Among equals, prefer a server that can start now, then one whose
+            // disk is not nearly full, whatever fills it.
             let cramped = !look.is_roomy(node.id);
             (close, busy(node), cramped, self.share(pg.factor, node.id, 1), Reverse(free(node.id)), node.id)
         });
@@ -92,11 +93,11 @@ impl Loads {
     }
 }
 
-/// Members that may stay: neither told to leave nor to be replaced, and of use.
+/// The members that may stay: those that are not leaving, not due for replacement, and still useful.
 pub(super) fn stay(look: &Look<'_>, pg: &Pg) -> Vec<NodeId> {
     let staying = pg.members.iter().filter(|member| match member.state {
         MemberState::Leaving => look.rests(member.replica),
-        // Another life of the node takes the place that it had.
+        // The node's new incarnation takes over its membership.
         _ if look.is_lost(member.replica) => look.node(member.replica.node).is_some_and(|node| !node.draining),
         MemberState::Away if look.is_silent(member.replica) => {
             !look.must_go(member.replica) && look.ever_served(pg.id, member)
@@ -106,7 +107,7 @@ pub(super) fn stay(look: &Look<'_>, pg: &Pg) -> Vec<NodeId> {
     staying.map(|member| member.replica.node).collect()
 }
 
-/// How close together servers stand. A label that is not known is shared with nobody.
+/// Counts the pairs of nodes that share each failure domain. An unknown label matches no other.
 pub(super) fn closeness(look: &Look<'_>, nodes: impl Iterator<Item = NodeId>) -> Close {
     let labels: Vec<&Labels> = nodes.filter_map(|node| look.node(node)).map(|node| &node.labels).collect();
     let mut close = (0, 0, 0);
@@ -121,7 +122,7 @@ pub(super) fn closeness(look: &Look<'_>, nodes: impl Iterator<Item = NodeId>) ->
     close
 }
 
-/// Equal, unless the disks differ much.
+/// The servers' weights: equal, unless their disk sizes differ widely.
 fn weights(look: &Look<'_>) -> BTreeMap<NodeId, u64> {
     let servers = look.nodes.iter().filter(|node| node.chunk);
     let sizes: BTreeMap<NodeId, u64> =
@@ -130,13 +131,13 @@ fn weights(look: &Look<'_>) -> BTreeMap<NodeId, u64> {
     if least == 0 || most <= MUCH * least { BTreeMap::new() } else { sizes }
 }
 
-/// Members that are to become serving ones for the first time.
+/// The number of new members that are backfilling.
 pub(super) fn moving(look: &Look<'_>, pgs: &[Pg]) -> usize {
     pgs.iter().map(|pg| copying(look, pg).filter(|member| !look.ever_served(pg.id, member)).count()).sum()
 }
 
-/// Members that copy what they lack. Those of groups that nobody serves now have nothing to copy from, those whose disks take
-/// nothing have no room for it, and nobody should wait for them.
+/// The members that are backfilling and can make progress. That excludes groups without a serving member to copy from,
+/// and members whose disks accept no chunks; other moves must not wait for those.
 pub(super) fn copying<'a>(look: &'a Look<'_>, pg: &'a Pg) -> impl Iterator<Item = &'a PgMember> {
     let serves = |member: &PgMember| member.state == MemberState::Serving && !look.is_silent(member.replica);
     let source = pg.members.iter().any(serves);

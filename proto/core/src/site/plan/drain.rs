@@ -1,36 +1,36 @@
-//! What is still in the way of a node's end, told from the site's records alone: whoever holds a map can say it.
+//! The progress of a node's drain, computed from the cluster map alone.
 
 use super::groups;
 use crate::ids::{GroupId, NodeId};
 use crate::site::{Group, MemberState, Node, NodeStatus, Pg, PgMember, SiteMap};
 
-/// What a node holds yet.
+/// The replicas that remain on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remaining {
-    /// Placement groups of which it is a member.
+    /// The number of placement groups of which it is a member.
     pub pgs: usize,
-    /// Of these, those that another server is copying, or that it is leaving.
+    /// How many of these are moving: another server is backfilling them, or the node is leaving them.
     pub moving: usize,
-    /// Groups of the metadata of which it should hold a replica.
+    /// The metadata groups that are assigned a replica on it.
     pub groups: Vec<GroupId>,
-    /// Why some of it can't move.
+    /// The reasons why some replicas cannot move.
     pub stalls: Vec<String>,
 }
 
 impl Remaining {
-    /// Whether the site's records give the node nothing any more.
+    /// Whether the cluster map assigns nothing to the node any more.
     pub fn is_none(&self) -> bool {
         self.pgs == 0 && self.groups.is_empty()
     }
 }
 
-/// What a node holds yet, and why it is not moving where it is not.
+/// The replicas that remain on a node, and the reasons for any that are stalled.
 pub fn remaining(map: &SiteMap, id: NodeId) -> Remaining {
     let held: Vec<&Pg> = map.pgs.iter().filter(|pg| pg.members.iter().any(|m| m.replica.node == id)).collect();
     let replicated: Vec<&Group> = map.groups.iter().filter(|group| holds(group, id)).collect();
     let moves = |pg: &&&Pg| {
         let state = |of: &dyn Fn(&PgMember) -> bool| pg.members.iter().any(of);
-        // A full server is leaving too, and stays while nobody takes its place.
+        // A full server is also `Leaving`, but stays a member until it is replaced.
         let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving).count();
         (serving >= usize::from(pg.factor)
             && state(&|member| member.replica.node == id && member.state == MemberState::Leaving))
@@ -44,7 +44,8 @@ pub fn remaining(map: &SiteMap, id: NodeId) -> Remaining {
         let waiting = held.iter().filter(|pg| pg.factor == factor && !moves(pg)).count();
         if waiting > 0 && servers < usize::from(factor) {
             let why = format!(
-                "{waiting} placement groups keep {factor} copies: {factor} other chunk nodes with room are needed, {}",
+                "{waiting} placement groups have {factor} copies: {factor} other chunk nodes with free space \
+                 are needed, {}",
                 there_are(others.iter().copied().filter(|node| node.chunk), takes_chunks)
             );
             stalls.push(why);
@@ -53,9 +54,9 @@ pub fn remaining(map: &SiteMap, id: NodeId) -> Remaining {
     let serves = |pg: &Pg| pg.members.iter().any(|member| member.state == MemberState::Serving);
     let unserved = held.iter().filter(|pg| !serves(pg)).count();
     if unserved > 0 {
-        stalls.push(format!("{unserved} placement groups are served by nobody"));
+        stalls.push(format!("{unserved} placement groups have no serving member"));
     }
-    // As the planner has it: another node takes the place, or there are replicas enough without this one.
+    // As in the planner: a replica can go if another node replaces it, or if enough remain without it.
     let wanted = groups::wanted(&map.nodes);
     let takes_replicas =
         |node: &Node| node.meta && !node.draining && matches!(node.status, NodeStatus::Up | NodeStatus::Full);
@@ -65,7 +66,7 @@ pub fn remaining(map: &SiteMap, id: NodeId) -> Remaining {
     let staying = replicated.iter().filter(|group| stays(group)).count();
     if staying > 0 {
         stalls.push(format!(
-            "{staying} metadata groups keep {wanted} replicas: {wanted} other meta nodes are needed, {}",
+            "{staying} metadata groups have {wanted} replicas: {wanted} other metadata nodes are needed, {}",
             there_are(others.iter().copied().filter(|node| node.meta), takes_replicas)
         ));
     }
@@ -77,14 +78,14 @@ fn holds(group: &Group, node: NodeId) -> bool {
     group.replicas.iter().any(|replica| replica.node == node)
 }
 
-/// How many of these nodes are able to take something, and why the others are not.
+/// Describes how many of `nodes` are eligible, and why the others are not.
 fn there_are<'a>(nodes: impl Iterator<Item = &'a Node>, able: impl Fn(&Node) -> bool) -> String {
     let (able, others): (Vec<&Node>, Vec<&Node>) = nodes.partition(|node| able(node));
-    let mut text = format!("there are {}", able.len());
+    let mut text = format!("{} available", able.len());
     for node in others {
         let why = match node.status {
-            _ if node.draining => "is being drained",
-            NodeStatus::Away => "is away",
+            _ if node.draining => "is draining",
+            NodeStatus::Away => "is down",
             NodeStatus::Full | NodeStatus::Packed => "is full",
             NodeStatus::Failed => "has a failed disk",
             NodeStatus::Up => continue,

@@ -1,8 +1,8 @@
-//! Who holds replicas of the metadata groups.
+//! Replica placement for metadata groups.
 //!
-//! What always holds: a group changes one replica at a time, and never has fewer than it had unless that many can't be
-//! better than fewer. Raft lets a replica go only once the others vote. Replicas move to where fewer are only while every
-//! group has all of its own, one group at a look.
+//! Invariants: a group replaces one replica at a time, and shrinks only if the extra replica adds no fault tolerance.
+//! Raft removes a replica only once the others are voters. Rebalancing happens only while every group is fully
+//! replicated, and moves one replica per planning round.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,11 +12,10 @@ use crate::ids::{NodeId, ReplicaId};
 use crate::limits::MAX_VOTERS;
 use crate::site::{Group, Node, NodeStatus, SiteCommand};
 
-/// Replicas below which a group does not shrink for the sake of a node that is to be emptied.
+/// A drain never shrinks a group below this many replicas.
 const FEWEST: usize = 3;
 
-/// How many replicas a group should have: an odd number, since an even one tolerates no more failures; two where there
-/// are no more than two.
+/// The desired number of voters: odd, since an even number tolerates no more failures, except that two nodes give two.
 fn voters(meta_nodes: usize) -> usize {
     match meta_nodes.min(MAX_VOTERS) {
         few @ 0..=2 => few,
@@ -24,15 +23,14 @@ fn voters(meta_nodes: usize) -> usize {
     }
 }
 
-/// How many replicas each group should have on such nodes. One that is to be emptied counts only where too few are left
-/// without it.
+/// The desired number of replicas per group. Draining nodes count only if too few nodes would remain without them.
 pub(super) fn wanted(nodes: &[Node]) -> usize {
     let meta = nodes.iter().filter(|node| node.meta).count();
     let staying = nodes.iter().filter(|node| node.meta && !node.draining).count();
     if staying >= FEWEST { voters(staying) } else { voters(meta).min(FEWEST) }
 }
 
-/// Whether a node may get replicas.
+/// Whether a node is eligible for new replicas.
 fn takes_replicas(look: &Look<'_>, node: &Node) -> bool {
     look.is_alive(node.id)
         && !look.is_mute(node.id)
@@ -40,14 +38,14 @@ fn takes_replicas(look: &Look<'_>, node: &Node) -> bool {
         && !matches!(node.status, NodeStatus::Failed | NodeStatus::Packed)
 }
 
-/// Whether another node is to take a replica's place.
+/// Whether a replica is due for replacement.
 fn must_go(look: &Look<'_>, replica: ReplicaId) -> bool {
     look.must_go_meta(replica) || look.is_mute_for_long(replica.node)
 }
 
-/// Groups whose replicas should change. Those that hold a group keep it, also while they are away, unless their data
-/// folder was made afresh or they gave up a damaged log: what they held is gone. Who is to be emptied or was given up is
-/// replaced where another node can take its place.
+/// The commands that change the groups' replicas. A node keeps its replicas while it is down, unless it lost them by
+/// reinitialising its data directory or discarding a corrupt log. A node that is draining or has been down or failed
+/// for too long is replaced if another node is eligible.
 pub(super) fn plan(look: &Look<'_>) -> Vec<SiteCommand> {
     let meta: Vec<&Node> = look.nodes.iter().filter(|node| node.meta).collect();
     let wanted = wanted(&look.nodes);
@@ -58,7 +56,7 @@ pub(super) fn plan(look: &Look<'_>) -> Vec<SiteCommand> {
     for Group { id, replicas: before } in &look.map.groups {
         let mut replicas: Vec<ReplicaId> =
             before.iter().filter(|replica| !look.is_lost_meta(**replica)).copied().collect();
-        // Of those that must go, who can't come back goes first.
+        // Replace replicas on nodes that are not alive first.
         let goes = replicas.iter().copied().filter(|replica| must_go(look, *replica));
         let goes = goes.min_by_key(|replica| (look.is_alive(replica.node), *replica));
         let mut next = |replicas: &[ReplicaId]| {
@@ -76,7 +74,7 @@ pub(super) fn plan(look: &Look<'_>) -> Vec<SiteCommand> {
             }
         } else if let Some(goes) = goes {
             let next = next(&replicas);
-            // Where nobody can take the place, it is given up only if enough are left without it.
+            // Without a replacement, remove the replica only if enough others remain.
             if next.is_some() || replicas.len() > wanted {
                 replicas.retain(|replica| *replica != goes);
                 replicas.extend(next.filter(|_| replicas.len() < wanted));
@@ -92,8 +90,8 @@ pub(super) fn plan(look: &Look<'_>) -> Vec<SiteCommand> {
     commands
 }
 
-/// One replica that moves from a node that holds more to one that holds fewer, even with it. The system group moves last:
-/// everybody asks it.
+/// Moves one replica from a more loaded node to one that is still no more loaded afterwards. The cluster group moves
+/// last, because every node and client uses it.
 fn spread(look: &Look<'_>, meta: &[&Node], wanted: usize, held: &BTreeMap<NodeId, usize>) -> Option<SiteCommand> {
     let groups = &look.map.groups;
     let is_there =

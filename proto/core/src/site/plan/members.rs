@@ -1,27 +1,28 @@
-//! What becomes of the members of a placement group.
+//! State transitions of placement group members.
 //!
-//! **Who goes.** A member that must go, or that is one too many, goes only while as many others serve as there should be
-//! copies. One that is away is dropped. One that is there is told to leave first, and dropped when it has said that it
-//! has adopted the epoch that says so: see [`crate::site::right`].
+//! **Removal.** A member that is surplus or due for replacement is removed only while the other serving members provide
+//! the full replication factor. A member that is down is removed directly. One that is up is first marked as leaving,
+//! and removed once it reports that it has adopted that epoch: see [`crate::site::right`].
 //!
-//! **Who rests.** A chunk is acknowledged once every live member has it, so one full or failed disk would stop the group.
-//! Such a member is told to leave as soon as enough others serve for an acknowledgement, and stays there: it can be read,
-//! and it deletes what it is told, else it would never have room again. Once it has, it is behind like one that was away.
-//! Where too few others have room, it serves on, and writers hear that there is no space.
+//! **Full or failed disks.** A write is acknowledged once every live member has it, so one such disk would block the
+//! group. That member is marked as leaving as soon as enough others serve to acknowledge writes, but it stays in the
+//! group: it serves reads and executes deletions, without which it would never regain space. Once it has space, it
+//! backfills like a member that was down. If too few others have space, it keeps serving and writers get an
+//! out-of-space error.
 //!
-//! **Who is brought back.** When all who served are lost for good (their folders were made afresh, or the site has
-//! forgotten them), others may still have everything: a chunk that was acknowledged at an epoch lies on every live member
-//! of that epoch, and who served at an epoch has all that was acknowledged up to it. So a member that last served at an
-//! epoch at or after the last one at which anything can have been acknowledged lacks nothing, and serves again. At the
-//! epochs after that, fewer members were live than an acknowledgement needs: with a factor above one a member left alone
-//! takes no chunks. Of any other member it can't be said what it lacks. Then the group stays as it is, so that people see
-//! it and bring back one of those that served.
+//! **Recovery.** When all serving members are lost permanently (their data directories were reinitialised, or their
+//! nodes removed), another member may still be complete. A chunk acknowledged at an epoch is on every live member of
+//! that epoch, and a member serving at an epoch has every chunk acknowledged up to it. So a member is complete, and
+//! serves again, if it last served at or after the last epoch at which a write can have been acknowledged. Later epochs
+//! had too few live members: with a factor above one, a lone member accepts no writes. Any other member may lack
+//! chunks. If none is complete the group is left unchanged, so that an operator notices and restores a former serving
+//! member.
 
 use super::Look;
 use crate::ids::NodeId;
 use crate::site::{MemberState, Pg, PgMember, PgPast, fewest};
 
-/// Changes the members' states as they should be now; `kept` are those that should stay in the end.
+/// Advances the members' states by one step. `kept` are the members that should remain in the end.
 pub(super) fn step(look: &Look<'_>, pg: &mut Pg, kept: &[NodeId]) {
     revive(look, pg);
     let serves_on = |member: &PgMember| member.state == MemberState::Serving && !look.is_silent(member.replica);
@@ -31,7 +32,7 @@ pub(super) fn step(look: &Look<'_>, pg: &mut Pg, kept: &[NodeId]) {
         |member: &PgMember| look.report(member.replica.node).is_some_and(|report| report.complete.contains(&key));
     for member in &mut pg.members {
         if look.is_lost(member.replica) {
-            // Another life of the node begins with nothing, where others have what it had.
+            // The node's new incarnation starts empty, provided that other members still have the data.
             if some_serve_on {
                 let anew = look.node(member.replica.node).filter(|node| kept.contains(&node.id));
                 member.replica = anew.map_or(member.replica, |node| node.replica());
@@ -49,7 +50,7 @@ pub(super) fn step(look: &Look<'_>, pg: &mut Pg, kept: &[NodeId]) {
     }
     let refuses = |member: &PgMember| !look.is_lost(member.replica) && look.refuses(member.replica.node);
     let copies = usize::from(pg.factor);
-    // Whether the group has its copies without this member.
+    // Whether the group has all its copies without this member.
     let spares = |member: &PgMember| kept.iter().filter(|node| **node != member.replica.node).count() >= copies;
     let stays = |member: &PgMember| kept.contains(&member.replica.node) && member.state != MemberState::Leaving;
     let enough = pg.members.iter().filter(|member| stays(member) && serves_on(member)).count() >= copies;
@@ -71,7 +72,7 @@ pub(super) fn step(look: &Look<'_>, pg: &mut Pg, kept: &[NodeId]) {
                 !(enough || (useless && some_serve_on))
             }
             MemberState::Leaving if enough => !(look.is_silent(member.replica) || is_done(member)),
-            // It is needed after all, since nobody else is there to take its place.
+            // The member is needed after all, because it has no replacement.
             MemberState::Leaving if look.is_silent(member.replica) => {
                 member.state = MemberState::Away;
                 true
@@ -91,14 +92,14 @@ pub(super) fn step(look: &Look<'_>, pg: &mut Pg, kept: &[NodeId]) {
             _ => true,
         }
     });
-    // Last, since whoever is told to leave now must not be taken for one that has heard of it.
+    // This comes last, so that a member newly marked as leaving is not mistaken for one that has adopted that state.
     if enough_take(look, pg) {
         let resting = pg.members.iter_mut().filter(|member| member.state.is_live() && refuses(member));
         resting.for_each(|member| member.state = MemberState::Leaving);
     }
 }
 
-/// Whether so many serve on whose disks take chunks that they can acknowledge without the others.
+/// Whether enough serving members accept chunks to acknowledge writes without the others.
 fn enough_take(look: &Look<'_>, pg: &Pg) -> bool {
     let takes = |member: &&PgMember| {
         member.state == MemberState::Serving
@@ -121,7 +122,7 @@ fn revive(look: &Look<'_>, pg: &mut Pg) {
     }
 }
 
-/// Whether a member has everything that was ever acknowledged.
+/// Whether a member has every chunk that was ever acknowledged.
 pub(in crate::site) fn lacks_nothing(past: &PgPast, member: &PgMember) -> bool {
     past.served(member.replica).is_some_and(|served| served >= past.took)
 }

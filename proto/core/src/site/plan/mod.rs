@@ -1,14 +1,14 @@
-//! What should change in a site, given how it is and who is there. The leader of the system group asks this several
-//! times a second and proposes what comes out; where nothing should change, nothing does.
+//! The placement planner: a pure function from the cluster map and the nodes' liveness to commands. The cluster group's
+//! leader runs it several times a second and proposes the result, which is empty in a steady state.
 //!
-//! What always holds: a placement group keeps at least one serving member. When all of them are silent, their copies
-//! are still the ones that count, so none is called away; nothing can have been acknowledged without them. No serving
-//! member is told to leave before as many others serve as the group should have copies; but one whose disk takes nothing
-//! is, as soon as those that are left can acknowledge without it.
+//! Invariants: a placement group keeps at least one serving member. If all serving members are unresponsive, none is
+//! marked down: their copies remain authoritative, since no write can have been acknowledged without them. A serving
+//! member is marked as leaving only once the other serving members provide the full replication factor. The exception
+//! is a member whose disk accepts no chunks, which is marked as soon as the rest can acknowledge writes without it.
 //!
-//! `groups` plans for the metadata. For chunks, `members` plans what becomes of those who are members, `repair` adds who
-//! is missing, `spread` sees to it that all hold their share; `choice` is how they choose. `drain` tells people what is
-//! still in the way of a node's end.
+//! `groups` places metadata replicas. For chunks, `members` advances the states of existing members, `repair` adds
+//! missing ones, and `spread` rebalances; `choice` has their selection rules. `drain` reports the progress of a node's
+//! drain.
 
 mod choice;
 pub mod drain;
@@ -28,53 +28,53 @@ use super::{MemberState, Node, NodeStatus, Pg, PgMember, SiteCommand, SiteMap, f
 use crate::ids::{NodeId, PgEpoch, PgId, ReplicaId};
 use crate::limits::MAX_REPLICATION;
 
-/// Placement groups in one command, to stay far below the bound of changes of one entry.
+/// The maximum number of placement groups in one command, well below the record limit of an entry.
 const PGS_IN_ONE: usize = 256;
-/// A server has room for more groups while one in so many parts of its disk is free.
+/// A server has space for more placement groups while at least `1 / ROOMY` of its disk is free.
 const ROOMY: u64 = 8;
 
-/// What the leader of the system group knows of the nodes: heartbeats, never records.
+/// The nodes' liveness as the cluster group's leader observes it. It comes from heartbeats and is never stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// Of each node; one that is missing is unsure.
+    /// The liveness of each node. A missing node counts as [`Presence::Unsure`].
     pub nodes: BTreeMap<NodeId, Presence>,
-    /// Milliseconds of silence after which others take a node's place.
+    /// The milliseconds without a heartbeat after which a node's replicas are replaced.
     pub repair_after_ms: u64,
 }
 
-/// Whether a node is there.
+/// The liveness of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// It was heard of within its lease.
+    /// The node sent a heartbeat within its lease term.
     Alive(Report),
-    /// Its lease has run out.
+    /// Its lease has expired.
     Silent {
-        /// Milliseconds since it was heard of, as far as this leader knows.
+        /// The milliseconds since its last heartbeat, as far as this leader knows.
         for_ms: u64,
     },
-    /// It may hold a lease from an earlier leader.
+    /// Unknown: it may still hold a lease from an earlier leader.
     Unsure,
 }
 
-/// What an alive node said.
+/// The status that a live node reports in its heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// It takes no new chunks: its disk is full or failed.
+    /// Whether it accepts no new chunks, because its disk is full or has failed.
     pub full: bool,
-    /// The reason is that its disk failed.
+    /// Whether the cause is a disk failure.
     pub failed: bool,
-    /// Not even metadata may grow on its disk.
+    /// Whether its disk is critically full, so that even metadata may not grow.
     pub packed: bool,
-    /// Milliseconds for which it has taken none, or since then has hardly had room for any; 0: it has room.
+    /// The milliseconds for which it has been rejecting chunks or, after that, low on space; 0 if it has space.
     pub cramped_ms: u64,
-    /// Milliseconds for which its Raft log has taken nothing, since the disk failed; 0: it does.
+    /// The milliseconds for which its Raft log has been unwritable after a disk failure; 0 if it is writable.
     pub log_failed_ms: u64,
-    /// Placement groups with the epoch of which this is true: it was behind and has everything now, or it is leaving and
-    /// has adopted the epoch.
+    /// The placement groups, with their epochs, for which it has finished backfilling or, if leaving, has adopted the
+    /// epoch.
     pub complete: Vec<(PgId, PgEpoch)>,
-    /// Bytes of the disk under its chunks; 0 if it did not say.
+    /// The size in bytes of the disk that stores its chunks; 0 if not reported.
     pub total_bytes: u64,
-    /// Bytes free on it.
+    /// The free bytes on that disk.
     pub free_bytes: u64,
 }
 
@@ -100,13 +100,13 @@ pub fn plan(map: &SiteMap, seen: &Seen) -> Vec<SiteCommand> {
     commands
 }
 
-/// Placement groups that change, each with its next epoch.
+/// The placement groups that change, each with its next epoch.
 fn placement(look: &Look<'_>) -> Vec<Pg> {
     let mut pgs = look.map.pgs.clone();
     let mut loads = Loads::new(look, &pgs);
-    // Groups that nobody serves may stay as they are for ever, with members too many. Those are off the loads before anybody
-    // else is judged by them: else a server seems to hold much when it is chosen who goes, and little when it is chosen
-    // who comes, and the same move is made and undone without end.
+    // Groups without a serving member may keep surplus members indefinitely. Subtract those from the loads first.
+    // Otherwise a server would look heavily loaded when choosing a member to remove and lightly loaded when choosing
+    // one to add, and the same move would be made and undone forever.
     let served = |pg: &Pg| {
         pg.members.iter().any(|member| member.state == MemberState::Serving && !look.is_silent(member.replica))
     };
@@ -122,13 +122,13 @@ fn placement(look: &Look<'_>) -> Vec<Pg> {
     changed.map(|(now, was)| Pg { epoch: PgEpoch(was.epoch.0 + 1), ..now }).chain(made).collect()
 }
 
-/// Whether a server is there and was not full lately.
+/// Whether a server is alive and has not been full recently.
 fn has_room(node: &Node, seen: &Seen) -> bool {
     matches!(seen.nodes.get(&node.id), Some(Presence::Alive(report)) if !report.full && report.cramped_ms == 0)
 }
 
-/// How a node stands. One that was full is so until it has more than a little room, which would be used up before it had
-/// caught up; but only while enough others have room, `spare`.
+/// A node's new status, with hysteresis: a full node stays full while it is low on space, because backfilling would
+/// fill it again. That applies only while enough other nodes have space (`spare`).
 fn status(node: &Node, seen: &Seen, spare: bool) -> NodeStatus {
     let was_full = matches!(node.status, NodeStatus::Full | NodeStatus::Packed);
     match seen.nodes.get(&node.id) {
@@ -142,7 +142,7 @@ fn status(node: &Node, seen: &Seen, spare: bool) -> NodeStatus {
     }
 }
 
-/// The site at one look, with the status of each node as it is now.
+/// The input of one planning round, with each node's status already updated.
 struct Look<'a> {
     map: &'a SiteMap,
     nodes: Vec<Node>,
@@ -161,17 +161,17 @@ impl Look<'_> {
         }
     }
 
-    /// Only who was heard of gets new duties: a node that joined may not have been started yet.
+    /// Only nodes that have sent a heartbeat get new replicas: a node that has joined may not be running yet.
     fn is_alive(&self, id: NodeId) -> bool {
         self.report(id).is_some()
     }
 
-    /// Whether the site knows the replica's node in another life, or no more: what it held is gone.
+    /// Whether a replica's data is gone, because its node has a new incarnation or was removed.
     fn is_lost(&self, replica: ReplicaId) -> bool {
         !self.nodes.iter().any(|node| node.replica() == replica)
     }
 
-    /// [`Look::is_lost`] of a replica of a meta group: its node may also have given up the log that it voted in.
+    /// [`Look::is_lost`] for a metadata replica, which is also lost if its node discarded its Raft log.
     fn is_lost_meta(&self, replica: ReplicaId) -> bool {
         !self.nodes.iter().any(|node| node.meta_replica() == replica)
     }
@@ -180,13 +180,13 @@ impl Look<'_> {
         self.is_lost(replica) || matches!(self.seen.nodes.get(&replica.node), Some(Presence::Silent { .. }))
     }
 
-    /// Whether a replica's place is to be taken by another: it is gone, or has been away for too long, or is to be
-    /// emptied.
+    /// Whether a chunk replica is due for replacement: it is lost, or its node is draining or has been down, failed or
+    /// full for too long.
     fn must_go(&self, replica: ReplicaId) -> bool {
         self.is_lost(replica) || self.must_go_meta(replica) || self.is_full_for_long(replica.node)
     }
 
-    /// [`Look::must_go`] of a replica of a meta group that is not lost.
+    /// [`Look::must_go`] for a metadata replica that is not lost.
     fn must_go_meta(&self, replica: ReplicaId) -> bool {
         let given_up = match self.seen.nodes.get(&replica.node) {
             Some(Presence::Silent { for_ms }) => *for_ms >= self.seen.repair_after_ms,
@@ -196,40 +196,42 @@ impl Look<'_> {
         given_up || self.node(replica.node).is_some_and(|node| node.draining)
     }
 
-    /// Whether a node's log takes nothing, though the node is there: it can hold no metadata now.
+    /// Whether a live node's Raft log is unwritable, so that it cannot host metadata now.
     fn is_mute(&self, id: NodeId) -> bool {
         self.report(id).is_some_and(|report| report.log_failed_ms > 0)
     }
 
-    /// [`Look::is_mute`] for so long that others are to take its replicas, whatever becomes of its chunks.
+    /// Whether [`Look::is_mute`] has held long enough to replace the node's metadata replicas, regardless of its
+    /// chunks.
     fn is_mute_for_long(&self, id: NodeId) -> bool {
         self.is_mute(id) && self.report(id).is_some_and(|report| report.log_failed_ms >= self.seen.repair_after_ms)
     }
 
-    /// Whether a server is there and takes no chunks.
+    /// Whether a server is alive but accepts no chunks.
     fn refuses(&self, id: NodeId) -> bool {
         self.is_alive(id) && self.node(id).is_some_and(|node| node.status.is_closed())
     }
 
-    /// Whether a server has been full for so long that others, where they have room, are to take its place.
+    /// Whether a server has been full long enough to be replaced by servers that have space.
     fn is_full_for_long(&self, id: NodeId) -> bool {
         let long = |report: &Report| report.full && !report.failed && report.cramped_ms >= self.seen.repair_after_ms;
         self.report(id).is_some_and(long)
     }
 
-    /// Whether a server was called out of its groups because it was full, and keeps its place in them.
+    /// Whether a server has only recently stopped accepting chunks, and so keeps its membership while marked as
+    /// leaving.
     fn rests(&self, replica: ReplicaId) -> bool {
         let soon = |report: &Report| report.cramped_ms < self.seen.repair_after_ms;
         !self.must_go(replica) && self.refuses(replica.node) && self.report(replica.node).is_some_and(soon)
     }
 
-    /// Whether a server has room for more than what it holds already. Unless it says otherwise.
+    /// Whether a server has space for more placement groups. True unless it reports otherwise.
     fn is_roomy(&self, id: NodeId) -> bool {
         let roomy = |report: &Report| report.cramped_ms == 0 && report.free_bytes >= report.total_bytes / ROOMY;
         self.report(id).is_none_or(roomy)
     }
 
-    /// Whether a node may get placement groups.
+    /// Whether a node is eligible for new placement groups.
     fn takes(&self, node: &Node) -> bool {
         node.chunk && node.status == NodeStatus::Up && !node.draining && self.is_alive(node.id)
     }

@@ -1,7 +1,7 @@
-//! New members where some are missing: the placement groups with the fewest copies first.
+//! Adds members to under-replicated placement groups, those with the fewest copies first.
 //!
-//! What always holds: nobody joins a group that nobody serves, since there is nothing to copy from. No server gets more
-//! to copy at a time than it can carry, nor the site.
+//! Invariants: no member is added to a group without a serving member, since there is nothing to copy from. Concurrent
+//! backfills are limited per server and per cluster.
 
 use super::Look;
 use super::choice::{Loads, moving, stay};

@@ -1,8 +1,8 @@
-//! Placement groups for everybody: new ones where there are too few, and a few at a time that move from who holds most
-//! to who holds least, or to where their members stand further apart.
+//! Rebalancing: creates placement groups when there are too few, and moves a few members at a time to even out load or
+//! to improve failure domain separation.
 //!
-//! What always holds: nothing moves for this while any copy is missing. A move begins with one more member, and is an
-//! improvement by the same measure by which [`super::choice`] then chooses who goes.
+//! Invariants: no rebalancing starts while any group is degraded. A move starts by adding a member, and is an
+//! improvement by the same measure that [`super::choice`] later uses to pick the member to remove.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::limits::{
 };
 use crate::site::{MemberState, Node, Pg, PgMember};
 
-/// Begins a few moves, if everything is whole.
+/// Starts a few moves, unless a group is degraded.
 pub(super) fn move_some(look: &Look<'_>, pgs: &mut [Pg], loads: &mut Loads) {
     if !pgs.iter().all(|pg| is_whole(look, pg)) {
         return;
@@ -32,7 +32,8 @@ pub(super) fn move_some(look: &Look<'_>, pgs: &mut [Pg], loads: &mut Loads) {
     }
 }
 
-/// Whether all copies are there. A group whose last servers are not there waits for them, and others don't wait for it.
+/// Whether a group has all its copies. A group whose serving members are all down also counts, so that it does not
+/// block the others.
 fn is_whole(look: &Look<'_>, pg: &Pg) -> bool {
     let serves = |member: &&PgMember| member.state == MemberState::Serving;
     if pg.members.iter().filter(serves).all(|member| look.is_silent(member.replica)) {
@@ -42,7 +43,7 @@ fn is_whole(look: &Look<'_>, pg: &Pg) -> bool {
     there >= usize::from(pg.factor) && pg.members.iter().all(|member| member.state != MemberState::Away)
 }
 
-/// Whether nothing changes in a group now.
+/// Whether a group is stable, with no membership change in progress.
 fn is_settled(look: &Look<'_>, pg: &Pg) -> bool {
     pg.members.len() == usize::from(pg.factor)
         && pg.members.iter().all(|member| member.state == MemberState::Serving && !look.is_lost(member.replica))
@@ -52,14 +53,14 @@ fn ready<'a>(look: &'a Look<'_>, loads: &'a Loads) -> impl Iterator<Item = &'a N
     look.servers().filter(|node| loads.coming.get(&node.id).is_none_or(|coming| *coming < MOVES_PER_NODE))
 }
 
-/// Whether a move brings no server near its end that the other is far from.
+/// Whether a move avoids taking data from a server with ample space to a nearly full one.
 fn fits(look: &Look<'_>, from: NodeId, to: NodeId) -> bool {
     look.is_roomy(to) || !look.is_roomy(from)
 }
 
 type Move = (usize, NodeId, NodeId);
 
-/// A member whose place another server takes, so that fewer members stand close together.
+/// Finds a move that improves a group's failure domain separation.
 fn further_apart(look: &Look<'_>, pgs: &[Pg], loads: &Loads) -> Option<Move> {
     let settled = pgs.iter().enumerate().filter(|(_, pg)| is_settled(look, pg));
     for (at, pg) in settled {
@@ -82,7 +83,7 @@ fn further_apart(look: &Look<'_>, pgs: &[Pg], loads: &Loads) -> Option<Move> {
     None
 }
 
-/// A member whose place a server takes that holds less, even with it.
+/// Finds a move to a server that is less loaded than the source, even with the added member.
 fn fairer(look: &Look<'_>, pgs: &[Pg], loads: &Loads) -> Option<Move> {
     for factor in 1..=MAX_REPLICATION {
         let settled: Vec<(usize, Vec<NodeId>)> = pgs
@@ -122,8 +123,8 @@ fn swapped(kept: &[NodeId], from: NodeId, to: NodeId) -> impl Iterator<Item = No
     kept.iter().copied().filter(move |node| *node != from).chain([to])
 }
 
-/// Placement groups for replication factors that have become possible, for sites that have grown, and in place of those
-/// whose last server is lost.
+/// Creates placement groups when a replication factor becomes possible, when the cluster grows, and to replace groups
+/// whose last serving member is lost.
 pub(super) fn new_pgs(look: &Look<'_>, pgs: &[Pg], loads: &mut Loads) -> Vec<Pg> {
     let servers: Vec<&Node> = look.servers().collect();
     let wanted = (PGS_PER_SERVER * servers.len() as u32).clamp(PGS_PER_FACTOR, MAX_PGS_PER_FACTOR) as usize;
@@ -160,8 +161,8 @@ pub(super) fn new_pgs(look: &Look<'_>, pgs: &[Pg], loads: &mut Loads) -> Vec<Pg>
     made
 }
 
-/// Who is in groups with whom, and who is asked first: so that the load of a server that fails goes to all others, and
-/// no server is asked first more often than others.
+/// Counts how often servers share a group and how often each is the first member. Balancing these spreads a failed
+/// server's load over all others, and spreads requests evenly.
 struct Habits {
     pairs: BTreeMap<(NodeId, NodeId), u32>,
     firsts: BTreeMap<NodeId, u32>,
@@ -181,7 +182,7 @@ impl Habits {
         nodes.iter().map(|other| self.pairs.get(&pair(node, *other)).copied().unwrap_or(0)).sum()
     }
 
-    /// Puts first whoever is first least often, and remembers the group.
+    /// Rotates the server that is least often first to the front, and counts the group.
     fn note(&mut self, nodes: &mut [NodeId]) {
         let first = (0..nodes.len()).min_by_key(|at| (self.firsts.get(&nodes[*at]).copied().unwrap_or(0), *at));
         nodes.rotate_left(first.unwrap_or(0));

@@ -37,7 +37,7 @@ fn silent(for_ms: u64) -> Presence {
     Presence::Silent { for_ms }
 }
 
-/// What applying the commands makes of the map, for what the planner needs of it.
+/// Applies commands to the map, as far as the planner needs.
 fn carry_out(map: &mut SiteMap, commands: Vec<SiteCommand>) {
     for command in commands {
         match command {
@@ -73,7 +73,7 @@ fn set_pg(map: &mut SiteMap, pg: Pg) {
     }
 }
 
-/// Every alive server has done what its state asks for.
+/// `seen`, with every live server reporting that it has finished backfilling and adopted every epoch.
 fn done(map: &SiteMap, seen: &Seen) -> Seen {
     let complete: Vec<_> = map.pgs.iter().map(|pg| (pg.id, pg.epoch)).collect();
     let mut seen = seen.clone();
@@ -85,16 +85,16 @@ fn done(map: &SiteMap, seen: &Seen) -> Seen {
     seen
 }
 
-/// Plans and carries out until nothing is left to do, with servers that have done nothing yet.
+/// Plans and applies until nothing is left to plan, with servers that make no progress.
 fn settle(map: &mut SiteMap, seen: &Seen) {
     for _ in 0..4 {
         let commands = plan(map, seen);
         carry_out(map, commands);
     }
-    assert_eq!(plan(map, seen), vec![], "a plan carried out leaves nothing to plan");
+    assert_eq!(plan(map, seen), vec![], "nothing is left to plan after applying the plan");
 }
 
-/// The same with servers that copy and let go at once.
+/// Plans and applies until the planner converges, with servers that backfill and leave instantly.
 fn come_to_rest(map: &mut SiteMap, seen: &Seen) {
     for _ in 0..200 {
         let commands = plan(map, &done(map, seen));
@@ -103,7 +103,7 @@ fn come_to_rest(map: &mut SiteMap, seen: &Seen) {
         }
         carry_out(map, commands);
     }
-    panic!("the plan does not end: {:?}", plan(map, &done(map, seen)));
+    panic!("the planner does not converge: {:?}", plan(map, &done(map, seen)));
 }
 
 fn states(map: &SiteMap, factor: u8, node: u32) -> Vec<MemberState> {
@@ -159,7 +159,7 @@ fn a_silent_member_goes_away_comes_back_behind_and_serves_when_complete() {
     settle(&mut map, &seen(&[(1, alive()), (2, alive()), (3, silent(10))]));
     assert_eq!(map.nodes[2].status, NodeStatus::Away);
     assert!(states(&map, 3, 3).iter().all(|state| *state == MemberState::Away));
-    assert!(states(&map, 1, 3).iter().all(|state| *state == MemberState::Serving), "the only copy still counts");
+    assert!(states(&map, 1, 3).iter().all(|state| *state == MemberState::Serving), "the only copy stays authoritative");
     settle(&mut map, &all_alive(3));
     assert!(states(&map, 3, 3).iter().all(|state| *state == MemberState::Behind));
     let complete = |map: &SiteMap, back: u64| {
@@ -167,7 +167,7 @@ fn a_silent_member_goes_away_comes_back_behind_and_serves_when_complete() {
         Presence::Alive(Report { complete, ..Report::default() })
     };
     let late = seen(&[(1, alive()), (2, alive()), (3, complete(&map, 1))]);
-    assert_eq!(plan(&map, &late), vec![], "complete at an earlier epoch says nothing");
+    assert_eq!(plan(&map, &late), vec![], "a report for an earlier epoch is ignored");
     let now = seen(&[(1, alive()), (2, alive()), (3, complete(&map, 0))]);
     settle(&mut map, &now);
     assert!(states(&map, 3, 3).iter().all(|state| *state == MemberState::Serving));
@@ -187,7 +187,7 @@ fn a_node_whose_folder_was_made_afresh_begins_with_nothing() {
         assert!(pg.members.iter().all(|member| member.replica.node != NodeId(3) || member.replica == anew), "{pg:?}");
     }
     let new = map.pgs.iter().filter(|pg| pg.factor == 1 && pg.members[0].replica == anew).count();
-    assert!(new > 0, "what it held alone is lost, and it takes new chunks in new placement groups");
+    assert!(new > 0, "its single-copy groups are lost, and new placement groups replace them");
 }
 
 #[test]
@@ -210,10 +210,10 @@ fn who_is_unsure_keeps_its_status_and_who_is_full_gets_no_new_groups() {
     settle(&mut map, &seen(&[(1, full)]));
     assert_eq!([map.nodes[0].status, map.nodes[1].status], [NodeStatus::Full, NodeStatus::Away]);
     assert!(map.pgs.is_empty());
-    assert!(map.groups.iter().all(|group| group.replicas.len() == 1), "an away node gets no replicas");
+    assert!(map.groups.iter().all(|group| group.replicas.len() == 1), "a node that is down gets no replicas");
 }
 
-/// Node 3 says so of its disk.
+/// All nodes alive, with node 3 reporting this disk status.
 fn third(full: bool, cramped_ms: u64, nodes: u32) -> Seen {
     let mut seen = all_alive(nodes);
     seen.nodes.insert(NodeId(3), Presence::Alive(Report { full, cramped_ms, ..Report::default() }));
@@ -225,24 +225,27 @@ fn a_full_member_is_called_out_and_comes_back_when_it_has_room() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
     let with = |map: &SiteMap, factor, state| states(map, factor, 3).iter().all(|found| *found == state);
-    // What it said long ago of a group that it was behind in is no word that it has heard of its leaving.
+    // An old report of a finished backfill must not count as having adopted the leaving state.
     let full = third(true, 1, 3);
     let first = plan(&map, &done(&map, &full));
     carry_out(&mut map, first);
     assert_eq!(map.nodes[2].status, NodeStatus::Full);
-    assert!(with(&map, 3, MemberState::Leaving), "two others take chunks");
-    assert!(with(&map, 2, MemberState::Serving) && with(&map, 1, MemberState::Serving), "nobody could do without it");
+    assert!(with(&map, 3, MemberState::Leaving), "two other members accept chunks");
+    assert!(
+        with(&map, 2, MemberState::Serving) && with(&map, 1, MemberState::Serving),
+        "these groups cannot acknowledge without it"
+    );
     assert_eq!(states(&map, 3, 3).len(), PGS_PER_FACTOR as usize);
     come_to_rest(&mut map, &full);
-    assert!(with(&map, 3, MemberState::Leaving), "it stays to be read");
+    assert!(with(&map, 3, MemberState::Leaving), "it stays a member to serve reads");
     assert_eq!(map.no_room(3), None);
     come_to_rest(&mut map, &third(true, 5000, 3));
-    assert!(with(&map, 3, MemberState::Leaving), "nobody can take its place");
+    assert!(with(&map, 3, MemberState::Leaving), "it has no replacement");
     come_to_rest(&mut map, &third(false, 5000, 3));
-    assert!(with(&map, 3, MemberState::Leaving), "a little room would be used up at once");
-    assert_eq!(map.nodes[2].status, NodeStatus::Full, "and people see why");
+    assert!(with(&map, 3, MemberState::Leaving), "it is still low on space");
+    assert_eq!(map.nodes[2].status, NodeStatus::Full, "the status shows the cause");
     settle(&mut map, &all_alive(3));
-    assert!(with(&map, 3, MemberState::Leaving), "it does not know yet that it was leaving");
+    assert!(with(&map, 3, MemberState::Leaving), "it has not adopted the epoch yet");
     let heard = done(&map, &all_alive(3));
     let back = plan(&map, &heard);
     carry_out(&mut map, back);
@@ -271,12 +274,12 @@ fn when_too_few_disks_have_room_all_serve_on_and_the_map_says_why_nothing_is_tak
     assert!((1..=3).all(|node| states(&map, 3, node).iter().all(|state| *state == MemberState::Serving)));
     assert_eq!([map.nodes[1].status, map.nodes[2].status], [NodeStatus::Full, NodeStatus::Failed]);
     let Some(Refusal::NoSpace { why }) = map.no_room(3) else { panic!("{:?}", map.no_room(3)) };
-    assert_eq!(why, "the disks of node 2, 3 take no chunks, too few others are left");
-    assert_eq!(map.no_room(1), None, "one copy finds a place");
+    assert_eq!(why, "too few nodes can accept chunks (full or failed disks on node 2, 3)");
+    assert_eq!(map.no_room(1), None, "a single copy still fits");
     assert!(map.pgs.iter().any(|pg| map.closed_member(pg).is_some_and(|node| node.id == NodeId(2))));
     map.nodes[1].status = NodeStatus::Failed;
     assert!(matches!(map.no_room(3), Some(Refusal::DiskFailed { .. })));
-    // Who is away is another matter: it may be back in a moment.
+    // Nodes that are down cause no error, since they may return at any moment.
     map.nodes[1].status = NodeStatus::Away;
     map.nodes[2].status = NodeStatus::Away;
     assert_eq!(map.no_room(3), None);
@@ -288,7 +291,7 @@ fn a_server_that_is_full_for_long_gives_its_place_to_one_with_room() {
     settle(&mut map, &all_alive(4));
     let held_before = held(&map, 3);
     come_to_rest(&mut map, &third(true, 999, 4));
-    assert_eq!(held(&map, 3), held_before, "it may have room again soon");
+    assert_eq!(held(&map, 3), held_before, "it may regain space soon");
     let free = |free_bytes| {
         let mut seen = third(true, 1000, 4);
         let report = Report { total_bytes: 800 << 30, free_bytes, ..Report::default() };
@@ -302,7 +305,7 @@ fn a_server_that_is_full_for_long_gives_its_place_to_one_with_room() {
     come_to_rest(&mut map, &free(100 << 30));
     assert_eq!(held(&map, 3), 0);
     assert!(map.groups.iter().any(|group| group.replicas.iter().any(|replica| replica.node == NodeId(3))));
-    // Back with hardly any room, it gets nothing before it has more than what it lost to the others.
+    // While it is still low on space, it gets no placement groups back.
     come_to_rest(&mut map, &third(false, 1, 4));
     assert_eq!(held(&map, 3), 0);
     come_to_rest(&mut map, &all_alive(4));
@@ -320,7 +323,7 @@ fn copies_for_which_a_disk_has_no_room_hold_up_no_others() {
     let full = Presence::Alive(Report { full: true, cramped_ms: 1, ..Report::default() });
     let commands = plan(&map, &seen(&[(1, alive()), (2, full), (3, alive())]));
     carry_out(&mut map, commands);
-    let short = map.pgs.iter().find(|pg| pg.id == PgId(1000)).expect("it is there");
+    let short = map.pgs.iter().find(|pg| pg.id == PgId(1000)).expect("the placement group exists");
     assert!(short.members.iter().any(|member| member.replica.node == NodeId(3)), "{short:?}");
 }
 
@@ -356,11 +359,11 @@ fn a_node_whose_log_takes_nothing_loses_its_replicas_and_keeps_its_chunks() {
     };
     let (before, chunks) = (replicas(&map), held(&map, 1));
     come_to_rest(&mut map, &mute(999));
-    assert_eq!(replicas(&map), before, "it may be well again soon");
+    assert_eq!(replicas(&map), before, "it may recover soon");
     come_to_rest(&mut map, &mute(1000));
     assert_eq!((replicas(&map), held(&map, 1)), (0, chunks));
     come_to_rest(&mut map, &mute(1));
-    assert_eq!(replicas(&map), 0, "it could take none");
+    assert_eq!(replicas(&map), 0, "it cannot host replicas");
     come_to_rest(&mut map, &all_alive(4));
     assert!(replicas(&map) > 0, "it gets its share again");
 }
@@ -373,11 +376,11 @@ fn who_is_away_for_long_is_replaced_and_not_missed_when_it_comes_back() {
     settle(&mut map, &without(999));
     assert!(!states(&map, 3, 3).is_empty() && states(&map, 3, 3).iter().all(|state| *state == MemberState::Away));
     come_to_rest(&mut map, &without(1000));
-    assert!(states(&map, 2, 3).is_empty() && states(&map, 3, 3).is_empty(), "others have taken its place");
+    assert!(states(&map, 2, 3).is_empty() && states(&map, 3, 3).is_empty(), "it has been replaced");
     assert!(map.groups.iter().all(|group| group.replicas.len() == 3 && group.replicas != [node(3).replica()]));
     assert!(map.groups.iter().all(|group| group.replicas.iter().all(|replica| replica.node != NodeId(3))));
     come_to_rest(&mut map, &all_alive(4));
-    assert!(states(&map, 3, 3).len() >= PGS_PER_FACTOR as usize / 2, "it gets its share like a new one");
+    assert!(states(&map, 3, 3).len() >= PGS_PER_FACTOR as usize / 2, "it gets its share like a new node");
 }
 
 #[test]
@@ -387,9 +390,9 @@ fn a_drained_node_leaves_only_when_others_serve_and_has_adopted_it() {
     map.nodes[3].draining = true;
     let held_before = held(&map, 4);
     settle(&mut map, &all_alive(4));
-    assert_eq!(held(&map, 4), held_before, "nobody has copied anything yet");
+    assert_eq!(held(&map, 4), held_before, "no backfill has finished yet");
     assert!(states(&map, 3, 4).iter().all(|state| *state == MemberState::Serving));
-    // The others copy, and node 4 says nothing: it is told to leave, and stays a member.
+    // The others backfill while node 4 reports nothing: it is marked as leaving but stays a member.
     for _ in 0..100 {
         let mut said = done(&map, &all_alive(4));
         said.nodes.insert(NodeId(4), alive());
@@ -411,10 +414,10 @@ fn a_drain_that_leads_nowhere_says_why() {
     map.nodes[2].draining = true;
     come_to_rest(&mut map, &all_alive(3));
     let left = drain::remaining(&map, NodeId(3));
-    assert_eq!((left.pgs, left.groups.len()), (PGS_PER_FACTOR as usize, 3), "only what keeps 3 copies is left");
+    assert_eq!((left.pgs, left.groups.len()), (PGS_PER_FACTOR as usize, 3), "only groups with 3 copies remain");
     let [chunks, meta] = &left.stalls[..] else { panic!("{left:?}") };
-    assert!(chunks.contains("3 other chunk nodes with room are needed, there are 2"), "{chunks}");
-    assert!(meta.contains("3 other meta nodes are needed, there are 2"), "{meta}");
+    assert!(chunks.contains("3 other chunk nodes with free space are needed, 2 available"), "{chunks}");
+    assert!(meta.contains("3 other metadata nodes are needed, 2 available"), "{meta}");
 }
 
 #[test]
@@ -431,9 +434,10 @@ fn a_drain_of_metadata_stalls_only_where_nobody_can_take_its_place() {
     };
     assert!(!moves(&map, &seen));
     let stalls = drain::remaining(&map, NodeId(3)).stalls;
-    let why = "1 metadata groups keep 3 replicas: 3 other meta nodes are needed, there are 2, node 4 has a failed disk";
+    let why =
+        "1 metadata groups have 3 replicas: 3 other metadata nodes are needed, 2 available, node 4 has a failed disk";
     assert_eq!(stalls, [why]);
-    // One that is away keeps its own place; that of the drained one is taken all the same.
+    // The node that is down keeps its replica, and the draining node is still replaced.
     map.nodes[3].status = NodeStatus::Up;
     map.nodes[1].status = NodeStatus::Away;
     seen.nodes.extend([(NodeId(2), silent(10)), (NodeId(4), alive())]);
@@ -452,7 +456,7 @@ fn members_stand_apart_where_they_can() {
     for pg in map.pgs.iter().filter(|pg| pg.factor == 2) {
         assert_ne!(rack(&map, &pg.members[0]), rack(&map, &pg.members[1]), "{pg:?}");
     }
-    // A rack's label was wrong: what now stands together moves apart.
+    // Correct a rack label: members that now share a rack are separated.
     map.nodes[1].labels.rack = "r2".into();
     come_to_rest(&mut map, &all_alive(4));
     for pg in map.pgs.iter().filter(|pg| pg.factor == 2) {
@@ -473,7 +477,7 @@ fn much_larger_disks_hold_more() {
     assert!((7..=9).contains(&held(4)) && (1..=3).all(|node| (2..=4).contains(&held(node))), "{:?}", map.pgs);
 }
 
-/// A group of two copies on nodes 1 and 2, of a site with nodes 1 to 3.
+/// A three-node cluster with one two-copy placement group, on nodes 1 and 2.
 fn pair() -> SiteMap {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
@@ -500,16 +504,16 @@ fn a_lost_copy_goes_where_there_is_room() {
         let new = map.pgs[0].members.iter().filter(|member| member.state == MemberState::Behind);
         new.map(|member| member.replica.node.0).collect::<Vec<_>>()
     };
-    assert_eq!(taken_by(free(50), free(50)), [3], "it holds less");
+    assert_eq!(taken_by(free(50), free(50)), [3], "node 3 is less loaded");
     assert_eq!(taken_by(free(5), free(50)), [4], "the disk of node 3 is nearly full");
-    assert_eq!(taken_by(free(5), silent(10)), [3], "better there than nowhere");
+    assert_eq!(taken_by(free(5), silent(10)), [3], "a nearly full node is better than none");
 }
 
 #[test]
 fn who_served_when_the_last_chunk_was_taken_serves_again_when_all_others_are_lost() {
     let mut map = pair();
     let [first, second] = [node(1).replica(), node(2).replica()];
-    // Node 2 goes away: with one copy left nothing is acknowledged. Then node 1 loses its folder.
+    // Node 2 goes down, and the single remaining copy acknowledges no writes. Then node 1 loses its data directory.
     let away = |replica, state| PgMember { replica, state };
     let members = vec![away(first, MemberState::Serving), away(second, MemberState::Away)];
     let pg = Pg { epoch: PgEpoch(2), members, ..map.pgs[0].clone() };
@@ -527,7 +531,8 @@ fn who_may_lack_something_does_not_serve_though_all_others_are_lost() {
     let mut map = pair();
     let [first, second, third] = [1, 2, 3].map(|id| node(id).replica());
     let member = |replica, state| PgMember { replica, state };
-    // Node 2 goes away, and node 3 copies from node 1 and takes what is new: node 2 lacks that, node 3 what is old.
+    // Node 2 goes down, and node 3 backfills from node 1 and accepts new chunks. Node 2 lacks the new chunks, node 3
+    // the old.
     let members = vec![
         member(first, MemberState::Serving),
         member(second, MemberState::Away),
@@ -548,12 +553,12 @@ fn who_may_lack_something_does_not_serve_though_all_others_are_lost() {
 fn groups_that_nobody_serves_do_not_make_others_move_to_and_fro() {
     let (mut map, seen) = (site(3), all_alive(3));
     let serving = |replica| PgMember { replica, state: MemberState::Serving };
-    // Node 3 holds all groups of one copy, so that some should move to nodes 1 and 2.
+    // Node 3 holds all single-copy groups, so some should move to nodes 1 and 2.
     for id in 1..=PGS_PER_FACTOR {
         set_pg(&mut map, Pg { id: PgId(id), factor: 1, epoch: PgEpoch(1), members: vec![serving(node(3).replica())] });
     }
-    // Behind them are groups that were just moving from node 1 to node 2 when both lost their folders. Nobody serves
-    // them, so nobody can be told to go: they keep a member too many, in the name of two nodes that are there.
+    // After them come groups that were moving from node 1 to node 2 when both lost their data directories. Without a
+    // serving member no member can be removed, so each keeps a surplus member, attributed to two live nodes.
     let earlier = |id| ReplicaId { incarnation: Incarnation(1), ..node(id).replica() };
     for id in PGS_PER_FACTOR + 1..=2 * PGS_PER_FACTOR {
         let members = vec![serving(earlier(1)), serving(earlier(2))];
@@ -561,7 +566,7 @@ fn groups_that_nobody_serves_do_not_make_others_move_to_and_fro() {
     }
     come_to_rest(&mut map, &seen);
     let waiting = map.pgs.iter().filter(|pg| pg.members.len() == 2 && pg.factor == 1).count();
-    assert_eq!(waiting, PGS_PER_FACTOR as usize, "they wait for those who served them");
+    assert_eq!(waiting, PGS_PER_FACTOR as usize, "they wait for their serving members");
 }
 
 #[test]
@@ -574,9 +579,9 @@ fn a_meta_node_that_joins_gets_its_share_of_replicas_one_group_at_a_time() {
         (1..=4).map(|id| replicas().filter(|replica| replica.node == NodeId(id)).count()).collect()
     };
     assert_eq!(held(&map), [8, 8, 8, 0]);
-    // It gave up a log before: in the groups it is the one that it is now.
+    // The node has discarded a log before, so the groups must use its current identity.
     map.nodes.push(Node { lost_logs: 1, ..node(4) });
-    // Nothing moves while a node is away, or does not take part yet.
+    // Nothing moves while any node is not known to be alive.
     let without = |id| seen(&(1..=4).filter(|other| *other != id).map(|id| (id, alive())).collect::<Vec<_>>());
     for id in 1..=4 {
         assert!(!plan(&map, &without(id)).iter().any(|command| matches!(command, SiteCommand::SetGroup { .. })));
@@ -595,7 +600,7 @@ fn a_meta_node_that_joins_gets_its_share_of_replicas_one_group_at_a_time() {
     let known = |replica: &ReplicaId| map.nodes.iter().any(|node| node.meta_replica() == *replica);
     assert!(map.groups.iter().all(|group| group.replicas.iter().all(known)));
     come_to_rest(&mut map, &all_alive(4));
-    assert_eq!(held(&map), before, "and stays so");
+    assert_eq!(held(&map), before, "the distribution is stable");
     map.nodes[3].draining = true;
     come_to_rest(&mut map, &all_alive(4));
     assert_eq!(held(&map), [8, 8, 8, 0]);

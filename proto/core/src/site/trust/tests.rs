@@ -1,10 +1,10 @@
-//! Tokens let one folder in, names belong to one user, keys and authorities follow each other.
+//! Tests of join tokens, users, and key and CA rotation.
 
 use std::collections::BTreeMap;
 
 use super::*;
 
-/// The records of a system group.
+/// The records of a cluster group.
 #[derive(Default)]
 struct Records(BTreeMap<Bytes, Bytes>);
 
@@ -41,7 +41,7 @@ impl Records {
         let principal = Principal { name: name.into(), ..Principal::default() };
         match self.apply(100, TrustCommand::AddUser { principal, until: 500 })? {
             TrustOutcome::User(user) => Ok(user),
-            TrustOutcome::Done => panic!("no user"),
+            TrustOutcome::Done => panic!("expected a user"),
         }
     }
 }
@@ -68,7 +68,7 @@ fn a_site_is_founded_once_and_without_it_nobody_is_known() {
     records.apply(100, found_by("ca")).unwrap();
     let first = records.record();
     records.apply(101, found_by("ca")).unwrap();
-    assert_eq!(records.record(), first, "again changes nothing");
+    assert_eq!(records.record(), first, "the command is idempotent");
     assert!(records.apply(101, found_by("other")).is_err());
     assert_eq!(users(&records.0).unwrap()[0].principal.id, PrincipalId(1));
 }
@@ -83,7 +83,7 @@ fn a_name_belongs_to_one_user_and_a_number_to_one_for_ever() {
     assert_eq!(records.record().revoked, [PrincipalId(2)]);
     let version = records.record().version;
     records.apply(100, revoke()).unwrap();
-    assert_eq!(records.record().version, version, "again changes nothing");
+    assert_eq!(records.record().version, version, "the command is idempotent");
     assert_eq!(records.add("anna").unwrap().principal.id, PrincipalId(3));
     records.apply(100, revoke()).unwrap();
     assert_eq!(records.record().revoked, [PrincipalId(2), PrincipalId(3)]);
@@ -109,11 +109,11 @@ fn a_token_lets_one_folder_in_until_it_expires() {
     assert!(no(records.apply(100, join(7, b"wrong", 1))));
     assert!(no(records.apply(100, join(8, b"hash", 1))));
     assert!(records.apply(100, join(7, b"hash", 1)).is_ok());
-    assert!(records.apply(150, join(7, b"hash", 1)).is_ok(), "the same folder may ask again");
+    assert!(records.apply(150, join(7, b"hash", 1)).is_ok(), "the same data directory may retry");
     assert!(no(records.apply(150, join(7, b"hash", 2))), "it was used");
     records.apply(150, token(9, 160)).unwrap();
     assert!(no(records.apply(160, join(9, b"hash", 3))), "it expired");
-    // Those that expired make room.
+    // Expired tokens do not count towards the limit.
     for id in 100..100 + MAX_TOKENS as u64 - 1 {
         records.apply(170, token(id, 180)).unwrap();
     }
@@ -139,11 +139,11 @@ fn two_keys_and_all_authorities_are_good_until_they_are_dropped() {
 #[test]
 fn a_key_is_not_forgotten_while_something_made_under_it_is_good() {
     let mut records = Records::founded();
-    assert_eq!(records.record().may_add_key(100), Ok(()), "nothing is forgotten yet");
+    assert_eq!(records.record().may_add_key(100), Ok(()), "no key would be dropped");
     records.apply(200, TrustCommand::AddKey { secret: Secret::new(&[2; 32]) }).unwrap();
     let version = |now| records.record().news().key_in_use(now).unwrap().version;
     assert_eq!([200, 200 + SETTLED_S - 1, 200 + SETTLED_S].map(version), [1, 1, 2]);
-    // The last capability under the first key was made just before that.
+    // The last capability under the first key was issued just before the switch.
     let end = 200 + SETTLED_S + GOOD_S;
     assert!(matches!(records.record().may_add_key(end - 1), Err(Refusal::Invalid { why }) if why.contains(" 1 s")));
     assert_eq!(records.record().may_add_key(end), Ok(()));
