@@ -1,8 +1,8 @@
-//! The frames of one request leave in one write.
+//! Write coalescing, like `TCP_CORK`: the frames of one request are sent in one write.
 //!
-//! An HTTP/2 client flushes after the headers, after the message, and after the empty frame that ends it, each of which another
-//! task has made. Each write costs both sides a system call and the server a wake-up, which is more than most requests do. So short
-//! writes are gathered until the tasks that are ready to run have had their turn and added nothing.
+//! An HTTP/2 client flushes after the headers, after the message and after the empty final frame, because a different
+//! task produces each. Every write costs both sides a system call and the server a wake-up, which is more than most
+//! requests cost. Short writes are therefore buffered until all runnable tasks have run once without adding more.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -11,15 +11,15 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that are gathered at the most. Longer writes are not copied.
+/// The maximum number of buffered bytes. Longer writes are passed through without copying.
 const MOST: usize = 32 << 10;
 
-/// A stream for one who flushes each time that it is woken, as a connection of `h2` does: a flush may leave the writing to the next
-/// one, and wakes its task for that.
+/// A stream that coalesces short writes. The user must flush on every wake-up, as an `h2` connection does: a flush may
+/// defer the write to the next flush, and wakes its task to trigger that.
 pub(crate) struct Corked<S> {
     stream: S,
     gathered: BytesMut,
-    /// Whether something was added since the last flush.
+    /// Whether data was added since the last flush.
     grown: bool,
 }
 
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     fn done(work: impl Future<Output = io::Result<()>>) {
-        work.now_or_never().expect("memory never waits").expect("nor fails");
+        work.now_or_never().expect("an in-memory write never blocks").expect("an in-memory write never fails");
     }
 
     #[test]

@@ -1,26 +1,25 @@
-//! Doors for tests that feed bytes to the messages, since nothing outside knows prost. Not part of the interface.
+//! Entry points for fuzzing the messages, since no other crate depends on prost. Not part of the public API.
 
 use prost::Message;
 
 use crate::pb;
 
-/// A message from its bytes, as tonic takes it.
+/// Decodes a message as tonic does.
 pub fn decode<M: Message + Default>(bytes: &[u8]) -> Option<M> {
     M::decode(bytes).ok()
 }
 
-/// The bytes of a message.
+/// Encodes a message.
 pub fn encode<M: Message>(message: &M) -> Vec<u8> {
     message.encode_to_vec()
 }
 
-/// A message as its receiver gets it.
+/// Encodes and decodes a message, giving what its receiver would see.
 pub fn through_bytes<M: Message + Default>(message: &M) -> M {
-    decode(&encode(message)).expect("what was just encoded decodes")
+    decode(&encode(message)).expect("a freshly encoded message decodes")
 }
 
-/// Every message that a process of ours takes from another as which the bytes decode, with the bytes that it encodes
-/// to.
+/// Tries to decode `bytes` as each RPC message, and returns the name and re-encoding of every type that succeeds.
 pub fn again(bytes: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     macro_rules! each {
         ($($message:ident),* $(,)?) => {
@@ -124,7 +123,7 @@ mod tests {
         // `Name(stream A) returns (B);`
         let messages = calls.flat_map(|call| call.split(['(', ')']).skip(1).step_by(2));
         let sent: BTreeSet<&str> = messages.map(|message| message.trim_start_matches("stream ")).collect();
-        // No bytes are every message with nothing in it.
+        // Empty input decodes as every message, with default fields.
         let known: BTreeSet<&str> = again(&[]).into_iter().map(|(name, _)| name).collect();
         assert!(sent.len() > 50);
         assert_eq!(known, sent);

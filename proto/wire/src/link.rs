@@ -1,5 +1,5 @@
-//! The network seam, and gRPC connections over it. Product code opens and accepts connections only through these
-//! traits; the simulator puts its own network behind them.
+//! The injectable network interface, and gRPC connections over it. Production code opens and accepts connections only
+//! through these traits, so the simulator can substitute its own network.
 
 use std::io;
 use std::pin::Pin;
@@ -19,20 +19,21 @@ use crate::trust::{Name, Peer, Whom};
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
 
-/// Opens connections. `addr` is `host:port`. Must not wait longer than the caller's deadline allows: callers wrap it in
-/// a time-out.
+/// Opens connections. `addr` is `host:port`. Callers enforce their deadline by wrapping the call in a timeout.
 #[async_trait::async_trait]
 pub trait Dial: Send + Sync + 'static {
     /// Connects to `addr`.
     async fn dial(&self, addr: &str) -> io::Result<Link>;
 
-    /// Connects to `addr` and makes sure of who answers there. In plain text nobody can: it takes whoever does.
+    /// Connects to `addr` and verifies that the peer is `whom`. A plaintext connection cannot verify this, and accepts
+    /// any peer.
     async fn dial_to(&self, addr: &str, whom: Whom) -> io::Result<Link> {
         let _ = whom;
         self.dial(addr).await
     }
 
-    /// Who this side proves to be: the same value until it shows something else. In plain text nobody.
+    /// The identity that this side presents; `None` in plaintext. The same `Arc` is returned until the certificate is
+    /// replaced.
     fn shown(&self) -> Option<Arc<Name>> {
         None
     }
@@ -41,16 +42,16 @@ pub trait Dial: Send + Sync + 'static {
 /// Accepts connections.
 #[async_trait::async_trait]
 pub trait Accept: Send + 'static {
-    /// The next connection.
+    /// Waits for the next connection.
     async fn accept(&mut self) -> io::Result<Link>;
-    /// The address it listens on, `host:port` with the real port.
+    /// The bound address, as `host:port` with the actual port.
     fn local_addr(&self) -> io::Result<String>;
 }
 
 /// Opens listeners.
 #[async_trait::async_trait]
 pub trait Listen: Send + Sync + 'static {
-    /// Listens on `addr`, `host:port`; port 0 takes any.
+    /// Listens on `addr`, given as `host:port`. Port 0 picks a free port.
     async fn listen(&self, addr: &str) -> io::Result<Box<dyn Accept>>;
 }
 
@@ -61,18 +62,18 @@ pub struct Link {
 }
 
 impl Link {
-    /// Wraps a stream, with nobody known at its other end.
+    /// Wraps a stream whose peer is unauthenticated.
     pub fn new(stream: impl Stream) -> Link {
         Link { stream: Box::pin(stream), peer: Peer::default() }
     }
 
-    /// With what is known of the other end.
+    /// Attaches the peer's identity and address.
     #[must_use]
     pub fn with_peer(self, peer: Peer) -> Link {
         Link { peer, ..self }
     }
 
-    /// What is known of the other end.
+    /// The peer's identity and address.
     pub fn peer(&self) -> &Peer {
         &self.peer
     }
@@ -113,7 +114,7 @@ impl Connected for Link {
     }
 }
 
-/// The real network: TCP without delay.
+/// The real network: TCP with `TCP_NODELAY`.
 pub struct Tcp;
 
 #[async_trait::async_trait]
@@ -125,7 +126,8 @@ impl Dial for Tcp {
     }
 }
 
-/// TCP within this machine, for sites in plain text: there nobody on the way can read along or answer in a node's place.
+/// TCP restricted to loopback addresses, for plaintext clusters. Loopback traffic cannot be intercepted or spoofed from
+/// the network.
 pub struct Loopback;
 
 #[async_trait::async_trait]
@@ -134,8 +136,8 @@ impl Dial for Loopback {
         let near: Vec<_> = tokio::net::lookup_host(addr).await?.filter(|to| to.ip().is_loopback()).collect();
         if near.is_empty() {
             let why = format!(
-                "{addr} is another machine, and without a credential only plain text could be spoken, which everybody on \
-                 the way could read and change"
+                "{addr} is a remote host, and without a credential the connection would be plaintext, open \
+                 to eavesdropping and tampering"
             );
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
@@ -172,19 +174,20 @@ const FRAME: u32 = 1 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Requests that their caller gave up before the server saw them. A node that stood still for some seconds finds as many
-/// as were sent meanwhile; beyond the bound the connection ends, and with it the requests that are still wanted.
+/// The maximum number of streams that a client reset before the server accepted them. A node that was paused for a few
+/// seconds finds one for each request sent meanwhile. Beyond this limit the connection is closed, which also fails its
+/// live requests.
 const MAX_GIVEN_UP: usize = 4096;
-/// Bytes of the headers of one request; ours take some hundred.
+/// The maximum size of a request's headers in bytes. Weft's own take a few hundred.
 const MAX_HEADERS: u32 = 16 << 10;
 
-/// A lazily connected, self-reconnecting gRPC channel to `addr` (`host:port`), with the windows and frames measured
-/// best for chunks and keep-alive on, so that a silent peer is noticed.
+/// A lazily connected, self-reconnecting gRPC channel to `addr` (`host:port`). Its flow control windows are tuned for
+/// chunk transfers, and keep-alives detect an unresponsive peer.
 pub fn channel(dial: Arc<dyn Dial>, addr: &str) -> Result<Channel, tonic::transport::Error> {
     channel_to(dial, addr, Whom::AnyNode)
 }
 
-/// The same, to one node and no other.
+/// Like [`channel`], but verifies that the peer is `whom`.
 pub fn channel_to(dial: Arc<dyn Dial>, addr: &str, whom: Whom) -> Result<Channel, tonic::transport::Error> {
     let addr = addr.to_string();
     Ok(
@@ -204,7 +207,7 @@ pub fn channel_to(dial: Arc<dyn Dial>, addr: &str, whom: Whom) -> Result<Channel
     )
 }
 
-/// A gRPC server with the same windows, frames and keep-alive.
+/// A gRPC server with the same windows and keep-alive settings, and a frame size tuned for chunks.
 pub fn server() -> Server {
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW)
@@ -216,15 +219,15 @@ pub fn server() -> Server {
         .http2_max_pending_accept_reset_streams(Some(MAX_GIVEN_UP))
 }
 
-/// Connections of a listener as the stream that `serve_with_incoming` takes. A failed accept is logged and waited out
-/// for a moment, since the usual reason (no descriptors left) passes.
+/// Adapts a listener to the stream that `serve_with_incoming` takes. A failed accept is logged and retried after a
+/// short delay, since the usual cause, running out of file descriptors, is transient.
 pub fn incoming(accept: Box<dyn Accept>) -> impl futures::Stream<Item = io::Result<Link>> {
     futures::stream::unfold(accept, |mut accept| async move {
         loop {
             match accept.accept().await {
                 Ok(link) => return Some((Ok(link), accept)),
                 Err(error) => {
-                    tracing::warn!(%error, "accept a connection");
+                    tracing::warn!(%error, "failed to accept a connection");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             }
@@ -232,5 +235,5 @@ pub fn incoming(accept: Box<dyn Accept>) -> impl futures::Stream<Item = io::Resu
     })
 }
 
-/// What every generated client and server needs: `max_decoding_message_size` and `max_encoding_message_size`.
+/// The `max_decoding_message_size` and `max_encoding_message_size` for every generated client and server.
 pub const MESSAGE_LIMIT: usize = MAX_MESSAGE;

@@ -1,7 +1,7 @@
-//! Sending a chunk without copying it.
+//! Zero-copy chunk uploads.
 //!
-//! tonic encodes a message into one buffer. But fields of a message may come in any order: so all others are encoded, and the
-//! chunk's bytes follow as the last one, from where they lie.
+//! tonic copies a message into one buffer to encode it. Protobuf fields may come in any order, so this module encodes
+//! all other fields and sends the chunk's data as the last field, directly from its own buffer.
 
 use std::convert::Infallible;
 
@@ -18,13 +18,13 @@ use tower::ServiceExt;
 use crate::pb::chunk_client::ChunkClient;
 use crate::pb::{PutReply, PutRequest};
 
-/// The number of `PutRequest.data`.
+/// The field number of `PutRequest.data`.
 const DATA: u32 = 6;
 
-/// Calls `Chunk.Put`. The headers say how long the request is, so that a server can refuse it unread.
+/// Calls `Chunk.Put`. The `content-length` header lets a server reject the request without reading its body.
 ///
 /// # Errors
-/// The server's refusal, or that it can't be reached.
+/// The server's error, or a transport error.
 pub async fn put(channel: Channel, request: Request<PutRequest>) -> Result<Response<PutReply>, Status> {
     let (mut metadata, extensions, message) = request.into_parts();
     let parts = parts(message);
@@ -36,13 +36,13 @@ pub async fn put(channel: Channel, request: Request<PutRequest>) -> Result<Respo
     ChunkClient::new(send).put(Request::from_parts(metadata, extensions, PutRequest::default())).await
 }
 
-/// The body of the call: all that comes before the chunk's bytes, and these.
+/// The request body in two parts: everything before the chunk's data, and the data.
 fn parts(mut message: PutRequest) -> [Bytes; 2] {
     let data = std::mem::take(&mut message.data);
     let mut fields = message.encode_to_vec();
     encode_key(DATA, WireType::LengthDelimited, &mut fields);
     encode_varint(data.len() as u64, &mut fields);
-    // What gRPC puts before each message: that it is not compressed, and its length.
+    // The gRPC message prefix: the compression flag (off) and the length.
     let mut head = vec![0];
     head.put_u32((fields.len() + data.len()) as u32);
     head.extend(fields);

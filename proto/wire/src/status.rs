@@ -1,10 +1,11 @@
-//! Refusals as gRPC statuses and back: one table.
+//! Conversion between [`Refusal`] errors and gRPC statuses.
 //!
-//! The code is for strangers and proxies; the exact refusal rides in the details, encoded by weft-core. For clients in
-//! other languages three trailers say what matters most as plain text: [`ERRNO`], [`LEADER`], [`RETRY_AFTER`].
+//! The status code is for third-party clients and proxies. The exact error is in the details, encoded by weft-core. For
+//! clients in other languages, three plain-text trailers carry the essentials: [`ERRNO`], [`LEADER`] and
+//! [`RETRY_AFTER`].
 //!
-//! The details always hold a refusal that every release can decode. If that is only an approximation, the exact one
-//! follows in another trailer, so a server needs no knowledge of the caller's version.
+//! The details always hold an error that every release can decode. If that is only an approximation, the exact error is
+//! sent in another trailer, so a server does not need to know the caller's version.
 
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
@@ -14,22 +15,22 @@ use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_MESSAGE;
 use weft_core::refusal::Refusal;
 
-/// Trailer with the Linux errno of the refusal.
+/// The trailer with the error's Linux errno.
 pub const ERRNO: &str = "weft-errno";
-/// Trailer with the id of the node that leads, where that is known and the asked one does not.
+/// The trailer with the leader's node id, sent by a non-leader that knows it.
 pub const LEADER: &str = "weft-leader";
-/// Trailer with the milliseconds after which to try again.
+/// The trailer with the retry delay in milliseconds.
 pub const RETRY_AFTER: &str = "weft-retry-after-ms";
-/// Trailer with a refusal that is newer than feature level 0.
+/// The trailer with an error that is newer than feature level 0.
 const EXACT: &str = "weft-refusal-bin";
 
 /// Longer details might not fit into the headers that a peer accepts.
 const MAX_DETAILS: usize = 2048;
 const MAX_TEXT: usize = 512;
-/// When a peer or a proxy pushes back without saying for how long.
+/// The retry delay when a peer or proxy signals backpressure without giving one.
 const RETRY_AFTER_MS: u32 = 100;
 
-/// A refusal as it is sent.
+/// Converts an error to a gRPC status.
 pub fn to_status(refusal: &Refusal) -> Status {
     let compatible = refusal.clone().for_level(FeatureLevel::BASE);
     let details = codec::encode_refusal(&compatible);
@@ -43,8 +44,8 @@ pub fn to_status(refusal: &Refusal) -> Status {
     Status::with_details_and_metadata(code(refusal), clip(&refusal.to_string(), MAX_TEXT), details, trailers)
 }
 
-/// The refusal that a status stands for. What did not come from Weft itself, such as a broken connection, leaves open
-/// what happened and is [`Refusal::Unknown`]; a push back without details is [`Refusal::Busy`].
+/// Converts a gRPC status to an error. A status that did not come from Weft, such as a broken connection, leaves the
+/// outcome open and becomes [`Refusal::Unknown`]. Backpressure without details becomes [`Refusal::Busy`].
 pub fn from_status(status: &Status) -> Refusal {
     let exact = status.metadata().get_bin(EXACT).and_then(|value| value.to_bytes().ok());
     if let Some(refusal) = exact.iter().map(|bytes| &bytes[..]).chain([status.details()]).find_map(decode) {
@@ -56,7 +57,7 @@ pub fn from_status(status: &Status) -> Refusal {
     };
     match status.code() {
         Code::ResourceExhausted => Refusal::Busy { retry_after_ms: RETRY_AFTER_MS },
-        // tonic's answer to a message above the limit: it was not even decoded.
+        // tonic's status for a message above the size limit, which was never decoded.
         Code::OutOfRange => Refusal::TooLarge {
             what: format!("message ({})", clip(status.message(), MAX_TEXT)),
             size: MAX_MESSAGE as u64 + 1,
@@ -84,7 +85,7 @@ fn decode(bytes: &[u8]) -> Option<Refusal> {
     codec::decode_refusal(bytes).ok()
 }
 
-/// The table.
+/// The gRPC status code of each error.
 fn code(refusal: &Refusal) -> Code {
     match refusal {
         Refusal::NoEntry
@@ -191,7 +192,7 @@ mod tests {
             let status = to_status(&refusal);
             assert_eq!(status.message(), refusal.to_string());
             assert_eq!(from_status(&status), refusal);
-            // As it really goes: through the trailers of a response.
+            // Also through the trailers of a response, as on the wire.
             let headers = status.into_http::<()>().into_parts().0.headers;
             let read = Status::from_header_map(&headers).expect("a status");
             assert_eq!(from_status(&read), refusal);
@@ -204,7 +205,7 @@ mod tests {
         let mut status = to_status(&UPGRADE);
         assert_eq!(decode(status.details()).as_ref(), Some(&older), "Weft 0.1 reads only the details");
         status.metadata_mut().insert_bin(EXACT, MetadataValue::from_bytes(&[codec::VERSION, 0xff]));
-        assert_eq!(from_status(&status), older, "a tag of a later version");
+        assert_eq!(from_status(&status), older, "an unknown tag falls back to the details");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Changes and what came of them.
+//! Conversions of mutations and their outcomes.
 
 use bytes::Bytes;
 use weft_core::codec;
@@ -22,39 +22,39 @@ use super::snapshot::{parse_schedule, parse_snapshot, schedule, snapshot};
 use super::{garbled, invalid, need};
 use crate::pb::{self, apply_reply::Outcome as WireOutcome, apply_request::Op as WireOp};
 
-/// A change as its server sees it.
+/// A validated mutation request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParsedApply {
-    /// Who asks, and in which session.
+    /// The caller and its session.
     pub envelope: Envelope,
-    /// The group that should lead here.
+    /// The group that the caller expects this node to lead.
     pub group: GroupId,
     /// The volume to change.
     pub volume: VolumeId,
-    /// The change.
+    /// The mutation.
     pub op: Op,
 }
 
-/// A change as it is sent.
+/// Builds a mutation request.
 pub fn apply_request(envelope: Envelope, group: GroupId, volume: VolumeId, op: &Op) -> pb::ApplyRequest {
     pb::ApplyRequest { envelope: Some(envelope.to_wire()), group: group.0, volume: volume.0, op: Some(wire_op(op)) }
 }
 
-/// Checks and takes a change.
+/// Validates and converts a mutation request.
 ///
 /// # Errors
-/// Whatever is wrong with it: see [`super::parse_envelope`], [`Name::parse`], the limits.
+/// The request is malformed: see [`super::parse_envelope`], [`Name::parse`] and the limits.
 pub fn parse_apply(wire: pb::ApplyRequest) -> Result<ParsedApply, Refusal> {
     Ok(ParsedApply {
         envelope: parse_envelope(wire.envelope)?,
         group: GroupId(wire.group),
         volume: VolumeId(wire.volume),
-        op: parse_op(need(wire.op, "an operation known here")?)?,
+        op: parse_op(need(wire.op, "a known operation")?)?,
     })
 }
 
-/// What came of a change, as it is sent. The outcomes of background steps and of the system group are not for clients
-/// and have no form here: they give an empty reply, which [`parse_apply_reply`] refuses.
+/// Builds the reply to a mutation. The outcomes of background steps and cluster commands are internal and have no wire
+/// form: they give an empty reply, which [`parse_apply_reply`] rejects.
 pub fn apply_reply(outcome: &Outcome) -> pb::ApplyReply {
     let outcome = match outcome {
         Outcome::Done => Some(WireOutcome::Done(pb::Done {})),
@@ -85,16 +85,16 @@ pub fn apply_reply(outcome: &Outcome) -> pb::ApplyReply {
     pb::ApplyReply { outcome }
 }
 
-/// Checks and takes what came of a change.
+/// Validates and converts the reply to a mutation.
 ///
 /// # Errors
-/// [`Refusal::Unknown`] if it can't be understood.
+/// [`Refusal::Unknown`] if the reply is malformed.
 pub fn parse_apply_reply(wire: pb::ApplyReply) -> Result<Outcome, Refusal> {
     parse_outcome(wire).map_err(garbled)
 }
 
 fn parse_outcome(wire: pb::ApplyReply) -> Result<Outcome, Refusal> {
-    Ok(match need(wire.outcome, "an outcome known here")? {
+    Ok(match need(wire.outcome, "a known outcome")? {
         WireOutcome::Done(pb::Done {}) => Outcome::Done,
         WireOutcome::Created(made) => Outcome::Created { attr: parse_attr(made.attr)?, fresh: made.fresh },
         WireOutcome::Attr(after) => Outcome::Attr(parse_attr(Some(after))?),
@@ -116,7 +116,7 @@ fn parse_outcome(wire: pb::ApplyReply) -> Result<Outcome, Refusal> {
         }
         WireOutcome::Held(made) => Outcome::Held {
             refused: codec::decode_refused(&made.refused)
-                .map_err(|error| invalid(format!("the list of refused changes: {error}")))?,
+                .map_err(|error| invalid(format!("malformed list of rejected operations: {error}")))?,
         },
     })
 }
@@ -300,7 +300,8 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
             Op::Share { dirs: dirs.into_iter().map(parse_ino).collect::<Result<_, _>>()? }
         }
         WireOp::Held(pb::Held { items, give_up }) => Op::Held {
-            items: codec::decode_held(&items).map_err(|error| invalid(format!("held-back changes: {error}")))?,
+            items: codec::decode_held(&items)
+                .map_err(|error| invalid(format!("malformed write-back batch: {error}")))?,
             give_up: give_up.into_iter().map(parse_ino).collect::<Result<_, _>>()?,
         },
         WireOp::TakeSnapshot(pb::TakeSnapshot { name, id, also }) => {
@@ -312,9 +313,9 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
         }
         WireOp::ScheduleSnapshots(of) => Op::ScheduleSnapshots { schedule: parse_schedule(of) },
         WireOp::SettleClone(pb::SettleClone {}) => Op::SettleClone,
-        WireOp::Mirror(op) => {
-            Op::Mirror(codec::decode_mirror(&op).map_err(|error| invalid(format!("a mirror: {error}")))?)
-        }
+        WireOp::Mirror(op) => Op::Mirror(
+            codec::decode_mirror(&op).map_err(|error| invalid(format!("malformed mirror operation: {error}")))?,
+        ),
     })
 }
 
@@ -354,7 +355,7 @@ fn parse_size(size: u64) -> Result<u64, Refusal> {
 
 fn parse_target(target: Bytes) -> Result<Bytes, Refusal> {
     if target.is_empty() || target.contains(&0) {
-        return Err(invalid("a symbolic link's target must not be empty or hold NUL"));
+        return Err(invalid("a symbolic link's target must not be empty or contain NUL"));
     }
     if target.len() > MAX_SYMLINK {
         return Err(Refusal::NameTooLong { len: target.len() as u64 });
@@ -379,7 +380,7 @@ fn parse_rename_mode(wire: i32) -> Result<RenameMode, Refusal> {
         Ok(pb::RenameMode::Exchange) => Ok(RenameMode::Exchange),
         Ok(pb::RenameMode::Whiteout) => Ok(RenameMode::Whiteout),
         Ok(pb::RenameMode::WhiteoutNoReplace) => Ok(RenameMode::WhiteoutNoReplace),
-        Err(_) => Err(invalid(format!("{wire} is no way to rename"))),
+        Err(_) => Err(invalid(format!("unknown rename mode {wire}"))),
     }
 }
 
@@ -400,7 +401,7 @@ fn parse_allocate_mode(wire: i32) -> Result<AllocateMode, Refusal> {
         Ok(pb::AllocateMode::PunchHole) => Ok(AllocateMode::PunchHole),
         Ok(pb::AllocateMode::ZeroRange) => Ok(AllocateMode::ZeroRange),
         Ok(pb::AllocateMode::ZeroRangeKeepSize) => Ok(AllocateMode::ZeroRangeKeepSize),
-        Err(_) => Err(invalid(format!("{wire} is no way to allocate"))),
+        Err(_) => Err(invalid(format!("unknown fallocate mode {wire}"))),
     }
 }
 
@@ -417,6 +418,6 @@ fn parse_xattr_mode(wire: i32) -> Result<XattrMode, Refusal> {
         Ok(pb::XattrMode::Set) => Ok(XattrMode::Set),
         Ok(pb::XattrMode::Create) => Ok(XattrMode::Create),
         Ok(pb::XattrMode::Replace) => Ok(XattrMode::Replace),
-        Err(_) => Err(invalid(format!("{wire} is no way to set an attribute"))),
+        Err(_) => Err(invalid(format!("unknown setxattr mode {wire}"))),
     }
 }

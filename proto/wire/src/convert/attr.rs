@@ -1,4 +1,4 @@
-//! Attributes, kinds, modes and times.
+//! Conversions of attributes, file types, modes and times.
 
 use weft_core::access::Acl;
 use weft_core::ids::{SlotId, SpaceId, VolumeId};
@@ -11,7 +11,7 @@ use super::ids::parse_ino;
 use super::{invalid, need};
 use crate::pb;
 
-/// An inode's attributes as they are sent.
+/// Converts an inode's attributes to their wire form.
 pub fn attr(attr: &Attr) -> pb::Attr {
     pb::Attr {
         volume: attr.volume.0,
@@ -38,10 +38,10 @@ pub fn attr(attr: &Attr) -> pb::Attr {
     }
 }
 
-/// Checks and takes attributes.
+/// Validates and converts attributes.
 ///
 /// # Errors
-/// A field is missing or out of its range.
+/// A field is missing or out of range.
 pub fn parse_attr(wire: Option<pb::Attr>) -> Result<Attr, Refusal> {
     let wire = need(wire, "attributes")?;
     Ok(Attr {
@@ -74,11 +74,11 @@ fn extension(extension: &Extension) -> Box<pb::InodeExtension> {
     Box::new(pb::InodeExtension { flags: extension.flags, labels: extension.labels.clone(), sha256 })
 }
 
-/// An extension whose fields are all of a newer version is empty here, and counts as none.
+/// An extension that has only fields from a newer version is empty here, and counts as absent.
 fn parse_extension(wire: pb::InodeExtension) -> Result<Option<Box<Extension>>, Refusal> {
     let digest = match &wire.sha256[..] {
         [] => None,
-        sum => Some(Digest::Sha256(sum.try_into().map_err(|_| invalid("a SHA-256 digest has 32 bytes"))?)),
+        sum => Some(Digest::Sha256(sum.try_into().map_err(|_| invalid("a SHA-256 digest must be 32 bytes long"))?)),
     };
     match (Extension { flags: wire.flags, labels: wire.labels, digest }) {
         extension if extension.is_empty() => Ok(None),
@@ -88,21 +88,21 @@ fn parse_extension(wire: pb::InodeExtension) -> Result<Option<Box<Extension>>, R
 }
 
 fn parse_acl(wire: bytes::Bytes) -> Result<Acl, Refusal> {
-    Acl::parse(&wire).ok_or_else(|| invalid("not an access list"))
+    Acl::parse(&wire).ok_or_else(|| invalid("invalid ACL"))
 }
 
-/// A time as it is sent.
+/// Converts a timestamp to its wire form.
 pub fn time(time: Timestamp) -> pb::Time {
     pb::Time { secs: time.secs, nanos: time.nanos }
 }
 
-/// Checks and takes a time.
+/// Validates and converts a timestamp.
 ///
 /// # Errors
-/// A billion nanoseconds or more.
+/// The nanoseconds are one billion or more.
 pub fn parse_time(wire: pb::Time) -> Result<Timestamp, Refusal> {
     if wire.nanos >= 1_000_000_000 {
-        return Err(invalid(format!("{} nanoseconds are more than a second", wire.nanos)));
+        return Err(invalid(format!("nanoseconds out of range: {}", wire.nanos)));
     }
     Ok(Timestamp { secs: wire.secs, nanos: wire.nanos })
 }
@@ -128,14 +128,14 @@ pub(super) fn parse_kind(wire: i32) -> Result<Kind, Refusal> {
         Ok(pb::Kind::Socket) => Ok(Kind::Socket),
         Ok(pb::Kind::CharDevice) => Ok(Kind::CharDevice),
         Ok(pb::Kind::BlockDevice) => Ok(Kind::BlockDevice),
-        Ok(pb::Kind::Unspecified) | Err(_) => Err(invalid(format!("{wire} is no kind of file"))),
+        Ok(pb::Kind::Unspecified) | Err(_) => Err(invalid(format!("unknown file type {wire}"))),
     }
 }
 
 pub(super) fn parse_mode(mode: u32) -> Result<u16, Refusal> {
     match u16::try_from(mode) {
         Ok(mode) if mode <= 0o7777 => Ok(mode),
-        _ => Err(invalid(format!("mode {mode:o} has other bits than permissions"))),
+        _ => Err(invalid(format!("mode {mode:o} has bits other than permission bits"))),
     }
 }
 
@@ -148,7 +148,7 @@ pub(super) fn parse_slot_ref(wire: Option<pb::SlotRef>) -> Result<SlotRef, Refus
     Ok(SlotRef { space: SpaceId(wire.space), slot: SlotId(wire.slot) })
 }
 
-/// `None` where nothing is set: most commits set nothing.
+/// `None` if nothing is set, as in most commits.
 pub(super) fn set_attr(set: &SetAttr) -> Option<pb::SetAttr> {
     (*set != SetAttr::default()).then(|| pb::SetAttr {
         mode: set.mode.map(u32::from),
@@ -181,7 +181,7 @@ fn set_time(set: SetTime) -> pb::SetTime {
 }
 
 fn parse_set_time(wire: pb::SetTime) -> Result<SetTime, Refusal> {
-    match need(wire.time, "which time to set")? {
+    match need(wire.time, "the time to set")? {
         pb::set_time::Time::Now(pb::Now {}) => Ok(SetTime::Now),
         pb::set_time::Time::To(at) => Ok(SetTime::To(parse_time(at)?)),
     }

@@ -1,4 +1,4 @@
-//! What every request carries.
+//! The envelope: the header of every request.
 
 use bytes::Bytes;
 use weft_core::entry::{Caller, Cred};
@@ -10,38 +10,38 @@ use weft_core::refusal::Refusal;
 use super::{invalid, need};
 use crate::{PROTOCOL, pb};
 
-/// What every request carries besides what it asks.
+/// The header of a request: caller, session, deadline and credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Envelope {
-    /// Joins what different processes log about one request; 0: none.
+    /// Correlates the log lines of one request across processes; 0 for none.
     pub trace_id: u128,
-    /// Who asks; 0 before an id was handed out.
+    /// The calling client; 0 before it has been allocated an id.
     pub client: ClientId,
     /// The session's space; 0 outside sessions.
     pub space: SpaceId,
-    /// The request's number in the session; 0 for questions.
+    /// The request's sequence number in the session; 0 for queries.
     pub seq: Seq,
-    /// Replies to lower numbers have arrived.
+    /// Replies with a lower sequence number have been received.
     pub acked_below: Seq,
-    /// How long the caller will wait, in milliseconds; 0: it does not say.
+    /// How long the caller will wait, in milliseconds; 0 if unspecified.
     pub deadline_ms: u32,
-    /// On whose behalf.
+    /// The caller's credentials.
     pub cred: Cred,
-    /// Class of service; 0 is the default one.
+    /// The class of service; 0 is the default.
     pub qos: u32,
-    /// Version of the caller's site map; 0: none.
+    /// The version of the caller's cluster map; 0 for none.
     pub map_version: u64,
-    /// The right to the chunks of the space; empty: none.
+    /// The capability for the space's chunks; empty for none.
     pub capability: Bytes,
 }
 
 impl Envelope {
-    /// On whose behalf.
+    /// The caller's credentials.
     pub fn cred(&self) -> &Cred {
         &self.cred
     }
 
-    /// The session, the place in it and the credentials, as they ride in the log.
+    /// The session, sequence number and credentials, as recorded in a log entry.
     pub fn caller(&self) -> Caller {
         Caller {
             client: self.client,
@@ -52,7 +52,7 @@ impl Envelope {
         }
     }
 
-    /// As it is sent, under the protocol version spoken here.
+    /// Converts to the wire form, with this build's protocol version.
     pub fn to_wire(self) -> pb::Envelope {
         pb::Envelope {
             protocol: PROTOCOL,
@@ -86,10 +86,11 @@ impl From<Envelope> for pb::Envelope {
     }
 }
 
-/// Checks and takes a request's envelope.
+/// Validates and converts a request's envelope.
 ///
 /// # Errors
-/// It is missing, of another protocol version, has a trace id that is not 16 bytes or more than [`MAX_GIDS`] groups.
+/// The envelope is missing or has another protocol version, a trace id that is not 16 bytes long, or more than
+/// [`MAX_GIDS`] groups.
 pub fn parse_envelope(wire: Option<pb::Envelope>) -> Result<Envelope, Refusal> {
     let wire = need(wire, "its envelope")?;
     if wire.protocol != PROTOCOL {
@@ -97,7 +98,7 @@ pub fn parse_envelope(wire: Option<pb::Envelope>) -> Result<Envelope, Refusal> {
     }
     let trace_id = match &wire.trace_id[..] {
         [] => 0,
-        id => u128::from_be_bytes(id.try_into().map_err(|_| invalid("a trace id has 16 bytes"))?),
+        id => u128::from_be_bytes(id.try_into().map_err(|_| invalid("a trace id must be 16 bytes long"))?),
     };
     if wire.gids.len() > MAX_GIDS {
         return Err(Refusal::TooLarge {
@@ -121,7 +122,7 @@ pub fn parse_envelope(wire: Option<pb::Envelope>) -> Result<Envelope, Refusal> {
             umask: u16::try_from(wire.umask)
                 .ok()
                 .filter(|mask| *mask <= 0o777)
-                .ok_or_else(|| invalid(format!("umask {:o} has other bits than permissions", wire.umask)))?,
+                .ok_or_else(|| invalid(format!("umask {:o} has bits other than permission bits", wire.umask)))?,
             principal: PrincipalId(wire.principal),
             tenant: TenantId(wire.tenant),
         },

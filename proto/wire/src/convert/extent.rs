@@ -1,4 +1,4 @@
-//! Extents: pieces of a file's map.
+//! Conversions of extents.
 
 use weft_core::ids::PgId;
 use weft_core::limits::{MAX_CHUNK, MAX_EXTENT, MAX_FILE, MAX_INLINE};
@@ -9,7 +9,7 @@ use super::ids::{chunk_ref, parse_chunk_ref};
 use super::{invalid, need};
 use crate::pb;
 
-/// An extent as it is sent.
+/// Converts an extent to its wire form.
 pub fn extent(extent: &Extent) -> pb::Extent {
     let body = match &extent.body {
         ExtentBody::Chunk { chunk, pg, at, chunk_len } => pb::extent::Body::Chunk(pb::ChunkPiece {
@@ -24,14 +24,14 @@ pub fn extent(extent: &Extent) -> pb::Extent {
     pb::Extent { offset: extent.offset, len: extent.len, body: Some(body) }
 }
 
-/// Checks and takes an extent.
+/// Validates and converts an extent.
 ///
 /// # Errors
-/// It has no bytes or too many, ends beyond the largest file, or its body has not as many bytes as it says.
+/// The extent is empty or too long, ends beyond the maximum file size, or does not match the length of its body.
 pub fn parse_extent(wire: pb::Extent) -> Result<Extent, Refusal> {
     let pb::Extent { offset, len, body } = wire;
     if len == 0 {
-        return Err(invalid("an extent without bytes"));
+        return Err(invalid("an extent must not be empty"));
     }
     if u64::from(len) > MAX_EXTENT {
         return Err(Refusal::TooLarge { what: "extent".into(), size: len.into(), limit: MAX_EXTENT });
@@ -51,7 +51,7 @@ pub fn parse_extent(wire: pb::Extent) -> Result<Extent, Refusal> {
             }
             if u64::from(piece.at) + u64::from(len) > u64::from(piece.chunk_len) {
                 return Err(invalid(format!(
-                    "{len} bytes from {} reach beyond a chunk of {} bytes",
+                    "{len} bytes at offset {} exceed a chunk of {} bytes",
                     piece.at, piece.chunk_len
                 )));
             }
@@ -71,7 +71,7 @@ pub fn parse_extent(wire: pb::Extent) -> Result<Extent, Refusal> {
                 });
             }
             if bytes.len() != len as usize {
-                return Err(invalid(format!("an extent of {len} bytes came with {}", bytes.len())));
+                return Err(invalid(format!("an inline extent of {len} bytes has {} bytes of data", bytes.len())));
             }
             ExtentBody::Inline(bytes)
         }

@@ -1,4 +1,4 @@
-//! Identities made of several numbers, and names that are not of the namespace.
+//! Conversions of composite ids, and validation of volume names.
 
 use weft_core::ids::{ChunkId, ClientId, Incarnation, Ino, NodeId, ReplicaId, VolumeId};
 use weft_core::limits::MAX_NAME;
@@ -7,40 +7,40 @@ use weft_core::refusal::Refusal;
 use super::{invalid, need};
 use crate::pb;
 
-/// A chunk's id as it is sent.
+/// Converts a chunk id to its wire form.
 pub fn chunk_ref(chunk: ChunkId) -> pb::ChunkRef {
     pb::ChunkRef { client: chunk.client.0, counter: chunk.counter }
 }
 
-/// Takes a chunk's id.
+/// Converts a chunk id from its wire form.
 ///
 /// # Errors
-/// It is missing.
+/// The id is missing.
 pub fn parse_chunk_ref(wire: Option<pb::ChunkRef>) -> Result<ChunkId, Refusal> {
     let wire = need(wire, "a chunk id")?;
     Ok(ChunkId { client: ClientId(wire.client), counter: wire.counter })
 }
 
-/// A replica's id as it is sent.
+/// Converts a replica id to its wire form.
 pub fn replica(replica: ReplicaId) -> pb::Replica {
     pb::Replica { node: replica.node.0, incarnation: replica.incarnation.0 }
 }
 
-/// Takes a replica's id.
+/// Converts a replica id from its wire form.
 ///
 /// # Errors
-/// It is missing.
+/// The id is missing.
 pub fn parse_replica(wire: Option<pb::Replica>) -> Result<ReplicaId, Refusal> {
     let wire = need(wire, "a replica id")?;
     Ok(ReplicaId { node: NodeId(wire.node), incarnation: Incarnation(wire.incarnation) })
 }
 
-/// An inode of some volume as it is sent.
+/// Converts a volume and inode number to their wire form.
 pub fn inode_ref(volume: VolumeId, ino: Ino) -> pb::InodeRef {
     pb::InodeRef { volume: volume.0, ino: ino.0 }
 }
 
-/// Takes an inode of some volume.
+/// Validates and converts a volume and inode number.
 ///
 /// # Errors
 /// The inode number has more than 40 bits.
@@ -55,10 +55,10 @@ pub(super) fn parse_ino(ino: u64) -> Result<Ino, Refusal> {
     Ok(Ino(ino))
 }
 
-/// Checks and takes a volume's name: 1 to 255 characters of `A-Z a-z 0-9 . _ -`, the first a letter, digit or `_`.
+/// Validates a volume name: 1 to 255 characters of `A-Z a-z 0-9 . _ -`, starting with a letter, digit or `_`.
 ///
 /// # Errors
-/// It is too long or has other characters.
+/// The name is too long or has other characters.
 pub fn parse_volume_name(name: String) -> Result<String, Refusal> {
     if name.len() > MAX_NAME {
         return Err(Refusal::NameTooLong { len: name.len() as u64 });
@@ -66,7 +66,8 @@ pub fn parse_volume_name(name: String) -> Result<String, Refusal> {
     let good = name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'));
     if !good || !name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric() || b == b'_') {
         return Err(invalid(format!(
-            "{name:?} is no name for a volume: letters, digits, `_`, `-` and `.`, not beginning with `-` or `.`"
+            "invalid volume name {name:?}: use letters, digits, `_`, `-` and `.`, and do not start with `-` \
+             or `.`"
         )));
     }
     Ok(name)

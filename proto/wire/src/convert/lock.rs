@@ -1,4 +1,4 @@
-//! Locks of files.
+//! Conversions of file locks.
 
 use weft_core::limits::MAX_LOCKS;
 use weft_core::namespace::lock::{Lock, LockKind, LockSet};
@@ -24,10 +24,10 @@ pub(super) fn parse_lock(wire: pb::Lock) -> Result<Lock, Refusal> {
         Ok(pb::LockKind::Range) => LockKind::Range,
         Ok(pb::LockKind::Whole) => LockKind::Whole,
         Ok(pb::LockKind::End) => LockKind::End,
-        Err(_) => return Err(invalid(format!("{kind} is no kind of lock"))),
+        Err(_) => return Err(invalid(format!("unknown lock type {kind}"))),
     };
     if start >= end {
-        return Err(invalid("a lock has at least one byte"));
+        return Err(invalid("a lock must cover at least one byte"));
     }
     Ok(Lock { kind, owner, span: Span { start, end }, write, pid })
 }
@@ -41,5 +41,5 @@ pub(super) fn parse_lock_set(wire: Vec<pb::Lock>) -> Result<LockSet, Refusal> {
         });
     }
     let locks = wire.into_iter().map(parse_lock).collect::<Result<_, _>>()?;
-    LockSet::parse(locks).ok_or_else(|| invalid("locks must be in order, and those of one owner apart"))
+    LockSet::parse(locks).ok_or_else(|| invalid("locks must be sorted, and those of one owner must not overlap"))
 }

@@ -1,4 +1,4 @@
-//! What holders of read leases are told of changes, and what they say to that.
+//! Conversions of the invalidations sent to read lease holders, and of their acknowledgements.
 
 use weft_core::ids::{Ino, NodeId, VolumeId};
 use weft_core::limits::{MAX_NOTICES, MAX_WATCHED};
@@ -9,29 +9,31 @@ use super::ids::parse_ino;
 use super::{garbled, need};
 use crate::pb;
 
-/// Where a session wants notices instead of recalls, and which it has.
+/// The directories for which a session wants invalidations instead of recalls, and the invalidations that it has
+/// received.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Watching {
-    /// In which volume.
+    /// The volume.
     pub volume: VolumeId,
-    /// The directories.
+    /// The watched directories.
     pub dirs: Vec<Ino>,
-    /// The notices that it does not know to be over, in order, each with whether it is heeded.
+    /// The invalidations that the session considers outstanding, in order, each with whether it is acknowledged.
     pub open: Vec<(NoticeId, bool)>,
 }
 
-/// Puts it on the wire.
+/// Converts a watch list to its wire form.
 pub fn watching(Watching { volume, dirs, open }: &Watching) -> pb::Watching {
     let open = open.iter().map(|(of, heeded)| pb::OpenNotice { id: Some(id(*of)), heeded: *heeded }).collect();
     pb::Watching { volume: volume.0, dirs: numbers(dirs), open }
 }
 
-/// Takes it.
+/// Validates and converts a watch list.
 ///
 /// # Errors
-/// A list is too long, a notice has no id, an inode number has more than 40 bits.
+/// A list is too long, an invalidation has no id, or an inode number has more than 40 bits.
 pub fn parse_watching(wire: pb::Watching) -> Result<Watching, Refusal> {
-    let lists = [("watched directories", wire.dirs.len(), MAX_WATCHED), ("notices", wire.open.len(), MAX_NOTICES)];
+    let lists =
+        [("watched directories", wire.dirs.len(), MAX_WATCHED), ("invalidations", wire.open.len(), MAX_NOTICES)];
     if let Some((what, size, limit)) = lists.into_iter().find(|(_, size, limit)| size > limit) {
         return Err(Refusal::TooLarge { what: format!("the list of {what}"), size: size as u64, limit: limit as u64 });
     }
@@ -40,15 +42,15 @@ pub fn parse_watching(wire: pb::Watching) -> Result<Watching, Refusal> {
     Ok(Watching { volume: VolumeId(wire.volume), dirs: parse_numbers(wire.dirs)?, open })
 }
 
-/// Puts a notice on the wire.
+/// Converts an invalidation to its wire form.
 pub fn notice((of, notice): &(NoticeId, Notice)) -> pb::Notice {
     pb::Notice { id: Some(id(*of)), dirs: numbers(&notice.dirs), files: numbers(&notice.files) }
 }
 
-/// Takes one from an answer.
+/// Validates and converts an invalidation in a response.
 ///
 /// # Errors
-/// `Unknown`: it can't be understood.
+/// `Unknown` if it is malformed.
 pub fn parse_notice(wire: pb::Notice) -> Result<(NoticeId, Notice), Refusal> {
     let parse = || {
         let (dirs, files) = (parse_numbers(wire.dirs)?, parse_numbers(wire.files)?);
@@ -62,7 +64,7 @@ fn id(NoticeId { term, leader, number }: NoticeId) -> pb::NoticeId {
 }
 
 fn parse_id(wire: Option<pb::NoticeId>) -> Result<NoticeId, Refusal> {
-    let pb::NoticeId { term, leader, number } = need(wire, "the id of a notice")?;
+    let pb::NoticeId { term, leader, number } = need(wire, "an invalidation id")?;
     Ok(NoticeId { term, leader: NodeId(leader), number })
 }
 

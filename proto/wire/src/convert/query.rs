@@ -1,4 +1,4 @@
-//! Questions and their answers.
+//! Conversions of queries and their results.
 
 use weft_core::codec;
 use weft_core::ids::{ClientId, Epoch, GroupId, VolumeId};
@@ -19,20 +19,20 @@ use super::usage::{parse_usage, parse_volume_use, usage, volume_use};
 use super::{garbled, invalid, need};
 use crate::pb::{self, query_reply::Answer as WireAnswer, query_request::Query as WireQuery};
 
-/// A question as its server sees it.
+/// A validated query request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParsedQuery {
-    /// Who asks.
+    /// The caller.
     pub envelope: Envelope,
-    /// The group that should lead here.
+    /// The group that the caller expects this node to lead.
     pub group: GroupId,
-    /// The volume it is about.
+    /// The volume to query.
     pub volume: VolumeId,
-    /// The question. Limits are at most the largest allowed.
+    /// The query, with its limits clamped to the allowed maximum.
     pub query: Query,
 }
 
-/// A question as it is sent.
+/// Builds a query request.
 pub fn query_request(envelope: Envelope, group: GroupId, volume: VolumeId, query: &Query) -> pb::QueryRequest {
     let at = match query {
         Query::At { epoch, .. } => epoch.0,
@@ -47,16 +47,16 @@ pub fn query_request(envelope: Envelope, group: GroupId, volume: VolumeId, query
     }
 }
 
-/// Checks and takes a question.
+/// Validates and converts a query request.
 ///
 /// # Errors
-/// Whatever is wrong with it: see [`super::parse_envelope`], [`Name::parse`].
+/// The request is malformed: see [`super::parse_envelope`] and [`Name::parse`].
 pub fn parse_query(wire: pb::QueryRequest) -> Result<ParsedQuery, Refusal> {
     Ok(ParsedQuery {
         envelope: parse_envelope(wire.envelope)?,
         group: GroupId(wire.group),
         volume: VolumeId(wire.volume),
-        query: match (parse_question(need(wire.query, "a question known here")?)?, wire.at) {
+        query: match (parse_question(need(wire.query, "a known query")?)?, wire.at) {
             (query, 0) => query,
             (query, at) => Query::At { epoch: Epoch(at), query: Box::new(query) },
         },
@@ -86,7 +86,7 @@ fn wire_query(query: &Query) -> WireQuery {
         Query::Obstacle { ino, lock: wanted, wait } => {
             WireQuery::Obstacle(pb::FindObstacle { ino: ino.0, lock: Some(lock(wanted)), wait: *wait })
         }
-        // Of which epoch is said beside it.
+        // The epoch is sent in a separate field.
         Query::At { query, .. } => wire_query(query),
         Query::Snapshots { after, limit } => {
             WireQuery::Snapshots(pb::ListSnapshots { after: after.as_ref().map(Name::to_bytes), limit: *limit })
@@ -148,7 +148,7 @@ fn parse_question(wire: WireQuery) -> Result<Query, Refusal> {
     })
 }
 
-/// An answer as it is sent.
+/// Builds the reply to a query.
 pub fn query_reply(answer: &Answer) -> pb::QueryReply {
     let answer = match answer {
         Answer::Found(found) => WireAnswer::Found(pb::Found {
@@ -188,17 +188,17 @@ pub fn query_reply(answer: &Answer) -> pb::QueryReply {
     pb::QueryReply { answer: Some(answer) }
 }
 
-/// Checks and takes an answer.
+/// Validates and converts the reply to a query.
 ///
 /// # Errors
-/// [`Refusal::Unknown`] if it can't be understood.
+/// [`Refusal::Unknown`] if the reply is malformed.
 pub fn parse_query_reply(wire: pb::QueryReply) -> Result<Answer, Refusal> {
     parse_answer(wire).map_err(garbled)
 }
 
 fn parse_answer(wire: pb::QueryReply) -> Result<Answer, Refusal> {
-    Ok(match need(wire.answer, "an answer known here")? {
-        WireAnswer::Found(found) => Answer::Found(match need(found.what, "what was found")? {
+    Ok(match need(wire.answer, "a known query result")? {
+        WireAnswer::Found(found) => Answer::Found(match need(found.what, "a lookup result")? {
             pb::found::What::Inode(of) => Found::Inode(parse_attr(Some(of))?),
             pb::found::What::Junction(slot) => Found::Junction(parse_slot_ref(Some(slot))?),
         }),
@@ -236,7 +236,8 @@ fn parse_answer(wire: pb::QueryReply) -> Result<Answer, Refusal> {
         WireAnswer::Schedule(of) => Answer::Schedule(parse_schedule(of)),
         WireAnswer::Changes(found) => parse_changes(found)?,
         WireAnswer::Mirrors(book) => {
-            let book = codec::decode_book(&book).map_err(|error| invalid(format!("a book of mirrors: {error}")))?;
+            let book =
+                codec::decode_book(&book).map_err(|error| invalid(format!("malformed mirror state: {error}")))?;
             Answer::Mirrors(Box::new(book))
         }
     })
@@ -262,7 +263,7 @@ fn wire_entry(entry: &ListedEntry) -> pb::Entry {
 fn parse_entry(wire: pb::Entry) -> Result<ListedEntry, Refusal> {
     Ok(ListedEntry {
         name: Name::parse(wire.name)?,
-        dirent: match need(wire.what, "what an entry stands for")? {
+        dirent: match need(wire.what, "a directory entry's target")? {
             pb::entry::What::Inode(pb::EntryInode { ino, kind }) => {
                 Dirent::Inode { ino: parse_ino(ino)?, kind: parse_kind(kind)? }
             }

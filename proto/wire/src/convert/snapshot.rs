@@ -1,4 +1,4 @@
-//! Snapshots.
+//! Conversions of snapshots, schedules and snapshot diffs.
 
 use bytes::Bytes;
 use weft_core::ids::Epoch;
@@ -98,7 +98,7 @@ fn target(target: Target) -> pb::EntryTarget {
 }
 
 fn parse_target(wire: pb::EntryTarget) -> Result<Target, Refusal> {
-    let dirent = match need(wire.what, "what a name stands for")? {
+    let dirent = match need(wire.what, "a directory entry's target")? {
         What::Inode(pb::EntryInode { ino, kind }) => Dirent::Inode { ino: parse_ino(ino)?, kind: parse_kind(kind)? },
         What::Junction(slot) => Dirent::Junction(parse_slot_ref(Some(slot))?),
     };

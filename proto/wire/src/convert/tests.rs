@@ -1,4 +1,4 @@
-//! What is sent comes back the same, through real protobuf bytes; what no sender of ours makes is refused.
+//! Round trips through real protobuf bytes, and rejection of malformed messages.
 
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -74,7 +74,7 @@ fn what_is_not_known_here_is_refused() {
     let ask = |op| parse_apply(pb::ApplyRequest { envelope: envelope(), group: 1, volume: 1, op });
     use pb::apply_request::Op as Wire;
 
-    assert!(matches!(ask(None), Err(Refusal::Invalid { .. })), "an unset oneof, as a newer client's operation reads");
+    assert!(matches!(ask(None), Err(Refusal::Invalid { .. })), "a newer client's operation decodes as an unset oneof");
     let pipe = pb::Mknod { parent: 1, name: "p".into(), kind: 0, mode: 0, rdev: 0 };
     assert!(matches!(ask(Some(Wire::Mknod(pipe))), Err(Refusal::Invalid { .. })));
     let moved = pb::Rename { parent: 1, name: "a".into(), new_parent: 1, new_name: "b".into(), mode: 9 };
@@ -120,7 +120,7 @@ fn an_answer_that_says_nothing_leaves_open_what_happened() {
 }
 
 fn through_bytes<M: Message + Default>(message: &M) -> M {
-    M::decode(&message.encode_to_vec()[..]).expect("what was just encoded decodes")
+    M::decode(&message.encode_to_vec()[..]).expect("a freshly encoded message decodes")
 }
 
 fn op() -> impl Strategy<Value = Op> {

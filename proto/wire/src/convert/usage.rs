@@ -1,4 +1,4 @@
-//! What a volume uses and shares.
+//! Conversions of volume usage.
 
 use weft_core::ids::{Epoch, VolumeId};
 use weft_core::name::Name;
@@ -47,7 +47,7 @@ pub(super) fn parse_usage(wire: pb::Usage) -> Result<Usage, Refusal> {
         })
     };
     Ok(Usage {
-        live: parse_volume_use(need(wire.live, "the use of the volume")?),
+        live: parse_volume_use(need(wire.live, "the volume's usage")?),
         soft_bytes: wire.soft_bytes,
         soft_inodes: wire.soft_inodes,
         snapshots: wire.snapshots,

@@ -1,5 +1,5 @@
-//! A site's card: what other sites need to trust it, as a text that people pass on. There is nothing secret in it; whoever
-//! passes it on must be believed.
+//! Trust bundles: a site's id, name, addresses and CA certificates, as text that administrators exchange. A bundle
+//! holds no secrets, but it must be obtained over a trusted channel.
 
 use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
@@ -12,7 +12,7 @@ use super::credential::section;
 const SITE: &str = "# site ";
 const ADDRESS: &str = "# address ";
 
-/// A card as text.
+/// Formats a trust bundle.
 pub fn print_card(site: &PeerSite) -> String {
     let mut out = String::from("# A site of Weft. There: weft site trust import FILE\n");
     out.push_str(&format!("{SITE}{} {}\n", site.site, site.name));
@@ -23,7 +23,7 @@ pub fn print_card(site: &PeerSite) -> String {
     out
 }
 
-/// A card from its text.
+/// Parses a trust bundle.
 pub fn parse_card(text: &str) -> Option<PeerSite> {
     let (site, name) = text.lines().find_map(|line| line.strip_prefix(SITE)?.trim().split_once(' '))?;
     let name = name.trim().to_string();

@@ -1,5 +1,5 @@
-//! The file that makes its holder a user, or a node: a certificate, its key, and the authorities to believe, as PEM.
-//! Only its owner may be able to read it.
+//! The credential file of a user or node: a certificate, its private key and the trusted CAs, in PEM. It must be
+//! readable only by its owner.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -16,40 +16,43 @@ use zeroize::Zeroizing;
 use super::keys::Held;
 use super::verify::is_cross;
 
-/// Bytes of a credential file at the most.
+/// The maximum size of a credential file in bytes.
 const MAX_FILE: u64 = 256 << 10;
 const UNTIL: &str = "# until ";
 
-/// Why a credential can't be used.
+/// An error loading or storing a credential.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialError {
-    /// The file can't be read or written.
+    /// The file cannot be read or written.
     #[error("credential {path}: {source}")]
     File {
-        /// Which.
+        /// The file's path.
         path: String,
-        /// Why not.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Others than its owner can read it.
-    #[error("credential {path} can be read by others (mode {mode:03o}): chmod 600 {path}")]
+    /// The file's permissions are too open.
+    #[error("credential {path} is accessible to other users (mode {mode:03o}): run chmod 600 {path}")]
     Open {
-        /// Which.
+        /// The file's path.
         path: String,
         /// Its permission bits.
         mode: u32,
     },
-    /// It is none.
-    #[error("{0} is no credential: it must hold a certificate, its private key and the site's authority")]
+    /// The file is not a valid credential.
+    #[error(
+        "{0} is not a valid credential: it must contain a certificate, its private key and the cluster's CA \
+     certificate"
+    )]
     Garbled(String),
 }
 
-/// A certificate with its key, the authorities to believe, and until when it is good.
+/// A certificate with its private key, the trusted CAs and the expiry time.
 #[derive(Clone)]
 pub struct Credential {
-    /// What proves who its holder is.
+    /// The certificate, key and CAs.
     pub held: Held,
-    /// Until when it is good, in seconds since 1970; what the file says, the certificate decides.
+    /// The expiry time in Unix seconds. It is informational: the certificate is authoritative.
     pub until: i64,
 }
 
@@ -60,10 +63,10 @@ impl fmt::Debug for Credential {
 }
 
 impl Credential {
-    /// Reads a credential from a file that nobody but its owner can read.
+    /// Loads a credential from a file that only its owner can access.
     ///
     /// # Errors
-    /// Others can read the file; it can't be read, or is no credential.
+    /// The file is accessible to other users, cannot be read, or is not a valid credential.
     pub fn load(path: &Path) -> Result<Credential, CredentialError> {
         Credential::load_unless(path, 0o077)
     }
@@ -89,10 +92,10 @@ impl Credential {
         Credential::parse(&text).ok_or(CredentialError::Garbled(name))
     }
 
-    /// Writes it to a new file that only its owner can read, durably.
+    /// Durably writes the credential to a new file that only its owner can read.
     ///
     /// # Errors
-    /// The file exists, or can't be written.
+    /// The file exists or cannot be written.
     pub fn store(&self, path: &Path) -> Result<(), CredentialError> {
         let failed = |source| CredentialError::File { path: path.display().to_string(), source };
         if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
@@ -102,23 +105,23 @@ impl Credential {
         file.write_all(self.print().as_bytes()).and_then(|()| file.sync_all()).map_err(failed)
     }
 
-    /// Takes the place of a credential that is there, in one moment: whoever reads the file gets the one or the other.
+    /// Atomically replaces a credential file.
     ///
     /// # Errors
-    /// It can't be written; the file is as it was.
+    /// The file cannot be written; it is left unchanged.
     pub fn replace(&self, path: &Path) -> Result<(), CredentialError> {
         let mut beside = path.as_os_str().to_owned();
         beside.push(format!(".{}.new", std::process::id()));
         let beside = Path::new(&beside);
         self.store(beside)?;
         std::fs::rename(beside, path).map_err(|source| {
-            // What could not be put in place is a key that nobody needs.
+            // Do not leave a private key behind in the temporary file.
             let _ = std::fs::remove_file(beside);
             CredentialError::File { path: path.display().to_string(), source }
         })
     }
 
-    /// Of what a site answered: `others` are authorities and what leads from one to another.
+    /// Builds a credential from a cluster's response. `others` holds the CA certificates and cross-certificates.
     pub fn of(
         certificate: Vec<u8>,
         key: Zeroizing<Vec<u8>>,
@@ -129,7 +132,7 @@ impl Credential {
         Credential { held: Held { certificate, key, authorities, crosses }, until }
     }
 
-    /// From its text.
+    /// Parses the PEM text of a credential.
     pub fn parse(text: &str) -> Option<Credential> {
         let until = text.lines().find_map(|line| line.strip_prefix(UNTIL)?.trim().parse().ok())?;
         let key = PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).ok()?;
@@ -141,7 +144,7 @@ impl Credential {
         (!credential.held.authorities.is_empty()).then_some(credential)
     }
 
-    /// As text.
+    /// Formats the credential as PEM text.
     pub fn print(&self) -> Zeroizing<String> {
         let mut out = Zeroizing::new(String::from("# A credential of Weft. Whoever can read it is its holder.\n"));
         out.push_str(&format!("{UNTIL}{}\n", self.until));
@@ -187,10 +190,10 @@ mod tests {
         let read = Credential::load(&path).unwrap();
         assert_eq!((&read.held.certificate, &read.held.key), (&some().held.certificate, &some().held.key));
         assert_eq!((&read.held.authorities, read.until), (&some().held.authorities, 12345));
-        assert!(some().store(&path).is_err(), "one that is there is never overwritten");
+        assert!(some().store(&path).is_err(), "`store` never overwrites a file");
         Credential { until: 67890, ..some() }.replace(&path).unwrap();
-        assert_eq!(Credential::load(&path).unwrap().until, 67890, "unless that is asked for");
-        assert_eq!(path.parent().unwrap().read_dir().unwrap().count(), 1, "and nothing else is left there");
+        assert_eq!(Credential::load(&path).unwrap().until, 67890, "`replace` overwrites it");
+        assert_eq!(path.parent().unwrap().read_dir().unwrap().count(), 1, "no temporary file is left");
 
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
         let refused = Credential::load(&path).unwrap_err().to_string();

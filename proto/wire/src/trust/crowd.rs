@@ -1,4 +1,5 @@
-//! Handshakes under way at a door: there may be so many, and whoever begins most of them loses its own first.
+//! Limits a listener's pending handshakes. When the limit is exceeded, the network with the most pending handshakes
+//! loses one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -7,36 +8,36 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::task::AbortHandle;
 
-/// A handshake under way.
+/// A handshake in progress.
 pub struct Young {
-    /// Ends it.
+    /// Aborts the handshake.
     pub handshake: AbortHandle,
-    /// Where it is from, if that is sure.
+    /// The peer's address, if it is known and verified.
     pub from: Option<SocketAddr>,
-    /// Whether the peer has said anything yet: whoever only stands there has not.
+    /// Whether the peer has sent its first message, as opposed to holding the connection idle.
     pub spoke: Arc<AtomicBool>,
 }
 
-/// All of them, the oldest first.
+/// The pending handshakes of a listener, oldest first.
 pub struct Crowd {
     young: VecDeque<Young>,
     all: usize,
 }
 
 impl Crowd {
-    /// Of `all` at the most.
+    /// Allows at most `all` pending handshakes.
     pub fn new(all: usize) -> Crowd {
         Crowd { young: VecDeque::new(), all }
     }
 
-    /// Whether there are as many as there may be.
+    /// Whether the limit is reached.
     pub fn is_full(&mut self) -> bool {
         self.young.retain(|young| !young.handshake.is_finished());
         self.young.len() >= self.all
     }
 
-    /// Takes one more in. Where that is one too many another one is given up and handed back: of the networks that have
-    /// most, the oldest that has said nothing yet, else the oldest.
+    /// Adds a handshake. If that exceeds the limit, aborts and returns one from the networks that have the most: the
+    /// oldest idle one, or else the oldest.
     pub fn add(&mut self, young: Young) -> Option<Young> {
         let was_full = self.is_full();
         self.young.push_back(young);
@@ -56,7 +57,7 @@ impl Crowd {
     }
 }
 
-/// What one owner is given at the least: an address of IPv4, or 64 bits of IPv6.
+/// The smallest address block that one party is assigned: an IPv4 address or an IPv6 /64.
 fn network(from: SocketAddr) -> IpAddr {
     match from.ip().to_canonical() {
         IpAddr::V6(ip) => IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() & !u128::from(u64::MAX))),
@@ -78,7 +79,7 @@ mod tests {
         let mut crowd = Crowd::new(8);
         assert!(crowd.add(young("192.0.2.7:1", false)).is_none());
         assert!(crowd.add(young("[2001:db8:1::1]:1", false)).is_none());
-        // Other addresses of one network, also where one of IPv4 is written as one of IPv6.
+        // Other addresses of the same network, including IPv4-mapped IPv6 addresses.
         for host in 1..1000 {
             let from = match host % 3 {
                 0 => format!("[2001:db8:2::{host:x}]:1"),
@@ -104,6 +105,6 @@ mod tests {
         assert_eq!(crowd.add(young("192.0.2.7:4", true)).unwrap().from.unwrap().port(), 1);
         crowd.young.iter().for_each(|young| young.handshake.abort());
         tokio::task::yield_now().await;
-        assert!(crowd.add(young("192.0.2.7:5", true)).is_none(), "those who are done need no place");
+        assert!(crowd.add(young("192.0.2.7:5", true)).is_none(), "finished handshakes do not count");
     }
 }

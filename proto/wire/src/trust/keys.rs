@@ -1,5 +1,5 @@
-//! What a process holds to prove who it is and to judge others. It can be replaced while connections stand: those that
-//! begin later use what is held then.
+//! A process's TLS identity and trust anchors. They can be replaced while connections are open; later connections use
+//! the new ones.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,22 +22,23 @@ use zeroize::Zeroizing;
 use super::names::Name;
 use super::verify::{Distrust, Fingerprint, HasTheKey, NodesOnly, Roots, good_until, judge};
 
-/// What speaks HTTP/2 over TLS says in the handshake.
+/// The ALPN protocol id of HTTP/2.
 const ALPN: &[u8] = b"h2";
 
-/// Seconds since 1970, now.
+/// A clock that returns the current time in Unix seconds.
 pub type Now = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// A certificate with its key, and the authorities that its holder believes.
+/// A TLS identity: a certificate with its private key, and the CAs that its holder trusts.
 #[derive(Clone)]
 pub struct Held {
-    /// DER.
+    /// The certificate, in DER.
     pub certificate: Vec<u8>,
-    /// PKCS#8.
+    /// The private key, in PKCS#8.
     pub key: Zeroizing<Vec<u8>>,
-    /// DER.
+    /// The trusted CA certificates, in DER.
     pub authorities: Vec<Vec<u8>>,
-    /// What leads from former authorities to later ones, sent along for those who know only a former one. DER.
+    /// Cross-certificates from earlier CAs to later ones, in DER. They are sent for peers that trust only an earlier
+    /// CA.
     pub crosses: Vec<Vec<u8>>,
 }
 
@@ -47,26 +48,26 @@ impl fmt::Debug for Held {
     }
 }
 
-/// A fresh key.
+/// A newly generated key pair.
 pub struct NewKey {
-    /// PKCS#8.
+    /// The private key, in PKCS#8.
     pub private: Zeroizing<Vec<u8>>,
-    /// What may be told: 32 bytes.
+    /// The public key: 32 bytes.
     pub public: Vec<u8>,
 }
 
-/// Makes an Ed25519 key.
+/// Generates an Ed25519 key pair.
 ///
 /// # Errors
-/// The system gives no randomness.
+/// The system's random number generator failed.
 pub fn new_key() -> Result<NewKey, Distrust> {
-    let failed = |what: String| Distrust::Handshake(format!("make a key: {what}"));
+    let failed = |what: String| Distrust::Handshake(format!("failed to generate a key: {what}"));
     let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).map_err(|error| failed(error.to_string()))?;
     let pair = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).map_err(|error| failed(error.to_string()))?;
     Ok(NewKey { private: Zeroizing::new(pkcs8.as_ref().to_vec()), public: pair.public_key().as_ref().to_vec() })
 }
 
-/// What both sides of connections use. Cloning shares it.
+/// The TLS configuration and revocation list for inbound and outbound connections. Clones share the same state.
 #[derive(Clone)]
 pub struct Trust {
     now: Clocked,
@@ -104,20 +105,21 @@ impl Clocked {
 }
 
 impl Trust {
-    /// Holds what a node or a user has.
+    /// Creates the configuration for a node's or user's identity.
     ///
     /// # Errors
-    /// The certificate is not good now, or the key does not fit it.
+    /// The certificate is not currently valid, or the key does not match it.
     pub fn new(held: &Held, now: Now) -> Result<Trust, Distrust> {
         let now = Clocked(now);
         let state = state(held, &now)?;
         Ok(Trust { now, state: Arc::new(RwLock::new(Arc::new(state))), revoked: Arc::default() })
     }
 
-    /// Holds nothing, and believes the one authority that a join token names.
+    /// Creates the configuration of a joining node: it has no certificate, and trusts only the CA whose fingerprint is
+    /// in the join token.
     ///
     /// # Errors
-    /// TLS can't be set up.
+    /// TLS cannot be set up.
     pub fn joining(authority: Fingerprint, now: Now) -> Result<Trust, Distrust> {
         let now = Clocked(now);
         let roots = Roots::Named(authority);
@@ -126,7 +128,7 @@ impl Trust {
         Ok(Trust { now, state: Arc::new(RwLock::new(Arc::new(state))), revoked: Arc::default() })
     }
 
-    /// Whether something could be held now.
+    /// Checks that an identity is currently usable, without installing it.
     ///
     /// # Errors
     /// As [`Trust::new`].
@@ -134,27 +136,27 @@ impl Trust {
         state(held, &self.now).map(drop)
     }
 
-    /// Holds something else from now on.
+    /// Replaces the identity.
     ///
     /// # Errors
-    /// As [`Trust::new`]; what was held stays.
+    /// As [`Trust::new`]; the old identity stays in use.
     pub fn replace(&self, held: &Held) -> Result<(), Distrust> {
         let new = state(held, &self.now)?;
         *self.state.write() = Arc::new(new);
         Ok(())
     }
 
-    /// These users are refused from now on, also on connections that stand.
+    /// Replaces the revocation list. It also applies to open connections.
     pub fn revoke(&self, revoked: BTreeSet<PrincipalId>) {
         *self.revoked.write() = Arc::new(revoked);
     }
 
-    /// Whether a user is refused.
+    /// Whether a user is revoked.
     pub fn is_revoked(&self, user: PrincipalId) -> bool {
         self.revoked.read().contains(&user)
     }
 
-    /// Whom the own certificate names: the same value until something else is held.
+    /// The name in this process's own certificate. The same `Arc` is returned until the identity is replaced.
     pub fn own(&self) -> Option<Arc<Name>> {
         self.state().own.clone()
     }
@@ -163,13 +165,13 @@ impl Trust {
         self.state.read().clone()
     }
 
-    /// For how long a certificate is good yet.
+    /// The remaining validity of a certificate.
     pub(super) fn left(&self, certificate: &CertificateDer<'_>) -> Option<Duration> {
         let until = u64::try_from(good_until(certificate)?).ok()?;
         Some(Duration::from_secs(until.saturating_sub(self.now.time().as_secs())))
     }
 
-    /// Whom a peer's certificates name, if they are to be believed now.
+    /// Verifies a peer's certificate chain, and returns the name in it.
     pub(super) fn judge(&self, state: &State, chain: &[CertificateDer<'_>]) -> Result<Name, Distrust> {
         judge(chain, &state.roots, state.site, &|user| self.is_revoked(user), self.now.time())
     }
@@ -191,7 +193,7 @@ fn state(held: &Held, now: &Clocked) -> Result<State, Distrust> {
     let roots = Roots::These(authorities.clone());
     let name = judge(&own, &roots, None, &|_| false, now.time())?;
     let site = Some(name.site());
-    // The authorities go along: whoever joins knows only the fingerprint of one.
+    // A server sends its CA certificates too, because a joining node knows only a fingerprint.
     let crosses: Vec<_> = held.crosses.iter().map(|der| CertificateDer::from(der.clone())).collect();
     let shown: Vec<_> = own.into_iter().chain(crosses).collect();
     let chain: Vec<_> = shown.iter().cloned().chain(authorities).collect();
@@ -230,7 +232,7 @@ fn client(
     };
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.enable_sni = false;
-    // Every connection proves anew who it is: what was revoked since does not come in on an old ticket.
+    // Disable session resumption, so that a revoked peer cannot reconnect with an old ticket.
     config.resumption = Resumption::disabled();
     Ok(config)
 }

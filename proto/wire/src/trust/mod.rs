@@ -1,13 +1,13 @@
-//! Who is at the other end of a connection: certificates, whom they name, and TLS 1.3 below gRPC.
+//! Peer authentication: certificates, the names in them, and TLS 1.3 under gRPC.
 //!
-//! What always holds. A connection of a site with certificates is mutual TLS 1.3, or none. The side that dials believes
-//! only a node of its own site, signed by an authority that it knows, before it sends a byte of a request. The side that
-//! listens makes every peer prove that it has the key of what it shows; a peer that shows nothing, or what is not
-//! believed, is told why by each answer and gets nothing else, and such connections are few and short.
+//! Invariants: in a cluster with certificates, every connection uses mutual TLS 1.3. Before it sends any request data,
+//! a client verifies that the server is a node of its own cluster, certified by a trusted CA. A server requires every
+//! peer to prove possession of its certificate's key. A peer without a trusted certificate gets only errors that give
+//! the reason, and such connections are limited in number and duration.
 //!
-//! One file per idea: `names` whom a certificate names, `verify` what of it is believed, `keys` the state that both
-//! sides use and that can be replaced while connections stand, `secure` the links, `places` how many of anything one may
-//! have, `crowd` who goes when too many come at once, `credential` the file that a user has. Between sites: `sites` the links, `card` what one shows to the other.
+//! `names` defines the names in certificates, `verify` verifies them, and `keys` holds the replaceable TLS state.
+//! `secure` wraps connections in TLS, `places` limits their number, and `crowd` sheds excess handshakes.
+//! `credential` is the credential file. Between sites, `sites` sets up TLS and `card` is the trust bundle.
 
 mod card;
 mod credential;
@@ -35,38 +35,38 @@ use std::sync::Arc;
 use weft_core::ids::NodeId;
 use weft_core::refusal::Refusal;
 
-/// Whom a dialled connection must reach.
+/// The peer that an outbound connection must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Whom {
-    /// Any node of the site.
+    /// Any node of the cluster.
     AnyNode,
-    /// This node of the site.
+    /// This specific node.
     Node(NodeId),
 }
 
-/// Who is at the other end of an accepted connection. Rides in the extensions of every request that comes over it.
+/// The peer of an accepted connection. It is attached to the extensions of every request on that connection.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
-    /// Who it proved to be.
+    /// The result of authentication.
     pub who: Who,
-    /// Where it is.
+    /// The remote address.
     pub from: Option<SocketAddr>,
 }
 
-/// Who a peer proved to be.
+/// The result of authenticating a peer.
 #[derive(Clone, Debug, Default)]
 pub enum Who {
-    /// The connection is in plain text: nobody proves anything.
+    /// The connection is plaintext, without authentication.
     #[default]
     Plain,
-    /// Nobody who is believed.
+    /// Authentication failed, for this reason.
     Nobody(Arc<Distrust>),
-    /// Whom its certificate names.
+    /// The peer is authenticated under this name.
     Known(Arc<Name>),
 }
 
 impl Who {
-    /// The node it is.
+    /// The peer's name, if it is an authenticated node.
     pub fn node(&self) -> Option<&NodeName> {
         match self {
             Who::Known(name) => match &**name {
@@ -77,7 +77,7 @@ impl Who {
         }
     }
 
-    /// The user it is.
+    /// The peer's name, if it is an authenticated user.
     pub fn user(&self) -> Option<&UserName> {
         match self {
             Who::Known(name) => match &**name {

@@ -1,4 +1,4 @@
-//! Whom a certificate names, as the URI among its names says: `weft://SITE/node/NODE/LIFE` or
+//! The identity in a certificate, encoded as a URI subject alternative name: `weft://SITE/node/NODE/INCARNATION` or
 //! `weft://SITE/user/NUMBER/NAME?tenant=..&groups=..&roles=..&uids=..&gids=..&qos=..`.
 
 use std::fmt;
@@ -7,7 +7,7 @@ use std::str::FromStr;
 use weft_core::access::principal::Principal;
 use weft_core::ids::{Incarnation, NodeId, PrincipalId, ReplicaId, SiteId, TenantId};
 
-/// Whom a certificate names.
+/// The identity in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Name {
     /// A node.
@@ -16,26 +16,26 @@ pub enum Name {
     User(UserName),
 }
 
-/// A node of a site.
+/// The identity of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeName {
-    /// The site.
+    /// Its cluster.
     pub site: SiteId,
-    /// Which life of which node.
+    /// The node and its incarnation.
     pub replica: ReplicaId,
 }
 
-/// A user of a site.
+/// The identity of a user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserName {
-    /// The site.
+    /// Its cluster.
     pub site: SiteId,
-    /// Who.
+    /// The user and its permissions.
     pub principal: Principal,
 }
 
 impl Name {
-    /// The site of either.
+    /// The cluster of the node or user.
     pub fn site(&self) -> SiteId {
         match self {
             Name::Node(node) => node.site,
@@ -43,7 +43,7 @@ impl Name {
         }
     }
 
-    /// In few words.
+    /// A short description, for messages.
     pub fn short(&self) -> String {
         match self {
             Name::Node(node) => format!("node {}", node.replica.node),
@@ -68,9 +68,9 @@ impl fmt::Display for Name {
     }
 }
 
-/// A URI that names nobody.
+/// The error for a URI that is not a valid identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the name is of no node and no user of Weft")]
+#[error("the name does not identify a Weft node or user")]
 pub struct NoName;
 
 impl FromStr for Name {
@@ -113,7 +113,7 @@ fn fields(query: &str, mut principal: Principal) -> Result<Principal, NoName> {
             "uids" => principal.uids = value.parse().map_err(|_| NoName)?,
             "gids" => principal.gids = value.parse().map_err(|_| NoName)?,
             "qos" => principal.qos = value.parse().map_err(|_| NoName)?,
-            // What a later version adds must not be ignored: it may narrow what is allowed.
+            // Reject unknown fields: one added by a later version may restrict the user's permissions.
             _ => return Err(NoName),
         }
     }

@@ -1,11 +1,11 @@
-//! Places that many share: there are so many in all, and one of them gets so many.
+//! A non-blocking semaphore with a total limit and a limit per key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Counts the places taken. Cloning shares them.
+/// A pool of permits, limited in total and per key. Clones share the same pool.
 #[derive(Clone)]
 pub struct Places<K> {
     taken: Arc<Mutex<Taken<K>>>,
@@ -18,19 +18,19 @@ struct Taken<K> {
     by: BTreeMap<K, usize>,
 }
 
-/// Taken until it is dropped.
+/// A permit, which is released on drop.
 pub struct Place<K: Ord> {
     taken: Arc<Mutex<Taken<K>>>,
     whose: K,
 }
 
 impl<K: Ord + Clone> Places<K> {
-    /// `all` places, of which one gets `each` at the most.
+    /// A pool of `all` permits, of which one key may hold at most `each`.
     pub fn new(all: usize, each: usize) -> Places<K> {
         Places { taken: Arc::new(Mutex::new(Taken { all: 0, by: BTreeMap::new() })), all, each }
     }
 
-    /// One more for somebody, if there is one left for them.
+    /// Takes a permit for a key, unless a limit is reached.
     pub fn take(&self, whose: K) -> Option<Place<K>> {
         let mut taken = self.taken.lock();
         if taken.all >= self.all || taken.by.get(&whose).is_some_and(|own| *own >= self.each) {
@@ -70,6 +70,6 @@ mod tests {
         anna.pop();
         assert!(places.take("carl").is_some());
         drop((anna, bert));
-        assert!(places.taken.lock().by.is_empty(), "nothing is kept of those who have none");
+        assert!(places.taken.lock().by.is_empty(), "keys without permits are removed");
     }
 }

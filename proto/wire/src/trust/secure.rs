@@ -1,4 +1,4 @@
-//! TLS around the links of the network seam.
+//! TLS on top of the network interface in [`crate::link`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,9 +27,9 @@ use super::verify::Distrust;
 use super::{Peer, Who, Whom};
 use crate::link::{Accept, Dial, Link};
 
-/// Nobody looks at it: certificates name nodes and users of Weft, not hosts.
+/// A placeholder that is never checked: certificates identify Weft nodes and users, not hosts.
 const SERVER_NAME: &str = "weft.invalid";
-/// Addresses of which the last failure is remembered; when there are more, all are forgotten.
+/// The maximum number of addresses whose last failure is remembered. Beyond it, the table is cleared.
 const REMEMBERED: usize = 1024;
 
 /// Opens connections over TLS.
@@ -37,17 +37,17 @@ pub struct SecureDial {
     inner: Arc<dyn Dial>,
     trust: Trust,
     doorman: Option<Arc<dyn Doorman>>,
-    /// What was said last of each address, and of whom was to be there, so that it is not said again and again.
+    /// The last failure logged for each address and expected node, to suppress repeats.
     said: Mutex<BTreeMap<(String, Option<NodeId>), String>>,
 }
 
 impl SecureDial {
-    /// TLS over the links of `inner`.
+    /// Adds TLS to the connections that `inner` opens.
     pub fn new(inner: Arc<dyn Dial>, trust: Trust) -> SecureDial {
         SecureDial { inner, trust, doorman: None, said: Mutex::default() }
     }
 
-    /// The same, with somebody who hears of those that answer and are not believed.
+    /// Sets an observer that is notified of servers that fail verification.
     #[must_use]
     pub fn telling(self, doorman: Arc<dyn Doorman>) -> SecureDial {
         SecureDial { doorman: Some(doorman), ..self }
@@ -84,7 +84,7 @@ impl SecureDial {
         if said.get(&place) == Some(&why) {
             return;
         }
-        tracing::warn!(addr, why, "connect securely");
+        tracing::warn!(addr, why, "failed to establish a TLS connection");
         if let Some(doorman) = self.doorman.as_ref().filter(|_| !matches!(distrust, Distrust::Handshake(_))) {
             doorman.misled(addr, distrust);
         }
@@ -105,7 +105,7 @@ impl Dial for SecureDial {
         let result = self.connect(addr, whom).await;
         match &result {
             Ok(_) => self.note(addr, whom, None),
-            // Where nobody answers there is nobody to be believed.
+            // A failure to connect is not a verification failure.
             Err(error) => match error.get_ref().and_then(|why| why.downcast_ref::<Distrust>()) {
                 Some(distrust) => self.note(addr, whom, Some(distrust)),
                 None => self.note(addr, whom, None),
@@ -119,52 +119,52 @@ impl Dial for SecureDial {
     }
 }
 
-/// What a failed handshake means, in words.
+/// Describes a failed handshake from the client's side.
 fn explain(error: &io::Error) -> Distrust {
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        return Distrust::Handshake("it closed the connection during the TLS handshake".into());
+        return Distrust::Handshake("the peer closed the connection during the TLS handshake".into());
     }
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::General(why)) => Distrust::Answers(why.clone()),
         Some(rustls::Error::InvalidMessage(_)) => {
-            Distrust::Answers("it does not speak TLS: is it a site in plain text (weft dev)?".into())
+            Distrust::Answers("the peer does not use TLS: is it a plaintext cluster (weft dev)?".into())
         }
         Some(rustls::Error::PeerIncompatible(why)) => {
-            Distrust::Answers(format!("it speaks no TLS that is spoken here: {why:?}"))
+            Distrust::Answers(format!("the peer's TLS configuration is incompatible: {why:?}"))
         }
         Some(rustls::Error::AlertReceived(alert)) => {
-            Distrust::Handshake(format!("it refused the TLS handshake: {alert:?}"))
+            Distrust::Handshake(format!("the peer refused the TLS handshake: {alert:?}"))
         }
         _ => Distrust::Handshake(error.to_string()),
     }
 }
 
-/// Hears of peers that are not let in.
+/// An observer of rejected connections.
 pub trait Doorman: Send + Sync + 'static {
-    /// A peer is not believed, or could not finish a handshake.
+    /// A peer failed verification or did not complete the handshake.
     fn refused(&self, from: Option<SocketAddr>, why: &Distrust);
-    /// There are too many connections: one was closed, a new one or the oldest that had not said who it is.
+    /// A connection was shed because of a limit: either a new one, or a pending handshake.
     fn crowded(&self, from: Option<SocketAddr>);
-    /// Where a node was dialled somebody answers who is not believed. Said once, until it is another reason.
+    /// The server at a node's address failed verification. Called again only when the reason changes.
     fn misled(&self, addr: &str, why: &Distrust);
 }
 
-/// How many connections there may be, and how long they may take to say who they are.
+/// Limits on the number of connections and on the time to authenticate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Connections of nodes: nobody else takes their places.
+    /// The maximum connections from nodes. Other peers do not count towards it.
     pub nodes: usize,
-    /// Connections of users.
+    /// The maximum connections from all users.
     pub users: usize,
-    /// Of these, those of one user.
+    /// The maximum connections from one user.
     pub one_user: usize,
-    /// Handshakes under way; when there are more, one of those is given up who began most: see [`Crowd`].
+    /// The maximum pending handshakes. Beyond it, one from the network with the most is aborted: see [`Crowd`].
     pub handshakes: usize,
-    /// Time for a handshake.
+    /// The handshake timeout.
     pub handshake: Duration,
-    /// Connections of those who are not believed: they are told why, and may join with a token.
+    /// The maximum unauthenticated connections. These receive the reason for the failure, and may join with a token.
     pub strangers: usize,
-    /// How long such a connection lasts.
+    /// The maximum lifetime of an unauthenticated connection.
     pub stranger: Duration,
 }
 
@@ -182,8 +182,8 @@ impl Default for Limits {
     }
 }
 
-/// Connections of a listener, each with the peer that it is from. Handshakes go on side by side, so a slow one holds up
-/// no other.
+/// Wraps a listener in TLS, yielding connections with their peers' identities. Handshakes run concurrently, so a slow
+/// one does not delay the others.
 pub fn secured(
     accept: Box<dyn Accept>,
     trust: Trust,
@@ -231,13 +231,13 @@ async fn accept_all(mut accept: Box<dyn Accept>, door: Arc<Door>) {
         let link = match accept.accept().await {
             Ok(link) => link,
             Err(error) => {
-                tracing::warn!(%error, "accept a connection");
+                tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
         };
         if crowd.is_full() {
-            // Those who came just now may have said something that nobody has looked at.
+            // Let new handshakes read their first message, so that they are not evicted as idle.
             tokio::task::yield_now().await;
         }
         let (greeter, from, spoke) = (door.clone(), link.peer().from, Arc::new(AtomicBool::new(false)));
@@ -250,7 +250,7 @@ async fn accept_all(mut accept: Box<dyn Accept>, door: Arc<Door>) {
 }
 
 impl Door {
-    /// Finds out who it is, and passes the connection on if there is room for it.
+    /// Authenticates a connection, and passes it on if the limits allow.
     async fn greet(&self, link: Link, spoke: &AtomicBool) {
         let from = link.peer().from;
         let state = self.trust.state();
@@ -269,7 +269,7 @@ impl Door {
             }
         };
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        // Nodes and strangers are not told apart.
+        // Nodes and unauthenticated peers have no per-peer limit.
         let all = PrincipalId(0);
         let (who, place, end) = match self.trust.judge(&state, chain) {
             Ok(name) => {
@@ -277,11 +277,11 @@ impl Door {
                     Name::Node(_) => self.nodes.take(all),
                     Name::User(user) => self.users.take(user.principal.id),
                 };
-                // No longer than what was shown is good: whoever has something newer by then comes again with it.
+                // Close the connection when the certificate expires. A peer with a renewed one reconnects.
                 (Who::Known(Arc::new(name)), place, chain.first().and_then(|own| self.trust.left(own)))
             }
             Err(why) => {
-                // Whoever joins has nothing to show yet.
+                // A joining node has no certificate yet.
                 if why != Distrust::NoCertificate {
                     self.doorman.refused(from, &why);
                 }
@@ -290,23 +290,23 @@ impl Door {
         };
         let Some(place) = place else { return self.doorman.crowded(from) };
         let guarded = Guarded { stream, _place: place, end: end.map(|end| Box::pin(tokio::time::sleep(end))) };
-        // Where nobody takes it any more, the node is stopping.
+        // The receiver is dropped only when the node is stopping.
         let _ = self.ready.send(Link::new(guarded).with_peer(Peer { who, from })).await;
     }
 }
 
-/// A failed handshake in the words of the side that listens.
+/// Describes a failed handshake from the server's side.
 fn explain_to_self(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-        Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".into(),
-        Some(rustls::Error::AlertReceived(alert)) => format!("it does not believe this node: {alert:?}"),
-        Some(rustls::Error::DecryptError) => "it sends what is of another connection".into(),
-        Some(rustls::Error::PeerIncompatible(why)) => format!("it speaks no TLS that is spoken here: {why:?}"),
+        Some(rustls::Error::InvalidMessage(_)) => "the peer does not use TLS".into(),
+        Some(rustls::Error::AlertReceived(alert)) => format!("the peer does not trust this node: {alert:?}"),
+        Some(rustls::Error::DecryptError) => "the peer's data cannot be decrypted with this connection's keys".into(),
+        Some(rustls::Error::PeerIncompatible(why)) => format!("the peer's TLS configuration is incompatible: {why:?}"),
         _ => error.to_string(),
     }
 }
 
-/// A stream that counts while it lives, and may have to end.
+/// A stream that holds a connection permit, and optionally fails after a deadline.
 struct Guarded<S> {
     stream: S,
     _place: Place<PrincipalId>,

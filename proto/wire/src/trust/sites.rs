@@ -1,5 +1,6 @@
-//! TLS between sites, for whoever carries it. Within the handshake both sides only prove that they have the keys of what they
-//! show. Right after it each judges the other, and can say why not in words, before anything else is said.
+//! TLS between sites, independent of the transport. The handshake only proves that each side has its certificate's key.
+//! Each side then verifies the other's chain before any other exchange, which lets it report the reason for a rejection
+//! as text.
 
 use std::sync::Arc;
 
@@ -16,22 +17,22 @@ use super::keys::{Clocked, Held, Now, handshake, key, provider};
 use super::names::{Name, NodeName};
 use super::verify::{Distrust, HasTheKey, Roots, judge, proves_its_key};
 
-/// What both ends of a link between sites need.
+/// The TLS configurations for connections between sites.
 pub struct BetweenSites {
-    /// For the one that dials.
+    /// For outbound connections.
     pub client: ClientConfig,
-    /// For the one that listens.
+    /// For inbound connections.
     pub server: ServerConfig,
 }
 
 impl BetweenSites {
-    /// Shows what a node holds, and speaks one protocol.
+    /// Creates configurations that present a node's identity and offer one ALPN protocol.
     ///
     /// # Errors
-    /// The key does not fit the certificate.
+    /// The key does not match the certificate.
     pub fn new(held: &Held, protocol: &[u8], now: Now) -> Result<BetweenSites, Distrust> {
         let clock = Arc::new(Clocked(now));
-        // Whoever knows only a former authority is led to the newest.
+        // The cross-certificates let a peer that trusts only an earlier CA verify the chain.
         let all = std::iter::once(&held.certificate).chain(&held.crosses).chain(&held.authorities);
         let chain: Vec<_> = all.map(|der| CertificateDer::from(der.clone())).collect();
         let proof = Arc::new(HasTheKey { provider: provider() });
@@ -58,11 +59,11 @@ impl BetweenSites {
     }
 }
 
-/// The node that a chain of certificates names, if its site is known and its authority signed it. `known` gives the
-/// authorities of a site, DER; `now` is in seconds since 1970.
+/// Verifies the certificate chain of a peer site's node, and returns its name. `known` returns a trusted site's CA
+/// certificates in DER; `now` is in Unix seconds.
 ///
 /// # Errors
-/// Why it is not believed.
+/// The reason why verification failed.
 pub fn judge_site(
     chain: &[CertificateDer<'_>],
     known: impl FnOnce(SiteId) -> Option<Vec<Bytes>>,
@@ -70,7 +71,7 @@ pub fn judge_site(
 ) -> Result<NodeName, Distrust> {
     let own = chain.first().ok_or(Distrust::NoCertificate)?;
     let parsed = webpki::EndEntityCert::try_from(own).map_err(|error| Distrust::Garbled(error.to_string()))?;
-    // Not believed yet: it says by whose authorities it wants to be judged.
+    // The name is still unverified; it only selects the CAs to verify against.
     let says = parsed.valid_uri_names().find_map(|uri| uri.parse::<Name>().ok()).ok_or(Distrust::NoName)?;
     let site = says.site();
     let roots = known(site).ok_or(Distrust::StrangeSite { site })?;
@@ -82,7 +83,7 @@ pub fn judge_site(
     }
 }
 
-/// The side that dials proves no more by the handshake than the one that listens.
+/// As a server verifier it also checks only possession of the key.
 impl ServerCertVerifier for HasTheKey {
     fn verify_server_cert(
         &self,

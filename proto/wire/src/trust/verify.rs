@@ -1,4 +1,4 @@
-//! What of a certificate is believed: that an authority of the site signed it, that it is good now, and whom it names.
+//! Certificate verification: the issuing CA, the validity period and the name.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,92 +13,91 @@ use weft_core::ids::{NodeId, PrincipalId, SiteId};
 
 use super::names::Name;
 
-/// Why a peer is not believed.
+/// The reason why a peer failed verification.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Distrust {
-    /// It shows nothing.
+    /// The peer presented no certificate.
     #[error(
-        "no credential was shown; this site lets in only whom it knows: name your credential file with --credential or WEFT_CREDENTIAL"
+        "no credential was presented, and this cluster requires one: pass a credential file with \
+         --credential or WEFT_CREDENTIAL"
     )]
     NoCertificate,
-    /// What it shows can't be read.
-    #[error("the certificate can't be read: {0}")]
+    /// The certificate cannot be parsed.
+    #[error("the certificate is malformed: {0}")]
     Garbled(String),
-    /// Another authority signed it.
-    #[error("the certificate was signed by another authority than this site's")]
+    /// The certificate was signed by an untrusted CA.
+    #[error("the certificate was not signed by this cluster's CA")]
     WrongAuthority,
-    /// It signed itself.
+    /// The certificate is self-signed.
     #[error("the certificate is self-signed")]
     SelfSigned,
-    /// It is over.
+    /// The certificate has expired.
     #[error("the certificate of {whom} expired {ago_s} s ago")]
     Expired {
-        /// Whose.
+        /// The certificate's subject.
         whom: String,
-        /// How long ago.
+        /// The seconds since it expired.
         ago_s: u64,
     },
-    /// It has not begun.
-    #[error("the certificate of {whom} is good only in {in_s} s: is a clock wrong?")]
+    /// The certificate is not yet valid.
+    #[error("the certificate of {whom} is not valid for another {in_s} s: check the clocks")]
     NotYet {
-        /// Whose.
+        /// The certificate's subject.
         whom: String,
-        /// In how long.
+        /// The seconds until it becomes valid.
         in_s: u64,
     },
-    /// It names nobody of Weft.
-    #[error("the certificate names no node and no user of Weft")]
+    /// The certificate does not identify a Weft node or user.
+    #[error("the certificate does not identify a Weft node or user")]
     NoName,
-    /// It is of another site.
-    #[error("the certificate is of site {found}, this is site {expected}")]
+    /// The certificate belongs to another cluster.
+    #[error("the certificate is for cluster {found}, but this is cluster {expected}")]
     WrongSite {
-        /// Of which.
+        /// The cluster in the certificate.
         found: SiteId,
-        /// Of which it should be.
+        /// The expected cluster.
         expected: SiteId,
     },
-    /// It is of a site that this one does not trust.
-    #[error(
-        "site {site} is not trusted here: `weft site trust export` there, and `weft site trust import` here, make it so"
-    )]
+    /// The certificate belongs to a site that is not a trusted peer.
+    #[error("site {site} is not trusted: run `weft site trust export` there and `weft site trust import` here")]
     StrangeSite {
-        /// Which.
+        /// The site in the certificate.
         site: SiteId,
     },
-    /// A user answers where a node should.
-    #[error("{whom} answers where a node should: a user's certificate is not a node's")]
+    /// A user's certificate was presented where a node's is required.
+    #[error("expected a node's certificate, but the peer presented that of {whom}")]
     NotANode {
-        /// Who.
+        /// The certificate's subject.
         whom: String,
     },
-    /// Another node answers.
-    #[error("node {found} answers where node {expected} should")]
+    /// The peer is not the expected node.
+    #[error("expected node {expected}, but the peer is node {found}")]
     WrongNode {
-        /// Which.
+        /// The node in the certificate.
         found: NodeId,
-        /// Which should.
+        /// The expected node.
         expected: NodeId,
     },
-    /// It was revoked.
+    /// The user is revoked.
     #[error("the credential of user {name} was revoked")]
     Revoked {
-        /// Whose.
+        /// The user's name.
         name: String,
     },
-    /// Whoever answers proves nothing that is believed, as the handshake showed already.
+    /// The server was rejected during the handshake: it failed verification or has no compatible TLS.
     #[error("{0}")]
     Answers(String),
-    /// The handshake failed otherwise.
+    /// The handshake failed for another reason.
     #[error("{0}")]
     Handshake(String),
 }
 
-/// SHA-256 of an authority's certificate.
+/// The SHA-256 fingerprint of a CA certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint(pub [u8; 32]);
 
 impl Fingerprint {
-    /// Of a certificate.
+    /// Computes the fingerprint of a DER certificate.
     pub fn of(certificate: &[u8]) -> Fingerprint {
         let mut bytes = [0; 32];
         bytes.copy_from_slice(digest(&SHA256, certificate).as_ref());
@@ -112,7 +111,7 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// Whether a certificate says that this authority signed it.
+/// Whether a certificate names this CA as its issuer. The signature is not verified.
 pub fn issued_by(certificate: &[u8], authority: &[u8]) -> bool {
     let (certificate, authority) = (CertificateDer::from(certificate), CertificateDer::from(authority));
     match (webpki::EndEntityCert::try_from(&certificate), webpki::EndEntityCert::try_from(&authority)) {
@@ -121,12 +120,12 @@ pub fn issued_by(certificate: &[u8], authority: &[u8]) -> bool {
     }
 }
 
-/// Until when a certificate is good, in seconds since 1970, whoever signed it. `None`: it can't be read.
+/// A certificate's expiry time in Unix seconds, without verifying its issuer. `None` if it cannot be parsed.
 pub fn good_until(certificate: &[u8]) -> Option<i64> {
     let own = CertificateDer::from(certificate);
     let parsed = webpki::EndEntityCert::try_from(&own).ok()?;
     let anchor = webpki::anchor_from_trusted_cert(&own).ok()?;
-    // Asked about a time far ahead, the library says when it ended.
+    // webpki reports the expiry time only in the error for a time after it.
     let far = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1 << 37));
     let usage = webpki::KeyUsage::client_auth();
     match parsed.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &[anchor], &[], far, usage, None, None) {
@@ -135,25 +134,25 @@ pub fn good_until(certificate: &[u8]) -> Option<i64> {
     }
 }
 
-/// Whether it leads from one authority to another, rather than from one to itself.
+/// Whether a CA certificate is a cross-certificate rather than self-signed.
 pub(super) fn is_cross(certificate: &[u8]) -> bool {
     let certificate = CertificateDer::from(certificate);
     webpki::EndEntityCert::try_from(&certificate).is_ok_and(|parsed| parsed.issuer() != parsed.subject())
 }
 
-/// Which authorities are believed.
+/// The trust anchors.
 #[derive(Clone, Debug)]
 pub(super) enum Roots {
-    /// These.
+    /// These CA certificates.
     These(Vec<CertificateDer<'static>>),
-    /// The one with this fingerprint, which the peer must send along.
+    /// The CA certificate with this fingerprint, which the peer must include in its chain.
     Named(Fingerprint),
 }
 
-/// Whom a chain names, if it is to be believed now. The first certificate is the peer's own.
+/// Verifies a chain, and returns the name in it. The first certificate is the peer's own.
 ///
 /// # Errors
-/// Why not.
+/// The reason why verification failed.
 pub(super) fn judge(
     chain: &[CertificateDer<'_>],
     roots: &Roots,
@@ -163,7 +162,7 @@ pub(super) fn judge(
 ) -> Result<Name, Distrust> {
     let (own, others) = chain.split_first().ok_or(Distrust::NoCertificate)?;
     let certificate = webpki::EndEntityCert::try_from(own).map_err(|error| Distrust::Garbled(error.to_string()))?;
-    // Not believed yet, only for the words.
+    // The name is still unverified; until then it is used only in error messages.
     let name = certificate.valid_uri_names().find_map(|uri| uri.parse::<Name>().ok());
     let named = match roots {
         Roots::These(_) => None,
@@ -181,7 +180,7 @@ pub(super) fn judge(
     let usage = webpki::KeyUsage::client_auth();
     let checked =
         certificate.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &anchors, others, now, usage, None, None).map(drop);
-    let whom = || name.as_ref().map_or("somebody".to_string(), Name::short);
+    let whom = || name.as_ref().map_or("an unknown subject".to_string(), Name::short);
     let since = |then: UnixTime| now.as_secs().abs_diff(then.as_secs());
     match checked {
         Ok(()) => {}
@@ -210,7 +209,8 @@ pub(super) fn judge(
     }
 }
 
-/// What both of rustls' traits for judging a peer ask alike: whether it has the key of what it shows. For what has a `provider`.
+/// Implements the methods that rustls's client and server verifiers share, which check that the peer has its
+/// certificate's key. The type must have a `provider` field.
 macro_rules! proves_its_key {
     () => {
         fn verify_tls12_signature(
@@ -219,7 +219,7 @@ macro_rules! proves_its_key {
             _: &rustls::pki_types::CertificateDer<'_>,
             _: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            Err(rustls::Error::General("only TLS 1.3 is spoken here".into()))
+            Err(rustls::Error::General("only TLS 1.3 is supported".into()))
         }
 
         fn verify_tls13_signature(
@@ -239,7 +239,8 @@ macro_rules! proves_its_key {
 }
 pub(super) use proves_its_key;
 
-/// Before a request is sent: the peer must be a node of the site. A failure is kept whole in rustls' error.
+/// A server verifier that accepts only nodes of the cluster, before any request is sent. The full reason for a failure
+/// is kept in the rustls error.
 #[derive(Debug)]
 pub(super) struct NodesOnly {
     pub(super) provider: Arc<CryptoProvider>,
@@ -268,8 +269,8 @@ impl ServerCertVerifier for NodesOnly {
     proves_its_key!();
 }
 
-/// Within the handshake a peer only proves that it has the key of the certificate it shows. Whether that is believed is
-/// judged right after, so that a peer that is not can be told why in words.
+/// A verifier that checks only that the peer has its certificate's key. The chain is verified right after the
+/// handshake, so that a rejected peer can be sent the reason as text.
 #[derive(Debug)]
 pub(super) struct HasTheKey {
     pub(super) provider: Arc<CryptoProvider>,
