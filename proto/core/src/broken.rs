@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_variant_is_found_by_its_name_and_none_is_put_in() {
+    fn every_variant_parses_from_its_name_and_is_off_by_default() {
         for variant in Variant::ALL {
             assert_eq!(variant.name().parse(), Ok(*variant));
             assert!(!is(*variant));

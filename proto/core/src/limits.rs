@@ -31,31 +31,31 @@ pub const MAX_LABELS: usize = 16;
 /// Maximum extents in a commit. The client splits longer lists into several commits.
 pub const MAX_COMMIT_EXTENTS: usize = 512;
 /// Maximum records that one command changes. Larger work is noted in one record and finished by background steps. The
-/// exception is ending a session, which may remove up to [`MAX_KEPT`] more records, since snapshots preserve none of
-/// them.
+/// exception is ending a session, which may remove up to [`MAX_SNAPSHOT_RECORDS`] more records, since snapshots
+/// preserve none of them.
 pub const MAX_CHANGES: usize = 4096;
 /// Maximum additional records that one command writes for snapshots: an old version and a change marker per changed
 /// record.
-pub const MAX_KEPT: usize = 2 * MAX_CHANGES;
+pub const MAX_SNAPSHOT_RECORDS: usize = 2 * MAX_CHANGES;
 /// The number of inline extents at which a file is compacted into chunks.
 pub const COMPACT_FROM: u32 = 64;
 /// Maximum records that one background step removes.
 pub const STEP_RECORDS: usize = 1024;
 /// Maximum change markers that one step examines for a deleted snapshot. Small, because the step blocks other entries.
-pub const FREED_AT_ONCE: usize = 64;
+pub const FREE_STEP_MARKERS: usize = 64;
 /// Maximum depth of a chain of clones. To go deeper, one of them must be flattened first.
-pub const MAX_CLONED: usize = 16;
+pub const MAX_CLONE_DEPTH: usize = 16;
 /// Maximum records that one flatten step examines, across all the clone's lower layers.
-pub const SETTLED_AT_ONCE: usize = 1024;
+pub const FLATTEN_STEP_RECORDS: usize = 1024;
 /// Maximum clones listed in a volume usage response.
-pub const MAX_CLONES_TOLD: usize = 1024;
+pub const MAX_CLONES_LISTED: usize = 1024;
 /// Maximum orphan inodes that one command counts before a volume's first snapshot. If there are more, the command is
 /// retried and resumes the count.
-pub const COUNTED_AT_ONCE: usize = 1024;
+pub const ORPHAN_COUNT_BATCH: usize = 1024;
 /// Maximum volumes that one command snapshots.
-pub const MAX_SNAPPED: usize = 64;
+pub const MAX_SNAPSHOT_VOLUMES: usize = 64;
 /// Maximum change markers that one snapshot diff query examines.
-pub const MAX_CHANGES_TOLD: usize = 1024;
+pub const MAX_DIFF_MARKERS: usize = 1024;
 /// Maximum snapshots in one listing response.
 pub const MAX_SNAPSHOTS_LISTED: u32 = 1024;
 /// Maximum orphans that one background step examines. Small, because the step blocks other entries.
@@ -85,7 +85,7 @@ pub const MOVES_PER_NODE: usize = 4;
 /// Maximum concurrent backfills of new members in the whole cluster. Further moves wait.
 pub const MOVES_PER_SITE: usize = 16;
 /// Maximum placement groups that move concurrently only for rebalancing.
-pub const SPREADS_AT_ONCE: usize = 4;
+pub const MAX_REBALANCE_MOVES: usize = 4;
 /// Maximum voters in a metadata group. Further metadata nodes hold no replica of it.
 pub const MAX_VOTERS: usize = 5;
 /// Maximum client ids allocated in one call.
@@ -95,7 +95,7 @@ pub const MAX_PGS_PER_FACTOR: u32 = 256;
 /// Maximum bytes that one fallocate reserves; `ENOSPC` beyond it.
 pub const MAX_RESERVE: u64 = 256 << 30;
 /// Maximum extents that a truncate removes immediately. Background steps remove the rest.
-pub const MAX_CUT_NOW: usize = 512;
+pub const MAX_TRUNCATE_EXTENTS: usize = 512;
 /// Maximum source extents that one copy-range shares. The caller repeats the call for the rest.
 pub const MAX_COPY_PIECES: usize = 512;
 /// Maximum extents of a file's map included in the response to an open.
@@ -107,9 +107,9 @@ pub const MAX_LARGE_LEASED_ENTRIES: u32 = 128 << 10;
 /// Maximum write leases per session. Further requests are rejected, and the client proceeds without a lease.
 pub const MAX_LEASES: usize = 64;
 /// Maximum read leases per session. No more are granted, and the client queries the leader each time.
-pub const MAX_SHARED: u32 = 2048;
+pub const MAX_READ_LEASES: u32 = 2048;
 /// Maximum sessions that share a read lease. Further clients query the leader each time.
-pub const MAX_SHARERS: usize = 64;
+pub const MAX_READ_LEASE_HOLDERS: usize = 64;
 /// Maximum leases acquired or released in one entry. A request for more is rejected.
 pub const MAX_LEASES_AT_ONCE: usize = 128;
 /// The lease term in milliseconds. The holder measures it from when it sent the last request whose response confirmed
@@ -120,9 +120,9 @@ pub const MAX_ACCESSES: usize = 256;
 /// Maximum inode numbers reserved with one write lease request.
 pub const MAX_LEASE_NUMBERS: u32 = 65_536;
 /// Maximum operations in a write-back batch.
-pub const MAX_HELD: usize = 1024;
+pub const MAX_WRITE_BACK_OPS: usize = 1024;
 /// Maximum records that a write-back batch changes, as counted by the client. Well below [`MAX_CHANGES`].
-pub const MAX_HELD_WEIGHT: usize = 2048;
+pub const MAX_WRITE_BACK_RECORDS: usize = 2048;
 /// Maximum locks that one client holds on one file; `ENOLCK` beyond it.
 pub const MAX_LOCKS: usize = 1024;
 /// Approximate maximum bytes of file data and extent maps in one directory contents response.
@@ -137,3 +137,46 @@ pub const MAX_PENDING: usize = 8192;
 pub const MAX_WATCHED: usize = 64;
 /// Maximum outstanding invalidations per group. Beyond it, read leases are recalled instead.
 pub const MAX_NOTICES: usize = 256;
+
+/// The former name of [`MAX_CLONE_DEPTH`].
+#[deprecated(note = "use `MAX_CLONE_DEPTH`")]
+pub const MAX_CLONED: usize = MAX_CLONE_DEPTH;
+/// The former name of [`FLATTEN_STEP_RECORDS`].
+#[deprecated(note = "use `FLATTEN_STEP_RECORDS`")]
+pub const SETTLED_AT_ONCE: usize = FLATTEN_STEP_RECORDS;
+/// The former name of [`FREE_STEP_MARKERS`].
+#[deprecated(note = "use `FREE_STEP_MARKERS`")]
+pub const FREED_AT_ONCE: usize = FREE_STEP_MARKERS;
+/// The former name of [`MAX_CLONES_LISTED`].
+#[deprecated(note = "use `MAX_CLONES_LISTED`")]
+pub const MAX_CLONES_TOLD: usize = MAX_CLONES_LISTED;
+/// The former name of [`MAX_DIFF_MARKERS`].
+#[deprecated(note = "use `MAX_DIFF_MARKERS`")]
+pub const MAX_CHANGES_TOLD: usize = MAX_DIFF_MARKERS;
+/// The former name of [`MAX_SNAPSHOT_VOLUMES`].
+#[deprecated(note = "use `MAX_SNAPSHOT_VOLUMES`")]
+pub const MAX_SNAPPED: usize = MAX_SNAPSHOT_VOLUMES;
+/// The former name of [`ORPHAN_COUNT_BATCH`].
+#[deprecated(note = "use `ORPHAN_COUNT_BATCH`")]
+pub const COUNTED_AT_ONCE: usize = ORPHAN_COUNT_BATCH;
+/// The former name of [`MAX_WRITE_BACK_OPS`].
+#[deprecated(note = "use `MAX_WRITE_BACK_OPS`")]
+pub const MAX_HELD: usize = MAX_WRITE_BACK_OPS;
+/// The former name of [`MAX_WRITE_BACK_RECORDS`].
+#[deprecated(note = "use `MAX_WRITE_BACK_RECORDS`")]
+pub const MAX_HELD_WEIGHT: usize = MAX_WRITE_BACK_RECORDS;
+/// The former name of [`MAX_TRUNCATE_EXTENTS`].
+#[deprecated(note = "use `MAX_TRUNCATE_EXTENTS`")]
+pub const MAX_CUT_NOW: usize = MAX_TRUNCATE_EXTENTS;
+/// The former name of [`MAX_SNAPSHOT_RECORDS`].
+#[deprecated(note = "use `MAX_SNAPSHOT_RECORDS`")]
+pub const MAX_KEPT: usize = MAX_SNAPSHOT_RECORDS;
+/// The former name of [`MAX_REBALANCE_MOVES`].
+#[deprecated(note = "use `MAX_REBALANCE_MOVES`")]
+pub const SPREADS_AT_ONCE: usize = MAX_REBALANCE_MOVES;
+/// The former name of [`MAX_READ_LEASES`].
+#[deprecated(note = "use `MAX_READ_LEASES`")]
+pub const MAX_SHARED: u32 = MAX_READ_LEASES;
+/// The former name of [`MAX_READ_LEASE_HOLDERS`].
+#[deprecated(note = "use `MAX_READ_LEASE_HOLDERS`")]
+pub const MAX_SHARERS: usize = MAX_READ_LEASE_HOLDERS;

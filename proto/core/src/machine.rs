@@ -7,7 +7,7 @@ use crate::entry::{Caller, Command, Cred, Entry};
 use crate::ids::{ChunkId, ClientId, GroupId, Ino, PgId, PrincipalId, Seq, SpaceId, VolumeId};
 use crate::keys;
 use crate::level::FeatureLevel;
-use crate::limits::{MAX_CHANGES, MAX_KEPT, MAX_PENDING};
+use crate::limits::{MAX_CHANGES, MAX_PENDING, MAX_SNAPSHOT_RECORDS};
 use crate::mirror;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Attr;
@@ -61,7 +61,7 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
     }
     let changes = out.into_changes();
     assert!(
-        changes.len() <= MAX_CHANGES + MAX_KEPT,
+        changes.len() <= MAX_CHANGES + MAX_SNAPSHOT_RECORDS,
         "every operation checks the record limit before making bulk changes"
     );
     Ok(Applied { reply, changes })

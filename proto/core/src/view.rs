@@ -89,7 +89,7 @@ impl<'a> Overlay<'a> {
 
 impl View for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        Laid { base: self.base, changes: &self.changes }.get(key)
+        BorrowedOverlay { base: self.base, changes: &self.changes }.get(key)
     }
 
     fn scan(
@@ -98,19 +98,19 @@ impl View for Overlay<'_> {
         to: &[u8],
         each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
-        Laid { base: self.base, changes: &self.changes }.scan(from, to, each)
+        BorrowedOverlay { base: self.base, changes: &self.changes }.scan(from, to, each)
     }
 }
 
 /// Like [`Overlay`], but read-only and with borrowed changes.
-pub struct Laid<'a> {
+pub struct BorrowedOverlay<'a> {
     /// The underlying view.
     pub base: &'a dyn View,
     /// The changes on top of it.
     pub changes: &'a Changes,
 }
 
-impl View for Laid<'_> {
+impl View for BorrowedOverlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         match self.changes.get(key) {
             Some(change) => Ok(change.clone()),
@@ -183,3 +183,7 @@ impl View for BTreeMap<Bytes, Bytes> {
         Ok(())
     }
 }
+
+/// The former name of [`BorrowedOverlay`].
+#[deprecated(note = "use `BorrowedOverlay`")]
+pub type Laid<'a> = BorrowedOverlay<'a>;

@@ -12,27 +12,27 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The maximum number of buffered bytes. Longer writes are passed through without copying.
-const MOST: usize = 32 << 10;
+const MAX_BUFFERED: usize = 32 << 10;
 
 /// A stream that coalesces short writes. The user must flush on every wake-up, as an `h2` connection does: a flush may
 /// defer the write to the next flush, and wakes its task to trigger that.
 pub(crate) struct Corked<S> {
     stream: S,
-    gathered: BytesMut,
+    buffer: BytesMut,
     /// Whether data was added since the last flush.
     grown: bool,
 }
 
 impl<S: AsyncWrite + Unpin> Corked<S> {
     pub(crate) fn new(stream: S) -> Corked<S> {
-        Corked { stream, gathered: BytesMut::new(), grown: false }
+        Corked { stream, buffer: BytesMut::new(), grown: false }
     }
 
-    fn poll_gathered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.gathered.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.gathered))? {
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.buffer.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.buffer))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.gathered.advance(written),
+                written => self.buffer.advance(written),
             }
         }
         Poll::Ready(Ok(()))
@@ -56,11 +56,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let len: usize = bufs.iter().map(|buf| buf.len()).sum();
-        if self.gathered.len() + len > MOST {
-            ready!(self.poll_gathered(cx))?;
+        if self.buffer.len() + len > MAX_BUFFERED {
+            ready!(self.poll_drain(cx))?;
             return Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         }
-        bufs.iter().for_each(|buf| self.gathered.extend_from_slice(buf));
+        bufs.iter().for_each(|buf| self.buffer.extend_from_slice(buf));
         self.grown = true;
         Poll::Ready(Ok(len))
     }
@@ -74,12 +74,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
             cx.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
         }
-        ready!(self.poll_gathered(cx))?;
+        ready!(self.poll_drain(cx))?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_gathered(cx))?;
+        ready!(self.poll_drain(cx))?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn short_writes_leave_with_the_first_flush_before_which_nothing_was_added() {
+    fn short_writes_are_sent_by_the_first_flush_without_new_data() {
         let mut corked = Corked::new(Vec::new());
         for frame in [&b"headers "[..], b"message ", b"end"] {
             done(corked.write_all(frame));
@@ -108,8 +108,8 @@ mod tests {
     }
 
     #[test]
-    fn nothing_overtakes_what_is_gathered_and_the_end_loses_none_of_it() {
-        let (mut corked, long) = (Corked::new(Vec::new()), vec![7; MOST]);
+    fn writes_stay_in_order_and_shutdown_flushes_the_buffer() {
+        let (mut corked, long) = (Corked::new(Vec::new()), vec![7; MAX_BUFFERED]);
         for part in [b"first", &long[..], b"last"] {
             done(corked.write_all(part));
         }

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_message_of_every_call_is_among_them() {
+    fn every_rpc_message_is_fuzzed() {
         let schema = [
             include_str!("../schema/meta.proto"),
             include_str!("../schema/fsck.proto"),

@@ -13,7 +13,7 @@ use tonic::transport::{Channel, Endpoint, Server, server::Connected};
 use weft_core::limits::MAX_MESSAGE;
 
 use crate::cork::Corked;
-use crate::trust::{Name, Peer, Whom};
+use crate::trust::{ExpectedPeer, Name, Peer};
 
 /// A byte stream to another process.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -27,7 +27,7 @@ pub trait Dial: Send + Sync + 'static {
 
     /// Connects to `addr` and verifies that the peer is `whom`. A plaintext connection cannot verify this, and accepts
     /// any peer.
-    async fn dial_to(&self, addr: &str, whom: Whom) -> io::Result<Link> {
+    async fn dial_to(&self, addr: &str, whom: ExpectedPeer) -> io::Result<Link> {
         let _ = whom;
         self.dial(addr).await
     }
@@ -177,18 +177,18 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of streams that a client reset before the server accepted them. A node that was paused for a few
 /// seconds finds one for each request sent meanwhile. Beyond this limit the connection is closed, which also fails its
 /// live requests.
-const MAX_GIVEN_UP: usize = 4096;
+const MAX_PENDING_RESETS: usize = 4096;
 /// The maximum size of a request's headers in bytes. Weft's own take a few hundred.
 const MAX_HEADERS: u32 = 16 << 10;
 
 /// A lazily connected, self-reconnecting gRPC channel to `addr` (`host:port`). Its flow control windows are tuned for
 /// chunk transfers, and keep-alives detect an unresponsive peer.
 pub fn channel(dial: Arc<dyn Dial>, addr: &str) -> Result<Channel, tonic::transport::Error> {
-    channel_to(dial, addr, Whom::AnyNode)
+    channel_to(dial, addr, ExpectedPeer::AnyNode)
 }
 
 /// Like [`channel`], but verifies that the peer is `whom`.
-pub fn channel_to(dial: Arc<dyn Dial>, addr: &str, whom: Whom) -> Result<Channel, tonic::transport::Error> {
+pub fn channel_to(dial: Arc<dyn Dial>, addr: &str, whom: ExpectedPeer) -> Result<Channel, tonic::transport::Error> {
     let addr = addr.to_string();
     Ok(
         Endpoint::from_shared(format!("http://{addr}"))?
@@ -216,7 +216,7 @@ pub fn server() -> Server {
         .http2_max_header_list_size(MAX_HEADERS)
         .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .http2_max_pending_accept_reset_streams(Some(MAX_GIVEN_UP))
+        .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
 }
 
 /// Adapts a listener to the stream that `serve_with_incoming` takes. A failed accept is logged and retried after a

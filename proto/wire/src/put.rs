@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_are_the_message_and_share_its_bytes() {
+    fn the_parts_decode_as_the_message_without_copying_its_data() {
         let data = Bytes::from(vec![7; 70_000]);
         let message = PutRequest { pg: 3, data: data.clone(), sums: vec![1, 2], to_node: 9, ..PutRequest::default() };
         let [head, tail] = parts(message.clone());

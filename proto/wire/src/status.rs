@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_comes_back_whole() {
+    fn errors_round_trip() {
         for refusal in some() {
             let status = to_status(&refusal);
             assert_eq!(status.message(), refusal.to_string());
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_cannot_decode_a_refusal_gets_an_older_one() {
+    fn a_client_that_cannot_decode_an_error_gets_an_older_one() {
         let older = Refusal::Unsupported { what: UPGRADE.to_string() };
         let mut status = to_status(&UPGRADE);
         assert_eq!(decode(status.details()).as_ref(), Some(&older), "Weft 0.1 reads only the details");
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_read_what_matters_from_the_trailers() {
+    fn trailers_carry_errno_leader_and_retry_delay() {
         let trailer = |refusal: &Refusal, key: &str| {
             to_status(refusal).metadata().get(key).map(|value| value.to_str().expect("plain text").to_string())
         };
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn what_weft_did_not_say_is_unknown() {
+    fn foreign_statuses_are_unknown_outcomes() {
         for code in [Code::Unavailable, Code::NotFound, Code::Internal, Code::Cancelled, Code::PermissionDenied] {
             assert!(matches!(from_status(&Status::new(code, "proxy says so")), Refusal::Unknown { .. }), "{code:?}");
         }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_reason_is_cut() {
+    fn an_overlong_reason_is_truncated() {
         let status = to_status(&Refusal::NoVolume { what: "ü".repeat(1 << 20) });
         assert!(status.message().len() <= MAX_TEXT + 32 && status.details().len() <= MAX_DETAILS);
         assert!(matches!(from_status(&status), Refusal::Invalid { .. }));

@@ -12,7 +12,7 @@ use crate::limits::MAX_ACL;
 /// The format version in the extended attribute's value.
 const VERSION: u32 = 2;
 /// The id of entries that have no qualifier (`ACL_UNDEFINED_ID`).
-const NOBODY: u32 = u32::MAX;
+const UNDEFINED_ID: u32 = u32::MAX;
 
 /// The tag and qualifier of an ACL entry. Variants are in the order in which entries are sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,10 +74,10 @@ impl Acl {
     fn is_valid(&self) -> bool {
         let once = self.0.windows(2).all(|pair| pair[0].0 < pair[1].0);
         let base = [Who::Owner, Who::OwningGroup, Who::Others].iter().all(|who| self.rights(*who).is_some());
-        once && base && (!self.names_anybody() || self.rights(Who::Mask).is_some())
+        once && base && (!self.has_named_entries() || self.rights(Who::Mask).is_some())
     }
 
-    fn names_anybody(&self) -> bool {
+    fn has_named_entries(&self) -> bool {
         self.0.iter().any(|(who, _)| matches!(who, Who::User(_) | Who::Group(_)))
     }
 
@@ -141,9 +141,9 @@ impl Acl {
 fn who(tag: u16, id: u32) -> Option<Who> {
     Some(match tag {
         0x01 => Who::Owner,
-        0x02 if id != NOBODY => Who::User(id),
+        0x02 if id != UNDEFINED_ID => Who::User(id),
         0x04 => Who::OwningGroup,
-        0x08 if id != NOBODY => Who::Group(id),
+        0x08 if id != UNDEFINED_ID => Who::Group(id),
         0x10 => Who::Mask,
         0x20 => Who::Others,
         _ => return None,
@@ -152,12 +152,12 @@ fn who(tag: u16, id: u32) -> Option<Who> {
 
 fn tag(who: Who) -> (u16, u32) {
     match who {
-        Who::Owner => (0x01, NOBODY),
+        Who::Owner => (0x01, UNDEFINED_ID),
         Who::User(id) => (0x02, id),
-        Who::OwningGroup => (0x04, NOBODY),
+        Who::OwningGroup => (0x04, UNDEFINED_ID),
         Who::Group(id) => (0x08, id),
-        Who::Mask => (0x10, NOBODY),
-        Who::Others => (0x20, NOBODY),
+        Who::Mask => (0x10, UNDEFINED_ID),
+        Who::Others => (0x20, UNDEFINED_ID),
     }
 }
 
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_comes_back_and_a_bad_one_does_not() {
+    fn valid_acls_round_trip_and_invalid_ones_are_rejected() {
         let base = [(Who::Owner, 7), (Who::OwningGroup, 5), (Who::Others, 0)];
         let long = [(Who::Owner, 6), (Who::User(7), 6), (Who::OwningGroup, 4), (Who::Mask, 4), (Who::Others, 0)];
         for good in [&base[..], &long] {
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn mode_and_list_follow_each_other() {
+    fn mode_and_acl_stay_in_sync() {
         let acl = list(&[(Who::Owner, 6), (Who::User(7), 6), (Who::OwningGroup, 4), (Who::Mask, 5), (Who::Others, 1)]);
         assert_eq!(acl.mode(), 0o651);
         let changed = acl.with_mode(0o740);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_entry_that_is_about_the_caller_decides() {
+    fn the_first_matching_entry_decides() {
         let acl = list(&[
             (Who::Owner, 7),
             (Who::User(7), 6),

@@ -11,7 +11,7 @@ pub const READ: u8 = 1;
 /// Permission to store chunks.
 pub const WRITE: u8 = 2;
 /// The lifetime of a capability in seconds. Session keep-alives renew it every few seconds.
-pub const GOOD_S: i64 = 180;
+pub const LIFETIME_S: i64 = 180;
 /// The encoded length, without the MAC.
 const LEN: usize = 1 + 4 + 8 + 8 + 8 + 4 + 1 + 4 + 8;
 const VERSION: u8 = 2;
@@ -115,6 +115,10 @@ fn take<const N: usize>(left: &mut &[u8]) -> Option<[u8; N]> {
     Some(*first)
 }
 
+/// The former name of [`LIFETIME_S`].
+#[deprecated(note = "use `LIFETIME_S`")]
+pub const GOOD_S: i64 = LIFETIME_S;
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -123,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn comes_back_from_its_bytes(
+        fn encoding_round_trips(
             key: u32, user: u64, client: u64, space: u64, tenant: u32, rights: u8, qos: u32, until: i64, sum: [u8; 4],
         ) {
             let capability = Capability {
@@ -140,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn gives_one_client_some_rights_to_one_space_for_a_while() {
+    fn is_bound_to_user_client_space_rights_and_expiry() {
         let capability = Capability {
             user: PrincipalId(5),
             client: ClientId(1),

@@ -16,7 +16,7 @@ pub const NOBODY: u32 = 65_534;
 /// The role that may administer the cluster: volumes, nodes and users.
 pub const ADMIN: &str = "admin";
 /// The maximum length of a user, group or role name.
-pub const MAX_WORD: usize = 64;
+pub const MAX_NAME_LEN: usize = 64;
 /// The maximum length of each list in a credential: groups, roles, uid ranges and gid ranges.
 pub const MAX_LIST: usize = 64;
 
@@ -48,8 +48,14 @@ impl Principal {
     }
 
     /// Whether the user may change cluster-wide state: nodes, users and keys.
-    pub fn rules_site(&self) -> bool {
+    pub fn is_cluster_admin(&self) -> bool {
         self.is_admin() && self.tenant.0 == 0
+    }
+
+    /// The former name of [`Principal::is_cluster_admin`].
+    #[deprecated(note = "use `is_cluster_admin`")]
+    pub fn rules_site(&self) -> bool {
+        self.is_cluster_admin()
     }
 
     /// Whether the user sees the volumes of `tenant`. A tenant's users see that tenant's volumes and those without a
@@ -93,7 +99,7 @@ impl Principal {
     /// [`Refusal::Invalid`] or [`Refusal::TooLarge`].
     pub fn check(&self) -> Result<(), Refusal> {
         for word in [&self.name].into_iter().chain(&self.groups).chain(&self.roles) {
-            check_word(word)?;
+            check_name(word)?;
         }
         for (what, size) in [
             ("the list of groups", self.groups.len()),
@@ -110,10 +116,10 @@ impl Principal {
 }
 
 /// A valid name consists of ASCII letters, digits, `.`, `_` and `-`.
-fn check_word(word: &str) -> Result<(), Refusal> {
+fn check_name(word: &str) -> Result<(), Refusal> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    if word.is_empty() || word.len() > MAX_WORD || !word.chars().all(plain) {
-        let why = format!("invalid name {word:?}: use 1 to {MAX_WORD} letters, digits, `.`, `_` or `-`");
+    if word.is_empty() || word.len() > MAX_NAME_LEN || !word.chars().all(plain) {
+        let why = format!("invalid name {word:?}: use 1 to {MAX_NAME_LEN} letters, digits, `.`, `_` or `-`");
         return Err(Refusal::Invalid { why });
     }
     Ok(())
@@ -171,6 +177,10 @@ impl FromStr for IdRanges {
     }
 }
 
+/// The former name of [`MAX_NAME_LEN`].
+#[deprecated(note = "use `MAX_NAME_LEN`")]
+pub const MAX_WORD: usize = MAX_NAME_LEN;
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -193,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_speaks_for_the_ids_it_lists_and_for_nobody_else() {
+    fn a_credential_acts_only_as_the_ids_it_lists() {
         let cred = anna().speak(&said(2005, 100, &[27, 100])).unwrap();
         assert_eq!((cred.uid, cred.gid, &cred.gids[..], cred.pid), (2005, 100, &[100][..], 7));
         assert_eq!(
@@ -207,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_superuser_of_a_client_is_nobody_unless_the_credential_says_so() {
+    fn root_is_squashed_unless_the_credential_lists_uid_0() {
         let cred = anna().speak(&said(0, 0, &[100])).unwrap();
         assert_eq!((cred.uid, cred.gid, cred.gids.len()), (NOBODY, NOBODY, 0));
         let root = Principal { uids: IdRanges::all(), gids: IdRanges::all(), ..anna() };
@@ -215,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_sees_its_own_volumes_and_those_of_the_site() {
+    fn a_tenant_sees_its_own_volumes_and_cluster_wide_ones() {
         let sees = |tenant| anna().sees(TenantId(tenant));
         assert!(sees(2) && sees(0) && !sees(3));
         assert!(Principal::default().sees(TenantId(3)));
     }
 
     #[test]
-    fn names_that_would_not_stand_in_a_certificate_are_refused() {
+    fn names_invalid_in_a_certificate_are_rejected() {
         assert_eq!(anna().check(), Ok(()));
         for bad in ["", "a b", "a/b", "a,b", "ä", &"x".repeat(65)] {
             assert!(Principal { name: bad.into(), ..anna() }.check().is_err(), "{bad:?}");
@@ -233,13 +243,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranges_come_back_from_their_text(pairs in prop::collection::vec((any::<u32>(), any::<u32>()), 0..8)) {
+        fn id_ranges_round_trip_through_text(pairs in prop::collection::vec((any::<u32>(), any::<u32>()), 0..8)) {
             let ranges = IdRanges(pairs.into_iter().map(|(a, b)| (a.min(b), a.max(b))).collect());
             prop_assert_eq!(ranges.to_string().parse::<IdRanges>(), Ok(ranges));
         }
 
         #[test]
-        fn whatever_is_said_is_spoken_for_or_refused(
+        fn any_identity_is_mapped_to_listed_ids_or_rejected(
             uid in prop_oneof![any::<u32>(), Just(0), Just(NOBODY), 1990u32..2020], gid: u32, gids in prop::collection::vec(any::<u32>(), 0..5),
         ) {
             if let Ok(cred) = anna().speak(&said(uid, gid, &gids)) {
@@ -252,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_are_none_are_refused() {
+    fn malformed_id_ranges_are_rejected() {
         for bad in ["x", "1-", "-1", "5-4", "1000-x", "4294967296"] {
             assert!(bad.parse::<IdRanges>().is_err(), "{bad}");
         }

@@ -54,8 +54,8 @@ impl Code for Timestamp {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        Timestamp { secs: dice.number() as i64, nanos: dice.below(1_000_000_000) as u32 }
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        Timestamp { secs: rng.number() as i64, nanos: rng.below(1_000_000_000) as u32 }
     }
 }
 
@@ -69,8 +69,8 @@ impl Code for Name {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        Name::parse(format!("name {}", dice.below(100)).into_bytes()).expect("a valid name")
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        Name::parse(format!("name {}", rng.below(100)).into_bytes()).expect("a valid name")
     }
 }
 
@@ -84,8 +84,8 @@ impl Code for XattrName {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        XattrName::parse(format!("user.{}", dice.below(100)).into_bytes()).expect("a valid name")
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        XattrName::parse(format!("user.{}", rng.below(100)).into_bytes()).expect("a valid name")
     }
 }
 
@@ -175,9 +175,9 @@ impl Code for Held {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        let op = Op::Unlink { parent: Code::any(dice), name: Code::any(dice) };
-        Held { root: Code::any(dice), new_ino: Code::any(dice), time: Code::any(dice), cred: Code::any(dice), op }
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        let op = Op::Unlink { parent: Code::any(rng), name: Code::any(rng) };
+        Held { root: Code::any(rng), new_ino: Code::any(rng), time: Code::any(rng), cred: Code::any(rng), op }
     }
 }
 
@@ -196,12 +196,12 @@ impl Code for LockSet {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
+    fn any(rng: &mut super::tests::Rng) -> Self {
         let mut set = LockSet::default();
-        for _ in 0..dice.below(4) {
-            let start = dice.below(50);
-            let span = Span { start, end: start + 1 + dice.below(50) };
-            set.set(Lock { owner: dice.below(3), span, ..Code::any(dice) });
+        for _ in 0..rng.below(4) {
+            let start = rng.below(50);
+            let span = Span { start, end: start + 1 + rng.below(50) };
+            set.set(Lock { owner: rng.below(3), span, ..Code::any(rng) });
         }
         set
     }

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::record::Rare;
-use super::tests::Dice;
+use super::tests::Rng;
 use super::wire::Code;
 use super::{
     ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply, decode, encode, encode_born,
@@ -66,7 +66,7 @@ struct Format {
     /// Decodes bytes; returns the value's `Debug` text and its encoding.
     decode: fn(&[u8]) -> (String, Bytes),
     /// Encodings of one value of each variant.
-    samples: fn(&mut Dice) -> Vec<Bytes>,
+    samples: fn(&mut Rng) -> Vec<Bytes>,
 }
 
 fn format<T: Code + Debug>(name: &'static str) -> Format {
@@ -76,7 +76,7 @@ fn format<T: Code + Debug>(name: &'static str) -> Format {
             let value = decode::<T>(bytes).unwrap_or_else(|error| panic!("{} no longer decodes: {error}", hex(bytes)));
             (format!("{value:?}"), encode(&value))
         },
-        samples: |dice| T::each(dice).iter().map(encode).collect(),
+        samples: |rng| T::each(rng).iter().map(encode).collect(),
     }
 }
 
@@ -160,7 +160,7 @@ fn every_type_and_variant_has_a_fixture() {
     let stored = read("fixtures/values.txt");
     let mut missing = Vec::new();
     for format in formats() {
-        let variants = (format.samples)(&mut Dice::new(0)).len();
+        let variants = (format.samples)(&mut Rng::new(0)).len();
         // The tag of an enum follows the version byte. A reply has the tag of its `Result` in between.
         let tag_digits = if variants == 1 {
             0
@@ -171,7 +171,7 @@ fn every_type_and_variant_has_a_fixture() {
         };
         // Optional fields and lists are often empty, so a struct gets more samples.
         for seed in 1..=if variants == 1 { 3 } else { 1 } {
-            for bytes in (format.samples)(&mut Dice::new(seed)) {
+            for bytes in (format.samples)(&mut Rng::new(seed)) {
                 let start = format!("{} {}", format.name, &hex(&bytes)[..tag_digits]);
                 if !stored.lines().any(|line| line.starts_with(&start)) {
                     missing.push(format!("{} {} {}", format.name, hex(&bytes), (format.decode)(&bytes).0));
@@ -222,8 +222,8 @@ fn the_lists_name_every_encoded_type_and_key() {
     assert_eq!(builders.difference(&listed).collect::<Vec<_>>(), Vec::<&String>::new(), "add these to `keys`");
 }
 
-/// The bytes must survive a round trip, and still mean the recorded value. The type may have gained fields since, so the
-/// recorded text only has to be a subsequence of today's; that still catches swapped fields and swapped tags.
+/// The bytes must survive a round trip, and still mean the recorded value. The type may have gained fields since, so
+/// the recorded text only has to be a subsequence of today's; that still catches swapped fields and swapped tags.
 fn check(format: &Format, digits: &str, recorded: &str) {
     let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hex digits");
     let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();

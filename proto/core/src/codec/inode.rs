@@ -11,7 +11,8 @@ const EXTENDED: u8 = 0x80;
 code_struct!(Extension { flags, labels, digest });
 code_enum!(Digest { 1 => Sha256(bytes) });
 
-/// Like `code_struct!`, for a struct that also has `kind` and `extension`: the fields before `kind`, and those after it.
+/// Like `code_struct!`, for a struct that also has `kind` and `extension`: the fields before `kind`, and those after
+/// it.
 macro_rules! code_extensible {
     ($name:ident { $($before:ident),* } kind { $($after:ident),* }) => {
         impl Code for $name {
@@ -36,9 +37,9 @@ macro_rules! code_extensible {
             }
 
             #[cfg(test)]
-            fn any(dice: &mut super::tests::Dice) -> Self {
-                let extension = Option::<Box<Extension>>::any(dice).filter(|extension| extension.is_valid());
-                $name { $($before: Code::any(dice),)* kind: Code::any(dice), $($after: Code::any(dice),)* extension }
+            fn any(rng: &mut super::tests::Rng) -> Self {
+                let extension = Option::<Box<Extension>>::any(rng).filter(|extension| extension.is_valid());
+                $name { $($before: Code::any(rng),)* kind: Code::any(rng), $($after: Code::any(rng),)* extension }
             }
         }
     };
@@ -61,12 +62,12 @@ fn take_extension(from: &mut Reader<'_>) -> Result<Box<Extension>, CodecError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::tests::Dice;
+    use crate::codec::tests::Rng;
     use crate::codec::{decode, encode};
     use crate::limits::{MAX_LABELS, MAX_NAME};
 
     fn with(extension: Option<Extension>) -> Inode {
-        Inode { extension: extension.map(Box::new), ..Code::any(&mut Dice::new(1)) }
+        Inode { extension: extension.map(Box::new), ..Code::any(&mut Rng::new(1)) }
     }
 
     #[test]

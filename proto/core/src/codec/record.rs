@@ -108,16 +108,16 @@ impl Code for Head {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        let Rare { soft_bytes, soft_inodes, nameless, origin, shown } = Option::<Rare>::any(dice).unwrap_or_default();
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        let Rare { soft_bytes, soft_inodes, nameless, origin, shown } = Option::<Rare>::any(rng).unwrap_or_default();
         Head {
-            space: Code::any(dice),
-            epoch: Code::any(dice),
-            next_ino: Code::any(dice),
-            bytes: Code::any(dice),
-            inodes: Code::any(dice),
-            max_bytes: Code::any(dice),
-            max_inodes: Code::any(dice),
+            space: Code::any(rng),
+            epoch: Code::any(rng),
+            next_ino: Code::any(rng),
+            bytes: Code::any(rng),
+            inodes: Code::any(rng),
+            max_bytes: Code::any(rng),
+            max_inodes: Code::any(rng),
             soft_bytes,
             soft_inodes,
             nameless,
@@ -225,11 +225,11 @@ impl Code for Acl {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
+    fn any(rng: &mut super::tests::Rng) -> Self {
         let mut value = 2u32.to_le_bytes().to_vec();
         for (tag, id) in [(1u16, u32::MAX), (2, 1000), (4, u32::MAX), (16, u32::MAX), (32, u32::MAX)] {
             value.extend(tag.to_le_bytes());
-            value.extend((dice.below(8) as u16).to_le_bytes());
+            value.extend((rng.below(8) as u16).to_le_bytes());
             value.extend(id.to_le_bytes());
         }
         Acl::parse(&value).expect("a valid ACL")

@@ -23,14 +23,14 @@ impl Code for Result<Outcome, Refusal> {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        if dice.below(2) == 0 { Ok(Outcome::any(dice)) } else { Err(Refusal::any(dice)) }
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        if rng.below(2) == 0 { Ok(Outcome::any(rng)) } else { Err(Refusal::any(rng)) }
     }
 
     #[cfg(test)]
-    fn each(dice: &mut super::tests::Dice) -> Vec<Self> {
-        let outcomes = Outcome::each(dice).into_iter().map(Ok);
-        outcomes.chain(Refusal::each(dice).into_iter().map(Err)).collect()
+    fn each(rng: &mut super::tests::Rng) -> Vec<Self> {
+        let outcomes = Outcome::each(rng).into_iter().map(Ok);
+        outcomes.chain(Refusal::each(rng).into_iter().map(Err)).collect()
     }
 }
 

@@ -38,17 +38,17 @@ pub(crate) fn birth(bytes: &[u8]) -> Result<Epoch, CodecError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::tests::Dice;
+    use crate::codec::tests::Rng;
     use crate::codec::{decode, encode};
     use crate::name::Name;
     use crate::time::Timestamp;
 
     #[test]
-    fn records_come_back() {
+    fn records_round_trip() {
         for seed in 0..100 {
-            let dice = &mut Dice::new(seed);
-            let (snapshot, kept, dying) = (Snapshot::any(dice), Kept::any(dice), Dying::any(dice));
-            let (schedule, origin, settling) = (Schedule::any(dice), Origin::any(dice), Settling::any(dice));
+            let rng = &mut Rng::new(seed);
+            let (snapshot, kept, dying) = (Snapshot::any(rng), Kept::any(rng), Dying::any(rng));
+            let (schedule, origin, settling) = (Schedule::any(rng), Origin::any(rng), Settling::any(rng));
             assert_eq!(decode(&encode(&origin)), Ok(origin));
             assert_eq!(decode(&encode(&settling)), Ok(settling));
             assert_eq!(decode(&encode(&schedule)), Ok(schedule));
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_of_what_is_gone_is_no_record() {
+    fn a_tombstone_is_distinct_from_any_record() {
         let mark = encode_gone(Epoch(7));
         assert!(is_gone(&mark));
         assert_eq!(birth(&mark), Ok(Epoch(7)));
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_has_the_bytes_that_it_had_first() {
+    fn snapshot_encoding_is_stable() {
         let snapshot = Snapshot {
             id: 0x0102_0304_0506_0708,
             epoch: Epoch(9),

@@ -24,11 +24,11 @@ use crate::site::trust::{Token, TrustCommand, TrustNews, TrustRecord, User};
 use crate::site::{SiteCommand, SiteMap};
 
 /// A seeded pseudo-random number generator (SplitMix64).
-pub(crate) struct Dice(u64);
+pub(crate) struct Rng(u64);
 
-impl Dice {
-    pub(crate) fn new(seed: u64) -> Dice {
-        Dice(seed)
+impl Rng {
+    pub(crate) fn new(seed: u64) -> Rng {
+        Rng(seed)
     }
 
     fn next(&mut self) -> u64 {
@@ -59,12 +59,12 @@ impl Dice {
 }
 
 /// One entry for each command, operation, step and cluster command.
-fn entries(dice: &mut Dice) -> Vec<Entry> {
-    let mut commands = Command::each(dice);
-    commands.extend(Op::each(dice).into_iter().map(|op| Command::Op { volume: Code::any(dice), op }));
-    commands.extend(Step::each(dice).into_iter().map(Command::Step));
-    commands.extend(SiteCommand::each(dice).into_iter().map(Command::Site));
-    commands.into_iter().map(|command| Entry { time: Code::any(dice), caller: Code::any(dice), command }).collect()
+fn entries(rng: &mut Rng) -> Vec<Entry> {
+    let mut commands = Command::each(rng);
+    commands.extend(Op::each(rng).into_iter().map(|op| Command::Op { volume: Code::any(rng), op }));
+    commands.extend(Step::each(rng).into_iter().map(Command::Step));
+    commands.extend(SiteCommand::each(rng).into_iter().map(Command::Site));
+    commands.into_iter().map(|command| Entry { time: Code::any(rng), caller: Code::any(rng), command }).collect()
 }
 
 fn round_trips<T: Code + PartialEq + Debug>(values: &[T]) {
@@ -91,39 +91,39 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn every_value_comes_back(seed: u64) {
-        let dice = &mut Dice::new(seed);
-        round_trips(&entries(dice));
-        round_trips(&<Result<Outcome, Refusal>>::each(dice));
-        round_trips(&Refusal::each(dice));
-        round_trips(&[SiteMap::any(dice)]);
-        round_trips(&TrustCommand::each(dice));
-        round_trips(&[TrustNews::any(dice)]);
-        round_trips(&[TrustRecord::any(dice)]);
-        round_trips(&[User::any(dice)]);
-        round_trips(&[Token::any(dice)]);
-        round_trips(&[Book::any(dice)]);
-        round_trips(&Ask::each(dice));
-        round_trips(&Told::each(dice));
-        round_trips(&[Head::any(dice)]);
-        round_trips(&[Session::any(dice)]);
-        round_trips(&[StoredReply::any(dice)]);
-        round_trips(&[ChunkRef::any(dice)]);
-        round_trips(&[Lease::any(dice)]);
-        round_trips(&[Holder::any(dice)]);
-        round_trips(&[Holding::any(dice)]);
-        round_trips(&[Locks::any(dice)]);
-        round_trips(&[SiteHead::any(dice)]);
-        round_trips(&[Inode::any(dice)]);
-        round_trips(&Dirent::each(dice));
-        round_trips(&[Extent::any(dice)]);
-        let (epoch, inode) = (Epoch::any(dice), Inode::any(dice));
+    fn every_value_round_trips(seed: u64) {
+        let rng = &mut Rng::new(seed);
+        round_trips(&entries(rng));
+        round_trips(&<Result<Outcome, Refusal>>::each(rng));
+        round_trips(&Refusal::each(rng));
+        round_trips(&[SiteMap::any(rng)]);
+        round_trips(&TrustCommand::each(rng));
+        round_trips(&[TrustNews::any(rng)]);
+        round_trips(&[TrustRecord::any(rng)]);
+        round_trips(&[User::any(rng)]);
+        round_trips(&[Token::any(rng)]);
+        round_trips(&[Book::any(rng)]);
+        round_trips(&Ask::each(rng));
+        round_trips(&Told::each(rng));
+        round_trips(&[Head::any(rng)]);
+        round_trips(&[Session::any(rng)]);
+        round_trips(&[StoredReply::any(rng)]);
+        round_trips(&[ChunkRef::any(rng)]);
+        round_trips(&[Lease::any(rng)]);
+        round_trips(&[Holder::any(rng)]);
+        round_trips(&[Holding::any(rng)]);
+        round_trips(&[Locks::any(rng)]);
+        round_trips(&[SiteHead::any(rng)]);
+        round_trips(&[Inode::any(rng)]);
+        round_trips(&Dirent::each(rng));
+        round_trips(&[Extent::any(rng)]);
+        let (epoch, inode) = (Epoch::any(rng), Inode::any(rng));
         prop_assert_eq!(decode_born(&encode_born(epoch, &inode)), Ok((epoch, inode)));
     }
 
     #[test]
-    fn no_bytes_make_a_decoder_panic(seed: u64, flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6), noise in prop::collection::vec(any::<u8>(), 0..200)) {
-        let dice = &mut Dice::new(seed);
+    fn decoders_never_panic(seed: u64, flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6), noise in prop::collection::vec(any::<u8>(), 0..200)) {
+        let rng = &mut Rng::new(seed);
         let garble = |bytes: Bytes| {
             let mut bytes = bytes.to_vec();
             for (at, byte) in &flips {
@@ -132,10 +132,10 @@ proptest! {
             }
             bytes
         };
-        is_canonical::<Entry>(&garble(encode(&Entry::any(dice))))?;
-        is_canonical::<SiteMap>(&garble(encode(&SiteMap::any(dice))))?;
-        is_canonical::<Result<Outcome, Refusal>>(&garble(encode(&<Result<Outcome, Refusal>>::any(dice))))?;
-        is_canonical::<Inode>(&garble(encode(&Inode::any(dice))))?;
+        is_canonical::<Entry>(&garble(encode(&Entry::any(rng))))?;
+        is_canonical::<SiteMap>(&garble(encode(&SiteMap::any(rng))))?;
+        is_canonical::<Result<Outcome, Refusal>>(&garble(encode(&<Result<Outcome, Refusal>>::any(rng))))?;
+        is_canonical::<Inode>(&garble(encode(&Inode::any(rng))))?;
         let versioned = [&[VERSION], &noise[..]].concat();
         is_canonical::<Entry>(&versioned)?;
         is_canonical::<Result<Outcome, Refusal>>(&versioned)?;
@@ -145,14 +145,14 @@ proptest! {
 }
 
 #[test]
-fn another_version_is_told_as_such() {
+fn an_unknown_version_is_reported() {
     let mut bytes = encode(&Refusal::NoEntry).to_vec();
     bytes[0] = VERSION + 1;
     assert_eq!(decode::<Refusal>(&bytes), Err(CodecError::Version { found: VERSION + 1, known: VERSION }));
 }
 
 #[test]
-fn a_count_beyond_the_bytes_reserves_nothing() {
+fn a_length_beyond_the_input_allocates_nothing() {
     let bytes = [&[VERSION][..], &u32::MAX.to_be_bytes(), &[0; 16]].concat();
     assert_eq!(decode::<Vec<u64>>(&bytes), Err(CodecError::Short));
     assert_eq!(decode::<Bytes>(&bytes), Err(CodecError::Short));

@@ -40,7 +40,7 @@ impl Code for Secret {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        Secret::new(&dice.bytes(12))
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        Secret::new(&rng.bytes(12))
     }
 }

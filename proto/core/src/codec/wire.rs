@@ -137,12 +137,12 @@ pub(crate) trait Code: Sized {
 
     /// Generates a random value.
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self;
+    fn any(rng: &mut super::tests::Rng) -> Self;
 
     /// At least one value of each variant.
     #[cfg(test)]
-    fn each(dice: &mut super::tests::Dice) -> Vec<Self> {
-        vec![Self::any(dice)]
+    fn each(rng: &mut super::tests::Rng) -> Vec<Self> {
+        vec![Self::any(rng)]
     }
 }
 
@@ -162,8 +162,8 @@ impl<const N: usize> Code for [u8; N] {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        std::array::from_fn(|_| u8::any(dice))
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        std::array::from_fn(|_| u8::any(rng))
     }
 }
 
@@ -179,8 +179,8 @@ macro_rules! code_int {
             }
 
             #[cfg(test)]
-            fn any(dice: &mut super::tests::Dice) -> Self {
-                dice.number() as $int
+            fn any(rng: &mut super::tests::Rng) -> Self {
+                rng.number() as $int
             }
         }
     )*};
@@ -202,8 +202,8 @@ impl Code for bool {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        dice.below(2) == 1
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        rng.below(2) == 1
     }
 }
 
@@ -219,8 +219,8 @@ impl Code for Bytes {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        dice.bytes(12)
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        rng.bytes(12)
     }
 }
 
@@ -237,8 +237,8 @@ impl Code for String {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        format!("text {}", dice.below(1000))
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        format!("text {}", rng.below(1000))
     }
 }
 
@@ -258,8 +258,8 @@ impl<T: Code> Code for Option<T> {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        (dice.below(2) == 1).then(|| T::any(dice))
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        (rng.below(2) == 1).then(|| T::any(rng))
     }
 }
 
@@ -274,8 +274,8 @@ impl<T: Code> Code for Box<T> {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        Box::new(T::any(dice))
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        Box::new(T::any(rng))
     }
 }
 
@@ -297,8 +297,8 @@ impl<T: Code> Code for Vec<T> {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        (0..dice.below(3)).map(|_| T::any(dice)).collect()
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        (0..rng.below(3)).map(|_| T::any(rng)).collect()
     }
 }
 
@@ -313,8 +313,8 @@ impl<A: Code, B: Code> Code for (A, B) {
     }
 
     #[cfg(test)]
-    fn any(dice: &mut super::tests::Dice) -> Self {
-        (A::any(dice), B::any(dice))
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        (A::any(rng), B::any(rng))
     }
 }
 
@@ -333,8 +333,8 @@ macro_rules! code_new {
             }
 
             #[cfg(test)]
-            fn any(dice: &mut $crate::codec::tests::Dice) -> Self {
-                $name($crate::codec::wire::Code::any(dice))
+            fn any(rng: &mut $crate::codec::tests::Rng) -> Self {
+                $name($crate::codec::wire::Code::any(rng))
             }
         }
     )*};
@@ -357,8 +357,8 @@ macro_rules! code_struct {
             }
 
             #[cfg(test)]
-            fn any(dice: &mut $crate::codec::tests::Dice) -> Self {
-                $name { $($field: $crate::codec::wire::Code::any(dice)),* }
+            fn any(rng: &mut $crate::codec::tests::Rng) -> Self {
+                $name { $($field: $crate::codec::wire::Code::any(rng)),* }
             }
         }
     };
@@ -402,18 +402,18 @@ macro_rules! code_enum {
             }
 
             #[cfg(test)]
-            fn any(dice: &mut $crate::codec::tests::Dice) -> Self {
-                let mut each = <$name as $crate::codec::wire::Code>::each(dice);
-                let at = dice.below(each.len() as u64) as usize;
+            fn any(rng: &mut $crate::codec::tests::Rng) -> Self {
+                let mut each = <$name as $crate::codec::wire::Code>::each(rng);
+                let at = rng.below(each.len() as u64) as usize;
                 each.swap_remove(at)
             }
 
             #[cfg(test)]
             #[allow(unused_variables, reason = "an enum without fields does not use the RNG")]
-            fn each(dice: &mut $crate::codec::tests::Dice) -> Vec<Self> {
+            fn each(rng: &mut $crate::codec::tests::Rng) -> Vec<Self> {
                 vec![ $( {
-                    $( $( let $field = $crate::codec::wire::Code::any(dice); )* )?
-                    $( $( let $item = $crate::codec::wire::Code::any(dice); )* )?
+                    $( $( let $field = $crate::codec::wire::Code::any(rng); )* )?
+                    $( $( let $item = $crate::codec::wire::Code::any(rng); )* )?
                     $name::$variant $( { $($field),* } )? $( ( $($item),* ) )?
                 } ),* ]
             }

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_lies_in_the_order_of_what_it_was() {
+    fn old_versions_sort_by_their_original_key() {
         let names = ["a", "a\u{1}", "ab", "b"].map(name);
         let records: Vec<Bytes> = [keys::inode(VOLUME_7, Ino(5)), keys::inode(VOLUME_7, Ino(6))]
             .into_iter()
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_is_found_by_what_it_rests_on() {
+    fn clones_are_indexed_by_their_origin_snapshot() {
         let key = clone(VOLUME_7, Epoch(5), VolumeId(9));
         assert_eq!(clone_parts(&key), Ok((Epoch(5), VolumeId(9))));
         let within = |(from, to): (Bytes, Bytes)| from <= key && key < to;
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn epochs_bound_what_changed() {
+    fn change_markers_are_selected_by_epoch_range() {
         let key = keys::inode(VOLUME_7, Ino(5));
         let within = |after, until: Option<u64>| {
             let (from, to) = changed_between(VOLUME_7, Epoch(after), until.map(Epoch));

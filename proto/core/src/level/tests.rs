@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::*;
-use crate::codec::tests::Dice;
+use crate::codec::tests::Rng;
 use crate::codec::wire::Code;
 use crate::entry::{Caller, Cred, Entry};
 use crate::ids::{ClientId, GroupId, Ino, Seq, SpaceId, VolumeId};
@@ -21,22 +21,22 @@ const UPGRADE: Refusal = Refusal::UpgradeRequired { needed: FeatureLevel(1), cur
 
 fn inode(extended: bool) -> Delta {
     let extension = extended.then(|| Box::new(Extension { flags: 1, ..Extension::default() }));
-    Delta::Inode { ino: Ino(2), inode: Inode { extension, ..Code::any(&mut Dice::new(1)) }.into() }
+    Delta::Inode { ino: Ino(2), inode: Inode { extension, ..Code::any(&mut Rng::new(1)) }.into() }
 }
 
 fn batch(op: Op) -> Op {
-    Op::Held { items: vec![Held { op, ..Code::any(&mut Dice::new(1)) }], give_up: Vec::new() }
+    Op::Held { items: vec![Held { op, ..Code::any(&mut Rng::new(1)) }], give_up: Vec::new() }
 }
 
 #[test]
-fn a_lower_level_is_told_to_upgrade() {
+fn a_lower_level_requires_an_upgrade() {
     assert_eq!(FeatureLevel(1).require(FeatureLevel(1)), Ok(()));
     assert_eq!(BASE.require(FeatureLevel(1)), Err(UPGRADE));
     assert!(UPGRADE.to_string().contains("run `weft cluster upgrade`"));
 }
 
 #[test]
-fn old_and_silent_nodes_block_an_upgrade() {
+fn old_and_unreachable_nodes_block_an_upgrade() {
     let nodes = [(NodeId(1), Some(FeatureLevel(2))), (NodeId(2), Some(BASE)), (NodeId(3), None)];
     let expected = [Blocker { node: NodeId(2), max_level: Some(BASE) }, Blocker { node: NodeId(3), max_level: None }];
     assert_eq!(blockers(FeatureLevel(1), nodes), expected);
@@ -44,7 +44,7 @@ fn old_and_silent_nodes_block_an_upgrade() {
 
 #[test]
 fn a_batch_carries_any_operation_but_a_batch_and_high_tags_need_level_1() {
-    for op in Op::each(&mut Dice::new(1)) {
+    for op in Op::each(&mut Rng::new(1)) {
         let (tag, nested) = (codec::op_tag(&op), matches!(op, Op::Held { .. }));
         let batch = batch(op);
         assert_eq!(batch.level() > BASE, tag > 17, "{batch:?}");
@@ -52,19 +52,19 @@ fn a_batch_carries_any_operation_but_a_batch_and_high_tags_need_level_1() {
     }
 }
 
-/// A lease holder acknowledges these without asking the group. One of a higher level would first need the holder to check
-/// the group's level, which `OpenSessionReply` carries.
+/// A lease holder acknowledges these without asking the group. One of a higher level would first need the holder to
+/// check the group's level, which `OpenSessionReply` carries.
 #[test]
 fn operations_that_are_written_back_work_at_every_level() {
-    for op in Op::each(&mut Dice::new(1)).into_iter().filter(may_hold) {
+    for op in Op::each(&mut Rng::new(1)).into_iter().filter(may_hold) {
         assert_eq!(batch(op).level(), BASE);
     }
 }
 
 #[test]
-fn mirroring_an_extended_inode_needs_level_1_on_the_target() {
+fn mirroring_an_extended_inode_needs_level_1_on_the_destination() {
     let lay = |delta| {
-        let laid = Laid { deltas: vec![Delta::Gone { ino: Ino(3) }, delta], ..Code::any(&mut Dice::new(1)) };
+        let laid = Laid { deltas: vec![Delta::Gone { ino: Ino(3) }, delta], ..Code::any(&mut Rng::new(1)) };
         Command::Step(Step::Mirror { volume: VolumeId(1), step: Box::new(MirrorStep::Lay(laid.into())) })
     };
     assert_eq!(lay(inode(false)).level(), BASE);
@@ -72,7 +72,7 @@ fn mirroring_an_extended_inode_needs_level_1_on_the_target() {
 }
 
 #[test]
-fn an_old_mirror_gets_a_refusal_in_place_of_extended_inodes() {
+fn an_old_mirror_gets_an_error_in_place_of_extended_inodes() {
     let page = |extended| Told::Page(Page { deltas: vec![inode(extended)], ..Page::default() });
     assert_eq!(page(false).for_level(BASE), page(false));
     assert_eq!(page(true).for_level(FeatureLevel::MAX), page(true));
@@ -83,9 +83,9 @@ fn an_old_mirror_gets_a_refusal_in_place_of_extended_inodes() {
 
 /// The `v1` fixtures hold every error that Weft 0.1 can decode.
 #[test]
-fn every_refusal_maps_to_one_that_the_first_release_decodes() {
+fn every_error_maps_to_one_that_the_first_release_decodes() {
     let released = include_str!("../../fixtures/v1/replies.txt");
-    for refusal in Refusal::each(&mut Dice::new(1)) {
+    for refusal in Refusal::each(&mut Rng::new(1)) {
         let old = refusal.clone().for_level(BASE);
         let start = format!("0101{:02x}", codec::encode_refusal(&old)[1]);
         assert!(released.lines().any(|line| line.starts_with(&start)), "{old:?}");
@@ -98,15 +98,15 @@ fn every_refusal_maps_to_one_that_the_first_release_decodes() {
 
 #[test]
 fn a_raise_is_recognised_without_decoding_other_commands() {
-    let dice = &mut Dice::new(1);
-    for command in Command::each(dice) {
+    let rng = &mut Rng::new(1);
+    for command in Command::each(rng) {
         let raised = if let Command::RaiseFeatureLevel(level) = command { Some(FeatureLevel(level)) } else { None };
-        assert_eq!(codec::raised_level(&codec::encode_entry(&Entry { command, ..Code::any(dice) })), raised);
+        assert_eq!(codec::raised_level(&codec::encode_entry(&Entry { command, ..Code::any(rng) })), raised);
     }
 }
 
 #[test]
-fn an_extension_outlives_changes_and_snapshots_and_keeps_write_leases_away() {
+fn an_extension_survives_mutations_and_snapshots_and_prevents_write_leases() {
     let (volume, space, client, dir) = (VolumeId(1), SpaceId(1), ClientId(1), Ino(2));
     let name = |text: &'static str| Name::parse(text).unwrap();
     let mut seq = 0;

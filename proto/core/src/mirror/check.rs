@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::ids::{Ino, VolumeId};
 use crate::keys;
-use crate::limits::MAX_CHANGES_TOLD;
+use crate::limits::MAX_DIFF_MARKERS;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Inode, Kind};
 use crate::namespace::layers::Layers;
@@ -22,14 +22,14 @@ use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
 /// Replaces the inode kind in the hash for "an entry of this directory".
-const WITHIN: u8 = u8::MAX;
+const DIR_ENTRY_TAG: u8 = u8::MAX;
 
 /// Sums the next batch of a transfer's changes after the cursor `after`, and returns the sum and the next cursor.
 /// `seed` must be random and the same for all batches, so that the source cannot craft errors that cancel out.
 ///
 /// # Errors
 /// The store failed. The inner error: the volume does not exist.
-pub fn weigh(
+pub fn consistency_sum(
     view: &dyn View,
     volume: VolumeId,
     seed: u64,
@@ -38,12 +38,12 @@ pub fn weigh(
     let weighed = (|| {
         let shown = records::head(view, volume)?.shown;
         if super::book(view, volume)?.target.is_some_and(|target| target.base.id == 0) {
-            return Ok(weigh_all(view, volume, seed, after)?);
+            return Ok(sum_all(view, volume, seed, after)?);
         }
         let was = Layers::at(view, volume, shown)?;
         // A mirror takes no snapshot until it publishes, so each record has exactly one change marker.
         let mut changed = Vec::new();
-        let next = some(view, keys::changed_between(volume, shown, None), after, |mark, _| {
+        let next = scan_batch(view, keys::changed_between(volume, shown, None), after, |mark, _| {
             let (_, key) = keys::changed_parts(mark).map_err(|err| damaged(mark, &err))?;
             if keys::is_dirent(&key) || keys::is_inode(&key) {
                 changed.push(key);
@@ -52,7 +52,7 @@ pub fn weigh(
         })?;
         let mut sum = 0u64;
         for key in changed {
-            let within = |view: &dyn View| view.get(&key)?.map_or(Ok(0), |record| weight(&key, &record, seed));
+            let within = |view: &dyn View| view.get(&key)?.map_or(Ok(0), |record| record_hash(&key, &record, seed));
             sum = sum.wrapping_add(within(view)?).wrapping_sub(within(&was)?);
         }
         Ok((sum, next))
@@ -64,24 +64,24 @@ pub fn weigh(
     }
 }
 
-/// Like [`weigh`], over all inodes and directory entries.
-fn weigh_all(view: &dyn View, volume: VolumeId, seed: u64, after: &Bytes) -> Result<(u64, Option<Bytes>), ViewError> {
+/// Like [`consistency_sum`], over all inodes and directory entries.
+fn sum_all(view: &dyn View, volume: VolumeId, seed: u64, after: &Bytes) -> Result<(u64, Option<Bytes>), ViewError> {
     let mut sum = 0u64;
-    let next = some(view, (keys::inodes(volume).0, keys::all_dirents(volume).1), after, |key, record| {
-        sum = sum.wrapping_add(weight(key, record, seed)?);
+    let next = scan_batch(view, (keys::inodes(volume).0, keys::all_dirents(volume).1), after, |key, record| {
+        sum = sum.wrapping_add(record_hash(key, record, seed)?);
         Ok(())
     })?;
     Ok((sum, next))
 }
 
 /// Visits a bounded batch of records after `after`, and returns the cursor for the next batch.
-fn some(
+fn scan_batch(
     view: &dyn View,
     (from, to): (Bytes, Bytes),
     after: &Bytes,
     mut look: impl FnMut(&[u8], &Bytes) -> Result<(), ViewError>,
 ) -> Result<Option<Bytes>, ViewError> {
-    let (mut left, mut next) = (MAX_CHANGES_TOLD, None);
+    let (mut left, mut next) = (MAX_DIFF_MARKERS, None);
     records::scan(view, (from.max([&after[..], &[0]].concat().into()), to), |key, record| {
         look(key, record)?;
         left -= 1;
@@ -92,7 +92,7 @@ fn some(
 }
 
 /// The contribution of a directory entry or an inode to the sum.
-fn weight(key: &[u8], record: &Bytes, seed: u64) -> Result<u64, ViewError> {
+fn record_hash(key: &[u8], record: &Bytes, seed: u64) -> Result<u64, ViewError> {
     let of = |ino: Ino, what: u8| {
         let mut bytes = [what; 9];
         bytes[..8].copy_from_slice(&ino.0.to_be_bytes());
@@ -104,7 +104,7 @@ fn weight(key: &[u8], record: &Bytes, seed: u64) -> Result<u64, ViewError> {
             Dirent::Inode { ino, kind } => of(ino, kind as u8),
             Dirent::Junction(_) => 0,
         };
-        return Ok(of(own, WITHIN).wrapping_add(named));
+        return Ok(of(own, DIR_ENTRY_TAG).wrapping_add(named));
     }
     let inode: Inode = records::born(key, record)?;
     // Snapshots do not contain unlinked inodes.
@@ -116,5 +116,16 @@ fn weight(key: &[u8], record: &Bytes, seed: u64) -> Result<u64, ViewError> {
         _ => (u64::from(inode.nlink), 0),
     };
     let named = of(own, inode.kind as u8).wrapping_mul(names);
-    Ok(named.wrapping_add(of(own, WITHIN).wrapping_mul(within)).wrapping_neg())
+    Ok(named.wrapping_add(of(own, DIR_ENTRY_TAG).wrapping_mul(within)).wrapping_neg())
+}
+
+/// The former name of [`consistency_sum`].
+#[deprecated(note = "use `consistency_sum`")]
+pub fn weigh(
+    view: &dyn View,
+    volume: VolumeId,
+    seed: u64,
+    after: &Bytes,
+) -> Result<Result<(u64, Option<Bytes>), Refusal>, ViewError> {
+    consistency_sum(view, volume, seed, after)
 }

@@ -23,7 +23,7 @@ use crate::view::{View, ViewError};
 const PAGE_BYTES: usize = 1 << 20;
 /// A referenced chunk counts towards the page size with its length divided by this. A page is applied only once all its
 /// chunks have arrived, so this bounds the data that is sent again if the receiving node crashes.
-const CHUNK_PARTS: usize = 16;
+const CHUNK_WEIGHT_DIVISOR: usize = 16;
 
 /// The new state of one item of a volume. Applying a delta is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,8 +136,8 @@ pub fn page(
         }
         let (was, is) = (Layers::at(view, volume, from)?, Layers::at(view, volume, to)?);
         let was = (from > NONE).then_some((&was as &dyn View, from));
-        let between = Between { volume, view, was, is: &is, until: Some(to) };
-        let (deltas, next) = between.gather(place, most)?;
+        let between = Differ { volume, view, was, is: &is, until: Some(to) };
+        let (deltas, next) = between.next_page(place, most)?;
         let origins = copies::origins(view, head.space, &chunks(&deltas))?;
         Ok(Page { deltas, origins, next })
     })();
@@ -233,7 +233,7 @@ impl Delta {
 }
 
 /// Computes the deltas between two states of a volume.
-pub(crate) struct Between<'a> {
+pub(crate) struct Differ<'a> {
     pub(crate) volume: VolumeId,
     /// The view that holds the change markers.
     pub(crate) view: &'a dyn View,
@@ -246,54 +246,54 @@ pub(crate) struct Between<'a> {
 }
 
 /// A page under construction.
-struct Filling {
+struct PageBuilder {
     deltas: Vec<Delta>,
     left: usize,
     bytes: usize,
     /// The most recently read inode, in the old and the new state.
     known: Option<(Ino, Option<Inode>, Option<Inode>)>,
     /// The file and end offset of the last range emitted.
-    stated: Option<(Ino, u64)>,
+    last_range: Option<(Ino, u64)>,
 }
 
-impl Filling {
+impl PageBuilder {
     fn is_full(&self) -> bool {
         self.left == 0 || self.bytes >= PAGE_BYTES
     }
 
-    fn weigh(&mut self, bytes: usize) {
+    fn account(&mut self, bytes: usize) {
         self.left = self.left.saturating_sub(1);
         self.bytes += 100 + bytes;
     }
 
     fn push(&mut self, delta: Delta, bytes: usize) {
-        self.weigh(bytes);
+        self.account(bytes);
         self.deltas.push(delta);
     }
 
     fn push_stretch(&mut self, ino: Ino, span: Span, extents: Vec<Extent>, bytes: usize) {
-        self.stated = Some((ino, span.end));
+        self.last_range = Some((ino, span.end));
         self.push(Delta::Stretch { ino, span, extents }, bytes);
     }
 }
 
-impl Between<'_> {
+impl Differ<'_> {
     /// Emits the deltas of about `most` records from the cursor `place` on, and returns them with the next cursor.
-    pub(crate) fn gather(&self, place: &Place, most: usize) -> Result<(Vec<Delta>, Option<Place>), Fail> {
-        let mut page = Filling { deltas: Vec::new(), left: most.max(1), bytes: 0, known: None, stated: None };
+    pub(crate) fn next_page(&self, place: &Place, most: usize) -> Result<(Vec<Delta>, Option<Place>), Fail> {
+        let mut page = PageBuilder { deltas: Vec::new(), left: most.max(1), bytes: 0, known: None, last_range: None };
         if place.part != Part::Nothing {
             let ino = self.inode_at(&place.key)?;
-            if let Some(part) = self.rest(ino, place.part.clone(), &mut page)? {
+            if let Some(part) = self.emit_contents(ino, place.part.clone(), &mut page)? {
                 return Ok((page.deltas, Some(Place { key: place.key.clone(), part })));
             }
         }
-        let (records, more) = self.records_behind(&place.key, most.max(1))?;
+        let (records, more) = self.records_after(&place.key, most.max(1))?;
         let mut last = place.key.clone();
         for (at, record) in records {
             if page.is_full() {
                 return Ok((page.deltas, Some(Place { key: last, part: Part::Nothing })));
             }
-            if let Some(part) = self.tell(&record, &mut page)? {
+            if let Some(part) = self.emit_record(&record, &mut page)? {
                 return Ok((page.deltas, Some(Place { key: at, part })));
             }
             last = at;
@@ -332,7 +332,7 @@ impl Between<'_> {
     }
 
     /// The next records after a cursor, as pairs of cursor key and record key, and whether more follow.
-    fn records_behind(&self, place: &Bytes, most: usize) -> Result<(Vec<(Bytes, Bytes)>, bool), ViewError> {
+    fn records_after(&self, place: &Bytes, most: usize) -> Result<(Vec<(Bytes, Bytes)>, bool), ViewError> {
         let (mut from, to) = self.bounds();
         if !place.is_empty() {
             from = from.max([&place[..], &[0]].concat().into());
@@ -359,7 +359,7 @@ impl Between<'_> {
     }
 
     /// An inode in the old and the new state. An unlinked inode counts as absent, since snapshots do not contain it.
-    fn both(&self, ino: Ino, page: &mut Filling) -> Result<(Option<Inode>, Option<Inode>), ViewError> {
+    fn inode_states(&self, ino: Ino, page: &mut PageBuilder) -> Result<(Option<Inode>, Option<Inode>), ViewError> {
         if let Some((known, was, is)) = &page.known
             && *known == ino
         {
@@ -375,7 +375,7 @@ impl Between<'_> {
     }
 
     /// Emits the deltas for one record, including the contents of a new inode. Returns the part that did not fit.
-    fn tell(&self, key: &[u8], page: &mut Filling) -> Result<Option<Part>, ViewError> {
+    fn emit_record(&self, key: &[u8], page: &mut PageBuilder) -> Result<Option<Part>, ViewError> {
         let (ino, rest) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
         if keys::is_dirent(key) {
             let is: Option<Dirent> = records::get_born(self.is, key)?;
@@ -388,7 +388,7 @@ impl Between<'_> {
             }
             return Ok(None);
         }
-        let (was, is) = self.both(ino, page)?;
+        let (was, is) = self.inode_states(ino, page)?;
         if keys::is_inode(key) {
             return self.inode(ino, was, is, page);
         }
@@ -416,7 +416,7 @@ impl Between<'_> {
             return Ok(None);
         }
         let Some(start) = old.iter().chain(&new).map(|extent| extent.offset).min() else { return Ok(None) };
-        let start = self.begin(ino, generation, start, page)?;
+        let start = self.range_start(ino, generation, start, page)?;
         match new {
             Some(extent) if extent.offset == start => {
                 let bytes = self.weight(&extent);
@@ -424,7 +424,7 @@ impl Between<'_> {
                 Ok(None)
             }
             // The range now holds other extents, or a hole.
-            _ => self.rest(ino, Part::Map { from: start, to: end }, page),
+            _ => self.emit_contents(ino, Part::Map { from: start, to: end }, page),
         }
     }
 
@@ -433,7 +433,7 @@ impl Between<'_> {
     /// A rollback modifies the state that it compares against. An extent that straddles `start` would be split there,
     /// and its front part would survive, because change markers before the cursor are never revisited. The range is
     /// therefore extended to include the front part.
-    fn begin(&self, ino: Ino, generation: u32, start: u64, page: &Filling) -> Result<u64, ViewError> {
+    fn range_start(&self, ino: Ino, generation: u32, start: u64, page: &PageBuilder) -> Result<u64, ViewError> {
         let Some((was, _)) = self.was.filter(|_| self.until.is_none()) else { return Ok(start) };
         let mut begin = start;
         records::extents(was, self.volume, ino, generation, start, |extent| {
@@ -441,8 +441,8 @@ impl Between<'_> {
             ControlFlow::Break(())
         })?;
         // Exclude the range that this page already covers.
-        let stated = page.stated.filter(|(known, end)| *known == ino && *end <= start);
-        Ok(stated.map_or(begin, |(_, end)| begin.max(end)))
+        let emitted = page.last_range.filter(|(known, end)| *known == ino && *end <= start);
+        Ok(emitted.map_or(begin, |(_, end)| begin.max(end)))
     }
 
     fn inode(
@@ -450,7 +450,7 @@ impl Between<'_> {
         ino: Ino,
         was: Option<Inode>,
         is: Option<Inode>,
-        page: &mut Filling,
+        page: &mut PageBuilder,
     ) -> Result<Option<Part>, ViewError> {
         let Some(is) = is else {
             // An unlinked inode must be deleted too, with its contents.
@@ -466,12 +466,12 @@ impl Between<'_> {
         let labels = is.extension.iter().flat_map(|extension| &extension.labels).map(String::len);
         let bytes = 100 + is.target.len() + lists.chain(labels).sum::<usize>();
         page.push(Delta::Inode { ino, inode: Box::new(is) }, bytes);
-        if whole { self.rest(ino, Part::Map { from: 0, to: MAX_FILE }, page) } else { Ok(None) }
+        if whole { self.emit_contents(ino, Part::Map { from: 0, to: MAX_FILE }, page) } else { Ok(None) }
     }
 
     /// Emits an inode's extents and attributes, starting at `part`.
-    fn rest(&self, ino: Ino, mut part: Part, page: &mut Filling) -> Result<Option<Part>, ViewError> {
-        let (_, Some(is)) = self.both(ino, page)? else { return Ok(None) };
+    fn emit_contents(&self, ino: Ino, mut part: Part, page: &mut PageBuilder) -> Result<Option<Part>, ViewError> {
+        let (_, Some(is)) = self.inode_states(ino, page)? else { return Ok(None) };
         if let Part::Map { from, to } = part {
             if is.kind == Kind::File
                 && let Some(next) = self.map(ino, &is, Span { start: from, end: to.max(from) }, page)?
@@ -490,7 +490,7 @@ impl Between<'_> {
     }
 
     /// Emits a byte range of a file. Returns the offset at which to resume if the page filled up.
-    fn map(&self, ino: Ino, is: &Inode, span: Span, page: &mut Filling) -> Result<Option<u64>, ViewError> {
+    fn map(&self, ino: Ino, is: &Inode, span: Span, page: &mut PageBuilder) -> Result<Option<u64>, ViewError> {
         if span.is_empty() {
             return Ok(None);
         }
@@ -504,7 +504,7 @@ impl Between<'_> {
                 next = Some(extent.offset);
                 return ControlFlow::Break(());
             }
-            page.weigh(self.weight(&extent));
+            page.account(self.weight(&extent));
             extents.push(extent.slice(within));
             ControlFlow::Continue(())
         })?;
@@ -513,7 +513,7 @@ impl Between<'_> {
         Ok(next)
     }
 
-    fn attributes(&self, ino: Ino, after: &Bytes, page: &mut Filling) -> Result<Option<Part>, ViewError> {
+    fn attributes(&self, ino: Ino, after: &Bytes, page: &mut PageBuilder) -> Result<Option<Part>, ViewError> {
         let (mut from, to) = keys::xattrs(self.volume, ino);
         if !after.is_empty() {
             from = from.max([&after[..], &[0]].concat().into());
@@ -546,7 +546,7 @@ fn size(value: &Option<Bytes>) -> usize {
 fn weight(extent: &Extent) -> usize {
     match &extent.body {
         ExtentBody::Inline(bytes) => bytes.len(),
-        ExtentBody::Chunk { chunk_len, .. } => *chunk_len as usize / CHUNK_PARTS,
+        ExtentBody::Chunk { chunk_len, .. } => *chunk_len as usize / CHUNK_WEIGHT_DIVISOR,
         ExtentBody::Zero => 0,
     }
 }

@@ -186,8 +186,8 @@ impl Offered {
     }
 }
 
-/// The TLS protocol names to offer, one for each feature level, highest first. The handshake then picks the highest level
-/// that both nodes support.
+/// The TLS protocol names to offer, one for each feature level, highest first. The handshake then picks the highest
+/// level that both nodes support.
 pub fn alpn_names() -> Vec<Vec<u8>> {
     (0..=FeatureLevel::MAX.0).rev().map(alpn_name).collect()
 }

@@ -2,7 +2,7 @@
 //!
 //! The destination pulls, regardless of which site opened the connection. It names the last common snapshot, fetches
 //! the deltas from there to a later one ([`delta`]) and the chunks that it lacks, and applies them through its own
-//! group ([`lay`]). Meanwhile the volume's current records (its *head*) are inconsistent and hidden: readers see the
+//! group (`apply`). Meanwhile the volume's current records (its *head*) are inconsistent and hidden: readers see the
 //! last published snapshot. One entry snapshots the head and publishes it, so a mirror moves atomically between
 //! consistent states ([`step`]).
 //!
@@ -15,11 +15,11 @@
 //! chunks apply within one cluster. The mapping is kept for the chunk's lifetime ([`copies`]), so a chunk that is
 //! already present is never sent, whichever route it came by.
 
+pub(crate) mod apply;
 pub mod check;
 pub mod copies;
 pub mod delta;
 pub mod frame;
-pub(crate) mod lay;
 pub(crate) mod op;
 pub mod plan;
 pub mod step;
@@ -258,28 +258,28 @@ impl Book {
 pub fn snapshot_name(time: Timestamp, id: u64) -> Name {
     let ((year, month, day), of_day) = (time.date(), time.secs.rem_euclid(86_400));
     let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
-    let text = format!("{PREFIX}{year:04}-{month:02}-{day:02}T{hour:02}{minute:02}{second:02}Z{}", ending(id));
+    let text = format!("{PREFIX}{year:04}-{month:02}-{day:02}T{hour:02}{minute:02}{second:02}Z{}", name_suffix(id));
     Name::parse(text).expect("a generated snapshot name is valid")
 }
 
 /// The name of a snapshot that a destination already has and takes again in a new local epoch.
-fn again(epoch: Epoch, id: u64) -> Name {
-    Name::parse(format!("{PREFIX}again-{epoch}{}", ending(id))).expect("a generated snapshot name is valid")
+fn retaken_name(epoch: Epoch, id: u64) -> Name {
+    Name::parse(format!("{PREFIX}again-{epoch}{}", name_suffix(id))).expect("a generated snapshot name is valid")
 }
 
 /// Whether a snapshot was taken for mirrors. Users may use the same prefix, but not the suffix derived from the random
 /// id.
 fn is_for_mirrors(snapshot: &Snapshot) -> bool {
     let name = snapshot.name.as_bytes();
-    name.starts_with(PREFIX.as_bytes()) && name.ends_with(ending(snapshot.id).as_bytes())
+    name.starts_with(PREFIX.as_bytes()) && name.ends_with(name_suffix(snapshot.id).as_bytes())
 }
 
-fn ending(id: u64) -> String {
+fn name_suffix(id: u64) -> String {
     format!("-{:08x}", id >> 32)
 }
 
 /// Rejects a clone that is not flattened, because its change markers are spread over several volumes.
-pub(crate) fn stands_alone(head: &Head) -> Result<(), Refusal> {
+pub(crate) fn require_flattened(head: &Head) -> Result<(), Refusal> {
     match head.origin {
         None => Ok(()),
         Some(_) => Err(Refusal::Invalid { why: "a clone has no part in mirrors before it is settled".into() }),
@@ -312,3 +312,9 @@ pub fn books(view: &dyn View) -> Result<Vec<(VolumeId, Book)>, ViewError> {
     })?;
     Ok(found)
 }
+
+/// A volume's mirror state, as a destination and as a source.
+pub type MirrorState = Book;
+
+/// A mirror's schedule and bandwidth limit.
+pub type MirrorPolicy = Terms;

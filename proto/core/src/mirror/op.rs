@@ -5,7 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use super::step::{changed_since, forgotten, promote, sweep, write};
+use super::step::{changed_since, delete_unneeded_snapshots, promote, require_no_leases, write};
 use super::{Book, Check, Point, State, Target, Terms, Transfer, book};
 use crate::ids::{Ino, SiteId};
 use crate::keys;
@@ -129,7 +129,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             }
         },
         MirrorOp::Change { terms } => {
-            mirror(&mut book)?.terms = sound(*terms)?;
+            mirror(&mut book)?.terms = validated(*terms)?;
             Ok(())
         }
         MirrorOp::Verify => match mirror(&mut book)? {
@@ -142,16 +142,16 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             }
         },
         MirrorOp::Promote => match &mut book.target {
-            Some(target) if !target.known.is_empty() => turn_back(tx, &mut book),
+            Some(target) if !target.known.is_empty() => cancel_follow(tx, &mut book),
             Some(target) if target.base.id == 0 && target.follows() => {
                 let why = "nothing has arrived whole yet: `weft mirror delete` makes it a volume of its own";
                 Err(Refusal::Invalid { why: why.into() }.into())
             }
             Some(target) => end(tx, target),
-            None => Err(none()),
+            None => Err(not_a_mirror()),
         },
         MirrorOp::Forget => match &mut book.target {
-            None if book.followers.is_empty() => Err(none()),
+            None if book.followers.is_empty() => Err(not_a_mirror()),
             Some(target) => end(tx, target),
             None => Ok(()),
         },
@@ -165,7 +165,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             if *op == MirrorOp::Forget {
                 book = Book { made: book.made, ..Book::default() };
             }
-            sweep(tx, &mut book)?;
+            delete_unneeded_snapshots(tx, &mut book)?;
         }
         // Keep the state change: the rollback runs before the operation is retried.
         Err(Fail::Unfinished(_)) => {}
@@ -175,16 +175,16 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
     done.map(|()| Outcome::Done)
 }
 
-fn none() -> Fail {
+fn not_a_mirror() -> Fail {
     Refusal::Invalid { why: "the volume is no mirror: `weft mirror list` shows those there are".into() }.into()
 }
 
 fn mirror(book: &mut Book) -> Result<&mut Target, Fail> {
-    book.target.as_mut().filter(|target| target.follows()).ok_or_else(none)
+    book.target.as_mut().filter(|target| target.follows()).ok_or_else(not_a_mirror)
 }
 
-fn sound(terms: Terms) -> Result<Terms, Fail> {
-    if terms.are_sound() { Ok(terms) } else { Err(Refusal::Invalid { why: "a day has 24 hours".into() }.into()) }
+fn validated(terms: Terms) -> Result<Terms, Fail> {
+    if terms.is_valid() { Ok(terms) } else { Err(Refusal::Invalid { why: "a day has 24 hours".into() }.into()) }
 }
 
 /// Promotes a mirror if its head equals the published snapshot, and otherwise starts the rollback to it.
@@ -206,8 +206,8 @@ fn end(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> {
 }
 
 /// Cancels a mirror that has not changed anything yet, keeping the snapshots that the volume shares with other sites.
-fn turn_back(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
-    let Some(mut target) = book.target.take() else { return Err(none()) };
+fn cancel_follow(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
+    let Some(mut target) = book.target.take() else { return Err(not_a_mirror()) };
     promote(tx, &mut target)?;
     // The volume becomes the other one's source again, or returns to being a promoted mirror.
     if !book.followers.iter().any(|follower| target.is(follower)) {
@@ -240,8 +240,8 @@ fn shared(tx: &Tx<'_>, book: &Book, only: Option<(SiteId, &String)>) -> Result<V
 
 fn follow(tx: &mut Tx<'_>, book: &mut Book, mut target: Target, keep: &Name) -> Result<(), Fail> {
     let volume = tx.volume;
-    super::stands_alone(&tx.head)?;
-    target.terms = sound(target.terms)?;
+    super::require_flattened(&tx.head)?;
+    target.terms = validated(target.terms)?;
     match &book.target {
         Some(known) if known.token == target.token => return Ok(()),
         Some(known) if known.follows() => {
@@ -252,7 +252,7 @@ fn follow(tx: &mut Tx<'_>, book: &mut Book, mut target: Target, keep: &Name) -> 
         _ => {}
     }
     // The preserved snapshot must include writes that mounts have acknowledged, and truncated data must not reappear.
-    forgotten(tx)?;
+    require_no_leases(tx)?;
     let mut cut = None;
     records::scan(&tx.out, keys::cuts_of(volume), |key, _| {
         cut = Some(Ino(keys::two_ids(key).map_err(|err| damaged(key, &err))?.1));

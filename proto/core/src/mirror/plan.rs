@@ -20,7 +20,7 @@ pub const MAX_BYTES: u64 = 24 << 20;
 
 /// A missing chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Want {
+pub struct MissingChunk {
     /// The chunk's origin id.
     pub chunk: ChunkId,
     /// Its length in bytes.
@@ -29,11 +29,11 @@ pub struct Want {
 
 /// An action for the driver. Each is returned once, and the driver reports its result through the method named here.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Todo {
+pub enum Action {
     /// Request the page at this cursor, then call [`Planner::page`] or [`Planner::no_page`].
     Ask(Place),
     /// Fetch and store a chunk, then call [`Planner::stored`] or [`Planner::failed`].
-    Fetch(Want),
+    Fetch(MissingChunk),
     /// Apply the oldest pending page, then call [`Planner::laid`].
     Lay,
     /// Publish the snapshot: the transfer is complete.
@@ -50,25 +50,25 @@ pub struct Planner {
     /// The missing chunks of each page that is not yet applied.
     pages: VecDeque<BTreeSet<ChunkId>>,
     laying: bool,
-    queue: VecDeque<Want>,
-    under_way: BTreeMap<ChunkId, Want>,
+    queue: VecDeque<MissingChunk>,
+    in_flight: BTreeMap<ChunkId, MissingChunk>,
     bytes: u64,
     /// The limit on `bytes`.
-    most: u64,
+    max_bytes: u64,
     published: bool,
 }
 
 impl Planner {
     /// Resumes at a cursor; `None` if all pages are already applied.
     pub fn new(next: Option<Place>) -> Planner {
-        Planner { next, most: MAX_BYTES, ..Planner::default() }
+        Planner { next, max_bytes: MAX_BYTES, ..Planner::default() }
     }
 
     /// Limits the bytes of chunks in flight. Concurrent fetches share the link, so on a slow link too many of them
     /// would all time out.
     #[must_use]
-    pub fn within(self, most: u64) -> Planner {
-        Planner { most: most.min(MAX_BYTES), ..self }
+    pub fn within(self, max_bytes: u64) -> Planner {
+        Planner { max_bytes: max_bytes.min(MAX_BYTES), ..self }
     }
 
     /// Reports that the link to the source is up.
@@ -88,14 +88,14 @@ impl Planner {
 
     /// Reports that a fetch failed, which queues it again.
     pub fn failed(&mut self, chunk: ChunkId) {
-        if let Some(want) = self.under_way.remove(&chunk) {
+        if let Some(want) = self.in_flight.remove(&chunk) {
             self.bytes -= u64::from(want.len);
             self.queue.push_front(want);
         }
     }
 
     /// Reports a received page. `wanted` lists the missing chunks that it references.
-    pub fn page(&mut self, next: Option<Place>, wanted: Vec<Want>) {
+    pub fn page(&mut self, next: Option<Place>, wanted: Vec<MissingChunk>) {
         self.asked = false;
         self.next = next;
         let mut lacking = BTreeSet::new();
@@ -110,7 +110,7 @@ impl Planner {
 
     /// Reports that a chunk is stored.
     pub fn stored(&mut self, chunk: ChunkId) {
-        if let Some(want) = self.under_way.remove(&chunk) {
+        if let Some(want) = self.in_flight.remove(&chunk) {
             self.bytes -= u64::from(want.len);
         }
         for lacking in &mut self.pages {
@@ -125,37 +125,45 @@ impl Planner {
     }
 
     /// The next action; `None` to wait.
-    pub fn todo(&mut self) -> Option<Todo> {
+    pub fn todo(&mut self) -> Option<Action> {
         if !self.laying && self.pages.front().is_some_and(BTreeSet::is_empty) {
             self.laying = true;
-            return Some(Todo::Lay);
+            return Some(Action::Lay);
         }
         let left = usize::from(broken::is(Variant::FlippedEarly));
         if self.next.is_none() && !self.asked && self.pages.len() <= left && !self.published {
             self.published = true;
-            return Some(Todo::Publish);
+            return Some(Action::Publish);
         }
         if !self.linked {
             return None;
         }
-        let fits = |want: &&Want| {
-            let room = self.bytes + u64::from(want.len) <= self.most && self.under_way.len() < MAX_FETCHES;
-            self.under_way.is_empty() || room
+        let fits = |want: &&MissingChunk| {
+            let room = self.bytes + u64::from(want.len) <= self.max_bytes && self.in_flight.len() < MAX_FETCHES;
+            self.in_flight.is_empty() || room
         };
         if let Some(want) = self.queue.front().filter(fits).copied() {
             self.queue.pop_front();
             self.bytes += u64::from(want.len);
-            self.under_way.insert(want.chunk, want);
-            return Some(Todo::Fetch(want));
+            self.in_flight.insert(want.chunk, want);
+            return Some(Action::Fetch(want));
         }
         if !self.asked && self.pages.len() < PAGES_AHEAD {
             let next = self.next.clone()?;
             self.asked = true;
-            return Some(Todo::Ask(next));
+            return Some(Action::Ask(next));
         }
         None
     }
 }
+
+/// The former name of [`Action`].
+#[deprecated(note = "use `Action`")]
+pub type Todo = Action;
+
+/// The former name of [`MissingChunk`].
+#[deprecated(note = "use `MissingChunk`")]
+pub type Want = MissingChunk;
 
 #[cfg(test)]
 mod tests {
@@ -169,13 +177,13 @@ mod tests {
         Place { key: Bytes::from(vec![page as u8 + 1]), ..Place::default() }
     }
 
-    fn want(number: u8) -> Want {
+    fn want(number: u8) -> MissingChunk {
         let len = if number.is_multiple_of(5) { 4 << 20 } else { 1000 };
-        Want { chunk: ChunkId { client: ClientId(1), counter: number.into() }, len }
+        MissingChunk { chunk: ChunkId { client: ClientId(1), counter: number.into() }, len }
     }
 
     /// A model of the source, the destination and the link.
-    struct World {
+    struct Model {
         pages: Vec<BTreeSet<u8>>,
         here: BTreeSet<u8>,
         came: usize,
@@ -190,18 +198,18 @@ mod tests {
         published: bool,
     }
 
-    impl World {
+    impl Model {
         /// Performs all actions that the planner returns, and checks that each is allowed.
-        fn heed(&mut self, planner: &mut Planner) {
+        fn run_actions(&mut self, planner: &mut Planner) {
             while let Some(todo) = planner.todo() {
                 assert!(!self.published, "no action may follow publishing");
                 match todo {
-                    Todo::Ask(at) => {
+                    Action::Ask(at) => {
                         assert!(self.asked.is_none() && at == place(self.came) && !self.lost);
                         assert!(self.came < self.laid + PAGES_AHEAD);
                         self.asked = Some(self.came);
                     }
-                    Todo::Fetch(want) => {
+                    Action::Fetch(want) => {
                         let number = want.chunk.counter as u8;
                         assert!(!self.lost && !self.here.contains(&number) && !self.fetches.contains(&number));
                         self.fetches.push(number);
@@ -209,11 +217,11 @@ mod tests {
                         let bytes: u64 = self.fetches.iter().map(|number| u64::from(self::want(*number).len)).sum();
                         assert!(self.fetches.len() == 1 || bytes <= MAX_BYTES);
                     }
-                    Todo::Lay => {
+                    Action::Lay => {
                         assert!(!self.laying && self.pages[self.laid].is_subset(&self.here));
                         self.laying = true;
                     }
-                    Todo::Publish => {
+                    Action::Publish => {
                         assert!(self.laid == self.pages.len() && self.asked.is_none());
                         self.published = true;
                     }
@@ -268,20 +276,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_comes_in_order_and_once(
+        fn pages_are_applied_in_order_and_chunks_are_fetched_once(
             pages in prop::collection::vec(prop::collection::btree_set(any::<u8>(), 0..20), 1..12),
             here in prop::collection::btree_set(any::<u8>(), 0..40),
             dice in prop::collection::vec(any::<u8>(), 200),
         ) {
-            let mut world = World {
+            let mut world = Model {
                 pages, here, came: 0, laid: 0, asked: None, fetches: Vec::new(), laying: false, lost: true,
                 fetched: BTreeMap::new(), breaks: 0, published: false,
             };
             let mut planner = Planner::new(Some(place(0)));
-            world.heed(&mut planner);
+            world.run_actions(&mut planner);
             for dice in dice {
                 world.act(&mut planner, dice);
-                world.heed(&mut planner);
+                world.run_actions(&mut planner);
             }
             // Without further link failures the transfer must finish.
             for dice in (20..=255u8).cycle().take(200_000) {
@@ -289,7 +297,7 @@ mod tests {
                     break;
                 }
                 world.act(&mut planner, dice);
-                world.heed(&mut planner);
+                world.run_actions(&mut planner);
             }
             prop_assert!(world.published);
             prop_assert!(world.fetched.values().all(|times| *times <= 1 + world.breaks));
@@ -297,12 +305,12 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_link_has_little_to_carry_at_a_time() {
+    fn the_byte_limit_bounds_concurrent_fetches() {
         let fetches = |mut planner: Planner| {
             planner.linked();
-            assert_eq!(planner.todo(), Some(Todo::Ask(place(0))));
+            assert_eq!(planner.todo(), Some(Action::Ask(place(0))));
             planner.page(None, (0..40).map(want).collect());
-            std::iter::from_fn(|| planner.todo()).filter(|todo| matches!(todo, Todo::Fetch(_))).count()
+            std::iter::from_fn(|| planner.todo()).filter(|todo| matches!(todo, Action::Fetch(_))).count()
         };
         // The first chunk exceeds the limit, so it is fetched alone.
         assert_eq!(fetches(Planner::new(Some(place(0))).within(3000)), 1);
@@ -311,8 +319,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_the_records_already_is_only_shown() {
+    fn a_fully_applied_transfer_is_only_published() {
         let mut planner = Planner::new(None);
-        assert_eq!((planner.todo(), planner.todo()), (Some(Todo::Publish), None));
+        assert_eq!((planner.todo(), planner.todo()), (Some(Action::Publish), None));
     }
 }

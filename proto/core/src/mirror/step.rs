@@ -2,11 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use super::delta::{Between, Delta, Place};
+use super::delta::{Delta, Differ, Place};
 use super::{
     Book, Check, Done, Follower, MAX_FOLLOWERS, PREFIX, Point, State, Tally, Target, Transfer, Trouble, copies,
 };
-use super::{book, lay};
+use super::{apply, book};
 use crate::broken::{self, Variant};
 use crate::codec;
 use crate::ids::{ChunkId, ClientId, Epoch, Ino, VolumeId};
@@ -27,15 +27,15 @@ use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
 /// The approximate number of records that one step rolls back.
-const UNDONE_AT_ONCE: usize = 256;
+const UNDO_STEP_RECORDS: usize = 256;
 /// The maximum number of snapshots that one step deletes.
-const SWEPT_AT_ONCE: usize = 64;
+const MAX_SNAPSHOTS_DELETED: usize = 64;
 /// The maximum number of snapshots retained for a destination that keeps requesting new ones without completing a
 /// transfer.
-const MOST_HELD: usize = 8;
+const MAX_RETAINED: usize = 8;
 /// The inode numbers that a volume skips on promotion, because its source may go on allocating the next ones until it
 /// learns of the promotion.
-const GAP: u64 = 1 << 24;
+const PROMOTION_INO_GAP: u64 = 1 << 24;
 
 /// One step of a mirror's work.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,7 +135,7 @@ pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> 
             follow(tx, target, &mut book.made, step)?
         }
     };
-    sweep(tx, &mut book)?;
+    delete_unneeded_snapshots(tx, &mut book)?;
     write(tx, &before, &book);
     Ok(outcome)
 }
@@ -183,9 +183,9 @@ fn hold(tx: &mut Tx<'_>, book: &mut Book, follower: &Follower) -> Result<Outcome
     let mut held: Vec<Point> = before.chain(&follower.held).copied().collect();
     held.sort_by_key(|point| point.epoch);
     held.dedup();
-    if held.len() > MOST_HELD {
+    if held.len() > MAX_RETAINED {
         // The destination has one of the oldest and is receiving one of the newest.
-        held.drain(MOST_HELD / 2..held.len() - MOST_HELD / 2);
+        held.drain(MAX_RETAINED / 2..held.len() - MAX_RETAINED / 2);
     }
     book.followers.retain(|known| !same(known));
     if book.followers.len() >= MAX_FOLLOWERS {
@@ -220,14 +220,14 @@ fn protect(tx: &mut Tx<'_>, snapshot: Snapshot, on: bool) {
 }
 
 /// Deletes the mirror snapshots that no mirror needs any more.
-pub(crate) fn sweep(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
+pub(crate) fn delete_unneeded_snapshots(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
     let shown = tx.head.shown;
     let is_done = |epoch: &Epoch| *epoch != shown && !book.needs(*epoch);
     let done: Vec<Epoch> = book.made.iter().copied().filter(is_done).collect();
     let mut goes = Vec::new();
     for epoch in done {
         // A snapshot is kept while a clone depends on it.
-        if goes.len() < SWEPT_AT_ONCE && clone::resting(&tx.out, tx.volume, Some(epoch), 1)?.is_empty() {
+        if goes.len() < MAX_SNAPSHOTS_DELETED && clone::resting(&tx.out, tx.volume, Some(epoch), 1)?.is_empty() {
             goes.push(epoch);
         }
     }
@@ -268,13 +268,13 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
             Ok(Outcome::Done)
         }
         MirrorStep::Lay(laid) => {
-            let transfer = under_way(target, laid.to)?;
+            let transfer = active_transfer(target, laid.to)?;
             let space = tx.head.space;
             if !laid.copies.is_empty() {
                 machine::session(&tx.out, laid.uploader, space)??;
                 tx.client = Some(laid.uploader);
             }
-            let more = lay::lay(tx, &laid.deltas, 2 * laid.copies.len())?;
+            let more = apply::apply(tx, &laid.deltas, 2 * laid.copies.len())?;
             for (copy, origin) in &laid.copies {
                 if records::chunk_ref(&tx.out, space, *copy)?.is_some() {
                     copies::remember(&mut tx.out, space, *copy, *origin);
@@ -290,11 +290,11 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
             Ok(Outcome::Stepped { more })
         }
         MirrorStep::Publish { id, name } => {
-            let Transfer { to, began, tally, .. } = *match under_way(target, *id)? {
+            let Transfer { to, began, tally, .. } = *match active_transfer(target, *id)? {
                 transfer if transfer.complete || broken::is(Variant::FlippedEarly) => transfer,
                 _ => return Err(invalid("the transfer is not complete")),
             };
-            target.base = Point { id: *id, epoch: show(tx, made, name, *id)?, made: to.made };
+            target.base = Point { id: *id, epoch: publish_head(tx, made, name, *id)?, made: to.made };
             // The source had nothing newer at some time after `began`. Its own clock is not trusted.
             target.current = target.current.max(began);
             target.transfer = None;
@@ -311,7 +311,7 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
         }
         MirrorStep::Say { current, trouble } => {
             if let Some(asked) = current {
-                rest(tx, target, made, *asked)?;
+                publish_base(tx, target, made, *asked)?;
             }
             target.current = target.current.max(current.unwrap_or_default());
             target.trouble = match &target.trouble {
@@ -328,8 +328,8 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
 }
 
 /// Takes a snapshot of the head and publishes it.
-fn show(tx: &mut Tx<'_>, made: &mut Vec<Epoch>, name: &Name, id: u64) -> Result<Epoch, Fail> {
-    forgotten(tx)?;
+fn publish_head(tx: &mut Tx<'_>, made: &mut Vec<Epoch>, name: &Name, id: u64) -> Result<Epoch, Fail> {
+    require_no_leases(tx)?;
     let taken = ops::snapshot::take_one(tx, name, id)?;
     let epoch = taken.epoch;
     protect(tx, taken, true);
@@ -340,22 +340,22 @@ fn show(tx: &mut Tx<'_>, made: &mut Vec<Epoch>, name: &Name, id: u64) -> Result<
 
 /// Handles the source having nothing newer than the base. Before the first transfer, readers may still see data that
 /// only this volume had. The head has been rolled back to the base by now, so this publishes it.
-fn rest(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, asked: Timestamp) -> Result<(), Fail> {
+fn publish_base(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, asked: Timestamp) -> Result<(), Fail> {
     let is_base = target.transfer.is_none() && target.known.is_empty() && target.base.id != 0;
     if !target.follows() || !is_base || !target.history.is_empty() {
         return Ok(());
     }
     if target.base.epoch != tx.head.shown {
         // Take a new snapshot: the base is older than the published one, and change markers are relative to the newest.
-        let name = super::again(tx.head.epoch, target.base.id);
-        target.base.epoch = show(tx, made, &name, target.base.id)?;
+        let name = super::retaken_name(tx.head.epoch, target.base.id);
+        target.base.epoch = publish_head(tx, made, &name, target.base.id)?;
     }
     target.remember(Done { point: target.base, began: asked, shown: tx.now, tally: Tally::default() });
     Ok(())
 }
 
 /// The transfer of snapshot `to`, if it is still in progress.
-fn under_way(target: &mut Target, to: u64) -> Result<&mut Transfer, Fail> {
+fn active_transfer(target: &mut Target, to: u64) -> Result<&mut Transfer, Fail> {
     let ending = target.state == State::Ending;
     let transfer = target.transfer.as_mut().filter(|transfer| transfer.to.id == to && !transfer.undo && !ending);
     transfer.ok_or_else(|| invalid("the transfer is no longer in progress"))
@@ -396,10 +396,10 @@ fn undo(tx: &mut Tx<'_>, book: &mut Book) -> Result<Outcome, Fail> {
         let (deltas, next) = {
             let is = Layers::at(&tx.out, tx.volume, after)?;
             let was = Some((&tx.out as &dyn View, after));
-            let back = Between { volume: tx.volume, view: &tx.out, was, is: &is, until: None };
-            back.gather(&transfer.place, UNDONE_AT_ONCE)?
+            let back = Differ { volume: tx.volume, view: &tx.out, was, is: &is, until: None };
+            back.next_page(&transfer.place, UNDO_STEP_RECORDS)?
         };
-        if !lay::lay(tx, &deltas, 0)? {
+        if !apply::apply(tx, &deltas, 0)? {
             match next {
                 Some(place) => transfer.place = place,
                 None => target.transfer = None,
@@ -415,7 +415,7 @@ fn undo(tx: &mut Tx<'_>, book: &mut Book) -> Result<Outcome, Fail> {
 
 /// Fails with `Leased` while any client holds a lease in the volume: caches must be invalidated before the visible
 /// state changes.
-pub(crate) fn forgotten(tx: &Tx<'_>) -> Result<(), Fail> {
+pub(crate) fn require_no_leases(tx: &Tx<'_>) -> Result<(), Fail> {
     match lease::first_of_all(&tx.out, tx.volume)? {
         Some(dir) => Err(Refusal::Leased { volume: tx.volume, dir }.into()),
         None => Ok(()),
@@ -424,9 +424,9 @@ pub(crate) fn forgotten(tx: &Tx<'_>) -> Result<(), Fail> {
 
 /// Makes the volume writable. No transfer may be in progress.
 pub(crate) fn promote(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> {
-    forgotten(tx)?;
+    require_no_leases(tx)?;
     tx.head.shown = NONE;
-    tx.head.next_ino = Ino(tx.head.next_ino.0.saturating_add(GAP)).min(Ino::MAX);
+    tx.head.next_ino = Ino(tx.head.next_ino.0.saturating_add(PROMOTION_INO_GAP)).min(Ino::MAX);
     target.state = State::Promoted(tx.now);
     target.trouble = None;
     Ok(())
@@ -434,7 +434,7 @@ pub(crate) fn promote(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> 
 
 /// The snapshots that a source volume can offer to a destination.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct SourceStatus {
     /// The newest snapshot that both have.
     pub base: Option<Snapshot>,
     /// The newest snapshot that can be offered. For a volume that is itself a destination, this is its published
@@ -452,15 +452,15 @@ pub struct Standing {
 ///
 /// # Errors
 /// The store failed. The inner error: the volume does not exist, or is a clone that is not flattened.
-pub fn standing(
+pub fn source_status(
     view: &dyn View,
     volume: VolumeId,
     token: u64,
     have: &[u64],
-) -> Result<Result<Standing, Refusal>, ViewError> {
+) -> Result<Result<SourceStatus, Refusal>, ViewError> {
     let found = (|| {
         let head = records::head(view, volume)?;
-        super::stands_alone(&head)?;
+        super::require_flattened(&head)?;
         let book = book(view, volume)?;
         let (mut base, mut latest) = (None, None);
         let mut from = NONE;
@@ -483,10 +483,10 @@ pub fn standing(
             None => false,
         };
         let held = book.followers.into_iter().find(|follower| follower.token == token).map(|follower| follower.held);
-        Ok(Standing { base, latest, quiet, follows, held: held.unwrap_or_default() })
+        Ok(SourceStatus { base, latest, quiet, follows, held: held.unwrap_or_default() })
     })();
     match found {
-        Ok(standing) => Ok(Ok(standing)),
+        Ok(source_status) => Ok(Ok(source_status)),
         Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Ok(Err(refusal)),
         Err(Fail::View(err)) => Err(err),
     }
@@ -525,4 +525,19 @@ pub(crate) fn changed_since(view: &dyn View, volume: VolumeId, epoch: Epoch) -> 
         Ok(ControlFlow::Break(()))
     })?;
     Ok(changed || lease::first_alone(view, volume)?.is_some())
+}
+
+/// The former name of [`SourceStatus`].
+#[deprecated(note = "use `SourceStatus`")]
+pub type Standing = SourceStatus;
+
+/// The former name of [`source_status`].
+#[deprecated(note = "use `source_status`")]
+pub fn standing(
+    view: &dyn View,
+    volume: VolumeId,
+    token: u64,
+    have: &[u64],
+) -> Result<Result<SourceStatus, Refusal>, ViewError> {
+    source_status(view, volume, token, have)
 }

@@ -31,7 +31,7 @@ impl Terms {
     }
 
     /// Whether the window's bounds are valid times of day.
-    pub(crate) fn are_sound(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         self.window.0 < DAY_MINUTES && self.window.1 < DAY_MINUTES
     }
 
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_may_lie_across_midnight() {
+    fn a_window_may_span_midnight() {
         let night = Terms { window: (22 * 60, 6 * 60), ..Terms::default() };
         for (hour, minute, open) in
             [(22, 0, true), (23, 59, true), (0, 0, true), (5, 59, true), (6, 0, false), (21, 59, false)]
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_told_in_bits_and_kept_in_bytes() {
+    fn the_bandwidth_limit_converts_kilobits_to_bytes() {
         assert_eq!(Terms { limit_kbit: 50_000, ..Terms::default() }.bytes_per_s(), Some(6_250_000));
         assert_eq!(Terms::default().bytes_per_s(), None);
     }

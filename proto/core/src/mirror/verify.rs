@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::delta::{Delta, Page, chunks};
-use super::{copies, lay};
+use super::{apply, copies};
 use crate::ids::{ChunkId, Epoch, Ino, PgId, VolumeId};
 use crate::keys;
 use crate::namespace::fail::Fail;
@@ -22,7 +22,7 @@ use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
 /// The maximum number of ancestors in a reported path.
-const DEPTH: usize = 64;
+const MAX_PATH_DEPTH: usize = 64;
 
 /// The status of a verification of a mirror against its source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl Check {
 
 /// Data that is inline on the source and in a chunk on this site, and must be compared by reading the chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Doubt {
+pub struct PendingComparison {
     /// The file.
     pub ino: Ino,
     /// The source's data.
@@ -76,12 +76,12 @@ pub fn compare(
     (volume, epoch): (VolumeId, Epoch),
     page: &Page,
     check: &mut Check,
-) -> Result<Result<Vec<Doubt>, Refusal>, ViewError> {
+) -> Result<Result<Vec<PendingComparison>, Refusal>, ViewError> {
     let compared = (|| {
         let is = Layers::at(view, volume, epoch)?;
         let space = records::head(view, volume)?.space;
         let theirs = page.origins.iter().copied().collect();
-        let mut compare = Compare { volume, is: &is, theirs, ours: BTreeMap::new(), doubts: Vec::new() };
+        let mut compare = Compare { volume, is: &is, theirs, ours: BTreeMap::new(), pending: Vec::new() };
         for delta in &page.deltas {
             if let Delta::Stretch { ino, span, .. } = delta {
                 let extents = compare.extents(*ino, *span)?;
@@ -95,10 +95,10 @@ pub fn compare(
             }
             check.compared += u64::from(matches!(delta, Delta::Inode { .. } | Delta::Name { .. }));
         }
-        Ok(compare.doubts)
+        Ok(compare.pending)
     })();
     match compared {
-        Ok(doubts) => Ok(Ok(doubts)),
+        Ok(pending) => Ok(Ok(pending)),
         Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Ok(Err(refusal)),
         Err(Fail::View(err)) => Err(err),
     }
@@ -110,7 +110,7 @@ struct Compare<'a> {
     /// The origins of the source's chunks, and (in `ours`) of the local ones.
     theirs: BTreeMap<ChunkId, ChunkId>,
     ours: BTreeMap<ChunkId, ChunkId>,
-    doubts: Vec<Doubt>,
+    pending: Vec<PendingComparison>,
 }
 
 impl Compare<'_> {
@@ -118,7 +118,7 @@ impl Compare<'_> {
         Ok(match delta {
             Delta::Inode { ino, inode } => {
                 let own = records::inode_if(self.is, self.volume, *ino)?;
-                own.is_some_and(|own| lay::told(&own) == lay::told(inode))
+                own.is_some_and(|own| apply::without_local_fields(&own) == apply::without_local_fields(inode))
             }
             Delta::Gone { ino } => records::inode_if(self.is, self.volume, *ino)?.is_none_or(|inode| inode.nlink == 0),
             Delta::Name { dir, name, is } => match (records::dirent(self.is, self.volume, *dir, name)?, is) {
@@ -185,7 +185,7 @@ impl Compare<'_> {
             }
             (ExtentBody::Inline(bytes), ExtentBody::Chunk { chunk, pg, at, chunk_len }) => {
                 let bytes = bytes.clone();
-                self.doubts.push(Doubt { ino, bytes, chunk: *chunk, pg: *pg, len: *chunk_len, at: *at });
+                self.pending.push(PendingComparison { ino, bytes, chunk: *chunk, pg: *pg, len: *chunk_len, at: *at });
                 true
             }
             _ => false,
@@ -201,7 +201,7 @@ fn path(is: &dyn View, volume: VolumeId, delta: &Delta) -> Result<String, ViewEr
             (*ino, String::new())
         }
     };
-    for _ in 0..DEPTH {
+    for _ in 0..MAX_PATH_DEPTH {
         if ino == Ino::ROOT {
             return Ok(if path.is_empty() { "/".into() } else { path });
         }
@@ -222,3 +222,7 @@ fn path(is: &dyn View, volume: VolumeId, delta: &Delta) -> Result<String, ViewEr
     }
     Ok(format!("inode {ino}{path}"))
 }
+
+/// The former name of [`PendingComparison`].
+#[deprecated(note = "use `PendingComparison`")]
+pub type Doubt = PendingComparison;

@@ -192,7 +192,7 @@ fn node_status(
     head: &mut SiteHead,
     changes: &[(NodeId, NodeStatus)],
 ) -> Result<SiteOutcome, Fail> {
-    few("the list of node status changes", changes.len())?;
+    check_count("the list of node status changes", changes.len())?;
     for (id, status) in changes {
         let Some(mut node) = records::node(out, *id)? else {
             return Err(Refusal::WrongRecipient { why: format!("node {id} is not in this cluster") }.into());
@@ -229,7 +229,7 @@ fn set_group(
 }
 
 fn set_pgs(out: &mut Overlay<'_>, head: &mut SiteHead, pgs: &[Pg]) -> Result<SiteOutcome, Fail> {
-    few("the list of placement groups", pgs.len())?;
+    check_count("the list of placement groups", pgs.len())?;
     for pg in pgs {
         let known = records::pg(out, pg.id)?;
         let epoch = known.as_ref().map_or(PgEpoch(0), |known| known.epoch);
@@ -368,7 +368,7 @@ fn client_ids(head: &mut SiteHead, count: u32) -> Result<SiteOutcome, Fail> {
 }
 
 /// Limits the number of records that one command changes.
-fn few(what: &str, count: usize) -> Result<(), Refusal> {
+fn check_count(what: &str, count: usize) -> Result<(), Refusal> {
     let limit = MAX_CHANGES / 2;
     if count <= limit {
         return Ok(());

@@ -14,11 +14,11 @@ use crate::namespace::fail::Fail;
 use crate::view::Overlay;
 
 /// The number of versions, epochs, client ids and user ids to skip.
-const MANY: u64 = 1 << 20;
+const VERSION_GAP: u64 = 1 << 20;
 /// The number of volume, space, slot, view and node ids to skip.
-const SOME: u32 = 64;
+const ID_GAP: u32 = 64;
 /// The amount to add to a node's `lost_logs`, since a lost entry may have increased it.
-const LOGS: u32 = 8;
+const LOST_LOGS_GAP: u32 = 8;
 
 /// Continues the cluster from `survivor` alone, whose count of discarded logs becomes `lost_logs`.
 pub(super) fn accept(
@@ -32,10 +32,11 @@ pub(super) fn accept(
         return Err(invalid(&format!("{survivor} is not a metadata node of this cluster")).into());
     }
     for mut node in nodes.into_iter().filter(|node| node.meta) {
-        node.lost_logs = if node.replica() == survivor { lost_logs } else { node.lost_logs.saturating_add(LOGS) };
+        node.lost_logs =
+            if node.replica() == survivor { lost_logs } else { node.lost_logs.saturating_add(LOST_LOGS_GAP) };
         out.put(keys::site_node(node.id), codec::encode(&node));
     }
-    let later = |epoch: PgEpoch| PgEpoch(epoch.0 + MANY);
+    let later = |epoch: PgEpoch| PgEpoch(epoch.0 + VERSION_GAP);
     for pg in records::pgs(out)? {
         // Shift the history too, which preserves the knowledge of which members are complete.
         if let Some(PgPast { pg, took, served }) = records::past(out, pg.id)? {
@@ -46,16 +47,16 @@ pub(super) fn accept(
     }
     if let Some(mut record) = trust::record(out)? {
         // Surviving nodes may have seen later versions, and users created in lost entries still have certificates.
-        record.version += MANY;
-        record.next_user += MANY;
+        record.version += VERSION_GAP;
+        record.next_user += VERSION_GAP;
         out.put(keys::site_trust(), codec::encode(&record));
     }
-    head.version += MANY;
-    head.next_client += MANY;
-    head.next_volume += u64::from(SOME);
-    head.next_space += u64::from(SOME);
-    head.next_slot += u64::from(SOME);
-    head.next_view += SOME;
-    head.next_node += SOME;
+    head.version += VERSION_GAP;
+    head.next_client += VERSION_GAP;
+    head.next_volume += u64::from(ID_GAP);
+    head.next_space += u64::from(ID_GAP);
+    head.next_slot += u64::from(ID_GAP);
+    head.next_view += ID_GAP;
+    head.next_node += ID_GAP;
     Ok(SiteOutcome::Done)
 }

@@ -2,12 +2,12 @@
 
 mod apply;
 mod clone;
+pub mod fencing;
 mod loss;
 pub mod peers;
 pub mod plan;
 pub(crate) mod records;
 mod removal;
-pub mod right;
 pub mod tenant;
 pub mod trust;
 
@@ -366,7 +366,7 @@ impl PgPast {
         });
         PgPast {
             pg: pg.id,
-            took: if live >= fewest(pg.factor) { pg.epoch } else { self.took },
+            took: if live >= min_write_copies(pg.factor) { pg.epoch } else { self.took },
             served: served.collect(),
         }
     }
@@ -378,7 +378,7 @@ impl PgPast {
 }
 
 /// The minimum number of copies needed to acknowledge a write.
-pub fn fewest(factor: u8) -> usize {
+pub fn min_write_copies(factor: u8) -> usize {
     usize::from(factor.min(2))
 }
 
@@ -429,7 +429,7 @@ impl SiteMap {
         let may_take = |pg: &Pg| {
             let members = pg.members.iter();
             let nodes = members.filter_map(|member| self.nodes.iter().find(|node| node.replica() == member.replica));
-            nodes.filter(|node| !node.status.is_closed()).count() >= fewest(factor)
+            nodes.filter(|node| !node.status.is_closed()).count() >= min_write_copies(factor)
         };
         let mut groups = self.pgs.iter().filter(|pg| pg.factor == factor).peekable();
         if groups.peek().is_none() || groups.any(may_take) {
@@ -451,4 +451,19 @@ impl SiteMap {
             }
         })
     }
+}
+
+/// The cluster map.
+pub type ClusterMap = SiteMap;
+
+/// The former name of [`min_write_copies`].
+#[deprecated(note = "use `min_write_copies`")]
+pub fn fewest(factor: u8) -> usize {
+    min_write_copies(factor)
+}
+
+/// The former name of [`fencing`].
+#[deprecated(note = "use `fencing`")]
+pub mod right {
+    pub use super::fencing::*;
 }

@@ -55,7 +55,7 @@ pub enum PeerCommand {
 ///
 /// # Errors
 /// The store failed.
-pub fn face(view: &dyn View) -> Result<Option<Authority>, ViewError> {
+pub fn plaintext_ca(view: &dyn View) -> Result<Option<Authority>, ViewError> {
     get(view, &keys::site_face())
 }
 
@@ -66,7 +66,7 @@ pub(super) fn all(view: &dyn View) -> Result<Vec<PeerSite>, ViewError> {
 pub(super) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCommand) -> Result<(), Fail> {
     match command {
         PeerCommand::Face(authority) => {
-            if face(out)?.is_none() {
+            if plaintext_ca(out)?.is_none() {
                 out.put(keys::site_face(), codec::encode(authority));
             }
             return Ok(());
@@ -117,4 +117,10 @@ pub(super) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCo
     }
     head.version += 1;
     Ok(())
+}
+
+/// The former name of [`plaintext_ca`].
+#[deprecated(note = "use `plaintext_ca`")]
+pub fn face(view: &dyn View) -> Result<Option<Authority>, ViewError> {
+    plaintext_ca(view)
 }

@@ -4,7 +4,7 @@
 //! never loses its last replica.
 
 use super::apply::invalid;
-use super::plan::lacks_nothing;
+use super::plan::is_complete;
 use super::records::{self, SiteHead};
 use super::{MemberState, NodeStatus, PgMember, SiteOutcome};
 use crate::codec;
@@ -33,7 +33,7 @@ pub(super) fn remove(out: &mut Overlay<'_>, head: &mut SiteHead, id: NodeId, for
     if !node.draining && node.status != NodeStatus::Away {
         return Err(invalid(&format!("node {id} is in use: drain it first")).into());
     }
-    if let Some(why) = holds(out, id, force)? {
+    if let Some(why) = removal_blocker(out, id, force)? {
         return Err(invalid(&why).into());
     }
     out.remove(keys::site_node(id));
@@ -43,7 +43,7 @@ pub(super) fn remove(out: &mut Overlay<'_>, head: &mut SiteHead, id: NodeId, for
 
 /// The reason why a node cannot be removed, if any. With `force`, only replicas that cannot be rebuilt without the node
 /// count.
-fn holds(view: &dyn View, id: NodeId, force: bool) -> Result<Option<String>, Fail> {
+fn removal_blocker(view: &dyn View, id: NodeId, force: bool) -> Result<Option<String>, Fail> {
     for group in records::groups(view)? {
         let held = group.replicas.iter().any(|replica| replica.node == id);
         // A group without a quorum cannot even remove a member.
@@ -56,7 +56,7 @@ fn holds(view: &dyn View, id: NodeId, force: bool) -> Result<Option<String>, Fai
     for pg in records::pgs(view)? {
         let member = pg.members.iter().any(|member| member.replica.node == id);
         let past = records::past(view, pg.id)?.unwrap_or_default();
-        let has_all = |other: &PgMember| other.state == MemberState::Serving || lacks_nothing(&past, other);
+        let has_all = |other: &PgMember| other.state == MemberState::Serving || is_complete(&past, other);
         let others = pg.members.iter().any(|other| other.replica.node != id && has_all(other));
         held += usize::from(member);
         needed += usize::from(member && !others && pg.factor > 1);

@@ -30,7 +30,7 @@ pub fn of_new(asker: TenantId, wanted: TenantId) -> Result<TenantId, Refusal> {
 /// # Errors
 /// [`Refusal::NoVolume`] for another tenant's volume, which hides its existence; [`Refusal::NotTrusted`] for a
 /// cluster-wide one.
-pub fn may_rule(asker: TenantId, volume: &Volume) -> Result<(), Refusal> {
+pub fn may_manage(asker: TenantId, volume: &Volume) -> Result<(), Refusal> {
     match (asker.0, volume.tenant.0) {
         (0, _) => Ok(()),
         (own, theirs) if own == theirs => Ok(()),
@@ -59,7 +59,7 @@ pub fn shown(map: &SiteMap, to: &Principal, query: &mut Query, mut answer: Answe
             let last = entries.last().map(|last| last.name.clone());
             entries.retain(|entry| !hides(&entry.dirent));
             if let (true, false, Some(last)) = (entries.is_empty(), *end, last) {
-                go_on_behind(query, last);
+                advance_after(query, last);
                 return Ok(None);
             }
         }
@@ -74,12 +74,18 @@ pub fn shown(map: &SiteMap, to: &Principal, query: &mut Query, mut answer: Answe
     Ok(Some(answer))
 }
 
-fn go_on_behind(query: &mut Query, name: Name) {
+fn advance_after(query: &mut Query, name: Name) {
     match query {
         Query::Readdir { after, .. } => *after = Some(name),
-        Query::At { query, .. } => go_on_behind(query, name),
+        Query::At { query, .. } => advance_after(query, name),
         _ => {}
     }
+}
+
+/// The former name of [`may_manage`].
+#[deprecated(note = "use `may_manage`")]
+pub fn may_rule(asker: TenantId, volume: &Volume) -> Result<(), Refusal> {
+    may_manage(asker, volume)
 }
 
 #[cfg(test)]
@@ -110,10 +116,10 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_rules_its_own_volumes() {
+    fn a_tenant_manages_only_its_own_volumes() {
         let new = |asker, wanted| of_new(TenantId(asker), TenantId(wanted)).map(|tenant| tenant.0).ok();
         assert_eq!([new(0, 0), new(0, 3), new(3, 0), new(3, 3), new(3, 4)], [Some(0), Some(3), Some(3), Some(3), None]);
-        let delete = |asker, tenant| may_rule(TenantId(asker), &volume(tenant));
+        let delete = |asker, tenant| may_manage(TenantId(asker), &volume(tenant));
         assert_eq!([delete(0, 0), delete(0, 3), delete(3, 3)], [Ok(()), Ok(()), Ok(())]);
         assert!(matches!(delete(3, 4), Err(Refusal::NoVolume { .. })), "another tenant's volume is hidden");
         assert!(matches!(delete(3, 0), Err(Refusal::NotTrusted { .. })));
@@ -156,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_leads_to_a_volume_only_for_those_who_see_it() {
+    fn junctions_to_other_tenants_volumes_are_hidden() {
         let map = SiteMap { volumes: (0..4).map(volume).collect(), ..SiteMap::default() };
         let of = |tenant| Principal { tenant: TenantId(tenant), ..Principal::default() };
         let readdir = Query::Readdir { dir: Ino::ROOT, after: None, limit: 9, with_attrs: false };

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::apply::invalid;
 use super::records::{get, table};
-use crate::access::capability::GOOD_S;
+use crate::access::capability::LIFETIME_S;
 use crate::access::principal::Principal;
 use crate::codec;
 use crate::ids::{Incarnation, PrincipalId};
@@ -33,9 +33,9 @@ pub const MAX_AUTHORITIES: usize = 4;
 pub const LIVE_KEYS: usize = 2;
 
 /// The seconds until every serving node knows a new key: several lease terms, plus clock skew.
-pub const SETTLED_S: i64 = 10;
+pub const KEY_PROPAGATION_S: i64 = 10;
 /// The seconds before and after a credential's expiry during which it is reported as expiring.
-pub const SOON_S: i64 = 14 * 86_400;
+pub const EXPIRY_WARNING_S: i64 = 14 * 86_400;
 
 /// Secret bytes: hidden from `Debug` output and zeroised on drop.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -229,7 +229,7 @@ pub fn users(view: &dyn View) -> Result<Vec<User>, ViewError> {
 
 /// Whether a credential expires soon or has expired recently, and so deserves a warning.
 pub fn expires_soon(until: i64, now: i64) -> bool {
-    (now - SOON_S..now + SOON_S).contains(&until)
+    (now - EXPIRY_WARNING_S..now + EXPIRY_WARNING_S).contains(&until)
 }
 
 /// Checks that a data directory may join with a token now. It is called before [`TrustCommand::UseToken`] is proposed,
@@ -264,7 +264,7 @@ pub fn check_token(
 impl TrustNews {
     /// The key for new capabilities: the newest one that has propagated to every node.
     pub fn key_in_use(&self, now: i64) -> Option<&ChunkKey> {
-        let settled = |key: &&ChunkKey| key.made.secs + SETTLED_S <= now;
+        let settled = |key: &&ChunkKey| key.made.secs + KEY_PROPAGATION_S <= now;
         self.keys.iter().rev().find(settled).or(self.keys.first())
     }
 }
@@ -276,7 +276,7 @@ impl TrustRecord {
     /// [`Refusal::Invalid`] if capabilities issued under the oldest key may still be valid.
     pub fn may_add_key(&self, now: i64) -> Result<(), Refusal> {
         let [_, .., last] = &self.keys[..] else { return Ok(()) };
-        match last.made.secs + SETTLED_S + GOOD_S - now {
+        match last.made.secs + KEY_PROPAGATION_S + LIFETIME_S - now {
             left if left > 0 => Err(invalid(&format!(
                 "the key was rotated recently, and capabilities issued under the previous key are valid for \
                  another {left} s: retry then, or use --now if a key was stolen"
@@ -456,6 +456,14 @@ fn use_token(
     }
     Ok(TrustOutcome::Done)
 }
+
+/// The former name of [`KEY_PROPAGATION_S`].
+#[deprecated(note = "use `KEY_PROPAGATION_S`")]
+pub const SETTLED_S: i64 = KEY_PROPAGATION_S;
+
+/// The former name of [`EXPIRY_WARNING_S`].
+#[deprecated(note = "use `EXPIRY_WARNING_S`")]
+pub const SOON_S: i64 = EXPIRY_WARNING_S;
 
 #[cfg(test)]
 mod tests;

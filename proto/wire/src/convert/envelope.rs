@@ -160,13 +160,13 @@ mod tests {
     }
 
     #[test]
-    fn comes_back_as_sent() {
+    fn envelope_round_trips() {
         assert_eq!(parse_envelope(Some(sent().to_wire())), Ok(sent()));
         assert_eq!(parse_envelope(Some(Envelope::default().to_wire())), Ok(Envelope::default()));
     }
 
     #[test]
-    fn a_bad_one_is_refused_with_the_reason() {
+    fn a_malformed_envelope_is_rejected_with_the_reason() {
         assert!(matches!(parse_envelope(None), Err(Refusal::Invalid { .. })));
         let other = pb::Envelope { protocol: 99, ..sent().to_wire() };
         assert_eq!(parse_envelope(Some(other)), Err(Refusal::WrongVersion { theirs: 99, ours: PROTOCOL }));

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_add_up_is_refused() {
+    fn inconsistent_extents_are_rejected() {
         assert!(parse_extent(inline(0, 3, b"abc")).is_ok());
         assert!(matches!(parse_extent(inline(0, 0, b"")), Err(Refusal::Invalid { .. })));
         assert!(matches!(parse_extent(inline(0, 4, b"abc")), Err(Refusal::Invalid { .. })));

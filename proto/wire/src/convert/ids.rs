@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn come_back_as_sent() {
+    fn ids_round_trip() {
         let chunk = ChunkId { client: ClientId(7), counter: u64::MAX };
         assert_eq!(parse_chunk_ref(Some(chunk_ref(chunk))), Ok(chunk));
         let member = ReplicaId { node: NodeId(3), incarnation: Incarnation(u64::MAX) };

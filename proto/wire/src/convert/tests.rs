@@ -26,7 +26,7 @@ use crate::pb;
 
 proptest! {
     #[test]
-    fn a_change_comes_back_as_sent(op in op(), group: u32, volume: u64) {
+    fn mutations_round_trip(op in op(), group: u32, volume: u64) {
         let sent = apply_request(Envelope::default(), GroupId(group), VolumeId(volume), &op);
         let read = parse_apply(through_bytes(&sent)).unwrap();
         let envelope = Envelope::default();
@@ -34,12 +34,12 @@ proptest! {
     }
 
     #[test]
-    fn an_outcome_comes_back_as_sent(outcome in outcome()) {
+    fn outcomes_round_trip(outcome in outcome()) {
         prop_assert_eq!(parse_apply_reply(through_bytes(&apply_reply(&outcome))), Ok(outcome));
     }
 
     #[test]
-    fn a_question_comes_back_as_sent(query in query(), group: u32, volume: u64) {
+    fn queries_round_trip(query in query(), group: u32, volume: u64) {
         let sent = query_request(Envelope::default(), GroupId(group), VolumeId(volume), &query);
         let read = parse_query(through_bytes(&sent)).unwrap();
         let envelope = Envelope::default();
@@ -47,12 +47,12 @@ proptest! {
     }
 
     #[test]
-    fn an_answer_comes_back_as_sent(answer in answer()) {
+    fn query_results_round_trip(answer in answer()) {
         prop_assert_eq!(parse_query_reply(through_bytes(&query_reply(&answer))), Ok(answer));
     }
 
     #[test]
-    fn no_bytes_make_the_conversions_panic(bytes in vec(any::<u8>(), 0..200)) {
+    fn conversions_never_panic(bytes in vec(any::<u8>(), 0..200)) {
         if let Ok(wire) = pb::ApplyRequest::decode(&bytes[..]) {
             let _ = parse_apply(wire);
         }
@@ -69,7 +69,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_not_known_here_is_refused() {
+fn unknown_or_out_of_range_values_are_rejected() {
     let envelope = || Some(Envelope::default().to_wire());
     let ask = |op| parse_apply(pb::ApplyRequest { envelope: envelope(), group: 1, volume: 1, op });
     use pb::apply_request::Op as Wire;
@@ -104,14 +104,14 @@ fn what_is_not_known_here_is_refused() {
 }
 
 #[test]
-fn a_long_listing_is_cut_not_refused() {
+fn an_excessive_readdir_limit_is_clamped() {
     let query = Query::Readdir { dir: Ino::ROOT, after: None, limit: u32::MAX, with_attrs: false };
     let read = parse_query(query_request(Envelope::default(), GroupId(1), VolumeId(1), &query)).unwrap();
     assert_eq!(read.query, Query::Readdir { dir: Ino::ROOT, after: None, limit: MAX_READDIR, with_attrs: false });
 }
 
 #[test]
-fn an_answer_that_says_nothing_leaves_open_what_happened() {
+fn an_empty_reply_is_an_unknown_outcome() {
     assert!(matches!(parse_apply_reply(pb::ApplyReply { outcome: None }), Err(Refusal::Unknown { .. })));
     assert!(matches!(parse_query_reply(pb::QueryReply { answer: None }), Err(Refusal::Unknown { .. })));
     for inner in [Outcome::Stepped { more: true }, Outcome::Site(SiteOutcome::Done)] {

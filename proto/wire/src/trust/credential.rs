@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use zeroize::Zeroizing;
 
-use super::keys::Held;
+use super::keys::Identity;
 use super::verify::is_cross;
 
 /// The maximum size of a credential file in bytes.
@@ -51,7 +51,7 @@ pub enum CredentialError {
 #[derive(Clone)]
 pub struct Credential {
     /// The certificate, key and CAs.
-    pub held: Held,
+    pub held: Identity,
     /// The expiry time in Unix seconds. It is informational: the certificate is authoritative.
     pub until: i64,
 }
@@ -129,7 +129,7 @@ impl Credential {
         until: i64,
     ) -> Credential {
         let (authorities, crosses) = others.into_iter().partition(|der| !is_cross(der));
-        Credential { held: Held { certificate, key, authorities, crosses }, until }
+        Credential { held: Identity { certificate, key, authorities, crosses }, until }
     }
 
     /// Parses the PEM text of a credential.
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     fn some() -> Credential {
-        let held = Held {
+        let held = Identity {
             certificate: vec![1; 100],
             key: Zeroizing::new(b"a private key".to_vec()),
             authorities: vec![vec![2; 70], vec![3]],
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn comes_back_from_its_file_which_only_its_owner_can_read() {
+    fn credential_round_trips_through_an_owner_only_file() {
         let folder = std::env::temp_dir().join(format!("weft-credential-{}", std::process::id()));
         let path = folder.join("deep/credential");
         some().store(&path).unwrap();
@@ -206,11 +206,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_is_refused_and_what_is_one_is_not_shown() {
+    fn malformed_credentials_are_rejected_and_debug_output_hides_the_key() {
         assert!(Credential::parse("").is_none());
         let text = some().print();
         assert!(Credential::parse(&text.replace("PRIVATE", "PUBLIC")).is_none());
         assert!(Credential::parse(&text.replace("# until", "# since")).is_none());
-        assert_eq!(format!("{:?} {:?}", some(), some().held), "Credential(until 12345) Held");
+        assert_eq!(format!("{:?} {:?}", some(), some().held), "Credential(until 12345) Identity");
     }
 }

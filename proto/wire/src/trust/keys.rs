@@ -20,7 +20,7 @@ use weft_core::ids::{PrincipalId, SiteId};
 use zeroize::Zeroizing;
 
 use super::names::Name;
-use super::verify::{Distrust, Fingerprint, HasTheKey, NodesOnly, Roots, good_until, judge};
+use super::verify::{Fingerprint, KeyPossessionVerifier, NodeVerifier, Roots, VerifyError, good_until, verify_chain};
 
 /// The ALPN protocol id of HTTP/2.
 const ALPN: &[u8] = b"h2";
@@ -30,7 +30,7 @@ pub type Now = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// A TLS identity: a certificate with its private key, and the CAs that its holder trusts.
 #[derive(Clone)]
-pub struct Held {
+pub struct Identity {
     /// The certificate, in DER.
     pub certificate: Vec<u8>,
     /// The private key, in PKCS#8.
@@ -42,9 +42,9 @@ pub struct Held {
     pub crosses: Vec<Vec<u8>>,
 }
 
-impl fmt::Debug for Held {
+impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Held")
+        f.write_str("Identity")
     }
 }
 
@@ -60,8 +60,8 @@ pub struct NewKey {
 ///
 /// # Errors
 /// The system's random number generator failed.
-pub fn new_key() -> Result<NewKey, Distrust> {
-    let failed = |what: String| Distrust::Handshake(format!("failed to generate a key: {what}"));
+pub fn new_key() -> Result<NewKey, VerifyError> {
+    let failed = |what: String| VerifyError::Handshake(format!("failed to generate a key: {what}"));
     let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).map_err(|error| failed(error.to_string()))?;
     let pair = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).map_err(|error| failed(error.to_string()))?;
     Ok(NewKey { private: Zeroizing::new(pkcs8.as_ref().to_vec()), public: pair.public_key().as_ref().to_vec() })
@@ -70,7 +70,7 @@ pub fn new_key() -> Result<NewKey, Distrust> {
 /// The TLS configuration and revocation list for inbound and outbound connections. Clones share the same state.
 #[derive(Clone)]
 pub struct Trust {
-    now: Clocked,
+    now: Clock,
     state: Arc<RwLock<Arc<State>>>,
     revoked: Arc<RwLock<Arc<BTreeSet<PrincipalId>>>>,
 }
@@ -84,21 +84,21 @@ pub(super) struct State {
 }
 
 #[derive(Clone)]
-pub(super) struct Clocked(pub(super) Now);
+pub(super) struct Clock(pub(super) Now);
 
-impl fmt::Debug for Clocked {
+impl fmt::Debug for Clock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Clocked")
+        f.write_str("Clock")
     }
 }
 
-impl TimeProvider for Clocked {
+impl TimeProvider for Clock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(self.time())
     }
 }
 
-impl Clocked {
+impl Clock {
     fn time(&self) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_secs((self.0)()))
     }
@@ -109,8 +109,8 @@ impl Trust {
     ///
     /// # Errors
     /// The certificate is not currently valid, or the key does not match it.
-    pub fn new(held: &Held, now: Now) -> Result<Trust, Distrust> {
-        let now = Clocked(now);
+    pub fn new(held: &Identity, now: Now) -> Result<Trust, VerifyError> {
+        let now = Clock(now);
         let state = state(held, &now)?;
         Ok(Trust { now, state: Arc::new(RwLock::new(Arc::new(state))), revoked: Arc::default() })
     }
@@ -120,8 +120,8 @@ impl Trust {
     ///
     /// # Errors
     /// TLS cannot be set up.
-    pub fn joining(authority: Fingerprint, now: Now) -> Result<Trust, Distrust> {
-        let now = Clocked(now);
+    pub fn joining(authority: Fingerprint, now: Now) -> Result<Trust, VerifyError> {
+        let now = Clock(now);
         let roots = Roots::Named(authority);
         let client = client(&roots, None, None, &now)?;
         let state = State { client: Arc::new(client), server: None, roots, site: None, own: None };
@@ -132,7 +132,7 @@ impl Trust {
     ///
     /// # Errors
     /// As [`Trust::new`].
-    pub fn check(&self, held: &Held) -> Result<(), Distrust> {
+    pub fn check(&self, held: &Identity) -> Result<(), VerifyError> {
         state(held, &self.now).map(drop)
     }
 
@@ -140,7 +140,7 @@ impl Trust {
     ///
     /// # Errors
     /// As [`Trust::new`]; the old identity stays in use.
-    pub fn replace(&self, held: &Held) -> Result<(), Distrust> {
+    pub fn replace(&self, held: &Identity) -> Result<(), VerifyError> {
         let new = state(held, &self.now)?;
         *self.state.write() = Arc::new(new);
         Ok(())
@@ -172,8 +172,8 @@ impl Trust {
     }
 
     /// Verifies a peer's certificate chain, and returns the name in it.
-    pub(super) fn judge(&self, state: &State, chain: &[CertificateDer<'_>]) -> Result<Name, Distrust> {
-        judge(chain, &state.roots, state.site, &|user| self.is_revoked(user), self.now.time())
+    pub(super) fn verify_chain(&self, state: &State, chain: &[CertificateDer<'_>]) -> Result<Name, VerifyError> {
+        verify_chain(chain, &state.roots, state.site, &|user| self.is_revoked(user), self.now.time())
     }
 }
 
@@ -187,11 +187,11 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn state(held: &Held, now: &Clocked) -> Result<State, Distrust> {
+fn state(held: &Identity, now: &Clock) -> Result<State, VerifyError> {
     let own = vec![CertificateDer::from(held.certificate.clone())];
     let authorities: Vec<_> = held.authorities.iter().map(|der| CertificateDer::from(der.clone())).collect();
     let roots = Roots::These(authorities.clone());
-    let name = judge(&own, &roots, None, &|_| false, now.time())?;
+    let name = verify_chain(&own, &roots, None, &|_| false, now.time())?;
     let site = Some(name.site());
     // A server sends its CA certificates too, because a joining node knows only a fingerprint.
     let crosses: Vec<_> = held.crosses.iter().map(|der| CertificateDer::from(der.clone())).collect();
@@ -205,22 +205,22 @@ fn state(held: &Held, now: &Clocked) -> Result<State, Distrust> {
     Ok(State { client: Arc::new(client), server, roots, site, own: Some(Arc::new(name)) })
 }
 
-pub(super) fn key(held: &Held) -> PrivateKeyDer<'static> {
+pub(super) fn key(held: &Identity) -> PrivateKeyDer<'static> {
     PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(held.key.to_vec()))
 }
 
-pub(super) fn handshake(error: rustls::Error) -> Distrust {
-    Distrust::Handshake(error.to_string())
+pub(super) fn handshake(error: rustls::Error) -> VerifyError {
+    VerifyError::Handshake(error.to_string())
 }
 
 fn client(
     roots: &Roots,
     site: Option<SiteId>,
     own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
-    now: &Clocked,
-) -> Result<ClientConfig, Distrust> {
+    now: &Clock,
+) -> Result<ClientConfig, VerifyError> {
     let provider = provider();
-    let verifier = Arc::new(NodesOnly { provider: provider.clone(), roots: roots.clone(), site });
+    let verifier = Arc::new(NodeVerifier { provider: provider.clone(), roots: roots.clone(), site });
     let builder = ClientConfig::builder_with_details(provider, Arc::new(now.clone()))
         .with_protocol_versions(&[&TLS13])
         .map_err(handshake)?
@@ -240,13 +240,13 @@ fn client(
 fn server(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    now: &Clocked,
-) -> Result<ServerConfig, Distrust> {
+    now: &Clock,
+) -> Result<ServerConfig, VerifyError> {
     let provider = provider();
     let mut config = ServerConfig::builder_with_details(provider.clone(), Arc::new(now.clone()))
         .with_protocol_versions(&[&TLS13])
         .map_err(handshake)?
-        .with_client_cert_verifier(Arc::new(HasTheKey { provider }))
+        .with_client_cert_verifier(Arc::new(KeyPossessionVerifier { provider }))
         .with_single_cert(chain, key)
         .map_err(handshake)?;
     config.alpn_protocols = vec![ALPN.to_vec()];

@@ -6,38 +6,41 @@
 //! the reason, and such connections are limited in number and duration.
 //!
 //! `names` defines the names in certificates, `verify` verifies them, and `keys` holds the replaceable TLS state.
-//! `secure` wraps connections in TLS, `places` limits their number, and `crowd` sheds excess handshakes.
-//! `credential` is the credential file. Between sites, `sites` sets up TLS and `card` is the trust bundle.
+//! `secure` wraps connections in TLS, `permits` limits their number, and `handshakes` sheds excess handshakes.
+//! `credential` is the credential file. Between sites, `sites` sets up TLS and `bundle` is the trust bundle.
 
-mod card;
+mod bundle;
 mod credential;
-mod crowd;
+mod handshakes;
 mod keys;
 mod names;
-mod places;
+mod permits;
 mod secure;
 mod sites;
 mod verify;
 
-pub use card::{parse_card, print_card};
+pub use bundle::{parse_bundle, print_bundle};
 pub use credential::{Credential, CredentialError};
-pub use crowd::{Crowd, Young};
-pub use keys::{Held, NewKey, Now, Trust, new_key};
+pub use handshakes::{PendingHandshake, PendingHandshakes};
+pub use keys::{Identity, NewKey, Now, Trust, new_key};
 pub use names::{Name, NodeName, UserName};
-pub use places::{Place, Places};
-pub use secure::{Doorman, Limits, SecureDial, secured};
-pub use sites::{BetweenSites, judge_site};
-pub use verify::{Distrust, Fingerprint, good_until, issued_by};
+pub use permits::{Permit, Permits};
+pub use secure::{HandshakeObserver, Limits, SecureDial, secured};
+pub use sites::{SiteTls, verify_site};
+pub use verify::{Fingerprint, VerifyError, good_until, issued_by};
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use weft_core::ids::NodeId;
+use bytes::Bytes;
+use rustls::pki_types::CertificateDer;
+use weft_core::ids::{NodeId, SiteId};
 use weft_core::refusal::Refusal;
+use weft_core::site::peers::PeerSite;
 
 /// The peer that an outbound connection must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whom {
+pub enum ExpectedPeer {
     /// Any node of the cluster.
     AnyNode,
     /// This specific node.
@@ -60,7 +63,7 @@ pub enum Who {
     #[default]
     Plain,
     /// Authentication failed, for this reason.
-    Nobody(Arc<Distrust>),
+    Nobody(Arc<VerifyError>),
     /// The peer is authenticated under this name.
     Known(Arc<Name>),
 }
@@ -89,8 +92,65 @@ impl Who {
     }
 }
 
-impl From<&Distrust> for Refusal {
-    fn from(why: &Distrust) -> Refusal {
+impl From<&VerifyError> for Refusal {
+    fn from(why: &VerifyError) -> Refusal {
         Refusal::NotTrusted { why: why.to_string() }
     }
+}
+
+/// The former name of [`ExpectedPeer`].
+#[deprecated(note = "use `ExpectedPeer`")]
+pub type Whom = ExpectedPeer;
+
+/// The former name of [`PendingHandshakes`].
+#[deprecated(note = "use `PendingHandshakes`")]
+pub type Crowd = PendingHandshakes;
+
+/// The former name of [`PendingHandshake`].
+#[deprecated(note = "use `PendingHandshake`")]
+pub type Young = PendingHandshake;
+
+/// The former name of [`VerifyError`].
+#[deprecated(note = "use `VerifyError`")]
+pub type Distrust = VerifyError;
+
+/// The former name of [`Identity`].
+#[deprecated(note = "use `Identity`")]
+pub type Held = Identity;
+
+/// The former name of [`SiteTls`].
+#[deprecated(note = "use `SiteTls`")]
+pub type BetweenSites = SiteTls;
+
+/// The former name of [`Permits`].
+#[deprecated(note = "use `Permits`")]
+pub type Places<K> = Permits<K>;
+
+/// The former name of [`Permit`].
+#[deprecated(note = "use `Permit`")]
+pub type Place<K> = Permit<K>;
+
+#[doc(hidden)]
+pub use HandshakeObserver as Doorman;
+
+/// The former name of [`print_bundle`].
+#[deprecated(note = "use `print_bundle`")]
+pub fn print_card(site: &PeerSite) -> String {
+    print_bundle(site)
+}
+
+/// The former name of [`parse_bundle`].
+#[deprecated(note = "use `parse_bundle`")]
+pub fn parse_card(text: &str) -> Option<PeerSite> {
+    parse_bundle(text)
+}
+
+/// The former name of [`verify_site`].
+#[deprecated(note = "use `verify_site`")]
+pub fn judge_site(
+    chain: &[CertificateDer<'_>],
+    known: impl FnOnce(SiteId) -> Option<Vec<Bytes>>,
+    now: u64,
+) -> Result<NodeName, VerifyError> {
+    verify_site(chain, known, now)
 }

@@ -139,7 +139,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn names_come_back_from_their_text(
+        fn names_round_trip_through_text(
             site: u32, id: u64, name in "[a-zA-Z0-9._-]{1,64}", tenant: u32,
             groups in words(), roles in words(), uids in ranges(), gids in ranges(), qos: u32, node: u32,
             life: u64,
@@ -154,13 +154,13 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_a_name_or_refused(text in "(weft://)?[0-9a-z/?=&,*.-]{0,60}") {
+        fn parsing_never_panics(text in "(weft://)?[0-9a-z/?=&,*.-]{0,60}") {
             let _ = text.parse::<Name>();
         }
     }
 
     #[test]
-    fn other_names_are_refused() {
+    fn malformed_names_are_rejected() {
         for bad in [
             "https://5/node/3/7",
             "weft://5/node/3",

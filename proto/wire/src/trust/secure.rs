@@ -19,94 +19,101 @@ use tokio::time::Sleep;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use weft_core::ids::{NodeId, PrincipalId};
 
-use super::crowd::{Crowd, Young};
+use super::handshakes::{PendingHandshake, PendingHandshakes};
 use super::keys::Trust;
 use super::names::Name;
-use super::places::{Place, Places};
-use super::verify::Distrust;
-use super::{Peer, Who, Whom};
+use super::permits::{Permit, Permits};
+use super::verify::VerifyError;
+use super::{ExpectedPeer, Peer, Who};
 use crate::link::{Accept, Dial, Link};
 
 /// A placeholder that is never checked: certificates identify Weft nodes and users, not hosts.
 const SERVER_NAME: &str = "weft.invalid";
 /// The maximum number of addresses whose last failure is remembered. Beyond it, the table is cleared.
-const REMEMBERED: usize = 1024;
+const MAX_LOGGED_FAILURES: usize = 1024;
 
 /// Opens connections over TLS.
 pub struct SecureDial {
     inner: Arc<dyn Dial>,
     trust: Trust,
-    doorman: Option<Arc<dyn Doorman>>,
+    observer: Option<Arc<dyn HandshakeObserver>>,
     /// The last failure logged for each address and expected node, to suppress repeats.
-    said: Mutex<BTreeMap<(String, Option<NodeId>), String>>,
+    last_failures: Mutex<BTreeMap<(String, Option<NodeId>), String>>,
 }
 
 impl SecureDial {
     /// Adds TLS to the connections that `inner` opens.
     pub fn new(inner: Arc<dyn Dial>, trust: Trust) -> SecureDial {
-        SecureDial { inner, trust, doorman: None, said: Mutex::default() }
+        SecureDial { inner, trust, observer: None, last_failures: Mutex::default() }
     }
 
     /// Sets an observer that is notified of servers that fail verification.
     #[must_use]
-    pub fn telling(self, doorman: Arc<dyn Doorman>) -> SecureDial {
-        SecureDial { doorman: Some(doorman), ..self }
+    pub fn with_observer(self, observer: Arc<dyn HandshakeObserver>) -> SecureDial {
+        SecureDial { observer: Some(observer), ..self }
     }
 
-    async fn connect(&self, addr: &str, whom: Whom) -> io::Result<Link> {
+    /// The former name of [`SecureDial::with_observer`].
+    #[deprecated(note = "use `with_observer`")]
+    #[must_use]
+    pub fn telling(self, observer: Arc<dyn HandshakeObserver>) -> SecureDial {
+        self.with_observer(observer)
+    }
+
+    async fn connect(&self, addr: &str, whom: ExpectedPeer) -> io::Result<Link> {
         let link = self.inner.dial(addr).await?;
         let state = self.trust.state();
         let server = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
-        let distrusted = |why: Distrust| io::Error::new(io::ErrorKind::PermissionDenied, why);
+        let distrusted = |why: VerifyError| io::Error::new(io::ErrorKind::PermissionDenied, why);
         let stream = TlsConnector::from(state.client.clone())
             .connect(server, link)
             .await
-            .map_err(|error| distrusted(explain(&error)))?;
+            .map_err(|error| distrusted(describe_client_error(&error)))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let name = self.trust.judge(&state, chain).map_err(distrusted)?;
+        let name = self.trust.verify_chain(&state, chain).map_err(distrusted)?;
         match (&name, whom) {
-            (Name::Node(node), Whom::Node(expected)) if node.replica.node != expected => {
-                Err(distrusted(Distrust::WrongNode { found: node.replica.node, expected }))
+            (Name::Node(node), ExpectedPeer::Node(expected)) if node.replica.node != expected => {
+                Err(distrusted(VerifyError::WrongNode { found: node.replica.node, expected }))
             }
-            (Name::User(_), _) => Err(distrusted(Distrust::NotANode { whom: name.short() })),
+            (Name::User(_), _) => Err(distrusted(VerifyError::NotANode { whom: name.short() })),
             (Name::Node(_), _) => Ok(Link::new(stream).with_peer(Peer { who: Who::Known(Arc::new(name)), from: None })),
         }
     }
 
-    fn note(&self, addr: &str, whom: Whom, failure: Option<&Distrust>) {
+    fn note(&self, addr: &str, whom: ExpectedPeer, failure: Option<&VerifyError>) {
         let place = match whom {
-            Whom::AnyNode => (addr.to_string(), None),
-            Whom::Node(node) => (addr.to_string(), Some(node)),
+            ExpectedPeer::AnyNode => (addr.to_string(), None),
+            ExpectedPeer::Node(node) => (addr.to_string(), Some(node)),
         };
-        let mut said = self.said.lock();
-        let Some(distrust) = failure else { return drop(said.remove(&place)) };
+        let mut last_failures = self.last_failures.lock();
+        let Some(distrust) = failure else { return drop(last_failures.remove(&place)) };
         let why = distrust.to_string();
-        if said.get(&place) == Some(&why) {
+        if last_failures.get(&place) == Some(&why) {
             return;
         }
         tracing::warn!(addr, why, "failed to establish a TLS connection");
-        if let Some(doorman) = self.doorman.as_ref().filter(|_| !matches!(distrust, Distrust::Handshake(_))) {
-            doorman.misled(addr, distrust);
+        if let Some(observer) = self.observer.as_ref().filter(|_| !matches!(distrust, VerifyError::Handshake(_))) {
+            observer.misled(addr, distrust);
         }
-        if said.len() >= REMEMBERED {
-            said.clear();
+        if last_failures.len() >= MAX_LOGGED_FAILURES {
+            last_failures.clear();
         }
-        said.insert(place, why);
+        last_failures.insert(place, why);
     }
 }
 
 #[async_trait::async_trait]
 impl Dial for SecureDial {
     async fn dial(&self, addr: &str) -> io::Result<Link> {
-        self.dial_to(addr, Whom::AnyNode).await
+        self.dial_to(addr, ExpectedPeer::AnyNode).await
     }
 
-    async fn dial_to(&self, addr: &str, whom: Whom) -> io::Result<Link> {
+    async fn dial_to(&self, addr: &str, whom: ExpectedPeer) -> io::Result<Link> {
         let result = self.connect(addr, whom).await;
         match &result {
             Ok(_) => self.note(addr, whom, None),
             // A failure to connect is not a verification failure.
-            Err(error) => match error.get_ref().and_then(|why| why.downcast_ref::<Distrust>()) {
+            Err(error) => match error.get_ref().and_then(|why| why.downcast_ref::<VerifyError>()) {
                 Some(distrust) => self.note(addr, whom, Some(distrust)),
                 None => self.note(addr, whom, None),
             },
@@ -120,33 +127,33 @@ impl Dial for SecureDial {
 }
 
 /// Describes a failed handshake from the client's side.
-fn explain(error: &io::Error) -> Distrust {
+fn describe_client_error(error: &io::Error) -> VerifyError {
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        return Distrust::Handshake("the peer closed the connection during the TLS handshake".into());
+        return VerifyError::Handshake("the peer closed the connection during the TLS handshake".into());
     }
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-        Some(rustls::Error::General(why)) => Distrust::Answers(why.clone()),
+        Some(rustls::Error::General(why)) => VerifyError::Answers(why.clone()),
         Some(rustls::Error::InvalidMessage(_)) => {
-            Distrust::Answers("the peer does not use TLS: is it a plaintext cluster (weft dev)?".into())
+            VerifyError::Answers("the peer does not use TLS: is it a plaintext cluster (weft dev)?".into())
         }
         Some(rustls::Error::PeerIncompatible(why)) => {
-            Distrust::Answers(format!("the peer's TLS configuration is incompatible: {why:?}"))
+            VerifyError::Answers(format!("the peer's TLS configuration is incompatible: {why:?}"))
         }
         Some(rustls::Error::AlertReceived(alert)) => {
-            Distrust::Handshake(format!("the peer refused the TLS handshake: {alert:?}"))
+            VerifyError::Handshake(format!("the peer refused the TLS handshake: {alert:?}"))
         }
-        _ => Distrust::Handshake(error.to_string()),
+        _ => VerifyError::Handshake(error.to_string()),
     }
 }
 
 /// An observer of rejected connections.
-pub trait Doorman: Send + Sync + 'static {
+pub trait HandshakeObserver: Send + Sync + 'static {
     /// A peer failed verification or did not complete the handshake.
-    fn refused(&self, from: Option<SocketAddr>, why: &Distrust);
+    fn refused(&self, from: Option<SocketAddr>, why: &VerifyError);
     /// A connection was shed because of a limit: either a new one, or a pending handshake.
     fn crowded(&self, from: Option<SocketAddr>);
     /// The server at a node's address failed verification. Called again only when the reason changes.
-    fn misled(&self, addr: &str, why: &Distrust);
+    fn misled(&self, addr: &str, why: &VerifyError);
 }
 
 /// Limits on the number of connections and on the time to authenticate.
@@ -158,7 +165,8 @@ pub struct Limits {
     pub users: usize,
     /// The maximum connections from one user.
     pub one_user: usize,
-    /// The maximum pending handshakes. Beyond it, one from the network with the most is aborted: see [`Crowd`].
+    /// The maximum pending handshakes. Beyond it, one from the network with the most is aborted: see
+    /// [`PendingHandshakes`].
     pub handshakes: usize,
     /// The handshake timeout.
     pub handshake: Duration,
@@ -188,45 +196,45 @@ pub fn secured(
     accept: Box<dyn Accept>,
     trust: Trust,
     limits: Limits,
-    doorman: Arc<dyn Doorman>,
+    observer: Arc<dyn HandshakeObserver>,
 ) -> impl Stream<Item = io::Result<Link>> {
     let (ready, links) = mpsc::channel(16);
-    let door = Arc::new(Door {
+    let listener = Arc::new(Listener {
         trust,
         limits,
-        doorman,
-        nodes: Places::new(limits.nodes, limits.nodes),
-        users: Places::new(limits.users, limits.one_user),
-        strangers: Places::new(limits.strangers, limits.strangers),
+        observer,
+        nodes: Permits::new(limits.nodes, limits.nodes),
+        users: Permits::new(limits.users, limits.one_user),
+        strangers: Permits::new(limits.strangers, limits.strangers),
         ready,
     });
-    let task = EndsWithStream(tokio::spawn(accept_all(accept, door)));
+    let task = AbortOnDrop(tokio::spawn(accept_all(accept, listener)));
     futures::stream::unfold((links, task), |(mut links, task)| async move {
         let link = links.recv().await?;
         Some((Ok(link), (links, task)))
     })
 }
 
-struct EndsWithStream(JoinHandle<()>);
+struct AbortOnDrop(JoinHandle<()>);
 
-impl Drop for EndsWithStream {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-struct Door {
+struct Listener {
     trust: Trust,
     limits: Limits,
-    doorman: Arc<dyn Doorman>,
-    nodes: Places<PrincipalId>,
-    users: Places<PrincipalId>,
-    strangers: Places<PrincipalId>,
+    observer: Arc<dyn HandshakeObserver>,
+    nodes: Permits<PrincipalId>,
+    users: Permits<PrincipalId>,
+    strangers: Permits<PrincipalId>,
     ready: mpsc::Sender<Link>,
 }
 
-async fn accept_all(mut accept: Box<dyn Accept>, door: Arc<Door>) {
-    let mut crowd = Crowd::new(door.limits.handshakes);
+async fn accept_all(mut accept: Box<dyn Accept>, listener: Arc<Listener>) {
+    let mut handshakes = PendingHandshakes::new(listener.limits.handshakes);
     loop {
         let link = match accept.accept().await {
             Ok(link) => link,
@@ -236,22 +244,22 @@ async fn accept_all(mut accept: Box<dyn Accept>, door: Arc<Door>) {
                 continue;
             }
         };
-        if crowd.is_full() {
+        if handshakes.is_full() {
             // Let new handshakes read their first message, so that they are not evicted as idle.
             tokio::task::yield_now().await;
         }
-        let (greeter, from, spoke) = (door.clone(), link.peer().from, Arc::new(AtomicBool::new(false)));
+        let (greeter, from, spoke) = (listener.clone(), link.peer().from, Arc::new(AtomicBool::new(false)));
         let told = spoke.clone();
-        let handshake = tokio::spawn(async move { greeter.greet(link, &told).await }).abort_handle();
-        if let Some(gone) = crowd.add(Young { handshake, from, spoke }) {
-            door.doorman.crowded(gone.from);
+        let handshake = tokio::spawn(async move { greeter.authenticate(link, &told).await }).abort_handle();
+        if let Some(gone) = handshakes.add(PendingHandshake { handshake, from, spoke }) {
+            listener.observer.crowded(gone.from);
         }
     }
 }
 
-impl Door {
+impl Listener {
     /// Authenticates a connection, and passes it on if the limits allow.
-    async fn greet(&self, link: Link, spoke: &AtomicBool) {
+    async fn authenticate(&self, link: Link, spoke: &AtomicBool) {
         let from = link.peer().from;
         let state = self.trust.state();
         let Some(server) = state.server.clone() else { return };
@@ -262,16 +270,18 @@ impl Door {
         };
         let stream = match tokio::time::timeout(self.limits.handshake, handshake).await {
             Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return self.doorman.refused(from, &Distrust::Handshake(explain_to_self(&error))),
+            Ok(Err(error)) => {
+                return self.observer.refused(from, &VerifyError::Handshake(describe_server_error(&error)));
+            }
             Err(_) => {
                 let why = format!("no TLS handshake within {} s", self.limits.handshake.as_secs());
-                return self.doorman.refused(from, &Distrust::Handshake(why));
+                return self.observer.refused(from, &VerifyError::Handshake(why));
             }
         };
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         // Nodes and unauthenticated peers have no per-peer limit.
         let all = PrincipalId(0);
-        let (who, place, end) = match self.trust.judge(&state, chain) {
+        let (who, place, end) = match self.trust.verify_chain(&state, chain) {
             Ok(name) => {
                 let place = match &name {
                     Name::Node(_) => self.nodes.take(all),
@@ -282,21 +292,21 @@ impl Door {
             }
             Err(why) => {
                 // A joining node has no certificate yet.
-                if why != Distrust::NoCertificate {
-                    self.doorman.refused(from, &why);
+                if why != VerifyError::NoCertificate {
+                    self.observer.refused(from, &why);
                 }
                 (Who::Nobody(Arc::new(why)), self.strangers.take(all), Some(self.limits.stranger))
             }
         };
-        let Some(place) = place else { return self.doorman.crowded(from) };
-        let guarded = Guarded { stream, _place: place, end: end.map(|end| Box::pin(tokio::time::sleep(end))) };
+        let Some(place) = place else { return self.observer.crowded(from) };
+        let guarded = Guarded { stream, _permit: place, end: end.map(|end| Box::pin(tokio::time::sleep(end))) };
         // The receiver is dropped only when the node is stopping.
         let _ = self.ready.send(Link::new(guarded).with_peer(Peer { who, from })).await;
     }
 }
 
 /// Describes a failed handshake from the server's side.
-fn explain_to_self(error: &io::Error) -> String {
+fn describe_server_error(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidMessage(_)) => "the peer does not use TLS".into(),
         Some(rustls::Error::AlertReceived(alert)) => format!("the peer does not trust this node: {alert:?}"),
@@ -309,7 +319,7 @@ fn explain_to_self(error: &io::Error) -> String {
 /// A stream that holds a connection permit, and optionally fails after a deadline.
 struct Guarded<S> {
     stream: S,
-    _place: Place<PrincipalId>,
+    _permit: Permit<PrincipalId>,
     end: Option<Pin<Box<Sleep>>>,
 }
 

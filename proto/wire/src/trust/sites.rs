@@ -13,29 +13,29 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, Error, ServerConfig};
 use weft_core::ids::SiteId;
 
-use super::keys::{Clocked, Held, Now, handshake, key, provider};
+use super::keys::{Clock, Identity, Now, handshake, key, provider};
 use super::names::{Name, NodeName};
-use super::verify::{Distrust, HasTheKey, Roots, judge, proves_its_key};
+use super::verify::{KeyPossessionVerifier, Roots, VerifyError, verify_chain, verify_signatures};
 
 /// The TLS configurations for connections between sites.
-pub struct BetweenSites {
+pub struct SiteTls {
     /// For outbound connections.
     pub client: ClientConfig,
     /// For inbound connections.
     pub server: ServerConfig,
 }
 
-impl BetweenSites {
+impl SiteTls {
     /// Creates configurations that present a node's identity and offer one ALPN protocol.
     ///
     /// # Errors
     /// The key does not match the certificate.
-    pub fn new(held: &Held, protocol: &[u8], now: Now) -> Result<BetweenSites, Distrust> {
-        let clock = Arc::new(Clocked(now));
+    pub fn new(held: &Identity, protocol: &[u8], now: Now) -> Result<SiteTls, VerifyError> {
+        let clock = Arc::new(Clock(now));
         // The cross-certificates let a peer that trusts only an earlier CA verify the chain.
         let all = std::iter::once(&held.certificate).chain(&held.crosses).chain(&held.authorities);
         let chain: Vec<_> = all.map(|der| CertificateDer::from(der.clone())).collect();
-        let proof = Arc::new(HasTheKey { provider: provider() });
+        let proof = Arc::new(KeyPossessionVerifier { provider: provider() });
         let mut client = ClientConfig::builder_with_details(provider(), clock.clone())
             .with_protocol_versions(&[&TLS13])
             .map_err(handshake)?
@@ -55,7 +55,7 @@ impl BetweenSites {
         server.alpn_protocols = vec![protocol.to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        Ok(BetweenSites { client, server })
+        Ok(SiteTls { client, server })
     }
 }
 
@@ -64,27 +64,27 @@ impl BetweenSites {
 ///
 /// # Errors
 /// The reason why verification failed.
-pub fn judge_site(
+pub fn verify_site(
     chain: &[CertificateDer<'_>],
     known: impl FnOnce(SiteId) -> Option<Vec<Bytes>>,
     now: u64,
-) -> Result<NodeName, Distrust> {
-    let own = chain.first().ok_or(Distrust::NoCertificate)?;
-    let parsed = webpki::EndEntityCert::try_from(own).map_err(|error| Distrust::Garbled(error.to_string()))?;
+) -> Result<NodeName, VerifyError> {
+    let own = chain.first().ok_or(VerifyError::NoCertificate)?;
+    let parsed = webpki::EndEntityCert::try_from(own).map_err(|error| VerifyError::Garbled(error.to_string()))?;
     // The name is still unverified; it only selects the CAs to verify against.
-    let says = parsed.valid_uri_names().find_map(|uri| uri.parse::<Name>().ok()).ok_or(Distrust::NoName)?;
+    let says = parsed.valid_uri_names().find_map(|uri| uri.parse::<Name>().ok()).ok_or(VerifyError::NoName)?;
     let site = says.site();
-    let roots = known(site).ok_or(Distrust::StrangeSite { site })?;
+    let roots = known(site).ok_or(VerifyError::StrangeSite { site })?;
     let roots = Roots::These(roots.iter().map(|der| CertificateDer::from(der.to_vec())).collect());
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(now));
-    match judge(chain, &roots, Some(site), &|_| false, now)? {
+    match verify_chain(chain, &roots, Some(site), &|_| false, now)? {
         Name::Node(node) => Ok(node),
-        user => Err(Distrust::NotANode { whom: user.short() }),
+        user => Err(VerifyError::NotANode { whom: user.short() }),
     }
 }
 
 /// As a server verifier it also checks only possession of the key.
-impl ServerCertVerifier for HasTheKey {
+impl ServerCertVerifier for KeyPossessionVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -96,5 +96,5 @@ impl ServerCertVerifier for HasTheKey {
         Ok(ServerCertVerified::assertion())
     }
 
-    proves_its_key!();
+    verify_signatures!();
 }

@@ -15,7 +15,7 @@ use super::names::Name;
 
 /// The reason why a peer failed verification.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Distrust {
+pub enum VerifyError {
     /// The peer presented no certificate.
     #[error(
         "no credential was presented, and this cluster requires one: pass a credential file with \
@@ -153,15 +153,15 @@ pub(super) enum Roots {
 ///
 /// # Errors
 /// The reason why verification failed.
-pub(super) fn judge(
+pub(super) fn verify_chain(
     chain: &[CertificateDer<'_>],
     roots: &Roots,
     site: Option<SiteId>,
     revoked: &dyn Fn(PrincipalId) -> bool,
     now: UnixTime,
-) -> Result<Name, Distrust> {
-    let (own, others) = chain.split_first().ok_or(Distrust::NoCertificate)?;
-    let certificate = webpki::EndEntityCert::try_from(own).map_err(|error| Distrust::Garbled(error.to_string()))?;
+) -> Result<Name, VerifyError> {
+    let (own, others) = chain.split_first().ok_or(VerifyError::NoCertificate)?;
+    let certificate = webpki::EndEntityCert::try_from(own).map_err(|error| VerifyError::Garbled(error.to_string()))?;
     // The name is still unverified; until then it is used only in error messages.
     let name = certificate.valid_uri_names().find_map(|uri| uri.parse::<Name>().ok());
     let named = match roots {
@@ -176,7 +176,7 @@ pub(super) fn judge(
         .into_iter()
         .map(|root| webpki::anchor_from_trusted_cert(root))
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| Distrust::Garbled(error.to_string()))?;
+        .map_err(|error| VerifyError::Garbled(error.to_string()))?;
     let usage = webpki::KeyUsage::client_auth();
     let checked =
         certificate.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &anchors, others, now, usage, None, None).map(drop);
@@ -185,33 +185,35 @@ pub(super) fn judge(
     match checked {
         Ok(()) => {}
         Err(webpki::Error::CertExpired { not_after, .. }) => {
-            return Err(Distrust::Expired { whom: whom(), ago_s: since(not_after) });
+            return Err(VerifyError::Expired { whom: whom(), ago_s: since(not_after) });
         }
         Err(webpki::Error::CertNotValidYet { not_before, .. }) => {
-            return Err(Distrust::NotYet { whom: whom(), in_s: since(not_before) });
+            return Err(VerifyError::NotYet { whom: whom(), in_s: since(not_before) });
         }
         Err(webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey) => {
             return Err(match certificate.issuer() == certificate.subject() {
-                true => Distrust::SelfSigned,
-                false => Distrust::WrongAuthority,
+                true => VerifyError::SelfSigned,
+                false => VerifyError::WrongAuthority,
             });
         }
-        Err(webpki::Error::CaUsedAsEndEntity) => return Err(Distrust::SelfSigned),
-        Err(error) => return Err(Distrust::Garbled(error.to_string())),
+        Err(webpki::Error::CaUsedAsEndEntity) => return Err(VerifyError::SelfSigned),
+        Err(error) => return Err(VerifyError::Garbled(error.to_string())),
     }
-    let name = name.ok_or(Distrust::NoName)?;
+    let name = name.ok_or(VerifyError::NoName)?;
     if let Some(expected) = site.filter(|site| *site != name.site()) {
-        return Err(Distrust::WrongSite { found: name.site(), expected });
+        return Err(VerifyError::WrongSite { found: name.site(), expected });
     }
     match &name {
-        Name::User(user) if revoked(user.principal.id) => Err(Distrust::Revoked { name: user.principal.name.clone() }),
+        Name::User(user) if revoked(user.principal.id) => {
+            Err(VerifyError::Revoked { name: user.principal.name.clone() })
+        }
         _ => Ok(name),
     }
 }
 
 /// Implements the methods that rustls's client and server verifiers share, which check that the peer has its
 /// certificate's key. The type must have a `provider` field.
-macro_rules! proves_its_key {
+macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -237,18 +239,18 @@ macro_rules! proves_its_key {
         }
     };
 }
-pub(super) use proves_its_key;
+pub(super) use verify_signatures;
 
 /// A server verifier that accepts only nodes of the cluster, before any request is sent. The full reason for a failure
 /// is kept in the rustls error.
 #[derive(Debug)]
-pub(super) struct NodesOnly {
+pub(super) struct NodeVerifier {
     pub(super) provider: Arc<CryptoProvider>,
     pub(super) roots: Roots,
     pub(super) site: Option<SiteId>,
 }
 
-impl ServerCertVerifier for NodesOnly {
+impl ServerCertVerifier for NodeVerifier {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,
@@ -258,25 +260,25 @@ impl ServerCertVerifier for NodesOnly {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let chain: Vec<_> = [own].into_iter().chain(others).cloned().collect();
-        let name = judge(&chain, &self.roots, self.site, &|_| false, now);
+        let name = verify_chain(&chain, &self.roots, self.site, &|_| false, now);
         let node = name.and_then(|name| match name {
             Name::Node(_) => Ok(()),
-            Name::User(_) => Err(Distrust::NotANode { whom: name.short() }),
+            Name::User(_) => Err(VerifyError::NotANode { whom: name.short() }),
         });
         node.map(|()| ServerCertVerified::assertion()).map_err(|why| Error::General(why.to_string()))
     }
 
-    proves_its_key!();
+    verify_signatures!();
 }
 
 /// A verifier that checks only that the peer has its certificate's key. The chain is verified right after the
 /// handshake, so that a rejected peer can be sent the reason as text.
 #[derive(Debug)]
-pub(super) struct HasTheKey {
+pub(super) struct KeyPossessionVerifier {
     pub(super) provider: Arc<CryptoProvider>,
 }
 
-impl ClientCertVerifier for HasTheKey {
+impl ClientCertVerifier for KeyPossessionVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -294,5 +296,5 @@ impl ClientCertVerifier for HasTheKey {
         Ok(ClientCertVerified::assertion())
     }
 
-    proves_its_key!();
+    verify_signatures!();
 }

@@ -8,34 +8,34 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::Look;
+use super::Round;
 use crate::ids::NodeId;
 use crate::limits::MOVES_PER_NODE;
 use crate::site::{Labels, MemberState, Node, Pg, PgMember};
 
 /// The numbers of member pairs that share a host, a rack and a zone. Lower is better.
-pub(super) type Close = (usize, usize, usize);
+pub(super) type Overlap = (usize, usize, usize);
 
 /// A server's number of placement groups, relative to its weight.
 pub(super) type Share = u64;
 
 /// Servers are weighted by disk size only if the sizes differ by more than this factor.
-const MUCH: u64 = 2;
+const WEIGHTING_RATIO: u64 = 2;
 
 /// The number of placement groups on each server, per replication factor.
 pub(super) struct Loads {
     held: BTreeMap<(u8, NodeId), u64>,
     weights: BTreeMap<NodeId, u64>,
     /// The number of placement groups that each server is backfilling.
-    pub(super) coming: BTreeMap<NodeId, usize>,
+    pub(super) backfills: BTreeMap<NodeId, usize>,
 }
 
 impl Loads {
-    pub(super) fn new(look: &Look<'_>, pgs: &[Pg]) -> Loads {
-        let mut loads = Loads { held: BTreeMap::new(), weights: weights(look), coming: BTreeMap::new() };
+    pub(super) fn new(round: &Round<'_>, pgs: &[Pg]) -> Loads {
+        let mut loads = Loads { held: BTreeMap::new(), weights: weights(round), backfills: BTreeMap::new() };
         for pg in pgs {
-            stay(look, pg).iter().for_each(|node| loads.add(pg.factor, *node));
-            copying(look, pg).for_each(|member| *loads.coming.entry(member.replica.node).or_default() += 1);
+            stay(round, pg).iter().for_each(|node| loads.add(pg.factor, *node));
+            backfilling(round, pg).for_each(|member| *loads.backfills.entry(member.replica.node).or_default() += 1);
         }
         loads
     }
@@ -57,13 +57,13 @@ impl Loads {
     }
 
     /// Chooses the members to keep, at most as many as the replication factor.
-    pub(super) fn choose(&mut self, look: &Look<'_>, pg: &Pg) -> Vec<NodeId> {
-        let mut kept = stay(look, pg);
+    pub(super) fn choose(&mut self, round: &Round<'_>, pg: &Pg) -> Vec<NodeId> {
+        let mut kept = stay(round, pg);
         let state = |node: NodeId| pg.members.iter().find(|member| member.replica.node == node).map(|m| m.state);
         while kept.len() > usize::from(pg.factor) {
-            let without = |node: NodeId| closeness(look, kept.iter().copied().filter(|other| *other != node));
+            let without = |node: NodeId| domain_overlap(round, kept.iter().copied().filter(|other| *other != node));
             let worst = kept.iter().copied().min_by_key(|node| {
-                let takes = state(*node).is_some_and(MemberState::is_live) && !look.refuses(*node);
+                let takes = state(*node).is_some_and(MemberState::is_live) && !round.refuses(*node);
                 let share = Reverse(self.share(pg.factor, *node, 0));
                 (takes, without(*node), share, state(*node) == Some(MemberState::Serving), Reverse(*node))
             });
@@ -75,18 +75,18 @@ impl Loads {
     }
 
     /// The best server to add to the members `kept`, if any.
-    pub(super) fn candidate(&self, look: &Look<'_>, pg: &Pg, kept: &[NodeId]) -> Option<NodeId> {
+    pub(super) fn candidate(&self, round: &Round<'_>, pg: &Pg, kept: &[NodeId]) -> Option<NodeId> {
         let is_member = |node: &Node| pg.members.iter().any(|member| member.replica.node == node.id);
-        let busy = |node: &Node| self.coming.get(&node.id).is_some_and(|coming| *coming >= MOVES_PER_NODE);
-        let free = |node: NodeId| look.report(node).map_or(0, |report| report.free_bytes);
+        let busy = |node: &Node| self.backfills.get(&node.id).is_some_and(|backfills| *backfills >= MOVES_PER_NODE);
+        let free = |node: NodeId| round.report(node).map_or(0, |report| report.free_bytes);
         // Move data off a full disk only to a server with ample free space, or the moves would never end.
-        let for_room = pg.members.iter().any(|member| look.is_full_for_long(member.replica.node));
-        let able = look.servers().filter(|node| !is_member(node) && (!for_room || look.is_roomy(node.id)));
+        let for_room = pg.members.iter().any(|member| round.is_full_for_long(member.replica.node));
+        let able = round.servers().filter(|node| !is_member(node) && (!for_room || round.has_ample_space(node.id)));
         let best = able.min_by_key(|node| {
-            let close = closeness(look, kept.iter().copied().chain([node.id]));
+            let close = domain_overlap(round, kept.iter().copied().chain([node.id]));
             // Better separation is worth waiting for. Among equals, prefer a server that can start now, then one whose
             // disk is not nearly full, whatever fills it.
-            let cramped = !look.is_roomy(node.id);
+            let cramped = !round.has_ample_space(node.id);
             (close, busy(node), cramped, self.share(pg.factor, node.id, 1), Reverse(free(node.id)), node.id)
         });
         best.filter(|node| !busy(node)).map(|node| node.id)
@@ -94,22 +94,22 @@ impl Loads {
 }
 
 /// The members that may stay: those that are not leaving, not due for replacement, and still useful.
-pub(super) fn stay(look: &Look<'_>, pg: &Pg) -> Vec<NodeId> {
+pub(super) fn stay(round: &Round<'_>, pg: &Pg) -> Vec<NodeId> {
     let staying = pg.members.iter().filter(|member| match member.state {
-        MemberState::Leaving => look.rests(member.replica),
+        MemberState::Leaving => round.is_briefly_closed(member.replica),
         // The node's new incarnation takes over its membership.
-        _ if look.is_lost(member.replica) => look.node(member.replica.node).is_some_and(|node| !node.draining),
-        MemberState::Away if look.is_silent(member.replica) => {
-            !look.must_go(member.replica) && look.ever_served(pg.id, member)
+        _ if round.is_lost(member.replica) => round.node(member.replica.node).is_some_and(|node| !node.draining),
+        MemberState::Away if round.is_silent(member.replica) => {
+            !round.needs_replacement(member.replica) && round.ever_served(pg.id, member)
         }
-        _ => !look.must_go(member.replica),
+        _ => !round.needs_replacement(member.replica),
     });
     staying.map(|member| member.replica.node).collect()
 }
 
 /// Counts the pairs of nodes that share each failure domain. An unknown label matches no other.
-pub(super) fn closeness(look: &Look<'_>, nodes: impl Iterator<Item = NodeId>) -> Close {
-    let labels: Vec<&Labels> = nodes.filter_map(|node| look.node(node)).map(|node| &node.labels).collect();
+pub(super) fn domain_overlap(round: &Round<'_>, nodes: impl Iterator<Item = NodeId>) -> Overlap {
+    let labels: Vec<&Labels> = nodes.filter_map(|node| round.node(node)).map(|node| &node.labels).collect();
     let mut close = (0, 0, 0);
     for (at, one) in labels.iter().enumerate() {
         for other in &labels[at + 1..] {
@@ -123,24 +123,24 @@ pub(super) fn closeness(look: &Look<'_>, nodes: impl Iterator<Item = NodeId>) ->
 }
 
 /// The servers' weights: equal, unless their disk sizes differ widely.
-fn weights(look: &Look<'_>) -> BTreeMap<NodeId, u64> {
-    let servers = look.nodes.iter().filter(|node| node.chunk);
+fn weights(round: &Round<'_>) -> BTreeMap<NodeId, u64> {
+    let servers = round.nodes.iter().filter(|node| node.chunk);
     let sizes: BTreeMap<NodeId, u64> =
-        servers.filter_map(|node| Some((node.id, look.report(node.id)?.total_bytes >> 30))).collect();
+        servers.filter_map(|node| Some((node.id, round.report(node.id)?.total_bytes >> 30))).collect();
     let (least, most) = (sizes.values().min().copied().unwrap_or(0), sizes.values().max().copied().unwrap_or(0));
-    if least == 0 || most <= MUCH * least { BTreeMap::new() } else { sizes }
+    if least == 0 || most <= WEIGHTING_RATIO * least { BTreeMap::new() } else { sizes }
 }
 
 /// The number of new members that are backfilling.
-pub(super) fn moving(look: &Look<'_>, pgs: &[Pg]) -> usize {
-    pgs.iter().map(|pg| copying(look, pg).filter(|member| !look.ever_served(pg.id, member)).count()).sum()
+pub(super) fn moving(round: &Round<'_>, pgs: &[Pg]) -> usize {
+    pgs.iter().map(|pg| backfilling(round, pg).filter(|member| !round.ever_served(pg.id, member)).count()).sum()
 }
 
 /// The members that are backfilling and can make progress. That excludes groups without a serving member to copy from,
 /// and members whose disks accept no chunks; other moves must not wait for those.
-pub(super) fn copying<'a>(look: &'a Look<'_>, pg: &'a Pg) -> impl Iterator<Item = &'a PgMember> {
-    let serves = |member: &PgMember| member.state == MemberState::Serving && !look.is_silent(member.replica);
+pub(super) fn backfilling<'a>(round: &'a Round<'_>, pg: &'a Pg) -> impl Iterator<Item = &'a PgMember> {
+    let serves = |member: &PgMember| member.state == MemberState::Serving && !round.is_silent(member.replica);
     let source = pg.members.iter().any(serves);
-    let copies = |member: &PgMember| member.state == MemberState::Behind && !look.refuses(member.replica.node);
+    let copies = |member: &PgMember| member.state == MemberState::Behind && !round.refuses(member.replica.node);
     pg.members.iter().filter(move |member| source && copies(member))
 }

@@ -46,7 +46,7 @@ pub fn remaining(map: &SiteMap, id: NodeId) -> Remaining {
             let why = format!(
                 "{waiting} placement groups have {factor} copies: {factor} other chunk nodes with free space \
                  are needed, {}",
-                there_are(others.iter().copied().filter(|node| node.chunk), takes_chunks)
+                describe_eligible(others.iter().copied().filter(|node| node.chunk), takes_chunks)
             );
             stalls.push(why);
         }
@@ -67,7 +67,7 @@ pub fn remaining(map: &SiteMap, id: NodeId) -> Remaining {
     if staying > 0 {
         stalls.push(format!(
             "{staying} metadata groups have {wanted} replicas: {wanted} other metadata nodes are needed, {}",
-            there_are(others.iter().copied().filter(|node| node.meta), takes_replicas)
+            describe_eligible(others.iter().copied().filter(|node| node.meta), takes_replicas)
         ));
     }
     let groups = replicated.iter().map(|group| group.id).collect();
@@ -79,7 +79,7 @@ fn holds(group: &Group, node: NodeId) -> bool {
 }
 
 /// Describes how many of `nodes` are eligible, and why the others are not.
-fn there_are<'a>(nodes: impl Iterator<Item = &'a Node>, able: impl Fn(&Node) -> bool) -> String {
+fn describe_eligible<'a>(nodes: impl Iterator<Item = &'a Node>, able: impl Fn(&Node) -> bool) -> String {
     let (able, others): (Vec<&Node>, Vec<&Node>) = nodes.partition(|node| able(node));
     let mut text = format!("{} available", able.len());
     for node in others {

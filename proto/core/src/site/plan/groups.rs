@@ -7,13 +7,13 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::Look;
+use super::Round;
 use crate::ids::{NodeId, ReplicaId};
 use crate::limits::MAX_VOTERS;
 use crate::site::{Group, Node, NodeStatus, SiteCommand};
 
 /// A drain never shrinks a group below this many replicas.
-const FEWEST: usize = 3;
+const MIN_DRAIN_REPLICAS: usize = 3;
 
 /// The desired number of voters: odd, since an even number tolerates no more failures, except that two nodes give two.
 fn voters(meta_nodes: usize) -> usize {
@@ -27,40 +27,40 @@ fn voters(meta_nodes: usize) -> usize {
 pub(super) fn wanted(nodes: &[Node]) -> usize {
     let meta = nodes.iter().filter(|node| node.meta).count();
     let staying = nodes.iter().filter(|node| node.meta && !node.draining).count();
-    if staying >= FEWEST { voters(staying) } else { voters(meta).min(FEWEST) }
+    if staying >= MIN_DRAIN_REPLICAS { voters(staying) } else { voters(meta).min(MIN_DRAIN_REPLICAS) }
 }
 
 /// Whether a node is eligible for new replicas.
-fn takes_replicas(look: &Look<'_>, node: &Node) -> bool {
-    look.is_alive(node.id)
-        && !look.is_mute(node.id)
+fn takes_replicas(round: &Round<'_>, node: &Node) -> bool {
+    round.is_alive(node.id)
+        && !round.is_log_failed(node.id)
         && !node.draining
         && !matches!(node.status, NodeStatus::Failed | NodeStatus::Packed)
 }
 
 /// Whether a replica is due for replacement.
-fn must_go(look: &Look<'_>, replica: ReplicaId) -> bool {
-    look.must_go_meta(replica) || look.is_mute_for_long(replica.node)
+fn needs_replacement(round: &Round<'_>, replica: ReplicaId) -> bool {
+    round.needs_replacement_meta(replica) || round.is_log_failed_for_long(replica.node)
 }
 
 /// The commands that change the groups' replicas. A node keeps its replicas while it is down, unless it lost them by
 /// reinitialising its data directory or discarding a corrupt log. A node that is draining or has been down or failed
 /// for too long is replaced if another node is eligible.
-pub(super) fn plan(look: &Look<'_>) -> Vec<SiteCommand> {
-    let meta: Vec<&Node> = look.nodes.iter().filter(|node| node.meta).collect();
-    let wanted = wanted(&look.nodes);
+pub(super) fn plan(round: &Round<'_>) -> Vec<SiteCommand> {
+    let meta: Vec<&Node> = round.nodes.iter().filter(|node| node.meta).collect();
+    let wanted = wanted(&round.nodes);
     let mut held: BTreeMap<NodeId, usize> = BTreeMap::new();
-    let all = look.map.groups.iter().flat_map(|group| &group.replicas);
+    let all = round.map.groups.iter().flat_map(|group| &group.replicas);
     all.for_each(|replica| *held.entry(replica.node).or_default() += 1);
     let mut commands = Vec::new();
-    for Group { id, replicas: before } in &look.map.groups {
+    for Group { id, replicas: before } in &round.map.groups {
         let mut replicas: Vec<ReplicaId> =
-            before.iter().filter(|replica| !look.is_lost_meta(**replica)).copied().collect();
+            before.iter().filter(|replica| !round.is_lost_meta(**replica)).copied().collect();
         // Replace replicas on nodes that are not alive first.
-        let goes = replicas.iter().copied().filter(|replica| must_go(look, *replica));
-        let goes = goes.min_by_key(|replica| (look.is_alive(replica.node), *replica));
+        let goes = replicas.iter().copied().filter(|replica| needs_replacement(round, *replica));
+        let goes = goes.min_by_key(|replica| (round.is_alive(replica.node), *replica));
         let mut next = |replicas: &[ReplicaId]| {
-            let free = |node: &&&Node| takes_replicas(look, node) && !replicas.iter().any(|held| held.node == node.id);
+            let free = |node: &&&Node| takes_replicas(round, node) && !replicas.iter().any(|held| held.node == node.id);
             let next = meta.iter().filter(free).min_by_key(|node| (held.get(&node.id).copied().unwrap_or(0), node.id));
             let next = next?.meta_replica();
             *held.entry(next.node).or_default() += 1;
@@ -85,24 +85,25 @@ pub(super) fn plan(look: &Look<'_>) -> Vec<SiteCommand> {
         }
     }
     if commands.is_empty() {
-        commands.extend(spread(look, &meta, wanted, &held));
+        commands.extend(rebalance(round, &meta, wanted, &held));
     }
     commands
 }
 
 /// Moves one replica from a more loaded node to one that is still no more loaded afterwards. The cluster group moves
 /// last, because every node and client uses it.
-fn spread(look: &Look<'_>, meta: &[&Node], wanted: usize, held: &BTreeMap<NodeId, usize>) -> Option<SiteCommand> {
-    let groups = &look.map.groups;
-    let is_there =
-        |replica: &ReplicaId| look.is_alive(replica.node) && !look.is_lost_meta(*replica) && !must_go(look, *replica);
+fn rebalance(round: &Round<'_>, meta: &[&Node], wanted: usize, held: &BTreeMap<NodeId, usize>) -> Option<SiteCommand> {
+    let groups = &round.map.groups;
+    let is_there = |replica: &ReplicaId| {
+        round.is_alive(replica.node) && !round.is_lost_meta(*replica) && !needs_replacement(round, *replica)
+    };
     if groups.iter().any(|group| group.replicas.len() != wanted || !group.replicas.iter().all(is_there)) {
         return None;
     }
     let count = |node: NodeId| held.get(&node).copied().unwrap_or(0);
     let mut sources: Vec<NodeId> = meta.iter().map(|node| node.id).collect();
     sources.sort_by_key(|node| (Reverse(count(*node)), *node));
-    let mut targets: Vec<&Node> = meta.iter().copied().filter(|node| takes_replicas(look, node)).collect();
+    let mut targets: Vec<&Node> = meta.iter().copied().filter(|node| takes_replicas(round, node)).collect();
     targets.sort_by_key(|node| (count(node.id), node.id));
     for from in sources {
         for to in targets.iter().take_while(|to| count(to.id) + 1 < count(from)) {

@@ -2,7 +2,7 @@
 //!
 //! **Removal.** A member that is surplus or due for replacement is removed only while the other serving members provide
 //! the full replication factor. A member that is down is removed directly. One that is up is first marked as leaving,
-//! and removed once it reports that it has adopted that epoch: see [`crate::site::right`].
+//! and removed once it reports that it has adopted that epoch: see [`crate::site::fencing`].
 //!
 //! **Full or failed disks.** A write is acknowledged once every live member has it, so one such disk would block the
 //! group. That member is marked as leaving as soon as enough others serve to acknowledge writes, but it stays in the
@@ -18,29 +18,29 @@
 //! chunks. If none is complete the group is left unchanged, so that an operator notices and restores a former serving
 //! member.
 
-use super::Look;
+use super::Round;
 use crate::ids::NodeId;
-use crate::site::{MemberState, Pg, PgMember, PgPast, fewest};
+use crate::site::{MemberState, Pg, PgMember, PgPast, min_write_copies};
 
 /// Advances the members' states by one step. `kept` are the members that should remain in the end.
-pub(super) fn step(look: &Look<'_>, pg: &mut Pg, kept: &[NodeId]) {
-    revive(look, pg);
-    let serves_on = |member: &PgMember| member.state == MemberState::Serving && !look.is_silent(member.replica);
+pub(super) fn step(round: &Round<'_>, pg: &mut Pg, kept: &[NodeId]) {
+    revive(round, pg);
+    let serves_on = |member: &PgMember| member.state == MemberState::Serving && !round.is_silent(member.replica);
     let some_serve_on = pg.members.iter().any(serves_on);
     let key = (pg.id, pg.epoch);
     let is_done =
-        |member: &PgMember| look.report(member.replica.node).is_some_and(|report| report.complete.contains(&key));
+        |member: &PgMember| round.report(member.replica.node).is_some_and(|report| report.complete.contains(&key));
     for member in &mut pg.members {
-        if look.is_lost(member.replica) {
+        if round.is_lost(member.replica) {
             // The node's new incarnation starts empty, provided that other members still have the data.
             if some_serve_on {
-                let anew = look.node(member.replica.node).filter(|node| kept.contains(&node.id));
+                let anew = round.node(member.replica.node).filter(|node| kept.contains(&node.id));
                 member.replica = anew.map_or(member.replica, |node| node.replica());
                 member.state = MemberState::Away;
             }
             continue;
         }
-        let silent = look.is_silent(member.replica);
+        let silent = round.is_silent(member.replica);
         member.state = match member.state {
             MemberState::Serving if silent && some_serve_on => MemberState::Away,
             MemberState::Behind if silent => MemberState::Away,
@@ -48,7 +48,7 @@ pub(super) fn step(look: &Look<'_>, pg: &mut Pg, kept: &[NodeId]) {
             same => same,
         };
     }
-    let refuses = |member: &PgMember| !look.is_lost(member.replica) && look.refuses(member.replica.node);
+    let refuses = |member: &PgMember| !round.is_lost(member.replica) && round.refuses(member.replica.node);
     let copies = usize::from(pg.factor);
     // Whether the group has all its copies without this member.
     let spares = |member: &PgMember| kept.iter().filter(|node| **node != member.replica.node).count() >= copies;
@@ -57,23 +57,23 @@ pub(super) fn step(look: &Look<'_>, pg: &mut Pg, kept: &[NodeId]) {
     let replaced = kept.len() >= copies;
     let id = pg.id;
     pg.members.retain_mut(|member| {
-        let alive = look.is_alive(member.replica.node) && !look.is_lost(member.replica);
+        let alive = round.is_alive(member.replica.node) && !round.is_lost(member.replica);
         match member.state {
             MemberState::Away if stays(member) || !(replaced || enough) => {
-                let gone = look.is_lost(member.replica);
-                let useless = gone || (look.is_silent(member.replica) && !look.ever_served(id, member));
+                let gone = round.is_lost(member.replica);
+                let useless = gone || (round.is_silent(member.replica) && !round.ever_served(id, member));
                 if alive {
                     member.state = if refuses(member) { MemberState::Leaving } else { MemberState::Behind };
                 }
                 !(useless && some_serve_on)
             }
             MemberState::Away => {
-                let useless = look.is_lost(member.replica) || !look.ever_served(id, member);
+                let useless = round.is_lost(member.replica) || !round.ever_served(id, member);
                 !(enough || (useless && some_serve_on))
             }
-            MemberState::Leaving if enough => !(look.is_silent(member.replica) || is_done(member)),
+            MemberState::Leaving if enough => !(round.is_silent(member.replica) || is_done(member)),
             // The member is needed after all, because it has no replacement.
-            MemberState::Leaving if look.is_silent(member.replica) => {
+            MemberState::Leaving if round.is_silent(member.replica) => {
                 member.state = MemberState::Away;
                 true
             }
@@ -93,36 +93,36 @@ pub(super) fn step(look: &Look<'_>, pg: &mut Pg, kept: &[NodeId]) {
         }
     });
     // This comes last, so that a member newly marked as leaving is not mistaken for one that has adopted that state.
-    if enough_take(look, pg) {
+    if enough_writable(round, pg) {
         let resting = pg.members.iter_mut().filter(|member| member.state.is_live() && refuses(member));
         resting.for_each(|member| member.state = MemberState::Leaving);
     }
 }
 
 /// Whether enough serving members accept chunks to acknowledge writes without the others.
-fn enough_take(look: &Look<'_>, pg: &Pg) -> bool {
+fn enough_writable(round: &Round<'_>, pg: &Pg) -> bool {
     let takes = |member: &&PgMember| {
         member.state == MemberState::Serving
-            && !look.is_silent(member.replica)
-            && look.node(member.replica.node).is_some_and(|node| !node.status.is_closed())
+            && !round.is_silent(member.replica)
+            && round.node(member.replica.node).is_some_and(|node| !node.status.is_closed())
     };
-    pg.members.iter().filter(takes).count() >= fewest(pg.factor)
+    pg.members.iter().filter(takes).count() >= min_write_copies(pg.factor)
 }
 
-fn revive(look: &Look<'_>, pg: &mut Pg) {
-    let serves = |member: &PgMember| member.state == MemberState::Serving && !look.is_lost(member.replica);
+fn revive(round: &Round<'_>, pg: &mut Pg) {
+    let serves = |member: &PgMember| member.state == MemberState::Serving && !round.is_lost(member.replica);
     if pg.members.iter().any(serves) {
         return;
     }
-    let Some(past) = look.map.pasts.iter().find(|past| past.pg == pg.id) else { return };
+    let Some(past) = round.map.pasts.iter().find(|past| past.pg == pg.id) else { return };
     for member in &mut pg.members {
-        if lacks_nothing(past, member) && !look.is_lost(member.replica) && look.is_alive(member.replica.node) {
+        if is_complete(past, member) && !round.is_lost(member.replica) && round.is_alive(member.replica.node) {
             member.state = MemberState::Serving;
         }
     }
 }
 
 /// Whether a member has every chunk that was ever acknowledged.
-pub(in crate::site) fn lacks_nothing(past: &PgPast, member: &PgMember) -> bool {
+pub(in crate::site) fn is_complete(past: &PgPast, member: &PgMember) -> bool {
     past.served(member.replica).is_some_and(|served| served >= past.took)
 }

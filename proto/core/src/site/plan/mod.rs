@@ -7,15 +7,15 @@
 //! is a member whose disk accepts no chunks, which is marked as soon as the rest can acknowledge writes without it.
 //!
 //! `groups` places metadata replicas. For chunks, `members` advances the states of existing members, `repair` adds
-//! missing ones, and `spread` rebalances; `choice` has their selection rules. `drain` reports the progress of a node's
-//! drain.
+//! missing ones, and `rebalance` evens out load; `choice` has their selection rules. `drain` reports the progress of a
+//! node's drain.
 
 mod choice;
 pub mod drain;
 mod groups;
 mod members;
+mod rebalance;
 mod repair;
-mod spread;
 
 #[cfg(test)]
 mod tests;
@@ -23,19 +23,19 @@ mod tests;
 use std::collections::BTreeMap;
 
 use self::choice::Loads;
-pub(super) use self::members::lacks_nothing;
-use super::{MemberState, Node, NodeStatus, Pg, PgMember, SiteCommand, SiteMap, fewest};
+pub(super) use self::members::is_complete;
+use super::{MemberState, Node, NodeStatus, Pg, PgMember, SiteCommand, SiteMap, min_write_copies};
 use crate::ids::{NodeId, PgEpoch, PgId, ReplicaId};
 use crate::limits::MAX_REPLICATION;
 
 /// The maximum number of placement groups in one command, well below the record limit of an entry.
-const PGS_IN_ONE: usize = 256;
-/// A server has space for more placement groups while at least `1 / ROOMY` of its disk is free.
-const ROOMY: u64 = 8;
+const MAX_PGS_PER_COMMAND: usize = 256;
+/// A server has space for more placement groups while at least `1 / MIN_FREE_DIVISOR` of its disk is free.
+const MIN_FREE_DIVISOR: u64 = 8;
 
 /// The nodes' liveness as the cluster group's leader observes it. It comes from heartbeats and is never stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct Liveness {
     /// The liveness of each node. A missing node counts as [`Presence::Unsure`].
     pub nodes: BTreeMap<NodeId, Presence>,
     /// The milliseconds without a heartbeat after which a node's replicas are replaced.
@@ -79,9 +79,9 @@ pub struct Report {
 }
 
 /// The commands to propose, in order.
-pub fn plan(map: &SiteMap, seen: &Seen) -> Vec<SiteCommand> {
-    let roomy = map.nodes.iter().filter(|node| node.chunk && !node.draining && has_room(node, seen)).count();
-    let spare = roomy >= fewest(MAX_REPLICATION);
+pub fn plan(map: &SiteMap, seen: &Liveness) -> Vec<SiteCommand> {
+    let roomy = map.nodes.iter().filter(|node| node.chunk && !node.draining && has_space(node, seen)).count();
+    let spare = roomy >= min_write_copies(MAX_REPLICATION);
     let nodes = map.nodes.iter().map(|node| Node { status: status(node, seen, spare), ..node.clone() });
     let nodes: Vec<Node> = nodes.collect();
     let changes: Vec<_> = nodes
@@ -94,42 +94,42 @@ pub fn plan(map: &SiteMap, seen: &Seen) -> Vec<SiteCommand> {
     if !changes.is_empty() {
         commands.push(SiteCommand::NodeStatus { changes });
     }
-    let look = Look { map, nodes, seen };
-    commands.extend(groups::plan(&look));
-    commands.extend(placement(&look).chunks(PGS_IN_ONE).map(|pgs| SiteCommand::SetPgs { pgs: pgs.to_vec() }));
+    let round = Round { map, nodes, seen };
+    commands.extend(groups::plan(&round));
+    commands.extend(placement(&round).chunks(MAX_PGS_PER_COMMAND).map(|pgs| SiteCommand::SetPgs { pgs: pgs.to_vec() }));
     commands
 }
 
 /// The placement groups that change, each with its next epoch.
-fn placement(look: &Look<'_>) -> Vec<Pg> {
-    let mut pgs = look.map.pgs.clone();
-    let mut loads = Loads::new(look, &pgs);
+fn placement(round: &Round<'_>) -> Vec<Pg> {
+    let mut pgs = round.map.pgs.clone();
+    let mut loads = Loads::new(round, &pgs);
     // Groups without a serving member may keep surplus members indefinitely. Subtract those from the loads first.
     // Otherwise a server would look heavily loaded when choosing a member to remove and lightly loaded when choosing
     // one to add, and the same move would be made and undone forever.
     let served = |pg: &Pg| {
-        pg.members.iter().any(|member| member.state == MemberState::Serving && !look.is_silent(member.replica))
+        pg.members.iter().any(|member| member.state == MemberState::Serving && !round.is_silent(member.replica))
     };
     let (waiting, others): (Vec<usize>, Vec<usize>) = (0..pgs.len()).partition(|at| !served(&pgs[*at]));
     for at in waiting.into_iter().chain(others) {
-        let kept = loads.choose(look, &pgs[at]);
-        members::step(look, &mut pgs[at], &kept);
+        let kept = loads.choose(round, &pgs[at]);
+        members::step(round, &mut pgs[at], &kept);
     }
-    repair::add_members(look, &mut pgs, &mut loads);
-    spread::move_some(look, &mut pgs, &mut loads);
-    let made = spread::new_pgs(look, &pgs, &mut loads);
-    let changed = pgs.into_iter().zip(&look.map.pgs).filter(|(now, was)| now.members != was.members);
+    repair::add_members(round, &mut pgs, &mut loads);
+    rebalance::start_moves(round, &mut pgs, &mut loads);
+    let made = rebalance::new_pgs(round, &pgs, &mut loads);
+    let changed = pgs.into_iter().zip(&round.map.pgs).filter(|(now, was)| now.members != was.members);
     changed.map(|(now, was)| Pg { epoch: PgEpoch(was.epoch.0 + 1), ..now }).chain(made).collect()
 }
 
 /// Whether a server is alive and has not been full recently.
-fn has_room(node: &Node, seen: &Seen) -> bool {
+fn has_space(node: &Node, seen: &Liveness) -> bool {
     matches!(seen.nodes.get(&node.id), Some(Presence::Alive(report)) if !report.full && report.cramped_ms == 0)
 }
 
 /// A node's new status, with hysteresis: a full node stays full while it is low on space, because backfilling would
 /// fill it again. That applies only while enough other nodes have space (`spare`).
-fn status(node: &Node, seen: &Seen, spare: bool) -> NodeStatus {
+fn status(node: &Node, seen: &Liveness, spare: bool) -> NodeStatus {
     let was_full = matches!(node.status, NodeStatus::Full | NodeStatus::Packed);
     match seen.nodes.get(&node.id) {
         Some(Presence::Alive(report)) if report.failed && node.chunk => NodeStatus::Failed,
@@ -143,13 +143,13 @@ fn status(node: &Node, seen: &Seen, spare: bool) -> NodeStatus {
 }
 
 /// The input of one planning round, with each node's status already updated.
-struct Look<'a> {
+struct Round<'a> {
     map: &'a SiteMap,
     nodes: Vec<Node>,
-    seen: &'a Seen,
+    seen: &'a Liveness,
 }
 
-impl Look<'_> {
+impl Round<'_> {
     fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.iter().find(|node| node.id == id)
     }
@@ -171,7 +171,7 @@ impl Look<'_> {
         !self.nodes.iter().any(|node| node.replica() == replica)
     }
 
-    /// [`Look::is_lost`] for a metadata replica, which is also lost if its node discarded its Raft log.
+    /// [`Round::is_lost`] for a metadata replica, which is also lost if its node discarded its Raft log.
     fn is_lost_meta(&self, replica: ReplicaId) -> bool {
         !self.nodes.iter().any(|node| node.meta_replica() == replica)
     }
@@ -182,12 +182,12 @@ impl Look<'_> {
 
     /// Whether a chunk replica is due for replacement: it is lost, or its node is draining or has been down, failed or
     /// full for too long.
-    fn must_go(&self, replica: ReplicaId) -> bool {
-        self.is_lost(replica) || self.must_go_meta(replica) || self.is_full_for_long(replica.node)
+    fn needs_replacement(&self, replica: ReplicaId) -> bool {
+        self.is_lost(replica) || self.needs_replacement_meta(replica) || self.is_full_for_long(replica.node)
     }
 
-    /// [`Look::must_go`] for a metadata replica that is not lost.
-    fn must_go_meta(&self, replica: ReplicaId) -> bool {
+    /// [`Round::needs_replacement`] for a metadata replica that is not lost.
+    fn needs_replacement_meta(&self, replica: ReplicaId) -> bool {
         let given_up = match self.seen.nodes.get(&replica.node) {
             Some(Presence::Silent { for_ms }) => *for_ms >= self.seen.repair_after_ms,
             Some(Presence::Alive(report)) => report.failed && report.cramped_ms >= self.seen.repair_after_ms,
@@ -197,14 +197,15 @@ impl Look<'_> {
     }
 
     /// Whether a live node's Raft log is unwritable, so that it cannot host metadata now.
-    fn is_mute(&self, id: NodeId) -> bool {
+    fn is_log_failed(&self, id: NodeId) -> bool {
         self.report(id).is_some_and(|report| report.log_failed_ms > 0)
     }
 
-    /// Whether [`Look::is_mute`] has held long enough to replace the node's metadata replicas, regardless of its
+    /// Whether [`Round::is_log_failed`] has held long enough to replace the node's metadata replicas, regardless of its
     /// chunks.
-    fn is_mute_for_long(&self, id: NodeId) -> bool {
-        self.is_mute(id) && self.report(id).is_some_and(|report| report.log_failed_ms >= self.seen.repair_after_ms)
+    fn is_log_failed_for_long(&self, id: NodeId) -> bool {
+        self.is_log_failed(id)
+            && self.report(id).is_some_and(|report| report.log_failed_ms >= self.seen.repair_after_ms)
     }
 
     /// Whether a server is alive but accepts no chunks.
@@ -220,14 +221,15 @@ impl Look<'_> {
 
     /// Whether a server has only recently stopped accepting chunks, and so keeps its membership while marked as
     /// leaving.
-    fn rests(&self, replica: ReplicaId) -> bool {
+    fn is_briefly_closed(&self, replica: ReplicaId) -> bool {
         let soon = |report: &Report| report.cramped_ms < self.seen.repair_after_ms;
-        !self.must_go(replica) && self.refuses(replica.node) && self.report(replica.node).is_some_and(soon)
+        !self.needs_replacement(replica) && self.refuses(replica.node) && self.report(replica.node).is_some_and(soon)
     }
 
     /// Whether a server has space for more placement groups. True unless it reports otherwise.
-    fn is_roomy(&self, id: NodeId) -> bool {
-        let roomy = |report: &Report| report.cramped_ms == 0 && report.free_bytes >= report.total_bytes / ROOMY;
+    fn has_ample_space(&self, id: NodeId) -> bool {
+        let roomy =
+            |report: &Report| report.cramped_ms == 0 && report.free_bytes >= report.total_bytes / MIN_FREE_DIVISOR;
         self.report(id).is_none_or(roomy)
     }
 
@@ -246,3 +248,7 @@ impl Look<'_> {
         past.is_some_and(|past| past.served(member.replica).is_some())
     }
 }
+
+/// The former name of [`Liveness`].
+#[deprecated(note = "use `Liveness`")]
+pub type Seen = Liveness;

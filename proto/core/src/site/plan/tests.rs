@@ -1,6 +1,6 @@
 use super::*;
 use crate::ids::{GroupId, Incarnation};
-use crate::limits::{MOVES_PER_SITE, PGS_PER_FACTOR, SPREADS_AT_ONCE};
+use crate::limits::{MAX_REBALANCE_MOVES, MOVES_PER_SITE, PGS_PER_FACTOR};
 use crate::refusal::Refusal;
 use crate::site::{Group, MemberState, PgPast};
 
@@ -20,12 +20,12 @@ fn site(nodes: u32) -> SiteMap {
     SiteMap { version: 1, nodes: (1..=nodes).map(node).collect(), groups, ..SiteMap::default() }
 }
 
-fn seen(nodes: &[(u32, Presence)]) -> Seen {
+fn seen(nodes: &[(u32, Presence)]) -> Liveness {
     let nodes = nodes.iter().map(|(id, presence)| (NodeId(*id), presence.clone())).collect();
-    Seen { nodes, repair_after_ms: 1000 }
+    Liveness { nodes, repair_after_ms: 1000 }
 }
 
-fn all_alive(nodes: u32) -> Seen {
+fn all_alive(nodes: u32) -> Liveness {
     seen(&(1..=nodes).map(|id| (id, alive())).collect::<Vec<_>>())
 }
 
@@ -38,7 +38,7 @@ fn silent(for_ms: u64) -> Presence {
 }
 
 /// Applies commands to the map, as far as the planner needs.
-fn carry_out(map: &mut SiteMap, commands: Vec<SiteCommand>) {
+fn apply_commands(map: &mut SiteMap, commands: Vec<SiteCommand>) {
     for command in commands {
         match command {
             SiteCommand::NodeStatus { changes } => changes.into_iter().for_each(|(id, status)| {
@@ -74,7 +74,7 @@ fn set_pg(map: &mut SiteMap, pg: Pg) {
 }
 
 /// `seen`, with every live server reporting that it has finished backfilling and adopted every epoch.
-fn done(map: &SiteMap, seen: &Seen) -> Seen {
+fn done(map: &SiteMap, seen: &Liveness) -> Liveness {
     let complete: Vec<_> = map.pgs.iter().map(|pg| (pg.id, pg.epoch)).collect();
     let mut seen = seen.clone();
     for presence in seen.nodes.values_mut() {
@@ -86,22 +86,22 @@ fn done(map: &SiteMap, seen: &Seen) -> Seen {
 }
 
 /// Plans and applies until nothing is left to plan, with servers that make no progress.
-fn settle(map: &mut SiteMap, seen: &Seen) {
+fn settle(map: &mut SiteMap, seen: &Liveness) {
     for _ in 0..4 {
         let commands = plan(map, seen);
-        carry_out(map, commands);
+        apply_commands(map, commands);
     }
     assert_eq!(plan(map, seen), vec![], "nothing is left to plan after applying the plan");
 }
 
 /// Plans and applies until the planner converges, with servers that backfill and leave instantly.
-fn come_to_rest(map: &mut SiteMap, seen: &Seen) {
+fn converge(map: &mut SiteMap, seen: &Liveness) {
     for _ in 0..200 {
         let commands = plan(map, &done(map, seen));
         if commands.is_empty() {
             return;
         }
-        carry_out(map, commands);
+        apply_commands(map, commands);
     }
     panic!("the planner does not converge: {:?}", plan(map, &done(map, seen)));
 }
@@ -117,7 +117,7 @@ fn held(map: &SiteMap, node: u32) -> usize {
 }
 
 #[test]
-fn groups_get_an_odd_number_of_voters_and_factors_their_placement_groups() {
+fn groups_get_an_odd_number_of_voters_and_each_factor_gets_placement_groups() {
     for (nodes, voters, factors) in [(1, 1, 1), (2, 2, 2), (3, 3, 3), (4, 3, 3), (7, 5, 3)] {
         let mut map = site(nodes);
         settle(&mut map, &all_alive(nodes));
@@ -143,9 +143,9 @@ fn a_node_that_joins_gets_its_share_a_few_at_a_time() {
     settle(&mut map, &all_alive(3));
     map.nodes.push(node(4));
     let first = plan(&map, &all_alive(4));
-    carry_out(&mut map, first);
-    assert_eq!(held(&map, 4), SPREADS_AT_ONCE);
-    come_to_rest(&mut map, &all_alive(4));
+    apply_commands(&mut map, first);
+    assert_eq!(held(&map, 4), MAX_REBALANCE_MOVES);
+    converge(&mut map, &all_alive(4));
     for factor in 1..=3 {
         let share = PGS_PER_FACTOR as usize * usize::from(factor) / 4;
         assert!((1..=4).all(|node| states(&map, factor, node).len() == share), "factor {factor}: {:?}", map.pgs);
@@ -153,7 +153,7 @@ fn a_node_that_joins_gets_its_share_a_few_at_a_time() {
 }
 
 #[test]
-fn a_silent_member_goes_away_comes_back_behind_and_serves_when_complete() {
+fn a_member_is_marked_down_then_backfills_then_serves() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
     settle(&mut map, &seen(&[(1, alive()), (2, alive()), (3, silent(10))]));
@@ -175,7 +175,7 @@ fn a_silent_member_goes_away_comes_back_behind_and_serves_when_complete() {
 }
 
 #[test]
-fn a_node_whose_folder_was_made_afresh_begins_with_nothing() {
+fn a_wiped_node_rejoins_empty() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
     map.nodes[2].incarnation = Incarnation(99);
@@ -191,7 +191,7 @@ fn a_node_whose_folder_was_made_afresh_begins_with_nothing() {
 }
 
 #[test]
-fn the_last_serving_members_are_never_called_away() {
+fn the_last_serving_members_are_never_marked_down() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
     settle(&mut map, &seen(&[(1, silent(10)), (2, silent(10)), (3, Presence::Unsure)]));
@@ -203,7 +203,7 @@ fn the_last_serving_members_are_never_called_away() {
 }
 
 #[test]
-fn who_is_unsure_keeps_its_status_and_who_is_full_gets_no_new_groups() {
+fn an_unobserved_node_keeps_its_status_and_a_full_node_gets_no_new_groups() {
     let mut map = site(2);
     map.nodes[1].status = NodeStatus::Away;
     let full = Presence::Alive(Report { full: true, ..Report::default() });
@@ -214,21 +214,21 @@ fn who_is_unsure_keeps_its_status_and_who_is_full_gets_no_new_groups() {
 }
 
 /// All nodes alive, with node 3 reporting this disk status.
-fn third(full: bool, cramped_ms: u64, nodes: u32) -> Seen {
+fn third(full: bool, cramped_ms: u64, nodes: u32) -> Liveness {
     let mut seen = all_alive(nodes);
     seen.nodes.insert(NodeId(3), Presence::Alive(Report { full, cramped_ms, ..Report::default() }));
     seen
 }
 
 #[test]
-fn a_full_member_is_called_out_and_comes_back_when_it_has_room() {
+fn a_full_member_is_marked_leaving_and_returns_when_it_has_space() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
     let with = |map: &SiteMap, factor, state| states(map, factor, 3).iter().all(|found| *found == state);
     // An old report of a finished backfill must not count as having adopted the leaving state.
     let full = third(true, 1, 3);
     let first = plan(&map, &done(&map, &full));
-    carry_out(&mut map, first);
+    apply_commands(&mut map, first);
     assert_eq!(map.nodes[2].status, NodeStatus::Full);
     assert!(with(&map, 3, MemberState::Leaving), "two other members accept chunks");
     assert!(
@@ -236,41 +236,41 @@ fn a_full_member_is_called_out_and_comes_back_when_it_has_room() {
         "these groups cannot acknowledge without it"
     );
     assert_eq!(states(&map, 3, 3).len(), PGS_PER_FACTOR as usize);
-    come_to_rest(&mut map, &full);
+    converge(&mut map, &full);
     assert!(with(&map, 3, MemberState::Leaving), "it stays a member to serve reads");
     assert_eq!(map.no_room(3), None);
-    come_to_rest(&mut map, &third(true, 5000, 3));
+    converge(&mut map, &third(true, 5000, 3));
     assert!(with(&map, 3, MemberState::Leaving), "it has no replacement");
-    come_to_rest(&mut map, &third(false, 5000, 3));
+    converge(&mut map, &third(false, 5000, 3));
     assert!(with(&map, 3, MemberState::Leaving), "it is still low on space");
     assert_eq!(map.nodes[2].status, NodeStatus::Full, "the status shows the cause");
     settle(&mut map, &all_alive(3));
     assert!(with(&map, 3, MemberState::Leaving), "it has not adopted the epoch yet");
     let heard = done(&map, &all_alive(3));
     let back = plan(&map, &heard);
-    carry_out(&mut map, back);
+    apply_commands(&mut map, back);
     assert!(with(&map, 3, MemberState::Behind));
-    come_to_rest(&mut map, &all_alive(3));
+    converge(&mut map, &all_alive(3));
     assert!(with(&map, 3, MemberState::Serving));
 }
 
 #[test]
-fn who_has_a_little_room_comes_back_when_it_is_needed() {
+fn a_member_low_on_space_returns_when_it_is_needed() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
-    come_to_rest(&mut map, &third(true, 1, 3));
+    converge(&mut map, &third(true, 1, 3));
     let mut seen = third(false, 1, 3);
     seen.nodes.insert(NodeId(2), silent(10));
-    come_to_rest(&mut map, &seen);
+    converge(&mut map, &seen);
     assert!(states(&map, 3, 3).iter().all(|state| *state == MemberState::Serving), "{:?}", map.pgs);
 }
 
 #[test]
-fn when_too_few_disks_have_room_all_serve_on_and_the_map_says_why_nothing_is_taken() {
+fn with_too_few_writable_disks_all_keep_serving_and_the_map_reports_the_cause() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
     let report = |failed| Presence::Alive(Report { full: true, failed, cramped_ms: 5000, ..Report::default() });
-    come_to_rest(&mut map, &seen(&[(1, alive()), (2, report(false)), (3, report(true))]));
+    converge(&mut map, &seen(&[(1, alive()), (2, report(false)), (3, report(true))]));
     assert!((1..=3).all(|node| states(&map, 3, node).iter().all(|state| *state == MemberState::Serving)));
     assert_eq!([map.nodes[1].status, map.nodes[2].status], [NodeStatus::Full, NodeStatus::Failed]);
     let Some(Refusal::NoSpace { why }) = map.no_room(3) else { panic!("{:?}", map.no_room(3)) };
@@ -286,11 +286,11 @@ fn when_too_few_disks_have_room_all_serve_on_and_the_map_says_why_nothing_is_tak
 }
 
 #[test]
-fn a_server_that_is_full_for_long_gives_its_place_to_one_with_room() {
+fn a_server_that_stays_full_is_replaced_by_one_with_space() {
     let mut map = site(4);
     settle(&mut map, &all_alive(4));
     let held_before = held(&map, 3);
-    come_to_rest(&mut map, &third(true, 999, 4));
+    converge(&mut map, &third(true, 999, 4));
     assert_eq!(held(&map, 3), held_before, "it may regain space soon");
     let free = |free_bytes| {
         let mut seen = third(true, 1000, 4);
@@ -300,20 +300,20 @@ fn a_server_that_is_full_for_long_gives_its_place_to_one_with_room() {
         }
         seen
     };
-    come_to_rest(&mut map, &free(99 << 30));
+    converge(&mut map, &free(99 << 30));
     assert_eq!(held(&map, 3), held_before, "the others are nearly full themselves");
-    come_to_rest(&mut map, &free(100 << 30));
+    converge(&mut map, &free(100 << 30));
     assert_eq!(held(&map, 3), 0);
     assert!(map.groups.iter().any(|group| group.replicas.iter().any(|replica| replica.node == NodeId(3))));
     // While it is still low on space, it gets no placement groups back.
-    come_to_rest(&mut map, &third(false, 1, 4));
+    converge(&mut map, &third(false, 1, 4));
     assert_eq!(held(&map, 3), 0);
-    come_to_rest(&mut map, &all_alive(4));
+    converge(&mut map, &all_alive(4));
     assert!(held(&map, 3) > 0);
 }
 
 #[test]
-fn copies_for_which_a_disk_has_no_room_hold_up_no_others() {
+fn backfills_stalled_on_a_full_disk_do_not_block_others() {
     let member = |id, state| PgMember { replica: node(id).replica(), state };
     let pg = |id, members| Pg { id: PgId(id), factor: 2, epoch: PgEpoch(1), members };
     let waiting = |id| pg(id, vec![member(1, MemberState::Serving), member(2, MemberState::Behind)]);
@@ -322,13 +322,13 @@ fn copies_for_which_a_disk_has_no_room_hold_up_no_others() {
     map.pgs = (1..=MOVES_PER_SITE as u32).map(waiting).chain([short]).collect();
     let full = Presence::Alive(Report { full: true, cramped_ms: 1, ..Report::default() });
     let commands = plan(&map, &seen(&[(1, alive()), (2, full), (3, alive())]));
-    carry_out(&mut map, commands);
+    apply_commands(&mut map, commands);
     let short = map.pgs.iter().find(|pg| pg.id == PgId(1000)).expect("the placement group exists");
     assert!(short.members.iter().any(|member| member.replica.node == NodeId(3)), "{short:?}");
 }
 
 #[test]
-fn a_failed_disk_loses_its_replicas_of_metadata_too() {
+fn a_failed_disk_loses_its_metadata_replicas_too() {
     let mut map = site(4);
     settle(&mut map, &all_alive(4));
     let failed = |cramped_ms| {
@@ -338,14 +338,14 @@ fn a_failed_disk_loses_its_replicas_of_metadata_too() {
         seen
     };
     let holds = |map: &SiteMap| map.groups.iter().any(|group| group.replicas.iter().any(|r| r.node == NodeId(1)));
-    come_to_rest(&mut map, &failed(999));
+    converge(&mut map, &failed(999));
     assert!(holds(&map));
-    come_to_rest(&mut map, &failed(1000));
+    converge(&mut map, &failed(1000));
     assert!(!holds(&map) && held(&map, 1) == 0);
 }
 
 #[test]
-fn a_node_whose_log_takes_nothing_loses_its_replicas_and_keeps_its_chunks() {
+fn a_node_with_an_unwritable_log_loses_its_metadata_replicas_and_keeps_its_chunks() {
     let mut map = site(4);
     settle(&mut map, &all_alive(4));
     let mute = |log_failed_ms| {
@@ -358,33 +358,33 @@ fn a_node_whose_log_takes_nothing_loses_its_replicas_and_keeps_its_chunks() {
         all.filter(|replica| replica.node == NodeId(1)).count()
     };
     let (before, chunks) = (replicas(&map), held(&map, 1));
-    come_to_rest(&mut map, &mute(999));
+    converge(&mut map, &mute(999));
     assert_eq!(replicas(&map), before, "it may recover soon");
-    come_to_rest(&mut map, &mute(1000));
+    converge(&mut map, &mute(1000));
     assert_eq!((replicas(&map), held(&map, 1)), (0, chunks));
-    come_to_rest(&mut map, &mute(1));
+    converge(&mut map, &mute(1));
     assert_eq!(replicas(&map), 0, "it cannot host replicas");
-    come_to_rest(&mut map, &all_alive(4));
+    converge(&mut map, &all_alive(4));
     assert!(replicas(&map) > 0, "it gets its share again");
 }
 
 #[test]
-fn who_is_away_for_long_is_replaced_and_not_missed_when_it_comes_back() {
+fn a_node_that_stays_down_is_replaced_and_returns_like_a_new_one() {
     let mut map = site(4);
     settle(&mut map, &all_alive(4));
     let without = |for_ms| seen(&[(1, alive()), (2, alive()), (3, silent(for_ms)), (4, alive())]);
     settle(&mut map, &without(999));
     assert!(!states(&map, 3, 3).is_empty() && states(&map, 3, 3).iter().all(|state| *state == MemberState::Away));
-    come_to_rest(&mut map, &without(1000));
+    converge(&mut map, &without(1000));
     assert!(states(&map, 2, 3).is_empty() && states(&map, 3, 3).is_empty(), "it has been replaced");
     assert!(map.groups.iter().all(|group| group.replicas.len() == 3 && group.replicas != [node(3).replica()]));
     assert!(map.groups.iter().all(|group| group.replicas.iter().all(|replica| replica.node != NodeId(3))));
-    come_to_rest(&mut map, &all_alive(4));
+    converge(&mut map, &all_alive(4));
     assert!(states(&map, 3, 3).len() >= PGS_PER_FACTOR as usize / 2, "it gets its share like a new node");
 }
 
 #[test]
-fn a_drained_node_leaves_only_when_others_serve_and_has_adopted_it() {
+fn a_draining_node_is_removed_only_after_others_serve_and_it_adopts_the_epoch() {
     let mut map = site(4);
     settle(&mut map, &all_alive(4));
     map.nodes[3].draining = true;
@@ -397,22 +397,22 @@ fn a_drained_node_leaves_only_when_others_serve_and_has_adopted_it() {
         let mut said = done(&map, &all_alive(4));
         said.nodes.insert(NodeId(4), alive());
         let commands = plan(&map, &said);
-        carry_out(&mut map, commands);
+        apply_commands(&mut map, commands);
     }
     assert_eq!(held(&map, 4), held_before);
     assert!((1..=3).all(|factor| states(&map, factor, 4).iter().all(|state| *state == MemberState::Leaving)));
     assert!(!drain::remaining(&map, NodeId(4)).is_none());
-    come_to_rest(&mut map, &all_alive(4));
+    converge(&mut map, &all_alive(4));
     assert_eq!((held(&map, 4), drain::remaining(&map, NodeId(4)).is_none()), (0, true));
     assert!(map.groups.iter().all(|group| group.replicas.iter().all(|replica| replica.node != NodeId(4))));
 }
 
 #[test]
-fn a_drain_that_leads_nowhere_says_why() {
+fn a_stalled_drain_reports_the_reason() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
     map.nodes[2].draining = true;
-    come_to_rest(&mut map, &all_alive(3));
+    converge(&mut map, &all_alive(3));
     let left = drain::remaining(&map, NodeId(3));
     assert_eq!((left.pgs, left.groups.len()), (PGS_PER_FACTOR as usize, 3), "only groups with 3 copies remain");
     let [chunks, meta] = &left.stalls[..] else { panic!("{left:?}") };
@@ -421,7 +421,7 @@ fn a_drain_that_leads_nowhere_says_why() {
 }
 
 #[test]
-fn a_drain_of_metadata_stalls_only_where_nobody_can_take_its_place() {
+fn a_metadata_drain_stalls_only_without_a_replacement() {
     let mut map = site(4);
     map.groups = vec![Group { id: GroupId(0), replicas: (1..=3).map(|id| node(id).replica()).collect() }];
     map.nodes[2].draining = true;
@@ -429,7 +429,7 @@ fn a_drain_of_metadata_stalls_only_where_nobody_can_take_its_place() {
     let mut seen = all_alive(4);
     let failed = Report { full: true, failed: true, cramped_ms: 1, ..Report::default() };
     seen.nodes.insert(NodeId(4), Presence::Alive(failed));
-    let moves = |map: &SiteMap, seen: &Seen| {
+    let moves = |map: &SiteMap, seen: &Liveness| {
         plan(map, seen).iter().any(|command| matches!(command, SiteCommand::SetGroup { .. }))
     };
     assert!(!moves(&map, &seen));
@@ -446,7 +446,7 @@ fn a_drain_of_metadata_stalls_only_where_nobody_can_take_its_place() {
 }
 
 #[test]
-fn members_stand_apart_where_they_can() {
+fn members_are_spread_across_failure_domains() {
     let mut map = site(4);
     for (node, rack) in map.nodes.iter_mut().zip(["r1", "r1", "r2", "r2"]) {
         node.labels.rack = rack.into();
@@ -458,7 +458,7 @@ fn members_stand_apart_where_they_can() {
     }
     // Correct a rack label: members that now share a rack are separated.
     map.nodes[1].labels.rack = "r2".into();
-    come_to_rest(&mut map, &all_alive(4));
+    converge(&mut map, &all_alive(4));
     for pg in map.pgs.iter().filter(|pg| pg.factor == 2) {
         assert_ne!(rack(&map, &pg.members[0]), rack(&map, &pg.members[1]), "{pg:?}");
     }
@@ -472,7 +472,7 @@ fn much_larger_disks_hold_more() {
         let report = Report { total_bytes: size << 30, ..Report::default() };
         seen.nodes.insert(NodeId(node), Presence::Alive(report));
     }
-    come_to_rest(&mut map, &seen);
+    converge(&mut map, &seen);
     let held = |node| states(&map, 1, node).len();
     assert!((7..=9).contains(&held(4)) && (1..=3).all(|node| (2..=4).contains(&held(node))), "{:?}", map.pgs);
 }
@@ -489,7 +489,7 @@ fn pair() -> SiteMap {
 }
 
 #[test]
-fn a_lost_copy_goes_where_there_is_room() {
+fn a_lost_copy_is_rebuilt_on_a_node_with_free_space() {
     let mut map = pair();
     map.nodes.push(node(4));
     // Node 4 holds more than node 3.
@@ -500,7 +500,7 @@ fn a_lost_copy_goes_where_there_is_room() {
     let taken_by = |third, fourth| {
         let mut map = map.clone();
         let commands = plan(&map, &seen(&[(1, alive()), (2, silent(1000)), (3, third), (4, fourth)]));
-        carry_out(&mut map, commands);
+        apply_commands(&mut map, commands);
         let new = map.pgs[0].members.iter().filter(|member| member.state == MemberState::Behind);
         new.map(|member| member.replica.node.0).collect::<Vec<_>>()
     };
@@ -510,7 +510,7 @@ fn a_lost_copy_goes_where_there_is_room() {
 }
 
 #[test]
-fn who_served_when_the_last_chunk_was_taken_serves_again_when_all_others_are_lost() {
+fn a_complete_member_serves_again_when_all_others_are_lost() {
     let mut map = pair();
     let [first, second] = [node(1).replica(), node(2).replica()];
     // Node 2 goes down, and the single remaining copy acknowledges no writes. Then node 1 loses its data directory.
@@ -520,14 +520,14 @@ fn who_served_when_the_last_chunk_was_taken_serves_again_when_all_others_are_los
     set_pg(&mut map, pg);
     map.nodes[0].incarnation = Incarnation(99);
     let commands = plan(&map, &all_alive(3));
-    carry_out(&mut map, commands);
+    apply_commands(&mut map, commands);
     assert!(map.pgs[0].members.contains(&away(second, MemberState::Serving)), "{:?}", map.pgs[0]);
-    come_to_rest(&mut map, &all_alive(3));
+    converge(&mut map, &all_alive(3));
     assert!(map.pgs[0].members.iter().all(|member| member.state == MemberState::Serving));
 }
 
 #[test]
-fn who_may_lack_something_does_not_serve_though_all_others_are_lost() {
+fn a_possibly_incomplete_member_does_not_serve_even_if_all_others_are_lost() {
     let mut map = pair();
     let [first, second, third] = [1, 2, 3].map(|id| node(id).replica());
     let member = |replica, state| PgMember { replica, state };
@@ -543,14 +543,14 @@ fn who_may_lack_something_does_not_serve_though_all_others_are_lost() {
     map.nodes[0].incarnation = Incarnation(99);
     for _ in 0..5 {
         let commands = plan(&map, &all_alive(3));
-        carry_out(&mut map, commands);
+        apply_commands(&mut map, commands);
     }
     let served = map.pgs[0].members.iter().filter(|member| member.state == MemberState::Serving);
     assert_eq!(served.map(|member| member.replica).collect::<Vec<_>>(), [first], "{:?}", map.pgs[0]);
 }
 
 #[test]
-fn groups_that_nobody_serves_do_not_make_others_move_to_and_fro() {
+fn groups_without_a_serving_member_do_not_cause_oscillation() {
     let (mut map, seen) = (site(3), all_alive(3));
     let serving = |replica| PgMember { replica, state: MemberState::Serving };
     // Node 3 holds all single-copy groups, so some should move to nodes 1 and 2.
@@ -564,13 +564,13 @@ fn groups_that_nobody_serves_do_not_make_others_move_to_and_fro() {
         let members = vec![serving(earlier(1)), serving(earlier(2))];
         set_pg(&mut map, Pg { id: PgId(id), factor: 1, epoch: PgEpoch(1), members });
     }
-    come_to_rest(&mut map, &seen);
+    converge(&mut map, &seen);
     let waiting = map.pgs.iter().filter(|pg| pg.members.len() == 2 && pg.factor == 1).count();
     assert_eq!(waiting, PGS_PER_FACTOR as usize, "they wait for their serving members");
 }
 
 #[test]
-fn a_meta_node_that_joins_gets_its_share_of_replicas_one_group_at_a_time() {
+fn a_new_metadata_node_gets_its_share_of_replicas_one_group_at_a_time() {
     let mut map = site(3);
     map.groups = (0..=7).map(|id| Group { id: GroupId(id), replicas: vec![node(1).replica()] }).collect();
     settle(&mut map, &all_alive(3));
@@ -590,7 +590,7 @@ fn a_meta_node_that_joins_gets_its_share_of_replicas_one_group_at_a_time() {
     for _ in 0..20 {
         let commands = plan(&map, &done(&map, &all_alive(4)));
         let moves = commands.iter().filter(|command| matches!(command, SiteCommand::SetGroup { .. })).count();
-        carry_out(&mut map, commands);
+        apply_commands(&mut map, commands);
         let now = held(&map);
         assert!(moves <= 1 && now[3] <= before[3] + 1, "{before:?} then {now:?}");
         assert!(map.groups.iter().all(|group| group.replicas.len() == 3));
@@ -599,9 +599,9 @@ fn a_meta_node_that_joins_gets_its_share_of_replicas_one_group_at_a_time() {
     assert_eq!(before, [6, 6, 6, 6]);
     let known = |replica: &ReplicaId| map.nodes.iter().any(|node| node.meta_replica() == *replica);
     assert!(map.groups.iter().all(|group| group.replicas.iter().all(known)));
-    come_to_rest(&mut map, &all_alive(4));
+    converge(&mut map, &all_alive(4));
     assert_eq!(held(&map), before, "the distribution is stable");
     map.nodes[3].draining = true;
-    come_to_rest(&mut map, &all_alive(4));
+    converge(&mut map, &all_alive(4));
     assert_eq!(held(&map), [8, 8, 8, 0]);
 }

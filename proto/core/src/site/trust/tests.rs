@@ -62,7 +62,7 @@ fn found_by(name: &str) -> TrustCommand {
 }
 
 #[test]
-fn a_site_is_founded_once_and_without_it_nobody_is_known() {
+fn trust_is_initialised_once_and_before_any_user() {
     let mut records = Records::default();
     assert!(matches!(records.add("anna"), Err(Refusal::NotServed { .. })));
     records.apply(100, found_by("ca")).unwrap();
@@ -74,7 +74,7 @@ fn a_site_is_founded_once_and_without_it_nobody_is_known() {
 }
 
 #[test]
-fn a_name_belongs_to_one_user_and_a_number_to_one_for_ever() {
+fn user_names_are_unique_and_ids_are_never_reused() {
     let mut records = Records::founded();
     assert_eq!(records.add("anna").unwrap().principal.id, PrincipalId(2));
     assert!(matches!(records.add("anna"), Err(Refusal::Invalid { .. })));
@@ -96,7 +96,7 @@ fn a_name_belongs_to_one_user_and_a_number_to_one_for_ever() {
 }
 
 #[test]
-fn a_token_lets_one_folder_in_until_it_expires() {
+fn a_join_token_admits_one_node_until_it_expires() {
     let mut records = Records::founded();
     let token = |id, until| TrustCommand::AddToken(Token { id, hash: Bytes::from_static(b"hash"), until, used: None });
     let join = |id, hash: &'static [u8], folder| TrustCommand::UseToken {
@@ -122,7 +122,7 @@ fn a_token_lets_one_folder_in_until_it_expires() {
 }
 
 #[test]
-fn two_keys_and_all_authorities_are_good_until_they_are_dropped() {
+fn two_keys_and_all_cas_stay_valid_until_dropped() {
     let mut records = Records::founded();
     for byte in 2..5 {
         records.apply(100, TrustCommand::AddKey { secret: Secret::new(&[byte; 32]) }).unwrap();
@@ -137,21 +137,21 @@ fn two_keys_and_all_authorities_are_good_until_they_are_dropped() {
 }
 
 #[test]
-fn a_key_is_not_forgotten_while_something_made_under_it_is_good() {
+fn a_key_is_not_dropped_while_its_capabilities_are_valid() {
     let mut records = Records::founded();
     assert_eq!(records.record().may_add_key(100), Ok(()), "no key would be dropped");
     records.apply(200, TrustCommand::AddKey { secret: Secret::new(&[2; 32]) }).unwrap();
     let version = |now| records.record().news().key_in_use(now).unwrap().version;
-    assert_eq!([200, 200 + SETTLED_S - 1, 200 + SETTLED_S].map(version), [1, 1, 2]);
+    assert_eq!([200, 200 + KEY_PROPAGATION_S - 1, 200 + KEY_PROPAGATION_S].map(version), [1, 1, 2]);
     // The last capability under the first key was issued just before the switch.
-    let end = 200 + SETTLED_S + GOOD_S;
+    let end = 200 + KEY_PROPAGATION_S + LIFETIME_S;
     assert!(matches!(records.record().may_add_key(end - 1), Err(Refusal::Invalid { why }) if why.contains(" 1 s")));
     assert_eq!(records.record().may_add_key(end), Ok(()));
     assert_eq!(TrustNews::default().key_in_use(5), None);
 }
 
 #[test]
-fn what_is_secret_is_not_shown() {
+fn secrets_are_hidden_from_debug_output() {
     let records = Records::founded();
     let shown = format!("{:?} {:?}", records.record(), found_by("ca"));
     assert!(!shown.contains("key of ca") && !shown.contains("[1, 1") && shown.contains("Secret"), "{shown}");

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::task::AbortHandle;
 
 /// A handshake in progress.
-pub struct Young {
+pub struct PendingHandshake {
     /// Aborts the handshake.
     pub handshake: AbortHandle,
     /// The peer's address, if it is known and verified.
@@ -19,39 +19,39 @@ pub struct Young {
 }
 
 /// The pending handshakes of a listener, oldest first.
-pub struct Crowd {
-    young: VecDeque<Young>,
+pub struct PendingHandshakes {
+    pending: VecDeque<PendingHandshake>,
     all: usize,
 }
 
-impl Crowd {
+impl PendingHandshakes {
     /// Allows at most `all` pending handshakes.
-    pub fn new(all: usize) -> Crowd {
-        Crowd { young: VecDeque::new(), all }
+    pub fn new(all: usize) -> PendingHandshakes {
+        PendingHandshakes { pending: VecDeque::new(), all }
     }
 
     /// Whether the limit is reached.
     pub fn is_full(&mut self) -> bool {
-        self.young.retain(|young| !young.handshake.is_finished());
-        self.young.len() >= self.all
+        self.pending.retain(|pending| !pending.handshake.is_finished());
+        self.pending.len() >= self.all
     }
 
     /// Adds a handshake. If that exceeds the limit, aborts and returns one from the networks that have the most: the
     /// oldest idle one, or else the oldest.
-    pub fn add(&mut self, young: Young) -> Option<Young> {
+    pub fn add(&mut self, pending: PendingHandshake) -> Option<PendingHandshake> {
         let was_full = self.is_full();
-        self.young.push_back(young);
+        self.pending.push_back(pending);
         if !was_full {
             return None;
         }
         let mut by = BTreeMap::<_, usize>::new();
-        for young in &self.young {
-            *by.entry(young.from.map(network)).or_default() += 1;
+        for pending in &self.pending {
+            *by.entry(pending.from.map(network)).or_default() += 1;
         }
         let most = by.values().max().copied();
-        let greedy = |young: &Young| by.get(&young.from.map(network)).copied() == most;
-        let silent = self.young.iter().position(|young| greedy(young) && !young.spoke.load(Ordering::Relaxed));
-        let gone = self.young.remove(silent.or_else(|| self.young.iter().position(greedy))?)?;
+        let greedy = |pending: &PendingHandshake| by.get(&pending.from.map(network)).copied() == most;
+        let silent = self.pending.iter().position(|pending| greedy(pending) && !pending.spoke.load(Ordering::Relaxed));
+        let gone = self.pending.remove(silent.or_else(|| self.pending.iter().position(greedy))?)?;
         gone.handshake.abort();
         Some(gone)
     }
@@ -69,16 +69,16 @@ fn network(from: SocketAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn young(from: &str, spoke: bool) -> Young {
+    fn pending(from: &str, spoke: bool) -> PendingHandshake {
         let handshake = tokio::spawn(std::future::pending::<()>()).abort_handle();
-        Young { handshake, from: Some(from.parse().unwrap()), spoke: Arc::new(AtomicBool::new(spoke)) }
+        PendingHandshake { handshake, from: Some(from.parse().unwrap()), spoke: Arc::new(AtomicBool::new(spoke)) }
     }
 
     #[tokio::test]
-    async fn whoever_fills_the_door_pushes_out_its_own() {
-        let mut crowd = Crowd::new(8);
-        assert!(crowd.add(young("192.0.2.7:1", false)).is_none());
-        assert!(crowd.add(young("[2001:db8:1::1]:1", false)).is_none());
+    async fn a_flooding_network_evicts_only_its_own_handshakes() {
+        let mut handshakes = PendingHandshakes::new(8);
+        assert!(handshakes.add(pending("192.0.2.7:1", false)).is_none());
+        assert!(handshakes.add(pending("[2001:db8:1::1]:1", false)).is_none());
         // Other addresses of the same network, including IPv4-mapped IPv6 addresses.
         for host in 1..1000 {
             let from = match host % 3 {
@@ -86,25 +86,26 @@ mod tests {
                 1 => format!("198.51.100.1:{host}"),
                 _ => format!("[::ffff:198.51.100.1]:{host}"),
             };
-            if let Some(gone) = crowd.add(young(&from, true)) {
+            if let Some(gone) = handshakes.add(pending(&from, true)) {
                 let gone = gone.from.unwrap().to_string();
                 assert!(gone.contains("198.51.100.1") || gone.starts_with("[2001:db8:2:"), "{gone}");
             }
         }
-        assert_eq!(crowd.young.len(), 8);
-        let left: Vec<String> = crowd.young.iter().take(2).map(|young| young.from.unwrap().to_string()).collect();
+        assert_eq!(handshakes.pending.len(), 8);
+        let left: Vec<String> =
+            handshakes.pending.iter().take(2).map(|pending| pending.from.unwrap().to_string()).collect();
         assert_eq!(left, ["192.0.2.7:1", "[2001:db8:1::1]:1"]);
     }
 
     #[tokio::test]
-    async fn whoever_says_nothing_goes_before_those_who_speak() {
-        let mut crowd = Crowd::new(2);
-        crowd.add(young("192.0.2.7:1", true));
-        crowd.add(young("192.0.2.7:2", false));
-        assert_eq!(crowd.add(young("192.0.2.7:3", true)).unwrap().from.unwrap().port(), 2);
-        assert_eq!(crowd.add(young("192.0.2.7:4", true)).unwrap().from.unwrap().port(), 1);
-        crowd.young.iter().for_each(|young| young.handshake.abort());
+    async fn idle_handshakes_are_evicted_first() {
+        let mut handshakes = PendingHandshakes::new(2);
+        handshakes.add(pending("192.0.2.7:1", true));
+        handshakes.add(pending("192.0.2.7:2", false));
+        assert_eq!(handshakes.add(pending("192.0.2.7:3", true)).unwrap().from.unwrap().port(), 2);
+        assert_eq!(handshakes.add(pending("192.0.2.7:4", true)).unwrap().from.unwrap().port(), 1);
+        handshakes.pending.iter().for_each(|pending| pending.handshake.abort());
         tokio::task::yield_now().await;
-        assert!(crowd.add(young("192.0.2.7:5", true)).is_none(), "finished handshakes do not count");
+        assert!(handshakes.add(pending("192.0.2.7:5", true)).is_none(), "finished handshakes do not count");
     }
 }

@@ -6,74 +6,80 @@
 
 use std::collections::BTreeMap;
 
-use super::Look;
-use super::choice::{Loads, closeness, copying, stay};
+use super::Round;
+use super::choice::{Loads, backfilling, domain_overlap, stay};
 use crate::ids::{NodeId, PgEpoch, PgId};
 use crate::limits::{
-    MAX_PGS_PER_FACTOR, MAX_REPLICATION, MOVES_PER_NODE, PGS_PER_FACTOR, PGS_PER_SERVER, SPREADS_AT_ONCE,
+    MAX_PGS_PER_FACTOR, MAX_REBALANCE_MOVES, MAX_REPLICATION, MOVES_PER_NODE, PGS_PER_FACTOR, PGS_PER_SERVER,
 };
 use crate::site::{MemberState, Node, Pg, PgMember};
 
 /// Starts a few moves, unless a group is degraded.
-pub(super) fn move_some(look: &Look<'_>, pgs: &mut [Pg], loads: &mut Loads) {
-    if !pgs.iter().all(|pg| is_whole(look, pg)) {
+pub(super) fn start_moves(round: &Round<'_>, pgs: &mut [Pg], loads: &mut Loads) {
+    if !pgs.iter().all(|pg| is_healthy(round, pg)) {
         return;
     }
-    let moving = pgs.iter().filter(|pg| copying(look, pg).next().is_some()).count();
-    let room = SPREADS_AT_ONCE.saturating_sub(moving);
+    let moving = pgs.iter().filter(|pg| backfilling(round, pg).next().is_some()).count();
+    let room = MAX_REBALANCE_MOVES.saturating_sub(moving);
     for _ in 0..room {
-        let Some((at, from, to)) = further_apart(look, pgs, loads).or_else(|| fairer(look, pgs, loads)) else { break };
-        let Some(node) = look.node(to) else { break };
+        let Some((at, from, to)) =
+            find_separating_move(round, pgs, loads).or_else(|| find_balancing_move(round, pgs, loads))
+        else {
+            break;
+        };
+        let Some(node) = round.node(to) else { break };
         let pg = &mut pgs[at];
         pg.members.push(PgMember { replica: node.replica(), state: MemberState::Behind });
         loads.drop(pg.factor, from);
         loads.add(pg.factor, to);
-        *loads.coming.entry(to).or_default() += 1;
+        *loads.backfills.entry(to).or_default() += 1;
     }
 }
 
 /// Whether a group has all its copies. A group whose serving members are all down also counts, so that it does not
 /// block the others.
-fn is_whole(look: &Look<'_>, pg: &Pg) -> bool {
+fn is_healthy(round: &Round<'_>, pg: &Pg) -> bool {
     let serves = |member: &&PgMember| member.state == MemberState::Serving;
-    if pg.members.iter().filter(serves).all(|member| look.is_silent(member.replica)) {
+    if pg.members.iter().filter(serves).all(|member| round.is_silent(member.replica)) {
         return true;
     }
-    let there = pg.members.iter().filter(serves).filter(|member| look.is_alive(member.replica.node)).count();
+    let there = pg.members.iter().filter(serves).filter(|member| round.is_alive(member.replica.node)).count();
     there >= usize::from(pg.factor) && pg.members.iter().all(|member| member.state != MemberState::Away)
 }
 
 /// Whether a group is stable, with no membership change in progress.
-fn is_settled(look: &Look<'_>, pg: &Pg) -> bool {
+fn is_stable(round: &Round<'_>, pg: &Pg) -> bool {
     pg.members.len() == usize::from(pg.factor)
-        && pg.members.iter().all(|member| member.state == MemberState::Serving && !look.is_lost(member.replica))
+        && pg.members.iter().all(|member| member.state == MemberState::Serving && !round.is_lost(member.replica))
 }
 
-fn ready<'a>(look: &'a Look<'_>, loads: &'a Loads) -> impl Iterator<Item = &'a Node> {
-    look.servers().filter(|node| loads.coming.get(&node.id).is_none_or(|coming| *coming < MOVES_PER_NODE))
+fn ready<'a>(round: &'a Round<'_>, loads: &'a Loads) -> impl Iterator<Item = &'a Node> {
+    round.servers().filter(|node| loads.backfills.get(&node.id).is_none_or(|backfills| *backfills < MOVES_PER_NODE))
 }
 
 /// Whether a move avoids taking data from a server with ample space to a nearly full one.
-fn fits(look: &Look<'_>, from: NodeId, to: NodeId) -> bool {
-    look.is_roomy(to) || !look.is_roomy(from)
+fn fits(round: &Round<'_>, from: NodeId, to: NodeId) -> bool {
+    round.has_ample_space(to) || !round.has_ample_space(from)
 }
 
 type Move = (usize, NodeId, NodeId);
 
 /// Finds a move that improves a group's failure domain separation.
-fn further_apart(look: &Look<'_>, pgs: &[Pg], loads: &Loads) -> Option<Move> {
-    let settled = pgs.iter().enumerate().filter(|(_, pg)| is_settled(look, pg));
+fn find_separating_move(round: &Round<'_>, pgs: &[Pg], loads: &Loads) -> Option<Move> {
+    let settled = pgs.iter().enumerate().filter(|(_, pg)| is_stable(round, pg));
     for (at, pg) in settled {
-        let kept = stay(look, pg);
-        let now = closeness(look, kept.iter().copied());
+        let kept = stay(round, pg);
+        let now = domain_overlap(round, kept.iter().copied());
         if now == (0, 0, 0) || kept.len() != pg.members.len() {
             continue;
         }
-        let swaps = ready(look, loads)
+        let swaps = ready(round, loads)
             .filter(|node| !kept.contains(&node.id))
             .flat_map(|node| kept.iter().map(move |from| (*from, node.id)))
-            .filter(|(from, to)| fits(look, *from, *to))
-            .map(|(from, to)| (closeness(look, swapped(&kept, from, to)), loads.share(pg.factor, to, 1), to, from));
+            .filter(|(from, to)| fits(round, *from, *to))
+            .map(|(from, to)| {
+                (domain_overlap(round, swapped(&kept, from, to)), loads.share(pg.factor, to, 1), to, from)
+            });
         if let Some((close, _, to, from)) = swaps.min()
             && close < now
         {
@@ -84,31 +90,32 @@ fn further_apart(look: &Look<'_>, pgs: &[Pg], loads: &Loads) -> Option<Move> {
 }
 
 /// Finds a move to a server that is less loaded than the source, even with the added member.
-fn fairer(look: &Look<'_>, pgs: &[Pg], loads: &Loads) -> Option<Move> {
+fn find_balancing_move(round: &Round<'_>, pgs: &[Pg], loads: &Loads) -> Option<Move> {
     for factor in 1..=MAX_REPLICATION {
         let settled: Vec<(usize, Vec<NodeId>)> = pgs
             .iter()
             .enumerate()
-            .filter(|(_, pg)| pg.factor == factor && is_settled(look, pg))
-            .map(|(at, pg)| (at, stay(look, pg)))
+            .filter(|(_, pg)| pg.factor == factor && is_stable(round, pg))
+            .map(|(at, pg)| (at, stay(round, pg)))
             .filter(|(_, kept)| kept.len() == usize::from(factor))
             .collect();
-        let mut targets: Vec<NodeId> = ready(look, loads).map(|node| node.id).collect();
+        let mut targets: Vec<NodeId> = ready(round, loads).map(|node| node.id).collect();
         targets.sort_by_key(|node| (loads.share(factor, *node, 1), *node));
-        let mut sources: Vec<NodeId> = look.nodes.iter().filter(|node| node.chunk).map(|node| node.id).collect();
+        let mut sources: Vec<NodeId> = round.nodes.iter().filter(|node| node.chunk).map(|node| node.id).collect();
         sources.sort_by_key(|node| (std::cmp::Reverse(loads.share(factor, *node, 0)), *node));
         for from in sources {
             for to in &targets {
                 if loads.share(factor, *to, 1) >= loads.share(factor, from, 0) {
                     break;
                 }
-                if !fits(look, from, *to) {
+                if !fits(round, from, *to) {
                     continue;
                 }
                 let better = settled.iter().find(|(_, kept)| {
                     kept.contains(&from)
                         && !kept.contains(to)
-                        && closeness(look, swapped(kept, from, *to)) <= closeness(look, kept.iter().copied())
+                        && domain_overlap(round, swapped(kept, from, *to))
+                            <= domain_overlap(round, kept.iter().copied())
                 });
                 if let Some((at, _)) = better {
                     return Some((*at, from, *to));
@@ -125,8 +132,8 @@ fn swapped(kept: &[NodeId], from: NodeId, to: NodeId) -> impl Iterator<Item = No
 
 /// Creates placement groups when a replication factor becomes possible, when the cluster grows, and to replace groups
 /// whose last serving member is lost.
-pub(super) fn new_pgs(look: &Look<'_>, pgs: &[Pg], loads: &mut Loads) -> Vec<Pg> {
-    let servers: Vec<&Node> = look.servers().collect();
+pub(super) fn new_pgs(round: &Round<'_>, pgs: &[Pg], loads: &mut Loads) -> Vec<Pg> {
+    let servers: Vec<&Node> = round.servers().collect();
     let wanted = (PGS_PER_SERVER * servers.len() as u32).clamp(PGS_PER_FACTOR, MAX_PGS_PER_FACTOR) as usize;
     let mut next = pgs.iter().map(|pg| pg.id.0).max().unwrap_or(0) + 1;
     let mut made = Vec::new();
@@ -135,24 +142,24 @@ pub(super) fn new_pgs(look: &Look<'_>, pgs: &[Pg], loads: &mut Loads) -> Vec<Pg>
             break;
         }
         let usable = |pg: &&Pg| {
-            let serves = |member: &PgMember| member.state == MemberState::Serving && !look.is_lost(member.replica);
+            let serves = |member: &PgMember| member.state == MemberState::Serving && !round.is_lost(member.replica);
             pg.factor == factor && pg.members.iter().any(serves)
         };
         let there: Vec<&Pg> = pgs.iter().filter(usable).collect();
-        let mut habits = Habits::of(&there);
+        let mut counts = PairCounts::of(&there);
         for _ in there.len()..wanted {
             let mut nodes: Vec<NodeId> = Vec::new();
             while nodes.len() < usize::from(factor) {
                 let best = servers.iter().map(|node| node.id).filter(|node| !nodes.contains(node)).min_by_key(|node| {
-                    let close = closeness(look, nodes.iter().copied().chain([*node]));
-                    (close, loads.share(factor, *node, 1), habits.together(&nodes, *node), *node)
+                    let close = domain_overlap(round, nodes.iter().copied().chain([*node]));
+                    (close, loads.share(factor, *node, 1), counts.together(&nodes, *node), *node)
                 });
                 let Some(best) = best else { break };
                 loads.add(factor, best);
                 nodes.push(best);
             }
-            habits.note(&mut nodes);
-            let members = nodes.iter().filter_map(|node| look.node(*node));
+            counts.note(&mut nodes);
+            let members = nodes.iter().filter_map(|node| round.node(*node));
             let members = members.map(|node| PgMember { replica: node.replica(), state: MemberState::Serving });
             made.push(Pg { id: PgId(next), factor, epoch: PgEpoch(1), members: members.collect() });
             next += 1;
@@ -163,19 +170,19 @@ pub(super) fn new_pgs(look: &Look<'_>, pgs: &[Pg], loads: &mut Loads) -> Vec<Pg>
 
 /// Counts how often servers share a group and how often each is the first member. Balancing these spreads a failed
 /// server's load over all others, and spreads requests evenly.
-struct Habits {
+struct PairCounts {
     pairs: BTreeMap<(NodeId, NodeId), u32>,
     firsts: BTreeMap<NodeId, u32>,
 }
 
-impl Habits {
-    fn of(pgs: &[&Pg]) -> Habits {
-        let mut habits = Habits { pairs: BTreeMap::new(), firsts: BTreeMap::new() };
+impl PairCounts {
+    fn of(pgs: &[&Pg]) -> PairCounts {
+        let mut counts = PairCounts { pairs: BTreeMap::new(), firsts: BTreeMap::new() };
         for pg in pgs {
             let nodes: Vec<NodeId> = pg.members.iter().map(|member| member.replica.node).collect();
-            habits.count(&nodes);
+            counts.count(&nodes);
         }
-        habits
+        counts
     }
 
     fn together(&self, nodes: &[NodeId], node: NodeId) -> u32 {

@@ -13,7 +13,7 @@ const SITE: &str = "# site ";
 const ADDRESS: &str = "# address ";
 
 /// Formats a trust bundle.
-pub fn print_card(site: &PeerSite) -> String {
+pub fn print_bundle(site: &PeerSite) -> String {
     let mut out = String::from("# A site of Weft. There: weft site trust import FILE\n");
     out.push_str(&format!("{SITE}{} {}\n", site.site, site.name));
     for addr in &site.addrs {
@@ -24,7 +24,7 @@ pub fn print_card(site: &PeerSite) -> String {
 }
 
 /// Parses a trust bundle.
-pub fn parse_card(text: &str) -> Option<PeerSite> {
+pub fn parse_bundle(text: &str) -> Option<PeerSite> {
     let (site, name) = text.lines().find_map(|line| line.strip_prefix(SITE)?.trim().split_once(' '))?;
     let name = name.trim().to_string();
     let addrs = text.lines().filter_map(|line| line.strip_prefix(ADDRESS)).map(|addr| addr.trim().to_string());
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comes_back_from_its_text() {
+    fn trust_bundle_round_trips() {
         let site = PeerSite {
             site: SiteId(77),
             name: "north sea".into(),
@@ -51,8 +51,8 @@ mod tests {
             addrs: vec!["a.example:7400".into(), "[::1]:7400".into()],
             ..PeerSite::default()
         };
-        assert_eq!(parse_card(&print_card(&site)), Some(site));
-        assert_eq!(parse_card("# site 5 x\n"), None);
-        assert_eq!(parse_card(""), None);
+        assert_eq!(parse_bundle(&print_bundle(&site)), Some(site));
+        assert_eq!(parse_bundle("# site 5 x\n"), None);
+        assert_eq!(parse_bundle(""), None);
     }
 }

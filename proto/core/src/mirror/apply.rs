@@ -21,18 +21,18 @@ use crate::refusal::Refusal;
 use crate::span::Span;
 
 /// The record budget that a delta needs to make progress before it can be interrupted.
-const LEAST: usize = 16;
+const MIN_DELTA_BUDGET: usize = 16;
 
 /// Applies `deltas`, reserving `spare` records of the entry's budget for the caller. Returns true if the budget ran
 /// out, in which case the same deltas must be applied again.
-pub(crate) fn lay(tx: &mut Tx<'_>, deltas: &[Delta], spare: usize) -> Result<bool, Fail> {
+pub(crate) fn apply(tx: &mut Tx<'_>, deltas: &[Delta], spare: usize) -> Result<bool, Fail> {
     deltas.iter().try_for_each(Delta::check)?;
     let pinned = pin(tx, delta::chunks(deltas))?;
     // The reservation is accounted like the earlier operations of a write-back batch.
     tx.held = Some(HeldTx { new_ino: None, used: pinned.len() + spare });
     let mut more = false;
     for delta in deltas {
-        if tx.room() < LEAST || one(tx, delta)? {
+        if tx.room() < MIN_DELTA_BUDGET || apply_delta(tx, delta)? {
             more = true;
             break;
         }
@@ -59,9 +59,9 @@ fn pin(tx: &mut Tx<'_>, chunks: BTreeSet<ChunkId>) -> Result<Vec<ChunkId>, Fail>
 }
 
 /// Applies one delta. Returns true if it is unfinished.
-fn one(tx: &mut Tx<'_>, delta: &Delta) -> Result<bool, Fail> {
+fn apply_delta(tx: &mut Tx<'_>, delta: &Delta) -> Result<bool, Fail> {
     match delta {
-        Delta::Inode { ino, inode } => lay_inode(tx, *ino, inode),
+        Delta::Inode { ino, inode } => apply_inode(tx, *ino, inode),
         Delta::Gone { ino } => remove_inode(tx, *ino),
         Delta::Name { dir, name, is } => {
             let there = records::dirent(&tx.out, tx.volume, *dir, name)?;
@@ -73,7 +73,7 @@ fn one(tx: &mut Tx<'_>, delta: &Delta) -> Result<bool, Fail> {
             }
             Ok(false)
         }
-        Delta::Stretch { ino, span, extents } => lay_stretch(tx, *ino, *span, extents),
+        Delta::Stretch { ino, span, extents } => apply_range(tx, *ino, *span, extents),
         Delta::Attribute { ino, name, value } => {
             let there = records::xattr(&tx.out, tx.volume, *ino, name)?;
             let key = keys::xattr(tx.volume, *ino, name);
@@ -90,11 +90,11 @@ fn one(tx: &mut Tx<'_>, delta: &Delta) -> Result<bool, Fail> {
 }
 
 /// An inode without its site-local fields.
-pub(crate) fn told(inode: &Inode) -> Inode {
+pub(crate) fn without_local_fields(inode: &Inode) -> Inode {
     Inode { allocated: 0, small: 0, generation: 0, cut_at: None, version: 0, ..inode.clone() }
 }
 
-fn lay_inode(tx: &mut Tx<'_>, ino: Ino, told: &Inode) -> Result<bool, Fail> {
+fn apply_inode(tx: &mut Tx<'_>, ino: Ino, told: &Inode) -> Result<bool, Fail> {
     let mut own = records::inode_if(&tx.out, tx.volume, ino)?;
     let version = own.as_ref().map_or(told.version, |own| own.version.max(told.version) + 1);
     // The number belongs to a different file, because the two sites diverged, or to an unlinked one. The sender treats
@@ -105,7 +105,7 @@ fn lay_inode(tx: &mut Tx<'_>, ino: Ino, told: &Inode) -> Result<bool, Fail> {
         }
         own = None;
     }
-    let mut inode = Inode { version, ..self::told(told) };
+    let mut inode = Inode { version, ..without_local_fields(told) };
     match own {
         Some(Inode { allocated, small, generation, .. }) => inode = Inode { allocated, small, generation, ..inode },
         None => tx.head.inodes += 1,
@@ -128,11 +128,11 @@ fn remove_inode(tx: &mut Tx<'_>, ino: Ino) -> Result<bool, Fail> {
         tx.put_inode(ino, &inode);
     }
     // Removing an extent changes three records.
-    let mut room = (tx.room().saturating_sub(LEAST) / 4).min(STEP_RECORDS);
+    let mut room = (tx.room().saturating_sub(MIN_DELTA_BUDGET) / 4).min(STEP_RECORDS);
     Ok(room == 0 || step::reap_one(tx, ino, &mut room)?)
 }
 
-fn lay_stretch(tx: &mut Tx<'_>, ino: Ino, span: Span, extents: &[Extent]) -> Result<bool, Fail> {
+fn apply_range(tx: &mut Tx<'_>, ino: Ino, span: Span, extents: &[Extent]) -> Result<bool, Fail> {
     let before = records::inode_if(&tx.out, tx.volume, ino)?.filter(|inode| inode.kind == Kind::File);
     let Some(before) = before else {
         return Err(Refusal::Invalid {

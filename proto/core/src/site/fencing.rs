@@ -12,7 +12,7 @@ use crate::refusal::Refusal;
 
 /// The state of the lease that a chunk server holds from the cluster group's leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct LeaseState {
     /// Whether the lease is still valid.
     pub runs: bool,
     /// The cluster map version that the lease was granted for. The holder must have this version or a newer one.
@@ -21,7 +21,7 @@ pub struct Held {
 
 /// The operation that a server is asked to acknowledge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Deed {
+pub enum ChunkOp {
     /// Storing a chunk.
     Store,
     /// Deleting chunks. A leaving member may acknowledge this too: it does not backfill, so it cannot resurrect a
@@ -37,10 +37,10 @@ pub enum Deed {
 pub fn may_acknowledge(
     map: &SiteMap,
     server: ReplicaId,
-    held: Held,
+    held: LeaseState,
     pg: PgId,
     epoch: PgEpoch,
-    deed: Deed,
+    op: ChunkOp,
 ) -> Result<&Pg, Refusal> {
     let Some(found) = map.pgs.iter().find(|found| found.id == pg) else {
         return Err(Refusal::StalePlacement { pg, epoch: PgEpoch(0) });
@@ -54,7 +54,7 @@ pub fn may_acknowledge(
         Some(PgMember { state: MemberState::Away, .. }) => {
             return no(format!("{server} is marked down in placement group {pg}"));
         }
-        Some(PgMember { state: MemberState::Leaving, .. }) if deed == Deed::Store => {
+        Some(PgMember { state: MemberState::Leaving, .. }) if op == ChunkOp::Store => {
             return no(format!("{server} is leaving placement group {pg}"));
         }
         Some(_) => {}
@@ -70,3 +70,11 @@ pub fn may_acknowledge(
     }
     Ok(found)
 }
+
+/// The former name of [`LeaseState`].
+#[deprecated(note = "use `LeaseState`")]
+pub type Held = LeaseState;
+
+/// The former name of [`ChunkOp`].
+#[deprecated(note = "use `ChunkOp`")]
+pub type Deed = ChunkOp;
