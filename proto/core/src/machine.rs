@@ -86,6 +86,7 @@ fn apply_called<'a>(
     };
     let run = |tx: &mut Tx<'_>| {
         if tx.head.space != caller.space {
+            // This text is stored in session replies and must not change.
             let why = format!("volume {volume} is not of space {}", caller.space);
             return Err(Refusal::WrongRecipient { why }.into());
         }

@@ -1,9 +1,15 @@
 //! The errors that a request can return, each with the values needed to act on it.
 
+mod wording;
+
+use self::wording::displayed;
 use crate::ids::{ClientId, GroupId, Ino, NodeId, PgEpoch, PgId, Seq, SlotId, SpaceId, VolumeId};
 use crate::level::FeatureLevel;
 
 /// The error of a request. `weft-proto` maps it to a gRPC status, and [`Refusal::errno`] to an errno.
+///
+/// The reasons in the errors of client operations are stored in session replies, so their text must never change.
+/// `Display` translates some of them; see `refusal/wording.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     // -- namespace --
@@ -79,13 +85,13 @@ pub enum Refusal {
         size: u64,
     },
     /// EINVAL.
-    #[error("invalid argument: {why}")]
+    #[error("invalid argument: {}", displayed(.why))]
     Invalid {
         /// The reason.
         why: String,
     },
     /// EOPNOTSUPP.
-    #[error("not supported: {what}")]
+    #[error("not supported: {}", displayed(.what))]
     Unsupported {
         /// The unsupported feature.
         what: String,
@@ -118,7 +124,7 @@ pub enum Refusal {
     #[error("volume quota exceeded")]
     QuotaExceeded,
     /// ENOSPC.
-    #[error("no space left: {why}")]
+    #[error("no space left: {}", displayed(.why))]
     NoSpace {
         /// The exhausted resource.
         why: String,
@@ -127,7 +133,7 @@ pub enum Refusal {
     #[error("source and destination are in different volumes")]
     CrossVolume,
     /// EBUSY: the object is in use, such as a junction or a protected snapshot.
-    #[error("busy: {why}")]
+    #[error("busy: {}", displayed(.why))]
     InUse {
         /// The reason.
         why: String,
@@ -236,7 +242,7 @@ pub enum Refusal {
         seq: Seq,
     },
     /// EIO: the client may not reference this chunk.
-    #[error("invalid chunk reference: {why}")]
+    #[error("invalid chunk reference: {}", displayed(.why))]
     ChunkNotYours {
         /// The chunk and the reason.
         why: String,
@@ -304,7 +310,7 @@ pub enum Refusal {
         current: FeatureLevel,
     },
     /// The message exceeds a limit.
-    #[error("{what} is too large: {size}, at most {limit}")]
+    #[error("{} is too large: {size}, at most {limit}", displayed(.what))]
     TooLarge {
         /// The item that is too large.
         what: String,
@@ -314,7 +320,7 @@ pub enum Refusal {
         limit: u64,
     },
     /// The request was meant for another incarnation of the node, or for another cluster.
-    #[error("wrong recipient: {why}")]
+    #[error("wrong recipient: {}", displayed(.why))]
     WrongRecipient {
         /// The mismatch.
         why: String,

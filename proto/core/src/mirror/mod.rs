@@ -279,6 +279,8 @@ fn name_suffix(id: u64) -> String {
 }
 
 /// Rejects a clone that is not flattened, because its change markers are spread over several volumes.
+///
+/// The reason is stored in session replies and must not change.
 pub(crate) fn require_flattened(head: &Head) -> Result<(), Refusal> {
     match head.origin {
         None => Ok(()),
