@@ -1,4 +1,5 @@
-//! What a store holds, counted: for operators, for giving space back, and to compare the index with the segments.
+//! Usage accounting for a store. It feeds status reports and space reclamation, and recovery uses it to check the index
+//! against the segments.
 
 use std::collections::BTreeMap;
 
@@ -7,23 +8,23 @@ use weft_core::ids::PgId;
 use super::format::record_len;
 use super::index::{ChunkKey, Place};
 
-/// Counts over the chunks in the index.
+/// Totals over the chunks in the index.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Books {
-    /// Chunks.
+    /// Number of chunks.
     pub(crate) chunks: u64,
-    /// Their bytes.
+    /// Total chunk bytes.
     pub(crate) bytes: u64,
-    /// Sum of the marks of all chunks: the same for the same set of chunks in the same places.
+    /// Wrapping sum of the `mark` of every chunk. Equal for the same set of chunks at the same locations.
     pub(crate) digest: u64,
-    /// Chunks of each segment, and the bytes of their records.
+    /// Live chunks per segment, and the bytes of their records.
     live: BTreeMap<u64, (u64, u64)>,
-    /// Bytes of the chunks of each placement group.
+    /// Chunk bytes per placement group.
     pgs: BTreeMap<PgId, u64>,
 }
 
 impl Books {
-    /// A chunk was set.
+    /// Accounts for a chunk added to the index.
     pub(crate) fn add(&mut self, key: ChunkKey, place: Place) {
         self.chunks += 1;
         self.bytes += u64::from(place.len);
@@ -34,7 +35,7 @@ impl Books {
         *bytes += record_len(place.len);
     }
 
-    /// A chunk was removed.
+    /// Accounts for a chunk removed from the index.
     pub(crate) fn remove(&mut self, key: ChunkKey, place: Place) {
         self.chunks = self.chunks.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(u64::from(place.len));
@@ -51,23 +52,23 @@ impl Books {
         }
     }
 
-    /// Bytes of the chunks of a placement group.
+    /// Chunk bytes of a placement group.
     pub(crate) fn bytes_of(&self, pg: PgId) -> u64 {
         self.pgs.get(&pg).copied().unwrap_or(0)
     }
 
-    /// How many chunks of a segment are live.
+    /// Number of live chunks in a segment.
     pub(crate) fn live(&self, segment: u64) -> u64 {
         self.live.get(&segment).map_or(0, |(chunks, _)| *chunks)
     }
 
-    /// Bytes that the records of its live chunks take.
+    /// Bytes that the records of a segment's live chunks occupy.
     pub(crate) fn live_bytes(&self, segment: u64) -> u64 {
         self.live.get(&segment).map_or(0, |(_, bytes)| *bytes)
     }
 }
 
-/// A number for one chunk in one place, well mixed, so that their sum tells sets apart.
+/// Hash of a chunk's key and location. The sum of these hashes is an order-independent digest of a set.
 pub(crate) fn mark(key: ChunkKey, place: Place) -> u64 {
     let fields = [
         u64::from(key.pg.0),

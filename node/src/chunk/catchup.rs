@@ -1,17 +1,18 @@
-//! What was written while this server was away is fetched from the members that were there.
+//! Backfill: fetches the chunks that were written while this server was down.
 //!
-//! From the epoch at which the site lists this server as behind, new chunks come to it like to the others. So one
-//! comparison with a serving member that has adopted the same map (`compare::page`: digests first, ids only where they
-//! differ), with everything fetched that is missing here, makes it complete for that epoch.
+//! From the epoch at which the cluster map lists this server as `Behind`, it receives new chunks like any other member.
+//! It is therefore complete for that epoch after one comparison with a serving member that has adopted the same map
+//! (`compare::page`: digests first, ids only where they differ), once everything missing has been fetched.
 //!
-//! All groups are compared before anything is fetched, so that what is left is known from the beginning. Of more missing
-//! chunks than are remembered only the number and the bytes are; they are looked for again when it is their group's turn.
+//! All placement groups are compared before anything is fetched, so that the remaining work is known from the start.
+//! Beyond `MAX_LACKING` missing chunks only their count and bytes are kept; they are listed again when their group is
+//! fetched.
 //!
-//! A chunk that can't be fetched stops nothing: it stays on the list of what is lacking and is asked for again, of all
-//! members. One that every serving member answers for and none has whole is lost as far as they know. Then this server
-//! is complete without it, and the chunk goes to the healer, which goes on asking and says so: the others serve though
-//! they lack it too, so no read fails that would not fail anyway, while a server that never served again would leave
-//! every other chunk of the group with a copy less.
+//! A chunk that cannot be fetched does not block the others: it stays on the missing list and is retried on all
+//! members. If every serving member answers and none has an intact copy, the chunk is treated as lost. Backfill then
+//! completes without it and hands it to the healer, which keeps retrying and reports it. The other members serve
+//! without that chunk too, so no additional read fails, whereas a server that never served again would leave every
+//! other chunk of the group one replica short.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -30,15 +31,15 @@ use super::fetch::{Fetched, fetch};
 use super::index::ChunkKey;
 use super::server::Shared;
 
-/// Chunks fetched at a time.
+/// Concurrent chunk fetches.
 const AT_A_TIME: usize = 4;
-/// Missing chunks remembered; when there are more, these are fetched before the comparison goes on. Few in tests, so that
-/// they see what happens then.
+/// Maximum number of missing chunks kept in memory. At the limit they are fetched before the comparison continues.
+/// Small in tests, so that they reach it.
 const MAX_LACKING: usize = if cfg!(test) { 16 } else { 65_536 };
 const TRY_AGAIN: Duration = Duration::from_millis(500);
 const LOOK_AGAIN: Duration = Duration::from_secs(60);
 
-/// How far this server has caught up.
+/// Backfill progress of this server.
 #[derive(Default)]
 pub(crate) struct CatchUp {
     state: Mutex<State>,
@@ -50,22 +51,22 @@ struct State {
     tally: Tally,
 }
 
-/// How far a group has come.
+/// Backfill progress of one placement group.
 #[derive(Clone, Debug)]
 struct Progress {
     epoch: PgEpoch,
-    /// Up to this one everything was compared.
+    /// Cursor: all ids up to this one have been compared.
     after: Option<At>,
-    /// Everything was.
+    /// The comparison has reached the end.
     compared: bool,
-    /// Found missing and not fetched yet, with lengths.
+    /// Missing chunks that are not fetched yet, with their lengths.
     lacking: BTreeMap<ChunkKey, u32>,
-    /// What is missing behind `after`, where it was counted and not remembered.
+    /// Missing chunks past `after` that were counted but not kept in `lacking`.
     beyond: Option<Count>,
     complete: bool,
 }
 
-/// Chunks and their bytes.
+/// A number of chunks and their total bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Count {
     chunks: u64,
@@ -95,7 +96,7 @@ impl Progress {
         Progress { epoch, after: None, compared: false, lacking: BTreeMap::new(), beyond: None, complete: false }
     }
 
-    /// The next stretch was compared, and what is missing of it is remembered.
+    /// Records the missing chunks of the next compared page and advances the cursor.
     fn remember(&mut self, page: Page) {
         let found = Count::of(page.missing.iter().map(|(_, len)| len));
         self.beyond = self.beyond.map(|beyond| beyond.without(found));
@@ -104,39 +105,39 @@ impl Progress {
         self.compared = page.end;
     }
 
-    /// What is left to fetch; `None` while not everything was looked at.
+    /// The work left to fetch, or `None` until all ids have been compared or counted.
     fn left(&self) -> Option<Count> {
         let beyond = if self.compared { Some(Count::default()) } else { self.beyond };
         Some(Count::of(self.lacking.values()).and(beyond?))
     }
 }
 
-/// What is shown of it.
+/// Backfill progress, for status reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Placement groups that are not complete yet.
     pub groups: u64,
-    /// Of these, those not compared yet: what they lack is in none of these numbers.
+    /// Incomplete groups that have not been compared yet. Their missing chunks are not counted here.
     pub unknown: u64,
-    /// Chunks that are lacking.
+    /// Chunks still to fetch.
     pub chunks: u64,
-    /// Their bytes.
+    /// Bytes still to fetch.
     pub bytes: u64,
-    /// Chunks fetched since this catching up began.
+    /// Chunks fetched since this backfill began.
     pub done_chunks: u64,
-    /// Their bytes.
+    /// Bytes fetched since this backfill began.
     pub done_bytes: u64,
-    /// When it began.
+    /// When this backfill began.
     pub since: Option<Instant>,
 }
 
 impl CatchUp {
-    /// Whether every chunk of the group is here, as of this epoch.
+    /// Whether this server has every chunk of the group as of `epoch`.
     pub(crate) fn is_complete(&self, pg: PgId, epoch: PgEpoch) -> bool {
         self.state.lock().groups.get(&pg).is_some_and(|progress| progress.complete && progress.epoch == epoch)
     }
 
-    /// What is done and what is left.
+    /// Sums the progress of all groups.
     pub(crate) fn tally(&self) -> Tally {
         let state = self.state.lock();
         let left: Vec<_> = state.groups.values().filter(|progress| !progress.complete).map(Progress::left).collect();
@@ -150,13 +151,13 @@ impl CatchUp {
         }
     }
 
-    /// The groups for which this server is behind now; of others nothing is kept.
+    /// Sets the groups that need backfill and drops the state of all others.
     fn begin(&self, behind: &[&Pg]) {
         let state = &mut *self.state.lock();
         state.groups.retain(|id, _| behind.iter().any(|pg| pg.id == *id));
         for pg in behind {
             let known = state.groups.entry(pg.id).or_insert_with(|| Progress::new(pg.epoch));
-            // From the start at a new epoch, since this server may have been away between the two.
+            // Restart at a new epoch: this server may have been down between the two.
             if known.epoch != pg.epoch {
                 *known = Progress::new(pg.epoch);
             }
@@ -168,14 +169,14 @@ impl CatchUp {
         }
     }
 
-    /// What is known of a group at this epoch.
+    /// Runs `look` on the group's progress, if that is for the group's current epoch.
     fn look<T>(&self, pg: &Pg, look: impl FnOnce(&mut Progress) -> T) -> Option<T> {
         let state = &mut *self.state.lock();
         state.groups.get_mut(&pg.id).filter(|progress| progress.epoch == pg.epoch).map(look)
     }
 
-    /// Where comparing a group goes on, if it does and there is room for what it finds: in its turn it has all the room,
-    /// before that the groups share it.
+    /// The cursor at which to continue comparing a group, or `None` if it is done or the missing list is full. While
+    /// the group is being fetched (`its_turn`) it may use the whole limit; before that, all groups share the limit.
     fn goes_on(&self, pg: &Pg, its_turn: bool) -> Option<Option<At>> {
         let state = self.state.lock();
         let progress = state.groups.get(&pg.id).filter(|progress| progress.epoch == pg.epoch)?;
@@ -186,18 +187,18 @@ impl CatchUp {
         (!progress.compared && remembered < MAX_LACKING).then_some(progress.after)
     }
 
-    /// Whether the group is complete, now that it was compared or something was fetched.
+    /// Marks the group complete if it is fully compared and nothing is missing. Returns whether it is complete.
     fn finish(&self, pg: &Pg) -> Option<bool> {
         self.look(pg, |progress| {
             if !progress.complete && progress.compared && progress.lacking.is_empty() {
                 progress.complete = true;
-                tracing::info!(pg = %pg.id, epoch = %pg.epoch, "caught up");
+                tracing::info!(pg = %pg.id, epoch = %pg.epoch, "backfill complete");
             }
             progress.complete
         })
     }
 
-    /// A chunk is lacking no more; with its length if it was fetched.
+    /// Removes a chunk from the missing list. `fetched` is its length if it was fetched.
     fn settled(&self, pg: &Pg, key: ChunkKey, fetched: Option<u32>) {
         let state = &mut *self.state.lock();
         if let Some(progress) = state.groups.get_mut(&pg.id).filter(|progress| progress.epoch == pg.epoch) {
@@ -210,7 +211,7 @@ impl CatchUp {
     }
 }
 
-/// Catches up whenever the site lists this server as behind, until the server is gone.
+/// Backfills whenever the cluster map lists this server as `Behind`. Runs until shutdown.
 pub(crate) async fn run(shared: Arc<Shared>) {
     let mut maps = shared.map.watch();
     loop {
@@ -231,15 +232,15 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Compares all groups, then fetches what they lack, one after the other. True if all are complete. Ends early where
-/// there is a newer map, since there may be more groups in it: nothing that was found is forgotten.
+/// Compares all groups, then fetches their missing chunks group by group. Returns true if all are complete. Returns
+/// early on a newer map, which may list more groups; the progress is kept.
 async fn go_through(shared: &Shared, map: &SiteMap, behind: &[&Pg]) -> bool {
     let is_newest = || shared.map.get().version == map.version;
-    // What was left before is deleted first: compared now, it would seem to be here.
+    // Skip groups whose old chunks are being deleted: a comparison would count those as present.
     let is_left = |pg: &&&Pg| shared.leaving.lock().contains(&pg.id);
     for pg in behind.iter().filter(|pg| !is_left(pg)) {
         if let Err(refusal) = compare_group(shared, pg, map.version, false).await {
-            tracing::debug!(pg = %pg.id, why = %refusal, "it is not known yet what is lacking");
+            tracing::debug!(pg = %pg.id, why = %refusal, "backfill comparison failed; will retry");
         }
         shared.catch_up.finish(pg);
         if !is_newest() {
@@ -255,7 +256,7 @@ async fn go_through(shared: &Shared, map: &SiteMap, behind: &[&Pg]) -> bool {
         match catch_up(shared, pg, map.version).await {
             Ok(complete) => all_complete &= complete,
             Err(refusal) => {
-                tracing::info!(pg = %pg.id, epoch = %pg.epoch, why = %refusal, "catching up goes on later");
+                tracing::info!(pg = %pg.id, epoch = %pg.epoch, why = %refusal, "backfill failed; will retry");
                 all_complete = false;
             }
         }
@@ -266,8 +267,8 @@ async fn go_through(shared: &Shared, map: &SiteMap, behind: &[&Pg]) -> bool {
     all_complete
 }
 
-/// True if everything of the group is here that anybody can give; false if nobody is there to tell, or the map has moved
-/// on.
+/// Backfills one group. Returns true once this server has every chunk that any member can supply, and false if some
+/// chunks are unavailable for now or the epoch has changed.
 async fn catch_up(shared: &Shared, pg: &Pg, map_version: u64) -> Result<bool, Refusal> {
     loop {
         match shared.catch_up.finish(pg) {
@@ -279,7 +280,7 @@ async fn catch_up(shared: &Shared, pg: &Pg, map_version: u64) -> Result<bool, Re
         if !is_current(shared, pg) {
             return Ok(false);
         }
-        // Also what was found before nobody answered any more.
+        // Fetch the chunks found so far even if the comparison failed.
         let left = fetch_lacking(shared, pg).await?;
         result?;
         if left > 0 {
@@ -292,8 +293,8 @@ fn is_current(shared: &Shared, pg: &Pg) -> bool {
     shared.map.pg(pg.id).is_some_and(|now| now.epoch == pg.epoch)
 }
 
-/// Compares a group from where it was left until everything was, or there is no room for more that is missing: then it
-/// is counted once how much more there is.
+/// Continues comparing a group until the end or until the missing list is full. In the latter case, counts the
+/// remaining missing chunks once.
 async fn compare_group(shared: &Shared, pg: &Pg, map_version: u64, its_turn: bool) -> Result<(), Refusal> {
     let mut sources = Sources::new(shared, pg, map_version);
     while let Some(after) = shared.catch_up.goes_on(pg, its_turn) {
@@ -314,7 +315,7 @@ async fn compare_group(shared: &Shared, pg: &Pg, map_version: u64, its_turn: boo
     }
 }
 
-/// The serving members of a group. One that did not answer is not asked again.
+/// The serving members of a group. A member that fails is not tried again.
 struct Sources<'a> {
     shared: &'a Shared,
     pg: &'a Pg,
@@ -330,7 +331,7 @@ impl<'a> Sources<'a> {
     }
 
     async fn page(&mut self, after: Option<At>) -> Result<Page, Refusal> {
-        let mut last = Refusal::Unknown { why: format!("no other member of {} serves", self.pg.id) };
+        let mut last = Refusal::Unknown { why: format!("{} has no other serving member", self.pg.id) };
         while let Some(source) = self.left.front() {
             if !is_current(self.shared, self.pg) {
                 return Err(Refusal::StalePlacement { pg: self.pg.id, epoch: self.pg.epoch });
@@ -345,10 +346,10 @@ impl<'a> Sources<'a> {
     }
 }
 
-/// Fetches what is lacking; how much still is.
+/// Fetches the missing chunks and returns how many are still missing.
 ///
 /// # Errors
-/// This server's own disk takes nothing.
+/// The local store rejects a write.
 async fn fetch_lacking(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
     let lacking = shared.catch_up.look(pg, |progress| progress.lacking.clone()).unwrap_or_default();
     let fetches = lacking.into_iter().map(|(key, len)| async move {
@@ -360,13 +361,13 @@ async fn fetch_lacking(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
                 shared.store.put(chunk).await?;
                 shared.catch_up.settled(pg, key, Some(len));
             }
-            // Deleted between the listing and the fetching.
+            // Deleted between the listing and the fetch.
             Fetched::Gone => shared.catch_up.settled(pg, key, None),
             Fetched::Nowhere { all_answered: true, .. } if shared.healer.report_lost(key, len) => {
                 shared.catch_up.settled(pg, key, None);
             }
             Fetched::Nowhere { why, .. } => {
-                tracing::debug!(chunk = %key.chunk, pg = %pg.id, %why, "a chunk is not to be had now");
+                tracing::debug!(chunk = %key.chunk, pg = %pg.id, %why, "cannot fetch chunk; will retry");
                 return Ok(1);
             }
         }

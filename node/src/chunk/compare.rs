@@ -1,9 +1,9 @@
-//! What other members have and this server has not.
+//! Anti-entropy: finds chunks that other members have and this server lacks.
 //!
-//! A page of the others' digests is held against what is here; where they differ the ids are listed. A serving member
-//! does so with all others now and then, and at once after its start, since a damaged index or segment may have lost
-//! chunks: what two looks found missing, some time apart and at one epoch with all members serving, is fetched, unless
-//! it is garbage that the others have not deleted yet (`orphans.rs`).
+//! A page of a member's range digests is compared with the local ones, and ids are listed only where they differ. A
+//! serving member compares itself with all others periodically and right after startup, because a corrupt index or
+//! segment may have lost chunks. A chunk is fetched if two rounds, some time apart and at the same epoch with all
+//! members serving, find it missing, unless it is garbage that the others have not deleted yet (`orphans.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,32 +25,32 @@ use super::orphans;
 use super::server::Shared;
 use super::sick::Ill;
 
-/// Ranges asked for at a time, and chunks in each.
+/// Ranges per request, and chunks per range.
 const RANGES: u32 = 64;
 const CHUNKS_EACH: u32 = 256;
-/// Ids listed at a time where ranges differ.
+/// Ids per list request where digests differ.
 const PAGE_OF_IDS: u32 = 512;
-/// Missing chunks remembered between two looks.
+/// Maximum number of missing chunks remembered between two rounds.
 const MAX_SEEN: usize = 16_384;
-/// Before placement is whole there is nothing to compare.
+/// Retry interval while a placement group is degraded or a member does not answer.
 const TRY_AGAIN: Duration = Duration::from_secs(2);
 
-/// A stretch of a member's ids, compared.
+/// The result of comparing one page of a member's ids.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
-    /// What is missing here, with lengths.
+    /// Chunks missing on this server, with their lengths.
     pub(crate) missing: Vec<(ChunkKey, u32)>,
-    /// The last id of the stretch.
+    /// The last id of the page.
     pub(crate) last: Option<At>,
-    /// It is the last one.
+    /// This is the last page.
     pub(crate) end: bool,
 }
 
-/// Compares the next stretch of a member's ids behind `after` with what is here. The member has adopted the site map of
-/// `map_version` before it answers, so everything acknowledged before that is in it.
+/// Compares the page of a member's ids that follows `after` with the local store. The member adopts the cluster map of
+/// `map_version` before it answers, so the page covers every chunk acknowledged under earlier maps.
 ///
 /// # Errors
-/// The member does not answer, or what it says makes no sense.
+/// The member does not answer, or its reply is malformed.
 pub(crate) async fn page(
     shared: &Shared,
     pg: &Pg,
@@ -72,7 +72,7 @@ pub(crate) async fn page(
     let reply = answered(client.digest(request)).await?.into_inner();
     let mut out = Page { last: after, end: reply.end, ..Page::default() };
     if reply.ranges.is_empty() && !reply.end {
-        return Err(garbled("no ranges, and they are not the last"));
+        return Err(garbled("no ranges on a page that is not the last"));
     }
     for range in reply.ranges.iter().take(RANGES as usize) {
         let last = at(range.last_space, &range.last)?;
@@ -95,7 +95,7 @@ pub(crate) async fn page(
     Ok(out)
 }
 
-/// Lists a member's chunks behind `after` up to `last`, with their lengths.
+/// Lists a member's chunks in `(after, last]`, with their lengths.
 ///
 /// # Errors
 /// As [`page`], and those of `each`.
@@ -132,7 +132,7 @@ pub(crate) async fn list(
                 return Ok(());
             }
             if listed.len == 0 || listed.len > MAX_CHUNK {
-                return Err(garbled("a listed chunk of an impossible length"));
+                return Err(garbled("a listed chunk has an invalid length"));
             }
             after = Some(found);
             each(ChunkKey { pg, space: found.0, chunk: found.1 }, listed.len)?;
@@ -148,11 +148,11 @@ fn at(space: u64, chunk: &Option<pb::ChunkRef>) -> Result<At, Refusal> {
     Ok((SpaceId(space), ChunkId { client: ClientId(chunk.client), counter: chunk.counter }))
 }
 
-/// What was missing at the last look, since when, and at which epoch of its group.
+/// Chunks missing in the last round, with the time they were first missed and their group's epoch.
 type Seen = BTreeMap<ChunkKey, (Instant, PgEpoch)>;
 
-/// Compares until the server is gone. `every`: between two rounds, zero for only the first; `settle`: for how long a
-/// chunk must be missing.
+/// Compares until shutdown. `every` is the interval between rounds; zero disables all but the first. `settle` is how
+/// long a chunk must stay missing before it is repaired.
 pub(crate) async fn run(shared: Arc<Shared>, every: Duration, settle: Duration) {
     let mut seen = Seen::new();
     let mut since: Option<Instant> = None;
@@ -167,12 +167,12 @@ pub(crate) async fn run(shared: Arc<Shared>, every: Duration, settle: Duration) 
         } else {
             TRY_AGAIN
         };
-        // A pause at the least, also where settings make it none.
+        // Always pause, even if the configured interval is zero.
         tokio::time::sleep(wait.max(TRY_AGAIN)).await;
     }
 }
 
-/// Looks at all groups of which every member serves. False if some are not whole or some member did not answer.
+/// Compares every group whose members are all serving. Returns false if a group is degraded or a member did not answer.
 async fn round(shared: &Shared, seen: &mut Seen, settle: Duration) -> bool {
     let map = shared.map.get();
     let serves = |member: &weft_core::site::PgMember| member.state == MemberState::Serving;
@@ -186,7 +186,7 @@ async fn round(shared: &Shared, seen: &mut Seen, settle: Duration) -> bool {
         match look(shared, pg, map.version, seen, settle).await {
             Ok(()) => {}
             Err(refusal) => {
-                tracing::debug!(pg = %pg.id, why = %refusal, "comparing goes on later");
+                tracing::debug!(pg = %pg.id, why = %refusal, "replica comparison failed; will retry");
                 all = false;
             }
         }

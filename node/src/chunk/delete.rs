@@ -1,8 +1,9 @@
-//! Chunks that nobody names any more are deleted by every member of their placement group, on the word of the leader of
-//! the meta group that counts them (`meta/garbage.rs`).
+//! Chunk deletion. Every member of a placement group deletes unreferenced chunks at the request of the leader of the
+//! metadata group that counts their references (`meta/garbage.rs`).
 //!
-//! As with a put, this server confirms only under its right to acknowledge, as a member at the named epoch, and looks at
-//! it again after the deletion is on media: what was confirmed at an epoch was done before this server adopted the next.
+//! Deletions are fenced like puts: the server acknowledges only while it holds its lease and is a member at the
+//! requested epoch, and it checks this again once the deletion is durable. A deletion acknowledged at one epoch was
+//! therefore done before the server adopted the next.
 
 use std::time::Duration;
 
@@ -18,16 +19,16 @@ use super::server::Shared;
 use super::service::{chunk_key, envelope};
 use crate::site::peers::Peers;
 
-/// Chunks in one request at the most.
+/// Maximum number of chunks per request.
 const MOST: usize = 1024;
-/// How long one may take.
+/// Timeout of one request.
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// Deletes what a leader asks for. Returns how many of them were here.
+/// Handles a delete request from a leader. Returns how many of the chunks were present.
 pub(super) async fn delete(shared: &Shared, request: pb::DeleteRequest) -> Result<u64, Refusal> {
     envelope(&request.envelope)?;
     if request.to_node == 0 {
-        return Err(Refusal::WrongRecipient { why: "a deletion must say for whom it is".into() });
+        return Err(Refusal::WrongRecipient { why: "a delete request must name its target node".into() });
     }
     shared.right.is_meant(request.to_node, request.to_incarnation)?;
     if request.chunks.len() > MOST {
@@ -43,16 +44,16 @@ pub(super) async fn delete(shared: &Shared, request: pb::DeleteRequest) -> Resul
     shared.right.admit(pg, epoch, Deed::Delete).await?;
     let deleted = match tokio::time::timeout(WITHIN, shared.store.delete_many(&keys)).await {
         Ok(deleted) => deleted?,
-        Err(_) => return Err(Refusal::Unknown { why: "the disk did not answer in time".into() }),
+        Err(_) => return Err(Refusal::Unknown { why: "disk write timed out".into() }),
     };
     shared.right.check(pg, epoch, Deed::Delete)?;
     Ok(deleted)
 }
 
-/// Has a member delete chunks.
+/// Asks a member to delete chunks.
 ///
 /// # Errors
-/// It did not confirm it; it may have deleted some or all of them.
+/// The member did not acknowledge. It may have deleted some or all of the chunks.
 pub(crate) async fn ask(
     peers: &Peers,
     to: ReplicaId,

@@ -1,8 +1,8 @@
-//! Digests over ranges of ids: two servers compare what they hold without listing it.
+//! Range digests, which let two servers compare their chunks without listing them.
 //!
-//! The answering server cuts its ids into ranges of so many each; the asking one makes the digests of the same ranges
-//! over what it holds. Where two differ, and only there, ids are listed. A digest is a sum of well mixed numbers, one for
-//! each chunk, so it does not depend on the order and two sets that differ have the same one by chance once in 2^64.
+//! The responding server splits its ids into ranges of a fixed count, and the requesting server computes digests of the
+//! same ranges over its own chunks. Ids are listed only where the digests differ. A digest is the sum of one hash per
+//! chunk, so it is independent of order, and two different sets collide with probability 2^-64.
 
 use weft_core::ids::{ChunkId, PgId, SpaceId};
 use weft_core::refusal::Refusal;
@@ -11,32 +11,32 @@ use super::books;
 use super::index::{ChunkKey, Place};
 use super::store::Store;
 
-/// What orders the chunks of a placement group.
+/// Sort key of the chunks within a placement group.
 pub(crate) type At = (SpaceId, ChunkId);
 
-/// Chunks read from the index at a time; others have their turn in between.
+/// Chunks read from the index between two yields to the scheduler.
 const PAGE: usize = 512;
 
-/// The chunks of one range.
+/// Digest of one range of ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Range {
-    /// The last one; the range begins behind the last one of the range before.
+    /// The last id. The range starts after the last id of the previous range.
     pub(crate) last: At,
-    /// How many.
+    /// Number of chunks.
     pub(crate) chunks: u64,
-    /// Sum of their marks.
+    /// Wrapping sum of the chunks' hashes.
     pub(crate) digest: u64,
 }
 
-/// A number for a chunk, the same on all servers.
+/// Hash of a chunk. It ignores the location, so it is the same on all servers.
 fn mark(key: ChunkKey, len: u32) -> u64 {
     books::mark(key, Place { segment: 0, offset: 0, len })
 }
 
-/// At most `ranges` ranges of `each` chunks behind `after`, and whether the last of them ends with the last chunk.
+/// Returns up to `ranges` ranges of `each` chunks following `after`, and whether they reach the group's last chunk.
 ///
 /// # Errors
-/// The index is damaged.
+/// The index is corrupt.
 pub(crate) async fn ranges(
     store: &Store,
     pg: PgId,
@@ -68,10 +68,10 @@ pub(crate) async fn ranges(
     }
 }
 
-/// The chunks behind `after` up to `last`, as one range.
+/// Digests the chunks in `(after, last]` as one range.
 ///
 /// # Errors
-/// The index is damaged.
+/// The index is corrupt.
 pub(crate) async fn range(store: &Store, pg: PgId, mut after: Option<At>, last: At) -> Result<Range, Refusal> {
     let mut out = Range { last, chunks: 0, digest: 0 };
     loop {

@@ -1,7 +1,7 @@
-//! One chunk whole from another member: what healing and catching up are made of.
+//! Fetches a whole chunk from another member, for repair and backfill.
 //!
-//! Whoever holds it gives it, whatever its place in the group: a chunk never changes, and its sums, seeded with its id,
-//! say whether it is whole.
+//! Any member that has the chunk may supply it, whatever its state: chunks are immutable, and their checksums, seeded
+//! with the chunk id, show whether a copy is intact.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,23 +25,23 @@ use crate::site::peers::Peers;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// What became of asking the others for a chunk.
+/// Outcome of asking the other members for a chunk.
 #[derive(Debug)]
 pub(crate) enum Fetched {
-    /// A whole copy.
+    /// An intact copy.
     Whole(NewChunk),
-    /// Every other serving member says that there is no such chunk, and nobody else has it.
+    /// Every other serving member reports the chunk absent, and no other member has it.
     Gone,
-    /// Nobody gave it whole. `all_answered`: no serving member was silent, so asking again soon is no use.
+    /// No member supplied an intact copy.
     Nowhere {
-        /// Whether every other serving member gave a clear answer, and there is one.
+        /// There is another serving member and each gave a definite answer, so an early retry is pointless.
         all_answered: bool,
-        /// What the last one said.
+        /// The most informative of the members' errors.
         why: Refusal,
     },
 }
 
-/// What one member says of a chunk.
+/// Classification of one member's error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Said {
     Absent,
@@ -57,8 +57,8 @@ fn said(refusal: &Refusal) -> Said {
     }
 }
 
-/// Asks all other members of the group, those first that should have it, for a chunk of `len` bytes. A copy from a
-/// member that does not serve counts like any other, but its absence there says nothing.
+/// Asks the other members of the group for a chunk of `len` bytes, serving members first. A copy from a non-serving
+/// member is as good as any other, but the chunk's absence there proves nothing.
 pub(crate) async fn fetch(shared: &Shared, pg: &Pg, key: ChunkKey, len: u32) -> Fetched {
     let mut serving = Vec::new();
     let mut why = Refusal::Unknown { why: format!("{} has no other member", pg.id) };
@@ -92,10 +92,10 @@ async fn fetch_from(shared: &Shared, key: ChunkKey, len: u32, source: ReplicaId)
     Ok(chunk)
 }
 
-/// A whole chunk of `len` bytes as one member has it.
+/// Reads and verifies a whole chunk of `len` bytes from one member.
 ///
 /// # Errors
-/// The member's refusal; `BadSum`: what it has, or what came, is damaged.
+/// The member's error, or `BadSum` if the chunk is corrupt on its disk or was corrupted in transit.
 pub(crate) async fn whole(peers: &Peers, key: ChunkKey, len: u32, source: ReplicaId) -> Result<NewChunk, Refusal> {
     let request = pb::GetRequest {
         envelope: Some(envelope()),
@@ -112,10 +112,10 @@ pub(crate) async fn whole(peers: &Peers, key: ChunkKey, len: u32, source: Replic
     let mut uploader = key.chunk.client;
     while let Some(piece) = answered(pieces.message()).await? {
         if piece.offset as usize != data.len() || piece.chunk_len != len || piece.data.is_empty() {
-            return Err(garbled("pieces of a chunk do not follow each other"));
+            return Err(garbled("the pieces of a chunk are not contiguous"));
         }
         if data.len() + piece.data.len() > len as usize {
-            return Err(garbled("a chunk is longer than it was listed"));
+            return Err(garbled("a chunk is longer than its listed length"));
         }
         if piece.uploader != 0 {
             uploader = ClientId(piece.uploader);
@@ -129,17 +129,17 @@ pub(crate) async fn whole(peers: &Peers, key: ChunkKey, len: u32, source: Replic
     }
 }
 
-/// Spreads bytes over time.
+/// Limits a byte rate, like a token bucket.
 pub(crate) struct Pace {
     bytes_per_s: u64,
     free_at: Mutex<Option<Instant>>,
 }
 
 impl Pace {
-    /// So much time that was not used is made up for: timers are late by more than a small piece takes.
+    /// Maximum unused time that is credited. Needed because timers fire later than a small transfer takes.
     const BURST: Duration = Duration::from_millis(10);
 
-    /// So many bytes per second; 0: no limit.
+    /// A limit of `bytes_per_s`; 0 means unlimited.
     pub(crate) fn new(bytes_per_s: u64) -> Pace {
         Pace { bytes_per_s, free_at: Mutex::new(None) }
     }
@@ -149,7 +149,7 @@ impl Pace {
         self.bytes_per_s > 0
     }
 
-    /// Waits until so many bytes may be moved.
+    /// Waits until `bytes` may be transferred.
     pub(crate) async fn wait(&self, bytes: u64) {
         if self.bytes_per_s == 0 {
             return;
@@ -167,7 +167,7 @@ impl Pace {
     }
 }
 
-/// A member's answer, if it comes in time.
+/// Awaits a member's reply, with a timeout.
 pub(crate) async fn answered<T>(call: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, Refusal> {
     match tokio::time::timeout(ANSWER_WITHIN, call).await {
         Ok(answer) => answer.map_err(|status| from_status(&status)),
@@ -175,20 +175,20 @@ pub(crate) async fn answered<T>(call: impl Future<Output = Result<T, tonic::Stat
     }
 }
 
-/// The envelope of a server's own requests.
+/// The envelope for requests that this server originates.
 pub(crate) fn envelope() -> pb::Envelope {
     let deadline_ms = ANSWER_WITHIN.as_millis() as u32;
     pb::Envelope { protocol: PROTOCOL, deadline_ms, ..pb::Envelope::default() }
 }
 
-/// A chunk's id on the wire.
+/// Converts a chunk id to its wire form.
 pub(crate) fn chunk_ref(chunk: ChunkId) -> pb::ChunkRef {
     pb::ChunkRef { client: chunk.client.0, counter: chunk.counter }
 }
 
-/// A member said something that makes no sense.
+/// The error for a malformed reply from a member.
 pub(crate) fn garbled(what: &str) -> Refusal {
-    Refusal::Invalid { why: format!("a member's answer: {what}") }
+    Refusal::Invalid { why: format!("malformed reply from a member: {what}") }
 }
 
 #[cfg(test)]
@@ -212,8 +212,8 @@ mod tests {
         for _ in 0..5 {
             pace.wait(500).await;
         }
-        assert!(about(since, 2000), "the first begins at once: {:?}", since.elapsed());
-        // Who was idle has saved up one burst, and no more.
+        assert!(about(since, 2000), "the first transfer is not delayed: {:?}", since.elapsed());
+        // Idle time earns at most one burst.
         tokio::time::sleep(Duration::from_secs(60)).await;
         let since = Instant::now();
         for _ in 0..3 {

@@ -1,18 +1,20 @@
-//! What lies in a segment file. All numbers are big-endian.
+//! On-disk format of a segment file. All numbers are big-endian.
 //!
 //! ```text
 //! block 0, 1   segment header, twice
-//! from block 2 records, each from a block boundary, padded with zeroes to the next:
-//!                put:    header (128 bytes), sums (4 bytes per 4 KiB of data, padded to 64), data
-//!                replace: a put that names the record it makes void: a damaged one of the same chunk
-//!                delete: header, naming the record it makes void
-//!                delete many: header, and a list of the records it makes void (56 bytes each)
+//! from block 2 records, each starting at a block boundary and zero-padded to the next:
+//!                put:     header (128 bytes), checksums (4 bytes per 4 KiB of data, padded to 64), data
+//!                replace: a put that also names the corrupt record of the same chunk that it supersedes
+//!                delete:  a tombstone: header, naming the record that it deletes
+//!                delete many: header, and a list of the records that it deletes (56 bytes each)
 //! at the end   of a sealed segment: a table of its records, and a trailer in the last block
 //! ```
 //!
-//! Segments are recycled, so everything in them is bound by its checksum to the segment's number, its place in it and
-//! the segment's generation, a random number of each life: neither records of a former life, nor zeroes, nor a chunk
-//! whose bytes happen to be a copy of some segment decode as records.
+//! A record that a tombstone or a replacement names is *dead*.
+//!
+//! Segment files are recycled, so record, table and trailer checksums are salted with the segment number, the offset
+//! and the segment's generation, a random number drawn for each use of the file. Records of an earlier generation,
+//! zeroes, and chunk data that happens to be a copy of a segment therefore never decode as records.
 
 use bytes::{BufMut, Bytes};
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
@@ -20,13 +22,13 @@ use weft_core::limits::{BLOCK, MAX_CHUNK};
 
 use super::index::ChunkKey;
 
-/// What segments are divided into.
+/// Block size of a segment; records are aligned to it.
 pub(crate) const PAGE: u64 = 4096;
-/// Where the first record lies.
+/// Offset of the first record.
 pub(crate) const FIRST_RECORD: u64 = 2 * PAGE;
-/// Bytes of a record's header before its sums.
+/// Length of a record header, without the checksums.
 pub(crate) const HEADER: usize = 128;
-/// Largest header with its sums.
+/// Maximum length of a record header with its checksums.
 pub(crate) const MAX_HEAD: usize = head_len(MAX_CHUNK);
 
 const SEGMENT_MAGIC: u32 = u32::from_be_bytes(*b"WSEG");
@@ -41,66 +43,66 @@ const SEGMENT_HEADER: usize = 48;
 const TRAILER: usize = 72;
 const ENTRY: usize = 72;
 const VOIDED: usize = 56;
-/// Chunks that one record makes void at the most: as many as fit into two pages, which is what a reader of records has
-/// before it at every place.
+/// Maximum number of chunks that one tombstone deletes: as many as fit into two pages, which is what a record scan has
+/// buffered at every offset.
 pub(crate) const MAX_VOIDED: usize = (2 * PAGE as usize - HEADER) / VOIDED;
 
-/// Blocks of a chunk that have a sum each.
+/// Number of checksummed blocks in a chunk of `len` bytes.
 pub(crate) const fn blocks(len: u32) -> u32 {
     len.div_ceil(BLOCK)
 }
 
-/// Bytes of a put's header with its sums: where its data begins.
+/// Length of a put's header with its checksums, which is the offset of its data.
 pub(crate) const fn head_len(len: u32) -> usize {
     (HEADER + 4 * blocks(len) as usize).next_multiple_of(64)
 }
 
-/// Bytes of a put's whole record.
+/// Length of a whole put record, with padding.
 pub(crate) const fn record_len(len: u32) -> u64 {
     (head_len(len) as u64 + len as u64).next_multiple_of(PAGE)
 }
 
-/// Bytes a table with its trailer takes at the end of a segment.
+/// Length of the table and trailer at the end of a segment.
 pub(crate) const fn table_len(entries: usize) -> u64 {
     ((entries * ENTRY) as u64).next_multiple_of(PAGE) + PAGE
 }
 
-/// One life of a segment: what its checksums are salted with.
+/// One use of a segment file. Salts the segment's checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Life {
     /// Segment number.
     pub(crate) segment: u64,
-    /// Random number of this life.
+    /// Random number drawn each time the file is activated.
     pub(crate) generation: u64,
 }
 
 /// A segment's first block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
-    /// Which life of which segment.
+    /// Segment number and generation.
     pub(crate) life: Life,
-    /// Rises with each segment taken into use: the order of their records.
+    /// Increases with each activated segment, and so orders records across segments.
     pub(crate) sequence: u64,
-    /// Bytes of the segment.
+    /// Segment length in bytes.
     pub(crate) len: u64,
 }
 
-/// What a reader found where a header should be.
+/// Result of decoding a header, record or trailer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Found<T> {
-    /// It.
+    /// A valid value.
     One(T),
-    /// Nothing of this life.
+    /// No valid value of this generation.
     Nothing,
-    /// It is whole, but of a format that a later version wrote.
+    /// The checksum matches, but a newer version wrote it in an unknown format.
     Newer(u16),
 }
 
 impl SegmentHeader {
-    /// Sequence number of a segment that holds nothing and may be taken into use.
+    /// Sequence number of a free segment, which holds no records and may be reused.
     pub(crate) const FREE: u64 = 0;
 
-    /// Both blocks.
+    /// Encodes both copies.
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(2 * PAGE as usize);
         out.put_u32(SEGMENT_MAGIC);
@@ -118,7 +120,7 @@ impl SegmentHeader {
         out.into()
     }
 
-    /// From the first two blocks.
+    /// Decodes the first valid copy in the first two blocks.
     pub(crate) fn decode(blocks: &[u8]) -> Found<SegmentHeader> {
         let (first, second) = blocks.split_at(blocks.len().min(PAGE as usize));
         match Self::decode_block(first) {
@@ -144,49 +146,48 @@ impl SegmentHeader {
     }
 }
 
-/// The record that a deletion or a replacement makes void.
+/// The record that a tombstone or a replacement makes dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
-    /// In which life of which segment.
+    /// Segment number and generation.
     pub(crate) life: Life,
-    /// First byte of the record.
+    /// Offset of the record.
     pub(crate) offset: u64,
 }
 
-/// What a record says.
+/// The contents of a record, by kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Body {
     /// A chunk, whose data follows.
     Put {
-        /// Whose session uploaded it.
+        /// The client whose session uploaded the chunk.
         uploader: ClientId,
-        /// Bytes.
+        /// Chunk length in bytes.
         len: u32,
-        /// Sum of each block.
+        /// Checksum of each block.
         sums: Vec<u32>,
-        /// The damaged record of the same chunk in whose place it comes. One record does both, so no crash leaves the
-        /// chunk without a copy, or with the damaged one in force beside a whole one.
+        /// The corrupt record of the same chunk that this one supersedes. One record both adds and deletes, so a crash
+        /// cannot leave the chunk without a copy, or leave the corrupt copy live beside an intact one.
         replaces: Option<Target>,
     },
-    /// The chunk is void.
+    /// Tombstone for one chunk.
     Delete {
-        /// Its record.
+        /// The deleted record.
         target: Target,
-        /// Its bytes.
+        /// Chunk length in bytes.
         len: u32,
     },
-    /// All these chunks are void: 1 to [`MAX_VOIDED`], the record's own key being the first.
+    /// Tombstone for 1 to [`MAX_VOIDED`] chunks. The record's own key is that of the first.
     DeleteMany(Vec<Voided>),
 }
 
-/// One of many chunks that are void.
+/// One chunk in a batch tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Voided {
-    /// Which.
     pub(crate) key: ChunkKey,
-    /// Its record.
+    /// The deleted record.
     pub(crate) target: Target,
-    /// Its bytes.
+    /// Chunk length in bytes.
     pub(crate) len: u32,
 }
 
@@ -215,14 +216,12 @@ impl Voided {
 /// A record without its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
-    /// Of which chunk.
     pub(crate) key: ChunkKey,
-    /// What it says.
     pub(crate) body: Body,
 }
 
 impl Record {
-    /// Bytes of the record with its data and padding.
+    /// Length of the record with its data and padding.
     pub(crate) fn len(&self) -> u64 {
         match &self.body {
             Body::Put { len, .. } => record_len(*len),
@@ -231,7 +230,7 @@ impl Record {
         }
     }
 
-    /// Chunks that it is about, and so entries in the table of its segment.
+    /// Number of chunks that the record covers, and so of its entries in the segment's table.
     pub(crate) fn entries(&self) -> usize {
         match &self.body {
             Body::Put { .. } | Body::Delete { .. } => 1,
@@ -239,7 +238,7 @@ impl Record {
         }
     }
 
-    /// The header with its sums, as it lies at `offset`.
+    /// Encodes the header and checksums of a record at `offset`.
     pub(crate) fn encode(&self, life: Life, offset: u64) -> Bytes {
         let nobody = Target { life: Life { segment: 0, generation: 0 }, offset: 0 };
         let none = Vec::new();
@@ -260,7 +259,7 @@ impl Record {
         out.put_u32(RECORD_MAGIC);
         out.put_u16(VERSION);
         out.put_u8(kind);
-        out.put_u8(0); // codec: as it came
+        out.put_u8(0); // codec: uncompressed
         out.put_u32(0); // key id: not encrypted
         out.put_u8(0); // scheme: replicas
         out.put_u8(0); // shard
@@ -289,7 +288,7 @@ impl Record {
         out.into()
     }
 
-    /// From the bytes at `offset`: at least [`MAX_HEAD`] of them, or all up to the segment's end.
+    /// Decodes the record at `offset`. `bytes` must hold at least [`MAX_HEAD`] bytes, or reach the segment's end.
     pub(crate) fn decode(bytes: &[u8], life: Life, offset: u64) -> Found<Record> {
         let Some((header, rest)) = bytes.split_at_checked(HEADER) else { return Found::Nothing };
         let mut at = Reader(header);
@@ -343,40 +342,39 @@ impl Record {
     }
 }
 
-/// One record in the table of a sealed segment.
+/// One entry in the table of a sealed segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// Of which chunk.
     pub(crate) key: ChunkKey,
-    /// First byte of the record.
+    /// Offset of the record.
     pub(crate) offset: u64,
-    /// Bytes of the chunk.
+    /// Chunk length in bytes.
     pub(crate) len: u32,
-    /// Whether it holds the chunk: not so a deletion.
+    /// True if the record holds the chunk, false for a tombstone.
     pub(crate) put: bool,
-    /// What it makes void, if it is a deletion or a replacement.
+    /// The record that a tombstone or a replacement makes dead.
     pub(crate) voids: Option<Target>,
 }
 
-/// What the last block of a sealed segment says.
+/// The last block of a sealed segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Trailer {
-    /// First byte of the table.
+    /// Offset of the table.
     pub(crate) table_at: u64,
-    /// Entries in it.
+    /// Number of table entries.
     pub(crate) entries: u32,
-    /// Those of them that make others void.
+    /// Number of entries that are tombstones or replacements.
     pub(crate) voiding: u32,
-    /// Digest of the chunks put, as `books.rs` has it.
+    /// Digest of the chunks put, as computed in `usage.rs`.
     pub(crate) digest: u64,
     /// Number of chunks put.
     pub(crate) chunks: u64,
-    /// CRC of the table, salted.
+    /// Salted CRC of the table.
     pub(crate) table_crc: u32,
 }
 
 impl Trailer {
-    /// The last block, as it lies at `offset`.
+    /// Encodes the trailer block at `offset`.
     pub(crate) fn encode(&self, life: Life, offset: u64) -> Bytes {
         let mut out = Vec::with_capacity(PAGE as usize);
         out.put_u32(TRAILER_MAGIC);
@@ -396,7 +394,7 @@ impl Trailer {
         out.into()
     }
 
-    /// From the last block at `offset`.
+    /// Decodes the trailer block at `offset`.
     pub(crate) fn decode(block: &[u8], life: Life, offset: u64) -> Found<Trailer> {
         let sum = |bytes: &[u8]| {
             let mut crc = salted(life, offset);
@@ -422,13 +420,13 @@ impl Trailer {
         })
     }
 
-    /// Bytes of the table without padding.
+    /// Length of the table without padding.
     pub(crate) fn table_bytes(&self) -> usize {
         self.entries as usize * ENTRY
     }
 }
 
-/// The table's bytes, padded to whole pages, and the salted CRC of them without the padding.
+/// Returns the table padded to whole pages, and the salted CRC of the unpadded table.
 pub(crate) fn encode_table(entries: &[Entry], life: Life, offset: u64) -> (Bytes, u32) {
     let mut out = Vec::with_capacity(entries.len() * ENTRY);
     for entry in entries {
@@ -488,13 +486,13 @@ pub(super) fn salted(life: Life, offset: u64) -> crc32fast::Hasher {
     crc
 }
 
-/// The first `len` bytes of a block, if their last four are the sum of the others.
+/// Returns a reader over the first `len` bytes of a block if the last four of them are the checksum of the rest.
 fn checked(block: &[u8], len: usize, sum: impl FnOnce(&[u8]) -> u32) -> Option<Reader<'_>> {
     let (fields, crc) = block.get(..len)?.split_at(len - 4);
     (*crc == sum(fields).to_be_bytes()).then_some(Reader(fields))
 }
 
-/// Reads fixed fields; the callers made sure that there are enough bytes, else zeroes come.
+/// Reads fixed-width fields. Callers check the length first; a read past the end yields zeroes.
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
@@ -546,14 +544,14 @@ mod tests {
         };
         let many = Record { key: key(), body: Body::DeleteMany((0..MAX_VOIDED as u64).map(voided).collect()) };
         assert_eq!(many.len(), 2 * PAGE);
-        assert!(many.len() <= (MAX_HEAD as u64).next_multiple_of(PAGE), "a reader of records sees all of it");
+        assert!(many.len() <= (MAX_HEAD as u64).next_multiple_of(PAGE), "a record scan buffers the whole tombstone");
         for record in [put(None), put(Some(target)), delete, many] {
             let bytes = record.encode(LIFE, 8192);
             assert_eq!(Record::decode(&bytes, LIFE, 8192), Found::One(record.clone()));
             let other = Life { generation: 98, ..LIFE };
-            assert_eq!(Record::decode(&bytes, other, 8192), Found::Nothing, "a former life");
-            assert_eq!(Record::decode(&bytes, LIFE, 12288), Found::Nothing, "another place");
-            assert_eq!(Record::decode(&bytes[..100], LIFE, 8192), Found::Nothing, "cut off");
+            assert_eq!(Record::decode(&bytes, other, 8192), Found::Nothing, "earlier generation");
+            assert_eq!(Record::decode(&bytes, LIFE, 12288), Found::Nothing, "wrong offset");
+            assert_eq!(Record::decode(&bytes[..100], LIFE, 8192), Found::Nothing, "truncated");
             for at in 0..HEADER {
                 let mut flipped = bytes.to_vec();
                 flipped[at] ^= 4;
@@ -609,7 +607,7 @@ mod tests {
         assert_eq!(Record::decode(&bytes, LIFE, 8192), Found::Newer(2));
     }
 
-    /// The bytes of version 1, so that a change of the format is noticed.
+    /// Pins the encoding of version 1, so that a format change is noticed.
     #[test]
     fn version_1_stays_as_it_is() {
         let record = Record {

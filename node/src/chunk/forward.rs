@@ -1,4 +1,4 @@
-//! A chunk to the other members of its placement group.
+//! Forwards a put to the other members of its placement group.
 
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ pub(crate) fn peer(peers: &Peers, to: ReplicaId) -> Result<ChunkClient<tonic::tr
     Ok(client.max_decoding_message_size(MESSAGE_LIMIT).max_encoding_message_size(MESSAGE_LIMIT))
 }
 
-/// Has a member store a chunk. Bytes are shared with the request, not copied.
+/// Asks a member to store a chunk. The data is shared with `request`, not copied.
 ///
 /// # Errors
-/// What tells the caller what to do about it: `StalePlacement`, `Busy` and `NoSpace` as the member said; anything else,
-/// silence above all, means that this group can't take the chunk now.
+/// `StalePlacement`, `Busy`, `BadSum` and `NoSpace` are passed on from the member, because the caller can act on them.
+/// Any other failure, including a timeout, becomes `MayNotAcknowledge`: this group cannot take the chunk now.
 pub(crate) async fn forward(
     peers: &Peers,
     to: ReplicaId,
@@ -48,5 +48,5 @@ pub(crate) async fn forward(
         },
         Err(_) => format!("no answer in {} ms", within.as_millis()),
     };
-    Err(Refusal::MayNotAcknowledge { why: format!("member {to} did not store it: {why}") })
+    Err(Refusal::MayNotAcknowledge { why: format!("member {to} did not store the chunk: {why}") })
 }

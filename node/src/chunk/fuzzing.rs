@@ -1,11 +1,11 @@
-//! Doors for tests that feed bytes to the format of segments. Not part of the interface; see `weft_core::fuzzing`.
+//! Entry points for fuzzing the segment format. Not public API; see `weft_core::fuzzing`.
 
 use super::format::{self, Found, HEADER, Life, Record, SegmentHeader, Trailer};
 
-/// Which life of which segment the bytes are taken for.
+/// The segment and generation that the input is decoded for.
 const LIFE: Life = Life { segment: 3, generation: 99 };
 
-/// A segment's header, encoded again.
+/// Decodes and re-encodes a segment header.
 pub fn header_again(bytes: &[u8]) -> Option<Vec<u8>> {
     match SegmentHeader::decode(bytes) {
         Found::One(header) => Some(header.encode().to_vec()),
@@ -13,7 +13,7 @@ pub fn header_again(bytes: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Makes the first block into a header as far as the sum goes.
+/// Gives the segment header in the first block a valid checksum.
 pub fn seal_header(bytes: &mut [u8]) {
     if bytes.len() >= 48 {
         let sum = crc32fast::hash(&bytes[..44]);
@@ -21,7 +21,7 @@ pub fn seal_header(bytes: &mut [u8]) {
     }
 }
 
-/// A record at an offset, encoded again, and the bytes it takes with its data.
+/// Decodes and re-encodes the record at `offset`. Also returns its length with data.
 pub fn record_again(bytes: &[u8], offset: u64) -> Option<(Vec<u8>, u64)> {
     match Record::decode(bytes, LIFE, offset) {
         Found::One(record) => Some((record.encode(LIFE, offset).to_vec(), record.len())),
@@ -29,7 +29,7 @@ pub fn record_again(bytes: &[u8], offset: u64) -> Option<(Vec<u8>, u64)> {
     }
 }
 
-/// Makes bytes into a record as far as the sum goes.
+/// Gives a record a valid checksum.
 pub fn seal_record(bytes: &mut [u8], offset: u64) {
     if bytes.len() < HEADER {
         return;
@@ -46,7 +46,7 @@ pub fn seal_record(bytes: &mut [u8], offset: u64) {
     bytes[HEADER - 4..HEADER].copy_from_slice(&sum.to_be_bytes());
 }
 
-/// A trailer, encoded again, and the bytes that it says its table has.
+/// Decodes and re-encodes a trailer. Also returns the table length that it states.
 pub fn trailer_again(bytes: &[u8], offset: u64) -> Option<(Vec<u8>, usize)> {
     match Trailer::decode(bytes, LIFE, offset) {
         Found::One(trailer) => Some((trailer.encode(LIFE, offset).to_vec(), trailer.table_bytes())),
@@ -54,7 +54,7 @@ pub fn trailer_again(bytes: &[u8], offset: u64) -> Option<(Vec<u8>, usize)> {
     }
 }
 
-/// Makes bytes into a trailer as far as the sum goes.
+/// Gives a trailer a valid checksum.
 pub fn seal_trailer(bytes: &mut [u8], offset: u64) {
     if bytes.len() >= 72 {
         let mut sum = format::salted(LIFE, offset);
@@ -64,7 +64,7 @@ pub fn seal_trailer(bytes: &mut [u8], offset: u64) {
     }
 }
 
-/// A table whose sum is right, encoded again, with the number of its entries.
+/// Decodes a table as if its checksum matched and re-encodes it. Also returns the number of entries.
 pub fn table_again(bytes: &[u8], offset: u64) -> Option<(Vec<u8>, usize)> {
     let mut sum = format::salted(LIFE, offset);
     sum.update(bytes);

@@ -1,9 +1,9 @@
-//! Room goes back to the disk: holes are punched into segments of which a good part is void, and a store that is left
-//! alone keeps little more than what its chunks take.
+//! Space reclamation: punches holes in segments with many dead records, and shrinks an idle store to little more than
+//! its live chunks.
 //!
-//! A hole is punched only where a deletion is on media and in the index, so it never takes what a crash could bring
-//! back. The header of every record stays, and with it the segment readable record by record. After everything is
-//! deleted and a while of quiet, one segment ready for use is all that is left, of the length that an empty store has.
+//! A hole is punched only after the tombstone is durable and indexed, so it never removes data that a crash could make
+//! live again. Record headers are kept, so the segment can still be scanned record by record. Once all chunks are
+//! deleted and the store is idle, only one spare segment remains, of the size that an empty store uses.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -18,14 +18,14 @@ use super::store::{Inner, Known, State};
 use super::tend::{is_meaningless, next_len, read_table};
 use crate::parts::OpenMode;
 
-/// A store to which nothing was written for so long is quiet.
+/// A store is idle after this long without a write.
 const QUIET: Duration = Duration::from_secs(10);
-/// Segments punched at one look, where the disk is not full.
+/// Segments punched per pass, unless the disk is full.
 const AT_ONCE: usize = 4;
-/// Where the disk is full, holes are punched for so little.
+/// Minimum dead bytes worth punching when the disk is full.
 const LITTLE: u64 = 64 << 10;
 
-/// Since when nothing has been written.
+/// Tracks how long the store has gone without a write.
 #[derive(Default)]
 pub(crate) struct Quiet {
     seen: Option<(Option<(Life, u64)>, Instant)>,
@@ -33,8 +33,9 @@ pub(crate) struct Quiet {
 }
 
 impl Quiet {
-    /// Looks at the store, now and then. After a while of quiet, retires a segment in use of which little is live: sealed,
-    /// it can be given back. Where its deletions still mean something it must be worth a file of its own.
+    /// Called periodically. Once the store is idle, retires the active segment if little of it is live, so that it can
+    /// be sealed and reclaimed. If it still holds live chunks or needed tombstones, it is retired only when it is full
+    /// enough to justify a file of its own.
     pub(crate) fn look(&mut self, state: &mut State, now: Instant) {
         let at = state.active.as_ref().map(|active| (active.header.life, active.at));
         let since = match self.seen {
@@ -50,7 +51,7 @@ impl Quiet {
         }
     }
 
-    /// Whether it has been quiet for a while.
+    /// Whether the store has been idle for `QUIET`.
     pub(crate) fn is_long(&self) -> bool {
         self.long
     }
@@ -64,7 +65,7 @@ fn is_worth_little(state: &State) -> bool {
         && (is_meaningless(state, known) || (active.at >= active.header.len / 8 && live * 2 <= active.at))
 }
 
-/// Removes free segments beyond one of the length that would be made next.
+/// Removes all spare segments except one of the size that would be allocated next.
 pub(crate) async fn spares(inner: &Inner) {
     loop {
         let found = {
@@ -80,14 +81,14 @@ pub(crate) async fn spares(inner: &Inner) {
         inner.files.lock().remove(spare.number);
         match inner.disk.remove(&segment::path(&inner.segments, spare.number)).await {
             Ok(()) => inner.given_back.fetch_add(bytes, Ordering::Relaxed),
-            // The next start finds it free.
-            Err(error) => return tracing::warn!(%error, segment = spare.number, "remove a free segment"),
+            // The next startup finds the file and treats it as a spare.
+            Err(error) => return tracing::warn!(%error, segment = spare.number, "cannot remove a spare segment"),
         };
     }
 }
 
-/// Punches holes into the segments of which most is void that was not when they last were punched: a quarter of the
-/// segment at least, or almost anything where the disk is full.
+/// Punches holes in the segments that gained the most dead bytes since they were last punched. The threshold is a
+/// quarter of the segment, or `LITTLE` when the disk is full.
 pub(crate) async fn void(inner: &Inner) {
     for round in 0.. {
         let (header, void) = {
@@ -106,12 +107,12 @@ pub(crate) async fn void(inner: &Inner) {
         let number = header.life.segment;
         let punched = punch(inner, &header).await;
         if let Err(error) = &punched {
-            tracing::warn!(%error, segment = number, "give back the room of void chunks");
+            tracing::warn!(%error, segment = number, "cannot reclaim the space of deleted chunks");
         }
         let state = &mut *inner.state.lock();
         if let Some(known) = state.segments.get_mut(&number) {
             known.punched = true;
-            // After a failure too: not again and again.
+            // Also after a failure, to avoid retrying forever.
             known.punched_at = void;
             if let Ok(bytes) = punched {
                 let more = bytes.saturating_sub(known.punched_bytes);
@@ -122,23 +123,23 @@ pub(crate) async fn void(inner: &Inner) {
     }
 }
 
-/// Bytes of a segment that live chunks do not take.
+/// Bytes of a segment that live chunks do not occupy.
 fn void_bytes(state: &State, known: &Known) -> u64 {
     known.header.len.saturating_sub(state.books.live_bytes(known.header.life.segment))
 }
 
-/// Punches holes where void chunks lie and where nothing was written. Returns the bytes of all of them.
+/// Punches holes over dead chunks and over the unused tail. Returns the total size of the holes.
 async fn punch(inner: &Inner, header: &SegmentHeader) -> io::Result<u64> {
     let number = header.life.segment;
     let file = inner.disk.open(&segment::path(&inner.segments, number), OpenMode::Write).await?;
     let Some((trailer, entries)) = read_table(&*file, header).await? else {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "its table is damaged"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the segment's table is corrupt"));
     };
     let mut bytes = 0;
     for entry in entries.iter().filter(|entry| entry.put) {
         let place = Place { segment: number, offset: entry.offset, len: entry.len };
         let live = inner.index.get(entry.key).map_err(io::Error::other)? == Some(place);
-        // That of a large chunk takes more than a page.
+        // The header of a large chunk takes more than one page.
         let head = (head_len(entry.len) as u64).next_multiple_of(PAGE);
         let span = record_len(entry.len) - head;
         if !live && span > 0 {

@@ -1,4 +1,5 @@
-//! Headers of recently read chunks: with one at hand a random read of 4 KiB reads 4 KiB from the disk and asks no index.
+//! Cache of the headers of recently read chunks. On a hit, a random 4 KiB read costs one 4 KiB disk read and no index
+//! lookup.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,19 +9,18 @@ use weft_core::ids::ClientId;
 
 use super::index::{ChunkKey, Place};
 
-/// What a reader of a chunk needs to know.
+/// The metadata needed to read a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
-    /// Where it lies.
     pub(crate) place: Place,
-    /// Whose session uploaded it.
+    /// The client whose session uploaded the chunk.
     pub(crate) uploader: ClientId,
-    /// Sum of each block.
+    /// Checksum of each block.
     pub(crate) sums: Vec<u32>,
 }
 
-/// A cache of heads, bounded by bytes. When the young half is full it becomes the old half, and what was not asked for
-/// since is dropped.
+/// A two-generation approximate LRU cache, bounded in bytes. When the young generation is full it becomes the old one,
+/// and the entries of the previous old generation are dropped. A hit promotes an entry to the young generation.
 pub(crate) struct Heads(Mutex<Halves>, usize);
 
 #[derive(Default)]
@@ -31,12 +31,11 @@ struct Halves {
 }
 
 impl Heads {
-    /// Empty, for about `bytes` of heads.
+    /// An empty cache of about `bytes`.
     pub(crate) fn new(bytes: usize) -> Heads {
         Heads(Mutex::default(), bytes / 2)
     }
 
-    /// A head, if it is here.
     pub(crate) fn get(&self, key: ChunkKey) -> Option<Arc<Head>> {
         let halves = &mut *self.0.lock();
         if let Some(head) = halves.young.get(&key) {
@@ -47,12 +46,10 @@ impl Heads {
         Some(head)
     }
 
-    /// Keeps a head.
     pub(crate) fn insert(&self, key: ChunkKey, head: Arc<Head>) {
         self.0.lock().insert(key, head, self.1);
     }
 
-    /// Drops a head.
     pub(crate) fn remove(&self, key: ChunkKey) {
         let halves = &mut *self.0.lock();
         halves.young.remove(&key);

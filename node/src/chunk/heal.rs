@@ -1,9 +1,9 @@
-//! What is damaged or missing here is fetched from the other members and put in its place.
+//! Repair: replaces corrupt or missing chunks with copies from the other members.
 //!
-//! Damage is reported by reads, by clients that got wrong bytes, by rereading; absence by comparing with the others and
-//! by catching up. Here it is looked at again: a copy that is whole after all needs nothing, one that was deleted stays
-//! deleted. The good copy is on media before the damaged one is void (`Store::replace`), and a damaged one is kept for as
-//! long as nobody has a better one.
+//! Corruption is reported by reads, by clients that received bad data, and by the scrubber. Missing chunks are reported
+//! by replica comparison and by backfill. Each report is verified first: an intact copy needs no repair, and a deleted
+//! chunk stays deleted. The corrupt copy stays live until the good one is durable (`Store::replace`), and is kept as
+//! long as no member has a better one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,12 +23,12 @@ use super::index::ChunkKey;
 use super::server::Shared;
 use super::sick::{Ill, SickList};
 
-/// Chunks healed at a time.
+/// Concurrent repairs.
 const AT_A_TIME: usize = 4;
-/// The longest it sleeps without looking.
+/// Maximum sleep between two checks of the queue.
 const LOOK_AGAIN: Duration = Duration::from_secs(60);
 
-/// The list of what is to be healed, and what became of it since the start.
+/// The repair queue, and repair counters since startup.
 pub(crate) struct Healer {
     list: Mutex<SickList>,
     began: Instant,
@@ -36,12 +36,11 @@ pub(crate) struct Healer {
     pub(crate) damaged: AtomicU64,
     pub(crate) missing: AtomicU64,
     pub(crate) healed: AtomicU64,
-    /// Rounds of comparing with all other members.
+    /// Completed rounds of comparison with all other members.
     pub(crate) compared: AtomicU64,
 }
 
 impl Healer {
-    /// Nothing is ill yet.
     pub(crate) fn new() -> Healer {
         Healer {
             list: Mutex::default(),
@@ -54,7 +53,7 @@ impl Healer {
         }
     }
 
-    /// A chunk is to be looked at and healed.
+    /// Queues a chunk for verification and repair.
     pub(crate) fn report(&self, key: ChunkKey, ill: Ill) {
         if broken::is(Variant::RotUnhealed) {
             return;
@@ -65,33 +64,33 @@ impl Healer {
         }
     }
 
-    /// A read was refused: if that means damage, the chunk is to be healed.
+    /// Queues a chunk for repair if the read error indicates corruption.
     pub(crate) fn heard(&self, key: ChunkKey, refusal: &Refusal) {
         match refusal {
             Refusal::BadSum { .. } => self.report(key, Ill::Damaged),
-            // The disk may be ill as a whole, or only here: reading it again tells.
+            // The whole disk may be failing, or only this sector. A second read will tell.
             Refusal::DiskFailed { .. } => self.report(key, Ill::Suspected),
             _ => {}
         }
     }
 
-    /// A chunk is missing and nobody had it whole just now. False if the list is full.
+    /// Queues a missing chunk of which no member has an intact copy. Returns false if the queue is full.
     pub(crate) fn report_lost(&self, key: ChunkKey, len: u32) -> bool {
         let listed = self.list.lock().report_lost(key, len, self.now());
         if listed {
             self.count(key, Ill::Missing { len });
             tracing::error!(chunk = %key.chunk, space = %key.space, pg = %key.pg,
-                "no member has this chunk whole: it can't be fetched");
+                "cannot fetch chunk: no member has an intact copy");
         }
         listed
     }
 
-    /// Chunks not healed yet, and those of them that nobody had whole.
+    /// The number of chunks awaiting repair, and how many of them have no intact copy on any member.
     pub(crate) fn counts(&self) -> (u64, u64) {
         self.list.lock().counts()
     }
 
-    /// Chunks that are to be looked at or healed.
+    /// Chunks awaiting verification or repair.
     pub(crate) fn sick(&self) -> Vec<ChunkKey> {
         self.list.lock().keys()
     }
@@ -100,11 +99,11 @@ impl Healer {
         match ill {
             Ill::Suspected => {}
             Ill::Damaged => {
-                tracing::warn!(chunk = %key.chunk, space = %key.space, pg = %key.pg, "a chunk is damaged on the disk");
+                tracing::warn!(chunk = %key.chunk, space = %key.space, pg = %key.pg, "chunk is corrupt on disk");
                 self.damaged.fetch_add(1, Ordering::Relaxed);
             }
             Ill::Missing { .. } => {
-                tracing::warn!(chunk = %key.chunk, space = %key.space, pg = %key.pg, "a chunk is missing");
+                tracing::warn!(chunk = %key.chunk, space = %key.space, pg = %key.pg, "chunk is missing");
                 self.missing.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -115,10 +114,10 @@ impl Healer {
     }
 }
 
-/// What became of one try.
+/// Outcome of one repair attempt.
 enum Outcome {
     Healed,
-    /// It is whole, deleted, or no business of this server.
+    /// No repair is needed: the chunk is intact, deleted, or does not belong on this server.
     Well,
     Failed {
         hopeless: bool,
@@ -126,7 +125,7 @@ enum Outcome {
     },
 }
 
-/// Heals until the server is gone.
+/// Repairs queued chunks until shutdown.
 pub(crate) async fn run(shared: Arc<Shared>) {
     let healer = &shared.healer;
     let mut maps = shared.map.watch();
@@ -167,22 +166,22 @@ async fn try_one(shared: &Shared, key: ChunkKey, ill: Ill) {
         Outcome::Healed => {
             healer.healed.fetch_add(1, Ordering::Relaxed);
             healer.list.lock().done(key);
-            tracing::info!(chunk = %key.chunk, space = %key.space, pg = %key.pg, "a chunk is healed");
+            tracing::info!(chunk = %key.chunk, space = %key.space, pg = %key.pg, "chunk repaired");
         }
         Outcome::Well => healer.list.lock().done(key),
         Outcome::Failed { hopeless, why } => {
             let tell = healer.list.lock().failed(key, hopeless, healer.now());
             if tell {
                 tracing::error!(chunk = %key.chunk, space = %key.space, pg = %key.pg, %why,
-                    "no member has this chunk whole: what is left of it is kept");
+                    "cannot repair chunk: no member has an intact copy; any local copy is kept");
             } else {
-                tracing::debug!(chunk = %key.chunk, space = %key.space, pg = %key.pg, %why, "healing goes on later");
+                tracing::debug!(chunk = %key.chunk, space = %key.space, pg = %key.pg, %why, "repair failed; will retry");
             }
         }
     }
 }
 
-/// Reads a chunk again, and replaces it if it is damaged.
+/// Verifies a chunk on disk, and replaces it if it is corrupt.
 async fn mend(shared: &Shared, key: ChunkKey) -> Result<Outcome, Refusal> {
     match shared.store.reread(key).await {
         Ok(_) | Err(Refusal::NoChunk) => return Ok(Outcome::Well),
@@ -194,26 +193,26 @@ async fn mend(shared: &Shared, key: ChunkKey) -> Result<Outcome, Refusal> {
     }
     let Some((place, sums)) = shared.store.lies(key).await? else { return Ok(Outcome::Well) };
     let Some(pg) = shared.map.pg(key.pg) else {
-        let why = Refusal::Unknown { why: format!("{} is not in the site map", key.pg) };
+        let why = Refusal::Unknown { why: format!("{} is not in the cluster map", key.pg) };
         return Ok(Outcome::Failed { hopeless: true, why });
     };
     match fetch(shared, &pg, key, place.len).await {
         Fetched::Whole(chunk) if sums.is_some_and(|sums| sums != chunk.sums) => {
-            let why = format!("another member holds other bytes as chunk {}", key.chunk);
+            let why = format!("another member holds different data for chunk {}", key.chunk);
             Ok(Outcome::Failed { hopeless: true, why: Refusal::BadSum { what: why } })
         }
         Fetched::Whole(chunk) => match shared.store.replace(place, chunk).await? {
             true => Ok(Outcome::Healed),
-            // Somebody was faster, or it was deleted: the next look tells.
+            // Replaced or deleted concurrently. The next attempt finds out which.
             false => Err(Refusal::Busy { retry_after_ms: 1 }),
         },
-        // Whether it was deleted is not for this server to decide: it keeps what it has.
+        // This server cannot decide that the chunk was deleted, so it keeps its copy.
         Fetched::Gone => Ok(Outcome::Failed { hopeless: true, why: Refusal::NoChunk }),
         Fetched::Nowhere { all_answered, why } => Ok(Outcome::Failed { hopeless: all_answered, why }),
     }
 }
 
-/// Fetches a chunk that is missing here.
+/// Fetches a chunk that is missing on this server.
 async fn bring(shared: &Shared, key: ChunkKey, len: u32) -> Result<Outcome, Refusal> {
     if shared.store.has(key)? {
         return Ok(Outcome::Well);

@@ -1,9 +1,10 @@
-//! How much a chunk server takes in and gives out at a time, over all its connections: what bounds its memory.
+//! Admission control: bounds the bytes in flight into and out of a chunk server across all connections, and so its
+//! memory.
 //!
-//! A put is let in before its body is read, by the length that its headers say (HTTP/2 holds the sender to it). Who is not
-//! let in is told to come again, and what it has sent already is dropped unread. Puts from other members have a lane of
-//! their own, in which they wait: they ask nobody else in turn, so the wait ends, and two servers full of clients' puts never
-//! refuse each other's copies.
+//! A put is admitted before its body is read, based on its content length (which HTTP/2 enforces). A rejected put gets
+//! `Busy`, and any data already sent is dropped unread. Puts forwarded by other members have their own budget and wait
+//! for it instead of failing. They are not forwarded again, so the wait always ends, and two servers saturated with
+//! client puts never reject each other's replicas.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -19,21 +20,21 @@ use weft_proto::trust::Peer;
 
 use crate::settings::ChunkSettings;
 
-/// Metadata of a put that another member passes on.
+/// Request metadata key that marks a put forwarded by another member.
 pub(super) const FORWARDED: &str = "weft-forwarded";
 
-/// What is counted: parts of a chunk.
+/// Bytes per semaphore permit.
 const UNIT: u32 = 64 << 10;
 const WHOLE: u32 = MAX_CHUNK / UNIT;
-/// How long a read waits for its turn: less than what makes its client ask another replica as well.
+/// How long a read waits for admission. Shorter than the delay after which its client hedges to another replica.
 const READ_PATIENCE: Duration = Duration::from_millis(200);
-/// What is told to whom there is no room for.
+/// The error for a request that is not admitted.
 const BUSY: Refusal = Refusal::Busy { retry_after_ms: 50 };
 
-/// The right to be worked on; given back when dropped.
+/// An admitted request's share of the budget, released on drop.
 pub(super) type Turn = OwnedSemaphorePermit;
 
-/// The lanes of one server. Cloning shares them.
+/// One server's budgets for client puts, forwarded puts and reads. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Lanes {
     clients: Arc<Semaphore>,
@@ -47,12 +48,12 @@ impl Lanes {
         Lanes { clients: of(settings.max_puts), members: of(settings.max_puts), reads: of(settings.max_gets) }
     }
 
-    /// The turn of a put of this node's own, as if it were a client's.
+    /// Admits a put that this node originates, against the client budget.
     pub(super) fn put(&self, bytes: usize) -> Result<Turn, Refusal> {
         self.clients.clone().try_acquire_many_owned(units(bytes as u64)).map_err(|_| BUSY)
     }
 
-    /// The turn of a read that holds so many bytes at a time.
+    /// Admits a read that buffers up to `bytes` at a time.
     pub(super) async fn read(&self, bytes: u32) -> Result<Turn, Refusal> {
         let turn = self.reads.clone().acquire_many_owned(units(bytes.into()));
         match tokio::time::timeout(READ_PATIENCE, turn).await {
@@ -73,7 +74,7 @@ impl<S> tower::Layer<S> for Lanes {
     }
 }
 
-/// The service behind the lanes.
+/// A service wrapped in admission control.
 #[derive(Clone)]
 pub struct Admission<S> {
     lanes: Lanes,
@@ -108,11 +109,11 @@ where
         let is_user = request.extensions().get::<Peer>().is_some_and(|peer| peer.who.user().is_some());
         if request.headers().contains_key(FORWARDED) && !is_user {
             let turn = self.lanes.members.clone().acquire_many_owned(units);
-            // The one that was asked whether it is ready is the one that is called.
+            // Call the instance that was polled for readiness, not its clone.
             let next = self.inner.clone();
             let mut inner = std::mem::replace(&mut self.inner, next);
             return Either::Right(Either::Right(Box::pin(async move {
-                // An error would say that the lane was closed, which nobody does.
+                // Fails only if the semaphore is closed, which never happens.
                 let _turn = turn.await;
                 inner.call(request).await
             })));
@@ -142,14 +143,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_read_waits_for_its_turn_and_not_for_ever() {
         let lanes = Lanes::new(&ChunkSettings { max_gets: 1, ..ChunkSettings::default() });
-        let whole = lanes.read(MAX_CHUNK).await.expect("the first");
+        let whole = lanes.read(MAX_CHUNK).await.expect("the first read is admitted");
         assert_eq!(lanes.read(1).await.err(), Some(BUSY));
         let waits = async {
             tokio::time::sleep(READ_PATIENCE / 2).await;
             drop(whole);
         };
         let (next, ()) = tokio::join!(lanes.read(1), waits);
-        let _small = next.expect("its turn came");
-        let _other = lanes.read(UNIT).await.expect("two small ones have room together");
+        let _small = next.expect("admitted once the budget is released");
+        let _other = lanes.read(UNIT).await.expect("two small reads fit together");
     }
 }

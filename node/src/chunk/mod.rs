@@ -1,16 +1,15 @@
-//! The chunk server: immutable runs of bytes, replicated over the members of a placement group.
+//! The chunk server: stores immutable chunks, replicated across the members of a placement group.
 //!
-//! `store` keeps chunks on one disk: packed into large recycled segments (`format`, `segment`, `tend`), put into the
-//! index when they are on media (`settle`), found again at a start (`recover`); the room of what is void goes back to the
-//! disk (`give_back`). It never changes a chunk, and never
-//! answers a put before it would survive a crash.
+//! `store` keeps the chunks of one disk. It packs them into large recycled segments (`format`, `segment`, `lifecycle`),
+//! indexes them once they are durable (`completion`), recovers them at startup (`recover`), and reclaims the space of
+//! deleted ones (`reclaim`). It never modifies a chunk, and never acknowledges a put before it is durable.
 //!
-//! `lanes` bounds what is on its way in and out. `service` answers clients: a put is stored here and on the other members (`forward`) and acknowledged only under the
-//! `right` to do so. `server` holds it all together.
+//! `admission` bounds the bytes in flight. `service` handles RPCs: a put is stored locally and on the other members
+//! (`forward`), and is acknowledged only under a valid lease and epoch (`fencing`). `server` ties the parts together.
 //!
-//! `catchup` fetches what was written while this server was away; `compare` finds what is missing here, by digests
-//! (`digest`); `scrub` rereads everything, slowly; `heal` puts a whole copy (`fetch`) in place of what reads, rereading
-//! and comparing found damaged or missing (`sick`: the list).
+//! `catchup` backfills the chunks written while this server was down. `compare` finds missing chunks using range
+//! digests (`digest`), and `scrub` slowly verifies all chunks. `heal` repairs the corrupt and missing chunks in the
+//! `repair_queue` with copies from other members (`fetch`).
 
 mod books;
 mod catchup;

@@ -1,18 +1,20 @@
-//! A slow walk through all chunks of this server, for those that nobody asks it to delete: stored and never named, brought
-//! back by a put that was long on its way, or left from a placement group of which this server is no member any more.
+//! Orphan scan: a slow pass over all local chunks that finds those for which no delete request will come. These are
+//! chunks that were stored but never referenced, were resurrected by a delayed put, or belong to a placement group that
+//! this server has left.
 //!
-//! A chunk goes only on a positive answer of the group that counts it: it is among the freed, or nothing names it and the
-//! session of its uploader is known there and has ended, or all volumes of its space were deleted
-//! (`weft_core::namespace::garbage`). Where the space or the group is not known, or nobody answers, it stays.
+//! A chunk is deleted only on a positive answer from the metadata group that counts its references: the chunk has been
+//! freed, or it is unreferenced and its uploader's session is known to have ended, or all volumes of its space were
+//! deleted (`weft_core::namespace::garbage`). If the space or the group is unknown, or no replica answers, the chunk
+//! stays.
 //!
-//! A chunk of a placement group that this server has left goes once all members serve, by a map that a running lease
-//! vouches for, and not at once: no put of the time before is on its way any more. And it goes only where every member has
-//! it: one that some lack, and that is no garbage, is given to them first, since a member may serve without what nobody it
-//! could ask had whole (`catchup.rs`). While such chunks are deleted, nothing of that group is fetched, so that a server that
-//! becomes a member again counts none of them as here.
+//! A chunk of a placement group that this server has left is deleted once all members are serving, according to a map
+//! backed by a valid lease, and only after a delay that lets earlier puts drain. Every member must also have it. If
+//! some lack it and it is not garbage, it is pushed to them first, because a member may serve without a chunk that it
+//! could not fetch (`catchup.rs`). Backfill of the group is suspended during the deletion, so that a server that
+//! rejoins does not count these chunks as present.
 //!
-//! Each server walks on its own. Until all have, some lack what others have still: such a chunk is not fetched back
-//! (`compare.rs`), or it would go from one to the other without end.
+//! Servers scan independently, so for a while some have deleted an orphan that others still hold. Replica comparison
+//! does not fetch such a chunk back (`compare.rs`); otherwise it would be copied back and forth forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,17 +37,17 @@ use super::forward::forward;
 use super::index::ChunkKey;
 use super::server::Shared;
 
-/// Chunks looked at together.
+/// Chunks checked per request.
 const PAGE: usize = 512;
-/// Nodes asked about one page before it waits for the next walk.
+/// Nodes tried for one page before it is left to the next scan.
 const TRIES: usize = 4;
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Between two pages at the least.
+/// Minimum pause between two pages.
 const SHORTEST_STEP: Duration = Duration::from_millis(20);
-/// A placement group that was left for less is not touched.
+/// Grace period after leaving a placement group, before its chunks are deleted.
 const LEFT_FOR: Duration = Duration::from_secs(60);
 
-/// Walks until the server is gone, each time as slowly as the settings say.
+/// Scans until shutdown, spreading each scan over `round`.
 pub(crate) async fn run(shared: Arc<Shared>, round: Duration) {
     let mut left = BTreeMap::new();
     loop {
@@ -53,7 +55,7 @@ pub(crate) async fn run(shared: Arc<Shared>, round: Duration) {
     }
 }
 
-/// One walk. `left`: since when this server is known to be no member of placement groups.
+/// Runs one scan. `left` holds, for each placement group that this server has left, when that was first seen.
 pub(super) async fn walk(shared: &Shared, round: Duration, left: &mut BTreeMap<PgId, Instant>, left_for: Duration) {
     let pgs: Vec<PgId> = shared.map.get().pgs.iter().map(|pg| pg.id).collect();
     let pages = shared.store.facts().chunks / PAGE as u64 + pgs.len() as u64 + 1;
@@ -70,7 +72,7 @@ pub(super) async fn walk(shared: &Shared, round: Duration, left: &mut BTreeMap<P
             let page = match shared.store.list(pg, after, PAGE) {
                 Ok(page) => page,
                 Err(refusal) => {
-                    tracing::warn!(%refusal, %pg, "walk through chunks");
+                    tracing::warn!(%refusal, %pg, "orphan scan cannot list chunks");
                     break;
                 }
             };
@@ -83,7 +85,7 @@ pub(super) async fn walk(shared: &Shared, round: Duration, left: &mut BTreeMap<P
                 false => drop_garbage(shared, pg, &keys).await,
             };
             if let Err(refusal) = looked {
-                tracing::info!(%pg, why = %refusal, "chunks are looked at again with the next walk");
+                tracing::info!(%pg, why = %refusal, "orphan check failed; will retry in the next scan");
             }
             tokio::time::sleep(step).await;
             if page.len() < PAGE {
@@ -93,13 +95,13 @@ pub(super) async fn walk(shared: &Shared, round: Duration, left: &mut BTreeMap<P
     }
 }
 
-/// Deletes those that nobody names.
+/// Deletes the unreferenced chunks among `keys`.
 async fn drop_garbage(shared: &Shared, pg: PgId, keys: &[ChunkKey]) -> Result<(), Refusal> {
     let mut spaces: BTreeMap<SpaceId, Vec<ChunkId>> = BTreeMap::new();
     keys.iter().for_each(|key| spaces.entry(key.space).or_default().push(key.chunk));
     for (space, chunks) in spaces {
         let garbage = ask(shared, space, &chunks).await?;
-        // Of those asked about only, whatever is answered.
+        // Ignore any chunk in the reply that was not in the request.
         let garbage: Vec<ChunkKey> = garbage
             .into_iter()
             .filter(|chunk| chunks.contains(chunk))
@@ -108,14 +110,14 @@ async fn drop_garbage(shared: &Shared, pg: PgId, keys: &[ChunkKey]) -> Result<()
         if !garbage.is_empty() {
             let deleted = shared.store.delete_many(&garbage).await?;
             shared.counters.orphans.fetch_add(deleted, Ordering::Relaxed);
-            tracing::info!(%pg, %space, deleted, "chunks that nobody names are deleted");
+            tracing::info!(%pg, %space, deleted, "deleted orphaned chunks");
         }
     }
     Ok(())
 }
 
-/// Of chunks that are missing here, those that are to be had again: all that nobody calls garbage. Where a group does
-/// not answer, nobody else is asked either: healing does not wait for that.
+/// Filters garbage out of a list of missing chunks, leaving those to repair. After the first group that fails to
+/// answer, no further group is queried, so that repair is not delayed.
 pub(super) async fn without_garbage(shared: &Shared, mut missing: Vec<(ChunkKey, u32)>) -> Vec<(ChunkKey, u32)> {
     let mut spaces: BTreeMap<SpaceId, Vec<ChunkId>> = BTreeMap::new();
     missing.iter().for_each(|(key, _)| spaces.entry(key.space).or_default().push(key.chunk));
@@ -125,7 +127,7 @@ pub(super) async fn without_garbage(shared: &Shared, mut missing: Vec<(ChunkKey,
             match ask(shared, space, page).await {
                 Ok(found) => garbage.extend(found.into_iter().map(|chunk| (space, chunk))),
                 Err(refusal) => {
-                    tracing::info!(%space, why = %refusal, "whether anybody names what is missing here is not known");
+                    tracing::info!(%space, why = %refusal, "cannot check whether missing chunks are still referenced");
                     break 'ask;
                 }
             }
@@ -135,8 +137,9 @@ pub(super) async fn without_garbage(shared: &Shared, mut missing: Vec<(ChunkKey,
     missing
 }
 
-/// Asks the group of a space which of these chunks are garbage. A space that the map does not have may be one whose
-/// volumes were deleted: then all groups are asked, and the one that had it knows. None if nobody knows the space.
+/// Asks a space's metadata group which of these chunks are garbage. A space that is not in the map may have had all its
+/// volumes deleted; all groups are then asked, and its former owner answers. Returns no chunks if no group knows the
+/// space.
 async fn ask(shared: &Shared, space: SpaceId, chunks: &[ChunkId]) -> Result<Vec<ChunkId>, Refusal> {
     let map = shared.map.get();
     if let Some(volume) = map.volumes.iter().find(|volume| volume.space == space) {
@@ -203,7 +206,7 @@ async fn ask_node(
     }
 }
 
-/// A placement group that is whole without this server, which is no member of it.
+/// Returns the placement group if this server is not a member and all its members are serving.
 fn left_behind(shared: &Shared, pg: PgId) -> Option<Pg> {
     let left = |pg: &Pg| {
         let others = |member: &weft_core::site::PgMember| {
@@ -214,10 +217,10 @@ fn left_behind(shared: &Shared, pg: PgId) -> Option<Pg> {
     shared.map.pg(pg).filter(|pg| shared.right.is_current() && left(pg))
 }
 
-/// Deletes chunks of a placement group that was left, all that are here behind `after` up to `last`.
+/// Deletes `keys`, the local chunks in `(after, last]` of a placement group that this server has left.
 async fn leave(shared: &Shared, pg: PgId, keys: &[ChunkKey], after: Option<At>, last: At) -> Result<(), Refusal> {
     let _leaving = Leaving::begin(shared, pg);
-    // Looked at after the mark was set: who becomes a member later finds the mark.
+    // Read the map after setting the flag, so that backfill sees the flag if this server rejoins later.
     let map_version = shared.map.get().version;
     let Some(found) = left_behind(shared, pg) else { return Ok(()) };
     let mut lacking: BTreeMap<ChunkKey, Vec<ReplicaId>> = BTreeMap::new();
@@ -235,7 +238,7 @@ async fn leave(shared: &Shared, pg: PgId, keys: &[ChunkKey], after: Option<At>, 
     let everywhere: Vec<ChunkKey> = keys.iter().filter(|key| !lacking.contains_key(key)).copied().collect();
     let deleted = shared.store.delete_many(&everywhere).await?;
     shared.counters.left.fetch_add(deleted, Ordering::Relaxed);
-    tracing::info!(%pg, deleted, lacking = lacking.len(), "chunks of a placement group that was left are deleted");
+    tracing::info!(%pg, deleted, lacking = lacking.len(), "deleted chunks of a placement group that this server has left");
     if lacking.is_empty() {
         return Ok(());
     }
@@ -246,9 +249,9 @@ async fn leave(shared: &Shared, pg: PgId, keys: &[ChunkKey], after: Option<At>, 
             continue;
         }
         match give(shared, &found, key, &members).await {
-            // What is damaged here holds up no other chunk.
+            // A locally corrupt chunk must not block the others.
             Err(why @ (Refusal::BadSum { .. } | Refusal::DiskFailed { .. })) => {
-                tracing::warn!(%pg, chunk = %key.chunk, %why, "a chunk that members lack can't be given to them");
+                tracing::warn!(%pg, chunk = %key.chunk, %why, "cannot push a chunk to the members that lack it");
             }
             given => given?,
         }
@@ -256,7 +259,7 @@ async fn leave(shared: &Shared, pg: PgId, keys: &[ChunkKey], after: Option<At>, 
     Ok(())
 }
 
-/// Has members store a chunk that they lack.
+/// Pushes a chunk to members that lack it.
 async fn give(shared: &Shared, pg: &Pg, key: ChunkKey, members: &[ReplicaId]) -> Result<(), Refusal> {
     let reader = shared.store.reader(key).await?;
     let chunk = reader.read(0, reader.chunk_len()).await?;
@@ -274,12 +277,12 @@ async fn give(shared: &Shared, pg: &Pg, key: ChunkKey, members: &[ReplicaId]) ->
     };
     for member in members {
         forward(&shared.peers, *member, &put, ANSWER_WITHIN).await?;
-        tracing::warn!(pg = %pg.id, chunk = %key.chunk, %member, "a member is given a chunk that it lacked");
+        tracing::warn!(pg = %pg.id, chunk = %key.chunk, %member, "pushed a chunk to a member that lacked it");
     }
     Ok(())
 }
 
-/// While it lives, nothing of the placement group is fetched.
+/// Guard that suspends backfill of a placement group.
 struct Leaving<'a>(&'a Shared, PgId);
 
 impl<'a> Leaving<'a> {

@@ -1,10 +1,10 @@
-//! At a start: what do the segments hold, and does the index agree?
+//! Startup recovery: reads the segments and reconciles the index with them.
 //!
-//! The segments are the truth. A sealed one is known by its trailer; one that was still being written is walked record
-//! by record, which finds records behind a damaged or torn one too; so is a sealed one whose table is damaged, and then
-//! it is sealed anew. The index is told what it lacks; if then its
-//! digest differs from that of the segments, or it can't be read, it is thrown away and built anew. Only after that
-//! does the store answer, so "absent" is never said of a chunk that is here.
+//! The segments are the source of truth. A sealed segment is summarised by its trailer. An unsealed one is scanned
+//! record by record, which also finds records that follow a corrupt or torn one. A sealed segment with a corrupt table
+//! is scanned too, and then sealed again. Records past the index's checkpoints are replayed. If the index is
+//! unreadable, or its digest still differs from that of the segments, it is discarded and rebuilt. The store serves
+//! requests only after that, so it never reports a stored chunk as absent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,34 +22,35 @@ use super::store::{Known, OpenError, Spare, State, index_folder};
 use super::tend::{read_table, read_trailer};
 use crate::parts::{Disk, DiskFile, OpenMode, write, write_durable};
 
-/// What a start found.
+/// The result of recovery.
 pub(crate) struct Recovered {
     pub(crate) index: Arc<dyn ChunkIndex>,
     pub(crate) state: State,
     pub(crate) mended: Mended,
 }
 
-/// What a start found damaged of a store.
+/// Corruption found in a store at startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mended {
-    /// The index was damaged or lost, and made anew from the segments.
+    /// The index was corrupt or lost, and was rebuilt from the segments.
     pub index: bool,
-    /// Segments whose headers are damaged. They are left as they are; other members have their chunks.
+    /// Segments quarantined because their headers are corrupt. The files are left untouched; other members have their
+    /// chunks.
     pub set_aside: u64,
 }
 
-/// While this file is there the index is not to be trusted: its opening did not end, or it failed.
+/// Path of the dirty marker. While it exists the index is untrusted: recovery was interrupted, or the index failed.
 pub(crate) fn marker(folder: &Path) -> PathBuf {
     folder.join("index-untrusted")
 }
 
-/// A segment as found.
+/// A segment found on disk.
 struct Segment {
     header: SegmentHeader,
     file: Arc<dyn DiskFile>,
-    /// Of a sealed one.
+    /// Set for a sealed segment.
     trailer: Option<Trailer>,
-    /// Of one that is not sealed.
+    /// Set for an unsealed segment.
     walk: Option<Walk>,
 }
 
@@ -57,16 +58,16 @@ struct Segment {
 struct Walk {
     entries: Vec<Entry>,
     end: u64,
-    /// Records whose data is not what their sums say.
+    /// Offsets of records whose data does not match their checksums.
     broken: Vec<u64>,
 }
 
-/// Segment and offset of records that are void.
+/// Segment and offset of dead records.
 type Deleted = BTreeSet<(u64, u64)>;
-/// Segment and offset of records of chunks that lie elsewhere too.
+/// Segment and offset of duplicate records, whose chunks are also stored elsewhere.
 type Twice = BTreeSet<(u64, u64)>;
 
-/// Reads the segments, brings the index up to date.
+/// Reads the segments and brings the index up to date.
 pub(crate) async fn recover(
     disk: &dyn Disk,
     indexes: &dyn ChunkIndexes,
@@ -77,7 +78,7 @@ pub(crate) async fn recover(
         let what = what.to_string();
         move |error| OpenError::Disk { what, error }
     };
-    disk.make_folder(segments_folder).await.map_err(failed("make its folder"))?;
+    disk.make_folder(segments_folder).await.map_err(failed("create the segment directory"))?;
     let mut mended = Mended::default();
     let mut opened = open_index(disk, indexes, folder, &mut mended).await?;
     let mut state = State { next_sequence: SegmentHeader::FREE + 1, ..State::default() };
@@ -99,10 +100,10 @@ pub(crate) async fn recover(
             segment.check_table().await?;
         }
     }
-    let (expected, deleted) = count(&segments, &mut state).await.map_err(failed("read tables of segments"))?;
+    let (expected, deleted) = count(&segments, &mut state).await.map_err(failed("read segment tables"))?;
 
     if expected.chunks > 0 && opened.books.chunks == 0 && opened.covered.is_empty() {
-        tracing::warn!(held = expected.chunks, "the chunk index is lost: it is made anew from the segments");
+        tracing::warn!(held = expected.chunks, "chunk index is missing; rebuilding it from the segments");
         mended.index = true;
     }
     let mut replay = Replay::new(&opened, &deleted);
@@ -115,14 +116,14 @@ pub(crate) async fn recover(
         tracing::warn!(
             indexed = books.chunks,
             held = expected.chunks,
-            "the chunk index does not agree with the segments: it is rebuilt"
+            "chunk index does not match the segments; rebuilding it"
         );
         mended.index = true;
         opened = opened.start_over(indexes, folder).await?;
         for segment in &mut segments {
             segment.check_table().await?;
         }
-        let (_, deleted) = count(&segments, &mut state).await.map_err(failed("read tables of segments"))?;
+        let (_, deleted) = count(&segments, &mut state).await.map_err(failed("read segment tables"))?;
         let mut replay = Replay::new(&opened, &deleted);
         for segment in &segments {
             replay.segment(segment, 0).await?;
@@ -137,13 +138,13 @@ pub(crate) async fn recover(
     }
     opened.index.persist()?;
     if let Err(error) = disk.remove(&marker(folder)).await {
-        return Err(failed("trust the index")(error));
+        return Err(failed("remove the index's dirty marker")(error));
     }
     take_over(segments, &mut state, books);
     Ok(Recovered { index: opened.index, state, mended })
 }
 
-/// An index that was opened and read through.
+/// An index that has been opened and fully scanned.
 struct Opened {
     index: Arc<dyn ChunkIndex>,
     books: Books,
@@ -173,10 +174,10 @@ async fn open_index(
     mended: &mut Mended,
 ) -> Result<Opened, OpenError> {
     let path = index_folder(folder);
-    let failed = |error| OpenError::Disk { what: "mark the index".into(), error };
+    let failed = |error| OpenError::Disk { what: "set the index's dirty marker".into(), error };
     match disk.read_small(&marker(folder)).await {
         Ok(_) => {
-            tracing::warn!("the chunk index is not to be trusted: it is rebuilt");
+            tracing::warn!("chunk index is marked as untrusted; rebuilding it");
             mended.index = true;
             indexes.wipe(&path).await?;
         }
@@ -188,7 +189,7 @@ async fn open_index(
     match indexes.open(&path).await.and_then(Opened::read) {
         Ok(opened) => Ok(opened),
         Err(error) => {
-            tracing::warn!(%error, "the chunk index is damaged: it is rebuilt");
+            tracing::warn!(%error, "chunk index is corrupt; rebuilding it");
             mended.index = true;
             indexes.wipe(&path).await?;
             Ok(Opened::read(indexes.open(&path).await?)?)
@@ -200,7 +201,7 @@ fn newer(segment: u64, version: u16) -> OpenError {
     OpenError::Newer { what: format!("segment {segment:016x}"), version }
 }
 
-/// All segments in the order in which they were taken into use; free ones go to the spares.
+/// Returns all segments in activation order. Free segments are added to the spares instead.
 async fn find_segments(
     disk: &dyn Disk,
     folder: &Path,
@@ -215,7 +216,7 @@ async fn find_segments(
         let path = segment::path(folder, number);
         let file = disk.open(&path, OpenMode::Write).await.map_err(failed(format!("open segment {name}")))?;
         if file.len() < FIRST_RECORD + 2 * PAGE {
-            // Its making was cut short: never used.
+            // Its allocation was interrupted, so it was never used.
             drop(file);
             disk.remove(&path).await.map_err(failed(format!("remove segment {name}")))?;
             continue;
@@ -223,7 +224,7 @@ async fn find_segments(
         let start = match file.read(0, (FIRST_RECORD + 2 * PAGE) as usize).await {
             Ok(start) => start,
             Err(error) => {
-                tracing::error!(%error, segment = name, "a segment can't be read: it is set aside");
+                tracing::error!(%error, segment = name, "cannot read segment; quarantining it");
                 mended.set_aside += 1;
                 continue;
             }
@@ -231,7 +232,7 @@ async fn find_segments(
         match SegmentHeader::decode(&start[..FIRST_RECORD as usize]) {
             Found::One(header) if header.life.segment == number => {
                 if header.sequence == SegmentHeader::FREE {
-                    // What made its records void may go from now on, so it must not come back with a crash.
+                    // The tombstones for its records may be reclaimed from now on, so the free header must be durable.
                     let free = write_durable(&*file, 0, vec![header.encode()]).await;
                     free.map_err(failed(format!("write segment {name}")))?;
                     state.spares.push_back(Spare { number, file });
@@ -239,7 +240,7 @@ async fn find_segments(
                 }
                 state.next_sequence = state.next_sequence.max(header.sequence + 1);
                 let trailer = read_trailer(&*file, &header).await.unwrap_or_else(|error| {
-                    tracing::error!(%error, segment = name, "the end of a segment can't be read");
+                    tracing::error!(%error, segment = name, "cannot read segment trailer");
                     None
                 });
                 segments.push(Segment { header, file, trailer, walk: None });
@@ -247,7 +248,7 @@ async fn find_segments(
             Found::Newer(version) => return Err(newer(number, version)),
             Found::Nothing if start.iter().all(|byte| *byte == 0) => state.spares.push_back(Spare { number, file }),
             _ => {
-                tracing::error!(segment = name, "a segment's header is damaged: it is set aside");
+                tracing::error!(segment = name, "segment header is corrupt; quarantining the segment");
                 mended.set_aside += 1;
             }
         }
@@ -262,11 +263,14 @@ enum WalkError {
     Index(IndexError),
 }
 
-/// Finds all records of a segment. Below `known` they were in the index, so they were whole and on media once, and if one
-/// is damaged now, a reader should hear so. Those above are checked with their data, and written again where they are: a
-/// process that was killed, or whose disk failed, may have left them in the page cache alone. One that is not whole and
-/// that the index has was whole once too, and is kept. Any other was never acknowledged; its header is wiped, so that it
-/// never comes back.
+/// Scans a segment for all its records.
+///
+/// Records below the checkpoint `known` were indexed, so they were once intact and durable. They are kept even if they
+/// are corrupt now, so that a reader gets an error.
+///
+/// Records past it are verified with their data and rewritten in place, because a process that was killed or whose disk
+/// failed may have left them only in the page cache. A corrupt one that is in the index was also intact once, and is
+/// kept. Any other corrupt record was never acknowledged; its header is zeroed so that it cannot reappear.
 async fn walk(
     file: &dyn DiskFile,
     header: &SegmentHeader,
@@ -289,7 +293,7 @@ async fn walk(
             window = match file.read(at, len as usize).await {
                 Ok(window) => window,
                 Err(error) => {
-                    tracing::error!(%error, segment = header.life.segment, offset = at, "a segment can't be read here");
+                    tracing::error!(%error, segment = header.life.segment, offset = at, "cannot read part of a segment");
                     file.read(at, wanted as usize).await.unwrap_or_else(|_| vec![0; wanted as usize].into())
                 }
             };
@@ -306,7 +310,7 @@ async fn walk(
         };
         searching = false;
         let mut whole = at < known || write_again(file, at, header.life, &record).await.map_err(WalkError::Disk)?;
-        // An index that does not know this life of the segment may name a record of a former one.
+        // An index without a checkpoint for this generation may point to a record of an earlier one.
         if !whole
             && known > 0
             && let Some(index) = index
@@ -320,7 +324,7 @@ async fn walk(
             }
             Body::Put { .. } => {
                 tracing::warn!(chunk = %record.key.chunk, segment = header.life.segment, offset = at,
-                    "a chunk was only half written when the node went down: it was never acknowledged");
+                    "discarding a torn chunk write that was never acknowledged");
                 out.broken.push(at);
             }
             Body::Delete { target, len } if whole => {
@@ -338,8 +342,8 @@ async fn walk(
         at += record.len();
         out.end = at;
     }
-    // Half a record that an earlier start wiped may be the last of what the index covers. What is written next lies behind it,
-    // or it would be taken for whole.
+    // The checkpoint may end with a torn record that an earlier recovery zeroed. New records must go past the
+    // checkpoint, or they would be trusted without verification.
     if known <= end {
         out.end = out.end.max(known);
     }
@@ -352,19 +356,20 @@ async fn walk(
     Ok(out)
 }
 
-/// Whether the index has the chunk of a record, and has it there.
+/// Whether the index maps the record's chunk to this location.
 fn is_indexed(index: &dyn ChunkIndex, at: u64, life: Life, record: &Record) -> Result<bool, IndexError> {
     let Body::Put { len, .. } = &record.body else { return Ok(false) };
     Ok(index.get(record.key)? == Some(Place { segment: life.segment, offset: at, len: *len }))
 }
 
-/// Whether a record is whole with its data; if so, writes it again as it is read now. It may have gone since it was found.
+/// Verifies a record with its data and, if it is intact, rewrites it in place. The record is read again, because it may
+/// have vanished from the page cache since it was found.
 async fn write_again(file: &dyn DiskFile, at: u64, life: Life, record: &Record) -> io::Result<bool> {
     let bytes = match file.read(at, record.len() as usize).await {
         Ok(bytes) => bytes,
         Err(error) => {
-            // Nothing says that it was not acknowledged. Who asks for it hears that it is damaged, and it is healed.
-            tracing::error!(%error, chunk = %record.key.chunk, segment = life.segment, offset = at, "read a chunk");
+            // The record may have been acknowledged, so keep it. A read will report it as corrupt and trigger repair.
+            tracing::error!(%error, chunk = %record.key.chunk, segment = life.segment, offset = at, "cannot read chunk");
             return Ok(true);
         }
     };
@@ -387,24 +392,24 @@ impl Segment {
         Place { segment: self.header.life.segment, offset: entry.offset, len: entry.len }
     }
 
-    /// Reads it record by record, trusting the data of those below `known`.
+    /// Scans the segment record by record, trusting the data of records below `known`.
     async fn walk(&mut self, known: u64, index: Option<&dyn ChunkIndex>) -> Result<(), OpenError> {
         let walk = walk(&*self.file, &self.header, known, index).await.map_err(|found| match found {
             WalkError::Newer(version) => newer(self.header.life.segment, version),
-            WalkError::Disk(error) => OpenError::Disk { what: "walk a segment".into(), error },
+            WalkError::Disk(error) => OpenError::Disk { what: "scan a segment".into(), error },
             WalkError::Index(error) => OpenError::Index(error),
         })?;
         self.walk = Some(walk);
         Ok(())
     }
 
-    /// A sealed segment whose table is damaged becomes one that is not sealed: its records are not damaged with it, for
-    /// all of a sealed segment was on media.
+    /// Treats a sealed segment with a corrupt table as unsealed. Its records are trusted, because all of a sealed
+    /// segment was durable.
     async fn check_table(&mut self) -> Result<(), OpenError> {
         if self.trailer.is_none() || matches!(read_table(&*self.file, &self.header).await, Ok(Some(_))) {
             return Ok(());
         }
-        tracing::warn!(segment = self.header.life.segment, "the table of a segment is damaged: its records are read");
+        tracing::warn!(segment = self.header.life.segment, "segment table is corrupt; scanning its records");
         self.trailer = None;
         self.walk(u64::MAX, None).await
     }
@@ -421,13 +426,14 @@ impl Segment {
     }
 }
 
-/// What the index should hold by the segments, and which records are void. Enters the segments into the state.
+/// Computes from the segments the totals that the index should have, and the set of dead records. Also registers the
+/// segments in `state`.
 async fn count(segments: &[Segment], state: &mut State) -> io::Result<(Books, Deleted)> {
     let mut expected = Books::default();
     let mut deleted = Deleted::new();
     let lives: BTreeMap<u64, u64> =
         segments.iter().map(|segment| (segment.header.life.segment, segment.header.life.generation)).collect();
-    // A table lists a record whose header is damaged; who walks does not find it, and so it was not counted.
+    // A table lists a record even if its header is corrupt, but a scan misses it, so it was not counted.
     let walked: BTreeMap<u64, BTreeSet<u64>> = segments
         .iter()
         .filter_map(|segment| Some((segment.header.life.segment, segment.walk.as_ref()?)))
@@ -437,7 +443,8 @@ async fn count(segments: &[Segment], state: &mut State) -> io::Result<(Books, De
     for segment in segments {
         let mut known = Known::new(segment.header);
         known.sealed = segment.trailer.is_some();
-        // Nobody remembers; then it must not be taken for one in which writing needs no room.
+        // Hole punching is not recorded on disk. Assume holes, so that the file is not reused as if it were fully
+        // allocated.
         known.punched = known.sealed;
         let entries = match &segment.trailer {
             Some(trailer) => {
@@ -457,7 +464,7 @@ async fn count(segments: &[Segment], state: &mut State) -> io::Result<(Books, De
         for (entry, target) in entries.iter().filter_map(|entry| Some((entry, entry.voids?))) {
             let (number, generation) = (target.life.segment, target.life.generation);
             known.voids_in.insert((number, generation));
-            // What makes a record of a former life void means nothing any more.
+            // A tombstone for a record of an earlier generation is obsolete.
             let counted = walked.get(&number).is_none_or(|puts| puts.contains(&target.offset));
             if lives.get(&number) == Some(&generation) && deleted.insert((number, target.offset)) && counted {
                 let place = Place { segment: number, offset: target.offset, len: entry.len };
@@ -470,15 +477,15 @@ async fn count(segments: &[Segment], state: &mut State) -> io::Result<(Books, De
     Ok((expected, deleted))
 }
 
-/// Tells the index what it lacks.
+/// Replays records past the checkpoints into the index.
 struct Replay<'a> {
     index: &'a dyn ChunkIndex,
     books: Books,
     deleted: &'a Deleted,
     changes: BTreeMap<ChunkKey, Option<Place>>,
     covered: Vec<Covered>,
-    /// Records of chunks that lie elsewhere too, by segment and offset. Told at the end only: an index that a crash threw
-    /// back may name places that other records have taken since, and what it says is twice may be all there is.
+    /// Duplicate records. Valid only once replay has finished: an index rolled back by a crash may point to locations
+    /// that have been reused, so an apparent duplicate may be the only copy.
     twice: Twice,
 }
 
@@ -505,7 +512,7 @@ impl<'a> Replay<'a> {
             match held {
                 _ if entry.put && void(place) => {}
                 Some(held) if held == place => {}
-                // What the index still holds was deleted or replaced.
+                // The indexed record was deleted or replaced.
                 Some(held) if void(held) => {
                     self.books.remove(entry.key, held);
                     if entry.put {
@@ -518,8 +525,8 @@ impl<'a> Replay<'a> {
                     self.changes.insert(entry.key, Some(place));
                 }
                 Some(_) if entry.put => {
-                    // Left by a write that failed and was repeated elsewhere.
-                    tracing::warn!(chunk = %entry.key.chunk, segment = life.segment, "a chunk lies here twice");
+                    // Left by a write that failed and was retried elsewhere.
+                    tracing::warn!(chunk = %entry.key.chunk, segment = life.segment, "found a duplicate record of a chunk");
                     self.twice.insert((life.segment, entry.offset));
                 }
                 _ => {}
@@ -553,7 +560,7 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// The newest segment goes on taking records if it is not sealed; older ones that are not are sealed soon.
+/// Makes the newest segment the active one if it is unsealed. Older unsealed segments are retired, to be sealed soon.
 fn take_over(segments: Vec<Segment>, state: &mut State, books: Books) {
     state.books = books;
     let newest = segments.last().map(|segment| segment.header.sequence);

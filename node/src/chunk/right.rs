@@ -1,9 +1,9 @@
-//! The right to acknowledge: a chunk server says "stored" only while its lease from the system group runs, only as a
-//! member of the placement group that is not called away, and only at the epoch that the caller named.
+//! Fencing: a chunk server acknowledges a write only while its lease from the cluster group is valid, only as a member
+//! of the placement group that is not marked down, and only at the epoch that the caller specified.
 //!
-//! It is looked at again after the chunk is on media. So a chunk that was acknowledged at an epoch lay on every live
-//! member of that epoch before any of them adopted the next one, and a listing asked of a member that has adopted an
-//! epoch has all chunks acknowledged before it.
+//! The check is repeated once the chunk is durable. A chunk acknowledged at an epoch was therefore on every live member
+//! of that epoch before any of them adopted the next. It follows that a listing from a member that has adopted an epoch
+//! includes all chunks acknowledged before that epoch.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use weft_core::site::{Pg, PgMember};
 
 use crate::site::map::MapCell;
 
-/// How long a request waits for a site map that its sender has and this node has not.
+/// How long a request waits for this node to receive a cluster map that the sender already has.
 const MAP_PATIENCE: Duration = Duration::from_secs(1);
 
-/// One server's right to acknowledge.
+/// The lease and cluster map that decide whether this server may acknowledge.
 pub(crate) struct Right {
     map: MapCell,
     replica: ReplicaId,
@@ -33,26 +33,26 @@ struct Lease {
 }
 
 impl Right {
-    /// None yet.
+    /// Starts without a lease.
     pub(crate) fn new(map: MapCell, replica: ReplicaId) -> Right {
         Right { map, replica, lease: Mutex::default() }
     }
 
-    /// The lease runs until then, for a holder of at least this map.
+    /// Extends the lease to `until`. It is valid only with a map of at least `map_version`.
     pub(crate) fn grant(&self, until: Instant, map_version: u64) {
         let lease = &mut *self.lease.lock();
         lease.until = lease.until.max(Some(until));
         lease.map_version = lease.map_version.max(map_version);
     }
 
-    /// How long the lease still runs.
+    /// Time left on the lease.
     pub(crate) fn lease_left(&self) -> Duration {
         let until = self.lease.lock().until;
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
-    /// The placement group at the named epoch, if this server may answer for such a deed in it. Waits a moment for a newer
-    /// map where the caller has one.
+    /// Returns the placement group if this server may acknowledge the operation at `epoch`. Waits briefly for a newer
+    /// map if the caller has one.
     pub(crate) async fn admit(&self, pg: PgId, epoch: PgEpoch, deed: Deed) -> Result<Pg, Refusal> {
         let newer = self
             .map
@@ -61,7 +61,7 @@ impl Right {
         self.check(pg, epoch, deed)
     }
 
-    /// As `admit`, at once.
+    /// Like `admit`, but does not wait.
     pub(crate) fn check(&self, pg: PgId, epoch: PgEpoch, deed: Deed) -> Result<Pg, Refusal> {
         let map = self.map.get();
         let Lease { until, map_version } = *self.lease.lock();
@@ -69,13 +69,13 @@ impl Right {
         may_acknowledge(&map, self.replica, held, pg, epoch, deed).cloned()
     }
 
-    /// Whether the map held here is vouched for: a lease runs, and it was given for this map or an older one.
+    /// Whether the local map is current: the lease is valid, and was granted for this map or an older one.
     pub(crate) fn is_current(&self) -> bool {
         let Lease { until, map_version } = *self.lease.lock();
         until.is_some_and(|until| until > Instant::now()) && self.map.get().version >= map_version
     }
 
-    /// Waits a moment for a site map of at least this version.
+    /// Waits briefly for a cluster map of at least `version`.
     pub(crate) async fn adopted(&self, version: u64) -> Result<(), Refusal> {
         match self.map.watch_until(MAP_PATIENCE, |map| map.version >= version).await {
             true => Ok(()),
@@ -83,17 +83,17 @@ impl Right {
         }
     }
 
-    /// Whether a request is for this server. 0: for whoever gets it.
+    /// Checks that a request is addressed to this server. Zeroes address any server.
     pub(crate) fn is_meant(&self, node: u32, incarnation: u64) -> Result<(), Refusal> {
         let ours = self.replica;
         if (node == 0 && incarnation == 0) || (node == ours.node.0 && incarnation == ours.incarnation.0) {
             return Ok(());
         }
-        Err(Refusal::WrongRecipient { why: format!("it is for node {node}, this is {ours}") })
+        Err(Refusal::WrongRecipient { why: format!("the request is for node {node}, but this is {ours}") })
     }
 }
 
-/// Members that a chunk goes to.
+/// The members that receive new chunks.
 pub(crate) fn live(pg: &Pg) -> impl Iterator<Item = &PgMember> {
     pg.members.iter().filter(|member| member.state.is_live())
 }

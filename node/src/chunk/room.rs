@@ -1,7 +1,7 @@
-//! Whether a server whose disk was full has room again, and not only for a moment.
+//! Hysteresis for the disk-full state.
 //!
-//! A server that takes nothing is called out of its placement groups, and fetches what it missed when it is back. With a
-//! little room it would be full again before it had done so, and every writer would wait each time.
+//! A server that accepts no chunks is taken out of its placement groups, and backfills when it returns. With only a
+//! little free space it would fill up again before finishing, and stall every writer each time.
 
 use std::time::Duration;
 
@@ -9,15 +9,16 @@ use tokio::time::Instant;
 
 use super::store::StoreFacts;
 
-/// Of a disk that was full, one in so many parts must be free for chunks before it has room again.
+/// A disk that was full recovers once one part in this many is free for chunks.
 const ENOUGH: u64 = 32;
 
-/// Since when a store has taken no chunks, or has hardly had room for any since then.
+/// The time at which the store became full, until it has enough free space again.
 #[derive(Debug, Default)]
 pub(crate) struct Cramped(Option<Instant>);
 
 impl Cramped {
-    /// For how long it has been so by now; `None` if there is room. `reserve` bytes of the disk are not for chunks.
+    /// Updates the state and returns how long the store has been low on space, or `None` if it is not. `reserve` bytes
+    /// of the disk are unavailable for chunks.
     pub(super) fn look(&mut self, facts: &StoreFacts, reserve: u64, now: Instant) -> Option<Duration> {
         let free = facts.space.free_bytes.saturating_sub(reserve);
         if facts.full {
@@ -46,9 +47,13 @@ mod tests {
         let mut cramped = Cramped::default();
         assert_eq!(cramped.look(&facts(false, 0), 50, at(0)), None, "it was never full");
         assert_eq!(cramped.look(&facts(true, 0), 50, at(1)), Some(Duration::ZERO));
-        assert_eq!(cramped.look(&facts(false, 149), 50, at(3)), Some(Duration::from_secs(2)), "only a little");
+        assert_eq!(
+            cramped.look(&facts(false, 149), 50, at(3)),
+            Some(Duration::from_secs(2)),
+            "just below the threshold"
+        );
         assert_eq!(cramped.look(&facts(true, 149), 50, at(4)), Some(Duration::from_secs(3)));
         assert_eq!(cramped.look(&facts(false, 150), 50, at(5)), None);
-        assert_eq!(cramped.look(&facts(false, 0), 50, at(6)), None, "it fills up, and takes chunks yet");
+        assert_eq!(cramped.look(&facts(false, 0), 50, at(6)), None, "filling up, but still accepting chunks");
     }
 }

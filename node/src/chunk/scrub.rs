@@ -1,8 +1,7 @@
-//! Rereading: every chunk is read from the disk again and again, slowly, so that rot is found while another copy is
-//! whole.
+//! The scrubber: slowly and repeatedly reads every chunk from disk, so that corruption is found while another replica
+//! is intact.
 //!
-//! It goes through the placement groups in order, remembers now and then how far it came, and goes on there after a
-//! restart.
+//! It visits the placement groups in order, saves its cursor periodically, and resumes there after a restart.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,24 +18,24 @@ use super::fetch::Pace;
 use super::server::Shared;
 use crate::parts::Disk;
 
-/// Chunks taken from the index at a time.
+/// Chunks listed from the index at a time.
 const PAGE: usize = 64;
-/// How often its place is written down at the most.
+/// Minimum interval between two saves of the cursor.
 const REMEMBER: Duration = Duration::from_secs(60);
-/// Before the site map is here there is nothing to read; after a failed listing it does not try at once.
+/// Retry interval before the first cluster map arrives, and after a failed listing.
 const TRY_AGAIN: Duration = Duration::from_secs(2);
 const VERSION: u8 = 1;
 
-/// What was reread since the start.
+/// Scrub counters since startup.
 #[derive(Debug, Default)]
 pub(crate) struct Reread {
-    /// Chunks.
+    /// Chunks scrubbed.
     pub(crate) chunks: AtomicU64,
-    /// Their bytes.
+    /// Bytes scrubbed.
     pub(crate) bytes: AtomicU64,
 }
 
-/// How far a round has come.
+/// Position within a scrub pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Place {
     pg: PgId,
@@ -56,7 +55,7 @@ impl Place {
         out
     }
 
-    /// `None` for anything but what `encode` makes: the round begins anew, and nothing is lost by it.
+    /// Returns `None` for invalid input. The pass then restarts, which is harmless.
     fn decode(bytes: &[u8]) -> Option<Place> {
         let (mut fields, crc) = bytes.split_at_checked(30)?;
         if crc != crc32fast::hash(fields).to_be_bytes() || fields.get_u8() != VERSION {
@@ -73,7 +72,7 @@ fn file() -> PathBuf {
     PathBuf::from("chunks").join("reread")
 }
 
-/// Rereads until the server is gone. `bytes_per_s` is not zero.
+/// Scrubs until shutdown. `bytes_per_s` must not be zero.
 pub(crate) async fn run(shared: Arc<Shared>, disk: Arc<dyn Disk>, bytes_per_s: u64, pause: Duration) {
     let pace = Pace::new(bytes_per_s);
     let mut place = match disk.read_small(&file()).await {
@@ -91,7 +90,7 @@ pub(crate) async fn run(shared: Arc<Shared>, disk: Arc<dyn Disk>, bytes_per_s: u
             }
             Ok(false) => Some(TRY_AGAIN),
             Err(refusal) => {
-                tracing::warn!(why = %refusal, "rereading goes on later");
+                tracing::warn!(why = %refusal, "scrub failed; will retry");
                 Some(TRY_AGAIN)
             }
         };
@@ -100,7 +99,7 @@ pub(crate) async fn run(shared: Arc<Shared>, disk: Arc<dyn Disk>, bytes_per_s: u
             remember(&*disk, place).await;
         }
         if let Some(wait) = wait {
-            // A pause at the least, also where the settings make it none.
+            // Always pause, even if the configured pause is zero.
             tokio::time::sleep(wait.max(TRY_AGAIN)).await;
         }
     }
@@ -108,11 +107,11 @@ pub(crate) async fn run(shared: Arc<Shared>, disk: Arc<dyn Disk>, bytes_per_s: u
 
 async fn remember(disk: &dyn Disk, place: Place) {
     if let Err(error) = disk.write_small(&file(), &place.encode()).await {
-        tracing::debug!(%error, "write down how far rereading came");
+        tracing::debug!(%error, "cannot save the scrub cursor");
     }
 }
 
-/// Rereads some chunks behind `place`. False if there are none: the round is over.
+/// Scrubs the page of chunks after `place`. Returns false at the end of the pass.
 async fn page(shared: &Shared, pace: &Pace, place: &mut Place) -> Result<bool, Refusal> {
     let map = shared.map.get();
     let ours = map.pgs.iter().filter(|pg| pg.members.iter().any(|member| member.replica == shared.replica));
@@ -152,7 +151,7 @@ mod tests {
                 let mut hurt = bytes.clone();
                 hurt[at] ^= 8;
                 assert_eq!(Place::decode(&hurt), None, "byte {at}");
-                assert_eq!(Place::decode(&bytes[..at]), None, "cut at {at}");
+                assert_eq!(Place::decode(&bytes[..at]), None, "truncated at {at}");
             }
         }
     }

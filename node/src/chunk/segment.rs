@@ -1,4 +1,4 @@
-//! A segment that takes records.
+//! Unsealed segments, and the names of segment files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -7,31 +7,29 @@ use std::sync::Arc;
 use super::format::{Entry, FIRST_RECORD, SegmentHeader, table_len};
 use crate::parts::DiskFile;
 
-/// A segment that takes records, or took them and is not sealed yet.
+/// An unsealed segment: the active one, or a retired one that waits to be sealed.
 pub(crate) struct Writing {
-    /// What it is.
     pub(crate) header: SegmentHeader,
-    /// Its file.
     pub(crate) file: Arc<dyn DiskFile>,
-    /// Where the next record goes.
+    /// Offset of the next record.
     pub(crate) at: u64,
-    /// Offsets of records on their way to media and into the index, with the entries that each will have in the table.
+    /// Offsets of records that are not yet durable and indexed, with the number of table entries that each needs.
     pub(crate) pending: BTreeMap<u64, usize>,
-    /// The sum of these entries.
+    /// Sum of the entry counts in `pending`.
     pub(crate) pending_entries: usize,
-    /// Records in the index, for the table.
+    /// Table entries of the indexed records.
     pub(crate) entries: Vec<Entry>,
-    /// Bytes taken since the index was last told how far it covers the segment.
+    /// Bytes appended since the last index checkpoint of this segment.
     pub(crate) uncovered: u64,
-    /// Whether the index was told of this life of the segment.
+    /// Whether the index has a checkpoint for this generation.
     pub(crate) told: bool,
-    /// Where a write failed first, if one did. Nobody knows what of it is on media, so the index covers nothing from there on,
-    /// and a start looks itself.
+    /// Offset of the first failed write. It is unknown how much of that write is durable, so the checkpoint never
+    /// passes this offset, and recovery verifies the rest.
     pub(crate) failed_at: Option<u64>,
 }
 
 impl Writing {
-    /// A segment just taken into use.
+    /// A newly activated segment.
     pub(crate) fn new(header: SegmentHeader, file: Arc<dyn DiskFile>) -> Writing {
         Writing {
             header,
@@ -46,13 +44,13 @@ impl Writing {
         }
     }
 
-    /// Whether a record of `len` bytes and so many entries fits, with room for the table of all records.
+    /// Whether a record of `len` bytes and `entries` table entries fits, leaving space for the table.
     pub(crate) fn fits(&self, len: u64, entries: usize) -> bool {
         let entries = self.entries.len() + self.pending_entries + entries;
         self.at + len + table_len(entries) <= self.header.len
     }
 
-    /// Takes the room for a record that fits; returns where it goes.
+    /// Reserves space for a record that fits, and returns its offset.
     pub(crate) fn take(&mut self, len: u64, entries: usize) -> u64 {
         let offset = self.at;
         self.at += len;
@@ -62,7 +60,7 @@ impl Writing {
         offset
     }
 
-    /// A record has settled, well or not.
+    /// Records the completion of a write; `well` is true on success.
     pub(crate) fn landed(&mut self, offset: u64, well: bool) {
         self.pending_entries -= self.pending.remove(&offset).unwrap_or(0);
         if !well {
@@ -70,7 +68,7 @@ impl Writing {
         }
     }
 
-    /// Everything below is in the index and on media.
+    /// The offset below which all records are durable and indexed, counting those in `also` as done.
     pub(crate) fn settled_below(&self, also: &BTreeSet<u64>) -> u64 {
         let pending = self.pending.keys().find(|offset| !also.contains(offset)).copied();
         pending.unwrap_or(self.at).min(self.failed_at.unwrap_or(u64::MAX))
@@ -83,17 +81,17 @@ impl Writing {
     }
 }
 
-/// The largest record with so many entries that a segment of `len` bytes takes.
+/// The largest record with `entries` table entries that fits into a segment of `len` bytes.
 pub(crate) fn largest_record(len: u64, entries: usize) -> u64 {
     len.saturating_sub(FIRST_RECORD + table_len(entries))
 }
 
-/// The file of a segment.
+/// The path of a segment file.
 pub(crate) fn path(folder: &Path, number: u64) -> PathBuf {
     folder.join(format!("{number:016x}"))
 }
 
-/// The number of a segment from its file's name.
+/// Parses a segment number from a file name.
 pub(crate) fn number(name: &str) -> Option<u64> {
     (name.len() == 16).then(|| u64::from_str_radix(name, 16).ok())?
 }

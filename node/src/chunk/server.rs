@@ -34,13 +34,13 @@ use crate::site::map::MapCell;
 use crate::site::peers::Peers;
 use crate::trust::Keeper;
 
-/// Keeps chunks, answers for them, fetches what it missed, and heals what rots.
+/// Stores and serves chunks, backfills missed ones, and repairs corrupt ones.
 pub struct ChunkServer {
     pub(super) shared: Arc<Shared>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// What the parts of a chunk server share.
+/// State shared by the tasks and the service of a chunk server.
 pub(crate) struct Shared {
     pub(crate) replica: ReplicaId,
     pub(crate) map: MapCell,
@@ -51,71 +51,71 @@ pub(crate) struct Shared {
     pub(crate) counters: Counters,
     pub(crate) catch_up: CatchUp,
     pub(crate) cramped: Mutex<Cramped>,
-    /// Bytes of the disk that are not for chunks.
+    /// Bytes of the disk that chunks may not use.
     pub(crate) reserve_bytes: u64,
-    /// Placement groups that were left and whose chunks are being deleted.
+    /// Placement groups that this server has left and whose chunks are being deleted.
     pub(crate) leaving: Mutex<BTreeSet<PgId>>,
     pub(crate) healer: Healer,
     pub(crate) reread: Reread,
-    /// Of all copying from other members.
+    /// Rate limit on all copying from other members.
     pub(crate) pace: Pace,
-    /// Checks the capabilities of users; unset in a site in plain text.
+    /// Verifies user capabilities. Unset in a cluster without TLS.
     pub(crate) keeper: OnceLock<Arc<Keeper>>,
 }
 
-/// What was found damaged or missing since the start, and what became of it.
+/// Scrub, repair and backfill statistics since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChunkHealth {
-    /// Chunks read again.
+    /// Chunks scrubbed.
     pub reread: u64,
-    /// Their bytes.
+    /// Bytes scrubbed.
     pub reread_bytes: u64,
-    /// Times that all was compared with what the other members have.
+    /// Completed rounds of comparison with the other members.
     pub compared: u64,
-    /// Chunks found damaged.
+    /// Chunks found corrupt.
     pub damaged: u64,
     /// Chunks found missing.
     pub missing: u64,
-    /// Of both, those healed.
+    /// Corrupt or missing chunks that were repaired.
     pub healed: u64,
-    /// Of both, those not healed yet.
+    /// Corrupt or missing chunks that await repair.
     pub waiting: u64,
-    /// Of these, those that no member gave when they were last asked.
+    /// Chunks awaiting repair that no member could supply at the last attempt.
     pub unhealed: u64,
-    /// What is still to be fetched after an absence.
+    /// Backfill progress after downtime.
     pub catch_up: Tally,
 }
 
-/// What a heartbeat says of the chunk server.
+/// The chunk server's part of a heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeartbeatFacts {
-    /// Bytes of the disk under the chunks.
+    /// Capacity of the disk that holds the chunks.
     pub total_bytes: u64,
-    /// Bytes free on it.
+    /// Free bytes on that disk.
     pub free_bytes: u64,
-    /// Bytes of chunks.
+    /// Total chunk bytes.
     pub chunk_bytes: u64,
-    /// Chunks.
+    /// Number of chunks.
     pub chunks: u64,
-    /// It takes no new chunks: the disk is full or failed.
+    /// The server accepts no new chunks, because its disk is full or has failed.
     pub full: bool,
-    /// How the disk failed, if it did.
+    /// The disk error, if the disk has failed.
     pub failed: Option<String>,
-    /// For how long it has taken none, or since then has hardly had room for any.
+    /// How long the server has been low on space: from when it became full until it has enough free space again.
     pub cramped: Option<Duration>,
-    /// Placement groups for which this server, listed as behind at this epoch, now has every chunk, or is listed as
-    /// leaving.
+    /// Placement groups, with their epochs, in which this server is `Behind` and has finished backfill, or is
+    /// `Leaving`.
     pub complete: Vec<(PgId, PgEpoch)>,
     /// The map version whose placement epochs this server has adopted.
     pub adopted_map: u64,
 }
 
 impl ChunkServer {
-    /// Opens the chunk store in the node's data folder (`chunks/`) and begins to fetch what it missed. It acknowledges
-    /// nothing before the first [`grant`](ChunkServer::grant).
+    /// Opens the chunk store under the node's data directory (`chunks/`) and starts the background tasks. The server
+    /// acknowledges nothing before the first [`grant`](ChunkServer::grant).
     ///
     /// # Errors
-    /// The disk fails, or a later version wrote the folder.
+    /// The disk fails, or a newer version wrote the directory.
     pub async fn open(
         parts: &Parts,
         settings: &ChunkSettings,
@@ -162,9 +162,9 @@ impl ChunkServer {
         Ok(Arc::new(ChunkServer { shared, tasks: Mutex::new(tasks) }))
     }
 
-    /// From now on users need capabilities for what they ask.
+    /// Requires capabilities for user requests from now on.
     pub fn guard(&self, keeper: Arc<Keeper>) {
-        // Set once, at the start of the node.
+        // Set once, at node startup.
         let _ = self.shared.keeper.set(keeper);
     }
 
@@ -176,32 +176,32 @@ impl ChunkServer {
         self.shared.lanes.named_layer(service)
     }
 
-    /// The same for this node itself.
+    /// The service for in-process calls from this node.
     pub(crate) fn own_service(&self) -> ChunkService {
         ChunkService(self.shared.clone())
     }
 
-    /// The system group lets this server acknowledge until then, given that it holds at least this site map. `until`
-    /// counts from the sending of the heartbeat that was answered.
+    /// Records a lease from the cluster group: this server may acknowledge until `until`, provided that its cluster map
+    /// is at least `map_version`. `until` is measured from when the answered heartbeat was sent.
     pub fn grant(&self, until: Instant, map_version: u64) {
         self.shared.right.grant(until, map_version);
     }
 
-    /// How long the lease still runs.
+    /// Time left on the lease.
     pub fn lease_left(&self) -> Duration {
         self.shared.right.lease_left()
     }
 
-    /// What the next heartbeat should say.
+    /// The state to report in the next heartbeat.
     pub fn heartbeat_facts(&self) -> HeartbeatFacts {
         let store = self.shared.store.facts();
-        // Read after it: a newer map must not be claimed for older facts.
+        // Read the map once, after the store's state, so that the reported map version matches the `complete` list.
         let map = self.shared.map.get();
         let done = |pg: &&Pg| {
             let ours = pg.members.iter().find(|member| member.replica == self.shared.replica);
             match ours.map(|member| member.state) {
                 Some(MemberState::Behind) => self.shared.catch_up.is_complete(pg.id, pg.epoch),
-                // The epoch is adopted: from this map on nothing is acknowledged for the group.
+                // The epoch is adopted, so this server acknowledges nothing more for the group.
                 Some(MemberState::Leaving) => true,
                 _ => false,
             }
@@ -221,17 +221,17 @@ impl ChunkServer {
         }
     }
 
-    /// What was asked of it since its start.
+    /// Request counters since startup.
     pub fn counters(&self) -> &Counters {
         &self.shared.counters
     }
 
-    /// Blocks found damaged on the disk since its start.
+    /// Blocks found corrupt on disk since startup.
     pub fn bad_sums(&self) -> u64 {
         self.shared.store.bad_sums()
     }
 
-    /// What was found damaged or missing since its start, and what became of it.
+    /// Scrub, repair and backfill statistics since startup.
     pub fn health(&self) -> ChunkHealth {
         let Shared { healer, reread, catch_up, .. } = &*self.shared;
         let (waiting, unhealed) = healer.counts();
@@ -248,30 +248,30 @@ impl ChunkServer {
         }
     }
 
-    /// Bytes of the chunks that others count on: those of placement groups of which this server is a member. Copies of
-    /// groups that it has left stay for a while.
+    /// Chunk bytes in the placement groups of which this server is a member. Excludes the copies that remain for a
+    /// while after it leaves a group.
     pub fn member_bytes(&self) -> u64 {
         let map = self.shared.map.get();
         let ours = map.pgs.iter().filter(|pg| pg.members.iter().any(|member| member.replica == self.shared.replica));
         ours.map(|pg| self.shared.store.bytes_of(pg.id)).sum()
     }
 
-    /// Chunks that are, or are said to be, damaged or missing, and are not healed yet.
+    /// Chunks that are suspected or known to be corrupt or missing, and are not repaired yet.
     pub fn sick(&self) -> Vec<ChunkKey> {
         self.shared.healer.sick()
     }
 
-    /// The store below, for tools and tests.
+    /// The underlying store, for tools and tests.
     pub fn store(&self) -> &Store {
         &self.shared.store
     }
 
-    /// Takes no more chunks, waits for those on their way, saves the index. Idempotent.
+    /// Stops accepting chunks, waits for writes in flight and persists the index. Idempotent.
     pub async fn shutdown(&self) {
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
             task.abort();
-            // Aborted or finished: it holds nothing any more.
+            // Aborted or finished, the task has released its resources.
             let _ = task.await;
         }
         self.shared.store.shutdown().await;

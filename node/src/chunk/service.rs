@@ -1,4 +1,4 @@
-//! What clients and other chunk servers ask of a chunk server.
+//! The chunk server's gRPC service, used by clients and by other chunk servers.
 
 use std::os::unix::ffi::OsStringExt;
 use std::pin::Pin;
@@ -32,35 +32,35 @@ use super::sick::Ill;
 use super::store::{ChunkReader, NewChunk};
 use crate::trust::gate;
 
-/// Bytes of one piece of an answer to a Get.
+/// Bytes per message of a Get response.
 pub(crate) const PIECE: u32 = 1 << 20;
 /// Pieces read ahead of the network.
 const AHEAD: usize = 2;
-/// Chunks in one answer to a List at the most.
+/// Maximum number of chunks in a List response.
 const MAX_LIST: usize = 4096;
-/// Ranges in one answer to a Digest at the most.
+/// Maximum number of ranges in a Digest response.
 const MAX_RANGES: usize = 64;
-/// How long a put waits for the other members, if its caller does not wait less.
+/// Timeout of a put, unless the caller's deadline is shorter.
 const LONGEST_PUT: Duration = Duration::from_secs(8);
 
-/// What was asked of a chunk server since its start.
+/// Request counters of a chunk server since startup.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Chunks stored here on request.
+    /// Chunks stored by put requests.
     pub puts: AtomicU64,
-    /// Their bytes.
+    /// Bytes stored by put requests.
     pub put_bytes: AtomicU64,
-    /// Reads answered.
+    /// Reads served.
     pub gets: AtomicU64,
-    /// Bytes sent in answer.
+    /// Bytes served.
     pub get_bytes: AtomicU64,
-    /// Chunks copied here from other members.
+    /// Chunks fetched from other members.
     pub fetched: AtomicU64,
-    /// Chunks deleted here because nobody names them, though nobody asked for it.
+    /// Unreferenced chunks deleted by the orphan scan.
     pub orphans: AtomicU64,
-    /// Requests refused for want of a capability.
+    /// Requests denied for lack of a valid capability.
     pub not_trusted: AtomicU64,
-    /// Chunks deleted here because this server left their placement group.
+    /// Chunks deleted because this server left their placement group.
     pub left: AtomicU64,
 }
 
@@ -68,25 +68,27 @@ pub struct Counters {
 #[derive(Clone)]
 pub struct ChunkService(pub(crate) Arc<Shared>);
 
-/// What the node asks of its own chunk server. Over a connection to itself each byte would be copied five times more.
+/// In-process calls from this node. A loopback connection would copy each byte five more times.
 impl ChunkService {
-    /// Whether this is that member of placement groups.
+    /// Whether this server is `member`.
     pub(crate) fn is(&self, member: ReplicaId) -> bool {
         self.0.replica == member
     }
 
-    /// Stores a chunk, on the other members too.
+    /// Stores a chunk locally and on the other members.
     pub(crate) async fn put_here(&self, request: pb::PutRequest) -> Result<(), Refusal> {
         let _turn = self.0.lanes.put(request.data.len())?;
         put(&self.0, request).await.map(drop)
     }
 
-    /// The bytes of a chunk, checked, with their sums.
+    /// Reads and verifies a whole chunk. Returns its data and checksums.
     pub(crate) async fn read_here(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Refusal> {
         let shared = &self.0;
         let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.heard(key, refusal))?;
         if reader.chunk_len() != len {
-            return Err(Refusal::Invalid { why: format!("{len} bytes of a chunk of {}", reader.chunk_len()) });
+            return Err(Refusal::Invalid {
+                why: format!("requested {len} bytes of a chunk of {} bytes", reader.chunk_len()),
+            });
         }
         let _turn = shared.lanes.read(len).await?;
         let blocks = reader.read(0, len).await.inspect_err(|refusal| shared.healer.heard(key, refusal))?;
@@ -152,8 +154,8 @@ impl pb::chunk_server::Chunk for ChunkService {
     }
 }
 
-/// Whether a user may do this with the chunks of a space: before anything is looked up, so that nothing can be learned.
-/// Nodes may, and in plain text everybody.
+/// Checks a user's capability for the chunks of a space. Runs before any lookup, so that a denied request leaks
+/// nothing. Nodes need no capability, nor does any caller in a cluster without TLS.
 fn may(shared: &Shared, who: &Who, envelope: &Option<pb::Envelope>, space: u64, right: u8) -> Result<(), Refusal> {
     let (Some(keeper), Some(user)) = (shared.keeper.get(), who.user()) else { return Ok(()) };
     let envelope = self::envelope(envelope)?;
@@ -161,13 +163,13 @@ fn may(shared: &Shared, who: &Who, envelope: &Option<pb::Envelope>, space: u64, 
     keeper.check_capability(&envelope.capability, asked).inspect_err(|refusal| note(shared, refusal))
 }
 
-/// Whether a put is one that clients send: to all members, and of a chunk of their own. Whoever stored some under the
-/// numbers of another client would be in the way of that one's.
+/// Checks that a user's put goes to all members and uses the client's own chunk id. A chunk stored under another
+/// client's id would block that client's upload.
 fn of_a_client(shared: &Shared, request: &pb::PutRequest) -> Result<(), Refusal> {
     let client = request.envelope.as_ref().map(|envelope| envelope.client);
     let why = match &request.chunk {
-        _ if !request.forward => "only nodes store single copies",
-        Some(chunk) if Some(chunk.client) != client => "the chunk has the number of another client",
+        _ if !request.forward => "only nodes may store a single replica",
+        Some(chunk) if Some(chunk.client) != client => "the chunk id belongs to another client",
         _ => return Ok(()),
     };
     Err(Refusal::NotTrusted { why: why.into() }).inspect_err(|refusal| note(shared, refusal))
@@ -176,12 +178,12 @@ fn of_a_client(shared: &Shared, request: &pb::PutRequest) -> Result<(), Refusal>
 fn note(shared: &Shared, refusal: &Refusal) {
     if matches!(refusal, Refusal::NotTrusted { .. }) {
         shared.counters.not_trusted.fetch_add(1, Ordering::Relaxed);
-        tracing::debug!(%refusal, "a request for chunks is refused");
+        tracing::debug!(%refusal, "chunk request denied");
     }
 }
 
 pub(super) fn envelope(envelope: &Option<pb::Envelope>) -> Result<&pb::Envelope, Refusal> {
-    let envelope = envelope.as_ref().ok_or_else(|| Refusal::Invalid { why: "no envelope".into() })?;
+    let envelope = envelope.as_ref().ok_or_else(|| Refusal::Invalid { why: "the request has no envelope".into() })?;
     match envelope.protocol {
         PROTOCOL => Ok(envelope),
         theirs => Err(Refusal::WrongVersion { theirs, ours: PROTOCOL }),
@@ -189,12 +191,12 @@ pub(super) fn envelope(envelope: &Option<pb::Envelope>) -> Result<&pb::Envelope,
 }
 
 pub(super) fn chunk_key(pg: u32, space: u64, chunk: &Option<pb::ChunkRef>) -> Result<ChunkKey, Refusal> {
-    let chunk = chunk.as_ref().ok_or_else(|| Refusal::Invalid { why: "no chunk is named".into() })?;
+    let chunk = chunk.as_ref().ok_or_else(|| Refusal::Invalid { why: "the request has no chunk id".into() })?;
     let chunk = ChunkId { client: ClientId(chunk.client), counter: chunk.counter };
     Ok(ChunkKey { pg: PgId(pg), space: SpaceId(space), chunk })
 }
 
-/// Returns the number of copies on media.
+/// Returns the number of durable replicas.
 async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusal> {
     let (uploader, deadline_ms) = {
         let envelope = envelope(&request.envelope)?;
@@ -206,11 +208,11 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
         return Err(Refusal::TooLarge { what: "chunk".into(), size: len as u64, limit: MAX_CHUNK.into() });
     }
     if len == 0 {
-        return Err(Refusal::Invalid { why: "a chunk without bytes".into() });
+        return Err(Refusal::Invalid { why: "the chunk is empty".into() });
     }
     let key = chunk_key(request.pg, request.space, &request.chunk)?;
     if let Some(block) = first_bad_block(key.chunk, 0, &request.data, &request.sums) {
-        return Err(Refusal::BadSum { what: format!("chunk {} as it arrived: block {block}", key.chunk) });
+        return Err(Refusal::BadSum { what: format!("chunk {} as received: block {block}", key.chunk) });
     }
     let epoch = PgEpoch(request.pg_epoch);
     let pg = shared.right.admit(key.pg, epoch, Deed::Store).await?;
@@ -238,12 +240,12 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
     let chunk = NewChunk { key, uploader, data: request.data.clone(), sums };
     let here = async {
         let stored = tokio::time::timeout(within, shared.store.put(chunk)).await;
-        stored.unwrap_or_else(|_| Err(Refusal::Unknown { why: "the disk did not answer in time".into() }))
+        stored.unwrap_or_else(|_| Err(Refusal::Unknown { why: "disk write timed out".into() }))
     };
     let there = try_join_all(others.iter().map(|other| forward(&shared.peers, *other, &request, within)));
     if let Err(refusal) = try_join(here, there).await {
         if matches!(refusal, Refusal::BadSum { .. }) && matches!(shared.store.has(key), Ok(true)) {
-            // It was here already, and here or at another member it is damaged.
+            // The chunk was already stored, and this copy or another member's is corrupt.
             shared.healer.report(key, Ill::Suspected);
         }
         return Err(refusal);
@@ -254,12 +256,12 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
     Ok(copies)
 }
 
-/// Why a placement group takes nothing now, as the site knows it: asked before anything is stored, so that the other
-/// members keep no chunk that nobody will name.
+/// The error to return if the cluster map shows that a member of the placement group accepts no chunks. Checked before
+/// anything is stored, so that the other members are not left with an orphan.
 fn closed(shared: &Shared, pg: &Pg) -> Option<Refusal> {
     let map = shared.map.get();
     let node = map.closed_member(pg)?;
-    let why = format!("node {} keeps a copy of placement group {}", node.id, pg.id);
+    let why = format!("node {} holds a replica of placement group {}", node.id, pg.id);
     Some(match node.status {
         NodeStatus::Failed => Refusal::DiskFailed { why: format!("{why}, and its disk failed") },
         _ => Refusal::NoSpace { why: format!("{why}, and its disk is full") },
@@ -275,17 +277,17 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
         Some(end) if request.len > 0 && end <= reader.chunk_len() => (request.offset / BLOCK * BLOCK, end),
         _ => {
             let (offset, len) = (request.offset, request.len);
-            let why = format!("{len} bytes from {offset} of a chunk of {}", reader.chunk_len());
+            let why = format!("requested {len} bytes at offset {offset} of a chunk of {} bytes", reader.chunk_len());
             return Err(Refusal::Invalid { why });
         }
     };
     let turn = shared.lanes.read((end - start).min(PIECE * (AHEAD as u32 + 1))).await?;
     shared.counters.gets.fetch_add(1, Ordering::Relaxed);
     if end - start > PIECE {
-        // So that the disk works on the rest while the first pieces are checked and sent.
+        // Read ahead, so that the disk fetches the rest while the first pieces are verified and sent.
         reader.will_read(start, end);
     }
-    // The first piece is read before the answer begins, so that most refusals are the call's own.
+    // Read the first piece before the response starts, so that most errors fail the call instead of the stream.
     let first = piece(shared.clone(), reader.clone(), start, end).await?;
     let next = start.saturating_add(PIECE);
     if next >= end {
@@ -300,7 +302,7 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
     Ok(held(turn, stream::once(std::future::ready(Ok(first))).chain(rest.buffered(AHEAD))))
 }
 
-/// An answer that keeps its turn until its end.
+/// Wraps a response stream so that it holds its admission permit until it is dropped.
 fn held(turn: Turn, pieces: impl Stream<Item = Result<pb::GetPiece, Status>> + Send + 'static) -> Pieces {
     Box::pin(pieces.inspect(move |_| {
         let _held = &turn;
@@ -309,7 +311,7 @@ fn held(turn: Turn, pieces: impl Stream<Item = Result<pb::GetPiece, Status>> + S
 
 async fn piece(shared: Arc<Shared>, reader: Arc<ChunkReader>, at: u32, end: u32) -> Result<pb::GetPiece, Refusal> {
     let blocks = reader.read(at, end.min(at.saturating_add(PIECE))).await;
-    // What a read finds is healed at once; this reader asks another member.
+    // Corruption found by a read is queued for repair immediately. The client retries on another member.
     let blocks = blocks.inspect_err(|refusal| shared.healer.heard(reader.key(), refusal))?;
     shared.counters.get_bytes.fetch_add(blocks.data.len() as u64, Ordering::Relaxed);
     Ok(pb::GetPiece {
@@ -326,7 +328,7 @@ async fn locate(shared: &Shared, request: pb::LocateRequest) -> Result<pb::Locat
     let key = chunk_key(request.pg, request.space, &request.chunk)?;
     let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.heard(key, refusal))?;
     let Some((file, at, sums)) = reader.outside() else {
-        return Err(Refusal::NotServed { what: "a file for other processes".into() });
+        return Err(Refusal::NotServed { what: "short-circuit local reads".into() });
     };
     Ok(pb::LocateReply {
         machine: file.machine,
@@ -342,7 +344,7 @@ async fn locate(shared: &Shared, request: pb::LocateRequest) -> Result<pb::Locat
 async fn list(shared: &Shared, request: pb::ListRequest) -> Result<pb::ListReply, Refusal> {
     let map_version = envelope(&request.envelope)?.map_version;
     shared.right.is_meant(request.to_node, request.to_incarnation)?;
-    // With the caller's map adopted here, nothing older is acknowledged any more: the listing misses nothing.
+    // Once the caller's map is adopted, no put of an older epoch is acknowledged, so the listing is complete.
     shared.right.adopted(map_version).await?;
     let after = request.after.map(|after| {
         let chunk = ChunkId { client: ClientId(after.client), counter: after.counter };
@@ -365,7 +367,7 @@ async fn list(shared: &Shared, request: pb::ListRequest) -> Result<pb::ListReply
 async fn digest(shared: &Shared, request: pb::DigestRequest) -> Result<pb::DigestReply, Refusal> {
     let map_version = envelope(&request.envelope)?.map_version;
     shared.right.is_meant(request.to_node, request.to_incarnation)?;
-    // As for a listing.
+    // For the same reason as in `list`.
     shared.right.adopted(map_version).await?;
     let after = request.after.map(|after| {
         let chunk = ChunkId { client: ClientId(after.client), counter: after.counter };
@@ -383,7 +385,7 @@ async fn digest(shared: &Shared, request: pb::DigestRequest) -> Result<pb::Diges
     Ok(pb::DigestReply { ranges: ranges.collect(), end })
 }
 
-/// Nothing is believed: the chunk is read again.
+/// Handles a client's report of corruption. The report is not trusted: the chunk is queued for verification.
 fn suspect(shared: &Shared, request: pb::SuspectRequest) -> Result<pb::SuspectReply, Refusal> {
     envelope(&request.envelope)?;
     let key = chunk_key(request.pg, request.space, &request.chunk)?;

@@ -1,4 +1,4 @@
-//! What landed on media goes into the index, many at a time, and is answered.
+//! Write completion: adds durable records to the index in batches, then acknowledges them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,7 +14,7 @@ use super::recover;
 use super::segment::Writing;
 use super::store::{Inner, State, disk_failed};
 
-/// A record whose write has ended.
+/// A record whose write has completed or failed.
 pub(crate) struct Landed {
     pub(crate) life: Life,
     pub(crate) offset: u64,
@@ -23,13 +23,13 @@ pub(crate) struct Landed {
     pub(crate) answer: oneshot::Sender<Result<(), Refusal>>,
 }
 
-/// Records settled together at the most.
+/// Maximum number of records per batch.
 const BATCH: usize = 256;
-/// The index is told how far it covers a segment each time so many bytes were added: at a start, at most about so much
-/// is read again to be replayed. More often would double the writes to the index.
+/// Bytes appended to a segment between two index checkpoints, which bounds the replay at startup. Checkpointing every
+/// batch would double the index writes.
 const COVER_EVERY: u64 = 16 << 20;
 
-/// Settles until the store is gone.
+/// Processes completed writes until the store is dropped.
 pub(crate) async fn run(inner: Arc<Inner>, mut landings: mpsc::UnboundedReceiver<Landed>) {
     let mut batch = Vec::with_capacity(BATCH);
     while landings.recv_many(&mut batch, BATCH).await > 0 {
@@ -38,7 +38,7 @@ pub(crate) async fn run(inner: Arc<Inner>, mut landings: mpsc::UnboundedReceiver
 }
 
 async fn settle(inner: &Inner, mut batch: Vec<Landed>) {
-    // Puts of one chunk never overlap, so the order of the changes does not matter.
+    // Writes of the same chunk are never concurrent, so the order of the changes does not matter.
     batch.sort_by_key(|landed| (landed.life.segment, landed.offset));
     let mut changes = Vec::with_capacity(batch.len());
     let mut offsets: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
@@ -50,10 +50,10 @@ async fn settle(inner: &Inner, mut batch: Vec<Landed>) {
     let written = match inner.index.write(&changes, &covered) {
         Ok(()) => Ok(()),
         Err(error) => {
-            tracing::error!(%error, "the chunk index failed; it will be rebuilt at the next start");
+            tracing::error!(%error, "chunk index write failed; the index will be rebuilt at the next startup");
             let marked = inner.disk.write_small(&recover::marker(&inner.settings.folder), b"index failed").await;
             if let Err(error) = marked {
-                tracing::error!(%error, "mark the chunk index as failed");
+                tracing::error!(%error, "cannot mark the chunk index as failed");
             }
             Err(Refusal::DiskFailed { why: error.to_string() })
         }
@@ -81,7 +81,7 @@ async fn settle(inner: &Inner, mut batch: Vec<Landed>) {
                 writing.landed(offset, well);
                 wake_tend |= writing.pending.is_empty();
             }
-            // Those who waited for it look again.
+            // Dropping the entry wakes the tasks that wait for this chunk.
             state.flights.remove(&record.key);
             if let Body::DeleteMany(voided) = &record.body {
                 voided.iter().for_each(|voided| {
@@ -92,7 +92,7 @@ async fn settle(inner: &Inner, mut batch: Vec<Landed>) {
         }
     }
     for (answer, outcome) in answers {
-        // Whoever no longer waits no longer needs the answer.
+        // The caller may have stopped waiting.
         let _ = answer.send(outcome);
     }
     if wake_tend {
@@ -111,7 +111,7 @@ fn change(landed: &Landed, changes: &mut Vec<(ChunkKey, Option<Place>)>) {
     }
 }
 
-/// Books one settled record. True if a segment may have become free.
+/// Accounts for one completed record. Returns true if a segment may have become free.
 fn enter(state: &mut State, inner: &Inner, life: Life, offset: u64, record: &Record) -> bool {
     let (key, put) = (record.key, |len: u32, voids| Entry { key: record.key, offset, len, put: true, voids });
     let void = |key, len, target| Entry { key, offset, len, put: false, voids: Some(target) };
@@ -145,7 +145,7 @@ fn enter_one(state: &mut State, inner: &Inner, life: Life, entry: Entry) -> bool
 
 fn write_failed(state: &mut State, life: Life, error: &io::Error) -> Refusal {
     if crate::disk::is_full(error.kind()) {
-        // What follows in this segment may still succeed; what is new goes elsewhere.
+        // Writes already queued in this segment may still succeed; new ones go to another segment.
         state.full = true;
         if state.active.as_ref().is_some_and(|active| active.header.life == life) {
             let full = state.active.take();
@@ -153,7 +153,7 @@ fn write_failed(state: &mut State, life: Life, error: &io::Error) -> Refusal {
         }
         return Refusal::NoSpace { why: "the chunk server's disk is full".into() };
     }
-    tracing::error!(%error, segment = life.segment, "a write of chunks failed; no more are taken before a restart");
+    tracing::error!(%error, segment = life.segment, "chunk write failed; no chunks are accepted until the node restarts");
     state.failed = Some(format!("write segment {}: {error}", life.segment));
     disk_failed(&format!("write segment {}", life.segment), error)
 }
@@ -162,9 +162,9 @@ fn writing(state: &mut State, segment: u64) -> Option<&mut Writing> {
     state.active.iter_mut().chain(&mut state.retired).find(|writing| writing.header.life.segment == segment)
 }
 
-/// How far the segments will be covered once the records at `offsets` are in the index; those that grew by less than
-/// `every` since they were told last are left for later. With the first records of a segment's life the index is told of
-/// that life, so that a start knows which one its places mean.
+/// The checkpoints to write along with the records at `offsets`. Segments that grew by less than `every` since their
+/// last checkpoint are skipped. The first records of a generation always write one, so that recovery knows which
+/// generation the indexed locations refer to.
 fn covered(state: &mut State, offsets: &BTreeMap<u64, BTreeSet<u64>>, every: u64) -> Vec<Covered> {
     let mut out = Vec::new();
     for (&segment, offsets) in offsets {
@@ -181,7 +181,7 @@ fn covered(state: &mut State, offsets: &BTreeMap<u64, BTreeSet<u64>>, every: u64
     out
 }
 
-/// Tells the index how far it covers everything, and saves it. The tasks are gone.
+/// Checkpoints all unsealed segments and persists the index. Called after the tasks have stopped.
 pub(crate) fn save(inner: &Inner) {
     let covered = {
         let state = &mut *inner.state.lock();
@@ -197,6 +197,6 @@ pub(crate) fn save(inner: &Inner) {
         return;
     }
     if let Err(error) = inner.index.write(&[], &covered).and_then(|()| inner.index.persist()) {
-        tracing::warn!(%error, "save the chunk index");
+        tracing::warn!(%error, "cannot persist the chunk index");
     }
 }

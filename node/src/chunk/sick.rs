@@ -1,8 +1,7 @@
-//! Which chunks are damaged or missing here, and when to try to heal each: a list of bounded length that decides and
-//! does nothing.
+//! The repair queue: a bounded list of corrupt or missing chunks, with a retry time for each. It does no I/O.
 //!
-//! A chunk is on it once, however often it is reported. It leaves it when it is whole, deleted, or was never ill. One
-//! that nobody has whole stays, is tried ever more seldom, and is spoken of once.
+//! A chunk is queued once, however often it is reported, and is removed when it is intact or deleted. A chunk of which
+//! no member has an intact copy stays queued, is retried with exponential backoff, and is logged once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,25 +10,25 @@ use weft_core::ids::PgId;
 
 use super::index::ChunkKey;
 
-/// Chunks on the list. What is reported beyond is dropped: rereading and comparing find it again.
+/// Queue capacity. Further reports are dropped; scrub and replica comparison find those chunks again.
 const MAX_SICK: usize = 16_384;
-/// Between two tries while a member was silent.
+/// Initial backoff after an attempt in which a member did not answer.
 const SOON: Duration = Duration::from_millis(500);
 const SOON_AT_MOST: Duration = Duration::from_secs(30);
-/// Between two tries when all members have answered.
+/// Initial backoff after an attempt in which all members answered.
 const SELDOM: Duration = Duration::from_secs(30);
 const SELDOM_AT_MOST: Duration = Duration::from_secs(1800);
 
 /// What is wrong with a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Ill {
-    /// Somebody says so: it is to be read again.
+    /// Reported as corrupt, but not verified yet.
     Suspected,
-    /// Read and found so.
+    /// Verified to be corrupt.
     Damaged,
-    /// Other members have it, so many bytes of it.
+    /// Absent here, but present on other members.
     Missing {
-        /// Its bytes.
+        /// Chunk length in bytes.
         len: u32,
     },
 }
@@ -38,21 +37,21 @@ pub(crate) enum Ill {
 struct Case {
     ill: Ill,
     tries: u32,
-    /// When to try again; `None` while it is being tried.
+    /// Time of the next attempt; `None` while one is in progress.
     due: Option<Duration>,
-    /// Nobody had it whole when all were asked.
+    /// All members answered at the last attempt, and none had an intact copy.
     hopeless: bool,
     told: bool,
 }
 
-/// The list. Times are since any fixed moment.
+/// The queue. Times are measured from an arbitrary fixed instant.
 #[derive(Debug, Default)]
 pub(crate) struct SickList {
     cases: BTreeMap<ChunkKey, Case>,
 }
 
 impl SickList {
-    /// Puts a chunk on the list, to be tried at once. True if it was not known to be that ill.
+    /// Queues a chunk for an immediate attempt. Returns true if it was added, or if the report confirms a suspicion.
     pub(crate) fn report(&mut self, key: ChunkKey, ill: Ill, now: Duration) -> bool {
         if let Some(case) = self.cases.get_mut(&key) {
             let news = case.ill == Ill::Suspected && ill != Ill::Suspected;
@@ -68,7 +67,7 @@ impl SickList {
         true
     }
 
-    /// Puts a missing chunk on the list that nobody had whole just now; false if there is no room.
+    /// Queues a missing chunk of which no member has an intact copy. Returns false if the queue is full.
     pub(crate) fn report_lost(&mut self, key: ChunkKey, len: u32, now: Duration) -> bool {
         self.report(key, Ill::Missing { len }, now);
         if !self.cases.contains_key(&key) {
@@ -78,8 +77,7 @@ impl SickList {
         true
     }
 
-    /// The chunks that are due, the longest due first, at most `most`; each is tried by whoever took it until it is
-    /// `done` or has `failed`.
+    /// Takes up to `most` due chunks, most overdue first. The caller must finish each with `done` or `failed`.
     pub(crate) fn take_due(&mut self, most: usize, now: Duration) -> Vec<(ChunkKey, Ill)> {
         let mut due: Vec<(Duration, ChunkKey)> =
             self.cases.iter().filter_map(|(key, case)| Some((case.due.filter(|due| *due <= now)?, *key))).collect();
@@ -88,24 +86,25 @@ impl SickList {
         taken.filter_map(|(_, key)| self.cases.get_mut(&key).map(|case| (key, take(case)))).collect()
     }
 
-    /// When the next one is due.
+    /// When the next attempt is due.
     pub(crate) fn next_due(&self) -> Option<Duration> {
         self.cases.values().filter_map(|case| case.due).min()
     }
 
-    /// It is whole now, or gone.
+    /// Removes a chunk that is now intact or deleted.
     pub(crate) fn done(&mut self, key: ChunkKey) {
         self.cases.remove(&key);
     }
 
-    /// It turned out to be damaged. True if that was not known.
+    /// Marks a suspected chunk as corrupt. Returns true if that was not known before.
     pub(crate) fn confirmed(&mut self, key: ChunkKey) -> bool {
         let Some(case) = self.cases.get_mut(&key).filter(|case| case.ill == Ill::Suspected) else { return false };
         case.ill = Ill::Damaged;
         true
     }
 
-    /// It could not be healed. True if an operator should hear of it: once for each chunk.
+    /// Schedules a retry after a failed repair. Returns true if the failure should be logged as an error, which happens
+    /// once per chunk.
     pub(crate) fn failed(&mut self, key: ChunkKey, hopeless: bool, now: Duration) -> bool {
         let Some(case) = self.cases.get_mut(&key) else { return false };
         let (first, longest) = if hopeless { (SELDOM, SELDOM_AT_MOST) } else { (SOON, SOON_AT_MOST) };
@@ -116,7 +115,7 @@ impl SickList {
         hopeless && !std::mem::replace(&mut case.told, true)
     }
 
-    /// The members of a group changed: whoever has its chunks may be there now.
+    /// Resets the backoff of a group's chunks after a membership change, because a member that has them may be back.
     pub(crate) fn hurry(&mut self, pg: PgId, now: Duration) {
         for (_, case) in self.cases.iter_mut().filter(|(key, _)| key.pg == pg) {
             case.tries = 0;
@@ -126,12 +125,12 @@ impl SickList {
         }
     }
 
-    /// All chunks on the list.
+    /// All queued chunks.
     pub(crate) fn keys(&self) -> Vec<ChunkKey> {
         self.cases.keys().copied().collect()
     }
 
-    /// Chunks known to be ill and not healed yet, and those of them that nobody had whole.
+    /// The number of chunks known to need repair, and how many of them have no intact copy on any member.
     pub(crate) fn counts(&self) -> (u64, u64) {
         let ill = self.cases.values().filter(|case| case.ill != Ill::Suspected);
         let hopeless = ill.clone().filter(|case| case.hopeless);
@@ -163,21 +162,21 @@ mod tests {
         let mut list = SickList::default();
         assert!(list.report(key(1), Ill::Suspected, s(0)));
         assert!(!list.report(key(1), Ill::Suspected, s(0)));
-        assert_eq!(list.counts(), (0, 0), "nobody knows yet");
+        assert_eq!(list.counts(), (0, 0), "not verified yet");
         assert_eq!(list.take_due(9, s(0)), vec![(key(1), Ill::Suspected)]);
-        assert_eq!((list.take_due(9, s(99)), list.next_due()), (vec![], None), "it is being tried");
+        assert_eq!((list.take_due(9, s(99)), list.next_due()), (vec![], None), "an attempt is in progress");
         assert!(list.confirmed(key(1)) && !list.confirmed(key(1)));
-        assert!(!list.failed(key(1), false, s(1)), "somebody was silent: nothing to speak of");
+        assert!(!list.failed(key(1), false, s(1)), "a transient failure is not reported");
         assert_eq!((list.counts(), list.next_due()), ((1, 0), Some(s(1) + SOON)));
         assert_eq!(list.take_due(9, s(2)), vec![(key(1), Ill::Damaged)]);
-        assert!(list.failed(key(1), true, s(2)), "said once");
+        assert!(list.failed(key(1), true, s(2)), "reported the first time");
         let (mut now, mut waits) = (s(2), Vec::new());
         for _ in 0..8 {
             let due = list.next_due().unwrap();
             waits.push(due - now);
             now = due;
             assert_eq!(list.take_due(9, now).len(), 1);
-            assert!(!list.failed(key(1), true, now), "and never again");
+            assert!(!list.failed(key(1), true, now), "not reported again");
         }
         assert!(waits.is_sorted() && waits[7] == SELDOM_AT_MOST, "{waits:?}");
         assert_eq!(list.counts(), (1, 1));
@@ -199,6 +198,6 @@ mod tests {
         assert!(!list.report_lost(key(MAX_SICK as u64), 5, s(0)));
         let taken = list.take_due(3, s(200));
         assert_eq!(taken.iter().map(|(key, _)| key.chunk.counter).collect::<Vec<_>>(), vec![99, 199, 299]);
-        assert!(list.report_lost(key(99), 5, s(0)), "it is on it already");
+        assert!(list.report_lost(key(99), 5, s(0)), "already queued");
     }
 }

@@ -1,8 +1,8 @@
-//! Chunks on one disk: put, read, list, delete.
+//! The chunk store of one disk: put, read, list and delete.
 //!
-//! A put goes to the end of the segment in use, together with whatever else is on its way there, and is answered when
-//! it is on media and in the index. What is answered therefore survives a crash, is found by `get` and `list`, and
-//! lies below everything answered later in the same segment.
+//! A put is appended to the active segment, batched with other concurrent writes, and acknowledged once it is durable
+//! and indexed. An acknowledged chunk therefore survives a crash, is visible to `get` and `list`, and precedes
+//! everything acknowledged later in the same segment.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -32,16 +32,16 @@ use super::settle::{self, Landed};
 use super::tend;
 use crate::parts::{Dice, Disk, DiskFile, OpenMode, Outside, Space, WriteDone};
 
-/// What a store needs to know.
+/// Configuration of a [`Store`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreSettings {
-    /// Its folder on the disk.
+    /// The store's directory on the disk.
     pub folder: PathBuf,
-    /// Bytes of a new segment; rounded up to whole pages.
+    /// Size of a new segment, rounded up to whole pages.
     pub segment_bytes: u64,
-    /// Bytes left free on the disk: no new segment is made below it.
+    /// Bytes kept free on the disk. No segment for chunks is allocated from this reserve.
     pub reserve_bytes: u64,
-    /// Bytes of memory for the headers of chunks read lately.
+    /// Memory for the cache of chunk headers.
     pub head_cache_bytes: usize,
 }
 
@@ -56,11 +56,11 @@ impl Default for StoreSettings {
     }
 }
 
-/// Bytes of a segment that is made for deletions alone, out of what is kept free, when the disk is full.
+/// Size of a tombstone-only segment, which is allocated from the reserve when the disk is full.
 const FOR_DELETIONS: u64 = 1 << 20;
 
 impl StoreSettings {
-    /// Segments up to this length take deletions only.
+    /// Segments up to this size take only tombstones.
     pub(crate) fn for_deletions(&self) -> u64 {
         (self.segment_bytes / 2).min(FOR_DELETIONS).next_multiple_of(PAGE)
     }
@@ -72,20 +72,20 @@ pub enum OpenError {
     /// The disk failed.
     #[error("open chunk store: {what}: {error}")]
     Disk {
-        /// While doing what.
+        /// The operation that failed.
         what: String,
-        /// How.
+        /// The I/O error.
         error: std::io::Error,
     },
-    /// The index can't even be rebuilt.
+    /// The index could not be rebuilt.
     #[error("open chunk store: {0}")]
     Index(#[from] IndexError),
-    /// A later version wrote it.
-    #[error("open chunk store: {what} has format version {version}, which this version does not know")]
+    /// A newer version wrote the store.
+    #[error("open chunk store: {what} has format version {version}, which this version does not support")]
     Newer {
-        /// Which file.
+        /// The file concerned.
         what: String,
-        /// Its version.
+        /// Its format version.
         version: u16,
     },
 }
@@ -93,28 +93,28 @@ pub enum OpenError {
 /// A chunk to be stored.
 #[derive(Clone, Debug)]
 pub struct NewChunk {
-    /// Which.
+    /// The chunk's key.
     pub key: ChunkKey,
-    /// Whose session uploads it.
+    /// The client whose session uploads the chunk.
     pub uploader: ClientId,
-    /// Its bytes, 1 to [`MAX_CHUNK`] of them.
+    /// The data: 1 to [`MAX_CHUNK`] bytes.
     pub data: Bytes,
-    /// The sum of each block; the caller has checked them.
+    /// Checksum of each block, already verified by the caller.
     pub sums: Vec<u32>,
 }
 
-/// What a store holds and whether it takes more.
+/// Usage and write availability of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreFacts {
-    /// The file system below.
+    /// Capacity and free space of the underlying file system.
     pub space: Space,
-    /// Chunks.
+    /// Number of chunks.
     pub chunks: u64,
-    /// Their bytes.
+    /// Total chunk bytes.
     pub chunk_bytes: u64,
-    /// It takes no or hardly any more chunks: the disk is full or has failed.
+    /// The store accepts no or almost no more chunks, because the disk is full or has failed.
     pub full: bool,
-    /// The disk's failure, after which no chunk is taken before a restart.
+    /// The disk error, if any. After it no chunk is accepted until a restart.
     pub failed: Option<String>,
 }
 
@@ -124,7 +124,7 @@ pub struct Store {
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// What the store shares with its two tasks: `settle` (index and answers) and `tend` (segments).
+/// State shared with the store's two tasks: `completion` (indexing and acknowledgement) and `lifecycle` (segments).
 pub(crate) struct Inner {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dice: Arc<dyn Dice>,
@@ -137,12 +137,12 @@ pub(crate) struct Inner {
     pub(crate) landed: mpsc::UnboundedSender<Landed>,
     /// Wakes puts that wait for a segment.
     pub(crate) room: Notify,
-    /// Wakes `tend`.
+    /// Wakes the `lifecycle` task.
     pub(crate) work: Notify,
     pub(crate) bad_sums: AtomicU64,
-    /// Chunks made void.
+    /// Chunks deleted.
     pub(crate) deleted: AtomicU64,
-    /// Bytes given back to the file system: holes punched, segments removed.
+    /// Bytes returned to the file system by punching holes and removing segments.
     pub(crate) given_back: AtomicU64,
     pub(crate) closed: AtomicBool,
     pub(crate) mended: Mended,
@@ -150,15 +150,15 @@ pub(crate) struct Inner {
 
 #[derive(Default)]
 pub(crate) struct State {
-    /// Takes the next record.
+    /// The segment that receives new records.
     pub(crate) active: Option<Writing>,
-    /// Took its last record; waits for the last one to settle and for its table.
+    /// Segments that take no more records and wait for their pending writes, to be sealed.
     pub(crate) retired: Vec<Writing>,
-    /// Files ready to be taken into use.
+    /// Preallocated files, ready to be activated.
     pub(crate) spares: VecDeque<Spare>,
     /// All segments that hold records.
     pub(crate) segments: BTreeMap<u64, Known>,
-    /// Chunks on their way, with those who wait for the same ones.
+    /// Per-chunk locks of the puts and deletes in flight, with their waiters.
     pub(crate) flights: BTreeMap<ChunkKey, Vec<oneshot::Sender<()>>>,
     pub(crate) books: Books,
     pub(crate) next_number: u64,
@@ -166,33 +166,33 @@ pub(crate) struct State {
     pub(crate) space: Space,
     /// A put waits for a segment.
     pub(crate) wanting: bool,
-    /// No further segment can be made.
+    /// No further segment can be allocated.
     pub(crate) full: bool,
-    /// A deletion waits for a segment though no further one can be made for chunks.
+    /// A delete waits for a segment while none can be allocated for chunks.
     pub(crate) wanting_deletions: bool,
-    /// Not even a small one could be made; looked at again in a moment.
+    /// Not even a tombstone-only segment could be allocated. Retried shortly.
     pub(crate) full_for_deletions: bool,
-    /// The disk failed: nothing is taken any more.
+    /// The disk has failed, and no further writes are accepted.
     pub(crate) failed: Option<String>,
 }
 
-/// A file that waits to become a segment.
+/// A preallocated segment file.
 pub(crate) struct Spare {
     pub(crate) number: u64,
     pub(crate) file: Arc<dyn DiskFile>,
 }
 
-/// What is kept in memory of a segment.
+/// In-memory state of a segment.
 pub(crate) struct Known {
     pub(crate) header: SegmentHeader,
     pub(crate) sealed: bool,
-    /// Segments (and their generations) in which its deletions and replacements make records void.
+    /// Segments and generations that hold the targets of this segment's tombstones and replacements.
     pub(crate) voids_in: BTreeSet<(u64, u64)>,
-    /// It has, or may have, holes.
+    /// The file has, or may have, holes.
     pub(crate) punched: bool,
-    /// How much of it was void when holes were last punched.
+    /// Dead bytes when holes were last punched.
     pub(crate) punched_at: u64,
-    /// Bytes of the holes.
+    /// Total size of the holes.
     pub(crate) punched_bytes: u64,
 }
 
@@ -202,7 +202,7 @@ impl Known {
     }
 }
 
-/// Open files of segments, the least lately used closed beyond a bound.
+/// LRU cache of open segment files.
 #[derive(Default)]
 pub(crate) struct Files {
     open: BTreeMap<u64, (Arc<dyn DiskFile>, u64)>,
@@ -210,7 +210,7 @@ pub(crate) struct Files {
 }
 
 const MAX_OPEN_FILES: usize = 256;
-/// Bytes read at a time where nobody waits for them.
+/// Read size when verifying a chunk in the background.
 const REREAD: u32 = 1 << 20;
 
 impl Files {
@@ -236,10 +236,10 @@ impl Files {
 }
 
 impl Store {
-    /// Opens the store in a folder of a disk. Returns when the index covers everything that was ever acknowledged.
+    /// Opens the store in a directory of a disk. Returns once the index covers every chunk that was ever acknowledged.
     ///
     /// # Errors
-    /// The disk fails, or a later version wrote the folder.
+    /// The disk fails, or a newer version wrote the directory.
     pub async fn open(
         disk: Arc<dyn Disk>,
         indexes: &dyn ChunkIndexes,
@@ -271,40 +271,43 @@ impl Store {
         Ok(Store { inner, tasks: Mutex::new(tasks) })
     }
 
-    /// Stores a chunk. It is on media and in the index when this returns. Storing the same bytes under the same id
-    /// again is answered the same.
+    /// Stores a chunk, and returns once it is durable and indexed. Idempotent for the same id and data.
     ///
     /// # Errors
-    /// Other bytes are stored under this id, the disk is full or failed.
+    /// Different data is stored under this id, or the disk is full or has failed.
     pub async fn put(&self, chunk: NewChunk) -> Result<(), Refusal> {
         let len = chunk.data.len() as u64;
         if len == 0 || len > u64::from(MAX_CHUNK) || chunk.sums.len() as u64 != len.div_ceil(u64::from(BLOCK)) {
-            return Err(Refusal::Invalid { why: format!("a chunk of {len} bytes with {} sums", chunk.sums.len()) });
+            return Err(Refusal::Invalid {
+                why: format!("a chunk of {len} bytes with {} checksums", chunk.sums.len()),
+            });
         }
         let flight = self.board(chunk.key).await;
         if let Some(place) = self.inner.find(chunk.key)? {
             let head = self.inner.head(chunk.key, place).await?;
             if u64::from(place.len) == len && head.sums == chunk.sums {
-                // Said again only of what is still whole.
+                // Acknowledge a repeated put only if the stored copy is still intact.
                 let file = self.inner.file(place.segment).await?;
                 let reader = ChunkReader { inner: self.inner.clone(), key: chunk.key, head, file };
                 return reader.read(0, place.len).await.map(drop);
             }
-            return Err(Refusal::Invalid { why: format!("chunk {} is stored with other bytes", chunk.key.chunk) });
+            return Err(Refusal::Invalid {
+                why: format!("chunk {} already exists with different data", chunk.key.chunk),
+            });
         }
         let body = Body::Put { uploader: chunk.uploader, len: len as u32, sums: chunk.sums, replaces: None };
         self.append(vec![flight], Record { key: chunk.key, body }, Some(chunk.data)).await
     }
 
-    /// Puts a whole copy of a chunk in place of the damaged one at `damaged`; false if that is no longer where the chunk
-    /// lies: it was deleted or replaced meanwhile, and nothing is brought back.
+    /// Replaces the corrupt copy at `damaged` with an intact one. Returns false, and stores nothing, if the chunk has
+    /// been deleted or replaced in the meantime.
     ///
-    /// The new copy and what makes the old one void are one record. A start after a crash finds it whole, and takes the
-    /// new copy, or not at all, and the damaged one is found and healed again. The old record's segment is given up
-    /// before the one with this record, so the damaged copy never comes back into force.
+    /// One record both adds the new copy and supersedes the old one. After a crash, recovery either finds that record
+    /// intact and uses the new copy, or keeps the corrupt copy, which is detected and repaired again. The old record's
+    /// segment is freed before the new record's, so the corrupt copy can never become live again.
     ///
     /// # Errors
-    /// The copy is not of the same length, the disk is full or failed.
+    /// The new copy has a different length, or the disk is full or has failed.
     pub async fn replace(&self, damaged: Place, chunk: NewChunk) -> Result<bool, Refusal> {
         let flight = self.board(chunk.key).await;
         if self.inner.find(chunk.key)? != Some(damaged) {
@@ -312,7 +315,7 @@ impl Store {
         }
         let len = chunk.data.len() as u64;
         if len != u64::from(damaged.len) || chunk.sums.len() as u64 != len.div_ceil(u64::from(BLOCK)) {
-            let why = format!("{len} bytes in place of a chunk of {}", damaged.len);
+            let why = format!("cannot use {len} bytes to replace a chunk of {} bytes", damaged.len);
             return Err(Refusal::Invalid { why });
         }
         let replaces = Some(self.target(damaged)?);
@@ -321,10 +324,10 @@ impl Store {
         Ok(true)
     }
 
-    /// Reads a whole chunk from the disk, past what is cached of it.
+    /// Reads and verifies a whole chunk, bypassing the header cache. Returns its length.
     ///
     /// # Errors
-    /// It is not here, it is damaged, or the disk fails.
+    /// The chunk is absent or corrupt, or the disk fails.
     pub async fn reread(&self, key: ChunkKey) -> Result<u32, Refusal> {
         self.inner.heads.remove(key);
         let reader = self.reader(key).await?;
@@ -338,17 +341,17 @@ impl Store {
         Ok(len)
     }
 
-    /// Where a chunk lies, and the sums that its header gives; `None` for them if the header is damaged.
+    /// A chunk's location, and the checksums from its header. The checksums are `None` if the header is corrupt.
     ///
     /// # Errors
-    /// The index is damaged.
+    /// The index is corrupt.
     pub(crate) async fn lies(&self, key: ChunkKey) -> Result<Option<(Place, Option<Vec<u32>>)>, Refusal> {
         let Some(place) = self.inner.find(key)? else { return Ok(None) };
         let head = self.inner.head(key, place).await.ok();
         Ok(Some((place, head.map(|head| head.sums.clone()))))
     }
 
-    /// The record at a place, as another one names it.
+    /// A reference to the record at `place`, for use in a replacement.
     fn target(&self, place: Place) -> Result<Target, Refusal> {
         let generation = {
             let state = self.inner.state.lock();
@@ -360,10 +363,10 @@ impl Store {
         Ok(Target { life: Life { segment: place.segment, generation }, offset: place.offset })
     }
 
-    /// Makes a chunk void; false if it is not here. Its space is given back in time.
+    /// Deletes a chunk. Returns false if it is absent. Its space is reclaimed later.
     ///
     /// # Errors
-    /// The disk is full or failed.
+    /// The disk is full or has failed.
     pub async fn delete(&self, key: ChunkKey) -> Result<bool, Refusal> {
         let flight = self.board(key).await;
         let Some(Voided { target, len, .. }) = self.inner.voided(key)? else { return Ok(false) };
@@ -371,17 +374,17 @@ impl Store {
         Ok(true)
     }
 
-    /// Makes many chunks void, [`MAX_VOIDED`] with one record; those that are not here are passed over. Returns how many
-    /// were here. Their space is given back in time.
+    /// Deletes many chunks, up to [`MAX_VOIDED`] per tombstone, and skips absent ones. Returns how many were present.
+    /// Their space is reclaimed later.
     ///
     /// # Errors
-    /// The disk is full or failed; some of them may be void already.
+    /// The disk is full or has failed. Some of the chunks may already be deleted.
     pub async fn delete_many(&self, keys: &[ChunkKey]) -> Result<u64, Refusal> {
         if broken::is(Variant::DeletionFeigned) {
             return Ok(keys.len() as u64);
         }
         let mut deleted = 0;
-        // In order and each once: two such calls wait for each other at one chunk, never in a circle.
+        // Lock each chunk once and in key order, so that concurrent calls cannot deadlock.
         let keys: BTreeSet<ChunkKey> = keys.iter().copied().collect();
         let keys: Vec<ChunkKey> = keys.into_iter().collect();
         for part in keys.chunks(MAX_VOIDED) {
@@ -405,10 +408,10 @@ impl Store {
         Ok(deleted)
     }
 
-    /// Finds a chunk for reading.
+    /// Opens a chunk for reading.
     ///
     /// # Errors
-    /// It is not here, or its header is damaged.
+    /// The chunk is absent, or its header is corrupt.
     pub async fn reader(&self, key: ChunkKey) -> Result<ChunkReader, Refusal> {
         let head = match self.inner.heads.get(key) {
             Some(head) => head,
@@ -421,10 +424,10 @@ impl Store {
         Ok(ChunkReader { inner: self.inner.clone(), key, head, file })
     }
 
-    /// Chunks of a placement group in key order after one of them, at most `limit`, with their lengths.
+    /// Lists up to `limit` chunks of a placement group in key order, starting after `after`, with their lengths.
     ///
     /// # Errors
-    /// The index is damaged.
+    /// The index is corrupt.
     pub fn list(
         &self,
         pg: PgId,
@@ -435,18 +438,18 @@ impl Store {
         Ok(found.into_iter().map(|(key, place)| (key, place.len)).collect())
     }
 
-    /// Whether a chunk is here.
+    /// Whether the store has a chunk.
     ///
     /// # Errors
-    /// The index is damaged.
+    /// The index is corrupt.
     pub fn has(&self, key: ChunkKey) -> Result<bool, Refusal> {
         Ok(self.inner.find(key)?.is_some())
     }
 
-    /// What it holds and whether it takes more.
+    /// Current usage and write availability.
     pub fn facts(&self) -> StoreFacts {
         let state = self.inner.state.lock();
-        // What is kept for deletions is no room for chunks.
+        // Tombstone-only segments do not count as space for chunks.
         let for_chunks = |segment: u64| segment > self.inner.settings.for_deletions();
         let active = state.active.as_ref().filter(|active| for_chunks(active.header.len));
         let room = active.map_or(0, Writing::room);
@@ -461,27 +464,27 @@ impl Store {
         }
     }
 
-    /// Bytes of the chunks of a placement group.
+    /// Chunk bytes of a placement group.
     pub fn bytes_of(&self, pg: PgId) -> u64 {
         self.inner.state.lock().books.bytes_of(pg)
     }
 
-    /// What its start found damaged.
+    /// The corruption found at startup.
     pub fn mended(&self) -> Mended {
         self.inner.mended
     }
 
-    /// Blocks that did not match their sums, since the start.
+    /// Blocks that failed checksum verification since startup.
     pub fn bad_sums(&self) -> u64 {
         self.inner.bad_sums.load(Ordering::Relaxed)
     }
 
-    /// Chunks made void and bytes given back to the file system, since the start.
+    /// Chunks deleted and bytes returned to the file system since startup.
     pub fn given_back(&self) -> (u64, u64) {
         (self.inner.deleted.load(Ordering::Relaxed), self.inner.given_back.load(Ordering::Relaxed))
     }
 
-    /// Takes no more chunks, waits for those on their way and saves the index. Idempotent.
+    /// Stops accepting chunks, waits for writes in flight and persists the index. Idempotent.
     pub async fn shutdown(&self) {
         const LONGEST: Duration = Duration::from_secs(10);
         self.inner.closed.store(true, Ordering::Release);
@@ -493,13 +496,13 @@ impl Store {
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
             task.abort();
-            // Aborted or finished: it holds nothing any more.
+            // Aborted or finished, the task has released its resources.
             let _ = task.await;
         }
         settle::save(&self.inner);
     }
 
-    /// Waits until nobody else is bringing or removing this chunk, and lets others wait in turn.
+    /// Acquires the per-chunk lock that serialises puts and deletes.
     async fn board(&self, key: ChunkKey) -> Flight {
         loop {
             let wait = {
@@ -516,13 +519,13 @@ impl Store {
                     }
                 }
             };
-            // Whether it landed or was given up, look again.
+            // Retry whether the holder completed or was cancelled.
             let _ = wait.await;
         }
     }
 
-    /// Queues a record behind the others and waits until it is settled. Nothing is awaited between the queueing and
-    /// the hand-over of the flight, so a caller that goes away leaves no flight behind.
+    /// Appends a record and waits until it is durable and indexed. Cancel-safe: there is no await between queueing the
+    /// write and handing the locks to the `completion` task, so a cancelled caller leaks no lock.
     async fn append(&self, flights: Vec<Flight>, record: Record, data: Option<Bytes>) -> Result<(), Refusal> {
         let answer = loop {
             let room = self.inner.room.notified();
@@ -545,7 +548,7 @@ impl Drop for Store {
     }
 }
 
-/// The right to bring or remove one chunk; given back when dropped, or by `settle` after the hand-over.
+/// Exclusive lock on one chunk. Released on drop, or by the `completion` task after the hand-over.
 struct Flight {
     inner: Arc<Inner>,
     key: Option<ChunkKey>,
@@ -559,14 +562,15 @@ impl Drop for Flight {
     }
 }
 
-/// Room taken for a record; the state's lock is held until its write is queued, so that writes are queued in order.
+/// Space reserved for a record. Holds the state lock until the write is queued, so that writes are queued in offset
+/// order.
 struct Taken<'a> {
     state: parking_lot::MutexGuard<'a, State>,
     offset: u64,
 }
 
 impl Inner {
-    /// What a deletion says of a chunk that is here.
+    /// The tombstone entry for a chunk, or `None` if the chunk is absent.
     fn voided(&self, key: ChunkKey) -> Result<Option<Voided>, Refusal> {
         let Some(place) = self.find(key)? else { return Ok(None) };
         let state = self.state.lock();
@@ -581,28 +585,28 @@ impl Inner {
         self.index.get(key).map_err(|error| self.index_failed(&error))
     }
 
-    /// An index that can't be read is as bad as one that can't be written: chunks are here and are not found. Nothing
-    /// more is taken before a start, which makes a damaged one anew, and people hear of it.
+    /// Marks the store as failed after an index read error. That is as serious as a write error, because stored chunks
+    /// cannot be found. No writes are accepted until a restart, which rebuilds a corrupt index.
     fn index_failed(&self, error: &IndexError) -> Refusal {
         let why = error.to_string();
         let mut state = self.state.lock();
         if state.failed.is_none() {
-            tracing::error!(%error, "the chunk index can't be read; it will be looked through at the next start");
+            tracing::error!(%error, "cannot read the chunk index; it will be verified at the next startup");
             state.failed = Some(why.clone());
         }
         Refusal::DiskFailed { why }
     }
 
-    /// `None`: wait for `room`.
+    /// Reserves space for a record. On `None` the caller must wait for `room` and retry.
     fn take_room(&self, record: &Record) -> Result<Option<Taken<'_>>, Refusal> {
         let (len, entries) = (record.len(), record.entries());
         let is_put = matches!(record.body, Body::Put { .. });
         let for_deletions = self.settings.for_deletions();
-        // What is kept for deletions takes no puts.
+        // Tombstone-only segments take no puts.
         let takes = |segment: u64| !is_put || segment > for_deletions;
         let mut guard = self.state.lock();
         if self.closed.load(Ordering::Acquire) {
-            return Err(Refusal::NotServed { what: "chunks: it is shutting down".into() });
+            return Err(Refusal::NotServed { what: "chunks: the store is shutting down".into() });
         }
         let state = &mut *guard;
         if let Some(why) = &state.failed {
@@ -636,7 +640,7 @@ impl Inner {
         let Some(active) = state.active.as_mut() else { return Ok(None) };
         let used_before = active.at;
         let offset = active.take(len, entries);
-        // The next segment is made ready when this one is a quarter full.
+        // Preallocate the next segment when this one is a quarter full.
         let quarter = active.header.len / 4;
         if used_before < quarter && active.at >= quarter {
             self.work.notify_one();
@@ -644,7 +648,8 @@ impl Inner {
         Ok(Some(Taken { state: guard, offset }))
     }
 
-    /// Makes a spare the segment in use. Its header is queued before any record, so a record on media implies it.
+    /// Makes a spare the active segment. Its header is queued before any record, so a durable record implies a durable
+    /// header.
     fn take_into_use(&self, state: &mut State, spare: Spare) {
         let generation = loop {
             match self.dice.roll() {
@@ -684,7 +689,7 @@ impl Inner {
         flights.iter_mut().for_each(|flight| flight.key = None);
         let parts = parts.into_iter().flatten().collect();
         let done: WriteDone = Box::new(move |result| {
-            // Nobody listens after a shutdown.
+            // The receiver is gone after shutdown.
             let _ = landed.send(Landed { life, offset, record, result, answer });
         });
         match broken::is(Variant::ChunkUnflushed) {
@@ -694,7 +699,7 @@ impl Inner {
         wait
     }
 
-    /// The file of a segment.
+    /// Opens a segment file, or returns it from the cache.
     pub(crate) async fn file(&self, number: u64) -> Result<Arc<dyn DiskFile>, Refusal> {
         if let Some(file) = self.files.lock().get(number) {
             return Ok(file);
@@ -727,7 +732,7 @@ impl Inner {
         }
     }
 
-    /// What does not match its sums is rot, unless the chunk was deleted while it was read.
+    /// Classifies a checksum mismatch. It is corruption unless the chunk was deleted or replaced during the read.
     fn rot(&self, key: ChunkKey, place: Place, what: &str) -> Refusal {
         self.heads.remove(key);
         match self.find(key) {
@@ -738,7 +743,7 @@ impl Inner {
         }
         self.bad_sums.fetch_add(1, Ordering::Relaxed);
         tracing::debug!(chunk = %key.chunk, space = %key.space, segment = place.segment, offset = place.offset, what,
-            "a chunk is damaged on the disk");
+            "chunk is corrupt on disk");
         Refusal::BadSum { what: format!("chunk {}: {what}", key.chunk) }
     }
 }
@@ -754,48 +759,47 @@ pub struct ChunkReader {
 /// Whole blocks of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blocks {
-    /// First byte within the chunk.
+    /// Offset within the chunk.
     pub offset: u32,
-    /// The bytes.
+    /// The data.
     pub data: Bytes,
-    /// Sum of each block.
+    /// Checksum of each block.
     pub sums: Vec<u32>,
 }
 
 impl ChunkReader {
-    /// Bytes of the chunk.
+    /// Chunk length in bytes.
     pub fn chunk_len(&self) -> u32 {
         self.head.place.len
     }
 
-    /// Which chunk.
+    /// The chunk's key.
     pub fn key(&self) -> ChunkKey {
         self.key
     }
 
-    /// Whose session uploaded it.
+    /// The client whose session uploaded the chunk.
     pub fn uploader(&self) -> ClientId {
         self.head.uploader
     }
 
-    /// The file in which other processes of this machine find the chunk, where its first byte is in there, and the sums of
-    /// all its blocks.
+    /// For short-circuit reads by other local processes: the segment file, the offset of the chunk's data in it, and
+    /// all block checksums.
     pub fn outside(&self) -> Option<(Outside, u64, Vec<u32>)> {
         let at = self.head.place.offset + head_len(self.head.place.len) as u64;
         Some((self.file.outside()?, at, self.head.sums.clone()))
     }
 
-    /// Says that bytes `start..end` will be read, piece by piece.
+    /// Read-ahead hint for bytes `start..end`.
     pub fn will_read(&self, start: u32, end: u32) {
         let at = self.head.place.offset + head_len(self.head.place.len) as u64 + u64::from(start);
         self.file.will_read(at, u64::from(end.saturating_sub(start)));
     }
 
-    /// The whole blocks that hold bytes `start..end` of the chunk, checked against their sums. The end is cut to the
-    /// chunk's.
+    /// Reads and verifies the whole blocks that cover bytes `start..end`. `end` is clamped to the chunk's length.
     ///
     /// # Errors
-    /// The bytes are damaged, or the disk fails.
+    /// The data is corrupt, or the disk fails.
     pub async fn read(&self, start: u32, end: u32) -> Result<Blocks, Refusal> {
         let place = self.head.place;
         let end = end.min(place.len);
@@ -819,7 +823,7 @@ pub(crate) fn disk_failed(what: &str, error: &std::io::Error) -> Refusal {
     Refusal::DiskFailed { why: format!("{what}: {error}") }
 }
 
-/// The folder of the index.
+/// The index directory.
 pub(crate) fn index_folder(folder: &Path) -> PathBuf {
     folder.join("index")
 }

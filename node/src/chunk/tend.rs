@@ -1,5 +1,5 @@
-//! Segments are made ready before they are needed, sealed when they are full, and given back when all they hold is
-//! void: one task, beside the puts. What is given back of segments that hold others too: `give_back.rs`.
+//! Segment lifecycle: a background task that preallocates segments, seals full ones, and frees those that hold only
+//! dead records. `reclaim.rs` handles partly dead segments.
 
 use std::io;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use super::store::{Inner, Known, Spare, State};
 use crate::parts::{DiskFile, OpenMode, write_durable};
 
 const EVERY: Duration = Duration::from_secs(1);
-/// Free segments kept for the next use; further ones are removed.
+/// Free segments kept for reuse. Further ones are removed.
 const MAX_SPARES: usize = 2;
-/// The first segments of a store are small, so that a small store takes little room.
+/// The first segments of a store are smaller, so that a small store uses little space.
 const SMALL_SEGMENTS: usize = 4;
 const SMALL_SEGMENT: u64 = 16 << 20;
 
-/// Tends the segments until the store is gone.
+/// Manages the segments until the store is dropped.
 pub(crate) async fn run(inner: Arc<Inner>) {
     let mut looked: Option<Instant> = None;
     let mut quiet = Quiet::default();
@@ -62,18 +62,18 @@ pub(crate) async fn run(inner: Arc<Inner>) {
 async fn look_at_space(inner: &Inner) {
     match inner.disk.space().await {
         Ok(space) => inner.state.lock().space = space,
-        Err(error) => tracing::warn!(%error, "ask for the space of the chunks' disk"),
+        Err(error) => tracing::warn!(%error, "cannot read the free space of the chunk disk"),
     }
 }
 
-/// Bytes of the next segment for chunks.
+/// Size of the next segment for chunks.
 pub(crate) fn next_len(inner: &Inner, state: &State) -> u64 {
     let full = inner.settings.segment_bytes.next_multiple_of(PAGE);
     let quarter = full / 4;
     if state.segments.len() < SMALL_SEGMENTS && quarter >= SMALL_SEGMENT { quarter } else { full }
 }
 
-/// Makes the next segment ready, if it will be needed soon and the disk has room.
+/// Preallocates the next segment if it will be needed soon and the disk has space.
 async fn make_ready(inner: &Inner) {
     let (number, len) = {
         let state = &mut *inner.state.lock();
@@ -96,14 +96,14 @@ async fn make_ready(inner: &Inner) {
                 state.spares.push_back(Spare { number, file });
                 state.wanting = false;
             }
-            Err(error) if !was_full => tracing::warn!(%error, "no further segment for chunks can be made"),
+            Err(error) if !was_full => tracing::warn!(%error, "cannot allocate another segment for chunks"),
             Err(_) => {}
         }
     }
     inner.room.notify_waiters();
 }
 
-/// Where deletions wait and the disk is full, makes a small segment for them out of what is kept free.
+/// Allocates a small tombstone-only segment from the reserve if deletes are waiting on a full disk.
 async fn make_for_deletions(inner: &Inner) {
     let len = inner.settings.for_deletions();
     let number = {
@@ -121,7 +121,7 @@ async fn make_for_deletions(inner: &Inner) {
         match made {
             Ok(file) => state.spares.push_back(Spare { number, file }),
             Err(error) => {
-                tracing::warn!(%error, "no segment for deletions can be made");
+                tracing::warn!(%error, "cannot allocate a segment for deletions");
                 state.full_for_deletions = true;
             }
         }
@@ -133,7 +133,7 @@ async fn make(inner: &Inner, number: u64, len: u64) -> io::Result<Arc<dyn DiskFi
     let space = inner.disk.space().await?;
     inner.state.lock().space = space;
     if space.free_bytes < inner.settings.reserve_bytes.saturating_add(len) {
-        let why = format!("{} bytes are free, {} are kept free", space.free_bytes, inner.settings.reserve_bytes);
+        let why = format!("{} bytes are free, and {} are reserved", space.free_bytes, inner.settings.reserve_bytes);
         return Err(io::Error::new(io::ErrorKind::StorageFull, why));
     }
     reserve(inner, number, len).await
@@ -143,13 +143,13 @@ async fn reserve(inner: &Inner, number: u64, len: u64) -> io::Result<Arc<dyn Dis
     let path = segment::path(&inner.segments, number);
     let made = inner.disk.open(&path, OpenMode::Reserve { len }).await;
     if made.is_err() {
-        // A half-made file only takes room; if it can't be removed now, the next start does it.
+        // A partly allocated file only wastes space. If the removal fails, the next startup cleans it up.
         let _ = inner.disk.remove(&path).await;
     }
     made
 }
 
-/// Writes the table of one segment that took its last record. False if there is none.
+/// Seals one retired segment by writing its table and trailer. Returns false if none is ready.
 async fn seal_one(inner: &Inner) -> bool {
     let (header, file, at, entries) = {
         let state = inner.state.lock();
@@ -173,7 +173,7 @@ async fn seal_one(inner: &Inner) -> bool {
             true
         }
         Err(error) => {
-            tracing::error!(%error, segment = number, "seal a segment");
+            tracing::error!(%error, segment = number, "cannot seal a segment");
             state.failed = Some(format!("seal segment {number}: {error}"));
             false
         }
@@ -183,7 +183,7 @@ async fn seal_one(inner: &Inner) -> bool {
 async fn write_seal(file: &dyn DiskFile, header: &SegmentHeader, at: u64, entries: &[Entry]) -> io::Result<()> {
     let (table, table_crc) = encode_table(entries, header.life, at);
     let trailer_at = header.len - PAGE;
-    assert!(at + table.len() as u64 <= trailer_at, "room for the table is kept at every put");
+    assert!(at + table.len() as u64 <= trailer_at, "every append leaves space for the table");
     let puts = entries.iter().filter(|entry| entry.put);
     let place = |entry: &Entry| Place { segment: header.life.segment, offset: entry.offset, len: entry.len };
     let trailer = Trailer {
@@ -194,13 +194,13 @@ async fn write_seal(file: &dyn DiskFile, header: &SegmentHeader, at: u64, entrie
         chunks: puts.count() as u64,
         table_crc,
     };
-    // In the order of queueing: a trailer on media implies its table.
+    // Writes complete in queue order, so a durable trailer implies a durable table.
     file.write(at, vec![table], Box::new(|_| {}));
     write_durable(file, trailer_at, vec![trailer.encode(header.life, trailer_at)]).await
 }
 
-/// Whether nothing in a segment means anything any more: all its chunks are void, and what its deletions make void lies
-/// in segments that are gone, else a rebuild of the index would bring it back.
+/// Whether a segment can be freed: it has no live chunks, and the targets of its tombstones are in segments that are
+/// gone. Without the second condition, an index rebuild would resurrect those targets.
 pub(crate) fn is_meaningless(state: &State, known: &Known) -> bool {
     let own = known.header.life.segment;
     let gone = |&(segment, generation): &(u64, u64)| {
@@ -209,7 +209,7 @@ pub(crate) fn is_meaningless(state: &State, known: &Known) -> bool {
     state.books.live(own) == 0 && known.voids_in.iter().all(gone)
 }
 
-/// Frees one segment in which nothing means anything any more. False if there is none.
+/// Frees one obsolete segment. Returns false if there is none.
 async fn recycle_one(inner: &Inner) -> bool {
     let (header, spare, rest) = {
         let state = inner.state.lock();
@@ -246,7 +246,7 @@ async fn recycle_one(inner: &Inner) -> bool {
             true
         }
         Err(error) => {
-            tracing::error!(%error, segment = number, "free a segment");
+            tracing::error!(%error, segment = number, "cannot free a segment");
             state.failed = Some(format!("free segment {number}: {error}"));
             false
         }
@@ -279,7 +279,7 @@ pub(crate) async fn read_trailer(file: &dyn DiskFile, header: &SegmentHeader) ->
         super::format::Found::One(trailer) => Ok(Some(trailer)),
         super::format::Found::Nothing => Ok(None),
         super::format::Found::Newer(version) => {
-            Err(io::Error::new(io::ErrorKind::Unsupported, format!("trailer of format version {version}")))
+            Err(io::Error::new(io::ErrorKind::Unsupported, format!("trailer has unsupported format version {version}")))
         }
     }
 }

@@ -52,7 +52,7 @@ impl Dice for Row {
     }
 }
 
-/// A chunk server has no use for records.
+/// A stub: a chunk server does not use the record store.
 struct NoRecords;
 #[async_trait::async_trait]
 impl RecordStores for NoRecords {
@@ -76,7 +76,7 @@ fn identity(node: u32) -> Identity {
     Identity { site: SiteId(1), site_name: "here".into(), node: NodeId(node), incarnation }
 }
 
-/// What a server is made of. `seed` is another one in each life.
+/// The injected environment of a server. `seed` must differ for each start.
 fn parts(disk: &MemDisk, seed: u64) -> Parts {
     Parts {
         clock: Arc::new(Still),
@@ -160,7 +160,7 @@ impl Three {
         SiteMap { version: self.version, site: SiteId(1), nodes, pgs: vec![pg], ..SiteMap::default() }
     }
 
-    /// A new epoch, which all three hear of.
+    /// Starts a new epoch with these member states and sends the map to all three servers.
     fn members(&mut self, states: [MemberState; 3]) {
         self.next();
         (0..3).for_each(|n| self.nodes[n].map.offer(self.map(states)));
@@ -280,7 +280,7 @@ async fn what_makes_no_sense_is_refused() {
     let other = pb::PutRequest { data: bytes(2, 10), ..three.put(1, 10) };
     let chunk = ChunkId { client: ClientId(7), counter: 1 };
     let other = pb::PutRequest { sums: block_sums(chunk, 0, &other.data), ..other };
-    assert!(matches!(three.send(0, other).await, Err(Refusal::Invalid { .. })), "other bytes under the same id");
+    assert!(matches!(three.send(0, other).await, Err(Refusal::Invalid { .. })), "different data under the same id");
 }
 
 #[tokio::test]
@@ -291,12 +291,12 @@ async fn only_the_named_epoch_counts() {
     let refused = three.send(0, old).await;
     assert_eq!(refused, Err(Refusal::StalePlacement { pg: PG, epoch: PgEpoch(2) }));
     assert!(!three.has(0, 1));
-    assert_eq!(three.send(0, three.put(1, 100)).await, Ok(2), "without the one that is away");
+    assert_eq!(three.send(0, three.put(1, 100)).await, Ok(2), "without the member that is down");
     assert!(!three.has(2, 1));
     let refused = three.send(2, three.put(2, 100)).await;
     assert!(matches!(refused, Err(Refusal::MayNotAcknowledge { .. })), "{refused:?}");
 
-    // A map that only one has heard of: the other gets a moment to hear of it too, but does not act on the old one.
+    // Only one server has the new map. The others wait briefly for it, and never act on the old one.
     three.next();
     three.nodes[0].map.offer(three.map([Serving; 3]));
     let refused = three.send(0, three.put(3, 100)).await;
@@ -319,15 +319,15 @@ async fn nothing_is_acknowledged_without_a_lease() {
         let refused = three.send(0, three.put(1, 100)).await;
         assert!(matches!(refused, Err(Refusal::MayNotAcknowledge { .. })), "{what}: {refused:?}");
     };
-    refused("none yet").await;
+    refused("no lease yet").await;
     three.nodes[0].server.grant(Instant::now() + Duration::from_secs(60), three.version);
     three.nodes[1].server.grant(Instant::now() + Duration::from_secs(60), three.version);
-    refused("another member has none").await;
+    refused("another member has no lease").await;
     three.nodes[2].server.grant(Instant::now() + Duration::from_millis(30), three.version);
     tokio::time::sleep(Duration::from_millis(40)).await;
-    refused("another member's ran out").await;
+    refused("another member's lease expired").await;
     three.nodes[2].server.grant(Instant::now() + Duration::from_secs(60), three.version + 1);
-    refused("another member's is for a map it has not").await;
+    refused("another member's lease needs a newer map").await;
     assert_eq!(three.nodes[2].map.get().version, three.version);
     let mut newer = three.map([Serving; 3]);
     newer.version += 1;
@@ -359,7 +359,7 @@ async fn a_group_with_a_full_disk_takes_nothing_and_nothing_is_left_behind() {
         }
         assert!((0..3).all(|node| !three.has(node, 1)));
     }
-    // Called out, it stops nobody. It keeps what it had, and deletes what it is told.
+    // A `Leaving` member does not block puts. It keeps its chunks and still handles deletes.
     three.members([Serving; 3]);
     assert_eq!(three.send(0, three.put(1, 100)).await, Ok(3));
     three.members([Serving, Serving, Leaving]);
@@ -370,7 +370,7 @@ async fn a_group_with_a_full_disk_takes_nothing_and_nothing_is_left_behind() {
     assert_eq!(three.delete(2, three.deletion(2, 0..5)).await, Ok(1));
 }
 
-/// One put of a whole chunk at a time.
+/// Admits one maximum-size put at a time.
 fn narrow() -> ChunkSettings {
     ChunkSettings { segment_mib: 8, reserve_mib: 0, max_puts: 1, ..ChunkSettings::default() }
 }
@@ -378,7 +378,7 @@ fn narrow() -> ChunkSettings {
 #[tokio::test]
 async fn who_finds_no_room_for_a_put_is_told_so_before_it_is_read() {
     let three = Three::start_with(narrow()).await;
-    // Waits a moment for a map that never comes, and holds the lane.
+    // This put holds the budget while it waits for a map that never arrives.
     let mut waits = three.put(1, 100);
     waits.pg_epoch += 1;
     let others = async {
@@ -387,13 +387,13 @@ async fn who_finds_no_room_for_a_put_is_told_so_before_it_is_read() {
             let refused = three.send(0, three.put(2, len)).await;
             assert!(matches!(refused, Err(Refusal::Busy { .. })), "{refused:?}");
         }
-        assert_eq!(three.send(1, three.put(3, 4 << 20)).await, Ok(3), "copies have a lane of their own");
+        assert_eq!(three.send(1, three.put(3, 4 << 20)).await, Ok(3), "forwarded puts have their own budget");
     };
     let (waited, ()) = tokio::join!(three.send(0, waits), others);
     assert!(matches!(waited, Err(Refusal::StalePlacement { .. })), "{waited:?}");
-    assert_eq!(three.send(0, three.put(2, 100)).await, Ok(3), "it is free again");
+    assert_eq!(three.send(0, three.put(2, 100)).await, Ok(3), "the budget is free again");
 
-    // Whatever comes at a time, all hear whether it was stored.
+    // Under overload, every put either succeeds or gets `Busy`.
     let storm = (10..50).map(|counter| three.send(counter as usize % 3, three.put(counter, 4 << 20)));
     let answers = futures::future::join_all(storm).await;
     let stored = answers.iter().filter(|answer| **answer == Ok(3)).count();
@@ -435,8 +435,8 @@ async fn one_that_was_away_catches_up() {
     three.members([Serving, Serving, Behind]);
     let deadline = Instant::now() + Duration::from_secs(20);
     while three.nodes[2].server.heartbeat_facts().complete.is_empty() {
-        assert!(Instant::now() < deadline, "does not catch up");
-        assert_eq!(three.send(0, three.put(1000, 10)).await, Ok(3), "new ones come to it meanwhile");
+        assert!(Instant::now() < deadline, "backfill did not finish");
+        assert_eq!(three.send(0, three.put(1000, 10)).await, Ok(3), "new chunks reach it during backfill");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(three.nodes[2].server.heartbeat_facts().complete, vec![(PG, PgEpoch(three.epoch))]);
@@ -518,7 +518,7 @@ async fn a_deletion_is_confirmed_only_by_a_member_at_the_named_epoch() {
     assert_eq!(refused, Err(Refusal::StalePlacement { pg: PG, epoch: PgEpoch(2) }));
     let refused = three.delete(2, three.deletion(2, 0..300)).await;
     assert!(matches!(refused, Err(Refusal::MayNotAcknowledge { .. })), "{refused:?}");
-    assert!(three.has(1, 200) && three.has(2, 0), "nothing is deleted where nothing may be confirmed");
+    assert!(three.has(1, 200) && three.has(2, 0), "a fenced request deletes nothing");
     let many = three.deletion(0, 0..2000);
     assert!(matches!(three.delete(0, many).await, Err(Refusal::TooLarge { .. })));
 }
@@ -540,7 +540,7 @@ async fn chunks_of_a_group_that_was_left_go_once_the_others_are_whole() {
     three.nodes.iter().for_each(|node| node.map.offer(without_third(&three, Behind)));
     three.grant(Duration::from_secs(60));
     super::orphans::walk(&server.shared, Duration::ZERO, left, Duration::ZERO).await;
-    assert!(three.has(2, 0), "another member has not everything yet");
+    assert!(three.has(2, 0), "another member is still backfilling");
     three.next();
     three.nodes.iter().for_each(|node| node.map.offer(without_third(&three, Serving)));
     three.version += 1;
@@ -549,7 +549,7 @@ async fn chunks_of_a_group_that_was_left_go_once_the_others_are_whole() {
     assert!(three.has(2, 0), "the lease is for a map that this server does not have");
     three.nodes.iter().for_each(|node| node.map.offer(without_third(&three, Serving)));
     super::orphans::walk(&server.shared, Duration::ZERO, left, Duration::from_secs(600)).await;
-    assert!(three.has(2, 0), "left just now");
+    assert!(three.has(2, 0), "still within the grace period");
 
     let lost = ChunkKey { pg: PG, space: SPACE, chunk: ChunkId { client: ClientId(7), counter: 5 } };
     three.nodes[0].server.shared.store.delete(lost).await.unwrap();

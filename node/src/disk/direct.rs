@@ -1,14 +1,14 @@
-//! Writes past the page cache: long ones, and all of a log.
+//! Direct I/O (`O_DIRECT`) for large writes and for all writes to a log.
 //!
-//! A chunk of megabytes goes from the network to the disk and is seldom read at once. Through the page cache each of its
-//! pages is taken, copied into, and written out again, which costs a node several times what all its other work on the
-//! chunk does. So long runs are copied into one small buffer that is used again and again, and go to the device from
-//! there. The file's other writes stay in the page cache; the kernel keeps both ways of one file in agreement.
+//! A multi-megabyte chunk goes from the network to the disk and is rarely read right away. Buffered I/O would allocate,
+//! fill and write back each of its pages, which costs several times as much as all the node's other work on the chunk.
+//! Large runs are therefore copied through one small reusable bounce buffer. The file's other writes use the page
+//! cache, and the kernel keeps the two paths coherent.
 //!
-//! A log's writes begin and end anywhere. The block in which one ends stays in the buffer, and is written again with the next.
+//! Log writes are unaligned. The last partial block stays in the buffer and is written again with the next write.
 //!
-//! Nothing is durable by this alone: the device may still hold it in its own cache, and the file system may not have
-//! recorded where it lies. That is asked for as with any other write.
+//! Direct I/O alone is not durable: the data may still be in the device's cache, and the file system may not have
+//! recorded its location. Durability is requested as for any other write.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -17,20 +17,20 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
 use super::sys;
 
-/// Where writes begin and end, and the buffer in memory: every common device takes this.
+/// Alignment of offsets, lengths and the buffer. Every common device accepts it.
 const ALIGN: usize = 4096;
-/// Bytes of the buffer: it stays in the processor's cache.
+/// Size of the bounce buffer, small enough to stay in the CPU cache.
 const ROOM: usize = 1 << 20;
-/// Shorter runs go through the page cache: they are cheap there, and what is small is often read soon.
+/// Shorter runs use the page cache: they are cheap there, and small data is often read soon.
 pub(super) const SHORTEST: u64 = 256 << 10;
 
-/// The way past the page cache of one file, opened when it is first of use.
+/// The direct I/O handle of one file, opened on first use.
 #[derive(Default)]
 pub(super) struct Direct {
     way: Way,
-    /// Where the file is a log ([`crate::parts::OpenMode::Append`]), its length: no zeroes are added to that.
+    /// The file's length if it is a log ([`crate::parts::OpenMode::Append`]). Padding never extends a log.
     log_len: Option<u64>,
-    /// Where the last run ended. The buffer begins with what it has of that block.
+    /// End of the last run. The buffer starts with that run's partial last block.
     end: Option<u64>,
 }
 
@@ -38,19 +38,19 @@ pub(super) struct Direct {
 enum Way {
     #[default]
     Untried,
-    /// Open, with a buffer and where in it the aligned part begins.
+    /// The handle, the buffer, and the offset of the buffer's aligned part.
     Open(File, Vec<u8>, usize),
-    /// The file system or the device does not have it.
+    /// The file system or the device does not support direct I/O.
     No,
 }
 
 impl Direct {
-    /// For a log of so many bytes.
+    /// For a log of `len` bytes.
     pub(super) fn of_log(len: u64) -> Direct {
         Direct { log_len: Some(len), ..Direct::default() }
     }
 
-    /// Whether a run should be written this way.
+    /// Whether a run should use direct I/O.
     pub(super) fn suits(&self, offset: u64, len: u64) -> bool {
         let aligned = |number: u64| number.is_multiple_of(ALIGN as u64);
         match (&self.way, self.log_len) {
@@ -60,11 +60,11 @@ impl Direct {
         }
     }
 
-    /// Writes `parts` one behind the other from `offset`, a run that [suits](Direct::suits); with `durable` it is on media then.
-    /// False: this way is closed, and the whole run must be written the other.
+    /// Writes `parts` contiguously at `offset`, durably if `durable` is set. The run must [suit](Direct::suits) direct
+    /// I/O. Returns false if direct I/O is unavailable; the caller must then write the whole run with buffered I/O.
     ///
     /// # Errors
-    /// The disk failed, or is full.
+    /// The disk failed or is full.
     pub(super) fn write<'a>(
         &mut self,
         file: &File,
@@ -85,7 +85,7 @@ impl Direct {
         match write_through(direct, (room, before), parts, at, durable) {
             Ok(end) => self.end = Some(end),
             Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP | libc::ENOSYS)) => {
-                tracing::debug!(%error, "no writes past the page cache");
+                tracing::debug!(%error, "direct I/O is unavailable");
                 self.way = Way::No;
             }
             Err(error) => return Err(error),
@@ -94,8 +94,8 @@ impl Direct {
     }
 }
 
-/// Writes from `at` the bytes that `room` is filled with, then the parts, then zeroes to the end of their last block. Returns where
-/// the parts end, and leaves in `room` what that block has of them.
+/// Writes at `at` the bytes already in `room`, then the parts, then zeroes up to a block boundary. Returns the end of
+/// the parts, and leaves their partial last block in `room`.
 fn write_through<'a>(
     file: &File,
     (room, mut filled): (&mut [u8], usize),
@@ -125,7 +125,7 @@ fn write_through<'a>(
 
 impl Way {
     fn open(file: &File) -> Way {
-        // By its descriptor, since the file may have another name by now.
+        // Reopen by descriptor, because the file may have been renamed.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         match OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(path) {
             Ok(file) => {
@@ -134,7 +134,7 @@ impl Way {
                 Way::Open(file, buffer, start.min(ALIGN))
             }
             Err(error) => {
-                tracing::debug!(%error, "no writes past the page cache");
+                tracing::debug!(%error, "direct I/O is unavailable");
                 Way::No
             }
         }
@@ -152,7 +152,7 @@ mod tests {
         assert!(!direct.suits(0, SHORTEST - 4096), "short");
         assert!(!direct.suits(512, SHORTEST) && !direct.suits(0, SHORTEST + 512), "not aligned");
         let log = Direct::of_log(9000);
-        assert!(log.suits(1, 8191) && !log.suits(1, 8192), "its last block is not whole");
+        assert!(log.suits(1, 8191) && !log.suits(1, 8192), "padding would extend the log");
         assert!(!Direct { way: Way::No, ..direct }.suits(0, SHORTEST));
     }
 
@@ -163,17 +163,17 @@ mod tests {
         let bytes: Vec<u8> = (0..ROOM * 2 + 8 * ALIGN).map(|at| (at / 7 % 251) as u8).collect();
         file.write_all_at(&[9; 3 * ALIGN], 0).unwrap();
         let mut direct = Direct::default();
-        // Parts that begin and end anywhere.
+        // Unaligned parts.
         let parts = [&bytes[..1], &bytes[1..70_001], &[], &bytes[70_001..ROOM + 5], &bytes[ROOM + 5..]];
         if !direct.write(&file, parts.into_iter(), ALIGN as u64, false).unwrap() {
             return;
         }
         let mut read = vec![0; bytes.len() + ALIGN];
         file.read_exact_at(&mut read, 0).unwrap();
-        assert!(read[..ALIGN].iter().all(|byte| *byte == 9), "what lies before stays");
+        assert!(read[..ALIGN].iter().all(|byte| *byte == 9), "earlier data is unchanged");
         assert!(read[ALIGN..] == bytes[..]);
         let rest = file.metadata().unwrap().len();
-        assert_eq!(rest, (bytes.len() + ALIGN) as u64, "nothing is written behind it");
+        assert_eq!(rest, (bytes.len() + ALIGN) as u64, "nothing is written past the run");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! A disk in memory for tests: it forgets at a crash what was not flushed, tears what was being written, and can be
-//! told to hold writes back, to fail them, and to rot.
+//! An in-memory disk with fault injection, for tests. A crash loses unflushed data and tears writes in progress. Tests
+//! can also delay writes, fail them, and corrupt data.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -24,11 +24,11 @@ pub struct MemDisk {
 
 #[derive(Default)]
 struct Inner {
-    /// Rises with every crash; files opened before are dead.
+    /// Incremented by every crash, which invalidates the files opened before it.
     life: u64,
     files: BTreeMap<PathBuf, File>,
     folders: BTreeSet<PathBuf>,
-    /// Files keep their contents when renamed while open, so handles name them by number.
+    /// The last file number. Handles refer to files by number, so that they survive a rename.
     next: u64,
     held: Option<VecDeque<Held>>,
     fail: Option<io::ErrorKind>,
@@ -37,9 +37,9 @@ struct Inner {
 
 struct File {
     number: u64,
-    /// What reads see.
+    /// The contents that reads see.
     bytes: Vec<u8>,
-    /// What a crash leaves for certain.
+    /// The contents that are guaranteed to survive a crash.
     flushed: Vec<u8>,
     /// Written since the last flush.
     pending: Vec<Range<usize>>,
@@ -84,7 +84,7 @@ impl Inner {
             (false, _) => {}
             (true, false) => file.flush(),
             (true, true) => {
-                // Clean for the kernel, though media have something else.
+                // The kernel marks the pages clean although they never reached the disk.
                 file.pending.clear();
                 return Err(io::Error::other("the flush failed"));
             }
@@ -108,8 +108,8 @@ impl MemDisk {
         MemDisk::default()
     }
 
-    /// From now on writes wait for [`MemDisk::release`] (`true`), or all waiting ones are done and further ones happen
-    /// at once (`false`).
+    /// With `true`, further writes wait for [`MemDisk::release`]. With `false`, completes all waiting writes and stops
+    /// delaying new ones.
     pub fn hold(&self, hold: bool) {
         if hold {
             self.inner.lock().held.get_or_insert_default();
@@ -119,7 +119,7 @@ impl MemDisk {
         }
     }
 
-    /// Does the oldest waiting write; false if there is none.
+    /// Completes the oldest waiting write. Returns false if there is none.
     pub fn release(&self) -> bool {
         let mut inner = self.inner.lock();
         let Some(held) = inner.held.as_mut().and_then(VecDeque::pop_front) else { return false };
@@ -129,25 +129,25 @@ impl MemDisk {
         true
     }
 
-    /// Writes fail from now on, or work again.
+    /// Makes further writes fail with `kind`, or succeed again with `None`.
     pub fn fail_writes(&self, kind: Option<io::ErrorKind>) {
         self.inner.lock().fail = kind;
     }
 
-    /// Flushes fail from now on, or work again. As Linux does, the disk then forgets that it has anything to write: reads go
-    /// on to see it, no later flush brings it to media, and a crash takes it.
+    /// Makes further flushes fail, or succeed again. As on Linux, a failed flush marks the data clean: reads still see
+    /// it, no later flush makes it durable, and a crash loses it.
     pub fn fail_flushes(&self, fail: bool) {
         self.inner.lock().fail_flushes = fail;
     }
 
-    /// Power goes: of every unflushed or waiting write each sector is there or not, as the dice of `seed` say. Open
-    /// files are dead, waiting writes are never answered.
+    /// Simulates a power failure. Each sector of an unflushed or waiting write survives at random, determined by
+    /// `seed`. Open files become invalid, and waiting writes never complete.
     pub fn crash(&self, seed: u64) {
         let mut inner = self.inner.lock();
         inner.life += 1;
         (inner.fail, inner.fail_flushes) = (None, false);
         for held in inner.held.take().into_iter().flatten() {
-            // Also what had not reached the disk's own queue in order may be partly there. The answer never comes.
+            // Writes that were still waiting may be partly applied too. Their callbacks never run.
             let _ = inner.write(held.number, held.offset, &held.parts, false);
         }
         let mut state = seed;
@@ -169,13 +169,13 @@ impl MemDisk {
         }
     }
 
-    /// Flips the bits of `mask` in one byte of a file, as rot at rest does.
+    /// Flips the bits of `mask` in one byte of a file, to simulate silent corruption.
     ///
     /// # Panics
     /// If there is no such byte.
     pub fn rot(&self, path: &Path, offset: usize, mask: u8) {
         let mut inner = self.inner.lock();
-        let file = inner.files.get_mut(path).expect("the test names a file that is there");
+        let file = inner.files.get_mut(path).expect("the file exists");
         file.bytes[offset] ^= mask;
         file.flushed[offset] ^= mask;
     }
@@ -185,11 +185,11 @@ impl MemDisk {
     /// # Panics
     /// If there is no such file.
     pub fn bytes(&self, path: &Path) -> Vec<u8> {
-        self.inner.lock().files.get(path).expect("the test names a file that is there").bytes.clone()
+        self.inner.lock().files.get(path).expect("the file exists").bytes.clone()
     }
 }
 
-/// The next of a row of well mixed numbers (splitmix64).
+/// The next output of a splitmix64 generator.
 fn mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;

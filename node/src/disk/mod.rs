@@ -1,8 +1,8 @@
-//! Files behind the disk seam: the real disk, and one in memory that forgets what was not flushed.
+//! Implementations of the injected disk: the real one, and an in-memory one that loses unflushed data in a crash.
 //!
-//! Nothing here knows what the bytes mean. Threads live here and nowhere else in the node: blocking calls go to
-//! tokio's blocking pool, writes to a thread per file that is being written. Short reads need none.
-#![allow(clippy::disallowed_methods, reason = "the real disk lies behind the seam")]
+//! This layer does not interpret file contents. It also owns the threads for disk I/O: blocking calls run on tokio's
+//! blocking pool, and each file being written has a writer thread. Short reads need no thread.
+#![allow(clippy::disallowed_methods, reason = "this is the real implementation of the injected disk")]
 
 mod direct;
 mod mem;
@@ -18,7 +18,7 @@ pub use real::RealDisk;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-/// A path of the seam, checked: relative and without `..`, so that nothing outside the root can be reached.
+/// Joins `path` to `root`. It must be relative and free of `..`, so that it cannot escape the root.
 fn within(root: &Path, path: &Path) -> io::Result<PathBuf> {
     let inside = path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
     if inside {
@@ -26,7 +26,7 @@ fn within(root: &Path, path: &Path) -> io::Result<PathBuf> {
     } else {
         Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("{}: not a path within the data folder", path.display()),
+            format!("{}: the path is outside the data directory", path.display()),
         ))
     }
 }
@@ -34,7 +34,7 @@ fn within(root: &Path, path: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests;
 
-/// Whether an error means that the disk, or this process's quota on it, is full. That passes, unlike a failure.
+/// Whether an error means that the disk or this process's quota is full. Unlike a disk failure, that is recoverable.
 pub(crate) fn is_full(kind: std::io::ErrorKind) -> bool {
     matches!(kind, std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }

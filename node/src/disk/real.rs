@@ -1,4 +1,4 @@
-//! The disk of the machine: a folder of an ordinary file system.
+//! The real disk: a directory of a local file system.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -18,37 +18,38 @@ use super::writer::{Job, Writer};
 use super::{sys, within};
 use crate::parts::{Disk, DiskFile, OpenMode, Outside, Space, WriteDone};
 
-/// Ends the name of a file that is being made; left over only by a crash, and never listed.
+/// Suffix of a temporary file that is being created. Only a crash leaves one behind, and `list` hides it.
 const UNFINISHED: &str = ".weft-tmp";
-/// Another one after each start of the machine.
+/// Changes with every boot of the machine.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// Zeroes written between two flushes while a file is made, so that other files' flushes don't wait long behind it.
+/// Zeroes written between two flushes while a file is filled, so that other files' flushes are not delayed for long.
 const FILL: u64 = 4 << 20;
-/// Zeroes written into the page cache by one call. Linux keeps what one call wrote in folios as large as it can, and looks at every block of a
-/// folio at each small write into it: in files filled by calls of megabytes a durable write costs half as much again.
+/// Zeroes written to the page cache per call. Linux keeps the data of one call in folios as large as possible, and
+/// visits every block of a folio on each small write to it. In files filled by multi-megabyte calls, a durable write
+/// costs 50% more.
 const ZEROES: usize = 64 << 10;
 
-/// A folder of the machine's file system.
+/// A directory of a local file system.
 pub struct RealDisk {
     root: PathBuf,
-    /// One small file is replaced at a time, since they share names while unfinished.
+    /// Serialises small-file replacements, because replacements of one file share a temporary name.
     replacing: Arc<Mutex<()>>,
-    /// Opened by the first read that waits for the disk; `None` where there is no such thing.
+    /// Opened by the first read that misses the page cache; `None` if io_uring is unavailable.
     ring: Arc<OnceLock<Option<Ring>>>,
 }
 
 impl RealDisk {
-    /// Makes the folder if needed. Blocks: called once at the start. Keeping other processes out is the caller's part.
+    /// Creates the directory if needed. Blocks, so call it once at startup. The caller must lock out other processes.
     ///
     /// # Errors
-    /// The folder can't be made.
+    /// The directory cannot be created.
     pub fn open(root: &Path) -> io::Result<RealDisk> {
         make_folders(root)?;
         let root = root.canonicalize().map_err(|error| named(root, error))?;
         Ok(RealDisk { root, replacing: Arc::default(), ring: Arc::default() })
     }
 
-    /// The folder, absolute.
+    /// The absolute path of the directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -86,7 +87,7 @@ impl Disk for RealDisk {
                 entries => entries.map_err(|error| named(&folder, error))?,
             };
             for entry in entries {
-                // Names that are not UTF-8 are none of ours.
+                // Weft creates only UTF-8 names.
                 if let Ok(name) = entry?.file_name().into_string()
                     && !name.ends_with(UNFINISHED)
                 {
@@ -145,18 +146,18 @@ impl Disk for RealDisk {
     }
 }
 
-/// Runs a blocking call on tokio's pool for such.
+/// Runs a call on tokio's blocking pool.
 async fn blocking<T: Send + 'static>(call: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(call)
         .await
-        .unwrap_or_else(|error| Err(io::Error::other(format!("disk call ended early: {error}"))))
+        .unwrap_or_else(|error| Err(io::Error::other(format!("disk task was aborted: {error}"))))
 }
 
 fn named(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Makes a folder and its parents, each durable in the one above.
+/// Creates a directory and its parents, and syncs the parent of each.
 fn make_folders(folder: &Path) -> io::Result<()> {
     match std::fs::create_dir(folder) {
         Ok(()) => sync_parent(folder),
@@ -173,7 +174,7 @@ fn make_folders(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes the names in the folder above durable.
+/// Syncs the parent directory, which makes its entries durable.
 fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -182,8 +183,8 @@ fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(parent).and_then(|folder| folder.sync_all()).map_err(|error| named(parent, error))
 }
 
-/// Makes or replaces a file: filled and flushed under another name, then renamed, so that after a crash there is the
-/// old one (or none) or the whole new one.
+/// Creates or replaces a file atomically: fills and syncs a temporary file, then renames it. A crash leaves the old
+/// file (or none), or the complete new one.
 fn finish(path: &Path, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<File> {
     let mut unfinished = path.as_os_str().to_os_string();
     unfinished.push(UNFINISHED);
@@ -201,14 +202,14 @@ fn finish(path: &Path, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Re
             Ok(file)
         }
         Err(error) => {
-            // What is left takes space but is never read; the next attempt overwrites it.
+            // A leftover takes space but is never read; the next attempt overwrites it.
             let _ = std::fs::remove_file(&unfinished);
             Err(named(path, error))
         }
     }
 }
 
-/// Opens a file, made with `len` bytes by `fill` if missing and filled up by it if shorter.
+/// Opens a file, creating it or extending it to `len` bytes with `fill` if necessary.
 fn create(path: &Path, len: u64, fill: impl Fn(&File, u64, u64) -> io::Result<()>) -> io::Result<File> {
     match OpenOptions::new().read(true).write(true).open(path) {
         Ok(file) => {
@@ -226,7 +227,7 @@ fn create(path: &Path, len: u64, fill: impl Fn(&File, u64, u64) -> io::Result<()
 
 fn reserve(file: &File, at: u64, end: u64) -> io::Result<()> {
     match sys::reserve(file, at, end - at) {
-        // Not every file system can; zeroes take the room as well.
+        // Not every file system supports fallocate; writing zeroes also allocates the space.
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => fill_zeroes(file, at, end),
         result => result,
     }
@@ -258,7 +259,7 @@ struct RealFile {
     writer: Arc<Writer>,
     ring: Arc<OnceLock<Option<Ring>>>,
     readonly: bool,
-    /// Whether the file system can answer from the page cache alone.
+    /// Whether the file system supports non-blocking reads from the page cache (`RWF_NOWAIT`).
     cached_reads: AtomicBool,
 }
 
@@ -277,7 +278,7 @@ impl RealFile {
         }
         let (done, wait) = oneshot::channel();
         self.submit(job(Box::new(move |result| {
-            // Whoever no longer waits no longer needs the answer.
+            // The caller may have stopped waiting.
             let _ = done.send(result);
         })));
         wait.await.unwrap_or_else(|_| Err(io::Error::other("the disk was shut down")))
@@ -324,7 +325,7 @@ impl DiskFile for RealFile {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error),
             }
-            // It has no room where the ring kept the buffer.
+            // If the ring kept the buffer, this is a new one without capacity.
             buffer.reserve(len - buffer.len());
         }
         let file = self.file.clone();
@@ -338,14 +339,14 @@ impl DiskFile for RealFile {
     fn outside(&self) -> Option<Outside> {
         let machine = std::fs::read_to_string(BOOT_ID).ok()?.trim().to_string();
         let about = self.file.metadata().ok()?;
-        // It may have got another name since it was opened.
+        // The file may have been renamed since it was opened.
         let path = std::fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd())).ok()?;
         Some(Outside { machine, path, device: about.dev(), inode: about.ino() })
     }
 
     fn will_read(&self, offset: u64, len: u64) {
         let file = self.file.clone();
-        // It waits for memory at times. Nobody waits for it.
+        // The call can block on memory allocation, so run it in the background.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn_blocking(move || sys::will_read(&file, offset, len));
         }
@@ -377,7 +378,7 @@ impl DiskFile for RealFile {
     }
 }
 
-/// Reads on until the buffer holds `len` bytes; what it holds already stays.
+/// Reads until the buffer holds `len` bytes, appending to its current contents.
 fn fill(
     buffer: &mut BytesMut,
     len: usize,
@@ -387,7 +388,7 @@ fn fill(
         let have = buffer.len();
         match read(&mut buffer.spare_capacity_mut()[..len - have], have as u64) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            // SAFETY: the call filled that many bytes behind those already there.
+            // SAFETY: the call initialised `count` bytes after the existing ones.
             Ok(count) => unsafe { buffer.set_len(have + count) },
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),

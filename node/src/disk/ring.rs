@@ -1,12 +1,13 @@
-//! Short reads that wait for the disk without a thread, by io_uring.
+//! Short reads through io_uring, without a thread.
 //!
-//! A random read of 4 KiB that is not in the page cache costs the disk some tens of microseconds. Handing it to a thread and
-//! being woken by it costs as much again and more, so the kernel is asked to wait instead: it fills the buffer and rings
-//! a bell that the runtime listens to like to a socket.
+//! A random 4 KiB read that misses the page cache takes the disk some tens of microseconds. Handing it to a thread and
+//! being woken costs at least as much again. With io_uring the kernel fills the buffer and signals an eventfd, which
+//! the runtime polls like a socket.
 //!
-//! What always holds: a buffer that the kernel may still write to is never freed nor moved; it lies in a slot until the
-//! kernel has answered, whoever stopped waiting meanwhile, and is leaked where the ring is closed before that. Where the
-//! kernel has no io_uring, or does not let this process have it, there is no ring, and threads read as ever.
+//! Invariant: a buffer that the kernel may still write to is never freed or moved. It stays in its slot until the
+//! completion arrives, even if the caller was cancelled, and is leaked if the ring closes first.
+//!
+//! If the kernel lacks io_uring or denies it to this process, reads fall back to threads.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -19,17 +20,17 @@ use parking_lot::Mutex;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
 
-/// Reads under way at once; further ones go to threads.
+/// Maximum reads in flight. Further ones go to threads.
 const SLOTS: u32 = 128;
-/// Longer reads go to threads: the kernel would copy their bytes on the thread that serves requests.
+/// Longer reads go to threads, because the kernel would copy their data on the thread that serves requests.
 pub(super) const LONGEST: usize = 64 << 10;
 
-/// Reads under way. Dropping it lets its task end.
+/// An io_uring for reads. Dropping it ends its completion task.
 pub(super) struct Ring(Arc<Shared>);
 
 struct Shared {
     ring: IoUring,
-    /// The kernel adds to it with each answer.
+    /// The eventfd that the kernel signals on each completion.
     bell: File,
     state: Mutex<State>,
 }
@@ -37,11 +38,11 @@ struct Shared {
 struct State {
     slots: Vec<Option<Slot>>,
     free: Vec<usize>,
-    /// Nobody listens for answers any more, or the kernel did not take a request: nothing new is asked.
+    /// The completion task has ended or a submission failed, so nothing new is submitted.
     broken: bool,
 }
 
-/// A read that the kernel was asked for.
+/// A submitted read.
 struct Slot {
     /// Keeps the descriptor open.
     _file: Arc<File>,
@@ -49,16 +50,16 @@ struct Slot {
     done: Option<oneshot::Sender<Answer>>,
 }
 
-/// The buffer with what was read behind what it held before, and how that went.
+/// The buffer with the new data appended, and the result of the read.
 type Answer = (BytesMut, io::Result<usize>);
 
 impl Ring {
-    /// `None` where there is no io_uring. Must be called within a runtime, on which the answers are taken.
+    /// Returns `None` if io_uring is unavailable. Must be called within a runtime, which then runs the completion task.
     pub(super) fn open() -> Option<Ring> {
         match Ring::try_open() {
             Ok(ring) => Some(ring),
             Err(error) => {
-                tracing::debug!(%error, "no io_uring: threads wait for the disk");
+                tracing::debug!(%error, "io_uring is unavailable; reads use threads");
                 None
             }
         }
@@ -66,15 +67,15 @@ impl Ring {
 
     fn try_open() -> io::Result<Ring> {
         let ring = IoUring::builder().setup_coop_taskrun().build(SLOTS)?;
-        // SAFETY: takes plain numbers, gives a new descriptor or -1.
+        // SAFETY: takes only integers, and returns a new descriptor or -1.
         let bell = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
         if bell < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor was just made and is nobody else's.
+        // SAFETY: the descriptor was just created and has no other owner.
         let bell = File::from(unsafe { OwnedFd::from_raw_fd(bell) });
         ring.submitter().register_eventfd(bell.as_raw_fd())?;
-        // SAFETY: the file owns its descriptor, and is neither replaced nor closed in there.
+        // SAFETY: the file owns its descriptor, and is neither replaced nor closed while it is registered.
         let heard = unsafe { AsyncFd::register(bell.try_clone()?)? };
         let free = (0..SLOTS as usize).rev().collect();
         let slots = (0..SLOTS).map(|_| None).collect();
@@ -83,8 +84,8 @@ impl Ring {
         Ok(Ring(shared))
     }
 
-    /// Reads once from `offset` of the file behind what the buffer holds, `len` bytes at the most, for which it has room.
-    /// `WouldBlock`: a thread should read instead.
+    /// Does one read of up to `len` bytes at `offset` into the buffer's spare capacity. `WouldBlock` means that the
+    /// caller should read on a thread instead.
     pub(super) async fn read(&self, file: &Arc<File>, buffer: BytesMut, offset: u64, len: usize) -> Answer {
         let elsewhere = || io::Error::from(io::ErrorKind::WouldBlock);
         let wait = match self.ask(file, buffer, offset, len) {
@@ -96,7 +97,7 @@ impl Ring {
                 (buffer, Err(elsewhere()))
             }
             Ok(answer) => answer,
-            // The buffer stays where it is; the caller takes another.
+            // The buffer stays in its slot; the caller gets a new one.
             Err(_) => (BytesMut::new(), Err(elsewhere())),
         }
     }
@@ -118,16 +119,16 @@ impl Ring {
         let (done, wait) = oneshot::channel();
         state.slots[slot] = Some(Slot { _file: file.clone(), buffer, done: Some(done) });
         let read = opcode::Read::new(types::Fd(file.as_raw_fd()), to, len).offset(offset).build();
-        // SAFETY: the lock keeps others from the queue. The memory belongs to the buffer in the slot, and the descriptor
-        // to the file there, until the kernel's answer was taken.
+        // SAFETY: the lock gives exclusive access to the queue. The slot owns the buffer's memory and the file's
+        // descriptor until the completion is consumed.
         let taken = unsafe { self.0.ring.submission_shared().push(&read.user_data(slot as u64)) };
         let submitted = match taken {
             Ok(()) => self.0.ring.submit().map(drop),
             Err(full) => Err(io::Error::other(full)),
         };
         if let Err(error) = submitted {
-            // The kernel may still take it later, so the slot stays taken for good.
-            tracing::warn!(%error, "ask the kernel for a read: threads wait for the disk from now on");
+            // The kernel may still pick the request up later, so the slot stays occupied.
+            tracing::warn!(%error, "io_uring submission failed; reads use threads from now on");
             state.give_up();
         }
         Ok(wait)
@@ -137,18 +138,18 @@ impl Ring {
 impl State {
     fn give_up(&mut self) {
         self.broken = true;
-        // Those who wait are answered by that: they read elsewhere.
+        // Dropping the senders wakes the waiters, which fall back to threads.
         self.slots.iter_mut().flatten().for_each(|slot| slot.done = None);
     }
 }
 
 impl Shared {
-    /// Hands over the answers that are there.
+    /// Delivers the pending completions.
     fn take_answers(&self) {
         let mut answers = Vec::new();
         {
             let state = &mut *self.state.lock();
-            // SAFETY: the lock keeps others from the queue.
+            // SAFETY: the lock gives exclusive access to the queue.
             for answer in unsafe { self.ring.completion_shared() } {
                 let at = answer.user_data() as usize;
                 let Some(Slot { mut buffer, done, .. }) = state.slots.get_mut(at).and_then(Option::take) else {
@@ -157,7 +158,7 @@ impl Shared {
                 state.free.push(at);
                 let result = match usize::try_from(answer.result()) {
                     Ok(count) => {
-                        // SAFETY: the kernel filled so many bytes behind those already there.
+                        // SAFETY: the kernel initialised `count` bytes after the existing ones.
                         unsafe { buffer.set_len(buffer.len() + count) };
                         Ok(count)
                     }
@@ -167,7 +168,7 @@ impl Shared {
             }
         }
         for (done, answer) in answers {
-            // Whoever no longer waits no longer needs the bytes.
+            // The caller may have stopped waiting.
             let _ = done.map(|done| done.send(answer));
         }
     }
@@ -175,7 +176,7 @@ impl Shared {
 
 impl Drop for Ring {
     fn drop(&mut self) {
-        // Wakes the task, which finds nobody. A full bell rings anyway.
+        // Wakes the task, which finds the ring gone and ends. The write fails only if the eventfd is already signalled.
         let _ = (&self.0.bell).write(&1u64.to_ne_bytes());
     }
 }
@@ -189,7 +190,7 @@ impl Drop for Shared {
     }
 }
 
-/// Whoever listens to the bell; when that ends, nobody waits for it any more.
+/// Guard held by the completion task. When it is dropped, all waiters fall back to threads.
 struct Listener(Weak<Shared>);
 
 impl Drop for Listener {
@@ -205,15 +206,15 @@ async fn listen(listener: Listener, bell: AsyncFd<File>) {
         let mut ready = match bell.readable().await {
             Ok(ready) => ready,
             Err(error) => {
-                tracing::warn!(%error, "listen for the disk: threads wait for it from now on");
+                tracing::warn!(%error, "cannot poll io_uring; reads use threads from now on");
                 return;
             }
         };
-        // Silenced before the answers are looked for, so that one that comes meanwhile rings again.
+        // Clear the eventfd before draining the queue, so that a concurrent completion signals it again.
         let silenced = ready.try_io(|bell| bell.get_ref().read(&mut [0; 8]));
         drop(ready);
         if let Ok(Err(error)) = silenced {
-            tracing::warn!(%error, "listen for the disk: threads wait for it from now on");
+            tracing::warn!(%error, "cannot poll io_uring; reads use threads from now on");
             return;
         }
         let Some(shared) = listener.0.upgrade() else { return };
@@ -258,7 +259,7 @@ mod tests {
                     }
                 }
             }
-            assert!(elsewhere <= 256 - SLOTS, "only what has no slot goes elsewhere: {elsewhere}");
+            assert!(elsewhere <= 256 - SLOTS, "only reads without a slot fall back: {elsewhere}");
         }
         assert_eq!(ring.0.state.lock().free.len(), SLOTS as usize, "every slot is free again");
     }
@@ -273,12 +274,12 @@ mod tests {
         assert_eq!((&buffer[..], result.unwrap()), (&b"ab456789"[..], 6));
         assert_eq!(ring.read(&file, buffer, 10, 5).await.1.unwrap(), 0);
         let closed = Arc::new(File::open("/").unwrap());
-        assert!(ring.read(&closed, BytesMut::with_capacity(8), 0, 8).await.1.is_err(), "a folder can't be read");
+        assert!(ring.read(&closed, BytesMut::with_capacity(8), 0, 8).await.1.is_err(), "a directory cannot be read");
     }
 
     #[tokio::test]
     async fn a_read_that_nobody_waits_for_frees_its_slot() {
-        // Nothing ever comes out of this pipe until something is put in.
+        // A read of this pipe blocks until something is written.
         let (reader, mut writer) = io::pipe().unwrap();
         let pipe = Arc::new(File::from(OwnedFd::from(reader)));
         let Some(ring) = Ring::open() else { return };
@@ -305,6 +306,6 @@ mod tests {
         let wait = ring.ask(&pipe, BytesMut::with_capacity(8), u64::MAX, 8).ok().unwrap();
         drop(runtime);
         assert!(wait.blocking_recv().is_err());
-        assert!(ring.ask(&pipe, BytesMut::with_capacity(8), u64::MAX, 8).is_err(), "nothing new is asked");
+        assert!(ring.ask(&pipe, BytesMut::with_capacity(8), u64::MAX, 8).is_err(), "nothing new is submitted");
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use crate::parts::Space;
 
-/// Slices one vectored call may take (`IOV_MAX` on Linux).
+/// Maximum slices per vectored call (`IOV_MAX` on Linux).
 const MAX_SLICES: usize = 1024;
 
 fn offset_of(offset: u64) -> io::Result<libc::off_t> {
@@ -20,20 +20,20 @@ fn counted(result: libc::ssize_t) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::last_os_error())
 }
 
-/// Reads what is in the page cache, without waiting for the disk: `WouldBlock` if nothing of it is.
+/// Reads from the page cache without blocking. Returns `WouldBlock` if none of the data is cached.
 pub(super) fn read_cached(file: &File, buffer: &mut [MaybeUninit<u8>], offset: u64) -> io::Result<usize> {
     let slice = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     // SAFETY: the one slice is `buffer`, valid and exclusively borrowed for the call; the kernel only writes into it.
     counted(unsafe { libc::preadv2(file.as_raw_fd(), &slice, 1, offset_of(offset)?, libc::RWF_NOWAIT) })
 }
 
-/// Reads once, waiting for the disk.
+/// One blocking `pread`.
 pub(super) fn read_once(file: &File, buffer: &mut [MaybeUninit<u8>], offset: u64) -> io::Result<usize> {
     // SAFETY: `buffer` is valid and exclusively borrowed for the call; the kernel only writes into it.
     counted(unsafe { libc::pread(file.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len(), offset_of(offset)?) })
 }
 
-/// Has the kernel begin to fetch a span into the page cache. Advice: where it can't, reading works as ever.
+/// Starts read-ahead of a range into the page cache. Only a hint, so errors are ignored.
 pub(super) fn will_read(file: &File, offset: u64, len: u64) {
     if let (Ok(offset), Ok(len)) = (offset_of(offset), offset_of(len)) {
         // SAFETY: plain integers and an open descriptor.
@@ -41,7 +41,7 @@ pub(super) fn will_read(file: &File, offset: u64, len: u64) {
     }
 }
 
-/// Writes slices that are not empty one behind the other; with `durable`, they are on media when it returns.
+/// Writes non-empty slices contiguously. With `durable`, they are durable on return.
 pub(super) fn write_all(file: &File, mut slices: &mut [IoSlice<'_>], mut at: u64, durable: bool) -> io::Result<()> {
     while !slices.is_empty() {
         match write_once(file, slices, at, durable) {
@@ -57,7 +57,7 @@ pub(super) fn write_all(file: &File, mut slices: &mut [IoSlice<'_>], mut at: u64
     Ok(())
 }
 
-/// Writes at most [`MAX_SLICES`] of them.
+/// Writes at most [`MAX_SLICES`] slices.
 fn write_once(file: &File, slices: &[IoSlice<'_>], offset: u64, durable: bool) -> io::Result<usize> {
     let count = slices.len().min(MAX_SLICES) as libc::c_int;
     let flags = if durable { libc::RWF_DSYNC } else { 0 };
@@ -65,14 +65,14 @@ fn write_once(file: &File, slices: &[IoSlice<'_>], offset: u64, durable: bool) -
     counted(unsafe { libc::pwritev2(file.as_raw_fd(), slices.as_ptr().cast(), count, offset_of(offset)?, flags) })
 }
 
-/// Takes a span's room from the file system without writing it; the file is at least as long as its end then.
+/// Preallocates a range with `fallocate`, extending the file if necessary.
 pub(super) fn reserve(file: &File, offset: u64, len: u64) -> io::Result<()> {
     // SAFETY: plain integers and an open descriptor.
     let result = unsafe { libc::fallocate(file.as_raw_fd(), 0, offset_of(offset)?, offset_of(len)?) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Gives a span's space back to the file system.
+/// Punches a hole, returning the range's space to the file system.
 pub(super) fn punch(file: &File, offset: u64, len: u64) -> io::Result<()> {
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     // SAFETY: plain integers and an open descriptor.

@@ -14,7 +14,7 @@ fn real() -> (tempfile::TempDir, Arc<dyn Disk>) {
     (folder, disk)
 }
 
-/// What both disks promise.
+/// The contract that both disks must meet.
 async fn keeps_promises(disk: Arc<dyn Disk>) {
     let path = Path::new("log/one");
     assert_eq!(disk.open(path, OpenMode::Read).await.err().unwrap().kind(), io::ErrorKind::NotFound);
@@ -36,7 +36,7 @@ async fn keeps_promises(disk: Arc<dyn Disk>) {
     assert_eq!(file.read(9_999, 2).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     assert_eq!(file.read(u64::MAX, 2).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
 
-    // Many writes at once, some neighbours, some not, durable or not: each is answered, in order, and later wins.
+    // Many concurrent writes, adjacent or not, durable or not. All complete in order, and the last write wins.
     let order = Arc::new(Mutex::new(Vec::new()));
     let mut waits = Vec::new();
     for n in 0..200u64 {
@@ -69,7 +69,7 @@ async fn keeps_promises(disk: Arc<dyn Disk>) {
     write_durable(&*file, 20_000, vec![Bytes::from_static(b"beyond")]).await.unwrap();
     assert_eq!(file.len(), 20_006);
 
-    // A file opened again has everything, one opened for reading refuses writes, a longer `Create` only fills up.
+    // A reopened file has all the data, a read-only file rejects writes, and a longer `Create` only extends the file.
     drop(file);
     let file = disk.open(path, OpenMode::Read).await.unwrap();
     assert_eq!(file.read(20_000, 6).await.unwrap(), &b"beyond"[..]);
@@ -134,7 +134,7 @@ async fn a_full_device_is_an_error_and_no_panic() {
 
 #[tokio::test]
 async fn after_a_failed_flush_the_file_keeps_failing() {
-    // A pipe can be written but not flushed: fdatasync answers EINVAL.
+    // A pipe can be written but not flushed: fdatasync returns EINVAL.
     let (_reader, pipe) = io::pipe().unwrap();
     let file = Arc::new(std::fs::File::from(std::os::fd::OwnedFd::from(pipe)));
     let writer = super::writer::Writer::new(file, "pipe".into(), Arc::default(), false);
@@ -158,17 +158,17 @@ async fn a_log_has_what_was_appended_to_it_wherever_that_begins_and_ends() {
     write_durable(&*former, 0, vec![Bytes::from(vec![0xff; LEN])]).await.unwrap();
     let bytes: Bytes = (0..LEN).map(|at| (at % 251) as u8 + 1).collect();
     let mut at = 0;
-    // A file that is opened anew knows nothing of its last block, like a thread that had ended.
+    // A reopened file has no buffered last block, just as after its writer thread has exited.
     for ends in [[1, 2, 4095, 4096], [4097, 12_288, 12_288, 20_000], [20_001, (2 << 20) + 7, LEN - 50, LEN]] {
         let log = disk.open(path, OpenMode::Append).await.unwrap();
         for end in ends {
             let middle = usize::midpoint(at, end);
             write_durable(&*log, at as u64, vec![bytes.slice(at..middle), bytes.slice(middle..end)]).await.unwrap();
             at = end;
-            // Into the page cache, where the next write must not leave it as it is.
+            // Load the page cache, which the next direct write must invalidate.
             let all = log.read(0, LEN).await.unwrap();
             assert!(all[..end] == bytes[..end], "up to {end}");
-            assert!(all[end.next_multiple_of(4096).min(LEN)..].iter().all(|byte| *byte == 0xff), "behind {end}");
+            assert!(all[end.next_multiple_of(4096).min(LEN)..].iter().all(|byte| *byte == 0xff), "after {end}");
         }
     }
     assert_eq!(disk.open(path, OpenMode::Read).await.unwrap().len(), LEN as u64);

@@ -1,9 +1,9 @@
-//! One file's writes: a queue, and a thread that takes everything in it, writes neighbours in one call and flushes
-//! once for all of them (group commit).
+//! The write queue of one file. A thread drains it in batches, merges adjacent writes into one call, and flushes once
+//! per batch (group commit).
 //!
-//! The thread starts with the first job and ends when the queue stays empty for a while or the file is dropped; queued
-//! jobs are always finished. After a failed flush the kernel may have dropped the dirty pages and forgotten the error,
-//! so nothing about the file can be trusted any more: every later job fails.
+//! The thread starts with the first job, and exits when the queue stays empty for a while or the file is dropped.
+//! Queued jobs are always finished. After a failed flush the kernel may have dropped the dirty pages and cleared the
+//! error, so the file can no longer be trusted and every later job fails.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -19,11 +19,11 @@ use super::direct::{Direct, SHORTEST};
 use super::sys;
 use crate::parts::WriteDone;
 
-/// A queue empty for this long ends its thread; the next job starts another.
+/// The thread exits after this long without work; the next job starts another.
 const IDLE: Duration = Duration::from_secs(5);
-/// Jobs taken for one flush.
+/// Maximum jobs per batch.
 const MAX_JOBS: usize = 4096;
-/// Bytes taken for one flush, so that the first of many waits for a bounded while.
+/// Maximum bytes per batch, which bounds the latency of its first job.
 const MAX_BYTES: u64 = 32 << 20;
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -93,7 +93,8 @@ impl Failed {
 }
 
 impl Writer {
-    /// For an open file. `len` is raised to the end of each finished write. `is_log`: it was opened to append.
+    /// Creates the writer of an open file. `len` is raised to the end of each completed write. `is_log` means that the
+    /// file was opened for appending.
     pub(super) fn new(file: Arc<File>, name: String, len: Arc<AtomicU64>, is_log: bool) -> Arc<Writer> {
         Arc::new(Writer { file, name, len, is_log, queue: Mutex::default(), wake: Condvar::new() })
     }
@@ -148,7 +149,7 @@ impl Writer {
             drop(queue);
             let results = self.carry_out(&batch, &mut direct, &mut dirty, &mut failed);
             {
-                // Before the answers, so that whoever asks again because of one finds the file failed.
+                // Update the state before the callbacks run, so that a retry from one of them sees the failure.
                 let mut queue = self.queue.lock();
                 (queue.dirty, queue.failed) = (dirty, failed);
             }
@@ -159,7 +160,7 @@ impl Writer {
         }
     }
 
-    /// Does the jobs in order and flushes once if any of them asks for it.
+    /// Runs the jobs in order, and flushes once if any of them requires it.
     fn carry_out(
         &self,
         jobs: &[Job],
@@ -173,12 +174,12 @@ impl Writer {
         let flush = jobs.iter().any(Job::wants_flush);
         let runs = runs_of(jobs);
         let one_write = runs.len() == 1 && jobs.iter().all(|job| matches!(job, Job::Write { .. }));
-        // A long run may take several calls, and each would flush.
+        // Fast path: one `RWF_DSYNC` write. Not for long runs, which may take several calls that would each flush.
         if flush && !*dirty && one_write && jobs.iter().map(Job::bytes).sum::<u64>() < SHORTEST {
             match self.write_run(jobs, direct, true) {
                 Ok(()) => return jobs.iter().map(|_| Ok(())).collect(),
-                // A full disk is not a broken one, and not every file system knows the flag. What of the run reached
-                // the page cache is written again below, so a flush that succeeds then covers all of it.
+                // A full disk has not failed, and not every file system supports the flag. The whole run is written
+                // again below, so a successful flush there covers all of it.
                 Err(error) if super::is_full(error.kind()) || error.kind() == io::ErrorKind::Unsupported => {}
                 Err(error) => {
                     let broken = Failed::new(&self.name, &error);
@@ -201,7 +202,7 @@ impl Writer {
                 Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", self.name))),
             }));
         }
-        // Jobs that failed already need no flush, and one that fails would condemn the file.
+        // Failed jobs need no flush, and a failed flush would poison the file.
         if jobs.iter().zip(&results).any(|(job, result)| job.wants_flush() && result.is_ok()) {
             match self.file.sync_data() {
                 Ok(()) => *dirty = false,
@@ -219,7 +220,7 @@ impl Writer {
         results
     }
 
-    /// Writes jobs that lie one behind the other, past the page cache where that suits.
+    /// Writes adjacent jobs in one run, with direct I/O where suitable.
     fn write_run(&self, jobs: &[Job], direct: &mut Direct, durable: bool) -> io::Result<()> {
         let [Job::Write { offset, .. }, ..] = *jobs else { return Ok(()) };
         let len = jobs.iter().map(Job::bytes).sum();
@@ -237,7 +238,7 @@ impl Writer {
             return Ok(());
         }
         match sys::punch(&self.file, offset, end - offset) {
-            // Not every file system can; zeroes read the same.
+            // Not every file system can punch holes; zeroes read the same.
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
                 let mut at = offset;
                 while at < end {
@@ -252,7 +253,7 @@ impl Writer {
     }
 }
 
-/// Spans of jobs that one call can do: writes one behind the other, or any other job alone.
+/// Splits jobs into runs that one call can handle: adjacent writes, or any other job alone.
 fn runs_of(jobs: &[Job]) -> Vec<std::ops::Range<usize>> {
     let mut runs: Vec<std::ops::Range<usize>> = Vec::new();
     let mut end = None;

@@ -1,7 +1,7 @@
-//! What this node answers to `weft fsck`: recounts and digests of the records it holds, and rereading of its chunks.
+//! The node's side of `weft fsck`: audits and digests of its records, and verification of its chunks.
 //!
-//! Nothing here changes anything. Long work runs in pieces, each short enough that nobody waits for it, on views that
-//! stay as they are; so many at a time, the next is told to come back.
+//! Nothing here modifies data. Long jobs run on immutable snapshots, in steps short enough not to delay other work.
+//! Their number is limited; further requests get `Busy`.
 
 mod records;
 mod service;

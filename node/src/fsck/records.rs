@@ -1,4 +1,4 @@
-//! Long work on a group's records: an audit, a search, a digest, each a stream of pieces until it ends.
+//! Long-running jobs on a group's records: audit, search and digest. Each streams its results.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -17,21 +17,21 @@ use weft_core::refusal::Refusal;
 use weft_core::view::{View, ViewError};
 use weft_proto::{convert, pb, status};
 
-/// Records read at a time.
+/// Records read per step.
 const PIECE: usize = 2048;
-/// Pieces of work between two pieces of the answer, if there is nothing to tell.
+/// Steps between two progress messages when there is nothing to report.
 const TELL_EVERY: u32 = 16;
-/// Pieces of an answer that wait for the network.
+/// Response messages buffered for the network.
 const AHEAD: usize = 2;
-/// How long a piece may wait for its reader, before the work is given up.
+/// How long a message may wait for the client before the job is abandoned.
 const READER_WITHIN: Duration = Duration::from_secs(60);
-/// Files in one piece of an answer.
+/// Files per response message.
 const FILES: usize = 256;
 
 pub(super) type Pieces<T> = ReceiverStream<Result<T, Status>>;
 type Frozen = Arc<dyn View + Send + Sync>;
 
-/// The reader has gone, or the store failed.
+/// The client has gone, or the store failed.
 struct Ended;
 
 struct Out<T>(Sender<Result<T, Status>>);
@@ -40,17 +40,17 @@ impl<T> Out<T> {
     async fn tell(&self, piece: T) -> Result<(), Ended> {
         match self.0.send_timeout(Ok(piece), READER_WITHIN).await {
             Ok(()) => Ok(()),
-            // Whoever no longer reads needs no answer.
+            // The client has disconnected or stalled.
             Err(_) => Err(Ended),
         }
     }
 
-    /// What a store says, or the end of the answer.
+    /// Unwraps a store result. On an error, reports it to the client and ends the stream.
     async fn sure<V>(&self, result: Result<V, ViewError>) -> Result<V, Ended> {
         match result {
             Ok(value) => Ok(value),
             Err(error) => {
-                tracing::error!(%error, "read the records for a check");
+                tracing::error!(%error, "cannot read records for fsck");
                 let refusal = Refusal::DiskFailed { why: error.to_string() };
                 let _ = self.0.send_timeout(Err(status::to_status(&refusal)), READER_WITHIN).await;
                 Err(Ended)
@@ -59,7 +59,7 @@ impl<T> Out<T> {
     }
 }
 
-/// Lets `work` write the pieces of an answer. The permit is held while it does.
+/// Spawns `work` to produce a response stream. The permit is held until it ends.
 fn stream<T: Send + 'static, F>(permit: OwnedSemaphorePermit, work: impl FnOnce(Out<T>) -> F) -> Pieces<T>
 where
     F: Future<Output = Result<(), Ended>> + Send + 'static,
@@ -67,14 +67,14 @@ where
     let (out, pieces) = channel(AHEAD);
     let work = work(Out(out));
     tokio::spawn(async move {
-        // Ended early or not, the reader has been told what there was to tell.
+        // Any error has already been sent to the client, if it is still reading.
         let _ = work.await;
         drop(permit);
     });
     ReceiverStream::new(pieces)
 }
 
-/// Recounts.
+/// Recomputes the group's counts and reports mismatches.
 pub(super) fn audit(
     permit: OwnedSemaphorePermit,
     view: Frozen,
@@ -99,7 +99,7 @@ pub(super) fn audit(
     })
 }
 
-/// Looks for the files that name chunks.
+/// Finds the files that reference the given chunks.
 pub(super) fn files_of(
     permit: OwnedSemaphorePermit,
     view: Frozen,
@@ -132,7 +132,7 @@ pub(super) fn files_of(
     })
 }
 
-/// Sums up all records.
+/// Computes a digest of all records.
 pub(super) fn digest(permit: OwnedSemaphorePermit, view: Frozen) -> Pieces<pb::DigestPiece> {
     stream(permit, |out| async move {
         let mut digest = Digest::default();
@@ -150,7 +150,7 @@ pub(super) fn digest(permit: OwnedSemaphorePermit, view: Frozen) -> Pieces<pb::D
     })
 }
 
-/// The sum of records in order; equal for equal records only.
+/// A checksum over all records in key order, for comparing replicas.
 #[derive(Default)]
 struct Digest {
     cursor: Vec<u8>,
@@ -160,7 +160,7 @@ struct Digest {
 }
 
 impl Digest {
-    /// Takes in the next records. False once there are no more.
+    /// Adds up to `limit` more records. Returns false at the end.
     fn step(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let from = std::mem::take(&mut self.cursor);
         let mut left = limit;
@@ -194,7 +194,7 @@ mod tests {
             .map(|(key, value)| (Bytes::from_static(key.as_bytes()), Bytes::from_static(value.as_bytes())))
             .collect();
         let mut digest = Digest::default();
-        while digest.step(&view, piece).expect("a map in memory does not fail") {}
+        while digest.step(&view, piece).expect("an in-memory map cannot fail") {}
         (digest.records, digest.bytes, digest.sum.finalize())
     }
 

@@ -1,4 +1,4 @@
-//! The gRPC service.
+//! The fsck gRPC service.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,17 +23,17 @@ use crate::chunk::ChunkServer;
 use crate::chunk::index::ChunkKey;
 use crate::meta::{Group, Groups};
 
-/// Long works at a time.
+/// Maximum concurrent long-running jobs.
 const WORKS: usize = 4;
-/// Chunks in one question or answer.
+/// Maximum chunks per request or response.
 const MAX_CHUNKS: usize = 4096;
-/// What whoever comes too many is told.
+/// Retry delay returned when all job slots are taken.
 const RETRY_AFTER_MS: u32 = 200;
-/// How long is worked on a question where its caller does not say, and at the most.
+/// Default and maximum time limit of a request.
 const LIMIT: Duration = Duration::from_secs(5);
 const LIMIT_MAX: Duration = Duration::from_secs(60);
 
-/// Answers `weft fsck`.
+/// Serves `weft fsck`.
 #[derive(Clone)]
 pub struct FsckService {
     own: ReplicaId,
@@ -43,12 +43,12 @@ pub struct FsckService {
 }
 
 impl FsckService {
-    /// Answers for the groups and the chunks of this node.
+    /// Serves this node's metadata groups and chunks.
     pub fn new(own: ReplicaId, groups: Option<Arc<Groups>>, chunk: Option<Arc<ChunkServer>>) -> FsckService {
         FsckService { own, groups, chunk, works: Arc::new(Semaphore::new(WORKS)) }
     }
 
-    /// The gRPC service, with the message limits of the fabric.
+    /// The gRPC server, with Weft's message size limits.
     pub fn server(self) -> FsckServer<FsckService> {
         FsckServer::new(self).max_decoding_message_size(MESSAGE_LIMIT).max_encoding_message_size(MESSAGE_LIMIT)
     }
@@ -58,7 +58,7 @@ impl FsckService {
         group.ok_or_else(|| Refusal::NotServed { what: format!("group {id}") })
     }
 
-    /// The chunk server, if it is the one that is meant: another life has other chunks.
+    /// The chunk server, if the request is addressed to this incarnation. Another incarnation has different chunks.
     fn chunk_server(&self, node: u32, incarnation: u64) -> Result<&ChunkServer, Refusal> {
         let to = ReplicaId { node: NodeId(node), incarnation: Incarnation(incarnation) };
         if to != self.own {
@@ -129,7 +129,7 @@ impl FsckService {
         let group = self.group(request.group)?;
         match group.marked(request.mark, limit(&envelope)).await {
             Some(view) => Ok(records::digest(permit, view)),
-            None => Err(Refusal::Unknown { why: "the replica did not come by the mark".into() }),
+            None => Err(Refusal::Unknown { why: "the replica did not reach the log mark in time".into() }),
         }
     }
 
@@ -143,14 +143,14 @@ impl FsckService {
         let wanted = request.chunks.into_iter().map(|wanted| {
             let key = ChunkKey { pg, space: SpaceId(wanted.space), chunk: convert::parse_chunk_ref(wanted.chunk)? };
             match wanted.len {
-                0 => Err(Refusal::Invalid { why: "a chunk without bytes".into() }),
-                len if len > MAX_CHUNK => Err(Refusal::Invalid { why: format!("a chunk of {len} bytes") }),
+                0 => Err(Refusal::Invalid { why: "the chunk is empty".into() }),
+                len if len > MAX_CHUNK => Err(Refusal::Invalid { why: format!("invalid chunk length: {len} bytes") }),
                 len => Ok((key, len)),
             }
         });
         let wanted: Vec<_> = wanted.collect::<Result<_, _>>()?;
         let _permit = self.begin()?;
-        // The rest of the time is for the way back.
+        // Leave half of the time limit for the reply.
         let until = Instant::now() + limit(&envelope) / 2;
         Ok(pb::VerifyReply { chunks: verify(chunk.store(), &wanted, until).await })
     }

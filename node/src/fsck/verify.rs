@@ -1,4 +1,4 @@
-//! Rereading of chunks on this server's disk.
+//! Verifies chunks on this server's disk against their checksums.
 
 use tokio::time::Instant;
 use weft_core::refusal::Refusal;
@@ -10,7 +10,7 @@ use crate::chunk::store::Store;
 /// Bytes read at a time.
 const PIECE: u32 = 1 << 20;
 
-/// Rereads chunks of these lengths, in order, until the time is up.
+/// Verifies chunks and their expected lengths in order, until the deadline. Always verifies at least one.
 pub(super) async fn verify(store: &Store, chunks: &[(ChunkKey, u32)], until: Instant) -> Vec<pb::Verified> {
     let mut verified = Vec::with_capacity(chunks.len());
     for (key, len) in chunks {
@@ -34,7 +34,7 @@ async fn one(store: &Store, key: ChunkKey, len: u32) -> pb::Verified {
     pb::Verified { copy: copy.into(), why }
 }
 
-/// The length of the chunk, all of which is as it was written.
+/// Returns the stored length of a chunk. If that equals `len`, also verifies all its data.
 async fn reread(store: &Store, key: ChunkKey, len: u32) -> Result<u32, Refusal> {
     let reader = store.reader(key).await?;
     if reader.chunk_len() == len {

@@ -1,9 +1,10 @@
-//! Pages that are asked for before it is known where they begin.
+//! Page prefetch: requests delta pages before their start cursors are known.
 //!
-//! Where a page ends shows when it has come. One after the other, a volume of small files would travel at a megabyte a trip, and at a
-//! third of that where some is lost. So a mirror asks for the second, third, .. page behind the place that it knows ([`Ahead`]), and the
-//! source remembers where the last ones ended ([`Ends`]). Nothing but speed depends on either: such a page says where it begins, and
-//! is taken only if the one before it ended there.
+//! A page's end cursor is known only once the page arrives. Fetched one by one, a volume of small files would transfer
+//! at one megabyte per round trip, or a third of that with packet loss. The destination therefore requests the second,
+//! third and later pages after the cursor it knows ([`Ahead`]), and the source caches where recent pages ended
+//! ([`Ends`]). Both affect only speed: a prefetched page states its start cursor, and is used only if the previous page
+//! ended there.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,29 +17,30 @@ use weft_core::mirror::delta::{Page, Part, Place};
 use weft_core::mirror::frame::{Ask, MAX_SKIP, Told};
 use weft_core::refusal::Refusal;
 
-/// Ends of pages that are remembered for one connection, and bytes of a place that is: no key is longer, but others may say anything.
+/// Page ends cached per connection, and the maximum size of a cached cursor. No valid key is longer, but a peer may
+/// send anything.
 const REMEMBERED: usize = 256;
 const LONGEST: usize = 1024;
 
-/// A volume, and the two snapshots of it that are compared.
+/// A volume, and the epochs of the two snapshots that are compared.
 pub(super) type Difference = (VolumeId, Epoch, Epoch);
 
-/// The pages behind the one that a mirror waits for. Dropped, they are wanted no more.
+/// Prefetches the pages after the current one. Dropping it cancels the requests.
 pub(super) struct Ahead {
     of: Difference,
     most: u32,
-    /// Whether there is reason to expect several. Most differences are one page.
+    /// Whether several pages are expected. Most diffs fit in one.
     is_long: bool,
     asked: VecDeque<RemoteHandle<Result<Told, Refusal>>>,
 }
 
 impl Ahead {
-    /// Asks for `most` pages ahead, or as many as may be.
+    /// Prefetches `most` pages, capped by the protocol's limit.
     pub(super) fn new(of: Difference, most: u64) -> Ahead {
         Ahead { of, most: most.min(MAX_SKIP.into()) as u32, is_long: of.1 == Epoch(0), asked: VecDeque::new() }
     }
 
-    /// The answer about the page at a place, by `ask` unless that was asked before.
+    /// Returns the page at a cursor: the prefetched one if it matches, otherwise through `ask`.
     pub(super) fn page<A, F>(&mut self, place: Place, ask: A) -> impl Future<Output = Result<Told, Refusal>> + use<A, F>
     where
         A: Fn(Ask) -> F,
@@ -48,7 +50,8 @@ impl Ahead {
         if std::mem::replace(&mut self.is_long, true) {
             for skip in self.asked.len() as u32 + 1..=self.most {
                 let (asking, answer) = ask(Ask::Later { volume, from, to, place: place.clone(), skip }).remote_handle();
-                // It is read as it comes: left in the connection it would keep out what is waited for.
+                // Read the response as it arrives. Left unread, it would use up the flow control window of the awaited
+                // page.
                 tokio::spawn(asking);
                 self.asked.push_back(answer);
             }
@@ -64,13 +67,13 @@ impl Ahead {
         }
     }
 
-    /// The page that was waited for did not come.
+    /// Cancels all prefetches, after the current page has failed.
     pub(super) fn clear(&mut self) {
         self.asked.clear();
     }
 }
 
-/// Where the pages ended that were gathered last for one connection. Cloning shares them.
+/// End cursors of the pages most recently built for one connection. Clones share them.
 #[derive(Clone, Default)]
 pub(super) struct Ends(Arc<Mutex<VecDeque<End>>>);
 
@@ -81,11 +84,11 @@ struct End {
 }
 
 impl Ends {
-    /// The page that comes `skip` pages behind a place, and where it begins; `None`: there are fewer. One is gathered at a time, so that
-    /// each finds the end of the one before it.
+    /// Returns the page that is `skip` pages after a cursor, with its start cursor, or `None` if there are fewer pages.
+    /// Pages are built one at a time, so that each finds the end of the previous one.
     ///
     /// # Errors
-    /// `TooLarge`: more than [`MAX_SKIP`]. Those of `gather`.
+    /// `TooLarge` if `skip` exceeds [`MAX_SKIP`], and the errors of `gather`.
     pub(super) async fn page<F: Future<Output = Result<Page, Refusal>>>(
         &self,
         of: Difference,
@@ -138,8 +141,8 @@ mod tests {
     const TRIP: Duration = Duration::from_millis(50);
     const RECORDS: u8 = 90;
 
-    /// Gets all records from a source whose n-th page has `len(n)` of them, and whose memory is as good as `ends` makes it. Says how
-    /// many trips that took, and how many pages were gathered.
+    /// Fetches all records from a source whose n-th page holds `len(n)` of them and whose cache comes from `ends`.
+    /// Returns the number of round trips and of pages built.
     async fn get_all(len: fn(u32) -> u8, ends: impl Fn() -> Ends, knows_later: bool) -> (u32, u32) {
         let gathered = Arc::new(AtomicU32::new(0));
         let ask = |ask| {
@@ -160,7 +163,7 @@ mod tests {
                         .page(OF, (place, skip), gather)
                         .await?
                         .map(|(at, page)| Told::Later { at, page: page.into() }),
-                    _ => return Err(Refusal::Invalid { why: "no such question".into() }),
+                    _ => return Err(Refusal::Invalid { why: "unknown request".into() }),
                 };
                 tokio::time::sleep(TRIP).await;
                 Ok(told.unwrap_or(Told::Done))

@@ -1,4 +1,4 @@
-//! Chunks between another site and the chunk servers of this one.
+//! Moves chunks between another site and this cluster's chunk servers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,19 +18,19 @@ use crate::chunk::{Pace, whole};
 use crate::meta::Group;
 use crate::meta::upload::{Upload, upload};
 
-/// Times that a chunk is stored under other ids before that counts as not possible now.
+/// Attempts to store a chunk, each under a new id, before the error is returned.
 const TRIES: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(200);
-/// After so long without an answer of this node's disk all members are asked, as they are after its refusal.
+/// Timeout of a local read. After it, as after a local error, all members are tried.
 const OWN_DISK: Duration = Duration::from_secs(5);
 
-/// The session in which a mirror names the chunks that it stored.
+/// The session under which a mirror uploads chunks and commits references to them.
 pub(super) struct Uploader {
     pub(super) client: ClientId,
     pub(super) space: SpaceId,
-    /// Copies of each chunk.
+    /// Replication factor.
     pub(super) factor: u8,
-    /// The last number, and those that may be named yet.
+    /// The last chunk counter issued, and the counters that may still be referenced.
     numbers: Mutex<(u64, BTreeSet<u64>)>,
 }
 
@@ -49,7 +49,7 @@ impl Uploader {
         Ok(made)
     }
 
-    /// Says that the session lives, and what it will name no more: a leader forgets both when it stops leading.
+    /// Registers the session as live, with its `named_below` watermark. A leader forgets both when it loses leadership.
     pub(super) fn mind(&self, group: &Group) {
         let below = self.named_below();
         let mut sessions = group.sessions().lock();
@@ -57,13 +57,13 @@ impl Uploader {
         sessions.named_below((self.client, self.space), below);
     }
 
-    /// Lower numbers are named, or never will be.
+    /// The watermark: each lower counter is already referenced or never will be.
     fn named_below(&self) -> u64 {
         let numbers = self.numbers.lock();
         numbers.1.first().copied().unwrap_or(numbers.0 + 1)
     }
 
-    /// Nothing is on its way: of all numbers that were given out only those of these chunks may be named yet.
+    /// Resets the pending counters to those of `stored`. Call only when no upload is in flight.
     pub(super) fn only(&self, stored: impl Iterator<Item = ChunkId>) {
         let stored = stored.filter(|chunk| chunk.client == self.client).map(|chunk| chunk.counter).collect();
         self.numbers.lock().1 = stored;
@@ -77,7 +77,7 @@ impl Uploader {
         ChunkId { client: self.client, counter }
     }
 
-    /// A chunk is named, or never will be.
+    /// Records that a chunk is now referenced or never will be.
     pub(super) fn settle(&self, chunk: ChunkId) {
         if chunk.client == self.client {
             self.numbers.lock().1.remove(&chunk.counter);
@@ -85,16 +85,16 @@ impl Uploader {
     }
 }
 
-/// Why a chunk did not come, and what of it did.
+/// Why a chunk fetch failed.
 pub(super) enum Missed {
-    /// The link broke, or the other site can't give it.
+    /// The link broke, or the other site cannot supply the chunk. Holds the data received so far.
     There(Refusal, BytesMut),
-    /// It can't be stored here.
+    /// The chunk cannot be stored in this cluster.
     Here(Refusal),
 }
 
 impl Mirrors {
-    /// Gets what is missing of a chunk and stores it.
+    /// Fetches the rest of a chunk after `got`, and stores the chunk.
     pub(super) async fn fetch(
         &self,
         link: &Link,
@@ -109,7 +109,7 @@ impl Mirrors {
         self.store(got.freeze(), uploader).await.map_err(Missed::Here)
     }
 
-    /// Stores once more what this site has in another space.
+    /// Copies a chunk that this cluster already has in another space.
     pub(super) async fn copy(&self, key: ChunkKey, len: u32, uploader: &Uploader) -> Result<Copy, Refusal> {
         let (data, _) = self.read(key, len).await?;
         self.store(data, uploader).await
@@ -136,7 +136,7 @@ impl Mirrors {
         }
     }
 
-    /// The bytes of a chunk of this site with their sums, from whoever has it.
+    /// Reads a chunk of this cluster, with its checksums, from any member that has it.
     pub(super) async fn read(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Refusal> {
         let unknown = || Refusal::Unknown { why: format!("placement group {} is not known", key.pg) };
         let pg = self.map.pg(key.pg).ok_or_else(unknown)?;
@@ -168,7 +168,7 @@ mod tests {
         let chunks: Vec<ChunkId> = std::iter::repeat_with(|| uploader.next()).take(4).collect();
         uploader.settle(chunks[1]);
         assert_eq!(uploader.named_below(), 1);
-        // The first was being stored when the transfer ended.
+        // The first chunk was being stored when the transfer ended.
         uploader.only(chunks[2..3].iter().copied());
         assert_eq!(uploader.named_below(), 3);
         uploader.settle(chunks[2]);

@@ -1,5 +1,7 @@
-//! What this node shows to other sites, and whom it believes. In a site with certificates that is what it shows to everybody; in
-//! one in plain text a certificate that the site gives it for this alone.
+//! This node's TLS identity towards other sites, peer verification, and outbound connections.
+//!
+//! In a cluster with TLS the node presents its usual certificate. In a cluster without TLS it gets a certificate from
+//! the cluster for this purpose only.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,29 +24,30 @@ use super::link::{Link, broken, distrust, unexpected};
 use super::{Mirrors, quic};
 use crate::trust::authority::NODE_S;
 
-/// Nobody looks at it: certificates name nodes and sites, not hosts.
+/// Never verified: certificates name nodes and sites, not hosts.
 const SERVER_NAME: &str = "weft.invalid";
 const WITHIN: Duration = Duration::from_secs(5);
-/// How long a handshake may take.
+/// Handshake timeout.
 pub(super) const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// The socket, and what is shown over it.
+/// The QUIC endpoint, and the certificate that it presents.
 pub(crate) struct Face {
     pub(super) endpoint: Endpoint,
     held: Held,
-    /// Until when it is good, in seconds since 1970.
+    /// Expiry of the certificate, in Unix seconds.
     until: i64,
 }
 
 impl Face {
-    /// Ends all connections.
+    /// Closes all connections.
     pub(super) fn close(&self) {
         self.endpoint.close(0u32.into(), b"the node stops");
     }
 }
 
 impl Mirrors {
-    /// Opens the socket if there is none, which is told, and shows what the node holds now.
+    /// Opens the endpoint if necessary, and installs the node's current certificate. Returns the endpoint only if it
+    /// was just opened.
     pub(super) async fn freshen(&self) -> Result<Option<Arc<Face>>, Refusal> {
         let known = self.face.lock().clone();
         let now = self.clock.now().secs;
@@ -74,8 +77,8 @@ impl Mirrors {
         Ok(known.is_none().then_some(face))
     }
 
-    /// A key that the node has again after a restart, unless it got another certificate meanwhile. In a site in plain
-    /// text nothing that stays is secret.
+    /// The stateless reset key. It is stable across restarts unless the node's certificate changes. A cluster without
+    /// TLS has no persistent secret, so the key is then derived from the incarnation.
     fn own_key(&self, held: &Held) -> Key {
         let replica = self.site.standing.identity.replica();
         let known = match &self.site.keeper {
@@ -85,7 +88,7 @@ impl Mirrors {
         Key::new(HMAC_SHA256, sign(&known, b"connections between sites").as_ref())
     }
 
-    /// A certificate of the site, where nodes have none for each other.
+    /// Obtains a certificate from a cluster whose nodes do not use TLS among themselves.
     async fn certified(&self) -> Result<Credential, Refusal> {
         let failed = |why: &dyn std::fmt::Display| Refusal::Unknown { why: why.to_string() };
         let key = new_key().map_err(|why| failed(&why))?;
@@ -98,9 +101,9 @@ impl Mirrors {
         };
         let reply = match tokio::time::timeout(WITHIN, self.site.renew(Request::new(request))).await {
             Ok(reply) => reply.map_err(|status| status::from_status(&status))?.into_inner(),
-            Err(_) => return Err(failed(&"no certificate was given in time")),
+            Err(_) => return Err(failed(&"the certificate request timed out")),
         };
-        let certificate = reply.certificate.ok_or_else(|| failed(&"the answer holds no certificate"))?;
+        let certificate = reply.certificate.ok_or_else(|| failed(&"the reply holds no certificate"))?;
         let others = certificate.authorities.iter().map(|der| der.to_vec());
         Ok(Credential::of(certificate.own.to_vec(), key.private, others, certificate.until))
     }
@@ -117,13 +120,13 @@ impl Mirrors {
         Arc::new(move || clock.now().secs.max(0).unsigned_abs())
     }
 
-    /// Who is at the other end. Whoever is not believed is told why, and it is written down.
+    /// Verifies the peer's certificate. On failure, writes an audit entry and closes the connection with the reason.
     pub(super) fn judge(&self, conn: &Connection) -> Result<NodeName, Distrust> {
         let shown = conn.peer_identity().and_then(|shown| shown.downcast::<Vec<CertificateDer<'static>>>().ok());
         let chain = shown.as_deref().map_or(&[][..], Vec::as_slice);
         let known = |site: SiteId| self.peer(site).map(|peer| peer.authorities);
         judge_site(chain, known, self.clock.now().secs.max(0).unsigned_abs()).inspect_err(|why| {
-            tracing::warn!(from = %conn.remote_address(), %why, "a node of another site is not believed");
+            tracing::warn!(from = %conn.remote_address(), %why, "rejected an untrusted node of another site");
             self.audit.refused(Some(conn.remote_address()), why);
             distrust(conn, &why.to_string());
         })
@@ -150,8 +153,8 @@ impl Mirrors {
         Ok((quic::endpoint(socket, &self.dice, self.own_key(&face.held))?, to))
     }
 
-    /// Connects to a node of another site, over a link of so many bytes per second. `serves`: what that asks over the same
-    /// connection will be answered.
+    /// Connects to a node of another site, with windows sized for `bytes_per_s`. With `serves`, this node also answers
+    /// the peer's requests on that connection.
     pub(super) async fn dial(
         &self,
         site: SiteId,
@@ -160,7 +163,8 @@ impl Mirrors {
         serves: bool,
     ) -> Result<Link, Refusal> {
         let unreachable = |why: &dyn std::fmt::Display| Refusal::Unknown { why: format!("connect to {addr}: {why}") };
-        let face = self.face.lock().clone().ok_or_else(|| unreachable(&"this node shows nothing yet"))?;
+        let face =
+            self.face.lock().clone().ok_or_else(|| unreachable(&"this node has no certificate for other sites yet"))?;
         let (endpoint, to) = self.route_to(&face, addr).await.map_err(|error| unreachable(&error))?;
         let shown = self.tls(&face.held).map_err(|why| unreachable(&why))?;
         let config = quic::client(shown.client, bytes_per_s).map_err(|error| unreachable(&error))?;

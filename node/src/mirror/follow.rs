@@ -1,4 +1,5 @@
-//! One volume that follows another: what `weft_core::mirror` says is to be done, done by whoever leads the volume's group.
+//! Replicates one mirror from its source. The leader of the volume's group runs this driver, which carries out the
+//! decisions of `weft_core::mirror`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,30 +34,31 @@ use crate::chunk::Pace;
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
 
-/// Between two looks at the source of a mirror that is to be as new as can be.
+/// Interval between polls of the source for a continuous mirror.
 const CONTINUOUS: Duration = Duration::from_secs(1);
-/// Between two looks at what people want.
+/// Interval between checks of the mirror's configured state.
 const LOOK: Duration = Duration::from_secs(1);
-/// After something went wrong, at first and at the most.
+/// Initial and maximum backoff after an error.
 const PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// How often it is written down that the source has nothing new.
+/// Minimum interval between two records that the source has nothing new.
 const SAY_EVERY: Duration = Duration::from_secs(5);
-/// Nodes of a site that are asked for the one that leads.
+/// Maximum redirects while looking for the source's leader.
 const HOPS: usize = 6;
-/// Seconds of a limited link for which chunks are asked for beforehand.
+/// On a rate-limited link, chunks are requested this many seconds of transfer ahead.
 const AHEAD_S: u64 = 10;
-/// How long a source is tried to be told that nobody follows it any more.
+/// Timeout for telling a source that this volume no longer mirrors it.
 const PARTING: Duration = Duration::from_secs(30);
-/// How often a promoted volume looks for changes where it came from.
+/// How often a promoted volume checks its former source for changes.
 const PART_EVERY: Duration = Duration::from_secs(15);
-/// Other spaces that are searched for a chunk before it is asked for. Each costs some looks at its records.
+/// Maximum other spaces searched for a chunk before it is requested from the source. Each costs a few record lookups.
 const NEIGHBOURS: usize = 16;
-/// Records and bytes of one entry, roughly.
+/// Approximate maximum records and bytes per log entry.
 const RECORDS: usize = 384;
 const BYTES: usize = 1 << 20;
 
-/// Looks after a volume until this node leads its group no more, or it follows none: then its source is told so.
+/// Drives a mirror until this node loses leadership of its group, or the mirror is deleted. In the latter case it
+/// notifies the source.
 pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: VolumeId) {
     let mut follow = Follow {
         mirrors,
@@ -78,20 +80,20 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
             Ok(Some(target)) => target,
             Ok(None) => {
                 if let Some(last) = last.as_ref().filter(|last| !follow.is_followed_by(last)) {
-                    // One that is away can be told by hand: `weft mirror delete` there.
+                    // If the source is unreachable, the operator can run `weft mirror delete` there.
                     let _ = tokio::time::timeout(PARTING, follow.release(last, 0)).await;
                 }
                 break;
             }
             Err(refusal) => {
-                tracing::warn!(%volume, %refusal, "read what a mirror is to do");
+                tracing::warn!(%volume, %refusal, "cannot read the mirror's state");
                 tokio::time::sleep(LONGEST_PAUSE).await;
                 continue;
             }
         };
         match last.take() {
             Some(former) if former.token != target.token => follow.leave(&former, &target).await,
-            // The windows of a link are made for a limit.
+            // A link's flow control windows are sized for the rate limit.
             Some(before) if before.terms.limit_kbit != target.terms.limit_kbit => follow.link = None,
             _ => {}
         }
@@ -110,7 +112,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
                 {
                     (follow.uploader, follow.stored) = (None, BTreeMap::new());
                 }
-                tracing::info!(%volume, source = %source(&target), %refusal, "a mirror waits");
+                tracing::info!(%volume, source = %source(&target), %refusal, "mirror failed; will retry");
                 follow.complain(&target, &refusal).await;
                 let rest = pause;
                 pause = (2 * pause).min(LONGEST_PAUSE);
@@ -118,12 +120,12 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
             }
         };
         last = Some(target);
-        // What people want waits for no pause.
+        // An operator command cuts the pause short.
         let _ = tokio::time::timeout(rest, ordered).await;
     }
     if let Some(uploader) = follow.uploader {
         let end = Command::EndSession { client: uploader.client, space: uploader.space };
-        // One that stays open is ended by the next leader, which did not open it.
+        // If this fails, the next leader ends the session, because it did not open it.
         let _ = follow.group.propose(None, end).await;
     }
 }
@@ -134,8 +136,7 @@ fn source(target: &Target) -> String {
 
 fn no_common(target: &Target) -> Refusal {
     let why = format!(
-        "{} has no snapshot in common with this volume: `weft mirror delete` ends this, and a mirror of a new volume begins \
-         anew",
+        "{} has no snapshot in common with this volume; run `weft mirror delete` and mirror into a new volume",
         source(target)
     );
     Refusal::Invalid { why }
@@ -146,17 +147,17 @@ struct Follow {
     group: Arc<Group>,
     volume: VolumeId,
     link: Option<Link>,
-    /// The node that leads the source's group, as far as is known, and where it answers.
+    /// The last known leader of the source's group, and its address.
     lead: Option<(NodeId, String)>,
     uploader: Option<Arc<Uploader>>,
-    /// When the source was asked last.
+    /// When the source was last polled.
     looked: Option<Instant>,
     said: Option<Instant>,
-    /// Chunks that are stored and that nothing names yet, by origin.
+    /// Chunks that are stored but not referenced yet, by origin id.
     stored: BTreeMap<ChunkId, Copy>,
-    /// Those of them that this site had in another space.
+    /// Those of `stored` that were copied from another local space.
     copied: BTreeSet<ChunkId>,
-    /// What came of others.
+    /// Partly received chunks, by origin id.
     partial: BTreeMap<ChunkId, BytesMut>,
 }
 
@@ -165,19 +166,18 @@ impl Follow {
         Ok(self.group.read_local(|view| mirror::book(view, self.volume))?.target)
     }
 
-    /// Whether the former source follows this volume now, or may. It lets go by itself then: told so after the two have changed places
-    /// once more, it would lose what both have.
+    /// Whether the former source now mirrors this volume, or might. It then releases its snapshots itself. A release
+    /// that arrived after the two had swapped roles again would drop their common snapshot.
     fn is_followed_by(&self, former: &Target) -> bool {
         let book = self.group.read_local(|view| mirror::book(view, self.volume));
         book.map_or(true, |book| book.followers.iter().any(|follower| former.is(follower)))
     }
 
-    /// The volume follows another one than before, or the same one anew. What is known of the former source says
-    /// nothing of this one.
+    /// Handles a switch to another source, or a new mirror of the same source. Discards all state about the former one.
     async fn leave(&mut self, former: &Target, target: &Target) {
-        // The same source keeps what both have for the new mirror, instead of for the former one.
+        // If the source is the same, it moves the hold on the common snapshot to the new mirror.
         if (former.site, &former.volume) != (target.site, &target.volume) {
-            // One that is away can be told by hand: `weft mirror delete` there.
+            // If the source is unreachable, the operator can run `weft mirror delete` there.
             let _ = tokio::time::timeout(PARTING, self.release(former, 0)).await;
         }
         (self.link, self.lead, self.looked, self.said) = (None, None, None, None);
@@ -187,19 +187,19 @@ impl Follow {
         step(&self.group, self.volume, MirrorStep::Say { current, trouble }).await.map(drop)
     }
 
-    /// Writes down what stands in the way, unless that is known.
+    /// Records an error in the mirror's state, unless it is already there.
     async fn complain(&self, target: &Target, refusal: &Refusal) {
         let why = refusal.to_string();
         if !self.target().is_ok_and(|now| now.is_some_and(|now| now.follows())) {
             return;
         }
         if target.trouble.as_ref().is_none_or(|known| known.why != why) {
-            // If the group takes nothing, that is the greater trouble.
+            // If the group cannot commit, that is the bigger problem.
             let _ = self.say(None, why).await;
         }
     }
 
-    /// Does the next thing, and says how long there is nothing to do.
+    /// Does the next piece of work, and returns how long to sleep.
     async fn turn(&mut self, target: &Target) -> Result<Duration, Refusal> {
         let now = self.mirrors.clock.now();
         match &target.transfer {
@@ -212,18 +212,19 @@ impl Follow {
                 Ok(Duration::ZERO)
             }
             _ if target.state != State::Running || !target.terms.open(now) => {
-                // When it goes on it looks at once, and says what it found.
+                // On resumption, poll at once and record the result.
                 (self.link, self.looked, self.said) = (None, None, None);
                 Ok(LOOK)
             }
             _ if self.mirrors.groups.is_packed() => {
                 self.link = None;
-                Err(Refusal::NoSpace { why: "the disk under the metadata is full: nothing new is taken".into() })
+                Err(Refusal::NoSpace { why: "the metadata disk is full, so the mirror accepts no new data".into() })
             }
             Some(transfer) => match self.transfer(target, transfer).await {
-                // Two leaders after one another may each have been offered one, of which the source keeps the later.
+                // Two successive leaders may each have been offered a snapshot, and the source keeps only the later
+                // one.
                 Err(refusal @ Refusal::NoSnapshot { .. }) => {
-                    tracing::info!(volume = %self.volume, %refusal, "what is transferred went at its source: the next one comes");
+                    tracing::info!(volume = %self.volume, %refusal, "the snapshot being transferred is gone from the source; restarting with a newer one");
                     self.group.undo(self.volume, Instant::now() + LOOK).await.or_else(busy)?;
                     Ok(Duration::ZERO)
                 }
@@ -249,8 +250,8 @@ impl Follow {
         }
     }
 
-    /// Of a volume that was promoted: whether the one that it followed was changed too since. Nobody merges the two, so people
-    /// must hear of it.
+    /// Checks whether a promoted volume and its former source have both changed since the promotion. Diverged volumes
+    /// are never merged, so the operator must be told.
     async fn part(&mut self, target: &Target) {
         if self.looked.is_some_and(|looked| looked.elapsed() < PART_EVERY) {
             return;
@@ -261,7 +262,7 @@ impl Follow {
             return;
         }
         let ask = Ask::Changed { volume: target.volume.clone(), since };
-        // Where the other site is lost there is nothing to say.
+        // If the other site is unreachable, there is nothing to report.
         let Ok(Told::Changed(both)) = self.ask(target, &ask).await else { return };
         let source = source(target);
         let why = match both {
@@ -271,28 +272,28 @@ impl Follow {
                 let common = common.ok().flatten().map(called).unwrap_or_default();
                 let (own, theirs) = (self.name().unwrap_or_default(), &target.volume);
                 format!(
-                    "{source} was changed too since this volume was promoted: see `weft snapshot diff \
-                     {own}@{common}` here and `weft snapshot diff {theirs}@{common}` there. The one that gives way keeps what \
-                     only it has in a snapshot: `weft mirror reverse {theirs}` there, or `weft mirror reverse {own} --from \
-                     {source}` here"
+                    "{source} has also changed since this volume was promoted. Compare `weft snapshot diff \
+                     {own}@{common}` here with `weft snapshot diff {theirs}@{common}` there. Then run `weft mirror reverse \
+                     {theirs}` there, or `weft mirror reverse {own} --from {source}` here; the volume that becomes the mirror \
+                     keeps its own changes in a snapshot"
                 )
             }
             false => String::new(),
         };
         if target.trouble.as_ref().map_or("", |known| &known.why) != why {
-            // It is said again at the next look.
+            // If this fails, the next check records it.
             let _ = self.say(None, why).await;
         }
     }
 
-    /// Compares what is shown with what the source has of the same snapshot.
+    /// Compares the published snapshot with the same snapshot on the source.
     async fn verify(&mut self, target: &Target, mut check: Check) -> Result<(), Refusal> {
         let (volume, epoch) = (self.volume, target.base.epoch);
         let Offered { volume: theirs, base, .. } = self.offer(target).await?;
         if base.id != target.base.id {
             return Err(no_common(target));
         }
-        // What is on this site alone is in no statement of the other one.
+        // Count the local inodes and names, because those that exist only here appear in no delta from the source.
         let (mut here, mut place) = (0, Some(Place::default()));
         while let Some(at) = place {
             let page = self.group.read_local(|view| delta::page(view, volume, (Epoch(0), epoch), &at, RECORDS))??;
@@ -324,12 +325,12 @@ impl Follow {
             place = page.next;
         }
         for _ in check.compared..here {
-            check.differs("something that only this site has".into());
+            check.differs("an inode or name that exists only on this site".into());
         }
         step(&self.group, self.volume, MirrorStep::Checked(check)).await.map(drop)
     }
 
-    /// Asks the source whether there is anything new.
+    /// Polls the source, and begins a transfer if it has a new snapshot.
     async fn look(&mut self, target: &Target, now: Timestamp) -> Result<(), Refusal> {
         let offered = self.offer(target).await?;
         let common = offered.base;
@@ -344,7 +345,7 @@ impl Follow {
             return Err(no_common(target));
         }
         if let Some(current) = offered.current(now) {
-            // With that the volume is shown as it is there, if it was not before.
+            // This step also makes the volume match its source, if it did not before.
             let news = target.trouble.is_some() || target.history.is_empty();
             if news || self.said.is_none_or(|said| said.elapsed() >= SAY_EVERY) {
                 self.said = Some(Instant::now());
@@ -373,7 +374,7 @@ impl Follow {
         step(&self.group, self.volume, begin).await.map(drop)
     }
 
-    /// What the volume is called.
+    /// The volume's name.
     fn name(&self) -> Option<String> {
         let map = self.mirrors.map.get();
         map.volumes.iter().find(|volume| volume.id == self.volume).map(|volume| volume.name.clone())
@@ -390,12 +391,12 @@ impl Follow {
         }
     }
 
-    /// Asks whoever leads the source's group.
+    /// Sends a request to the leader of the source's group.
     async fn ask(&mut self, target: &Target, ask: &Ask) -> Result<Told, Refusal> {
         self.ask_at(target, ask, &Pace::new(0)).await
     }
 
-    /// The same, where the answer is to come no faster than so.
+    /// Like `ask`, with a rate limit on the response.
     async fn ask_at(&mut self, target: &Target, ask: &Ask, pace: &Pace) -> Result<Told, Refusal> {
         for _ in 0..HOPS {
             let link = match self.link.take().filter(|link| !link.is_over()) {
@@ -404,13 +405,13 @@ impl Follow {
             };
             match link.ask_at(ask, pace).await {
                 Ok(Told::Elsewhere { node, addr }) => {
-                    // Where it called from here, that node may have called as well.
+                    // If the source connects to this site, its leader may have an inbound connection too.
                     let called = self.mirrors.callers.lock().get(&(target.site, node)).cloned();
                     self.link = called.filter(|link| !link.is_over());
                     self.lead = Some((node, addr));
                 }
                 told => {
-                    // Whoever answers in another's place has taken it.
+                    // A node that answers instead of the known leader has replaced it.
                     if told.is_ok() && self.lead.as_ref().is_some_and(|(node, _)| *node != link.node) {
                         self.lead = None;
                     }
@@ -422,7 +423,7 @@ impl Follow {
         Err(Refusal::Busy { retry_after_ms: 500 })
     }
 
-    /// Gets all that differs, and shows it.
+    /// Transfers all deltas and chunks of a snapshot, then publishes it.
     async fn transfer(&mut self, target: &Target, transfer: &Transfer) -> Result<(), Refusal> {
         let uploader = self.uploader().await?;
         uploader.only(self.stored.values().map(|copy| copy.chunk));
@@ -431,7 +432,7 @@ impl Follow {
         if let Some(rate) = target.terms.bytes_per_s() {
             planner = planner.within(rate.saturating_mul(AHEAD_S));
         }
-        // Over a limited link, the pages of a second.
+        // On a rate-limited link, prefetch one second's worth of pages.
         let most = target.terms.bytes_per_s().map_or(u64::MAX, |rate| rate / BYTES as u64);
         let mut ahead = Ahead::new((transfer.volume, transfer.from, transfer.to.epoch), most);
         let neighbours = self.neighbours(target);
@@ -520,7 +521,7 @@ impl Follow {
                 }
                 Came::Page(Ok(Told::Page(page))) => {
                     let (wanted, saved_bytes) = self.wanted(transfer, &page, &mut sources)?;
-                    tracing::debug!(volume = %self.volume, deltas = page.deltas.len(), chunks = wanted.len(), "a page came");
+                    tracing::debug!(volume = %self.volume, deltas = page.deltas.len(), chunks = wanted.len(), "received a page");
                     planner.page(page.next.clone(), wanted);
                     pages.push_back(Here { page, saved_bytes });
                     None
@@ -529,7 +530,7 @@ impl Follow {
                     planner.no_page();
                     ahead.clear();
                     self.lead = Some((node, addr));
-                    Some(Refusal::Unknown { why: "another node has the records of that volume".into() })
+                    Some(Refusal::Unknown { why: "redirected to another node that holds the volume's records".into() })
                 }
                 Came::Page(Ok(_)) => return Err(unexpected()),
                 Came::Page(Err(refusal)) => {
@@ -557,13 +558,13 @@ impl Follow {
                 Came::Laid(laid) => {
                     laid?;
                     for origin in pages.pop_front().into_iter().flat_map(|here| origins_of(&here.page)) {
-                        // What a later page names as well is found by its name from now on.
+                        // From now on, later pages find this chunk through the committed records.
                         if let Some(copy) = self.stored.remove(&origin) {
                             uploader.settle(copy.chunk);
                             self.copied.remove(&copy.chunk);
                         }
                     }
-                    tracing::debug!(volume = %self.volume, left = pages.len(), "a page is in the records");
+                    tracing::debug!(volume = %self.volume, left = pages.len(), "applied a page");
                     planner.laid();
                     None
                 }
@@ -572,7 +573,7 @@ impl Follow {
             if !matches!(refusal, Refusal::Unknown { .. }) && link.as_ref().is_some_and(|link| !link.is_over()) {
                 return Err(refusal);
             }
-            // All that is asked over it fails now, and is asked again over the next one.
+            // All requests on this link fail now, and are retried on the next one.
             if let Some(link) = link.take() {
                 link.close();
                 planner.lost();
@@ -602,15 +603,15 @@ impl Follow {
         Ok(made)
     }
 
-    /// Spaces of other volumes that follow the same site: what was cloned there, or is mirrored twice, has the same chunks.
-    /// Volumes of other tenants have no part in it, or their bytes could be had by the numbers of their chunks.
+    /// The spaces of other volumes that mirror the same site. They have the same chunks if a volume was cloned there or
+    /// is mirrored twice. Other tenants' volumes are excluded, or their data could be obtained by chunk id.
     fn neighbours(&self, target: &Target) -> Vec<(Arc<Group>, SpaceId)> {
         let map = self.mirrors.map.get();
         let Some(own) = map.volumes.iter().find(|volume| volume.id == self.volume) else { return Vec::new() };
         let is_near = |book: Book| book.target.is_some_and(|other| other.follows() && other.site == target.site);
         let mut found: BTreeMap<SpaceId, Arc<Group>> = BTreeMap::new();
         for volume in map.volumes.iter().filter(|volume| volume.space != own.space && volume.tenant == own.tenant) {
-            // A group that has no replica here is not asked: what it has is sent.
+            // Skip groups without a local replica; their chunks are transferred instead.
             let Some(group) = self.mirrors.groups.group(volume.group) else { continue };
             if found.len() < NEIGHBOURS && group.read_local(|view| mirror::book(view, volume.id)).is_ok_and(is_near) {
                 found.insert(volume.space, group);
@@ -619,7 +620,7 @@ impl Follow {
         found.into_iter().map(|(space, group)| (group, space)).collect()
     }
 
-    /// The chunk that this site has of an origin, named or not.
+    /// The local copy of an origin chunk, whether or not it is referenced yet.
     fn here(&self, space: SpaceId, origin: ChunkId) -> Result<Option<Copy>, Refusal> {
         match self.group.read_local(|view| copies::find(view, space, origin))? {
             Some(copy) => Ok(Some(copy)),
@@ -627,7 +628,7 @@ impl Follow {
         }
     }
 
-    /// Chunks of a page that are not here, and the bytes of those that are.
+    /// The chunks of a page that must be fetched, and the total bytes of those that are already here.
     fn wanted(
         &self,
         transfer: &Transfer,
@@ -651,7 +652,11 @@ impl Follow {
                 Some(copy) if copy.len == len => {
                     saved += if self.stored.contains_key(&origin) { 0 } else { u64::from(len) }
                 }
-                Some(_) => return Err(Refusal::Invalid { why: format!("chunk {origin} has another length there") }),
+                Some(_) => {
+                    return Err(Refusal::Invalid {
+                        why: format!("chunk {origin} has a different length on the source"),
+                    });
+                }
                 None => {
                     sources.insert(origin, There { volume: transfer.volume, chunk, pg, len });
                     wanted.push(Want { chunk: origin, len });
@@ -661,7 +666,7 @@ impl Follow {
         Ok((wanted, saved))
     }
 
-    /// A page in entries, with everything called as it is called here.
+    /// Splits a page into log entries, and translates the source's ids to local ones.
     fn prepare(&self, transfer: &Transfer, here: &Here, uploader: &Uploader) -> Result<Vec<Laid>, Refusal> {
         let origins: BTreeMap<ChunkId, ChunkId> = here.page.origins.iter().copied().collect();
         let entry = || Laid {
@@ -679,7 +684,7 @@ impl Follow {
             let mut delta = delta.clone();
             let mut copies = BTreeMap::new();
             match &mut delta {
-                // It leads to a volume of the other site.
+                // The junction leads to a volume of the other site.
                 Delta::Name { is: Some(Dirent::Junction(slot)), .. } => *slot = NOWHERE,
                 Delta::Stretch { extents, .. } => {
                     for extent in extents {
@@ -687,7 +692,8 @@ impl Follow {
                         match &mut extent.body {
                             ExtentBody::Chunk { chunk, pg, .. } => {
                                 let origin = origins.get(chunk).copied().unwrap_or(*chunk);
-                                let went = || Refusal::Unknown { why: "a chunk that was here went meanwhile".into() };
+                                let went =
+                                    || Refusal::Unknown { why: "a local chunk was deleted during the transfer".into() };
                                 let copy = self.here(uploader.space, origin)?.ok_or_else(went)?;
                                 if self.stored.contains_key(&origin) {
                                     copies.insert(copy.chunk, origin);
@@ -730,7 +736,7 @@ impl Follow {
         Ok(entries)
     }
 
-    /// Everything is in the records: looks whether it fits together, and shows it.
+    /// Checks the consistency of the applied records, then publishes the snapshot.
     async fn publish(&mut self, target: &Target, transfer: &Transfer) -> Result<(), Refusal> {
         let (seed, mut sum, mut next) = (self.mirrors.dice.roll(), 0u64, Some(Bytes::new()));
         while let Some(after) = next {
@@ -739,61 +745,62 @@ impl Follow {
             tokio::task::yield_now().await;
         }
         if sum != 0 {
-            let why = format!("{} was told in parts that do not fit: `weft fsck` there tells more", source(target));
+            let why =
+                format!("the deltas received from {} are inconsistent; run `weft fsck` on the source", source(target));
             return Err(Refusal::Invalid { why });
         }
         let Point { id, .. } = transfer.to;
         let name = transfer.name.clone().ok_or_else(gone)?;
         step(&self.group, self.volume, MirrorStep::Publish { id, name }).await?;
-        tracing::debug!(volume = %self.volume, "a transfer is shown");
-        // What is not named by now never will be.
+        tracing::debug!(volume = %self.volume, "published a transfer");
+        // Chunks that are still unreferenced will stay so.
         self.stored.clear();
         self.copied.clear();
         self.partial.clear();
-        // What is not released now is with the next offer.
+        // If the release fails, the next offer does it.
         self.release(target, id).await;
         Ok(())
     }
 
-    /// Tells the source which snapshot is here; 0: none is needed any more.
+    /// Tells the source which snapshot to keep for this mirror; 0 releases all.
     async fn release(&mut self, target: &Target, keep: u64) {
         let release = Ask::Release { volume: target.volume.clone(), token: target.token, keep };
         if let Err(refusal) = self.ask(target, &release).await {
-            tracing::debug!(volume = %self.volume, %refusal, "release a snapshot");
+            tracing::debug!(volume = %self.volume, %refusal, "cannot release a snapshot on the source");
         }
     }
 }
 
-/// A page that came.
+/// A received page.
 struct Here {
     page: Page,
-    /// Bytes of chunks that it names and that were here.
+    /// Bytes of the page's chunks that were already here.
     saved_bytes: u64,
 }
 
-/// Something that was under way.
+/// The result of a concurrent part of a transfer.
 enum Came {
     Link(Result<Link, Refusal>),
     Page(Result<Told, Refusal>),
     Chunk(ChunkId, Result<Copy, Missed>),
-    /// A chunk, from another space of this site.
+    /// A chunk copied from another local space.
     Copied(ChunkId, Copy),
     Laid(Result<(), Refusal>),
 }
 
-/// A junction that leads nowhere: no slot has this number.
+/// Target of a dangling junction: no slot has this number.
 const NOWHERE: SlotRef = SlotRef { space: SpaceId(0), slot: SlotId(0) };
 
 fn gone() -> Refusal {
-    Refusal::Unknown { why: "the transfer lost its way, and begins again where it was".into() }
+    Refusal::Unknown { why: "the transfer's state is inconsistent; resuming from its last cursor".into() }
 }
 
-/// There is more to be taken back than one turn does.
+/// Treats `Busy` as success: the rollback needs more than one turn.
 fn busy(refusal: Refusal) -> Result<(), Refusal> {
     if matches!(refusal, Refusal::Busy { .. }) { Ok(()) } else { Err(refusal) }
 }
 
-/// The chunk that another space of this site has of an origin.
+/// Finds a copy of an origin chunk in another local space.
 fn find_near(neighbours: &[(Arc<Group>, SpaceId)], origin: ChunkId, len: u32) -> Option<ChunkKey> {
     neighbours.iter().find_map(|(group, space)| {
         let copy = group.read_local(|view| copies::find(view, *space, origin)).ok()??;
@@ -801,7 +808,7 @@ fn find_near(neighbours: &[(Arc<Group>, SpaceId)], origin: ChunkId, len: u32) ->
     })
 }
 
-/// The chunks of a page, as both sites know them.
+/// The origin ids of a page's chunks.
 fn origins_of(page: &Page) -> BTreeSet<ChunkId> {
     let origins: BTreeMap<ChunkId, ChunkId> = page.origins.iter().copied().collect();
     chunks(&page.deltas).into_iter().map(|chunk| origins.get(&chunk).copied().unwrap_or(chunk)).collect()
@@ -815,15 +822,16 @@ async fn lay(group: &Group, volume: VolumeId, entries: Vec<Laid>) -> Result<(), 
     Ok(())
 }
 
-/// A connection to a node of the site that a mirror follows: to the one that leads, if it is known and can be reached.
+/// Connects to a node of the source site, preferring the leader if it is known and reachable.
 async fn reach(mirrors: &Arc<Mirrors>, target: &Target, lead: Option<&(NodeId, String)>) -> Result<Link, Refusal> {
     let name = &target.site_name;
     let strange =
-        || Refusal::NotTrusted { why: format!("site {name} is trusted here no more: `weft site trust import`") };
+        || Refusal::NotTrusted { why: format!("site {name} is no longer trusted; run `weft site trust import`") };
     let peer = mirrors.peer(target.site).ok_or_else(strange)?;
-    // It may be known by another address here than there.
+    // Compare node ids, because the node may have a different address here than in its own site.
     let leads = |link: &Link| lead.is_none_or(|(node, _)| link.node == *node);
-    let mut last = Refusal::Unknown { why: format!("site {name} has not called, and is not to be dialled") };
+    let mut last =
+        Refusal::Unknown { why: format!("waiting for site {name} to connect; this mirror does not connect outbound") };
     let mut other = None;
     if !target.terms.waits {
         let first = lead.map(|(_, addr)| addr.as_str());

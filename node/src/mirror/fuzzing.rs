@@ -1,13 +1,14 @@
-//! Doors for tests that feed bytes to what unpacks them. Not part of the interface; see `weft_core::fuzzing`.
+//! Entry points for fuzzing decompression. Not public API; see `weft_core::fuzzing`.
 
 use bytes::{Bytes, BytesMut};
 
 use super::pack::{self, Unpacker};
 
-/// Bytes that are packed together.
+/// Bytes compressed as one block.
 pub const PIECE: usize = pack::PIECE;
 
-/// What comes of pieces where `len` bytes are expected, and whether they fit. `cut` bytes come first, then the others.
+/// Decompresses `pieces`, fed in two parts split at `cut`, expecting `len` bytes. Returns the output and whether the
+/// input was valid.
 pub fn unpack(pieces: &[u8], cut: usize, len: usize) -> (Bytes, bool) {
     let (mut got, mut unpacker) = (BytesMut::new(), Unpacker::default());
     let (first, rest) = pieces.split_at(cut);
@@ -15,7 +16,7 @@ pub fn unpack(pieces: &[u8], cut: usize, len: usize) -> (Bytes, bool) {
     (got.freeze(), fits)
 }
 
-/// Pieces of which `data` comes.
+/// Compresses `data` into blocks.
 pub fn pack(data: &[u8]) -> Bytes {
     pack::pieces(Bytes::copy_from_slice(data))
 }

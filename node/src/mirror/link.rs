@@ -1,4 +1,5 @@
-//! One connection to a node of another site. Either side may ask over it, whoever dialled; each question has a stream.
+//! A connection to a node of another site. Either side may send requests, regardless of which one connected. Each
+//! request has its own stream.
 
 use std::time::Duration;
 
@@ -16,24 +17,25 @@ use weft_core::refusal::Refusal;
 use super::pack::{Unpacker, unpack};
 use crate::chunk::Pace;
 
-/// Why a connection is closed: it is over, or the other side is not believed.
+/// Close codes: normal close, and untrusted peer.
 const OVER: u32 = 0;
 const DISTRUST: u32 = 1;
-/// In a handshake: the two have no protocol in common (RFC 7301).
+/// The TLS alert `no_application_protocol` (RFC 7301).
 const NO_PROTOCOL: u8 = 120;
-/// How long nothing may come of an answer.
+/// How long a response may stall.
 const ANSWER: Duration = Duration::from_secs(120);
-/// The same of a chunk: while nothing else comes either, and while others come that were asked for before.
+/// How long a chunk response may stall: while the whole connection is silent, and while earlier requests are being
+/// served.
 const SILENCE: Duration = Duration::from_secs(40);
 const TURN: Duration = Duration::from_secs(600);
-/// A way there and back on which chunks are sent as they are: within one building.
+/// Below this round-trip time, as on a LAN, chunks are sent uncompressed unless the link is rate-limited.
 const NEAR: Duration = Duration::from_millis(1);
-/// Bytes of a chunk taken from a stream at a time.
+/// Bytes read from a stream at a time.
 const PIECE: usize = 64 << 10;
-/// Bytes of what is said before a chunk's own.
+/// Maximum size of the header that precedes a chunk's data.
 const MAX_HEAD: usize = 64 << 10;
 
-/// A connection to a node that is believed.
+/// A connection to a verified node.
 #[derive(Clone, Debug)]
 pub(crate) struct Link {
     pub(super) conn: Connection,
@@ -41,32 +43,32 @@ pub(crate) struct Link {
     pub(super) node: NodeId,
 }
 
-/// A chunk as the other site has it.
+/// A chunk as the other site identifies it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct There {
-    /// A volume there that names it.
+    /// A volume of that site that references the chunk.
     pub(super) volume: VolumeId,
     pub(super) chunk: ChunkId,
     pub(super) pg: PgId,
     pub(super) len: u32,
 }
 
-/// Ends a connection to somebody who is not believed, and says why.
+/// Closes the connection to an untrusted peer, with the reason.
 pub(super) fn distrust(conn: &Connection, why: &str) {
     conn.close(VarInt::from_u32(DISTRUST), why.as_bytes());
 }
 
-/// What a broken connection means. Where the other side said why, that is passed on.
+/// Converts a connection error, including the peer's reason if it gave one.
 pub(super) fn broken(error: &ConnectionError) -> Refusal {
     match error {
         ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(DISTRUST) => {
             Refusal::NotTrusted { why: format!("the other site says: {}", String::from_utf8_lossy(&close.reason)) }
         }
         ConnectionError::ConnectionClosed(close) if close.error_code == TransportErrorCode::crypto(NO_PROTOCOL) => {
-            let why = "the other site speaks another version of this: bring both to the same version of weft";
+            let why = "the other site uses an incompatible protocol version; run the same version of weft on both";
             Refusal::Invalid { why: why.into() }
         }
-        error => Refusal::Unknown { why: format!("the link to the other site: {error}") },
+        error => Refusal::Unknown { why: format!("the connection to the other site failed: {error}") },
     }
 }
 
@@ -77,30 +79,30 @@ impl Link {
         handshake.and_then(|data| data.protocol).map_or(FeatureLevel::BASE, |name| alpn_level(&name))
     }
 
-    /// Whether it is over.
+    /// Whether the connection is closed.
     pub(super) fn is_over(&self) -> bool {
         self.conn.close_reason().is_some()
     }
 
-    /// Ends it: everything asked over it fails at once.
+    /// Closes the connection. All pending requests fail immediately.
     pub(super) fn close(&self) {
         self.conn.close(VarInt::from_u32(OVER), b"over");
     }
 
-    /// What went wrong on a stream, which is the connection's fault nearly always.
+    /// Converts a stream error, which is almost always caused by the connection.
     fn lost(&self, error: impl std::fmt::Display) -> Refusal {
         match self.conn.close_reason() {
             Some(reason) => broken(&reason),
-            None => Refusal::Unknown { why: format!("the link to the other site: {error}") },
+            None => Refusal::Unknown { why: format!("the connection to the other site failed: {error}") },
         }
     }
 
-    /// Asks, and returns the answer; a refusal is an error.
+    /// Sends a request and returns the response. An error response becomes `Err`.
     pub(super) async fn ask(&self, ask: &Ask) -> Result<Told, Refusal> {
         self.ask_at(ask, &Pace::new(0)).await
     }
 
-    /// The same, where the answer is to come no faster than so.
+    /// Like `ask`, with a rate limit on the response.
     pub(super) async fn ask_at(&self, ask: &Ask, pace: &Pace) -> Result<Told, Refusal> {
         let mut receive = match tokio::time::timeout(ANSWER, self.put(ask)).await {
             Ok(put) => put?,
@@ -116,7 +118,7 @@ impl Link {
         told(&bytes)
     }
 
-    /// Puts a question on a stream of its own, from which the answer can be read.
+    /// Sends a request on a new stream, and returns the response side.
     async fn put(&self, ask: &Ask) -> Result<RecvStream, Refusal> {
         let (mut send, receive) = self.conn.open_bi().await.map_err(|error| broken(&error))?;
         send.write_all(&encode_ask(ask)).await.map_err(|error| self.lost(error))?;
@@ -124,7 +126,8 @@ impl Link {
         Ok(receive)
     }
 
-    /// The next bytes of an answer; `None`: that was all. They may take `within`, and `longest` while other answers come.
+    /// Reads the next bytes of a response, or `None` at its end. Times out after `within` if the connection is silent,
+    /// and after `longest` if other streams make progress.
     async fn next(
         &self,
         receive: &mut RecvStream,
@@ -147,8 +150,8 @@ impl Link {
         Ok(Some(piece.bytes))
     }
 
-    /// Gets what is missing of a chunk behind `got`, which ends with a block. What came of it before something went wrong
-    /// stays there, as far as it is whole.
+    /// Appends the rest of a chunk to `got`, which must end on a block boundary. After an error, `got` keeps the
+    /// verified whole blocks, so that the fetch can resume.
     pub(super) async fn chunk(&self, there: There, got: &mut BytesMut, pace: &Pace) -> Result<(), Refusal> {
         let from = got.len();
         got.reserve((there.len.min(MAX_CHUNK) as usize).saturating_sub(from));
@@ -168,13 +171,13 @@ impl Link {
 
     async fn stream(&self, there: There, got: &mut BytesMut, pace: &Pace, sums: &mut Vec<u32>) -> Result<(), Refusal> {
         let There { volume, chunk, pg, len } = there;
-        // Where bytes cost next to nothing, packing them costs more.
+        // On a fast local link, compression costs more than it saves.
         let packs = pace.is_limited() || self.conn.min_rtt() >= NEAR;
         let mut receive = self.put(&Ask::Chunk { volume, chunk, pg, len, from: got.len() as u32, packs }).await?;
         let (mut head, mut known, mut unpacker) = (BytesMut::new(), false, None);
         while got.len() < len as usize {
             let Some(mut piece) = self.next(&mut receive, pace, (SILENCE, TURN)).await? else {
-                return Err(Refusal::BadSum { what: format!("chunk {chunk} from the other site: it ends early") });
+                return Err(Refusal::BadSum { what: format!("chunk {chunk} from the other site: truncated") });
             };
             if !known {
                 head.extend_from_slice(&piece);
@@ -198,7 +201,9 @@ impl Link {
                 continue;
             }
             if got.len() + piece.len() > len as usize {
-                return Err(Refusal::BadSum { what: format!("chunk {chunk} from the other site: it is too long") });
+                return Err(Refusal::BadSum {
+                    what: format!("chunk {chunk} from the other site: longer than expected"),
+                });
             }
             got.extend_from_slice(&piece);
         }
@@ -207,16 +212,17 @@ impl Link {
 }
 
 fn silent() -> Refusal {
-    Refusal::Unknown { why: "nothing more comes of what the other site was asked for".into() }
+    Refusal::Unknown { why: "timed out waiting for a response from the other site".into() }
 }
 
 fn too_large(size: usize, limit: usize) -> Refusal {
-    Refusal::TooLarge { what: "an answer".into(), size: size as u64, limit: limit as u64 }
+    Refusal::TooLarge { what: "a response".into(), size: size as u64, limit: limit as u64 }
 }
 
 fn told(bytes: &[u8]) -> Result<Told, Refusal> {
     let parse = |bytes: &[u8]| {
-        decode_told(bytes).map_err(|error| Refusal::Invalid { why: format!("the other site's answer: {error}") })
+        decode_told(bytes)
+            .map_err(|error| Refusal::Invalid { why: format!("invalid response from the other site: {error}") })
     };
     let told = match parse(bytes)? {
         Told::Packed { len, pieces } => parse(&unpack(&pieces, len)?)?,
@@ -224,7 +230,7 @@ fn told(bytes: &[u8]) -> Result<Told, Refusal> {
     };
     match told {
         Told::Refused(refusal) => Err(refusal),
-        // Once is enough.
+        // Nested compression is not allowed.
         Told::Packed { .. } => Err(unexpected()),
         Told::Page(ref page) => page.deltas.iter().try_for_each(Delta::check).and(Ok(told)),
         Told::Later { ref page, .. } => page.deltas.iter().try_for_each(Delta::check).and(Ok(told)),
@@ -232,9 +238,9 @@ fn told(bytes: &[u8]) -> Result<Told, Refusal> {
     }
 }
 
-/// An answer to another question.
+/// The error for a response of the wrong type.
 pub(super) fn unexpected() -> Refusal {
-    Refusal::Invalid { why: "the other site answered something else".into() }
+    Refusal::Invalid { why: "unexpected response from the other site".into() }
 }
 
 #[cfg(test)]
@@ -252,7 +258,7 @@ mod tests {
         let (good, bad) = (page(Ino(7)), page(Ino::ROOT));
         assert_eq!(told(&encode_told(&good)), Ok(good));
         assert!(matches!(told(&encode_told(&bad)), Err(Refusal::Invalid { .. })));
-        let Told::Page(page) = bad else { unreachable!("it was made as one") };
+        let Told::Page(page) = bad else { unreachable!("it was built as a page") };
         let later = Told::Later { at: Default::default(), page: page.into() };
         assert!(matches!(told(&encode_told(&later)), Err(Refusal::Invalid { .. })));
     }
@@ -263,7 +269,7 @@ mod tests {
         let page = Told::Page(Page { deltas, ..Page::default() });
         let packed = |told: &Told| {
             let bytes = encode_told(told);
-            Told::Packed { len: bytes.len() as u32, pieces: pack(bytes).expect("it pays") }
+            Told::Packed { len: bytes.len() as u32, pieces: pack(bytes).expect("compressible") }
         };
         let once = packed(&page);
         assert_eq!(told(&encode_told(&once)), Ok(page));

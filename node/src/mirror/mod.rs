@@ -1,12 +1,16 @@
-//! Mirrors at work: links to other sites, answers to their questions, and the volumes of this site that follow others.
+//! The mirror driver: connects to other sites, serves their requests, and replicates this cluster's mirrors from their
+//! sources.
 //!
-//! What a mirror does next is decided in `weft_core::mirror`; here it is done. `quic` carries datagrams of the seam, `link` is a
-//! connection, `face` what this node shows and whom it believes, `serve` answers, `follow` gets what is new for one volume,
-//! `ahead` has several pages on their way at a time, `window` as many bytes as the link takes,
-//! `chunks` moves bytes between another site and the chunk servers of this one, `pack` makes them fewer on their way.
+//! `weft_core::mirror` decides what a mirror does next; this module does the I/O.
 //!
-//! Everything that must outlive a node is in the records of the volume's group: whoever leads it goes on from there. A site that
-//! trusts no other has no socket for any of this.
+//! - `quic`: QUIC over the injected datagram socket. `congestion`: its congestion controller.
+//! - `link`: one connection. `endpoint`: this node's TLS identity, and peer verification.
+//! - `serve`: the source side. `replicate`: the destination side, for one volume.
+//! - `prefetch`: keeps several delta pages in flight.
+//! - `chunks`: moves chunks between another site and the local chunk servers. `compress`: compresses them in transit.
+//!
+//! All state that must outlive a node is in the records of the volume's group, so any new leader can resume. A cluster
+//! that trusts no other site opens no socket.
 
 mod ahead;
 mod chunks;
@@ -45,12 +49,12 @@ use crate::site::peers::Peers;
 use crate::site::service::SiteService;
 use crate::trust::Audit;
 
-/// How often a node looks for mirrors that it should look after.
+/// How often a node checks for mirrors that it should drive.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Before a site that is called is dialled again.
+/// Delay before reconnecting an outbound connection.
 const CALL_AGAIN: Duration = Duration::from_secs(5);
 
-/// What mirrors work with.
+/// State shared by all mirrors of a node.
 pub(crate) struct Mirrors {
     pub(crate) groups: Arc<Groups>,
     pub(crate) map: MapCell,
@@ -63,15 +67,15 @@ pub(crate) struct Mirrors {
     pub(crate) dice: Arc<dyn Dice>,
     pub(crate) datagrams: Arc<dyn Datagrams>,
     pub(crate) metrics: Metrics,
-    /// Where this node listens; datagrams have ports of their own, so the number is free.
+    /// The node's listen address. Mirrors use the same port number over UDP.
     pub(crate) bound: String,
-    /// What is shown to other sites, once it is known.
+    /// The QUIC endpoint and its certificate, once opened.
     pub(crate) face: Mutex<Option<Arc<Face>>>,
-    /// Connections that nodes of other sites have opened, and over which they answer.
+    /// Inbound connections from nodes of other sites that serve requests over them.
     pub(crate) callers: Mutex<BTreeMap<(SiteId, NodeId), Link>>,
 }
 
-/// Something that ends when it is forgotten.
+/// A task that is aborted on drop.
 struct Task(JoinHandle<()>);
 
 impl Drop for Task {
@@ -80,7 +84,7 @@ impl Drop for Task {
     }
 }
 
-/// Looks after mirrors until the node stops.
+/// Drives mirrors until the node stops.
 pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) {
     let work = async {
         let mut running: BTreeMap<VolumeId, Task> = BTreeMap::new();
@@ -98,12 +102,12 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
                 Ok(Some(face)) => doors.push(Task(tokio::spawn(serve::accept(mirrors.clone(), face)))),
                 Ok(None) => {}
                 Err(why) => {
-                    tracing::warn!(%why, "open the door for other sites");
+                    tracing::warn!(%why, "cannot listen for other sites");
                     continue;
                 }
             }
             let wanted = followed(&mirrors.groups);
-            // Whoever has nothing to follow any more says so to its source, and ends.
+            // The task of a deleted mirror notifies its source and then ends by itself.
             running.retain(|_, task| !task.0.is_finished());
             for (volume, group, _) in wanted {
                 running
@@ -131,7 +135,7 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
     mirrors.shut();
 }
 
-/// Waits until it is time to look again, or people have asked something of a mirror.
+/// Waits for the next periodic check, or for an operator command to a mirror.
 async fn rest(groups: &Groups) {
     let mut orders: FuturesUnordered<_> = groups.all().iter().map(|group| group.mirror_ordered()).collect();
     tokio::select! {
@@ -141,25 +145,25 @@ async fn rest(groups: &Groups) {
     }
 }
 
-/// Keeps a connection to a site that can't reach this one.
+/// Maintains an outbound connection to a site that cannot reach this one.
 async fn call(mirrors: Arc<Mirrors>, site: SiteId, addr: String) {
     loop {
         match mirrors.dial(site, &addr, None, true).await {
             Ok(link) => {
                 serve::serve(mirrors.clone(), link).await;
-                tracing::debug!(%site, addr, "a call has ended");
+                tracing::debug!(%site, addr, "outbound connection closed");
             }
-            Err(why) => tracing::debug!(%site, addr, %why, "call a site"),
+            Err(why) => tracing::debug!(%site, addr, %why, "cannot connect to site"),
         }
         tokio::time::sleep(CALL_AGAIN).await;
     }
 }
 
-/// Volumes that follow others or did, in groups that this node leads.
+/// The mirrors and promoted former mirrors in the groups that this node leads.
 fn followed(groups: &Groups) -> Vec<(VolumeId, Arc<Group>, Target)> {
     let mut found = Vec::new();
     for group in groups.all().into_iter().filter(|group| group.leading()) {
-        // What can't be read is told where it matters more.
+        // Read errors are reported elsewhere.
         for (volume, book) in group.read_local(mirror::books).unwrap_or_default() {
             found.extend(book.target.map(|target| (volume, group.clone(), target)));
         }
@@ -167,7 +171,7 @@ fn followed(groups: &Groups) -> Vec<(VolumeId, Arc<Group>, Target)> {
     found
 }
 
-/// How far the mirrors are that this node looks after.
+/// Progress metrics of the mirrors that this node drives.
 pub(crate) fn levels(groups: &Groups, map: &SiteMap, now: Timestamp) -> Vec<MirrorLevels> {
     let level = |(id, _, target): (VolumeId, Arc<Group>, Target)| {
         let volume = map.volumes.iter().find(|volume| volume.id == id)?.name.clone();
@@ -180,7 +184,7 @@ pub(crate) fn levels(groups: &Groups, map: &SiteMap, now: Timestamp) -> Vec<Mirr
 }
 
 impl Mirrors {
-    /// Ends all links, and listens no more.
+    /// Closes all connections and stops listening.
     fn shut(&self) {
         let face = self.face.lock().take();
         if let Some(face) = face {
@@ -193,13 +197,13 @@ impl Mirrors {
     }
 }
 
-/// Runs things beside each other, and ends them together.
+/// A set of concurrent tasks, all aborted on drop.
 #[derive(Default)]
 struct Beside(JoinSet<()>);
 
 impl Beside {
     fn spawn(&mut self, work: impl Future<Output = ()> + Send + 'static) {
-        // Those that have ended are forgotten.
+        // Reap finished tasks.
         while self.0.try_join_next().is_some() {}
         self.0.spawn(work);
     }

@@ -1,31 +1,31 @@
-//! Bytes on their way between sites, packed with zstd where that spares some.
+//! zstd compression of data sent between sites, used only where it saves space.
 //!
-//! Each piece is packed by itself. So what came before a link broke is of use, and whoever unpacks a piece knows
-//! beforehand how much comes of it: besides what it is to have in the end it holds a piece or two, whatever the other
-//! site says.
+//! Each block is compressed independently. Blocks received before a link breaks therefore remain usable, and the
+//! receiver knows each block's decompressed size in advance. Whatever the peer sends, the receiver buffers at most two
+//! blocks beyond the expected output.
 
 use bytes::{Buf, Bytes, BytesMut};
 use weft_core::mirror::frame::MAX_TOLD;
 use weft_core::refusal::Refusal;
 
-/// Bytes that are packed together.
+/// Bytes compressed as one block.
 pub(super) const PIECE: usize = 128 << 10;
-/// Bytes at the beginning that are packed to find out whether it pays for all.
+/// Length of the prefix that is compressed to estimate whether the whole is compressible.
 const TRIAL: usize = 32 << 10;
-/// The quickest of zstd's usual levels: it keeps up with a link of some gigabits.
+/// The fastest of zstd's standard levels. It keeps up with a link of several gigabits per second.
 const LEVEL: i32 = 1;
-/// It pays if one byte in so many is spared.
+/// Compression is worthwhile if it saves one byte in this many.
 const ONE_IN: usize = 8;
-/// Set in the length of a piece that is packed: some may not be worth it among others that are.
+/// Flag in a block's length that marks it as compressed. Incompressible blocks are sent raw.
 const PACKED: u32 = 1 << 31;
 
-/// Whether packing pays, as far as the beginning tells.
+/// Whether compression is worthwhile, judged from a prefix.
 pub(super) fn pays(data: &[u8]) -> bool {
     let trial = &data[..data.len().min(TRIAL)];
     squeeze(trial).is_some_and(|packed| packed.len() <= trial.len() - trial.len() / ONE_IN)
 }
 
-/// A piece as it goes over a link: what it is, and its bytes.
+/// Encodes a block as its header and its payload.
 pub(super) fn piece(data: Bytes) -> [Bytes; 2] {
     let (mark, data) = match squeeze(&data) {
         Some(packed) => (PACKED, packed),
@@ -35,13 +35,14 @@ pub(super) fn piece(data: Bytes) -> [Bytes; 2] {
     [Bytes::copy_from_slice(&head.to_be_bytes()), data]
 }
 
-/// All pieces of a page, if they are any shorter: between small files that can't be packed lie attributes that can.
+/// Compresses a page, if that makes it shorter. A prefix is no guide here, because incompressible small files alternate
+/// with compressible attributes.
 pub(super) fn pack(data: Bytes) -> Option<Bytes> {
     let len = data.len();
     Some(pieces(data)).filter(|pieces| pieces.len() < len)
 }
 
-/// All pieces of something, one behind the other.
+/// Encodes `data` as a sequence of blocks.
 pub(super) fn pieces(mut data: Bytes) -> Bytes {
     let mut out = BytesMut::new();
     while !data.is_empty() {
@@ -51,11 +52,11 @@ pub(super) fn pieces(mut data: Bytes) -> Bytes {
     out.freeze()
 }
 
-/// What [`pack`] was given, of which there were `len` bytes.
+/// Reverses [`pack`]. `len` is the original length.
 pub(super) fn unpack(pieces: &[u8], len: u32) -> Result<Bytes, Refusal> {
     let len = len as usize;
     if len > MAX_TOLD {
-        return Err(Refusal::TooLarge { what: "an answer".into(), size: len as u64, limit: MAX_TOLD as u64 });
+        return Err(Refusal::TooLarge { what: "a response".into(), size: len as u64, limit: MAX_TOLD as u64 });
     }
     let (mut got, mut unpacker) = (BytesMut::new(), Unpacker::default());
     unpacker.take(pieces, &mut got, len)?;
@@ -68,19 +69,18 @@ fn squeeze(data: &[u8]) -> Option<Bytes> {
 }
 
 fn garbled() -> Refusal {
-    Refusal::Invalid { why: "what the other site has packed can't be unpacked".into() }
+    Refusal::Invalid { why: "cannot decompress data from the other site".into() }
 }
 
-/// Puts pieces together again that come in parts of any size.
+/// Streaming decoder for blocks that arrive in fragments of any size.
 #[derive(Default)]
 pub(super) struct Unpacker(BytesMut);
 
 impl Unpacker {
-    /// Takes what came. What is whole by now goes behind `got`, which is to have `len` bytes in the end and never has
-    /// more.
+    /// Consumes input and appends the completed blocks to `got`, which never grows beyond its expected length `len`.
     pub(super) fn take(&mut self, mut came: &[u8], got: &mut BytesMut, len: usize) -> Result<(), Refusal> {
         loop {
-            // Never more than one piece waits, however much comes at a time.
+            // Feed at most one block's worth at a time, which bounds the buffer.
             let some = came.len().min(PIECE);
             self.0.extend_from_slice(&came[..some]);
             came = &came[some..];
@@ -91,12 +91,12 @@ impl Unpacker {
         }
     }
 
-    /// Unpacks the first piece, if all of it is there.
+    /// Decodes the first buffered block. Returns false if it is incomplete.
     fn next(&mut self, got: &mut BytesMut, len: usize) -> Result<bool, Refusal> {
         let Some(head) = self.0.first_chunk::<4>().map(|head| u32::from_be_bytes(*head)) else { return Ok(false) };
         let (size, whole) = ((head & !PACKED) as usize, PIECE.min(len.saturating_sub(got.len())));
         let is_packed = head & PACKED != 0;
-        // Nobody sends what is longer packed, or more than was asked for.
+        // A compressed block must be shorter than its output, and a raw block exactly as long.
         if size == 0 || size > whole || is_packed == (size == whole) {
             return Err(garbled());
         }
@@ -125,7 +125,7 @@ impl Unpacker {
 mod tests {
     use super::*;
 
-    /// Text of few words, and then noise, which can't be packed.
+    /// Repetitive text followed by incompressible noise.
     fn mixed(words: usize, noise: usize) -> Bytes {
         let mut state = 1u64;
         let dice = std::iter::repeat_with(move || {
@@ -138,13 +138,13 @@ mod tests {
     #[test]
     fn only_what_it_spares_something_for_is_packed() {
         let text = mixed(1 << 20, 0);
-        let packed = pack(text.clone()).expect("it pays");
+        let packed = pack(text.clone()).expect("compressible");
         assert!(packed.len() < text.len() / 20, "{} bytes", packed.len());
         assert_eq!(unpack(&packed, text.len() as u32), Ok(text));
         assert!(pack(mixed(0, 1 << 20)).is_none() && pack(Bytes::new()).is_none());
-        // The beginning promised more than came of it: the rest goes as it is.
+        // Only the first block is compressible; the others are sent raw.
         let both = mixed(PIECE, 3 * PIECE);
-        let packed = pack(both.clone()).expect("it seems to pay");
+        let packed = pack(both.clone()).expect("partly compressible");
         assert!((3 * PIECE..3 * PIECE + PIECE / 20).contains(&packed.len()), "{} bytes", packed.len());
         assert_eq!(unpack(&packed, both.len() as u32), Ok(both));
     }
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn what_claims_another_length_than_comes_of_it_is_refused() {
         let text = mixed(2 * PIECE + 5, 0);
-        let packed = pack(text.clone()).expect("it pays");
+        let packed = pack(text.clone()).expect("compressible");
         let len = text.len() as u32;
         for wrong in [0, 1, len - 1, len + 1, 2 * len, u32::MAX] {
             assert!(unpack(&packed, wrong).is_err(), "{wrong} bytes");
@@ -165,11 +165,11 @@ mod tests {
     #[test]
     fn parts_of_any_size_come_to_the_same() {
         let data = mixed(PIECE + 100, PIECE + 100);
-        let sent = pack(data.clone()).expect("it seems to pay");
+        let sent = pack(data.clone()).expect("partly compressible");
         for size in [1, 3, 4, 5, 999, PIECE - 1, PIECE, PIECE + 5, sent.len()] {
             let (mut got, mut unpacker) = (BytesMut::new(), Unpacker::default());
             for part in sent.chunks(size) {
-                unpacker.take(part, &mut got, data.len()).expect("as it was packed");
+                unpacker.take(part, &mut got, data.len()).expect("valid input");
             }
             assert_eq!(got.freeze(), data, "in parts of {size} bytes");
         }

@@ -1,4 +1,4 @@
-//! QUIC over the datagram seam.
+//! QUIC over the injected datagram socket.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -19,31 +19,33 @@ use ring::hmac::Key;
 use super::window::Bbr;
 use crate::parts::{DatagramSocket, Dice, Received};
 
-/// A connection over which nothing came for so long is dead.
+/// Idle timeout of a connection.
 const IDLE: Duration = Duration::from_secs(30);
-/// So often something is sent where there is nothing to say, which also keeps the way through a NAT open.
+/// Keep-alive interval, which also keeps NAT mappings open.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// Streams that the other side may have open. Those that ended within the last trip still count.
+/// Maximum streams that the peer may have open. Streams closed within the last round trip still count.
 const STREAMS: u32 = 2048;
-/// Bytes of one stream on their way. More make a receiver that lost something give up.
+/// Flow control window of one stream. With a larger one, a receiver gives up after packet loss.
 const STREAM_WINDOW: u32 = 2 << 20;
-/// Bytes of a connection on their way where the rate of the link is not known, and the least and the most where it is.
+/// Flow control window of a connection. `WINDOW` applies if the link's rate is unknown; otherwise the two bound the
+/// window.
 const WINDOW: u64 = 16 << 20;
 const LEAST_WINDOW: u64 = 256 << 10;
-/// A round trip for which the windows are made: 1.5 times what a link takes in it may be under way.
+/// The round-trip time that windows are sized for. A window is 1.5 times the bandwidth-delay product.
 const TRIP_MS: u64 = 200;
-/// Bytes of a datagram where the way is found to take them, as within a data centre. Ten are handed to the kernel at once, which
-/// takes 64 KiB.
+/// Upper bound for path MTU discovery, reachable within a data centre. Ten datagrams go to the kernel in one call,
+/// which takes at most 64 KiB.
 const LARGEST_DATAGRAM: u16 = 6500;
 
-/// A socket of the seam in the shape that quinn takes.
+/// Adapts the injected socket to quinn's trait.
 #[derive(Debug)]
 struct Socket {
     inner: Arc<dyn DatagramSocket>,
     writers: Arc<Writers>,
 }
 
-/// Who waits to send, each once. The seam remembers one task, and there may be one for each connection.
+/// The tasks waiting to send, without duplicates. The socket stores only one waker, but each connection may have a
+/// task.
 #[derive(Debug, Default)]
 struct Writers(Mutex<Vec<Waker>>);
 
@@ -70,7 +72,7 @@ impl UdpPoller for Writable {
         let all = Waker::from(writers.clone());
         let ready = self.0.inner.poll_send_ready(&mut Context::from_waker(&all));
         if ready.is_ready() {
-            // It is asked before each datagram.
+            // This is polled before every datagram, so do not leave a waker behind.
             writers.forget(cx.waker());
         }
         ready
@@ -87,8 +89,8 @@ impl AsyncUdpSocket for Socket {
         match self.inner.try_send(transmit.destination, transmit.contents, each) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error),
             Err(error) => {
-                // As good as lost on the way: a network that is away for a moment must not end the connection.
-                tracing::trace!(%error, to = %transmit.destination, "send a datagram");
+                // Treat it as packet loss: a brief network outage must not end the connection.
+                tracing::trace!(%error, to = %transmit.destination, "cannot send a datagram");
                 Ok(())
             }
             Ok(()) => Ok(()),
@@ -133,8 +135,8 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
-/// Numbers of connections. They don't say which life of the node gave them out, so that one of a former life is answered
-/// too.
+/// Generates random connection ids. They do not identify the process that issued them, so a restarted node also sends
+/// stateless resets for ids from before the restart.
 struct Numbers(Arc<dyn Dice>);
 
 impl ConnectionIdGenerator for Numbers {
@@ -151,9 +153,9 @@ impl ConnectionIdGenerator for Numbers {
     }
 }
 
-/// An endpoint on a socket. It lets nobody in until it is told how. Whoever uses a connection that it does not know is
-/// told so under `key`, and believes it if that is the one of before: so nobody waits for answers of a node that was
-/// started again.
+/// Creates an endpoint, which accepts no connections until it has a server configuration. Packets of unknown
+/// connections get a stateless reset derived from `key`. If the key is stable across restarts, peers learn of a restart
+/// without waiting for a timeout.
 pub(super) fn endpoint(socket: Arc<dyn DatagramSocket>, dice: &Arc<dyn Dice>, key: Key) -> io::Result<Endpoint> {
     let (mut config, numbers) = (EndpointConfig::new(Arc::new(key)), dice.clone());
     config.cid_generator(move || -> Box<dyn ConnectionIdGenerator> { Box::new(Numbers(numbers.clone())) });
@@ -167,7 +169,7 @@ pub(super) fn endpoint(socket: Arc<dyn DatagramSocket>, dice: &Arc<dyn Dice>, ke
     Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))
 }
 
-/// How the side that listens speaks.
+/// The configuration for inbound connections.
 pub(super) fn server(crypto: rustls::ServerConfig) -> io::Result<ServerConfig> {
     let crypto = QuicServerConfig::try_from(crypto).map_err(io::Error::other)?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
@@ -175,7 +177,7 @@ pub(super) fn server(crypto: rustls::ServerConfig) -> io::Result<ServerConfig> {
     Ok(config)
 }
 
-/// How the side that dials speaks, over a link of so many bytes per second.
+/// The configuration for an outbound connection over a link of `bytes_per_s`.
 pub(super) fn client(crypto: rustls::ClientConfig, bytes_per_s: Option<u64>) -> io::Result<ClientConfig> {
     let crypto = QuicClientConfig::try_from(crypto).map_err(io::Error::other)?;
     let mut config = ClientConfig::new(Arc::new(crypto));
@@ -219,7 +221,7 @@ mod tests {
     use crate::real::{OsDice, RealClock, Udp};
     use crate::trust::authority;
 
-    /// Takes datagrams, or has no room for any.
+    /// A socket whose send buffer is either free or full.
     #[derive(Debug, Default)]
     struct Full(AtomicBool);
 
@@ -265,7 +267,7 @@ mod tests {
         for _ in 0..1000 {
             assert!(ask(0).is_ready());
         }
-        assert!(socket.writers.0.lock().is_empty(), "nobody waits");
+        assert!(socket.writers.0.lock().is_empty(), "no waker is registered");
         inner.0.store(true, Ordering::Relaxed);
         for _ in 0..3 {
             assert!(ask(0).is_pending() && ask(1).is_pending());
@@ -276,10 +278,10 @@ mod tests {
         assert_eq!(tasks.map(|task| task.0.load(Ordering::Relaxed)), [1, 0]);
     }
 
-    /// What a node of some site shows.
+    /// TLS settings for a node of a test site.
     fn shown() -> BetweenSites {
         let (site, now) = (SiteId(1), RealClock.now().secs);
-        let signs = authority::make(site, now, None).expect("an authority");
+        let signs = authority::make(site, now, None).expect("a CA");
         let key = new_key().expect("a key");
         let node = NodeName { site, replica: ReplicaId { node: NodeId(1), incarnation: Incarnation(1) } };
         let certificate = authority::sign(&signs, &Name::Node(node), &key.public, now, now + 3600);
@@ -289,10 +291,10 @@ mod tests {
             authorities: vec![signs.certificate.to_vec()],
             crosses: Vec::new(),
         };
-        BetweenSites::new(&held, ALPN, Arc::new(move || now.unsigned_abs())).expect("a key that fits")
+        BetweenSites::new(&held, ALPN, Arc::new(move || now.unsigned_abs())).expect("a matching key")
     }
 
-    /// A process, as far as its tasks and sockets go.
+    /// A runtime that stands in for a process: dropping it ends its tasks and sockets.
     fn process() -> Runtime {
         Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
     }
@@ -306,30 +308,30 @@ mod tests {
     fn who_spoke_to_a_node_before_its_restart_hears_that_this_is_over() {
         let (other, before) = (process(), process());
         let there = before.block_on(open("127.0.0.1:0")).expect("a socket");
-        there.set_server_config(Some(server(shown().server).expect("what QUIC needs")));
+        there.set_server_config(Some(server(shown().server).expect("a QUIC configuration")));
         let addr = there.local_addr().expect("an address");
         before.spawn(async move {
-            let conn = there.accept().await.expect("a caller").await.expect("a handshake");
+            let conn = there.accept().await.expect("an incoming connection").await.expect("a handshake");
             conn.closed().await
         });
         let (_here, conn) = other.block_on(async {
             let here = open("127.0.0.1:0").await.expect("a socket");
-            let config = client(shown().client, None).expect("what QUIC needs");
-            let connecting = here.connect_with(config, addr, "weft.invalid").expect("an address to call");
+            let config = client(shown().client, None).expect("a QUIC configuration");
+            let connecting = here.connect_with(config, addr, "weft.invalid").expect("a valid address");
             let conn = connecting.await.expect("a connection");
             (here, conn)
         });
 
-        // It is killed, and nobody hears of that.
+        // Kill the node without notifying its peer.
         drop(before);
         let again = process();
         let _there = again.block_on(open(&addr.to_string())).expect("the port is free again");
         let over = other.block_on(async {
-            let (mut send, _receive) = conn.open_bi().await.expect("as far as is known here it lives");
-            send.write_all(b"a question").await.expect("it is on its way");
+            let (mut send, _receive) = conn.open_bi().await.expect("the connection still looks alive");
+            send.write_all(b"a question").await.expect("the write is queued");
             conn.closed().await
         });
-        // Silence would come to `TimedOut`, and late.
+        // Without a reset, the result would be a much later `TimedOut`.
         assert_eq!(over, ConnectionError::Reset);
     }
 }

@@ -1,5 +1,6 @@
-//! Answers to other sites. They may read volumes, as far as this site lets them, and nothing else: what a mirror here becomes, its
-//! own site decides. A site that asks and does not read what it gets takes up some memory, and no more.
+//! Serves requests from other sites. A peer may read the volumes that this site allows it, and nothing else: only the
+//! destination site controls its mirrors. A peer that sends requests and never reads the responses ties up a bounded
+//! amount of memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,25 +33,26 @@ use super::{Beside, Mirrors};
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
 
-/// Connections that are let in, and those of one site: each of its mirrors has one. Further ones are refused.
+/// Maximum inbound connections, in total and per site (each mirror uses one). Further ones are rejected.
 const CALLERS: usize = 1024;
 const OF_ONE_SITE: usize = CALLERS / 2;
-/// Handshakes under way, and those of callers who may be elsewhere than they say.
+/// Maximum concurrent handshakes, in total and from unvalidated addresses.
 const HANDSHAKES: usize = 256;
 const FROM_ANYWHERE: usize = 32;
-/// Questions of one connection that are worked on at a time, and bytes of chunks and pages that are read for them. Others wait.
+/// Maximum concurrent requests per connection, and the chunk and page bytes buffered for them. Further requests wait.
 const AT_ONCE: usize = 256;
 const BYTES_AT_ONCE: usize = 32 << 20;
-/// Bytes of a page, roughly.
+/// Approximate size of a page.
 const PAGE: u32 = 1 << 20;
-/// How long a question may take to come, and an answer to be read.
+/// Timeouts for receiving a request, and for the peer to read the response.
 const ASKED_WITHIN: Duration = Duration::from_secs(30);
 const READ_WITHIN: Duration = Duration::from_secs(600);
-/// Records looked at while nothing is applied, of which all may be in one stretch; and how often for one page.
+/// Records read per pass, and passes per page. A pass blocks the state machine, and all its records may end up in one
+/// `Delta::Stretch`.
 const RECORDS: usize = MAX_COMMIT_EXTENTS;
 const TURNS: usize = 8;
 
-/// Lets other sites in, until the socket is closed.
+/// Accepts connections from other sites until the endpoint is closed.
 pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<Face>) {
     let (mut callers, places) = (Beside::default(), Places::new(CALLERS, OF_ONE_SITE));
     let (mut crowd, doubtful) = (Crowd::new(HANDSHAKES), Places::new(FROM_ANYWHERE, FROM_ANYWHERE));
@@ -58,7 +60,7 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<Face>) {
         let (from, is_there) = (incoming.remote_address(), incoming.remote_address_validated());
         let doubt = if is_there { None } else { doubtful.take(()) };
         if !is_there && doubt.is_none() {
-            // It is to say so again with what is sent there. Nothing is kept of it until then.
+            // Validate the address with a stateless QUIC Retry.
             let _ = incoming.retry();
             continue;
         }
@@ -74,9 +76,9 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<Face>) {
         callers.spawn(async move {
             let conn = match greeted.await {
                 Ok(Ok(Ok(conn))) => conn,
-                Ok(Ok(Err(error))) => return tracing::debug!(%from, %error, "a site calls"),
-                Ok(Err(_)) => return tracing::debug!(%from, "a site calls and says no more"),
-                Err(_) => return tracing::debug!(%from, "a site calls, and too many others do"),
+                Ok(Ok(Err(error))) => return tracing::debug!(%from, %error, "inbound handshake failed"),
+                Ok(Err(_)) => return tracing::debug!(%from, "inbound handshake timed out"),
+                Err(_) => return tracing::debug!(%from, "inbound handshake dropped: too many in progress"),
             };
             let Ok(name) = mirrors.judge(&conn) else { return };
             let Some(_place) = places.take(name.site) else {
@@ -93,7 +95,7 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<Face>) {
     }
 }
 
-/// Answers over a connection until it ends.
+/// Serves requests on a connection until it closes.
 pub(super) async fn serve(mirrors: Arc<Mirrors>, link: Link) {
     let (places, bytes) = (Arc::new(Semaphore::new(AT_ONCE)), Arc::new(Semaphore::new(BYTES_AT_ONCE)));
     let (mut answers, ends) = (Beside::default(), Ends::default());
@@ -118,8 +120,9 @@ async fn answer(
     let Ok(Ok(asked)) = tokio::time::timeout(ASKED_WITHIN, receive.read_to_end(MAX_ASK)).await else { return };
     let asked = decode_ask(&asked);
     let of_chunk = matches!(asked, Ok(Ask::Chunk { .. }));
-    // Pages go ahead of chunks, since they say which are wanted next; of either kind the first that was asked for goes first. Sharing
-    // the link they would all be done at once, and it would stand still while they are stored.
+    // Pages take priority over chunks, because they determine which chunks are needed next. Within each kind the order
+    // is FIFO. With fair sharing, all responses would finish together, and the link would sit idle while they are
+    // stored.
     let place = i32::try_from(send.id().index()).unwrap_or(i32::MAX);
     let (priority, weight) = match &asked {
         Ok(Ask::Chunk { len, .. }) => (-place, (*len).min(MAX_CHUNK)),
@@ -130,18 +133,18 @@ async fn answer(
     if send.set_priority(priority).is_err() {
         return;
     }
-    // Until all is sent.
+    // Held until the whole response is sent.
     let Ok(_held) = bytes.acquire_many(weight).await else { return };
     let told = match asked {
         Ok(ask) => match mirrors.answer(link, ends, ask).await {
             Ok(answer) => answer,
             Err(refusal) => (Told::Refused(refusal), Bytes::new()),
         },
-        Err(error) => (Told::Refused(Refusal::Invalid { why: format!("the question: {error}") }), Bytes::new()),
+        Err(error) => (Told::Refused(Refusal::Invalid { why: format!("invalid request: {error}") }), Bytes::new()),
     };
     let (told, data) = (told.0.for_level(link.level()), told.1);
     let mut head = encode_told(&told);
-    // Names and attributes are much alike, and whoever has millions of small files is told of little else.
+    // Names and attributes compress well, and they make up most of the traffic for a volume of many small files.
     if let Told::Page(_) | Told::Later { .. } = told
         && let Some(pieces) = pack(head.clone())
     {
@@ -149,14 +152,14 @@ async fn answer(
     }
     let packed = matches!(told, Told::Chunk { packed: true, .. });
     let sent = async {
-        // Also where it is a refusal: whoever asks for a chunk reads what comes before it first.
+        // A chunk response always starts with a length-prefixed header, even for an error.
         if of_chunk {
             send.write_all(&(head.len() as u32).to_be_bytes()).await?;
         }
         send.write_chunk(head).await?;
         mirrors.give(&mut send, data, packed).await
     };
-    // Where it does not work whoever asked is gone, or asks again.
+    // On failure the peer is gone, or will retry.
     let _ = match tokio::time::timeout(READ_WITHIN, sent).await {
         Ok(sent) if sent.is_ok() => send.finish(),
         _ => send.reset(VarInt::from_u32(0)),
@@ -164,7 +167,7 @@ async fn answer(
 }
 
 impl Mirrors {
-    /// Sends the blocks of a chunk, and counts them.
+    /// Sends a chunk's data and updates the metrics.
     async fn give(&self, send: &mut SendStream, mut data: Bytes, packed: bool) -> Result<(), WriteError> {
         while !data.is_empty() {
             let piece = data.split_to(data.len().min(pack::PIECE));
@@ -174,14 +177,14 @@ impl Mirrors {
             for part in parts {
                 send.write_chunk(part).await?;
             }
-            // Packing takes a moment in which nobody else has this thread.
+            // Compression blocks the thread, so yield between blocks.
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
     async fn answer(&self, link: &Link, ends: &Ends, ask: Ask) -> Result<(Told, Bytes), Refusal> {
-        let strange = || Refusal::NotTrusted { why: "this site trusts yours no more".into() };
+        let strange = || Refusal::NotTrusted { why: "this site no longer trusts yours".into() };
         let peer = self.peer(link.site).ok_or_else(strange)?;
         let told = match ask {
             Ask::Hello(hello) if hello.protocol != PROTOCOL => {
@@ -241,10 +244,10 @@ impl Mirrors {
         Ok((told, Bytes::new()))
     }
 
-    /// The page so many behind a place.
+    /// The page a given number of pages after a cursor.
     async fn page(&self, peer: &PeerSite, ends: &Ends, of: Difference, which: (Place, u32)) -> Result<Told, Refusal> {
         let volume = self.numbered(peer, of.0)?;
-        // Any replica has it. Whoever has none knows another.
+        // Any replica can serve a page. A node without one redirects.
         let group = match self.group(&volume).or_else(|_| self.led(&volume)) {
             Ok(group) => group,
             Err(elsewhere) => return elsewhere,
@@ -261,7 +264,7 @@ impl Mirrors {
         self.open(peer, |volume| volume.id == id, &id.to_string())
     }
 
-    /// A volume that another site may read. What it may not is not there.
+    /// Finds a volume that the peer may read. Other volumes are reported as nonexistent.
     fn open(&self, peer: &PeerSite, is_it: impl Fn(&Volume) -> bool, what: &str) -> Result<Volume, Refusal> {
         let map = self.map.get();
         let found = map.volumes.iter().find(|volume| is_it(volume) && volume.ready && !volume.deleting);
@@ -274,7 +277,7 @@ impl Mirrors {
         self.groups.group(volume.group).ok_or_else(none)
     }
 
-    /// The group of a volume, if this node leads it; else who does.
+    /// The volume's group if this node leads it; otherwise a redirect or an error.
     fn led(&self, volume: &Volume) -> Result<Arc<Group>, Result<Told, Refusal>> {
         let busy = Err(Refusal::Busy { retry_after_ms: 500 });
         let group = self.group(volume);
@@ -285,7 +288,7 @@ impl Mirrors {
         }
         let own = self.site.standing.identity.node;
         let known = group.ok().and_then(|group| group.leader());
-        // Who holds no replica does not know who leads, but who does.
+        // A node without a replica does not know the leader, so it redirects to a replica.
         let map = self.map.get();
         let replicas = map.groups.iter().find(|group| group.id == volume.group).map(|group| &group.replicas[..]);
         let other =
@@ -296,18 +299,18 @@ impl Mirrors {
         }
     }
 
-    /// Takes a snapshot if there is anything new, and holds it for whoever asks.
+    /// Takes a snapshot if the volume has changed, and holds it for the requesting mirror.
     async fn offer(&self, peer: &PeerSite, volume: &Volume, group: &Group, offer: Offer) -> Result<Offered, Refusal> {
         let Standing { base, mut latest, quiet, follows, held } =
             group.read(|view| standing(view, volume.id, offer.token, &offer.have)).await??;
         if let Some(target) = &follows {
             if (target.site, &target.volume) == (peer.site, &offer.follower) {
-                let why = format!("{} follows {}:{} itself", volume.name, peer.name, offer.follower);
+                let why = format!("{} is itself a mirror of {}:{}", volume.name, peer.name, offer.follower);
                 return Err(Refusal::Invalid { why });
             }
             if latest.is_none() {
                 return Err(Refusal::Invalid {
-                    why: format!("{} is a mirror, and nothing has arrived there yet", volume.name),
+                    why: format!("{} is a mirror that has not received its first snapshot yet", volume.name),
                 });
             }
         }
@@ -317,7 +320,7 @@ impl Mirrors {
             let op = Op::TakeSnapshot { name, id, also: Vec::new() };
             match group.propose(None, Command::Op { volume: volume.id, op }).await? {
                 Outcome::Snapshot(taken) => latest = Some(*taken),
-                _ => return Err(Refusal::Unknown { why: "the group answered something else".into() }),
+                _ => return Err(Refusal::Unknown { why: "unexpected result from the metadata group".into() }),
             }
         }
         let Some(latest) = latest else { return Err(Refusal::Busy { retry_after_ms: 500 }) };
@@ -337,7 +340,7 @@ impl Mirrors {
             step(group, volume.id, MirrorStep::Hold(Box::new(follower))).await?;
         }
         if let Some(base) = base.filter(|base| held.iter().any(|point| point.epoch < base.epoch)) {
-            // It could not say so when it got that one.
+            // The mirror failed to release older snapshots when it received this one.
             step(group, volume.id, MirrorStep::Release { token: offer.token, keep: base.id }).await?;
         }
         let (name, bytes) = (latest.name, latest.bytes);
@@ -345,12 +348,12 @@ impl Mirrors {
     }
 }
 
-/// One piece of a mirror's work.
+/// Proposes one mirror step.
 pub(super) async fn step(group: &Group, volume: VolumeId, step: MirrorStep) -> Result<Outcome, Refusal> {
     group.propose(None, Command::Step(Step::Mirror { volume, step: Box::new(step) })).await
 }
 
-/// Some of a difference, gathered a little at a time, since nothing is applied meanwhile.
+/// Builds a page of a diff in short passes, because each pass blocks the state machine.
 async fn gather(group: &Group, (volume, from, to): Difference, mut place: Place) -> Result<Page, Refusal> {
     let mut all = Page::default();
     for _ in 0..TURNS {

@@ -1,8 +1,9 @@
-//! How much a connection has on its way: twice what the link holds, by BBR's model of it (Cardwell et al., "BBR: Congestion-Based
-//! Congestion Control", 2016). Its rate is the best that was delivered in the last round trips, its trip the shortest of the last
-//! seconds, and what is lost now and then says nothing. quinn paces by the window, so there is no cycle of pacing gains.
+//! Congestion control: keeps twice the bandwidth-delay product in flight, using BBR's model of the path (Cardwell et
+//! al., "BBR: Congestion-Based Congestion Control", 2016). The bandwidth is the maximum delivery rate of recent rounds,
+//! the delay is the minimum round-trip time (RTT) of the last seconds, and sporadic loss is ignored. quinn paces by the
+//! window, so there is no pacing gain cycle.
 //!
-//! Why not the BBR that quinn has: `docs/decisions/0026-the-window-follows-what-is-delivered.md`.
+//! Decision 0026 explains why quinn's own BBR is not used.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -12,24 +13,25 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn_proto::RttEstimator;
 
-/// Bytes on their way at the least while the rate is not found, and datagrams from then on.
+/// Minimum window: in bytes during startup, and in datagrams afterwards.
 const FIRST: u64 = 240_000;
 const LEAST_DATAGRAMS: u64 = 4;
-/// The window, in what the link holds: while the rate is not found, and from then on.
+/// The window as a multiple of the bandwidth-delay product, during startup and afterwards.
 const STARTUP_GAIN: f64 = 2.885;
 const GAIN: f64 = 2.0;
-/// The rate is found when it has not grown by so much in so many rounds.
+/// Startup ends when the rate has not grown by `GROWTH` for `FLAT_ROUNDS` rounds.
 const GROWTH: f64 = 1.25;
 const FLAT_ROUNDS: u8 = 3;
-/// Rounds for which a rate counts, and how long they may take: a link that has become slow makes them long.
+/// Length of the bandwidth filter, in rounds and in time. The time limit matters because rounds get long when a link
+/// slows down.
 const RATE_ROUNDS: usize = 10;
 const RATE_COUNTS: Duration = Duration::from_secs(5);
-/// How long a trip counts.
+/// Lifetime of a minimum RTT sample.
 const TRIP_COUNTS: Duration = Duration::from_secs(10);
-/// No trip is taken for shorter: so long the other end may wait for a processor.
+/// Lower bound of the RTT, because the peer may wait this long for a CPU.
 const SHORTEST: Duration = Duration::from_millis(10);
 
-/// Gives each connection a [`Window`].
+/// Creates a [`Window`] for each connection.
 pub(super) struct Bbr;
 
 impl ControllerFactory for Bbr {
@@ -38,30 +40,30 @@ impl ControllerFactory for Bbr {
     }
 }
 
-/// It lasts until something is acknowledged that was sent in it.
+/// A round lasts until a packet sent in it is acknowledged.
 #[derive(Clone)]
 struct Round {
     began: Instant,
-    /// Bytes a second, at the best.
+    /// Maximum delivery rate, in bytes per second.
     rate: f64,
-    /// There was not always something to send: the link may take more.
+    /// The sender ran out of data at some point, so the link may be faster.
     app_limited: bool,
 }
 
 #[derive(Clone)]
 struct Window {
     mtu: u16,
-    /// Bytes acknowledged within the last trip: when, and their sum.
+    /// The acknowledgements of the last round trip, with their times and sizes. `delivered` is their sum.
     acks: VecDeque<(Instant, u64)>,
     delivered: u64,
     round: Round,
-    /// Of the last rounds that count, each with the trips of those since; and the best of them.
+    /// Rate samples of recent rounds, each with its age. `rate` is their maximum.
     rates: VecDeque<(f64, Duration)>,
     rate: f64,
     flat_rounds: u8,
-    /// The shortest trip, and when it was seen.
+    /// The minimum RTT, and when it was measured.
     trip: Option<(Duration, Instant)>,
-    /// That is measured anew in this round, for which queues are to run empty.
+    /// This round drains the queues to measure the minimum RTT again (ProbeRTT).
     probing: bool,
 }
 
@@ -90,14 +92,14 @@ impl Window {
         }
         self.acks.push_back((now, bytes));
         self.delivered += bytes;
-        // Over a whole trip: acknowledgements come in bursts.
+        // Average over a whole round trip, because acknowledgements arrive in bursts.
         let trip = now.saturating_duration_since(sent).max(Duration::from_micros(1));
         self.round.rate = self.round.rate.max(self.delivered as f64 / trip.as_secs_f64());
         self.round.app_limited |= app_limited;
         let ends_round = sent >= self.round.began;
         let probed = self.probing && ends_round;
         if probed && trip > self.shortest().mul_f64(GAIN) {
-            // Another way, of which the old rate says nothing.
+            // The path has changed, so the old rate no longer applies.
             *self = Window::new(now, self.mtu);
         }
         if probed || self.trip.is_none() || trip <= self.shortest() {
@@ -130,7 +132,7 @@ impl Controller for Window {
     }
 
     fn on_congestion_event(&mut self, now: Instant, _: Instant, is_persistent: bool, _: u64) {
-        // Nothing got through for several trips: what comes back may be another link.
+        // Nothing got through for several round trips, so the path may have changed.
         if is_persistent {
             *self = Window::new(now, self.mtu);
         }
@@ -147,7 +149,7 @@ impl Controller for Window {
         }
         let (gain, least) = if self.flat_rounds < FLAT_ROUNDS { (STARTUP_GAIN, FIRST) } else { (GAIN, least) };
         let holds = self.rate.max(self.round.rate) * self.shortest().as_secs_f64();
-        // quinn paces no larger one.
+        // quinn cannot pace a larger window.
         ((gain * holds) as u64).clamp(least, u32::MAX.into())
     }
 
@@ -170,13 +172,13 @@ mod tests {
 
     const MTU: u16 = 1250;
 
-    /// A sender before a queue without end, in a time of its own.
+    /// A simulated sender and a link with an unbounded queue, in virtual time.
     struct Way {
         window: Window,
         now: Instant,
-        /// When the link has passed on all that it was given.
+        /// When the link's queue will be empty.
         free: Instant,
-        /// When each was sent, and when the sender hears of it.
+        /// Send time and acknowledgement time of each packet in flight.
         flying: VecDeque<(Instant, Instant)>,
     }
 
@@ -186,7 +188,8 @@ mod tests {
             Way { window: Window::new(now, MTU), now, free: now, flying: VecDeque::new() }
         }
 
-        /// Sends all that it may, of which one in a hundred is lost: how much of the link it used, and the longest trip in milliseconds.
+        /// Sends as fast as the window allows, with 1% loss. Returns the link utilisation and the maximum RTT in
+        /// milliseconds.
         fn run(&mut self, secs: u64, mbit: f64, trip_ms: u64) -> (f64, u128) {
             let each = Duration::from_secs_f64(f64::from(MTU) * 8e-6 / mbit);
             let (end, mut passed, mut longest) = (self.now + Duration::from_secs(secs), 0, 0);
@@ -195,7 +198,7 @@ mod tests {
                     self.free = self.free.max(self.now) + each;
                     self.flying.push_back((self.now, self.free + Duration::from_millis(trip_ms)));
                 }
-                let (sent, heard) = self.flying.pop_front().expect("a window is never shut");
+                let (sent, heard) = self.flying.pop_front().expect("the window is never zero");
                 self.now = self.now.max(heard);
                 (passed, longest) = (passed + 1, longest.max((heard - sent).as_millis()));
                 match passed % 100 {
@@ -219,12 +222,12 @@ mod tests {
         for (mbit, trip_ms) in [(100.0, 50), (10.0, 50), (10.0, 600), (50.0, 20), (1.0, 200)] {
             way.run(40, mbit, trip_ms);
             let (used, longest) = way.run(40, mbit, trip_ms);
-            // Measuring the trip anew leaves the link empty for two of them.
+            // Probing the RTT leaves the link idle for two round trips.
             assert!(
                 used > 0.97 - 2.0 * trip_ms as f64 / TRIP_COUNTS.as_millis() as f64,
                 "{used} of {mbit} Mbit/s at {trip_ms} ms"
             );
-            // Nothing paces here: after that a whole window meets the queue at once.
+            // The simulation has no pacing, so after a probe a whole window hits the queue at once.
             assert!(longest < u128::from(trip_ms) * 7 / 2, "{longest} ms of {trip_ms} at {mbit} Mbit/s");
         }
     }

@@ -1,4 +1,5 @@
-//! Keeps the files of a corrupt database for the operator, in `records-damaged/N` beside it. Nothing removes them.
+//! Quarantines the files of a corrupt database in the sibling directory `records-damaged/N`, for the operator. Weft
+//! never removes them.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,7 +12,7 @@ pub(super) fn move_database(path: &Path) -> Result<(), ViewError> {
     keep(path, |to| fs::rename(path, to))
 }
 
-/// Copies a database that other groups go on using.
+/// Copies a database that other groups still use.
 pub(super) fn copy_database(path: &Path) -> Result<(), ViewError> {
     keep(path, |to| {
         copy_tree(path, to).inspect_err(|_| {
@@ -29,10 +30,10 @@ fn keep(path: &Path, transfer: impl FnOnce(&Path) -> io::Result<()>) -> Result<(
         let to = (1u64..).map(|n| kept.join(n.to_string())).find(|to| !to.exists()).expect("a number is free");
         transfer(&to)?;
         File::open(&kept)?.sync_all()?;
-        tracing::error!(kept = %to.display(), "the damaged records were set aside; delete them once the node is healthy");
+        tracing::error!(kept = %to.display(), "the corrupt records were quarantined; delete them once the node is healthy");
         Ok(())
     });
-    done.map_err(|error| ViewError(format!("keep the damaged records in {}: {error}", kept.display())))
+    done.map_err(|error| ViewError(format!("quarantine the corrupt records in {}: {error}", kept.display())))
 }
 
 fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
@@ -43,7 +44,7 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
         let copied = if entry.file_type()?.is_dir() {
             copy_tree(&source, &target)
         } else if from.ends_with("tables") && fs::hard_link(&source, &target).is_ok() {
-            // fjall never changes a table, so the bulk of the data takes no space.
+            // fjall's tables are immutable, so hard links avoid copying the bulk of the data.
             Ok(())
         } else {
             fs::copy(&source, &target).and_then(|_| File::open(&target)?.sync_all())

@@ -1,7 +1,8 @@
-//! Hot records kept before a store, since a read of the store costs some microseconds: sessions, parents, volume heads.
+//! A write-through cache for hot records such as sessions, parent directories and volume heads. A read of the store
+//! costs several microseconds.
 //!
-//! Writes go through it. What a reader found in the store is kept only if no write came between. A snapshot uses it as
-//! long as nothing was written since it was taken.
+//! A value read from the store is cached only if no write happened in between. A snapshot uses the cache until the
+//! first write after it was taken.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -14,22 +15,22 @@ use weft_core::view::{Changes, View, ViewError};
 use super::RecordStore;
 use super::ranges::{Found, Range, Ranges};
 
-/// Bytes a kept record costs besides key and value.
+/// Overhead of a cached record in bytes, beyond its key and value.
 pub(super) const COST: usize = 128;
-/// Longer records are not kept for being written. They are bytes of files, which are read by scans, and each would take the place of
-/// a dozen inodes.
+/// Longer values are not cached on write. They are inline file data, which is read by scans, and each would evict a
+/// dozen inodes.
 const LONG: usize = 512;
 
-/// A store with a bounded cache before it.
+/// A store behind a bounded cache.
 pub(super) struct Hot {
     store: Arc<dyn RecordStore>,
     cache: Arc<Mutex<Cache>>,
-    /// One write at a time.
+    /// Serialises writes.
     writing: Mutex<()>,
 }
 
 impl Hot {
-    /// Puts a cache of about `bytes` before a store, and a quarter more for whole ranges.
+    /// Wraps a store in a cache of about `bytes`, plus a quarter of that for whole ranges.
     pub(super) fn before(store: Arc<dyn RecordStore>, bytes: usize) -> Arc<dyn RecordStore> {
         Arc::new(Hot { store, cache: Arc::new(Mutex::new(Cache::new(bytes))), writing: Mutex::new(()) })
     }
@@ -87,7 +88,7 @@ impl View for Hot {
 impl RecordStore for Hot {
     fn write(&self, changes: &Changes) -> Result<(), ViewError> {
         let _one = self.writing.lock();
-        // Odd while a write is under way: what readers find meanwhile may be of before or after.
+        // The version is odd during a write, when readers may see either the old or the new state.
         self.cache.lock().version += 1;
         let result = self.store.write(changes);
         let mut cache = self.cache.lock();
@@ -118,7 +119,7 @@ impl RecordStore for Hot {
     }
 }
 
-/// A snapshot of the store, which agrees with the cache while that has `version`.
+/// A snapshot of the store. It matches the cache while the cache is at `version`.
 struct HotView {
     view: Arc<dyn View + Send + Sync>,
     cache: Arc<Mutex<Cache>>,
@@ -153,8 +154,7 @@ impl View for HotView {
     }
 }
 
-/// Records, present or known to be absent, within a bound of bytes. Which one goes is found by a hand that runs round
-/// and spares once what was used since it last came by (clock).
+/// A cache of present and absent records, bounded in bytes, with CLOCK eviction.
 struct Cache {
     version: u64,
     limit: usize,
@@ -227,7 +227,7 @@ impl Cache {
                 continue;
             }
             self.remove(self.hand);
-            // The last slot came to this place: it is looked at when the hand comes round again.
+            // `swap_remove` moved the last slot here. Skip it until the hand comes round again.
             self.hand += 1;
         }
     }
@@ -259,7 +259,7 @@ mod tests {
         let key = |n: u64| Bytes::copy_from_slice(&n.to_be_bytes());
         for n in 0..10_000 {
             cache.put(key(n), Some(key(n)));
-            assert_eq!(cache.get(&key(0)), Some(Some(key(0))), "used all the time, after {n}");
+            assert_eq!(cache.get(&key(0)), Some(Some(key(0))), "the hot record is still cached after {n}");
             assert!(cache.used <= cache.limit && cache.slots.len() <= 100);
             assert_eq!(cache.slots.len(), cache.by_key.len());
         }
@@ -271,6 +271,6 @@ mod tests {
         let used: usize = cache.slots.iter().map(Slot::cost).sum();
         assert_eq!(used, cache.used);
         cache.put(key(1), Some(Bytes::from(vec![0; 1 << 20])));
-        assert!(cache.used <= cache.limit, "one too large for all goes at once");
+        assert!(cache.used <= cache.limit, "an oversized record is evicted at once");
     }
 }

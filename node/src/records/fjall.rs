@@ -1,5 +1,5 @@
-//! Records in fjall: one database per data folder, a keyspace per group. Its journal is flushed only by `persist`: the
-//! Raft log is the durable record.
+//! The record store on fjall: one database per data directory, and one keyspace per group. Its journal is synced only
+//! by `persist`, because the Raft log provides durability.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -20,22 +20,22 @@ use super::gather::Gathering;
 use super::sums::{seal, unseal};
 use super::{OpenError, RecordStore, RecordStores, aside, blocking, guarded};
 
-/// Bytes a group gathers in memory before they go to disk, unless somebody says otherwise. Up to five times this per
-/// busy group, for a while. [`FjallStore::send_gathered`] says when it is time: fjall's own bound is never reached.
+/// Default memtable size at which a group flushes. A busy group can briefly use up to five times this.
+/// [`FjallStore::send_gathered`] triggers the flush; fjall's own limit is never reached.
 const MEMTABLE_BYTES: u64 = 8 << 20;
-/// With more than one, the first hands all it is given to the others for as long as they are busy, without a rest: a
-/// processor's time for each merge of tables.
+/// With several workers, fjall's first one busy-loops passing its jobs to the others while they are occupied, which
+/// burns a CPU during every compaction.
 const WORKERS: usize = 1;
 /// Bytes of journal on disk before the oldest memtables are flushed.
 const JOURNAL_BYTES: u64 = 128 << 20;
-/// Removed records for which it is worth while to write a group's tables anew, if they are also a part of all there are:
-/// removing leaves records and marks in the tables until those happen to be merged.
+/// A major compaction is worthwhile after `MANY_REMOVED` deletions that also make up one in `PART_REMOVED` of all
+/// entries. Deleted records and their tombstones otherwise stay in the tables until those happen to be compacted.
 const MANY_REMOVED: u64 = if cfg!(test) { 1000 } else { 50_000 };
 const PART_REMOVED: u64 = 4;
-/// An earlier life of the same process may take a moment to close its files.
+/// A previous instance in this process may take a moment to close its files.
 const LOCK_TRIES: usize = 40;
 const LOCK_WAIT: Duration = Duration::from_millis(50);
-/// After so long the thread that writes tables is merging others.
+/// If a flush has not happened after this long, fjall's worker is busy compacting.
 const BUSY_TRIES: usize = 50;
 const BUSY_WAIT: Duration = Duration::from_millis(10);
 
@@ -54,10 +54,10 @@ struct Db {
 }
 
 impl Db {
-    /// Makes all that was written before durable. Nobody can write while the database does that, so the system writes most of
-    /// its journals to disk before.
+    /// Makes all earlier writes durable. fjall blocks writers while it syncs, so most of the journal data is synced
+    /// beforehand, outside its lock.
     fn persist(&self) -> Result<(), ViewError> {
-        self.settle_journals().map_err(|error| ViewError(format!("write the journals of the records: {error}")))?;
+        self.settle_journals().map_err(|error| ViewError(format!("sync the record store's journals: {error}")))?;
         self.database.persist(PersistMode::SyncData).map_err(error("persist"))
     }
 
@@ -66,7 +66,7 @@ impl Db {
             let path = entry?.path();
             if path.extension().is_some_and(|ending| ending == "jnl") {
                 match std::fs::File::open(path).and_then(|journal| journal.sync_data()) {
-                    // Journals go when all in them is in tables.
+                    // fjall deletes a journal once all its data is in tables.
                     Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
                     _ => {}
                 }
@@ -77,12 +77,12 @@ impl Db {
 }
 
 impl FjallRecords {
-    /// Each database with a block cache of `cache_bytes`, and `hot_bytes` of records kept before each group's store.
+    /// Each database gets a block cache of `cache_bytes`, and each group a record cache of `hot_bytes`.
     pub fn new(cache_bytes: u64, hot_bytes: usize) -> FjallRecords {
         FjallRecords { cache_bytes, hot_bytes, memtable_bytes: MEMTABLE_BYTES, open: Arc::default() }
     }
 
-    /// The same, where each group gathers so many bytes in memory before they go to disk.
+    /// Sets the memtable size at which each group flushes to disk.
     #[must_use]
     pub fn gathering(self, memtable_bytes: u64) -> FjallRecords {
         FjallRecords { memtable_bytes, ..self }
@@ -144,7 +144,7 @@ fn delete_keyspace(db: &Db, group: GroupId) -> Result<(), ViewError> {
     guarded(|| db.database.delete_keyspace(keyspace))?.map_err(error("delete a keyspace"))
 }
 
-/// Reads every record once, so that corruption is found at a start and not in the middle of an operation.
+/// Reads every record once, so that corruption is found at startup and not in the middle of an operation.
 fn verify(db: &Db, keyspace: &Keyspace) -> Result<(), OpenError> {
     for record in db.database.snapshot().range(keyspace, ..&BEHIND_ALL[..]) {
         let (key, stored) = record.into_inner().map_err(open_error("scan"))?;
@@ -166,7 +166,7 @@ impl RecordStores for FjallRecords {
             let db = database(&open, &path, cache_bytes)?;
             let keyspace = keyspace(&db, group)?;
             verify(&db, &keyspace)?;
-            // What was removed before is not known; it goes with what is removed next.
+            // The number of earlier deletions is unknown; the next major compaction reclaims them too.
             Ok(FjallStore { keyspace, db, memtable_bytes, gathered: Mutex::default(), removed: AtomicU64::new(0) })
         };
         let store = blocking(move || Ok(open())).await.map_err(OpenError::corrupt)??;
@@ -201,28 +201,28 @@ impl RecordStores for FjallRecords {
 }
 
 struct FjallStore {
-    // Before the database, so that it is closed first.
+    // Declared before the database, so that it is dropped first.
     keyspace: Keyspace,
     db: Arc<Db>,
-    /// Bytes in memory from which on they go to disk, and the thread that last wrote some.
+    /// The memtable size that triggers a flush, and the thread of the last flush.
     memtable_bytes: u64,
     gathered: Mutex<Option<JoinHandle<()>>>,
-    /// Records removed since the tables were written anew.
+    /// Records deleted since the last major compaction.
     removed: AtomicU64,
 }
 
-/// A key behind all records, which no scan comes to.
+/// A key that sorts after all records, so no scan reaches it.
 const BEHIND_ALL: [u8; 65] = [0xff; 65];
 
 impl FjallStore {
-    /// Writes what is in memory to a table. There must be something for that.
+    /// Flushes the memtable to a table. Writes a sentinel first, because the memtable must not be empty.
     fn flush(&self) -> Result<(), ViewError> {
         self.keyspace.insert(BEHIND_ALL, []).map_err(error("write"))?;
         self.keyspace.rotate_memtable_and_wait().map_err(error("flush"))
     }
 
-    /// Has what is gathered in memory go to disk, if that is enough and nothing is on its way: on a thread of its own, since
-    /// fjall's may be merging tables for long, and writers wait when too much is gathered.
+    /// Starts a flush if the memtable is full and none is running. Uses a separate thread, because fjall's worker may
+    /// be in a long compaction, and writers stall when too many memtables pile up.
     fn send_gathered(&self) {
         if self.keyspace.tree.active_memtable().size() < self.memtable_bytes {
             return;
@@ -234,46 +234,46 @@ impl FjallStore {
         let (keyspace, db) = (self.keyspace.clone(), self.db.clone());
         let send = move || {
             if let Err(error) = write_table(&keyspace, &db) {
-                // What is on disk stays as it is, and the Raft log has the rest. fjall tries the same again.
-                tracing::error!(%error, folder = %db.path.display(), "write records that were gathered to disk");
+                // The data on disk is unaffected, and the Raft log has the rest. fjall retries the flush.
+                tracing::error!(%error, folder = %db.path.display(), "cannot flush records to disk");
             }
         };
         match std::thread::Builder::new().name("weft-records".into()).spawn(send) {
             Ok(thread) => *gathered = Some(thread),
-            Err(error) => tracing::warn!(%error, "start a thread that writes records to disk"),
+            Err(error) => tracing::warn!(%error, "cannot start the thread that flushes records"),
         }
     }
 }
 
 impl Drop for FjallStore {
-    /// Once the last store of a database is gone its files are closed: nothing writes to them any more.
+    /// Waits for the flush thread, so that a database's files are closed once its last store is dropped.
     fn drop(&mut self) {
         if let Some(thread) = self.gathered.get_mut().take() {
-            // It has said what went wrong.
+            // The thread has already logged any error.
             let _ = thread.join();
         }
     }
 }
 
-/// Has what a group has in memory written to a table, by fjall's thread if that has the time.
+/// Flushes a group's memtable to a table: on fjall's worker if that is free, otherwise on this thread.
 fn write_table(keyspace: &Keyspace, db: &Db) -> Result<(), ViewError> {
     db.persist()?;
-    keyspace.rotate_memtable().map_err(error("begin another table"))?;
+    keyspace.rotate_memtable().map_err(error("rotate the memtable"))?;
     for _ in 0..BUSY_TRIES {
         if keyspace.tree.sealed_memtable_count() == 0 {
             return Ok(());
         }
         std::thread::sleep(BUSY_WAIT);
     }
-    // No table may have what its journal lost.
+    // A table must never hold data that the journal could lose.
     db.persist()?;
     let lock = keyspace.tree.get_flush_lock();
-    // Former versions of a record go when tables are merged: only fjall knows whether a snapshot needs them.
+    // Keep old versions until compaction: only fjall knows whether a snapshot needs them.
     keyspace.tree.flush(&lock, 0).map_err(|error| ViewError(format!("write a table: {error}")))?;
     Ok(())
 }
 
-/// Hands the records of an iteration on.
+/// Verifies each record of an iteration and passes it to `each`.
 fn walk(
     records: impl Iterator<Item = Guard>,
     each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
@@ -331,7 +331,7 @@ impl RecordStore for FjallStore {
 
     fn tidy_blocking(&self) -> Result<(), ViewError> {
         let removed = self.removed.load(Ordering::Relaxed);
-        // Removed ones and their marks are among these.
+        // The approximate length includes deleted records and their tombstones.
         if removed < MANY_REMOVED || removed < self.keyspace.approximate_len() as u64 / PART_REMOVED {
             return Ok(());
         }
@@ -400,7 +400,7 @@ mod tests {
             let store = stores.open(folder.path(), GroupId(1)).await.unwrap();
             (0..80).for_each(|n| store.write(&change(life * 80 + n)).unwrap());
             drop(store);
-            // A database that somebody has open can't be opened again.
+            // This fails if the database is still open.
             drop(Database::builder(folder.path()).open().unwrap());
         }
     }

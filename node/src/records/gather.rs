@@ -1,7 +1,8 @@
-//! Small batches are gathered before a store gets them. Most of what one entry changes the next one changes again (position, clock,
-//! session, a volume's head, the inode that is written to), and whoever waits for an entry should not wait for the store.
+//! A write buffer that coalesces small batches in front of a store. Consecutive log entries mostly change the same
+//! records (applied position, clock, session, volume head, the inode being written), and applying an entry should not
+//! wait for the store.
 //!
-//! What is gathered is lost in a crash like all that was not persisted: a tail of whole batches.
+//! A crash loses the buffered changes like any other unpersisted ones: as a suffix of whole batches.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -12,11 +13,11 @@ use weft_core::view::{Changes, Laid, View, ViewError};
 
 use super::RecordStore;
 
-/// Changes, and bytes of their values, from which on they go to the store: nobody reads meanwhile.
+/// The buffer is flushed at this many changes or value bytes. Reads block during the flush.
 const MOST_CHANGES: usize = 256;
 const MOST_BYTES: usize = 128 << 10;
 
-/// A store with the last changes before it.
+/// A store behind a write buffer.
 pub(super) struct Gathering<S: RecordStore> {
     store: S,
     gathered: RwLock<Gathered>,
@@ -25,7 +26,7 @@ pub(super) struct Gathering<S: RecordStore> {
 #[derive(Default)]
 struct Gathered {
     changes: Changes,
-    /// Of all values that came, also those that were replaced since.
+    /// Total bytes of all buffered values, including those since overwritten.
     bytes: usize,
 }
 
@@ -42,14 +43,14 @@ impl<S: RecordStore> Gathering<S> {
         Ok(())
     }
 
-    /// The store, with all that was written before.
+    /// Flushes the buffer and returns the store.
     fn settled(&self) -> Result<&S, ViewError> {
         self.hand_on(&mut self.gathered.write())?;
         Ok(&self.store)
     }
 
     fn read<T>(&self, ask: impl FnOnce(&dyn View) -> T) -> T {
-        // Whoever scans may ask for more meanwhile.
+        // Recursive, because a scan callback may read again.
         let gathered = self.gathered.read_recursive();
         ask(&Laid { base: &self.store, changes: &gathered.changes })
     }
@@ -58,8 +59,8 @@ impl<S: RecordStore> Gathering<S> {
 impl<S: RecordStore> Drop for Gathering<S> {
     fn drop(&mut self) {
         if let Err(error) = self.settled() {
-            // The log has them.
-            tracing::debug!(%error, "write the last records of a store that is closed");
+            // The Raft log has these changes.
+            tracing::debug!(%error, "cannot flush the write buffer of a closing store");
         }
     }
 }
@@ -116,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps the batches that it gets.
+    /// Records the batches that it receives.
     #[derive(Default)]
     struct Batches(Mutex<Vec<Changes>>);
 
@@ -166,7 +167,11 @@ mod tests {
             gathering.write(&[(number(n), Some(value)), (number(0), Some(number(n)))].into()).unwrap();
             assert_eq!(gathering.get(&number(0)), Ok(Some(number(n))));
             let there = gathering.store.records();
-            assert_eq!(there.get(&number(0)), there.len().checked_sub(1).map(number).as_ref(), "as after one of them");
+            assert_eq!(
+                there.get(&number(0)),
+                there.len().checked_sub(1).map(number).as_ref(),
+                "the store is at a batch boundary"
+            );
             assert!(n < there.len() + MOST_CHANGES);
         }
         gathering.persist_blocking().unwrap();

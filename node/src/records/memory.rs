@@ -1,5 +1,5 @@
-//! Records in memory, for the simulator and tests. A crash takes away some of what was written since the last persist,
-//! whole batches from the end, as a store on disk may.
+//! An in-memory record store for the simulator and tests. Like a store on disk, a crash may lose a suffix of the
+//! batches written since the last persist.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -15,9 +15,9 @@ use super::cache::Hot;
 use super::versions::{Plain, Versions};
 use super::{RecordStore, RecordStores};
 
-/// Batches remembered since the last persist; older ones can't be taken back any more.
+/// Maximum length of the undo log. Older batches can no longer be lost.
 const MAX_BATCHES: usize = 10_000;
-/// Small, so that the cache before the store is tried too.
+/// Small, so that cache misses and eviction are exercised too.
 const HOT_BYTES: usize = 64 << 10;
 
 /// Stores of one node in memory. Clones share them: keep one to open the same stores again after a crash.
@@ -29,12 +29,12 @@ pub struct MemoryRecords {
 #[derive(Default)]
 struct Content {
     records: BTreeMap<Bytes, Bytes>,
-    /// What each batch since the last persist replaced, oldest first.
+    /// Undo log: the values that each batch since the last persist replaced, oldest first.
     batches: Vec<BTreeMap<Bytes, Option<Bytes>>>,
 }
 
 impl MemoryRecords {
-    /// No records.
+    /// Empty stores.
     pub fn new() -> MemoryRecords {
         MemoryRecords::default()
     }
@@ -45,13 +45,13 @@ impl MemoryRecords {
         Some(Arc::new(Versions::new(Memory(content))))
     }
 
-    /// Takes all stores away, as if their folder were lost. Those opened before must not be used any more.
+    /// Drops all stores, as if their directory were lost. Stores opened earlier must not be used any more.
     pub fn clear(&self) {
         self.stores.lock().clear();
     }
 
-    /// Takes away, per store, some of the batches written since the last persist, as `roll` says. Stores opened before
-    /// must not be used any more. Returns how many stores lost any.
+    /// Simulates a crash: each store loses a random suffix, determined by `roll`, of the batches since its last
+    /// persist. Stores opened earlier must not be used any more. Returns how many stores lost a batch.
     pub fn crash(&self, mut roll: u64) -> u64 {
         let mut fell_back = 0;
         for (group, content) in self.stores.lock().iter_mut() {
@@ -60,7 +60,7 @@ impl MemoryRecords {
             roll = roll.rotate_left(17).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let Content { mut records, mut batches } = std::mem::take(&mut *old);
             drop(old);
-            tracing::debug!(%group, keep, of = batches.len(), "records crash");
+            tracing::debug!(%group, keep, of = batches.len(), "simulated crash of a record store");
             fell_back += u64::from(keep < batches.len());
             for replaced in batches.drain(keep..).rev() {
                 for (key, before) in replaced {
@@ -70,7 +70,7 @@ impl MemoryRecords {
                     };
                 }
             }
-            // What is there after a crash is durable.
+            // Everything that survives a crash is durable.
             *content = Arc::new(Mutex::new(Content { records, batches: Vec::new() }));
         }
         fell_back

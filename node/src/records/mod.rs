@@ -1,8 +1,12 @@
-//! Where meta groups keep their records: an ordered, atomic key-value store per group, behind one small trait.
+//! Record stores for the metadata groups: one ordered key-value store with atomic batches per group, behind a small
+//! trait.
 //!
-//! The Raft log is the durable record; a store need only be crash-consistent. What it holds after a crash is the state
-//! as of some earlier batch, whose applied log id is in it; the log is replayed from there.
-#![allow(clippy::disallowed_methods, reason = "the real stores lie behind the seam, and wait for the disk themselves")]
+//! The Raft log provides durability, so a store only needs to be crash-consistent. After a crash it holds the state as
+//! of some earlier batch, including that batch's applied log id, and the log is replayed from there.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "these are the real implementations of the injected stores, and they do blocking I/O"
+)]
 
 mod aside;
 mod cache;
@@ -30,11 +34,11 @@ use weft_core::view::{Changes, View, ViewError};
 
 /// One group's records.
 ///
-/// As a view it shows the latest batch. Each call by itself is consistent, but between two calls a batch may come; and
-/// a single `get` during a `write` may already see it. Whoever needs several reads to agree takes a snapshot, which is
-/// cheap with every store, or keeps writes off.
+/// As a view it shows the latest batch. Each call is consistent by itself, but a batch may be applied between two
+/// calls, and a `get` during a `write` may already see that write. For several consistent reads, take a snapshot, which
+/// is cheap in every store, or exclude writes.
 pub trait RecordStore: View + Send + Sync + 'static {
-    /// Applies all changes or, at a crash, none.
+    /// Applies the changes atomically, even across a crash.
     ///
     /// # Errors
     /// The store failed and must not be used any more.
@@ -44,13 +48,12 @@ pub trait RecordStore: View + Send + Sync + 'static {
     /// # Errors
     /// The store failed.
     fn snapshot(&self) -> Result<Arc<dyn View + Send + Sync>, ViewError>;
-    /// Everything written before this call survives a crash when it returns. May block for long: called on the
-    /// store's own thread through [`RecordStores::persist`].
+    /// Makes all earlier writes durable. May block for a long time, so call it through [`RecordStores::persist`].
     ///
     /// # Errors
     /// The store failed.
     fn persist_blocking(&self) -> Result<(), ViewError>;
-    /// Gives back what removed records take on disk, if that is much. May block for long: called on the store's own thread
+    /// Reclaims the disk space of deleted records, if there are enough of them. May block for a long time, so call it
     /// through [`RecordStores::tidy`].
     ///
     /// # Errors
@@ -63,13 +66,13 @@ pub trait RecordStore: View + Send + Sync + 'static {
 /// Why a store cannot be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// Its files were read, and their content is wrong.
+    /// The files are readable, but their contents are invalid.
     #[error("{0}")]
     Corrupt(String),
-    /// The system refused: a lock, permissions, a limit or an I/O error. The files may be intact.
+    /// An operating system error: a lock, permissions, a limit or an I/O error. The files may be intact.
     #[error("{0}")]
     Unavailable(String),
-    /// A write has failed. The database works again once all its stores were dropped.
+    /// A write has failed. The database works again once all its stores have been dropped.
     #[error("a write to the record database has failed, and it is not closed yet")]
     Poisoned,
 }
@@ -102,29 +105,29 @@ impl From<OpenError> for ViewError {
 /// All groups' stores of one node: one database for all of them.
 #[async_trait::async_trait]
 pub trait RecordStores: Send + Sync + 'static {
-    /// Opens a group's store, empty if it is new, and verifies its checksums. The folder is that of the whole database.
+    /// Opens or creates a group's store, and verifies its checksums. `folder` is the directory of the whole database.
     async fn open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError>;
-    /// As `open`, with the kind of the failure. A store that depends on files must tell the kinds apart.
+    /// Like `open`, with a typed error. A file-backed store must override this to distinguish the causes.
     async fn try_open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
         self.open(folder, group).await.map_err(|ViewError(why)| OpenError::Corrupt(why))
     }
-    /// Empties a group's corrupt store. A store on disk keeps its files in a directory beside `folder`; if the database as
-    /// a whole is corrupt, the records of all groups move there.
+    /// Quarantines a group's corrupt store and leaves it empty. A file-backed store keeps the files in a directory
+    /// beside `folder`. If the whole database is corrupt, the records of all groups move there.
     async fn set_aside(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
         self.wipe(folder, group).await
     }
-    /// Throws a group's records away.
+    /// Deletes a group's records.
     async fn wipe(&self, folder: &Path, group: GroupId) -> Result<(), ViewError>;
     /// Makes everything written to the store before this call durable, off the caller's thread.
     async fn persist(&self, store: Arc<dyn RecordStore>) -> Result<(), ViewError>;
-    /// Gives back what removed records take on disk, off the caller's thread. For stores at rest: what is written meanwhile
-    /// may have to wait.
+    /// Reclaims the disk space of deleted records, off the caller's thread. Meant for idle stores, because concurrent
+    /// writes may stall.
     async fn tidy(&self, _store: Arc<dyn RecordStore>) -> Result<(), ViewError> {
         Ok(())
     }
 }
 
-/// All records of a store in key order, at most `limit`, for tests, digests and snapshots.
+/// Up to `limit` records in key order, starting at `from`. For tests, digests and snapshots.
 pub fn collect(view: &dyn View, from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, ViewError> {
     let mut found = Vec::new();
     if limit == 0 {
@@ -143,10 +146,10 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, ViewError> {
     tokio::task::spawn_blocking(call)
         .await
-        .unwrap_or_else(|error| Err(ViewError(format!("a call of the store ended early: {error}"))))
+        .unwrap_or_else(|error| Err(ViewError(format!("record store task was aborted: {error}"))))
 }
 
-/// Runs a call of a library that answers some damage with a panic.
+/// Turns a panic into an error, because the database libraries panic on some kinds of corruption.
 fn guarded<T>(work: impl FnOnce() -> T) -> Result<T, ViewError> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).map_err(|_| ViewError("the database panicked".into()))
 }

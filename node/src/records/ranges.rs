@@ -1,10 +1,11 @@
-//! Short ranges of records that are scanned again and again, kept whole: the map of a file that is written over, a directory in which
-//! names come and go.
+//! A cache of short, frequently scanned key ranges, such as the extent map of a file that is overwritten or a directory
+//! with heavy churn.
 //!
-//! A log-structured store keeps what was replaced or removed until its tables are merged, and a scan steps over all of that. Fifty
-//! extents that were changed a hundred thousand times would cost as much as a hundred thousand, with each further change.
+//! An LSM tree keeps overwritten and deleted versions until compaction, and a scan must skip them all. Without this
+//! cache, fifty extents that were changed a hundred thousand times would cost as much to scan as a hundred thousand, on
+//! every further change.
 //!
-//! A range is known by its end, which is that of its file or directory; where scans begin differs.
+//! A range is identified by its end key, which is fixed for a file or directory, whereas the start keys of scans vary.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::ControlFlow;
@@ -15,30 +16,30 @@ use weft_core::view::{Changes, View, ViewError};
 
 use super::cache::COST;
 
-/// Ranges that are kept: each write looks at all of them.
+/// Maximum cached ranges. Every write checks all of them.
 const MOST: usize = 32;
-/// Records of one.
+/// Maximum records per range.
 const LONGEST: usize = 1024;
-/// Scans of a range after which it is read whole, and after which that is tried again where it was too long.
+/// Scans before a range is cached, and before the next attempt if it was too long.
 const OFTEN: u32 = 16;
 const SELDOM: u32 = 1024;
-/// Ranges of which scans are counted; with more, counting begins anew.
+/// Maximum ranges whose scans are counted. Beyond it, all counters are reset.
 const COUNTED: usize = 4096;
 
-/// All records of a range. Whoever scans them holds one state, whatever is written meanwhile.
+/// The records of a range. Copy-on-write, so a scan is unaffected by concurrent writes.
 pub(super) type Records = Arc<BTreeMap<Bytes, Bytes>>;
 
-/// See the module.
+/// The range cache.
 pub(super) struct Ranges {
-    /// Bytes of all of them.
+    /// Maximum total bytes.
     limit: usize,
-    /// What was of use last comes first.
+    /// Most recently used first.
     kept: VecDeque<Range>,
-    /// Of others, scans until they are read whole.
+    /// For uncached ranges, the number of scans left until they are cached.
     until: HashMap<Vec<u8>, u32>,
 }
 
-/// One range.
+/// A cached range.
 pub(super) struct Range {
     from: Bytes,
     to: Bytes,
@@ -46,18 +47,18 @@ pub(super) struct Range {
     bytes: usize,
 }
 
-/// What is to be done for a scan.
+/// How to serve a scan.
 pub(super) enum Found {
-    /// All is here.
+    /// From these cached records.
     Kept(Records),
-    /// Read it whole, if that is no more than so many bytes.
+    /// Load the range into the cache, if it fits in this many bytes.
     Wanted(usize),
-    /// Ask the store.
+    /// From the store.
     Nothing,
 }
 
 impl Range {
-    /// Reads one; `None`: it is too long.
+    /// Reads a whole range. Returns `None` if it is too long.
     pub(super) fn read(view: &dyn View, from: &[u8], to: &[u8], limit: usize) -> Result<Option<Range>, ViewError> {
         let mut range = Range { from: from.to_vec().into(), to: to.to_vec().into(), records: Arc::default(), bytes: 0 };
         view.scan(from, to, &mut |key, value| {
@@ -83,12 +84,12 @@ impl Range {
 }
 
 impl Ranges {
-    /// Keeps `limit` bytes at the most.
+    /// An empty cache of at most `limit` bytes.
     pub(super) fn new(limit: usize) -> Ranges {
         Ranges { limit, kept: VecDeque::new(), until: HashMap::new() }
     }
 
-    /// Somebody scans.
+    /// Looks up the range of a scan, and counts the scan on a miss.
     pub(super) fn find(&mut self, from: &[u8], to: &[u8]) -> Found {
         let at = self.kept.iter().position(|range| range.to == to && range.from <= from);
         if let Some(range) = at.and_then(|at| self.kept.remove(at)) {
@@ -108,7 +109,7 @@ impl Ranges {
         Found::Wanted(self.limit)
     }
 
-    /// Keeps a range as the store has it now.
+    /// Caches a range, which must match the store's current state.
     pub(super) fn keep(&mut self, range: Range) {
         self.until.remove(&range.to[..]);
         self.kept.retain(|other| other.to != range.to);
@@ -116,7 +117,7 @@ impl Ranges {
         self.shed();
     }
 
-    /// The store was changed.
+    /// Applies a write to the cached ranges.
     pub(super) fn written(&mut self, changes: &Changes) {
         for range in &mut self.kept {
             for (key, value) in changes.range::<Bytes, _>(&range.from..&range.to) {
@@ -126,7 +127,7 @@ impl Ranges {
         self.shed();
     }
 
-    /// Nothing is known of the store.
+    /// Invalidates all ranges.
     pub(super) fn clear(&mut self) {
         self.kept.clear();
     }
@@ -152,7 +153,7 @@ mod tests {
     use super::super::{RecordStore, RecordStores};
     use super::*;
 
-    /// A store, and the same behind a cache.
+    /// A store, and the same store behind a cache.
     fn stores(bytes: usize) -> (Arc<dyn RecordStore>, Arc<dyn RecordStore>) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let store = runtime.block_on(MemoryRecords::default().open("".as_ref(), GroupId(1))).unwrap();
@@ -177,7 +178,7 @@ mod tests {
     fn what_is_scanned_often_is_not_asked_of_the_store_until_it_is_too_much() {
         let (store, hot) = stores(1 << 20);
         (0..OFTEN).for_each(|_| assert_eq!(first(&*hot, 1, 9, 9), []));
-        // Behind its back.
+        // Bypass the cache.
         store.write(&change(3, Some(1))).unwrap();
         hot.write(&change(4, Some(1))).unwrap();
         assert_eq!(first(&*hot, 2, 9, 9).len(), 1);

@@ -1,5 +1,6 @@
-//! Records in sled 0.34: one database per data folder, a tree per group. Batches are atomic; iteration is not
-//! consistent, and garbled files may open silently wrong or panic: so views come from `versions`, sums from `sums`.
+//! The record store on sled 0.34: one database per data directory, and one tree per group. Batches are atomic, but
+//! iteration is not consistent, and corrupt files may yield wrong data or a panic. Snapshots therefore come from
+//! `versions`, and checksums from `checksums`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,9 +18,9 @@ use super::sums::{seal, unseal};
 use super::versions::{Plain, Versions};
 use super::{OpenError, RecordStore, RecordStores, aside, blocking, guarded};
 
-/// How often sled writes what it holds to disk by itself. Without it no space is ever reused.
+/// Interval of sled's background flush. Without it, space is never reused.
 const FLUSH_EVERY_MS: u64 = 500;
-/// An earlier life of the same process may take a moment to close its files.
+/// A previous instance in this process may take a moment to close its files.
 const LOCK_TRIES: usize = 40;
 const LOCK_WAIT: Duration = Duration::from_millis(50);
 
@@ -34,14 +35,13 @@ pub struct SledRecords {
 struct Db(::sled::Db);
 
 impl SledRecords {
-    /// Each database with a page cache of `cache_bytes` (64 to 256 MiB), and `hot_bytes` of records kept before each
-    /// group's store.
+    /// Each database gets a page cache of `cache_bytes` (64 to 256 MiB), and each group a record cache of `hot_bytes`.
     pub fn new(cache_bytes: u64, hot_bytes: usize) -> SledRecords {
         SledRecords { cache_bytes, hot_bytes, open: Arc::default() }
     }
 }
 
-/// Runs a call of sled, whose panics are errors too.
+/// Runs a sled call, and turns a panic into an error.
 fn call<T>(doing: &str, work: impl FnOnce() -> ::sled::Result<T>) -> Result<T, ViewError> {
     guarded(work)?.map_err(|error| ViewError(format!("{doing}: {error}")))
 }
@@ -87,7 +87,7 @@ fn drop_tree(db: &Db, group: GroupId) -> Result<(), ViewError> {
     call("drop a tree", || db.0.drop_tree(name(group))).map(drop)
 }
 
-/// Reads every record once, so that corruption is found at a start and not in the middle of an operation.
+/// Reads every record once, so that corruption is found at startup and not in the middle of an operation.
 fn verify(tree: &::sled::Tree) -> Result<(), OpenError> {
     let mut records = tree.iter();
     while let Some((key, stored)) = open_step("scan", || records.next().transpose())? {
@@ -138,7 +138,7 @@ impl RecordStores for SledRecords {
 }
 
 struct SledStore {
-    // Before the database, so that it is closed first.
+    // Declared before the database, so that it is dropped first.
     tree: ::sled::Tree,
     _db: Arc<Db>,
 }
@@ -158,7 +158,7 @@ impl Plain for SledStore {
     }
 
     fn apply(&self, changes: &Changes) -> Result<(), ViewError> {
-        // A batch of one holds sled's process-wide lock and outruns its log.
+        // Single-entry batches hold sled's process-wide lock and outrun its log.
         if changes.len() == 1
             && let Some((key, change)) = changes.first_key_value()
         {
@@ -185,7 +185,7 @@ impl Plain for SledStore {
     }
 }
 
-/// The store over a tree that a test spoils.
+/// A store over a given tree, which a test can corrupt.
 #[cfg(test)]
 pub(super) fn over(db: ::sled::Db, tree: ::sled::Tree) -> impl RecordStore {
     Versions::new(SledStore { tree, _db: Arc::new(Db(db)) })

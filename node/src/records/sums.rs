@@ -1,5 +1,5 @@
-//! Every stored value begins with a sum over its key and bytes, so that damage below a store is an error and never an
-//! answer: some stores open garbled files without a word.
+//! Record checksums. Every stored value starts with a CRC over its key and value, so that corruption below a store
+//! causes an error and never a wrong result. Some stores open corrupt files silently.
 
 use bytes::Bytes;
 use weft_core::view::ViewError;
@@ -14,7 +14,7 @@ fn sum(key: &[u8], value: &[u8]) -> [u8; SUM] {
     hasher.finalize().to_be_bytes()
 }
 
-/// A value as it is stored.
+/// Prepends the checksum to a value.
 pub(super) fn seal(key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(SUM + value.len());
     out.extend_from_slice(&sum(key, value));
@@ -22,10 +22,10 @@ pub(super) fn seal(key: &[u8], value: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The value of what was stored under `key`.
+/// Verifies and strips the checksum of the value stored under `key`.
 pub(super) fn unseal(key: &[u8], stored: &[u8]) -> Result<Bytes, ViewError> {
     match stored.split_first_chunk::<SUM>() {
         Some((found, value)) if *found == sum(key, value) => Ok(Bytes::copy_from_slice(value)),
-        _ => Err(ViewError(format!("the record of key {} is damaged", key.escape_ascii()))),
+        _ => Err(ViewError(format!("the record of key {} is corrupt", key.escape_ascii()))),
     }
 }

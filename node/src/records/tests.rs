@@ -1,4 +1,4 @@
-//! What every record store promises, tried on each.
+//! The record store contract, tested on every implementation.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -12,11 +12,11 @@ use weft_core::view::{Changes, View};
 
 use super::{FjallRecords, MemoryRecords, OpenError, RecordStore, RecordStores, SledRecords, collect};
 
-/// How many places are garbled, one by one.
+/// Number of offsets that are corrupted, one per round.
 const ROUNDS: usize = 4;
 const GROUP: GroupId = GroupId(1);
 
-/// Opens the stores of one folder again and again.
+/// A store implementation that can be reopened in the same directory.
 struct Kind {
     name: &'static str,
     again: Box<dyn Fn() -> Arc<dyn RecordStores>>,
@@ -26,7 +26,7 @@ struct Kind {
 fn kinds() -> Vec<Kind> {
     let memory = MemoryRecords::new();
     let folder = || tempfile::tempdir().unwrap();
-    // Hot caches too small for the tests' records, so that both ways are gone.
+    // The record caches are too small for the test data, so that both hits and misses occur.
     vec![
         Kind { name: "memory", again: Box::new(move || Arc::new(memory.clone())), folder: folder() },
         Kind { name: "fjall", again: Box::new(|| Arc::new(FjallRecords::new(8 << 20, 8 << 10))), folder: folder() },
@@ -127,7 +127,7 @@ async fn a_scan_keeps_its_bounds_and_stops_when_told() {
         assert_eq!(keys(700, 1300, 3), [700, 701, 702]);
         assert_eq!(keys(5, 5, usize::MAX), Vec::<u32>::new());
         assert_eq!(keys(6, 5, usize::MAX), Vec::<u32>::new());
-        // A reader may ask the store from within a scan.
+        // A scan callback may read the store.
         let mut inner = 0;
         store
             .scan(&[0; 4], &10u32.to_be_bytes(), &mut |key, _| {
@@ -183,8 +183,8 @@ async fn a_wiped_group_is_empty_and_others_keep_theirs() {
     }
 }
 
-/// Flips one bit in each of many places of a folder's files, one after the other, and says what became of the store:
-/// how often it was read as before, and how often it was an error.
+/// Flips one bit per file in each of several rounds. Returns how often the store was still readable, and how often it
+/// returned an error.
 async fn garble(kind: &Kind) -> (usize, usize) {
     let expected: Vec<(String, String)> = (0..300).map(|n| (format!("key {n:05}"), "x".repeat(300))).collect();
     {
@@ -200,7 +200,7 @@ async fn garble(kind: &Kind) -> (usize, usize) {
     copy_folder(kind.folder.path(), pristine.path());
     let mut files = Vec::new();
     list_files(kind.folder.path(), &mut files);
-    // The places that hold values, which nothing but their sums guards.
+    // Corrupt the values, which only their checksums protect.
     let (mut good, mut bad) = (0, 0);
     for round in 0..ROUNDS {
         std::fs::remove_dir_all(kind.folder.path()).unwrap();
@@ -221,7 +221,7 @@ async fn garble(kind: &Kind) -> (usize, usize) {
         };
         match read {
             Ok(found) => {
-                // An older state is what a crash leaves too; wrong bytes are never answered.
+                // An older state is acceptable, as after a crash; wrong data is not.
                 for ((key, value), expected) in found.iter().zip(&expected) {
                     assert_eq!((&key[..], &value[..]), (expected.0.as_bytes(), expected.1.as_bytes()), "{}", kind.name);
                 }
@@ -229,7 +229,7 @@ async fn garble(kind: &Kind) -> (usize, usize) {
             }
             Err(_) => bad += 1,
         }
-        // Whatever it was, the store is usable again afterwards.
+        // In either case, the store is usable again after quarantine.
         stores.set_aside(GROUP).await;
         let store = stores.open(GROUP).await;
         assert_eq!(all(&*store), [], "{}", kind.name);
@@ -263,12 +263,12 @@ fn list_files(folder: &Path, out: &mut Vec<std::path::PathBuf>) {
 async fn garbled_files_give_errors_or_older_records_and_never_wrong_ones() {
     for kind in kinds().into_iter().filter(|kind| kind.name != "memory") {
         let (good, bad) = garble(&kind).await;
-        // Both databases mostly notice by themselves and come up with older records, which the log then makes good.
+        // Both databases usually detect the corruption and fall back to older records, which log replay then updates.
         assert_eq!(good + bad, ROUNDS, "{}", kind.name);
     }
 }
 
-/// How many places are garbled where any byte may be.
+/// Number of random offsets that are corrupted.
 const PLACES: usize = 24;
 
 #[tokio::test]
@@ -277,7 +277,7 @@ async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_bat
     let kind = kinds().into_iter().find(|kind| kind.name == "fjall").unwrap();
     let value = |batch: u32, n: u32| Bytes::from(format!("{batch} {n} ").repeat(300));
     let key = |n: u32| Bytes::from(format!("key {:08x}", n.wrapping_mul(0x9e37_79b1)));
-    // Every batch writes new keys, writes some anew, removes one, and says which batch it was.
+    // Every batch inserts keys, overwrites and deletes some, and records its own number.
     let batch = |batch: u32| {
         let mut changes: Changes = (0..40).map(|n| (key(batch * 40 + n), Some(value(batch, n)))).collect();
         changes.extend((0..batch.min(10)).map(|n| (key((batch - n - 1) * 40 + n), Some(value(batch, 99)))));
@@ -315,7 +315,7 @@ async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_bat
     for place in 0..PLACES {
         std::fs::remove_dir_all(kind.folder.path()).unwrap();
         copy_folder(pristine.path(), kind.folder.path());
-        // Each file in turn, the small ones too; not where nothing was ever written.
+        // Each file in turn, including the small ones, but not the unwritten tail.
         let file = &files[place % files.len()];
         let mut bytes = std::fs::read(file).unwrap();
         let Some(last) = bytes.iter().rposition(|byte| *byte != 0) else { continue };
@@ -345,7 +345,7 @@ async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_bat
 
 #[tokio::test]
 async fn rot_in_a_value_that_the_database_does_not_notice_is_an_error() {
-    // Written behind the store's back, as a database does that hands out the wrong page.
+    // Write directly to the database, to simulate it returning the wrong page.
     let folder = tempfile::tempdir().unwrap();
     let stores = FjallRecords::new(8 << 20, 1 << 20);
     let store = stores.open(folder.path(), GROUP).await.unwrap();
@@ -358,7 +358,7 @@ async fn rot_in_a_value_that_the_database_does_not_notice_is_an_error() {
         keyspace.insert("b", super::sums::seal(b"c", b"of another key")).unwrap();
     }
     let error = stores.open(folder.path(), GROUP).await.err().unwrap();
-    assert!(error.to_string().contains("the record of key b is damaged"), "{error}");
+    assert!(error.to_string().contains("the record of key b is corrupt"), "{error}");
 }
 
 #[tokio::test]
@@ -404,9 +404,9 @@ async fn a_crash_of_the_memory_store_takes_whole_batches_from_the_end() {
         assert_eq!(all(&*store), expected);
         kept.insert(n);
         records.crash(roll);
-        assert_eq!(all(&*stores.open(GROUP).await), expected, "what one crash left the next one keeps");
+        assert_eq!(all(&*stores.open(GROUP).await), expected, "records that survived one crash survive the next");
     }
-    assert_eq!(kept.len(), 6, "every batch is the last one at times");
+    assert_eq!(kept.len(), 6, "every batch is the last survivor in some run");
 }
 
 #[derive(Clone, Debug)]
@@ -497,7 +497,7 @@ proptest! {
     }
 }
 
-/// Bytes of the tables below a folder; the journal has a length of its own.
+/// Total size of the tables under a directory, excluding the journals.
 fn tables(folder: &Path) -> u64 {
     let entries = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let len = |path: std::path::PathBuf| match path.is_dir() {
@@ -514,7 +514,7 @@ async fn what_removed_records_took_is_given_back() {
     let stores =
         Stores { stores: Arc::new(FjallRecords::new(8 << 20, 8 << 10)), folder: folder.path().join("records") };
     let store = stores.open(GROUP).await;
-    // As random as what is written in life: nothing is won by packing it.
+    // Pseudo-random values, so that compression does not shrink them.
     let value =
         |n: u32| -> Bytes { (0..200u32).map(|at| ((n * 1000 + at).wrapping_mul(2_654_435_761) >> 13) as u8).collect() };
     let key = |n: u32| Bytes::copy_from_slice(&n.to_be_bytes());
@@ -527,7 +527,7 @@ async fn what_removed_records_took_is_given_back() {
     store.write(&change(0..8000, false)).unwrap();
     stores.stores.tidy(store.clone()).await.unwrap();
     let full = tables(&stores.folder);
-    assert!(full > 1 << 20, "{full} bytes: what is removed next lies in tables");
+    assert!(full > 1 << 20, "{full} bytes: the records to delete next are in tables");
     for part in 8..20 {
         store.write(&change(part * 1000..part * 1000 + 999, false)).unwrap();
     }

@@ -1,6 +1,6 @@
-//! Consistent views over a store that has none of its own: before a write, what it replaces is put aside for every view
-//! that is still held. A view reads what was put aside, else the store. It costs what changes while it is held, and
-//! nothing to make.
+//! Snapshots for a store that has none of its own. Before a write, the old values are saved in an undo map for every
+//! live snapshot. A snapshot reads its undo map first, then the store. Creating one is free, and holding one costs
+//! memory in proportion to the changes.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -12,40 +12,40 @@ use weft_core::view::{Changes, View, ViewError};
 
 use super::RecordStore;
 
-/// Records read by one look into the store during a scan.
+/// Records read from the store per step of a scan.
 const STRETCH: usize = 256;
 
 /// Key and value.
 type Record = (Bytes, Bytes);
 
-/// A store that knows only its latest state. Writes are never concurrent with anything.
+/// A store that has only its latest state. A write is never concurrent with a read or another write.
 pub(super) trait Plain: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError>;
-    /// The first records of a stretch of keys, at most `limit`.
+    /// The first `limit` records of a key range.
     fn stretch(&self, from: Bound<&[u8]>, to: &[u8], limit: usize) -> Result<Vec<Record>, ViewError>;
-    /// All or, at a crash, nothing.
+    /// Applies the changes atomically, even across a crash.
     fn apply(&self, changes: &Changes) -> Result<(), ViewError>;
     fn persist(&self) -> Result<(), ViewError>;
 }
 
-/// What was replaced since a view was made: key -> value before.
+/// Undo map: the old value of each key changed since a snapshot was taken.
 type Replaced = Mutex<BTreeMap<Bytes, Option<Bytes>>>;
 
-/// A [`Plain`] store with consistent views. Clones share it.
+/// A [`Plain`] store with snapshots.
 pub(super) struct Versions<P> {
     shared: Arc<Shared<P>>,
 }
 
 struct Shared<P> {
     plain: P,
-    /// Held for reading by every look into the store, for writing by a write.
+    /// Held shared by every read of the store, and exclusively by a write.
     gate: RwLock<Held>,
 }
 
 #[derive(Default)]
 struct Held {
     views: Vec<Weak<Replaced>>,
-    /// What views made since the last write share.
+    /// The undo map shared by all snapshots taken since the last write.
     latest: Weak<Replaced>,
 }
 
@@ -115,19 +115,19 @@ impl<P: Plain> RecordStore for Versions<P> {
     }
 }
 
-/// The store as of one moment.
+/// A snapshot of the store.
 struct Version<P> {
     shared: Arc<Shared<P>>,
     replaced: Arc<Replaced>,
 }
 
 impl<P: Plain> Version<P> {
-    /// The first records of a stretch as of the view's moment, and the key behind which there may be more.
+    /// The first records of a key range in this snapshot, and the key after which there may be more.
     fn stretch(&self, from: Bound<&[u8]>, to: &[u8]) -> Result<(Vec<Record>, Option<Bytes>), ViewError> {
         let _read = self.shared.gate.read();
         let now = self.shared.plain.stretch(from, to, STRETCH)?;
         let more = if now.len() == STRETCH { now.last().map(|(key, _)| key.clone()) } else { None };
-        // What was put aside counts only as far as this look into the store reached.
+        // Apply the undo map only up to the last key read from the store.
         let end = match &more {
             Some(last) => Bound::Included(&last[..]),
             None => Bound::Excluded(to),

@@ -1,4 +1,4 @@
-//! Nodes of a site in one process: real gRPC over loopback, disks and records in memory.
+//! Runs the nodes of a cluster in one process, with real gRPC over loopback and in-memory disks and records.
 
 use std::sync::Arc;
 
@@ -25,22 +25,22 @@ pub(crate) struct Machine {
     pub(crate) records: MemoryRecords,
 }
 
-/// A node that makes a site, or joins one.
+/// Starts a node that creates a cluster, or joins that of `peer`.
 pub(crate) async fn machine(peer: Option<&str>) -> Machine {
     machine_with(peer, |_| ()).await
 }
 
-/// The same with other settings.
+/// Like `machine`, with modified settings.
 pub(crate) async fn machine_with(peer: Option<&str>, change: fn(&mut Settings)) -> Machine {
     machine_at(peer, Arc::new(RealClock), change).await
 }
 
-/// The same where it is another time.
+/// Like `machine_with`, with a custom clock.
 pub(crate) async fn machine_at(peer: Option<&str>, clock: Arc<dyn Clock>, change: fn(&mut Settings)) -> Machine {
     machine_of_level(peer, clock, change, FeatureLevel::MAX).await
 }
 
-/// The same, where a new cluster starts at a given feature level.
+/// Like `machine_at`, but a new cluster starts at the given feature level.
 pub(crate) async fn machine_of_level(
     peer: Option<&str>,
     clock: Arc<dyn Clock>,
@@ -74,7 +74,7 @@ pub(crate) async fn machine_of_level(
     Machine { node: Node::start(settings, parts).await.expect("start the node"), disk, records }
 }
 
-/// What a node's replica of a group has.
+/// The record store of a node's replica of a group.
 pub(crate) fn store_of(machine: &Machine, group: GroupId) -> Arc<dyn RecordStore> {
     machine.records.group(group).expect("a replica")
 }

@@ -1,4 +1,4 @@
-//! A check of a site of three nodes in one process, and what it finds after somebody tampered with their stores.
+//! Runs fsck on a three-node in-process cluster whose stores are corrupted on purpose.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -16,23 +16,23 @@ use weft_node::parts::Disk;
 use crate::common::{Machine, PATIENCE, machine_with, store_of};
 
 async fn check(client: &Client, deep: bool) -> FsckReport {
-    client.fsck(&FsckOptions { deep, ..FsckOptions::default() }, &|_| ()).await.expect("a check")
+    client.fsck(&FsckOptions { deep, ..FsckOptions::default() }, &|_| ()).await.expect("run fsck")
 }
 
-/// The first byte of a file's content, different for each, so that it is found in a segment.
+/// File contents derived from the name, so that they can be located in a segment.
 fn content(name: &str) -> Bytes {
     let seed = name.bytes().map(u32::from).sum::<u32>();
     (0..100_000u32).map(|at| ((at ^ seed).wrapping_mul(2_654_435_761) >> 13) as u8).collect()
 }
 
-/// The chunks of the first placement group with any, on a node.
+/// The chunks stored on a node.
 fn held(machine: &Machine) -> Vec<(ChunkKey, u32)> {
     let store = machine.node.chunk().expect("a chunk server").store();
     let pgs = &machine.node.map().get().pgs;
     pgs.iter().flat_map(|pg| store.list(pg.id, None, 1000).expect("a list")).collect()
 }
 
-/// Lets a byte of a file rot on one node's disk.
+/// Corrupts one byte of a file on one node's disk.
 async fn rot(machine: &Machine, name: &str) {
     let segments = Path::new("chunks/segments");
     let needle = &content(name)[50_000..50_032];
@@ -59,7 +59,7 @@ async fn what_somebody_did_to_a_site_is_found_and_named() {
     let client = Client::connect(ConnectOptions::new([first.node.addr()]), ClientParts::real()).await.expect("connect");
     let since = Instant::now();
     let clean = loop {
-        // Also that the site is whole: the check sees when it is not.
+        // Wait until the cluster is healthy, because fsck reports a degraded one.
         let report = check(&client, true).await;
         let map = client.site_map();
         let whole = map.groups.iter().all(|group| group.replicas.len() == 3);
@@ -97,13 +97,13 @@ async fn what_somebody_did_to_a_site_is_found_and_named() {
     assert_eq!((clean.chunks, clean.bytes, clean.reread), (3, 300_000, 900_000));
     assert!(clean.digests.iter().all(|digest| digest.replicas.len() == 3), "{clean:?}");
 
-    // A volume is deleted under an open file: everything of it goes, and what was counted stays right.
+    // Delete a volume with an open file: all its data goes, and the counts stay correct.
     let team = client.create_volume("team", 3, Some(b"/team")).await.expect("create a volume");
     let (open, _, _) = team.create_file(&cred, Ino::ROOT, name("file"), 0o644, true).await.expect("create");
     open.write_at(0, content("file")).await.expect("write");
     open.flush().await.expect("flush");
     let refused = client.delete_volume("root").await;
-    assert!(refused.is_err(), "the root volume stays");
+    assert!(refused.is_err(), "the root volume cannot be deleted");
     client.delete_volume("team").await.expect("delete a volume");
     assert!(client.volume("team").await.is_err() && client.resolve(&cred, b"/team").await.is_err());
     let since = Instant::now();
@@ -112,14 +112,14 @@ async fn what_somebody_did_to_a_site_is_found_and_named() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     open.write_at(0, content("more")).await.expect("write");
-    let refused = open.flush().await.expect_err("the file is no more");
+    let refused = open.flush().await.expect_err("the file no longer exists");
     assert!(refused.refusal().is_some(), "{refused}");
-    assert!(client.delete_volume("team").await.is_err(), "there is none");
+    assert!(client.delete_volume("team").await.is_err(), "the volume no longer exists");
     let report = check(&client, true).await;
     assert_eq!((report.verdict(), report.chunks), (Verdict::Clean, 3), "{report:?}");
     let extra = report.surplus;
 
-    // Bytes rot on one disk: only who rereads sees it.
+    // Corruption on one disk is found only by a deep check.
     rot(&second, "flipped").await;
     assert_eq!(check(&client, false).await.verdict(), Verdict::Clean);
     let report = check(&client, true).await;
@@ -128,7 +128,7 @@ async fn what_somebody_did_to_a_site_is_found_and_named() {
     assert_eq!((rotten.what, rotten.node, rotten.whole_on.len()), (WhatIsWrong::Rotten, node, 2), "{rotten:?}");
     assert_eq!(rotten.files[0].paths, [b"/dir/flipped"], "{rotten:?}");
 
-    // A chunk is deleted behind the site's back: the lists show it.
+    // A chunk deleted directly from a store is found by comparing listings.
     let rotten = (rotten.space, rotten.chunk);
     let another = |key: &ChunkKey| key.space == rotten.0 && key.chunk != rotten.1;
     let (gone, _) = held(&third).into_iter().find(|(key, _)| another(key)).expect("another chunk");
@@ -142,7 +142,7 @@ async fn what_somebody_did_to_a_site_is_found_and_named() {
     assert!(missing.files[0].paths[0].starts_with(b"/dir/"), "{missing:?}");
     assert_eq!(check(&client, true).await.damage.len(), 2);
 
-    // A chunk that nothing names is told and is no damage.
+    // An unreferenced chunk is reported, but is not damage.
     let store = first.node.chunk().expect("a chunk server").store();
     let spare = ChunkKey { space: SpaceId(99), ..gone };
     let data = Bytes::from_static(b"spare");
@@ -152,7 +152,7 @@ async fn what_somebody_did_to_a_site_is_found_and_named() {
     let report = check(&client, false).await;
     assert_eq!((report.surplus.unknown, report.damage.len()), (extra.unknown + 1, 1), "{report:?}");
 
-    // A record differs on one replica; then a count is lost on all of them.
+    // First a record differs on one replica, then a reference count is lost on all of them.
     let group = volume.info().group;
     let stray = Changes::from([(Bytes::from_static(b"\x0astray"), Some(Bytes::from_static(b"x")))]);
     store_of(&second, group).write(&stray).expect("write");
@@ -175,14 +175,14 @@ async fn what_somebody_did_to_a_site_is_found_and_named() {
     let wrong: Vec<&String> = report.audits.iter().flat_map(|audit| &audit.wrong).collect();
     assert!(matches!(wrong[..], [wrong] if wrong.ends_with("no count, 1 found")), "{wrong:?}");
 
-    // A node goes: its copies are not looked at, which is not the same as clean.
+    // With a node down its replicas are not checked, and the report must say so.
     let third_node = third.node.identity().node;
     third.node.shutdown().await;
     let options = FsckOptions { volumes: vec!["root".into()], ..FsckOptions::default() };
-    let report = client.fsck(&options, &|_| ()).await.expect("a check");
+    let report = client.fsck(&options, &|_| ()).await.expect("run fsck");
     let told = report.unseen.iter().any(|what| what.contains(&format!("node {third_node}")));
     assert!(told || report.degraded.iter().any(|pg| pg.lacking.contains(&third_node)), "{report:?}");
-    assert!(client.close().await.is_err(), "what was written to a file that is no more");
+    assert!(client.close().await.is_err(), "data was written to a deleted file");
     for machine in [first, second] {
         machine.node.shutdown().await;
     }
@@ -211,9 +211,9 @@ async fn what_the_servers_know_to_be_lost_is_named_without_rereading() {
     for machine in [&first, &second, &third] {
         rot(machine, "lost").await;
     }
-    assert_eq!(check(&client, false).await.damage, [], "nobody has read it");
+    assert_eq!(check(&client, false).await.damage, [], "the chunk has not been read yet");
 
-    // Another client has nothing in its cache. It asks all servers, in vain.
+    // A new client has an empty cache, so it tries all servers.
     let options = ConnectOptions { deadline: Duration::from_secs(5), ..ConnectOptions::new([first.node.addr()]) };
     let reader = Client::connect(options, ClientParts::real()).await.expect("connect");
     let volume = reader.volume("root").await.expect("the root volume");
@@ -221,7 +221,7 @@ async fn what_the_servers_know_to_be_lost_is_named_without_rereading() {
     let file = volume.open(&cred, kept, true, false).await.expect("open");
     assert_eq!(file.read_at(0, 100_000).await.expect("read"), content("kept"));
     let file = volume.open(&cred, lost, true, false).await.expect("open");
-    file.read_at(0, 100_000).await.expect_err("no copy is whole");
+    file.read_at(0, 100_000).await.expect_err("no replica is intact");
     let report = check(&client, false).await;
     assert_eq!(report.verdict(), Verdict::Damaged, "{report:?}");
     assert_eq!(report.damage.len(), 3, "{report:?}");
@@ -234,7 +234,7 @@ async fn what_the_servers_know_to_be_lost_is_named_without_rereading() {
     }
 }
 
-/// The scrubber would race the tests to the damage that they plant.
+/// The scrubber would repair the injected corruption before the tests see it.
 fn no_scrub(settings: &mut weft_node::settings::Settings) {
     settings.chunks.scrub_mib_s = 0;
 }

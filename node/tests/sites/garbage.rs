@@ -1,5 +1,5 @@
-//! What is removed gives its room back while a node is missing: its record waits for that node, the disks of the others
-//! do not.
+//! Deleted data is reclaimed while a node is down. The chunk's metadata record waits for that node, but the other nodes
+//! free their disk space.
 
 use bytes::Bytes;
 use weft_client::{Client, ClientParts, ConnectOptions, Cred, Ino, Name};
@@ -39,7 +39,7 @@ async fn removals_give_room_while_a_node_is_away() {
 
     let gone = third.node.identity().node;
     third.node.shutdown().await;
-    until("the third node to be called away", async || {
+    until("the third node to be marked down", async || {
         let map = first.node.map().get();
         let pgs = map.pgs.iter().filter(|pg| pg.factor == 3);
         pgs.flat_map(|pg| &pg.members)
@@ -47,7 +47,7 @@ async fn removals_give_room_while_a_node_is_away() {
     })
     .await;
     volume.unlink(&cred, Ino::ROOT, name).await.expect("unlink");
-    until("the chunks to go from the others", async || held(&first) + held(&second) == 0).await;
+    until("the other nodes to delete the chunks", async || held(&first) + held(&second) == 0).await;
     client.close().await.expect("close");
     for machine in [first, second] {
         machine.node.shutdown().await;

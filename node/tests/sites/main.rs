@@ -1,5 +1,5 @@
-//! Sites whose nodes run in one process: real gRPC and QUIC over loopback, disks and records in memory.
-#![allow(clippy::disallowed_methods, reason = "tests stand outside")]
+//! Tests of in-process clusters, with real gRPC and QUIC over loopback and in-memory disks and records.
+#![allow(clippy::disallowed_methods, reason = "tests may use the real environment")]
 
 mod common;
 mod fsck;

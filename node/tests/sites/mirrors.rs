@@ -1,4 +1,4 @@
-//! Two sites in one process that mirror volumes to each other: real gRPC and QUIC over loopback, disks and records in memory.
+//! Tests of mirroring between in-process sites, with real gRPC and QUIC over loopback and in-memory disks and records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ use crate::common::{Machine, machine, machine_at, until};
 
 const MIB: usize = 1 << 20;
 
-/// The machine's clock, so many seconds ahead.
+/// The system clock plus an adjustable offset in seconds.
 #[derive(Clone, Default)]
 struct Ahead(Arc<AtomicI64>);
 
@@ -47,7 +47,7 @@ fn attribute(text: &str) -> XattrName {
     XattrName::parse(text.as_bytes().to_vec()).expect("a name")
 }
 
-/// Bytes that no two files share.
+/// Pseudo-random bytes, different for each seed.
 fn noise(seed: u64, len: usize) -> Bytes {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let next = std::iter::repeat_with(|| {
@@ -71,7 +71,7 @@ impl Site {
         Site::at(name, Arc::new(RealClock)).await
     }
 
-    /// Where it is another time.
+    /// A site with a custom clock.
     async fn at(name: &'static str, clock: Arc<dyn Clock>) -> Site {
         let machine = machine_at(None, clock, |settings| settings.http = "127.0.0.1:0".into()).await;
         let client = Client::connect(ConnectOptions::new([machine.node.addr()]), ClientParts::real()).await;
@@ -79,7 +79,7 @@ impl Site {
     }
 
     async fn card(&self) -> PeerSite {
-        let card = self.client.site_card().await.expect("what others need to trust the site");
+        let card = self.client.site_card().await.expect("the site's trust bundle");
         assert_eq!(card.addrs, [self.machine.node.addr()]);
         PeerSite { name: self.name.into(), ..card }
     }
@@ -88,12 +88,13 @@ impl Site {
         self.client.trust_site(card).await.expect("trust a site");
     }
 
-    /// A number on the page of metrics.
+    /// Reads a metric from the HTTP endpoint.
     async fn metric(&self, name: &str) -> u64 {
-        let mut page = TcpStream::connect(self.machine.node.http_addr().expect("a page")).await.expect("connect");
+        let mut page =
+            TcpStream::connect(self.machine.node.http_addr().expect("an HTTP address")).await.expect("connect");
         page.write_all(b"GET /metrics HTTP/1.1\r\nhost: weft\r\nconnection: close\r\n\r\n").await.expect("ask");
         let mut text = String::new();
-        page.read_to_string(&mut text).await.expect("a page of text");
+        page.read_to_string(&mut text).await.expect("the metrics page");
         let found = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
         found.unwrap_or_else(|| panic!("{name} is not in {text}"))
     }
@@ -102,7 +103,7 @@ impl Site {
         self.client.create_volume(name, 1, None).await.expect("a volume")
     }
 
-    /// Has a volume follow one of another site, as soon as that has anything new.
+    /// Makes a volume a continuous mirror of a volume of another site.
     async fn follow(&self, volume: &Volume, source: &Site, of: &str, keep: &str) {
         self.follow_by(Terms::default(), volume, source, of, keep).await;
     }
@@ -128,21 +129,21 @@ async fn meet() -> (Site, Site) {
 }
 
 async fn target(volume: &Volume) -> Target {
-    volume.mirrors(&Cred::root()).await.expect("a look at the mirror").target.expect("a mirror")
+    volume.mirrors(&Cred::root()).await.expect("the mirror state").target.expect("a mirror")
 }
 
-/// Waits until a mirror has all that its source has now.
+/// Waits until a mirror has everything that its source has now.
 async fn caught_up(mirror: &Volume) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
     let now = Timestamp { secs: now.as_secs() as i64, nanos: now.subsec_nanos() };
-    until("a mirror", async || {
+    until("the mirror to catch up", async || {
         let target = target(mirror).await;
         target.base.id != 0 && target.transfer.is_none() && target.current >= now
     })
     .await;
 }
 
-/// Transfers since one was the last.
+/// The transfers completed after `last`.
 async fn since(mirror: &Volume, last: Option<Done>) -> Vec<Done> {
     let mut done = target(mirror).await.history;
     let seen = last.and_then(|last| done.iter().position(|done| *done == last));
@@ -150,7 +151,7 @@ async fn since(mirror: &Volume, last: Option<Done>) -> Vec<Done> {
     done
 }
 
-/// An inode as programs see it, but for when it was read last.
+/// An inode as applications see it, without its atime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Seen {
     ino: Ino,
@@ -165,7 +166,7 @@ struct Seen {
     attributes: BTreeMap<Bytes, Bytes>,
 }
 
-/// All that a volume shows.
+/// The full contents of a volume, by path.
 async fn tree(volume: &Volume) -> BTreeMap<String, Seen> {
     let cred = Cred::root();
     let mut found = BTreeMap::new();
@@ -249,11 +250,11 @@ async fn a_mirror_is_like_its_source_and_gets_only_what_differs() {
     let sent: u64 = done.iter().map(|done| done.tally.sent_bytes).sum();
     assert!(sent >= 5 * MIB as u64 && sent < 6 * MIB as u64, "{done:?}");
 
-    // Nobody else changes it.
+    // A mirror is read-only.
     let refused = mirror.mkdir(&cred, Ino::ROOT, name("mine"), 0o755).await;
     assert!(matches!(refused, Err(Error::Refused(Refusal::Mirrored))), "{refused:?}");
 
-    // Another name costs no bytes, and neither do bytes that are there already.
+    // Renames and shared chunks transfer no data.
     let last = done.last().copied();
     let moved = source.rename(&cred, dir, name("big"), Ino::ROOT, name("huge"), RenameMode::Replace).await;
     moved.expect("rename");
@@ -265,7 +266,7 @@ async fn a_mirror_is_like_its_source_and_gets_only_what_differs() {
     let done = since(&mirror, last).await;
     assert!(!done.is_empty() && done.iter().all(|done| done.tally.sent_bytes == 0), "{done:?}");
 
-    // What is gone there goes here.
+    // Deletions are replicated.
     source.unlink(&cred, dir, name("sparse")).await.expect("unlink");
     write(&source, Ino::ROOT, "small", &[(2, Bytes::from_static(b"other bytes"))]).await;
     caught_up(&mirror).await;
@@ -275,14 +276,14 @@ async fn a_mirror_is_like_its_source_and_gets_only_what_differs() {
     mirror.mirror(MirrorOp::Verify).await.expect("ask for a comparison");
     until("a comparison", async || target(&mirror).await.check.is_some_and(|check| check.done.is_some())).await;
     let check = target(&mirror).await.check.expect("it was asked for");
-    // Inodes, and names but that of the root.
+    // All inodes, and all names except the root's.
     assert_eq!((check.compared, check.differ), (2 * second.len() as u64 - 2, 0), "{check:?}");
 
-    // The source keeps nothing for a mirror that is none any more.
-    let followers = async || source.mirrors(&cred).await.expect("a look at the source").followers.len();
+    // The source holds nothing for a deleted mirror.
+    let followers = async || source.mirrors(&cred).await.expect("the source's mirror state").followers.len();
     assert_eq!(followers().await, 1);
     mirror.mirror(MirrorOp::Forget).await.expect("delete the mirror");
-    until("word of that", async || followers().await == 0).await;
+    until("the source to release the mirror", async || followers().await == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -294,19 +295,19 @@ async fn a_promoted_mirror_is_followed_by_its_old_source() {
     south.follow(&mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
 
-    // The link is gone, and both go on.
+    // Replication stops, and both volumes are modified.
     mirror.mirror(MirrorOp::Pause { on: true }).await.expect("pause");
     write(&source, Ino::ROOT, "late", &[(0, noise(5, MIB))]).await;
     mirror.mirror(MirrorOp::Promote).await.expect("promote");
     assert!(matches!(target(&mirror).await.state, State::Promoted(_)));
     let new = write(&mirror, Ino::ROOT, "new", &[(0, noise(6, MIB))]).await;
-    assert!(tree(&source).await.values().all(|seen| seen.ino != new), "no number stands for two files");
-    until("word of two volumes that part", async || {
-        target(&mirror).await.trouble.is_some_and(|trouble| trouble.why.contains("changed too"))
+    assert!(tree(&source).await.values().all(|seen| seen.ino != new), "inode numbers do not collide");
+    until("the divergence to be reported", async || {
+        target(&mirror).await.trouble.is_some_and(|trouble| trouble.why.contains("has also changed"))
     })
     .await;
-    // Whoever compares what it says there finds what only one of them has.
-    let why = target(&mirror).await.trouble.expect("it stays").why;
+    // Diffing against the snapshot named in the message shows each side's own changes.
+    let why = target(&mirror).await.trouble.expect("the error persists").why;
     let common = why.split("data@").nth(1).and_then(|rest| rest.split('`').next()).expect("a snapshot that both have");
     for (volume, only) in [(&source, "late"), (&mirror, "new")] {
         let both = volume.snapshot(&cred, name(common)).await.expect("it is there");
@@ -317,7 +318,7 @@ async fn a_promoted_mirror_is_followed_by_its_old_source() {
     let promoted = tree(&mirror).await;
     assert_eq!(promoted.keys().collect::<Vec<_>>(), ["", "/big", "/new"]);
 
-    // The old source comes back to what was promoted, and what only it had is kept.
+    // Reverse the mirror. The old source's own changes are kept in a snapshot.
     north.follow(&source, &south, "data", "unsent").await;
     caught_up(&source).await;
     assert_eq!(tree(&source).await, promoted);
@@ -326,9 +327,9 @@ async fn a_promoted_mirror_is_followed_by_its_old_source() {
     assert_eq!(kept.keys().collect::<Vec<_>>(), ["", "/big", "/late"]);
     assert_eq!(kept["/late"].content, noise(5, MIB));
     let sent: u64 = since(&source, None).await.iter().map(|done| done.tally.sent_bytes).sum();
-    assert_eq!(sent, MIB as u64, "only what is new there");
+    assert_eq!(sent, MIB as u64, "only new data is sent");
 
-    // And on from there.
+    // Replication continues in the new direction.
     write(&mirror, Ino::ROOT, "newer", &[(0, noise(7, 1000))]).await;
     caught_up(&source).await;
     assert_eq!(tree(&source).await, tree(&mirror).await);
@@ -359,7 +360,7 @@ async fn a_volume_that_changes_its_source_asks_the_new_one_and_tells_the_old_one
     let west = Site::new("west").await;
     south.trust(&west.card().await).await;
     west.trust(&south.card().await).await;
-    // All of one name, so that a question in the wrong place has an answer too.
+    // All volumes have the same name, so that a request to the wrong site would also get an answer.
     let (first, middle, last) = (north.volume("data").await, south.volume("data").await, west.volume("data").await);
     write(&first, Ino::ROOT, "file", &[(0, noise(12, 1000))]).await;
     south.follow(&middle, &north, "data", "empty").await;
@@ -376,8 +377,8 @@ async fn a_volume_that_changes_its_source_asks_the_new_one_and_tells_the_old_one
     let shown = tree(&middle).await;
     assert_eq!(shown.keys().collect::<Vec<_>>(), ["", "/file", "/west"]);
     assert_eq!(shown, tree(&last).await);
-    let followers = async || first.mirrors(&cred).await.expect("a look at the old source").followers.len();
-    until("word of that", async || followers().await == 0).await;
+    let followers = async || first.mirrors(&cred).await.expect("the old source's mirror state").followers.len();
+    until("the old source to release the mirror", async || followers().await == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -399,16 +400,16 @@ async fn a_transfer_goes_on_by_way_of_a_node_that_has_none_of_the_records() {
     })
     .await;
     north.trust(&south.card().await).await;
-    let card = north.client.site_card().await.expect("what others need to trust the site");
+    let card = north.client.site_card().await.expect("the site's trust bundle");
     let card = PeerSite { name: "north".into(), addrs: without, ..card };
     south.trust(&card).await;
     south.follow_by(Terms { limit_kbit: 400, ..Terms::default() }, &mirror, &north, "data", "empty").await;
     until("a transfer", async || target(&mirror).await.transfer.is_some()).await;
 
-    // All that was known of the other site is forgotten, but not the transfer.
-    south.client.forget_site(card.site).await.expect("trust it no more");
+    // This drops all state about the other site, but not the transfer.
+    south.client.forget_site(card.site).await.expect("stop trusting the site");
     tokio::time::sleep(Duration::from_secs(2)).await;
-    mirror.mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the terms");
+    mirror.mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the policy");
     assert!(target(&mirror).await.transfer.is_some());
     south.trust(&card).await;
     caught_up(&mirror).await;
@@ -420,7 +421,7 @@ async fn a_site_that_is_not_trusted_is_told_why() {
     let (north, south, west) = (Site::new("north").await, Site::new("south").await, Site::new("west").await);
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     write(&source, Ino::ROOT, "file", &[(0, noise(8, 1000))]).await;
-    // North has its door open, but not for south.
+    // North listens for other sites, but does not trust south.
     north.trust(&west.card().await).await;
     south.trust(&north.card().await).await;
     south.follow(&mirror, &north, "data", "empty").await;
@@ -430,13 +431,13 @@ async fn a_site_that_is_not_trusted_is_told_why() {
     };
     trouble("the other site says").await;
 
-    // Whoever has another authority's certificate is somebody else.
+    // A certificate from another CA is rejected.
     let card = south.card().await;
     north.trust(&PeerSite { authorities: west.card().await.authorities, ..card.clone() }).await;
     trouble("authority").await;
-    assert_eq!(target(&mirror).await.base.id, 0, "nothing came");
+    assert_eq!(target(&mirror).await.base.id, 0, "nothing was transferred");
 
-    // Some volumes only, and this is none of them.
+    // Access is limited to other volumes.
     north.trust(&PeerSite { only: vec!["other".into()], ..card.clone() }).await;
     trouble("data of site").await;
 
@@ -450,14 +451,14 @@ async fn a_source_that_can_not_be_reached_calls() {
     let (north, south) = (Site::new("north").await, Site::new("south").await);
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     write(&source, Ino::ROOT, "file", &[(0, noise(20, MIB))]).await;
-    // South knows who north is, and no way to it.
+    // South trusts north, but has no address for it.
     south.trust(&PeerSite { addrs: Vec::new(), ..north.card().await }).await;
     north.trust(&PeerSite { call: true, ..south.card().await }).await;
     let terms = Terms { waits: true, ..Terms::default() };
     south.follow_by(terms, &mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
-    // And over the same connection again, also backwards: north asks as whoever dials.
+    // Reverse the direction: north is now the destination, and connects as usual.
     mirror.mirror(MirrorOp::Promote).await.expect("promote");
     write(&mirror, Ino::ROOT, "new", &[(0, noise(21, MIB))]).await;
     north.follow(&source, &south, "copy", "kept").await;
@@ -470,7 +471,7 @@ async fn a_limit_holds_for_all_that_is_sent() {
     let (north, south) = meet().await;
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     write(&source, Ino::ROOT, "large", &[(0, noise(22, MIB))]).await;
-    // These come with their names, and not as chunks.
+    // These files travel inline in the deltas, not as chunks.
     for n in 0..250 {
         write(&source, Ino::ROOT, &format!("small{n}"), &[(0, noise(100 + n, 4000))]).await;
     }
@@ -480,9 +481,9 @@ async fn a_limit_holds_for_all_that_is_sent() {
     let done = since(&mirror, None).await;
     let (began, shown) = (done[0].began, done[done.len() - 1].shown);
     let took = (shown.secs - began.secs) as f64 + (f64::from(shown.nanos) - f64::from(began.nanos)) / 1e9;
-    // Nothing makes it faster than this, however quick the machine is. The last piece of each need not be waited for.
+    // A lower bound on any machine. The last piece of each response need not be waited for.
     let least = (MIB + 250 * 4000 - (256 << 10)) as f64 / 750_000.0;
-    assert!(took >= least, "{took} s instead of {least} at the least: {done:?}");
+    assert!(took >= least, "took {took} s, expected at least {least}: {done:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -502,10 +503,10 @@ async fn a_mirror_waits_for_its_time_of_the_day_while_another_does_not() {
     caught_up(&one).await;
     let waiting = target(&other).await;
     assert!(waiting.base.id == 0 && waiting.transfer.is_none(), "{waiting:?}");
-    other.mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the terms");
+    other.mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the policy");
     caught_up(&other).await;
     assert_eq!(tree(&other).await, tree(&source).await);
-    assert_eq!(source.mirrors(&Cred::root()).await.expect("a look at the source").followers.len(), 2);
+    assert_eq!(source.mirrors(&Cred::root()).await.expect("the source's mirror state").followers.len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -517,12 +518,13 @@ async fn a_mirror_of_a_mirror_gets_the_same_snapshots() {
     west.trust(&south.card().await).await;
     let (first, middle, last) = (north.volume("data").await, south.volume("relay").await, west.volume("copy").await);
     let file = write(&first, Ino::ROOT, "file", &[(0, noise(30, 3 * MIB))]).await;
-    // It asks before there is anything.
+    // West starts polling before the relay has any data.
     west.follow(&last, &south, "relay", "empty").await;
     south.follow(&middle, &north, "data", "empty").await;
     let through = async || {
         caught_up(&middle).await;
-        until("the last of three", async || target(&last).await.base.id == target(&middle).await.base.id).await;
+        until("the last mirror to catch up", async || target(&last).await.base.id == target(&middle).await.base.id)
+            .await;
         let shown = tree(&first).await;
         assert_eq!(tree(&middle).await, shown);
         assert_eq!(tree(&last).await, shown);
@@ -531,7 +533,7 @@ async fn a_mirror_of_a_mirror_gets_the_same_snapshots() {
     let given = south.metric("weft_mirror_given_bytes_total").await;
     assert!(given >= 3 * MIB as u64, "{given} bytes");
 
-    // What is moved and copied at one end costs no bytes at the other.
+    // Renames and copies on the first site transfer no data to the last.
     let dir = first.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("mkdir").ino;
     first.rename(&cred, Ino::ROOT, name("file"), dir, name("moved"), RenameMode::Replace).await.expect("rename");
     let (twin, attr, _) = first.create_file(&cred, dir, name("twin"), 0o600, true).await.expect("create");
@@ -540,21 +542,21 @@ async fn a_mirror_of_a_mirror_gets_the_same_snapshots() {
     through().await;
     assert_eq!(south.metric("weft_mirror_given_bytes_total").await, given);
 
-    // Nobody needs more than the last state that both have, and what is on its way.
-    let held = async |volume: &Volume| volume.mirrors(&cred).await.expect("a look").followers[0].held.len();
-    until("word of what is there", async || held(&first).await == 1 && held(&middle).await == 1).await;
+    // Sources hold only the last common snapshot, and any in transfer.
+    let held = async |volume: &Volume| volume.mirrors(&cred).await.expect("the mirror state").followers[0].held.len();
+    until("old snapshots to be released", async || held(&first).await == 1 && held(&middle).await == 1).await;
 
-    // The one in the middle is lost: the last follows the first, from what both have.
+    // The relay is lost. The last site mirrors the first, starting from their common snapshot.
     middle.mirror(MirrorOp::Pause { on: true }).await.expect("pause");
     west.trust(&north.card().await).await;
     north.trust(&west.card().await).await;
     last.mirror(MirrorOp::Promote).await.expect("promote");
     write(&first, Ino::ROOT, "new", &[(0, noise(31, MIB))]).await;
     west.follow(&last, &north, "data", "unsent").await;
-    until("what is new", async || target(&last).await.history.last().is_some_and(|done| done.tally.chunks > 0)).await;
+    until("the new data", async || target(&last).await.history.last().is_some_and(|done| done.tally.chunks > 0)).await;
     assert_eq!(tree(&last).await, tree(&first).await);
     let sent: u64 = since(&last, None).await.iter().map(|done| done.tally.sent_bytes).sum();
-    assert_eq!(sent, MIB as u64, "only what is new there");
+    assert_eq!(sent, MIB as u64, "only new data is sent");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -570,20 +572,20 @@ async fn what_a_clone_shares_is_not_sent_again() {
     let taken = source.take_snapshot(&cred, name("taken"), &[]).await.expect("a snapshot");
     let clone = north.client.clone_volume(&source, &taken, "clone", None).await.expect("a clone");
     write(&clone, Ino::ROOT, "more", &[(0, noise(61, MIB))]).await;
-    clone.settle_clone(&cred).await.expect("have it stand alone");
-    until("a clone that stands alone", async || clone.usage().await.expect("its use").cloned.is_none()).await;
+    clone.settle_clone(&cred).await.expect("flatten the clone");
+    until("the clone to be flattened", async || clone.usage().await.expect("its usage").cloned.is_none()).await;
     let other = south.volume("clone").await;
     south.follow(&other, &north, "clone", "empty").await;
     caught_up(&other).await;
     assert_eq!(tree(&other).await, tree(&clone).await);
     let now = north.metric("weft_mirror_given_bytes_total").await;
-    assert_eq!(now - given, MIB as u64, "only what is new in the clone");
+    assert_eq!(now - given, MIB as u64, "only the clone's new data is sent");
     let done = since(&other, None).await;
     let (sent, saved) =
         done.iter().fold((0, 0), |(sent, saved), done| (sent + done.tally.sent_bytes, saved + done.tally.saved_bytes));
     assert_eq!((sent, saved), (MIB as u64, 3 * MIB as u64));
 
-    // It has them itself, whatever becomes of the other.
+    // The second mirror has its own copies, independent of the first.
     mirror.mirror(MirrorOp::Forget).await.expect("delete the mirror");
     south.client.delete_volume("data").await.expect("delete the volume");
     assert_eq!(tree(&other).await, tree(&clone).await);
@@ -602,14 +604,14 @@ async fn a_site_that_was_alone_for_months_catches_up_by_itself() {
     caught_up(&mirror).await;
     let shown = target(&mirror).await.base.id;
 
-    // No connection stands, and all certificates that the two have shown each other expire.
+    // While disconnected, all certificates that the sites have exchanged expire.
     mirror.mirror(MirrorOp::Pause { on: true }).await.expect("pause");
     clock.0.store(100 * 86_400, Ordering::Relaxed);
     write(&source, Ino::ROOT, "meanwhile", &[(0, noise(41, 1000))]).await;
     let own = south.volume("own").await;
     write(&own, Ino::ROOT, "written alone", &[(0, noise(42, 1000))]).await;
     mirror.mirror(MirrorOp::Pause { on: false }).await.expect("resume");
-    until("what came meanwhile", async || target(&mirror).await.base.id != shown).await;
+    until("the changes made while paused", async || target(&mirror).await.base.id != shown).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
     assert!(tree(&mirror).await.contains_key("/meanwhile"));
     assert!(tree(&own).await.contains_key("/written alone"));
@@ -630,10 +632,10 @@ async fn text_takes_little_of_a_link_where_bytes_are_dear() {
     assert!(given >= 8 * MIB as u64 && sent < given / 2, "{sent} bytes were sent for {given}");
 }
 
-/// What a node of a site shows that is none of these, good from then to then, and that site's authority.
+/// TLS settings for a node of a made-up site, valid from `from` to `until`, and that site's CA certificate.
 fn alien(site: SiteId, protocol: &[u8], from: i64, until: i64) -> (BetweenSites, Bytes) {
     let now = RealClock.now().secs;
-    let signs = authority::make(site, now, None).expect("an authority");
+    let signs = authority::make(site, now, None).expect("a CA");
     let key = new_key().expect("a key");
     let replica = ReplicaId { node: NodeId(1), incarnation: Incarnation(1) };
     let certificate = authority::sign(&signs, &Named::Node(NodeName { site, replica }), &key.public, from, until);
@@ -643,22 +645,22 @@ fn alien(site: SiteId, protocol: &[u8], from: i64, until: i64) -> (BetweenSites,
         authorities: vec![signs.certificate.to_vec()],
         crosses: Vec::new(),
     };
-    let shown = BetweenSites::new(&held, protocol, Arc::new(move || now.unsigned_abs())).expect("a face");
+    let shown = BetweenSites::new(&held, protocol, Arc::new(move || now.unsigned_abs())).expect("TLS settings");
     (shown, signs.certificate)
 }
 
-/// Somebody's site that answers, and what others need to trust it.
+/// A listening endpoint of a made-up site, and its trust bundle.
 fn somebody(protocol: &[u8], from: i64, until: i64) -> (quinn::Endpoint, PeerSite) {
     let site = SiteId(77);
     let (shown, authority) = alien(site, protocol, from, until);
-    let crypto = QuicServerConfig::try_from(shown.server).expect("what QUIC needs");
+    let crypto = QuicServerConfig::try_from(shown.server).expect("a QUIC configuration");
     let config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     let endpoint = quinn::Endpoint::server(config, "127.0.0.1:0".parse().expect("an address")).expect("a port");
     let addrs = vec![endpoint.local_addr().expect("an address").to_string()];
     (endpoint, PeerSite { site, name: "somebody".into(), authorities: vec![authority], addrs, ..PeerSite::default() })
 }
 
-/// Has a volume follow one of a site that nobody has seen yet, and waits for what stands in its way.
+/// Creates a mirror of a volume of `there`, and waits until its last error contains `what`.
 async fn stands_in_its_way(here: &Site, there: &PeerSite, what: &str) {
     let mirror = here.volume("copy").await;
     here.trust(there).await;
@@ -681,34 +683,34 @@ async fn a_site_of_another_version_is_told_apart() {
     let (endpoint, card) = somebody(b"weft-mirror/99", now, now + 3600);
     let door = tokio::spawn(async move {
         while let Some(incoming) = endpoint.accept().await {
-            assert!(incoming.await.is_err(), "the two have nothing in common");
+            assert!(incoming.await.is_err(), "no protocol in common");
         }
     });
-    stands_in_its_way(&south, &card, "another version").await;
+    stands_in_its_way(&south, &card, "incompatible protocol version").await;
     assert!(!door.is_finished());
 }
 
-/// Begins calls and says no more in any: each is meant for a socket where nobody answers, and its first words are
-/// passed on.
+/// Starts handshakes and never completes them. Each goes to a silent socket, and only its first packet is forwarded to
+/// `to`.
 async fn begin_calls(to: SocketAddr, begun: Arc<AtomicUsize>) {
     let now = RealClock.now().secs;
     let (shown, _) = alien(SiteId(78), ALPN, now, now + 3600);
-    let crypto = QuicClientConfig::try_from(shown.client).expect("what QUIC needs");
+    let crypto = QuicClientConfig::try_from(shown.client).expect("a QUIC configuration");
     let config = quinn::ClientConfig::new(Arc::new(crypto));
     let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
     let endpoint = quinn::Endpoint::client(any).expect("a port");
     let (nobody, silent) = (UdpSocket::bind(any).await.expect("a port"), UdpSocket::bind(any).await.expect("a port"));
     let (meant_for, mut seen, mut datagram) = (nobody.local_addr().expect("an address"), BTreeSet::new(), [0; 2048]);
     loop {
-        let _call = endpoint.connect_with(config.clone(), meant_for, "weft.invalid").expect("a call");
+        let _call = endpoint.connect_with(config.clone(), meant_for, "weft.invalid").expect("start connecting");
         let first = loop {
             let len = nobody.recv(&mut datagram).await.expect("a datagram");
-            // Behind its kind and version each says to which connection it belongs.
+            // The destination connection id follows the header's flags and version.
             if seen.insert(datagram[6..6 + usize::from(datagram[5])].to_vec()) {
                 break &datagram[..len];
             }
         };
-        silent.send_to(first, to).await.expect("pass it on");
+        silent.send_to(first, to).await.expect("forward the packet");
         begun.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -722,11 +724,11 @@ async fn those_who_only_begin_to_call_keep_no_site_out() {
     let begun = Arc::new(AtomicUsize::new(0));
     let door = north.machine.node.addr().parse().expect("an address");
     let crowd = tokio::spawn(begin_calls(door, begun.clone()));
-    until("a crowd", async || begun.load(Ordering::Relaxed) > 4000).await;
+    until("many half-open handshakes", async || begun.load(Ordering::Relaxed) > 4000).await;
     south.follow(&mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
-    assert!(!crowd.is_finished(), "it went on all the time");
+    assert!(!crowd.is_finished(), "the handshakes kept coming");
     crowd.abort();
 }
 
@@ -747,5 +749,5 @@ async fn an_expired_certificate_is_refused_and_both_sites_hear_why() {
         }
     });
     stands_in_its_way(&south, &card, "expired").await;
-    until("the same word there", async || told.try_recv().is_ok_and(|why| why.contains("expired"))).await;
+    until("the other site to get the reason", async || told.try_recv().is_ok_and(|why| why.contains("expired"))).await;
 }

@@ -1,4 +1,4 @@
-//! A site of three nodes in one process: real gRPC over loopback, disks and record stores in memory.
+//! Tests of a three-node in-process cluster, with real gRPC over loopback and in-memory disks and record stores.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use weft_proto::status;
 
 use crate::support::{PATIENCE, capture_logs, free_port, until};
 
-/// A node's machine: what survives a stop of its process.
+/// A node's machine: the state that survives a restart of its process.
 struct Machine {
     settings: Settings,
     parts: Parts,
@@ -61,7 +61,7 @@ impl Machine {
     }
 }
 
-/// The map in few lines.
+/// A short summary of the cluster map.
 fn summary(map: &SiteMap) -> String {
     let nodes: Vec<_> = map.nodes.iter().map(|node| (node.id.0, &node.addr, node.status)).collect();
     let groups: Vec<_> = map.groups.iter().map(|group| (group.id.0, group.replicas.len())).collect();
@@ -105,13 +105,13 @@ fn states(map: &SiteMap, pgs: u8, node: NodeId) -> Vec<MemberState> {
     members.filter(|member| member.replica.node == node).map(|member| member.state).collect()
 }
 
-/// Makes a site of three nodes and waits until it is whole.
+/// Creates a three-node cluster and waits until it is healthy.
 async fn three(machines: &[Machine; 3]) -> [Node; 3] {
     setup::init(&machines[0].settings, "test", 2, 3, &machines[0].parts).await.expect("init");
     let first = machines[0].start().await;
     setup::join(&machines[1].settings, first.addr(), &machines[1].parts).await.expect("join");
     let second = machines[1].start().await;
-    // Asked of a node that does not lead: it passes the question on.
+    // Join through a node that is not the leader, which forwards the request.
     setup::join(&machines[2].settings, second.addr(), &machines[2].parts).await.expect("join");
     let third = machines[2].start().await;
     let nodes = [first, second, third];
@@ -161,7 +161,7 @@ async fn a_site_grows_to_three_nodes_and_outlives_one() {
     let machines = [Machine::new(), Machine::new(), Machine::new()];
     let [first, second, third] = three(&machines).await;
 
-    // A volume, asked of the last node.
+    // Create a volume through the last node.
     let mut client = client(third.addr());
     let request = pb::CreateVolumeRequest {
         envelope: Some(Envelope { deadline_ms: 20_000, ..Envelope::default() }.to_wire()),
@@ -171,7 +171,7 @@ async fn a_site_grows_to_three_nodes_and_outlives_one() {
         ..pb::CreateVolumeRequest::default()
     };
     let made = client.create_volume(request.clone()).await.expect("create a volume").into_inner();
-    let again = client.create_volume(request.clone()).await.expect("the same again").into_inner();
+    let again = client.create_volume(request.clone()).await.expect("repeat the request").into_inner();
     assert_eq!(made, again);
     let other = pb::CreateVolumeRequest { token: 100, ..request };
     let refused = client.create_volume(other).await.map_err(|error| status::from_status(&error));
@@ -184,29 +184,29 @@ async fn a_site_grows_to_three_nodes_and_outlives_one() {
     assert!(two.first >= one.first + u64::from(one.count), "{one:?} {two:?}");
     drop(client);
 
-    // What an operator sees.
+    // Health and metrics endpoints.
     let http = second.http_addr().expect("an HTTP port");
     until("health", async || page(http, "/healthz").await.starts_with("HTTP/1.1 200")).await;
     let metrics = page(http, "/metrics").await;
     assert!(metrics.contains("weft_raft_applied{group=\"0\"}") && metrics.contains("weft_lease_left_ms"), "{metrics}");
 
-    // Nobody takes the place of a node that lives.
+    // A new node cannot take the address of a live one.
     let mut twin = Machine::new();
     twin.settings.listen = machines[1].settings.listen.clone();
     let refused = setup::join(&twin.settings, first.addr(), &twin.parts).await.map(|_| ()).unwrap_err();
     assert!(refused.to_string().contains("node 2 of site test runs at"), "{refused}");
 
-    // One goes.
+    // One node stops.
     let gone = third.identity().node;
     stop([third]).await;
-    wait_for("the third node to be called away", &first, |map| {
+    wait_for("the third node to be marked down", &first, |map| {
         map.nodes.iter().any(|node| node.id == gone && node.status == NodeStatus::Away)
             && states(map, 3, gone).iter().all(|state| *state == MemberState::Away)
             && factor(map, 3).iter().all(|pg| pg.epoch.0 > 1)
     })
     .await;
 
-    // It comes back, catches up and counts again.
+    // It restarts, backfills and serves again.
     let third = machines[2].start().await;
     wait_for("the third node to serve again", &first, |map| {
         map.nodes.iter().any(|node| node.id == gone && node.status == NodeStatus::Up)
@@ -227,7 +227,7 @@ async fn a_site_that_was_stopped_as_a_whole_goes_on() {
         nodes.push(machine.start().await);
     }
     for node in &nodes {
-        wait_for("everybody to be there", node, |map| {
+        wait_for("all nodes to be up", node, |map| {
             map.version >= before.version
                 && map.nodes.iter().all(|node| node.status == NodeStatus::Up)
                 && map.pgs.iter().all(|pg| pg.members.iter().all(|member| member.state == MemberState::Serving))
@@ -236,9 +236,9 @@ async fn a_site_that_was_stopped_as_a_whole_goes_on() {
         let now = node.map().get();
         assert_eq!((now.site, &now.volumes, &now.groups), (before.site, &before.volumes, &before.groups));
     }
-    // The leader of the system group is stopped: the others go on.
+    // Stop the leader of the cluster group; the others carry on.
     let mut leader = None;
-    until("a leader of the system group", async || {
+    until("a leader of the cluster group", async || {
         let status = status_of(&nodes[0]).await;
         let system = status.groups.iter().find(|group| group.group == 0).map_or(0, |group| group.leader_node);
         leader = nodes.iter().position(|node| node.identity().node.0 == system);

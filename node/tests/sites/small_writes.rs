@@ -1,4 +1,4 @@
-//! A file of many small writes in a site of three nodes: its bytes leave the records, and nobody who reads it notices.
+//! Compaction in a three-node cluster: the inline data of many small writes moves into chunks, invisibly to readers.
 
 use bytes::Bytes;
 use weft_client::fsck::{FsckOptions, Verdict};
@@ -24,11 +24,11 @@ fn name(text: &str) -> Name {
     Name::parse(text.as_bytes().to_vec()).expect("a name")
 }
 
-/// The file's map as one replica has it.
+/// The file's extent map on one replica.
 fn map(machine: &Machine, volume: &Volume, ino: Ino) -> Vec<Extent> {
     let store = store_of(machine, volume.info().group);
     let query = Query::Map { ino, offset: 0, limit: 4096 };
-    match machine::query(&*store, volume.id(), ClientId(0), &Cred::root(), &query).expect("whole records") {
+    match machine::query(&*store, volume.id(), ClientId(0), &Cred::root(), &query).expect("intact records") {
         Ok(Answer::Map { extents, .. }) => extents,
         other => panic!("{other:?}"),
     }
@@ -65,7 +65,7 @@ async fn bytes_of_many_small_writes_move_into_chunks() {
         expected.extend_from_slice(line.as_bytes());
         file.flush().await.expect("flush");
     }
-    // Another client has the map as it was, of bytes in records or of chunks.
+    // Another client caches the current extent map, inline or already compacted.
     let theirs = reader.volume("root").await.expect("the root volume");
     let before = theirs.open(&cred, attr.ino, true, false).await.expect("open");
     assert!(read(&before).await == expected);
@@ -76,22 +76,22 @@ async fn bytes_of_many_small_writes_move_into_chunks() {
         })
     })
     .await;
-    let compacted = |machine: &Machine| machine.node.groups().expect("meta groups").compacted_extents();
+    let compacted = |machine: &Machine| machine.node.groups().expect("metadata groups").compacted_extents();
     let moved: u64 = [&first, &second, &third].into_iter().map(compacted).sum();
     assert!(moved >= (LINES - 64) as u64, "{moved}");
     let now = theirs.getattr(&cred, attr.ino).await.expect("attributes");
     assert_eq!((now.size, now.allocated), (expected.len() as u64, expected.len() as u64));
-    assert!(read(&before).await == expected, "with the map of before");
-    assert!(read(&file).await == expected, "by who wrote it");
+    assert!(read(&before).await == expected, "with the old extent map");
+    assert!(read(&file).await == expected, "by the writer");
     let after = connect(&third).await;
     let anew = after.volume("root").await.expect("the root volume");
     let anew = anew.open(&cred, attr.ino, true, false).await.expect("open");
     assert!(read(&anew).await == expected, "from chunks");
-    let report = after.fsck(&FsckOptions { deep: true, ..FsckOptions::default() }, &|_| ()).await.expect("a check");
+    let report = after.fsck(&FsckOptions { deep: true, ..FsckOptions::default() }, &|_| ()).await.expect("run fsck");
     assert_eq!(report.verdict(), Verdict::Clean, "{report:?}");
     assert!(report.chunks > 0);
 
-    // And it goes on: written over, read, removed, and nothing of it is left.
+    // The compacted file can be overwritten, read and deleted, and leaves no chunks behind.
     file.write_at(100, Bytes::from_static(b"LATER")).await.expect("write");
     file.flush().await.expect("flush");
     expected[100..105].copy_from_slice(b"LATER");
@@ -101,7 +101,7 @@ async fn bytes_of_many_small_writes_move_into_chunks() {
     }
     drop((file, before, anew));
     volume.unlink(&cred, Ino::ROOT, name("journal")).await.expect("unlink");
-    until("the chunks to go", async || {
+    until("the chunks to be deleted", async || {
         let held = |machine: &Machine| machine.node.chunk().map_or(0, |chunk| chunk.heartbeat_facts().chunks);
         [&first, &second, &third].into_iter().map(held).sum::<u64>() == 0
     })

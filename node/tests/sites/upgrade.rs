@@ -1,4 +1,4 @@
-//! Feature levels: who may raise them, who learns of them, and who is kept out.
+//! Feature levels: when they can be raised, how nodes learn of them, and which nodes are rejected.
 
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ impl OldNode {
         site(peer).join(join).await.map(|reply| reply.into_inner().node).map_err(|error| status::from_status(&error))
     }
 
-    /// It says that it is full, so that no placement group waits for it.
+    /// Reports a full disk, so that no placement group waits for this node.
     async fn beat(&self, peer: &Machine, node: u32) -> Result<(), Refusal> {
         let (addr, incarnation, envelope) = (self.addr.clone(), self.incarnation, envelope());
         let beat = pb::HeartbeatRequest { envelope, node, incarnation, addr, full: true, ..Default::default() };

@@ -1,4 +1,4 @@
-//! Chunks are for those who have a right to their space, and only while they have it.
+//! Chunk access requires an unexpired capability for the chunk's space.
 
 use bytes::Bytes;
 use weft_client::{Client, Cred, Ino, NewUser, Refusal};
@@ -13,7 +13,7 @@ use weft_proto::pb::chunk_client::ChunkClient;
 
 use crate::common::*;
 
-/// A chunk that a node has, with somebody who asks for it.
+/// Sends raw requests for one chunk to one node.
 struct Asker<'a> {
     hand: &'a ByHand,
     node: &'a Node,
@@ -40,7 +40,7 @@ impl Asker<'_> {
         Ok(pieces.message().await.map_err(refused)?.map_or(0, |piece| piece.data.len()))
     }
 
-    /// Stores a chunk under a number of the client that stored the one that is there.
+    /// Puts a new chunk whose id belongs to the client that stored the existing one.
     async fn put(&self, envelope: Envelope, forward: bool) -> Refusal {
         let request = pb::PutRequest {
             envelope: Some(envelope.to_wire()),
@@ -97,7 +97,7 @@ async fn chunks_are_for_those_who_have_a_capability_of_their_space() {
         ..hand.envelope()
     };
     let (client, capability) = (hand.client, hand.capability.clone());
-    assert_eq!(Capability::decode(&capability).unwrap().0.qos, 3, "its class of service reaches chunk servers");
+    assert_eq!(Capability::decode(&capability).unwrap().0.qos, 3, "the QoS class reaches chunk servers");
     assert_eq!(asker.get(with(client, &capability), space).await, Ok(4096), "a block");
     let missing = Asker { chunk: ChunkId { counter: 1 << 40, ..chunk }, ..asker };
     assert_eq!(missing.get(with(client, &capability), space).await, Err(Refusal::NoChunk));
@@ -115,33 +115,33 @@ async fn chunks_are_for_those_who_have_a_capability_of_their_space() {
     ] {
         let said = asker.get(envelope.clone(), space).await.unwrap_err();
         assert!(matches!(&said, Refusal::NotTrusted { why } if why.contains(expected)), "{said} should say {expected}");
-        assert_eq!(missing.get(envelope, space).await, Err(said), "whether there is such a chunk is not told");
+        assert_eq!(missing.get(envelope, space).await, Err(said), "the error does not reveal whether the chunk exists");
     }
-    // What somebody else saw of it is of no use to them.
+    // Another user cannot use the capability.
     let thief = ByHand::open(&nodes, &bert, space, group).await;
     let stolen = Asker { hand: &thief, ..asker };
     let said = stolen.get(with(client, &capability), space).await.unwrap_err().to_string();
     assert!(said.contains("another user's"), "{said}");
 
-    // Neither can they be written, nor called damaged.
+    // A forged capability permits neither puts nor corruption reports.
     for said in [asker.put(with(client, &forged), true).await, asker.suspect(with(client, &forged)).await] {
         assert!(said.to_string().contains("forged"), "{said}");
     }
-    // With a good one neither the next chunks of somebody else, nor one copy alone.
-    for (forward, expected) in [(true, "of another client"), (false, "single copies")] {
+    // A valid one permits neither another client's chunk ids nor single-replica puts.
+    for (forward, expected) in [(true, "belongs to another client"), (false, "single replica")] {
         let said = asker.put(with(client, &capability), forward).await.to_string();
         assert!(said.contains(expected), "{said}");
     }
-    // After its time, whoever holds it.
+    // An expired capability is rejected.
     machines.iter().for_each(|machine| machine.clock.by(GOOD_S + 1));
     let said = asker.get(with(client, &capability), space).await.unwrap_err().to_string();
     assert!(said.contains("expired"), "{said}");
     machines.iter().for_each(|machine| machine.clock.by(0));
 
-    // Each was counted and written down.
+    // Each denial was counted.
     let counted = metric(&nodes[0], "weft_chunks_not_trusted_total").await - before.0;
     assert_eq!((counted, metric(&nodes[0], "weft_trust_denied_total").await - before.1), (16, 16));
-    // Neither is a session somebody else's.
+    // Another user cannot use the session either.
     let alive = pb::KeepAliveRequest {
         envelope: Some(Envelope { client, ..thief.envelope() }.to_wire()),
         group: group.0,
@@ -149,7 +149,7 @@ async fn chunks_are_for_those_who_have_a_capability_of_their_space() {
     };
     let said = refusal(thief.meta().keep_alive(alive).await).to_string();
     assert!(said.contains("the session is another user's"), "{said}");
-    until("lines of the audit", async || {
+    until("the audit log entries", async || {
         let text = machines[0].audit().await + &machines[1].audit().await;
         [
             "another space",
@@ -173,7 +173,7 @@ async fn keys_of_capabilities_change_without_a_refusal_and_at_once_where_one_was
     let volume = admin.volume("root").await.unwrap();
     let (space, group) = (volume.info().space, volume.info().group);
     let write = async |n: u32| {
-        // A client of its own: its session gets a capability from now.
+        // Use a new client, so that its session gets a fresh capability.
         let client = connect(&nodes[n as usize % 2], &credential).await.unwrap();
         let volume = client.volume("root").await.unwrap();
         let (file, ..) =
@@ -186,7 +186,7 @@ async fn keys_of_capabilities_change_without_a_refusal_and_at_once_where_one_was
     write(0).await;
     admin.rotate_keys().await.unwrap();
     write(1).await;
-    // What was made under the first is good for some minutes.
+    // Capabilities signed with the first key stay valid for some minutes.
     let early = admin.rotate_keys().await.unwrap_err().to_string();
     assert!(early.contains("--now"), "{early}");
     let hand = ByHand::open(&nodes, &credential, space, group).await;
@@ -196,7 +196,7 @@ async fn keys_of_capabilities_change_without_a_refusal_and_at_once_where_one_was
     assert_eq!(asker.get(old.clone(), space).await, Ok(4096));
     admin.replace_keys().await.unwrap();
     write(2).await;
-    until("the first key to be forgotten", async || {
+    until("the first key to be dropped", async || {
         asker.get(old.clone(), space).await.is_err_and(|said| said.to_string().contains("not good any more"))
     })
     .await;

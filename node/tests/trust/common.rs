@@ -1,5 +1,4 @@
-//! What the tests of this folder share: machines whose clocks can be set, a site of two nodes with certificates, users,
-//! and calls made by hand.
+//! Shared test helpers: machines with adjustable clocks, a two-node cluster with TLS, users, and raw RPCs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -28,7 +27,7 @@ use weft_proto::{pb, status};
 pub(crate) use crate::support::{PATIENCE, until};
 use crate::support::{capture_logs, free_port};
 
-/// The system's clock, so many seconds ahead.
+/// The system clock plus an adjustable offset in seconds.
 #[derive(Clone, Default)]
 pub(crate) struct Ahead(Arc<AtomicI64>);
 
@@ -45,7 +44,7 @@ impl Clock for Ahead {
     }
 }
 
-/// A node's machine: what survives a stop of its process.
+/// A node's machine: the state that survives a restart of its process.
 pub(crate) struct Machine {
     pub(crate) settings: Settings,
     pub(crate) parts: Parts,
@@ -83,7 +82,7 @@ impl Machine {
         Node::start(self.settings.clone(), self.parts.clone()).await.expect("start the node")
     }
 
-    /// What its node has written down of whom it refused.
+    /// The node's audit log of denied requests.
     pub(crate) async fn audit(&self) -> String {
         read(&*self.parts.disk, "audit/log").await
     }
@@ -98,19 +97,19 @@ pub(crate) async fn connect(node: &Node, credential: &Credential) -> Result<Clie
     connect_with(node, credential, false).await
 }
 
-/// With write leases, as a mount.
+/// Connects with write leases on or off. A mount has them on.
 pub(crate) async fn connect_with(node: &Node, credential: &Credential, leases: bool) -> Result<Client, Error> {
     let mut options = ConnectOptions::new([node.addr()]);
     options.deadline = PATIENCE;
     options.write_leases = leases;
-    Client::connect(options, ClientParts::with_credential(credential).expect("a good credential")).await
+    Client::connect(options, ClientParts::with_credential(credential).expect("a valid credential")).await
 }
 
 pub(crate) fn not_trusted<T>(result: Result<T, Error>) -> String {
     match result {
         Err(Error::Refused(Refusal::NotTrusted { why })) => why,
         Err(other) => panic!("{other}"),
-        Ok(_) => panic!("it was let in"),
+        Ok(_) => panic!("the request was allowed"),
     }
 }
 
@@ -131,7 +130,7 @@ pub(crate) fn user(name: &str, uids: &str) -> NewUser {
     NewUser { name: name.into(), uids: ids.clone(), gids: ids, ..NewUser::default() }
 }
 
-/// A site of two nodes, with the administrator's credential.
+/// A two-node cluster, with the administrator's client and credential.
 pub(crate) async fn two() -> ([Machine; 2], [Node; 2], Client, Credential) {
     let machines = [Machine::new(), Machine::new()];
     let (_, admin) = setup::found(&machines[0].settings, "test", 1, 2, &machines[0].parts).await.expect("found");
@@ -150,7 +149,7 @@ pub(crate) async fn two() -> ([Machine; 2], [Node; 2], Client, Credential) {
     (machines, [first, second], client, admin)
 }
 
-/// A session that a user opened by hand: nothing of the library's good manners lies between it and the nodes.
+/// A user session opened with raw RPCs, bypassing the client library's own checks.
 pub(crate) struct ByHand {
     parts: ClientParts,
     pub(crate) client: ClientId,
@@ -164,7 +163,7 @@ pub(crate) struct ByHand {
 impl ByHand {
     /// Opens a session of a space in a group, with a new client id.
     pub(crate) async fn open(nodes: &[Node], credential: &Credential, space: SpaceId, group: GroupId) -> ByHand {
-        let parts = ClientParts::with_credential(credential).expect("a good credential");
+        let parts = ClientParts::with_credential(credential).expect("a valid credential");
         let channel = link::channel(parts.dial.clone(), nodes[0].addr()).expect("a channel");
         let ask = pb::ClientIdsRequest { envelope: envelope(), count: 1 };
         let ids = SiteClient::new(channel).client_ids(ask).await.expect("a client id").into_inner();
@@ -199,22 +198,22 @@ impl ByHand {
     }
 }
 
-/// What a call was refused with.
+/// The error of a call that is expected to fail.
 pub(crate) fn refusal<T>(answer: Result<T, tonic::Status>) -> Refusal {
     match answer {
         Err(status) => status::from_status(&status),
-        Ok(_) => panic!("it was done"),
+        Ok(_) => panic!("the call succeeded"),
     }
 }
 
-/// A number on a node's page of metrics.
+/// Reads a metric from a node's HTTP endpoint.
 pub(crate) async fn metric(node: &Node, name: &str) -> u64 {
-    let addr = node.http_addr().expect("its page is on");
-    let mut page = tokio::net::TcpStream::connect(addr).await.expect("connect to the page");
+    let addr = node.http_addr().expect("HTTP is enabled");
+    let mut page = tokio::net::TcpStream::connect(addr).await.expect("connect to the HTTP port");
     let ask = format!("GET /metrics HTTP/1.1\r\nhost: {addr}\r\nconnection: close\r\n\r\n");
-    page.write_all(ask.as_bytes()).await.expect("ask for the page");
+    page.write_all(ask.as_bytes()).await.expect("request the metrics");
     let mut text = String::new();
-    page.read_to_string(&mut text).await.expect("the page");
+    page.read_to_string(&mut text).await.expect("read the metrics");
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     line.unwrap_or_else(|| panic!("{name} is not on the page:\n{text}"))
 }

@@ -1,5 +1,5 @@
-//! What a mount answers on its own under a write lease is what the site would have answered: a credential speaks for whom
-//! it lists, and what was acknowledged is not lost with what was not.
+//! Under a write lease a mount enforces the same rules as the cluster. A credential acts only as the ids that it lists,
+//! and a rejected operation does not take acknowledged ones with it.
 
 use weft_client::{Cred, Ino, Refusal};
 use weft_core::access::principal::NOBODY;
@@ -17,7 +17,7 @@ async fn under_a_lease_a_credential_speaks_for_whom_it_lists_and_nothing_is_lost
     let (_, credential) = admin.add_user(user("anna", "1000")).await.unwrap();
     let anna = connect_with(&nodes[0], &credential, true).await.unwrap();
     let volume = anna.volume("root").await.unwrap();
-    // As root of a machine does on its mount.
+    // Like a machine's root user on its mount.
     let dir = volume.mkdir(&Cred::root(), Ino::ROOT, name("dir"), 0o777).await.unwrap();
     assert_eq!(dir.uid, NOBODY);
     let make = async |uid: u32, called: &str| {
@@ -27,8 +27,8 @@ async fn under_a_lease_a_credential_speaks_for_whom_it_lists_and_nothing_is_lost
     assert_eq!(make(1000, "own").await, Ok((1000, 1000)));
     assert_eq!(make(1001, "another").await.unwrap_err().errno(), 13);
     assert_eq!(make(1000, "later").await, Ok((1000, 1000)));
-    assert!(anna.lease_stats().held >= 3, "they were answered here: {:?}", anna.lease_stats());
-    volume.sync().await.expect("what was acknowledged is there");
+    assert!(anna.lease_stats().held >= 3, "answered locally: {:?}", anna.lease_stats());
+    volume.sync().await.expect("the acknowledged operations are committed");
 
     let theirs = admin.volume("root").await.unwrap();
     let listed = theirs.readdir(&Cred::root(), dir.ino, None, 100, true).await.unwrap().entries;
@@ -63,16 +63,16 @@ async fn one_held_change_of_whom_nobody_may_speak_for_is_refused_alone() {
         cred: as_uid(uid),
         op: Op::Create { parent: dir.ino, name: name(&format!("{nth}")), mode: 0o644, exclusive: true },
     };
-    // The second is of a uid that the credential does not list, the last takes a name that is there.
+    // The second uses a uid that the credential does not list, and the last a name that already exists.
     let mut items = vec![held(0, 1000), held(1, 1001), held(2, 1000), held(3, 1000)];
     items[3].op = items[0].op.clone();
     let Outcome::Held { refused } = apply(3, Op::Held { items, give_up: vec![dir.ino] }).await else {
-        panic!("another outcome")
+        panic!("unexpected outcome")
     };
     let refused: Vec<_> = refused.into_iter().map(|(at, refusal)| (at, refusal.errno())).collect();
-    assert_eq!(refused, [(1, 13), (3, 17)], "each by its own place");
+    assert_eq!(refused, [(1, 13), (3, 17)], "each error carries its index");
     assert_eq!(root.readdir(&Cred::root(), dir.ino, None, 100, false).await.unwrap().entries.len(), 2);
-    // The envelope of a request is refused as a whole.
+    // An unlisted uid in the envelope fails the whole request.
     let envelope = weft_proto::convert::Envelope { seq: Seq(4), cred: as_uid(1001), ..hand.envelope() };
     let op = Op::Mkdir { parent: Ino::ROOT, name: name("no"), mode: 0o777 };
     let said = refusal(hand.meta().apply(apply_request(envelope, hand.group, info.id, &op)).await);

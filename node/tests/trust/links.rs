@@ -1,4 +1,4 @@
-//! Who is believed at both ends of a connection, over links in memory and with clocks that say what the test wants.
+//! Mutual TLS verification, tested over in-memory links with controlled clocks.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,14 +25,14 @@ use weft_node::trust::authority;
 const NOW: i64 = 1_800_000_000;
 const SITE: SiteId = SiteId(5);
 
-/// Links in memory: what is dialled is accepted.
+/// An in-memory transport: every dialled link reaches the listener.
 struct Wire(mpsc::Sender<Link>);
 
 #[async_trait::async_trait]
 impl Dial for Wire {
     async fn dial(&self, _: &str) -> io::Result<Link> {
         let (near, far) = tokio::io::duplex(64 << 10);
-        self.0.send(Link::new(far)).await.map_err(|_| io::Error::other("nobody listens"))?;
+        self.0.send(Link::new(far)).await.map_err(|_| io::Error::other("no listener"))?;
         Ok(Link::new(near))
     }
 }
@@ -77,7 +77,7 @@ fn user(number: u64) -> Name {
     Name::User(UserName { site: SITE, principal })
 }
 
-/// A certificate of an authority, good from `from` for a day, and what else its holder believes.
+/// A certificate from `by`, valid for a day from `from`, with the CAs that its holder trusts.
 fn held(by: &Authority, name: &Name, from: i64, believes: &[&Authority]) -> Held {
     let key = new_key().unwrap();
     let certificate = authority::sign(by, name, &key.public, from, from + 86_400).unwrap();
@@ -94,8 +94,8 @@ fn trust(held: &Held, at: i64) -> Trust {
     Trust::new(held, clock(at)).unwrap()
 }
 
-/// What both sides say of each other when `client` dials `server`: why the client did not connect, or whom the server
-/// let in; and what the doorman heard.
+/// Connects `client` to `server`. Returns the client's error or the identity that the server saw, and the server's
+/// handshake events.
 async fn meet(client: &Trust, server: &Trust, whom: Whom) -> (Result<Who, String>, Vec<String>) {
     let (send, receive) = mpsc::channel(4);
     let heard = Arc::new(Heard::default());
@@ -148,39 +148,39 @@ async fn who_is_not_believed_is_nobody_and_told_why() {
     let meets = async |held: &Held, at: i64| {
         let (said, heard) = meet(&trust(held, at), &server, Whom::AnyNode).await;
         let why = nobody(said);
-        assert_eq!(heard, [why.to_string()], "the listening side hears it too");
+        assert_eq!(heard, [why.to_string()], "the listener reports it too");
         why
     };
-    // Each believes the server, so that only the server's judgement is seen.
+    // Each client trusts the server, so that only the server's verdict is tested.
     let mut alien = held(&theirs, &user(3), NOW, &[&theirs]);
     alien.authorities.push(ours.certificate.to_vec());
     assert_eq!(meets(&alien, NOW).await, Distrust::WrongAuthority);
 
-    // The client's clock is wrong: to itself its certificate is good.
+    // A client detects by itself that its certificate is expired or not yet valid.
     let old = held(&ours, &user(3), NOW - 90_000, &[&ours]);
-    assert!(matches!(Trust::new(&old, clock(NOW)).unwrap_err(), Distrust::Expired { .. }), "it knows by itself");
+    assert!(matches!(Trust::new(&old, clock(NOW)).unwrap_err(), Distrust::Expired { .. }), "detected locally");
     let early = held(&ours, &user(3), NOW + 90_000, &[&ours]);
     assert!(matches!(Trust::new(&early, clock(NOW)).unwrap_err(), Distrust::NotYet { .. }));
 
     let elsewhere = Name::User(UserName { site: SiteId(6), ..user_name(3) });
     let six = authority::make(SiteId(6), NOW, None).unwrap();
-    // Whoever signs for itself believes itself.
+    // A self-signed client trusts its own certificate.
     let lone = self_signed(&user(3));
     let believes = [lone.certificate.clone(), ours.certificate.to_vec()].to_vec();
     assert_eq!(meets(&Held { authorities: believes, ..lone }, NOW).await, Distrust::SelfSigned);
 
     let refused = Trust::new(&held(&six, &elsewhere, NOW, &[&six, &ours]), clock(NOW)).unwrap();
-    // It would believe only nodes of its own site.
+    // This client trusts only nodes of its own site.
     let (said, _) = meet(&refused, &server, Whom::AnyNode).await;
     assert!(said.unwrap_err().contains("site 5, this is site 6"));
 
     server.revoke(BTreeSet::from([PrincipalId(3)]));
     assert_eq!(meets(&held(&ours, &user(3), NOW, &[&ours]), NOW).await, Distrust::Revoked { name: "anna".into() });
     let (said, _) = meet(&trust(&held(&ours, &user(4), NOW, &[&ours]), NOW), &server, Whom::AnyNode).await;
-    assert!(matches!(said, Ok(Who::Known(_))), "another user is not");
+    assert!(matches!(said, Ok(Who::Known(_))), "other users are unaffected");
 }
 
-/// A certificate that nobody signed but its own key.
+/// A self-signed certificate.
 pub(crate) fn self_signed(name: &Name) -> Held {
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let mut params = rcgen::CertificateParams::new(Vec::<String>::new()).unwrap();
@@ -196,7 +196,7 @@ fn user_name(number: u64) -> UserName {
     }
 }
 
-/// The server's clock runs ahead, or behind.
+/// The server's clock runs ahead, then behind.
 #[tokio::test(start_paused = true)]
 async fn a_certificate_is_good_by_the_clock_of_who_looks_at_it() {
     let ours = authority::make(SITE, NOW, None).unwrap();
@@ -218,7 +218,7 @@ async fn a_certificate_is_good_by_the_clock_of_who_looks_at_it() {
     assert_eq!(nobody(said), Distrust::NotYet { whom: "user anna".into(), in_s: 100 });
 }
 
-/// Whoever came in time does not stay for ever.
+/// A connection does not outlive the certificate that it was opened with.
 #[tokio::test(start_paused = true)]
 async fn a_connection_ends_with_the_certificate_that_was_shown() {
     let ours = authority::make(SITE, NOW, None).unwrap();
@@ -243,8 +243,8 @@ async fn who_dials_believes_only_the_node_it_means() {
     assert!(said.unwrap_err().contains("node 3 answers where node 1 should"));
     let (said, heard) = meet(&client, &trust(&held(&theirs, &node(1), NOW, &[&theirs]), NOW), Whom::AnyNode).await;
     assert!(said.unwrap_err().contains("another authority"));
-    assert_eq!(heard.len(), 1, "the listening side hears of it: {heard:?}");
-    // A user that listens with what it has: our own code makes no server of it.
+    assert_eq!(heard.len(), 1, "the listener reports it: {heard:?}");
+    // Weft's own listener does not serve with a user's certificate.
     let user = trust(&held(&ours, &user(3), NOW, &[&ours]), NOW);
     let (send, receive) = mpsc::channel(1);
     let heard = Arc::new(Heard::default());
@@ -255,7 +255,7 @@ async fn who_dials_believes_only_the_node_it_means() {
     assert!(dialled.is_err());
 }
 
-/// Somebody listens in a node's place with a user's certificate, by whatever means.
+/// A listener at a node's address presents a user's certificate.
 #[tokio::test(start_paused = true)]
 async fn a_user_is_no_node_to_whom_it_answers() {
     let ours = authority::make(SITE, NOW, None).unwrap();
@@ -271,12 +271,12 @@ async fn a_user_is_no_node_to_whom_it_answers() {
         });
         let said = dialled.map(drop).unwrap_err().to_string();
         assert!(said.contains("user anna answers where a node should"), "{said}");
-        assert!(accepted.is_err(), "and it is told so before a request is sent");
+        assert!(accepted.is_err(), "the handshake fails before a request is sent");
         assert_eq!(*heard.0.lock(), [format!("memory:1: {said}")], "once");
     }
 }
 
-/// What it takes to listen with what somebody has, whoever that is.
+/// A TLS server configuration for any certificate.
 pub(crate) fn as_server(held: &Held) -> Arc<rustls::ServerConfig> {
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(held.key.to_vec());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -290,7 +290,7 @@ pub(crate) fn as_server(held: &Held) -> Arc<rustls::ServerConfig> {
     Arc::new(config)
 }
 
-/// What the listening side says to bytes that somebody sends, one part after the other, and what the doorman hears.
+/// Sends raw parts to a listener. Returns its response bytes and its handshake events.
 async fn sent(server: Trust, parts: &[&[u8]]) -> (Vec<u8>, Vec<String>) {
     let (send, receive) = mpsc::channel(1);
     let heard = Arc::new(Heard::default());
@@ -304,15 +304,15 @@ async fn sent(server: Trust, parts: &[&[u8]]) -> (Vec<u8>, Vec<String>) {
             link.write_all(part).await.unwrap();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        // It may end with an error as well.
+        // The read may also end with an error.
         let _ = link.read_to_end(&mut said).await;
     });
-    assert!(came.is_err(), "nobody is let in");
+    assert!(came.is_err(), "no connection is accepted");
     let heard = heard.0.lock().clone();
     (said, heard)
 }
 
-/// A hello as TLS 1.2 has it: random bytes, no session, two suites, no compression, groups and signatures.
+/// A TLS 1.2 ClientHello: random bytes, no session, two cipher suites, no compression, groups and signature algorithms.
 pub(crate) fn older_hello() -> Vec<u8> {
     let extensions = [&[0, 10, 0, 4, 0, 2, 0, 29][..], &[0, 13, 0, 6, 0, 4, 4, 3, 8, 4]].concat();
     let body = [
@@ -336,7 +336,7 @@ async fn an_older_protocol_is_refused() {
     assert!(heard.len() == 1 && heard[0].contains("speaks no TLS that is spoken here"), "{heard:?}");
 }
 
-/// Whoever records what a node sends another can do nothing with it.
+/// Recorded traffic cannot be replayed.
 #[tokio::test(start_paused = true)]
 async fn a_recorded_connection_can_not_be_played_again() {
     let ours = authority::make(SITE, NOW, None).unwrap();
@@ -353,13 +353,13 @@ async fn a_recorded_connection_can_not_be_played_again() {
     far.read_exact(&mut [0; 9]).await.unwrap();
     let taken = recorder.taken.lock().clone();
     assert!(taken.len() > 500, "{} bytes", taken.len());
-    // The hello is as good as any; what comes after the answer to it is not.
+    // The ClientHello is accepted, but the records that follow the server's reply are not.
     let (hello, rest) = taken.split_at(5 + usize::from(u16::from_be_bytes([taken[3], taken[4]])));
     let (_, heard) = sent(server, &[hello, rest]).await;
     assert!(heard.len() == 1 && heard[0].contains("of another connection"), "{heard:?}");
 }
 
-/// Keeps what is sent over a link.
+/// Records the bytes sent over a link.
 struct Recorder {
     wire: Wire,
     taken: Arc<Mutex<Vec<u8>>>,
@@ -402,7 +402,7 @@ async fn who_joins_believes_the_authority_of_its_token_and_shows_nothing() {
 async fn a_new_authority_is_believed_by_those_who_know_only_the_one_before() {
     let first = authority::make(SITE, NOW, None).unwrap();
     let second = authority::make(SITE, NOW, Some(&first)).unwrap();
-    // A node that renewed, a user and a node that slept through it.
+    // The server has renewed its certificate; a user and a node missed the rotation.
     let server = trust(&held(&second, &node(1), NOW, &[&first, &second]), NOW);
     for name in [user(3), node(2)] {
         let old = trust(&held(&first, &name, NOW, &[&first]), NOW);
@@ -413,13 +413,13 @@ async fn a_new_authority_is_believed_by_those_who_know_only_the_one_before() {
     let renewed = trust(&held(&second, &node(3), NOW, &[&first, &second]), NOW);
     let (said, _) = meet(&renewed, &sleeper, Whom::AnyNode).await;
     assert!(matches!(said, Ok(Who::Known(_))), "{said:?}");
-    // Once the first is dropped, what it signed is refused.
+    // Once the first CA is dropped, its certificates are rejected.
     server.replace(&held(&second, &node(1), NOW, &[&second])).unwrap();
     let (said, _) = meet(&sleeper, &server, Whom::AnyNode).await;
     assert_eq!(nobody(said), Distrust::WrongAuthority);
 }
 
-/// Somebody sends nothing, somebody sends rubbish, and others are served meanwhile.
+/// Some peers send nothing and some send garbage, while others are still served.
 #[tokio::test(start_paused = true)]
 async fn slow_and_senseless_peers_hold_up_nobody() {
     let ours = authority::make(SITE, NOW, None).unwrap();
@@ -445,13 +445,13 @@ async fn slow_and_senseless_peers_hold_up_nobody() {
     tokio::time::sleep(limits.handshake * 2).await;
     let mut byte = [0];
     for link in &mut slow {
-        // All were closed: nothing of what they hold outlives the time for a handshake.
+        // All were closed: none outlives the handshake timeout.
         assert!(matches!(link.read(&mut byte).await, Ok(0 | 1) | Err(_)));
     }
     assert!(heard.0.lock().iter().any(|why| why.contains("does not speak TLS")), "{:?}", heard.0.lock());
 }
 
-/// Passes on what is sent over a link some time later, as a slow machine or network does.
+/// Delays the data sent over a link, like a slow machine or network.
 struct Slow(Arc<Wire>);
 
 const SLOW: Duration = Duration::from_millis(200);
@@ -476,7 +476,7 @@ impl Dial for Slow {
     }
 }
 
-/// Somebody who has begun to say who it is does not give way to those who stand there and say nothing.
+/// A handshake in progress is not evicted in favour of connections that have sent nothing.
 #[tokio::test(start_paused = true)]
 async fn the_silent_give_way_before_those_who_speak() {
     let ours = authority::make(SITE, NOW, None).unwrap();
@@ -488,7 +488,7 @@ async fn the_silent_give_way_before_those_who_speak() {
     let wire = Arc::new(Wire(send));
     let dial = SecureDial::new(Arc::new(Slow(wire.clone())), trust(&held(&ours, &user(3), NOW, &[&ours]), NOW));
     let crowd = async {
-        // The hello is there, the rest is on its way.
+        // The ClientHello has arrived, and the rest is in flight.
         tokio::time::sleep(SLOW + SLOW / 2).await;
         let mut silent = Vec::new();
         for _ in 0..40 {
@@ -502,7 +502,7 @@ async fn the_silent_give_way_before_those_who_speak() {
     assert!(dialled.is_ok() && matches!(accepted.unwrap().unwrap().unwrap().peer().who, Who::Known(_)));
 }
 
-/// What is not believed is few and short.
+/// Unauthenticated connections are limited in number and lifetime.
 #[tokio::test(start_paused = true)]
 async fn strangers_are_few_and_do_not_stay() {
     let ours = authority::make(SITE, NOW, None).unwrap();
@@ -531,7 +531,7 @@ async fn strangers_are_few_and_do_not_stay() {
     assert!(began.elapsed() <= limits.stranger);
 }
 
-/// Nodes always find a place, and no user takes those of all others.
+/// Nodes have their own connection limit, and no user can exhaust that of all users.
 #[tokio::test(start_paused = true)]
 async fn users_do_not_take_the_places_of_nodes_nor_one_user_those_of_all() {
     let ours = authority::make(SITE, NOW, None).unwrap();
@@ -551,10 +551,10 @@ async fn users_do_not_take_the_places_of_nodes_nor_one_user_those_of_all() {
         open.last().unwrap().1.is_ok()
     };
     assert!(comes(user(3)).await && comes(user(3)).await);
-    assert!(!comes(user(3)).await, "it has two");
+    assert!(!comes(user(3)).await, "the per-user limit is two");
     assert!(comes(user(4)).await);
-    assert!(!comes(user(5)).await, "there are three");
-    assert!(comes(node(2)).await && comes(node(3)).await, "nodes have places of their own");
+    assert!(!comes(user(5)).await, "the limit for all users is three");
+    assert!(comes(node(2)).await && comes(node(3)).await, "nodes have their own limit");
     assert_eq!(*heard.0.lock(), ["crowded", "crowded"]);
 }
 

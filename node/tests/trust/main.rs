@@ -1,5 +1,6 @@
-//! Whom nodes believe: over links in memory, and in a site of nodes in one process with real gRPC over loopback.
-#![allow(clippy::disallowed_methods, reason = "tests stand outside")]
+//! Authentication and authorisation tests, over in-memory links and in an in-process cluster with real gRPC over
+//! loopback.
+#![allow(clippy::disallowed_methods, reason = "tests may use the real environment")]
 
 mod chunks;
 mod common;

@@ -1,5 +1,5 @@
-//! Each reason for which somebody is not let in, on a node as it runs: the other side is told it in words, and it is
-//! counted and written down. So is who answers in a node's place.
+//! Tests every reason for rejecting a peer on a running node. The peer gets the reason, and the rejection is counted
+//! and audited. The same applies to a listener that impersonates a node.
 
 use std::io;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ fn now() -> i64 {
     RealClock.now().secs
 }
 
-/// Shows what it was given, and takes whoever answers: nobody of ours does so.
+/// Presents any certificate and accepts any server, which Weft's own dialler never does.
 struct Careless(Arc<rustls::ClientConfig>);
 
 #[async_trait::async_trait]
@@ -44,24 +44,24 @@ impl Dial for Careless {
 }
 
 fn careless(held: &Held) -> Arc<dyn Dial> {
-    let shown = BetweenSites::new(held, b"h2", Arc::new(|| now().unsigned_abs())).expect("a key that fits");
+    let shown = BetweenSites::new(held, b"h2", Arc::new(|| now().unsigned_abs())).expect("a matching key");
     Arc::new(Careless(Arc::new(shown.client)))
 }
 
-/// The authority of a site, with its key.
+/// The cluster's CA, with its key.
 fn authority_of(node: &Node) -> Authority {
     let view = node.groups().unwrap().group(GroupId::SYSTEM).unwrap().local_view().unwrap();
     trust::record(&*view).unwrap().unwrap().authorities.pop().unwrap()
 }
 
-/// What an authority signs for somebody, good from then to then.
+/// A certificate for `name`, valid from `from` to `until`.
 fn signed(by: &Authority, name: &Name, from: i64, until: i64) -> Held {
     let key = new_key().unwrap();
     let certificate = authority::sign(by, name, &key.public, from, until).unwrap();
     Held { certificate, key: key.private, authorities: vec![by.certificate.to_vec()], crosses: Vec::new() }
 }
 
-/// What the authority of a site would sign for nobody, signed with its key.
+/// A certificate for an arbitrary URI, signed with the cluster CA's key.
 fn unheard_of(by: &Authority, site: SiteId, uri: &str) -> Held {
     let its_key = PrivatePkcs8KeyDer::from(by.key.bytes());
     let its_key = KeyPair::from_pkcs8_der_and_sign_algo(&its_key, &PKCS_ED25519).unwrap();
@@ -76,7 +76,7 @@ fn unheard_of(by: &Authority, site: SiteId, uri: &str) -> Held {
     Held { certificate, key: key.serialize_der().into(), authorities, crosses: Vec::new() }
 }
 
-/// What a node says to somebody who asks who they are.
+/// Calls `Whoami` on a node.
 async fn asked(node: &Node, dial: &Arc<dyn Dial>) -> Result<(), Refusal> {
     let mut site = SiteClient::new(link::channel(dial.clone(), node.addr()).unwrap());
     let answer = site.whoami(pb::WhoamiRequest { envelope: envelope() }).await;
@@ -91,13 +91,13 @@ async fn who_is_not_let_in_is_told_why_and_it_is_counted_and_written_down() {
     let principal = Principal { id: PrincipalId(1), name: "admin".into(), ..Principal::default() };
     let name = Name::User(UserName { site, principal });
     let good = careless(&signed(&ours, &name, now(), now() + DAY_S));
-    assert_eq!(asked(node, &good).await, Ok(()), "these certificates are as real as any");
+    assert_eq!(asked(node, &good).await, Ok(()), "a valid test certificate is accepted");
 
     let (_, carl) = admin.add_user(user("carl", "1000")).await.unwrap();
     let carl = ClientParts::with_credential(&carl).unwrap().dial;
     assert_eq!(asked(node, &carl).await, Ok(()));
     admin.revoke_user("carl").await.unwrap();
-    until("carl to be refused", async || asked(node, &carl).await.is_err()).await;
+    until("carl to be rejected", async || asked(node, &carl).await.is_err()).await;
     let joiner = Trust::joining(Fingerprint::of(&ours.certificate), Arc::new(|| now().unsigned_abs())).unwrap();
     let joiner: Arc<dyn Dial> = Arc::new(SecureDial::new(Arc::new(Tcp), joiner));
 
@@ -119,26 +119,26 @@ async fn who_is_not_let_in_is_told_why_and_it_is_counted_and_written_down() {
             Err(Refusal::NotTrusted { why: said }) => assert!(said.contains(why), "{said} should say {why}"),
             other => panic!("{why}: {other:?}"),
         }
-        // Who shows nothing may be somebody who joins: only what they ask is denied.
+        // A peer without a certificate may be a joining node, so only its request is denied, not its connection.
         let shows_one = *why != "no credential was shown";
         assert!(counted("refused").await >= before.0 + u64::from(shows_one), "{why}");
         assert!(counted("denied").await > before.1, "{why}");
     }
 
-    // Who does not get so far is told by TLS, or can't be told.
+    // A peer that fails the handshake gets at most a TLS alert.
     let (old, plain) = (older_hello(), b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec());
     for (hello, why) in [(&old, "speaks no TLS that is spoken here"), (&plain, "does not speak TLS")] {
         let before = counted("refused").await;
         let mut stream = TcpStream::connect(node.addr()).await.unwrap();
         stream.write_all(hello).await.unwrap();
-        // However it ends.
+        // The read may also end with an error.
         let _ = stream.read_to_end(&mut Vec::new()).await;
         until(why, async || counted("refused").await > before).await;
     }
     let reasons =
         refused.iter().map(|(_, why)| *why).chain(["speaks no TLS that is spoken here", "does not speak TLS"]);
     let reasons: Vec<&str> = reasons.collect();
-    until("all of it in the audit", async || {
+    until("all reasons to be in the audit log", async || {
         let text = machines[0].audit().await;
         reasons.iter().all(|why| text.contains(why))
     })
@@ -154,11 +154,11 @@ async fn who_answers_in_a_nodes_place_is_written_down_too() {
     let impostor = TlsAcceptor::from(as_server(&anna.held));
     let answers = tokio::spawn(async move {
         while let Ok((stream, _)) = door.accept().await {
-            // The other side breaks it off.
+            // The dialler aborts the handshake.
             let _ = impostor.accept(stream).await;
         }
     });
-    until("the first node to find out", async || {
+    until("the first node to notice", async || {
         machines[0].audit().await.contains("user anna answers where a node should")
     })
     .await;

@@ -1,4 +1,4 @@
-//! What is secret is nowhere but where it belongs: not in what nodes log, not in what they write down, not on their pages.
+//! Secrets never appear in the nodes' logs or audit files.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use weft_node::trust::token::JoinToken;
 
 use crate::common::*;
 
-/// All that is logged.
+/// Captures all log output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -38,7 +38,7 @@ impl<'a> MakeWriter<'a> for Log {
     }
 }
 
-/// How a stretch of a secret looks in text, in whatever way it got there.
+/// The text encodings in which a part of a secret could appear.
 fn shapes(secret: &[u8]) -> Vec<String> {
     let part = &secret[4..];
     let hex = |digits: fn(&u8) -> String| part[..8].iter().map(digits).collect::<String>();
@@ -51,7 +51,7 @@ fn shapes(secret: &[u8]) -> Vec<String> {
         list.join(","),
         escaped[2..escaped.len() - 1].to_string(),
     ];
-    // A byte can be the first, the second or the third of those that make four letters.
+    // Base64 encodes groups of three bytes, so try all three alignments.
     for shift in 0..3 {
         let three_times = &part[shift..shift + 9];
         shapes.extend([STANDARD_NO_PAD.encode(three_times), URL_SAFE_NO_PAD.encode(three_times)]);
@@ -59,7 +59,7 @@ fn shapes(secret: &[u8]) -> Vec<String> {
     shapes
 }
 
-/// The half of a key that is not told, in PKCS#8 for Ed25519.
+/// The private seed of an Ed25519 key in PKCS#8.
 fn private(key: &[u8]) -> Vec<u8> {
     key[16..48].to_vec()
 }
@@ -67,17 +67,17 @@ fn private(key: &[u8]) -> Vec<u8> {
 fn keys_of_site(node: &Node, secrets: &mut Vec<(&str, Vec<u8>)>) {
     let view = node.groups().unwrap().group(GroupId::SYSTEM).unwrap().local_view().unwrap();
     let record = trust::record(&*view).unwrap().unwrap();
-    secrets.extend(record.authorities.iter().map(|each| ("an authority's key", private(each.key.bytes()))));
-    secrets.extend(record.keys.iter().map(|key| ("a key of capabilities", key.secret.bytes().to_vec())));
+    secrets.extend(record.authorities.iter().map(|each| ("a CA key", private(each.key.bytes()))));
+    secrets.extend(record.keys.iter().map(|key| ("a capability key", key.secret.bytes().to_vec())));
 }
 
-// On one thread, so that all that the nodes log is seen here.
+// Single-threaded, so that the subscriber sees everything that the nodes log.
 #[tokio::test]
 async fn nothing_that_is_logged_or_written_down_holds_a_key() {
     let log = Log::default();
     let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::DEBUG).with_writer(log.clone()).finish();
-    // With one subscriber alone, whoever comes by a line of code first decides for all threads whether it is logged, and
-    // other tests have none. With two, both are asked.
+    // With a single subscriber, the first thread to reach a call site caches for all threads whether it is enabled, and
+    // other tests have no subscriber. With two, tracing consults both.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
     let _logged = tracing::subscriber::set_default(subscriber);
     let mut secrets = Vec::new();
@@ -106,7 +106,7 @@ async fn nothing_that_is_logged_or_written_down_holds_a_key() {
     node_keys(&mut secrets).await;
     keys_of_site(&first, &mut secrets);
 
-    // Everything changes once, and somebody is refused.
+    // Rotate all keys once, and provoke some denied requests.
     admin.rotate_authority().await.unwrap();
     admin.replace_keys().await.unwrap();
     let before = secrets.len();
@@ -128,10 +128,10 @@ async fn nothing_that_is_logged_or_written_down_holds_a_key() {
 
     let mut told = vec![("the log", String::from_utf8_lossy(&log.0.lock()).into_owned())];
     for machine in &machines {
-        told.push(("the audit", machine.audit().await));
-        told.push(("the changes", read(&*machine.parts.disk, "audit/changes").await));
+        told.push(("the audit log", machine.audit().await));
+        told.push(("the audit log of changes", read(&*machine.parts.disk, "audit/changes").await));
     }
-    assert!(told[0].1.contains("a new certificate") && told[0].1.contains("DEBUG"), "it was listened to");
+    assert!(told[0].1.contains("a new certificate") && told[0].1.contains("DEBUG"), "the log was captured");
     assert_eq!(secrets.len(), 14);
     for (what, secret) in &secrets {
         for shape in shapes(secret) {

@@ -1,4 +1,4 @@
-//! A site with certificates: how nodes get in, what users may, what nobody may.
+//! A cluster with TLS: how nodes join, what users may do, and what is always denied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,14 +39,14 @@ async fn nodes_come_in_by_a_token_of_the_site_and_once() {
     let said = join(Some(&misled)).await.unwrap_err();
     assert!(said.contains("another authority"), "{said}");
     assert_eq!(join(Some(&token)).await, Ok(3));
-    // The token came to somebody else, too.
+    // Another machine tries the same token.
     let fourth = Machine::new();
     let again = setup::join_with(&fourth.settings, peer, Some(&token), &fourth.parts).await.unwrap_err().to_string();
     assert!(again.contains("used already"), "{again}");
     assert!(client.join_token(0).await.is_err());
 }
 
-/// The life of a node stands in the certificate that it shows to everybody.
+/// A node's incarnation is public, because it is in the node's certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_makes_a_new_node_and_none_that_there_is() {
     let (_machines, nodes, client, _) = two().await;
@@ -71,7 +71,7 @@ async fn a_token_makes_a_new_node_and_none_that_there_is() {
     assert!(map.nodes.len() == 2 && map.nodes.iter().all(|node| node.addr != "127.0.0.1:9"), "{:?}", map.nodes);
 }
 
-/// Whoever reaches a node can try words; the log of the site is not theirs to fill.
+/// Any peer that reaches a node can try tokens, so failed attempts must not fill the Raft log.
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_tokens_leave_nothing_in_the_log() {
     let (_machines, nodes, client, _) = two().await;
@@ -100,13 +100,13 @@ async fn wrong_tokens_leave_nothing_in_the_log() {
         assert!(said.contains("not of this site"), "{said}");
     }
     assert!(last() - before < 50, "{} entries", last() - before);
-    // Nor the memory of its nodes.
+    // Oversized requests must not fill a node's memory either.
     let long = pb::JoinRequest { envelope: envelope(), addr: "x".repeat(1 << 20), ..pb::JoinRequest::default() };
     let said = refusal(site.join(long).await).to_string();
     assert!(said.contains("length limit"), "{said}");
 }
 
-/// Whoever sends more than fits is refused, and goes on over the same connection.
+/// An oversized request is rejected, and the connection stays usable.
 #[tokio::test(flavor = "multi_thread")]
 async fn headers_and_messages_are_of_a_length_that_fits() {
     let (_machines, nodes, _, credential) = two().await;
@@ -114,16 +114,16 @@ async fn headers_and_messages_are_of_a_length_that_fits() {
     let mut site = SiteClient::new(link::channel(parts.dial.clone(), nodes[0].addr()).unwrap());
     let mut asked = async |header: usize, message: usize| {
         let capability = vec![7u8; message].into();
-        let envelope = pb::Envelope { capability, ..envelope().expect("there is one") };
+        let envelope = pb::Envelope { capability, ..envelope().expect("an envelope") };
         let mut request = tonic::Request::new(pb::WhoamiRequest { envelope: Some(envelope) });
         request.metadata_mut().insert("x-long", "x".repeat(header).parse().expect("letters"));
         site.whoami(request).await.map(drop)
     };
-    asked(12 << 10, 1 << 20).await.expect("that fits");
+    asked(12 << 10, 1 << 20).await.expect("within the limits");
     assert!(asked(20 << 10, 1).await.is_err());
     let said = status::from_status(&asked(1, MESSAGE_LIMIT).await.unwrap_err());
     assert!(matches!(said, Refusal::TooLarge { .. }), "{said}");
-    asked(1, 1).await.expect("nothing else was wrong");
+    asked(1, 1).await.expect("the connection still works");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -145,7 +145,7 @@ async fn users_act_as_whom_their_credential_lists_and_change_nothing_of_the_site
     };
     assert_eq!(owner(as_uid(1000), "own").await.unwrap(), (1000, 1000));
     assert_eq!(owner(Cred { uid: 1000, gid: 27, ..Cred::default() }, "group").await.unwrap(), (1000, NOBODY));
-    assert_eq!(owner(Cred::root(), "root").await.unwrap(), (NOBODY, NOBODY), "root of a client is nobody");
+    assert_eq!(owner(Cred::root(), "root").await.unwrap(), (NOBODY, NOBODY), "root is squashed to nobody");
     let denied = owner(as_uid(1001), "other").await.unwrap_err();
     assert_eq!(denied.errno(), 13);
     assert!(not_trusted::<()>(Err(denied)).contains("uid 1001"));
@@ -160,13 +160,13 @@ async fn users_act_as_whom_their_credential_lists_and_change_nothing_of_the_site
         assert!(why.contains("role admin"), "{why}");
     }
 
-    // On a connection that stands already.
+    // Revocation applies to existing connections too.
     admin.revoke_user("anna").await.unwrap();
-    until("anna to be refused everywhere", async || {
+    until("anna's existing connection to be rejected", async || {
         matches!(anna.whoami().await, Err(Error::Refused(Refusal::NotTrusted { .. })))
     })
     .await;
-    until("anna to be refused anew", async || {
+    until("anna's new connections to be rejected", async || {
         matches!(connect(&nodes[0], &credential).await, Err(Error::Refused(Refusal::NotTrusted { why })) if why.contains("revoked"))
     })
     .await;
@@ -195,15 +195,15 @@ async fn a_users_certificate_is_not_a_nodes_and_plain_text_is_nobodys() {
     options.deadline = Duration::from_secs(1);
     assert!(Client::connect(options, ClientParts::real()).await.is_err(), "plain text");
 
-    // A node of another site with its own authority neither believes these nor is believed.
+    // Another cluster with its own CA neither trusts this one nor is trusted by it.
     let alien = Machine::new();
     let (_, theirs) = setup::found(&alien.settings, "alien", 1, 1, &alien.parts).await.unwrap();
     let mut options = ConnectOptions::new([nodes[0].addr()]);
     options.deadline = Duration::from_secs(1);
     assert!(Client::connect(options, ClientParts::with_credential(&theirs).unwrap()).await.is_err());
 
-    // What was written down says who was refused what, and holds no secret.
-    until("lines of the audit", async || {
+    // The audit log names the user and the denied call, and contains no secret.
+    until("the audit log entries", async || {
         let text = machines[0].audit().await;
         text.contains("user anna") && text.contains("Raft/Call") && text.contains("refused")
     })
@@ -213,7 +213,7 @@ async fn a_users_certificate_is_not_a_nodes_and_plain_text_is_nobodys() {
     assert!(key.len() > 20 && !machines[0].audit().await.contains(key));
 }
 
-/// Whoever has the key of one node is that node and no other, whatever it says of the way that a request took.
+/// A node's key authenticates only that node, even if the request claims to be forwarded.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_speaks_for_itself_alone() {
     let (machines, nodes, _, _) = two().await;
@@ -244,7 +244,7 @@ async fn a_node_speaks_for_itself_alone() {
     }
 }
 
-/// Nobody asks for it: a month before its end a node has another one.
+/// A node renews its certificate automatically, a month before expiry.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_ends_is_told_before_and_a_nodes_certificate_is_renewed() {
     const DAY_S: u64 = 86_400;
@@ -259,11 +259,11 @@ async fn what_ends_is_told_before_and_a_nodes_certificate_is_renewed() {
     let later = |days: i64| machines.iter().for_each(|machine| machine.clock.by(days * 86_400));
     later(58);
     for node in &nodes {
-        assert!((31..=32).contains(&left(node).await), "it is good for 90 days");
+        assert!((31..=32).contains(&left(node).await), "it is valid for 90 days");
     }
     later(61);
     for node in &nodes {
-        until("another certificate", async || left(node).await >= 89).await;
+        until("a renewed certificate", async || left(node).await >= 89).await;
     }
 }
 
@@ -273,16 +273,16 @@ async fn a_new_authority_takes_over_without_a_break() {
     let (_, credential) = admin.add_user(user("anna", "1000")).await.unwrap();
     let anna = connect(&nodes[0], &credential).await.unwrap();
     admin.rotate_authority().await.unwrap();
-    // Old credentials go on, also on new connections, and so do the nodes with each other.
+    // Old credentials keep working, also on new connections, and so do the connections between nodes.
     for _ in 0..20 {
-        anna.refresh_map().await.expect("no error while the authority changes");
+        anna.refresh_map().await.expect("no error during the CA rotation");
         connect(&nodes[1], &credential).await.expect("no error").close().await.unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let (_, renewed) = admin.renew_user("anna", 0).await.unwrap();
     let (_, boss) = admin.renew_user("admin", 0).await.unwrap();
     assert_ne!(renewed.held.certificate, credential.held.certificate);
-    until("both nodes to have heard", async || {
+    until("both nodes to accept the new CA", async || {
         let mut both = true;
         for node in &nodes {
             both &= connect(node, &renewed).await.is_ok();
@@ -291,29 +291,30 @@ async fn a_new_authority_takes_over_without_a_break() {
     })
     .await;
     let boss = connect(&nodes[0], &boss).await.unwrap();
-    until("the former authority to be dropped", async || boss.drop_authorities().await.is_ok()).await;
-    until("what the former authority signed to be refused", async || {
+    until("the old CA to be dropped", async || boss.drop_authorities().await.is_ok()).await;
+    until("the old CA's certificates to be rejected", async || {
         matches!(connect(&nodes[0], &credential).await, Err(Error::Refused(Refusal::NotTrusted { why })) if why.contains("another authority"))
             || ClientParts::with_credential(&credential).is_err()
     })
     .await;
-    connect(&nodes[1], &renewed).await.expect("what the new one signed is good").whoami().await.unwrap();
+    connect(&nodes[1], &renewed).await.expect("the new CA's certificates are valid").whoami().await.unwrap();
 }
 
-/// All in one breath, as a script does it: nodes with nothing else to show yet would be lost, and the site with them.
+/// Rotates and drops in quick succession, as a script would. Dropping the CA before all nodes have new certificates
+/// would lock them out and lose the cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_authority_is_dropped_once_no_node_needs_it_any_more() {
     let (machines, nodes, admin, _) = two().await;
     admin.rotate_authority().await.unwrap();
     let (_, boss) = admin.renew_user("admin", 0).await.unwrap();
-    until("the former authority to be dropped", async || admin.drop_authorities().await.is_ok()).await;
-    // No connection is left that was believed before.
+    until("the old CA to be dropped", async || admin.drop_authorities().await.is_ok()).await;
+    // Restart, so that no connection verified under the old CA remains.
     drop(admin);
     futures::future::join_all(nodes.map(Node::shutdown)).await;
     let nodes = [machines[0].start().await, machines[1].start().await];
-    let boss = connect(&nodes[1], &boss).await.expect("it goes on");
+    let boss = connect(&nodes[1], &boss).await.expect("the cluster still works");
     let root = boss.volume("root").await.unwrap();
-    root.mkdir(&Cred::root(), Ino::ROOT, name("later"), 0o755).await.expect("two nodes that believe each other");
+    root.mkdir(&Cred::root(), Ino::ROOT, name("later"), 0o755).await.expect("the two nodes trust each other");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -328,12 +329,12 @@ async fn what_takes_the_place_of_a_credential_is_shown_if_it_is_the_same_users()
     let client = Client::connect(ConnectOptions::new([nodes[0].addr()]), parts.clone()).await.unwrap();
     let first = parts.dial.shown().unwrap();
     bert.replace(&file).unwrap();
-    // Long enough for it to be looked at.
+    // Long enough for the file to be polled.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(Arc::ptr_eq(&first, &parts.dial.shown().unwrap()), "sessions and files are anna's");
     let (_, renewed) = admin.renew_user("anna", 0).await.unwrap();
     renewed.replace(&file).unwrap();
-    until("the new one to be shown", async || !Arc::ptr_eq(&first, &parts.dial.shown().unwrap())).await;
-    assert_eq!(first, parts.dial.shown().unwrap(), "to the site it is the same user");
+    until("the new credential to be used", async || !Arc::ptr_eq(&first, &parts.dial.shown().unwrap())).await;
+    assert_eq!(first, parts.dial.shown().unwrap(), "it is the same user to the cluster");
     assert!(matches!(client.whoami().await.unwrap(), Whoami::User(who) if who.name == "anna"));
 }

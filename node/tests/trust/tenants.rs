@@ -1,4 +1,5 @@
-//! Tenants: what is another's is not there, and an administrator of a tenant rules its volumes and nothing else.
+//! Tenant isolation: other tenants' volumes are invisible, and a tenant administrator manages only that tenant's
+//! volumes.
 
 use weft_client::mirrors::Terms;
 use weft_client::{Client, Cred, Error, Found, Ino, MirrorOp, NewUser, Refusal};
@@ -26,14 +27,14 @@ async fn an_administrator_of_a_tenant_rules_its_volumes_and_nothing_else() {
     let (_, second) = admin.add_user(boss("second", 2)).await.unwrap();
     let (one, two) = (connect(&nodes[0], &first).await.unwrap(), connect(&nodes[1], &second).await.unwrap());
     let theirs = one.create_volume("one", 1, None).await.unwrap();
-    assert_eq!(theirs.info().tenant.0, 1, "whoever makes it says whose it is");
+    assert_eq!(theirs.info().tenant.0, 1, "a volume belongs to its creator's tenant");
 
-    // What another site shows to this one is not the tenant's to have.
+    // A tenant cannot mirror the volumes that another site exposes to this one.
     let (site, site_name, volume) = (SiteId(7), "other".into(), "data".into());
     let follow = MirrorOp::Follow { token: 1, site, site_name, volume, terms: Terms::default(), keep: name("kept") };
     assert!(not_trusted(theirs.mirror(follow).await).contains("administrators of the site"));
 
-    // Neither its name nor its number is anything to another tenant.
+    // Another tenant finds the volume neither by name nor by id.
     assert!(two.volumes().await.unwrap().iter().all(|volume| volume.name == "root"));
     assert!(no_volume(two.volume("one").await) && no_volume(two.volume_by_id(theirs.id()).await));
     let root = two.volume("root").await.unwrap();
@@ -63,16 +64,16 @@ async fn an_administrator_of_a_tenant_rules_its_volumes_and_nothing_else() {
     ];
     assert!(asked.iter().all(|said| matches!(said, Refusal::NoVolume { .. })), "{asked:?}");
 
-    // An administrator of the site makes them for whom it likes, one of a tenant for nobody else.
+    // A cluster administrator can create volumes for any tenant, a tenant administrator only for their own.
     let given = admin.create_volume_of(2, "given", 1, None).await.unwrap();
     two.volume("given").await.expect("it is theirs");
     assert!(no_volume(one.volume_by_id(given.id()).await));
     assert!(not_trusted(one.create_volume_of(2, "other", 1, None).await).contains("tenant 1"));
 
-    // What is the site's is seen by all and ruled by its own administrators.
+    // Volumes without a tenant are visible to all, and managed only by cluster administrators.
     let shared = admin.create_volume("shared", 1, None).await.unwrap();
     shared.set_limits(1 << 30, 0).await.unwrap();
-    two.volume("shared").await.expect("everybody sees it");
+    two.volume("shared").await.expect("visible to all tenants");
     for why in [
         not_trusted(two.delete_volume("shared").await),
         not_trusted(two.add_user(user("bert", "0")).await),
@@ -83,12 +84,12 @@ async fn an_administrator_of_a_tenant_rules_its_volumes_and_nothing_else() {
         assert!(why.contains("tenant 2"), "{why}");
     }
     one.delete_volume("one").await.expect("it is theirs");
-    until("the volume to be on its way out", async || {
+    until("the deletion to start", async || {
         admin.volumes().await.unwrap().iter().all(|volume| volume.name != "one" || volume.deleting)
     })
     .await;
-    // Who changed what is written down by the node that led.
-    until("lines about volumes", async || {
+    // The leader records each change and its author in the audit log.
+    until("the audit log entries for volumes", async || {
         let mut text = String::new();
         for machine in &machines {
             text += &read(&*machine.parts.disk, "audit/changes").await;
@@ -100,7 +101,7 @@ async fn an_administrator_of_a_tenant_rules_its_volumes_and_nothing_else() {
     .await;
 }
 
-/// The root volume is everybody's, but not every name in it.
+/// The root volume is shared, but junctions to other tenants' volumes are hidden.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_leads_to_another_tenants_volume_is_not_there() {
     let (_machines, nodes, admin, _) = two().await;
@@ -127,7 +128,7 @@ async fn a_name_that_leads_to_another_tenants_volume_is_not_there() {
             }
         }
     };
-    // Pages of which nothing is left do not end a listing.
+    // A page whose entries are all filtered out does not end the listing.
     assert_eq!(listed(&anna, 1).await, ["third", "zeroth"]);
     assert_eq!(listed(&anna, 100).await, ["third", "zeroth"]);
     assert_eq!(listed(&admin, 100).await, ["first", "second", "third", "zeroth"]);

@@ -1,4 +1,4 @@
-//! An index in memory: gone with the process, so every start rebuilds it from the segments. For the simulator and tests.
+//! An in-memory index for the simulator and tests. Every startup rebuilds it from the segments.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,7 +10,7 @@ use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 
 use super::{ChunkIndex, ChunkIndexes, ChunkKey, Covered, IndexError, Place};
 
-/// Opens indexes in memory, empty each time.
+/// Opens in-memory indexes, which always start empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MemoryIndexes;
 
@@ -25,7 +25,7 @@ impl ChunkIndexes for MemoryIndexes {
     }
 }
 
-/// One index in memory. Cloning copies it.
+/// An in-memory index. `clone` makes a deep copy.
 #[derive(Default)]
 pub struct MemoryIndex(RwLock<Content>);
 

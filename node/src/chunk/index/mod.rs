@@ -1,4 +1,4 @@
-//! Where each chunk lies: an index that can always be rebuilt from the segments.
+//! The chunk index: maps each chunk to its location. It can always be rebuilt from the segments.
 
 pub mod memory;
 pub mod sled;
@@ -11,75 +11,75 @@ use weft_core::ids::{ChunkId, PgId, SpaceId};
 pub use self::memory::MemoryIndexes;
 pub use self::sled::SledIndexes;
 
-/// Key of a chunk on a server. Ordered by placement group first, so that the chunks of a group lie together.
+/// Key of a chunk on a server. Ordered by placement group first, so that a group's chunks are adjacent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkKey {
-    /// Its placement group: a chunk never changes it.
+    /// The chunk's placement group, which never changes.
     pub pg: PgId,
-    /// The space it belongs to.
+    /// The space that the chunk belongs to.
     pub space: SpaceId,
-    /// The chunk.
+    /// The chunk id.
     pub chunk: ChunkId,
 }
 
-/// Where a chunk lies.
+/// Location of a chunk on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     /// Segment number.
     pub segment: u64,
-    /// First byte of its record in the segment.
+    /// Offset of the chunk's record in the segment.
     pub offset: u64,
-    /// Bytes of the chunk.
+    /// Chunk length in bytes.
     pub len: u32,
 }
 
-/// How far the index covers a segment: everything in records below `offset` is in it.
+/// The index's checkpoint for a segment: all records below `offset` are reflected in the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Covered {
     /// Segment number.
     pub segment: u64,
-    /// The life of the segment that is meant.
+    /// The segment generation that the checkpoint applies to.
     pub generation: u64,
     /// First byte that is not covered.
     pub offset: u64,
 }
 
-/// The index could not be read or written: it is thrown away and rebuilt from the segments at the next start.
+/// The index could not be read or written. It is discarded and rebuilt from the segments at the next startup.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("chunk index: {0}")]
 pub struct IndexError(pub String);
 
-/// An index of one chunk store. It need not be durable at once: it records how far each segment is covered, and the
-/// rest is replayed from the segments at a start. What it loses in a crash must be whole batches, newest first.
+/// The index of one chunk store. Writes need not be durable immediately: the index keeps a checkpoint for each segment,
+/// and startup replays the records past it. A crash may lose only whole batches, newest first.
 pub trait ChunkIndex: Send + Sync + 'static {
-    /// Where a chunk lies.
+    /// Looks up a chunk's location.
     ///
     /// # Errors
-    /// The index is damaged.
+    /// The index is corrupt.
     fn get(&self, key: ChunkKey) -> Result<Option<Place>, IndexError>;
 
-    /// Sets and removes, and records how far the segments are covered, in one batch.
+    /// Applies inserts, removals and segment checkpoints in one atomic batch.
     ///
     /// # Errors
-    /// The index is damaged or its disk failed.
+    /// The index is corrupt or its disk failed.
     fn write(&self, changes: &[(ChunkKey, Option<Place>)], covered: &[Covered]) -> Result<(), IndexError>;
 
-    /// Forgets how far a segment is covered: it was recycled or removed.
+    /// Drops the checkpoint of a segment that was recycled or removed.
     ///
     /// # Errors
-    /// The index is damaged or its disk failed.
+    /// The index is corrupt or its disk failed.
     fn forget(&self, segment: u64) -> Result<(), IndexError>;
 
-    /// How far each segment is covered.
+    /// The checkpoints of all segments.
     ///
     /// # Errors
-    /// The index is damaged.
+    /// The index is corrupt.
     fn covered(&self) -> Result<Vec<Covered>, IndexError>;
 
-    /// Chunks of a placement group in key order after one of them, at most `limit`.
+    /// Lists up to `limit` chunks of a placement group in key order, starting after `after`.
     ///
     /// # Errors
-    /// The index is damaged.
+    /// The index is corrupt.
     fn list(
         &self,
         pg: PgId,
@@ -87,13 +87,13 @@ pub trait ChunkIndex: Send + Sync + 'static {
         limit: usize,
     ) -> Result<Vec<(ChunkKey, Place)>, IndexError>;
 
-    /// Shows every chunk, checking every value.
+    /// Calls `each` for every chunk, verifying every value.
     ///
     /// # Errors
-    /// The index is damaged.
+    /// The index is corrupt.
     fn scan(&self, each: &mut dyn FnMut(ChunkKey, Place)) -> Result<(), IndexError>;
 
-    /// Everything written before survives a crash when it returns.
+    /// Makes all earlier writes durable.
     ///
     /// # Errors
     /// The disk failed.
@@ -103,13 +103,13 @@ pub trait ChunkIndex: Send + Sync + 'static {
 /// Opens chunk indexes.
 #[async_trait::async_trait]
 pub trait ChunkIndexes: Send + Sync + 'static {
-    /// Opens the index in `folder` (below the node's data folder), empty if it is new.
+    /// Opens or creates the index in `folder`, relative to the node's data directory.
     ///
     /// # Errors
-    /// It is damaged: wipe it.
+    /// The index is corrupt and must be wiped.
     async fn open(&self, folder: &Path) -> Result<Arc<dyn ChunkIndex>, IndexError>;
 
-    /// Throws it away. It must not be open.
+    /// Deletes the index, which must not be open.
     ///
     /// # Errors
     /// The disk failed.

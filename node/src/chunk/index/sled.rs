@@ -1,8 +1,8 @@
-//! The index in sled: point reads in memory speed, and nothing lost when it breaks.
+//! The chunk index on sled. Point lookups run at memory speed, and no data is lost if the index breaks.
 //!
-//! sled opens garbled files silently wrong at times and panics at others, so every value carries a checksum, and the
-//! store compares a digest of the whole with the segments at each start (`recover.rs`).
-#![allow(clippy::disallowed_methods, reason = "the real index lies behind the seam")]
+//! Given corrupt files, sled sometimes returns wrong data silently and sometimes panics. Every value therefore carries
+//! a checksum, and at each startup the store compares a digest of the whole index with the segments (`recover.rs`).
+#![allow(clippy::disallowed_methods, reason = "this is the real implementation of the injected index")]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 
 use super::{ChunkIndex, ChunkIndexes, ChunkKey, Covered, IndexError, Place};
 
-/// Opens sled indexes below a node's data folder.
+/// Opens sled indexes under a node's data directory.
 #[derive(Clone, Debug)]
 pub struct SledIndexes {
     root: PathBuf,
@@ -20,7 +20,7 @@ pub struct SledIndexes {
 }
 
 impl SledIndexes {
-    /// `root` is the node's data folder; `cache_bytes` bounds sled's page cache (64 to 256 MiB measured well).
+    /// `root` is the node's data directory. `cache_bytes` bounds sled's page cache (64 to 256 MiB measured well).
     pub fn new(root: impl Into<PathBuf>, cache_bytes: u64) -> SledIndexes {
         SledIndexes { root: root.into(), cache_bytes }
     }
@@ -44,7 +44,7 @@ impl ChunkIndexes for SledIndexes {
     }
 }
 
-/// sled answers some damage with a panic.
+/// Turns a panic into an error, because sled panics on some kinds of corruption.
 fn guarded<T>(work: impl FnOnce() -> Result<T, ::sled::Error>) -> Result<T, IndexError> {
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(result) => result.map_err(|error| IndexError(error.to_string())),
@@ -83,7 +83,7 @@ fn parse_key(key: &[u8]) -> Result<ChunkKey, IndexError> {
             chunk: ChunkId { client: ClientId(u64::from_be_bytes(*client)), counter: u64::from_be_bytes(counter) },
         })
     })();
-    fields.ok_or_else(|| IndexError("a key is garbled".into()))
+    fields.ok_or_else(|| IndexError("a key is corrupt".into()))
 }
 
 fn covered_key(segment: u64) -> [u8; 9] {
@@ -92,7 +92,7 @@ fn covered_key(segment: u64) -> [u8; 9] {
     out
 }
 
-/// The fields, then a CRC over key and fields.
+/// Encodes the fields, followed by a CRC over the key and the fields.
 fn seal<const N: usize>(key: &[u8], a: u64, b: u64, c: u32) -> [u8; N] {
     let mut out = [0; N];
     out[..8].copy_from_slice(&a.to_be_bytes());
@@ -136,7 +136,7 @@ impl ChunkIndex for SledIndex {
     }
 
     fn write(&self, changes: &[(ChunkKey, Option<Place>)], covered: &[Covered]) -> Result<(), IndexError> {
-        // A batch of one outruns sled's log cleaner; a plain insert does not.
+        // Single-entry batches outrun sled's log cleaner; plain inserts do not.
         if let ([(key, place)], []) = (changes, covered) {
             let key = chunk_key(*key);
             return guarded(|| match place {
@@ -169,7 +169,7 @@ impl ChunkIndex for SledIndex {
             let (key, value) = record.map_err(|error| IndexError(error.to_string()))?;
             let (generation, offset, _) = unseal(&key, &value)?;
             let segment = key.get(1..).and_then(|number| <[u8; 8]>::try_from(number).ok());
-            let segment = segment.ok_or_else(|| IndexError("a key is garbled".into()))?;
+            let segment = segment.ok_or_else(|| IndexError("a key is corrupt".into()))?;
             out.push(Covered { segment: u64::from_be_bytes(segment), generation, offset });
         }
         Ok(out)

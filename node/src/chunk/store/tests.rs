@@ -14,7 +14,7 @@ mod replace;
 
 const SEGMENT: u64 = 128 << 10;
 
-/// A row of numbers, different in each life of a store.
+/// A deterministic RNG, seeded differently each time a store is opened.
 struct Row(AtomicU64);
 
 impl Dice for Row {
@@ -43,7 +43,7 @@ fn key(counter: u64) -> ChunkKey {
     ChunkKey { pg: PgId((counter % 3) as u32), space: SpaceId(2), chunk }
 }
 
-/// The bytes of a chunk, a function of its number.
+/// Deterministic chunk data, derived from the counter.
 fn bytes(counter: u64, len: usize) -> Bytes {
     (0..len).map(|at| (at as u64 ^ counter.wrapping_mul(31)) as u8).collect::<Vec<_>>().into()
 }
@@ -136,7 +136,7 @@ async fn an_answer_waits_for_the_media_and_a_crash_loses_only_the_unanswered() {
     });
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(!waiting.is_finished());
-    assert!(!store.has(key(2)).unwrap(), "not to be seen before it is on media");
+    assert!(!store.has(key(2)).unwrap(), "not visible before it is durable");
     waiting.abort();
     drop(store);
     for seed in 0..20 {
@@ -144,7 +144,7 @@ async fn an_answer_waits_for_the_media_and_a_crash_loses_only_the_unanswered() {
         let store = open(&disk, &MemoryIndexes).await.unwrap();
         assert_eq!(read(&store, 1).await.unwrap(), bytes(1, 9000));
         match store.has(key(2)).unwrap() {
-            // All its sectors happened to be written: then it is whole.
+            // All its sectors happened to be written, so it is intact.
             true => assert_eq!(read(&store, 2).await.unwrap(), bytes(2, 9000)),
             false => assert_eq!(store.reader(key(2)).await.err(), Some(Refusal::NoChunk)),
         }
@@ -156,8 +156,8 @@ async fn an_answer_waits_for_the_media_and_a_crash_loses_only_the_unanswered() {
     assert_eq!(store.facts().chunks, 22);
 }
 
-/// After a failed flush a chunk may be in the page cache alone, and stay there for good. The next process finds it whole; when
-/// it is asked to store it again, it may only say yes to what a crash does not take. So it is with deletions.
+/// After a failed flush, a chunk may exist only in the page cache, indefinitely. The next process finds it intact, but
+/// may acknowledge a repeated put only once the chunk is durable. The same applies to deletions.
 #[tokio::test]
 async fn what_a_failed_flush_left_in_memory_is_on_media_before_it_counts() {
     for seed in 0..8 {
@@ -213,7 +213,7 @@ async fn full_segments_are_sealed_and_an_index_is_rebuilt_from_their_tables() {
         assert!(!store.has(key(3)).unwrap(), "{what}");
         store.shutdown().await;
     };
-    check("as it was left").await;
+    check("after a clean shutdown").await;
     indexes.wipe(Path::new("chunks/index")).await.unwrap();
     check("missing").await;
     for entry in std::fs::read_dir(root.path().join("chunks/index")).unwrap() {
@@ -226,10 +226,10 @@ async fn full_segments_are_sealed_and_an_index_is_rebuilt_from_their_tables() {
     mem.crash(1);
     check("after a crash").await;
     disk.write_small(Path::new("chunks/index-untrusted"), b"").await.unwrap();
-    check("its opening did not end").await;
+    check("after an interrupted recovery").await;
 }
 
-/// An index that silently forgot some chunks and made up others is found out by its digest.
+/// The digest detects an index that silently lost some chunks and gained others.
 #[tokio::test]
 async fn a_lying_index_is_rebuilt() {
     struct Liar(Arc<MemoryIndex>);
@@ -274,10 +274,13 @@ async fn rot_is_noticed_where_it_is_and_nowhere_else() {
     assert!(matches!(reader.read(4096, 8192).await, Err(Refusal::BadSum { .. })));
     assert_eq!(reader.read(8192, 20_000).await.unwrap().data, bytes(1, 20_000)[8192..]);
     assert_eq!(store.bad_sums(), 1);
-    assert!(matches!(store.put(chunk(1, 20_000)).await, Err(Refusal::BadSum { .. })), "not said again of rot");
+    assert!(
+        matches!(store.put(chunk(1, 20_000)).await, Err(Refusal::BadSum { .. })),
+        "a corrupt copy is not acknowledged"
+    );
     assert_eq!(read(&store, 2).await.unwrap(), bytes(2, 20_000));
 
-    // A damaged header in the middle hides no record behind it from the next start.
+    // A corrupt header does not hide later records from recovery.
     mem.rot(path, super::super::format::FIRST_RECORD as usize + 30, 1);
     drop(store);
     let store = open(&disk, &MemoryIndexes).await.unwrap();
@@ -287,7 +290,8 @@ async fn rot_is_noticed_where_it_is_and_nowhere_else() {
     assert_eq!(read(&store, 2).await.unwrap(), bytes(2, 20_000));
 }
 
-/// Kept as damaged, it is listed and healed. Forgotten, it would be missing from what others fetch here.
+/// If it is kept as corrupt, it is listed and repaired. If it were dropped, members that backfill from this one would
+/// miss it.
 #[tokio::test]
 async fn an_answered_chunk_that_rots_before_a_kill_is_not_taken_for_half_written() {
     let (mem, disk) = mem();
@@ -322,7 +326,7 @@ async fn void_segments_are_used_again_and_their_old_records_stay_away() {
         tokio::task::yield_now().await;
         most = most.max(segment_paths(&mem).await.len());
     }
-    assert!(most < 12, "{most} segments for one that would do");
+    assert!(most < 12, "{most} segments, although the data fits in one");
     assert_eq!(store.facts().chunks, 1);
     drop(store);
     let store = open(&disk, &MemoryIndexes).await.unwrap();
@@ -331,7 +335,7 @@ async fn void_segments_are_used_again_and_their_old_records_stay_away() {
     assert_eq!(store.reader(key(2901)).await.err(), Some(Refusal::NoChunk));
 }
 
-/// A disk with a bounded number of bytes in segments.
+/// A disk with limited capacity for segments.
 struct Small {
     disk: MemDisk,
     free: AtomicU64,
@@ -406,7 +410,7 @@ async fn a_failed_write_is_told_and_nothing_more_is_taken() {
     mem.fail_writes(Some(io::ErrorKind::Other));
     assert!(matches!(store.put(chunk(2, 9000)).await, Err(Refusal::DiskFailed { .. })));
     mem.fail_writes(None);
-    assert!(matches!(store.put(chunk(3, 9000)).await, Err(Refusal::DiskFailed { .. })), "not before a restart");
+    assert!(matches!(store.put(chunk(3, 9000)).await, Err(Refusal::DiskFailed { .. })), "fails until a restart");
     assert!(store.facts().full && store.facts().failed.is_some());
     assert_eq!(read(&store, 1).await.unwrap(), bytes(1, 9000));
     drop(store);
@@ -435,14 +439,14 @@ async fn a_segment_of_a_later_version_is_not_touched() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_takes_deletions_and_then_chunks_again() {
-    // Three segments for chunks and what is kept free.
+    // Three segments for chunks, plus the reserve.
     let small = Arc::new(Small { disk: MemDisk::new(), free: AtomicU64::new(4 * SEGMENT) });
     let disk: Arc<dyn Disk> = small.clone();
     let dice = Arc::new(Row(AtomicU64::new(3)));
     let reserving = StoreSettings { reserve_bytes: SEGMENT, ..settings() };
     let store = Store::open(disk, &MemoryIndexes, dice, reserving).await.unwrap();
     let mut stored = 0;
-    // Until not the smallest chunk fits anywhere.
+    // Fill until not even the smallest chunk fits.
     for len in [9000, 1] {
         while store.put(chunk(stored, len)).await.is_ok() {
             stored += 1;
@@ -451,7 +455,10 @@ async fn a_full_disk_takes_deletions_and_then_chunks_again() {
     assert!(matches!(store.put(chunk(5000, 1)).await, Err(Refusal::NoSpace { .. })));
     let keys: Vec<ChunkKey> = (0..stored).map(key).collect();
     assert_eq!(store.delete(keys[0]).await, Ok(true));
-    assert!(matches!(store.put(chunk(5000, 1)).await, Err(Refusal::NoSpace { .. })), "that room is for deletions");
+    assert!(
+        matches!(store.put(chunk(5000, 1)).await, Err(Refusal::NoSpace { .. })),
+        "that space is for tombstones only"
+    );
     assert_eq!(store.delete_many(&keys).await, Ok(stored - 1));
     assert_eq!(store.delete_many(&keys).await, Ok(0));
     small.free.store(3 * SEGMENT, Ordering::Relaxed);
@@ -478,7 +485,7 @@ async fn a_quiet_store_keeps_one_spare_segment_and_what_is_live() {
     let (deleted, given) = store.given_back();
     assert_eq!(deleted - before.0, 100);
     assert!(given - before.1 >= 8 * SEGMENT, "{given}");
-    // What little is live keeps its segments, and nothing else does.
+    // The few live chunks keep their segments; the rest of the space is reclaimed.
     for counter in 200..300 {
         store.put(chunk(counter, 9000)).await.unwrap();
     }
@@ -495,7 +502,7 @@ async fn a_quiet_store_keeps_one_spare_segment_and_what_is_live() {
     assert_eq!(store.facts().chunks, 10);
 }
 
-/// Else what a record made void would come back with a rebuild of the index.
+/// Otherwise an index rebuild would resurrect the record that the punched one replaced.
 #[tokio::test(start_paused = true)]
 async fn holes_leave_the_headers_of_the_largest_chunks() {
     let (mem, disk) = mem();
@@ -509,7 +516,7 @@ async fn holes_leave_the_headers_of_the_largest_chunks() {
     let before = store.given_back().1;
     assert_eq!(store.delete_many(&[key(1), key(2)]).await, Ok(2));
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(store.given_back().1 - before >= 8 << 20, "their bytes are given back");
+    assert!(store.given_back().1 - before >= 8 << 20, "their space is reclaimed");
     let bytes = mem.bytes(&segment::path(Path::new("chunks/segments"), place.segment));
     let found = Record::decode(&bytes[place.offset as usize..], life, place.offset);
     assert!(matches!(&found, Found::One(record) if record.key == key(1)), "{found:?}");
@@ -536,11 +543,11 @@ async fn many_deletions_cost_few_pages() {
     drop(store);
     mem.crash(5);
     let store = open(&disk, &MemoryIndexes).await.unwrap();
-    assert_eq!(store.facts().chunks, 0, "they survive a crash and the loss of the index");
+    assert_eq!(store.facts().chunks, 0, "deletions survive a crash and the loss of the index");
 }
 
-/// A chunk is deleted, its segment recycled, and it is put again; then the index is thrown back to before all that, and
-/// names a place that other records have taken.
+/// A chunk is deleted, its segment is recycled, and the chunk is put again. The index is then rolled back to before the
+/// deletion, so it points to a location that other records have reused.
 #[tokio::test(start_paused = true)]
 async fn an_index_from_before_a_recycling_loses_nothing() {
     let (mem, disk) = mem();
@@ -588,7 +595,7 @@ async fn an_index_that_rots_under_a_running_store_is_told_and_made_anew_by_the_n
     store.put(chunk(2, 9000)).await.unwrap();
 }
 
-/// An index that a crash throws back to an earlier batch, as sled's is, and whose values can be garbled until it is
+/// An index that a crash rolls back to an earlier batch, like sled's, and whose values can be made corrupt until it is
 /// wiped.
 #[derive(Default)]
 struct Forgetful {
@@ -676,7 +683,7 @@ enum Step {
     DeleteMany {
         counters: Vec<u64>,
     },
-    /// Time for segments to be sealed, punched, recycled.
+    /// Lets time pass, so that segments are sealed, punched and recycled.
     Quiet,
     Get {
         counter: u64,
@@ -685,7 +692,7 @@ enum Step {
         clean: bool,
         seed: u64,
     },
-    /// Some on their way when the power goes.
+    /// A power failure with puts in flight.
     CrashWithPuts {
         counters: Vec<u64>,
         land: usize,
@@ -716,7 +723,7 @@ async fn run(steps: Vec<Step>) {
     let (mem, disk) = mem();
     let indexes = Forgetful::default();
     let mut store = Arc::new(open(&disk, &indexes).await.unwrap());
-    // True: here. Absent from the map: not here. False: put when the power went, so either.
+    // True: present. No entry: absent. False: in flight at a crash, so either.
     let mut model: BTreeMap<u64, bool> = BTreeMap::new();
     for step in steps {
         match step {
@@ -793,7 +800,7 @@ async fn run(steps: Vec<Step>) {
     listed.sort_unstable();
     assert_eq!(listed, model.keys().copied().collect::<Vec<_>>());
 
-    // The index that a rebuild makes is the one that was kept.
+    // A rebuilt index equals the incrementally maintained one.
     let kept: Vec<_> = (0..3).map(|pg| store.list(PgId(pg), None, 100).unwrap()).collect();
     store.shutdown().await;
     let rebuilt = open(&disk, &MemoryIndexes).await.unwrap();
@@ -816,7 +823,8 @@ async fn check(store: &Store, model: &mut BTreeMap<u64, bool>, counter: u64) {
     }
 }
 
-/// Found by the property below: half a record was wiped at a start, the next one took its place, and the index covered it.
+/// Regression case from the property below: recovery zeroed a torn record, the next record reused its offset, and the
+/// checkpoint already covered that offset.
 #[test]
 fn what_is_half_written_where_half_a_record_was_wiped_is_not_taken_for_whole() {
     let crash = |counters: &[u64], land, seed| Step::CrashWithPuts { counters: counters.to_vec(), land, seed };

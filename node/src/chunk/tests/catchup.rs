@@ -1,15 +1,15 @@
-//! What is said of catching up while it goes on.
+//! Tests of backfill progress reporting and resumption.
 
 use super::*;
 
-/// Placement groups.
+/// Number of placement groups.
 const PGS: u32 = 5;
-/// Chunks of each: of all of them more than are remembered.
+/// Chunks per group. The total exceeds `MAX_LACKING`.
 const EACH: u64 = 8;
 const LEN: usize = 100 << 10;
 
 impl Three {
-    /// All members of all groups in these states, which all three hear of.
+    /// Sets these member states in all groups and sends the map to all three servers.
     fn many(&mut self, states: [MemberState; 3]) {
         self.next();
         let mut map = self.map(states);
@@ -17,7 +17,7 @@ impl Three {
         self.nodes.iter().for_each(|node| node.map.offer(map.clone()));
     }
 
-    /// Ends a server and opens what it has anew. Nobody reaches it any more; it reaches the others.
+    /// Shuts a server down and reopens its disk. The new server can call the others, but does not listen.
     async fn reopen(&mut self, at: usize, settings: &ChunkSettings) {
         let One { server, map, disk, .. } = &mut self.nodes[at];
         server.shutdown().await;
@@ -29,7 +29,7 @@ impl Three {
 
 #[tokio::test]
 async fn what_is_left_is_known_before_anything_is_fetched() {
-    // Slowly enough to be looked at.
+    // Slow enough to observe the progress.
     let settings =
         ChunkSettings { catch_up_mib_s: 2, scrub_mib_s: 0, segment_mib: 8, reserve_mib: 0, ..ChunkSettings::default() };
     let mut three = Three::start_with(settings).await;
@@ -51,17 +51,17 @@ async fn what_is_left_is_known_before_anything_is_fetched() {
             assert_eq!(sum, all, "{tally:?}");
             looks += 1;
         }
-        assert!(Instant::now() < deadline, "does not catch up: {tally:?}");
+        assert!(Instant::now() < deadline, "backfill did not finish: {tally:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert!(looks > 0, "nobody looked");
+    assert!(looks > 0, "progress was never observed");
 }
 
 #[tokio::test]
 async fn what_was_fetched_before_a_restart_is_not_fetched_again() {
     const ALL: u64 = 20;
     const LARGE: usize = 512 << 10;
-    // Some seconds for all.
+    // The whole backfill takes several seconds.
     let slow =
         ChunkSettings { catch_up_mib_s: 1, scrub_mib_s: 0, segment_mib: 8, reserve_mib: 0, ..ChunkSettings::default() };
     let mut three = Three::start_with(slow.clone()).await;
@@ -73,14 +73,14 @@ async fn what_was_fetched_before_a_restart_is_not_fetched_again() {
     let held = |three: &Three| (0..ALL).filter(|counter| three.has(2, *counter)).count() as u64;
     let deadline = Instant::now() + Duration::from_secs(60);
     while held(&three) < 3 {
-        assert!(Instant::now() < deadline, "nothing is fetched");
+        assert!(Instant::now() < deadline, "nothing was fetched");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     three.reopen(2, &ChunkSettings { catch_up_mib_s: 0, ..slow }).await;
     let before = held(&three);
-    assert!(before >= 3, "{before} are there");
+    assert!(before >= 3, "{before} chunks are present");
     while three.nodes[2].server.heartbeat_facts().complete.is_empty() {
-        assert!(Instant::now() < deadline, "does not catch up");
+        assert!(Instant::now() < deadline, "backfill did not finish");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!((held(&three), three.nodes[2].server.counters().fetched.load(Ordering::Relaxed)), (ALL, ALL - before));

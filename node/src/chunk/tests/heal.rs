@@ -1,4 +1,4 @@
-//! What is damaged or missing on one server is healed from the others.
+//! Tests of repairing one server's corrupt or missing chunks from the others.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::super::format::head_len;
 use super::super::{orphans, segment};
 use super::*;
 
-/// Rereads only where a test wants it, compares at once.
+/// Settings with scrubbing off and immediate replica comparison.
 fn quick() -> ChunkSettings {
     ChunkSettings {
         scrub_mib_s: 0,
@@ -55,13 +55,13 @@ async fn what_a_read_finds_is_healed() {
     }
     three.hurt(1, 5, false).await;
     let refused = three.get(1, 5, 0, 50_000).await;
-    assert!(matches!(refused, Err(Refusal::BadSum { .. })), "never wrong bytes: {refused:?}");
+    assert!(matches!(refused, Err(Refusal::BadSum { .. })), "corrupt data is never returned: {refused:?}");
     three.until("healed", async || three.nodes[1].server.health().healed == 1).await;
     assert_eq!(three.get(1, 5, 0, 50_000).await, Ok((0, bytes(5, 50_000))));
     let health = three.nodes[1].server.health();
     assert_eq!((health.damaged, health.missing, health.waiting, health.unhealed), (1, 0, 0, 0));
 
-    // A client that got wrong bytes says so; nothing is believed, the chunk is read again.
+    // A client reports corrupt data. The server verifies the chunk instead of trusting the report.
     let suspect = async |at: usize, counter: u64| {
         let chunk = Some(pb::ChunkRef { client: 7, counter });
         let request = pb::SuspectRequest { envelope: Some(envelope()), space: SPACE.0, chunk, pg: PG.0 };
@@ -73,7 +73,7 @@ async fn what_a_read_finds_is_healed() {
     assert_eq!((suspect(0, 6).await, suspect(0, 7).await), (Ok(()), Ok(())));
     three.until("healed", async || three.nodes[0].server.health().healed == 1).await;
     assert!(three.is_whole(0, 7).await);
-    assert_eq!(three.nodes[0].server.health().damaged, 1, "the other was whole");
+    assert_eq!(three.nodes[0].server.health().damaged, 1, "the other chunk was intact");
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn what_is_missing_is_found_by_comparing() {
     for counter in [1, 300, 700] {
         three.nodes[1].server.store().delete(key(counter)).await.unwrap();
     }
-    // What the others have deleted too does not come back.
+    // A chunk that all members deleted is not resurrected.
     for node in &three.nodes {
         node.server.store().delete(key(400)).await.unwrap();
     }
@@ -117,7 +117,7 @@ async fn what_is_missing_is_found_by_comparing() {
     }
     assert_eq!(three.nodes[1].server.health().missing, 3);
 
-    // Not while a member is away: it may have been deleted meanwhile.
+    // No repair while a member is down: the chunk may have been deleted in the meantime.
     three.members([Serving, Serving, Away]);
     three.nodes[1].server.store().delete(key(2)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -136,7 +136,7 @@ async fn what_nobody_names_is_not_brought_back_from_who_has_it_yet() {
     map.groups = vec![Group { id: GroupId(1), replicas: vec![replica(1)] }];
     map.volumes = vec![Volume { space: SPACE, group: GroupId(1), ..Volume::default() }];
     three.nodes.iter().for_each(|node| node.map.offer(map.clone()));
-    // One is lost. The other went with the walk of this server, and those of the others are hours away.
+    // Chunk 1 is lost. Chunk 2 was deleted by this server's orphan scan, and the others will not scan for hours.
     for counter in [1, 2] {
         three.nodes[0].server.store().delete(key(counter)).await.unwrap();
     }
@@ -160,10 +160,14 @@ async fn what_nobody_has_whole_is_kept_shown_and_healed_when_somebody_has_it() {
     }
     assert!(three.get(0, 2, 0, 50_000).await.is_err());
     assert!(three.get(1, 2, 0, 50_000).await.is_err());
-    three.until("given up", async || three.nodes[0].server.health().unhealed == 1).await;
-    assert!(three.has(0, 2) && three.has(1, 2), "what is left is kept");
-    assert_eq!(three.get(0, 2, 0, 8192).await, Ok((0, bytes(2, 50_000).slice(..8192))), "its whole blocks are read");
-    // The same bit again: one copy is whole after all.
+    three.until("reported as unrepairable", async || three.nodes[0].server.health().unhealed == 1).await;
+    assert!(three.has(0, 2) && three.has(1, 2), "the corrupt copies are kept");
+    assert_eq!(
+        three.get(0, 2, 0, 8192).await,
+        Ok((0, bytes(2, 50_000).slice(..8192))),
+        "intact blocks are still readable"
+    );
+    // Flip the same bit back, so that one copy is intact again.
     three.hurt(2, 2, false).await;
     three.members([Serving, Serving, Behind]);
     three.until("healed", async || three.is_whole(0, 2).await && three.is_whole(1, 2).await).await;
@@ -208,6 +212,6 @@ async fn one_damaged_chunk_of_a_group_that_was_left_holds_up_no_other() {
     }
     three.hurt(2, 1, false).await;
     orphans::walk(&three.nodes[2].server.shared, Duration::ZERO, &mut BTreeMap::new(), Duration::ZERO).await;
-    assert!(three.has(0, 2), "it was given behind the damaged one");
-    assert!(three.has(2, 1), "what is left of that stays");
+    assert!(three.has(0, 2), "the chunk after the corrupt one was pushed");
+    assert!(three.has(2, 1), "the corrupt copy is kept");
 }

@@ -1,4 +1,4 @@
-//! A metadata group of which chunk servers ask one thing: what does nobody name?
+//! A fake metadata group that answers only which chunks are unreferenced.
 
 use std::collections::BTreeSet;
 
@@ -8,19 +8,19 @@ use weft_proto::pb::meta_server::Meta;
 
 use super::*;
 
-/// The counters of chunks that nobody names.
+/// The counters of the unreferenced chunks.
 #[derive(Clone, Default)]
 pub(super) struct Names(Arc<Mutex<BTreeSet<u64>>>);
 
 impl Names {
-    /// Nobody names this one any more.
+    /// Marks a chunk as unreferenced.
     pub(super) fn forget(&self, counter: u64) {
         self.0.lock().insert(counter);
     }
 }
 
 fn unasked<T>() -> Result<Response<T>, Status> {
-    Err(Status::unimplemented("only garbage is known here"))
+    Err(Status::unimplemented("this fake implements only Garbage"))
 }
 
 #[tonic::async_trait]

@@ -1,4 +1,4 @@
-//! A whole copy in place of a damaged one.
+//! Tests of replacing a corrupt copy with an intact one.
 
 use super::super::super::format::FIRST_RECORD;
 use super::*;
@@ -30,13 +30,13 @@ async fn the_new_copy_is_read_at_once_and_after_any_start() {
     assert_eq!(read(&store, 4).await.unwrap(), bytes(4, 9000));
     assert_eq!(store.reread(key(4)).await, Ok(9000));
     assert_ne!(place(&store, 4).await, damaged);
-    assert_eq!(store.replace(damaged, chunk(4, 9000)).await, Ok(false), "somebody else was faster");
-    assert_eq!((store.facts().chunks, store.facts().chunk_bytes), (20, 20 * 9000), "one copy in two places is one");
+    assert_eq!(store.replace(damaged, chunk(4, 9000)).await, Ok(false), "already replaced");
+    assert_eq!((store.facts().chunks, store.facts().chunk_bytes), (20, 20 * 9000), "the replaced copy is not counted");
     let now = place(&store, 4).await;
     store.shutdown().await;
     drop(store);
 
-    for what in ["as it was left", "crashed", "without its index"] {
+    for what in ["after a clean shutdown", "crashed", "without its index"] {
         if what == "without its index" {
             indexes.wipe(Path::new("chunks/index")).await.unwrap();
         }
@@ -52,12 +52,12 @@ async fn the_new_copy_is_read_at_once_and_after_any_start() {
     drop(store);
     indexes.wipe(Path::new("chunks/index")).await.unwrap();
     let store = open(&disk, &indexes).await.unwrap();
-    assert!(!store.has(key(4)).unwrap(), "neither copy comes back");
+    assert!(!store.has(key(4)).unwrap(), "neither copy is resurrected");
     assert_eq!(store.facts().chunks, 19);
 }
 
-/// Whatever a crash leaves of the new copy, and however far back the index falls, the chunk is there: whole, or
-/// damaged and to be healed again.
+/// Whatever a crash leaves of the new copy, and however far the index rolls back, the chunk is present: either intact,
+/// or corrupt and repairable.
 #[tokio::test(start_paused = true)]
 async fn a_crash_in_between_leaves_one_of_the_two() {
     let (mut new, mut old) = (0, 0);
@@ -69,7 +69,7 @@ async fn a_crash_in_between_leaves_one_of_the_two() {
             store.put(chunk(counter, 9000)).await.unwrap();
         }
         let damaged = hurt(&mem, &store, 4).await;
-        // Now and then it was answered, and only the index falls back.
+        // In some runs the replacement is acknowledged, and only the index rolls back.
         let answered = seed % 3 == 0;
         mem.hold(!answered);
         let healing = tokio::spawn({
@@ -85,7 +85,7 @@ async fn a_crash_in_between_leaves_one_of_the_two() {
         indexes.crash(seed as usize);
         let store = open(&disk, &indexes).await.unwrap();
         if place(&store, 4).await == damaged {
-            assert!(!answered, "what was answered is in force");
+            assert!(!answered, "an acknowledged replacement survives");
             old += 1;
             assert_eq!(store.replace(damaged, chunk(4, 9000)).await, Ok(true));
         } else {
@@ -114,12 +114,12 @@ async fn what_was_deleted_meanwhile_is_not_brought_back() {
     assert!(matches!(short, Err(Refusal::Invalid { .. })), "{short:?}");
 }
 
-/// The segment of the damaged copy may go, that of the new one only after it: else a rebuild would bring the old back.
+/// The new copy's segment may be freed only after the corrupt copy's. Otherwise a rebuild would resurrect the old copy.
 #[tokio::test]
 async fn segments_are_given_up_in_order() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
-    // A chunk that stays keeps the damaged copy's segment.
+    // A live chunk pins the corrupt copy's segment.
     store.put(chunk(1, 9000)).await.unwrap();
     store.put(chunk(0, 9000)).await.unwrap();
     let damaged = hurt(&mem, &store, 1).await;
@@ -139,15 +139,14 @@ async fn segments_are_given_up_in_order() {
         tokio::task::yield_now().await;
     }
     drop(store);
-    // The index in memory is gone: everything comes from the segments.
+    // The in-memory index is gone, so everything comes from the segments.
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     assert!(!store.has(key(1)).unwrap());
     assert_eq!(store.facts().chunks, 31);
     assert_eq!(read(&store, 0).await.unwrap(), bytes(0, 9000));
 }
 
-/// A sealed segment whose table is damaged is read record by record and sealed anew, and the index agrees with it for
-/// good.
+/// A sealed segment with a corrupt table is scanned and sealed again, and the index stays consistent with it.
 #[tokio::test]
 async fn a_damaged_table_is_written_again() {
     let (mem, disk) = mem();
