@@ -5,7 +5,7 @@
 //! (`compare::page`: digests first, ids only where they differ), once everything missing has been fetched.
 //!
 //! All placement groups are compared before anything is fetched, so that the remaining work is known from the start.
-//! Beyond `MAX_LACKING` missing chunks only their count and bytes are kept; they are listed again when their group is
+//! Beyond `MAX_MISSING` missing chunks only their count and bytes are kept; they are listed again when their group is
 //! fetched.
 //!
 //! A chunk that cannot be fetched does not block the others: it stays on the missing list and is retried on all
@@ -26,18 +26,18 @@ use weft_core::refusal::Refusal;
 use weft_core::site::{MemberState, Pg, SiteMap};
 
 use super::compare::{self, Page};
-use super::digest::At;
+use super::digest::SortKey;
 use super::fetch::{Fetched, fetch};
 use super::index::ChunkKey;
 use super::server::Shared;
 
 /// Concurrent chunk fetches.
-const AT_A_TIME: usize = 4;
+const CONCURRENT_FETCHES: usize = 4;
 /// Maximum number of missing chunks kept in memory. At the limit they are fetched before the comparison continues.
 /// Small in tests, so that they reach it.
-const MAX_LACKING: usize = if cfg!(test) { 16 } else { 65_536 };
-const TRY_AGAIN: Duration = Duration::from_millis(500);
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+const MAX_MISSING: usize = if cfg!(test) { 16 } else { 65_536 };
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Backfill progress of this server.
 #[derive(Default)]
@@ -48,7 +48,7 @@ pub(crate) struct CatchUp {
 #[derive(Default)]
 struct State {
     groups: BTreeMap<PgId, Progress>,
-    tally: Tally,
+    tally: BackfillProgress,
 }
 
 /// Backfill progress of one placement group.
@@ -56,7 +56,7 @@ struct State {
 struct Progress {
     epoch: PgEpoch,
     /// Cursor: all ids up to this one have been compared.
-    after: Option<At>,
+    after: Option<SortKey>,
     /// The comparison has reached the end.
     compared: bool,
     /// Missing chunks that are not fetched yet, with their lengths.
@@ -114,7 +114,7 @@ impl Progress {
 
 /// Backfill progress, for status reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct BackfillProgress {
     /// Placement groups that are not complete yet.
     pub groups: u64,
     /// Incomplete groups that have not been compared yet. Their missing chunks are not counted here.
@@ -138,11 +138,11 @@ impl CatchUp {
     }
 
     /// Sums the progress of all groups.
-    pub(crate) fn tally(&self) -> Tally {
+    pub(crate) fn tally(&self) -> BackfillProgress {
         let state = self.state.lock();
         let left: Vec<_> = state.groups.values().filter(|progress| !progress.complete).map(Progress::left).collect();
         let known = left.iter().flatten().fold(Count::default(), |sum, count| sum.and(*count));
-        Tally {
+        BackfillProgress {
             groups: left.len() as u64,
             unknown: left.iter().filter(|left| left.is_none()).count() as u64,
             chunks: known.chunks,
@@ -163,33 +163,33 @@ impl CatchUp {
             }
         }
         if state.groups.values().all(|progress| progress.complete) {
-            state.tally = Tally::default();
+            state.tally = BackfillProgress::default();
         } else if state.tally.since.is_none() {
-            state.tally = Tally { since: Some(Instant::now()), ..Tally::default() };
+            state.tally = BackfillProgress { since: Some(Instant::now()), ..BackfillProgress::default() };
         }
     }
 
-    /// Runs `look` on the group's progress, if that is for the group's current epoch.
-    fn look<T>(&self, pg: &Pg, look: impl FnOnce(&mut Progress) -> T) -> Option<T> {
+    /// Runs `f` on the group's progress, if that is for the group's current epoch.
+    fn with_progress<T>(&self, pg: &Pg, f: impl FnOnce(&mut Progress) -> T) -> Option<T> {
         let state = &mut *self.state.lock();
-        state.groups.get_mut(&pg.id).filter(|progress| progress.epoch == pg.epoch).map(look)
+        state.groups.get_mut(&pg.id).filter(|progress| progress.epoch == pg.epoch).map(f)
     }
 
     /// The cursor at which to continue comparing a group, or `None` if it is done or the missing list is full. While
     /// the group is being fetched (`its_turn`) it may use the whole limit; before that, all groups share the limit.
-    fn goes_on(&self, pg: &Pg, its_turn: bool) -> Option<Option<At>> {
+    fn next_cursor(&self, pg: &Pg, its_turn: bool) -> Option<Option<SortKey>> {
         let state = self.state.lock();
         let progress = state.groups.get(&pg.id).filter(|progress| progress.epoch == pg.epoch)?;
         let remembered = match its_turn {
             true => progress.lacking.len(),
             false => state.groups.values().map(|progress| progress.lacking.len()).sum(),
         };
-        (!progress.compared && remembered < MAX_LACKING).then_some(progress.after)
+        (!progress.compared && remembered < MAX_MISSING).then_some(progress.after)
     }
 
     /// Marks the group complete if it is fully compared and nothing is missing. Returns whether it is complete.
     fn finish(&self, pg: &Pg) -> Option<bool> {
-        self.look(pg, |progress| {
+        self.with_progress(pg, |progress| {
             if !progress.complete && progress.compared && progress.lacking.is_empty() {
                 progress.complete = true;
                 tracing::info!(pg = %pg.id, epoch = %pg.epoch, "backfill complete");
@@ -199,7 +199,7 @@ impl CatchUp {
     }
 
     /// Removes a chunk from the missing list. `fetched` is its length if it was fetched.
-    fn settled(&self, pg: &Pg, key: ChunkKey, fetched: Option<u32>) {
+    fn remove_missing(&self, pg: &Pg, key: ChunkKey, fetched: Option<u32>) {
         let state = &mut *self.state.lock();
         if let Some(progress) = state.groups.get_mut(&pg.id).filter(|progress| progress.epoch == pg.epoch) {
             progress.lacking.remove(&key);
@@ -219,7 +219,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         let state = |pg: &Pg| pg.members.iter().find(|member| member.replica == shared.replica).map(|m| m.state);
         let behind: Vec<&Pg> = map.pgs.iter().filter(|pg| state(pg) == Some(MemberState::Behind)).collect();
         shared.catch_up.begin(&behind);
-        let again = if go_through(&shared, &map, &behind).await { LOOK_AGAIN } else { TRY_AGAIN };
+        let again = if backfill_all(&shared, &map, &behind).await { RECHECK_INTERVAL } else { RETRY_INTERVAL };
         tokio::select! {
             biased;
             changed = maps.changed() => {
@@ -234,7 +234,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
 
 /// Compares all groups, then fetches their missing chunks group by group. Returns true if all are complete. Returns
 /// early on a newer map, which may list more groups; the progress is kept.
-async fn go_through(shared: &Shared, map: &SiteMap, behind: &[&Pg]) -> bool {
+async fn backfill_all(shared: &Shared, map: &SiteMap, behind: &[&Pg]) -> bool {
     let is_newest = || shared.map.get().version == map.version;
     // Skip groups whose old chunks are being deleted: a comparison would count those as present.
     let is_left = |pg: &&&Pg| shared.leaving.lock().contains(&pg.id);
@@ -281,7 +281,7 @@ async fn catch_up(shared: &Shared, pg: &Pg, map_version: u64) -> Result<bool, Re
             return Ok(false);
         }
         // Fetch the chunks found so far even if the comparison failed.
-        let left = fetch_lacking(shared, pg).await?;
+        let left = fetch_missing(shared, pg).await?;
         result?;
         if left > 0 {
             return Ok(false);
@@ -297,19 +297,19 @@ fn is_current(shared: &Shared, pg: &Pg) -> bool {
 /// remaining missing chunks once.
 async fn compare_group(shared: &Shared, pg: &Pg, map_version: u64, its_turn: bool) -> Result<(), Refusal> {
     let mut sources = Sources::new(shared, pg, map_version);
-    while let Some(after) = shared.catch_up.goes_on(pg, its_turn) {
+    while let Some(after) = shared.catch_up.next_cursor(pg, its_turn) {
         let page = sources.page(after).await?;
-        shared.catch_up.look(pg, |progress| progress.remember(page));
+        shared.catch_up.with_progress(pg, |progress| progress.remember(page));
     }
     let unseen = |progress: &mut Progress| progress.left().is_none().then_some(progress.after);
-    let Some(Some(mut after)) = shared.catch_up.look(pg, unseen) else { return Ok(()) };
+    let Some(Some(mut after)) = shared.catch_up.with_progress(pg, unseen) else { return Ok(()) };
     let mut beyond = Count::default();
     loop {
         let page = sources.page(after).await?;
         beyond = beyond.and(Count::of(page.missing.iter().map(|(_, len)| len)));
         after = page.last;
         if page.end {
-            shared.catch_up.look(pg, |progress| progress.beyond = Some(beyond));
+            shared.catch_up.with_progress(pg, |progress| progress.beyond = Some(beyond));
             return Ok(());
         }
     }
@@ -330,7 +330,7 @@ impl<'a> Sources<'a> {
         Sources { shared, pg, map_version, left: others.collect() }
     }
 
-    async fn page(&mut self, after: Option<At>) -> Result<Page, Refusal> {
+    async fn page(&mut self, after: Option<SortKey>) -> Result<Page, Refusal> {
         let mut last = Refusal::Unknown { why: format!("{} has no other serving member", self.pg.id) };
         while let Some(source) = self.left.front() {
             if !is_current(self.shared, self.pg) {
@@ -350,30 +350,30 @@ impl<'a> Sources<'a> {
 ///
 /// # Errors
 /// The local store rejects a write.
-async fn fetch_lacking(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
-    let lacking = shared.catch_up.look(pg, |progress| progress.lacking.clone()).unwrap_or_default();
+async fn fetch_missing(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
+    let lacking = shared.catch_up.with_progress(pg, |progress| progress.lacking.clone()).unwrap_or_default();
     let fetches = lacking.into_iter().map(|(key, len)| async move {
         if !is_current(shared, pg) {
             return Ok(1);
         }
         match fetch(shared, pg, key, len).await {
-            Fetched::Whole(chunk) => {
+            Fetched::Intact(chunk) => {
                 shared.store.put(chunk).await?;
-                shared.catch_up.settled(pg, key, Some(len));
+                shared.catch_up.remove_missing(pg, key, Some(len));
             }
             // Deleted between the listing and the fetch.
-            Fetched::Gone => shared.catch_up.settled(pg, key, None),
-            Fetched::Nowhere { all_answered: true, .. } if shared.healer.report_lost(key, len) => {
-                shared.catch_up.settled(pg, key, None);
+            Fetched::Gone => shared.catch_up.remove_missing(pg, key, None),
+            Fetched::Unavailable { all_answered: true, .. } if shared.healer.report_lost(key, len) => {
+                shared.catch_up.remove_missing(pg, key, None);
             }
-            Fetched::Nowhere { why, .. } => {
+            Fetched::Unavailable { why, .. } => {
                 tracing::debug!(chunk = %key.chunk, pg = %pg.id, %why, "cannot fetch chunk; will retry");
                 return Ok(1);
             }
         }
         Ok(0)
     });
-    let mut fetches = stream::iter(fetches).buffer_unordered(AT_A_TIME);
+    let mut fetches = stream::iter(fetches).buffer_unordered(CONCURRENT_FETCHES);
     let (mut left, mut failed) = (0, None);
     while let Some(fetched) = fetches.next().await {
         match fetched {

@@ -17,23 +17,23 @@ use weft_core::refusal::Refusal;
 use weft_core::site::{MemberState, Pg};
 use weft_proto::pb;
 
-use super::digest::{self, At};
-use super::fetch::{answered, chunk_ref, envelope, garbled};
+use super::digest::{self, SortKey};
+use super::fetch::{answered, chunk_ref, envelope, malformed};
 use super::forward::peer;
 use super::index::ChunkKey;
 use super::orphans;
+use super::repair_queue::Defect;
 use super::server::Shared;
-use super::sick::Ill;
 
 /// Ranges per request, and chunks per range.
 const RANGES: u32 = 64;
-const CHUNKS_EACH: u32 = 256;
+const CHUNKS_PER_RANGE: u32 = 256;
 /// Ids per list request where digests differ.
-const PAGE_OF_IDS: u32 = 512;
+const IDS_PER_PAGE: u32 = 512;
 /// Maximum number of missing chunks remembered between two rounds.
-const MAX_SEEN: usize = 16_384;
+const MAX_MISSING: usize = 16_384;
 /// Retry interval while a placement group is degraded or a member does not answer.
-const TRY_AGAIN: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The result of comparing one page of a member's ids.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ pub(crate) struct Page {
     /// Chunks missing on this server, with their lengths.
     pub(crate) missing: Vec<(ChunkKey, u32)>,
     /// The last id of the page.
-    pub(crate) last: Option<At>,
+    pub(crate) last: Option<SortKey>,
     /// This is the last page.
     pub(crate) end: bool,
 }
@@ -56,7 +56,7 @@ pub(crate) async fn page(
     pg: &Pg,
     map_version: u64,
     source: ReplicaId,
-    after: Option<At>,
+    after: Option<SortKey>,
 ) -> Result<Page, Refusal> {
     let request = pb::DigestRequest {
         envelope: Some(pb::Envelope { map_version, ..envelope() }),
@@ -64,7 +64,7 @@ pub(crate) async fn page(
         after_space: after.map_or(0, |(space, _)| space.0),
         after: after.map(|(_, chunk)| chunk_ref(chunk)),
         ranges: RANGES,
-        chunks_each: CHUNKS_EACH,
+        chunks_each: CHUNKS_PER_RANGE,
         to_node: source.node.0,
         to_incarnation: source.incarnation.0,
     };
@@ -72,12 +72,12 @@ pub(crate) async fn page(
     let reply = answered(client.digest(request)).await?.into_inner();
     let mut out = Page { last: after, end: reply.end, ..Page::default() };
     if reply.ranges.is_empty() && !reply.end {
-        return Err(garbled("no ranges on a page that is not the last"));
+        return Err(malformed("no ranges on a page that is not the last"));
     }
     for range in reply.ranges.iter().take(RANGES as usize) {
         let last = at(range.last_space, &range.last)?;
         if Some(last) <= out.last {
-            return Err(garbled("ranges out of order"));
+            return Err(malformed("ranges out of order"));
         }
         let here = digest::range(&shared.store, pg.id, out.last, last).await?;
         if (here.chunks, here.digest) != (range.chunks, range.digest) {
@@ -104,8 +104,8 @@ pub(crate) async fn list(
     pg: PgId,
     map_version: u64,
     source: ReplicaId,
-    mut after: Option<At>,
-    last: At,
+    mut after: Option<SortKey>,
+    last: SortKey,
     mut each: impl FnMut(ChunkKey, u32) -> Result<(), Refusal>,
 ) -> Result<(), Refusal> {
     loop {
@@ -114,25 +114,25 @@ pub(crate) async fn list(
             pg: pg.0,
             after_space: after.map_or(0, |(space, _)| space.0),
             after: after.map(|(_, chunk)| chunk_ref(chunk)),
-            limit: PAGE_OF_IDS,
+            limit: IDS_PER_PAGE,
             to_node: source.node.0,
             to_incarnation: source.incarnation.0,
         };
         let mut client = peer(&shared.peers, source)?;
         let page = answered(client.list(request)).await?.into_inner();
         if page.chunks.is_empty() && !page.end {
-            return Err(garbled("an empty page that is not the last"));
+            return Err(malformed("an empty page that is not the last"));
         }
         for listed in page.chunks {
             let found = at(listed.space, &listed.chunk)?;
             if Some(found) <= after {
-                return Err(garbled("ids out of order"));
+                return Err(malformed("ids out of order"));
             }
             if found > last {
                 return Ok(());
             }
             if listed.len == 0 || listed.len > MAX_CHUNK {
-                return Err(garbled("a listed chunk has an invalid length"));
+                return Err(malformed("a listed chunk has an invalid length"));
             }
             after = Some(found);
             each(ChunkKey { pg, space: found.0, chunk: found.1 }, listed.len)?;
@@ -143,18 +143,18 @@ pub(crate) async fn list(
     }
 }
 
-fn at(space: u64, chunk: &Option<pb::ChunkRef>) -> Result<At, Refusal> {
-    let chunk = chunk.as_ref().ok_or_else(|| garbled("a chunk without an id"))?;
+fn at(space: u64, chunk: &Option<pb::ChunkRef>) -> Result<SortKey, Refusal> {
+    let chunk = chunk.as_ref().ok_or_else(|| malformed("a chunk without an id"))?;
     Ok((SpaceId(space), ChunkId { client: ClientId(chunk.client), counter: chunk.counter }))
 }
 
 /// Chunks missing in the last round, with the time they were first missed and their group's epoch.
-type Seen = BTreeMap<ChunkKey, (Instant, PgEpoch)>;
+type MissingSince = BTreeMap<ChunkKey, (Instant, PgEpoch)>;
 
 /// Compares until shutdown. `every` is the interval between rounds; zero disables all but the first. `settle` is how
 /// long a chunk must stay missing before it is repaired.
 pub(crate) async fn run(shared: Arc<Shared>, every: Duration, settle: Duration) {
-    let mut seen = Seen::new();
+    let mut seen = MissingSince::new();
     let mut since: Option<Instant> = None;
     loop {
         let due = since.is_none_or(|since| !every.is_zero() && since.elapsed() >= every);
@@ -165,15 +165,15 @@ pub(crate) async fn run(shared: Arc<Shared>, every: Duration, settle: Duration) 
             shared.healer.compared.fetch_add(1, Ordering::Relaxed);
             if seen.is_empty() { every } else { settle }
         } else {
-            TRY_AGAIN
+            RETRY_INTERVAL
         };
         // Always pause, even if the configured interval is zero.
-        tokio::time::sleep(wait.max(TRY_AGAIN)).await;
+        tokio::time::sleep(wait.max(RETRY_INTERVAL)).await;
     }
 }
 
 /// Compares every group whose members are all serving. Returns false if a group is degraded or a member did not answer.
-async fn round(shared: &Shared, seen: &mut Seen, settle: Duration) -> bool {
+async fn round(shared: &Shared, seen: &mut MissingSince, settle: Duration) -> bool {
     let map = shared.map.get();
     let serves = |member: &weft_core::site::PgMember| member.state == MemberState::Serving;
     let ours = |pg: &&Pg| pg.members.iter().any(|member| member.replica == shared.replica);
@@ -183,7 +183,7 @@ async fn round(shared: &Shared, seen: &mut Seen, settle: Duration) -> bool {
             all = false;
             continue;
         }
-        match look(shared, pg, map.version, seen, settle).await {
+        match compare_group(shared, pg, map.version, seen, settle).await {
             Ok(()) => {}
             Err(refusal) => {
                 tracing::debug!(pg = %pg.id, why = %refusal, "replica comparison failed; will retry");
@@ -195,7 +195,13 @@ async fn round(shared: &Shared, seen: &mut Seen, settle: Duration) -> bool {
 }
 
 /// Compares one group with each of its other members.
-async fn look(shared: &Shared, pg: &Pg, map_version: u64, seen: &mut Seen, settle: Duration) -> Result<(), Refusal> {
+async fn compare_group(
+    shared: &Shared,
+    pg: &Pg,
+    map_version: u64,
+    seen: &mut MissingSince,
+    settle: Duration,
+) -> Result<(), Refusal> {
     let others = pg.members.iter().map(|member| member.replica).filter(|replica| *replica != shared.replica);
     let mut missing = BTreeSet::new();
     for source in others {
@@ -206,7 +212,7 @@ async fn look(shared: &Shared, pg: &Pg, map_version: u64, seen: &mut Seen, settl
             }
             let page = page(shared, pg, map_version, source, after).await?;
             missing.extend(page.missing);
-            if page.end || missing.len() >= MAX_SEEN {
+            if page.end || missing.len() >= MAX_MISSING {
                 break;
             }
             after = page.last;
@@ -223,12 +229,12 @@ async fn look(shared: &Shared, pg: &Pg, map_version: u64, seen: &mut Seen, settl
                 lost.push((key, len));
             }
             Some(_) => {}
-            None if seen.len() < MAX_SEEN => drop(seen.insert(key, (now, pg.epoch))),
+            None if seen.len() < MAX_MISSING => drop(seen.insert(key, (now, pg.epoch))),
             None => {}
         }
     }
     for (key, len) in orphans::without_garbage(shared, lost).await {
-        shared.healer.report(key, Ill::Missing { len });
+        shared.healer.report(key, Defect::Missing { len });
     }
     Ok(())
 }

@@ -20,9 +20,9 @@ use super::service::{chunk_key, envelope};
 use crate::site::peers::Peers;
 
 /// Maximum number of chunks per request.
-const MOST: usize = 1024;
+const MAX_CHUNKS: usize = 1024;
 /// Timeout of one request.
-const WITHIN: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Handles a delete request from a leader. Returns how many of the chunks were present.
 pub(super) async fn delete(shared: &Shared, request: pb::DeleteRequest) -> Result<u64, Refusal> {
@@ -30,9 +30,9 @@ pub(super) async fn delete(shared: &Shared, request: pb::DeleteRequest) -> Resul
     if request.to_node == 0 {
         return Err(Refusal::WrongRecipient { why: "a delete request must name its target node".into() });
     }
-    shared.right.is_meant(request.to_node, request.to_incarnation)?;
-    if request.chunks.len() > MOST {
-        let (size, limit) = (request.chunks.len() as u64, MOST as u64);
+    shared.fence.check_recipient(request.to_node, request.to_incarnation)?;
+    if request.chunks.len() > MAX_CHUNKS {
+        let (size, limit) = (request.chunks.len() as u64, MAX_CHUNKS as u64);
         return Err(Refusal::TooLarge { what: "the list of chunks".into(), size, limit });
     }
     let keys: Vec<ChunkKey> = request
@@ -41,12 +41,12 @@ pub(super) async fn delete(shared: &Shared, request: pb::DeleteRequest) -> Resul
         .map(|chunk| chunk_key(request.pg, chunk.space, &chunk.chunk))
         .collect::<Result<_, _>>()?;
     let (pg, epoch) = (PgId(request.pg), PgEpoch(request.pg_epoch));
-    shared.right.admit(pg, epoch, Deed::Delete).await?;
-    let deleted = match tokio::time::timeout(WITHIN, shared.store.delete_many(&keys)).await {
+    shared.fence.admit(pg, epoch, Deed::Delete).await?;
+    let deleted = match tokio::time::timeout(TIMEOUT, shared.store.delete_many(&keys)).await {
         Ok(deleted) => deleted?,
         Err(_) => return Err(Refusal::Unknown { why: "disk write timed out".into() }),
     };
-    shared.right.check(pg, epoch, Deed::Delete)?;
+    shared.fence.check(pg, epoch, Deed::Delete)?;
     Ok(deleted)
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn ask(
     epoch: PgEpoch,
     chunks: &[(SpaceId, ChunkId)],
 ) -> Result<(), Refusal> {
-    let deadline_ms = WITHIN.as_millis() as u32;
+    let deadline_ms = TIMEOUT.as_millis() as u32;
     let chunk = |(space, chunk): &(SpaceId, ChunkId)| pb::SpaceChunk {
         space: space.0,
         chunk: Some(pb::ChunkRef { client: chunk.client.0, counter: chunk.counter }),
@@ -75,8 +75,8 @@ pub(crate) async fn ask(
         to_incarnation: to.incarnation.0,
     };
     let mut client = peer(peers, to)?;
-    match tokio::time::timeout(WITHIN, client.delete(request)).await {
+    match tokio::time::timeout(TIMEOUT, client.delete(request)).await {
         Ok(answer) => answer.map(drop).map_err(|status| from_status(&status)),
-        Err(_) => Err(Refusal::Unknown { why: format!("member {to} did not answer in {} s", WITHIN.as_secs()) }),
+        Err(_) => Err(Refusal::Unknown { why: format!("member {to} did not answer in {} s", TIMEOUT.as_secs()) }),
     }
 }

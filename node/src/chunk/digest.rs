@@ -7,12 +7,12 @@
 use weft_core::ids::{ChunkId, PgId, SpaceId};
 use weft_core::refusal::Refusal;
 
-use super::books;
-use super::index::{ChunkKey, Place};
+use super::index::{ChunkKey, ChunkLocation};
 use super::store::Store;
+use super::usage;
 
 /// Sort key of the chunks within a placement group.
-pub(crate) type At = (SpaceId, ChunkId);
+pub(crate) type SortKey = (SpaceId, ChunkId);
 
 /// Chunks read from the index between two yields to the scheduler.
 const PAGE: usize = 512;
@@ -21,7 +21,7 @@ const PAGE: usize = 512;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Range {
     /// The last id. The range starts after the last id of the previous range.
-    pub(crate) last: At,
+    pub(crate) last: SortKey,
     /// Number of chunks.
     pub(crate) chunks: u64,
     /// Wrapping sum of the chunks' hashes.
@@ -29,8 +29,8 @@ pub(crate) struct Range {
 }
 
 /// Hash of a chunk. It ignores the location, so it is the same on all servers.
-fn mark(key: ChunkKey, len: u32) -> u64 {
-    books::mark(key, Place { segment: 0, offset: 0, len })
+fn chunk_hash(key: ChunkKey, len: u32) -> u64 {
+    usage::chunk_hash(key, ChunkLocation { segment: 0, offset: 0, len })
 }
 
 /// Returns up to `ranges` ranges of `each` chunks following `after`, and whether they reach the group's last chunk.
@@ -40,7 +40,7 @@ fn mark(key: ChunkKey, len: u32) -> u64 {
 pub(crate) async fn ranges(
     store: &Store,
     pg: PgId,
-    mut after: Option<At>,
+    mut after: Option<SortKey>,
     ranges: usize,
     each: usize,
 ) -> Result<(Vec<Range>, bool), Refusal> {
@@ -72,7 +72,12 @@ pub(crate) async fn ranges(
 ///
 /// # Errors
 /// The index is corrupt.
-pub(crate) async fn range(store: &Store, pg: PgId, mut after: Option<At>, last: At) -> Result<Range, Refusal> {
+pub(crate) async fn range(
+    store: &Store,
+    pg: PgId,
+    mut after: Option<SortKey>,
+    last: SortKey,
+) -> Result<Range, Refusal> {
     let mut out = Range { last, chunks: 0, digest: 0 };
     loop {
         let page = store.list(pg, after, PAGE)?;
@@ -95,5 +100,5 @@ pub(crate) async fn range(store: &Store, pg: PgId, mut after: Option<At>, last: 
 fn add(range: &mut Range, key: ChunkKey, len: u32) {
     range.last = (key.space, key.chunk);
     range.chunks += 1;
-    range.digest = range.digest.wrapping_add(mark(key, len));
+    range.digest = range.digest.wrapping_add(chunk_hash(key, len));
 }

@@ -23,17 +23,17 @@ use super::server::Shared;
 use super::store::NewChunk;
 use crate::site::peers::Peers;
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Outcome of asking the other members for a chunk.
 #[derive(Debug)]
 pub(crate) enum Fetched {
     /// An intact copy.
-    Whole(NewChunk),
+    Intact(NewChunk),
     /// Every other serving member reports the chunk absent, and no other member has it.
     Gone,
     /// No member supplied an intact copy.
-    Nowhere {
+    Unavailable {
         /// There is another serving member and each gave a definite answer, so an early retry is pointless.
         all_answered: bool,
         /// The most informative of the members' errors.
@@ -43,17 +43,17 @@ pub(crate) enum Fetched {
 
 /// Classification of one member's error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Said {
+enum MemberAnswer {
     Absent,
     Damaged,
-    Nothing,
+    Inconclusive,
 }
 
-fn said(refusal: &Refusal) -> Said {
+fn classify(refusal: &Refusal) -> MemberAnswer {
     match refusal {
-        Refusal::NoChunk => Said::Absent,
-        Refusal::BadSum { .. } | Refusal::Invalid { .. } => Said::Damaged,
-        _ => Said::Nothing,
+        Refusal::NoChunk => MemberAnswer::Absent,
+        Refusal::BadSum { .. } | Refusal::Invalid { .. } => MemberAnswer::Damaged,
+        _ => MemberAnswer::Inconclusive,
     }
 }
 
@@ -66,28 +66,31 @@ pub(crate) async fn fetch(shared: &Shared, pg: &Pg, key: ChunkKey, len: u32) -> 
         let others = pg.members.iter().filter(|m| m.state == state && m.replica != shared.replica);
         for source in others.map(|member| member.replica) {
             match fetch_from(shared, key, len, source).await {
-                Ok(chunk) => return Fetched::Whole(chunk),
+                Ok(chunk) => return Fetched::Intact(chunk),
                 Err(refusal) => {
                     if state == MemberState::Serving {
-                        serving.push(said(&refusal));
+                        serving.push(classify(&refusal));
                     }
-                    if said(&why) == Said::Nothing || said(&refusal) == Said::Damaged {
+                    if classify(&why) == MemberAnswer::Inconclusive || classify(&refusal) == MemberAnswer::Damaged {
                         why = refusal;
                     }
                 }
             }
         }
     }
-    if !serving.is_empty() && serving.iter().all(|said| *said == Said::Absent) && said(&why) != Said::Damaged {
+    if !serving.is_empty()
+        && serving.iter().all(|answer| *answer == MemberAnswer::Absent)
+        && classify(&why) != MemberAnswer::Damaged
+    {
         return Fetched::Gone;
     }
-    let all_answered = !serving.is_empty() && !serving.contains(&Said::Nothing);
-    Fetched::Nowhere { all_answered, why }
+    let all_answered = !serving.is_empty() && !serving.contains(&MemberAnswer::Inconclusive);
+    Fetched::Unavailable { all_answered, why }
 }
 
 async fn fetch_from(shared: &Shared, key: ChunkKey, len: u32, source: ReplicaId) -> Result<NewChunk, Refusal> {
     shared.pace.wait(len.into()).await;
-    let chunk = whole(&shared.peers, key, len, source).await?;
+    let chunk = read_from_member(&shared.peers, key, len, source).await?;
     shared.counters.fetched.fetch_add(1, Ordering::Relaxed);
     Ok(chunk)
 }
@@ -96,7 +99,12 @@ async fn fetch_from(shared: &Shared, key: ChunkKey, len: u32, source: ReplicaId)
 ///
 /// # Errors
 /// The member's error, or `BadSum` if the chunk is corrupt on its disk or was corrupted in transit.
-pub(crate) async fn whole(peers: &Peers, key: ChunkKey, len: u32, source: ReplicaId) -> Result<NewChunk, Refusal> {
+pub(crate) async fn read_from_member(
+    peers: &Peers,
+    key: ChunkKey,
+    len: u32,
+    source: ReplicaId,
+) -> Result<NewChunk, Refusal> {
     let request = pb::GetRequest {
         envelope: Some(envelope()),
         space: key.space.0,
@@ -112,10 +120,10 @@ pub(crate) async fn whole(peers: &Peers, key: ChunkKey, len: u32, source: Replic
     let mut uploader = key.chunk.client;
     while let Some(piece) = answered(pieces.message()).await? {
         if piece.offset as usize != data.len() || piece.chunk_len != len || piece.data.is_empty() {
-            return Err(garbled("the pieces of a chunk are not contiguous"));
+            return Err(malformed("the pieces of a chunk are not contiguous"));
         }
         if data.len() + piece.data.len() > len as usize {
-            return Err(garbled("a chunk is longer than its listed length"));
+            return Err(malformed("a chunk is longer than its listed length"));
         }
         if piece.uploader != 0 {
             uploader = ClientId(piece.uploader);
@@ -130,18 +138,18 @@ pub(crate) async fn whole(peers: &Peers, key: ChunkKey, len: u32, source: Replic
 }
 
 /// Limits a byte rate, like a token bucket.
-pub(crate) struct Pace {
+pub(crate) struct RateLimiter {
     bytes_per_s: u64,
     free_at: Mutex<Option<Instant>>,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Maximum unused time that is credited. Needed because timers fire later than a small transfer takes.
     const BURST: Duration = Duration::from_millis(10);
 
     /// A limit of `bytes_per_s`; 0 means unlimited.
-    pub(crate) fn new(bytes_per_s: u64) -> Pace {
-        Pace { bytes_per_s, free_at: Mutex::new(None) }
+    pub(crate) fn new(bytes_per_s: u64) -> RateLimiter {
+        RateLimiter { bytes_per_s, free_at: Mutex::new(None) }
     }
 
     /// Whether there is a limit.
@@ -157,7 +165,7 @@ impl Pace {
         let now = Instant::now();
         let begin = {
             let mut free_at = self.free_at.lock();
-            let begin = free_at.unwrap_or(now).max(now.checked_sub(Pace::BURST).unwrap_or(now));
+            let begin = free_at.unwrap_or(now).max(now.checked_sub(RateLimiter::BURST).unwrap_or(now));
             *free_at = Some(begin + Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64));
             begin
         };
@@ -169,15 +177,15 @@ impl Pace {
 
 /// Awaits a member's reply, with a timeout.
 pub(crate) async fn answered<T>(call: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, Refusal> {
-    match tokio::time::timeout(ANSWER_WITHIN, call).await {
+    match tokio::time::timeout(RPC_TIMEOUT, call).await {
         Ok(answer) => answer.map_err(|status| from_status(&status)),
-        Err(_) => Err(Refusal::Unknown { why: format!("no answer in {} ms", ANSWER_WITHIN.as_millis()) }),
+        Err(_) => Err(Refusal::Unknown { why: format!("no answer in {} ms", RPC_TIMEOUT.as_millis()) }),
     }
 }
 
 /// The envelope for requests that this server originates.
 pub(crate) fn envelope() -> pb::Envelope {
-    let deadline_ms = ANSWER_WITHIN.as_millis() as u32;
+    let deadline_ms = RPC_TIMEOUT.as_millis() as u32;
     pb::Envelope { protocol: PROTOCOL, deadline_ms, ..pb::Envelope::default() }
 }
 
@@ -187,7 +195,7 @@ pub(crate) fn chunk_ref(chunk: ChunkId) -> pb::ChunkRef {
 }
 
 /// The error for a malformed reply from a member.
-pub(crate) fn garbled(what: &str) -> Refusal {
+pub(crate) fn malformed(what: &str) -> Refusal {
     Refusal::Invalid { why: format!("malformed reply from a member: {what}") }
 }
 
@@ -196,8 +204,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn small_pieces_are_moved_as_fast_as_may_be() {
-        let (pace, since) = (Pace::new(25_000_000), Instant::now());
+    async fn small_transfers_reach_the_configured_rate() {
+        let (pace, since) = (RateLimiter::new(25_000_000), Instant::now());
         for _ in 0..20_000 {
             pace.wait(1250).await;
         }
@@ -205,9 +213,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_more_bytes_are_moved_than_may_be() {
+    async fn the_configured_rate_is_not_exceeded() {
         let about = |since: Instant, ms: u64| (ms..ms + 20).contains(&(since.elapsed().as_millis() as u64));
-        let pace = Pace::new(1000);
+        let pace = RateLimiter::new(1000);
         let since = Instant::now();
         for _ in 0..5 {
             pace.wait(500).await;
@@ -221,7 +229,7 @@ mod tests {
         }
         assert!(about(since, 1990), "{:?}", since.elapsed());
         let since = Instant::now();
-        Pace::new(0).wait(u64::MAX).await;
+        RateLimiter::new(0).wait(u64::MAX).await;
         assert!(about(since, 0), "{:?}", since.elapsed());
     }
 }

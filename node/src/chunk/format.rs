@@ -42,10 +42,10 @@ const KIND_REPLACE: u8 = 4;
 const SEGMENT_HEADER: usize = 48;
 const TRAILER: usize = 72;
 const ENTRY: usize = 72;
-const VOIDED: usize = 56;
+const TOMBSTONE_LEN: usize = 56;
 /// Maximum number of chunks that one tombstone deletes: as many as fit into two pages, which is what a record scan has
 /// buffered at every offset.
-pub(crate) const MAX_VOIDED: usize = (2 * PAGE as usize - HEADER) / VOIDED;
+pub(crate) const MAX_TOMBSTONES: usize = (2 * PAGE as usize - HEADER) / TOMBSTONE_LEN;
 
 /// Number of checksummed blocks in a chunk of `len` bytes.
 pub(crate) const fn blocks(len: u32) -> u32 {
@@ -69,7 +69,7 @@ pub(crate) const fn table_len(entries: usize) -> u64 {
 
 /// One use of a segment file. Salts the segment's checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Life {
+pub(crate) struct SegmentInstance {
     /// Segment number.
     pub(crate) segment: u64,
     /// Random number drawn each time the file is activated.
@@ -80,7 +80,7 @@ pub(crate) struct Life {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     /// Segment number and generation.
-    pub(crate) life: Life,
+    pub(crate) instance: SegmentInstance,
     /// Increases with each activated segment, and so orders records across segments.
     pub(crate) sequence: u64,
     /// Segment length in bytes.
@@ -89,11 +89,11 @@ pub(crate) struct SegmentHeader {
 
 /// Result of decoding a header, record or trailer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Found<T> {
+pub(crate) enum Decoded<T> {
     /// A valid value.
-    One(T),
+    Valid(T),
     /// No valid value of this generation.
-    Nothing,
+    Invalid,
     /// The checksum matches, but a newer version wrote it in an unknown format.
     Newer(u16),
 }
@@ -108,8 +108,8 @@ impl SegmentHeader {
         out.put_u32(SEGMENT_MAGIC);
         out.put_u16(VERSION);
         out.put_u16(0);
-        out.put_u64(self.life.segment);
-        out.put_u64(self.life.generation);
+        out.put_u64(self.instance.segment);
+        out.put_u64(self.instance.generation);
         out.put_u64(self.sequence);
         out.put_u64(self.len);
         out.put_u32(0);
@@ -121,28 +121,28 @@ impl SegmentHeader {
     }
 
     /// Decodes the first valid copy in the first two blocks.
-    pub(crate) fn decode(blocks: &[u8]) -> Found<SegmentHeader> {
+    pub(crate) fn decode(blocks: &[u8]) -> Decoded<SegmentHeader> {
         let (first, second) = blocks.split_at(blocks.len().min(PAGE as usize));
         match Self::decode_block(first) {
-            Found::Nothing => Self::decode_block(second),
+            Decoded::Invalid => Self::decode_block(second),
             found => found,
         }
     }
 
-    fn decode_block(block: &[u8]) -> Found<SegmentHeader> {
+    fn decode_block(block: &[u8]) -> Decoded<SegmentHeader> {
         let Some(mut at) = checked(block, SEGMENT_HEADER, crc32fast::hash) else {
-            return Found::Nothing;
+            return Decoded::Invalid;
         };
         if at.u32() != SEGMENT_MAGIC {
-            return Found::Nothing;
+            return Decoded::Invalid;
         }
         let version = at.u16();
         if version != VERSION {
-            return Found::Newer(version);
+            return Decoded::Newer(version);
         }
         at.u16();
-        let life = Life { segment: at.u64(), generation: at.u64() };
-        Found::One(SegmentHeader { life, sequence: at.u64(), len: at.u64() })
+        let instance = SegmentInstance { segment: at.u64(), generation: at.u64() };
+        Decoded::Valid(SegmentHeader { instance, sequence: at.u64(), len: at.u64() })
     }
 }
 
@@ -150,7 +150,7 @@ impl SegmentHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     /// Segment number and generation.
-    pub(crate) life: Life,
+    pub(crate) instance: SegmentInstance,
     /// Offset of the record.
     pub(crate) offset: u64,
 }
@@ -177,13 +177,13 @@ pub(crate) enum Body {
         /// Chunk length in bytes.
         len: u32,
     },
-    /// Tombstone for 1 to [`MAX_VOIDED`] chunks. The record's own key is that of the first.
-    DeleteMany(Vec<Voided>),
+    /// Tombstone for 1 to [`MAX_TOMBSTONES`] chunks. The record's own key is that of the first.
+    DeleteMany(Vec<Tombstone>),
 }
 
 /// One chunk in a batch tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Voided {
+pub(crate) struct Tombstone {
     pub(crate) key: ChunkKey,
     /// The deleted record.
     pub(crate) target: Target,
@@ -191,25 +191,25 @@ pub(crate) struct Voided {
     pub(crate) len: u32,
 }
 
-impl Voided {
+impl Tombstone {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.key.pg.0);
         out.put_u32(self.len);
         out.put_u64(self.key.space.0);
         out.put_u64(self.key.chunk.client.0);
         out.put_u64(self.key.chunk.counter);
-        out.put_u64(self.target.life.segment);
-        out.put_u64(self.target.life.generation);
+        out.put_u64(self.target.instance.segment);
+        out.put_u64(self.target.instance.generation);
         out.put_u64(self.target.offset);
     }
 
-    fn decode(bytes: &[u8; VOIDED]) -> Voided {
+    fn decode(bytes: &[u8; TOMBSTONE_LEN]) -> Tombstone {
         let mut at = Reader(bytes);
         let (pg, len) = (PgId(at.u32()), at.u32());
         let space = SpaceId(at.u64());
         let chunk = ChunkId { client: ClientId(at.u64()), counter: at.u64() };
-        let target = Target { life: Life { segment: at.u64(), generation: at.u64() }, offset: at.u64() };
-        Voided { key: ChunkKey { pg, space, chunk }, target, len }
+        let target = Target { instance: SegmentInstance { segment: at.u64(), generation: at.u64() }, offset: at.u64() };
+        Tombstone { key: ChunkKey { pg, space, chunk }, target, len }
     }
 }
 
@@ -226,7 +226,7 @@ impl Record {
         match &self.body {
             Body::Put { len, .. } => record_len(*len),
             Body::Delete { .. } => PAGE,
-            Body::DeleteMany(voided) => ((HEADER + VOIDED * voided.len()) as u64).next_multiple_of(PAGE),
+            Body::DeleteMany(voided) => ((HEADER + TOMBSTONE_LEN * voided.len()) as u64).next_multiple_of(PAGE),
         }
     }
 
@@ -239,8 +239,8 @@ impl Record {
     }
 
     /// Encodes the header and checksums of a record at `offset`.
-    pub(crate) fn encode(&self, life: Life, offset: u64) -> Bytes {
-        let nobody = Target { life: Life { segment: 0, generation: 0 }, offset: 0 };
+    pub(crate) fn encode(&self, instance: SegmentInstance, offset: u64) -> Bytes {
+        let nobody = Target { instance: SegmentInstance { segment: 0, generation: 0 }, offset: 0 };
         let none = Vec::new();
         let (kind, uploader, len, stored, sums, target) = match &self.body {
             Body::Put { uploader, len, sums, replaces: None } => (KIND_PUT, *uploader, *len, *len, sums, nobody),
@@ -272,11 +272,11 @@ impl Record {
         out.put_u64(uploader.0);
         out.put_u32(stored);
         out.put_u32((tail.len() / 4) as u32);
-        out.put_u64(target.life.segment);
-        out.put_u64(target.life.generation);
+        out.put_u64(target.instance.segment);
+        out.put_u64(target.instance.generation);
         out.put_u64(target.offset);
         out.resize(HEADER - 4, 0);
-        let mut crc = salted(life, offset);
+        let mut crc = salted(instance, offset);
         crc.update(&out);
         let crc_at = out.len();
         out.put_u32(0);
@@ -289,11 +289,11 @@ impl Record {
     }
 
     /// Decodes the record at `offset`. `bytes` must hold at least [`MAX_HEAD`] bytes, or reach the segment's end.
-    pub(crate) fn decode(bytes: &[u8], life: Life, offset: u64) -> Found<Record> {
-        let Some((header, rest)) = bytes.split_at_checked(HEADER) else { return Found::Nothing };
+    pub(crate) fn decode(bytes: &[u8], instance: SegmentInstance, offset: u64) -> Decoded<Record> {
+        let Some((header, rest)) = bytes.split_at_checked(HEADER) else { return Decoded::Invalid };
         let mut at = Reader(header);
         if at.u32() != RECORD_MAGIC {
-            return Found::Nothing;
+            return Decoded::Invalid;
         }
         let version = at.u16();
         let kind = at.u8();
@@ -307,15 +307,15 @@ impl Record {
         let uploader = ClientId(at.u64());
         let stored = at.u32();
         let count = at.u32();
-        let target = Target { life: Life { segment: at.u64(), generation: at.u64() }, offset: at.u64() };
+        let target = Target { instance: SegmentInstance { segment: at.u64(), generation: at.u64() }, offset: at.u64() };
         let Some(tail) = (count as usize).checked_mul(4).and_then(|len| rest.get(..len)) else {
-            return Found::Nothing;
+            return Decoded::Invalid;
         };
-        let mut crc = salted(life, offset);
+        let mut crc = salted(instance, offset);
         crc.update(&header[..HEADER - 4]);
         crc.update(tail);
         if header[HEADER - 4..] != crc.finalize().to_be_bytes() {
-            return Found::Nothing;
+            return Decoded::Invalid;
         }
         let key = ChunkKey { pg, space, chunk };
         let plain = codec == 0 && key_id == 0 && scheme == 0;
@@ -328,17 +328,17 @@ impl Record {
             }
             KIND_DELETE if version == VERSION && stored == 0 && count == 0 => Body::Delete { target, len },
             KIND_DELETE_MANY
-                if version == VERSION && stored == 0 && tail.len() == VOIDED.saturating_mul(len as usize) =>
+                if version == VERSION && stored == 0 && tail.len() == TOMBSTONE_LEN.saturating_mul(len as usize) =>
             {
-                let voided: Vec<_> = tail.as_chunks::<VOIDED>().0.iter().map(Voided::decode).collect();
-                if voided.is_empty() || voided.len() > MAX_VOIDED || voided[0].key != key {
-                    return Found::Nothing;
+                let voided: Vec<_> = tail.as_chunks::<TOMBSTONE_LEN>().0.iter().map(Tombstone::decode).collect();
+                if voided.is_empty() || voided.len() > MAX_TOMBSTONES || voided[0].key != key {
+                    return Decoded::Invalid;
                 }
                 Body::DeleteMany(voided)
             }
-            _ => return Found::Newer(version),
+            _ => return Decoded::Newer(version),
         };
-        Found::One(Record { key, body })
+        Decoded::Valid(Record { key, body })
     }
 }
 
@@ -353,7 +353,7 @@ pub(crate) struct Entry {
     /// True if the record holds the chunk, false for a tombstone.
     pub(crate) put: bool,
     /// The record that a tombstone or a replacement makes dead.
-    pub(crate) voids: Option<Target>,
+    pub(crate) supersedes: Option<Target>,
 }
 
 /// The last block of a sealed segment.
@@ -364,7 +364,7 @@ pub(crate) struct Trailer {
     /// Number of table entries.
     pub(crate) entries: u32,
     /// Number of entries that are tombstones or replacements.
-    pub(crate) voiding: u32,
+    pub(crate) superseding: u32,
     /// Digest of the chunks put, as computed in `usage.rs`.
     pub(crate) digest: u64,
     /// Number of chunks put.
@@ -375,19 +375,19 @@ pub(crate) struct Trailer {
 
 impl Trailer {
     /// Encodes the trailer block at `offset`.
-    pub(crate) fn encode(&self, life: Life, offset: u64) -> Bytes {
+    pub(crate) fn encode(&self, instance: SegmentInstance, offset: u64) -> Bytes {
         let mut out = Vec::with_capacity(PAGE as usize);
         out.put_u32(TRAILER_MAGIC);
         out.put_u16(VERSION);
         out.put_u16(0);
         out.put_u64(self.table_at);
         out.put_u32(self.entries);
-        out.put_u32(self.voiding);
+        out.put_u32(self.superseding);
         out.put_u64(self.digest);
         out.put_u64(self.chunks);
         out.put_u32(self.table_crc);
         out.resize(TRAILER - 4, 0);
-        let mut crc = salted(life, offset);
+        let mut crc = salted(instance, offset);
         crc.update(&out);
         out.put_u32(crc.finalize());
         out.resize(PAGE as usize, 0);
@@ -395,25 +395,25 @@ impl Trailer {
     }
 
     /// Decodes the trailer block at `offset`.
-    pub(crate) fn decode(block: &[u8], life: Life, offset: u64) -> Found<Trailer> {
+    pub(crate) fn decode(block: &[u8], instance: SegmentInstance, offset: u64) -> Decoded<Trailer> {
         let sum = |bytes: &[u8]| {
-            let mut crc = salted(life, offset);
+            let mut crc = salted(instance, offset);
             crc.update(bytes);
             crc.finalize()
         };
-        let Some(mut at) = checked(block, TRAILER, sum) else { return Found::Nothing };
+        let Some(mut at) = checked(block, TRAILER, sum) else { return Decoded::Invalid };
         if at.u32() != TRAILER_MAGIC {
-            return Found::Nothing;
+            return Decoded::Invalid;
         }
         let version = at.u16();
         if version != VERSION {
-            return Found::Newer(version);
+            return Decoded::Newer(version);
         }
         at.u16();
-        Found::One(Trailer {
+        Decoded::Valid(Trailer {
             table_at: at.u64(),
             entries: at.u32(),
-            voiding: at.u32(),
+            superseding: at.u32(),
             digest: at.u64(),
             chunks: at.u64(),
             table_crc: at.u32(),
@@ -427,12 +427,12 @@ impl Trailer {
 }
 
 /// Returns the table padded to whole pages, and the salted CRC of the unpadded table.
-pub(crate) fn encode_table(entries: &[Entry], life: Life, offset: u64) -> (Bytes, u32) {
+pub(crate) fn encode_table(entries: &[Entry], instance: SegmentInstance, offset: u64) -> (Bytes, u32) {
     let mut out = Vec::with_capacity(entries.len() * ENTRY);
     for entry in entries {
-        let nobody = Target { life: Life { segment: 0, generation: 0 }, offset: 0 };
-        let target = entry.voids.unwrap_or(nobody);
-        let kind = match (entry.put, entry.voids) {
+        let nobody = Target { instance: SegmentInstance { segment: 0, generation: 0 }, offset: 0 };
+        let target = entry.supersedes.unwrap_or(nobody);
+        let kind = match (entry.put, entry.supersedes) {
             (true, None) => KIND_PUT,
             (true, Some(_)) => KIND_REPLACE,
             (false, _) => KIND_DELETE,
@@ -445,19 +445,19 @@ pub(crate) fn encode_table(entries: &[Entry], life: Life, offset: u64) -> (Bytes
         out.put_u64(entry.offset);
         out.put_u32(entry.len);
         out.put_u32(0);
-        out.put_u64(target.life.segment);
-        out.put_u64(target.life.generation);
+        out.put_u64(target.instance.segment);
+        out.put_u64(target.instance.generation);
         out.put_u64(target.offset);
     }
-    let mut crc = salted(life, offset);
+    let mut crc = salted(instance, offset);
     crc.update(&out);
     out.resize(out.len().next_multiple_of(PAGE as usize), 0);
     (out.into(), crc.finalize())
 }
 
 /// The table's entries; `None` if the bytes don't match the trailer's CRC.
-pub(crate) fn decode_table(bytes: &[u8], life: Life, offset: u64, table_crc: u32) -> Option<Vec<Entry>> {
-    let mut crc = salted(life, offset);
+pub(crate) fn decode_table(bytes: &[u8], instance: SegmentInstance, offset: u64, table_crc: u32) -> Option<Vec<Entry>> {
+    let mut crc = salted(instance, offset);
     crc.update(bytes);
     if crc.finalize() != table_crc {
         return None;
@@ -470,18 +470,18 @@ pub(crate) fn decode_table(bytes: &[u8], life: Life, offset: u64, table_crc: u32
         let chunk = ChunkId { client: ClientId(at.u64()), counter: at.u64() };
         let (offset, len) = (at.u64(), at.u32());
         at.u32();
-        let target = Target { life: Life { segment: at.u64(), generation: at.u64() }, offset: at.u64() };
+        let target = Target { instance: SegmentInstance { segment: at.u64(), generation: at.u64() }, offset: at.u64() };
         let put = kind != u32::from(KIND_DELETE);
-        let voids = (kind != u32::from(KIND_PUT)).then_some(target);
-        Entry { key: ChunkKey { pg, space, chunk }, offset, len, put, voids }
+        let supersedes = (kind != u32::from(KIND_PUT)).then_some(target);
+        Entry { key: ChunkKey { pg, space, chunk }, offset, len, put, supersedes }
     };
     Some(bytes.as_chunks::<ENTRY>().0.iter().map(parse).collect())
 }
 
-pub(super) fn salted(life: Life, offset: u64) -> crc32fast::Hasher {
+pub(super) fn salted(instance: SegmentInstance, offset: u64) -> crc32fast::Hasher {
     let mut crc = crc32fast::Hasher::new();
-    crc.update(&life.segment.to_be_bytes());
-    crc.update(&life.generation.to_be_bytes());
+    crc.update(&instance.segment.to_be_bytes());
+    crc.update(&instance.generation.to_be_bytes());
     crc.update(&offset.to_be_bytes());
     crc
 }
@@ -523,100 +523,100 @@ impl Reader<'_> {
 mod tests {
     use super::*;
 
-    const LIFE: Life = Life { segment: 3, generation: 99 };
+    const INSTANCE: SegmentInstance = SegmentInstance { segment: 3, generation: 99 };
 
     fn key() -> ChunkKey {
         ChunkKey { pg: PgId(4), space: SpaceId(5), chunk: ChunkId { client: ClientId(6), counter: 7 } }
     }
 
     #[test]
-    fn records_survive_the_trip_and_nothing_else_decodes() {
-        let target = Target { life: Life { segment: 1, generation: 2 }, offset: 8192 };
+    fn records_round_trip_and_nothing_else_decodes() {
+        let target = Target { instance: SegmentInstance { segment: 1, generation: 2 }, offset: 8192 };
         let put = |replaces| Record {
             key: key(),
             body: Body::Put { uploader: ClientId(8), len: 9000, sums: vec![1, 2, u32::MAX], replaces },
         };
         let delete = Record { key: key(), body: Body::Delete { target, len: 9000 } };
-        let voided = |n: u64| Voided {
+        let voided = |n: u64| Tombstone {
             key: ChunkKey { chunk: ChunkId { client: ClientId(6), counter: 7 + n }, ..key() },
             target: Target { offset: 8192 * n, ..target },
             len: n as u32,
         };
-        let many = Record { key: key(), body: Body::DeleteMany((0..MAX_VOIDED as u64).map(voided).collect()) };
+        let many = Record { key: key(), body: Body::DeleteMany((0..MAX_TOMBSTONES as u64).map(voided).collect()) };
         assert_eq!(many.len(), 2 * PAGE);
         assert!(many.len() <= (MAX_HEAD as u64).next_multiple_of(PAGE), "a record scan buffers the whole tombstone");
         for record in [put(None), put(Some(target)), delete, many] {
-            let bytes = record.encode(LIFE, 8192);
-            assert_eq!(Record::decode(&bytes, LIFE, 8192), Found::One(record.clone()));
-            let other = Life { generation: 98, ..LIFE };
-            assert_eq!(Record::decode(&bytes, other, 8192), Found::Nothing, "earlier generation");
-            assert_eq!(Record::decode(&bytes, LIFE, 12288), Found::Nothing, "wrong offset");
-            assert_eq!(Record::decode(&bytes[..100], LIFE, 8192), Found::Nothing, "truncated");
+            let bytes = record.encode(INSTANCE, 8192);
+            assert_eq!(Record::decode(&bytes, INSTANCE, 8192), Decoded::Valid(record.clone()));
+            let other = SegmentInstance { generation: 98, ..INSTANCE };
+            assert_eq!(Record::decode(&bytes, other, 8192), Decoded::Invalid, "earlier generation");
+            assert_eq!(Record::decode(&bytes, INSTANCE, 12288), Decoded::Invalid, "wrong offset");
+            assert_eq!(Record::decode(&bytes[..100], INSTANCE, 8192), Decoded::Invalid, "truncated");
             for at in 0..HEADER {
                 let mut flipped = bytes.to_vec();
                 flipped[at] ^= 4;
-                assert_eq!(Record::decode(&flipped, LIFE, 8192), Found::Nothing, "byte {at} flipped");
+                assert_eq!(Record::decode(&flipped, INSTANCE, 8192), Decoded::Invalid, "byte {at} flipped");
             }
         }
-        assert_eq!(Record::decode(&[0; 8192], LIFE, 8192), Found::Nothing, "zeroes");
+        assert_eq!(Record::decode(&[0; 8192], INSTANCE, 8192), Decoded::Invalid, "zeroes");
     }
 
     #[test]
     fn one_header_block_of_two_is_enough() {
-        let header = SegmentHeader { life: LIFE, sequence: 12, len: 1 << 20 };
+        let header = SegmentHeader { instance: INSTANCE, sequence: 12, len: 1 << 20 };
         let bytes = header.encode();
         assert_eq!(bytes.len() as u64, FIRST_RECORD);
-        assert_eq!(SegmentHeader::decode(&bytes), Found::One(header));
+        assert_eq!(SegmentHeader::decode(&bytes), Decoded::Valid(header));
         for at in [3, 4096 + 3] {
-            let mut hurt = bytes.to_vec();
-            hurt[at] ^= 1;
-            assert_eq!(SegmentHeader::decode(&hurt), Found::One(header));
+            let mut corrupt = bytes.to_vec();
+            corrupt[at] ^= 1;
+            assert_eq!(SegmentHeader::decode(&corrupt), Decoded::Valid(header));
         }
-        assert_eq!(SegmentHeader::decode(&[0; 8192]), Found::Nothing);
-        assert_eq!(SegmentHeader::decode(&[]), Found::Nothing);
+        assert_eq!(SegmentHeader::decode(&[0; 8192]), Decoded::Invalid);
+        assert_eq!(SegmentHeader::decode(&[]), Decoded::Invalid);
     }
 
     #[test]
-    fn tables_and_trailers_survive_the_trip() {
-        let target = Target { life: Life { segment: 1, generation: 2 }, offset: 8192 };
-        let put = Entry { key: key(), offset: 8192, len: 5, put: true, voids: None };
-        let delete = Entry { put: false, voids: Some(target), offset: 12288, ..put };
+    fn tables_and_trailers_round_trip() {
+        let target = Target { instance: SegmentInstance { segment: 1, generation: 2 }, offset: 8192 };
+        let put = Entry { key: key(), offset: 8192, len: 5, put: true, supersedes: None };
+        let delete = Entry { put: false, supersedes: Some(target), offset: 12288, ..put };
         let entries = vec![put, delete, Entry { put: true, offset: 16384, ..delete }];
-        let (bytes, table_crc) = encode_table(&entries, LIFE, 20480);
+        let (bytes, table_crc) = encode_table(&entries, INSTANCE, 20480);
         assert_eq!(bytes.len() as u64 + PAGE, table_len(entries.len()));
-        let trailer = Trailer { table_at: 20480, entries: 3, voiding: 2, digest: 5, chunks: 2, table_crc };
+        let trailer = Trailer { table_at: 20480, entries: 3, superseding: 2, digest: 5, chunks: 2, table_crc };
         let table = &bytes[..trailer.table_bytes()];
-        assert_eq!(decode_table(table, LIFE, 20480, table_crc), Some(entries));
-        assert_eq!(decode_table(table, Life { generation: 1, ..LIFE }, 20480, table_crc), None);
-        let block = trailer.encode(LIFE, 61440);
-        assert_eq!(Trailer::decode(&block, LIFE, 61440), Found::One(trailer));
-        assert_eq!(Trailer::decode(&block, LIFE, 65536), Found::Nothing);
+        assert_eq!(decode_table(table, INSTANCE, 20480, table_crc), Some(entries));
+        assert_eq!(decode_table(table, SegmentInstance { generation: 1, ..INSTANCE }, 20480, table_crc), None);
+        let block = trailer.encode(INSTANCE, 61440);
+        assert_eq!(Trailer::decode(&block, INSTANCE, 61440), Decoded::Valid(trailer));
+        assert_eq!(Trailer::decode(&block, INSTANCE, 65536), Decoded::Invalid);
     }
 
     #[test]
-    fn a_record_of_a_later_version_says_so() {
+    fn a_record_of_a_newer_version_is_reported() {
         let record =
             Record { key: key(), body: Body::Put { uploader: ClientId(8), len: 1, sums: vec![1], replaces: None } };
-        let mut bytes = record.encode(LIFE, 8192).to_vec();
+        let mut bytes = record.encode(INSTANCE, 8192).to_vec();
         bytes[5] = 2;
-        let mut crc = salted(LIFE, 8192);
+        let mut crc = salted(INSTANCE, 8192);
         crc.update(&bytes[..HEADER - 4]);
         crc.update(&bytes[HEADER..HEADER + 4]);
         let crc = crc.finalize();
         bytes[HEADER - 4..HEADER].copy_from_slice(&crc.to_be_bytes());
-        assert_eq!(Record::decode(&bytes, LIFE, 8192), Found::Newer(2));
+        assert_eq!(Record::decode(&bytes, INSTANCE, 8192), Decoded::Newer(2));
     }
 
     /// Pins the encoding of version 1, so that a format change is noticed.
     #[test]
-    fn version_1_stays_as_it_is() {
+    fn version_1_encoding_is_stable() {
         let record = Record {
             key: key(),
             body: Body::Put { uploader: ClientId(8), len: 4097, sums: vec![1, 2], replaces: None },
         };
-        assert_eq!(crc32fast::hash(&record.encode(LIFE, 8192)), FIXED_RECORD);
+        assert_eq!(crc32fast::hash(&record.encode(INSTANCE, 8192)), FIXED_RECORD);
         assert_eq!(record.len(), 8192);
-        let header = SegmentHeader { life: LIFE, sequence: 12, len: 1 << 20 };
+        let header = SegmentHeader { instance: INSTANCE, sequence: 12, len: 1 << 20 };
         assert_eq!(crc32fast::hash(&header.encode()), FIXED_HEADER);
     }
     const FIXED_RECORD: u32 = 0x946b_af6f;

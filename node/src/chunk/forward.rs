@@ -10,7 +10,7 @@ use weft_proto::pb;
 use weft_proto::pb::chunk_client::ChunkClient;
 use weft_proto::status::from_status;
 
-use super::lanes::FORWARDED;
+use super::admission::FORWARDED;
 use crate::site::peers::Peers;
 
 /// A client of another node's chunk server.

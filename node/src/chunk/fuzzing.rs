@@ -1,15 +1,15 @@
 //! Entry points for fuzzing the segment format. Not public API; see `weft_core::fuzzing`.
 
-use super::format::{self, Found, HEADER, Life, Record, SegmentHeader, Trailer};
+use super::format::{self, Decoded, HEADER, Record, SegmentHeader, SegmentInstance, Trailer};
 
 /// The segment and generation that the input is decoded for.
-const LIFE: Life = Life { segment: 3, generation: 99 };
+const INSTANCE: SegmentInstance = SegmentInstance { segment: 3, generation: 99 };
 
 /// Decodes and re-encodes a segment header.
 pub fn header_again(bytes: &[u8]) -> Option<Vec<u8>> {
     match SegmentHeader::decode(bytes) {
-        Found::One(header) => Some(header.encode().to_vec()),
-        Found::Nothing | Found::Newer(_) => None,
+        Decoded::Valid(header) => Some(header.encode().to_vec()),
+        Decoded::Invalid | Decoded::Newer(_) => None,
     }
 }
 
@@ -23,9 +23,9 @@ pub fn seal_header(bytes: &mut [u8]) {
 
 /// Decodes and re-encodes the record at `offset`. Also returns its length with data.
 pub fn record_again(bytes: &[u8], offset: u64) -> Option<(Vec<u8>, u64)> {
-    match Record::decode(bytes, LIFE, offset) {
-        Found::One(record) => Some((record.encode(LIFE, offset).to_vec(), record.len())),
-        Found::Nothing | Found::Newer(_) => None,
+    match Record::decode(bytes, INSTANCE, offset) {
+        Decoded::Valid(record) => Some((record.encode(INSTANCE, offset).to_vec(), record.len())),
+        Decoded::Invalid | Decoded::Newer(_) => None,
     }
 }
 
@@ -39,7 +39,7 @@ pub fn seal_record(bytes: &mut [u8], offset: u64) {
     else {
         return;
     };
-    let mut sum = format::salted(LIFE, offset);
+    let mut sum = format::salted(INSTANCE, offset);
     sum.update(&bytes[..HEADER - 4]);
     sum.update(&bytes[HEADER..end]);
     let sum = sum.finalize();
@@ -48,16 +48,16 @@ pub fn seal_record(bytes: &mut [u8], offset: u64) {
 
 /// Decodes and re-encodes a trailer. Also returns the table length that it states.
 pub fn trailer_again(bytes: &[u8], offset: u64) -> Option<(Vec<u8>, usize)> {
-    match Trailer::decode(bytes, LIFE, offset) {
-        Found::One(trailer) => Some((trailer.encode(LIFE, offset).to_vec(), trailer.table_bytes())),
-        Found::Nothing | Found::Newer(_) => None,
+    match Trailer::decode(bytes, INSTANCE, offset) {
+        Decoded::Valid(trailer) => Some((trailer.encode(INSTANCE, offset).to_vec(), trailer.table_bytes())),
+        Decoded::Invalid | Decoded::Newer(_) => None,
     }
 }
 
 /// Gives a trailer a valid checksum.
 pub fn seal_trailer(bytes: &mut [u8], offset: u64) {
     if bytes.len() >= 72 {
-        let mut sum = format::salted(LIFE, offset);
+        let mut sum = format::salted(INSTANCE, offset);
         sum.update(&bytes[..68]);
         let sum = sum.finalize();
         bytes[68..72].copy_from_slice(&sum.to_be_bytes());
@@ -66,8 +66,8 @@ pub fn seal_trailer(bytes: &mut [u8], offset: u64) {
 
 /// Decodes a table as if its checksum matched and re-encodes it. Also returns the number of entries.
 pub fn table_again(bytes: &[u8], offset: u64) -> Option<(Vec<u8>, usize)> {
-    let mut sum = format::salted(LIFE, offset);
+    let mut sum = format::salted(INSTANCE, offset);
     sum.update(bytes);
-    let entries = format::decode_table(bytes, LIFE, offset, sum.finalize())?;
-    Some((format::encode_table(&entries, LIFE, offset).0.to_vec(), entries.len()))
+    let entries = format::decode_table(bytes, INSTANCE, offset, sum.finalize())?;
+    Some((format::encode_table(&entries, INSTANCE, offset).0.to_vec(), entries.len()))
 }

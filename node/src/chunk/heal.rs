@@ -20,17 +20,17 @@ use weft_core::refusal::Refusal;
 
 use super::fetch::{Fetched, fetch};
 use super::index::ChunkKey;
+use super::repair_queue::{Defect, RepairQueue};
 use super::server::Shared;
-use super::sick::{Ill, SickList};
 
 /// Concurrent repairs.
-const AT_A_TIME: usize = 4;
+const CONCURRENT_REPAIRS: usize = 4;
 /// Maximum sleep between two checks of the queue.
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The repair queue, and repair counters since startup.
 pub(crate) struct Healer {
-    list: Mutex<SickList>,
+    list: Mutex<RepairQueue>,
     began: Instant,
     work: Notify,
     pub(crate) damaged: AtomicU64,
@@ -54,22 +54,22 @@ impl Healer {
     }
 
     /// Queues a chunk for verification and repair.
-    pub(crate) fn report(&self, key: ChunkKey, ill: Ill) {
+    pub(crate) fn report(&self, key: ChunkKey, defect: Defect) {
         if broken::is(Variant::RotUnhealed) {
             return;
         }
-        if self.list.lock().report(key, ill, self.now()) {
-            self.count(key, ill);
+        if self.list.lock().report(key, defect, self.now()) {
+            self.count(key, defect);
             self.work.notify_one();
         }
     }
 
     /// Queues a chunk for repair if the read error indicates corruption.
-    pub(crate) fn heard(&self, key: ChunkKey, refusal: &Refusal) {
+    pub(crate) fn on_read_error(&self, key: ChunkKey, refusal: &Refusal) {
         match refusal {
-            Refusal::BadSum { .. } => self.report(key, Ill::Damaged),
+            Refusal::BadSum { .. } => self.report(key, Defect::Damaged),
             // The whole disk may be failing, or only this sector. A second read will tell.
-            Refusal::DiskFailed { .. } => self.report(key, Ill::Suspected),
+            Refusal::DiskFailed { .. } => self.report(key, Defect::Suspected),
             _ => {}
         }
     }
@@ -78,7 +78,7 @@ impl Healer {
     pub(crate) fn report_lost(&self, key: ChunkKey, len: u32) -> bool {
         let listed = self.list.lock().report_lost(key, len, self.now());
         if listed {
-            self.count(key, Ill::Missing { len });
+            self.count(key, Defect::Missing { len });
             tracing::error!(chunk = %key.chunk, space = %key.space, pg = %key.pg,
                 "cannot fetch chunk: no member has an intact copy");
         }
@@ -91,18 +91,18 @@ impl Healer {
     }
 
     /// Chunks awaiting verification or repair.
-    pub(crate) fn sick(&self) -> Vec<ChunkKey> {
+    pub(crate) fn pending_repairs(&self) -> Vec<ChunkKey> {
         self.list.lock().keys()
     }
 
-    fn count(&self, key: ChunkKey, ill: Ill) {
-        match ill {
-            Ill::Suspected => {}
-            Ill::Damaged => {
+    fn count(&self, key: ChunkKey, defect: Defect) {
+        match defect {
+            Defect::Suspected => {}
+            Defect::Damaged => {
                 tracing::warn!(chunk = %key.chunk, space = %key.space, pg = %key.pg, "chunk is corrupt on disk");
                 self.damaged.fetch_add(1, Ordering::Relaxed);
             }
-            Ill::Missing { .. } => {
+            Defect::Missing { .. } => {
                 tracing::warn!(chunk = %key.chunk, space = %key.space, pg = %key.pg, "chunk is missing");
                 self.missing.fetch_add(1, Ordering::Relaxed);
             }
@@ -118,9 +118,9 @@ impl Healer {
 enum Outcome {
     Healed,
     /// No repair is needed: the chunk is intact, deleted, or does not belong on this server.
-    Well,
+    NotNeeded,
     Failed {
-        hopeless: bool,
+        no_intact_copy: bool,
         why: Refusal,
     },
 }
@@ -133,16 +133,16 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     loop {
         for pg in &maps.borrow_and_update().clone().pgs {
             if epochs.insert(pg.id, pg.epoch) != Some(pg.epoch) {
-                healer.list.lock().hurry(pg.id, healer.now());
+                healer.list.lock().reset_backoff(pg.id, healer.now());
             }
         }
-        let due = healer.list.lock().take_due(AT_A_TIME, healer.now());
+        let due = healer.list.lock().take_due(CONCURRENT_REPAIRS, healer.now());
         if !due.is_empty() {
-            join_all(due.into_iter().map(|(key, ill)| try_one(&shared, key, ill))).await;
+            join_all(due.into_iter().map(|(key, defect)| try_one(&shared, key, defect))).await;
             continue;
         }
         let next = healer.list.lock().next_due();
-        let wait = next.map_or(LOOK_AGAIN, |due| due.saturating_sub(healer.now())).min(LOOK_AGAIN);
+        let wait = next.map_or(RECHECK_INTERVAL, |due| due.saturating_sub(healer.now())).min(RECHECK_INTERVAL);
         tokio::select! {
             biased;
             changed = maps.changed() => {
@@ -156,21 +156,21 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     }
 }
 
-async fn try_one(shared: &Shared, key: ChunkKey, ill: Ill) {
+async fn try_one(shared: &Shared, key: ChunkKey, defect: Defect) {
     let healer = &shared.healer;
-    let outcome = match ill {
-        Ill::Suspected | Ill::Damaged => mend(shared, key).await,
-        Ill::Missing { len } => bring(shared, key, len).await,
+    let outcome = match defect {
+        Defect::Suspected | Defect::Damaged => repair_corrupt(shared, key).await,
+        Defect::Missing { len } => repair_missing(shared, key, len).await,
     };
-    match outcome.unwrap_or_else(|why| Outcome::Failed { hopeless: false, why }) {
+    match outcome.unwrap_or_else(|why| Outcome::Failed { no_intact_copy: false, why }) {
         Outcome::Healed => {
             healer.healed.fetch_add(1, Ordering::Relaxed);
             healer.list.lock().done(key);
             tracing::info!(chunk = %key.chunk, space = %key.space, pg = %key.pg, "chunk repaired");
         }
-        Outcome::Well => healer.list.lock().done(key),
-        Outcome::Failed { hopeless, why } => {
-            let tell = healer.list.lock().failed(key, hopeless, healer.now());
+        Outcome::NotNeeded => healer.list.lock().done(key),
+        Outcome::Failed { no_intact_copy, why } => {
+            let tell = healer.list.lock().failed(key, no_intact_copy, healer.now());
             if tell {
                 tracing::error!(chunk = %key.chunk, space = %key.space, pg = %key.pg, %why,
                     "cannot repair chunk: no member has an intact copy; any local copy is kept");
@@ -182,46 +182,46 @@ async fn try_one(shared: &Shared, key: ChunkKey, ill: Ill) {
 }
 
 /// Verifies a chunk on disk, and replaces it if it is corrupt.
-async fn mend(shared: &Shared, key: ChunkKey) -> Result<Outcome, Refusal> {
-    match shared.store.reread(key).await {
-        Ok(_) | Err(Refusal::NoChunk) => return Ok(Outcome::Well),
+async fn repair_corrupt(shared: &Shared, key: ChunkKey) -> Result<Outcome, Refusal> {
+    match shared.store.verify(key).await {
+        Ok(_) | Err(Refusal::NoChunk) => return Ok(Outcome::NotNeeded),
         Err(Refusal::BadSum { .. } | Refusal::DiskFailed { .. }) => {}
         Err(why) => return Err(why),
     }
     if shared.healer.list.lock().confirmed(key) {
-        shared.healer.count(key, Ill::Damaged);
+        shared.healer.count(key, Defect::Damaged);
     }
-    let Some((place, sums)) = shared.store.lies(key).await? else { return Ok(Outcome::Well) };
+    let Some((place, sums)) = shared.store.location_and_sums(key).await? else { return Ok(Outcome::NotNeeded) };
     let Some(pg) = shared.map.pg(key.pg) else {
         let why = Refusal::Unknown { why: format!("{} is not in the cluster map", key.pg) };
-        return Ok(Outcome::Failed { hopeless: true, why });
+        return Ok(Outcome::Failed { no_intact_copy: true, why });
     };
     match fetch(shared, &pg, key, place.len).await {
-        Fetched::Whole(chunk) if sums.is_some_and(|sums| sums != chunk.sums) => {
+        Fetched::Intact(chunk) if sums.is_some_and(|sums| sums != chunk.sums) => {
             let why = format!("another member holds different data for chunk {}", key.chunk);
-            Ok(Outcome::Failed { hopeless: true, why: Refusal::BadSum { what: why } })
+            Ok(Outcome::Failed { no_intact_copy: true, why: Refusal::BadSum { what: why } })
         }
-        Fetched::Whole(chunk) => match shared.store.replace(place, chunk).await? {
+        Fetched::Intact(chunk) => match shared.store.replace(place, chunk).await? {
             true => Ok(Outcome::Healed),
             // Replaced or deleted concurrently. The next attempt finds out which.
             false => Err(Refusal::Busy { retry_after_ms: 1 }),
         },
         // This server cannot decide that the chunk was deleted, so it keeps its copy.
-        Fetched::Gone => Ok(Outcome::Failed { hopeless: true, why: Refusal::NoChunk }),
-        Fetched::Nowhere { all_answered, why } => Ok(Outcome::Failed { hopeless: all_answered, why }),
+        Fetched::Gone => Ok(Outcome::Failed { no_intact_copy: true, why: Refusal::NoChunk }),
+        Fetched::Unavailable { all_answered, why } => Ok(Outcome::Failed { no_intact_copy: all_answered, why }),
     }
 }
 
 /// Fetches a chunk that is missing on this server.
-async fn bring(shared: &Shared, key: ChunkKey, len: u32) -> Result<Outcome, Refusal> {
+async fn repair_missing(shared: &Shared, key: ChunkKey, len: u32) -> Result<Outcome, Refusal> {
     if shared.store.has(key)? {
-        return Ok(Outcome::Well);
+        return Ok(Outcome::NotNeeded);
     }
     let member = |pg: &weft_core::site::Pg| pg.members.iter().any(|member| member.replica == shared.replica);
-    let Some(pg) = shared.map.pg(key.pg).filter(member) else { return Ok(Outcome::Well) };
+    let Some(pg) = shared.map.pg(key.pg).filter(member) else { return Ok(Outcome::NotNeeded) };
     match fetch(shared, &pg, key, len).await {
-        Fetched::Whole(chunk) => shared.store.put(chunk).await.map(|()| Outcome::Healed),
-        Fetched::Gone => Ok(Outcome::Well),
-        Fetched::Nowhere { all_answered, why } => Ok(Outcome::Failed { hopeless: all_answered, why }),
+        Fetched::Intact(chunk) => shared.store.put(chunk).await.map(|()| Outcome::Healed),
+        Fetched::Gone => Ok(Outcome::NotNeeded),
+        Fetched::Unavailable { all_answered, why } => Ok(Outcome::Failed { no_intact_copy: all_answered, why }),
     }
 }

@@ -11,39 +11,47 @@
 //! digests (`digest`), and `scrub` slowly verifies all chunks. `heal` repairs the corrupt and missing chunks in the
 //! `repair_queue` with copies from other members (`fetch`).
 
-mod books;
+mod admission;
 mod catchup;
 mod compare;
+mod completion;
 pub(crate) mod delete;
 mod digest;
+mod fencing;
 mod fetch;
 mod format;
 mod forward;
 #[doc(hidden)]
 pub mod fuzzing;
-mod give_back;
-mod heads;
+mod header_cache;
 mod heal;
 pub mod index;
-mod lanes;
+mod lifecycle;
+mod low_space;
 mod orphans;
+mod reclaim;
 mod recover;
-mod right;
-mod room;
+mod repair_queue;
 mod scrub;
 mod segment;
 pub mod server;
 pub mod service;
-mod settle;
-mod sick;
 pub mod store;
-mod tend;
+mod usage;
 
-pub use catchup::Tally;
-pub(crate) use fetch::{Pace, whole};
-pub use lanes::Admission;
-pub use recover::Mended;
+pub use admission::Admission;
+pub use catchup::BackfillProgress;
+pub(crate) use fetch::{RateLimiter, read_from_member};
+pub use recover::RecoveryReport;
 pub use server::{ChunkHealth, ChunkServer, HeartbeatFacts};
+
+/// Former name of [`BackfillProgress`].
+#[deprecated(note = "use `BackfillProgress`")]
+pub type Tally = BackfillProgress;
+
+/// Former name of [`RecoveryReport`].
+#[deprecated(note = "use `RecoveryReport`")]
+pub type Mended = RecoveryReport;
 
 #[cfg(test)]
 mod tests;

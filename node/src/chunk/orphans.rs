@@ -31,7 +31,7 @@ use weft_proto::status::from_status;
 use weft_proto::{PROTOCOL, pb};
 
 use super::compare;
-use super::digest::At;
+use super::digest::SortKey;
 use super::fetch::chunk_ref;
 use super::forward::forward;
 use super::index::ChunkKey;
@@ -41,17 +41,17 @@ use super::server::Shared;
 const PAGE: usize = 512;
 /// Nodes tried for one page before it is left to the next scan.
 const TRIES: usize = 4;
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum pause between two pages.
-const SHORTEST_STEP: Duration = Duration::from_millis(20);
+const MIN_PAGE_INTERVAL: Duration = Duration::from_millis(20);
 /// Grace period after leaving a placement group, before its chunks are deleted.
-const LEFT_FOR: Duration = Duration::from_secs(60);
+const LEAVE_GRACE: Duration = Duration::from_secs(60);
 
 /// Scans until shutdown, spreading each scan over `round`.
 pub(crate) async fn run(shared: Arc<Shared>, round: Duration) {
     let mut left = BTreeMap::new();
     loop {
-        walk(&shared, round, &mut left, LEFT_FOR).await;
+        walk(&shared, round, &mut left, LEAVE_GRACE).await;
     }
 }
 
@@ -59,7 +59,7 @@ pub(crate) async fn run(shared: Arc<Shared>, round: Duration) {
 pub(super) async fn walk(shared: &Shared, round: Duration, left: &mut BTreeMap<PgId, Instant>, left_for: Duration) {
     let pgs: Vec<PgId> = shared.map.get().pgs.iter().map(|pg| pg.id).collect();
     let pages = shared.store.facts().chunks / PAGE as u64 + pgs.len() as u64 + 1;
-    let step = (round / u32::try_from(pages).unwrap_or(u32::MAX)).max(SHORTEST_STEP);
+    let step = (round / u32::try_from(pages).unwrap_or(u32::MAX)).max(MIN_PAGE_INTERVAL);
     left.retain(|pg, _| pgs.contains(pg));
     tokio::time::sleep(step).await;
     for pg in pgs {
@@ -186,7 +186,7 @@ async fn ask_node(
     space: SpaceId,
     chunks: &[ChunkId],
 ) -> Result<Vec<ChunkId>, Refusal> {
-    let deadline_ms = ANSWER_WITHIN.as_millis() as u32;
+    let deadline_ms = RPC_TIMEOUT.as_millis() as u32;
     let chunk = |chunk: &ChunkId| pb::ChunkRef { client: chunk.client.0, counter: chunk.counter };
     let request = pb::GarbageRequest {
         envelope: Some(pb::Envelope { protocol: PROTOCOL, deadline_ms, ..pb::Envelope::default() }),
@@ -196,7 +196,7 @@ async fn ask_node(
     };
     let channel = shared.peers.node(node)?;
     let mut client = MetaClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
-    match tokio::time::timeout(ANSWER_WITHIN, client.garbage(request)).await {
+    match tokio::time::timeout(RPC_TIMEOUT, client.garbage(request)).await {
         Ok(Ok(reply)) => {
             let garbage = reply.into_inner().garbage;
             Ok(garbage.into_iter().map(|c| ChunkId { client: ClientId(c.client), counter: c.counter }).collect())
@@ -214,11 +214,17 @@ fn left_behind(shared: &Shared, pg: PgId) -> Option<Pg> {
         };
         !pg.members.is_empty() && pg.members.iter().all(others)
     };
-    shared.map.pg(pg).filter(|pg| shared.right.is_current() && left(pg))
+    shared.map.pg(pg).filter(|pg| shared.fence.is_current() && left(pg))
 }
 
 /// Deletes `keys`, the local chunks in `(after, last]` of a placement group that this server has left.
-async fn leave(shared: &Shared, pg: PgId, keys: &[ChunkKey], after: Option<At>, last: At) -> Result<(), Refusal> {
+async fn leave(
+    shared: &Shared,
+    pg: PgId,
+    keys: &[ChunkKey],
+    after: Option<SortKey>,
+    last: SortKey,
+) -> Result<(), Refusal> {
     let _leaving = Leaving::begin(shared, pg);
     // Read the map after setting the flag, so that backfill sees the flag if this server rejoins later.
     let map_version = shared.map.get().version;
@@ -248,7 +254,7 @@ async fn leave(shared: &Shared, pg: PgId, keys: &[ChunkKey], after: Option<At>, 
         if !shared.store.has(key)? {
             continue;
         }
-        match give(shared, &found, key, &members).await {
+        match push_chunk(shared, &found, key, &members).await {
             // A locally corrupt chunk must not block the others.
             Err(why @ (Refusal::BadSum { .. } | Refusal::DiskFailed { .. })) => {
                 tracing::warn!(%pg, chunk = %key.chunk, %why, "cannot push a chunk to the members that lack it");
@@ -260,10 +266,10 @@ async fn leave(shared: &Shared, pg: PgId, keys: &[ChunkKey], after: Option<At>, 
 }
 
 /// Pushes a chunk to members that lack it.
-async fn give(shared: &Shared, pg: &Pg, key: ChunkKey, members: &[ReplicaId]) -> Result<(), Refusal> {
+async fn push_chunk(shared: &Shared, pg: &Pg, key: ChunkKey, members: &[ReplicaId]) -> Result<(), Refusal> {
     let reader = shared.store.reader(key).await?;
     let chunk = reader.read(0, reader.chunk_len()).await?;
-    let deadline_ms = ANSWER_WITHIN.as_millis() as u32;
+    let deadline_ms = RPC_TIMEOUT.as_millis() as u32;
     let client = reader.uploader().0;
     let put = pb::PutRequest {
         envelope: Some(pb::Envelope { protocol: PROTOCOL, deadline_ms, client, ..pb::Envelope::default() }),
@@ -276,7 +282,7 @@ async fn give(shared: &Shared, pg: &Pg, key: ChunkKey, members: &[ReplicaId]) ->
         ..pb::PutRequest::default()
     };
     for member in members {
-        forward(&shared.peers, *member, &put, ANSWER_WITHIN).await?;
+        forward(&shared.peers, *member, &put, RPC_TIMEOUT).await?;
         tracing::warn!(pg = %pg.id, chunk = %key.chunk, %member, "pushed a chunk to a member that lacked it");
     }
     Ok(())

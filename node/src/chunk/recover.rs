@@ -14,24 +14,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 use weft_core::checksum::first_bad_block;
 
-use super::books::{Books, mark};
-use super::format::{Body, Entry, FIRST_RECORD, Found, Life, MAX_HEAD, PAGE, Record, SegmentHeader, Trailer, head_len};
-use super::index::{ChunkIndex, ChunkIndexes, ChunkKey, Covered, IndexError, Place};
-use super::segment::{self, Writing};
-use super::store::{Known, OpenError, Spare, State, index_folder};
-use super::tend::{read_table, read_trailer};
+use super::format::{
+    Body, Decoded, Entry, FIRST_RECORD, MAX_HEAD, PAGE, Record, SegmentHeader, SegmentInstance, Trailer, head_len,
+};
+use super::index::{ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError, SegmentCheckpoint};
+use super::lifecycle::{read_table, read_trailer};
+use super::segment::{self, UnsealedSegment};
+use super::store::{OpenError, SegmentState, Spare, State, index_folder};
+use super::usage::{Usage, chunk_hash};
 use crate::parts::{Disk, DiskFile, OpenMode, write, write_durable};
 
 /// The result of recovery.
 pub(crate) struct Recovered {
     pub(crate) index: Arc<dyn ChunkIndex>,
     pub(crate) state: State,
-    pub(crate) mended: Mended,
+    pub(crate) mended: RecoveryReport,
 }
 
 /// Corruption found in a store at startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Mended {
+pub struct RecoveryReport {
     /// The index was corrupt or lost, and was rebuilt from the segments.
     pub index: bool,
     /// Segments quarantined because their headers are corrupt. The files are left untouched; other members have their
@@ -51,11 +53,11 @@ struct Segment {
     /// Set for a sealed segment.
     trailer: Option<Trailer>,
     /// Set for an unsealed segment.
-    walk: Option<Walk>,
+    walk: Option<Scan>,
 }
 
 #[derive(Default)]
-struct Walk {
+struct Scan {
     entries: Vec<Entry>,
     end: u64,
     /// Offsets of records whose data does not match their checksums.
@@ -65,7 +67,7 @@ struct Walk {
 /// Segment and offset of dead records.
 type Deleted = BTreeSet<(u64, u64)>;
 /// Segment and offset of duplicate records, whose chunks are also stored elsewhere.
-type Twice = BTreeSet<(u64, u64)>;
+type Duplicates = BTreeSet<(u64, u64)>;
 
 /// Reads the segments and brings the index up to date.
 pub(crate) async fn recover(
@@ -79,14 +81,14 @@ pub(crate) async fn recover(
         move |error| OpenError::Disk { what, error }
     };
     disk.make_folder(segments_folder).await.map_err(failed("create the segment directory"))?;
-    let mut mended = Mended::default();
+    let mut mended = RecoveryReport::default();
     let mut opened = open_index(disk, indexes, folder, &mut mended).await?;
     let mut state = State { next_sequence: SegmentHeader::FREE + 1, ..State::default() };
     let mut segments = find_segments(disk, segments_folder, &mut state, &mut mended).await?;
 
     let covered = |found: &Opened, header: &SegmentHeader| {
-        let covered = found.covered.iter().find(|covered| covered.segment == header.life.segment);
-        covered.filter(|covered| covered.generation == header.life.generation).map_or(0, |covered| covered.offset)
+        let covered = found.covered.iter().find(|covered| covered.segment == header.instance.segment);
+        covered.filter(|covered| covered.generation == header.instance.generation).map_or(0, |covered| covered.offset)
     };
     for segment in &mut segments {
         if segment.trailer.is_none() {
@@ -96,13 +98,13 @@ pub(crate) async fn recover(
     }
     for segment in &mut segments {
         let known = covered(&opened, &segment.header);
-        if segment.trailer.is_some_and(|trailer| trailer.voiding > 0 || known < segment.header.len) {
+        if segment.trailer.is_some_and(|trailer| trailer.superseding > 0 || known < segment.header.len) {
             segment.check_table().await?;
         }
     }
     let (expected, deleted) = count(&segments, &mut state).await.map_err(failed("read segment tables"))?;
 
-    if expected.chunks > 0 && opened.books.chunks == 0 && opened.covered.is_empty() {
+    if expected.chunks > 0 && opened.usage.chunks == 0 && opened.covered.is_empty() {
         tracing::warn!(held = expected.chunks, "chunk index is missing; rebuilding it from the segments");
         mended.index = true;
     }
@@ -111,10 +113,10 @@ pub(crate) async fn recover(
         let from = covered(&opened, &segment.header);
         replay.segment(segment, from).await?;
     }
-    let (mut books, mut twice) = replay.finish()?;
-    if (books.chunks, books.digest) != (expected.chunks, expected.digest) {
+    let (mut usage, mut duplicates) = replay.finish()?;
+    if (usage.chunks, usage.digest) != (expected.chunks, expected.digest) {
         tracing::warn!(
-            indexed = books.chunks,
+            indexed = usage.chunks,
             held = expected.chunks,
             "chunk index does not match the segments; rebuilding it"
         );
@@ -128,35 +130,35 @@ pub(crate) async fn recover(
         for segment in &segments {
             replay.segment(segment, 0).await?;
         }
-        (books, twice) = replay.finish()?;
+        (usage, duplicates) = replay.finish()?;
     }
     for segment in &mut segments {
         if let Some(walk) = &mut segment.walk {
-            let number = segment.header.life.segment;
-            walk.entries.retain(|entry| !entry.put || !twice.contains(&(number, entry.offset)));
+            let number = segment.header.instance.segment;
+            walk.entries.retain(|entry| !entry.put || !duplicates.contains(&(number, entry.offset)));
         }
     }
     opened.index.persist()?;
     if let Err(error) = disk.remove(&marker(folder)).await {
         return Err(failed("remove the index's dirty marker")(error));
     }
-    take_over(segments, &mut state, books);
+    resume_unsealed(segments, &mut state, usage);
     Ok(Recovered { index: opened.index, state, mended })
 }
 
 /// An index that has been opened and fully scanned.
 struct Opened {
     index: Arc<dyn ChunkIndex>,
-    books: Books,
-    covered: Vec<Covered>,
+    usage: Usage,
+    covered: Vec<SegmentCheckpoint>,
 }
 
 impl Opened {
     fn read(index: Arc<dyn ChunkIndex>) -> Result<Opened, IndexError> {
-        let mut books = Books::default();
-        index.scan(&mut |key, place| books.add(key, place))?;
+        let mut usage = Usage::default();
+        index.scan(&mut |key, place| usage.add(key, place))?;
         let covered = index.covered()?;
-        Ok(Opened { index, books, covered })
+        Ok(Opened { index, usage, covered })
     }
 
     async fn start_over(self, indexes: &dyn ChunkIndexes, folder: &Path) -> Result<Opened, IndexError> {
@@ -171,7 +173,7 @@ async fn open_index(
     disk: &dyn Disk,
     indexes: &dyn ChunkIndexes,
     folder: &Path,
-    mended: &mut Mended,
+    mended: &mut RecoveryReport,
 ) -> Result<Opened, OpenError> {
     let path = index_folder(folder);
     let failed = |error| OpenError::Disk { what: "set the index's dirty marker".into(), error };
@@ -206,7 +208,7 @@ async fn find_segments(
     disk: &dyn Disk,
     folder: &Path,
     state: &mut State,
-    mended: &mut Mended,
+    mended: &mut RecoveryReport,
 ) -> Result<Vec<Segment>, OpenError> {
     let failed = |what: String| move |error| OpenError::Disk { what, error };
     let mut segments = Vec::new();
@@ -230,7 +232,7 @@ async fn find_segments(
             }
         };
         match SegmentHeader::decode(&start[..FIRST_RECORD as usize]) {
-            Found::One(header) if header.life.segment == number => {
+            Decoded::Valid(header) if header.instance.segment == number => {
                 if header.sequence == SegmentHeader::FREE {
                     // The tombstones for its records may be reclaimed from now on, so the free header must be durable.
                     let free = write_durable(&*file, 0, vec![header.encode()]).await;
@@ -245,8 +247,8 @@ async fn find_segments(
                 });
                 segments.push(Segment { header, file, trailer, walk: None });
             }
-            Found::Newer(version) => return Err(newer(number, version)),
-            Found::Nothing if start.iter().all(|byte| *byte == 0) => state.spares.push_back(Spare { number, file }),
+            Decoded::Newer(version) => return Err(newer(number, version)),
+            Decoded::Invalid if start.iter().all(|byte| *byte == 0) => state.spares.push_back(Spare { number, file }),
             _ => {
                 tracing::error!(segment = name, "segment header is corrupt; quarantining the segment");
                 mended.set_aside += 1;
@@ -257,7 +259,7 @@ async fn find_segments(
     Ok(segments)
 }
 
-enum WalkError {
+enum ScanError {
     Newer(u16),
     Disk(io::Error),
     Index(IndexError),
@@ -276,32 +278,32 @@ async fn walk(
     header: &SegmentHeader,
     known: u64,
     index: Option<&dyn ChunkIndex>,
-) -> Result<Walk, WalkError> {
-    const NEAR: u64 = 16 << 10;
-    const FAR: u64 = 1 << 20;
+) -> Result<Scan, ScanError> {
+    const READ_BYTES: u64 = 16 << 10;
+    const SEARCH_READ_BYTES: u64 = 1 << 20;
     let end = header.len.min(file.len());
-    let mut out = Walk { end: FIRST_RECORD, ..Walk::default() };
+    let mut out = Scan { end: FIRST_RECORD, ..Scan::default() };
     let (mut at, mut window, mut window_at, mut searching) = (FIRST_RECORD, Bytes::new(), 0, false);
     let mut written = known <= FIRST_RECORD;
     if written {
-        write(file, 0, vec![header.encode()]).await.map_err(WalkError::Disk)?;
+        write(file, 0, vec![header.encode()]).await.map_err(ScanError::Disk)?;
     }
     while at + PAGE <= end {
         let wanted = (end - at).min((MAX_HEAD as u64).next_multiple_of(PAGE));
         if at < window_at || at + wanted > window_at + window.len() as u64 {
-            let len = (end - at).min(if searching { FAR } else { NEAR });
+            let len = (end - at).min(if searching { SEARCH_READ_BYTES } else { READ_BYTES });
             window = match file.read(at, len as usize).await {
                 Ok(window) => window,
                 Err(error) => {
-                    tracing::error!(%error, segment = header.life.segment, offset = at, "cannot read part of a segment");
+                    tracing::error!(%error, segment = header.instance.segment, offset = at, "cannot read part of a segment");
                     file.read(at, wanted as usize).await.unwrap_or_else(|_| vec![0; wanted as usize].into())
                 }
             };
             window_at = at;
         }
-        let record = match Record::decode(&window[(at - window_at) as usize..], header.life, at) {
-            Found::One(record) if at + record.len() <= end => record,
-            Found::Newer(version) => return Err(WalkError::Newer(version)),
+        let record = match Record::decode(&window[(at - window_at) as usize..], header.instance, at) {
+            Decoded::Valid(record) if at + record.len() <= end => record,
+            Decoded::Newer(version) => return Err(ScanError::Newer(version)),
             _ => {
                 searching = true;
                 at += PAGE;
@@ -309,33 +311,34 @@ async fn walk(
             }
         };
         searching = false;
-        let mut whole = at < known || write_again(file, at, header.life, &record).await.map_err(WalkError::Disk)?;
+        let mut whole =
+            at < known || verify_and_rewrite(file, at, header.instance, &record).await.map_err(ScanError::Disk)?;
         // An index without a checkpoint for this generation may point to a record of an earlier one.
         if !whole
             && known > 0
             && let Some(index) = index
         {
-            whole = is_indexed(index, at, header.life, &record).map_err(WalkError::Index)?;
+            whole = is_indexed(index, at, header.instance, &record).map_err(ScanError::Index)?;
         }
         written |= at >= known;
         match record.body {
             Body::Put { len, replaces, .. } if whole => {
-                out.entries.push(Entry { key: record.key, offset: at, len, put: true, voids: replaces });
+                out.entries.push(Entry { key: record.key, offset: at, len, put: true, supersedes: replaces });
             }
             Body::Put { .. } => {
-                tracing::warn!(chunk = %record.key.chunk, segment = header.life.segment, offset = at,
+                tracing::warn!(chunk = %record.key.chunk, segment = header.instance.segment, offset = at,
                     "discarding a torn chunk write that was never acknowledged");
                 out.broken.push(at);
             }
             Body::Delete { target, len } if whole => {
-                out.entries.push(Entry { key: record.key, offset: at, len, put: false, voids: Some(target) });
+                out.entries.push(Entry { key: record.key, offset: at, len, put: false, supersedes: Some(target) });
             }
             Body::DeleteMany(ref voided) if whole => out.entries.extend(voided.iter().map(|voided| Entry {
                 key: voided.key,
                 offset: at,
                 len: voided.len,
                 put: false,
-                voids: Some(voided.target),
+                supersedes: Some(voided.target),
             })),
             Body::Delete { .. } | Body::DeleteMany(_) => {}
         }
@@ -348,32 +351,37 @@ async fn walk(
         out.end = out.end.max(known);
     }
     for &at in &out.broken {
-        write(file, at, vec![Bytes::from(vec![0; PAGE as usize])]).await.map_err(WalkError::Disk)?;
+        write(file, at, vec![Bytes::from(vec![0; PAGE as usize])]).await.map_err(ScanError::Disk)?;
     }
     if written {
-        file.sync().await.map_err(WalkError::Disk)?;
+        file.sync().await.map_err(ScanError::Disk)?;
     }
     Ok(out)
 }
 
 /// Whether the index maps the record's chunk to this location.
-fn is_indexed(index: &dyn ChunkIndex, at: u64, life: Life, record: &Record) -> Result<bool, IndexError> {
+fn is_indexed(index: &dyn ChunkIndex, at: u64, instance: SegmentInstance, record: &Record) -> Result<bool, IndexError> {
     let Body::Put { len, .. } = &record.body else { return Ok(false) };
-    Ok(index.get(record.key)? == Some(Place { segment: life.segment, offset: at, len: *len }))
+    Ok(index.get(record.key)? == Some(ChunkLocation { segment: instance.segment, offset: at, len: *len }))
 }
 
 /// Verifies a record with its data and, if it is intact, rewrites it in place. The record is read again, because it may
 /// have vanished from the page cache since it was found.
-async fn write_again(file: &dyn DiskFile, at: u64, life: Life, record: &Record) -> io::Result<bool> {
+async fn verify_and_rewrite(
+    file: &dyn DiskFile,
+    at: u64,
+    instance: SegmentInstance,
+    record: &Record,
+) -> io::Result<bool> {
     let bytes = match file.read(at, record.len() as usize).await {
         Ok(bytes) => bytes,
         Err(error) => {
             // The record may have been acknowledged, so keep it. A read will report it as corrupt and trigger repair.
-            tracing::error!(%error, chunk = %record.key.chunk, segment = life.segment, offset = at, "cannot read chunk");
+            tracing::error!(%error, chunk = %record.key.chunk, segment = instance.segment, offset = at, "cannot read chunk");
             return Ok(true);
         }
     };
-    let there = matches!(Record::decode(&bytes, life, at), Found::One(again) if again == *record);
+    let there = matches!(Record::decode(&bytes, instance, at), Decoded::Valid(again) if again == *record);
     let whole = match &record.body {
         Body::Put { len, sums, .. } => {
             let data = bytes.slice(head_len(*len)..).slice(..*len as usize);
@@ -388,16 +396,16 @@ async fn write_again(file: &dyn DiskFile, at: u64, life: Life, record: &Record) 
 }
 
 impl Segment {
-    fn place(&self, entry: &Entry) -> Place {
-        Place { segment: self.header.life.segment, offset: entry.offset, len: entry.len }
+    fn place(&self, entry: &Entry) -> ChunkLocation {
+        ChunkLocation { segment: self.header.instance.segment, offset: entry.offset, len: entry.len }
     }
 
     /// Scans the segment record by record, trusting the data of records below `known`.
     async fn walk(&mut self, known: u64, index: Option<&dyn ChunkIndex>) -> Result<(), OpenError> {
         let walk = walk(&*self.file, &self.header, known, index).await.map_err(|found| match found {
-            WalkError::Newer(version) => newer(self.header.life.segment, version),
-            WalkError::Disk(error) => OpenError::Disk { what: "scan a segment".into(), error },
-            WalkError::Index(error) => OpenError::Index(error),
+            ScanError::Newer(version) => newer(self.header.instance.segment, version),
+            ScanError::Disk(error) => OpenError::Disk { what: "scan a segment".into(), error },
+            ScanError::Index(error) => OpenError::Index(error),
         })?;
         self.walk = Some(walk);
         Ok(())
@@ -409,7 +417,7 @@ impl Segment {
         if self.trailer.is_none() || matches!(read_table(&*self.file, &self.header).await, Ok(Some(_))) {
             return Ok(());
         }
-        tracing::warn!(segment = self.header.life.segment, "segment table is corrupt; scanning its records");
+        tracing::warn!(segment = self.header.instance.segment, "segment table is corrupt; scanning its records");
         self.trailer = None;
         self.walk(u64::MAX, None).await
     }
@@ -428,20 +436,20 @@ impl Segment {
 
 /// Computes from the segments the totals that the index should have, and the set of dead records. Also registers the
 /// segments in `state`.
-async fn count(segments: &[Segment], state: &mut State) -> io::Result<(Books, Deleted)> {
-    let mut expected = Books::default();
+async fn count(segments: &[Segment], state: &mut State) -> io::Result<(Usage, Deleted)> {
+    let mut expected = Usage::default();
     let mut deleted = Deleted::new();
     let lives: BTreeMap<u64, u64> =
-        segments.iter().map(|segment| (segment.header.life.segment, segment.header.life.generation)).collect();
+        segments.iter().map(|segment| (segment.header.instance.segment, segment.header.instance.generation)).collect();
     // A table lists a record even if its header is corrupt, but a scan misses it, so it was not counted.
     let walked: BTreeMap<u64, BTreeSet<u64>> = segments
         .iter()
-        .filter_map(|segment| Some((segment.header.life.segment, segment.walk.as_ref()?)))
+        .filter_map(|segment| Some((segment.header.instance.segment, segment.walk.as_ref()?)))
         .map(|(number, walk)| (number, walk.entries.iter().filter(|entry| entry.put).map(|e| e.offset).collect()))
         .collect();
     state.segments.clear();
     for segment in segments {
-        let mut known = Known::new(segment.header);
+        let mut known = SegmentState::new(segment.header);
         known.sealed = segment.trailer.is_some();
         // Hole punching is not recorded on disk. Assume holes, so that the file is not reused as if it were fully
         // allocated.
@@ -450,29 +458,29 @@ async fn count(segments: &[Segment], state: &mut State) -> io::Result<(Books, De
             Some(trailer) => {
                 expected.chunks = expected.chunks.wrapping_add(trailer.chunks);
                 expected.digest = expected.digest.wrapping_add(trailer.digest);
-                if trailer.voiding > 0 { segment.entries().await? } else { Vec::new() }
+                if trailer.superseding > 0 { segment.entries().await? } else { Vec::new() }
             }
             None => {
                 let entries = segment.entries().await?;
                 for entry in entries.iter().filter(|entry| entry.put) {
                     expected.chunks = expected.chunks.wrapping_add(1);
-                    expected.digest = expected.digest.wrapping_add(mark(entry.key, segment.place(entry)));
+                    expected.digest = expected.digest.wrapping_add(chunk_hash(entry.key, segment.place(entry)));
                 }
                 entries
             }
         };
-        for (entry, target) in entries.iter().filter_map(|entry| Some((entry, entry.voids?))) {
-            let (number, generation) = (target.life.segment, target.life.generation);
-            known.voids_in.insert((number, generation));
+        for (entry, target) in entries.iter().filter_map(|entry| Some((entry, entry.supersedes?))) {
+            let (number, generation) = (target.instance.segment, target.instance.generation);
+            known.tombstone_targets.insert((number, generation));
             // A tombstone for a record of an earlier generation is obsolete.
             let counted = walked.get(&number).is_none_or(|puts| puts.contains(&target.offset));
             if lives.get(&number) == Some(&generation) && deleted.insert((number, target.offset)) && counted {
-                let place = Place { segment: number, offset: target.offset, len: entry.len };
+                let place = ChunkLocation { segment: number, offset: target.offset, len: entry.len };
                 expected.chunks = expected.chunks.wrapping_sub(1);
-                expected.digest = expected.digest.wrapping_sub(mark(entry.key, place));
+                expected.digest = expected.digest.wrapping_sub(chunk_hash(entry.key, place));
             }
         }
-        state.segments.insert(segment.header.life.segment, known);
+        state.segments.insert(segment.header.instance.segment, known);
     }
     Ok((expected, deleted))
 }
@@ -480,13 +488,13 @@ async fn count(segments: &[Segment], state: &mut State) -> io::Result<(Books, De
 /// Replays records past the checkpoints into the index.
 struct Replay<'a> {
     index: &'a dyn ChunkIndex,
-    books: Books,
+    usage: Usage,
     deleted: &'a Deleted,
-    changes: BTreeMap<ChunkKey, Option<Place>>,
-    covered: Vec<Covered>,
+    changes: BTreeMap<ChunkKey, Option<ChunkLocation>>,
+    covered: Vec<SegmentCheckpoint>,
     /// Duplicate records. Valid only once replay has finished: an index rolled back by a crash may point to locations
     /// that have been reused, so an apparent duplicate may be the only copy.
-    twice: Twice,
+    duplicates: Duplicates,
 }
 
 const BATCH: usize = 1024;
@@ -494,11 +502,18 @@ const BATCH: usize = 1024;
 impl<'a> Replay<'a> {
     fn new(opened: &'a Opened, deleted: &'a Deleted) -> Replay<'a> {
         let (changes, covered) = (BTreeMap::new(), Vec::new());
-        Replay { index: &*opened.index, books: opened.books.clone(), deleted, changes, covered, twice: Twice::new() }
+        Replay {
+            index: &*opened.index,
+            usage: opened.usage.clone(),
+            deleted,
+            changes,
+            covered,
+            duplicates: Duplicates::new(),
+        }
     }
 
     async fn segment(&mut self, segment: &Segment, from: u64) -> Result<(), OpenError> {
-        let life = segment.header.life;
+        let instance = segment.header.instance;
         let end = segment.walk.as_ref().map_or(segment.header.len, |walk| walk.end);
         if from == end {
             return Ok(());
@@ -508,26 +523,26 @@ impl<'a> Replay<'a> {
         for entry in entries.iter().filter(|entry| entry.offset >= from) {
             let held = self.get(entry.key)?;
             let place = segment.place(entry);
-            let void = |place: Place| self.deleted.contains(&(place.segment, place.offset));
+            let void = |place: ChunkLocation| self.deleted.contains(&(place.segment, place.offset));
             match held {
                 _ if entry.put && void(place) => {}
                 Some(held) if held == place => {}
                 // The indexed record was deleted or replaced.
                 Some(held) if void(held) => {
-                    self.books.remove(entry.key, held);
+                    self.usage.remove(entry.key, held);
                     if entry.put {
-                        self.books.add(entry.key, place);
+                        self.usage.add(entry.key, place);
                     }
                     self.changes.insert(entry.key, entry.put.then_some(place));
                 }
                 None if entry.put => {
-                    self.books.add(entry.key, place);
+                    self.usage.add(entry.key, place);
                     self.changes.insert(entry.key, Some(place));
                 }
                 Some(_) if entry.put => {
                     // Left by a write that failed and was retried elsewhere.
-                    tracing::warn!(chunk = %entry.key.chunk, segment = life.segment, "found a duplicate record of a chunk");
-                    self.twice.insert((life.segment, entry.offset));
+                    tracing::warn!(chunk = %entry.key.chunk, segment = instance.segment, "found a duplicate record of a chunk");
+                    self.duplicates.insert((instance.segment, entry.offset));
                 }
                 _ => {}
             }
@@ -535,11 +550,15 @@ impl<'a> Replay<'a> {
                 self.flush()?;
             }
         }
-        self.covered.push(Covered { segment: life.segment, generation: life.generation, offset: end });
+        self.covered.push(SegmentCheckpoint {
+            segment: instance.segment,
+            generation: instance.generation,
+            offset: end,
+        });
         Ok(())
     }
 
-    fn get(&self, key: ChunkKey) -> Result<Option<Place>, IndexError> {
+    fn get(&self, key: ChunkKey) -> Result<Option<ChunkLocation>, IndexError> {
         match self.changes.get(&key) {
             Some(change) => Ok(*change),
             None => self.index.get(key),
@@ -554,21 +573,21 @@ impl<'a> Replay<'a> {
         self.index.write(&changes, &std::mem::take(&mut self.covered))
     }
 
-    fn finish(mut self) -> Result<(Books, Twice), IndexError> {
+    fn finish(mut self) -> Result<(Usage, Duplicates), IndexError> {
         self.flush()?;
-        Ok((self.books, self.twice))
+        Ok((self.usage, self.duplicates))
     }
 }
 
 /// Makes the newest segment the active one if it is unsealed. Older unsealed segments are retired, to be sealed soon.
-fn take_over(segments: Vec<Segment>, state: &mut State, books: Books) {
-    state.books = books;
+fn resume_unsealed(segments: Vec<Segment>, state: &mut State, usage: Usage) {
+    state.usage = usage;
     let newest = segments.last().map(|segment| segment.header.sequence);
     for segment in segments {
         let Some(walk) = segment.walk else { continue };
-        let mut writing = Writing::new(segment.header, segment.file);
+        let mut writing = UnsealedSegment::new(segment.header, segment.file);
         writing.at = walk.end;
-        writing.told = true;
+        writing.checkpointed = true;
         writing.entries = walk.entries;
         if Some(segment.header.sequence) == newest {
             state.active = Some(writing);

@@ -13,22 +13,22 @@ use tokio::time::Instant;
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 use weft_core::refusal::Refusal;
 
-use super::digest::At;
-use super::fetch::Pace;
+use super::digest::SortKey;
+use super::fetch::RateLimiter;
 use super::server::Shared;
 use crate::parts::Disk;
 
 /// Chunks listed from the index at a time.
 const PAGE: usize = 64;
 /// Minimum interval between two saves of the cursor.
-const REMEMBER: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry interval before the first cluster map arrives, and after a failed listing.
-const TRY_AGAIN: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const VERSION: u8 = 1;
 
 /// Scrub counters since startup.
 #[derive(Debug, Default)]
-pub(crate) struct Reread {
+pub(crate) struct ScrubCounters {
     /// Chunks scrubbed.
     pub(crate) chunks: AtomicU64,
     /// Bytes scrubbed.
@@ -37,12 +37,12 @@ pub(crate) struct Reread {
 
 /// Position within a scrub pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Place {
+struct ScrubCursor {
     pg: PgId,
-    after: Option<At>,
+    after: Option<SortKey>,
 }
 
-impl Place {
+impl ScrubCursor {
     fn encode(self) -> Vec<u8> {
         let mut out = vec![VERSION];
         out.put_u32(self.pg.0);
@@ -56,7 +56,7 @@ impl Place {
     }
 
     /// Returns `None` for invalid input. The pass then restarts, which is harmless.
-    fn decode(bytes: &[u8]) -> Option<Place> {
+    fn decode(bytes: &[u8]) -> Option<ScrubCursor> {
         let (mut fields, crc) = bytes.split_at_checked(30)?;
         if crc != crc32fast::hash(fields).to_be_bytes() || fields.get_u8() != VERSION {
             return None;
@@ -64,7 +64,7 @@ impl Place {
         let (pg, some) = (PgId(fields.get_u32()), fields.get_u8() != 0);
         let space = SpaceId(fields.get_u64());
         let chunk = ChunkId { client: ClientId(fields.get_u64()), counter: fields.get_u64() };
-        Some(Place { pg, after: some.then_some((space, chunk)) })
+        Some(ScrubCursor { pg, after: some.then_some((space, chunk)) })
     }
 }
 
@@ -74,61 +74,61 @@ fn file() -> PathBuf {
 
 /// Scrubs until shutdown. `bytes_per_s` must not be zero.
 pub(crate) async fn run(shared: Arc<Shared>, disk: Arc<dyn Disk>, bytes_per_s: u64, pause: Duration) {
-    let pace = Pace::new(bytes_per_s);
+    let pace = RateLimiter::new(bytes_per_s);
     let mut place = match disk.read_small(&file()).await {
-        Ok(bytes) => Place::decode(&bytes).unwrap_or_default(),
-        Err(_) => Place::default(),
+        Ok(bytes) => ScrubCursor::decode(&bytes).unwrap_or_default(),
+        Err(_) => ScrubCursor::default(),
     };
     let mut remembered = Instant::now();
     loop {
         let wait = match page(&shared, &pace, &mut place).await {
             Ok(true) => None,
             Ok(false) if shared.map.get().version > 0 => {
-                place = Place::default();
-                remember(&*disk, place).await;
+                place = ScrubCursor::default();
+                save_cursor(&*disk, place).await;
                 Some(pause)
             }
-            Ok(false) => Some(TRY_AGAIN),
+            Ok(false) => Some(RETRY_INTERVAL),
             Err(refusal) => {
                 tracing::warn!(why = %refusal, "scrub failed; will retry");
-                Some(TRY_AGAIN)
+                Some(RETRY_INTERVAL)
             }
         };
-        if remembered.elapsed() >= REMEMBER {
+        if remembered.elapsed() >= SAVE_INTERVAL {
             remembered = Instant::now();
-            remember(&*disk, place).await;
+            save_cursor(&*disk, place).await;
         }
         if let Some(wait) = wait {
             // Always pause, even if the configured pause is zero.
-            tokio::time::sleep(wait.max(TRY_AGAIN)).await;
+            tokio::time::sleep(wait.max(RETRY_INTERVAL)).await;
         }
     }
 }
 
-async fn remember(disk: &dyn Disk, place: Place) {
+async fn save_cursor(disk: &dyn Disk, place: ScrubCursor) {
     if let Err(error) = disk.write_small(&file(), &place.encode()).await {
         tracing::debug!(%error, "cannot save the scrub cursor");
     }
 }
 
 /// Scrubs the page of chunks after `place`. Returns false at the end of the pass.
-async fn page(shared: &Shared, pace: &Pace, place: &mut Place) -> Result<bool, Refusal> {
+async fn page(shared: &Shared, pace: &RateLimiter, place: &mut ScrubCursor) -> Result<bool, Refusal> {
     let map = shared.map.get();
     let ours = map.pgs.iter().filter(|pg| pg.members.iter().any(|member| member.replica == shared.replica));
     let Some(pg) = ours.map(|pg| pg.id).filter(|pg| *pg >= place.pg).min() else { return Ok(false) };
     if pg != place.pg {
-        *place = Place { pg, after: None };
+        *place = ScrubCursor { pg, after: None };
     }
     let page = shared.store.list(pg, place.after, PAGE)?;
     if page.is_empty() {
-        *place = Place { pg: PgId(pg.0.saturating_add(1)), after: None };
+        *place = ScrubCursor { pg: PgId(pg.0.saturating_add(1)), after: None };
         return Ok(pg.0 < u32::MAX);
     }
     for (key, len) in page {
         pace.wait(len.into()).await;
-        match shared.store.reread(key).await {
+        match shared.store.verify(key).await {
             Ok(_) => {}
-            Err(refusal) => shared.healer.heard(key, &refusal),
+            Err(refusal) => shared.healer.on_read_error(key, &refusal),
         }
         shared.reread.chunks.fetch_add(1, Ordering::Relaxed);
         shared.reread.bytes.fetch_add(len.into(), Ordering::Relaxed);
@@ -142,16 +142,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_survives_the_trip_and_damage_begins_anew() {
+    fn cursor_round_trips_and_corruption_is_detected() {
         let chunk = ChunkId { client: ClientId(7), counter: u64::MAX };
-        for place in [Place::default(), Place { pg: PgId(9), after: Some((SpaceId(3), chunk)) }] {
+        for place in [ScrubCursor::default(), ScrubCursor { pg: PgId(9), after: Some((SpaceId(3), chunk)) }] {
             let bytes = place.encode();
-            assert_eq!(Place::decode(&bytes), Some(place));
+            assert_eq!(ScrubCursor::decode(&bytes), Some(place));
             for at in 0..bytes.len() {
-                let mut hurt = bytes.clone();
-                hurt[at] ^= 8;
-                assert_eq!(Place::decode(&hurt), None, "byte {at}");
-                assert_eq!(Place::decode(&bytes[..at]), None, "truncated at {at}");
+                let mut corrupt = bytes.clone();
+                corrupt[at] ^= 8;
+                assert_eq!(ScrubCursor::decode(&corrupt), None, "byte {at}");
+                assert_eq!(ScrubCursor::decode(&bytes[..at]), None, "truncated at {at}");
             }
         }
     }

@@ -8,7 +8,7 @@ use super::format::{Entry, FIRST_RECORD, SegmentHeader, table_len};
 use crate::parts::DiskFile;
 
 /// An unsealed segment: the active one, or a retired one that waits to be sealed.
-pub(crate) struct Writing {
+pub(crate) struct UnsealedSegment {
     pub(crate) header: SegmentHeader,
     pub(crate) file: Arc<dyn DiskFile>,
     /// Offset of the next record.
@@ -22,16 +22,16 @@ pub(crate) struct Writing {
     /// Bytes appended since the last index checkpoint of this segment.
     pub(crate) uncovered: u64,
     /// Whether the index has a checkpoint for this generation.
-    pub(crate) told: bool,
+    pub(crate) checkpointed: bool,
     /// Offset of the first failed write. It is unknown how much of that write is durable, so the checkpoint never
     /// passes this offset, and recovery verifies the rest.
     pub(crate) failed_at: Option<u64>,
 }
 
-impl Writing {
+impl UnsealedSegment {
     /// A newly activated segment.
-    pub(crate) fn new(header: SegmentHeader, file: Arc<dyn DiskFile>) -> Writing {
-        Writing {
+    pub(crate) fn new(header: SegmentHeader, file: Arc<dyn DiskFile>) -> UnsealedSegment {
+        UnsealedSegment {
             header,
             file,
             at: FIRST_RECORD,
@@ -39,7 +39,7 @@ impl Writing {
             pending_entries: 0,
             entries: Vec::new(),
             uncovered: 0,
-            told: false,
+            checkpointed: false,
             failed_at: None,
         }
     }
@@ -69,7 +69,7 @@ impl Writing {
     }
 
     /// The offset below which all records are durable and indexed, counting those in `also` as done.
-    pub(crate) fn settled_below(&self, also: &BTreeSet<u64>) -> u64 {
+    pub(crate) fn indexed_below(&self, also: &BTreeSet<u64>) -> u64 {
         let pending = self.pending.keys().find(|offset| !also.contains(offset)).copied();
         pending.unwrap_or(self.at).min(self.failed_at.unwrap_or(u64::MAX))
     }

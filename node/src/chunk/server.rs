@@ -15,16 +15,16 @@ use weft_core::site::{MemberState, Pg};
 use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb::chunk_server::ChunkServer as Grpc;
 
-use super::catchup::{self, CatchUp, Tally};
+use super::admission::{Admission, AdmissionControl};
+use super::catchup::{self, BackfillProgress, CatchUp};
 use super::compare;
-use super::fetch::Pace;
+use super::fencing::Fence;
+use super::fetch::RateLimiter;
 use super::heal::{self, Healer};
 use super::index::ChunkKey;
-use super::lanes::{Admission, Lanes};
+use super::low_space::LowSpace;
 use super::orphans;
-use super::right::Right;
-use super::room::Cramped;
-use super::scrub::{self, Reread};
+use super::scrub::{self, ScrubCounters};
 use super::service::{ChunkService, Counters};
 use super::store::{OpenError, Store, StoreSettings};
 use crate::identity::Identity;
@@ -46,19 +46,19 @@ pub(crate) struct Shared {
     pub(crate) map: MapCell,
     pub(crate) peers: Peers,
     pub(crate) store: Store,
-    pub(crate) right: Right,
-    pub(crate) lanes: Lanes,
+    pub(crate) fence: Fence,
+    pub(crate) admission: AdmissionControl,
     pub(crate) counters: Counters,
     pub(crate) catch_up: CatchUp,
-    pub(crate) cramped: Mutex<Cramped>,
+    pub(crate) cramped: Mutex<LowSpace>,
     /// Bytes of the disk that chunks may not use.
     pub(crate) reserve_bytes: u64,
     /// Placement groups that this server has left and whose chunks are being deleted.
     pub(crate) leaving: Mutex<BTreeSet<PgId>>,
     pub(crate) healer: Healer,
-    pub(crate) reread: Reread,
+    pub(crate) reread: ScrubCounters,
     /// Rate limit on all copying from other members.
-    pub(crate) pace: Pace,
+    pub(crate) pace: RateLimiter,
     /// Verifies user capabilities. Unset in a cluster without TLS.
     pub(crate) keeper: OnceLock<Arc<Keeper>>,
 }
@@ -83,7 +83,7 @@ pub struct ChunkHealth {
     /// Chunks awaiting repair that no member could supply at the last attempt.
     pub unhealed: u64,
     /// Backfill progress after downtime.
-    pub catch_up: Tally,
+    pub catch_up: BackfillProgress,
 }
 
 /// The chunk server's part of a heartbeat.
@@ -132,19 +132,19 @@ impl ChunkServer {
         let store = Store::open(parts.disk.clone(), &*parts.indexes, parts.dice.clone(), store).await?;
         let shared = Arc::new(Shared {
             replica: identity.replica(),
-            right: Right::new(map.clone(), identity.replica()),
+            fence: Fence::new(map.clone(), identity.replica()),
             map,
             peers,
             store,
-            lanes: Lanes::new(settings),
+            admission: AdmissionControl::new(settings),
             counters: Counters::default(),
             catch_up: CatchUp::default(),
             cramped: Mutex::default(),
             reserve_bytes: settings.reserve_mib << 20,
             leaving: Mutex::default(),
             healer: Healer::new(),
-            reread: Reread::default(),
-            pace: Pace::new(settings.catch_up_mib_s << 20),
+            reread: ScrubCounters::default(),
+            pace: RateLimiter::new(settings.catch_up_mib_s << 20),
             keeper: OnceLock::new(),
         });
         let seconds = Duration::from_secs;
@@ -173,7 +173,7 @@ impl ChunkServer {
         let service = Grpc::new(ChunkService(self.shared.clone()))
             .max_decoding_message_size(MESSAGE_LIMIT)
             .max_encoding_message_size(MESSAGE_LIMIT);
-        self.shared.lanes.named_layer(service)
+        self.shared.admission.named_layer(service)
     }
 
     /// The service for in-process calls from this node.
@@ -184,12 +184,12 @@ impl ChunkServer {
     /// Records a lease from the cluster group: this server may acknowledge until `until`, provided that its cluster map
     /// is at least `map_version`. `until` is measured from when the answered heartbeat was sent.
     pub fn grant(&self, until: Instant, map_version: u64) {
-        self.shared.right.grant(until, map_version);
+        self.shared.fence.grant(until, map_version);
     }
 
     /// Time left on the lease.
     pub fn lease_left(&self) -> Duration {
-        self.shared.right.lease_left()
+        self.shared.fence.lease_left()
     }
 
     /// The state to report in the next heartbeat.
@@ -227,8 +227,14 @@ impl ChunkServer {
     }
 
     /// Blocks found corrupt on disk since startup.
+    pub fn checksum_errors(&self) -> u64 {
+        self.shared.store.checksum_errors()
+    }
+
+    /// Former name of [`Self::checksum_errors`].
+    #[deprecated(note = "use `checksum_errors`")]
     pub fn bad_sums(&self) -> u64 {
-        self.shared.store.bad_sums()
+        self.checksum_errors()
     }
 
     /// Scrub, repair and backfill statistics since startup.
@@ -257,8 +263,14 @@ impl ChunkServer {
     }
 
     /// Chunks that are suspected or known to be corrupt or missing, and are not repaired yet.
+    pub fn pending_repairs(&self) -> Vec<ChunkKey> {
+        self.shared.healer.pending_repairs()
+    }
+
+    /// Former name of [`Self::pending_repairs`].
+    #[deprecated(note = "use `pending_repairs`")]
     pub fn sick(&self) -> Vec<ChunkKey> {
-        self.shared.healer.sick()
+        self.pending_repairs()
     }
 
     /// The underlying store, for tools and tests.

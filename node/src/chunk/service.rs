@@ -21,27 +21,27 @@ use weft_proto::status::to_status;
 use weft_proto::trust::Who;
 use weft_proto::{PROTOCOL, pb};
 
+use super::admission::Permit;
 use super::delete::delete;
 use super::digest;
+use super::fencing;
 use super::forward::forward;
 use super::index::ChunkKey;
-use super::lanes::Turn;
-use super::right;
+use super::repair_queue::Defect;
 use super::server::Shared;
-use super::sick::Ill;
 use super::store::{ChunkReader, NewChunk};
 use crate::trust::gate;
 
 /// Bytes per message of a Get response.
 pub(crate) const PIECE: u32 = 1 << 20;
 /// Pieces read ahead of the network.
-const AHEAD: usize = 2;
+const READ_AHEAD_PIECES: usize = 2;
 /// Maximum number of chunks in a List response.
 const MAX_LIST: usize = 4096;
 /// Maximum number of ranges in a Digest response.
 const MAX_RANGES: usize = 64;
 /// Timeout of a put, unless the caller's deadline is shorter.
-const LONGEST_PUT: Duration = Duration::from_secs(8);
+const PUT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Request counters of a chunk server since startup.
 #[derive(Debug, Default)]
@@ -77,21 +77,21 @@ impl ChunkService {
 
     /// Stores a chunk locally and on the other members.
     pub(crate) async fn put_here(&self, request: pb::PutRequest) -> Result<(), Refusal> {
-        let _turn = self.0.lanes.put(request.data.len())?;
+        let _turn = self.0.admission.put(request.data.len())?;
         put(&self.0, request).await.map(drop)
     }
 
     /// Reads and verifies a whole chunk. Returns its data and checksums.
     pub(crate) async fn read_here(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Refusal> {
         let shared = &self.0;
-        let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.heard(key, refusal))?;
+        let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?;
         if reader.chunk_len() != len {
             return Err(Refusal::Invalid {
                 why: format!("requested {len} bytes of a chunk of {} bytes", reader.chunk_len()),
             });
         }
-        let _turn = shared.lanes.read(len).await?;
-        let blocks = reader.read(0, len).await.inspect_err(|refusal| shared.healer.heard(key, refusal))?;
+        let _turn = shared.admission.read(len).await?;
+        let blocks = reader.read(0, len).await.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?;
         shared.counters.gets.fetch_add(1, Ordering::Relaxed);
         shared.counters.get_bytes.fetch_add(len.into(), Ordering::Relaxed);
         Ok((blocks.data, blocks.sums))
@@ -107,8 +107,8 @@ impl pb::chunk_server::Chunk for ChunkService {
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutReply>, Status> {
         let who = gate::who(&request);
         let request = request.into_inner();
-        may(&self.0, &who, &request.envelope, request.space, WRITE)
-            .and_then(|()| if who.user().is_some() { of_a_client(&self.0, &request) } else { Ok(()) })
+        authorise(&self.0, &who, &request.envelope, request.space, WRITE)
+            .and_then(|()| if who.user().is_some() { check_user_put(&self.0, &request) } else { Ok(()) })
             .map_err(|refusal| to_status(&refusal))?;
         let copies = put(&self.0, request).await.map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(pb::PutReply { copies }))
@@ -117,7 +117,7 @@ impl pb::chunk_server::Chunk for ChunkService {
     async fn get(&self, request: Request<pb::GetRequest>) -> Result<Response<Pieces>, Status> {
         let who = gate::who(&request);
         let request = request.into_inner();
-        may(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
+        authorise(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
         let pieces = get(&self.0, request).await.map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(pieces))
     }
@@ -125,7 +125,7 @@ impl pb::chunk_server::Chunk for ChunkService {
     async fn locate(&self, request: Request<pb::LocateRequest>) -> Result<Response<pb::LocateReply>, Status> {
         let who = gate::who(&request);
         let request = request.into_inner();
-        may(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
+        authorise(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
         let reply = locate(&self.0, request).await.map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(reply))
     }
@@ -148,7 +148,7 @@ impl pb::chunk_server::Chunk for ChunkService {
     async fn suspect(&self, request: Request<pb::SuspectRequest>) -> Result<Response<pb::SuspectReply>, Status> {
         let who = gate::who(&request);
         let request = request.into_inner();
-        may(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
+        authorise(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
         let reply = suspect(&self.0, request).map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(reply))
     }
@@ -156,26 +156,32 @@ impl pb::chunk_server::Chunk for ChunkService {
 
 /// Checks a user's capability for the chunks of a space. Runs before any lookup, so that a denied request leaks
 /// nothing. Nodes need no capability, nor does any caller in a cluster without TLS.
-fn may(shared: &Shared, who: &Who, envelope: &Option<pb::Envelope>, space: u64, right: u8) -> Result<(), Refusal> {
+fn authorise(
+    shared: &Shared,
+    who: &Who,
+    envelope: &Option<pb::Envelope>,
+    space: u64,
+    right: u8,
+) -> Result<(), Refusal> {
     let (Some(keeper), Some(user)) = (shared.keeper.get(), who.user()) else { return Ok(()) };
     let envelope = self::envelope(envelope)?;
     let asked = Asked { user: user.principal.id, client: ClientId(envelope.client), space: SpaceId(space), right };
-    keeper.check_capability(&envelope.capability, asked).inspect_err(|refusal| note(shared, refusal))
+    keeper.check_capability(&envelope.capability, asked).inspect_err(|refusal| count_denial(shared, refusal))
 }
 
 /// Checks that a user's put goes to all members and uses the client's own chunk id. A chunk stored under another
 /// client's id would block that client's upload.
-fn of_a_client(shared: &Shared, request: &pb::PutRequest) -> Result<(), Refusal> {
+fn check_user_put(shared: &Shared, request: &pb::PutRequest) -> Result<(), Refusal> {
     let client = request.envelope.as_ref().map(|envelope| envelope.client);
     let why = match &request.chunk {
         _ if !request.forward => "only nodes may store a single replica",
         Some(chunk) if Some(chunk.client) != client => "the chunk id belongs to another client",
         _ => return Ok(()),
     };
-    Err(Refusal::NotTrusted { why: why.into() }).inspect_err(|refusal| note(shared, refusal))
+    Err(Refusal::NotTrusted { why: why.into() }).inspect_err(|refusal| count_denial(shared, refusal))
 }
 
-fn note(shared: &Shared, refusal: &Refusal) {
+fn count_denial(shared: &Shared, refusal: &Refusal) {
     if matches!(refusal, Refusal::NotTrusted { .. }) {
         shared.counters.not_trusted.fetch_add(1, Ordering::Relaxed);
         tracing::debug!(%refusal, "chunk request denied");
@@ -202,7 +208,7 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
         let envelope = envelope(&request.envelope)?;
         (ClientId(envelope.client), envelope.deadline_ms)
     };
-    shared.right.is_meant(request.to_node, request.to_incarnation)?;
+    shared.fence.check_recipient(request.to_node, request.to_incarnation)?;
     let len = request.data.len();
     if len > MAX_CHUNK as usize {
         return Err(Refusal::TooLarge { what: "chunk".into(), size: len as u64, limit: MAX_CHUNK.into() });
@@ -215,14 +221,14 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
         return Err(Refusal::BadSum { what: format!("chunk {} as received: block {block}", key.chunk) });
     }
     let epoch = PgEpoch(request.pg_epoch);
-    let pg = shared.right.admit(key.pg, epoch, Deed::Store).await?;
+    let pg = shared.fence.admit(key.pg, epoch, Deed::Store).await?;
     if request.forward
         && let Some(refusal) = closed(shared, &pg)
     {
         return Err(refusal);
     }
     let others: Vec<_> = match request.forward {
-        true => right::live(&pg).map(|member| member.replica).filter(|replica| *replica != shared.replica).collect(),
+        true => fencing::live(&pg).map(|member| member.replica).filter(|replica| *replica != shared.replica).collect(),
         false => Vec::new(),
     };
     let copies = 1 + others.len() as u32;
@@ -233,8 +239,8 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
     }
 
     let within = match deadline_ms {
-        0 => LONGEST_PUT,
-        ms => LONGEST_PUT.min(Duration::from_millis(ms.into())),
+        0 => PUT_TIMEOUT,
+        ms => PUT_TIMEOUT.min(Duration::from_millis(ms.into())),
     };
     let sums = if request.forward { request.sums.clone() } else { std::mem::take(&mut request.sums) };
     let chunk = NewChunk { key, uploader, data: request.data.clone(), sums };
@@ -246,11 +252,11 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
     if let Err(refusal) = try_join(here, there).await {
         if matches!(refusal, Refusal::BadSum { .. }) && matches!(shared.store.has(key), Ok(true)) {
             // The chunk was already stored, and this copy or another member's is corrupt.
-            shared.healer.report(key, Ill::Suspected);
+            shared.healer.report(key, Defect::Suspected);
         }
         return Err(refusal);
     }
-    shared.right.check(key.pg, epoch, Deed::Store)?;
+    shared.fence.check(key.pg, epoch, Deed::Store)?;
     shared.counters.puts.fetch_add(1, Ordering::Relaxed);
     shared.counters.put_bytes.fetch_add(len as u64, Ordering::Relaxed);
     Ok(copies)
@@ -271,7 +277,7 @@ fn closed(shared: &Shared, pg: &Pg) -> Option<Refusal> {
 async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Refusal> {
     envelope(&request.envelope)?;
     let key = chunk_key(request.pg, request.space, &request.chunk)?;
-    let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.heard(key, refusal))?;
+    let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?;
     let reader = Arc::new(reader);
     let (start, end) = match request.offset.checked_add(request.len) {
         Some(end) if request.len > 0 && end <= reader.chunk_len() => (request.offset / BLOCK * BLOCK, end),
@@ -281,7 +287,7 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
             return Err(Refusal::Invalid { why });
         }
     };
-    let turn = shared.lanes.read((end - start).min(PIECE * (AHEAD as u32 + 1))).await?;
+    let turn = shared.admission.read((end - start).min(PIECE * (READ_AHEAD_PIECES as u32 + 1))).await?;
     shared.counters.gets.fetch_add(1, Ordering::Relaxed);
     if end - start > PIECE {
         // Read ahead, so that the disk fetches the rest while the first pieces are verified and sent.
@@ -291,7 +297,7 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
     let first = piece(shared.clone(), reader.clone(), start, end).await?;
     let next = start.saturating_add(PIECE);
     if next >= end {
-        return Ok(held(turn, stream::once(std::future::ready(Ok(first)))));
+        return Ok(with_permit(turn, stream::once(std::future::ready(Ok(first)))));
     }
     let shared = shared.clone();
     let rest = (next..end).step_by(PIECE as usize);
@@ -299,11 +305,11 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
         let (shared, reader) = (shared.clone(), reader.clone());
         async move { piece(shared, reader, at, end).await.map_err(|refusal| to_status(&refusal)) }
     });
-    Ok(held(turn, stream::once(std::future::ready(Ok(first))).chain(rest.buffered(AHEAD))))
+    Ok(with_permit(turn, stream::once(std::future::ready(Ok(first))).chain(rest.buffered(READ_AHEAD_PIECES))))
 }
 
 /// Wraps a response stream so that it holds its admission permit until it is dropped.
-fn held(turn: Turn, pieces: impl Stream<Item = Result<pb::GetPiece, Status>> + Send + 'static) -> Pieces {
+fn with_permit(turn: Permit, pieces: impl Stream<Item = Result<pb::GetPiece, Status>> + Send + 'static) -> Pieces {
     Box::pin(pieces.inspect(move |_| {
         let _held = &turn;
     }))
@@ -312,7 +318,7 @@ fn held(turn: Turn, pieces: impl Stream<Item = Result<pb::GetPiece, Status>> + S
 async fn piece(shared: Arc<Shared>, reader: Arc<ChunkReader>, at: u32, end: u32) -> Result<pb::GetPiece, Refusal> {
     let blocks = reader.read(at, end.min(at.saturating_add(PIECE))).await;
     // Corruption found by a read is queued for repair immediately. The client retries on another member.
-    let blocks = blocks.inspect_err(|refusal| shared.healer.heard(reader.key(), refusal))?;
+    let blocks = blocks.inspect_err(|refusal| shared.healer.on_read_error(reader.key(), refusal))?;
     shared.counters.get_bytes.fetch_add(blocks.data.len() as u64, Ordering::Relaxed);
     Ok(pb::GetPiece {
         offset: blocks.offset,
@@ -326,7 +332,7 @@ async fn piece(shared: Arc<Shared>, reader: Arc<ChunkReader>, at: u32, end: u32)
 async fn locate(shared: &Shared, request: pb::LocateRequest) -> Result<pb::LocateReply, Refusal> {
     envelope(&request.envelope)?;
     let key = chunk_key(request.pg, request.space, &request.chunk)?;
-    let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.heard(key, refusal))?;
+    let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?;
     let Some((file, at, sums)) = reader.outside() else {
         return Err(Refusal::NotServed { what: "short-circuit local reads".into() });
     };
@@ -343,9 +349,9 @@ async fn locate(shared: &Shared, request: pb::LocateRequest) -> Result<pb::Locat
 
 async fn list(shared: &Shared, request: pb::ListRequest) -> Result<pb::ListReply, Refusal> {
     let map_version = envelope(&request.envelope)?.map_version;
-    shared.right.is_meant(request.to_node, request.to_incarnation)?;
+    shared.fence.check_recipient(request.to_node, request.to_incarnation)?;
     // Once the caller's map is adopted, no put of an older epoch is acknowledged, so the listing is complete.
-    shared.right.adopted(map_version).await?;
+    shared.fence.adopted(map_version).await?;
     let after = request.after.map(|after| {
         let chunk = ChunkId { client: ClientId(after.client), counter: after.counter };
         (SpaceId(request.after_space), chunk)
@@ -366,9 +372,9 @@ async fn list(shared: &Shared, request: pb::ListRequest) -> Result<pb::ListReply
 
 async fn digest(shared: &Shared, request: pb::DigestRequest) -> Result<pb::DigestReply, Refusal> {
     let map_version = envelope(&request.envelope)?.map_version;
-    shared.right.is_meant(request.to_node, request.to_incarnation)?;
+    shared.fence.check_recipient(request.to_node, request.to_incarnation)?;
     // For the same reason as in `list`.
-    shared.right.adopted(map_version).await?;
+    shared.fence.adopted(map_version).await?;
     let after = request.after.map(|after| {
         let chunk = ChunkId { client: ClientId(after.client), counter: after.counter };
         (SpaceId(request.after_space), chunk)
@@ -392,6 +398,6 @@ fn suspect(shared: &Shared, request: pb::SuspectRequest) -> Result<pb::SuspectRe
     if !shared.store.has(key)? {
         return Err(Refusal::NoChunk);
     }
-    shared.healer.report(key, Ill::Suspected);
+    shared.healer.report(key, Defect::Suspected);
     Ok(pb::SuspectReply {})
 }

@@ -20,16 +20,17 @@ use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 use weft_core::limits::{BLOCK, MAX_CHUNK};
 use weft_core::refusal::Refusal;
 
-use super::books::Books;
+use super::completion::{self, CompletedWrite};
 use super::format::{
-    Body, Found, Life, MAX_HEAD, MAX_VOIDED, PAGE, Record, SegmentHeader, Target, Voided, head_len, record_len,
+    Body, Decoded, MAX_HEAD, MAX_TOMBSTONES, PAGE, Record, SegmentHeader, SegmentInstance, Target, Tombstone, head_len,
+    record_len,
 };
-use super::heads::{Head, Heads};
-use super::index::{ChunkIndex, ChunkIndexes, ChunkKey, IndexError, Place};
-use super::recover::{self, Mended};
-use super::segment::{self, Writing};
-use super::settle::{self, Landed};
-use super::tend;
+use super::header_cache::{ChunkHeader, HeaderCache};
+use super::index::{ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError};
+use super::lifecycle;
+use super::recover::{self, RecoveryReport};
+use super::segment::{self, UnsealedSegment};
+use super::usage::Usage;
 use crate::parts::{Dice, Disk, DiskFile, OpenMode, Outside, Space, WriteDone};
 
 /// Configuration of a [`Store`].
@@ -57,12 +58,12 @@ impl Default for StoreSettings {
 }
 
 /// Size of a tombstone-only segment, which is allocated from the reserve when the disk is full.
-const FOR_DELETIONS: u64 = 1 << 20;
+const TOMBSTONE_SEGMENT_BYTES: u64 = 1 << 20;
 
 impl StoreSettings {
     /// Segments up to this size take only tombstones.
     pub(crate) fn for_deletions(&self) -> u64 {
-        (self.segment_bytes / 2).min(FOR_DELETIONS).next_multiple_of(PAGE)
+        (self.segment_bytes / 2).min(TOMBSTONE_SEGMENT_BYTES).next_multiple_of(PAGE)
     }
 }
 
@@ -133,8 +134,8 @@ pub(crate) struct Inner {
     pub(crate) index: Arc<dyn ChunkIndex>,
     pub(crate) state: Mutex<State>,
     pub(crate) files: Mutex<Files>,
-    pub(crate) heads: Heads,
-    pub(crate) landed: mpsc::UnboundedSender<Landed>,
+    pub(crate) heads: HeaderCache,
+    pub(crate) landed: mpsc::UnboundedSender<CompletedWrite>,
     /// Wakes puts that wait for a segment.
     pub(crate) room: Notify,
     /// Wakes the `lifecycle` task.
@@ -145,22 +146,22 @@ pub(crate) struct Inner {
     /// Bytes returned to the file system by punching holes and removing segments.
     pub(crate) given_back: AtomicU64,
     pub(crate) closed: AtomicBool,
-    pub(crate) mended: Mended,
+    pub(crate) mended: RecoveryReport,
 }
 
 #[derive(Default)]
 pub(crate) struct State {
     /// The segment that receives new records.
-    pub(crate) active: Option<Writing>,
+    pub(crate) active: Option<UnsealedSegment>,
     /// Segments that take no more records and wait for their pending writes, to be sealed.
-    pub(crate) retired: Vec<Writing>,
+    pub(crate) retired: Vec<UnsealedSegment>,
     /// Preallocated files, ready to be activated.
     pub(crate) spares: VecDeque<Spare>,
     /// All segments that hold records.
-    pub(crate) segments: BTreeMap<u64, Known>,
+    pub(crate) segments: BTreeMap<u64, SegmentState>,
     /// Per-chunk locks of the puts and deletes in flight, with their waiters.
-    pub(crate) flights: BTreeMap<ChunkKey, Vec<oneshot::Sender<()>>>,
-    pub(crate) books: Books,
+    pub(crate) chunk_locks: BTreeMap<ChunkKey, Vec<oneshot::Sender<()>>>,
+    pub(crate) usage: Usage,
     pub(crate) next_number: u64,
     pub(crate) next_sequence: u64,
     pub(crate) space: Space,
@@ -183,11 +184,11 @@ pub(crate) struct Spare {
 }
 
 /// In-memory state of a segment.
-pub(crate) struct Known {
+pub(crate) struct SegmentState {
     pub(crate) header: SegmentHeader,
     pub(crate) sealed: bool,
     /// Segments and generations that hold the targets of this segment's tombstones and replacements.
-    pub(crate) voids_in: BTreeSet<(u64, u64)>,
+    pub(crate) tombstone_targets: BTreeSet<(u64, u64)>,
     /// The file has, or may have, holes.
     pub(crate) punched: bool,
     /// Dead bytes when holes were last punched.
@@ -196,9 +197,16 @@ pub(crate) struct Known {
     pub(crate) punched_bytes: u64,
 }
 
-impl Known {
-    pub(crate) fn new(header: SegmentHeader) -> Known {
-        Known { header, sealed: false, voids_in: BTreeSet::new(), punched: false, punched_at: 0, punched_bytes: 0 }
+impl SegmentState {
+    pub(crate) fn new(header: SegmentHeader) -> SegmentState {
+        SegmentState {
+            header,
+            sealed: false,
+            tombstone_targets: BTreeSet::new(),
+            punched: false,
+            punched_at: 0,
+            punched_bytes: 0,
+        }
     }
 }
 
@@ -211,7 +219,7 @@ pub(crate) struct Files {
 
 const MAX_OPEN_FILES: usize = 256;
 /// Read size when verifying a chunk in the background.
-const REREAD: u32 = 1 << 20;
+const VERIFY_READ_BYTES: u32 = 1 << 20;
 
 impl Files {
     fn get(&mut self, number: u64) -> Option<Arc<dyn DiskFile>> {
@@ -252,7 +260,7 @@ impl Store {
         let inner = Arc::new(Inner {
             disk,
             dice,
-            heads: Heads::new(settings.head_cache_bytes),
+            heads: HeaderCache::new(settings.head_cache_bytes),
             settings,
             segments,
             index: recovered.index,
@@ -267,7 +275,8 @@ impl Store {
             closed: AtomicBool::new(false),
             mended: recovered.mended,
         });
-        let tasks = vec![tokio::spawn(settle::run(inner.clone(), landings)), tokio::spawn(tend::run(inner.clone()))];
+        let tasks =
+            vec![tokio::spawn(completion::run(inner.clone(), landings)), tokio::spawn(lifecycle::run(inner.clone()))];
         Ok(Store { inner, tasks: Mutex::new(tasks) })
     }
 
@@ -282,7 +291,7 @@ impl Store {
                 why: format!("a chunk of {len} bytes with {} checksums", chunk.sums.len()),
             });
         }
-        let flight = self.board(chunk.key).await;
+        let flight = self.lock_chunk(chunk.key).await;
         if let Some(place) = self.inner.find(chunk.key)? {
             let head = self.inner.head(chunk.key, place).await?;
             if u64::from(place.len) == len && head.sums == chunk.sums {
@@ -308,8 +317,8 @@ impl Store {
     ///
     /// # Errors
     /// The new copy has a different length, or the disk is full or has failed.
-    pub async fn replace(&self, damaged: Place, chunk: NewChunk) -> Result<bool, Refusal> {
-        let flight = self.board(chunk.key).await;
+    pub async fn replace(&self, damaged: ChunkLocation, chunk: NewChunk) -> Result<bool, Refusal> {
+        let flight = self.lock_chunk(chunk.key).await;
         if self.inner.find(chunk.key)? != Some(damaged) {
             return Ok(false);
         }
@@ -328,39 +337,48 @@ impl Store {
     ///
     /// # Errors
     /// The chunk is absent or corrupt, or the disk fails.
-    pub async fn reread(&self, key: ChunkKey) -> Result<u32, Refusal> {
+    pub async fn verify(&self, key: ChunkKey) -> Result<u32, Refusal> {
         self.inner.heads.remove(key);
         let reader = self.reader(key).await?;
         let len = reader.chunk_len();
         let mut at = 0;
         while at < len {
-            let end = at.saturating_add(REREAD).min(len);
+            let end = at.saturating_add(VERIFY_READ_BYTES).min(len);
             reader.read(at, end).await?;
             at = end;
         }
         Ok(len)
     }
 
+    /// Former name of [`Self::verify`].
+    #[deprecated(note = "use `verify`")]
+    pub async fn reread(&self, key: ChunkKey) -> Result<u32, Refusal> {
+        self.verify(key).await
+    }
+
     /// A chunk's location, and the checksums from its header. The checksums are `None` if the header is corrupt.
     ///
     /// # Errors
     /// The index is corrupt.
-    pub(crate) async fn lies(&self, key: ChunkKey) -> Result<Option<(Place, Option<Vec<u32>>)>, Refusal> {
+    pub(crate) async fn location_and_sums(
+        &self,
+        key: ChunkKey,
+    ) -> Result<Option<(ChunkLocation, Option<Vec<u32>>)>, Refusal> {
         let Some(place) = self.inner.find(key)? else { return Ok(None) };
         let head = self.inner.head(key, place).await.ok();
         Ok(Some((place, head.map(|head| head.sums.clone()))))
     }
 
     /// A reference to the record at `place`, for use in a replacement.
-    fn target(&self, place: Place) -> Result<Target, Refusal> {
+    fn target(&self, place: ChunkLocation) -> Result<Target, Refusal> {
         let generation = {
             let state = self.inner.state.lock();
-            state.segments.get(&place.segment).map(|known| known.header.life.generation)
+            state.segments.get(&place.segment).map(|known| known.header.instance.generation)
         };
         let Some(generation) = generation else {
             return Err(Refusal::DiskFailed { why: format!("segment {} of a chunk is missing", place.segment) });
         };
-        Ok(Target { life: Life { segment: place.segment, generation }, offset: place.offset })
+        Ok(Target { instance: SegmentInstance { segment: place.segment, generation }, offset: place.offset })
     }
 
     /// Deletes a chunk. Returns false if it is absent. Its space is reclaimed later.
@@ -368,13 +386,13 @@ impl Store {
     /// # Errors
     /// The disk is full or has failed.
     pub async fn delete(&self, key: ChunkKey) -> Result<bool, Refusal> {
-        let flight = self.board(key).await;
-        let Some(Voided { target, len, .. }) = self.inner.voided(key)? else { return Ok(false) };
+        let flight = self.lock_chunk(key).await;
+        let Some(Tombstone { target, len, .. }) = self.inner.voided(key)? else { return Ok(false) };
         self.append(vec![flight], Record { key, body: Body::Delete { target, len } }, None).await?;
         Ok(true)
     }
 
-    /// Deletes many chunks, up to [`MAX_VOIDED`] per tombstone, and skips absent ones. Returns how many were present.
+    /// Deletes many chunks, up to [`MAX_TOMBSTONES`] per tombstone, and skips absent ones. Returns how many were present.
     /// Their space is reclaimed later.
     ///
     /// # Errors
@@ -387,23 +405,23 @@ impl Store {
         // Lock each chunk once and in key order, so that concurrent calls cannot deadlock.
         let keys: BTreeSet<ChunkKey> = keys.iter().copied().collect();
         let keys: Vec<ChunkKey> = keys.into_iter().collect();
-        for part in keys.chunks(MAX_VOIDED) {
-            let mut flights = Vec::with_capacity(part.len());
+        for part in keys.chunks(MAX_TOMBSTONES) {
+            let mut chunk_locks = Vec::with_capacity(part.len());
             let mut voided = Vec::with_capacity(part.len());
             for key in part {
-                let flight = self.board(*key).await;
+                let flight = self.lock_chunk(*key).await;
                 if let Some(found) = self.inner.voided(*key)? {
-                    flights.push(flight);
+                    chunk_locks.push(flight);
                     voided.push(found);
                 }
             }
             let record = match voided[..] {
                 [] => continue,
-                [Voided { key, target, len }] => Record { key, body: Body::Delete { target, len } },
-                [Voided { key, .. }, ..] => Record { key, body: Body::DeleteMany(voided) },
+                [Tombstone { key, target, len }] => Record { key, body: Body::Delete { target, len } },
+                [Tombstone { key, .. }, ..] => Record { key, body: Body::DeleteMany(voided) },
             };
-            deleted += flights.len() as u64;
-            self.append(flights, record, None).await?;
+            deleted += chunk_locks.len() as u64;
+            self.append(chunk_locks, record, None).await?;
         }
         Ok(deleted)
     }
@@ -452,13 +470,13 @@ impl Store {
         // Tombstone-only segments do not count as space for chunks.
         let for_chunks = |segment: u64| segment > self.inner.settings.for_deletions();
         let active = state.active.as_ref().filter(|active| for_chunks(active.header.len));
-        let room = active.map_or(0, Writing::room);
+        let room = active.map_or(0, UnsealedSegment::room);
         let spare = state.spares.iter().any(|spare| for_chunks(spare.file.len()));
         let nearly = room < record_len(MAX_CHUNK).max(self.inner.settings.segment_bytes / 8);
         StoreFacts {
             space: state.space,
-            chunks: state.books.chunks,
-            chunk_bytes: state.books.bytes,
+            chunks: state.usage.chunks,
+            chunk_bytes: state.usage.bytes,
             full: state.failed.is_some() || (state.full && !spare && nearly),
             failed: state.failed.clone(),
         }
@@ -466,31 +484,49 @@ impl Store {
 
     /// Chunk bytes of a placement group.
     pub fn bytes_of(&self, pg: PgId) -> u64 {
-        self.inner.state.lock().books.bytes_of(pg)
+        self.inner.state.lock().usage.bytes_of(pg)
     }
 
     /// The corruption found at startup.
-    pub fn mended(&self) -> Mended {
+    pub fn recovery_report(&self) -> RecoveryReport {
         self.inner.mended
     }
 
+    /// Former name of [`Self::recovery_report`].
+    #[deprecated(note = "use `recovery_report`")]
+    pub fn mended(&self) -> RecoveryReport {
+        self.recovery_report()
+    }
+
     /// Blocks that failed checksum verification since startup.
-    pub fn bad_sums(&self) -> u64 {
+    pub fn checksum_errors(&self) -> u64 {
         self.inner.bad_sums.load(Ordering::Relaxed)
     }
 
+    /// Former name of [`Self::checksum_errors`].
+    #[deprecated(note = "use `checksum_errors`")]
+    pub fn bad_sums(&self) -> u64 {
+        self.checksum_errors()
+    }
+
     /// Chunks deleted and bytes returned to the file system since startup.
-    pub fn given_back(&self) -> (u64, u64) {
+    pub fn reclaimed(&self) -> (u64, u64) {
         (self.inner.deleted.load(Ordering::Relaxed), self.inner.given_back.load(Ordering::Relaxed))
+    }
+
+    /// Former name of [`Self::reclaimed`].
+    #[deprecated(note = "use `reclaimed`")]
+    pub fn given_back(&self) -> (u64, u64) {
+        self.reclaimed()
     }
 
     /// Stops accepting chunks, waits for writes in flight and persists the index. Idempotent.
     pub async fn shutdown(&self) {
-        const LONGEST: Duration = Duration::from_secs(10);
+        const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
         self.inner.closed.store(true, Ordering::Release);
         self.inner.room.notify_waiters();
-        let deadline = tokio::time::Instant::now() + LONGEST;
-        while !self.inner.state.lock().flights.is_empty() && tokio::time::Instant::now() < deadline {
+        let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
+        while !self.inner.state.lock().chunk_locks.is_empty() && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let tasks = std::mem::take(&mut *self.tasks.lock());
@@ -499,23 +535,23 @@ impl Store {
             // Aborted or finished, the task has released its resources.
             let _ = task.await;
         }
-        settle::save(&self.inner);
+        completion::save(&self.inner);
     }
 
     /// Acquires the per-chunk lock that serialises puts and deletes.
-    async fn board(&self, key: ChunkKey) -> Flight {
+    async fn lock_chunk(&self, key: ChunkKey) -> ChunkLock {
         loop {
             let wait = {
-                let flights = &mut self.inner.state.lock().flights;
-                match flights.get_mut(&key) {
+                let chunk_locks = &mut self.inner.state.lock().chunk_locks;
+                match chunk_locks.get_mut(&key) {
                     Some(waiting) => {
                         let (done, wait) = oneshot::channel();
                         waiting.push(done);
                         wait
                     }
                     None => {
-                        flights.insert(key, Vec::new());
-                        return Flight { inner: self.inner.clone(), key: Some(key) };
+                        chunk_locks.insert(key, Vec::new());
+                        return ChunkLock { inner: self.inner.clone(), key: Some(key) };
                     }
                 }
             };
@@ -526,13 +562,13 @@ impl Store {
 
     /// Appends a record and waits until it is durable and indexed. Cancel-safe: there is no await between queueing the
     /// write and handing the locks to the `completion` task, so a cancelled caller leaks no lock.
-    async fn append(&self, flights: Vec<Flight>, record: Record, data: Option<Bytes>) -> Result<(), Refusal> {
+    async fn append(&self, chunk_locks: Vec<ChunkLock>, record: Record, data: Option<Bytes>) -> Result<(), Refusal> {
         let answer = loop {
             let room = self.inner.room.notified();
             tokio::pin!(room);
             room.as_mut().enable();
-            match self.inner.take_room(&record)? {
-                Some(taken) => break self.inner.queue(flights, record, data, taken),
+            match self.inner.reserve_space(&record)? {
+                Some(taken) => break self.inner.queue(chunk_locks, record, data, taken),
                 None => self.inner.work.notify_one(),
             }
             room.await;
@@ -549,39 +585,39 @@ impl Drop for Store {
 }
 
 /// Exclusive lock on one chunk. Released on drop, or by the `completion` task after the hand-over.
-struct Flight {
+struct ChunkLock {
     inner: Arc<Inner>,
     key: Option<ChunkKey>,
 }
 
-impl Drop for Flight {
+impl Drop for ChunkLock {
     fn drop(&mut self) {
         if let Some(key) = self.key {
-            self.inner.state.lock().flights.remove(&key);
+            self.inner.state.lock().chunk_locks.remove(&key);
         }
     }
 }
 
 /// Space reserved for a record. Holds the state lock until the write is queued, so that writes are queued in offset
 /// order.
-struct Taken<'a> {
+struct Reservation<'a> {
     state: parking_lot::MutexGuard<'a, State>,
     offset: u64,
 }
 
 impl Inner {
     /// The tombstone entry for a chunk, or `None` if the chunk is absent.
-    fn voided(&self, key: ChunkKey) -> Result<Option<Voided>, Refusal> {
+    fn voided(&self, key: ChunkKey) -> Result<Option<Tombstone>, Refusal> {
         let Some(place) = self.find(key)? else { return Ok(None) };
         let state = self.state.lock();
         let Some(known) = state.segments.get(&place.segment) else {
             return Err(Refusal::DiskFailed { why: format!("segment {} of a chunk is missing", place.segment) });
         };
-        let target = Target { life: known.header.life, offset: place.offset };
-        Ok(Some(Voided { key, target, len: place.len }))
+        let target = Target { instance: known.header.instance, offset: place.offset };
+        Ok(Some(Tombstone { key, target, len: place.len }))
     }
 
-    pub(crate) fn find(&self, key: ChunkKey) -> Result<Option<Place>, Refusal> {
+    pub(crate) fn find(&self, key: ChunkKey) -> Result<Option<ChunkLocation>, Refusal> {
         self.index.get(key).map_err(|error| self.index_failed(&error))
     }
 
@@ -598,7 +634,7 @@ impl Inner {
     }
 
     /// Reserves space for a record. On `None` the caller must wait for `room` and retry.
-    fn take_room(&self, record: &Record) -> Result<Option<Taken<'_>>, Refusal> {
+    fn reserve_space(&self, record: &Record) -> Result<Option<Reservation<'_>>, Refusal> {
         let (len, entries) = (record.len(), record.entries());
         let is_put = matches!(record.body, Body::Put { .. });
         let for_deletions = self.settings.for_deletions();
@@ -612,7 +648,7 @@ impl Inner {
         if let Some(why) = &state.failed {
             return Err(Refusal::DiskFailed { why: why.clone() });
         }
-        let fits = |active: &Writing| takes(active.header.len) && active.fits(len, entries);
+        let fits = |active: &UnsealedSegment| takes(active.header.len) && active.fits(len, entries);
         if !state.active.as_ref().is_some_and(fits) {
             let fits = |spare: &Spare| {
                 let room = spare.file.len();
@@ -634,7 +670,7 @@ impl Inner {
                 return Ok(None);
             };
             if let Some(spare) = state.spares.remove(at) {
-                self.take_into_use(state, spare);
+                self.activate(state, spare);
             }
         }
         let Some(active) = state.active.as_mut() else { return Ok(None) };
@@ -645,26 +681,26 @@ impl Inner {
         if used_before < quarter && active.at >= quarter {
             self.work.notify_one();
         }
-        Ok(Some(Taken { state: guard, offset }))
+        Ok(Some(Reservation { state: guard, offset }))
     }
 
     /// Makes a spare the active segment. Its header is queued before any record, so a durable record implies a durable
     /// header.
-    fn take_into_use(&self, state: &mut State, spare: Spare) {
+    fn activate(&self, state: &mut State, spare: Spare) {
         let generation = loop {
             match self.dice.roll() {
                 0 => {}
                 generation => break generation,
             }
         };
-        let life = Life { segment: spare.number, generation };
+        let instance = SegmentInstance { segment: spare.number, generation };
         let len = spare.file.len() / PAGE * PAGE;
-        let header = SegmentHeader { life, sequence: state.next_sequence, len };
+        let header = SegmentHeader { instance, sequence: state.next_sequence, len };
         state.next_sequence += 1;
         spare.file.write(0, vec![header.encode()], Box::new(|_| {}));
         self.files.lock().insert(spare.number, spare.file.clone());
-        state.segments.insert(spare.number, Known::new(header));
-        if let Some(full) = state.active.replace(Writing::new(header, spare.file)) {
+        state.segments.insert(spare.number, SegmentState::new(header));
+        if let Some(full) = state.active.replace(UnsealedSegment::new(header, spare.file)) {
             state.retired.push(full);
         }
         self.work.notify_one();
@@ -672,25 +708,25 @@ impl Inner {
 
     fn queue(
         &self,
-        mut flights: Vec<Flight>,
+        mut chunk_locks: Vec<ChunkLock>,
         record: Record,
         data: Option<Bytes>,
-        taken: Taken<'_>,
+        taken: Reservation<'_>,
     ) -> oneshot::Receiver<Result<(), Refusal>> {
         const ZEROES: &[u8] = &[0; PAGE as usize];
         let (answer, wait) = oneshot::channel();
         let Some(active) = taken.state.active.as_ref() else { return wait };
-        let (life, offset) = (active.header.life, taken.offset);
-        let head = record.encode(life, offset);
+        let (instance, offset) = (active.header.instance, taken.offset);
+        let head = record.encode(instance, offset);
         let filled = head.len() + data.as_ref().map_or(0, Bytes::len);
         let padding = filled.next_multiple_of(PAGE as usize) - filled;
         let parts = [Some(head), data, (padding > 0).then(|| Bytes::from_static(&ZEROES[..padding]))];
         let landed = self.landed.clone();
-        flights.iter_mut().for_each(|flight| flight.key = None);
+        chunk_locks.iter_mut().for_each(|flight| flight.key = None);
         let parts = parts.into_iter().flatten().collect();
         let done: WriteDone = Box::new(move |result| {
             // The receiver is gone after shutdown.
-            let _ = landed.send(Landed { life, offset, record, result, answer });
+            let _ = landed.send(CompletedWrite { instance, offset, record, result, answer });
         });
         match broken::is(Variant::ChunkUnflushed) {
             false => active.file.write_durable(offset, parts, done),
@@ -711,29 +747,29 @@ impl Inner {
     }
 
     /// The header of a chunk, from the cache or the disk.
-    async fn head(&self, key: ChunkKey, place: Place) -> Result<Arc<Head>, Refusal> {
+    async fn head(&self, key: ChunkKey, place: ChunkLocation) -> Result<Arc<ChunkHeader>, Refusal> {
         if let Some(head) = self.heads.get(key).filter(|head| head.place == place) {
             return Ok(head);
         }
-        let generation = self.state.lock().segments.get(&place.segment).map(|known| known.header.life.generation);
+        let generation = self.state.lock().segments.get(&place.segment).map(|known| known.header.instance.generation);
         let file = self.file(place.segment).await?;
         let bytes = file.read(place.offset, head_len(place.len).min(MAX_HEAD)).await;
         let bytes = bytes.map_err(|error| disk_failed(&format!("read segment {}", place.segment), &error))?;
-        let life = Life { segment: place.segment, generation: generation.unwrap_or(0) };
-        match Record::decode(&bytes, life, place.offset) {
-            Found::One(Record { key: found, body: Body::Put { uploader, len, sums, .. } })
+        let instance = SegmentInstance { segment: place.segment, generation: generation.unwrap_or(0) };
+        match Record::decode(&bytes, instance, place.offset) {
+            Decoded::Valid(Record { key: found, body: Body::Put { uploader, len, sums, .. } })
                 if found == key && len == place.len =>
             {
-                let head = Arc::new(Head { place, uploader, sums });
+                let head = Arc::new(ChunkHeader { place, uploader, sums });
                 self.heads.insert(key, head.clone());
                 Ok(head)
             }
-            _ => Err(self.rot(key, place, "its header")),
+            _ => Err(self.checksum_error(key, place, "its header")),
         }
     }
 
     /// Classifies a checksum mismatch. It is corruption unless the chunk was deleted or replaced during the read.
-    fn rot(&self, key: ChunkKey, place: Place, what: &str) -> Refusal {
+    fn checksum_error(&self, key: ChunkKey, place: ChunkLocation, what: &str) -> Refusal {
         self.heads.remove(key);
         match self.find(key) {
             Ok(None) => return Refusal::NoChunk,
@@ -752,7 +788,7 @@ impl Inner {
 pub struct ChunkReader {
     inner: Arc<Inner>,
     key: ChunkKey,
-    head: Arc<Head>,
+    head: Arc<ChunkHeader>,
     file: Arc<dyn DiskFile>,
 }
 
@@ -813,7 +849,7 @@ impl ChunkReader {
         let data = data.map_err(|error| disk_failed(&format!("read segment {}", place.segment), &error))?;
         let sums = self.head.sums.get(first as usize..last as usize).unwrap_or_default().to_vec();
         match first_bad_block(self.key.chunk, first, &data, &sums) {
-            Some(block) => Err(self.inner.rot(self.key, place, &format!("block {block}"))),
+            Some(block) => Err(self.inner.checksum_error(self.key, place, &format!("block {block}"))),
             None => Ok(Blocks { offset, data, sums }),
         }
     }

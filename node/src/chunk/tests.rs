@@ -33,20 +33,20 @@ use crate::site::map::MapCell;
 use crate::site::peers::Peers;
 
 mod catchup;
+mod fake_meta;
 mod heal;
-mod names;
 
 const PG: PgId = PgId(4);
 const SPACE: SpaceId = SpaceId(9);
 
-struct Still;
-impl Clock for Still {
+struct FixedClock;
+impl Clock for FixedClock {
     fn now(&self) -> Timestamp {
         Timestamp::default()
     }
 }
-struct Row(AtomicU64);
-impl Dice for Row {
+struct TestRng(AtomicU64);
+impl Dice for TestRng {
     fn roll(&self) -> u64 {
         self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }
@@ -79,8 +79,8 @@ fn identity(node: u32) -> Identity {
 /// The injected environment of a server. `seed` must differ for each start.
 fn parts(disk: &MemDisk, seed: u64) -> Parts {
     Parts {
-        clock: Arc::new(Still),
-        dice: Arc::new(Row(AtomicU64::new(seed))),
+        clock: Arc::new(FixedClock),
+        dice: Arc::new(TestRng(AtomicU64::new(seed))),
         disk: Arc::new(disk.clone()),
         dial: Arc::new(Tcp),
         listen: Arc::new(Tcp),
@@ -90,7 +90,7 @@ fn parts(disk: &MemDisk, seed: u64) -> Parts {
     }
 }
 
-struct One {
+struct TestNode {
     server: Arc<ChunkServer>,
     map: MapCell,
     disk: MemDisk,
@@ -99,27 +99,27 @@ struct One {
     serving: JoinHandle<()>,
 }
 
-struct Three {
-    nodes: Vec<One>,
+struct TestCluster {
+    nodes: Vec<TestNode>,
     addrs: Vec<String>,
-    names: names::Names,
+    names: fake_meta::FakeMeta,
     version: u64,
     epoch: u64,
 }
 
-impl Three {
-    async fn start() -> Three {
-        Three::start_with(ChunkSettings { segment_mib: 8, reserve_mib: 0, ..ChunkSettings::default() }).await
+impl TestCluster {
+    async fn start() -> TestCluster {
+        TestCluster::start_with(ChunkSettings { segment_mib: 8, reserve_mib: 0, ..ChunkSettings::default() }).await
     }
 
-    async fn start_with(settings: ChunkSettings) -> Three {
-        let three = Three::without_leases(settings).await;
+    async fn start_with(settings: ChunkSettings) -> TestCluster {
+        let three = TestCluster::without_leases(settings).await;
         three.grant(Duration::from_secs(600));
         three
     }
 
-    async fn without_leases(settings: ChunkSettings) -> Three {
-        let names = names::Names::default();
+    async fn without_leases(settings: ChunkSettings) -> TestCluster {
+        let names = fake_meta::FakeMeta::default();
         let mut nodes = Vec::new();
         let mut addrs = Vec::new();
         for node in 1..=3u32 {
@@ -138,9 +138,9 @@ impl Three {
                 .max_decoding_message_size(MESSAGE_LIMIT)
                 .max_encoding_message_size(MESSAGE_LIMIT);
             addrs.push(addr);
-            nodes.push(One { server, map, disk, channel, client, serving });
+            nodes.push(TestNode { server, map, disk, channel, client, serving });
         }
-        let mut three = Three { nodes, addrs, names, version: 0, epoch: 0 };
+        let mut three = TestCluster { nodes, addrs, names, version: 0, epoch: 0 };
         three.members([Serving; 3]);
         three
     }
@@ -236,8 +236,8 @@ fn envelope() -> pb::Envelope {
 }
 
 #[tokio::test]
-async fn a_put_lies_on_all_members_and_is_read_from_any() {
-    let three = Three::start().await;
+async fn a_put_is_stored_on_all_members_and_readable_from_any() {
+    let three = TestCluster::start().await;
     let len = (4 << 20) - 1000;
     assert_eq!(three.send(1, three.put(1, len)).await, Ok(3));
     assert_eq!(three.send(2, three.put(1, len)).await, Ok(3), "repeated at another member");
@@ -254,8 +254,8 @@ async fn a_put_lies_on_all_members_and_is_read_from_any() {
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_refused() {
-    let three = Three::start().await;
+async fn invalid_puts_are_rejected() {
+    let three = TestCluster::start().await;
     let mut wrong = three.put(1, 5000);
     wrong.sums[1] ^= 1;
     assert!(matches!(three.send(0, wrong).await, Err(Refusal::BadSum { .. })));
@@ -284,8 +284,8 @@ async fn what_makes_no_sense_is_refused() {
 }
 
 #[tokio::test]
-async fn only_the_named_epoch_counts() {
-    let mut three = Three::start().await;
+async fn puts_are_fenced_by_epoch() {
+    let mut three = TestCluster::start().await;
     let old = three.put(1, 100);
     three.members([Serving, Serving, Away]);
     let refused = three.send(0, old).await;
@@ -314,7 +314,7 @@ async fn only_the_named_epoch_counts() {
 
 #[tokio::test]
 async fn nothing_is_acknowledged_without_a_lease() {
-    let three = Three::without_leases(ChunkSettings { segment_mib: 8, ..ChunkSettings::default() }).await;
+    let three = TestCluster::without_leases(ChunkSettings { segment_mib: 8, ..ChunkSettings::default() }).await;
     let refused = async |what: &str| {
         let refused = three.send(0, three.put(1, 100)).await;
         assert!(matches!(refused, Err(Refusal::MayNotAcknowledge { .. })), "{what}: {refused:?}");
@@ -336,8 +336,8 @@ async fn nothing_is_acknowledged_without_a_lease() {
 }
 
 #[tokio::test]
-async fn fewer_than_two_are_not_enough() {
-    let mut three = Three::start().await;
+async fn a_put_needs_at_least_two_live_members() {
+    let mut three = TestCluster::start().await;
     three.members([Serving, Away, Away]);
     let refused = three.send(0, three.put(1, 100)).await;
     assert!(matches!(refused, Err(Refusal::MayNotAcknowledge { .. })), "{refused:?}");
@@ -345,8 +345,8 @@ async fn fewer_than_two_are_not_enough() {
 }
 
 #[tokio::test]
-async fn a_group_with_a_full_disk_takes_nothing_and_nothing_is_left_behind() {
-    let mut three = Three::start().await;
+async fn a_group_with_a_full_disk_rejects_puts_without_leaving_orphans() {
+    let mut three = TestCluster::start().await;
     for (status, full) in [(NodeStatus::Full, true), (NodeStatus::Failed, false)] {
         three.next();
         let mut map = three.map([Serving; 3]);
@@ -376,8 +376,8 @@ fn narrow() -> ChunkSettings {
 }
 
 #[tokio::test]
-async fn who_finds_no_room_for_a_put_is_told_so_before_it_is_read() {
-    let three = Three::start_with(narrow()).await;
+async fn a_put_over_the_admission_limit_gets_busy_before_its_body_is_read() {
+    let three = TestCluster::start_with(narrow()).await;
     // This put holds the budget while it waits for a map that never arrives.
     let mut waits = three.put(1, 100);
     waits.pg_epoch += 1;
@@ -402,8 +402,8 @@ async fn who_finds_no_room_for_a_put_is_told_so_before_it_is_read() {
 }
 
 #[tokio::test]
-async fn small_puts_share_the_room_of_a_large_one() {
-    let three = Three::start_with(narrow()).await;
+async fn small_puts_share_the_budget_of_a_large_one() {
+    let three = TestCluster::start_with(narrow()).await;
     let sized = |counter| {
         let put = weft_proto::put(three.nodes[0].channel.clone(), tonic::Request::new(three.put(counter, 5000)));
         async move { put.await.map_err(|status| from_status(&status)).map(|_| ()) }
@@ -413,8 +413,8 @@ async fn small_puts_share_the_room_of_a_large_one() {
 }
 
 #[tokio::test]
-async fn a_member_that_does_not_answer_refuses_the_put() {
-    let three = Three::start().await;
+async fn a_put_fails_if_a_member_does_not_answer() {
+    let three = TestCluster::start().await;
     three.nodes[2].serving.abort();
     tokio::time::sleep(Duration::from_millis(20)).await;
     let mut request = three.put(1, 100);
@@ -424,8 +424,8 @@ async fn a_member_that_does_not_answer_refuses_the_put() {
 }
 
 #[tokio::test]
-async fn one_that_was_away_catches_up() {
-    let mut three = Three::start().await;
+async fn a_member_that_was_down_backfills() {
+    let mut three = TestCluster::start().await;
     assert_eq!(three.send(0, three.put(1, 5000)).await, Ok(3));
     three.members([Serving, Serving, Away]);
     for counter in 2..700 {
@@ -456,8 +456,8 @@ async fn one_that_was_away_catches_up() {
 }
 
 #[tokio::test]
-async fn listing_goes_page_by_page_and_only_with_the_callers_map() {
-    let three = Three::start().await;
+async fn listing_is_paginated_and_requires_the_callers_map() {
+    let three = TestCluster::start().await;
     for counter in 0..5 {
         three.send(0, three.put(counter, 10)).await.unwrap();
     }
@@ -479,7 +479,7 @@ async fn listing_goes_page_by_page_and_only_with_the_callers_map() {
     assert!(matches!(refused, Err(Refusal::Busy { .. })), "{refused:?}");
 }
 
-impl Three {
+impl TestCluster {
     fn deletion(&self, of: usize, counters: std::ops::Range<u64>) -> pb::DeleteRequest {
         let replica = replica(of as u32 + 1);
         let chunk = |counter| pb::SpaceChunk { space: SPACE.0, chunk: Some(pb::ChunkRef { client: 7, counter }) };
@@ -500,8 +500,8 @@ impl Three {
 }
 
 #[tokio::test]
-async fn a_deletion_is_confirmed_only_by_a_member_at_the_named_epoch() {
-    let mut three = Three::start().await;
+async fn deletes_are_fenced_by_membership_and_epoch() {
+    let mut three = TestCluster::start().await;
     for counter in 0..300 {
         three.send(0, three.put(counter, 10)).await.unwrap();
     }
@@ -524,13 +524,13 @@ async fn a_deletion_is_confirmed_only_by_a_member_at_the_named_epoch() {
 }
 
 #[tokio::test]
-async fn chunks_of_a_group_that_was_left_go_once_the_others_are_whole() {
-    let mut three = Three::start().await;
+async fn a_former_member_deletes_its_chunks_once_all_members_have_them() {
+    let mut three = TestCluster::start().await;
     for counter in 0..20 {
         three.send(0, three.put(counter, 10)).await.unwrap();
     }
     let left = &mut std::collections::BTreeMap::new();
-    let without_third = |three: &Three, second: MemberState| {
+    let without_third = |three: &TestCluster, second: MemberState| {
         let mut map = three.map([Serving, second, Serving]);
         map.pgs[0].members.pop();
         map

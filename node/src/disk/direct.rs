@@ -20,14 +20,14 @@ use super::sys;
 /// Alignment of offsets, lengths and the buffer. Every common device accepts it.
 const ALIGN: usize = 4096;
 /// Size of the bounce buffer, small enough to stay in the CPU cache.
-const ROOM: usize = 1 << 20;
+const BUFFER_BYTES: usize = 1 << 20;
 /// Shorter runs use the page cache: they are cheap there, and small data is often read soon.
-pub(super) const SHORTEST: u64 = 256 << 10;
+pub(super) const MIN_DIRECT_BYTES: u64 = 256 << 10;
 
 /// The direct I/O handle of one file, opened on first use.
 #[derive(Default)]
 pub(super) struct Direct {
-    way: Way,
+    handle: Handle,
     /// The file's length if it is a log ([`crate::parts::OpenMode::Append`]). Padding never extends a log.
     log_len: Option<u64>,
     /// End of the last run. The buffer starts with that run's partial last block.
@@ -35,13 +35,13 @@ pub(super) struct Direct {
 }
 
 #[derive(Default)]
-enum Way {
+enum Handle {
     #[default]
     Untried,
     /// The handle, the buffer, and the offset of the buffer's aligned part.
     Open(File, Vec<u8>, usize),
     /// The file system or the device does not support direct I/O.
-    No,
+    Unsupported,
 }
 
 impl Direct {
@@ -53,10 +53,10 @@ impl Direct {
     /// Whether a run should use direct I/O.
     pub(super) fn suits(&self, offset: u64, len: u64) -> bool {
         let aligned = |number: u64| number.is_multiple_of(ALIGN as u64);
-        match (&self.way, self.log_len) {
-            (Way::No, _) => false,
+        match (&self.handle, self.log_len) {
+            (Handle::Unsupported, _) => false,
             (_, Some(log_len)) => (offset + len).next_multiple_of(ALIGN as u64) <= log_len,
-            (_, None) => len >= SHORTEST && aligned(offset) && aligned(len),
+            (_, None) => len >= MIN_DIRECT_BYTES && aligned(offset) && aligned(len),
         }
     }
 
@@ -72,11 +72,11 @@ impl Direct {
         offset: u64,
         durable: bool,
     ) -> io::Result<bool> {
-        if matches!(self.way, Way::Untried) {
-            self.way = Way::open(file);
+        if matches!(self.handle, Handle::Untried) {
+            self.handle = Handle::open(file);
         }
-        let Way::Open(direct, buffer, start) = &mut self.way else { return Ok(false) };
-        let room = &mut buffer[*start..*start + ROOM];
+        let Handle::Open(direct, buffer, start) = &mut self.handle else { return Ok(false) };
+        let room = &mut buffer[*start..*start + BUFFER_BYTES];
         let before = (offset % ALIGN as u64) as usize;
         let at = offset - before as u64;
         if self.end.take() != Some(offset) {
@@ -86,7 +86,7 @@ impl Direct {
             Ok(end) => self.end = Some(end),
             Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP | libc::ENOSYS)) => {
                 tracing::debug!(%error, "direct I/O is unavailable");
-                self.way = Way::No;
+                self.handle = Handle::Unsupported;
             }
             Err(error) => return Err(error),
         }
@@ -105,12 +105,12 @@ fn write_through<'a>(
 ) -> io::Result<u64> {
     for mut part in parts {
         while !part.is_empty() {
-            let (now, later) = part.split_at(part.len().min(ROOM - filled));
+            let (now, later) = part.split_at(part.len().min(BUFFER_BYTES - filled));
             room[filled..filled + now.len()].copy_from_slice(now);
             (part, filled) = (later, filled + now.len());
-            if filled == ROOM {
+            if filled == BUFFER_BYTES {
                 sys::write_all(file, &mut [IoSlice::new(room)], at, durable)?;
-                (at, filled) = (at + ROOM as u64, 0);
+                (at, filled) = (at + BUFFER_BYTES as u64, 0);
             }
         }
     }
@@ -123,19 +123,19 @@ fn write_through<'a>(
     Ok(at + filled as u64)
 }
 
-impl Way {
-    fn open(file: &File) -> Way {
+impl Handle {
+    fn open(file: &File) -> Handle {
         // Reopen by descriptor, because the file may have been renamed.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         match OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(path) {
             Ok(file) => {
-                let buffer = vec![0; ROOM + ALIGN];
+                let buffer = vec![0; BUFFER_BYTES + ALIGN];
                 let start = buffer.as_ptr().align_offset(ALIGN);
-                Way::Open(file, buffer, start.min(ALIGN))
+                Handle::Open(file, buffer, start.min(ALIGN))
             }
             Err(error) => {
                 tracing::debug!(%error, "direct I/O is unavailable");
-                Way::No
+                Handle::Unsupported
             }
         }
     }
@@ -146,25 +146,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_and_aligned_runs_go_this_way_and_those_of_a_log() {
+    fn large_aligned_runs_and_log_writes_use_direct_io() {
         let direct = Direct::default();
-        assert!(direct.suits(0, SHORTEST) && direct.suits(8192, 5 << 20));
-        assert!(!direct.suits(0, SHORTEST - 4096), "short");
-        assert!(!direct.suits(512, SHORTEST) && !direct.suits(0, SHORTEST + 512), "not aligned");
+        assert!(direct.suits(0, MIN_DIRECT_BYTES) && direct.suits(8192, 5 << 20));
+        assert!(!direct.suits(0, MIN_DIRECT_BYTES - 4096), "short");
+        assert!(!direct.suits(512, MIN_DIRECT_BYTES) && !direct.suits(0, MIN_DIRECT_BYTES + 512), "not aligned");
         let log = Direct::of_log(9000);
         assert!(log.suits(1, 8191) && !log.suits(1, 8192), "padding would extend the log");
-        assert!(!Direct { way: Way::No, ..direct }.suits(0, SHORTEST));
+        assert!(!Direct { handle: Handle::Unsupported, ..direct }.suits(0, MIN_DIRECT_BYTES));
     }
 
     #[test]
-    fn what_is_written_is_what_is_read_through_the_page_cache() {
+    fn direct_writes_are_visible_to_buffered_reads() {
         let folder = tempfile::tempdir().unwrap();
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(folder.path().join("f")).unwrap();
-        let bytes: Vec<u8> = (0..ROOM * 2 + 8 * ALIGN).map(|at| (at / 7 % 251) as u8).collect();
+        let bytes: Vec<u8> = (0..BUFFER_BYTES * 2 + 8 * ALIGN).map(|at| (at / 7 % 251) as u8).collect();
         file.write_all_at(&[9; 3 * ALIGN], 0).unwrap();
         let mut direct = Direct::default();
         // Unaligned parts.
-        let parts = [&bytes[..1], &bytes[1..70_001], &[], &bytes[70_001..ROOM + 5], &bytes[ROOM + 5..]];
+        let parts = [&bytes[..1], &bytes[1..70_001], &[], &bytes[70_001..BUFFER_BYTES + 5], &bytes[BUFFER_BYTES + 5..]];
         if !direct.write(&file, parts.into_iter(), ALIGN as u64, false).unwrap() {
             return;
         }
@@ -177,11 +177,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_opened_so_is_written_the_other_way() {
+    fn a_file_without_direct_io_falls_back_to_buffered_io() {
         let (_reader, pipe) = io::pipe().unwrap();
         let file = File::from(std::os::fd::OwnedFd::from(pipe));
         let mut direct = Direct::default();
-        let bytes = vec![1; SHORTEST as usize];
+        let bytes = vec![1; MIN_DIRECT_BYTES as usize];
         assert!(matches!(direct.write(&file, [&bytes[..]].into_iter(), 0, false), Ok(false) | Err(_)));
     }
 }

@@ -25,12 +25,12 @@ pub struct MemDisk {
 #[derive(Default)]
 struct Inner {
     /// Incremented by every crash, which invalidates the files opened before it.
-    life: u64,
+    incarnation: u64,
     files: BTreeMap<PathBuf, File>,
     folders: BTreeSet<PathBuf>,
     /// The last file number. Handles refer to files by number, so that they survive a rename.
     next: u64,
-    held: Option<VecDeque<Held>>,
+    held: Option<VecDeque<DelayedWrite>>,
     fail: Option<io::ErrorKind>,
     fail_flushes: bool,
 }
@@ -45,7 +45,7 @@ struct File {
     pending: Vec<Range<usize>>,
 }
 
-struct Held {
+struct DelayedWrite {
     number: u64,
     offset: u64,
     parts: Vec<Bytes>,
@@ -144,7 +144,7 @@ impl MemDisk {
     /// `seed`. Open files become invalid, and waiting writes never complete.
     pub fn crash(&self, seed: u64) {
         let mut inner = self.inner.lock();
-        inner.life += 1;
+        inner.incarnation += 1;
         (inner.fail, inner.fail_flushes) = (None, false);
         for held in inner.held.take().into_iter().flatten() {
             // Writes that were still waiting may be partly applied too. Their callbacks never run.
@@ -173,11 +173,17 @@ impl MemDisk {
     ///
     /// # Panics
     /// If there is no such byte.
-    pub fn rot(&self, path: &Path, offset: usize, mask: u8) {
+    pub fn corrupt(&self, path: &Path, offset: usize, mask: u8) {
         let mut inner = self.inner.lock();
         let file = inner.files.get_mut(path).expect("the file exists");
         file.bytes[offset] ^= mask;
         file.flushed[offset] ^= mask;
+    }
+
+    /// Former name of [`Self::corrupt`].
+    #[deprecated(note = "use `corrupt`")]
+    pub fn rot(&self, path: &Path, offset: usize, mask: u8) {
+        self.corrupt(path, offset, mask)
     }
 
     /// A file's bytes as reads see them.
@@ -213,10 +219,10 @@ impl Disk for MemDisk {
                 Some(_) => {}
             }
         }
-        let life = inner.life;
+        let incarnation = inner.incarnation;
         let file = inner.files.get(&path).ok_or(io::ErrorKind::NotFound)?;
         let number = file.number;
-        Ok(Arc::new(MemFile { inner: self.inner.clone(), number, life, readonly: mode == OpenMode::Read }))
+        Ok(Arc::new(MemFile { inner: self.inner.clone(), number, incarnation, readonly: mode == OpenMode::Read }))
     }
 
     async fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
@@ -272,14 +278,14 @@ impl Disk for MemDisk {
 struct MemFile {
     inner: Arc<Mutex<Inner>>,
     number: u64,
-    life: u64,
+    incarnation: u64,
     readonly: bool,
 }
 
 impl MemFile {
     fn live(&self) -> io::Result<parking_lot::MutexGuard<'_, Inner>> {
         let inner = self.inner.lock();
-        if inner.life == self.life { Ok(inner) } else { Err(io::ErrorKind::BrokenPipe.into()) }
+        if inner.incarnation == self.incarnation { Ok(inner) } else { Err(io::ErrorKind::BrokenPipe.into()) }
     }
 
     fn queue(&self, offset: u64, parts: Vec<Bytes>, durable: bool, done: WriteDone) {
@@ -288,7 +294,7 @@ impl MemFile {
             Ok(_) if self.readonly => Err(io::ErrorKind::PermissionDenied.into()),
             Ok(mut inner) => {
                 if let Some(held) = &mut inner.held {
-                    held.push_back(Held { number: self.number, offset, parts, durable, done });
+                    held.push_back(DelayedWrite { number: self.number, offset, parts, durable, done });
                     return;
                 }
                 inner.write(self.number, offset, &parts, durable)

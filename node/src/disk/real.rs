@@ -19,7 +19,7 @@ use super::{sys, within};
 use crate::parts::{Disk, DiskFile, OpenMode, Outside, Space, WriteDone};
 
 /// Suffix of a temporary file that is being created. Only a crash leaves one behind, and `list` hides it.
-const UNFINISHED: &str = ".weft-tmp";
+const TEMP_SUFFIX: &str = ".weft-tmp";
 /// Changes with every boot of the machine.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Zeroes written between two flushes while a file is filled, so that other files' flushes are not delayed for long.
@@ -89,7 +89,7 @@ impl Disk for RealDisk {
             for entry in entries {
                 // Weft creates only UTF-8 names.
                 if let Ok(name) = entry?.file_name().into_string()
-                    && !name.ends_with(UNFINISHED)
+                    && !name.ends_with(TEMP_SUFFIX)
                 {
                     names.push(name);
                 }
@@ -187,7 +187,7 @@ fn sync_parent(path: &Path) -> io::Result<()> {
 /// file (or none), or the complete new one.
 fn finish(path: &Path, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<File> {
     let mut unfinished = path.as_os_str().to_os_string();
-    unfinished.push(UNFINISHED);
+    unfinished.push(TEMP_SUFFIX);
     let unfinished = PathBuf::from(unfinished);
     let filled = (|| {
         let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&unfinished)?;
@@ -312,7 +312,7 @@ impl DiskFile for RealFile {
                 Err(error) => return Err(error),
             }
         }
-        if len - buffer.len() <= ring::LONGEST
+        if len - buffer.len() <= ring::MAX_READ_BYTES
             && let Some(ring) = self.ring.get_or_init(Ring::open)
         {
             let (at, rest) = (offset + buffer.len() as u64, len - buffer.len());

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 /// Maximum reads in flight. Further ones go to threads.
 const SLOTS: u32 = 128;
 /// Longer reads go to threads, because the kernel would copy their data on the thread that serves requests.
-pub(super) const LONGEST: usize = 64 << 10;
+pub(super) const MAX_READ_BYTES: usize = 64 << 10;
 
 /// An io_uring for reads. Dropping it ends its completion task.
 pub(super) struct Ring(Arc<Shared>);
@@ -31,7 +31,7 @@ pub(super) struct Ring(Arc<Shared>);
 struct Shared {
     ring: IoUring,
     /// The eventfd that the kernel signals on each completion.
-    bell: File,
+    event_fd: File,
     state: Mutex<State>,
 }
 
@@ -47,11 +47,11 @@ struct Slot {
     /// Keeps the descriptor open.
     _file: Arc<File>,
     buffer: BytesMut,
-    done: Option<oneshot::Sender<Answer>>,
+    done: Option<oneshot::Sender<Completion>>,
 }
 
 /// The buffer with the new data appended, and the result of the read.
-type Answer = (BytesMut, io::Result<usize>);
+type Completion = (BytesMut, io::Result<usize>);
 
 impl Ring {
     /// Returns `None` if io_uring is unavailable. Must be called within a runtime, which then runs the completion task.
@@ -68,25 +68,25 @@ impl Ring {
     fn try_open() -> io::Result<Ring> {
         let ring = IoUring::builder().setup_coop_taskrun().build(SLOTS)?;
         // SAFETY: takes only integers, and returns a new descriptor or -1.
-        let bell = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
-        if bell < 0 {
+        let event_fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
+        if event_fd < 0 {
             return Err(io::Error::last_os_error());
         }
         // SAFETY: the descriptor was just created and has no other owner.
-        let bell = File::from(unsafe { OwnedFd::from_raw_fd(bell) });
-        ring.submitter().register_eventfd(bell.as_raw_fd())?;
+        let event_fd = File::from(unsafe { OwnedFd::from_raw_fd(event_fd) });
+        ring.submitter().register_eventfd(event_fd.as_raw_fd())?;
         // SAFETY: the file owns its descriptor, and is neither replaced nor closed while it is registered.
-        let heard = unsafe { AsyncFd::register(bell.try_clone()?)? };
+        let heard = unsafe { AsyncFd::register(event_fd.try_clone()?)? };
         let free = (0..SLOTS as usize).rev().collect();
         let slots = (0..SLOTS).map(|_| None).collect();
-        let shared = Arc::new(Shared { ring, bell, state: Mutex::new(State { slots, free, broken: false }) });
+        let shared = Arc::new(Shared { ring, event_fd, state: Mutex::new(State { slots, free, broken: false }) });
         tokio::spawn(listen(Listener(Arc::downgrade(&shared)), heard));
         Ok(Ring(shared))
     }
 
     /// Does one read of up to `len` bytes at `offset` into the buffer's spare capacity. `WouldBlock` means that the
     /// caller should read on a thread instead.
-    pub(super) async fn read(&self, file: &Arc<File>, buffer: BytesMut, offset: u64, len: usize) -> Answer {
+    pub(super) async fn read(&self, file: &Arc<File>, buffer: BytesMut, offset: u64, len: usize) -> Completion {
         let elsewhere = || io::Error::from(io::ErrorKind::WouldBlock);
         let wait = match self.ask(file, buffer, offset, len) {
             Ok(wait) => wait,
@@ -108,10 +108,10 @@ impl Ring {
         mut buffer: BytesMut,
         offset: u64,
         len: usize,
-    ) -> Result<oneshot::Receiver<Answer>, BytesMut> {
+    ) -> Result<oneshot::Receiver<Completion>, BytesMut> {
         let state = &mut *self.0.state.lock();
         let room = buffer.spare_capacity_mut();
-        let (to, len) = (room.as_mut_ptr().cast(), room.len().min(len).min(LONGEST) as u32);
+        let (to, len) = (room.as_mut_ptr().cast(), room.len().min(len).min(MAX_READ_BYTES) as u32);
         if state.broken || len == 0 {
             return Err(buffer);
         }
@@ -145,7 +145,7 @@ impl State {
 
 impl Shared {
     /// Delivers the pending completions.
-    fn take_answers(&self) {
+    fn deliver_completions(&self) {
         let mut answers = Vec::new();
         {
             let state = &mut *self.state.lock();
@@ -177,7 +177,7 @@ impl Shared {
 impl Drop for Ring {
     fn drop(&mut self) {
         // Wakes the task, which finds the ring gone and ends. The write fails only if the eventfd is already signalled.
-        let _ = (&self.0.bell).write(&1u64.to_ne_bytes());
+        let _ = (&self.0.event_fd).write(&1u64.to_ne_bytes());
     }
 }
 
@@ -201,9 +201,9 @@ impl Drop for Listener {
     }
 }
 
-async fn listen(listener: Listener, bell: AsyncFd<File>) {
+async fn listen(listener: Listener, event_fd: AsyncFd<File>) {
     loop {
-        let mut ready = match bell.readable().await {
+        let mut ready = match event_fd.readable().await {
             Ok(ready) => ready,
             Err(error) => {
                 tracing::warn!(%error, "cannot poll io_uring; reads use threads from now on");
@@ -211,14 +211,14 @@ async fn listen(listener: Listener, bell: AsyncFd<File>) {
             }
         };
         // Clear the eventfd before draining the queue, so that a concurrent completion signals it again.
-        let silenced = ready.try_io(|bell| bell.get_ref().read(&mut [0; 8]));
+        let silenced = ready.try_io(|event_fd| event_fd.get_ref().read(&mut [0; 8]));
         drop(ready);
         if let Ok(Err(error)) = silenced {
             tracing::warn!(%error, "cannot poll io_uring; reads use threads from now on");
             return;
         }
         let Some(shared) = listener.0.upgrade() else { return };
-        shared.take_answers();
+        shared.deliver_completions();
     }
 }
 
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_reads_at_once_each_get_their_bytes() {
+    async fn concurrent_reads_each_get_their_own_data() {
         let bytes: Vec<u8> = (0..1 << 20).map(|at| (at / 4096) as u8).collect();
         let (_folder, file) = file(&bytes);
         let Some(ring) = Ring::open() else { return };
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_come_behind_those_that_are_there_and_the_end_gives_none() {
+    async fn reads_append_to_the_buffer_and_return_zero_at_eof() {
         let (_folder, file) = file(b"0123456789");
         let Some(ring) = Ring::open() else { return };
         let mut buffer = BytesMut::with_capacity(64);
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_that_nobody_waits_for_frees_its_slot() {
+    async fn a_cancelled_read_frees_its_slot() {
         // A read of this pipe blocks until something is written.
         let (reader, mut writer) = io::pipe().unwrap();
         let pipe = Arc::new(File::from(OwnedFd::from(reader)));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_runtime_that_ends_leaves_no_one_waiting() {
+    fn runtime_shutdown_wakes_all_waiters() {
         let (reader, _writer) = io::pipe().unwrap();
         let pipe = Arc::new(File::from(OwnedFd::from(reader)));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

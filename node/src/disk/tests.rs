@@ -15,7 +15,7 @@ fn real() -> (tempfile::TempDir, Arc<dyn Disk>) {
 }
 
 /// The contract that both disks must meet.
-async fn keeps_promises(disk: Arc<dyn Disk>) {
+async fn check_contract(disk: Arc<dyn Disk>) {
     let path = Path::new("log/one");
     assert_eq!(disk.open(path, OpenMode::Read).await.err().unwrap().kind(), io::ErrorKind::NotFound);
     assert_eq!(disk.list(Path::new("log")).await.unwrap(), Vec::<String>::new());
@@ -93,18 +93,18 @@ async fn keeps_promises(disk: Arc<dyn Disk>) {
 }
 
 #[tokio::test]
-async fn the_real_disk_keeps_promises() {
+async fn the_real_disk_meets_the_contract() {
     let (_folder, disk) = real();
-    keeps_promises(disk).await;
+    check_contract(disk).await;
 }
 
 #[tokio::test]
-async fn the_memory_disk_keeps_promises() {
-    keeps_promises(Arc::new(MemDisk::new())).await;
+async fn the_memory_disk_meets_the_contract() {
+    check_contract(Arc::new(MemDisk::new())).await;
 }
 
 #[tokio::test]
-async fn unfinished_files_are_not_listed_and_are_overwritten() {
+async fn temporary_files_are_not_listed_and_are_overwritten() {
     let (folder, disk) = real();
     let root = folder.path().join("a/b");
     std::fs::write(root.join("segment.weft-tmp"), b"left by a crash").unwrap();
@@ -115,7 +115,7 @@ async fn unfinished_files_are_not_listed_and_are_overwritten() {
 }
 
 #[tokio::test]
-async fn a_full_device_is_an_error_and_no_panic() {
+async fn a_full_device_returns_an_error() {
     // Writing to /dev/full fails with ENOSPC; the file stays usable, since nothing unflushed was lost.
     let file = Arc::new(std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap());
     let writer = super::writer::Writer::new(file, "/dev/full".into(), Arc::default(), false);
@@ -149,7 +149,7 @@ async fn after_a_failed_flush_the_file_keeps_failing() {
 }
 
 #[tokio::test]
-async fn a_log_has_what_was_appended_to_it_wherever_that_begins_and_ends() {
+async fn unaligned_log_appends_are_read_back_intact() {
     const LEN: usize = (3 << 20) + 100;
     let (_folder, disk) = real();
     let path = Path::new("log");
@@ -175,7 +175,7 @@ async fn a_log_has_what_was_appended_to_it_wherever_that_begins_and_ends() {
 }
 
 #[tokio::test]
-async fn a_crash_keeps_what_was_flushed_and_kills_open_files() {
+async fn a_crash_keeps_flushed_data_and_invalidates_open_files() {
     let disk = MemDisk::new();
     let file = disk.open(Path::new("f"), OpenMode::Create { len: 4096 }).await.unwrap();
     write_durable(&*file, 0, vec![Bytes::from(vec![1; 1024])]).await.unwrap();

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
-use super::direct::{Direct, SHORTEST};
+use super::direct::{Direct, MIN_DIRECT_BYTES};
 use super::sys;
 use crate::parts::WriteDone;
 
@@ -147,7 +147,7 @@ impl Writer {
             }
             let (mut dirty, mut failed) = (queue.dirty, queue.failed.clone());
             drop(queue);
-            let results = self.carry_out(&batch, &mut direct, &mut dirty, &mut failed);
+            let results = self.run_batch(&batch, &mut direct, &mut dirty, &mut failed);
             {
                 // Update the state before the callbacks run, so that a retry from one of them sees the failure.
                 let mut queue = self.queue.lock();
@@ -161,7 +161,7 @@ impl Writer {
     }
 
     /// Runs the jobs in order, and flushes once if any of them requires it.
-    fn carry_out(
+    fn run_batch(
         &self,
         jobs: &[Job],
         direct: &mut Direct,
@@ -175,7 +175,7 @@ impl Writer {
         let runs = runs_of(jobs);
         let one_write = runs.len() == 1 && jobs.iter().all(|job| matches!(job, Job::Write { .. }));
         // Fast path: one `RWF_DSYNC` write. Not for long runs, which may take several calls that would each flush.
-        if flush && !*dirty && one_write && jobs.iter().map(Job::bytes).sum::<u64>() < SHORTEST {
+        if flush && !*dirty && one_write && jobs.iter().map(Job::bytes).sum::<u64>() < MIN_DIRECT_BYTES {
             match self.write_run(jobs, direct, true) {
                 Ok(()) => return jobs.iter().map(|_| Ok(())).collect(),
                 // A full disk has not failed, and not every file system supports the flag. The whole run is written

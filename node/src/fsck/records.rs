@@ -20,16 +20,16 @@ use weft_proto::{convert, pb, status};
 /// Records read per step.
 const PIECE: usize = 2048;
 /// Steps between two progress messages when there is nothing to report.
-const TELL_EVERY: u32 = 16;
+const PROGRESS_EVERY: u32 = 16;
 /// Response messages buffered for the network.
-const AHEAD: usize = 2;
+const BUFFERED_MESSAGES: usize = 2;
 /// How long a message may wait for the client before the job is abandoned.
-const READER_WITHIN: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Files per response message.
 const FILES: usize = 256;
 
 pub(super) type Pieces<T> = ReceiverStream<Result<T, Status>>;
-type Frozen = Arc<dyn View + Send + Sync>;
+type Snapshot = Arc<dyn View + Send + Sync>;
 
 /// The client has gone, or the store failed.
 struct Ended;
@@ -37,8 +37,8 @@ struct Ended;
 struct Out<T>(Sender<Result<T, Status>>);
 
 impl<T> Out<T> {
-    async fn tell(&self, piece: T) -> Result<(), Ended> {
-        match self.0.send_timeout(Ok(piece), READER_WITHIN).await {
+    async fn send(&self, piece: T) -> Result<(), Ended> {
+        match self.0.send_timeout(Ok(piece), SEND_TIMEOUT).await {
             Ok(()) => Ok(()),
             // The client has disconnected or stalled.
             Err(_) => Err(Ended),
@@ -46,13 +46,13 @@ impl<T> Out<T> {
     }
 
     /// Unwraps a store result. On an error, reports it to the client and ends the stream.
-    async fn sure<V>(&self, result: Result<V, ViewError>) -> Result<V, Ended> {
+    async fn or_report<V>(&self, result: Result<V, ViewError>) -> Result<V, Ended> {
         match result {
             Ok(value) => Ok(value),
             Err(error) => {
                 tracing::error!(%error, "cannot read records for fsck");
                 let refusal = Refusal::DiskFailed { why: error.to_string() };
-                let _ = self.0.send_timeout(Err(status::to_status(&refusal)), READER_WITHIN).await;
+                let _ = self.0.send_timeout(Err(status::to_status(&refusal)), SEND_TIMEOUT).await;
                 Err(Ended)
             }
         }
@@ -64,7 +64,7 @@ fn stream<T: Send + 'static, F>(permit: OwnedSemaphorePermit, work: impl FnOnce(
 where
     F: Future<Output = Result<(), Ended>> + Send + 'static,
 {
-    let (out, pieces) = channel(AHEAD);
+    let (out, pieces) = channel(BUFFERED_MESSAGES);
     let work = work(Out(out));
     tokio::spawn(async move {
         // Any error has already been sent to the client, if it is still reading.
@@ -77,19 +77,19 @@ where
 /// Recomputes the group's counts and reports mismatches.
 pub(super) fn audit(
     permit: OwnedSemaphorePermit,
-    view: Frozen,
+    view: Snapshot,
     spaces: Option<Vec<SpaceId>>,
 ) -> Pieces<pb::AuditPiece> {
     stream(permit, |out| async move {
-        let mut audit = out.sure(Audit::new(&*view, spaces, WINDOW)).await?;
+        let mut audit = out.or_report(Audit::new(&*view, spaces, WINDOW)).await?;
         let mut quiet = 0;
         loop {
-            let more = out.sure(audit.step(&*view, PIECE)).await?;
+            let more = out.or_report(audit.step(&*view, PIECE)).await?;
             let wrong = audit.take_wrong();
             quiet += 1;
-            if !wrong.is_empty() || !more || quiet >= TELL_EVERY {
+            if !wrong.is_empty() || !more || quiet >= PROGRESS_EVERY {
                 quiet = 0;
-                out.tell(pb::AuditPiece { records: audit.records(), wrong, end: !more }).await?;
+                out.send(pb::AuditPiece { records: audit.records(), wrong, end: !more }).await?;
             }
             if !more {
                 return Ok(());
@@ -102,18 +102,18 @@ pub(super) fn audit(
 /// Finds the files that reference the given chunks.
 pub(super) fn files_of(
     permit: OwnedSemaphorePermit,
-    view: Frozen,
+    view: Snapshot,
     space: SpaceId,
     wanted: BTreeSet<ChunkId>,
 ) -> Pieces<pb::FilesOfPiece> {
     stream(permit, |out| async move {
-        let mut search = out.sure(Search::new(&*view, space, wanted)).await?;
+        let mut search = out.or_report(Search::new(&*view, space, wanted)).await?;
         let mut quiet = 0;
-        while out.sure(search.step(&*view, PIECE)).await? {
+        while out.or_report(search.step(&*view, PIECE)).await? {
             quiet += 1;
-            if quiet >= TELL_EVERY {
+            if quiet >= PROGRESS_EVERY {
                 quiet = 0;
-                out.tell(pb::FilesOfPiece::default()).await?;
+                out.send(pb::FilesOfPiece::default()).await?;
             }
             tokio::task::yield_now().await;
         }
@@ -126,27 +126,27 @@ pub(super) fn files_of(
                 paths: file.paths.iter().map(|path| Bytes::copy_from_slice(path)).collect(),
             };
             let files = found.iter().map(file).collect();
-            out.tell(pb::FilesOfPiece { files, more: false, end: false }).await?;
+            out.send(pb::FilesOfPiece { files, more: false, end: false }).await?;
         }
-        out.tell(pb::FilesOfPiece { files: Vec::new(), more, end: true }).await
+        out.send(pb::FilesOfPiece { files: Vec::new(), more, end: true }).await
     })
 }
 
 /// Computes a digest of all records.
-pub(super) fn digest(permit: OwnedSemaphorePermit, view: Frozen) -> Pieces<pb::DigestPiece> {
+pub(super) fn digest(permit: OwnedSemaphorePermit, view: Snapshot) -> Pieces<pb::DigestPiece> {
     stream(permit, |out| async move {
         let mut digest = Digest::default();
         let mut quiet = 0;
-        while out.sure(digest.step(&*view, PIECE)).await? {
+        while out.or_report(digest.step(&*view, PIECE)).await? {
             quiet += 1;
-            if quiet >= TELL_EVERY {
+            if quiet >= PROGRESS_EVERY {
                 quiet = 0;
-                out.tell(pb::DigestPiece { records: digest.records, ..Default::default() }).await?;
+                out.send(pb::DigestPiece { records: digest.records, ..Default::default() }).await?;
             }
             tokio::task::yield_now().await;
         }
         let Digest { records, bytes, sum, .. } = digest;
-        out.tell(pb::DigestPiece { records, end: true, bytes, sum: sum.finalize() }).await
+        out.send(pb::DigestPiece { records, end: true, bytes, sum: sum.finalize() }).await
     })
 }
 
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_tells_records_apart_and_not_the_pieces_it_was_made_in() {
+    fn a_digest_depends_on_the_records_and_not_on_the_step_size() {
         let records = [("a", "1"), ("b", "22"), ("c", "")];
         let whole = digest(&records, 100);
         assert_eq!((whole.0, whole.1), (3, 6));

@@ -24,7 +24,7 @@ use crate::chunk::index::ChunkKey;
 use crate::meta::{Group, Groups};
 
 /// Maximum concurrent long-running jobs.
-const WORKS: usize = 4;
+const MAX_JOBS: usize = 4;
 /// Maximum chunks per request or response.
 const MAX_CHUNKS: usize = 4096;
 /// Retry delay returned when all job slots are taken.
@@ -39,13 +39,13 @@ pub struct FsckService {
     own: ReplicaId,
     groups: Option<Arc<Groups>>,
     chunk: Option<Arc<ChunkServer>>,
-    works: Arc<Semaphore>,
+    jobs: Arc<Semaphore>,
 }
 
 impl FsckService {
     /// Serves this node's metadata groups and chunks.
     pub fn new(own: ReplicaId, groups: Option<Arc<Groups>>, chunk: Option<Arc<ChunkServer>>) -> FsckService {
-        FsckService { own, groups, chunk, works: Arc::new(Semaphore::new(WORKS)) }
+        FsckService { own, groups, chunk, jobs: Arc::new(Semaphore::new(MAX_JOBS)) }
     }
 
     /// The gRPC server, with Weft's message size limits.
@@ -69,7 +69,7 @@ impl FsckService {
 
     fn begin(&self) -> Result<OwnedSemaphorePermit, Refusal> {
         let busy = Refusal::Busy { retry_after_ms: RETRY_AFTER_MS };
-        self.works.clone().try_acquire_owned().map_err(|_| busy)
+        self.jobs.clone().try_acquire_owned().map_err(|_| busy)
     }
 
     async fn start_audit(&self, request: pb::AuditRequest) -> Result<Pieces<pb::AuditPiece>, Refusal> {
@@ -157,7 +157,7 @@ impl FsckService {
 
     fn list_sick(&self, request: pb::SickRequest) -> Result<pb::SickReply, Refusal> {
         convert::parse_envelope(request.envelope)?;
-        let sick = self.chunk_server(request.to_node, request.to_incarnation)?.sick().into_iter();
+        let sick = self.chunk_server(request.to_node, request.to_incarnation)?.pending_repairs().into_iter();
         let chunks = sick.map(|ChunkKey { pg, space, chunk }| pb::SickChunk {
             pg: pg.0,
             space: space.0,

@@ -12,17 +12,17 @@ use weft_core::refusal::Refusal;
 use weft_core::site::MemberState;
 
 use super::Mirrors;
-use super::link::{Link, There};
+use super::link::{Link, RemoteChunk};
 use crate::chunk::index::ChunkKey;
-use crate::chunk::{Pace, whole};
+use crate::chunk::{RateLimiter, read_from_member};
 use crate::meta::Group;
 use crate::meta::upload::{Upload, upload};
 
 /// Attempts to store a chunk, each under a new id, before the error is returned.
 const TRIES: u32 = 6;
-const PAUSE: Duration = Duration::from_millis(200);
+const BACKOFF: Duration = Duration::from_millis(200);
 /// Timeout of a local read. After it, as after a local error, all members are tried.
-const OWN_DISK: Duration = Duration::from_secs(5);
+const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The session under which a mirror uploads chunks and commits references to them.
 pub(super) struct Uploader {
@@ -45,12 +45,12 @@ impl Uploader {
         let client = mirrors.site.client_id().await?;
         group.propose(None, Command::OpenSession { client, space }).await?;
         let made = Uploader { client, space, factor, numbers: Mutex::default() };
-        made.mind(group);
+        made.keep_alive(group);
         Ok(made)
     }
 
     /// Registers the session as live, with its `named_below` watermark. A leader forgets both when it loses leadership.
-    pub(super) fn mind(&self, group: &Group) {
+    pub(super) fn keep_alive(&self, group: &Group) {
         let below = self.named_below();
         let mut sessions = group.sessions().lock();
         sessions.own((self.client, self.space));
@@ -86,11 +86,11 @@ impl Uploader {
 }
 
 /// Why a chunk fetch failed.
-pub(super) enum Missed {
+pub(super) enum FetchError {
     /// The link broke, or the other site cannot supply the chunk. Holds the data received so far.
-    There(Refusal, BytesMut),
+    Remote(Refusal, BytesMut),
     /// The chunk cannot be stored in this cluster.
-    Here(Refusal),
+    Local(Refusal),
 }
 
 impl Mirrors {
@@ -98,15 +98,15 @@ impl Mirrors {
     pub(super) async fn fetch(
         &self,
         link: &Link,
-        there: There,
+        there: RemoteChunk,
         mut got: BytesMut,
-        pace: &Pace,
+        pace: &RateLimiter,
         uploader: &Uploader,
-    ) -> Result<Copy, Missed> {
+    ) -> Result<Copy, FetchError> {
         if let Err(why) = link.chunk(there, &mut got, pace).await {
-            return Err(Missed::There(why, got));
+            return Err(FetchError::Remote(why, got));
         }
-        self.store(got.freeze(), uploader).await.map_err(Missed::Here)
+        self.store(got.freeze(), uploader).await.map_err(FetchError::Local)
     }
 
     /// Copies a chunk that this cluster already has in another space.
@@ -132,7 +132,7 @@ impl Mirrors {
                     }
                 }
             }
-            tokio::time::sleep(PAUSE * tries).await;
+            tokio::time::sleep(BACKOFF * tries).await;
         }
     }
 
@@ -142,13 +142,13 @@ impl Mirrors {
         let pg = self.map.pg(key.pg).ok_or_else(unknown)?;
         let mut last = Refusal::Unknown { why: format!("placement group {} has no member", key.pg) };
         if let Some(own) = self.chunks.as_ref().filter(|own| pg.members.iter().any(|member| own.is(member.replica)))
-            && let Ok(Ok(read)) = tokio::time::timeout(OWN_DISK, own.read_here(key, len)).await
+            && let Ok(Ok(read)) = tokio::time::timeout(LOCAL_READ_TIMEOUT, own.read_here(key, len)).await
         {
             return Ok(read);
         }
         for state in [MemberState::Serving, MemberState::Leaving, MemberState::Behind, MemberState::Away] {
             for member in pg.members.iter().filter(|member| member.state == state) {
-                match whole(&self.peers, key, len, member.replica).await {
+                match read_from_member(&self.peers, key, len, member.replica).await {
                     Ok(chunk) => return Ok((chunk.data, chunk.sums)),
                     Err(refusal) => last = refusal,
                 }
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_broke_off_holds_up_no_number() {
+    fn an_interrupted_upload_does_not_hold_back_the_watermark() {
         let uploader = Uploader { client: ClientId(5), space: SpaceId(1), factor: 1, numbers: Mutex::default() };
         let chunks: Vec<ChunkId> = std::iter::repeat_with(|| uploader.next()).take(4).collect();
         uploader.settle(chunks[1]);

@@ -2,15 +2,15 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::pack::{self, Unpacker};
+use super::compress::{self, Decompressor};
 
 /// Bytes compressed as one block.
-pub const PIECE: usize = pack::PIECE;
+pub const PIECE: usize = compress::PIECE;
 
 /// Decompresses `pieces`, fed in two parts split at `cut`, expecting `len` bytes. Returns the output and whether the
 /// input was valid.
 pub fn unpack(pieces: &[u8], cut: usize, len: usize) -> (Bytes, bool) {
-    let (mut got, mut unpacker) = (BytesMut::new(), Unpacker::default());
+    let (mut got, mut unpacker) = (BytesMut::new(), Decompressor::default());
     let (first, rest) = pieces.split_at(cut);
     let fits = [first, rest].into_iter().all(|part| unpacker.take(part, &mut got, len).is_ok());
     (got.freeze(), fits)
@@ -18,5 +18,5 @@ pub fn unpack(pieces: &[u8], cut: usize, len: usize) -> (Bytes, bool) {
 
 /// Compresses `data` into blocks.
 pub fn pack(data: &[u8]) -> Bytes {
-    pack::pieces(Bytes::copy_from_slice(data))
+    compress::pieces(Bytes::copy_from_slice(data))
 }

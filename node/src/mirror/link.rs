@@ -14,22 +14,22 @@ use weft_core::mirror::Delta;
 use weft_core::mirror::frame::{Ask, MAX_TOLD, Told, alpn_level, decode_told, encode_ask};
 use weft_core::refusal::Refusal;
 
-use super::pack::{Unpacker, unpack};
-use crate::chunk::Pace;
+use super::compress::{Decompressor, unpack};
+use crate::chunk::RateLimiter;
 
 /// Close codes: normal close, and untrusted peer.
-const OVER: u32 = 0;
-const DISTRUST: u32 = 1;
+const CLOSE_NORMAL: u32 = 0;
+const CLOSE_UNTRUSTED: u32 = 1;
 /// The TLS alert `no_application_protocol` (RFC 7301).
 const NO_PROTOCOL: u8 = 120;
 /// How long a response may stall.
-const ANSWER: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a chunk response may stall: while the whole connection is silent, and while earlier requests are being
 /// served.
-const SILENCE: Duration = Duration::from_secs(40);
-const TURN: Duration = Duration::from_secs(600);
+const CHUNK_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
+const CHUNK_QUEUE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Below this round-trip time, as on a LAN, chunks are sent uncompressed unless the link is rate-limited.
-const NEAR: Duration = Duration::from_millis(1);
+const LAN_RTT: Duration = Duration::from_millis(1);
 /// Bytes read from a stream at a time.
 const PIECE: usize = 64 << 10;
 /// Maximum size of the header that precedes a chunk's data.
@@ -45,7 +45,7 @@ pub(crate) struct Link {
 
 /// A chunk as the other site identifies it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct There {
+pub(super) struct RemoteChunk {
     /// A volume of that site that references the chunk.
     pub(super) volume: VolumeId,
     pub(super) chunk: ChunkId,
@@ -55,13 +55,13 @@ pub(super) struct There {
 
 /// Closes the connection to an untrusted peer, with the reason.
 pub(super) fn distrust(conn: &Connection, why: &str) {
-    conn.close(VarInt::from_u32(DISTRUST), why.as_bytes());
+    conn.close(VarInt::from_u32(CLOSE_UNTRUSTED), why.as_bytes());
 }
 
 /// Converts a connection error, including the peer's reason if it gave one.
 pub(super) fn broken(error: &ConnectionError) -> Refusal {
     match error {
-        ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(DISTRUST) => {
+        ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(CLOSE_UNTRUSTED) => {
             Refusal::NotTrusted { why: format!("the other site says: {}", String::from_utf8_lossy(&close.reason)) }
         }
         ConnectionError::ConnectionClosed(close) if close.error_code == TransportErrorCode::crypto(NO_PROTOCOL) => {
@@ -80,13 +80,13 @@ impl Link {
     }
 
     /// Whether the connection is closed.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.conn.close_reason().is_some()
     }
 
     /// Closes the connection. All pending requests fail immediately.
     pub(super) fn close(&self) {
-        self.conn.close(VarInt::from_u32(OVER), b"over");
+        self.conn.close(VarInt::from_u32(CLOSE_NORMAL), b"over");
     }
 
     /// Converts a stream error, which is almost always caused by the connection.
@@ -99,17 +99,17 @@ impl Link {
 
     /// Sends a request and returns the response. An error response becomes `Err`.
     pub(super) async fn ask(&self, ask: &Ask) -> Result<Told, Refusal> {
-        self.ask_at(ask, &Pace::new(0)).await
+        self.ask_at(ask, &RateLimiter::new(0)).await
     }
 
     /// Like `ask`, with a rate limit on the response.
-    pub(super) async fn ask_at(&self, ask: &Ask, pace: &Pace) -> Result<Told, Refusal> {
-        let mut receive = match tokio::time::timeout(ANSWER, self.put(ask)).await {
+    pub(super) async fn ask_at(&self, ask: &Ask, pace: &RateLimiter) -> Result<Told, Refusal> {
+        let mut receive = match tokio::time::timeout(RESPONSE_TIMEOUT, self.put(ask)).await {
             Ok(put) => put?,
-            Err(_) => return Err(silent()),
+            Err(_) => return Err(timed_out()),
         };
         let mut bytes = BytesMut::new();
-        while let Some(piece) = self.next(&mut receive, pace, (ANSWER, ANSWER)).await? {
+        while let Some(piece) = self.next(&mut receive, pace, (RESPONSE_TIMEOUT, RESPONSE_TIMEOUT)).await? {
             if bytes.len() + piece.len() > MAX_TOLD {
                 return Err(too_large(bytes.len() + piece.len(), MAX_TOLD));
             }
@@ -131,7 +131,7 @@ impl Link {
     async fn next(
         &self,
         receive: &mut RecvStream,
-        pace: &Pace,
+        pace: &RateLimiter,
         (within, longest): (Duration, Duration),
     ) -> Result<Option<Bytes>, Refusal> {
         let (mut heard, mut waited) = (None, Duration::ZERO);
@@ -142,7 +142,7 @@ impl Link {
             waited += within / 2;
             let frames = Some(self.conn.stats().frame_rx.stream);
             if std::mem::replace(&mut heard, frames) == frames || waited >= longest {
-                return Err(silent());
+                return Err(timed_out());
             }
         };
         let Some(piece) = piece else { return Ok(None) };
@@ -152,7 +152,12 @@ impl Link {
 
     /// Appends the rest of a chunk to `got`, which must end on a block boundary. After an error, `got` keeps the
     /// verified whole blocks, so that the fetch can resume.
-    pub(super) async fn chunk(&self, there: There, got: &mut BytesMut, pace: &Pace) -> Result<(), Refusal> {
+    pub(super) async fn chunk(
+        &self,
+        there: RemoteChunk,
+        got: &mut BytesMut,
+        pace: &RateLimiter,
+    ) -> Result<(), Refusal> {
         let from = got.len();
         got.reserve((there.len.min(MAX_CHUNK) as usize).saturating_sub(from));
         let mut sums = Vec::new();
@@ -169,14 +174,21 @@ impl Link {
         came
     }
 
-    async fn stream(&self, there: There, got: &mut BytesMut, pace: &Pace, sums: &mut Vec<u32>) -> Result<(), Refusal> {
-        let There { volume, chunk, pg, len } = there;
+    async fn stream(
+        &self,
+        there: RemoteChunk,
+        got: &mut BytesMut,
+        pace: &RateLimiter,
+        sums: &mut Vec<u32>,
+    ) -> Result<(), Refusal> {
+        let RemoteChunk { volume, chunk, pg, len } = there;
         // On a fast local link, compression costs more than it saves.
-        let packs = pace.is_limited() || self.conn.min_rtt() >= NEAR;
+        let packs = pace.is_limited() || self.conn.min_rtt() >= LAN_RTT;
         let mut receive = self.put(&Ask::Chunk { volume, chunk, pg, len, from: got.len() as u32, packs }).await?;
         let (mut head, mut known, mut unpacker) = (BytesMut::new(), false, None);
         while got.len() < len as usize {
-            let Some(mut piece) = self.next(&mut receive, pace, (SILENCE, TURN)).await? else {
+            let Some(mut piece) = self.next(&mut receive, pace, (CHUNK_IDLE_TIMEOUT, CHUNK_QUEUE_TIMEOUT)).await?
+            else {
                 return Err(Refusal::BadSum { what: format!("chunk {chunk} from the other site: truncated") });
             };
             if !known {
@@ -191,7 +203,7 @@ impl Link {
                 }
                 let Told::Chunk { sums: said, packed } = told(&head[4..end])? else { return Err(unexpected()) };
                 *sums = said;
-                unpacker = packed.then(Unpacker::default);
+                unpacker = packed.then(Decompressor::default);
                 head.advance(end);
                 piece = head.split().freeze();
                 known = true;
@@ -211,7 +223,7 @@ impl Link {
     }
 }
 
-fn silent() -> Refusal {
+fn timed_out() -> Refusal {
     Refusal::Unknown { why: "timed out waiting for a response from the other site".into() }
 }
 
@@ -250,10 +262,10 @@ mod tests {
     use weft_core::mirror::frame::encode_told;
 
     use super::*;
-    use crate::mirror::pack::pack;
+    use crate::mirror::compress::pack;
 
     #[test]
-    fn what_no_honest_site_says_is_refused_where_it_comes_in() {
+    fn invalid_deltas_are_rejected_on_receipt() {
         let page = |ino| Told::Page(Page { deltas: vec![Delta::Gone { ino }], ..Page::default() });
         let (good, bad) = (page(Ino(7)), page(Ino::ROOT));
         assert_eq!(told(&encode_told(&good)), Ok(good));
@@ -264,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_packed_once_at_the_most() {
+    fn nested_compression_is_rejected() {
         let deltas = (100..2000).map(|ino| Delta::Gone { ino: Ino(ino) }).collect();
         let page = Told::Page(Page { deltas, ..Page::default() });
         let packed = |told: &Told| {

@@ -12,16 +12,16 @@
 //! All state that must outlive a node is in the records of the volume's group, so any new leader can resume. A cluster
 //! that trusts no other site opens no socket.
 
-mod ahead;
 mod chunks;
-mod face;
-mod follow;
+mod compress;
+mod congestion;
+mod endpoint;
 pub mod fuzzing;
 pub(crate) mod link;
-mod pack;
+mod prefetch;
 mod quic;
+mod replicate;
 mod serve;
-mod window;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ use weft_core::site::SiteMap;
 use weft_core::site::peers::PeerSite;
 use weft_core::time::Timestamp;
 
-use self::face::Face;
+use self::endpoint::SiteEndpoint;
 use self::link::Link;
 use crate::chunk::service::ChunkService;
 use crate::meta::{Group, Groups};
@@ -50,9 +50,9 @@ use crate::site::service::SiteService;
 use crate::trust::Audit;
 
 /// How often a node checks for mirrors that it should drive.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before reconnecting an outbound connection.
-const CALL_AGAIN: Duration = Duration::from_secs(5);
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// State shared by all mirrors of a node.
 pub(crate) struct Mirrors {
@@ -70,7 +70,7 @@ pub(crate) struct Mirrors {
     /// The node's listen address. Mirrors use the same port number over UDP.
     pub(crate) bound: String,
     /// The QUIC endpoint and its certificate, once opened.
-    pub(crate) face: Mutex<Option<Arc<Face>>>,
+    pub(crate) face: Mutex<Option<Arc<SiteEndpoint>>>,
     /// Inbound connections from nodes of other sites that serve requests over them.
     pub(crate) callers: Mutex<BTreeMap<(SiteId, NodeId), Link>>,
 }
@@ -98,7 +98,7 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
                 mirrors.shut();
                 continue;
             }
-            match mirrors.freshen().await {
+            match mirrors.refresh_endpoint().await {
                 Ok(Some(face)) => doors.push(Task(tokio::spawn(serve::accept(mirrors.clone(), face)))),
                 Ok(None) => {}
                 Err(why) => {
@@ -112,7 +112,7 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
             for (volume, group, _) in wanted {
                 running
                     .entry(volume)
-                    .or_insert_with(|| Task(tokio::spawn(follow::run(mirrors.clone(), group, volume))));
+                    .or_insert_with(|| Task(tokio::spawn(replicate::run(mirrors.clone(), group, volume))));
             }
             let calls: Vec<(&PeerSite, &String)> = map
                 .peers
@@ -141,7 +141,7 @@ async fn rest(groups: &Groups) {
     tokio::select! {
         biased;
         Some(()) = orders.next() => {}
-        () = tokio::time::sleep(LOOK_EVERY) => {}
+        () = tokio::time::sleep(CHECK_INTERVAL) => {}
     }
 }
 
@@ -155,7 +155,7 @@ async fn call(mirrors: Arc<Mirrors>, site: SiteId, addr: String) {
             }
             Err(why) => tracing::debug!(%site, addr, %why, "cannot connect to site"),
         }
-        tokio::time::sleep(CALL_AGAIN).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
@@ -199,9 +199,9 @@ impl Mirrors {
 
 /// A set of concurrent tasks, all aborted on drop.
 #[derive(Default)]
-struct Beside(JoinSet<()>);
+struct TaskSet(JoinSet<()>);
 
-impl Beside {
+impl TaskSet {
     fn spawn(&mut self, work: impl Future<Output = ()> + Send + 'static) {
         // Reap finished tasks.
         while self.0.try_join_next().is_some() {}

@@ -16,7 +16,7 @@ use quinn::{
 };
 use ring::hmac::Key;
 
-use super::window::Bbr;
+use super::congestion::Bbr;
 use crate::parts::{DatagramSocket, Dice, Received};
 
 /// Idle timeout of a connection.
@@ -30,9 +30,9 @@ const STREAM_WINDOW: u32 = 2 << 20;
 /// Flow control window of a connection. `WINDOW` applies if the link's rate is unknown; otherwise the two bound the
 /// window.
 const WINDOW: u64 = 16 << 20;
-const LEAST_WINDOW: u64 = 256 << 10;
+const MIN_WINDOW: u64 = 256 << 10;
 /// The round-trip time that windows are sized for. A window is 1.5 times the bandwidth-delay product.
-const TRIP_MS: u64 = 200;
+const ASSUMED_RTT_MS: u64 = 200;
 /// Upper bound for path MTU discovery, reachable within a data centre. Ten datagrams go to the kernel in one call,
 /// which takes at most 64 KiB.
 const LARGEST_DATAGRAM: u16 = 6500;
@@ -137,9 +137,9 @@ impl AsyncUdpSocket for Socket {
 
 /// Generates random connection ids. They do not identify the process that issued them, so a restarted node also sends
 /// stateless resets for ids from before the restart.
-struct Numbers(Arc<dyn Dice>);
+struct RandomConnectionIds(Arc<dyn Dice>);
 
-impl ConnectionIdGenerator for Numbers {
+impl ConnectionIdGenerator for RandomConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
         ConnectionId::new(&self.0.roll().to_be_bytes())
     }
@@ -158,7 +158,7 @@ impl ConnectionIdGenerator for Numbers {
 /// without waiting for a timeout.
 pub(super) fn endpoint(socket: Arc<dyn DatagramSocket>, dice: &Arc<dyn Dice>, key: Key) -> io::Result<Endpoint> {
     let (mut config, numbers) = (EndpointConfig::new(Arc::new(key)), dice.clone());
-    config.cid_generator(move || -> Box<dyn ConnectionIdGenerator> { Box::new(Numbers(numbers.clone())) });
+    config.cid_generator(move || -> Box<dyn ConnectionIdGenerator> { Box::new(RandomConnectionIds(numbers.clone())) });
     let mut seed = [0; 32];
     for part in seed.chunks_exact_mut(8) {
         part.copy_from_slice(&dice.roll().to_be_bytes());
@@ -186,8 +186,8 @@ pub(super) fn client(crypto: rustls::ClientConfig, bytes_per_s: Option<u64>) -> 
 }
 
 fn transport(bytes_per_s: Option<u64>) -> TransportConfig {
-    let window = bytes_per_s.map_or(WINDOW, |rate| rate.saturating_mul(TRIP_MS * 3 / 2) / 1000);
-    let window = window.clamp(LEAST_WINDOW, WINDOW);
+    let window = bytes_per_s.map_or(WINDOW, |rate| rate.saturating_mul(ASSUMED_RTT_MS * 3 / 2) / 1000);
+    let window = window.clamp(MIN_WINDOW, WINDOW);
     let (mut config, mut sizes) = (TransportConfig::default(), MtuDiscoveryConfig::default());
     sizes.upper_bound(LARGEST_DATAGRAM);
     config
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_waits_to_send_is_woken_once_and_nobody_else() {
+    fn only_waiting_senders_are_woken_and_only_once() {
         let inner = Arc::new(Full::default());
         let socket = Arc::new(Socket { inner: inner.clone(), writers: Arc::default() });
         let tasks = [Arc::new(Woken::default()), Arc::new(Woken::default())];
@@ -279,7 +279,7 @@ mod tests {
     }
 
     /// TLS settings for a node of a test site.
-    fn shown() -> BetweenSites {
+    fn tls_settings() -> BetweenSites {
         let (site, now) = (SiteId(1), RealClock.now().secs);
         let signs = authority::make(site, now, None).expect("a CA");
         let key = new_key().expect("a key");
@@ -305,10 +305,10 @@ mod tests {
     }
 
     #[test]
-    fn who_spoke_to_a_node_before_its_restart_hears_that_this_is_over() {
+    fn a_peer_gets_a_stateless_reset_after_a_restart() {
         let (other, before) = (process(), process());
         let there = before.block_on(open("127.0.0.1:0")).expect("a socket");
-        there.set_server_config(Some(server(shown().server).expect("a QUIC configuration")));
+        there.set_server_config(Some(server(tls_settings().server).expect("a QUIC configuration")));
         let addr = there.local_addr().expect("an address");
         before.spawn(async move {
             let conn = there.accept().await.expect("an incoming connection").await.expect("a handshake");
@@ -316,7 +316,7 @@ mod tests {
         });
         let (_here, conn) = other.block_on(async {
             let here = open("127.0.0.1:0").await.expect("a socket");
-            let config = client(shown().client, None).expect("a QUIC configuration");
+            let config = client(tls_settings().client, None).expect("a QUIC configuration");
             let connecting = here.connect_with(config, addr, "weft.invalid").expect("a valid address");
             let conn = connecting.await.expect("a connection");
             (here, conn)

@@ -25,37 +25,38 @@ use weft_core::site::Volume;
 use weft_core::site::peers::PeerSite;
 use weft_proto::trust::{Crowd, Doorman, Places, Young};
 
-use super::ahead::{Difference, Ends};
-use super::face::{Face, HANDSHAKE};
+use super::compress::{self, pack};
+use super::endpoint::{HANDSHAKE_TIMEOUT, SiteEndpoint};
 use super::link::{Link, distrust};
-use super::pack::{self, pack};
-use super::{Beside, Mirrors};
+use super::prefetch::{Difference, PageEnds};
+use super::{Mirrors, TaskSet};
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
 
 /// Maximum inbound connections, in total and per site (each mirror uses one). Further ones are rejected.
-const CALLERS: usize = 1024;
-const OF_ONE_SITE: usize = CALLERS / 2;
+const MAX_CONNECTIONS: usize = 1024;
+const MAX_CONNECTIONS_PER_SITE: usize = MAX_CONNECTIONS / 2;
 /// Maximum concurrent handshakes, in total and from unvalidated addresses.
-const HANDSHAKES: usize = 256;
-const FROM_ANYWHERE: usize = 32;
+const MAX_HANDSHAKES: usize = 256;
+const MAX_UNVALIDATED_HANDSHAKES: usize = 32;
 /// Maximum concurrent requests per connection, and the chunk and page bytes buffered for them. Further requests wait.
-const AT_ONCE: usize = 256;
-const BYTES_AT_ONCE: usize = 32 << 20;
+const MAX_REQUESTS: usize = 256;
+const MAX_BUFFERED_BYTES: usize = 32 << 20;
 /// Approximate size of a page.
 const PAGE: u32 = 1 << 20;
 /// Timeouts for receiving a request, and for the peer to read the response.
-const ASKED_WITHIN: Duration = Duration::from_secs(30);
-const READ_WITHIN: Duration = Duration::from_secs(600);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const SEND_TIMEOUT: Duration = Duration::from_secs(600);
 /// Records read per pass, and passes per page. A pass blocks the state machine, and all its records may end up in one
 /// `Delta::Stretch`.
 const RECORDS: usize = MAX_COMMIT_EXTENTS;
-const TURNS: usize = 8;
+const PASSES: usize = 8;
 
 /// Accepts connections from other sites until the endpoint is closed.
-pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<Face>) {
-    let (mut callers, places) = (Beside::default(), Places::new(CALLERS, OF_ONE_SITE));
-    let (mut crowd, doubtful) = (Crowd::new(HANDSHAKES), Places::new(FROM_ANYWHERE, FROM_ANYWHERE));
+pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<SiteEndpoint>) {
+    let (mut callers, places) = (TaskSet::default(), Places::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_SITE));
+    let (mut crowd, doubtful) =
+        (Crowd::new(MAX_HANDSHAKES), Places::new(MAX_UNVALIDATED_HANDSHAKES, MAX_UNVALIDATED_HANDSHAKES));
     while let Some(incoming) = face.endpoint.accept().await {
         let (from, is_there) = (incoming.remote_address(), incoming.remote_address_validated());
         let doubt = if is_there { None } else { doubtful.take(()) };
@@ -66,7 +67,7 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<Face>) {
         }
         let greeted = tokio::spawn(async move {
             let _doubt = doubt;
-            tokio::time::timeout(HANDSHAKE, incoming).await
+            tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await
         });
         let young = Young { handshake: greeted.abort_handle(), from: is_there.then_some(from), spoke: Arc::default() };
         if let Some(gone) = crowd.add(young) {
@@ -80,7 +81,7 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<Face>) {
                 Ok(Err(_)) => return tracing::debug!(%from, "inbound handshake timed out"),
                 Err(_) => return tracing::debug!(%from, "inbound handshake dropped: too many in progress"),
             };
-            let Ok(name) = mirrors.judge(&conn) else { return };
+            let Ok(name) = mirrors.verify_peer(&conn) else { return };
             let Some(_place) = places.take(name.site) else {
                 return distrust(&conn, "your site has too many connections to this node");
             };
@@ -97,8 +98,8 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<Face>) {
 
 /// Serves requests on a connection until it closes.
 pub(super) async fn serve(mirrors: Arc<Mirrors>, link: Link) {
-    let (places, bytes) = (Arc::new(Semaphore::new(AT_ONCE)), Arc::new(Semaphore::new(BYTES_AT_ONCE)));
-    let (mut answers, ends) = (Beside::default(), Ends::default());
+    let (places, bytes) = (Arc::new(Semaphore::new(MAX_REQUESTS)), Arc::new(Semaphore::new(MAX_BUFFERED_BYTES)));
+    let (mut answers, ends) = (TaskSet::default(), PageEnds::default());
     while let Ok((send, receive)) = link.conn.accept_bi().await {
         let Ok(place) = places.clone().acquire_owned().await else { return };
         let (mirrors, link, bytes, ends) = (mirrors.clone(), link.clone(), bytes.clone(), ends.clone());
@@ -112,12 +113,12 @@ pub(super) async fn serve(mirrors: Arc<Mirrors>, link: Link) {
 async fn answer(
     mirrors: &Mirrors,
     link: &Link,
-    ends: &Ends,
+    ends: &PageEnds,
     bytes: &Semaphore,
     mut send: SendStream,
     mut receive: RecvStream,
 ) {
-    let Ok(Ok(asked)) = tokio::time::timeout(ASKED_WITHIN, receive.read_to_end(MAX_ASK)).await else { return };
+    let Ok(Ok(asked)) = tokio::time::timeout(REQUEST_TIMEOUT, receive.read_to_end(MAX_ASK)).await else { return };
     let asked = decode_ask(&asked);
     let of_chunk = matches!(asked, Ok(Ask::Chunk { .. }));
     // Pages take priority over chunks, because they determine which chunks are needed next. Within each kind the order
@@ -157,10 +158,10 @@ async fn answer(
             send.write_all(&(head.len() as u32).to_be_bytes()).await?;
         }
         send.write_chunk(head).await?;
-        mirrors.give(&mut send, data, packed).await
+        mirrors.send_chunk_data(&mut send, data, packed).await
     };
     // On failure the peer is gone, or will retry.
-    let _ = match tokio::time::timeout(READ_WITHIN, sent).await {
+    let _ = match tokio::time::timeout(SEND_TIMEOUT, sent).await {
         Ok(sent) if sent.is_ok() => send.finish(),
         _ => send.reset(VarInt::from_u32(0)),
     };
@@ -168,11 +169,11 @@ async fn answer(
 
 impl Mirrors {
     /// Sends a chunk's data and updates the metrics.
-    async fn give(&self, send: &mut SendStream, mut data: Bytes, packed: bool) -> Result<(), WriteError> {
+    async fn send_chunk_data(&self, send: &mut SendStream, mut data: Bytes, packed: bool) -> Result<(), WriteError> {
         while !data.is_empty() {
-            let piece = data.split_to(data.len().min(pack::PIECE));
+            let piece = data.split_to(data.len().min(compress::PIECE));
             let len = piece.len();
-            let parts = if packed { pack::piece(piece).to_vec() } else { vec![piece] };
+            let parts = if packed { compress::piece(piece).to_vec() } else { vec![piece] };
             self.metrics.gave(len, parts.iter().map(Bytes::len).sum());
             for part in parts {
                 send.write_chunk(part).await?;
@@ -183,7 +184,7 @@ impl Mirrors {
         Ok(())
     }
 
-    async fn answer(&self, link: &Link, ends: &Ends, ask: Ask) -> Result<(Told, Bytes), Refusal> {
+    async fn answer(&self, link: &Link, ends: &PageEnds, ask: Ask) -> Result<(Told, Bytes), Refusal> {
         let strange = || Refusal::NotTrusted { why: "this site no longer trusts yours".into() };
         let peer = self.peer(link.site).ok_or_else(strange)?;
         let told = match ask {
@@ -198,7 +199,7 @@ impl Mirrors {
             }
             Ask::Offer(offer) => {
                 let volume = self.named(&peer, &offer.volume)?;
-                match self.led(&volume) {
+                match self.group_if_leader(&volume) {
                     Ok(group) => Told::Offered(self.offer(&peer, &volume, &group, offer).await?),
                     Err(elsewhere) => elsewhere?,
                 }
@@ -221,11 +222,11 @@ impl Mirrors {
                 }
                 let (data, sums) = self.read(ChunkKey { pg, space: volume.space, chunk }, len).await?;
                 let (sums, data) = (sums[(from / BLOCK) as usize..].to_vec(), data.slice(from as usize..));
-                return Ok((Told::Chunk { sums, packed: packs && pack::pays(&data) }, data));
+                return Ok((Told::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
             }
             Ask::Release { volume, token, keep } => {
                 let volume = self.named(&peer, &volume)?;
-                match self.led(&volume) {
+                match self.group_if_leader(&volume) {
                     Ok(group) => {
                         step(&group, volume.id, MirrorStep::Release { token, keep }).await?;
                         Told::Done
@@ -235,7 +236,7 @@ impl Mirrors {
             }
             Ask::Changed { volume, since } => {
                 let volume = self.named(&peer, &volume)?;
-                match self.led(&volume) {
+                match self.group_if_leader(&volume) {
                     Ok(group) => Told::Changed(group.read(|view| changed(view, volume.id, since)).await?),
                     Err(elsewhere) => elsewhere?,
                 }
@@ -245,14 +246,20 @@ impl Mirrors {
     }
 
     /// The page a given number of pages after a cursor.
-    async fn page(&self, peer: &PeerSite, ends: &Ends, of: Difference, which: (Place, u32)) -> Result<Told, Refusal> {
+    async fn page(
+        &self,
+        peer: &PeerSite,
+        ends: &PageEnds,
+        of: Difference,
+        which: (Place, u32),
+    ) -> Result<Told, Refusal> {
         let volume = self.numbered(peer, of.0)?;
         // Any replica can serve a page. A node without one redirects.
-        let group = match self.group(&volume).or_else(|_| self.led(&volume)) {
+        let group = match self.group(&volume).or_else(|_| self.group_if_leader(&volume)) {
             Ok(group) => group,
             Err(elsewhere) => return elsewhere,
         };
-        let found = ends.page(of, which, |place| gather(&group, of, place)).await?;
+        let found = ends.page(of, which, |place| build_page(&group, of, place)).await?;
         Ok(found.map_or(Told::Done, |(at, page)| Told::Later { at, page: page.into() }))
     }
 
@@ -278,7 +285,7 @@ impl Mirrors {
     }
 
     /// The volume's group if this node leads it; otherwise a redirect or an error.
-    fn led(&self, volume: &Volume) -> Result<Arc<Group>, Result<Told, Refusal>> {
+    fn group_if_leader(&self, volume: &Volume) -> Result<Arc<Group>, Result<Told, Refusal>> {
         let busy = Err(Refusal::Busy { retry_after_ms: 500 });
         let group = self.group(volume);
         if let Ok(group) = &group
@@ -354,9 +361,9 @@ pub(super) async fn step(group: &Group, volume: VolumeId, step: MirrorStep) -> R
 }
 
 /// Builds a page of a diff in short passes, because each pass blocks the state machine.
-async fn gather(group: &Group, (volume, from, to): Difference, mut place: Place) -> Result<Page, Refusal> {
+async fn build_page(group: &Group, (volume, from, to): Difference, mut place: Place) -> Result<Page, Refusal> {
     let mut all = Page::default();
-    for _ in 0..TURNS {
+    for _ in 0..PASSES {
         let page = group.read_local(|view| delta::page(view, volume, (from, to), &place, RECORDS))??;
         all.deltas.extend(page.deltas);
         all.origins.extend(page.origins);

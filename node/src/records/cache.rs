@@ -13,30 +13,30 @@ use parking_lot::Mutex;
 use weft_core::view::{Changes, View, ViewError};
 
 use super::RecordStore;
-use super::ranges::{Found, Range, Ranges};
+use super::ranges::{Range, Ranges, ScanPlan};
 
 /// Overhead of a cached record in bytes, beyond its key and value.
-pub(super) const COST: usize = 128;
+pub(super) const ENTRY_OVERHEAD: usize = 128;
 /// Longer values are not cached on write. They are inline file data, which is read by scans, and each would evict a
 /// dozen inodes.
-const LONG: usize = 512;
+const MAX_CACHED_WRITE: usize = 512;
 
 /// A store behind a bounded cache.
-pub(super) struct Hot {
+pub(super) struct CachedStore {
     store: Arc<dyn RecordStore>,
     cache: Arc<Mutex<Cache>>,
     /// Serialises writes.
     writing: Mutex<()>,
 }
 
-impl Hot {
+impl CachedStore {
     /// Wraps a store in a cache of about `bytes`, plus a quarter of that for whole ranges.
     pub(super) fn before(store: Arc<dyn RecordStore>, bytes: usize) -> Arc<dyn RecordStore> {
-        Arc::new(Hot { store, cache: Arc::new(Mutex::new(Cache::new(bytes))), writing: Mutex::new(()) })
+        Arc::new(CachedStore { store, cache: Arc::new(Mutex::new(Cache::new(bytes))), writing: Mutex::new(()) })
     }
 }
 
-fn look_through(cache: &Mutex<Cache>, below: &dyn View, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+fn read_through(cache: &Mutex<Cache>, below: &dyn View, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
     let version = {
         let mut cache = cache.lock();
         if let Some(found) = cache.get(key) {
@@ -52,9 +52,9 @@ fn look_through(cache: &Mutex<Cache>, below: &dyn View, key: &[u8]) -> Result<Op
     Ok(found)
 }
 
-impl View for Hot {
+impl View for CachedStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        look_through(&self.cache, &*self.store, key)
+        read_through(&self.cache, &*self.store, key)
     }
 
     fn scan(
@@ -71,21 +71,21 @@ impl View for Hot {
             (cache.ranges.find(from, to), cache.version)
         };
         match found {
-            Found::Kept(records) => return records.scan(from, to, each),
-            Found::Wanted(limit) => {
+            ScanPlan::Cached(records) => return records.scan(from, to, each),
+            ScanPlan::Load(limit) => {
                 let range = Range::read(&*self.store, from, to, limit)?;
                 let mut cache = self.cache.lock();
                 if let Some(range) = range.filter(|_| cache.version == version) {
                     cache.ranges.keep(range);
                 }
             }
-            Found::Nothing => {}
+            ScanPlan::Uncached => {}
         }
         self.store.scan(from, to, each)
     }
 }
 
-impl RecordStore for Hot {
+impl RecordStore for CachedStore {
     fn write(&self, changes: &Changes) -> Result<(), ViewError> {
         let _one = self.writing.lock();
         // The version is odd during a write, when readers may see either the old or the new state.
@@ -107,7 +107,7 @@ impl RecordStore for Hot {
         let version = self.cache.lock().version;
         let view = self.store.snapshot()?;
         let same = self.cache.lock().version == version && version.is_multiple_of(2);
-        if same { Ok(Arc::new(HotView { view, cache: self.cache.clone(), version })) } else { Ok(view) }
+        if same { Ok(Arc::new(CachedSnapshot { view, cache: self.cache.clone(), version })) } else { Ok(view) }
     }
 
     fn persist_blocking(&self) -> Result<(), ViewError> {
@@ -120,13 +120,13 @@ impl RecordStore for Hot {
 }
 
 /// A snapshot of the store. It matches the cache while the cache is at `version`.
-struct HotView {
+struct CachedSnapshot {
     view: Arc<dyn View + Send + Sync>,
     cache: Arc<Mutex<Cache>>,
     version: u64,
 }
 
-impl View for HotView {
+impl View for CachedSnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         {
             let mut cache = self.cache.lock();
@@ -173,7 +173,7 @@ struct Slot {
 
 impl Slot {
     fn cost(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + COST
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + ENTRY_OVERHEAD
     }
 }
 
@@ -197,7 +197,7 @@ impl Cache {
     }
 
     fn written(&mut self, key: &Bytes, value: Option<&Bytes>) {
-        if value.is_none_or(|value| value.len() <= LONG) || self.by_key.contains_key(key) {
+        if value.is_none_or(|value| value.len() <= MAX_CACHED_WRITE) || self.by_key.contains_key(key) {
             self.put(key.clone(), value.cloned());
         }
     }
@@ -254,8 +254,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cache_stays_within_its_bound_and_keeps_what_is_used() {
-        let mut cache = Cache::new(100 * (COST + 8 + 8));
+    fn the_cache_stays_within_its_bound_and_keeps_hot_records() {
+        let mut cache = Cache::new(100 * (ENTRY_OVERHEAD + 8 + 8));
         let key = |n: u64| Bytes::copy_from_slice(&n.to_be_bytes());
         for n in 0..10_000 {
             cache.put(key(n), Some(key(n)));

@@ -15,13 +15,13 @@ use parking_lot::Mutex;
 use weft_core::ids::GroupId;
 use weft_core::view::{Changes, View, ViewError};
 
-use super::cache::Hot;
-use super::gather::Gathering;
-use super::sums::{seal, unseal};
-use super::{OpenError, RecordStore, RecordStores, aside, blocking, guarded};
+use super::cache::CachedStore;
+use super::checksums::{seal, unseal};
+use super::write_buffer::WriteBuffer;
+use super::{OpenError, RecordStore, RecordStores, blocking, guarded, quarantine};
 
 /// Default memtable size at which a group flushes. A busy group can briefly use up to five times this.
-/// [`FjallStore::send_gathered`] triggers the flush; fjall's own limit is never reached.
+/// [`FjallStore::flush_if_full`] triggers the flush; fjall's own limit is never reached.
 const MEMTABLE_BYTES: u64 = 8 << 20;
 /// With several workers, fjall's first one busy-loops passing its jobs to the others while they are occupied, which
 /// burns a CPU during every compaction.
@@ -57,11 +57,11 @@ impl Db {
     /// Makes all earlier writes durable. fjall blocks writers while it syncs, so most of the journal data is synced
     /// beforehand, outside its lock.
     fn persist(&self) -> Result<(), ViewError> {
-        self.settle_journals().map_err(|error| ViewError(format!("sync the record store's journals: {error}")))?;
+        self.sync_journals().map_err(|error| ViewError(format!("sync the record store's journals: {error}")))?;
         self.database.persist(PersistMode::SyncData).map_err(error("persist"))
     }
 
-    fn settle_journals(&self) -> std::io::Result<()> {
+    fn sync_journals(&self) -> std::io::Result<()> {
         for entry in std::fs::read_dir(&self.path)? {
             let path = entry?.path();
             if path.extension().is_some_and(|ending| ending == "jnl") {
@@ -84,8 +84,15 @@ impl FjallRecords {
 
     /// Sets the memtable size at which each group flushes to disk.
     #[must_use]
-    pub fn gathering(self, memtable_bytes: u64) -> FjallRecords {
+    pub fn with_memtable_bytes(self, memtable_bytes: u64) -> FjallRecords {
         FjallRecords { memtable_bytes, ..self }
+    }
+
+    /// Former name of [`Self::with_memtable_bytes`].
+    #[deprecated(note = "use `with_memtable_bytes`")]
+    #[must_use]
+    pub fn gathering(self, memtable_bytes: u64) -> FjallRecords {
+        self.with_memtable_bytes(memtable_bytes)
     }
 }
 
@@ -146,7 +153,7 @@ fn delete_keyspace(db: &Db, group: GroupId) -> Result<(), ViewError> {
 
 /// Reads every record once, so that corruption is found at startup and not in the middle of an operation.
 fn verify(db: &Db, keyspace: &Keyspace) -> Result<(), OpenError> {
-    for record in db.database.snapshot().range(keyspace, ..&BEHIND_ALL[..]) {
+    for record in db.database.snapshot().range(keyspace, ..&SENTINEL_KEY[..]) {
         let (key, stored) = record.into_inner().map_err(open_error("scan"))?;
         unseal(&key, &stored).map_err(OpenError::corrupt)?;
     }
@@ -167,10 +174,10 @@ impl RecordStores for FjallRecords {
             let keyspace = keyspace(&db, group)?;
             verify(&db, &keyspace)?;
             // The number of earlier deletions is unknown; the next major compaction reclaims them too.
-            Ok(FjallStore { keyspace, db, memtable_bytes, gathered: Mutex::default(), removed: AtomicU64::new(0) })
+            Ok(FjallStore { keyspace, db, memtable_bytes, flush_thread: Mutex::default(), removed: AtomicU64::new(0) })
         };
         let store = blocking(move || Ok(open())).await.map_err(OpenError::corrupt)??;
-        Ok(Hot::before(Arc::new(Gathering::before(store)), self.hot_bytes))
+        Ok(CachedStore::before(Arc::new(WriteBuffer::before(store)), self.hot_bytes))
     }
 
     async fn wipe(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
@@ -181,10 +188,10 @@ impl RecordStores for FjallRecords {
     async fn set_aside(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
         let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
         blocking(move || match database(&open, &path, cache_bytes) {
-            Err(OpenError::Corrupt(_)) => aside::move_database(&path),
+            Err(OpenError::Corrupt(_)) => quarantine::move_database(&path),
             db => {
                 let db = db?;
-                aside::copy_database(&path)?;
+                quarantine::copy_database(&path)?;
                 delete_keyspace(&db, group)
             }
         })
@@ -206,29 +213,29 @@ struct FjallStore {
     db: Arc<Db>,
     /// The memtable size that triggers a flush, and the thread of the last flush.
     memtable_bytes: u64,
-    gathered: Mutex<Option<JoinHandle<()>>>,
+    flush_thread: Mutex<Option<JoinHandle<()>>>,
     /// Records deleted since the last major compaction.
     removed: AtomicU64,
 }
 
 /// A key that sorts after all records, so no scan reaches it.
-const BEHIND_ALL: [u8; 65] = [0xff; 65];
+const SENTINEL_KEY: [u8; 65] = [0xff; 65];
 
 impl FjallStore {
     /// Flushes the memtable to a table. Writes a sentinel first, because the memtable must not be empty.
     fn flush(&self) -> Result<(), ViewError> {
-        self.keyspace.insert(BEHIND_ALL, []).map_err(error("write"))?;
+        self.keyspace.insert(SENTINEL_KEY, []).map_err(error("write"))?;
         self.keyspace.rotate_memtable_and_wait().map_err(error("flush"))
     }
 
     /// Starts a flush if the memtable is full and none is running. Uses a separate thread, because fjall's worker may
     /// be in a long compaction, and writers stall when too many memtables pile up.
-    fn send_gathered(&self) {
+    fn flush_if_full(&self) {
         if self.keyspace.tree.active_memtable().size() < self.memtable_bytes {
             return;
         }
-        let mut gathered = self.gathered.lock();
-        if gathered.as_ref().is_some_and(|thread| !thread.is_finished()) {
+        let mut flush_thread = self.flush_thread.lock();
+        if flush_thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return;
         }
         let (keyspace, db) = (self.keyspace.clone(), self.db.clone());
@@ -239,7 +246,7 @@ impl FjallStore {
             }
         };
         match std::thread::Builder::new().name("weft-records".into()).spawn(send) {
-            Ok(thread) => *gathered = Some(thread),
+            Ok(thread) => *flush_thread = Some(thread),
             Err(error) => tracing::warn!(%error, "cannot start the thread that flushes records"),
         }
     }
@@ -248,7 +255,7 @@ impl FjallStore {
 impl Drop for FjallStore {
     /// Waits for the flush thread, so that a database's files are closed once its last store is dropped.
     fn drop(&mut self) {
-        if let Some(thread) = self.gathered.get_mut().take() {
+        if let Some(thread) = self.flush_thread.get_mut().take() {
             // The thread has already logged any error.
             let _ = thread.join();
         }
@@ -316,7 +323,7 @@ impl RecordStore for FjallStore {
         let removed = changes.values().filter(|change| change.is_none()).count() as u64;
         self.removed.fetch_add(removed, Ordering::Relaxed);
         batch.commit().map_err(error("write"))?;
-        self.send_gathered();
+        self.flush_if_full();
         Ok(())
     }
 
@@ -374,16 +381,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_gathered_goes_to_tables() {
+    async fn a_full_memtable_is_flushed_to_tables() {
         const BOUND: u64 = 64 << 10;
         let folder = tempfile::tempdir().unwrap();
         let db = database(&Mutex::default(), folder.path(), 1 << 20).unwrap();
         let keyspace = keyspace(&db, GroupId(1)).unwrap();
-        let store =
-            FjallStore { keyspace, db, memtable_bytes: BOUND, gathered: Mutex::default(), removed: AtomicU64::new(0) };
+        let store = FjallStore {
+            keyspace,
+            db,
+            memtable_bytes: BOUND,
+            flush_thread: Mutex::default(),
+            removed: AtomicU64::new(0),
+        };
         for n in 0..1000 {
             store.write(&change(n)).unwrap();
-            if let Some(thread) = store.gathered.lock().take() {
+            if let Some(thread) = store.flush_thread.lock().take() {
                 thread.join().unwrap();
             }
             assert!(store.keyspace.tree.active_memtable().size() < BOUND);
@@ -393,10 +405,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dropped_store_writes_no_more() {
+    async fn a_dropped_store_releases_the_database() {
         let folder = tempfile::tempdir().unwrap();
         for life in 0..20 {
-            let stores = FjallRecords::new(1 << 20, 1 << 20).gathering(64 << 10);
+            let stores = FjallRecords::new(1 << 20, 1 << 20).with_memtable_bytes(64 << 10);
             let store = stores.open(folder.path(), GroupId(1)).await.unwrap();
             (0..80).for_each(|n| store.write(&change(life * 80 + n)).unwrap());
             drop(store);

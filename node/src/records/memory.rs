@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use weft_core::ids::GroupId;
 use weft_core::view::{Changes, ViewError};
 
-use super::cache::Hot;
-use super::versions::{Plain, Versions};
+use super::cache::CachedStore;
+use super::versions::{PlainStore, Versions};
 use super::{RecordStore, RecordStores};
 
 /// Maximum length of the undo log. Older batches can no longer be lost.
@@ -81,7 +81,7 @@ impl MemoryRecords {
 impl RecordStores for MemoryRecords {
     async fn open(&self, _: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError> {
         let content = self.stores.lock().entry(group).or_default().clone();
-        Ok(Hot::before(Arc::new(Versions::new(Memory(content))), HOT_BYTES))
+        Ok(CachedStore::before(Arc::new(Versions::new(Memory(content))), HOT_BYTES))
     }
 
     async fn wipe(&self, _: &Path, group: GroupId) -> Result<(), ViewError> {
@@ -96,12 +96,12 @@ impl RecordStores for MemoryRecords {
 
 struct Memory(Arc<Mutex<Content>>);
 
-impl Plain for Memory {
+impl PlainStore for Memory {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         Ok(self.0.lock().records.get(key).cloned())
     }
 
-    fn stretch(&self, from: Bound<&[u8]>, to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, ViewError> {
+    fn read_range(&self, from: Bound<&[u8]>, to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, ViewError> {
         let content = self.0.lock();
         let range = content.records.range::<[u8], _>((from, Bound::Excluded(to)));
         Ok(range.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect())

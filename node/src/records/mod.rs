@@ -8,17 +8,17 @@
     reason = "these are the real implementations of the injected stores, and they do blocking I/O"
 )]
 
-mod aside;
 mod cache;
+mod checksums;
 pub mod fjall;
-mod gather;
 pub mod memory;
+mod quarantine;
 mod ranges;
 pub mod sled;
-mod sums;
 #[cfg(test)]
 mod tests;
 mod versions;
+mod write_buffer;
 
 pub use self::fjall::FjallRecords;
 pub use self::memory::MemoryRecords;

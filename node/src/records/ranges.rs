@@ -14,17 +14,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use weft_core::view::{Changes, View, ViewError};
 
-use super::cache::COST;
+use super::cache::ENTRY_OVERHEAD;
 
 /// Maximum cached ranges. Every write checks all of them.
-const MOST: usize = 32;
+const MAX_RANGES: usize = 32;
 /// Maximum records per range.
-const LONGEST: usize = 1024;
+const MAX_RECORDS: usize = 1024;
 /// Scans before a range is cached, and before the next attempt if it was too long.
-const OFTEN: u32 = 16;
-const SELDOM: u32 = 1024;
+const SCANS_BEFORE_CACHING: u32 = 16;
+const SCANS_BEFORE_RETRY: u32 = 1024;
 /// Maximum ranges whose scans are counted. Beyond it, all counters are reset.
-const COUNTED: usize = 4096;
+const MAX_TRACKED: usize = 4096;
 
 /// The records of a range. Copy-on-write, so a scan is unaffected by concurrent writes.
 pub(super) type Records = Arc<BTreeMap<Bytes, Bytes>>;
@@ -48,13 +48,13 @@ pub(super) struct Range {
 }
 
 /// How to serve a scan.
-pub(super) enum Found {
+pub(super) enum ScanPlan {
     /// From these cached records.
-    Kept(Records),
+    Cached(Records),
     /// Load the range into the cache, if it fits in this many bytes.
-    Wanted(usize),
+    Load(usize),
     /// From the store.
-    Nothing,
+    Uncached,
 }
 
 impl Range {
@@ -69,11 +69,11 @@ impl Range {
     }
 
     fn fits(&self, limit: usize) -> bool {
-        self.records.len() <= LONGEST && self.bytes <= limit
+        self.records.len() <= MAX_RECORDS && self.bytes <= limit
     }
 
     fn put(&mut self, key: Bytes, value: Option<&Bytes>) {
-        let (records, beside) = (Arc::make_mut(&mut self.records), COST + key.len());
+        let (records, beside) = (Arc::make_mut(&mut self.records), ENTRY_OVERHEAD + key.len());
         self.bytes += value.map_or(0, |value| beside + value.len());
         let before = match value {
             Some(value) => records.insert(key, value.clone()),
@@ -90,23 +90,23 @@ impl Ranges {
     }
 
     /// Looks up the range of a scan, and counts the scan on a miss.
-    pub(super) fn find(&mut self, from: &[u8], to: &[u8]) -> Found {
+    pub(super) fn find(&mut self, from: &[u8], to: &[u8]) -> ScanPlan {
         let at = self.kept.iter().position(|range| range.to == to && range.from <= from);
         if let Some(range) = at.and_then(|at| self.kept.remove(at)) {
             let records = range.records.clone();
             self.kept.push_front(range);
-            return Found::Kept(records);
+            return ScanPlan::Cached(records);
         }
-        if self.until.len() >= COUNTED {
+        if self.until.len() >= MAX_TRACKED {
             self.until.clear();
         }
-        let until = self.until.entry(to.to_vec()).or_insert(OFTEN);
+        let until = self.until.entry(to.to_vec()).or_insert(SCANS_BEFORE_CACHING);
         *until -= 1;
         if *until > 0 {
-            return Found::Nothing;
+            return ScanPlan::Uncached;
         }
-        *until = SELDOM;
-        Found::Wanted(self.limit)
+        *until = SCANS_BEFORE_RETRY;
+        ScanPlan::Load(self.limit)
     }
 
     /// Caches a range, which must match the store's current state.
@@ -114,7 +114,7 @@ impl Ranges {
         self.until.remove(&range.to[..]);
         self.kept.retain(|other| other.to != range.to);
         self.kept.push_front(range);
-        self.shed();
+        self.evict();
     }
 
     /// Applies a write to the cached ranges.
@@ -124,7 +124,7 @@ impl Ranges {
                 range.put(key.clone(), value.as_ref());
             }
         }
-        self.shed();
+        self.evict();
     }
 
     /// Invalidates all ranges.
@@ -132,14 +132,14 @@ impl Ranges {
         self.kept.clear();
     }
 
-    fn shed(&mut self) {
+    fn evict(&mut self) {
         let mut left = self.limit;
         self.kept.retain(|range| {
             let stays = range.fits(left);
             left -= if stays { range.bytes } else { 0 };
             stays
         });
-        self.kept.truncate(MOST);
+        self.kept.truncate(MAX_RANGES);
     }
 }
 
@@ -148,7 +148,7 @@ mod tests {
     use proptest::prelude::*;
     use weft_core::ids::GroupId;
 
-    use super::super::cache::Hot;
+    use super::super::cache::CachedStore;
     use super::super::memory::MemoryRecords;
     use super::super::{RecordStore, RecordStores};
     use super::*;
@@ -157,7 +157,7 @@ mod tests {
     fn stores(bytes: usize) -> (Arc<dyn RecordStore>, Arc<dyn RecordStore>) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let store = runtime.block_on(MemoryRecords::default().open("".as_ref(), GroupId(1))).unwrap();
-        (store.clone(), Hot::before(store, bytes))
+        (store.clone(), CachedStore::before(store, bytes))
     }
 
     fn change(key: u8, len: Option<usize>) -> Changes {
@@ -175,9 +175,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_scanned_often_is_not_asked_of_the_store_until_it_is_too_much() {
+    fn a_frequently_scanned_range_is_cached_until_it_grows_too_large() {
         let (store, hot) = stores(1 << 20);
-        (0..OFTEN).for_each(|_| assert_eq!(first(&*hot, 1, 9, 9), []));
+        (0..SCANS_BEFORE_CACHING).for_each(|_| assert_eq!(first(&*hot, 1, 9, 9), []));
         // Bypass the cache.
         store.write(&change(3, Some(1))).unwrap();
         hot.write(&change(4, Some(1))).unwrap();
@@ -188,7 +188,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn kept_or_not_every_answer_is_the_stores(
+        fn cached_results_always_match_the_store(
             bytes in 0..100_000usize,
             steps in prop::collection::vec((0..32u8, prop::option::of(0..700usize), 0..24u8, 1..4u8, 1..30usize), 0..400),
         ) {

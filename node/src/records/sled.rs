@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use weft_core::ids::GroupId;
 use weft_core::view::{Changes, ViewError};
 
-use super::cache::Hot;
-use super::sums::{seal, unseal};
-use super::versions::{Plain, Versions};
-use super::{OpenError, RecordStore, RecordStores, aside, blocking, guarded};
+use super::cache::CachedStore;
+use super::checksums::{seal, unseal};
+use super::versions::{PlainStore, Versions};
+use super::{OpenError, RecordStore, RecordStores, blocking, guarded, quarantine};
 
 /// Interval of sled's background flush. Without it, space is never reused.
 const FLUSH_EVERY_MS: u64 = 500;
@@ -111,7 +111,7 @@ impl RecordStores for SledRecords {
             Ok(Versions::new(SledStore { tree, _db: db }))
         };
         let store = blocking(move || Ok(open())).await.map_err(OpenError::corrupt)??;
-        Ok(Hot::before(Arc::new(store), self.hot_bytes))
+        Ok(CachedStore::before(Arc::new(store), self.hot_bytes))
     }
 
     async fn wipe(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
@@ -122,10 +122,10 @@ impl RecordStores for SledRecords {
     async fn set_aside(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
         let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
         blocking(move || match database(&open, &path, cache_bytes) {
-            Err(OpenError::Corrupt(_)) => aside::move_database(&path),
+            Err(OpenError::Corrupt(_)) => quarantine::move_database(&path),
             db => {
                 let db = db?;
-                aside::copy_database(&path)?;
+                quarantine::copy_database(&path)?;
                 drop_tree(&db, group)
             }
         })
@@ -143,13 +143,13 @@ struct SledStore {
     _db: Arc<Db>,
 }
 
-impl Plain for SledStore {
+impl PlainStore for SledStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         let stored = call("get", || self.tree.get(key))?;
         stored.map(|stored| unseal(key, &stored)).transpose()
     }
 
-    fn stretch(&self, from: Bound<&[u8]>, to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, ViewError> {
+    fn read_range(&self, from: Bound<&[u8]>, to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, ViewError> {
         let records = call("scan", || {
             let range = self.tree.range::<&[u8], _>((from, Bound::Excluded(to)));
             range.take(limit).collect::<::sled::Result<Vec<_>>>()

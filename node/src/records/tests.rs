@@ -80,7 +80,7 @@ fn pairs<const N: usize>(of: [(&str, &str); N]) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn records_are_read_in_order_and_are_there_when_opened_again() {
+async fn records_are_read_in_order_and_survive_reopening() {
     for kind in kinds() {
         let stores = kind.start();
         let store = stores.open(GROUP).await;
@@ -107,7 +107,7 @@ async fn records_are_read_in_order_and_are_there_when_opened_again() {
 }
 
 #[tokio::test]
-async fn a_scan_keeps_its_bounds_and_stops_when_told() {
+async fn a_scan_respects_its_bounds_and_stops_on_break() {
     for kind in kinds() {
         let store = kind.start().open(GROUP).await;
         let many: Changes =
@@ -140,7 +140,7 @@ async fn a_scan_keeps_its_bounds_and_stops_when_told() {
 }
 
 #[tokio::test]
-async fn a_snapshot_stays_as_it_was() {
+async fn a_snapshot_is_unaffected_by_later_writes() {
     for kind in kinds() {
         let store = kind.start().open(GROUP).await;
         store.write(&changes([("a", Some("1")), ("b", Some("1")), ("c", Some("1"))])).unwrap();
@@ -162,7 +162,7 @@ async fn a_snapshot_stays_as_it_was() {
 }
 
 #[tokio::test]
-async fn a_wiped_group_is_empty_and_others_keep_theirs() {
+async fn wiping_a_group_leaves_other_groups_intact() {
     for kind in kinds() {
         let stores = kind.start();
         let (store, other) = (stores.open(GROUP).await, stores.open(GroupId(2)).await);
@@ -185,7 +185,7 @@ async fn a_wiped_group_is_empty_and_others_keep_theirs() {
 
 /// Flips one bit per file in each of several rounds. Returns how often the store was still readable, and how often it
 /// returned an error.
-async fn garble(kind: &Kind) -> (usize, usize) {
+async fn corrupt_files(kind: &Kind) -> (usize, usize) {
     let expected: Vec<(String, String)> = (0..300).map(|n| (format!("key {n:05}"), "x".repeat(300))).collect();
     {
         let stores = kind.start();
@@ -260,9 +260,9 @@ fn list_files(folder: &Path, out: &mut Vec<std::path::PathBuf>) {
 }
 
 #[tokio::test]
-async fn garbled_files_give_errors_or_older_records_and_never_wrong_ones() {
+async fn corrupt_files_give_errors_or_older_records_but_never_wrong_ones() {
     for kind in kinds().into_iter().filter(|kind| kind.name != "memory") {
-        let (good, bad) = garble(&kind).await;
+        let (good, bad) = corrupt_files(&kind).await;
         // Both databases usually detect the corruption and fall back to older records, which log replay then updates.
         assert_eq!(good + bad, ROUNDS, "{}", kind.name);
     }
@@ -344,7 +344,7 @@ async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_bat
 }
 
 #[tokio::test]
-async fn rot_in_a_value_that_the_database_does_not_notice_is_an_error() {
+async fn corruption_that_the_database_misses_is_an_error() {
     // Write directly to the database, to simulate it returning the wrong page.
     let folder = tempfile::tempdir().unwrap();
     let stores = FjallRecords::new(8 << 20, 1 << 20);
@@ -355,21 +355,21 @@ async fn rot_in_a_value_that_the_database_does_not_notice_is_an_error() {
     {
         let db = fjall::Database::builder(folder.path()).open().unwrap();
         let keyspace = db.keyspace("group-1", fjall::KeyspaceCreateOptions::default).unwrap();
-        keyspace.insert("b", super::sums::seal(b"c", b"of another key")).unwrap();
+        keyspace.insert("b", super::checksums::seal(b"c", b"of another key")).unwrap();
     }
     let error = stores.open(folder.path(), GROUP).await.err().unwrap();
     assert!(error.to_string().contains("the record of key b is corrupt"), "{error}");
 }
 
 #[tokio::test]
-async fn rot_in_an_open_store_is_an_error_when_read() {
+async fn corruption_in_an_open_store_is_an_error_on_read() {
     let folder = tempfile::tempdir().unwrap();
     let db = ::sled::Config::new().path(folder.path()).open().unwrap();
     let tree = db.open_tree("group-1").unwrap();
     let store = super::sled::over(db, tree.clone());
     store.write(&changes([("a", Some("1")), ("d", Some("good"))])).unwrap();
     tree.insert("a", "no sum at all").unwrap();
-    tree.insert("b", super::sums::seal(b"c", b"of another key")).unwrap();
+    tree.insert("b", super::checksums::seal(b"c", b"of another key")).unwrap();
     assert!(store.get(b"a").is_err());
     assert!(store.get(b"b").is_err());
     assert_eq!(store.get(b"d").unwrap(), Some(Bytes::from("good")));
@@ -378,7 +378,7 @@ async fn rot_in_an_open_store_is_an_error_when_read() {
 }
 
 #[tokio::test]
-async fn a_crash_of_the_memory_store_takes_whole_batches_from_the_end() {
+async fn a_crash_of_the_memory_store_loses_a_suffix_of_whole_batches() {
     let mut kept = std::collections::BTreeSet::new();
     for roll in 0..50 {
         let records = MemoryRecords::new();
@@ -509,7 +509,7 @@ fn tables(folder: &Path) -> u64 {
 }
 
 #[tokio::test]
-async fn what_removed_records_took_is_given_back() {
+async fn the_space_of_deleted_records_is_reclaimed() {
     let folder = tempfile::tempdir().unwrap();
     let stores =
         Stores { stores: Arc::new(FjallRecords::new(8 << 20, 8 << 10)), folder: folder.path().join("records") };
@@ -540,7 +540,7 @@ async fn what_removed_records_took_is_given_back() {
 }
 
 #[tokio::test]
-async fn a_locked_database_is_unavailable_and_stays_as_it_is() {
+async fn a_locked_database_is_unavailable_and_left_unchanged() {
     for kind in kinds().into_iter().filter(|kind| kind.name != "memory") {
         let (holder, other) = (kind.start(), kind.start());
         let store = holder.open(GROUP).await;

@@ -13,25 +13,25 @@ use weft_core::view::{Changes, View, ViewError};
 use super::RecordStore;
 
 /// Records read from the store per step of a scan.
-const STRETCH: usize = 256;
+const SCAN_STEP: usize = 256;
 
 /// Key and value.
 type Record = (Bytes, Bytes);
 
 /// A store that has only its latest state. A write is never concurrent with a read or another write.
-pub(super) trait Plain: Send + Sync + 'static {
+pub(super) trait PlainStore: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError>;
     /// The first `limit` records of a key range.
-    fn stretch(&self, from: Bound<&[u8]>, to: &[u8], limit: usize) -> Result<Vec<Record>, ViewError>;
+    fn read_range(&self, from: Bound<&[u8]>, to: &[u8], limit: usize) -> Result<Vec<Record>, ViewError>;
     /// Applies the changes atomically, even across a crash.
     fn apply(&self, changes: &Changes) -> Result<(), ViewError>;
     fn persist(&self) -> Result<(), ViewError>;
 }
 
 /// Undo map: the old value of each key changed since a snapshot was taken.
-type Replaced = Mutex<BTreeMap<Bytes, Option<Bytes>>>;
+type UndoMap = Mutex<BTreeMap<Bytes, Option<Bytes>>>;
 
-/// A [`Plain`] store with snapshots.
+/// A [`PlainStore`] store with snapshots.
 pub(super) struct Versions<P> {
     shared: Arc<Shared<P>>,
 }
@@ -39,17 +39,17 @@ pub(super) struct Versions<P> {
 struct Shared<P> {
     plain: P,
     /// Held shared by every read of the store, and exclusively by a write.
-    gate: RwLock<Held>,
+    gate: RwLock<LiveSnapshots>,
 }
 
 #[derive(Default)]
-struct Held {
-    views: Vec<Weak<Replaced>>,
+struct LiveSnapshots {
+    views: Vec<Weak<UndoMap>>,
     /// The undo map shared by all snapshots taken since the last write.
-    latest: Weak<Replaced>,
+    latest: Weak<UndoMap>,
 }
 
-impl<P: Plain> Versions<P> {
+impl<P: PlainStore> Versions<P> {
     pub(super) fn new(plain: P) -> Versions<P> {
         Versions { shared: Arc::new(Shared { plain, gate: RwLock::default() }) }
     }
@@ -63,7 +63,7 @@ impl<P: Plain> Versions<P> {
         }
         let mut held = self.shared.gate.write();
         let replaced = held.latest.upgrade().unwrap_or_else(|| {
-            let replaced = Arc::new(Replaced::default());
+            let replaced = Arc::new(UndoMap::default());
             held.latest = Arc::downgrade(&replaced);
             let latest = held.latest.clone();
             held.views.push(latest);
@@ -73,7 +73,7 @@ impl<P: Plain> Versions<P> {
     }
 }
 
-impl<P: Plain> View for Versions<P> {
+impl<P: PlainStore> View for Versions<P> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         let _read = self.shared.gate.read();
         self.shared.plain.get(key)
@@ -89,7 +89,7 @@ impl<P: Plain> View for Versions<P> {
     }
 }
 
-impl<P: Plain> RecordStore for Versions<P> {
+impl<P: PlainStore> RecordStore for Versions<P> {
     fn write(&self, changes: &Changes) -> Result<(), ViewError> {
         let mut held = self.shared.gate.write();
         held.latest = Weak::new();
@@ -118,15 +118,15 @@ impl<P: Plain> RecordStore for Versions<P> {
 /// A snapshot of the store.
 struct Version<P> {
     shared: Arc<Shared<P>>,
-    replaced: Arc<Replaced>,
+    replaced: Arc<UndoMap>,
 }
 
-impl<P: Plain> Version<P> {
+impl<P: PlainStore> Version<P> {
     /// The first records of a key range in this snapshot, and the key after which there may be more.
-    fn stretch(&self, from: Bound<&[u8]>, to: &[u8]) -> Result<(Vec<Record>, Option<Bytes>), ViewError> {
+    fn read_range(&self, from: Bound<&[u8]>, to: &[u8]) -> Result<(Vec<Record>, Option<Bytes>), ViewError> {
         let _read = self.shared.gate.read();
-        let now = self.shared.plain.stretch(from, to, STRETCH)?;
-        let more = if now.len() == STRETCH { now.last().map(|(key, _)| key.clone()) } else { None };
+        let now = self.shared.plain.read_range(from, to, SCAN_STEP)?;
+        let more = if now.len() == SCAN_STEP { now.last().map(|(key, _)| key.clone()) } else { None };
         // Apply the undo map only up to the last key read from the store.
         let end = match &more {
             Some(last) => Bound::Included(&last[..]),
@@ -148,7 +148,7 @@ impl<P: Plain> Version<P> {
     }
 }
 
-impl<P: Plain> View for Version<P> {
+impl<P: PlainStore> View for Version<P> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         let _read = self.shared.gate.read();
         if let Some(before) = self.replaced.lock().get(key) {
@@ -173,7 +173,7 @@ impl<P: Plain> View for Version<P> {
             if empty {
                 return Ok(());
             }
-            let (records, more) = self.stretch(start, to)?;
+            let (records, more) = self.read_range(start, to)?;
             for (key, value) in &records {
                 if each(key, value).is_break() {
                     return Ok(());

@@ -33,14 +33,14 @@ fn held(machine: &Machine) -> Vec<(ChunkKey, u32)> {
 }
 
 /// Corrupts one byte of a file on one node's disk.
-async fn rot(machine: &Machine, name: &str) {
+async fn corrupt(machine: &Machine, name: &str) {
     let segments = Path::new("chunks/segments");
     let needle = &content(name)[50_000..50_032];
     for file in machine.disk.list(segments).await.expect("a list") {
         let path = segments.join(file);
         let bytes = machine.disk.bytes(&path);
         if let Some(at) = bytes.windows(needle.len()).position(|bytes| bytes == needle) {
-            machine.disk.rot(&path, at, 1);
+            machine.disk.corrupt(&path, at, 1);
         }
     }
 }
@@ -52,7 +52,7 @@ fn one(report: &FsckReport) -> &DamagedChunk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_somebody_did_to_a_site_is_found_and_named() {
+async fn fsck_finds_and_locates_injected_damage() {
     let first = machine_with(None, no_scrub).await;
     let second = machine_with(Some(first.node.addr()), no_scrub).await;
     let third = machine_with(Some(first.node.addr()), no_scrub).await;
@@ -120,7 +120,7 @@ async fn what_somebody_did_to_a_site_is_found_and_named() {
     let extra = report.surplus;
 
     // Corruption on one disk is found only by a deep check.
-    rot(&second, "flipped").await;
+    corrupt(&second, "flipped").await;
     assert_eq!(check(&client, false).await.verdict(), Verdict::Clean);
     let report = check(&client, true).await;
     let rotten = one(&report);
@@ -189,7 +189,7 @@ async fn what_somebody_did_to_a_site_is_found_and_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_servers_know_to_be_lost_is_named_without_rereading() {
+async fn a_shallow_fsck_reports_corruption_that_servers_already_know_of() {
     let first = machine_with(None, no_scrub).await;
     let second = machine_with(Some(first.node.addr()), no_scrub).await;
     let third = machine_with(Some(first.node.addr()), no_scrub).await;
@@ -209,7 +209,7 @@ async fn what_the_servers_know_to_be_lost_is_named_without_rereading() {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     for machine in [&first, &second, &third] {
-        rot(machine, "lost").await;
+        corrupt(machine, "lost").await;
     }
     assert_eq!(check(&client, false).await.damage, [], "the chunk has not been read yet");
 

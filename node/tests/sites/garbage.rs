@@ -16,7 +16,7 @@ fn held(machine: &Machine) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removals_give_room_while_a_node_is_away() {
+async fn deletion_reclaims_space_while_a_node_is_down() {
     let first = node(None).await;
     let second = node(Some(first.node.addr())).await;
     let third = node(Some(first.node.addr())).await;

@@ -30,9 +30,9 @@ const MIB: usize = 1 << 20;
 
 /// The system clock plus an adjustable offset in seconds.
 #[derive(Clone, Default)]
-struct Ahead(Arc<AtomicI64>);
+struct OffsetClock(Arc<AtomicI64>);
 
-impl Clock for Ahead {
+impl Clock for OffsetClock {
     fn now(&self) -> Timestamp {
         let Timestamp { secs, nanos } = RealClock.now();
         Timestamp { secs: secs + self.0.load(Ordering::Relaxed), nanos }
@@ -121,7 +121,7 @@ impl Site {
     }
 }
 
-async fn meet() -> (Site, Site) {
+async fn two_sites() -> (Site, Site) {
     let (north, south) = (Site::new("north").await, Site::new("south").await);
     north.trust(&south.card().await).await;
     south.trust(&north.card().await).await;
@@ -153,7 +153,7 @@ async fn since(mirror: &Volume, last: Option<Done>) -> Vec<Done> {
 
 /// An inode as applications see it, without its atime.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Seen {
+struct InodeState {
     ino: Ino,
     kind: Kind,
     mode: u16,
@@ -167,7 +167,7 @@ struct Seen {
 }
 
 /// The full contents of a volume, by path.
-async fn tree(volume: &Volume) -> BTreeMap<String, Seen> {
+async fn tree(volume: &Volume) -> BTreeMap<String, InodeState> {
     let cred = Cred::root();
     let mut found = BTreeMap::new();
     let mut left = vec![(String::new(), Ino::ROOT)];
@@ -199,7 +199,7 @@ async fn tree(volume: &Volume) -> BTreeMap<String, Seen> {
             let value = volume.get_xattr(&cred, ino, XattrName::parse(name.clone()).expect("a name")).await;
             attributes.insert(name, value.expect("an attribute"));
         }
-        let seen = Seen {
+        let seen = InodeState {
             ino,
             kind: attr.kind,
             mode: attr.mode,
@@ -226,9 +226,9 @@ async fn write(volume: &Volume, dir: Ino, file: &str, parts: &[(u64, Bytes)]) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mirror_is_like_its_source_and_gets_only_what_differs() {
+async fn a_mirror_matches_its_source_and_transfers_only_differences() {
     let cred = Cred::root();
-    let (north, south) = meet().await;
+    let (north, south) = two_sites().await;
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     let dir = source.mkdir(&cred, Ino::ROOT, name("dir"), 0o2750).await.expect("mkdir").ino;
     let big = write(&source, dir, "big", &[(0, noise(1, 5 * MIB))]).await;
@@ -287,9 +287,9 @@ async fn a_mirror_is_like_its_source_and_gets_only_what_differs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_promoted_mirror_is_followed_by_its_old_source() {
+async fn the_old_source_can_mirror_a_promoted_volume() {
     let cred = Cred::root();
-    let (north, south) = meet().await;
+    let (north, south) = two_sites().await;
     let (source, mirror) = (north.volume("data").await, south.volume("data").await);
     write(&source, Ino::ROOT, "big", &[(0, noise(4, 3 * MIB))]).await;
     south.follow(&mirror, &north, "data", "empty").await;
@@ -336,9 +336,9 @@ async fn a_promoted_mirror_is_followed_by_its_old_source() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_that_follows_is_like_its_source_though_nothing_is_new_there() {
+async fn a_reversed_mirror_rolls_back_even_if_its_source_has_nothing_new() {
     let cred = Cred::root();
-    let (north, south) = meet().await;
+    let (north, south) = two_sites().await;
     let (source, mirror) = (north.volume("data").await, south.volume("data").await);
     write(&source, Ino::ROOT, "sent", &[(0, noise(10, 1000))]).await;
     south.follow(&mirror, &north, "data", "empty").await;
@@ -354,9 +354,9 @@ async fn a_volume_that_follows_is_like_its_source_though_nothing_is_new_there() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_that_changes_its_source_asks_the_new_one_and_tells_the_old_one() {
+async fn switching_sources_queries_the_new_one_and_releases_the_old_one() {
     let cred = Cred::root();
-    let (north, south) = meet().await;
+    let (north, south) = two_sites().await;
     let west = Site::new("west").await;
     south.trust(&west.card().await).await;
     west.trust(&south.card().await).await;
@@ -382,7 +382,7 @@ async fn a_volume_that_changes_its_source_asks_the_new_one_and_tells_the_old_one
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_goes_on_by_way_of_a_node_that_has_none_of_the_records() {
+async fn a_transfer_resumes_through_a_node_without_a_replica() {
     let (north, south) = (Site::new("north").await, Site::new("south").await);
     let mut others = Vec::new();
     for _ in 0..3 {
@@ -417,7 +417,7 @@ async fn a_transfer_goes_on_by_way_of_a_node_that_has_none_of_the_records() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_site_that_is_not_trusted_is_told_why() {
+async fn an_untrusted_site_is_told_why() {
     let (north, south, west) = (Site::new("north").await, Site::new("south").await, Site::new("west").await);
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     write(&source, Ino::ROOT, "file", &[(0, noise(8, 1000))]).await;
@@ -447,7 +447,7 @@ async fn a_site_that_is_not_trusted_is_told_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_can_not_be_reached_calls() {
+async fn an_unreachable_source_connects_outbound() {
     let (north, south) = (Site::new("north").await, Site::new("south").await);
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     write(&source, Ino::ROOT, "file", &[(0, noise(20, MIB))]).await;
@@ -467,8 +467,8 @@ async fn a_source_that_can_not_be_reached_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_limit_holds_for_all_that_is_sent() {
-    let (north, south) = meet().await;
+async fn the_rate_limit_covers_chunks_and_inline_data() {
+    let (north, south) = two_sites().await;
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     write(&source, Ino::ROOT, "large", &[(0, noise(22, MIB))]).await;
     // These files travel inline in the deltas, not as chunks.
@@ -487,8 +487,8 @@ async fn a_limit_holds_for_all_that_is_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mirror_waits_for_its_time_of_the_day_while_another_does_not() {
-    let (north, south) = meet().await;
+async fn a_mirror_waits_for_its_time_window_without_blocking_another() {
+    let (north, south) = two_sites().await;
     let source = north.volume("data").await;
     let (one, other) = (south.volume("one").await, south.volume("other").await);
     write(&source, Ino::ROOT, "file", &[(0, noise(23, 1000))]).await;
@@ -512,7 +512,7 @@ async fn a_mirror_waits_for_its_time_of_the_day_while_another_does_not() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_of_a_mirror_gets_the_same_snapshots() {
     let cred = Cred::root();
-    let (north, south) = meet().await;
+    let (north, south) = two_sites().await;
     let west = Site::new("west").await;
     south.trust(&west.card().await).await;
     west.trust(&south.card().await).await;
@@ -560,9 +560,9 @@ async fn a_mirror_of_a_mirror_gets_the_same_snapshots() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_clone_shares_is_not_sent_again() {
+async fn chunks_shared_with_a_clone_are_not_sent_again() {
     let cred = Cred::root();
-    let (north, south) = meet().await;
+    let (north, south) = two_sites().await;
     let (source, mirror) = (north.volume("data").await, south.volume("data").await);
     write(&source, Ino::ROOT, "file", &[(0, noise(60, 3 * MIB))]).await;
     south.follow(&mirror, &north, "data", "empty").await;
@@ -592,8 +592,8 @@ async fn what_a_clone_shares_is_not_sent_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_site_that_was_alone_for_months_catches_up_by_itself() {
-    let clock = Ahead::default();
+async fn a_site_that_was_disconnected_for_months_catches_up() {
+    let clock = OffsetClock::default();
     let north = Site::at("north", Arc::new(clock.clone())).await;
     let south = Site::at("south", Arc::new(clock.clone())).await;
     north.trust(&south.card().await).await;
@@ -618,8 +618,8 @@ async fn a_site_that_was_alone_for_months_catches_up_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn text_takes_little_of_a_link_where_bytes_are_dear() {
-    let (north, south) = meet().await;
+async fn text_is_compressed_on_a_rate_limited_link() {
+    let (north, south) = two_sites().await;
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     let text: Bytes = b"weft and warp ".iter().copied().cycle().take(6 * MIB).collect();
     write(&source, Ino::ROOT, "text", &[(0, text)]).await;
@@ -633,7 +633,7 @@ async fn text_takes_little_of_a_link_where_bytes_are_dear() {
 }
 
 /// TLS settings for a node of a made-up site, valid from `from` to `until`, and that site's CA certificate.
-fn alien(site: SiteId, protocol: &[u8], from: i64, until: i64) -> (BetweenSites, Bytes) {
+fn foreign_tls(site: SiteId, protocol: &[u8], from: i64, until: i64) -> (BetweenSites, Bytes) {
     let now = RealClock.now().secs;
     let signs = authority::make(site, now, None).expect("a CA");
     let key = new_key().expect("a key");
@@ -650,9 +650,9 @@ fn alien(site: SiteId, protocol: &[u8], from: i64, until: i64) -> (BetweenSites,
 }
 
 /// A listening endpoint of a made-up site, and its trust bundle.
-fn somebody(protocol: &[u8], from: i64, until: i64) -> (quinn::Endpoint, PeerSite) {
+fn foreign_site(protocol: &[u8], from: i64, until: i64) -> (quinn::Endpoint, PeerSite) {
     let site = SiteId(77);
-    let (shown, authority) = alien(site, protocol, from, until);
+    let (shown, authority) = foreign_tls(site, protocol, from, until);
     let crypto = QuicServerConfig::try_from(shown.server).expect("a QUIC configuration");
     let config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     let endpoint = quinn::Endpoint::server(config, "127.0.0.1:0".parse().expect("an address")).expect("a port");
@@ -661,7 +661,7 @@ fn somebody(protocol: &[u8], from: i64, until: i64) -> (quinn::Endpoint, PeerSit
 }
 
 /// Creates a mirror of a volume of `there`, and waits until its last error contains `what`.
-async fn stands_in_its_way(here: &Site, there: &PeerSite, what: &str) {
+async fn expect_mirror_error(here: &Site, there: &PeerSite, what: &str) {
     let mirror = here.volume("copy").await;
     here.trust(there).await;
     let follow = MirrorOp::Follow {
@@ -677,24 +677,24 @@ async fn stands_in_its_way(here: &Site, there: &PeerSite, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_site_of_another_version_is_told_apart() {
+async fn an_incompatible_protocol_version_is_reported() {
     let south = Site::new("south").await;
     let now = RealClock.now().secs;
-    let (endpoint, card) = somebody(b"weft-mirror/99", now, now + 3600);
+    let (endpoint, card) = foreign_site(b"weft-mirror/99", now, now + 3600);
     let door = tokio::spawn(async move {
         while let Some(incoming) = endpoint.accept().await {
             assert!(incoming.await.is_err(), "no protocol in common");
         }
     });
-    stands_in_its_way(&south, &card, "incompatible protocol version").await;
+    expect_mirror_error(&south, &card, "incompatible protocol version").await;
     assert!(!door.is_finished());
 }
 
 /// Starts handshakes and never completes them. Each goes to a silent socket, and only its first packet is forwarded to
 /// `to`.
-async fn begin_calls(to: SocketAddr, begun: Arc<AtomicUsize>) {
+async fn start_half_open_handshakes(to: SocketAddr, begun: Arc<AtomicUsize>) {
     let now = RealClock.now().secs;
-    let (shown, _) = alien(SiteId(78), ALPN, now, now + 3600);
+    let (shown, _) = foreign_tls(SiteId(78), ALPN, now, now + 3600);
     let crypto = QuicClientConfig::try_from(shown.client).expect("a QUIC configuration");
     let config = quinn::ClientConfig::new(Arc::new(crypto));
     let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
@@ -717,13 +717,13 @@ async fn begin_calls(to: SocketAddr, begun: Arc<AtomicUsize>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_who_only_begin_to_call_keep_no_site_out() {
-    let (north, south) = meet().await;
+async fn half_open_handshakes_do_not_lock_out_a_site() {
+    let (north, south) = two_sites().await;
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     write(&source, Ino::ROOT, "file", &[(0, noise(60, 1000))]).await;
     let begun = Arc::new(AtomicUsize::new(0));
     let door = north.machine.node.addr().parse().expect("an address");
-    let crowd = tokio::spawn(begin_calls(door, begun.clone()));
+    let crowd = tokio::spawn(start_half_open_handshakes(door, begun.clone()));
     until("many half-open handshakes", async || begun.load(Ordering::Relaxed) > 4000).await;
     south.follow(&mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
@@ -733,10 +733,10 @@ async fn those_who_only_begin_to_call_keep_no_site_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_certificate_is_refused_and_both_sites_hear_why() {
+async fn an_expired_certificate_is_rejected_and_both_sites_learn_why() {
     let south = Site::new("south").await;
     let now = RealClock.now().secs;
-    let (endpoint, card) = somebody(ALPN, now - 7200, now - 3600);
+    let (endpoint, card) = foreign_site(ALPN, now - 7200, now - 3600);
     let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Some(incoming) = endpoint.accept().await {
@@ -748,6 +748,6 @@ async fn an_expired_certificate_is_refused_and_both_sites_hear_why() {
             let _ = tell.send(over.to_string());
         }
     });
-    stands_in_its_way(&south, &card, "expired").await;
+    expect_mirror_error(&south, &card, "expired").await;
     until("the other site to get the reason", async || told.try_recv().is_ok_and(|why| why.contains("expired"))).await;
 }

@@ -137,7 +137,7 @@ async fn stop(nodes: impl IntoIterator<Item = Node>) {
 }
 
 #[tokio::test]
-async fn who_was_away_finds_a_leader_that_joined_meanwhile() {
+async fn a_node_with_a_stale_map_finds_a_leader_missing_from_it() {
     let machines = [Machine::new(), Machine::new(), Machine::new()];
     let nodes = three(&machines).await;
     let mut leader = None;
@@ -157,7 +157,7 @@ async fn who_was_away_finds_a_leader_that_joined_meanwhile() {
 }
 
 #[tokio::test]
-async fn a_site_grows_to_three_nodes_and_outlives_one() {
+async fn a_cluster_grows_to_three_nodes_and_survives_losing_one() {
     let machines = [Machine::new(), Machine::new(), Machine::new()];
     let [first, second, third] = three(&machines).await;
 
@@ -217,7 +217,7 @@ async fn a_site_grows_to_three_nodes_and_outlives_one() {
 }
 
 #[tokio::test]
-async fn a_site_that_was_stopped_as_a_whole_goes_on() {
+async fn a_cluster_recovers_from_a_full_restart() {
     let machines = [Machine::new(), Machine::new(), Machine::new()];
     let nodes = three(&machines).await;
     let before = nodes[0].map().get();
@@ -257,7 +257,7 @@ async fn a_site_that_was_stopped_as_a_whole_goes_on() {
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_refused_at_the_start() {
+async fn startup_rejects_an_invalid_data_directory_or_settings() {
     let machine = Machine::new();
     let start = async || Node::start(machine.settings.clone(), machine.parts.clone()).await.map(|_| ());
     let fresh = start().await.unwrap_err();

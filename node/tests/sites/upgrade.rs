@@ -72,7 +72,7 @@ async fn a_new_cluster_has_the_highest_level_and_goes_no_higher() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_chunk_server_blocks_the_upgrade_and_is_kept_out_after_it() {
+async fn an_old_chunk_server_blocks_the_upgrade_and_is_rejected_after_it() {
     let first = machine_of_level(None, Arc::new(RealClock), |_| (), FeatureLevel::BASE).await;
     let chunks_only = machine_with(Some(first.node.addr()), |settings| settings.meta = false).await;
     let old = OldNode::new(7);

@@ -14,14 +14,14 @@ use weft_proto::pb::chunk_client::ChunkClient;
 use crate::common::*;
 
 /// Sends raw requests for one chunk to one node.
-struct Asker<'a> {
-    hand: &'a ByHand,
+struct ChunkRequester<'a> {
+    hand: &'a RawSession,
     node: &'a Node,
     pg: PgId,
     chunk: ChunkId,
 }
 
-impl Asker<'_> {
+impl ChunkRequester<'_> {
     fn client(&self) -> ChunkClient<tonic::transport::Channel> {
         ChunkClient::new(self.hand.channel(self.node.addr()))
     }
@@ -66,7 +66,7 @@ impl Asker<'_> {
 }
 
 /// Writes a file, and finds the chunk that holds its bytes.
-async fn stored(admin: &Client, hand: &ByHand) -> (PgId, ChunkId) {
+async fn stored(admin: &Client, hand: &RawSession) -> (PgId, ChunkId) {
     let volume = admin.volume("root").await.unwrap();
     let made = volume.create_file(&Cred::root(), Ino::ROOT, name("file"), 0o600, true).await.unwrap().0;
     made.write_at(0, vec![7; 100_000].into()).await.unwrap();
@@ -82,15 +82,15 @@ async fn stored(admin: &Client, hand: &ByHand) -> (PgId, ChunkId) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn chunks_are_for_those_who_have_a_capability_of_their_space() {
+async fn chunk_access_requires_a_capability_for_the_space() {
     let (machines, nodes, admin, _) = two().await;
     let (_, anna) = admin.add_user(NewUser { qos: 3, ..user("anna", "1000") }).await.unwrap();
     let (_, bert) = admin.add_user(user("bert", "1000")).await.unwrap();
     let info = admin.volume("root").await.unwrap().info().clone();
     let (space, group) = (info.space, info.group);
-    let hand = ByHand::open(&nodes, &anna, space, group).await;
+    let hand = RawSession::open(&nodes, &anna, space, group).await;
     let (pg, chunk) = stored(&admin, &hand).await;
-    let asker = Asker { hand: &hand, node: &nodes[0], pg, chunk };
+    let asker = ChunkRequester { hand: &hand, node: &nodes[0], pg, chunk };
     let with = |client, capability: &[u8]| Envelope {
         client,
         capability: Bytes::copy_from_slice(capability),
@@ -99,7 +99,7 @@ async fn chunks_are_for_those_who_have_a_capability_of_their_space() {
     let (client, capability) = (hand.client, hand.capability.clone());
     assert_eq!(Capability::decode(&capability).unwrap().0.qos, 3, "the QoS class reaches chunk servers");
     assert_eq!(asker.get(with(client, &capability), space).await, Ok(4096), "a block");
-    let missing = Asker { chunk: ChunkId { counter: 1 << 40, ..chunk }, ..asker };
+    let missing = ChunkRequester { chunk: ChunkId { counter: 1 << 40, ..chunk }, ..asker };
     assert_eq!(missing.get(with(client, &capability), space).await, Err(Refusal::NoChunk));
 
     let before =
@@ -118,8 +118,8 @@ async fn chunks_are_for_those_who_have_a_capability_of_their_space() {
         assert_eq!(missing.get(envelope, space).await, Err(said), "the error does not reveal whether the chunk exists");
     }
     // Another user cannot use the capability.
-    let thief = ByHand::open(&nodes, &bert, space, group).await;
-    let stolen = Asker { hand: &thief, ..asker };
+    let thief = RawSession::open(&nodes, &bert, space, group).await;
+    let stolen = ChunkRequester { hand: &thief, ..asker };
     let said = stolen.get(with(client, &capability), space).await.unwrap_err().to_string();
     assert!(said.contains("another user's"), "{said}");
 
@@ -168,7 +168,7 @@ async fn chunks_are_for_those_who_have_a_capability_of_their_space() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_of_capabilities_change_without_a_refusal_and_at_once_where_one_was_stolen() {
+async fn capability_keys_rotate_without_errors_and_can_be_replaced_at_once() {
     let (_machines, nodes, admin, credential) = two().await;
     let volume = admin.volume("root").await.unwrap();
     let (space, group) = (volume.info().space, volume.info().group);
@@ -189,9 +189,9 @@ async fn keys_of_capabilities_change_without_a_refusal_and_at_once_where_one_was
     // Capabilities signed with the first key stay valid for some minutes.
     let early = admin.rotate_keys().await.unwrap_err().to_string();
     assert!(early.contains("--now"), "{early}");
-    let hand = ByHand::open(&nodes, &credential, space, group).await;
+    let hand = RawSession::open(&nodes, &credential, space, group).await;
     let (pg, chunk) = stored(&admin, &hand).await;
-    let asker = Asker { hand: &hand, node: &nodes[0], pg, chunk };
+    let asker = ChunkRequester { hand: &hand, node: &nodes[0], pg, chunk };
     let old = Envelope { capability: hand.capability.clone(), ..hand.envelope() };
     assert_eq!(asker.get(old.clone(), space).await, Ok(4096));
     admin.replace_keys().await.unwrap();

@@ -29,15 +29,15 @@ use crate::support::{capture_logs, free_port};
 
 /// The system clock plus an adjustable offset in seconds.
 #[derive(Clone, Default)]
-pub(crate) struct Ahead(Arc<AtomicI64>);
+pub(crate) struct OffsetClock(Arc<AtomicI64>);
 
-impl Ahead {
+impl OffsetClock {
     pub(crate) fn by(&self, secs: i64) {
         self.0.store(secs, Ordering::Relaxed);
     }
 }
 
-impl Clock for Ahead {
+impl Clock for OffsetClock {
     fn now(&self) -> Timestamp {
         let Timestamp { secs, nanos } = RealClock.now();
         Timestamp { secs: secs + self.0.load(Ordering::Relaxed), nanos }
@@ -48,7 +48,7 @@ impl Clock for Ahead {
 pub(crate) struct Machine {
     pub(crate) settings: Settings,
     pub(crate) parts: Parts,
-    pub(crate) clock: Ahead,
+    pub(crate) clock: OffsetClock,
 }
 
 impl Machine {
@@ -64,7 +64,7 @@ impl Machine {
         };
         settings.chunks.reserve_mib = 0;
         settings.chunks.segment_mib = 8;
-        let clock = Ahead::default();
+        let clock = OffsetClock::default();
         let parts = Parts {
             clock: Arc::new(clock.clone()),
             dice: Arc::new(OsDice),
@@ -150,7 +150,7 @@ pub(crate) async fn two() -> ([Machine; 2], [Node; 2], Client, Credential) {
 }
 
 /// A user session opened with raw RPCs, bypassing the client library's own checks.
-pub(crate) struct ByHand {
+pub(crate) struct RawSession {
     parts: ClientParts,
     pub(crate) client: ClientId,
     pub(crate) space: SpaceId,
@@ -160,16 +160,16 @@ pub(crate) struct ByHand {
     pub(crate) capability: Bytes,
 }
 
-impl ByHand {
+impl RawSession {
     /// Opens a session of a space in a group, with a new client id.
-    pub(crate) async fn open(nodes: &[Node], credential: &Credential, space: SpaceId, group: GroupId) -> ByHand {
+    pub(crate) async fn open(nodes: &[Node], credential: &Credential, space: SpaceId, group: GroupId) -> RawSession {
         let parts = ClientParts::with_credential(credential).expect("a valid credential");
         let channel = link::channel(parts.dial.clone(), nodes[0].addr()).expect("a channel");
         let ask = pb::ClientIdsRequest { envelope: envelope(), count: 1 };
         let ids = SiteClient::new(channel).client_ids(ask).await.expect("a client id").into_inner();
         let client = ClientId::new(SiteId(ids.site), ids.first);
         let mut hand =
-            ByHand { parts, client, space, group, leader: nodes[0].addr().to_string(), capability: Bytes::new() };
+            RawSession { parts, client, space, group, leader: nodes[0].addr().to_string(), capability: Bytes::new() };
         until("a session", async || {
             for node in nodes {
                 hand.leader = node.addr().to_string();

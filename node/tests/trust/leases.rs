@@ -12,7 +12,7 @@ use weft_proto::convert::{apply_request, parse_apply_reply};
 use crate::common::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn under_a_lease_a_credential_speaks_for_whom_it_lists_and_nothing_is_lost() {
+async fn credential_ids_are_enforced_under_a_write_lease() {
     let (_machines, nodes, admin, _) = two().await;
     let (_, credential) = admin.add_user(user("anna", "1000")).await.unwrap();
     let anna = connect_with(&nodes[0], &credential, true).await.unwrap();
@@ -37,12 +37,12 @@ async fn under_a_lease_a_credential_speaks_for_whom_it_lists_and_nothing_is_lost
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_held_change_of_whom_nobody_may_speak_for_is_refused_alone() {
+async fn an_unauthorised_operation_in_a_write_back_batch_fails_alone() {
     let (_machines, nodes, admin, _) = two().await;
     let (_, credential) = admin.add_user(user("anna", "1000")).await.unwrap();
     let root = admin.volume("root").await.unwrap();
     let info = root.info();
-    let hand = ByHand::open(&nodes, &credential, info.space, info.group).await;
+    let hand = RawSession::open(&nodes, &credential, info.space, info.group).await;
     let apply = async |seq: u64, op: Op| {
         let envelope = weft_proto::convert::Envelope { seq: Seq(seq), cred: as_uid(1000), ..hand.envelope() };
         let reply = hand.meta().apply(apply_request(envelope, hand.group, info.id, &op)).await.unwrap();

@@ -37,10 +37,10 @@ impl Dial for Wire {
     }
 }
 
-struct Door(mpsc::Receiver<Link>);
+struct Listener(mpsc::Receiver<Link>);
 
 #[async_trait::async_trait]
-impl Accept for Door {
+impl Accept for Listener {
     async fn accept(&mut self) -> io::Result<Link> {
         match self.0.recv().await {
             Some(link) => Ok(link),
@@ -53,9 +53,9 @@ impl Accept for Door {
 }
 
 #[derive(Default)]
-struct Heard(Mutex<Vec<String>>);
+struct HandshakeEvents(Mutex<Vec<String>>);
 
-impl Doorman for Heard {
+impl Doorman for HandshakeEvents {
     fn refused(&self, _: Option<SocketAddr>, why: &Distrust) {
         self.0.lock().push(why.to_string());
     }
@@ -96,10 +96,10 @@ fn trust(held: &Held, at: i64) -> Trust {
 
 /// Connects `client` to `server`. Returns the client's error or the identity that the server saw, and the server's
 /// handshake events.
-async fn meet(client: &Trust, server: &Trust, whom: Whom) -> (Result<Who, String>, Vec<String>) {
+async fn handshake(client: &Trust, server: &Trust, whom: Whom) -> (Result<Who, String>, Vec<String>) {
     let (send, receive) = mpsc::channel(4);
-    let heard = Arc::new(Heard::default());
-    let links = secured(Box::new(Door(receive)), server.clone(), Limits::default(), heard.clone());
+    let heard = Arc::new(HandshakeEvents::default());
+    let links = secured(Box::new(Listener(receive)), server.clone(), Limits::default(), heard.clone());
     tokio::pin!(links);
     let dial = SecureDial::new(Arc::new(Wire(send)), client.clone());
     let (dialled, accepted) = tokio::join!(dial.dial_to("memory:1", whom), async {
@@ -121,7 +121,7 @@ async fn meet(client: &Trust, server: &Trust, whom: Whom) -> (Result<Who, String
     (said, heard)
 }
 
-fn nobody(said: Result<Who, String>) -> Distrust {
+fn rejection_reason(said: Result<Who, String>) -> Distrust {
     match said {
         Ok(Who::Nobody(why)) => (*why).clone(),
         other => panic!("{other:?}"),
@@ -129,25 +129,25 @@ fn nobody(said: Result<Who, String>) -> Distrust {
 }
 
 #[tokio::test(start_paused = true)]
-async fn those_who_are_believed_are_known_by_name() {
+async fn trusted_peers_are_identified_by_name() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     for name in [node(2), user(3)] {
         let client = trust(&held(&ours, &name, NOW, &[&ours]), NOW);
-        let (said, heard) = meet(&client, &server, Whom::Node(NodeId(1))).await;
+        let (said, heard) = handshake(&client, &server, Whom::Node(NodeId(1))).await;
         assert!(matches!(said, Ok(Who::Known(known)) if *known == name));
         assert!(heard.is_empty());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_not_believed_is_nobody_and_told_why() {
+async fn untrusted_peers_are_unauthenticated_with_a_reason() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let theirs = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let meets = async |held: &Held, at: i64| {
-        let (said, heard) = meet(&trust(held, at), &server, Whom::AnyNode).await;
-        let why = nobody(said);
+        let (said, heard) = handshake(&trust(held, at), &server, Whom::AnyNode).await;
+        let why = rejection_reason(said);
         assert_eq!(heard, [why.to_string()], "the listener reports it too");
         why
     };
@@ -171,12 +171,12 @@ async fn who_is_not_believed_is_nobody_and_told_why() {
 
     let refused = Trust::new(&held(&six, &elsewhere, NOW, &[&six, &ours]), clock(NOW)).unwrap();
     // This client trusts only nodes of its own site.
-    let (said, _) = meet(&refused, &server, Whom::AnyNode).await;
+    let (said, _) = handshake(&refused, &server, Whom::AnyNode).await;
     assert!(said.unwrap_err().contains("site 5, this is site 6"));
 
     server.revoke(BTreeSet::from([PrincipalId(3)]));
     assert_eq!(meets(&held(&ours, &user(3), NOW, &[&ours]), NOW).await, Distrust::Revoked { name: "anna".into() });
-    let (said, _) = meet(&trust(&held(&ours, &user(4), NOW, &[&ours]), NOW), &server, Whom::AnyNode).await;
+    let (said, _) = handshake(&trust(&held(&ours, &user(4), NOW, &[&ours]), NOW), &server, Whom::AnyNode).await;
     assert!(matches!(said, Ok(Who::Known(_))), "other users are unaffected");
 }
 
@@ -198,7 +198,7 @@ fn user_name(number: u64) -> UserName {
 
 /// The server's clock runs ahead, then behind.
 #[tokio::test(start_paused = true)]
-async fn a_certificate_is_good_by_the_clock_of_who_looks_at_it() {
+async fn certificate_validity_uses_the_verifiers_clock() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let time = Arc::new(AtomicU64::new(NOW.unsigned_abs()));
     let shared = time.clone();
@@ -211,20 +211,20 @@ async fn a_certificate_is_good_by_the_clock_of_who_looks_at_it() {
     let server = Trust::new(&long, Arc::new(move || shared.load(Ordering::Relaxed))).unwrap();
     let client = trust(&held(&ours, &user(3), NOW, &[&ours]), NOW);
     time.store((NOW + 86_500).unsigned_abs(), Ordering::Relaxed);
-    let (said, _) = meet(&client, &server, Whom::AnyNode).await;
-    assert_eq!(nobody(said), Distrust::Expired { whom: "user anna".into(), ago_s: 100 });
+    let (said, _) = handshake(&client, &server, Whom::AnyNode).await;
+    assert_eq!(rejection_reason(said), Distrust::Expired { whom: "user anna".into(), ago_s: 100 });
     time.store((NOW - 400).unsigned_abs(), Ordering::Relaxed);
-    let (said, _) = meet(&client, &server, Whom::AnyNode).await;
-    assert_eq!(nobody(said), Distrust::NotYet { whom: "user anna".into(), in_s: 100 });
+    let (said, _) = handshake(&client, &server, Whom::AnyNode).await;
+    assert_eq!(rejection_reason(said), Distrust::NotYet { whom: "user anna".into(), in_s: 100 });
 }
 
 /// A connection does not outlive the certificate that it was opened with.
 #[tokio::test(start_paused = true)]
-async fn a_connection_ends_with_the_certificate_that_was_shown() {
+async fn a_connection_ends_when_the_peers_certificate_expires() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let (send, receive) = mpsc::channel(1);
-    let links = secured(Box::new(Door(receive)), server, Limits::default(), Arc::new(Heard::default()));
+    let links = secured(Box::new(Listener(receive)), server, Limits::default(), Arc::new(HandshakeEvents::default()));
     tokio::pin!(links);
     let dial = SecureDial::new(Arc::new(Wire(send)), trust(&held(&ours, &user(3), NOW, &[&ours]), NOW));
     let (near, far) = tokio::join!(dial.dial("memory:1"), links.next());
@@ -235,20 +235,20 @@ async fn a_connection_ends_with_the_certificate_that_was_shown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_dials_believes_only_the_node_it_means() {
+async fn the_dialler_accepts_only_the_expected_node() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let theirs = authority::make(SITE, NOW, None).unwrap();
     let client = trust(&held(&ours, &node(2), NOW, &[&ours]), NOW);
-    let (said, _) = meet(&client, &trust(&held(&ours, &node(3), NOW, &[&ours]), NOW), Whom::Node(NodeId(1))).await;
+    let (said, _) = handshake(&client, &trust(&held(&ours, &node(3), NOW, &[&ours]), NOW), Whom::Node(NodeId(1))).await;
     assert!(said.unwrap_err().contains("node 3 answers where node 1 should"));
-    let (said, heard) = meet(&client, &trust(&held(&theirs, &node(1), NOW, &[&theirs]), NOW), Whom::AnyNode).await;
+    let (said, heard) = handshake(&client, &trust(&held(&theirs, &node(1), NOW, &[&theirs]), NOW), Whom::AnyNode).await;
     assert!(said.unwrap_err().contains("another authority"));
     assert_eq!(heard.len(), 1, "the listener reports it: {heard:?}");
     // Weft's own listener does not serve with a user's certificate.
     let user = trust(&held(&ours, &user(3), NOW, &[&ours]), NOW);
     let (send, receive) = mpsc::channel(1);
-    let heard = Arc::new(Heard::default());
-    let links = secured(Box::new(Door(receive)), user, Limits::default(), heard);
+    let heard = Arc::new(HandshakeEvents::default());
+    let links = secured(Box::new(Listener(receive)), user, Limits::default(), heard);
     tokio::pin!(links);
     let dial = SecureDial::new(Arc::new(Wire(send)), client);
     let (dialled, _) = tokio::join!(dial.dial("memory:1"), tokio::time::timeout(Duration::from_secs(1), links.next()));
@@ -257,12 +257,12 @@ async fn who_dials_believes_only_the_node_it_means() {
 
 /// A listener at a node's address presents a user's certificate.
 #[tokio::test(start_paused = true)]
-async fn a_user_is_no_node_to_whom_it_answers() {
+async fn a_user_certificate_is_rejected_as_a_server() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let impostor = tokio_rustls::TlsAcceptor::from(as_server(&held(&ours, &user(3), NOW, &[&ours])));
     let (send, mut receive) = mpsc::channel(1);
     let client = trust(&held(&ours, &node(2), NOW, &[&ours]), NOW);
-    let heard = Arc::new(Heard::default());
+    let heard = Arc::new(HandshakeEvents::default());
     let dial = SecureDial::new(Arc::new(Wire(send)), client).telling(heard.clone());
     for _ in 0..2 {
         let (dialled, accepted) = tokio::join!(dial.dial("memory:1"), async {
@@ -293,8 +293,8 @@ pub(crate) fn as_server(held: &Held) -> Arc<rustls::ServerConfig> {
 /// Sends raw parts to a listener. Returns its response bytes and its handshake events.
 async fn sent(server: Trust, parts: &[&[u8]]) -> (Vec<u8>, Vec<String>) {
     let (send, receive) = mpsc::channel(1);
-    let heard = Arc::new(Heard::default());
-    let links = secured(Box::new(Door(receive)), server, Limits::default(), heard.clone());
+    let heard = Arc::new(HandshakeEvents::default());
+    let links = secured(Box::new(Listener(receive)), server, Limits::default(), heard.clone());
     tokio::pin!(links);
     let mut link = Wire(send).dial("memory:1").await.unwrap();
     let mut said = Vec::new();
@@ -329,7 +329,7 @@ pub(crate) fn older_hello() -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_protocol_is_refused() {
+async fn tls_1_2_is_rejected() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let (said, heard) = sent(trust(&held(&ours, &node(1), NOW, &[&ours]), NOW), &[&older_hello()]).await;
     assert_eq!((said[0], said[6]), (21, 70), "an alert: protocol_version");
@@ -338,11 +338,12 @@ async fn an_older_protocol_is_refused() {
 
 /// Recorded traffic cannot be replayed.
 #[tokio::test(start_paused = true)]
-async fn a_recorded_connection_can_not_be_played_again() {
+async fn a_recorded_connection_cannot_be_replayed() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let (send, receive) = mpsc::channel(1);
-    let links = secured(Box::new(Door(receive)), server.clone(), Limits::default(), Arc::new(Heard::default()));
+    let links =
+        secured(Box::new(Listener(receive)), server.clone(), Limits::default(), Arc::new(HandshakeEvents::default()));
     tokio::pin!(links);
     let recorder = Arc::new(Recorder { wire: Wire(send), taken: Arc::default() });
     let dial = SecureDial::new(recorder.clone(), trust(&held(&ours, &user(3), NOW, &[&ours]), NOW));
@@ -387,47 +388,47 @@ impl Dial for Recorder {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_joins_believes_the_authority_of_its_token_and_shows_nothing() {
+async fn a_joining_node_trusts_its_tokens_ca_and_presents_no_certificate() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let joiner = Trust::joining(Fingerprint::of(&ours.certificate), clock(NOW)).unwrap();
-    let (said, heard) = meet(&joiner, &server, Whom::AnyNode).await;
-    assert_eq!((nobody(said), heard.len()), (Distrust::NoCertificate, 0));
+    let (said, heard) = handshake(&joiner, &server, Whom::AnyNode).await;
+    assert_eq!((rejection_reason(said), heard.len()), (Distrust::NoCertificate, 0));
     let misled = Trust::joining(Fingerprint([1; 32]), clock(NOW)).unwrap();
-    let (said, _) = meet(&misled, &server, Whom::AnyNode).await;
+    let (said, _) = handshake(&misled, &server, Whom::AnyNode).await;
     assert!(said.is_err());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_authority_is_believed_by_those_who_know_only_the_one_before() {
+async fn a_new_ca_is_trusted_by_peers_that_know_only_the_previous_one() {
     let first = authority::make(SITE, NOW, None).unwrap();
     let second = authority::make(SITE, NOW, Some(&first)).unwrap();
     // The server has renewed its certificate; a user and a node missed the rotation.
     let server = trust(&held(&second, &node(1), NOW, &[&first, &second]), NOW);
     for name in [user(3), node(2)] {
         let old = trust(&held(&first, &name, NOW, &[&first]), NOW);
-        let (said, _) = meet(&old, &server, Whom::Node(NodeId(1))).await;
+        let (said, _) = handshake(&old, &server, Whom::Node(NodeId(1))).await;
         assert!(matches!(said, Ok(Who::Known(known)) if *known == name));
     }
     let sleeper = trust(&held(&first, &node(2), NOW, &[&first]), NOW);
     let renewed = trust(&held(&second, &node(3), NOW, &[&first, &second]), NOW);
-    let (said, _) = meet(&renewed, &sleeper, Whom::AnyNode).await;
+    let (said, _) = handshake(&renewed, &sleeper, Whom::AnyNode).await;
     assert!(matches!(said, Ok(Who::Known(_))), "{said:?}");
     // Once the first CA is dropped, its certificates are rejected.
     server.replace(&held(&second, &node(1), NOW, &[&second])).unwrap();
-    let (said, _) = meet(&sleeper, &server, Whom::AnyNode).await;
-    assert_eq!(nobody(said), Distrust::WrongAuthority);
+    let (said, _) = handshake(&sleeper, &server, Whom::AnyNode).await;
+    assert_eq!(rejection_reason(said), Distrust::WrongAuthority);
 }
 
 /// Some peers send nothing and some send garbage, while others are still served.
 #[tokio::test(start_paused = true)]
-async fn slow_and_senseless_peers_hold_up_nobody() {
+async fn slow_and_malformed_handshakes_do_not_block_others() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let (send, receive) = mpsc::channel(4);
-    let heard = Arc::new(Heard::default());
+    let heard = Arc::new(HandshakeEvents::default());
     let limits = Limits { handshakes: 8, ..Limits::default() };
-    let links = secured(Box::new(Door(receive)), server, limits, heard.clone());
+    let links = secured(Box::new(Listener(receive)), server, limits, heard.clone());
     tokio::pin!(links);
     let wire = Arc::new(Wire(send));
     let mut slow = Vec::new();
@@ -478,12 +479,12 @@ impl Dial for Slow {
 
 /// A handshake in progress is not evicted in favour of connections that have sent nothing.
 #[tokio::test(start_paused = true)]
-async fn the_silent_give_way_before_those_who_speak() {
+async fn silent_connections_are_evicted_before_active_handshakes() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let (send, receive) = mpsc::channel(4);
     let limits = Limits { handshakes: 8, ..Limits::default() };
-    let links = secured(Box::new(Door(receive)), server, limits, Arc::new(Heard::default()));
+    let links = secured(Box::new(Listener(receive)), server, limits, Arc::new(HandshakeEvents::default()));
     tokio::pin!(links);
     let wire = Arc::new(Wire(send));
     let dial = SecureDial::new(Arc::new(Slow(wire.clone())), trust(&held(&ours, &user(3), NOW, &[&ours]), NOW));
@@ -504,14 +505,14 @@ async fn the_silent_give_way_before_those_who_speak() {
 
 /// Unauthenticated connections are limited in number and lifetime.
 #[tokio::test(start_paused = true)]
-async fn strangers_are_few_and_do_not_stay() {
+async fn unauthenticated_connections_are_capped_and_time_out() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let joiner = Trust::joining(Fingerprint::of(&ours.certificate), clock(NOW)).unwrap();
     let (send, receive) = mpsc::channel(4);
-    let heard = Arc::new(Heard::default());
+    let heard = Arc::new(HandshakeEvents::default());
     let limits = Limits { strangers: 2, ..Limits::default() };
-    let links = secured(Box::new(Door(receive)), server, limits, heard.clone());
+    let links = secured(Box::new(Listener(receive)), server, limits, heard.clone());
     tokio::pin!(links);
     let dial = SecureDial::new(Arc::new(Wire(send)), joiner);
     let (mut near, mut far) = (Vec::new(), Vec::new());
@@ -533,13 +534,13 @@ async fn strangers_are_few_and_do_not_stay() {
 
 /// Nodes have their own connection limit, and no user can exhaust that of all users.
 #[tokio::test(start_paused = true)]
-async fn users_do_not_take_the_places_of_nodes_nor_one_user_those_of_all() {
+async fn connection_limits_are_separate_for_nodes_and_per_user() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let (send, receive) = mpsc::channel(4);
     let limits = Limits { nodes: 2, users: 3, one_user: 2, ..Limits::default() };
-    let heard = Arc::new(Heard::default());
-    let links = secured(Box::new(Door(receive)), server, limits, heard.clone());
+    let heard = Arc::new(HandshakeEvents::default());
+    let links = secured(Box::new(Listener(receive)), server, limits, heard.clone());
     tokio::pin!(links);
     let wire = Arc::new(Wire(send));
     let mut open = Vec::new();
@@ -559,7 +560,7 @@ async fn users_do_not_take_the_places_of_nodes_nor_one_user_those_of_all() {
 }
 
 #[test]
-fn a_certificate_says_when_it_ends() {
+fn good_until_returns_the_certificates_expiry() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     assert_eq!(good_until(&ours.certificate), Some(NOW + authority::AUTHORITY_S));
     assert_eq!(good_until(&held(&ours, &user(3), NOW, &[]).certificate), Some(NOW + 86_400));

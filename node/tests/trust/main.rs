@@ -6,7 +6,7 @@ mod chunks;
 mod common;
 mod leases;
 mod links;
-mod refusals;
+mod rejections;
 mod secrets;
 mod site;
 #[path = "../../../tests/src/support.rs"]

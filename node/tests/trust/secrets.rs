@@ -73,7 +73,7 @@ fn keys_of_site(node: &Node, secrets: &mut Vec<(&str, Vec<u8>)>) {
 
 // Single-threaded, so that the subscriber sees everything that the nodes log.
 #[tokio::test]
-async fn nothing_that_is_logged_or_written_down_holds_a_key() {
+async fn logs_and_audit_files_contain_no_secrets() {
     let log = Log::default();
     let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::DEBUG).with_writer(log.clone()).finish();
     // With a single subscriber, the first thread to reach a call site caches for all threads whether it is enabled, and
@@ -142,7 +142,7 @@ async fn nothing_that_is_logged_or_written_down_holds_a_key() {
 }
 
 #[test]
-fn a_secret_is_found_in_whatever_shape() {
+fn a_secret_is_detected_in_every_encoding() {
     let secret: Vec<u8> = (40..72).map(|byte: u8| byte.wrapping_mul(7)).collect();
     let hex = secret.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let around = |before: usize| STANDARD_NO_PAD.encode([&vec![1; before][..], &secret].concat());

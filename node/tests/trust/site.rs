@@ -22,7 +22,7 @@ use weft_proto::{pb, status};
 use crate::common::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_come_in_by_a_token_of_the_site_and_once() {
+async fn a_node_joins_only_with_a_valid_single_use_token() {
     let (_machines, nodes, client, _) = two().await;
     let peer = nodes[1].addr();
     let third = Machine::new();
@@ -48,7 +48,7 @@ async fn nodes_come_in_by_a_token_of_the_site_and_once() {
 
 /// A node's incarnation is public, because it is in the node's certificate.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_makes_a_new_node_and_none_that_there_is() {
+async fn a_token_cannot_take_over_an_existing_node() {
     let (_machines, nodes, client, _) = two().await;
     let token: JoinToken = client.join_token(60).await.unwrap().parse().unwrap();
     let now = Arc::new(|| RealClock.now().secs.unsigned_abs());
@@ -73,7 +73,7 @@ async fn a_token_makes_a_new_node_and_none_that_there_is() {
 
 /// Any peer that reaches a node can try tokens, so failed attempts must not fill the Raft log.
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_tokens_leave_nothing_in_the_log() {
+async fn invalid_tokens_add_nothing_to_the_raft_log() {
     let (_machines, nodes, client, _) = two().await;
     let token: JoinToken = client.join_token(60).await.unwrap().parse().unwrap();
     let now = Arc::new(|| RealClock.now().secs.unsigned_abs());
@@ -108,7 +108,7 @@ async fn wrong_tokens_leave_nothing_in_the_log() {
 
 /// An oversized request is rejected, and the connection stays usable.
 #[tokio::test(flavor = "multi_thread")]
-async fn headers_and_messages_are_of_a_length_that_fits() {
+async fn oversized_headers_and_messages_are_rejected() {
     let (_machines, nodes, _, credential) = two().await;
     let parts = ClientParts::with_credential(&credential).unwrap();
     let mut site = SiteClient::new(link::channel(parts.dial.clone(), nodes[0].addr()).unwrap());
@@ -127,7 +127,7 @@ async fn headers_and_messages_are_of_a_length_that_fits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_act_as_whom_their_credential_lists_and_change_nothing_of_the_site() {
+async fn users_act_only_as_their_listed_ids_and_cannot_administer() {
     let (_machines, nodes, admin, _) = two().await;
     let root = admin.volume("root").await.unwrap();
     root.mkdir(&Cred::root(), Ino::ROOT, name("open"), 0o777).await.unwrap();
@@ -174,7 +174,7 @@ async fn users_act_as_whom_their_credential_lists_and_change_nothing_of_the_site
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_users_certificate_is_not_a_nodes_and_plain_text_is_nobodys() {
+async fn users_cannot_call_node_rpcs_and_plain_text_is_rejected() {
     let (machines, nodes, admin, _) = two().await;
     let (_, credential) = admin.add_user(user("anna", "1000")).await.unwrap();
     let parts = ClientParts::with_credential(&credential).unwrap();
@@ -215,7 +215,7 @@ async fn a_users_certificate_is_not_a_nodes_and_plain_text_is_nobodys() {
 
 /// A node's key authenticates only that node, even if the request claims to be forwarded.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_speaks_for_itself_alone() {
+async fn a_node_cannot_act_for_another_node() {
     let (machines, nodes, _, _) = two().await;
     let second = Credential::parse(&read(&*machines[1].parts.disk, "trust").await).expect("its certificate");
     let parts = ClientParts::with_credential(&second).unwrap();
@@ -246,7 +246,7 @@ async fn a_node_speaks_for_itself_alone() {
 
 /// A node renews its certificate automatically, a month before expiry.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_ends_is_told_before_and_a_nodes_certificate_is_renewed() {
+async fn expiry_is_reported_in_advance_and_node_certificates_are_renewed() {
     const DAY_S: u64 = 86_400;
     let (machines, nodes, admin, _) = two().await;
     admin.add_user(user("anna", "1000")).await.unwrap();
@@ -268,7 +268,7 @@ async fn what_ends_is_told_before_and_a_nodes_certificate_is_renewed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_authority_takes_over_without_a_break() {
+async fn ca_rotation_causes_no_interruption() {
     let (_machines, nodes, admin, _) = two().await;
     let (_, credential) = admin.add_user(user("anna", "1000")).await.unwrap();
     let anna = connect(&nodes[0], &credential).await.unwrap();
@@ -303,7 +303,7 @@ async fn a_new_authority_takes_over_without_a_break() {
 /// Rotates and drops in quick succession, as a script would. Dropping the CA before all nodes have new certificates
 /// would lock them out and lose the cluster.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_authority_is_dropped_once_no_node_needs_it_any_more() {
+async fn a_ca_is_dropped_only_once_no_node_needs_it() {
     let (machines, nodes, admin, _) = two().await;
     admin.rotate_authority().await.unwrap();
     let (_, boss) = admin.renew_user("admin", 0).await.unwrap();
@@ -318,7 +318,7 @@ async fn an_authority_is_dropped_once_no_node_needs_it_any_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_takes_the_place_of_a_credential_is_shown_if_it_is_the_same_users() {
+async fn a_replaced_credential_file_is_reloaded_only_for_the_same_user() {
     let (_machines, nodes, admin, _) = two().await;
     let (_, anna) = admin.add_user(user("anna", "1000")).await.unwrap();
     let (_, bert) = admin.add_user(user("bert", "0")).await.unwrap();

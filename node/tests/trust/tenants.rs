@@ -21,7 +21,7 @@ fn no_volume<T>(result: Result<T, Error>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_administrator_of_a_tenant_rules_its_volumes_and_nothing_else() {
+async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
     let (machines, nodes, admin, _) = two().await;
     let (_, first) = admin.add_user(boss("first", 1)).await.unwrap();
     let (_, second) = admin.add_user(boss("second", 2)).await.unwrap();
@@ -38,7 +38,7 @@ async fn an_administrator_of_a_tenant_rules_its_volumes_and_nothing_else() {
     assert!(two.volumes().await.unwrap().iter().all(|volume| volume.name == "root"));
     assert!(no_volume(two.volume("one").await) && no_volume(two.volume_by_id(theirs.id()).await));
     let root = two.volume("root").await.unwrap();
-    let hand = ByHand::open(&nodes, &second, root.info().space, root.info().group).await;
+    let hand = RawSession::open(&nodes, &second, root.info().space, root.info().group).await;
     let (id, space) = (theirs.id(), theirs.info().space);
     let envelope = || Envelope { cred: as_uid(0), ..hand.envelope() };
     let query = query_request(envelope(), hand.group, id, &Query::Statfs);
@@ -103,7 +103,7 @@ async fn an_administrator_of_a_tenant_rules_its_volumes_and_nothing_else() {
 
 /// The root volume is shared, but junctions to other tenants' volumes are hidden.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_leads_to_another_tenants_volume_is_not_there() {
+async fn junctions_to_other_tenants_volumes_are_hidden() {
     let (_machines, nodes, admin, _) = two().await;
     for (tenant, called) in [(2, "first"), (2, "second"), (1, "third"), (0, "zeroth")] {
         let at = format!("/{called}");

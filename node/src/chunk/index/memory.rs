@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 
-use super::{ChunkIndex, ChunkIndexes, ChunkKey, Covered, IndexError, Place};
+use super::{ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError, SegmentCheckpoint};
 
 /// Opens in-memory indexes, which always start empty.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,7 +31,7 @@ pub struct MemoryIndex(RwLock<Content>);
 
 #[derive(Clone, Default)]
 struct Content {
-    places: BTreeMap<ChunkKey, Place>,
+    places: BTreeMap<ChunkKey, ChunkLocation>,
     covered: BTreeMap<u64, (u64, u64)>,
 }
 
@@ -42,11 +42,15 @@ impl Clone for MemoryIndex {
 }
 
 impl ChunkIndex for MemoryIndex {
-    fn get(&self, key: ChunkKey) -> Result<Option<Place>, IndexError> {
+    fn get(&self, key: ChunkKey) -> Result<Option<ChunkLocation>, IndexError> {
         Ok(self.0.read().places.get(&key).copied())
     }
 
-    fn write(&self, changes: &[(ChunkKey, Option<Place>)], covered: &[Covered]) -> Result<(), IndexError> {
+    fn write(
+        &self,
+        changes: &[(ChunkKey, Option<ChunkLocation>)],
+        covered: &[SegmentCheckpoint],
+    ) -> Result<(), IndexError> {
         let content = &mut *self.0.write();
         for (key, place) in changes {
             match place {
@@ -65,10 +69,10 @@ impl ChunkIndex for MemoryIndex {
         Ok(())
     }
 
-    fn covered(&self) -> Result<Vec<Covered>, IndexError> {
+    fn covered(&self) -> Result<Vec<SegmentCheckpoint>, IndexError> {
         let content = self.0.read();
         let covered = content.covered.iter();
-        Ok(covered.map(|(&segment, &(generation, offset))| Covered { segment, generation, offset }).collect())
+        Ok(covered.map(|(&segment, &(generation, offset))| SegmentCheckpoint { segment, generation, offset }).collect())
     }
 
     fn list(
@@ -76,7 +80,7 @@ impl ChunkIndex for MemoryIndex {
         pg: PgId,
         after: Option<(SpaceId, ChunkId)>,
         limit: usize,
-    ) -> Result<Vec<(ChunkKey, Place)>, IndexError> {
+    ) -> Result<Vec<(ChunkKey, ChunkLocation)>, IndexError> {
         let from = match after {
             Some((space, chunk)) => Bound::Excluded(ChunkKey { pg, space, chunk }),
             None => Bound::Included(ChunkKey { pg, space: SpaceId(0), chunk: ChunkId::default() }),
@@ -91,7 +95,7 @@ impl ChunkIndex for MemoryIndex {
         Ok(self.0.read().places.range((from, to)).take(limit).map(|(key, place)| (*key, *place)).collect())
     }
 
-    fn scan(&self, each: &mut dyn FnMut(ChunkKey, Place)) -> Result<(), IndexError> {
+    fn scan(&self, each: &mut dyn FnMut(ChunkKey, ChunkLocation)) -> Result<(), IndexError> {
         self.0.read().places.iter().for_each(|(key, place)| each(*key, *place));
         Ok(())
     }

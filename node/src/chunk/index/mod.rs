@@ -24,7 +24,7 @@ pub struct ChunkKey {
 
 /// Location of a chunk on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct ChunkLocation {
     /// Segment number.
     pub segment: u64,
     /// Offset of the chunk's record in the segment.
@@ -35,7 +35,7 @@ pub struct Place {
 
 /// The index's checkpoint for a segment: all records below `offset` are reflected in the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Covered {
+pub struct SegmentCheckpoint {
     /// Segment number.
     pub segment: u64,
     /// The segment generation that the checkpoint applies to.
@@ -56,13 +56,17 @@ pub trait ChunkIndex: Send + Sync + 'static {
     ///
     /// # Errors
     /// The index is corrupt.
-    fn get(&self, key: ChunkKey) -> Result<Option<Place>, IndexError>;
+    fn get(&self, key: ChunkKey) -> Result<Option<ChunkLocation>, IndexError>;
 
     /// Applies inserts, removals and segment checkpoints in one atomic batch.
     ///
     /// # Errors
     /// The index is corrupt or its disk failed.
-    fn write(&self, changes: &[(ChunkKey, Option<Place>)], covered: &[Covered]) -> Result<(), IndexError>;
+    fn write(
+        &self,
+        changes: &[(ChunkKey, Option<ChunkLocation>)],
+        covered: &[SegmentCheckpoint],
+    ) -> Result<(), IndexError>;
 
     /// Drops the checkpoint of a segment that was recycled or removed.
     ///
@@ -74,7 +78,7 @@ pub trait ChunkIndex: Send + Sync + 'static {
     ///
     /// # Errors
     /// The index is corrupt.
-    fn covered(&self) -> Result<Vec<Covered>, IndexError>;
+    fn covered(&self) -> Result<Vec<SegmentCheckpoint>, IndexError>;
 
     /// Lists up to `limit` chunks of a placement group in key order, starting after `after`.
     ///
@@ -85,13 +89,13 @@ pub trait ChunkIndex: Send + Sync + 'static {
         pg: PgId,
         after: Option<(SpaceId, ChunkId)>,
         limit: usize,
-    ) -> Result<Vec<(ChunkKey, Place)>, IndexError>;
+    ) -> Result<Vec<(ChunkKey, ChunkLocation)>, IndexError>;
 
     /// Calls `each` for every chunk, verifying every value.
     ///
     /// # Errors
     /// The index is corrupt.
-    fn scan(&self, each: &mut dyn FnMut(ChunkKey, Place)) -> Result<(), IndexError>;
+    fn scan(&self, each: &mut dyn FnMut(ChunkKey, ChunkLocation)) -> Result<(), IndexError>;
 
     /// Makes all earlier writes durable.
     ///
@@ -115,6 +119,14 @@ pub trait ChunkIndexes: Send + Sync + 'static {
     /// The disk failed.
     async fn wipe(&self, folder: &Path) -> Result<(), IndexError>;
 }
+
+/// Former name of [`ChunkLocation`].
+#[deprecated(note = "use `ChunkLocation`")]
+pub type Place = ChunkLocation;
+
+/// Former name of [`SegmentCheckpoint`].
+#[deprecated(note = "use `SegmentCheckpoint`")]
+pub type Covered = SegmentCheckpoint;
 
 #[cfg(test)]
 mod tests;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 
-use super::{ChunkIndex, ChunkIndexes, ChunkKey, Covered, IndexError, Place};
+use super::{ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError, SegmentCheckpoint};
 
 /// Opens sled indexes under a node's data directory.
 #[derive(Clone, Debug)]
@@ -123,19 +123,23 @@ fn unseal(key: &[u8], value: &[u8]) -> Result<(u64, u64, u32), IndexError> {
     fields.ok_or_else(|| IndexError("a value does not match its checksum".into()))
 }
 
-fn parse_place(key: &[u8], value: &[u8]) -> Result<Place, IndexError> {
+fn parse_place(key: &[u8], value: &[u8]) -> Result<ChunkLocation, IndexError> {
     let (segment, offset, len) = unseal(key, value)?;
-    Ok(Place { segment, offset, len })
+    Ok(ChunkLocation { segment, offset, len })
 }
 
 impl ChunkIndex for SledIndex {
-    fn get(&self, key: ChunkKey) -> Result<Option<Place>, IndexError> {
+    fn get(&self, key: ChunkKey) -> Result<Option<ChunkLocation>, IndexError> {
         let key = chunk_key(key);
         let value = guarded(|| self.db.get(key))?;
         value.map(|value| parse_place(&key, &value)).transpose()
     }
 
-    fn write(&self, changes: &[(ChunkKey, Option<Place>)], covered: &[Covered]) -> Result<(), IndexError> {
+    fn write(
+        &self,
+        changes: &[(ChunkKey, Option<ChunkLocation>)],
+        covered: &[SegmentCheckpoint],
+    ) -> Result<(), IndexError> {
         // Single-entry batches outrun sled's log cleaner; plain inserts do not.
         if let ([(key, place)], []) = (changes, covered) {
             let key = chunk_key(*key);
@@ -163,14 +167,14 @@ impl ChunkIndex for SledIndex {
         guarded(|| self.db.remove(covered_key(segment)).map(drop))
     }
 
-    fn covered(&self) -> Result<Vec<Covered>, IndexError> {
+    fn covered(&self) -> Result<Vec<SegmentCheckpoint>, IndexError> {
         let mut out = Vec::new();
         for record in self.db.scan_prefix([COVERED]) {
             let (key, value) = record.map_err(|error| IndexError(error.to_string()))?;
             let (generation, offset, _) = unseal(&key, &value)?;
             let segment = key.get(1..).and_then(|number| <[u8; 8]>::try_from(number).ok());
             let segment = segment.ok_or_else(|| IndexError("a key is corrupt".into()))?;
-            out.push(Covered { segment: u64::from_be_bytes(segment), generation, offset });
+            out.push(SegmentCheckpoint { segment: u64::from_be_bytes(segment), generation, offset });
         }
         Ok(out)
     }
@@ -180,7 +184,7 @@ impl ChunkIndex for SledIndex {
         pg: PgId,
         after: Option<(SpaceId, ChunkId)>,
         limit: usize,
-    ) -> Result<Vec<(ChunkKey, Place)>, IndexError> {
+    ) -> Result<Vec<(ChunkKey, ChunkLocation)>, IndexError> {
         let mut prefix = [CHUNK; 5];
         prefix[1..].copy_from_slice(&pg.0.to_be_bytes());
         let from = match after {
@@ -202,7 +206,7 @@ impl ChunkIndex for SledIndex {
         Ok(out)
     }
 
-    fn scan(&self, each: &mut dyn FnMut(ChunkKey, Place)) -> Result<(), IndexError> {
+    fn scan(&self, each: &mut dyn FnMut(ChunkKey, ChunkLocation)) -> Result<(), IndexError> {
         let result = catch_unwind(AssertUnwindSafe(|| {
             for record in self.db.scan_prefix([CHUNK]) {
                 let (key, value) = record.map_err(|error| IndexError(error.to_string()))?;

@@ -9,12 +9,12 @@ fn key(pg: u32, counter: u64) -> ChunkKey {
     ChunkKey { pg: PgId(pg), space: SpaceId(1), chunk: ChunkId { client: ClientId(5), counter } }
 }
 
-fn place(offset: u64) -> Place {
-    Place { segment: 3, offset, len: 9 }
+fn place(offset: u64) -> ChunkLocation {
+    ChunkLocation { segment: 3, offset, len: 9 }
 }
 
 fn exercise(index: &Arc<dyn ChunkIndex>) {
-    let covered = Covered { segment: 3, generation: 77, offset: 4096 };
+    let covered = SegmentCheckpoint { segment: 3, generation: 77, offset: 4096 };
     index.write(&[(key(1, 1), Some(place(0)))], &[]).unwrap();
     index
         .write(&[(key(1, 2), Some(place(1))), (key(2, 1), Some(place(2))), (key(1, 9), Some(place(3)))], &[covered])
@@ -43,12 +43,12 @@ fn exercise(index: &Arc<dyn ChunkIndex>) {
 }
 
 #[tokio::test]
-async fn memory_keeps_the_promises() {
+async fn memory_index_meets_the_contract() {
     exercise(&MemoryIndexes.open(Path::new("index")).await.unwrap());
 }
 
 #[tokio::test]
-async fn sled_keeps_the_promises_and_its_content() {
+async fn sled_index_meets_the_contract_and_persists() {
     let root = tempfile::tempdir().unwrap();
     let indexes = SledIndexes::new(root.path(), 16 << 20);
     let index = indexes.open(Path::new("index")).await.unwrap();
@@ -63,7 +63,7 @@ async fn sled_keeps_the_promises_and_its_content() {
 }
 
 #[tokio::test]
-async fn sled_notices_a_garbled_value() {
+async fn sled_index_detects_a_corrupt_value() {
     let root = tempfile::tempdir().unwrap();
     let indexes = SledIndexes::new(root.path(), 16 << 20);
     let index = indexes.open(Path::new("index")).await.unwrap();

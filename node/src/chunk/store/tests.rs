@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use weft_core::checksum::block_sums;
 
 use super::*;
-use crate::chunk::index::{Covered, IndexError, MemoryIndexes, SledIndexes, memory::MemoryIndex};
+use crate::chunk::index::{IndexError, MemoryIndexes, SegmentCheckpoint, SledIndexes, memory::MemoryIndex};
 use crate::disk::MemDisk;
 
 mod replace;
@@ -15,9 +15,9 @@ mod replace;
 const SEGMENT: u64 = 128 << 10;
 
 /// A deterministic RNG, seeded differently each time a store is opened.
-struct Row(AtomicU64);
+struct TestRng(AtomicU64);
 
-impl Dice for Row {
+impl Dice for TestRng {
     fn roll(&self) -> u64 {
         self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }
@@ -29,7 +29,7 @@ fn settings() -> StoreSettings {
 
 async fn open(disk: &Arc<dyn Disk>, indexes: &dyn ChunkIndexes) -> Result<Store, OpenError> {
     static LIVES: AtomicU64 = AtomicU64::new(1);
-    let dice = Arc::new(Row(AtomicU64::new(LIVES.fetch_add(1 << 20, Ordering::Relaxed))));
+    let dice = Arc::new(TestRng(AtomicU64::new(LIVES.fetch_add(1 << 20, Ordering::Relaxed))));
     Store::open(disk.clone(), indexes, dice, settings()).await
 }
 
@@ -67,7 +67,7 @@ async fn segment_paths(disk: &MemDisk) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-async fn chunks_come_back_whole_and_in_parts() {
+async fn chunks_can_be_read_whole_and_in_ranges() {
     let (_, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     for (counter, len) in [(1, 1), (2, 4095), (3, 4096), (4, 4097), (5, 70_001)] {
@@ -87,7 +87,7 @@ async fn chunks_come_back_whole_and_in_parts() {
 }
 
 #[tokio::test]
-async fn the_same_again_is_fine_and_other_bytes_are_not() {
+async fn put_is_idempotent_and_rejects_different_data() {
     let (_, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     let (a, b) = tokio::join!(store.put(chunk(1, 5000)), store.put(chunk(1, 5000)));
@@ -125,7 +125,7 @@ async fn lists_page_by_page_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_waits_for_the_media_and_a_crash_loses_only_the_unanswered() {
+async fn put_waits_for_durability_and_a_crash_loses_only_unacknowledged_chunks() {
     let (mem, disk) = mem();
     let store = Arc::new(open(&disk, &MemoryIndexes).await.unwrap());
     store.put(chunk(1, 9000)).await.unwrap();
@@ -159,7 +159,7 @@ async fn an_answer_waits_for_the_media_and_a_crash_loses_only_the_unanswered() {
 /// After a failed flush, a chunk may exist only in the page cache, indefinitely. The next process finds it intact, but
 /// may acknowledge a repeated put only once the chunk is durable. The same applies to deletions.
 #[tokio::test]
-async fn what_a_failed_flush_left_in_memory_is_on_media_before_it_counts() {
+async fn recovery_makes_records_durable_after_a_failed_flush() {
     for seed in 0..8 {
         let (mem, disk) = mem();
         let store = open(&disk, &MemoryIndexes).await.unwrap();
@@ -231,10 +231,10 @@ async fn full_segments_are_sealed_and_an_index_is_rebuilt_from_their_tables() {
 
 /// The digest detects an index that silently lost some chunks and gained others.
 #[tokio::test]
-async fn a_lying_index_is_rebuilt() {
-    struct Liar(Arc<MemoryIndex>);
+async fn an_inconsistent_index_is_rebuilt() {
+    struct SharedIndex(Arc<MemoryIndex>);
     #[async_trait::async_trait]
-    impl ChunkIndexes for Liar {
+    impl ChunkIndexes for SharedIndex {
         async fn open(&self, _: &Path) -> Result<Arc<dyn ChunkIndex>, IndexError> {
             Ok(self.0.clone())
         }
@@ -246,7 +246,7 @@ async fn a_lying_index_is_rebuilt() {
         }
     }
     let (_, disk) = mem();
-    let liar = Liar(Arc::default());
+    let liar = SharedIndex(Arc::default());
     let store = open(&disk, &liar).await.unwrap();
     for counter in 0..40 {
         store.put(chunk(counter, 9000)).await.unwrap();
@@ -262,18 +262,18 @@ async fn a_lying_index_is_rebuilt() {
 }
 
 #[tokio::test]
-async fn rot_is_noticed_where_it_is_and_nowhere_else() {
+async fn corruption_affects_only_the_corrupt_block_or_record() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     store.put(chunk(1, 20_000)).await.unwrap();
     store.put(chunk(2, 20_000)).await.unwrap();
     let path = &segment_paths(&mem).await[0];
     let data_at = super::super::format::FIRST_RECORD as usize + head_len(20_000);
-    mem.rot(path, data_at + 5000, 1);
+    mem.corrupt(path, data_at + 5000, 1);
     let reader = store.reader(key(1)).await.unwrap();
     assert!(matches!(reader.read(4096, 8192).await, Err(Refusal::BadSum { .. })));
     assert_eq!(reader.read(8192, 20_000).await.unwrap().data, bytes(1, 20_000)[8192..]);
-    assert_eq!(store.bad_sums(), 1);
+    assert_eq!(store.checksum_errors(), 1);
     assert!(
         matches!(store.put(chunk(1, 20_000)).await, Err(Refusal::BadSum { .. })),
         "a corrupt copy is not acknowledged"
@@ -281,7 +281,7 @@ async fn rot_is_noticed_where_it_is_and_nowhere_else() {
     assert_eq!(read(&store, 2).await.unwrap(), bytes(2, 20_000));
 
     // A corrupt header does not hide later records from recovery.
-    mem.rot(path, super::super::format::FIRST_RECORD as usize + 30, 1);
+    mem.corrupt(path, super::super::format::FIRST_RECORD as usize + 30, 1);
     drop(store);
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     assert_eq!(store.reader(key(1)).await.err(), Some(Refusal::NoChunk));
@@ -293,15 +293,15 @@ async fn rot_is_noticed_where_it_is_and_nowhere_else() {
 /// If it is kept as corrupt, it is listed and repaired. If it were dropped, members that backfill from this one would
 /// miss it.
 #[tokio::test]
-async fn an_answered_chunk_that_rots_before_a_kill_is_not_taken_for_half_written() {
+async fn a_corrupt_acknowledged_chunk_is_not_mistaken_for_a_torn_write() {
     let (mem, disk) = mem();
-    let indexes = Forgetful::default();
+    let indexes = RollbackIndexes::default();
     let store = open(&disk, &indexes).await.unwrap();
     store.put(chunk(1, 20_000)).await.unwrap();
     store.put(chunk(2, 20_000)).await.unwrap();
     drop(store);
     let path = &segment_paths(&mem).await[0];
-    mem.rot(path, super::super::format::FIRST_RECORD as usize + head_len(20_000) + 5000, 1);
+    mem.corrupt(path, super::super::format::FIRST_RECORD as usize + head_len(20_000) + 5000, 1);
     for _ in 0..2 {
         let store = open(&disk, &indexes).await.unwrap();
         assert!(matches!(read(&store, 1).await, Err(Refusal::BadSum { .. })));
@@ -310,7 +310,7 @@ async fn an_answered_chunk_that_rots_before_a_kill_is_not_taken_for_half_written
 }
 
 #[tokio::test]
-async fn void_segments_are_used_again_and_their_old_records_stay_away() {
+async fn dead_segments_are_reused_without_resurrecting_records() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     let mut most = 0;
@@ -336,13 +336,13 @@ async fn void_segments_are_used_again_and_their_old_records_stay_away() {
 }
 
 /// A disk with limited capacity for segments.
-struct Small {
+struct SmallDisk {
     disk: MemDisk,
     free: AtomicU64,
 }
 
 #[async_trait::async_trait]
-impl Disk for Small {
+impl Disk for SmallDisk {
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         if let Some(len) = mode.makes() {
             let free = self.free.load(Ordering::Relaxed);
@@ -378,7 +378,7 @@ impl Disk for Small {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_refuses_puts_serves_reads_and_recovers() {
-    let small = Arc::new(Small { disk: MemDisk::new(), free: AtomicU64::new(3 * SEGMENT + 100) });
+    let small = Arc::new(SmallDisk { disk: MemDisk::new(), free: AtomicU64::new(3 * SEGMENT + 100) });
     let disk: Arc<dyn Disk> = small.clone();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     assert!(!store.facts().full);
@@ -403,7 +403,7 @@ async fn a_full_disk_refuses_puts_serves_reads_and_recovers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_write_is_told_and_nothing_more_is_taken() {
+async fn a_failed_write_is_reported_and_stops_further_writes() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     store.put(chunk(1, 9000)).await.unwrap();
@@ -420,7 +420,7 @@ async fn a_failed_write_is_told_and_nothing_more_is_taken() {
 }
 
 #[tokio::test]
-async fn a_segment_of_a_later_version_is_not_touched() {
+async fn a_segment_of_a_newer_version_fails_the_open() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     store.put(chunk(1, 9000)).await.unwrap();
@@ -438,11 +438,11 @@ async fn a_segment_of_a_later_version_is_not_touched() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_takes_deletions_and_then_chunks_again() {
+async fn a_full_disk_accepts_deletions_and_then_chunks_again() {
     // Three segments for chunks, plus the reserve.
-    let small = Arc::new(Small { disk: MemDisk::new(), free: AtomicU64::new(4 * SEGMENT) });
+    let small = Arc::new(SmallDisk { disk: MemDisk::new(), free: AtomicU64::new(4 * SEGMENT) });
     let disk: Arc<dyn Disk> = small.clone();
-    let dice = Arc::new(Row(AtomicU64::new(3)));
+    let dice = Arc::new(TestRng(AtomicU64::new(3)));
     let reserving = StoreSettings { reserve_bytes: SEGMENT, ..settings() };
     let store = Store::open(disk, &MemoryIndexes, dice, reserving).await.unwrap();
     let mut stored = 0;
@@ -468,7 +468,7 @@ async fn a_full_disk_takes_deletions_and_then_chunks_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quiet_store_keeps_one_spare_segment_and_what_is_live() {
+async fn an_idle_store_keeps_only_live_data_and_one_spare_segment() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -478,11 +478,11 @@ async fn a_quiet_store_keeps_one_spare_segment_and_what_is_live() {
     }
     assert!(segment_paths(&mem).await.len() > 8);
     let keys: Vec<ChunkKey> = (0..100).map(key).collect();
-    let before = store.given_back();
+    let before = store.reclaimed();
     assert_eq!(store.delete_many(&keys).await, Ok(100));
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(segment_paths(&mem).await.len(), at_first);
-    let (deleted, given) = store.given_back();
+    let (deleted, given) = store.reclaimed();
     assert_eq!(deleted - before.0, 100);
     assert!(given - before.1 >= 8 * SEGMENT, "{given}");
     // The few live chunks keep their segments; the rest of the space is reclaimed.
@@ -491,9 +491,9 @@ async fn a_quiet_store_keeps_one_spare_segment_and_what_is_live() {
     }
     let keys: Vec<ChunkKey> = (200..300).filter(|n| n % 10 != 0).map(key).collect();
     assert_eq!(store.delete_many(&keys).await, Ok(90));
-    let before = store.given_back().1;
+    let before = store.reclaimed().1;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(store.given_back().1 - before >= 90 * 8192, "holes are punched though the disk is not full");
+    assert!(store.reclaimed().1 - before >= 90 * 8192, "holes are punched though the disk is not full");
     drop(store);
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     for counter in (200..300).filter(|n| n % 10 == 0) {
@@ -504,31 +504,31 @@ async fn a_quiet_store_keeps_one_spare_segment_and_what_is_live() {
 
 /// Otherwise an index rebuild would resurrect the record that the punched one replaced.
 #[tokio::test(start_paused = true)]
-async fn holes_leave_the_headers_of_the_largest_chunks() {
+async fn hole_punching_preserves_the_headers_of_the_largest_chunks() {
     let (mem, disk) = mem();
     let large = StoreSettings { segment_bytes: 16 << 20, ..settings() };
-    let store = Store::open(disk, &MemoryIndexes, Arc::new(Row(AtomicU64::new(5))), large).await.unwrap();
+    let store = Store::open(disk, &MemoryIndexes, Arc::new(TestRng(AtomicU64::new(5))), large).await.unwrap();
     for counter in 0..4 {
         store.put(chunk(counter, MAX_CHUNK as usize)).await.unwrap();
     }
-    let (place, _) = store.lies(key(1)).await.unwrap().unwrap();
-    let life = store.inner.state.lock().segments[&place.segment].header.life;
-    let before = store.given_back().1;
+    let (place, _) = store.location_and_sums(key(1)).await.unwrap().unwrap();
+    let instance = store.inner.state.lock().segments[&place.segment].header.instance;
+    let before = store.reclaimed().1;
     assert_eq!(store.delete_many(&[key(1), key(2)]).await, Ok(2));
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(store.given_back().1 - before >= 8 << 20, "their space is reclaimed");
+    assert!(store.reclaimed().1 - before >= 8 << 20, "their space is reclaimed");
     let bytes = mem.bytes(&segment::path(Path::new("chunks/segments"), place.segment));
-    let found = Record::decode(&bytes[place.offset as usize..], life, place.offset);
-    assert!(matches!(&found, Found::One(record) if record.key == key(1)), "{found:?}");
+    let found = Record::decode(&bytes[place.offset as usize..], instance, place.offset);
+    assert!(matches!(&found, Decoded::Valid(record) if record.key == key(1)), "{found:?}");
 }
 
 #[tokio::test]
-async fn many_deletions_cost_few_pages() {
+async fn batch_deletions_use_few_pages() {
     let (mem, disk) = mem();
     let store = Store::open(
         disk.clone(),
         &MemoryIndexes,
-        Arc::new(Row(AtomicU64::new(9))),
+        Arc::new(TestRng(AtomicU64::new(9))),
         StoreSettings { segment_bytes: 16 << 20, ..settings() },
     );
     let store = store.await.unwrap();
@@ -549,9 +549,9 @@ async fn many_deletions_cost_few_pages() {
 /// A chunk is deleted, its segment is recycled, and the chunk is put again. The index is then rolled back to before the
 /// deletion, so it points to a location that other records have reused.
 #[tokio::test(start_paused = true)]
-async fn an_index_from_before_a_recycling_loses_nothing() {
+async fn an_index_rolled_back_past_a_segment_reuse_loses_nothing() {
     let (mem, disk) = mem();
-    let indexes = Forgetful::default();
+    let indexes = RollbackIndexes::default();
     let store = open(&disk, &indexes).await.unwrap();
     for counter in 0..30 {
         store.put(chunk(counter, 9000)).await.unwrap();
@@ -576,13 +576,13 @@ async fn an_index_from_before_a_recycling_loses_nothing() {
 }
 
 #[tokio::test]
-async fn an_index_that_rots_under_a_running_store_is_told_and_made_anew_by_the_next_start() {
+async fn index_corruption_at_run_time_is_reported_and_repaired_at_startup() {
     let (_, disk) = mem();
-    let indexes = Forgetful::default();
+    let indexes = RollbackIndexes::default();
     let store = open(&disk, &indexes).await.unwrap();
     store.put(chunk(1, 9000)).await.unwrap();
     assert_eq!(store.facts().failed, None);
-    indexes.garbled.store(true, Ordering::Relaxed);
+    indexes.corrupt.store(true, Ordering::Relaxed);
     let refused = store.list(PgId(1), None, 9);
     assert!(matches!(refused, Err(Refusal::DiskFailed { .. })), "{refused:?}");
     let facts = store.facts();
@@ -590,7 +590,7 @@ async fn an_index_that_rots_under_a_running_store_is_told_and_made_anew_by_the_n
     assert!(matches!(store.put(chunk(2, 9000)).await, Err(Refusal::DiskFailed { .. })));
     drop(store);
     let store = open(&disk, &indexes).await.unwrap();
-    assert!(store.mended().index);
+    assert!(store.recovery_report().index);
     assert_eq!(read(&store, 1).await.unwrap(), bytes(1, 9000));
     store.put(chunk(2, 9000)).await.unwrap();
 }
@@ -598,27 +598,27 @@ async fn an_index_that_rots_under_a_running_store_is_told_and_made_anew_by_the_n
 /// An index that a crash rolls back to an earlier batch, like sled's, and whose values can be made corrupt until it is
 /// wiped.
 #[derive(Default)]
-struct Forgetful {
+struct RollbackIndexes {
     batches: Arc<Mutex<Vec<MemoryIndex>>>,
-    garbled: Arc<AtomicBool>,
+    corrupt: Arc<AtomicBool>,
 }
 
-struct Remembering {
+struct RollbackIndex {
     now: MemoryIndex,
     batches: Arc<Mutex<Vec<MemoryIndex>>>,
-    garbled: Arc<AtomicBool>,
+    corrupt: Arc<AtomicBool>,
 }
 
-impl Remembering {
+impl RollbackIndex {
     fn readable(&self) -> Result<&MemoryIndex, IndexError> {
-        match self.garbled.load(Ordering::Relaxed) {
+        match self.corrupt.load(Ordering::Relaxed) {
             false => Ok(&self.now),
             true => Err(IndexError("a value does not match its checksum".into())),
         }
     }
 }
 
-impl Forgetful {
+impl RollbackIndexes {
     fn crash(&self, keep: usize) {
         let batches = &mut *self.batches.lock();
         let keep = batches.len().saturating_sub(keep % 8);
@@ -627,23 +627,27 @@ impl Forgetful {
 }
 
 #[async_trait::async_trait]
-impl ChunkIndexes for Forgetful {
+impl ChunkIndexes for RollbackIndexes {
     async fn open(&self, _: &Path) -> Result<Arc<dyn ChunkIndex>, IndexError> {
         let now = self.batches.lock().last().cloned().unwrap_or_default();
-        Ok(Arc::new(Remembering { now, batches: self.batches.clone(), garbled: self.garbled.clone() }))
+        Ok(Arc::new(RollbackIndex { now, batches: self.batches.clone(), corrupt: self.corrupt.clone() }))
     }
     async fn wipe(&self, _: &Path) -> Result<(), IndexError> {
         self.batches.lock().clear();
-        self.garbled.store(false, Ordering::Relaxed);
+        self.corrupt.store(false, Ordering::Relaxed);
         Ok(())
     }
 }
 
-impl ChunkIndex for Remembering {
-    fn get(&self, key: ChunkKey) -> Result<Option<Place>, IndexError> {
+impl ChunkIndex for RollbackIndex {
+    fn get(&self, key: ChunkKey) -> Result<Option<ChunkLocation>, IndexError> {
         self.readable()?.get(key)
     }
-    fn write(&self, changes: &[(ChunkKey, Option<Place>)], covered: &[Covered]) -> Result<(), IndexError> {
+    fn write(
+        &self,
+        changes: &[(ChunkKey, Option<ChunkLocation>)],
+        covered: &[SegmentCheckpoint],
+    ) -> Result<(), IndexError> {
         self.now.write(changes, covered)?;
         self.batches.lock().push(self.now.clone());
         Ok(())
@@ -653,7 +657,7 @@ impl ChunkIndex for Remembering {
         self.batches.lock().push(self.now.clone());
         Ok(())
     }
-    fn covered(&self) -> Result<Vec<Covered>, IndexError> {
+    fn covered(&self) -> Result<Vec<SegmentCheckpoint>, IndexError> {
         self.now.covered()
     }
     fn list(
@@ -661,10 +665,10 @@ impl ChunkIndex for Remembering {
         pg: PgId,
         after: Option<(SpaceId, ChunkId)>,
         limit: usize,
-    ) -> Result<Vec<(ChunkKey, Place)>, IndexError> {
+    ) -> Result<Vec<(ChunkKey, ChunkLocation)>, IndexError> {
         self.readable()?.list(pg, after, limit)
     }
-    fn scan(&self, each: &mut dyn FnMut(ChunkKey, Place)) -> Result<(), IndexError> {
+    fn scan(&self, each: &mut dyn FnMut(ChunkKey, ChunkLocation)) -> Result<(), IndexError> {
         self.readable()?.scan(each)
     }
     fn persist(&self) -> Result<(), IndexError> {
@@ -684,7 +688,7 @@ enum Step {
         counters: Vec<u64>,
     },
     /// Lets time pass, so that segments are sealed, punched and recycled.
-    Quiet,
+    Idle,
     Get {
         counter: u64,
     },
@@ -706,7 +710,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         8 => counter.clone().prop_map(|counter| Step::Put { counter }),
         3 => counter.clone().prop_map(|counter| Step::Delete { counter }),
         2 => proptest::collection::vec(counter.clone(), 1..30).prop_map(|counters| Step::DeleteMany { counters }),
-        1 => Just(Step::Quiet),
+        1 => Just(Step::Idle),
         3 => counter.clone().prop_map(|counter| Step::Get { counter }),
         1 => (any::<bool>(), any::<u64>()).prop_map(|(clean, seed)| Step::Restart { clean, seed }),
         1 => (proptest::collection::vec(counter, 1..6), 0..6usize, any::<u64>())
@@ -721,7 +725,7 @@ fn len_of(counter: u64) -> usize {
 
 async fn run(steps: Vec<Step>) {
     let (mem, disk) = mem();
-    let indexes = Forgetful::default();
+    let indexes = RollbackIndexes::default();
     let mut store = Arc::new(open(&disk, &indexes).await.unwrap());
     // True: present. No entry: absent. False: in flight at a crash, so either.
     let mut model: BTreeMap<u64, bool> = BTreeMap::new();
@@ -746,7 +750,7 @@ async fn run(steps: Vec<Step>) {
                     counters.iter().filter_map(|counter| model.remove_entry(counter)).collect();
                 assert!((gone.values().filter(|known| **known).count()..=gone.len()).contains(&was));
             }
-            Step::Quiet => tokio::time::sleep(Duration::from_secs(15)).await,
+            Step::Idle => tokio::time::sleep(Duration::from_secs(15)).await,
             Step::Get { counter } => check(&store, &mut model, counter).await,
             Step::Restart { clean, seed } => {
                 if clean {
@@ -826,7 +830,7 @@ async fn check(store: &Store, model: &mut BTreeMap<u64, bool>, counter: u64) {
 /// Regression case from the property below: recovery zeroed a torn record, the next record reused its offset, and the
 /// checkpoint already covered that offset.
 #[test]
-fn what_is_half_written_where_half_a_record_was_wiped_is_not_taken_for_whole() {
+fn a_torn_write_over_a_zeroed_torn_record_is_detected() {
     let crash = |counters: &[u64], land, seed| Step::CrashWithPuts { counters: counters.to_vec(), land, seed };
     run_paused(vec![
         Step::Put { counter: 4 },
@@ -848,7 +852,7 @@ fn run_paused(steps: Vec<Step>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
     #[test]
-    fn whatever_happens_answered_chunks_are_there_and_no_others(steps in steps()) {
+    fn the_store_matches_a_model_across_crashes_and_restarts(steps in steps()) {
         run_paused(steps);
     }
 }

@@ -8,7 +8,7 @@ const PGS: u32 = 5;
 const EACH: u64 = 8;
 const LEN: usize = 100 << 10;
 
-impl Three {
+impl TestCluster {
     /// Sets these member states in all groups and sends the map to all three servers.
     fn many(&mut self, states: [MemberState; 3]) {
         self.next();
@@ -19,7 +19,7 @@ impl Three {
 
     /// Shuts a server down and reopens its disk. The new server can call the others, but does not listen.
     async fn reopen(&mut self, at: usize, settings: &ChunkSettings) {
-        let One { server, map, disk, .. } = &mut self.nodes[at];
+        let TestNode { server, map, disk, .. } = &mut self.nodes[at];
         server.shutdown().await;
         let node = at as u32 + 1;
         let (parts, peers) = (parts(disk, u64::from(node) << 32), Peers::new(Arc::new(Tcp), map.clone()));
@@ -28,11 +28,11 @@ impl Three {
 }
 
 #[tokio::test]
-async fn what_is_left_is_known_before_anything_is_fetched() {
+async fn remaining_work_is_known_before_anything_is_fetched() {
     // Slow enough to observe the progress.
     let settings =
         ChunkSettings { catch_up_mib_s: 2, scrub_mib_s: 0, segment_mib: 8, reserve_mib: 0, ..ChunkSettings::default() };
-    let mut three = Three::start_with(settings).await;
+    let mut three = TestCluster::start_with(settings).await;
     three.many([Serving, Serving, Away]);
     for pg in 1..=PGS {
         for counter in 0..EACH {
@@ -58,19 +58,19 @@ async fn what_is_left_is_known_before_anything_is_fetched() {
 }
 
 #[tokio::test]
-async fn what_was_fetched_before_a_restart_is_not_fetched_again() {
+async fn backfill_resumes_after_a_restart_without_refetching() {
     const ALL: u64 = 20;
     const LARGE: usize = 512 << 10;
     // The whole backfill takes several seconds.
     let slow =
         ChunkSettings { catch_up_mib_s: 1, scrub_mib_s: 0, segment_mib: 8, reserve_mib: 0, ..ChunkSettings::default() };
-    let mut three = Three::start_with(slow.clone()).await;
+    let mut three = TestCluster::start_with(slow.clone()).await;
     three.members([Serving, Serving, Away]);
     for counter in 0..ALL {
         assert_eq!(three.send(0, three.put(counter, LARGE)).await, Ok(2));
     }
     three.members([Serving, Serving, Behind]);
-    let held = |three: &Three| (0..ALL).filter(|counter| three.has(2, *counter)).count() as u64;
+    let held = |three: &TestCluster| (0..ALL).filter(|counter| three.has(2, *counter)).count() as u64;
     let deadline = Instant::now() + Duration::from_secs(60);
     while held(&three) < 3 {
         assert!(Instant::now() < deadline, "nothing was fetched");

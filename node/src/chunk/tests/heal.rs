@@ -24,17 +24,17 @@ fn key(counter: u64) -> ChunkKey {
     ChunkKey { pg: PG, space: SPACE, chunk: ChunkId { client: ClientId(7), counter } }
 }
 
-impl Three {
+impl TestCluster {
     /// Flips a bit of a chunk's data on one server, or of its header.
-    async fn hurt(&self, at: usize, counter: u64, header: bool) {
-        let (place, _) = self.nodes[at].server.store().lies(key(counter)).await.unwrap().expect("there");
+    async fn corrupt(&self, at: usize, counter: u64, header: bool) {
+        let (place, _) = self.nodes[at].server.store().location_and_sums(key(counter)).await.unwrap().expect("there");
         let path = segment::path(Path::new("chunks/segments"), place.segment);
         let within = if header { 40 } else { head_len(place.len) + place.len as usize / 2 };
-        self.nodes[at].disk.rot(&path, place.offset as usize + within, 4);
+        self.nodes[at].disk.corrupt(&path, place.offset as usize + within, 4);
     }
 
-    async fn is_whole(&self, at: usize, counter: u64) -> bool {
-        self.nodes[at].server.store().reread(key(counter)).await.is_ok()
+    async fn is_intact(&self, at: usize, counter: u64) -> bool {
+        self.nodes[at].server.store().verify(key(counter)).await.is_ok()
     }
 
     async fn until(&self, what: &str, done: impl AsyncFn() -> bool) {
@@ -48,12 +48,12 @@ impl Three {
 }
 
 #[tokio::test]
-async fn what_a_read_finds_is_healed() {
-    let three = Three::start_with(quick()).await;
+async fn corruption_found_by_a_read_is_repaired() {
+    let three = TestCluster::start_with(quick()).await;
     for counter in 1..=20 {
         three.send(0, three.put(counter, 50_000)).await.unwrap();
     }
-    three.hurt(1, 5, false).await;
+    three.corrupt(1, 5, false).await;
     let refused = three.get(1, 5, 0, 50_000).await;
     assert!(matches!(refused, Err(Refusal::BadSum { .. })), "corrupt data is never returned: {refused:?}");
     three.until("healed", async || three.nodes[1].server.health().healed == 1).await;
@@ -69,23 +69,23 @@ async fn what_a_read_finds_is_healed() {
         answer.map(drop).map_err(|status| from_status(&status))
     };
     assert_eq!(suspect(0, 99).await, Err(Refusal::NoChunk));
-    three.hurt(0, 7, true).await;
+    three.corrupt(0, 7, true).await;
     assert_eq!((suspect(0, 6).await, suspect(0, 7).await), (Ok(()), Ok(())));
     three.until("healed", async || three.nodes[0].server.health().healed == 1).await;
-    assert!(three.is_whole(0, 7).await);
+    assert!(three.is_intact(0, 7).await);
     assert_eq!(three.nodes[0].server.health().damaged, 1, "the other chunk was intact");
 }
 
 #[tokio::test]
-async fn what_nobody_reads_is_found_by_rereading() {
-    let three = Three::start_with(ChunkSettings { scrub_mib_s: 64, scrub_pause_s: 0, ..quick() }).await;
+async fn scrub_finds_corruption_in_unread_chunks() {
+    let three = TestCluster::start_with(ChunkSettings { scrub_mib_s: 64, scrub_pause_s: 0, ..quick() }).await;
     for counter in 1..=20 {
         three.send(0, three.put(counter, 50_000)).await.unwrap();
     }
     for counter in [3, 4, 11] {
-        three.hurt(2, counter, counter == 4).await;
+        three.corrupt(2, counter, counter == 4).await;
     }
-    three.hurt(0, 12, false).await;
+    three.corrupt(0, 12, false).await;
     three
         .until("healed", async || {
             three.nodes[2].server.health().healed == 3 && three.nodes[0].server.health().healed == 1
@@ -93,14 +93,14 @@ async fn what_nobody_reads_is_found_by_rereading() {
         .await;
     for counter in 1..=20 {
         for node in 0..3 {
-            assert!(three.is_whole(node, counter).await);
+            assert!(three.is_intact(node, counter).await);
         }
     }
 }
 
 #[tokio::test]
-async fn what_is_missing_is_found_by_comparing() {
-    let mut three = Three::start_with(quick()).await;
+async fn replica_comparison_finds_missing_chunks() {
+    let mut three = TestCluster::start_with(quick()).await;
     for counter in 1..=700 {
         three.send(0, three.put(counter, 100)).await.unwrap();
     }
@@ -125,8 +125,8 @@ async fn what_is_missing_is_found_by_comparing() {
 }
 
 #[tokio::test]
-async fn what_nobody_names_is_not_brought_back_from_who_has_it_yet() {
-    let mut three = Three::start_with(quick()).await;
+async fn an_unreferenced_chunk_is_not_fetched_back_from_other_members() {
+    let mut three = TestCluster::start_with(quick()).await;
     for counter in 1..=3 {
         three.send(0, three.put(counter, 3000)).await.unwrap();
     }
@@ -149,14 +149,14 @@ async fn what_nobody_names_is_not_brought_back_from_who_has_it_yet() {
 }
 
 #[tokio::test]
-async fn what_nobody_has_whole_is_kept_shown_and_healed_when_somebody_has_it() {
-    let mut three = Three::start_with(quick()).await;
+async fn a_chunk_without_an_intact_copy_is_kept_reported_and_repaired_later() {
+    let mut three = TestCluster::start_with(quick()).await;
     for counter in 1..=3 {
         three.send(0, three.put(counter, 50_000)).await.unwrap();
     }
     three.members([Serving, Serving, Away]);
     for node in 0..3 {
-        three.hurt(node, 2, false).await;
+        three.corrupt(node, 2, false).await;
     }
     assert!(three.get(0, 2, 0, 50_000).await.is_err());
     assert!(three.get(1, 2, 0, 50_000).await.is_err());
@@ -168,37 +168,37 @@ async fn what_nobody_has_whole_is_kept_shown_and_healed_when_somebody_has_it() {
         "intact blocks are still readable"
     );
     // Flip the same bit back, so that one copy is intact again.
-    three.hurt(2, 2, false).await;
+    three.corrupt(2, 2, false).await;
     three.members([Serving, Serving, Behind]);
-    three.until("healed", async || three.is_whole(0, 2).await && three.is_whole(1, 2).await).await;
+    three.until("healed", async || three.is_intact(0, 2).await && three.is_intact(1, 2).await).await;
     assert_eq!(three.nodes[0].server.health().waiting, 0);
 }
 
 #[tokio::test]
-async fn one_lost_chunk_does_not_hold_up_those_behind_it() {
-    let mut three = Three::start_with(quick()).await;
+async fn one_lost_chunk_does_not_block_backfill() {
+    let mut three = TestCluster::start_with(quick()).await;
     three.members([Serving, Serving, Away]);
     for counter in 1..=600 {
         three.send(0, three.put(counter, 3000)).await.unwrap();
     }
     for counter in [1, 77] {
-        three.hurt(0, counter, false).await;
+        three.corrupt(0, counter, false).await;
     }
-    three.hurt(1, 77, false).await;
+    three.corrupt(1, 77, false).await;
     three.members([Serving, Serving, Behind]);
     three.until("complete", async || !three.nodes[2].server.heartbeat_facts().complete.is_empty()).await;
     for counter in (1..=600).filter(|counter| *counter != 77) {
-        assert!(three.is_whole(2, counter).await, "{counter}");
+        assert!(three.is_intact(2, counter).await, "{counter}");
     }
     assert!(!three.has(2, 77));
     let health = three.nodes[2].server.health();
     assert_eq!((health.missing, health.unhealed, health.catch_up.chunks), (1, 1, 0), "{health:?}");
-    three.until("healed", async || three.is_whole(0, 1).await).await;
+    three.until("healed", async || three.is_intact(0, 1).await).await;
 }
 
 #[tokio::test]
-async fn one_damaged_chunk_of_a_group_that_was_left_holds_up_no_other() {
-    let mut three = Three::start().await;
+async fn one_corrupt_chunk_does_not_block_the_hand_over_by_a_former_member() {
+    let mut three = TestCluster::start().await;
     for counter in 1..=3 {
         three.send(0, three.put(counter, 50_000)).await.unwrap();
     }
@@ -210,7 +210,7 @@ async fn one_damaged_chunk_of_a_group_that_was_left_holds_up_no_other() {
     for counter in [1, 2] {
         three.nodes[0].server.store().delete(key(counter)).await.unwrap();
     }
-    three.hurt(2, 1, false).await;
+    three.corrupt(2, 1, false).await;
     orphans::walk(&three.nodes[2].server.shared, Duration::ZERO, &mut BTreeMap::new(), Duration::ZERO).await;
     assert!(three.has(0, 2), "the chunk after the corrupt one was pushed");
     assert!(three.has(2, 1), "the corrupt copy is kept");

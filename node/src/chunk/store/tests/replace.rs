@@ -3,21 +3,21 @@
 use super::super::super::format::FIRST_RECORD;
 use super::*;
 
-async fn place(store: &Store, counter: u64) -> Place {
-    store.lies(key(counter)).await.unwrap().unwrap().0
+async fn place(store: &Store, counter: u64) -> ChunkLocation {
+    store.location_and_sums(key(counter)).await.unwrap().unwrap().0
 }
 
 /// Flips a bit in the data of a chunk.
-async fn hurt(mem: &MemDisk, store: &Store, counter: u64) -> Place {
+async fn corrupt(mem: &MemDisk, store: &Store, counter: u64) -> ChunkLocation {
     let place = place(store, counter).await;
     let path = segment::path(Path::new("chunks/segments"), place.segment);
-    mem.rot(&path, place.offset as usize + head_len(place.len) + 7, 1);
-    assert!(matches!(store.reread(key(counter)).await, Err(Refusal::BadSum { .. })));
+    mem.corrupt(&path, place.offset as usize + head_len(place.len) + 7, 1);
+    assert!(matches!(store.verify(key(counter)).await, Err(Refusal::BadSum { .. })));
     place
 }
 
 #[tokio::test]
-async fn the_new_copy_is_read_at_once_and_after_any_start() {
+async fn the_new_copy_is_read_immediately_and_after_restarts() {
     let (mem, disk) = mem();
     let root = tempfile::tempdir().unwrap();
     let indexes = SledIndexes::new(root.path(), 16 << 20);
@@ -25,10 +25,10 @@ async fn the_new_copy_is_read_at_once_and_after_any_start() {
     for counter in 0..20 {
         store.put(chunk(counter, 9000)).await.unwrap();
     }
-    let damaged = hurt(&mem, &store, 4).await;
+    let damaged = corrupt(&mem, &store, 4).await;
     assert_eq!(store.replace(damaged, chunk(4, 9000)).await, Ok(true));
     assert_eq!(read(&store, 4).await.unwrap(), bytes(4, 9000));
-    assert_eq!(store.reread(key(4)).await, Ok(9000));
+    assert_eq!(store.verify(key(4)).await, Ok(9000));
     assert_ne!(place(&store, 4).await, damaged);
     assert_eq!(store.replace(damaged, chunk(4, 9000)).await, Ok(false), "already replaced");
     assert_eq!((store.facts().chunks, store.facts().chunk_bytes), (20, 20 * 9000), "the replaced copy is not counted");
@@ -43,7 +43,7 @@ async fn the_new_copy_is_read_at_once_and_after_any_start() {
         mem.crash(3);
         let store = open(&disk, &indexes).await.unwrap();
         assert_eq!(place(&store, 4).await, now, "{what}");
-        assert_eq!(store.reread(key(4)).await, Ok(9000), "{what}");
+        assert_eq!(store.verify(key(4)).await, Ok(9000), "{what}");
         assert_eq!(store.facts().chunks, 20, "{what}");
         store.shutdown().await;
     }
@@ -59,16 +59,16 @@ async fn the_new_copy_is_read_at_once_and_after_any_start() {
 /// Whatever a crash leaves of the new copy, and however far the index rolls back, the chunk is present: either intact,
 /// or corrupt and repairable.
 #[tokio::test(start_paused = true)]
-async fn a_crash_in_between_leaves_one_of_the_two() {
+async fn a_crash_during_replacement_leaves_one_of_the_two_copies() {
     let (mut new, mut old) = (0, 0);
     for seed in 0..60 {
         let (mem, disk) = mem();
-        let indexes = Forgetful::default();
+        let indexes = RollbackIndexes::default();
         let store = Arc::new(open(&disk, &indexes).await.unwrap());
         for counter in 0..20 {
             store.put(chunk(counter, 9000)).await.unwrap();
         }
-        let damaged = hurt(&mem, &store, 4).await;
+        let damaged = corrupt(&mem, &store, 4).await;
         // In some runs the replacement is acknowledged, and only the index rolls back.
         let answered = seed % 3 == 0;
         mem.hold(!answered);
@@ -92,7 +92,7 @@ async fn a_crash_in_between_leaves_one_of_the_two() {
             new += 1;
         }
         for counter in 0..20 {
-            assert_eq!(store.reread(key(counter)).await, Ok(9000), "seed {seed}: {counter}");
+            assert_eq!(store.verify(key(counter)).await, Ok(9000), "seed {seed}: {counter}");
         }
         assert_eq!(store.facts().chunks, 20);
     }
@@ -100,29 +100,29 @@ async fn a_crash_in_between_leaves_one_of_the_two() {
 }
 
 #[tokio::test]
-async fn what_was_deleted_meanwhile_is_not_brought_back() {
+async fn replacement_does_not_resurrect_a_deleted_chunk() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     store.put(chunk(1, 9000)).await.unwrap();
-    let damaged = hurt(&mem, &store, 1).await;
+    let damaged = corrupt(&mem, &store, 1).await;
     store.delete(key(1)).await.unwrap();
     assert_eq!(store.replace(damaged, chunk(1, 9000)).await, Ok(false));
     assert!(!store.has(key(1)).unwrap());
     store.put(chunk(2, 9000)).await.unwrap();
-    let damaged = hurt(&mem, &store, 2).await;
+    let damaged = corrupt(&mem, &store, 2).await;
     let short = store.replace(damaged, chunk(2, 8000)).await;
     assert!(matches!(short, Err(Refusal::Invalid { .. })), "{short:?}");
 }
 
 /// The new copy's segment may be freed only after the corrupt copy's. Otherwise a rebuild would resurrect the old copy.
 #[tokio::test]
-async fn segments_are_given_up_in_order() {
+async fn segments_are_freed_in_order() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     // A live chunk pins the corrupt copy's segment.
     store.put(chunk(1, 9000)).await.unwrap();
     store.put(chunk(0, 9000)).await.unwrap();
-    let damaged = hurt(&mem, &store, 1).await;
+    let damaged = corrupt(&mem, &store, 1).await;
     for counter in 100..130 {
         store.put(chunk(counter, 9000)).await.unwrap();
     }
@@ -148,7 +148,7 @@ async fn segments_are_given_up_in_order() {
 
 /// A sealed segment with a corrupt table is scanned and sealed again, and the index stays consistent with it.
 #[tokio::test]
-async fn a_damaged_table_is_written_again() {
+async fn a_corrupt_table_is_rewritten() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     for counter in 0..30 {
@@ -158,16 +158,16 @@ async fn a_damaged_table_is_written_again() {
     drop(store);
     let path = segment_paths(&mem).await.remove(0);
     let header = SegmentHeader::decode(&mem.bytes(&path)[..FIRST_RECORD as usize]);
-    let Found::One(header) = header else { panic!("{header:?}") };
+    let Decoded::Valid(header) = header else { panic!("{header:?}") };
     let file = disk.open(&path, OpenMode::Read).await.unwrap();
-    let (trailer, _) = tend::read_table(&*file, &header).await.unwrap().expect("sealed");
-    mem.rot(&path, trailer.table_at as usize + 3, 1);
-    assert_eq!(tend::read_table(&*file, &header).await.unwrap(), None);
+    let (trailer, _) = lifecycle::read_table(&*file, &header).await.unwrap().expect("sealed");
+    mem.corrupt(&path, trailer.table_at as usize + 3, 1);
+    assert_eq!(lifecycle::read_table(&*file, &header).await.unwrap(), None);
     let store = open(&disk, &MemoryIndexes).await.unwrap();
     for counter in 0..30 {
         assert_eq!(read(&store, counter).await.unwrap(), bytes(counter, 9000));
     }
     tokio::task::yield_now().await;
     let file = disk.open(&path, OpenMode::Read).await.unwrap();
-    assert!(tend::read_table(&*file, &header).await.unwrap().is_some());
+    assert!(lifecycle::read_table(&*file, &header).await.unwrap().is_some());
 }

@@ -14,38 +14,38 @@ use weft_core::view::{Changes, Laid, View, ViewError};
 use super::RecordStore;
 
 /// The buffer is flushed at this many changes or value bytes. Reads block during the flush.
-const MOST_CHANGES: usize = 256;
-const MOST_BYTES: usize = 128 << 10;
+const MAX_CHANGES: usize = 256;
+const MAX_BYTES: usize = 128 << 10;
 
 /// A store behind a write buffer.
-pub(super) struct Gathering<S: RecordStore> {
+pub(super) struct WriteBuffer<S: RecordStore> {
     store: S,
-    gathered: RwLock<Gathered>,
+    gathered: RwLock<Buffered>,
 }
 
 #[derive(Default)]
-struct Gathered {
+struct Buffered {
     changes: Changes,
     /// Total bytes of all buffered values, including those since overwritten.
     bytes: usize,
 }
 
-impl<S: RecordStore> Gathering<S> {
-    pub(super) fn before(store: S) -> Gathering<S> {
-        Gathering { store, gathered: RwLock::default() }
+impl<S: RecordStore> WriteBuffer<S> {
+    pub(super) fn before(store: S) -> WriteBuffer<S> {
+        WriteBuffer { store, gathered: RwLock::default() }
     }
 
-    fn hand_on(&self, gathered: &mut Gathered) -> Result<(), ViewError> {
+    fn flush_buffer(&self, gathered: &mut Buffered) -> Result<(), ViewError> {
         if !gathered.changes.is_empty() {
             self.store.write(&gathered.changes)?;
-            *gathered = Gathered::default();
+            *gathered = Buffered::default();
         }
         Ok(())
     }
 
     /// Flushes the buffer and returns the store.
-    fn settled(&self) -> Result<&S, ViewError> {
-        self.hand_on(&mut self.gathered.write())?;
+    fn flushed(&self) -> Result<&S, ViewError> {
+        self.flush_buffer(&mut self.gathered.write())?;
         Ok(&self.store)
     }
 
@@ -56,16 +56,16 @@ impl<S: RecordStore> Gathering<S> {
     }
 }
 
-impl<S: RecordStore> Drop for Gathering<S> {
+impl<S: RecordStore> Drop for WriteBuffer<S> {
     fn drop(&mut self) {
-        if let Err(error) = self.settled() {
+        if let Err(error) = self.flushed() {
             // The Raft log has these changes.
             tracing::debug!(%error, "cannot flush the write buffer of a closing store");
         }
     }
 }
 
-impl<S: RecordStore> View for Gathering<S> {
+impl<S: RecordStore> View for WriteBuffer<S> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         self.read(|view| view.get(key))
     }
@@ -80,32 +80,32 @@ impl<S: RecordStore> View for Gathering<S> {
     }
 }
 
-impl<S: RecordStore> RecordStore for Gathering<S> {
+impl<S: RecordStore> RecordStore for WriteBuffer<S> {
     fn write(&self, changes: &Changes) -> Result<(), ViewError> {
         let mut gathered = self.gathered.write();
         let bytes: usize = changes.values().flatten().map(Bytes::len).sum();
-        if changes.len() >= MOST_CHANGES || bytes >= MOST_BYTES {
-            self.hand_on(&mut gathered)?;
+        if changes.len() >= MAX_CHANGES || bytes >= MAX_BYTES {
+            self.flush_buffer(&mut gathered)?;
             return self.store.write(changes);
         }
         gathered.changes.extend(changes.iter().map(|(key, change)| (key.clone(), change.clone())));
         gathered.bytes += bytes;
-        match gathered.changes.len() >= MOST_CHANGES || gathered.bytes >= MOST_BYTES {
-            true => self.hand_on(&mut gathered),
+        match gathered.changes.len() >= MAX_CHANGES || gathered.bytes >= MAX_BYTES {
+            true => self.flush_buffer(&mut gathered),
             false => Ok(()),
         }
     }
 
     fn snapshot(&self) -> Result<Arc<dyn View + Send + Sync>, ViewError> {
-        self.settled()?.snapshot()
+        self.flushed()?.snapshot()
     }
 
     fn persist_blocking(&self) -> Result<(), ViewError> {
-        self.settled()?.persist_blocking()
+        self.flushed()?.persist_blocking()
     }
 
     fn tidy_blocking(&self) -> Result<(), ViewError> {
-        self.settled()?.tidy_blocking()
+        self.flushed()?.tidy_blocking()
     }
 }
 
@@ -159,11 +159,11 @@ mod tests {
     }
 
     #[test]
-    fn the_store_gets_whole_batches_in_order_and_few_of_them() {
-        let gathering = Gathering::before(Batches::default());
+    fn the_store_receives_few_whole_batches_in_order() {
+        let gathering = WriteBuffer::before(Batches::default());
         let number = |n: usize| Bytes::from(n.to_string());
         for n in 1..=1000 {
-            let value = Bytes::from(vec![0; if n == 700 { MOST_BYTES } else { 10 }]);
+            let value = Bytes::from(vec![0; if n == 700 { MAX_BYTES } else { 10 }]);
             gathering.write(&[(number(n), Some(value)), (number(0), Some(number(n)))].into()).unwrap();
             assert_eq!(gathering.get(&number(0)), Ok(Some(number(n))));
             let there = gathering.store.records();
@@ -172,7 +172,7 @@ mod tests {
                 there.len().checked_sub(1).map(number).as_ref(),
                 "the store is at a batch boundary"
             );
-            assert!(n < there.len() + MOST_CHANGES);
+            assert!(n < there.len() + MAX_CHANGES);
         }
         gathering.persist_blocking().unwrap();
         assert_eq!(gathering.store.records().len(), 1001);

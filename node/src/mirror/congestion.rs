@@ -14,8 +14,8 @@ use quinn::congestion::{Controller, ControllerFactory};
 use quinn_proto::RttEstimator;
 
 /// Minimum window: in bytes during startup, and in datagrams afterwards.
-const FIRST: u64 = 240_000;
-const LEAST_DATAGRAMS: u64 = 4;
+const INITIAL_WINDOW: u64 = 240_000;
+const MIN_DATAGRAMS: u64 = 4;
 /// The window as a multiple of the bandwidth-delay product, during startup and afterwards.
 const STARTUP_GAIN: f64 = 2.885;
 const GAIN: f64 = 2.0;
@@ -25,11 +25,11 @@ const FLAT_ROUNDS: u8 = 3;
 /// Length of the bandwidth filter, in rounds and in time. The time limit matters because rounds get long when a link
 /// slows down.
 const RATE_ROUNDS: usize = 10;
-const RATE_COUNTS: Duration = Duration::from_secs(5);
+const RATE_LIFETIME: Duration = Duration::from_secs(5);
 /// Lifetime of a minimum RTT sample.
-const TRIP_COUNTS: Duration = Duration::from_secs(10);
+const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 /// Lower bound of the RTT, because the peer may wait this long for a CPU.
-const SHORTEST: Duration = Duration::from_millis(10);
+const RTT_FLOOR: Duration = Duration::from_millis(10);
 
 /// Creates a [`Window`] for each connection.
 pub(super) struct Bbr;
@@ -82,8 +82,8 @@ impl Window {
         }
     }
 
-    fn shortest(&self) -> Duration {
-        self.trip.map_or(SHORTEST, |(trip, _)| trip.max(SHORTEST))
+    fn min_rtt(&self) -> Duration {
+        self.trip.map_or(RTT_FLOOR, |(trip, _)| trip.max(RTT_FLOOR))
     }
 
     fn acked(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool) {
@@ -98,11 +98,11 @@ impl Window {
         self.round.app_limited |= app_limited;
         let ends_round = sent >= self.round.began;
         let probed = self.probing && ends_round;
-        if probed && trip > self.shortest().mul_f64(GAIN) {
+        if probed && trip > self.min_rtt().mul_f64(GAIN) {
             // The path has changed, so the old rate no longer applies.
             *self = Window::new(now, self.mtu);
         }
-        if probed || self.trip.is_none() || trip <= self.shortest() {
+        if probed || self.trip.is_none() || trip <= self.min_rtt() {
             self.trip = Some((trip, now));
         }
         if ends_round {
@@ -118,11 +118,11 @@ impl Window {
         if !over.app_limited || over.rate > self.rate {
             self.rates.truncate(RATE_ROUNDS - 1);
             self.rates.iter_mut().for_each(|(_, age)| *age += trip);
-            self.rates.retain(|(_, age)| *age < RATE_COUNTS);
+            self.rates.retain(|(_, age)| *age < RATE_LIFETIME);
             self.rates.push_front((over.rate, Duration::ZERO));
             self.rate = self.rates.iter().map(|(rate, _)| *rate).fold(0.0, f64::max);
         }
-        self.probing = self.trip.is_some_and(|(_, seen)| now >= seen + TRIP_COUNTS);
+        self.probing = self.trip.is_some_and(|(_, seen)| now >= seen + MIN_RTT_LIFETIME);
     }
 }
 
@@ -143,18 +143,18 @@ impl Controller for Window {
     }
 
     fn window(&self) -> u64 {
-        let least = LEAST_DATAGRAMS * u64::from(self.mtu);
+        let least = MIN_DATAGRAMS * u64::from(self.mtu);
         if self.probing {
             return least;
         }
-        let (gain, least) = if self.flat_rounds < FLAT_ROUNDS { (STARTUP_GAIN, FIRST) } else { (GAIN, least) };
-        let holds = self.rate.max(self.round.rate) * self.shortest().as_secs_f64();
+        let (gain, least) = if self.flat_rounds < FLAT_ROUNDS { (STARTUP_GAIN, INITIAL_WINDOW) } else { (GAIN, least) };
+        let holds = self.rate.max(self.round.rate) * self.min_rtt().as_secs_f64();
         // quinn cannot pace a larger window.
         ((gain * holds) as u64).clamp(least, u32::MAX.into())
     }
 
     fn initial_window(&self) -> u64 {
-        FIRST
+        INITIAL_WINDOW
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -173,7 +173,7 @@ mod tests {
     const MTU: u16 = 1250;
 
     /// A simulated sender and a link with an unbounded queue, in virtual time.
-    struct Way {
+    struct SimulatedPath {
         window: Window,
         now: Instant,
         /// When the link's queue will be empty.
@@ -182,10 +182,10 @@ mod tests {
         flying: VecDeque<(Instant, Instant)>,
     }
 
-    impl Way {
-        fn new() -> Way {
+    impl SimulatedPath {
+        fn new() -> SimulatedPath {
             let now = tokio::time::Instant::now().into_std();
-            Way { window: Window::new(now, MTU), now, free: now, flying: VecDeque::new() }
+            SimulatedPath { window: Window::new(now, MTU), now, free: now, flying: VecDeque::new() }
         }
 
         /// Sends as fast as the window allows, with 1% loss. Returns the link utilisation and the maximum RTT in
@@ -211,20 +211,20 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_full_after_a_few_trips() {
-        let (used, _) = Way::new().run(1, 200.0, 50);
+    fn a_link_is_saturated_within_a_few_round_trips() {
+        let (used, _) = SimulatedPath::new().run(1, 200.0, 50);
         assert!(used > 0.85, "{used}");
     }
 
     #[test]
-    fn a_link_stays_full_and_its_queue_short_whatever_becomes_of_it() {
-        let mut way = Way::new();
+    fn utilisation_stays_high_and_queues_short_when_the_link_changes() {
+        let mut way = SimulatedPath::new();
         for (mbit, trip_ms) in [(100.0, 50), (10.0, 50), (10.0, 600), (50.0, 20), (1.0, 200)] {
             way.run(40, mbit, trip_ms);
             let (used, longest) = way.run(40, mbit, trip_ms);
             // Probing the RTT leaves the link idle for two round trips.
             assert!(
-                used > 0.97 - 2.0 * trip_ms as f64 / TRIP_COUNTS.as_millis() as f64,
+                used > 0.97 - 2.0 * trip_ms as f64 / MIN_RTT_LIFETIME.as_millis() as f64,
                 "{used} of {mbit} Mbit/s at {trip_ms} ms"
             );
             // The simulation has no pacing, so after a probe a whole window hits the queue at once.
@@ -233,8 +233,8 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_outlasts_a_rest_and_no_cut() {
-        let mut way = Way::new();
+    fn the_rate_survives_idle_periods_but_not_persistent_congestion() {
+        let mut way = SimulatedPath::new();
         way.run(2, 200.0, 50);
         let before = way.window.window();
         for _ in 0..3 * RATE_ROUNDS {
@@ -242,8 +242,8 @@ mod tests {
             way.now = sent + Duration::from_millis(50);
             way.window.acked(way.now, sent, 30, true);
         }
-        assert!(before > 8 * FIRST && way.window.window() > before * 9 / 10);
+        assert!(before > 8 * INITIAL_WINDOW && way.window.window() > before * 9 / 10);
         way.window.on_congestion_event(way.now, way.now, true, before);
-        assert_eq!(way.window.window(), FIRST);
+        assert_eq!(way.window.window(), INITIAL_WINDOW);
     }
 }

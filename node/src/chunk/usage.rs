@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 use weft_core::ids::PgId;
 
 use super::format::record_len;
-use super::index::{ChunkKey, Place};
+use super::index::{ChunkKey, ChunkLocation};
 
 /// Totals over the chunks in the index.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Books {
+pub(crate) struct Usage {
     /// Number of chunks.
     pub(crate) chunks: u64,
     /// Total chunk bytes.
     pub(crate) bytes: u64,
-    /// Wrapping sum of the `mark` of every chunk. Equal for the same set of chunks at the same locations.
+    /// Wrapping sum of the `chunk_hash` of every chunk. Equal for the same set of chunks at the same locations.
     pub(crate) digest: u64,
     /// Live chunks per segment, and the bytes of their records.
     live: BTreeMap<u64, (u64, u64)>,
@@ -23,12 +23,12 @@ pub(crate) struct Books {
     pgs: BTreeMap<PgId, u64>,
 }
 
-impl Books {
+impl Usage {
     /// Accounts for a chunk added to the index.
-    pub(crate) fn add(&mut self, key: ChunkKey, place: Place) {
+    pub(crate) fn add(&mut self, key: ChunkKey, place: ChunkLocation) {
         self.chunks += 1;
         self.bytes += u64::from(place.len);
-        self.digest = self.digest.wrapping_add(mark(key, place));
+        self.digest = self.digest.wrapping_add(chunk_hash(key, place));
         *self.pgs.entry(key.pg).or_default() += u64::from(place.len);
         let (chunks, bytes) = self.live.entry(place.segment).or_default();
         *chunks += 1;
@@ -36,10 +36,10 @@ impl Books {
     }
 
     /// Accounts for a chunk removed from the index.
-    pub(crate) fn remove(&mut self, key: ChunkKey, place: Place) {
+    pub(crate) fn remove(&mut self, key: ChunkKey, place: ChunkLocation) {
         self.chunks = self.chunks.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(u64::from(place.len));
-        self.digest = self.digest.wrapping_sub(mark(key, place));
+        self.digest = self.digest.wrapping_sub(chunk_hash(key, place));
         if let Some(bytes) = self.pgs.get_mut(&key.pg) {
             *bytes = bytes.saturating_sub(u64::from(place.len));
         }
@@ -69,7 +69,7 @@ impl Books {
 }
 
 /// Hash of a chunk's key and location. The sum of these hashes is an order-independent digest of a set.
-pub(crate) fn mark(key: ChunkKey, place: Place) -> u64 {
+pub(crate) fn chunk_hash(key: ChunkKey, place: ChunkLocation) -> u64 {
     let fields = [
         u64::from(key.pg.0),
         key.space.0,

@@ -10,20 +10,20 @@ use tokio::time::Instant;
 use super::store::StoreFacts;
 
 /// A disk that was full recovers once one part in this many is free for chunks.
-const ENOUGH: u64 = 32;
+const RECOVERY_DIVISOR: u64 = 32;
 
 /// The time at which the store became full, until it has enough free space again.
 #[derive(Debug, Default)]
-pub(crate) struct Cramped(Option<Instant>);
+pub(crate) struct LowSpace(Option<Instant>);
 
-impl Cramped {
+impl LowSpace {
     /// Updates the state and returns how long the store has been low on space, or `None` if it is not. `reserve` bytes
     /// of the disk are unavailable for chunks.
     pub(super) fn look(&mut self, facts: &StoreFacts, reserve: u64, now: Instant) -> Option<Duration> {
         let free = facts.space.free_bytes.saturating_sub(reserve);
         if facts.full {
             self.0 = self.0.or(Some(now));
-        } else if free >= facts.space.total_bytes / ENOUGH {
+        } else if free >= facts.space.total_bytes / RECOVERY_DIVISOR {
             self.0 = None;
         }
         self.0.map(|since| now.duration_since(since))
@@ -36,7 +36,7 @@ mod tests {
     use crate::parts::Space;
 
     #[test]
-    fn who_was_full_has_room_again_when_a_part_of_the_disk_is_free() {
+    fn a_full_store_recovers_only_above_the_free_space_threshold() {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
         let facts = |full, free_bytes| StoreFacts {
@@ -44,7 +44,7 @@ mod tests {
             space: Space { total_bytes: 3200, free_bytes },
             ..StoreFacts::default()
         };
-        let mut cramped = Cramped::default();
+        let mut cramped = LowSpace::default();
         assert_eq!(cramped.look(&facts(false, 0), 50, at(0)), None, "it was never full");
         assert_eq!(cramped.look(&facts(true, 0), 50, at(1)), Some(Duration::ZERO));
         assert_eq!(

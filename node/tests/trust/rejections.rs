@@ -32,10 +32,10 @@ fn now() -> i64 {
 }
 
 /// Presents any certificate and accepts any server, which Weft's own dialler never does.
-struct Careless(Arc<rustls::ClientConfig>);
+struct UnverifiedDial(Arc<rustls::ClientConfig>);
 
 #[async_trait::async_trait]
-impl Dial for Careless {
+impl Dial for UnverifiedDial {
     async fn dial(&self, addr: &str) -> io::Result<Link> {
         let stream = TcpStream::connect(addr).await?;
         let name = ServerName::try_from("weft.invalid").map_err(io::Error::other)?;
@@ -43,9 +43,9 @@ impl Dial for Careless {
     }
 }
 
-fn careless(held: &Held) -> Arc<dyn Dial> {
+fn unverified_dial(held: &Held) -> Arc<dyn Dial> {
     let shown = BetweenSites::new(held, b"h2", Arc::new(|| now().unsigned_abs())).expect("a matching key");
-    Arc::new(Careless(Arc::new(shown.client)))
+    Arc::new(UnverifiedDial(Arc::new(shown.client)))
 }
 
 /// The cluster's CA, with its key.
@@ -62,7 +62,7 @@ fn signed(by: &Authority, name: &Name, from: i64, until: i64) -> Held {
 }
 
 /// A certificate for an arbitrary URI, signed with the cluster CA's key.
-fn unheard_of(by: &Authority, site: SiteId, uri: &str) -> Held {
+fn signed_for_uri(by: &Authority, site: SiteId, uri: &str) -> Held {
     let its_key = PrivatePkcs8KeyDer::from(by.key.bytes());
     let its_key = KeyPair::from_pkcs8_der_and_sign_algo(&its_key, &PKCS_ED25519).unwrap();
     let mut issuer = CertificateParams::new(Vec::<String>::new()).unwrap();
@@ -84,13 +84,13 @@ async fn asked(node: &Node, dial: &Arc<dyn Dial>) -> Result<(), Refusal> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_not_let_in_is_told_why_and_it_is_counted_and_written_down() {
+async fn a_rejected_peer_is_told_why_and_is_counted_and_audited() {
     let (machines, nodes, admin, _) = two().await;
     let (node, site) = (&nodes[0], nodes[0].identity().site);
     let (ours, theirs) = (authority_of(node), authority::make(site, now(), None).unwrap());
     let principal = Principal { id: PrincipalId(1), name: "admin".into(), ..Principal::default() };
     let name = Name::User(UserName { site, principal });
-    let good = careless(&signed(&ours, &name, now(), now() + DAY_S));
+    let good = unverified_dial(&signed(&ours, &name, now(), now() + DAY_S));
     assert_eq!(asked(node, &good).await, Ok(()), "a valid test certificate is accepted");
 
     let (_, carl) = admin.add_user(user("carl", "1000")).await.unwrap();
@@ -103,12 +103,12 @@ async fn who_is_not_let_in_is_told_why_and_it_is_counted_and_written_down() {
 
     let elsewhere = format!("weft://{}/user/1/admin", site.0 ^ 1);
     let refused: Vec<(Arc<dyn Dial>, &str)> = vec![
-        (careless(&signed(&theirs, &name, now(), now() + DAY_S)), "another authority"),
-        (careless(&signed(&ours, &name, now() - 2 * DAY_S, now() - DAY_S)), "expired"),
-        (careless(&signed(&ours, &name, now() + DAY_S, now() + 2 * DAY_S)), "is good only in"),
-        (careless(&unheard_of(&ours, site, "https://example.org/")), "names no node and no user"),
-        (careless(&unheard_of(&ours, site, &elsewhere)), "the certificate is of site"),
-        (careless(&self_signed(&name)), "self-signed"),
+        (unverified_dial(&signed(&theirs, &name, now(), now() + DAY_S)), "another authority"),
+        (unverified_dial(&signed(&ours, &name, now() - 2 * DAY_S, now() - DAY_S)), "expired"),
+        (unverified_dial(&signed(&ours, &name, now() + DAY_S, now() + 2 * DAY_S)), "is good only in"),
+        (unverified_dial(&signed_for_uri(&ours, site, "https://example.org/")), "names no node and no user"),
+        (unverified_dial(&signed_for_uri(&ours, site, &elsewhere)), "the certificate is of site"),
+        (unverified_dial(&self_signed(&name)), "self-signed"),
         (carl, "carl was revoked"),
         (joiner, "no credential was shown"),
     ];
@@ -146,7 +146,7 @@ async fn who_is_not_let_in_is_told_why_and_it_is_counted_and_written_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_answers_in_a_nodes_place_is_written_down_too() {
+async fn a_listener_that_impersonates_a_node_is_audited() {
     let (machines, [first, second], admin, _) = two().await;
     let (_, anna) = admin.add_user(user("anna", "1000")).await.unwrap();
     second.shutdown().await;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use weft_core::ids::ClientId;
 
-use super::index::{ChunkKey, Place};
+use super::index::{ChunkKey, ChunkLocation};
 
 /// The metadata needed to read a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Head {
-    pub(crate) place: Place,
+pub(crate) struct ChunkHeader {
+    pub(crate) place: ChunkLocation,
     /// The client whose session uploaded the chunk.
     pub(crate) uploader: ClientId,
     /// Checksum of each block.
@@ -21,22 +21,22 @@ pub(crate) struct Head {
 
 /// A two-generation approximate LRU cache, bounded in bytes. When the young generation is full it becomes the old one,
 /// and the entries of the previous old generation are dropped. A hit promotes an entry to the young generation.
-pub(crate) struct Heads(Mutex<Halves>, usize);
+pub(crate) struct HeaderCache(Mutex<Generations>, usize);
 
 #[derive(Default)]
-struct Halves {
-    young: BTreeMap<ChunkKey, Arc<Head>>,
+struct Generations {
+    young: BTreeMap<ChunkKey, Arc<ChunkHeader>>,
     young_bytes: usize,
-    old: BTreeMap<ChunkKey, Arc<Head>>,
+    old: BTreeMap<ChunkKey, Arc<ChunkHeader>>,
 }
 
-impl Heads {
+impl HeaderCache {
     /// An empty cache of about `bytes`.
-    pub(crate) fn new(bytes: usize) -> Heads {
-        Heads(Mutex::default(), bytes / 2)
+    pub(crate) fn new(bytes: usize) -> HeaderCache {
+        HeaderCache(Mutex::default(), bytes / 2)
     }
 
-    pub(crate) fn get(&self, key: ChunkKey) -> Option<Arc<Head>> {
+    pub(crate) fn get(&self, key: ChunkKey) -> Option<Arc<ChunkHeader>> {
         let halves = &mut *self.0.lock();
         if let Some(head) = halves.young.get(&key) {
             return Some(head.clone());
@@ -46,7 +46,7 @@ impl Heads {
         Some(head)
     }
 
-    pub(crate) fn insert(&self, key: ChunkKey, head: Arc<Head>) {
+    pub(crate) fn insert(&self, key: ChunkKey, head: Arc<ChunkHeader>) {
         self.0.lock().insert(key, head, self.1);
     }
 
@@ -57,8 +57,8 @@ impl Heads {
     }
 }
 
-impl Halves {
-    fn insert(&mut self, key: ChunkKey, head: Arc<Head>, limit: usize) {
+impl Generations {
+    fn insert(&mut self, key: ChunkKey, head: Arc<ChunkHeader>, limit: usize) {
         self.young_bytes += 200 + 4 * head.sums.len();
         self.young.insert(key, head);
         if self.young_bytes > limit {

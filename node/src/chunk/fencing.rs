@@ -17,10 +17,10 @@ use weft_core::site::{Pg, PgMember};
 use crate::site::map::MapCell;
 
 /// How long a request waits for this node to receive a cluster map that the sender already has.
-const MAP_PATIENCE: Duration = Duration::from_secs(1);
+const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The lease and cluster map that decide whether this server may acknowledge.
-pub(crate) struct Right {
+pub(crate) struct Fence {
     map: MapCell,
     replica: ReplicaId,
     lease: Mutex<Lease>,
@@ -32,10 +32,10 @@ struct Lease {
     map_version: u64,
 }
 
-impl Right {
+impl Fence {
     /// Starts without a lease.
-    pub(crate) fn new(map: MapCell, replica: ReplicaId) -> Right {
-        Right { map, replica, lease: Mutex::default() }
+    pub(crate) fn new(map: MapCell, replica: ReplicaId) -> Fence {
+        Fence { map, replica, lease: Mutex::default() }
     }
 
     /// Extends the lease to `until`. It is valid only with a map of at least `map_version`.
@@ -54,9 +54,8 @@ impl Right {
     /// Returns the placement group if this server may acknowledge the operation at `epoch`. Waits briefly for a newer
     /// map if the caller has one.
     pub(crate) async fn admit(&self, pg: PgId, epoch: PgEpoch, deed: Deed) -> Result<Pg, Refusal> {
-        let newer = self
-            .map
-            .watch_until(MAP_PATIENCE, |map| map.pgs.iter().any(|known| known.id == pg && known.epoch >= epoch));
+        let newer =
+            self.map.watch_until(MAP_TIMEOUT, |map| map.pgs.iter().any(|known| known.id == pg && known.epoch >= epoch));
         newer.await;
         self.check(pg, epoch, deed)
     }
@@ -77,14 +76,14 @@ impl Right {
 
     /// Waits briefly for a cluster map of at least `version`.
     pub(crate) async fn adopted(&self, version: u64) -> Result<(), Refusal> {
-        match self.map.watch_until(MAP_PATIENCE, |map| map.version >= version).await {
+        match self.map.watch_until(MAP_TIMEOUT, |map| map.version >= version).await {
             true => Ok(()),
             false => Err(Refusal::Busy { retry_after_ms: 500 }),
         }
     }
 
     /// Checks that a request is addressed to this server. Zeroes address any server.
-    pub(crate) fn is_meant(&self, node: u32, incarnation: u64) -> Result<(), Refusal> {
+    pub(crate) fn check_recipient(&self, node: u32, incarnation: u64) -> Result<(), Refusal> {
         let ours = self.replica;
         if (node == 0 && incarnation == 0) || (node == ours.node.0 && incarnation == ours.incarnation.0) {
             return Ok(());

@@ -8,15 +8,15 @@ use std::sync::atomic::Ordering;
 use tokio::sync::{mpsc, oneshot};
 use weft_core::refusal::Refusal;
 
-use super::format::{Body, Entry, FIRST_RECORD, Life, Record, Voided};
-use super::index::{ChunkKey, Covered, Place};
+use super::format::{Body, Entry, FIRST_RECORD, Record, SegmentInstance, Tombstone};
+use super::index::{ChunkKey, ChunkLocation, SegmentCheckpoint};
 use super::recover;
-use super::segment::Writing;
+use super::segment::UnsealedSegment;
 use super::store::{Inner, State, disk_failed};
 
 /// A record whose write has completed or failed.
-pub(crate) struct Landed {
-    pub(crate) life: Life,
+pub(crate) struct CompletedWrite {
+    pub(crate) instance: SegmentInstance,
     pub(crate) offset: u64,
     pub(crate) record: Record,
     pub(crate) result: io::Result<()>,
@@ -27,26 +27,26 @@ pub(crate) struct Landed {
 const BATCH: usize = 256;
 /// Bytes appended to a segment between two index checkpoints, which bounds the replay at startup. Checkpointing every
 /// batch would double the index writes.
-const COVER_EVERY: u64 = 16 << 20;
+const CHECKPOINT_BYTES: u64 = 16 << 20;
 
 /// Processes completed writes until the store is dropped.
-pub(crate) async fn run(inner: Arc<Inner>, mut landings: mpsc::UnboundedReceiver<Landed>) {
+pub(crate) async fn run(inner: Arc<Inner>, mut landings: mpsc::UnboundedReceiver<CompletedWrite>) {
     let mut batch = Vec::with_capacity(BATCH);
     while landings.recv_many(&mut batch, BATCH).await > 0 {
-        settle(&inner, std::mem::take(&mut batch)).await;
+        complete_batch(&inner, std::mem::take(&mut batch)).await;
     }
 }
 
-async fn settle(inner: &Inner, mut batch: Vec<Landed>) {
+async fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
     // Writes of the same chunk are never concurrent, so the order of the changes does not matter.
-    batch.sort_by_key(|landed| (landed.life.segment, landed.offset));
+    batch.sort_by_key(|landed| (landed.instance.segment, landed.offset));
     let mut changes = Vec::with_capacity(batch.len());
     let mut offsets: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
     for landed in batch.iter().filter(|landed| landed.result.is_ok()) {
-        offsets.entry(landed.life.segment).or_default().insert(landed.offset);
+        offsets.entry(landed.instance.segment).or_default().insert(landed.offset);
         change(landed, &mut changes);
     }
-    let covered = covered(&mut inner.state.lock(), &offsets, COVER_EVERY);
+    let covered = covered(&mut inner.state.lock(), &offsets, CHECKPOINT_BYTES);
     let written = match inner.index.write(&changes, &covered) {
         Ok(()) => Ok(()),
         Err(error) => {
@@ -60,32 +60,32 @@ async fn settle(inner: &Inner, mut batch: Vec<Landed>) {
     };
 
     let mut answers = Vec::with_capacity(batch.len());
-    let mut wake_tend = false;
+    let mut wake_lifecycle = false;
     {
         let state = &mut *inner.state.lock();
         if let Err(refusal) = &written {
             state.failed = Some(refusal.to_string());
         }
         for landed in batch {
-            let Landed { life, offset, record, result, answer } = landed;
+            let CompletedWrite { instance, offset, record, result, answer } = landed;
             let well = result.is_ok();
             let outcome = match (result, &written) {
                 (Ok(()), Ok(())) => {
-                    wake_tend |= enter(state, inner, life, offset, &record);
+                    wake_lifecycle |= enter(state, inner, instance, offset, &record);
                     Ok(())
                 }
                 (Ok(()), Err(refusal)) => Err(refusal.clone()),
-                (Err(error), _) => Err(write_failed(state, life, &error)),
+                (Err(error), _) => Err(write_failed(state, instance, &error)),
             };
-            if let Some(writing) = writing(state, life.segment) {
+            if let Some(writing) = writing(state, instance.segment) {
                 writing.landed(offset, well);
-                wake_tend |= writing.pending.is_empty();
+                wake_lifecycle |= writing.pending.is_empty();
             }
             // Dropping the entry wakes the tasks that wait for this chunk.
-            state.flights.remove(&record.key);
+            state.chunk_locks.remove(&record.key);
             if let Body::DeleteMany(voided) = &record.body {
                 voided.iter().for_each(|voided| {
-                    state.flights.remove(&voided.key);
+                    state.chunk_locks.remove(&voided.key);
                 });
             }
             answers.push((answer, outcome));
@@ -95,15 +95,15 @@ async fn settle(inner: &Inner, mut batch: Vec<Landed>) {
         // The caller may have stopped waiting.
         let _ = answer.send(outcome);
     }
-    if wake_tend {
+    if wake_lifecycle {
         inner.work.notify_one();
     }
 }
 
-fn change(landed: &Landed, changes: &mut Vec<(ChunkKey, Option<Place>)>) {
+fn change(landed: &CompletedWrite, changes: &mut Vec<(ChunkKey, Option<ChunkLocation>)>) {
     match &landed.record.body {
         Body::Put { len, .. } => {
-            let place = Place { segment: landed.life.segment, offset: landed.offset, len: *len };
+            let place = ChunkLocation { segment: landed.instance.segment, offset: landed.offset, len: *len };
             changes.push((landed.record.key, Some(place)));
         }
         Body::Delete { .. } => changes.push((landed.record.key, None)),
@@ -112,71 +112,71 @@ fn change(landed: &Landed, changes: &mut Vec<(ChunkKey, Option<Place>)>) {
 }
 
 /// Accounts for one completed record. Returns true if a segment may have become free.
-fn enter(state: &mut State, inner: &Inner, life: Life, offset: u64, record: &Record) -> bool {
-    let (key, put) = (record.key, |len: u32, voids| Entry { key: record.key, offset, len, put: true, voids });
-    let void = |key, len, target| Entry { key, offset, len, put: false, voids: Some(target) };
+fn enter(state: &mut State, inner: &Inner, instance: SegmentInstance, offset: u64, record: &Record) -> bool {
+    let (key, put) = (record.key, |len: u32, supersedes| Entry { key: record.key, offset, len, put: true, supersedes });
+    let void = |key, len, target| Entry { key, offset, len, put: false, supersedes: Some(target) };
     match &record.body {
-        Body::Put { len, replaces, .. } => enter_one(state, inner, life, put(*len, *replaces)),
-        Body::Delete { target, len } => enter_one(state, inner, life, void(key, *len, *target)),
-        Body::DeleteMany(voided) => voided.iter().fold(false, |free, Voided { key, target, len }| {
-            free | enter_one(state, inner, life, void(*key, *len, *target))
+        Body::Put { len, replaces, .. } => enter_one(state, inner, instance, put(*len, *replaces)),
+        Body::Delete { target, len } => enter_one(state, inner, instance, void(key, *len, *target)),
+        Body::DeleteMany(voided) => voided.iter().fold(false, |free, Tombstone { key, target, len }| {
+            free | enter_one(state, inner, instance, void(*key, *len, *target))
         }),
     }
 }
 
-fn enter_one(state: &mut State, inner: &Inner, life: Life, entry: Entry) -> bool {
-    let Entry { key, offset, len, put, voids } = entry;
-    if let Some(writing) = writing(state, life.segment) {
+fn enter_one(state: &mut State, inner: &Inner, instance: SegmentInstance, entry: Entry) -> bool {
+    let Entry { key, offset, len, put, supersedes } = entry;
+    if let Some(writing) = writing(state, instance.segment) {
         writing.entries.push(entry);
     }
     if put {
-        state.books.add(key, Place { segment: life.segment, offset, len });
+        state.usage.add(key, ChunkLocation { segment: instance.segment, offset, len });
     } else {
         inner.deleted.fetch_add(1, Ordering::Relaxed);
     }
-    let Some(target) = voids else { return false };
-    state.books.remove(key, Place { segment: target.life.segment, offset: target.offset, len });
-    if let Some(known) = state.segments.get_mut(&life.segment) {
-        known.voids_in.insert((target.life.segment, target.life.generation));
+    let Some(target) = supersedes else { return false };
+    state.usage.remove(key, ChunkLocation { segment: target.instance.segment, offset: target.offset, len });
+    if let Some(known) = state.segments.get_mut(&instance.segment) {
+        known.tombstone_targets.insert((target.instance.segment, target.instance.generation));
     }
     inner.heads.remove(key);
-    state.books.live(target.life.segment) == 0
+    state.usage.live(target.instance.segment) == 0
 }
 
-fn write_failed(state: &mut State, life: Life, error: &io::Error) -> Refusal {
+fn write_failed(state: &mut State, instance: SegmentInstance, error: &io::Error) -> Refusal {
     if crate::disk::is_full(error.kind()) {
         // Writes already queued in this segment may still succeed; new ones go to another segment.
         state.full = true;
-        if state.active.as_ref().is_some_and(|active| active.header.life == life) {
+        if state.active.as_ref().is_some_and(|active| active.header.instance == instance) {
             let full = state.active.take();
             state.retired.extend(full);
         }
         return Refusal::NoSpace { why: "the chunk server's disk is full".into() };
     }
-    tracing::error!(%error, segment = life.segment, "chunk write failed; no chunks are accepted until the node restarts");
-    state.failed = Some(format!("write segment {}: {error}", life.segment));
-    disk_failed(&format!("write segment {}", life.segment), error)
+    tracing::error!(%error, segment = instance.segment, "chunk write failed; no chunks are accepted until the node restarts");
+    state.failed = Some(format!("write segment {}: {error}", instance.segment));
+    disk_failed(&format!("write segment {}", instance.segment), error)
 }
 
-fn writing(state: &mut State, segment: u64) -> Option<&mut Writing> {
-    state.active.iter_mut().chain(&mut state.retired).find(|writing| writing.header.life.segment == segment)
+fn writing(state: &mut State, segment: u64) -> Option<&mut UnsealedSegment> {
+    state.active.iter_mut().chain(&mut state.retired).find(|writing| writing.header.instance.segment == segment)
 }
 
 /// The checkpoints to write along with the records at `offsets`. Segments that grew by less than `every` since their
 /// last checkpoint are skipped. The first records of a generation always write one, so that recovery knows which
 /// generation the indexed locations refer to.
-fn covered(state: &mut State, offsets: &BTreeMap<u64, BTreeSet<u64>>, every: u64) -> Vec<Covered> {
+fn covered(state: &mut State, offsets: &BTreeMap<u64, BTreeSet<u64>>, every: u64) -> Vec<SegmentCheckpoint> {
     let mut out = Vec::new();
     for (&segment, offsets) in offsets {
         let Some(writing) = writing(state, segment) else { continue };
-        let generation = writing.header.life.generation;
+        let generation = writing.header.instance.generation;
         if writing.uncovered >= every {
             writing.uncovered = 0;
-            out.push(Covered { segment, generation, offset: writing.settled_below(offsets) });
-        } else if !writing.told {
-            out.push(Covered { segment, generation, offset: FIRST_RECORD });
+            out.push(SegmentCheckpoint { segment, generation, offset: writing.indexed_below(offsets) });
+        } else if !writing.checkpointed {
+            out.push(SegmentCheckpoint { segment, generation, offset: FIRST_RECORD });
         }
-        writing.told = true;
+        writing.checkpointed = true;
     }
     out
 }
@@ -190,7 +190,7 @@ pub(crate) fn save(inner: &Inner) {
         }
         let segments = state.active.iter().chain(&state.retired);
         let numbers: BTreeMap<u64, BTreeSet<u64>> =
-            segments.map(|writing| (writing.header.life.segment, BTreeSet::new())).collect();
+            segments.map(|writing| (writing.header.instance.segment, BTreeSet::new())).collect();
         covered(state, &numbers, 1)
     };
     if covered.is_empty() {

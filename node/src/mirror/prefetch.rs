@@ -2,8 +2,8 @@
 //!
 //! A page's end cursor is known only once the page arrives. Fetched one by one, a volume of small files would transfer
 //! at one megabyte per round trip, or a third of that with packet loss. The destination therefore requests the second,
-//! third and later pages after the cursor it knows ([`Ahead`]), and the source caches where recent pages ended
-//! ([`Ends`]). Both affect only speed: a prefetched page states its start cursor, and is used only if the previous page
+//! third and later pages after the cursor it knows ([`Prefetcher`]), and the source caches where recent pages ended
+//! ([`PageEnds`]). Both affect only speed: a prefetched page states its start cursor, and is used only if the previous page
 //! ended there.
 
 use std::collections::VecDeque;
@@ -19,14 +19,14 @@ use weft_core::refusal::Refusal;
 
 /// Page ends cached per connection, and the maximum size of a cached cursor. No valid key is longer, but a peer may
 /// send anything.
-const REMEMBERED: usize = 256;
-const LONGEST: usize = 1024;
+const MAX_CACHED_ENDS: usize = 256;
+const MAX_CURSOR_BYTES: usize = 1024;
 
 /// A volume, and the epochs of the two snapshots that are compared.
 pub(super) type Difference = (VolumeId, Epoch, Epoch);
 
 /// Prefetches the pages after the current one. Dropping it cancels the requests.
-pub(super) struct Ahead {
+pub(super) struct Prefetcher {
     of: Difference,
     most: u32,
     /// Whether several pages are expected. Most diffs fit in one.
@@ -34,10 +34,10 @@ pub(super) struct Ahead {
     asked: VecDeque<RemoteHandle<Result<Told, Refusal>>>,
 }
 
-impl Ahead {
+impl Prefetcher {
     /// Prefetches `most` pages, capped by the protocol's limit.
-    pub(super) fn new(of: Difference, most: u64) -> Ahead {
-        Ahead { of, most: most.min(MAX_SKIP.into()) as u32, is_long: of.1 == Epoch(0), asked: VecDeque::new() }
+    pub(super) fn new(of: Difference, most: u64) -> Prefetcher {
+        Prefetcher { of, most: most.min(MAX_SKIP.into()) as u32, is_long: of.1 == Epoch(0), asked: VecDeque::new() }
     }
 
     /// Returns the page at a cursor: the prefetched one if it matches, otherwise through `ask`.
@@ -75,7 +75,7 @@ impl Ahead {
 
 /// End cursors of the pages most recently built for one connection. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Ends(Arc<Mutex<VecDeque<End>>>);
+pub(super) struct PageEnds(Arc<Mutex<VecDeque<End>>>);
 
 struct End {
     of: Difference,
@@ -83,7 +83,7 @@ struct End {
     next: Option<Place>,
 }
 
-impl Ends {
+impl PageEnds {
     /// Returns the page that is `skip` pages after a cursor, with its start cursor, or `None` if there are fewer pages.
     /// Pages are built one at a time, so that each finds the end of the previous one.
     ///
@@ -104,8 +104,8 @@ impl Ends {
                 Some(end) => end.next.clone(),
                 None => {
                     let page = gather(at.clone()).await?;
-                    if size(&at) <= LONGEST {
-                        ends.truncate(REMEMBERED - 1);
+                    if size(&at) <= MAX_CURSOR_BYTES {
+                        ends.truncate(MAX_CACHED_ENDS - 1);
                         ends.push_front(End { of, at: at.clone(), next: page.next.clone() });
                     }
                     if skip == 0 {
@@ -143,7 +143,7 @@ mod tests {
 
     /// Fetches all records from a source whose n-th page holds `len(n)` of them and whose cache comes from `ends`.
     /// Returns the number of round trips and of pages built.
-    async fn get_all(len: fn(u32) -> u8, ends: impl Fn() -> Ends, knows_later: bool) -> (u32, u32) {
+    async fn get_all(len: fn(u32) -> u8, ends: impl Fn() -> PageEnds, knows_later: bool) -> (u32, u32) {
         let gathered = Arc::new(AtomicU32::new(0));
         let ask = |ask| {
             let (ends, gathered) = (ends(), gathered.clone());
@@ -169,7 +169,7 @@ mod tests {
                 Ok(told.unwrap_or(Told::Done))
             }
         };
-        let (mut ahead, began) = (Ahead::new(OF, u64::MAX), tokio::time::Instant::now());
+        let (mut ahead, began) = (Prefetcher::new(OF, u64::MAX), tokio::time::Instant::now());
         let (mut all, mut next) = (Vec::new(), Some(Place::default()));
         while let Some(place) = next {
             let Ok(Told::Page(page)) = ahead.page(place, ask).await else { panic!("no page") };
@@ -181,24 +181,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_pages_share_a_trip_and_each_is_gathered_once() {
-        let (ends, pages) = (Ends::default(), u32::from(RECORDS));
+    async fn many_pages_share_a_round_trip_and_each_is_built_once() {
+        let (ends, pages) = (PageEnds::default(), u32::from(RECORDS));
         assert_eq!(get_all(|_| 1, || ends.clone(), true).await, (pages.div_ceil(MAX_SKIP + 1), pages));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_comes_once_and_in_order_from_a_source_that_forgets_and_cuts_its_pages_anew() {
-        get_all(|nth| 1 + (nth * 7 % 5) as u8, Ends::default, true).await;
+    async fn records_arrive_once_and_in_order_when_page_boundaries_change() {
+        get_all(|nth| 1 + (nth * 7 % 5) as u8, PageEnds::default, true).await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_source_of_an_earlier_version_is_asked_page_by_page() {
-        assert_eq!(get_all(|_| 1, Ends::default, false).await, (RECORDS.into(), RECORDS.into()));
+    async fn an_older_source_is_queried_page_by_page() {
+        assert_eq!(get_all(|_| 1, PageEnds::default, false).await, (RECORDS.into(), RECORDS.into()));
     }
 
     #[tokio::test]
-    async fn no_question_has_pages_gathered_without_end() {
-        let far = Ends::default().page(OF, (Place::default(), MAX_SKIP + 1), async |_| Ok(Page::default())).await;
+    async fn the_number_of_skipped_pages_is_bounded() {
+        let far = PageEnds::default().page(OF, (Place::default(), MAX_SKIP + 1), async |_| Ok(Page::default())).await;
         assert!(matches!(far, Err(Refusal::TooLarge { .. })));
     }
 }

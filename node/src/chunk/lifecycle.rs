@@ -9,15 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::books::mark;
 use super::format::{Entry, FIRST_RECORD, PAGE, SegmentHeader, Trailer, decode_table, encode_table};
-use super::give_back::{self, Quiet};
-use super::index::{Covered, Place};
+use super::index::{ChunkLocation, SegmentCheckpoint};
+use super::reclaim::{self, Idle};
 use super::segment;
-use super::store::{Inner, Known, Spare, State};
+use super::store::{Inner, SegmentState, Spare, State};
+use super::usage::chunk_hash;
 use crate::parts::{DiskFile, OpenMode, write_durable};
 
-const EVERY: Duration = Duration::from_secs(1);
+const TICK: Duration = Duration::from_secs(1);
 /// Free segments kept for reuse. Further ones are removed.
 const MAX_SPARES: usize = 2;
 /// The first segments of a store are smaller, so that a small store uses little space.
@@ -27,12 +27,12 @@ const SMALL_SEGMENT: u64 = 16 << 20;
 /// Manages the segments until the store is dropped.
 pub(crate) async fn run(inner: Arc<Inner>) {
     let mut looked: Option<Instant> = None;
-    let mut quiet = Quiet::default();
+    let mut quiet = Idle::default();
     loop {
-        let look = looked.is_none_or(|looked| looked.elapsed() >= EVERY);
+        let look = looked.is_none_or(|looked| looked.elapsed() >= TICK);
         if look {
             looked = Some(Instant::now());
-            look_at_space(&inner).await;
+            refresh_space(&inner).await;
             inner.state.lock().full_for_deletions = false;
         }
         if inner.state.lock().failed.is_none() {
@@ -41,12 +41,12 @@ pub(crate) async fn run(inner: Arc<Inner>) {
             }
             while seal_one(&inner).await || recycle_one(&inner).await {}
             if look && quiet.is_long() {
-                give_back::spares(&inner).await;
+                reclaim::remove_spares(&inner).await;
             }
-            make_ready(&inner).await;
+            preallocate(&inner).await;
             make_for_deletions(&inner).await;
             if look {
-                give_back::void(&inner).await;
+                reclaim::punch_dead(&inner).await;
             }
         } else {
             inner.room.notify_waiters();
@@ -54,12 +54,12 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         tokio::select! {
             biased;
             () = inner.work.notified() => {}
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(TICK) => {}
         }
     }
 }
 
-async fn look_at_space(inner: &Inner) {
+async fn refresh_space(inner: &Inner) {
     match inner.disk.space().await {
         Ok(space) => inner.state.lock().space = space,
         Err(error) => tracing::warn!(%error, "cannot read the free space of the chunk disk"),
@@ -74,7 +74,7 @@ pub(crate) fn next_len(inner: &Inner, state: &State) -> u64 {
 }
 
 /// Preallocates the next segment if it will be needed soon and the disk has space.
-async fn make_ready(inner: &Inner) {
+async fn preallocate(inner: &Inner) {
     let (number, len) = {
         let state = &mut *inner.state.lock();
         let len = next_len(inner, state);
@@ -156,10 +156,10 @@ async fn seal_one(inner: &Inner) -> bool {
         let Some(writing) = state.retired.iter().find(|writing| writing.pending.is_empty()) else { return false };
         (writing.header, writing.file.clone(), writing.at, writing.entries.clone())
     };
-    let number = header.life.segment;
+    let number = header.instance.segment;
     let sealed = async {
         write_seal(&*file, &header, at, &entries).await?;
-        let covered = Covered { segment: number, generation: header.life.generation, offset: header.len };
+        let covered = SegmentCheckpoint { segment: number, generation: header.instance.generation, offset: header.len };
         inner.index.write(&[], &[covered]).map_err(io::Error::other)
     };
     let sealed = sealed.await;
@@ -169,7 +169,7 @@ async fn seal_one(inner: &Inner) -> bool {
             if let Some(known) = state.segments.get_mut(&number) {
                 known.sealed = true;
             }
-            state.retired.retain(|writing| writing.header.life != header.life);
+            state.retired.retain(|writing| writing.header.instance != header.instance);
             true
         }
         Err(error) => {
@@ -181,45 +181,47 @@ async fn seal_one(inner: &Inner) -> bool {
 }
 
 async fn write_seal(file: &dyn DiskFile, header: &SegmentHeader, at: u64, entries: &[Entry]) -> io::Result<()> {
-    let (table, table_crc) = encode_table(entries, header.life, at);
+    let (table, table_crc) = encode_table(entries, header.instance, at);
     let trailer_at = header.len - PAGE;
     assert!(at + table.len() as u64 <= trailer_at, "every append leaves space for the table");
     let puts = entries.iter().filter(|entry| entry.put);
-    let place = |entry: &Entry| Place { segment: header.life.segment, offset: entry.offset, len: entry.len };
+    let place =
+        |entry: &Entry| ChunkLocation { segment: header.instance.segment, offset: entry.offset, len: entry.len };
     let trailer = Trailer {
         table_at: at,
         entries: entries.len() as u32,
-        voiding: entries.iter().filter(|entry| entry.voids.is_some()).count() as u32,
-        digest: puts.clone().fold(0, |sum, entry| sum.wrapping_add(mark(entry.key, place(entry)))),
+        superseding: entries.iter().filter(|entry| entry.supersedes.is_some()).count() as u32,
+        digest: puts.clone().fold(0, |sum, entry| sum.wrapping_add(chunk_hash(entry.key, place(entry)))),
         chunks: puts.count() as u64,
         table_crc,
     };
     // Writes complete in queue order, so a durable trailer implies a durable table.
     file.write(at, vec![table], Box::new(|_| {}));
-    write_durable(file, trailer_at, vec![trailer.encode(header.life, trailer_at)]).await
+    write_durable(file, trailer_at, vec![trailer.encode(header.instance, trailer_at)]).await
 }
 
 /// Whether a segment can be freed: it has no live chunks, and the targets of its tombstones are in segments that are
 /// gone. Without the second condition, an index rebuild would resurrect those targets.
-pub(crate) fn is_meaningless(state: &State, known: &Known) -> bool {
-    let own = known.header.life.segment;
+pub(crate) fn is_obsolete(state: &State, known: &SegmentState) -> bool {
+    let own = known.header.instance.segment;
     let gone = |&(segment, generation): &(u64, u64)| {
-        segment == own || state.segments.get(&segment).is_none_or(|known| known.header.life.generation != generation)
+        segment == own
+            || state.segments.get(&segment).is_none_or(|known| known.header.instance.generation != generation)
     };
-    state.books.live(own) == 0 && known.voids_in.iter().all(gone)
+    state.usage.live(own) == 0 && known.tombstone_targets.iter().all(gone)
 }
 
 /// Frees one obsolete segment. Returns false if there is none.
 async fn recycle_one(inner: &Inner) -> bool {
     let (header, spare, rest) = {
         let state = inner.state.lock();
-        let dead = state.segments.values().find(|known| known.sealed && is_meaningless(&state, known));
+        let dead = state.segments.values().find(|known| known.sealed && is_obsolete(&state, known));
         let Some(known) = dead else { return false };
         let enough = state.spares.iter().filter(|spare| spare.file.len() >= known.header.len).count() >= MAX_SPARES;
         let spare = !known.punched && !enough && known.header.len >= next_len(inner, &state);
         (known.header, spare, known.header.len.saturating_sub(known.punched_bytes))
     };
-    let number = header.life.segment;
+    let number = header.instance.segment;
     let path = segment::path(&inner.segments, number);
     let freed = async {
         inner.index.forget(number).map_err(io::Error::other)?;
@@ -264,7 +266,7 @@ pub(crate) async fn read_table(
         return Ok(None);
     }
     let table: Bytes = file.read(trailer.table_at, trailer.table_bytes()).await?;
-    let entries = decode_table(&table, header.life, trailer.table_at, trailer.table_crc);
+    let entries = decode_table(&table, header.instance, trailer.table_at, trailer.table_crc);
     Ok(entries.map(|entries| (trailer, entries)))
 }
 
@@ -275,10 +277,10 @@ pub(crate) async fn read_trailer(file: &dyn DiskFile, header: &SegmentHeader) ->
     }
     let at = header.len - PAGE;
     let block = file.read(at, PAGE as usize).await?;
-    match Trailer::decode(&block, header.life, at) {
-        super::format::Found::One(trailer) => Ok(Some(trailer)),
-        super::format::Found::Nothing => Ok(None),
-        super::format::Found::Newer(version) => {
+    match Trailer::decode(&block, header.instance, at) {
+        super::format::Decoded::Valid(trailer) => Ok(Some(trailer)),
+        super::format::Decoded::Invalid => Ok(None),
+        super::format::Decoded::Newer(version) => {
             Err(io::Error::new(io::ErrorKind::Unsupported, format!("trailer has unsupported format version {version}")))
         }
     }

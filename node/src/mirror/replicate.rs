@@ -26,31 +26,31 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
 use super::Mirrors;
-use super::ahead::Ahead;
-use super::chunks::{Missed, Uploader};
-use super::link::{Link, There, unexpected};
+use super::chunks::{FetchError, Uploader};
+use super::link::{Link, RemoteChunk, unexpected};
+use super::prefetch::Prefetcher;
 use super::serve::step;
-use crate::chunk::Pace;
+use crate::chunk::RateLimiter;
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
 
 /// Interval between polls of the source for a continuous mirror.
 const CONTINUOUS: Duration = Duration::from_secs(1);
 /// Interval between checks of the mirror's configured state.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Initial and maximum backoff after an error.
-const PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Minimum interval between two records that the source has nothing new.
-const SAY_EVERY: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum redirects while looking for the source's leader.
-const HOPS: usize = 6;
+const MAX_REDIRECTS: usize = 6;
 /// On a rate-limited link, chunks are requested this many seconds of transfer ahead.
 const AHEAD_S: u64 = 10;
 /// Timeout for telling a source that this volume no longer mirrors it.
-const PARTING: Duration = Duration::from_secs(30);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a promoted volume checks its former source for changes.
-const PART_EVERY: Duration = Duration::from_secs(15);
+const DIVERGENCE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum other spaces searched for a chunk before it is requested from the source. Each costs a few record lookups.
 const NEIGHBOURS: usize = 16;
 /// Approximate maximum records and bytes per log entry.
@@ -60,20 +60,20 @@ const BYTES: usize = 1 << 20;
 /// Drives a mirror until this node loses leadership of its group, or the mirror is deleted. In the latter case it
 /// notifies the source.
 pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: VolumeId) {
-    let mut follow = Follow {
+    let mut follow = Replicator {
         mirrors,
         group,
         volume,
         link: None,
         lead: None,
         uploader: None,
-        looked: None,
-        said: None,
+        polled_at: None,
+        reported_at: None,
         stored: BTreeMap::new(),
         copied: BTreeSet::new(),
         partial: BTreeMap::new(),
     };
-    let (mut pause, mut last) = (PAUSE, None::<Target>);
+    let (mut pause, mut last) = (INITIAL_BACKOFF, None::<Target>);
     while follow.group.leading() {
         let ordered = follow.group.mirror_ordered();
         let target = match follow.target() {
@@ -81,13 +81,13 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
             Ok(None) => {
                 if let Some(last) = last.as_ref().filter(|last| !follow.is_followed_by(last)) {
                     // If the source is unreachable, the operator can run `weft mirror delete` there.
-                    let _ = tokio::time::timeout(PARTING, follow.release(last, 0)).await;
+                    let _ = tokio::time::timeout(RELEASE_TIMEOUT, follow.release(last, 0)).await;
                 }
                 break;
             }
             Err(refusal) => {
                 tracing::warn!(%volume, %refusal, "cannot read the mirror's state");
-                tokio::time::sleep(LONGEST_PAUSE).await;
+                tokio::time::sleep(MAX_BACKOFF).await;
                 continue;
             }
         };
@@ -98,11 +98,11 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
             _ => {}
         }
         if let Some(uploader) = &follow.uploader {
-            uploader.mind(&follow.group);
+            uploader.keep_alive(&follow.group);
         }
         let rest = match follow.turn(&target).await {
             Ok(rest) => {
-                pause = PAUSE;
+                pause = INITIAL_BACKOFF;
                 rest
             }
             Err(Refusal::NotLeader { .. }) => return,
@@ -113,9 +113,9 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
                     (follow.uploader, follow.stored) = (None, BTreeMap::new());
                 }
                 tracing::info!(%volume, source = %source(&target), %refusal, "mirror failed; will retry");
-                follow.complain(&target, &refusal).await;
+                follow.record_error(&target, &refusal).await;
                 let rest = pause;
-                pause = (2 * pause).min(LONGEST_PAUSE);
+                pause = (2 * pause).min(MAX_BACKOFF);
                 rest
             }
         };
@@ -142,7 +142,7 @@ fn no_common(target: &Target) -> Refusal {
     Refusal::Invalid { why }
 }
 
-struct Follow {
+struct Replicator {
     mirrors: Arc<Mirrors>,
     group: Arc<Group>,
     volume: VolumeId,
@@ -151,8 +151,8 @@ struct Follow {
     lead: Option<(NodeId, String)>,
     uploader: Option<Arc<Uploader>>,
     /// When the source was last polled.
-    looked: Option<Instant>,
-    said: Option<Instant>,
+    polled_at: Option<Instant>,
+    reported_at: Option<Instant>,
     /// Chunks that are stored but not referenced yet, by origin id.
     stored: BTreeMap<ChunkId, Copy>,
     /// Those of `stored` that were copied from another local space.
@@ -161,7 +161,7 @@ struct Follow {
     partial: BTreeMap<ChunkId, BytesMut>,
 }
 
-impl Follow {
+impl Replicator {
     fn target(&self) -> Result<Option<Target>, Refusal> {
         Ok(self.group.read_local(|view| mirror::book(view, self.volume))?.target)
     }
@@ -178,24 +178,24 @@ impl Follow {
         // If the source is the same, it moves the hold on the common snapshot to the new mirror.
         if (former.site, &former.volume) != (target.site, &target.volume) {
             // If the source is unreachable, the operator can run `weft mirror delete` there.
-            let _ = tokio::time::timeout(PARTING, self.release(former, 0)).await;
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, self.release(former, 0)).await;
         }
-        (self.link, self.lead, self.looked, self.said) = (None, None, None, None);
+        (self.link, self.lead, self.polled_at, self.reported_at) = (None, None, None, None);
     }
 
-    async fn say(&self, current: Option<Timestamp>, trouble: String) -> Result<(), Refusal> {
+    async fn record_status(&self, current: Option<Timestamp>, trouble: String) -> Result<(), Refusal> {
         step(&self.group, self.volume, MirrorStep::Say { current, trouble }).await.map(drop)
     }
 
     /// Records an error in the mirror's state, unless it is already there.
-    async fn complain(&self, target: &Target, refusal: &Refusal) {
+    async fn record_error(&self, target: &Target, refusal: &Refusal) {
         let why = refusal.to_string();
         if !self.target().is_ok_and(|now| now.is_some_and(|now| now.follows())) {
             return;
         }
         if target.trouble.as_ref().is_none_or(|known| known.why != why) {
             // If the group cannot commit, that is the bigger problem.
-            let _ = self.say(None, why).await;
+            let _ = self.record_status(None, why).await;
         }
     }
 
@@ -204,17 +204,17 @@ impl Follow {
         let now = self.mirrors.clock.now();
         match &target.transfer {
             _ if !target.follows() => {
-                self.part(target).await;
-                Ok(LOOK)
+                self.check_divergence(target).await;
+                Ok(CHECK_INTERVAL)
             }
             Some(transfer) if transfer.undo || target.state == State::Ending => {
-                self.group.undo(self.volume, Instant::now() + LOOK).await.or_else(busy)?;
+                self.group.undo(self.volume, Instant::now() + CHECK_INTERVAL).await.or_else(busy)?;
                 Ok(Duration::ZERO)
             }
             _ if target.state != State::Running || !target.terms.open(now) => {
                 // On resumption, poll at once and record the result.
-                (self.link, self.looked, self.said) = (None, None, None);
-                Ok(LOOK)
+                (self.link, self.polled_at, self.reported_at) = (None, None, None);
+                Ok(CHECK_INTERVAL)
             }
             _ if self.mirrors.groups.is_packed() => {
                 self.link = None;
@@ -225,7 +225,7 @@ impl Follow {
                 // one.
                 Err(refusal @ Refusal::NoSnapshot { .. }) => {
                     tracing::info!(volume = %self.volume, %refusal, "the snapshot being transferred is gone from the source; restarting with a newer one");
-                    self.group.undo(self.volume, Instant::now() + LOOK).await.or_else(busy)?;
+                    self.group.undo(self.volume, Instant::now() + CHECK_INTERVAL).await.or_else(busy)?;
                     Ok(Duration::ZERO)
                 }
                 over => over.map(|()| Duration::ZERO),
@@ -239,12 +239,12 @@ impl Follow {
                     0 => CONTINUOUS,
                     every => Duration::from_secs(every.into()),
                 };
-                let left = self.looked.map_or(Duration::ZERO, |looked| every.saturating_sub(looked.elapsed()));
+                let left = self.polled_at.map_or(Duration::ZERO, |polled_at| every.saturating_sub(polled_at.elapsed()));
                 if !left.is_zero() {
-                    return Ok(left.min(LOOK));
+                    return Ok(left.min(CHECK_INTERVAL));
                 }
                 self.look(target, now).await?;
-                self.looked = Some(Instant::now());
+                self.polled_at = Some(Instant::now());
                 Ok(Duration::ZERO)
             }
         }
@@ -252,11 +252,11 @@ impl Follow {
 
     /// Checks whether a promoted volume and its former source have both changed since the promotion. Diverged volumes
     /// are never merged, so the operator must be told.
-    async fn part(&mut self, target: &Target) {
-        if self.looked.is_some_and(|looked| looked.elapsed() < PART_EVERY) {
+    async fn check_divergence(&mut self, target: &Target) {
+        if self.polled_at.is_some_and(|polled_at| polled_at.elapsed() < DIVERGENCE_CHECK_INTERVAL) {
             return;
         }
-        self.looked = Some(Instant::now());
+        self.polled_at = Some(Instant::now());
         let since = target.base.id;
         if !self.group.read_local(|view| changed(view, self.volume, since)).unwrap_or(false) {
             return;
@@ -282,7 +282,7 @@ impl Follow {
         };
         if target.trouble.as_ref().map_or("", |known| &known.why) != why {
             // If this fails, the next check records it.
-            let _ = self.say(None, why).await;
+            let _ = self.record_status(None, why).await;
         }
     }
 
@@ -304,7 +304,7 @@ impl Follow {
         }
         let map = self.mirrors.map.get();
         let space = map.volumes.iter().find(|known| known.id == volume).map(|known| known.space).unwrap_or_default();
-        let (mut place, pace) = (Some(Place::default()), Pace::new(target.terms.bytes_per_s().unwrap_or(0)));
+        let (mut place, pace) = (Some(Place::default()), RateLimiter::new(target.terms.bytes_per_s().unwrap_or(0)));
         while let Some(at) = place {
             let ask = Ask::Page { volume: theirs, from: Epoch(0), to: base.epoch, place: at };
             let Told::Page(page) = self.ask_at(target, &ask, &pace).await? else { return Err(unexpected()) };
@@ -316,7 +316,7 @@ impl Follow {
                 }
             }
             if let Some(uploader) = &self.uploader {
-                uploader.mind(&self.group);
+                uploader.keep_alive(&self.group);
             }
             let wanted = self.target()?.is_some_and(|now| now.follows() && now.base == target.base);
             if !wanted || !self.group.leading() {
@@ -347,9 +347,9 @@ impl Follow {
         if let Some(current) = offered.current(now) {
             // This step also makes the volume match its source, if it did not before.
             let news = target.trouble.is_some() || target.history.is_empty();
-            if news || self.said.is_none_or(|said| said.elapsed() >= SAY_EVERY) {
-                self.said = Some(Instant::now());
-                self.say(Some(current), String::new()).await?;
+            if news || self.reported_at.is_none_or(|reported_at| reported_at.elapsed() >= STATUS_INTERVAL) {
+                self.reported_at = Some(Instant::now());
+                self.record_status(Some(current), String::new()).await?;
             }
             return Ok(());
         }
@@ -393,21 +393,21 @@ impl Follow {
 
     /// Sends a request to the leader of the source's group.
     async fn ask(&mut self, target: &Target, ask: &Ask) -> Result<Told, Refusal> {
-        self.ask_at(target, ask, &Pace::new(0)).await
+        self.ask_at(target, ask, &RateLimiter::new(0)).await
     }
 
     /// Like `ask`, with a rate limit on the response.
-    async fn ask_at(&mut self, target: &Target, ask: &Ask, pace: &Pace) -> Result<Told, Refusal> {
-        for _ in 0..HOPS {
-            let link = match self.link.take().filter(|link| !link.is_over()) {
+    async fn ask_at(&mut self, target: &Target, ask: &Ask, pace: &RateLimiter) -> Result<Told, Refusal> {
+        for _ in 0..MAX_REDIRECTS {
+            let link = match self.link.take().filter(|link| !link.is_closed()) {
                 Some(link) => link,
-                None => reach(&self.mirrors, target, self.lead.as_ref()).await?,
+                None => connect(&self.mirrors, target, self.lead.as_ref()).await?,
             };
             match link.ask_at(ask, pace).await {
                 Ok(Told::Elsewhere { node, addr }) => {
                     // If the source connects to this site, its leader may have an inbound connection too.
                     let called = self.mirrors.callers.lock().get(&(target.site, node)).cloned();
-                    self.link = called.filter(|link| !link.is_over());
+                    self.link = called.filter(|link| !link.is_closed());
                     self.lead = Some((node, addr));
                 }
                 told => {
@@ -427,25 +427,25 @@ impl Follow {
     async fn transfer(&mut self, target: &Target, transfer: &Transfer) -> Result<(), Refusal> {
         let uploader = self.uploader().await?;
         uploader.only(self.stored.values().map(|copy| copy.chunk));
-        let pace = Arc::new(Pace::new(target.terms.bytes_per_s().unwrap_or(0)));
+        let pace = Arc::new(RateLimiter::new(target.terms.bytes_per_s().unwrap_or(0)));
         let mut planner = Planner::new((!transfer.complete).then(|| transfer.place.clone()));
         if let Some(rate) = target.terms.bytes_per_s() {
             planner = planner.within(rate.saturating_mul(AHEAD_S));
         }
         // On a rate-limited link, prefetch one second's worth of pages.
         let most = target.terms.bytes_per_s().map_or(u64::MAX, |rate| rate / BYTES as u64);
-        let mut ahead = Ahead::new((transfer.volume, transfer.from, transfer.to.epoch), most);
+        let mut ahead = Prefetcher::new((transfer.volume, transfer.from, transfer.to.epoch), most);
         let neighbours = self.neighbours(target);
-        let mut pages: VecDeque<Here> = VecDeque::new();
-        let mut sources: BTreeMap<ChunkId, There> = BTreeMap::new();
-        let mut under_way: FuturesUnordered<BoxFuture<'static, Came>> = FuturesUnordered::new();
-        let mut link = self.link.take().filter(|link| !link.is_over());
+        let mut pages: VecDeque<ReceivedPage> = VecDeque::new();
+        let mut sources: BTreeMap<ChunkId, RemoteChunk> = BTreeMap::new();
+        let mut under_way: FuturesUnordered<BoxFuture<'static, Event>> = FuturesUnordered::new();
+        let mut link = self.link.take().filter(|link| !link.is_closed());
         match link {
             Some(_) => planner.linked(),
-            None => under_way.push(self.reaching(target, Duration::ZERO)),
+            None => under_way.push(self.reconnect(target, Duration::ZERO)),
         }
-        let mut pause = PAUSE;
-        let mut look = tokio::time::interval(LOOK);
+        let mut pause = INITIAL_BACKOFF;
+        let mut look = tokio::time::interval(CHECK_INTERVAL);
         loop {
             while let Some(todo) = planner.todo() {
                 let (mirrors, there) = (self.mirrors.clone(), link.clone());
@@ -458,7 +458,7 @@ impl Follow {
                         let Some(here) = pages.front() else { return Err(gone()) };
                         let work = self.prepare(transfer, here, &uploader)?;
                         let (group, volume) = (self.group.clone(), self.volume);
-                        under_way.push(Box::pin(async move { Came::Laid(lay(&group, volume, work).await) }));
+                        under_way.push(Box::pin(async move { Event::Laid(apply_entries(&group, volume, work).await) }));
                     }
                     Todo::Ask(place) => {
                         let Some(there) = there else { return Err(gone()) };
@@ -467,7 +467,7 @@ impl Follow {
                             let (there, pace) = (there.clone(), pace.clone());
                             async move { there.ask_at(&ask, &pace).await }
                         });
-                        under_way.push(Box::pin(async move { Came::Page(page.await) }));
+                        under_way.push(Box::pin(async move { Event::Page(page.await) }));
                     }
                     Todo::Fetch(Want { chunk: origin, .. }) => {
                         let (Some(there), Some(from)) = (there, sources.get(&origin).copied()) else {
@@ -479,9 +479,9 @@ impl Follow {
                             if let Some(key) = near
                                 && let Ok(copy) = mirrors.copy(key, from.len, &uploader).await
                             {
-                                return Came::Copied(origin, copy);
+                                return Event::Copied(origin, copy);
                             }
-                            Came::Chunk(origin, mirrors.fetch(&there, from, got, &pace, &uploader).await)
+                            Event::Chunk(origin, mirrors.fetch(&there, from, got, &pace, &uploader).await)
                         }));
                     }
                 }
@@ -490,7 +490,7 @@ impl Follow {
                 biased;
                 came = under_way.next() => came.ok_or_else(gone)?,
                 _ = look.tick() => {
-                    uploader.mind(&self.group);
+                    uploader.keep_alive(&self.group);
                     let now = self.target()?;
                     let goes_on = now.as_ref().is_some_and(|now| {
                         now.state == State::Running
@@ -507,55 +507,55 @@ impl Follow {
                 }
             };
             let lost = match came {
-                Came::Link(Ok(made)) => {
-                    pause = PAUSE;
+                Event::Link(Ok(made)) => {
+                    pause = INITIAL_BACKOFF;
                     link = Some(made);
                     planner.linked();
                     None
                 }
-                Came::Link(Err(refusal)) => {
-                    self.complain(target, &refusal).await;
-                    pause = (2 * pause).min(LONGEST_PAUSE);
-                    under_way.push(self.reaching(target, pause));
+                Event::Link(Err(refusal)) => {
+                    self.record_error(target, &refusal).await;
+                    pause = (2 * pause).min(MAX_BACKOFF);
+                    under_way.push(self.reconnect(target, pause));
                     None
                 }
-                Came::Page(Ok(Told::Page(page))) => {
+                Event::Page(Ok(Told::Page(page))) => {
                     let (wanted, saved_bytes) = self.wanted(transfer, &page, &mut sources)?;
                     tracing::debug!(volume = %self.volume, deltas = page.deltas.len(), chunks = wanted.len(), "received a page");
                     planner.page(page.next.clone(), wanted);
-                    pages.push_back(Here { page, saved_bytes });
+                    pages.push_back(ReceivedPage { page, saved_bytes });
                     None
                 }
-                Came::Page(Ok(Told::Elsewhere { node, addr })) => {
+                Event::Page(Ok(Told::Elsewhere { node, addr })) => {
                     planner.no_page();
                     ahead.clear();
                     self.lead = Some((node, addr));
                     Some(Refusal::Unknown { why: "redirected to another node that holds the volume's records".into() })
                 }
-                Came::Page(Ok(_)) => return Err(unexpected()),
-                Came::Page(Err(refusal)) => {
+                Event::Page(Ok(_)) => return Err(unexpected()),
+                Event::Page(Err(refusal)) => {
                     planner.no_page();
                     ahead.clear();
                     Some(refusal)
                 }
-                Came::Copied(origin, copy) => {
+                Event::Copied(origin, copy) => {
                     self.stored.insert(origin, copy);
                     self.copied.insert(copy.chunk);
                     planner.stored(origin);
                     None
                 }
-                Came::Chunk(origin, Ok(copy)) => {
+                Event::Chunk(origin, Ok(copy)) => {
                     self.stored.insert(origin, copy);
                     planner.stored(origin);
                     None
                 }
-                Came::Chunk(origin, Err(Missed::There(refusal, got))) => {
+                Event::Chunk(origin, Err(FetchError::Remote(refusal, got))) => {
                     self.partial.insert(origin, got);
                     planner.failed(origin);
                     Some(refusal)
                 }
-                Came::Chunk(_, Err(Missed::Here(refusal))) => return Err(refusal),
-                Came::Laid(laid) => {
+                Event::Chunk(_, Err(FetchError::Local(refusal))) => return Err(refusal),
+                Event::Laid(laid) => {
                     laid?;
                     for origin in pages.pop_front().into_iter().flat_map(|here| origins_of(&here.page)) {
                         // From now on, later pages find this chunk through the committed records.
@@ -570,23 +570,23 @@ impl Follow {
                 }
             };
             let Some(refusal) = lost else { continue };
-            if !matches!(refusal, Refusal::Unknown { .. }) && link.as_ref().is_some_and(|link| !link.is_over()) {
+            if !matches!(refusal, Refusal::Unknown { .. }) && link.as_ref().is_some_and(|link| !link.is_closed()) {
                 return Err(refusal);
             }
             // All requests on this link fail now, and are retried on the next one.
             if let Some(link) = link.take() {
                 link.close();
                 planner.lost();
-                under_way.push(self.reaching(target, PAUSE));
+                under_way.push(self.reconnect(target, INITIAL_BACKOFF));
             }
         }
     }
 
-    fn reaching(&self, target: &Target, pause: Duration) -> BoxFuture<'static, Came> {
+    fn reconnect(&self, target: &Target, pause: Duration) -> BoxFuture<'static, Event> {
         let (mirrors, target, lead) = (self.mirrors.clone(), target.clone(), self.lead.clone());
         Box::pin(async move {
             tokio::time::sleep(pause).await;
-            Came::Link(reach(&mirrors, &target, lead.as_ref()).await)
+            Event::Link(connect(&mirrors, &target, lead.as_ref()).await)
         })
     }
 
@@ -633,7 +633,7 @@ impl Follow {
         &self,
         transfer: &Transfer,
         page: &Page,
-        sources: &mut BTreeMap<ChunkId, There>,
+        sources: &mut BTreeMap<ChunkId, RemoteChunk>,
     ) -> Result<(Vec<Want>, u64), Refusal> {
         let space = self.uploader.as_ref().map(|uploader| uploader.space).unwrap_or_default();
         let origins: BTreeMap<ChunkId, ChunkId> = page.origins.iter().copied().collect();
@@ -658,7 +658,7 @@ impl Follow {
                     });
                 }
                 None => {
-                    sources.insert(origin, There { volume: transfer.volume, chunk, pg, len });
+                    sources.insert(origin, RemoteChunk { volume: transfer.volume, chunk, pg, len });
                     wanted.push(Want { chunk: origin, len });
                 }
             }
@@ -667,7 +667,7 @@ impl Follow {
     }
 
     /// Splits a page into log entries, and translates the source's ids to local ones.
-    fn prepare(&self, transfer: &Transfer, here: &Here, uploader: &Uploader) -> Result<Vec<Laid>, Refusal> {
+    fn prepare(&self, transfer: &Transfer, here: &ReceivedPage, uploader: &Uploader) -> Result<Vec<Laid>, Refusal> {
         let origins: BTreeMap<ChunkId, ChunkId> = here.page.origins.iter().copied().collect();
         let entry = || Laid {
             to: transfer.to.id,
@@ -685,7 +685,7 @@ impl Follow {
             let mut copies = BTreeMap::new();
             match &mut delta {
                 // The junction leads to a volume of the other site.
-                Delta::Name { is: Some(Dirent::Junction(slot)), .. } => *slot = NOWHERE,
+                Delta::Name { is: Some(Dirent::Junction(slot)), .. } => *slot = DANGLING,
                 Delta::Stretch { extents, .. } => {
                     for extent in extents {
                         records += 1;
@@ -772,24 +772,24 @@ impl Follow {
 }
 
 /// A received page.
-struct Here {
+struct ReceivedPage {
     page: Page,
     /// Bytes of the page's chunks that were already here.
     saved_bytes: u64,
 }
 
 /// The result of a concurrent part of a transfer.
-enum Came {
+enum Event {
     Link(Result<Link, Refusal>),
     Page(Result<Told, Refusal>),
-    Chunk(ChunkId, Result<Copy, Missed>),
+    Chunk(ChunkId, Result<Copy, FetchError>),
     /// A chunk copied from another local space.
     Copied(ChunkId, Copy),
     Laid(Result<(), Refusal>),
 }
 
 /// Target of a dangling junction: no slot has this number.
-const NOWHERE: SlotRef = SlotRef { space: SpaceId(0), slot: SlotId(0) };
+const DANGLING: SlotRef = SlotRef { space: SpaceId(0), slot: SlotId(0) };
 
 fn gone() -> Refusal {
     Refusal::Unknown { why: "the transfer's state is inconsistent; resuming from its last cursor".into() }
@@ -814,7 +814,7 @@ fn origins_of(page: &Page) -> BTreeSet<ChunkId> {
     chunks(&page.deltas).into_iter().map(|chunk| origins.get(&chunk).copied().unwrap_or(chunk)).collect()
 }
 
-async fn lay(group: &Group, volume: VolumeId, entries: Vec<Laid>) -> Result<(), Refusal> {
+async fn apply_entries(group: &Group, volume: VolumeId, entries: Vec<Laid>) -> Result<(), Refusal> {
     for laid in entries {
         let laid = Box::new(laid);
         while step(group, volume, MirrorStep::Lay(laid.clone())).await? == (Outcome::Stepped { more: true }) {}
@@ -823,7 +823,7 @@ async fn lay(group: &Group, volume: VolumeId, entries: Vec<Laid>) -> Result<(), 
 }
 
 /// Connects to a node of the source site, preferring the leader if it is known and reachable.
-async fn reach(mirrors: &Arc<Mirrors>, target: &Target, lead: Option<&(NodeId, String)>) -> Result<Link, Refusal> {
+async fn connect(mirrors: &Arc<Mirrors>, target: &Target, lead: Option<&(NodeId, String)>) -> Result<Link, Refusal> {
     let name = &target.site_name;
     let strange =
         || Refusal::NotTrusted { why: format!("site {name} is no longer trusted; run `weft site trust import`") };
@@ -845,7 +845,7 @@ async fn reach(mirrors: &Arc<Mirrors>, target: &Target, lead: Option<&(NodeId, S
         }
     }
     let callers = mirrors.callers.lock();
-    let called = callers.iter().filter(|((site, _), link)| *site == target.site && !link.is_over());
+    let called = callers.iter().filter(|((site, _), link)| *site == target.site && !link.is_closed());
     let called: Vec<Link> = called.map(|(_, link)| link.clone()).collect();
     let leading = called.iter().find(|link| leads(link)).cloned();
     leading.or(other).or_else(|| called.first().cloned()).ok_or(last)

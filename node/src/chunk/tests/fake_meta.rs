@@ -10,21 +10,21 @@ use super::*;
 
 /// The counters of the unreferenced chunks.
 #[derive(Clone, Default)]
-pub(super) struct Names(Arc<Mutex<BTreeSet<u64>>>);
+pub(super) struct FakeMeta(Arc<Mutex<BTreeSet<u64>>>);
 
-impl Names {
+impl FakeMeta {
     /// Marks a chunk as unreferenced.
     pub(super) fn forget(&self, counter: u64) {
         self.0.lock().insert(counter);
     }
 }
 
-fn unasked<T>() -> Result<Response<T>, Status> {
+fn not_implemented<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("this fake implements only Garbage"))
 }
 
 #[tonic::async_trait]
-impl Meta for Names {
+impl Meta for FakeMeta {
     async fn garbage(&self, asked: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {
         let nameless = self.0.lock().clone();
         let chunks = asked.into_inner().chunks.into_iter();
@@ -33,30 +33,30 @@ impl Meta for Names {
     }
 
     async fn apply(&self, _: Request<pb::ApplyRequest>) -> Result<Response<pb::ApplyReply>, Status> {
-        unasked()
+        not_implemented()
     }
 
     async fn query(&self, _: Request<pb::QueryRequest>) -> Result<Response<pb::QueryReply>, Status> {
-        unasked()
+        not_implemented()
     }
 
     async fn open_session(&self, _: Request<pb::OpenSessionRequest>) -> Result<Response<pb::OpenSessionReply>, Status> {
-        unasked()
+        not_implemented()
     }
 
     async fn end_session(&self, _: Request<pb::EndSessionRequest>) -> Result<Response<pb::EndSessionReply>, Status> {
-        unasked()
+        not_implemented()
     }
 
     async fn keep_alive(&self, _: Request<pb::KeepAliveRequest>) -> Result<Response<pb::KeepAliveReply>, Status> {
-        unasked()
+        not_implemented()
     }
 
     async fn recalls(&self, _: Request<pb::RecallsRequest>) -> Result<Response<pb::RecallsReply>, Status> {
-        unasked()
+        not_implemented()
     }
 
     async fn limit(&self, _: Request<pb::LimitRequest>) -> Result<Response<pb::LimitReply>, Status> {
-        unasked()
+        not_implemented()
     }
 }

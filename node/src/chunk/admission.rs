@@ -25,38 +25,42 @@ pub(super) const FORWARDED: &str = "weft-forwarded";
 
 /// Bytes per semaphore permit.
 const UNIT: u32 = 64 << 10;
-const WHOLE: u32 = MAX_CHUNK / UNIT;
+const UNITS_PER_CHUNK: u32 = MAX_CHUNK / UNIT;
 /// How long a read waits for admission. Shorter than the delay after which its client hedges to another replica.
-const READ_PATIENCE: Duration = Duration::from_millis(200);
+const READ_ADMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 /// The error for a request that is not admitted.
 const BUSY: Refusal = Refusal::Busy { retry_after_ms: 50 };
 
 /// An admitted request's share of the budget, released on drop.
-pub(super) type Turn = OwnedSemaphorePermit;
+pub(super) type Permit = OwnedSemaphorePermit;
 
 /// One server's budgets for client puts, forwarded puts and reads. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Lanes {
+pub(crate) struct AdmissionControl {
     clients: Arc<Semaphore>,
     members: Arc<Semaphore>,
     reads: Arc<Semaphore>,
 }
 
-impl Lanes {
-    pub(super) fn new(settings: &ChunkSettings) -> Lanes {
-        let of = |chunks: usize| Arc::new(Semaphore::new(chunks.saturating_mul(WHOLE as usize).min(1 << 30)));
-        Lanes { clients: of(settings.max_puts), members: of(settings.max_puts), reads: of(settings.max_gets) }
+impl AdmissionControl {
+    pub(super) fn new(settings: &ChunkSettings) -> AdmissionControl {
+        let of = |chunks: usize| Arc::new(Semaphore::new(chunks.saturating_mul(UNITS_PER_CHUNK as usize).min(1 << 30)));
+        AdmissionControl {
+            clients: of(settings.max_puts),
+            members: of(settings.max_puts),
+            reads: of(settings.max_gets),
+        }
     }
 
     /// Admits a put that this node originates, against the client budget.
-    pub(super) fn put(&self, bytes: usize) -> Result<Turn, Refusal> {
+    pub(super) fn put(&self, bytes: usize) -> Result<Permit, Refusal> {
         self.clients.clone().try_acquire_many_owned(units(bytes as u64)).map_err(|_| BUSY)
     }
 
     /// Admits a read that buffers up to `bytes` at a time.
-    pub(super) async fn read(&self, bytes: u32) -> Result<Turn, Refusal> {
+    pub(super) async fn read(&self, bytes: u32) -> Result<Permit, Refusal> {
         let turn = self.reads.clone().acquire_many_owned(units(bytes.into()));
-        match tokio::time::timeout(READ_PATIENCE, turn).await {
+        match tokio::time::timeout(READ_ADMISSION_TIMEOUT, turn).await {
             Ok(Ok(turn)) => Ok(turn),
             _ => Err(BUSY),
         }
@@ -64,20 +68,20 @@ impl Lanes {
 }
 
 fn units(bytes: u64) -> u32 {
-    bytes.div_ceil(UNIT.into()).clamp(1, WHOLE.into()) as u32
+    bytes.div_ceil(UNIT.into()).clamp(1, UNITS_PER_CHUNK.into()) as u32
 }
 
-impl<S> tower::Layer<S> for Lanes {
+impl<S> tower::Layer<S> for AdmissionControl {
     type Service = Admission<S>;
     fn layer(&self, inner: S) -> Admission<S> {
-        Admission { lanes: self.clone(), inner }
+        Admission { admission: self.clone(), inner }
     }
 }
 
 /// A service wrapped in admission control.
 #[derive(Clone)]
 pub struct Admission<S> {
-    lanes: Lanes,
+    admission: AdmissionControl,
     inner: S,
 }
 
@@ -108,7 +112,7 @@ where
         let units = units(said.unwrap_or(u64::MAX));
         let is_user = request.extensions().get::<Peer>().is_some_and(|peer| peer.who.user().is_some());
         if request.headers().contains_key(FORWARDED) && !is_user {
-            let turn = self.lanes.members.clone().acquire_many_owned(units);
+            let turn = self.admission.members.clone().acquire_many_owned(units);
             // Call the instance that was polled for readiness, not its clone.
             let next = self.inner.clone();
             let mut inner = std::mem::replace(&mut self.inner, next);
@@ -118,7 +122,7 @@ where
                 inner.call(request).await
             })));
         }
-        match self.lanes.clients.clone().try_acquire_many_owned(units) {
+        match self.admission.clients.clone().try_acquire_many_owned(units) {
             Ok(turn) => {
                 let work = self.inner.call(request);
                 Either::Right(Either::Right(Box::pin(async move {
@@ -136,21 +140,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_puts_take_little_of_the_lane_and_none_takes_more_than_a_chunk() {
-        assert_eq!([0, 1, 65_536, 65_537, 4 << 20, u64::MAX].map(units), [1, 1, 1, 2, WHOLE, WHOLE]);
+    fn puts_are_charged_by_size_up_to_one_chunk() {
+        assert_eq!(
+            [0, 1, 65_536, 65_537, 4 << 20, u64::MAX].map(units),
+            [1, 1, 1, 2, UNITS_PER_CHUNK, UNITS_PER_CHUNK]
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_read_waits_for_its_turn_and_not_for_ever() {
-        let lanes = Lanes::new(&ChunkSettings { max_gets: 1, ..ChunkSettings::default() });
-        let whole = lanes.read(MAX_CHUNK).await.expect("the first read is admitted");
-        assert_eq!(lanes.read(1).await.err(), Some(BUSY));
+    async fn a_read_waits_for_admission_with_a_timeout() {
+        let admission = AdmissionControl::new(&ChunkSettings { max_gets: 1, ..ChunkSettings::default() });
+        let whole = admission.read(MAX_CHUNK).await.expect("the first read is admitted");
+        assert_eq!(admission.read(1).await.err(), Some(BUSY));
         let waits = async {
-            tokio::time::sleep(READ_PATIENCE / 2).await;
+            tokio::time::sleep(READ_ADMISSION_TIMEOUT / 2).await;
             drop(whole);
         };
-        let (next, ()) = tokio::join!(lanes.read(1), waits);
+        let (next, ()) = tokio::join!(admission.read(1), waits);
         let _small = next.expect("admitted once the budget is released");
-        let _other = lanes.read(UNIT).await.expect("two small reads fit together");
+        let _other = admission.read(UNIT).await.expect("two small reads fit together");
     }
 }

@@ -11,24 +11,24 @@ use weft_core::refusal::Refusal;
 /// Bytes compressed as one block.
 pub(super) const PIECE: usize = 128 << 10;
 /// Length of the prefix that is compressed to estimate whether the whole is compressible.
-const TRIAL: usize = 32 << 10;
+const SAMPLE_BYTES: usize = 32 << 10;
 /// The fastest of zstd's standard levels. It keeps up with a link of several gigabits per second.
 const LEVEL: i32 = 1;
 /// Compression is worthwhile if it saves one byte in this many.
-const ONE_IN: usize = 8;
+const MIN_SAVING_DIVISOR: usize = 8;
 /// Flag in a block's length that marks it as compressed. Incompressible blocks are sent raw.
-const PACKED: u32 = 1 << 31;
+const COMPRESSED_FLAG: u32 = 1 << 31;
 
 /// Whether compression is worthwhile, judged from a prefix.
-pub(super) fn pays(data: &[u8]) -> bool {
-    let trial = &data[..data.len().min(TRIAL)];
-    squeeze(trial).is_some_and(|packed| packed.len() <= trial.len() - trial.len() / ONE_IN)
+pub(super) fn is_compressible(data: &[u8]) -> bool {
+    let trial = &data[..data.len().min(SAMPLE_BYTES)];
+    compress_block(trial).is_some_and(|packed| packed.len() <= trial.len() - trial.len() / MIN_SAVING_DIVISOR)
 }
 
 /// Encodes a block as its header and its payload.
 pub(super) fn piece(data: Bytes) -> [Bytes; 2] {
-    let (mark, data) = match squeeze(&data) {
-        Some(packed) => (PACKED, packed),
+    let (mark, data) = match compress_block(&data) {
+        Some(packed) => (COMPRESSED_FLAG, packed),
         None => (0, data),
     };
     let head = mark | data.len() as u32;
@@ -58,25 +58,25 @@ pub(super) fn unpack(pieces: &[u8], len: u32) -> Result<Bytes, Refusal> {
     if len > MAX_TOLD {
         return Err(Refusal::TooLarge { what: "a response".into(), size: len as u64, limit: MAX_TOLD as u64 });
     }
-    let (mut got, mut unpacker) = (BytesMut::new(), Unpacker::default());
+    let (mut got, mut unpacker) = (BytesMut::new(), Decompressor::default());
     unpacker.take(pieces, &mut got, len)?;
-    if got.len() == len && unpacker.0.is_empty() { Ok(got.freeze()) } else { Err(garbled()) }
+    if got.len() == len && unpacker.0.is_empty() { Ok(got.freeze()) } else { Err(malformed()) }
 }
 
-fn squeeze(data: &[u8]) -> Option<Bytes> {
+fn compress_block(data: &[u8]) -> Option<Bytes> {
     let packed = zstd::bulk::compress(data, LEVEL).ok()?;
     (packed.len() < data.len()).then(|| packed.into())
 }
 
-fn garbled() -> Refusal {
+fn malformed() -> Refusal {
     Refusal::Invalid { why: "cannot decompress data from the other site".into() }
 }
 
 /// Streaming decoder for blocks that arrive in fragments of any size.
 #[derive(Default)]
-pub(super) struct Unpacker(BytesMut);
+pub(super) struct Decompressor(BytesMut);
 
-impl Unpacker {
+impl Decompressor {
     /// Consumes input and appends the completed blocks to `got`, which never grows beyond its expected length `len`.
     pub(super) fn take(&mut self, mut came: &[u8], got: &mut BytesMut, len: usize) -> Result<(), Refusal> {
         loop {
@@ -94,11 +94,11 @@ impl Unpacker {
     /// Decodes the first buffered block. Returns false if it is incomplete.
     fn next(&mut self, got: &mut BytesMut, len: usize) -> Result<bool, Refusal> {
         let Some(head) = self.0.first_chunk::<4>().map(|head| u32::from_be_bytes(*head)) else { return Ok(false) };
-        let (size, whole) = ((head & !PACKED) as usize, PIECE.min(len.saturating_sub(got.len())));
-        let is_packed = head & PACKED != 0;
+        let (size, whole) = ((head & !COMPRESSED_FLAG) as usize, PIECE.min(len.saturating_sub(got.len())));
+        let is_packed = head & COMPRESSED_FLAG != 0;
         // A compressed block must be shorter than its output, and a raw block exactly as long.
         if size == 0 || size > whole || is_packed == (size == whole) {
-            return Err(garbled());
+            return Err(malformed());
         }
         if self.0.len() < 4 + size {
             return Ok(false);
@@ -115,7 +115,7 @@ impl Unpacker {
             Ok(came) if came == whole => Ok(true),
             _ => {
                 got.truncate(from);
-                Err(garbled())
+                Err(malformed())
             }
         }
     }
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_it_spares_something_for_is_packed() {
+    fn only_compressible_data_is_compressed() {
         let text = mixed(1 << 20, 0);
         let packed = pack(text.clone()).expect("compressible");
         assert!(packed.len() < text.len() / 20, "{} bytes", packed.len());
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_claims_another_length_than_comes_of_it_is_refused() {
+    fn a_wrong_decompressed_length_is_rejected() {
         let text = mixed(2 * PIECE + 5, 0);
         let packed = pack(text.clone()).expect("compressible");
         let len = text.len() as u32;
@@ -163,11 +163,11 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_any_size_come_to_the_same() {
+    fn output_does_not_depend_on_fragment_size() {
         let data = mixed(PIECE + 100, PIECE + 100);
         let sent = pack(data.clone()).expect("partly compressible");
         for size in [1, 3, 4, 5, 999, PIECE - 1, PIECE, PIECE + 5, sent.len()] {
-            let (mut got, mut unpacker) = (BytesMut::new(), Unpacker::default());
+            let (mut got, mut unpacker) = (BytesMut::new(), Decompressor::default());
             for part in sent.chunks(size) {
                 unpacker.take(part, &mut got, data.len()).expect("valid input");
             }

@@ -26,19 +26,19 @@ use crate::trust::authority::NODE_S;
 
 /// Never verified: certificates name nodes and sites, not hosts.
 const SERVER_NAME: &str = "weft.invalid";
-const WITHIN: Duration = Duration::from_secs(5);
+const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 /// Handshake timeout.
-pub(super) const HANDSHAKE: Duration = Duration::from_secs(10);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The QUIC endpoint, and the certificate that it presents.
-pub(crate) struct Face {
+pub(crate) struct SiteEndpoint {
     pub(super) endpoint: Endpoint,
     held: Held,
     /// Expiry of the certificate, in Unix seconds.
     until: i64,
 }
 
-impl Face {
+impl SiteEndpoint {
     /// Closes all connections.
     pub(super) fn close(&self) {
         self.endpoint.close(0u32.into(), b"the node stops");
@@ -48,7 +48,7 @@ impl Face {
 impl Mirrors {
     /// Opens the endpoint if necessary, and installs the node's current certificate. Returns the endpoint only if it
     /// was just opened.
-    pub(super) async fn freshen(&self) -> Result<Option<Arc<Face>>, Refusal> {
+    pub(super) async fn refresh_endpoint(&self) -> Result<Option<Arc<SiteEndpoint>>, Refusal> {
         let known = self.face.lock().clone();
         let now = self.clock.now().secs;
         let (held, until) = match (&self.site.keeper, &known) {
@@ -56,7 +56,7 @@ impl Mirrors {
             (Some(keeper), _) => (keeper.held(), keeper.until()),
             (None, Some(face)) if face.until - now > NODE_S / 3 => return Ok(None),
             (None, _) => {
-                let credential = self.certified().await?;
+                let credential = self.request_certificate().await?;
                 (credential.held, credential.until)
             }
         };
@@ -67,19 +67,19 @@ impl Mirrors {
             Some(face) => face.endpoint.clone(),
             None => {
                 let socket = self.datagrams.bind(&self.bound).await.map_err(failed)?;
-                quic::endpoint(socket, &self.dice, self.own_key(&held)).map_err(failed)?
+                quic::endpoint(socket, &self.dice, self.reset_key(&held)).map_err(failed)?
             }
         };
         let shown = self.tls(&held).map_err(|why| Refusal::from(&why))?;
         endpoint.set_server_config(Some(quic::server(shown.server).map_err(failed)?));
-        let face = Arc::new(Face { endpoint, held, until });
+        let face = Arc::new(SiteEndpoint { endpoint, held, until });
         *self.face.lock() = Some(face.clone());
         Ok(known.is_none().then_some(face))
     }
 
     /// The stateless reset key. It is stable across restarts unless the node's certificate changes. A cluster without
     /// TLS has no persistent secret, so the key is then derived from the incarnation.
-    fn own_key(&self, held: &Held) -> Key {
+    fn reset_key(&self, held: &Held) -> Key {
         let replica = self.site.standing.identity.replica();
         let known = match &self.site.keeper {
             Some(_) => Key::new(HMAC_SHA256, &held.key),
@@ -89,17 +89,17 @@ impl Mirrors {
     }
 
     /// Obtains a certificate from a cluster whose nodes do not use TLS among themselves.
-    async fn certified(&self) -> Result<Credential, Refusal> {
+    async fn request_certificate(&self) -> Result<Credential, Refusal> {
         let failed = |why: &dyn std::fmt::Display| Refusal::Unknown { why: why.to_string() };
         let key = new_key().map_err(|why| failed(&why))?;
         let identity = &self.site.standing.identity;
         let request = pb::RenewRequest {
-            envelope: Some(Envelope { deadline_ms: WITHIN.as_millis() as u32, ..Envelope::default() }.to_wire()),
+            envelope: Some(Envelope { deadline_ms: RENEW_TIMEOUT.as_millis() as u32, ..Envelope::default() }.to_wire()),
             node: identity.node.0,
             incarnation: identity.incarnation.0,
             public_key: key.public.into(),
         };
-        let reply = match tokio::time::timeout(WITHIN, self.site.renew(Request::new(request))).await {
+        let reply = match tokio::time::timeout(RENEW_TIMEOUT, self.site.renew(Request::new(request))).await {
             Ok(reply) => reply.map_err(|status| status::from_status(&status))?.into_inner(),
             Err(_) => return Err(failed(&"the certificate request timed out")),
         };
@@ -121,7 +121,7 @@ impl Mirrors {
     }
 
     /// Verifies the peer's certificate. On failure, writes an audit entry and closes the connection with the reason.
-    pub(super) fn judge(&self, conn: &Connection) -> Result<NodeName, Distrust> {
+    pub(super) fn verify_peer(&self, conn: &Connection) -> Result<NodeName, Distrust> {
         let shown = conn.peer_identity().and_then(|shown| shown.downcast::<Vec<CertificateDer<'static>>>().ok());
         let chain = shown.as_deref().map_or(&[][..], Vec::as_slice);
         let known = |site: SiteId| self.peer(site).map(|peer| peer.authorities);
@@ -140,7 +140,7 @@ impl Mirrors {
 
     /// The endpoint and address for a connection to `addr`: the listening socket if that can reach one of its addresses,
     /// otherwise a new socket that lasts as long as the connection.
-    async fn route_to(&self, face: &Face, addr: &str) -> std::io::Result<(Endpoint, SocketAddr)> {
+    async fn route_to(&self, face: &SiteEndpoint, addr: &str) -> std::io::Result<(Endpoint, SocketAddr)> {
         let (local, found) = (face.endpoint.local_addr()?, self.datagrams.find_all(addr).await?);
         let reaches =
             |to: &&SocketAddr| to.is_ipv4() == local.is_ipv4() && (to.ip().is_loopback() || !local.ip().is_loopback());
@@ -150,7 +150,7 @@ impl Mirrors {
         let to = found.iter().min_by_key(|to| to.is_ipv4() != local.is_ipv4());
         let to = *to.ok_or_else(|| std::io::Error::other("the name has no address"))?;
         let socket = self.datagrams.bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
-        Ok((quic::endpoint(socket, &self.dice, self.own_key(&face.held))?, to))
+        Ok((quic::endpoint(socket, &self.dice, self.reset_key(&face.held))?, to))
     }
 
     /// Connects to a node of another site, with windows sized for `bytes_per_s`. With `serves`, this node also answers
@@ -169,11 +169,11 @@ impl Mirrors {
         let shown = self.tls(&face.held).map_err(|why| unreachable(&why))?;
         let config = quic::client(shown.client, bytes_per_s).map_err(|error| unreachable(&error))?;
         let connecting = endpoint.connect_with(config, to, SERVER_NAME).map_err(|error| unreachable(&error))?;
-        let conn = match tokio::time::timeout(HANDSHAKE, connecting).await {
+        let conn = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
             Ok(conn) => conn.map_err(|error| unreachable(&broken(&error)))?,
             Err(_) => return Err(unreachable(&"no answer")),
         };
-        let node = self.judge(&conn).map_err(|why| Refusal::from(&why))?;
+        let node = self.verify_peer(&conn).map_err(|why| Refusal::from(&why))?;
         if node.site != site {
             let why = Distrust::WrongSite { found: node.site, expected: site };
             distrust(&conn, &why.to_string());

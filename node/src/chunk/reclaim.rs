@@ -11,62 +11,64 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::format::{FIRST_RECORD, Life, PAGE, SegmentHeader, head_len, record_len};
-use super::index::Place;
+use super::format::{FIRST_RECORD, PAGE, SegmentHeader, SegmentInstance, head_len, record_len};
+use super::index::ChunkLocation;
+use super::lifecycle::{is_obsolete, next_len, read_table};
 use super::segment;
-use super::store::{Inner, Known, State};
-use super::tend::{is_meaningless, next_len, read_table};
+use super::store::{Inner, SegmentState, State};
 use crate::parts::OpenMode;
 
 /// A store is idle after this long without a write.
-const QUIET: Duration = Duration::from_secs(10);
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// Segments punched per pass, unless the disk is full.
-const AT_ONCE: usize = 4;
+const SEGMENTS_PER_PASS: usize = 4;
 /// Minimum dead bytes worth punching when the disk is full.
-const LITTLE: u64 = 64 << 10;
+const MIN_PUNCH_WHEN_FULL: u64 = 64 << 10;
 
 /// Tracks how long the store has gone without a write.
 #[derive(Default)]
-pub(crate) struct Quiet {
-    seen: Option<(Option<(Life, u64)>, Instant)>,
+pub(crate) struct Idle {
+    seen: Option<(Option<(SegmentInstance, u64)>, Instant)>,
     long: bool,
 }
 
-impl Quiet {
+impl Idle {
     /// Called periodically. Once the store is idle, retires the active segment if little of it is live, so that it can
     /// be sealed and reclaimed. If it still holds live chunks or needed tombstones, it is retired only when it is full
     /// enough to justify a file of its own.
     pub(crate) fn look(&mut self, state: &mut State, now: Instant) {
-        let at = state.active.as_ref().map(|active| (active.header.life, active.at));
+        let at = state.active.as_ref().map(|active| (active.header.instance, active.at));
         let since = match self.seen {
             Some((seen, since)) if seen == at => since,
             _ => now,
         };
         self.seen = Some((at, since));
-        self.long = now.saturating_duration_since(since) >= QUIET;
-        if self.long && state.active.as_ref().is_some_and(|active| active.pending.is_empty()) && is_worth_little(state)
+        self.long = now.saturating_duration_since(since) >= IDLE_AFTER;
+        if self.long
+            && state.active.as_ref().is_some_and(|active| active.pending.is_empty())
+            && should_retire_active(state)
         {
             let active = state.active.take();
             state.retired.extend(active);
         }
     }
 
-    /// Whether the store has been idle for `QUIET`.
+    /// Whether the store has been idle for `IDLE_AFTER`.
     pub(crate) fn is_long(&self) -> bool {
         self.long
     }
 }
 
-fn is_worth_little(state: &State) -> bool {
+fn should_retire_active(state: &State) -> bool {
     let Some(active) = &state.active else { return false };
-    let Some(known) = state.segments.get(&active.header.life.segment) else { return false };
-    let live = state.books.live_bytes(active.header.life.segment);
+    let Some(known) = state.segments.get(&active.header.instance.segment) else { return false };
+    let live = state.usage.live_bytes(active.header.instance.segment);
     active.at > FIRST_RECORD
-        && (is_meaningless(state, known) || (active.at >= active.header.len / 8 && live * 2 <= active.at))
+        && (is_obsolete(state, known) || (active.at >= active.header.len / 8 && live * 2 <= active.at))
 }
 
 /// Removes all spare segments except one of the size that would be allocated next.
-pub(crate) async fn spares(inner: &Inner) {
+pub(crate) async fn remove_spares(inner: &Inner) {
     loop {
         let found = {
             let state = &mut *inner.state.lock();
@@ -88,23 +90,23 @@ pub(crate) async fn spares(inner: &Inner) {
 }
 
 /// Punches holes in the segments that gained the most dead bytes since they were last punched. The threshold is a
-/// quarter of the segment, or `LITTLE` when the disk is full.
-pub(crate) async fn void(inner: &Inner) {
+/// quarter of the segment, or `MIN_PUNCH_WHEN_FULL` when the disk is full.
+pub(crate) async fn punch_dead(inner: &Inner) {
     for round in 0.. {
-        let (header, void) = {
+        let (header, dead) = {
             let state = inner.state.lock();
-            if round >= AT_ONCE && !state.full {
+            if round >= SEGMENTS_PER_PASS && !state.full {
                 return;
             }
-            let grown = |known: &Known| void_bytes(&state, known).saturating_sub(known.punched_at);
-            let wanted = |known: &&Known| {
-                let least = if state.full { LITTLE } else { known.header.len / 4 };
-                known.sealed && grown(known) >= least.max(PAGE) && !is_meaningless(&state, known)
+            let grown = |known: &SegmentState| dead_bytes(&state, known).saturating_sub(known.punched_at);
+            let wanted = |known: &&SegmentState| {
+                let least = if state.full { MIN_PUNCH_WHEN_FULL } else { known.header.len / 4 };
+                known.sealed && grown(known) >= least.max(PAGE) && !is_obsolete(&state, known)
             };
             let Some(known) = state.segments.values().filter(wanted).max_by_key(|known| grown(known)) else { return };
-            (known.header, void_bytes(&state, known))
+            (known.header, dead_bytes(&state, known))
         };
-        let number = header.life.segment;
+        let number = header.instance.segment;
         let punched = punch(inner, &header).await;
         if let Err(error) = &punched {
             tracing::warn!(%error, segment = number, "cannot reclaim the space of deleted chunks");
@@ -113,7 +115,7 @@ pub(crate) async fn void(inner: &Inner) {
         if let Some(known) = state.segments.get_mut(&number) {
             known.punched = true;
             // Also after a failure, to avoid retrying forever.
-            known.punched_at = void;
+            known.punched_at = dead;
             if let Ok(bytes) = punched {
                 let more = bytes.saturating_sub(known.punched_bytes);
                 known.punched_bytes += more;
@@ -124,20 +126,20 @@ pub(crate) async fn void(inner: &Inner) {
 }
 
 /// Bytes of a segment that live chunks do not occupy.
-fn void_bytes(state: &State, known: &Known) -> u64 {
-    known.header.len.saturating_sub(state.books.live_bytes(known.header.life.segment))
+fn dead_bytes(state: &State, known: &SegmentState) -> u64 {
+    known.header.len.saturating_sub(state.usage.live_bytes(known.header.instance.segment))
 }
 
 /// Punches holes over dead chunks and over the unused tail. Returns the total size of the holes.
 async fn punch(inner: &Inner, header: &SegmentHeader) -> io::Result<u64> {
-    let number = header.life.segment;
+    let number = header.instance.segment;
     let file = inner.disk.open(&segment::path(&inner.segments, number), OpenMode::Write).await?;
     let Some((trailer, entries)) = read_table(&*file, header).await? else {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the segment's table is corrupt"));
     };
     let mut bytes = 0;
     for entry in entries.iter().filter(|entry| entry.put) {
-        let place = Place { segment: number, offset: entry.offset, len: entry.len };
+        let place = ChunkLocation { segment: number, offset: entry.offset, len: entry.len };
         let live = inner.index.get(entry.key).map_err(io::Error::other)? == Some(place);
         // The header of a large chunk takes more than one page.
         let head = (head_len(entry.len) as u64).next_multiple_of(PAGE);

@@ -11,17 +11,17 @@ use weft_core::ids::PgId;
 use super::index::ChunkKey;
 
 /// Queue capacity. Further reports are dropped; scrub and replica comparison find those chunks again.
-const MAX_SICK: usize = 16_384;
+const MAX_QUEUED: usize = 16_384;
 /// Initial backoff after an attempt in which a member did not answer.
-const SOON: Duration = Duration::from_millis(500);
-const SOON_AT_MOST: Duration = Duration::from_secs(30);
+const TRANSIENT_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_TRANSIENT_BACKOFF: Duration = Duration::from_secs(30);
 /// Initial backoff after an attempt in which all members answered.
-const SELDOM: Duration = Duration::from_secs(30);
-const SELDOM_AT_MOST: Duration = Duration::from_secs(1800);
+const NO_COPY_BACKOFF: Duration = Duration::from_secs(30);
+const MAX_NO_COPY_BACKOFF: Duration = Duration::from_secs(1800);
 
 /// What is wrong with a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Ill {
+pub(crate) enum Defect {
     /// Reported as corrupt, but not verified yet.
     Suspected,
     /// Verified to be corrupt.
@@ -34,43 +34,43 @@ pub(crate) enum Ill {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Case {
-    ill: Ill,
+struct Entry {
+    defect: Defect,
     tries: u32,
     /// Time of the next attempt; `None` while one is in progress.
     due: Option<Duration>,
     /// All members answered at the last attempt, and none had an intact copy.
-    hopeless: bool,
-    told: bool,
+    no_intact_copy: bool,
+    logged: bool,
 }
 
 /// The queue. Times are measured from an arbitrary fixed instant.
 #[derive(Debug, Default)]
-pub(crate) struct SickList {
-    cases: BTreeMap<ChunkKey, Case>,
+pub(crate) struct RepairQueue {
+    entries: BTreeMap<ChunkKey, Entry>,
 }
 
-impl SickList {
+impl RepairQueue {
     /// Queues a chunk for an immediate attempt. Returns true if it was added, or if the report confirms a suspicion.
-    pub(crate) fn report(&mut self, key: ChunkKey, ill: Ill, now: Duration) -> bool {
-        if let Some(case) = self.cases.get_mut(&key) {
-            let news = case.ill == Ill::Suspected && ill != Ill::Suspected;
+    pub(crate) fn report(&mut self, key: ChunkKey, defect: Defect, now: Duration) -> bool {
+        if let Some(case) = self.entries.get_mut(&key) {
+            let news = case.defect == Defect::Suspected && defect != Defect::Suspected;
             if news {
-                case.ill = ill;
+                case.defect = defect;
             }
             return news;
         }
-        if self.cases.len() >= MAX_SICK {
+        if self.entries.len() >= MAX_QUEUED {
             return false;
         }
-        self.cases.insert(key, Case { ill, tries: 0, due: Some(now), hopeless: false, told: false });
+        self.entries.insert(key, Entry { defect, tries: 0, due: Some(now), no_intact_copy: false, logged: false });
         true
     }
 
     /// Queues a missing chunk of which no member has an intact copy. Returns false if the queue is full.
     pub(crate) fn report_lost(&mut self, key: ChunkKey, len: u32, now: Duration) -> bool {
-        self.report(key, Ill::Missing { len }, now);
-        if !self.cases.contains_key(&key) {
+        self.report(key, Defect::Missing { len }, now);
+        if !self.entries.contains_key(&key) {
             return false;
         }
         self.failed(key, true, now);
@@ -78,46 +78,52 @@ impl SickList {
     }
 
     /// Takes up to `most` due chunks, most overdue first. The caller must finish each with `done` or `failed`.
-    pub(crate) fn take_due(&mut self, most: usize, now: Duration) -> Vec<(ChunkKey, Ill)> {
+    pub(crate) fn take_due(&mut self, most: usize, now: Duration) -> Vec<(ChunkKey, Defect)> {
         let mut due: Vec<(Duration, ChunkKey)> =
-            self.cases.iter().filter_map(|(key, case)| Some((case.due.filter(|due| *due <= now)?, *key))).collect();
+            self.entries.iter().filter_map(|(key, case)| Some((case.due.filter(|due| *due <= now)?, *key))).collect();
         due.sort_unstable();
         let taken = due.into_iter().take(most);
-        taken.filter_map(|(_, key)| self.cases.get_mut(&key).map(|case| (key, take(case)))).collect()
+        taken.filter_map(|(_, key)| self.entries.get_mut(&key).map(|case| (key, take(case)))).collect()
     }
 
     /// When the next attempt is due.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        self.cases.values().filter_map(|case| case.due).min()
+        self.entries.values().filter_map(|case| case.due).min()
     }
 
     /// Removes a chunk that is now intact or deleted.
     pub(crate) fn done(&mut self, key: ChunkKey) {
-        self.cases.remove(&key);
+        self.entries.remove(&key);
     }
 
     /// Marks a suspected chunk as corrupt. Returns true if that was not known before.
     pub(crate) fn confirmed(&mut self, key: ChunkKey) -> bool {
-        let Some(case) = self.cases.get_mut(&key).filter(|case| case.ill == Ill::Suspected) else { return false };
-        case.ill = Ill::Damaged;
+        let Some(case) = self.entries.get_mut(&key).filter(|case| case.defect == Defect::Suspected) else {
+            return false;
+        };
+        case.defect = Defect::Damaged;
         true
     }
 
     /// Schedules a retry after a failed repair. Returns true if the failure should be logged as an error, which happens
     /// once per chunk.
-    pub(crate) fn failed(&mut self, key: ChunkKey, hopeless: bool, now: Duration) -> bool {
-        let Some(case) = self.cases.get_mut(&key) else { return false };
-        let (first, longest) = if hopeless { (SELDOM, SELDOM_AT_MOST) } else { (SOON, SOON_AT_MOST) };
+    pub(crate) fn failed(&mut self, key: ChunkKey, no_intact_copy: bool, now: Duration) -> bool {
+        let Some(case) = self.entries.get_mut(&key) else { return false };
+        let (first, longest) = if no_intact_copy {
+            (NO_COPY_BACKOFF, MAX_NO_COPY_BACKOFF)
+        } else {
+            (TRANSIENT_BACKOFF, MAX_TRANSIENT_BACKOFF)
+        };
         let wait = first.saturating_mul(1 << case.tries.min(10)).min(longest);
         case.tries = case.tries.saturating_add(1);
         case.due = Some(now + wait);
-        case.hopeless = hopeless;
-        hopeless && !std::mem::replace(&mut case.told, true)
+        case.no_intact_copy = no_intact_copy;
+        no_intact_copy && !std::mem::replace(&mut case.logged, true)
     }
 
     /// Resets the backoff of a group's chunks after a membership change, because a member that has them may be back.
-    pub(crate) fn hurry(&mut self, pg: PgId, now: Duration) {
-        for (_, case) in self.cases.iter_mut().filter(|(key, _)| key.pg == pg) {
+    pub(crate) fn reset_backoff(&mut self, pg: PgId, now: Duration) {
+        for (_, case) in self.entries.iter_mut().filter(|(key, _)| key.pg == pg) {
             case.tries = 0;
             if case.due.is_some() {
                 case.due = Some(now);
@@ -127,20 +133,20 @@ impl SickList {
 
     /// All queued chunks.
     pub(crate) fn keys(&self) -> Vec<ChunkKey> {
-        self.cases.keys().copied().collect()
+        self.entries.keys().copied().collect()
     }
 
     /// The number of chunks known to need repair, and how many of them have no intact copy on any member.
     pub(crate) fn counts(&self) -> (u64, u64) {
-        let ill = self.cases.values().filter(|case| case.ill != Ill::Suspected);
-        let hopeless = ill.clone().filter(|case| case.hopeless);
-        (ill.count() as u64, hopeless.count() as u64)
+        let defect = self.entries.values().filter(|case| case.defect != Defect::Suspected);
+        let no_intact_copy = defect.clone().filter(|case| case.no_intact_copy);
+        (defect.count() as u64, no_intact_copy.count() as u64)
     }
 }
 
-fn take(case: &mut Case) -> Ill {
+fn take(case: &mut Entry) -> Defect {
     case.due = None;
-    case.ill
+    case.defect
 }
 
 #[cfg(test)]
@@ -158,17 +164,17 @@ mod tests {
     }
 
     #[test]
-    fn each_chunk_is_tried_once_at_a_time_and_then_ever_more_seldom() {
-        let mut list = SickList::default();
-        assert!(list.report(key(1), Ill::Suspected, s(0)));
-        assert!(!list.report(key(1), Ill::Suspected, s(0)));
+    fn a_chunk_has_one_attempt_at_a_time_with_exponential_backoff() {
+        let mut list = RepairQueue::default();
+        assert!(list.report(key(1), Defect::Suspected, s(0)));
+        assert!(!list.report(key(1), Defect::Suspected, s(0)));
         assert_eq!(list.counts(), (0, 0), "not verified yet");
-        assert_eq!(list.take_due(9, s(0)), vec![(key(1), Ill::Suspected)]);
+        assert_eq!(list.take_due(9, s(0)), vec![(key(1), Defect::Suspected)]);
         assert_eq!((list.take_due(9, s(99)), list.next_due()), (vec![], None), "an attempt is in progress");
         assert!(list.confirmed(key(1)) && !list.confirmed(key(1)));
         assert!(!list.failed(key(1), false, s(1)), "a transient failure is not reported");
-        assert_eq!((list.counts(), list.next_due()), ((1, 0), Some(s(1) + SOON)));
-        assert_eq!(list.take_due(9, s(2)), vec![(key(1), Ill::Damaged)]);
+        assert_eq!((list.counts(), list.next_due()), ((1, 0), Some(s(1) + TRANSIENT_BACKOFF)));
+        assert_eq!(list.take_due(9, s(2)), vec![(key(1), Defect::Damaged)]);
         assert!(list.failed(key(1), true, s(2)), "reported the first time");
         let (mut now, mut waits) = (s(2), Vec::new());
         for _ in 0..8 {
@@ -178,24 +184,24 @@ mod tests {
             assert_eq!(list.take_due(9, now).len(), 1);
             assert!(!list.failed(key(1), true, now), "not reported again");
         }
-        assert!(waits.is_sorted() && waits[7] == SELDOM_AT_MOST, "{waits:?}");
+        assert!(waits.is_sorted() && waits[7] == MAX_NO_COPY_BACKOFF, "{waits:?}");
         assert_eq!(list.counts(), (1, 1));
-        list.hurry(PgId(2), now);
+        list.reset_backoff(PgId(2), now);
         assert!(list.take_due(9, now).is_empty());
-        list.hurry(PgId(1), now);
+        list.reset_backoff(PgId(1), now);
         assert_eq!(list.take_due(9, now).len(), 1);
         list.done(key(1));
         assert_eq!((list.counts(), list.next_due()), ((0, 0), None));
     }
 
     #[test]
-    fn the_list_is_bounded_and_the_longest_due_comes_first() {
-        let mut list = SickList::default();
-        for n in 0..MAX_SICK as u64 {
-            assert!(list.report(key(n), Ill::Damaged, s(100 - n % 100)));
+    fn the_queue_is_bounded_and_the_most_overdue_comes_first() {
+        let mut list = RepairQueue::default();
+        for n in 0..MAX_QUEUED as u64 {
+            assert!(list.report(key(n), Defect::Damaged, s(100 - n % 100)));
         }
-        assert!(!list.report(key(MAX_SICK as u64), Ill::Damaged, s(0)));
-        assert!(!list.report_lost(key(MAX_SICK as u64), 5, s(0)));
+        assert!(!list.report(key(MAX_QUEUED as u64), Defect::Damaged, s(0)));
+        assert!(!list.report_lost(key(MAX_QUEUED as u64), 5, s(0)));
         let taken = list.take_due(3, s(200));
         assert_eq!(taken.iter().map(|(key, _)| key.chunk.counter).collect::<Vec<_>>(), vec![99, 199, 299]);
         assert!(list.report_lost(key(99), 5, s(0)), "already queued");
