@@ -1,4 +1,4 @@
-//! Writes a file into a site and reads it back:
+//! Writes a file to a cluster and reads it back:
 //!
 //! ```text
 //! weft dev &
@@ -22,8 +22,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// The usual way to put a file in place: write it under another name, make it durable, rename it. Whoever looks at
-/// `path` sees the old file or the new one, whole.
+/// Replaces a file atomically: writes it under a temporary name, makes it durable, and renames it. Readers of `path`
+/// see either the complete old file or the complete new one.
 pub async fn hello(client: &Client, path: &[u8]) -> weft_client::Result<Bytes> {
     let cred = Cred::root();
     let to = client.resolve_parent(&cred, path).await?;

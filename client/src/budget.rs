@@ -1,10 +1,10 @@
-//! How many written bytes a client holds that are not stored yet.
+//! Accounting of the client's dirty memory: written bytes that are not yet on chunk servers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-/// Counts bytes of all files.
+/// The total over all open files.
 #[derive(Default)]
 pub(crate) struct Budget {
     held: AtomicU64,
@@ -16,7 +16,7 @@ impl Budget {
         self.held.load(Ordering::Acquire)
     }
 
-    /// A file holds `now` bytes where it held `before`.
+    /// Records that one file's dirty bytes went from `before` to `now`.
     pub(crate) fn changed(&self, before: u64, now: u64) {
         if now > before {
             self.held.fetch_add(now - before, Ordering::AcqRel);
@@ -26,7 +26,7 @@ impl Budget {
         }
     }
 
-    /// Woken whenever some file holds less than before.
+    /// Notified whenever a file releases memory.
     pub(crate) fn shrunk(&self) -> &Notify {
         &self.shrunk
     }

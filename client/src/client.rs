@@ -1,4 +1,4 @@
-//! A connected client: the site, its volumes, and what lives in one client alone.
+//! The client handle: connecting, volume management, and the state shared by all its clones.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -32,20 +32,20 @@ use crate::topology::Topology;
 use crate::trial::Trial;
 use crate::volume::Volume;
 
-/// How often idle files are looked for.
+/// Interval between scans for files that are due for a background flush.
 const TICK: Duration = Duration::from_millis(250);
-/// How often the site map is asked for without a reason.
+/// Interval between periodic refreshes of the cluster map.
 const MAP_EVERY: Duration = Duration::from_secs(5);
-/// How long whoever follows a junction waits for a newer map.
+/// How long following a junction waits for a cluster map refresh.
 const LOOK_UP: Duration = Duration::from_secs(1);
 
-/// A client of one site. Cloning it shares it; [`Client::close`] ends it.
+/// A connection to one cluster. Clones share the connection; [`Client::close`] closes it.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
 }
 
-/// What all clones of a client share.
+/// State shared by all clones of a [`Client`].
 pub(crate) struct Shared {
     pub(crate) options: ConnectOptions,
     pub(crate) parts: ClientParts,
@@ -56,20 +56,20 @@ pub(crate) struct Shared {
     pub(crate) leases: Leases,
     pub(crate) pasts: Pasts,
     pub(crate) locks: Locks,
-    /// How often something was lost that had been answered under a write lease.
+    /// How many times changes acknowledged under a write lease were lost.
     pub(crate) losses: AtomicU64,
     pub(crate) cache: ReadCache,
     pub(crate) budget: Budget,
-    /// The id handed out at connecting; 0 before.
+    /// The client id assigned on connecting; 0 until then.
     pub(crate) client_id: AtomicU64,
     pub(crate) naming: Naming,
-    /// Unless chunks are always asked for.
+    /// `None` unless short-circuit local reads are enabled and available.
     pub(crate) near: Option<Near>,
     closed: AtomicBool,
 }
 
 impl Shared {
-    /// Whether calls may still be made.
+    /// Fails with [`Error::Closed`] once the client is closed.
     pub(crate) fn open(&self) -> Result<()> {
         match self.closed.load(Ordering::Acquire) {
             true => Err(Error::Closed),
@@ -79,10 +79,10 @@ impl Shared {
 }
 
 impl Client {
-    /// Connects through any node that answers and gets a client id.
+    /// Connects through any reachable node and obtains a client id.
     ///
     /// # Errors
-    /// None of the addresses answered within the deadline, or the site speaks another protocol version.
+    /// No address replied within the deadline, or the cluster uses a different protocol version.
     pub async fn connect(options: ConnectOptions, parts: ClientParts) -> Result<Client> {
         let servers = Arc::new(Grpc::new(parts.dial.clone(), options.data_connections));
         Client::connect_to(options, parts, servers).await
@@ -117,42 +117,42 @@ impl Client {
         Ok(Client { shared })
     }
 
-    /// The newest site map this client has seen.
+    /// The newest cluster map that this client has seen.
     pub fn site_map(&self) -> Arc<SiteMap> {
         self.shared.topology.map()
     }
 
-    /// Asks the site for its map now.
+    /// Refreshes the cluster map now.
     ///
     /// # Errors
-    /// No node answered within the deadline.
+    /// No node replied within the deadline.
     pub async fn refresh_map(&self) -> Result<Arc<SiteMap>> {
         self.shared.refresh_surely().await?;
         Ok(self.site_map())
     }
 
-    /// The volumes of the site, by id.
+    /// Lists the cluster's volumes, ordered by id.
     ///
     /// # Errors
-    /// No node answered within the deadline.
+    /// No node replied within the deadline.
     pub async fn volumes(&self) -> Result<Vec<site::Volume>> {
         Ok(self.refresh_map().await?.volumes.clone())
     }
 
-    /// Makes a volume whose chunks have `replication` copies (1 to 3) and waits until it can be used. With `at` also a
-    /// junction to it at that path, whose parent must exist.
+    /// Creates a volume with `replication` replicas of each chunk (1 to 3) and waits until it is ready. With `at`, also
+    /// creates a junction to it at that path, whose parent must exist.
     ///
     /// # Errors
-    /// The name is taken, or the junction can't be made (then the volume exists without it).
+    /// The name is in use, or the junction cannot be created. In the latter case the volume exists without it.
     pub async fn create_volume(&self, name: &str, replication: u8, at: Option<&[u8]>) -> Result<Volume> {
         self.create_volume_of(0, name, replication, at).await
     }
 
-    /// The same for a tenant: others see it neither by name nor by number. 0: the tenant of this client, and where it has
-    /// none everybody.
+    /// Like [`Client::create_volume`], for a tenant. Other tenants cannot see the volume by name or by id. Tenant 0
+    /// means this client's tenant; if it has none, the volume is visible to all tenants.
     ///
     /// # Errors
-    /// As [`Client::create_volume`]; this client is an administrator of another tenant.
+    /// As [`Client::create_volume`]; also if this client is an administrator of a different tenant.
     pub async fn create_volume_of(
         &self,
         tenant: u32,
@@ -164,7 +164,7 @@ impl Client {
         self.new_volume(NewVolume { name: name.to_string(), replication, token, tenant, from: None }, at).await
     }
 
-    /// Has a volume made, and a junction to it.
+    /// Creates a volume and, optionally, a junction to it.
     pub(crate) async fn new_volume(&self, new: NewVolume, at: Option<&[u8]>) -> Result<Volume> {
         let place = match at {
             Some(path) => Some(self.resolve_parent(&Cred::root(), path).await?),
@@ -180,16 +180,15 @@ impl Client {
         Ok(volume)
     }
 
-    /// Deletes a volume with everything in it, for ever. Its name is free when this returns; a moment later its group
-    /// knows it no more, and who has files of it open gets errors. Its records and chunks are removed in the background,
-    /// and until then the site lists it as being deleted. A junction to it at `/NAME` goes too; one elsewhere leads
-    /// nowhere.
+    /// Permanently deletes a volume and its contents. The name is free on return, and shortly afterwards operations on
+    /// its open files fail. Its records and chunks are removed in the background; until then the cluster map lists it
+    /// as deleting. A junction to it at `/NAME` is removed too. Junctions elsewhere are left dangling.
     ///
     /// # Errors
-    /// There is no such volume, it is the root volume, or clones rest on it (EBUSY): they are settled or deleted first.
+    /// The volume does not exist, is the root volume, or has dependent clones (EBUSY; flatten or delete them first).
     pub async fn delete_volume(&self, name: &str) -> Result<()> {
         if name == site::ROOT_VOLUME {
-            return Err(Error::Refused(Refusal::Invalid { why: "the root volume is not deleted".into() }));
+            return Err(Error::Refused(Refusal::Invalid { why: "the root volume cannot be deleted".into() }));
         }
         let volume = self.volume(name).await?;
         self.guard_clones(&volume).await?;
@@ -206,38 +205,38 @@ impl Client {
         self.shared.at_site(async |addr, call| self.shared.servers.delete_volume(addr, call, id).await).await?;
         let mut trial = Trial::new(&self.shared.options);
         while self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && !volume.deleting) {
-            // The node that was asked has not heard of it yet.
-            let why = format!("volume {name} is still in the site map");
+            // The node that served the map has not seen the deletion yet.
+            let why = format!("volume {name} is still in the cluster map");
             trial.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
         }
         Ok(())
     }
 
-    /// The volume of a name.
+    /// Looks up a volume by name.
     ///
     /// # Errors
-    /// There is none (ENOENT).
+    /// ENOENT if it does not exist.
     pub async fn volume(&self, name: &str) -> Result<Volume> {
         self.find_volume(|volume| volume.name == name && !volume.deleting, name).await
     }
 
-    /// The volume of an id.
+    /// Looks up a volume by id.
     ///
     /// # Errors
-    /// There is none (ENOENT).
+    /// ENOENT if it does not exist.
     pub async fn volume_by_id(&self, id: VolumeId) -> Result<Volume> {
-        self.find_volume(|volume| volume.id == id, &format!("number {id}")).await
+        self.find_volume(|volume| volume.id == id, &format!("id {id}")).await
     }
 
-    /// The volume a junction leads to.
+    /// Follows a junction: returns the volume in its slot.
     ///
     /// # Errors
-    /// There is no such slot (ENOENT).
+    /// ENOENT if the slot does not exist.
     pub async fn follow(&self, slot: SlotRef) -> Result<Volume> {
         if !self.shared.topology.is_fresh(self.shared.options.map_ttl) {
-            // Volumes seldom change places: where nobody answers soon, the one that was there is better than none.
+            // Volumes rarely change slots, so use the cached map if no node replies quickly.
             let asked = tokio::time::timeout(LOOK_UP, self.shared.refresh()).await;
-            tracing::trace!(?asked, "ask what is in a slot");
+            tracing::trace!(?asked, "refreshed the cluster map to follow a junction");
         }
         let is_there =
             |volume: &site::Volume| (volume.space, volume.slot) == (slot.space, slot.slot) && !volume.deleting;
@@ -247,37 +246,37 @@ impl Client {
         }
     }
 
-    /// What a node says of itself.
+    /// Fetches a node's status report.
     ///
     /// # Errors
-    /// The site has no such node, or it does not answer in one attempt.
+    /// The cluster has no such node, or the node does not reply. There is no retry.
     pub async fn node_status(&self, node: NodeId) -> Result<NodeReport> {
         self.shared.open()?;
         let Some(node) = self.shared.topology.node(node) else {
-            return Err(Error::Refused(Refusal::Invalid { why: format!("the site has no node {node}") }));
+            return Err(Error::Refused(Refusal::Invalid { why: format!("the cluster has no node {node}") }));
         };
         let call = self.shared.plain_call(self.shared.options.attempt);
         Ok(self.shared.servers.node_status(&node.addr, call).await?)
     }
 
-    /// How often something was lost that this client had been answered under a write lease: what somebody keeps of files
-    /// by their versions is right only while this stays the same.
+    /// How many times changes acknowledged under a write lease were lost. A loss lets file versions be reused, so a
+    /// cache keyed by version is valid only while this count is unchanged.
     pub fn losses(&self) -> u64 {
         self.shared.losses.load(Ordering::Acquire)
     }
 
-    /// What leases have spared this client.
+    /// Lease counters, including the requests that leases have saved.
     pub fn lease_stats(&self) -> LeaseStats {
         self.shared.leases.stats()
     }
 
-    /// For whoever goes on believing what this client answers, as long as [`Volume::sure_for`] says: what to forget before others
-    /// may change it.
+    /// Subscribes to invalidations. A caller that caches this client's results for up to [`Volume::sure_for`] is sent
+    /// the entries to drop before another client may change them.
     pub fn forgets(&self) -> mpsc::UnboundedReceiver<Forget> {
         self.shared.leases.listeners.listen()
     }
 
-    /// Makes everything that this client has written or changed durable, in every volume.
+    /// Makes all of this client's writes and other changes durable, in every volume.
     ///
     /// # Errors
     /// As [`Volume::sync`].
@@ -292,7 +291,7 @@ impl Client {
     /// Flushes every file, ends the client's sessions, and stops its tasks. Later calls fail with [`Error::Closed`].
     ///
     /// # Errors
-    /// Written data could not be made durable; the client is closed all the same.
+    /// Written data could not be made durable. The client is closed regardless.
     pub async fn close(&self) -> Result<()> {
         let mut result = Ok(());
         for file in self.shared.files.all() {
@@ -307,7 +306,7 @@ impl Client {
         result
     }
 
-    /// A volume in the map, or in a newer one.
+    /// Finds a volume in the cached cluster map, refreshing it on a miss.
     async fn find_volume(&self, is_it: impl Fn(&site::Volume) -> bool, what: &str) -> Result<Volume> {
         self.shared.open()?;
         if let Some(found) = self.site_map().volumes.iter().find(|volume| is_it(volume) && volume.ready) {
@@ -320,7 +319,7 @@ impl Client {
         }
     }
 
-    /// A volume that is or will soon be in the map, once it is ready.
+    /// Polls the cluster map until a volume appears and is ready.
     async fn ready_volume(&self, is_it: impl Fn(&site::Volume) -> bool, what: &str) -> Result<Volume> {
         let mut trial = Trial::new(&self.shared.options);
         loop {
@@ -339,17 +338,17 @@ impl Client {
 }
 
 impl Shared {
-    /// Asks for a volume until the outcome is known; the token makes it one volume however often it is asked for.
+    /// Creates a volume, retrying until the outcome is known. The token makes the request idempotent.
     async fn create_volume(&self, new: NewVolume) -> Result<VolumeId> {
         self.at_site(async |addr, call| self.servers.create_volume(addr, call, new.clone()).await).await
     }
 
-    /// Asks one node after another until the outcome is known. Asking again must do no harm.
+    /// Sends a cluster-level request to each node in turn until the outcome is known. The request must be idempotent.
     pub(crate) async fn at_site<T>(&self, ask: impl AsyncFn(&str, Call) -> Result<T, Refusal>) -> Result<T> {
         let mut trial = Trial::new(&self.options);
         loop {
             self.open()?;
-            let mut last = Refusal::Unknown { why: "no address to ask".into() };
+            let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
                 match ask(&addr, self.plain_call(trial.wait())).await {
                     Ok(answer) => return Ok(answer),
@@ -369,7 +368,7 @@ impl Shared {
     }
 }
 
-/// What a client does without being asked: idle files are flushed, the map is kept fresh.
+/// Background maintenance: flushes files that are due, expires local chunk locations, and refreshes the cluster map.
 async fn tend(shared: Weak<Shared>) {
     let mut map_at = Instant::now() + MAP_EVERY;
     loop {
@@ -386,7 +385,7 @@ async fn tend(shared: Weak<Shared>) {
         }
         if Instant::now() >= map_at {
             if let Err(refusal) = shared.refresh().await {
-                tracing::debug!(%refusal, "refresh the site map");
+                tracing::debug!(%refusal, "failed to refresh the cluster map");
             }
             map_at = Instant::now() + MAP_EVERY;
         }

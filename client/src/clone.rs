@@ -1,4 +1,4 @@
-//! Clones: volumes made of a snapshot, to be changed apart from it; and what volumes use and share.
+//! Clones (writable volumes based on a snapshot), promotion, rollback, and space accounting.
 
 use std::time::Duration;
 
@@ -20,12 +20,11 @@ use crate::trial::Trial;
 use crate::volume::Volume;
 
 impl Client {
-    /// Makes a volume that begins as a snapshot of another one and can be changed at once. It takes no time and no space,
-    /// whatever the snapshot holds: only what is changed is written. With `at` also a junction to it at that path, whose parent
-    /// must exist.
+    /// Creates a writable copy-on-write clone of a snapshot. The time and space it takes do not depend on the
+    /// snapshot's size. With `at`, also creates a junction to it at that path, whose parent must exist.
     ///
     /// # Errors
-    /// The name is taken; the snapshot was deleted meanwhile; it is too many clones deep.
+    /// The name is in use, the snapshot has been deleted, or the chain of clones is too deep.
     pub async fn clone_volume(
         &self,
         source: &Volume,
@@ -43,12 +42,12 @@ impl Client {
         self.new_volume(new, at).await
     }
 
-    /// Gives a volume the name of another one that it was cloned from, or that from it, and its place in the namespace: whoever
-    /// opens the path from now on finds this one. The other one gets the name and the place that this one had, and can be
-    /// promoted back. Files that are open stay open where they are. Other mounts see it within two seconds.
+    /// Swaps the names and slots of `volume` and the volume called `name`, which must be related by cloning. Paths that
+    /// led to the other volume now lead to `volume`; promoting the other volume undoes this. Open files stay in their
+    /// volume. Other mounts see the swap within two seconds.
     ///
     /// # Errors
-    /// There is no volume of that name, or the two have nothing to do with each other, or one is the root volume.
+    /// No volume has that name, the two volumes are unrelated, or one of them is the root volume.
     pub async fn promote(&self, volume: &Volume, name: &str) -> Result<()> {
         let id = volume.id();
         let promoted =
@@ -56,15 +55,15 @@ impl Client {
         promoted.await?;
         let mut trial = Trial::new(&self.shared.options);
         while !self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && volume.name == name) {
-            // The node that was asked has not heard of it yet.
-            let why = format!("the site map does not show volume {name} in its place yet");
+            // The node that served the map has not seen the promotion yet.
+            let why = format!("the cluster map does not show the promotion of volume {name} yet");
             trial.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
         }
         Ok(())
     }
 
-    /// Makes a volume show again what a snapshot of it saw. What it shows now stays as a volume of the name `kept`, with a
-    /// junction at `at`: promoted back to the first name, it is as if nothing had been.
+    /// Rolls a volume back to a snapshot, by cloning the snapshot and promoting the clone. The current contents remain
+    /// as the volume `kept`, with a junction at `at`. Promoting that volume to the original name undoes the rollback.
     ///
     /// # Errors
     /// As [`Client::clone_volume`] and [`Client::promote`].
@@ -76,7 +75,7 @@ impl Client {
         at: Option<&[u8]>,
     ) -> Result<Volume> {
         if volume.info.name == site::ROOT_VOLUME {
-            let why = "the root volume stays where it is: copy from its snapshots what you need";
+            let why = "the root volume cannot be rolled back: copy the files you need from its snapshots";
             return Err(Error::Refused(Refusal::Invalid { why: why.into() }));
         }
         let clone = self.clone_volume(volume, snapshot, kept, at).await?;
@@ -84,7 +83,7 @@ impl Client {
         self.volume_by_id(clone.id()).await
     }
 
-    /// Refuses to delete what clones rest on, in the name of one of them.
+    /// Fails if clones depend on the volume. The error names one of them.
     pub(crate) async fn guard_clones(&self, volume: &Volume) -> Result<()> {
         match volume.usage().await?.clones.first() {
             Some((clone, _)) => Err(self.say_which(Error::Refused(Refusal::Cloned { clone: *clone }))),
@@ -92,50 +91,51 @@ impl Client {
         }
     }
 
-    /// An error with the name of the clone that stands in the way: its group knows but its number.
+    /// Adds the dependent clone's name to an error. The metadata group knows only its id.
     pub(crate) fn say_which(&self, error: Error) -> Error {
         let Error::Refused(Refusal::Cloned { clone }) = &error else { return error };
         match self.name_of(*clone) {
             Some(name) => {
-                let why = format!("volume {name} is a clone that rests on it");
+                let why = format!("volume {name} is a clone that depends on it");
                 Error::Refused(Refusal::InUse { why })
             }
             None => error,
         }
     }
 
-    /// The name of a volume, if the map has it.
+    /// The name of a volume, if it is in the cached cluster map.
     pub fn name_of(&self, volume: VolumeId) -> Option<String> {
         self.site_map().volumes.iter().find(|known| known.id == volume).map(|known| known.name.clone())
     }
 }
 
 impl Volume {
-    /// Has a clone get records of its own for all that it shows, by and by, beside the work: then it rests on no other volume,
-    /// and that can be deleted. Snapshots from before it was cloned are not seen in it any more.
+    /// Starts flattening a clone: its inherited records are copied in the background while it stays in use. It then no
+    /// longer depends on its origin, which can be deleted. Snapshots from before the clone was created are no longer
+    /// visible in it.
     ///
     /// # Errors
-    /// It is no clone (EINVAL), or `cred` does not own its root directory (EPERM).
+    /// The volume is not a clone (EINVAL), or `cred` does not own its root directory (EPERM).
     pub async fn settle_clone(&self, cred: &Cred) -> Result<()> {
         self.apply(cred, Op::SettleClone).await.map(drop)
     }
 
-    /// What it uses, what its snapshots hold, what it shares.
+    /// Space usage: live data, data retained by snapshots, and data shared through cloning.
     ///
     /// # Errors
-    /// The volume is gone.
+    /// The volume has been deleted.
     pub async fn usage(&self) -> Result<Usage> {
         match self.client.shared.query(self.info.space, &Cred::root(), self.info.id, &Query::Usage).await? {
             Answer::Usage(usage) => Ok(*usage),
-            _ => Err(Error::unexpected("a question about use")),
+            _ => Err(Error::unexpected("a usage query")),
         }
     }
 
-    /// How many bytes would be free if a snapshot were not there. It takes as long as what was changed between it and the next
-    /// one.
+    /// The bytes unique to a snapshot, which deleting it would free. The cost is proportional to the changes between it
+    /// and the next snapshot.
     ///
     /// # Errors
-    /// There is no such snapshot, or `cred` may not go into the root directory (EACCES).
+    /// The snapshot does not exist, or `cred` lacks search permission on the root directory (EACCES).
     pub async fn only_in(&self, cred: &Cred, snapshot: &Snapshot) -> Result<u64> {
         let (mut all, mut start) = (0, Bytes::new());
         loop {
@@ -143,7 +143,7 @@ impl Volume {
             match self.client.shared.query(self.info.space, cred, self.info.id, &query).await? {
                 Answer::OnlyIn { bytes, next } if next.is_empty() => return Ok(all + bytes),
                 Answer::OnlyIn { bytes, next } => (all, start) = (all + bytes, next),
-                _ => return Err(Error::unexpected("a question about a snapshot")),
+                _ => return Err(Error::unexpected("a snapshot size query")),
             }
         }
     }

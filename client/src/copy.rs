@@ -1,4 +1,4 @@
-//! Streaming files in and out.
+//! Streaming copies into and out of the cluster.
 
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,15 +10,15 @@ use weft_core::refusal::Refusal;
 use crate::client::Client;
 use crate::error::{Error, Result};
 
-/// Bytes moved at a time.
+/// Size of the copy buffer, in bytes.
 const STEP: usize = 1 << 20;
 
 impl Client {
-    /// Streams `source` into the file at `path`, made with `mode` if missing, cut to nothing if not; durable when it
-    /// returns. `progress` is told how many bytes were taken so far. Returns the file's attributes.
+    /// Streams `source` into the file at `path`, which is created with `mode` or truncated. The data is durable on
+    /// return. `progress` is called with the number of bytes copied so far. Returns the file's attributes.
     ///
     /// # Errors
-    /// Of the path, the source or the writing; then the file may hold a part.
+    /// Resolving the path, reading the source or writing the file failed. The file may be partly written.
     pub async fn copy_in<R>(
         &self,
         cred: &Cred,
@@ -41,7 +41,7 @@ impl Client {
             while step.len() < STEP {
                 let room = STEP - step.len();
                 let read = (&mut *source).take(room as u64).read_buf(&mut step).await;
-                if read.map_err(|error| local("read the source", &error))? == 0 {
+                if read.map_err(|error| local("cannot read the source", &error))? == 0 {
                     break;
                 }
             }
@@ -57,11 +57,11 @@ impl Client {
         file.attr().await
     }
 
-    /// Streams the file at `path` into `target`. `progress` is told how many bytes were written so far. Returns how
-    /// many there were.
+    /// Streams the file at `path` into `target`. `progress` is called with the number of bytes copied so far. Returns
+    /// the total.
     ///
     /// # Errors
-    /// Of the path, the reading or the target; then the target may have got a part.
+    /// Resolving the path, reading the file or writing the target failed. The target may be partly written.
     pub async fn copy_out<W>(
         &self,
         cred: &Cred,
@@ -83,11 +83,11 @@ impl Client {
             if bytes.is_empty() {
                 break;
             }
-            target.write_all(&bytes).await.map_err(|error| local("write the target", &error))?;
+            target.write_all(&bytes).await.map_err(|error| local("cannot write the target", &error))?;
             at += bytes.len() as u64;
             progress(at);
         }
-        target.flush().await.map_err(|error| local("write the target", &error))?;
+        target.flush().await.map_err(|error| local("cannot write the target", &error))?;
         file.close().await?;
         Ok(at)
     }

@@ -1,6 +1,5 @@
-//! A credential that is kept in a file: what is put there in its place is taken up while the client runs, so that mounts
-//! live on when users get new credentials.
-#![allow(clippy::disallowed_methods, reason = "only a real client has its credential in a file")]
+//! Hot reloading of a credential file, so that mounts survive a credential renewal.
+#![allow(clippy::disallowed_methods, reason = "credential files are not used in simulation")]
 
 use std::fs::Metadata;
 use std::io;
@@ -15,9 +14,9 @@ use weft_proto::trust::{Credential, CredentialError, Distrust, Name, SecureDial,
 
 use crate::parts::{ClientParts, Clock, SystemClock};
 
-/// How often the file is looked at.
+/// Interval between checks of the file.
 const LOOK: Duration = Duration::from_secs(2);
-/// How often it is said that a credential expires.
+/// Interval between expiry warnings.
 const TELL: Duration = Duration::from_secs(86_400);
 const DAY_S: i64 = 86_400;
 
@@ -25,20 +24,20 @@ const DAY_S: i64 = 86_400;
 pub type LoadCredential = fn(&Path) -> Result<Credential, CredentialError>;
 
 impl ClientParts {
-    /// As [`ClientParts::with_credential`], with a credential that was read from a file: when a later one of the same user
-    /// lies there, that is shown from then on. Must be called in a tokio runtime, where the file is looked at every two
-    /// seconds for as long as the parts are used.
+    /// Like [`ClientParts::with_credential`], for a credential that was read from `file`. When the file is replaced by
+    /// another credential of the same user, the client switches to it. Must be called in a tokio runtime: a task polls
+    /// the file every two seconds for as long as the result is in use.
     ///
     /// # Errors
-    /// The credential is not good now.
+    /// The credential is invalid or has expired.
     pub fn following(credential: &Credential, file: &Path) -> Result<ClientParts, Distrust> {
         ClientParts::following_with(credential, file, Credential::load)
     }
 
-    /// As [`ClientParts::following`], with another way to read the file, such as [`Credential::load_group_readable`].
+    /// Like [`ClientParts::following`], with a custom loader such as [`Credential::load_group_readable`].
     ///
     /// # Errors
-    /// The credential is not good now.
+    /// The credential is invalid or has expired.
     pub fn following_with(credential: &Credential, file: &Path, load: LoadCredential) -> Result<ClientParts, Distrust> {
         let (parts, dial, trust) = ClientParts::secure(credential)?;
         tokio::spawn(follow(Arc::downgrade(&dial), trust, credential.clone(), file.to_path_buf(), load));
@@ -53,7 +52,7 @@ async fn follow(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file
         if expires_soon(held.until, now) && told.is_none_or(|told| told.elapsed() >= TELL) {
             told = Some(Instant::now());
             let (file, days) = (file.display(), (held.until - now).div_euclid(DAY_S));
-            tracing::warn!(%file, days, "this credential expires soon: ask for a new one (weft user renew)");
+            tracing::warn!(%file, days, "the credential expires soon: request a new one (weft user renew)");
         }
         match look(file.clone(), seen, load).await {
             Ok(None) => {}
@@ -62,27 +61,27 @@ async fn follow(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file
                 match read.map_err(|error| error.to_string()).and_then(|read| take(&trust, &held, read)) {
                     Ok(None) => {}
                     Ok(Some(new)) => {
-                        tracing::info!(file = %file.display(), until = new.until, "a new credential is in use");
+                        tracing::info!(file = %file.display(), until = new.until, "reloaded the credential");
                         (held, told) = (new, None);
                     }
-                    Err(why) => tracing::warn!(file = %file.display(), why, "the credential there is not taken up"),
+                    Err(why) => tracing::warn!(file = %file.display(), why, "ignoring the changed credential file"),
                 }
             }
-            // It may be about to be replaced.
-            Err(error) => tracing::debug!(file = %file.display(), %error, "look at the credential"),
+            // The file may be in the middle of being replaced.
+            Err(error) => tracing::debug!(file = %file.display(), %error, "cannot check the credential file"),
         }
         tokio::time::sleep(LOOK).await;
     }
 }
 
-/// What tells one state of a file from another.
+/// Inode number, mtime (seconds, nanoseconds) and size, used to detect a change of the file.
 type Mark = (u64, i64, i64, u64);
 
 fn mark(of: &Metadata) -> Mark {
     (of.ino(), of.mtime(), of.mtime_nsec(), of.len())
 }
 
-/// Reads the file if it is another than before. On a thread of its own: the file may lie on a disk that hangs.
+/// Loads the file if it has changed. Runs on the blocking thread pool, because the disk may hang.
 async fn look(
     file: PathBuf,
     seen: Option<Mark>,
@@ -95,7 +94,7 @@ async fn look(
     looked.await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
-/// Shows another credential from now on, if it is one of the same user: sessions and open files are that user's.
+/// Switches to a new credential. It must be the same user's, because sessions and open files belong to that user.
 fn take(trust: &Trust, held: &Credential, read: Credential) -> Result<Option<Credential>, String> {
     if read.held.certificate == held.held.certificate {
         return Ok(None);
@@ -106,7 +105,7 @@ fn take(trust: &Trust, held: &Credential, read: Credential) -> Result<Option<Cre
     };
     let new = Trust::new(&read.held, Arc::new(|| SystemClock.now().secs.max(0).unsigned_abs()));
     if user(&new.map_err(|why| why.to_string())?) != user(trust) {
-        return Err("it is another user's: start again to be that user".into());
+        return Err("it belongs to a different user: restart to switch users".into());
     }
     trust.replace(&read.held).map_err(|why| why.to_string())?;
     Ok(Some(read))

@@ -1,5 +1,5 @@
-//! What differs between two states of a volume. The servers tell which names and inodes do, whatever the volume holds; here
-//! they become paths, and are told as they come.
+//! Snapshot diffs. The server reports changed directory entries and inodes, at a cost independent of the volume's size.
+//! This module detects renames, resolves paths and streams the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,50 +17,50 @@ use weft_core::refusal::errno::{EACCES, ESTALE};
 use crate::error::{Error, Result};
 use crate::volume::Volume;
 
-/// Directories above one another that are followed: more are no tree.
+/// Maximum number of path components. It guards against cycles.
 const MAX_DEPTH: usize = 4096;
-/// Directories that are asked about at the same time.
+/// Maximum number of concurrent directory queries.
 const AT_ONCE: usize = 16;
 
-/// Something that differs between two states of a volume.
+/// One entry of a diff between two states of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// Where it is, or was if it is removed: from the volume's root, without a slash in front. A directory whose name can't
-    /// be found out is shown by its number.
+    /// The new path, or the old one for a removal. Relative to the volume's root, without a leading slash. A directory
+    /// whose name cannot be resolved is shown by its inode number.
     pub path: Vec<u8>,
-    /// What happened to it.
+    /// The kind of change.
     pub how: How,
-    /// What it is, or was.
+    /// The file type.
     pub kind: Kind,
-    /// Bytes before; `None` if it was not there, or is a directory.
+    /// The old size in bytes; `None` for an addition or a directory.
     pub size_before: Option<u64>,
-    /// Bytes after; `None` if it is not there, or is a directory.
+    /// The new size in bytes; `None` for a removal or a directory.
     pub size: Option<u64>,
 }
 
-/// What happened to a file or directory.
+/// How a file or directory changed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum How {
-    /// It is new there.
+    /// The path is new.
     Added,
-    /// It is there no more.
+    /// The path no longer exists.
     Removed,
-    /// Its content or attributes are others, or it is another file.
+    /// The contents or attributes changed, or another file replaced it.
     Changed,
-    /// It had another path. Whether it changed besides is said apart.
+    /// It moved from another path. Any other change to it is a separate entry.
     Renamed {
-        /// Which.
+        /// The old path.
         from: Vec<u8>,
     },
 }
 
-/// A name in a directory.
+/// A directory entry: parent inode and name.
 type Place = (Ino, Name);
 
 impl Volume {
-    /// What differs between a snapshot and a later one, or the present. It costs what was changed in between, and the
-    /// listing of the directories that lead there. Nothing is asked before it is wanted. Only the owner of the volume's
-    /// root may ask.
+    /// Compares a snapshot with a later one, or with the live volume if `to` is `None`. The cost is proportional to the
+    /// changes in between, plus listing their ancestor directories. Results are fetched lazily. Only the owner of the
+    /// volume's root may diff.
     pub fn diff(&self, cred: &Cred, from: &Snapshot, to: Option<&Snapshot>) -> Differences {
         let is = to.map_or_else(|| self.clone(), |to| self.at(to));
         Differences {
@@ -76,34 +76,34 @@ impl Volume {
     }
 }
 
-/// What differs between two states of a volume, told a page at a time ([`Volume::diff`]).
+/// A paginated diff between two states of a volume. See [`Volume::diff`].
 pub struct Differences {
     cred: Cred,
     was: Paths,
     is: Paths,
-    /// What to ask the servers with next; `None`: they told all.
+    /// Continuation token for the next query; `None` at the end.
     start: Option<Bytes>,
     names: Names,
-    /// Inodes of which is known that they changed, since they may be told again.
+    /// Inodes already reported as changed. The server may repeat them.
     changed: BTreeSet<Ino>,
-    /// What differs, and is not yet told.
+    /// Differences not yet returned.
     found: Vec<Found>,
-    /// How many were told.
+    /// The number of differences returned so far.
     told: usize,
 }
 
 impl Differences {
-    /// More of them, in order of paths; `None`: that was all. The servers are asked for as much as it takes to have
-    /// some. After an error it can be tried again.
+    /// The next page, sorted by path; `None` at the end. Sends as many queries as it takes to get a non-empty page. May
+    /// be retried after an error.
     ///
     /// # Errors
-    /// The later snapshot is the older one (EINVAL), one of them is gone (ENOENT), or the owner of the volume's root is
-    /// somebody else (EPERM).
+    /// The snapshots are in the wrong order (EINVAL), one has been deleted (ENOENT), or the caller does not own the
+    /// volume's root (EPERM).
     pub async fn page(&mut self) -> Result<Option<Vec<Difference>>> {
         while let Some(start) = self.start.clone() {
             self.ask(start).await?;
-            // For paths directories are listed. The more was told, the more are looked for together: so the first are
-            // here at once, and a large directory is not listed for each answer.
+            // Resolving paths requires listing directories, so pages grow geometrically: the first arrives quickly, and
+            // a large directory is not listed once for every reply.
             if self.found.len() > self.told {
                 break;
             }
@@ -131,7 +131,7 @@ impl Differences {
         Ok(Some(page))
     }
 
-    /// All that are left, in order of paths.
+    /// All remaining differences, sorted by path.
     ///
     /// # Errors
     /// As [`Differences::page`].
@@ -144,7 +144,7 @@ impl Differences {
         Ok(all)
     }
 
-    /// Has the servers tell more.
+    /// Fetches the next batch of changes from the server.
     async fn ask(&mut self, start: Bytes) -> Result<()> {
         let (was, is) = (&self.was.volume, &self.is.volume);
         let (shared, info) = (&is.client.shared, &is.info);
@@ -153,7 +153,7 @@ impl Differences {
         }
         let query = Query::Changes { from: was.epoch(), to: is.epoch(), start };
         let Answer::Changes { changes, next } = shared.query(info.space, &self.cred, info.id, &query).await? else {
-            return Err(Error::unexpected("a question about changes"));
+            return Err(Error::unexpected("a diff query"));
         };
         for ChangedName { dir, name, was, is } in changes.names {
             let place = (dir, name);
@@ -186,7 +186,7 @@ fn in_order(a: &Difference, b: &Difference) -> std::cmp::Ordering {
     (&a.path, &a.how).cmp(&(&b.path, &b.how))
 }
 
-/// A difference whose paths are not known yet.
+/// A difference whose paths are not resolved yet.
 struct Found {
     what: What,
     kind: Kind,
@@ -202,7 +202,7 @@ enum What {
         from: Place,
         to: Place,
     },
-    /// Its names are as they were: one of them should be in this directory.
+    /// The inode changed but its names did not. One of them should be in `dir`.
     Written {
         ino: Ino,
         dir: Ino,
@@ -222,44 +222,44 @@ impl Found {
     }
 }
 
-/// An inode that a name stands for in one of the two states.
+/// The inode that a name refers to in one of the two states.
 #[derive(Clone, Copy)]
 struct Side {
     ino: Ino,
     kind: Kind,
     /// `None` for a directory.
     size: Option<u64>,
-    /// It has a name in the other state too, which may have changed as well.
+    /// The inode is also linked in the other state, possibly under a different name.
     in_both: bool,
 }
 
 impl Side {
-    /// `None`: nothing to compare, since other volumes are in no snapshot.
+    /// Returns `None` for an absent name and for a junction, because snapshots do not include other volumes.
     fn new(target: Option<Target>) -> Option<Side> {
         let Target { dirent: Dirent::Inode { ino, kind }, size, in_both } = target? else { return None };
         Some(Side { ino, kind, size: (kind != Kind::Directory).then_some(size), in_both })
     }
 }
 
-/// What became of names. Those of an inode that is there in both states wait: a name that it lost and one that it got
-/// are told together.
+/// Rename detection. Name changes of an inode that exists in both states are deferred, so that a removed and an added
+/// name can be paired as a rename.
 #[derive(Default)]
 struct Names {
-    /// All that were told, since they may be told again.
+    /// All names seen so far. The server may repeat them.
     known: BTreeSet<Place>,
-    /// What names stood for and stand for, as long as some of it may have been renamed.
+    /// The old and new inode of each name that may still be part of a rename.
     open: BTreeMap<Place, (Option<Side>, Option<Side>)>,
-    /// Inodes that are there in both states, and under other names.
+    /// Inodes that exist in both states, under different names.
     moved: BTreeMap<Ino, Moved>,
 }
 
 #[derive(Default)]
 struct Moved {
-    /// Names that it lost, but for those that are told.
+    /// Removed names that are not paired yet.
     lost: Vec<Place>,
-    /// Names that it got, likewise.
+    /// Added names that are not paired yet.
     got: Vec<Place>,
-    /// One that it got, told or not.
+    /// One of the added names, paired or not.
     place: Option<Place>,
 }
 
@@ -296,7 +296,7 @@ impl Names {
         found.push(Found { what: What::Renamed { from, to }, kind, size_before, size });
     }
 
-    /// Tells what became of a name, unless some of it may have been renamed.
+    /// Emits the change of a name, unless it may still be part of a rename.
     fn close(&mut self, place: &Place, found: &mut Vec<Found>) {
         let waits = |side: Option<Side>| side.is_some_and(|side| side.in_both);
         if let Some((was, is)) = self.open.get(place).copied().filter(|(was, is)| !waits(*was) && !waits(*is)) {
@@ -305,10 +305,10 @@ impl Names {
         }
     }
 
-    /// There are no more names: what waits was not renamed, but had several names or has.
+    /// Called after the last name. Deferred names are not renames but added or removed hard links.
     fn end(&mut self, found: &mut Vec<Found>) {
         for (place, (was, is)) in std::mem::take(&mut self.open) {
-            // Names of the present may come late. They are no other half of what is told now.
+            // Names from the live volume may arrive late. They must not be paired with those emitted now.
             for side in [was, is].into_iter().flatten() {
                 self.moved.entry(side.ino).and_modify(|moved| (moved.lost, moved.got) = Default::default());
             }
@@ -317,10 +317,10 @@ impl Names {
     }
 }
 
-/// Tells what became of a name, apart from renamings.
+/// Emits a name change that is not a rename.
 fn tell(place: Place, was: Option<Side>, is: Option<Side>, found: &mut Vec<Found>) {
     match (was, is) {
-        // Another file of the same name is a change: many programs write a new one and put it in the place of the old.
+        // Replacing a file counts as a change: many programs save by renaming a new file over the old one.
         (Some(was), Some(is)) if was.kind == is.kind => {
             found.push(Found { what: What::Changed(place), kind: is.kind, size_before: was.size, size: is.size });
         }
@@ -335,19 +335,19 @@ fn tell(place: Place, was: Option<Side>, is: Option<Side>, found: &mut Vec<Found
     }
 }
 
-/// Whether an inode that was there and is there differs in more than when it was read. `named_alike`: none of its names
-/// changed, which would have changed its ctime.
+/// Whether an inode changed in more than its atime. `named_alike` says that none of its names changed; otherwise ctime
+/// is ignored, because a name change updates it.
 fn differs(was: &Attr, is: &Attr, named_alike: bool) -> bool {
     let set = |of: &Attr| (of.mode, of.uid, of.gid, of.acl.clone(), of.default_acl.clone());
     if set(was) != set(is) {
         return true;
     }
-    // A directory's times and size say what happened to its names, which is told with them.
+    // A directory's times and size reflect changes to its entries, which are reported separately.
     let content = |of: &Attr| (of.version, of.size, of.generation, of.mtime);
     is.kind != Kind::Directory && (content(was) != content(is) || named_alike && was.ctime != is.ctime)
 }
 
-/// Where directories and some files of a volume lie.
+/// A reverse index from inodes to names, for one state of a volume.
 struct Paths {
     volume: Volume,
     known: BTreeMap<Ino, Place>,
@@ -358,8 +358,8 @@ impl Paths {
         Paths { volume, known: BTreeMap::new() }
     }
 
-    /// Finds the names of directories and all above them, and of `files`, each with the directory to look in. Every
-    /// directory is listed once at the most.
+    /// Resolves the names of `dirs` and their ancestors, and of `files`, each given with the directory to search. Each
+    /// directory is listed at most once.
     async fn find(&mut self, cred: &Cred, dirs: Vec<Ino>, files: &[(Ino, Ino)]) -> Result<()> {
         let mut wanted: BTreeMap<Ino, BTreeSet<Ino>> = BTreeMap::new();
         let mut climb = dirs;
@@ -423,7 +423,7 @@ impl Paths {
     }
 }
 
-/// The names that some inodes have in a directory, as far as they have one there.
+/// Finds the names of `inos` in a directory. Inodes without an entry there are omitted.
 async fn names(volume: Volume, cred: Cred, dir: Ino, mut inos: BTreeSet<Ino>) -> Result<Vec<(Ino, Place)>> {
     let (mut found, mut after) = (Vec::new(), None);
     while !inos.is_empty() {
@@ -443,7 +443,7 @@ async fn names(volume: Volume, cred: Cred, dir: Ino, mut inos: BTreeSet<Ino>) ->
     Ok(found)
 }
 
-/// `None` for what is gone meanwhile, or may not be looked at.
+/// Maps ESTALE and EACCES to `None`.
 fn there<T>(answer: Result<T>) -> Result<Option<T>> {
     match answer {
         Err(error) if [ESTALE, EACCES].contains(&error.errno()) => Ok(None),

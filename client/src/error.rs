@@ -1,22 +1,22 @@
-//! What can go wrong for a caller of this library.
+//! The library's error type.
 
 use weft_core::refusal::Refusal;
 
-/// Why a call failed. [`Error::errno`] says what a mount tells the kernel.
+/// The reason a call failed. [`Error::errno`] maps it to a POSIX error number.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The fabric says no, with the reason.
+    /// The request was rejected, for the given reason.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The deadline passed without a sure answer: what was asked may or may not have happened. EIO.
+    /// The deadline passed without a definite reply. The operation may or may not have taken effect. EIO.
     #[error("unknown outcome after {waited_ms} ms: {why}")]
     Unknown {
-        /// How long it was tried.
+        /// Time spent trying, in milliseconds.
         waited_ms: u64,
-        /// The last thing that stood in the way.
+        /// The last failure.
         why: String,
     },
-    /// The handle was not opened for this. EBADF.
+    /// The file was not opened with the required access mode. EBADF.
     #[error("the file is not open for {what}")]
     BadHandle {
         /// `reading` or `writing`.
@@ -25,24 +25,24 @@ pub enum Error {
     /// The client was closed. EIO.
     #[error("the client is closed")]
     Closed,
-    /// The local side of a copy failed. EIO.
+    /// A local operation failed, such as the local side of a copy. EIO.
     #[error("{what}: {why}")]
     Local {
-        /// What was done.
+        /// The operation that failed.
         what: &'static str,
-        /// What went wrong.
+        /// The cause.
         why: String,
     },
 }
 
-/// What this library's calls return.
+/// The result type of this library.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 const EIO: i32 = 5;
 const EBADF: i32 = 9;
 
 impl Error {
-    /// The errno value of Linux for it.
+    /// The corresponding Linux errno value.
     pub fn errno(&self) -> i32 {
         match self {
             Error::Refused(refusal) => refusal.errno(),
@@ -51,7 +51,7 @@ impl Error {
         }
     }
 
-    /// The refusal, if it is one.
+    /// The reason for the rejection, if this is [`Error::Refused`].
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Error::Refused(refusal) => Some(refusal),
@@ -59,8 +59,8 @@ impl Error {
         }
     }
 
-    /// An answer that no server of ours gives to this question.
+    /// The error for a reply whose type does not match the request.
     pub(crate) fn unexpected(what: &'static str) -> Error {
-        Error::Refused(Refusal::Invalid { why: format!("the server's answer to {what} is of another kind") })
+        Error::Refused(Refusal::Invalid { why: format!("unexpected reply from the server to {what}") })
     }
 }

@@ -1,15 +1,15 @@
-//! Bytes that lie in several parts, one behind the other: as they came from servers and out of buffers. They are joined
-//! only where somebody needs them in one piece.
+//! Helpers for scatter-gather buffer lists. Data stays in the buffers it arrived in, and is concatenated only when a
+//! caller needs it contiguous.
 
 use bytes::{Bytes, BytesMut};
 
-/// Parts of one answer at the most; what is in more of them is joined. A system call takes 1,024.
+/// Maximum number of buffers in one result; longer lists are concatenated. `IOV_MAX` is 1,024.
 const MOST: usize = 512;
 
-/// What holes are read from.
+/// Backing memory for reads of holes.
 static ZEROES: [u8; 1 << 20] = [0; 1 << 20];
 
-/// All parts in one piece. One part alone needs no copy.
+/// Concatenates the buffers. A single buffer is not copied.
 pub(crate) fn joined(mut parts: Vec<Bytes>) -> Bytes {
     if parts.len() == 1 {
         return parts.swap_remove(0);
@@ -19,12 +19,12 @@ pub(crate) fn joined(mut parts: Vec<Bytes>) -> Bytes {
     all.freeze()
 }
 
-/// The same bytes in parts that one system call takes.
+/// Returns the same data in few enough buffers for one vectored system call.
 pub(crate) fn bounded(parts: Vec<Bytes>) -> Vec<Bytes> {
     if parts.len() <= MOST { parts } else { vec![joined(parts)] }
 }
 
-/// Bytes `at..at + len` of what the parts hold together.
+/// Bytes `at..at + len` of the concatenation, without copying.
 pub(crate) fn slice(parts: &[Bytes], mut at: usize, mut len: usize) -> Vec<Bytes> {
     let mut found = Vec::with_capacity(parts.len());
     for part in parts {
@@ -43,7 +43,7 @@ pub(crate) fn slice(parts: &[Bytes], mut at: usize, mut len: usize) -> Vec<Bytes
     found
 }
 
-/// So many zeroes.
+/// A buffer of `len` zero bytes.
 pub(crate) fn zeroes(len: usize) -> Bytes {
     match ZEROES.get(..len) {
         Some(some) => Bytes::from_static(some),

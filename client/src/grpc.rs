@@ -1,4 +1,4 @@
-//! The nodes of a site over gRPC.
+//! The gRPC implementation of [`Servers`].
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -32,7 +32,7 @@ use weft_proto::trust::Name;
 use crate::servers::{Call, GetChunk, Limits, Located, NewVolume, NodeOrder, Piece, PutChunk, Recalls, Servers};
 use crate::status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
 
-/// Channels to nodes: one for small calls, some for chunk data, so that a chunk under way delays no small call.
+/// Channels to nodes. Each node gets one for small calls and several for chunk data, to avoid head-of-line blocking.
 pub(crate) struct Grpc {
     dial: Arc<dyn Dial>,
     data_connections: usize,
@@ -40,7 +40,7 @@ pub(crate) struct Grpc {
 }
 
 struct NodeChannels {
-    /// Who this client was to the site when they were made.
+    /// The client identity that the channels were opened with.
     shown: Option<Arc<Name>>,
     calls: Channel,
     data: Vec<Channel>,
@@ -55,13 +55,13 @@ impl Grpc {
     fn node(&self, addr: &str) -> Result<Arc<NodeChannels>, Refusal> {
         let shown = self.dial.shown();
         let mut nodes = self.nodes.lock();
-        // With another credential come other connections; requests under way go on over those they are on.
+        // A new credential needs new connections. Requests in flight finish on the old ones.
         if let Some(channels) = nodes.get(addr).filter(|channels| same(&channels.shown, &shown)) {
             return Ok(channels.clone());
         }
         let open = || {
             link::channel(self.dial.clone(), addr)
-                .map_err(|error| Refusal::Invalid { why: format!("address {addr}: {error}") })
+                .map_err(|error| Refusal::Invalid { why: format!("invalid address {addr}: {error}") })
         };
         let data = (0..self.data_connections).map(|_| open()).collect::<Result<_, _>>()?;
         let channels = Arc::new(NodeChannels { shown, calls: open()?, data, turn: AtomicUsize::new(0) });
@@ -89,7 +89,7 @@ impl Grpc {
     }
 }
 
-/// Whether it is the same value, not only an equal one.
+/// Compares by pointer identity.
 fn same(a: &Option<Arc<Name>>, b: &Option<Arc<Name>>) -> bool {
     match (a, b) {
         (Some(a), Some(b)) => Arc::ptr_eq(a, b),
@@ -98,7 +98,7 @@ fn same(a: &Option<Arc<Name>>, b: &Option<Arc<Name>>) -> bool {
     }
 }
 
-/// One answer within the attempt's time.
+/// Awaits a reply, with a timeout.
 async fn answer<T>(
     addr: &str,
     wait: Duration,
@@ -142,7 +142,7 @@ impl Servers for Grpc {
         let request = pb::ClientIdsRequest { envelope: Some(envelope(call).to_wire()), count: 1 };
         let reply = answer(addr, wait, self.site(addr)?.client_ids(request)).await?;
         if reply.count == 0 || reply.site >= 1 << 24 || reply.first >= 1 << 40 {
-            return Err(Refusal::Unknown { why: "the answer holds no client id".into() });
+            return Err(Refusal::Unknown { why: "the reply contains no valid client id".into() });
         }
         Ok(ClientId::new(SiteId(reply.site), reply.first))
     }
@@ -326,7 +326,7 @@ impl Servers for Grpc {
                 bytes += piece.data.len();
                 pieces.push(Piece { offset: piece.offset, data: piece.data, sums: piece.sums });
                 if bytes > get.len as usize {
-                    return Err(Refusal::BadSum { what: "more bytes than asked for".into() });
+                    return Err(Refusal::BadSum { what: "more bytes than requested".into() });
                 }
             }
             Ok(pieces)
@@ -379,7 +379,7 @@ fn parse_recalls(reply: pb::RecallsReply) -> Result<Recalls, Refusal> {
 
 fn parse_map(bytes: &[u8]) -> Result<SiteMap, Refusal> {
     codec::decode_sitemap(bytes)
-        .map_err(|error| Refusal::Unknown { why: format!("the site map can't be read: {error}") })
+        .map_err(|error| Refusal::Unknown { why: format!("cannot decode the cluster map: {error}") })
 }
 
 fn report(wire: pb::NodeStatusReply) -> NodeReport {

@@ -1,8 +1,8 @@
-//! The Weft client library: everything a program can do with a site, without a mount.
+//! The Weft client library: full access to a cluster without a mount.
 //!
-//! A [`Client`] is connected to one site through any of its nodes. A [`Volume`] is a tree of files in it; its methods
-//! are the calls of POSIX on inode numbers, each with the [`Cred`] on whose behalf it is made. A [`File`] is an open
-//! file: writes are gathered and uploaded in the background, [`File::flush`] makes them durable and visible.
+//! A [`Client`] connects to a cluster through any of its nodes. A [`Volume`] is a file tree in the cluster; its methods
+//! are POSIX operations on inode numbers, each taking the caller's [`Cred`]. A [`File`] is an open file. Writes are
+//! buffered and uploaded in the background, and [`File::flush`] makes them durable and visible.
 //!
 //! ```no_run
 //! # async fn example() -> weft_client::Result<()> {
@@ -20,17 +20,18 @@
 //! # }
 //! ```
 //!
-//! # What always holds
-//! - A change is answered once it is durable; a lost answer is asked for again under the same number until it is known
-//!   or [`ConnectOptions::deadline`] has passed, so nothing happens twice.
-//! - Every byte read was checked against the sums its writer made; another replica is asked where they fail.
-//! - All opens of one file in one client see each other's writes at once; other clients see them after
-//!   [`File::flush`] or [`File::close`], and this client sees theirs when it opens the file or within a second, with
-//!   [`ConnectOptions::read_leases`] at once.
-//! - An error of a background upload is reported at the next write, flush or close of every handle that was open.
+//! # Guarantees
+//! - A mutation is acknowledged once it is durable, unless [`ConnectOptions::write_leases`] is set. If the reply is
+//!   lost, the request is retried under the same sequence number until the outcome is known or
+//!   [`ConnectOptions::deadline`] passes, so it is never applied twice.
+//! - All data read is verified against the writer's checksums. On a mismatch, another replica is tried.
+//! - All handles to a file in one client see each other's writes immediately. Other clients see them after
+//!   [`File::flush`] or [`File::close`]. This client sees other clients' flushed writes on open or within a second, and
+//!   immediately with [`ConnectOptions::read_leases`].
+//! - A failed background upload is reported by the next write, flush or close on every handle that was open.
 //!
-//! Everything runs on the caller's tokio runtime; there are no threads.
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand outside"))]
+//! The library runs on the caller's tokio runtime and starts no threads of its own.
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests do not run in the simulator"))]
 
 #[cfg(test)]
 extern crate self as weft_client;

@@ -1,4 +1,4 @@
-//! Calls on meta groups: the leader is found, followed and asked again until the answer is known.
+//! Requests to metadata groups: leader discovery, redirects, and retries until the outcome is known.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -11,13 +11,13 @@ use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::trial::Trial;
 
-/// Hints followed without a pause in between.
+/// Maximum number of leader redirects followed without backing off.
 const MOST_HOPS: u32 = 4;
 
-/// Why a call on a group failed.
+/// A failed request to a group.
 pub(crate) struct Failed {
     pub(crate) error: Error,
-    /// Whether an earlier attempt may have been carried out: then not even a refusal says that nothing happened.
+    /// Whether an earlier attempt may have been applied. If so, even a rejection does not prove that nothing changed.
     pub(crate) ambiguous: bool,
 }
 
@@ -27,15 +27,15 @@ impl From<Failed> for Error {
     }
 }
 
-/// What to do after an attempt that was not answered for good.
+/// The next step after a failed attempt.
 enum Next {
-    /// Ask the node that is said to lead.
+    /// Follow the redirect to this leader.
     Follow(NodeId),
-    /// Ask another replica.
+    /// Try another replica.
     Elsewhere,
-    /// Ask the same one a little later.
+    /// Retry the same node after a delay.
     Later(Duration),
-    /// It was answered.
+    /// The error is final.
     Refused,
 }
 
@@ -56,8 +56,7 @@ fn next(refusal: &Refusal, ambiguous: &mut bool) -> Next {
 }
 
 impl Shared {
-    /// Makes `attempt`s (given an address and how long to wait) at the leader of a group until one is answered for good
-    /// or the deadline has passed.
+    /// Calls `attempt` with the leader's address and a timeout, until it gets a final reply or the deadline passes.
     pub(crate) async fn at_leader<T, F, Fut>(
         &self,
         group: GroupId,
@@ -82,7 +81,7 @@ impl Shared {
                     self.topology.drop_leader(group, unknown);
                     tried.insert(unknown);
                 }
-                // Everybody was asked: the map may be old, an election may be under way.
+                // Every replica has been tried. The map may be stale, or an election may be in progress.
                 trial
                     .pause(&*self.parts.dice, Duration::ZERO, &last)
                     .await
@@ -130,7 +129,7 @@ impl Shared {
         }
     }
 
-    /// A replica not tried yet, those that look up first.
+    /// An untried replica, preferring those that appear to be up.
     fn pick_replica(&self, group: GroupId, tried: &BTreeSet<NodeId>) -> Option<NodeId> {
         let replicas = self.topology.replicas(group);
         let looks_up = |id: &NodeId| self.topology.node(*id).is_some_and(|n| self.topology.looks_up(&n));
@@ -139,5 +138,5 @@ impl Shared {
     }
 }
 
-/// An attempt watches its own wait; this is the net below it.
+/// An attempt enforces its own timeout. The outer timeout, a backstop, is longer by this much.
 const SLACK: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! Other sites, and volumes that follow each other.
+//! Peer sites and volume mirroring.
 
 use weft_core::codec;
 use weft_core::entry::Cred;
@@ -14,54 +14,54 @@ use crate::error::{Error, Result};
 use crate::volume::Volume;
 
 impl Client {
-    /// What other sites need to trust this one. Nothing of it is secret.
+    /// This site's trust bundle: the public data that other sites need to trust it.
     ///
     /// # Errors
-    /// This client is no administrator; no answer within the deadline.
+    /// The caller is not an administrator, or no node replied within the deadline.
     pub async fn site_card(&self) -> Result<PeerSite> {
         let reply = self.ask_trust(Ask::ShowSite(true)).await?;
-        codec::decode_peer(&reply.site).map_err(|_| Error::unexpected("a question about the site"))
+        codec::decode_peer(&reply.site).map_err(|_| Error::unexpected("a trust bundle request"))
     }
 
-    /// Trusts another site from now on: it may mirror volumes of this one, and this one its.
+    /// Trusts another site, which allows mirroring between the two in both directions.
     ///
     /// # Errors
-    /// As [`Client::site_card`]; another site has that name here.
+    /// As [`Client::site_card`]; also if a different trusted site has the same name.
     pub async fn trust_site(&self, site: &PeerSite) -> Result<()> {
         self.ask_trust(Ask::TrustSite(codec::encode_peer(site))).await.map(drop)
     }
 
-    /// Trusts another site no more.
+    /// Stops trusting another site.
     ///
     /// # Errors
-    /// As [`Client::site_card`]; it was not trusted.
+    /// As [`Client::site_card`]; also if the site was not trusted.
     pub async fn forget_site(&self, site: SiteId) -> Result<()> {
         self.ask_trust(Ask::ForgetSite(site.0)).await.map(drop)
     }
 }
 
 impl Volume {
-    /// A number that tells a new mirror from any other.
+    /// Generates a random, non-zero token that identifies a new mirror.
     pub fn new_token(&self) -> u64 {
         self.client.shared.parts.dice.roll().max(1)
     }
 
-    /// Has the volume follow one of another site, or changes that. For the superuser.
+    /// Makes the volume a mirror of a volume at another site, or reconfigures the mirror. Superuser only.
     ///
     /// # Errors
-    /// What stands against it, with what to do.
+    /// The operation is not allowed in the mirror's current state. The message says what to do.
     pub async fn mirror(&self, op: MirrorOp) -> Result<()> {
         self.apply(&Cred::root(), Op::Mirror(op)).await.map(drop)
     }
 
-    /// What the volume follows, and who follows it.
+    /// The volume's mirror state: its source, if it is a mirror, and its destinations.
     ///
     /// # Errors
-    /// `cred` may not go into the root directory (EACCES).
+    /// `cred` lacks search permission on the root directory (EACCES).
     pub async fn mirrors(&self, cred: &Cred) -> Result<Book> {
         match self.client.shared.query(self.info.space, cred, self.info.id, &Query::Mirrors).await? {
             Answer::Mirrors(book) => Ok(*book),
-            _ => Err(Error::unexpected("a question about mirrors")),
+            _ => Err(Error::unexpected("a mirror state query")),
         }
     }
 }

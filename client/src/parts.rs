@@ -1,5 +1,5 @@
-//! The seams: what a client does to the outside goes through these. Programs pass [`ClientParts::real`]; the simulator
-//! passes its own network, clock and dice.
+//! The injected environment: the client's network, clock and random number generator. Programs pass
+//! [`ClientParts::real`]; the simulator passes its own implementations.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -12,27 +12,28 @@ pub use weft_proto::link::{Dial, Link, Loopback, Tcp};
 pub use weft_proto::trust::{Credential, CredentialError, Distrust};
 use weft_proto::trust::{SecureDial, Trust};
 
-/// All parts of one client.
+/// The injected environment of one client.
 #[derive(Clone)]
 pub struct ClientParts {
-    /// Outgoing connections.
+    /// Opens outgoing connections.
     pub dial: Arc<dyn Dial>,
-    /// Wall clock, for the times of files.
+    /// The wall clock, for file timestamps.
     pub clock: Arc<dyn Clock>,
-    /// Randomness, for spreading chunks and retries.
+    /// The random number generator, for chunk placement, backoff jitter and tokens.
     pub dice: Arc<dyn Dice>,
 }
 
 impl ClientParts {
-    /// Plain text within this machine, the system's clock and the system's randomness.
+    /// The system clock and RNG, with plaintext connections restricted to this machine.
     pub fn real() -> ClientParts {
         ClientParts::over(Arc::new(Loopback))
     }
 
-    /// The real parts, with a credential that is shown to every node; only nodes of the site it is from are believed.
+    /// The system clock and RNG, with mutual TLS. The client presents `credential` and accepts only nodes of the
+    /// cluster that issued it.
     ///
     /// # Errors
-    /// The credential is not good now.
+    /// The credential is invalid or has expired.
     pub fn with_credential(credential: &Credential) -> Result<ClientParts, Distrust> {
         ClientParts::secure(credential).map(|(parts, ..)| parts)
     }
@@ -50,21 +51,21 @@ impl ClientParts {
 
 /// The wall clock. Durations are measured with tokio's time, never with this.
 pub trait Clock: Send + Sync + 'static {
-    /// Now. May jump, also backwards.
+    /// The current time. It may jump in either direction.
     fn now(&self) -> Timestamp;
 }
 
-/// Randomness.
+/// A random number generator.
 pub trait Dice: Send + Sync + 'static {
     /// 64 random bits.
     fn roll(&self) -> u64;
 }
 
-/// The system's clock.
+/// The system clock.
 pub struct SystemClock;
 
 impl Clock for SystemClock {
-    #[allow(clippy::disallowed_methods, reason = "this is what lies behind the seam")]
+    #[allow(clippy::disallowed_methods, reason = "the real implementation of `Clock`")]
     fn now(&self) -> Timestamp {
         match SystemTime::now().duration_since(UNIX_EPOCH) {
             Ok(since) => Timestamp { secs: since.as_secs() as i64, nanos: since.subsec_nanos() },
@@ -73,7 +74,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// A generator seeded by the system.
+/// A non-cryptographic generator seeded by the operating system.
 pub struct SystemDice(Mutex<SmallRng>);
 
 impl Default for SystemDice {

@@ -1,8 +1,8 @@
-//! What a client keeps of what it was answered about snapshots.
+//! The client's cache of snapshot metadata.
 //!
-//! What a snapshot saw does not change. So all that was learnt of one is kept as under read leases that nobody wants back
-//! ([`Seen`]), and answers again without a request; what lies beside it is asked for with it. Only whether the snapshot is still
-//! there may change: any answer about it says that it is, and is believed for [`THERE`].
+//! Snapshots are immutable, so replies are cached as if under read leases that are never recalled ([`Seen`]), and
+//! neighbouring entries are prefetched. Only the snapshot's existence can change. Every successful reply confirms it
+//! for [`THERE`].
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -24,45 +24,45 @@ use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::session::Session;
 
-/// For so long a snapshot that somebody deletes may go on being shown.
+/// How long a snapshot deleted by another client may stay visible.
 const THERE: Duration = Duration::from_secs(10);
-/// Snapshots of which something is kept.
+/// Maximum number of cached snapshots.
 const MOST: usize = 8;
-/// Memory for what is kept of each, in bytes, roughly.
+/// Approximate memory limit for each snapshot, in bytes.
 const MOST_KNOWN: usize = 16 << 20;
-/// What a directory costs beside its records, roughly.
+/// Approximate overhead of a directory on top of its records, in bytes.
 const DIR_COST: usize = 256;
-/// Of a directory with more entries not all names are asked for because somebody looks for some.
+/// Prefetching of entries stops after the first page in directories with more entries than this.
 const MOST_LISTED: u64 = 16 << 10;
 
-/// A snapshot: of which volume, and its epoch.
+/// Identifies a snapshot by volume and epoch.
 type Key = (VolumeId, Epoch);
 
-/// See the module.
+/// The caches of all snapshots.
 #[derive(Default)]
 pub(crate) struct Pasts(Mutex<BTreeMap<Key, Past>>);
 
-/// What is known of one snapshot.
+/// The cache of one snapshot.
 struct Past {
     seen: Seen,
-    /// When something was asked whose answer said that it is there.
+    /// When the last request that confirmed the snapshot's existence was sent.
     there: Instant,
-    /// Directories in which somebody looked for a name that was not known.
+    /// Entry prefetch state of directories that had a lookup miss.
     names: BTreeMap<Ino, Rest>,
-    /// Directories of which somebody opened a file whose map was not known.
+    /// Extent map prefetch state of directories that had a miss on open.
     files: BTreeMap<Ino, Rest>,
 }
 
-/// What is still to be asked for of a directory.
+/// The prefetch cursor of a directory.
 enum Rest {
-    /// What comes behind a name, or all.
+    /// Continue after this name, or from the start.
     Behind(Option<Name>),
-    /// Nothing, or nothing before an answer is here.
+    /// Finished, or a request is in flight.
     Nothing,
 }
 
 impl Rest {
-    /// What to ask for now, if that pays: once is no reason.
+    /// The position to prefetch from now, if any. The first miss in a directory does not trigger a prefetch.
     fn take(rests: &mut BTreeMap<Ino, Rest>, dir: Ino) -> Option<Option<Name>> {
         match rests.entry(dir) {
             Entry::Vacant(first) => {
@@ -76,7 +76,7 @@ impl Rest {
         }
     }
 
-    /// An answer said what comes next.
+    /// Advances the cursor after a reply.
     fn set(rests: &mut BTreeMap<Ino, Rest>, dir: Ino, next: Option<Name>) {
         let rest = next.map_or(Rest::Nothing, |next| Rest::Behind(Some(next)));
         rests.insert(dir, rest);
@@ -92,7 +92,7 @@ impl Past {
         self.seen.bytes() + DIR_COST * (self.seen.len() + self.names.len() + self.files.len())
     }
 
-    /// A question that answers this one and others that are likely to come.
+    /// A prefetch query that covers `query` and its likely successors.
     fn wider(&mut self, query: &Query) -> Option<Query> {
         match query {
             Query::Lookup { parent, .. } if !self.seen.is_listed(*parent) => {
@@ -109,7 +109,7 @@ impl Past {
     }
 
     fn learn(&mut self, query: &Query, answer: &Answer) {
-        // Before the question, as it were: nobody has changed anything since.
+        // Add the pseudo-leases before `ask`, so that the reply counts as obtained under them.
         for dir in dirs(query, answer) {
             self.seen.lease(dir);
         }
@@ -130,14 +130,14 @@ impl Past {
             for dir in self.seen.oldest(self.seen.len().div_ceil(4)) {
                 self.seen.give_up(dir);
             }
-            // Those that are asked for again are learnt again.
+            // Reset the cursors, so that evicted directories can be prefetched again.
             self.names.clear();
             self.files.clear();
         }
     }
 }
 
-/// The directories of which an answer tells something.
+/// The directories that a reply has information about.
 fn dirs(query: &Query, answer: &Answer) -> Vec<Ino> {
     let is_dir = |attr: &&Attr| attr.kind == Kind::Directory;
     match (query, answer) {
@@ -158,7 +158,7 @@ fn dirs(query: &Query, answer: &Answer) -> Vec<Ino> {
 impl Pasts {
     fn answer(&self, key: Key, cred: &Cred, query: &Query) -> Option<Result<Answer, Refusal>> {
         match query {
-            // Refused whatever the rights are, which the records do not say.
+            // Write access fails with EROFS regardless of permissions, which the cached records do not show.
             Query::Open { write: true, .. } => return None,
             Query::Access { mask, .. } if mask & 2 != 0 => return None,
             _ => {}
@@ -173,7 +173,7 @@ impl Pasts {
         pasts.get_mut(&key).filter(|past| past.is_there(Instant::now()))?.wider(query)
     }
 
-    /// Learns what was asked for at `asked`.
+    /// Caches the reply to a query sent at `asked`.
     fn learn(&self, key: Key, space: SpaceId, asked: Instant, query: &Query, answer: &Answer) {
         let mut pasts = self.0.lock();
         if !pasts.contains_key(&key) && pasts.len() >= MOST {
@@ -192,14 +192,14 @@ impl Pasts {
         past.learn(query, answer);
     }
 
-    /// A snapshot of a volume was deleted, or is not there.
+    /// Drops the caches of all snapshots of a volume, after one was deleted or not found.
     pub(crate) fn forget(&self, volume: VolumeId) {
         self.0.lock().retain(|(of, _), _| *of != volume);
     }
 }
 
 impl Shared {
-    /// Asks about a volume as the snapshot of an epoch saw it: here, where that is known, else the server.
+    /// Queries the snapshot of an epoch, from the cache if possible.
     pub(crate) async fn query_past(
         &self,
         session: &Arc<Session>,
@@ -213,7 +213,7 @@ impl Shared {
         }
         if let Some(wider) = self.pasts.wider(key, query) {
             match self.learn_past(session, cred, key, &wider).await {
-                // Perhaps the one may be asked and the other not.
+                // The original query may be permitted even if the prefetch is not.
                 Ok(_) | Err(Error::Refused(_)) => {}
                 Err(error) => return Err(error),
             }

@@ -1,4 +1,4 @@
-//! Walking paths: directories, junctions into other volumes, symbolic links.
+//! Path resolution across directories, junctions and symbolic links.
 
 use std::collections::VecDeque;
 
@@ -15,41 +15,41 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::volume::Volume;
 
-/// Symbolic links followed in one path (as Linux does): ELOOP beyond.
+/// Maximum number of symbolic links followed in one path, as on Linux. More fail with ELOOP.
 const MAX_FOLLOWED: u32 = 40;
 
-/// What a path leads to.
+/// The target of a path.
 #[derive(Clone)]
 pub struct Resolved {
-    /// The volume it ends in: behind a junction, the volume there.
+    /// The volume that the path ends in, after crossing any junctions.
     pub volume: Volume,
-    /// What it leads to there; behind a junction, that volume's root.
+    /// The target's attributes. For a junction, those of its volume's root.
     pub found: Attr,
 }
 
-/// The directory of a path's last name.
+/// The parent directory and last component of a path.
 #[derive(Clone)]
 pub struct ResolvedParent {
-    /// The directory's volume.
+    /// The volume of the parent directory.
     pub volume: Volume,
-    /// The directory.
+    /// The parent directory.
     pub parent: Ino,
-    /// The last name, which may or may not exist.
+    /// The last component, which need not exist.
     pub name: Name,
 }
 
 impl Client {
-    /// Walks a path from the root volume's root through directories, junctions and symbolic links; a symbolic link at
-    /// the end is not followed. Names are separated by `/`, `.` and `..` mean what they mean everywhere. In the root of each
-    /// volume `.snapshot` leads to its snapshots.
+    /// Resolves a path from the root of the root volume, through directories, junctions and symbolic links. A symbolic
+    /// link in the last component is not followed. `/`, `.` and `..` have their usual meanings. `.snapshot` in a
+    /// volume's root leads to its snapshots.
     ///
     /// # Errors
-    /// As those of path lookup in POSIX: ENOENT, ENOTDIR, EACCES, ELOOP, ENAMETOOLONG.
+    /// As POSIX path resolution: ENOENT, ENOTDIR, EACCES, ELOOP, ENAMETOOLONG.
     pub async fn resolve(&self, cred: &Cred, path: &[u8]) -> Result<Resolved> {
         self.walk(cred, path, false).await
     }
 
-    /// The same, and a symbolic link at the end is followed.
+    /// Like [`Client::resolve`], but follows a symbolic link in the last component.
     ///
     /// # Errors
     /// As [`Client::resolve`].
@@ -65,10 +65,10 @@ impl Client {
         self.walk_from(volume, cred, path, true).await
     }
 
-    /// Walks to the directory of a path's last name, which need not exist.
+    /// Resolves the parent directory of a path. The last component need not exist.
     ///
     /// # Errors
-    /// As [`Client::resolve`]; EINVAL for a path without a last name, such as `/` or `a/..`.
+    /// As [`Client::resolve`]; EINVAL if the path does not end in a name, such as `/` or `a/..`.
     pub async fn resolve_parent(&self, cred: &Cred, path: &[u8]) -> Result<ResolvedParent> {
         let end = path.iter().rposition(|byte| *byte != b'/').map_or(0, |at| at + 1);
         let start = path[..end].iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
@@ -141,7 +141,7 @@ impl Client {
     }
 }
 
-/// A slash at the end asks for a directory: it leaves an empty last name, which only a directory has.
+/// Splits a path. A trailing slash yields an empty last component, which requires the target to be a directory.
 fn components(path: &[u8]) -> VecDeque<Bytes> {
     let all: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
     let last = all.len() - 1;

@@ -1,4 +1,4 @@
-//! Nodes that are to be emptied, and nodes that are to be forgotten.
+//! Draining and removing nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,23 +13,24 @@ use crate::servers::NodeOrder;
 use crate::trial::Trial;
 
 impl Client {
-    /// Has a node emptied, or no longer. Returns when the site knows it; what the node holds moves from then on.
+    /// Starts or cancels draining a node. Returns once the cluster has recorded it; the data moves in the background.
     ///
     /// # Errors
-    /// There is no such node; no answer within the deadline.
+    /// The node does not exist, or no node replied within the deadline.
     pub async fn drain_node(&self, node: NodeId, on: bool) -> Result<Arc<SiteMap>> {
         self.order_node(node, NodeOrder::Drain { on }).await
     }
 
-    /// Has the site forget a node; with `force` also one that is away and held what kept one copy only.
+    /// Removes a node from the cluster. With `force`, also removes a node that is down and held the only replica of
+    /// some data.
     ///
     /// # Errors
-    /// It holds something yet, or there is no such node; no answer within the deadline.
+    /// The node still holds data or does not exist, or no node replied within the deadline.
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<Arc<SiteMap>> {
         let is_known = |map: &SiteMap| map.nodes.iter().any(|known| known.id == node);
         let known = is_known(&*self.refresh_map().await?);
         match self.order_node(node, NodeOrder::Remove { force }).await {
-            // Asked again since the first answer was lost, the site says that there is no such node.
+            // A retry after a lost reply fails because the node has already been removed.
             Err(Error::Refused(Refusal::Invalid { why })) if known => match self.refresh_map().await? {
                 map if is_known(&map) => Err(Error::Refused(Refusal::Invalid { why })),
                 map => Ok(map),
@@ -38,14 +39,14 @@ impl Client {
         }
     }
 
-    /// Asks one node after the other, which pass it on to who can answer, until there is an answer. Done twice, an order
-    /// does no harm.
+    /// Sends the command to each node in turn until one replies; nodes forward it to the leader. The commands are
+    /// idempotent.
     async fn order_node(&self, node: NodeId, order: NodeOrder) -> Result<Arc<SiteMap>> {
         let shared = &self.shared;
         let mut trial = Trial::new(&shared.options);
         loop {
             shared.open()?;
-            let mut last = Refusal::Unknown { why: "no address to ask".into() };
+            let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in shared.topology.addrs(&shared.options.addrs) {
                 match shared.servers.order_node(&addr, shared.plain_call(trial.wait()), node, order).await {
                     Ok(map) => {

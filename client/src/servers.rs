@@ -1,5 +1,5 @@
-//! What a client asks of nodes, as calls on addresses: gRPC in programs, a machine in memory in tests. Each call is one
-//! attempt at one node; whether and where to try again is decided above.
+//! The RPC interface to nodes, implemented by gRPC in production and by an in-memory fake in tests. Each call is one
+//! attempt at one node; the callers handle retries and failover.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,19 +18,19 @@ use weft_proto::convert::Watching;
 
 use crate::status::NodeReport;
 
-/// What rides along with every call.
+/// The envelope fields sent with every call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Call {
     pub(crate) client: ClientId,
     pub(crate) space: SpaceId,
-    /// 0 for questions.
+    /// The request's sequence number; 0 for queries.
     pub(crate) seq: Seq,
     pub(crate) acked_below: Seq,
     pub(crate) cred: Cred,
     pub(crate) map_version: u64,
-    /// The right to the chunks of the space, where the site wants one.
+    /// The capability for the space's chunks, if the cluster requires one.
     pub(crate) capability: Bytes,
-    /// How long this attempt waits.
+    /// The timeout of this attempt.
     pub(crate) wait: Duration,
 }
 
@@ -40,13 +40,13 @@ pub(crate) struct PutChunk {
     pub(crate) chunk: ChunkId,
     pub(crate) pg: PgId,
     pub(crate) epoch: PgEpoch,
-    /// The member that is asked.
+    /// The member that receives the request.
     pub(crate) to: ReplicaId,
     pub(crate) data: Bytes,
     pub(crate) sums: Vec<u32>,
 }
 
-/// Bytes of a chunk to fetch; `offset` lies on a block boundary.
+/// A range of a chunk to fetch. `offset` is block-aligned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GetChunk {
     pub(crate) chunk: ChunkId,
@@ -55,7 +55,7 @@ pub(crate) struct GetChunk {
     pub(crate) len: u32,
 }
 
-/// Whole blocks of a chunk with their sums, not checked yet.
+/// Full blocks of a chunk with their checksums, not yet verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Piece {
     pub(crate) offset: u32,
@@ -63,76 +63,76 @@ pub(crate) struct Piece {
     pub(crate) sums: Vec<u32>,
 }
 
-/// A chunk in a file of a server's disk.
+/// The location of a chunk on a server's disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Located {
-    /// On which machine, as its kernel calls itself since it was started.
+    /// The boot id of the server's machine.
     pub(crate) machine: String,
     pub(crate) path: PathBuf,
-    /// Device and inode.
+    /// The file's device and inode number.
     pub(crate) file: (u64, u64),
-    /// Of the chunk's first byte.
+    /// File offset of the chunk.
     pub(crate) at: u64,
-    /// Of all its blocks.
+    /// Checksums of all the chunk's blocks.
     pub(crate) sums: Vec<u32>,
 }
 
-/// A volume to make.
+/// A volume to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NewVolume {
     pub(crate) name: String,
     pub(crate) replication: u8,
     pub(crate) token: u64,
-    /// Whose; 0: this client's tenant, or the site's.
+    /// The owning tenant; 0 means this client's tenant, or none if it has none.
     pub(crate) tenant: u32,
-    /// The snapshot that it begins as; `None`: it is empty.
+    /// The snapshot to clone; `None` for an empty volume.
     pub(crate) from: Option<Origin>,
 }
 
-/// How much a volume may hold; 0: no limit.
+/// A volume's quotas; 0 means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limits {
     pub(crate) bytes: u64,
     pub(crate) inodes: u64,
-    /// Nothing is refused beyond them.
+    /// Soft quotas are reported but not enforced.
     pub(crate) soft: bool,
 }
 
-/// What is to become of a node.
+/// An administrative command for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeOrder {
-    /// It is to be emptied, or no longer.
+    /// Start or cancel draining it.
     Drain { on: bool },
-    /// The site forgets it.
+    /// Remove it from the cluster.
     Remove { force: bool },
 }
 
-/// What became of leases.
+/// The reply to a lease renewal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Recalls {
-    /// From the sending of the request, those not named here are held for so long.
+    /// Leases not listed below are valid for this long, counted from when the request was sent.
     pub(crate) lease: Duration,
-    /// Wanted back.
+    /// Leases that the client must return.
     pub(crate) recalled: Vec<(VolumeId, Ino)>,
     /// Write leases that are no longer held.
     pub(crate) lost: Vec<(VolumeId, Ino)>,
-    /// How often the session lost all its read leases.
+    /// How many times the session has lost all its read leases.
     pub(crate) lost_shared: u64,
-    /// All that are open in the watched volume.
+    /// All outstanding invalidations for the watched volume.
     pub(crate) notices: Vec<(NoticeId, Notice)>,
 }
 
-/// One attempt at the node of an address. A transport's failure or time-out is [`Refusal::Unknown`].
+/// One attempt at the node with the given address. A transport failure or timeout is [`Refusal::Unknown`].
 #[async_trait::async_trait]
 pub(crate) trait Servers: Send + Sync + 'static {
-    /// The site map, `None` if `have` is as new.
+    /// The cluster map, or `None` if version `have` is current.
     async fn map(&self, addr: &str, call: Call, have: u64) -> Result<Option<SiteMap>, Refusal>;
-    /// A new client id.
+    /// Allocates a client id.
     async fn client_id(&self, addr: &str, call: Call) -> Result<ClientId, Refusal>;
     async fn create_volume(&self, addr: &str, call: Call, new: NewVolume) -> Result<VolumeId, Refusal>;
-    /// Begins to delete a volume.
+    /// Starts deleting a volume.
     async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId) -> Result<(), Refusal>;
-    /// Gives a volume the name and the place of another one, and that one its own.
+    /// Swaps the names and slots of two volumes.
     async fn promote_volume(&self, addr: &str, call: Call, volume: VolumeId, name: &str) -> Result<(), Refusal>;
     async fn limit_volume(
         &self,
@@ -143,7 +143,7 @@ pub(crate) trait Servers: Send + Sync + 'static {
         limits: Limits,
     ) -> Result<(), Refusal>;
     async fn node_status(&self, addr: &str, call: Call) -> Result<NodeReport, Refusal>;
-    /// The site map with it done.
+    /// Applies a node command and returns the resulting cluster map.
     async fn order_node(&self, addr: &str, call: Call, node: NodeId, order: NodeOrder) -> Result<SiteMap, Refusal>;
     async fn apply(
         &self,
@@ -161,12 +161,12 @@ pub(crate) trait Servers: Send + Sync + 'static {
         volume: VolumeId,
         query: &Query,
     ) -> Result<Answer, Refusal>;
-    /// How often to send a keep-alive, and the right to the chunks of the space.
+    /// Returns the keep-alive interval and the capability for the space's chunks.
     async fn open_session(&self, addr: &str, call: Call, group: GroupId) -> Result<(Duration, Bytes), Refusal>;
     async fn end_session(&self, addr: &str, call: Call, group: GroupId) -> Result<(), Refusal>;
-    /// Takes the inodes that are not open here, of those asked about last time; returns those asked about now, and a
-    /// fresh right to the chunks of the space. Chunks of the session below `named_below` will not be named for the first
-    /// time any more.
+    /// Keeps the session alive. `not_open` lists the inodes from the previous reply that are not open in this client.
+    /// The session will add no first reference to chunks below `named_below`. Returns the unlinked inodes to check
+    /// next, and a fresh capability.
     async fn keep_alive(
         &self,
         addr: &str,
@@ -175,8 +175,8 @@ pub(crate) trait Servers: Send + Sync + 'static {
         not_open: Vec<(VolumeId, Ino)>,
         named_below: u64,
     ) -> Result<(Vec<(VolumeId, Ino)>, Bytes), Refusal>;
-    /// Keeps the leases of the session, of which the write leases are named; answered when one is wanted back or other notices are
-    /// open, or after a while.
+    /// Renews the session's leases; `held` lists its write leases. A long poll: it returns when a lease is recalled,
+    /// the outstanding invalidations change, or the poll times out.
     async fn recalls(
         &self,
         addr: &str,
@@ -185,15 +185,15 @@ pub(crate) trait Servers: Send + Sync + 'static {
         held: Vec<(VolumeId, Ino)>,
         watching: &Watching,
     ) -> Result<Recalls, Refusal>;
-    /// The same for a session that holds locks of files: answered when it is to give way, or after a while. Nothing is said
-    /// to be lost: the session is ended then.
+    /// Like `recalls`, for a session that holds file locks: returns when a delegation or append lock is recalled, or
+    /// the poll times out. It never reports losses, because losing locks ends the session.
     async fn lock_recalls(&self, addr: &str, call: Call, group: GroupId) -> Result<Recalls, Refusal>;
-    /// Stores a chunk on all members; how many copies are on media.
+    /// Stores a chunk on all members. Returns the number of durable replicas.
     async fn put(&self, addr: &str, call: Call, put: PutChunk) -> Result<u32, Refusal>;
-    /// Blocks that cover what was asked, in order.
+    /// Reads the blocks that cover the requested range, in order.
     async fn get(&self, addr: &str, call: Call, get: GetChunk) -> Result<Vec<Piece>, Refusal>;
-    /// Where a chunk lies on the server's disk.
+    /// Locates a chunk on the server's disk.
     async fn locate(&self, addr: &str, call: Call, get: GetChunk) -> Result<Located, Refusal>;
-    /// Wrong bytes of a chunk came from there: the server is to read it again.
+    /// Reports corrupt data from this server, which then verifies its replica.
     async fn suspect(&self, addr: &str, call: Call, get: GetChunk) -> Result<(), Refusal>;
 }

@@ -1,4 +1,5 @@
-//! Sessions: a client known to the group of a space, its request numbers, and what keeps it alive.
+//! Sessions between the client and the metadata group of a space: sequence numbers for exactly-once requests, and
+//! keep-alives.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +25,7 @@ use crate::meta::Failed;
 use crate::servers::Call;
 use crate::trial::Trial;
 
-/// A session of this client in one space. Once ended it stays so; a new one gets a new client id.
+/// This client's session in one space. An ended session is never resumed; its successor gets a new client id.
 pub(crate) struct Session {
     pub(crate) client: ClientId,
     pub(crate) space: SpaceId,
@@ -33,14 +34,14 @@ pub(crate) struct Session {
     moved: Notify,
     ended: AtomicBool,
     creations: Mutex<Creations>,
-    /// The right to the chunks of the space, as it was given last; empty where none is needed.
+    /// The latest capability for the space's chunks; empty if none is required.
     capability: Mutex<Bytes>,
-    /// One request for another one is under way at a time.
+    /// Allows one capability renewal at a time.
     renewing: tokio::sync::Mutex<()>,
     pub(crate) locks: Mutex<LockTerm>,
 }
 
-/// Request numbers: which is next, and which are not answered yet.
+/// The sequence number window: the next number, and those still awaiting a reply.
 struct Window {
     next: u64,
     unanswered: BTreeSet<u64>,
@@ -52,7 +53,7 @@ impl Window {
     }
 }
 
-/// Creations and opens under way: an inode they lead to is open though the file table does not know it yet.
+/// Creates and opens in flight. Their inodes count as open although they are not in the file table yet.
 #[derive(Default)]
 struct Creations {
     next: u64,
@@ -75,7 +76,7 @@ impl Session {
         }
     }
 
-    /// The right to the chunks of its space.
+    /// The capability for the space's chunks.
     pub(crate) fn capability(&self) -> Bytes {
         self.capability.lock().clone()
     }
@@ -89,17 +90,17 @@ impl Session {
         self.moved.notify_waiters();
     }
 
-    /// EIO for everything of an ended session.
+    /// Fails with EIO if the session has ended.
     pub(crate) fn check(&self) -> Result<()> {
         if self.ended() { Err(self.end_error()) } else { Ok(()) }
     }
 
-    /// What is said about a session that has ended.
+    /// The error for an ended session.
     pub(crate) fn end_error(&self) -> Error {
         Error::Refused(Refusal::SessionEnded { client: self.client, space: self.space })
     }
 
-    /// Takes the next number, waiting while the window is full.
+    /// Allocates the next sequence number, waiting while the window is full.
     async fn begin(&self, trial: &Trial) -> Result<Numbered<'_>> {
         loop {
             let moved = self.moved.notified();
@@ -116,12 +117,12 @@ impl Session {
                 }
             }
             if tokio::time::timeout(trial.left(), moved).await.is_err() {
-                return Err(trial.over("requests before this one stay unanswered"));
+                return Err(trial.over("the request window is full: earlier requests have no reply"));
             }
         }
     }
 
-    /// Marks that an inode may become open; hold it until the file table knows.
+    /// Marks a create or open as in flight. Hold the guard until the inode is in the file table.
     pub(crate) fn creating(&self) -> Creating<'_> {
         let mut creations = self.creations.lock();
         creations.next += 1;
@@ -139,7 +140,8 @@ impl Session {
     }
 }
 
-/// A request number until its request is answered or given up: then it counts as acknowledged and is never used again.
+/// A sequence number in use. Once dropped, after a reply or a cancellation, it counts as acknowledged and is never
+/// reused.
 struct Numbered<'a> {
     session: &'a Session,
     seq: u64,
@@ -176,7 +178,7 @@ impl Sessions {
         self.table.lock().get(&space).filter(|session| !session.ended()).cloned()
     }
 
-    /// The last one of a space, ended or not.
+    /// The latest session of a space, even if it has ended.
     pub(crate) fn of(&self, space: SpaceId) -> Option<Arc<Session>> {
         self.table.lock().get(&space).cloned()
     }
@@ -187,7 +189,7 @@ impl Sessions {
 }
 
 impl Shared {
-    /// The live session of a space, opened if there is none.
+    /// The live session of a space. Opens one if necessary.
     pub(crate) async fn session(self: &Arc<Self>, space: SpaceId) -> Result<Arc<Session>> {
         if let Some(session) = self.sessions.live(space) {
             return Ok(session);
@@ -198,7 +200,7 @@ impl Shared {
         }
         let had_one = self.sessions.table.lock().contains_key(&space);
         let client = match had_one {
-            // What is left unanswered of the ended session must not mix with what is new.
+            // Use a new id, so that outstanding requests of the ended session cannot be confused with new ones.
             true => self.new_client_id().await?,
             false => ClientId(self.client_id.load(Ordering::Relaxed)),
         };
@@ -219,12 +221,12 @@ impl Shared {
         Ok(session)
     }
 
-    /// Asks for a client id until it has one. An id whose answer was lost stays unused.
+    /// Obtains a client id, with retries. An id whose reply was lost is never used.
     pub(crate) async fn new_client_id(&self) -> Result<ClientId> {
         let mut trial = Trial::new(&self.options);
         loop {
             self.open()?;
-            let mut last = Refusal::Unknown { why: "no address to ask".into() };
+            let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
                 match self.servers.client_id(&addr, self.plain_call(trial.wait())).await {
                     Ok(id) => return Ok(id),
@@ -248,7 +250,7 @@ impl Shared {
         }
     }
 
-    /// What rides along with a request for chunks of a space.
+    /// The envelope for a chunk request in a space.
     pub(crate) fn chunk_call(&self, space: SpaceId, wait: Duration) -> Call {
         let plain = self.plain_call(wait);
         match self.sessions.of(space) {
@@ -257,14 +259,14 @@ impl Shared {
         }
     }
 
-    /// A chunk server does not take the right that was shown: a fresh one is asked for, unless somebody did so since.
+    /// Renews a capability that a chunk server rejected, unless another task already has.
     pub(crate) async fn renew_capability(&self, session: &Session, refused: &Bytes) -> Result<()> {
         let _alone = session.renewing.lock().await;
         if session.capability() != *refused {
             return Ok(());
         }
         let mut trial = Trial::new(&self.options);
-        // A sign of life that says nothing: the next one of the session's own settles what it would have.
+        // An empty keep-alive. The next periodic one carries the session's actual state.
         let fresh = self.at_leader(session.group, &mut trial, |addr, wait| {
             let call = self.session_call(session, wait);
             async move { self.servers.keep_alive(&addr, call, session.group, Vec::new(), 0).await }
@@ -281,7 +283,7 @@ impl Shared {
         }
     }
 
-    /// Changes a volume under one number of the session, asked again until the outcome is known.
+    /// Sends a mutation, retrying under the same sequence number until the outcome is known.
     pub(crate) async fn apply_at_server(
         &self,
         session: &Session,
@@ -292,7 +294,7 @@ impl Shared {
         self.apply_in_trial(session, cred, volume, op, &mut Trial::new(&self.options)).await
     }
 
-    /// The same with a deadline of its own.
+    /// Like `apply_at_server`, with the caller's retry state and deadline.
     pub(crate) async fn apply_in_trial(
         &self,
         session: &Session,
@@ -325,7 +327,7 @@ impl Shared {
         result
     }
 
-    /// Asks about a volume.
+    /// Sends a query to the leader.
     pub(crate) async fn query_at_server(
         &self,
         session: &Session,
@@ -347,8 +349,8 @@ impl Shared {
         result
     }
 
-    /// Changes a volume in the live session of its space. Where a session turns out to have ended before anything was
-    /// sent in it, a new one is opened.
+    /// Applies a mutation in the space's live session. If that session has ended and the mutation was definitely not
+    /// applied, retries once in a new session.
     pub(crate) async fn apply(
         self: &Arc<Self>,
         space: SpaceId,
@@ -366,7 +368,7 @@ impl Shared {
         }
     }
 
-    /// Asks about a volume in the live session of its space.
+    /// Runs a query in the space's live session.
     pub(crate) async fn query(
         self: &Arc<Self>,
         space: SpaceId,
@@ -377,7 +379,7 @@ impl Shared {
         self.query_when(space, cred, volume, query, &mut Instant::now()).await
     }
 
-    /// The same, and says when: the answer was right at some moment after `asked`.
+    /// Like `query`, and sets `asked`: the reply was current at some point after it.
     pub(crate) async fn query_when(
         self: &Arc<Self>,
         space: SpaceId,
@@ -396,7 +398,7 @@ impl Shared {
         }
     }
 
-    /// Ends all sessions; what can't be reached ends by itself later.
+    /// Ends all sessions. Those whose group is unreachable expire later.
     pub(crate) async fn end_sessions(&self) {
         for session in &self.sessions.all() {
             if session.ended() {
@@ -410,14 +412,14 @@ impl Shared {
                 })
                 .await;
             if let Err(Failed { error, .. }) = ended {
-                tracing::debug!(space = %session.space, %error, "end the session");
+                tracing::debug!(space = %session.space, %error, "failed to end the session");
             }
             session.end();
         }
     }
 }
 
-/// Whether a session is said to have ended. One that was open and is not known any more has ended, too.
+/// Whether the error means that the session has ended. A session that the server no longer knows has ended too.
 pub(crate) fn is_end(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::SessionEnded { .. } | Refusal::NoSession { .. }))
 }
@@ -429,7 +431,8 @@ pub(crate) fn note_end(session: &Session, error: &Error) {
     }
 }
 
-/// Tells the group every so often that the session lives, which chunks it will name no more, and which nameless inodes it was asked about are not open.
+/// Sends periodic keep-alives. Each carries the chunk watermark, and says which of the unlinked inodes in the previous
+/// reply are not open.
 async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration) {
     let every = every.clamp(Duration::from_millis(50), Duration::from_secs(30));
     let mut asked: Vec<(VolumeId, Ino)> = Vec::new();
@@ -441,7 +444,7 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
         if session.ended() || shared.open().is_err() {
             return;
         }
-        // A creation or an open begun before the question may lead to an inode asked about.
+        // A create or open that started before that reply may yet open one of its inodes.
         let settled = session.creations_done_up_to(mark);
         let not_open: Vec<(VolumeId, Ino)> = match settled {
             true => asked.iter().filter(|(volume, ino)| !shared.files.is_open(*volume, *ino)).copied().collect(),
@@ -460,7 +463,7 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
         match answered {
             Ok((now_asked, capability)) => {
                 *session.capability.lock() = capability;
-                // An answer at once for what is new; what was just answered waits its turn.
+                // Report newly listed inodes immediately, but never twice in a row.
                 soon = !soon && now_asked.iter().any(|(volume, ino)| !shared.files.is_open(*volume, *ino));
                 mark = session.creations_begun();
                 asked = now_asked;
@@ -468,7 +471,7 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
             Err(Failed { error, .. }) => {
                 soon = false;
                 note_end(&session, &error);
-                tracing::debug!(space = %session.space, %error, "keep the session alive");
+                tracing::debug!(space = %session.space, %error, "session keep-alive failed");
             }
         }
     }

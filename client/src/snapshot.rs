@@ -1,8 +1,8 @@
-//! Snapshots: taking and deleting them, and volumes as they were.
+//! Snapshot management, and read-only access to snapshots.
 //!
-//! A [`Volume`] is seen as it is, or, read-only, as a snapshot saw it ([`Volume::at`]); every method that asks works on
-//! both. In between lies the directory of a volume's snapshots, which is in no record: it is found in the root under a name
-//! that no listing shows ([`Volume::behind`]).
+//! A [`Volume`] handle shows either the live volume or one of its snapshots ([`Volume::at`]); all queries work on both.
+//! It can also show the virtual `.snapshot` directory, which has no record and is reached through a hidden name in the
+//! root ([`Volume::behind`]).
 
 use weft_core::entry::Cred;
 use weft_core::ids::{Epoch, Ino, ViewId};
@@ -17,22 +17,22 @@ use weft_core::refusal::Refusal;
 use crate::error::{Error, Result};
 use crate::volume::Volume;
 
-/// Snapshots asked for at a time.
+/// Snapshots requested in each page.
 const PAGE: u32 = 1024;
 
-/// Which state of a volume is seen.
+/// The state of a volume that a handle shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sight {
-    /// As it is.
+    /// The live volume.
     Live,
-    /// The directory of its snapshots.
+    /// The `.snapshot` directory.
     List,
-    /// As a snapshot saw it.
+    /// The snapshot of an epoch.
     At(Epoch),
 }
 
 impl Sight {
-    /// The epoch of what is seen; 0: the present.
+    /// The snapshot's epoch; 0 otherwise.
     pub(crate) fn epoch(self) -> Epoch {
         match self {
             Sight::At(epoch) => epoch,
@@ -42,25 +42,25 @@ impl Sight {
 }
 
 impl Volume {
-    /// Makes a user the owner of the root directory, and so of all that is for that owner: to take and delete snapshots.
+    /// Sets the owner and group of the volume's root directory. The owner may create and delete snapshots.
     ///
     /// # Errors
-    /// This client's credential does not speak for the superuser (EPERM).
+    /// This client's credential may not act as the superuser (EPERM).
     pub async fn give(&self, owner: &Cred) -> Result<()> {
         let set = SetAttr { uid: Some(owner.uid), gid: Some(owner.gid), ..SetAttr::default() };
         self.setattr(&Cred::root(), Ino::ROOT, set).await.map(drop)
     }
 
-    /// Takes a snapshot of everything that was acknowledged before, and in the same moment of other volumes, all under
-    /// this name. What a client wrote and did not flush is not in it. For the owner of the root directories.
+    /// Takes a snapshot that includes every acknowledged change, but not unflushed writes. The volumes in `also` get a
+    /// snapshot of the same name atomically. `cred` must own all their root directories.
     ///
     /// # Errors
-    /// The name is taken (EEXIST); the volumes are kept by different groups of servers (EINVAL); `cred` does not own them
+    /// The name is in use (EEXIST), the volumes are in different metadata groups (EINVAL), or `cred` does not own them
     /// (EPERM).
     pub async fn take_snapshot(&self, cred: &Cred, name: Name, also: &[Volume]) -> Result<Snapshot> {
         if let Some(far) = also.iter().find(|volume| volume.info.group != self.info.group) {
             let (own, far) = (&self.info.name, &far.info.name);
-            let why = format!("{own} and {far} are kept by different groups, which have no moment in common");
+            let why = format!("cannot snapshot {own} and {far} atomically: they are in different metadata groups");
             return Err(Error::Refused(Refusal::Invalid { why }));
         }
         for volume in also {
@@ -70,29 +70,30 @@ impl Volume {
         let op = Op::TakeSnapshot { name, id: self.client.shared.parts.dice.roll(), also };
         match self.apply(cred, op).await? {
             Outcome::Snapshot(taken) => Ok(*taken),
-            _ => Err(Error::unexpected("a snapshot")),
+            _ => Err(Error::unexpected("a snapshot request")),
         }
     }
 
-    /// Deletes a snapshot. Its name is free at once, the space of what only it saw comes back by and by.
+    /// Deletes a snapshot. The name is free immediately; the space unique to it is reclaimed in the background.
     ///
     /// # Errors
-    /// There is none (ENOENT), it is protected or clones rest on it (EBUSY), or `cred` does not own the volume's root (EPERM).
+    /// It does not exist (ENOENT), it is protected or has dependent clones (EBUSY), or `cred` does not own the volume's
+    /// root (EPERM).
     pub async fn delete_snapshot(&self, cred: &Cred, name: Name) -> Result<()> {
         let deleted = self.apply(cred, Op::DropSnapshot { name }).await;
         self.client.shared.pasts.forget(self.info.id);
         deleted.map(drop).map_err(|error| self.client.say_which(error))
     }
 
-    /// Keeps a snapshot from being deleted, or no longer.
+    /// Sets or clears a snapshot's protection against deletion.
     ///
     /// # Errors
-    /// There is none (ENOENT), or `cred` does not own the volume's root (EPERM).
+    /// It does not exist (ENOENT), or `cred` does not own the volume's root (EPERM).
     pub async fn protect_snapshot(&self, cred: &Cred, name: Name, on: bool) -> Result<()> {
         self.apply(cred, Op::ProtectSnapshot { name, on }).await.map(drop)
     }
 
-    /// Has snapshots taken by themselves, and those deleted again that the schedule does not keep.
+    /// Sets the schedule and retention policy for automatic snapshots.
     ///
     /// # Errors
     /// `cred` does not own the volume's root (EPERM).
@@ -100,30 +101,30 @@ impl Volume {
         self.apply(cred, Op::ScheduleSnapshots { schedule }).await.map(drop)
     }
 
-    /// When snapshots are taken by themselves.
+    /// The schedule for automatic snapshots.
     ///
     /// # Errors
-    /// `cred` may not go into the root directory (EACCES).
+    /// `cred` lacks search permission on the root directory (EACCES).
     pub async fn snapshot_schedule(&self, cred: &Cred) -> Result<Schedule> {
         match self.client.shared.query(self.info.space, cred, self.info.id, &Query::Schedule).await? {
             Answer::Schedule(schedule) => Ok(schedule),
-            _ => Err(Error::unexpected("a question about a schedule")),
+            _ => Err(Error::unexpected("a snapshot schedule query")),
         }
     }
 
-    /// The snapshot of a name.
+    /// Looks up a snapshot by name.
     ///
     /// # Errors
-    /// There is none (ENOENT).
+    /// ENOENT if it does not exist.
     pub async fn snapshot(&self, cred: &Cred, name: Name) -> Result<Snapshot> {
         let (mut found, _) = self.ask_snapshots(cred, Query::Snapshot { name }).await?;
-        found.pop().ok_or_else(|| Error::unexpected("a question about a snapshot"))
+        found.pop().ok_or_else(|| Error::unexpected("a snapshot query"))
     }
 
-    /// All snapshots of the volume, the oldest first.
+    /// Lists the volume's snapshots, oldest first.
     ///
     /// # Errors
-    /// `cred` may not read the root directory (EACCES).
+    /// `cred` lacks read permission on the root directory (EACCES).
     pub async fn snapshots(&self, cred: &Cred) -> Result<Vec<Snapshot>> {
         let (mut all, mut after) = (Vec::new(), None);
         loop {
@@ -137,44 +138,45 @@ impl Volume {
         }
     }
 
-    /// The volume as a snapshot saw it. Whatever would change it is refused (EROFS). Junctions are not in it: other volumes
-    /// have snapshots of their own.
+    /// A read-only handle to a snapshot of this volume. Mutations fail with EROFS. Junctions are omitted, because other
+    /// volumes have their own snapshots.
     pub fn at(&self, snapshot: &Snapshot) -> Volume {
         Volume { sight: Sight::At(snapshot.epoch), ..self.clone() }
     }
 
-    /// Whether this is the volume as it is, and not as it was.
+    /// Whether this handle shows the live volume, rather than a snapshot or the `.snapshot` directory.
     pub fn is_live(&self) -> bool {
         self.sight == Sight::Live
     }
 
-    /// Whether this is the directory of a volume's snapshots.
+    /// Whether this handle shows the `.snapshot` directory.
     pub fn is_snapshot_list(&self) -> bool {
         self.sight == Sight::List
     }
 
-    /// The epoch of the snapshot that is seen; 0 for the volume as it is.
+    /// The epoch of the snapshot that this handle shows; 0 for the live volume.
     pub fn epoch(&self) -> Epoch {
         self.sight.epoch()
     }
 
-    /// Whether another one shows the same inodes in the same state.
+    /// Whether both handles show the same volume in the same state.
     pub fn is_same(&self, other: &Volume) -> bool {
         (self.info.id, self.sight) == (other.info.id, other.sight)
     }
 
-    /// The same, with inode numbers of another view where several states of a volume are shown side by side.
+    /// The same handle with a different view, so that several states of a volume get distinct inode numbers on one
+    /// mount.
     #[must_use]
     pub fn shown_as(&self, view: ViewId) -> Volume {
         let info = weft_core::site::Volume { view, ..(*self.info).clone() };
         Volume { info: info.into(), ..self.clone() }
     }
 
-    /// What lies behind a name that no listing shows: in a volume's root the directory of its snapshots, in there each of
-    /// them. `None`: the name is like any other.
+    /// Looks up a virtual entry: `.snapshot` in a volume's root, or a snapshot inside `.snapshot`. Returns `None` for
+    /// an ordinary name.
     ///
     /// # Errors
-    /// There is no such snapshot (ENOENT).
+    /// The snapshot does not exist (ENOENT).
     pub async fn behind(&self, cred: &Cred, parent: Ino, name: &Name) -> Result<Option<Volume>> {
         match self.sight {
             Sight::Live if parent == Ino::ROOT && name.as_bytes() == DIRECTORY => {
@@ -185,20 +187,20 @@ impl Volume {
         }
     }
 
-    /// Asked of the volume, whatever is seen of it here.
+    /// Queries the live volume for snapshots, whichever state this handle shows.
     async fn ask_snapshots(&self, cred: &Cred, query: Query) -> Result<(Vec<Snapshot>, bool)> {
         match self.client.shared.query(self.info.space, cred, self.info.id, &query).await? {
             Answer::Snapshots { snapshots, end } => Ok((snapshots, end)),
-            _ => Err(Error::unexpected("a question about snapshots")),
+            _ => Err(Error::unexpected("a snapshot query")),
         }
     }
 
-    /// Refuses what would change something that does not change.
+    /// Fails with EROFS unless this is the live volume.
     pub(crate) fn may_change(&self) -> Result<()> {
         if self.is_live() { Ok(()) } else { Err(Error::Refused(Refusal::ReadOnly)) }
     }
 
-    /// Answers for the directory of snapshots.
+    /// Serves a query about the `.snapshot` directory.
     pub(crate) async fn ask_list(&self, cred: &Cred, query: &Query) -> Result<Answer> {
         let refuse = |refusal| Err(Error::Refused(refusal));
         match query {
@@ -231,15 +233,15 @@ impl Volume {
             | Query::Readdir { dir: ino, .. }
             | Query::Open { ino, .. }
             | Query::Map { ino, .. } => refuse(Refusal::NoInode { volume: self.info.id, ino: *ino }),
-            _ => refuse(Refusal::Invalid { why: "not of a list of snapshots".into() }),
+            _ => refuse(Refusal::Invalid { why: "not supported on the snapshot directory".into() }),
         }
     }
 
-    /// As the root directory, but that nobody may write in it.
+    /// The attributes of `.snapshot`: those of the root directory, without write permission.
     async fn list_attr(&self, cred: &Cred) -> Result<Attr> {
         let shared = &self.client.shared;
         let (session, spoken) = (shared.session(self.info.space).await?, shared.speak(cred)?);
-        // Every path into a snapshot leads through here.
+        // Every path into a snapshot passes through here, so cache the root under a read lease.
         shared.share_again(&session, &spoken, self.info.id, Ino::ROOT).await;
         let query = Query::Getattr { ino: Ino::ROOT };
         match shared.query(self.info.space, cred, self.info.id, &query).await? {

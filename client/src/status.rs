@@ -1,127 +1,127 @@
-//! What a node says of itself.
+//! Node status reports.
 
 use weft_core::ids::{GroupId, Incarnation, NodeId};
 use weft_core::level::FeatureLevel;
 
-/// What a node knows of itself and of the groups it is in.
+/// A node's report on itself and its Raft groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
-    /// Its id.
+    /// The node's id.
     pub node: NodeId,
-    /// The life of its data folder.
+    /// The incarnation of its data directory.
     pub incarnation: Incarnation,
-    /// The version of its program.
+    /// Its software version.
     pub version: String,
-    /// The highest feature level that its program supports.
+    /// The highest feature level that its binary supports.
     pub max_level: FeatureLevel,
     /// The feature level of its data directory: the cluster's, as far as it knows.
     pub level: FeatureLevel,
-    /// The meta groups of which it holds a replica.
+    /// The metadata groups that it has a replica of.
     pub groups: Vec<GroupReport>,
-    /// Bytes of the disk under its chunks.
+    /// Capacity of its chunk disk, in bytes.
     pub total_bytes: u64,
-    /// Of these, free.
+    /// Free space on that disk, in bytes.
     pub free_bytes: u64,
-    /// Bytes its chunks take.
+    /// Bytes used by its chunks.
     pub chunk_bytes: u64,
-    /// Of these, those of placement groups of which it is a member: copies stay for a while when it has left.
+    /// The part of `chunk_bytes` in placement groups that it is a member of. Replicas linger after it leaves a group.
     pub member_bytes: u64,
-    /// How many chunks it holds.
+    /// The number of chunks that it stores.
     pub chunks: u64,
-    /// For how long it may still acknowledge chunks without another heartbeat, in milliseconds.
+    /// Time left on its lease, in milliseconds: how long it may acknowledge chunks without another heartbeat.
     pub lease_left_ms: u32,
-    /// The version of its site map.
+    /// The version of its cluster map.
     pub map_version: u64,
-    /// How long it has been running, in milliseconds.
+    /// Its uptime, in milliseconds.
     pub uptime_ms: u64,
-    /// Until when its certificate is good, in seconds since 1970; 0: its site is in plain text.
+    /// Expiry of its certificate, in Unix seconds; 0 in a plaintext cluster.
     pub certificate_until: i64,
-    /// The same of the newest authority that it believes.
+    /// Expiry of the newest CA that it trusts, in Unix seconds; 0 in a plaintext cluster.
     pub authority_until: i64,
-    /// What its chunk server found damaged or missing.
+    /// Scrub and repair counters of its chunk server.
     pub chunk_health: ChunkHealth,
-    /// How many damaged Raft logs its data folder gave up since it was made.
+    /// The number of corrupt Raft logs discarded since its data directory was created.
     pub lost_logs: u32,
-    /// How often records of a group were found damaged or lost since it was started.
+    /// How many times since startup a group's records were found corrupt or missing.
     pub lost_records: u64,
-    /// How its disk failed, if it did.
+    /// The error, if its disk has failed.
     pub disk_failed: Option<String>,
-    /// Its start found the index of its chunks damaged or lost, and made it anew.
+    /// Whether the chunk index was corrupt or missing at startup and was rebuilt.
     pub rebuilt_index: bool,
-    /// Segments of chunks that its start found with damaged headers.
+    /// Chunk segments quarantined at startup because of corrupt headers.
     pub set_aside: u64,
 }
 
-/// What a chunk server found damaged or missing since its start, and what became of it.
+/// A chunk server's scrub and repair counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChunkHealth {
-    /// Chunks read again to find what rots.
+    /// Chunks scrubbed.
     pub reread: u64,
-    /// Their bytes.
+    /// Bytes scrubbed.
     pub reread_bytes: u64,
-    /// Chunks found damaged.
+    /// Chunks found corrupt.
     pub damaged: u64,
     /// Chunks found missing.
     pub missing: u64,
-    /// Of both, those healed.
+    /// Corrupt or missing chunks that were repaired.
     pub healed: u64,
-    /// Of both, those not healed yet.
+    /// Corrupt or missing chunks awaiting repair.
     pub waiting: u64,
-    /// Of these, those that no member gave when they were last asked.
+    /// The part of `waiting` that no other member could supply at the last attempt.
     pub unhealed: u64,
-    /// Catching up after an absence.
+    /// Backfill progress after downtime.
     pub catch_up: CatchUp,
 }
 
-/// How far a server that was away has caught up.
+/// The backfill progress of a chunk server that was down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CatchUp {
-    /// Placement groups that are not complete yet.
+    /// Placement groups still being backfilled.
     pub groups: u64,
-    /// Of these, those of which it is not known yet what they lack: it is in none of these numbers.
+    /// The part of `groups` whose missing chunks are not known yet. The other counts exclude those chunks.
     pub unknown: u64,
-    /// Chunks that are lacking.
+    /// Chunks left to fetch.
     pub chunks: u64,
-    /// Their bytes.
+    /// Bytes left to fetch.
     pub bytes: u64,
     /// Chunks fetched so far.
     pub done_chunks: u64,
-    /// Their bytes.
+    /// Bytes fetched so far.
     pub done_bytes: u64,
-    /// How long ago it began, in milliseconds.
+    /// Time since the backfill started, in milliseconds.
     pub ms: u64,
 }
 
-/// One replica of a meta group.
+/// The status of one replica of a metadata group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupReport {
-    /// The group.
+    /// The group's id.
     pub group: GroupId,
-    /// Whether this replica leads it.
+    /// Whether this replica is the leader.
     pub leader: bool,
-    /// Who leads it as far as this node knows.
+    /// The leader, as far as this node knows.
     pub leader_node: Option<NodeId>,
     /// Raft term.
     pub term: u64,
-    /// Index of the last log entry here.
+    /// Index of this replica's last log entry.
     pub last_log: u64,
     /// Index of the last entry known to be committed.
     pub committed: u64,
     /// Index of the last entry applied.
     pub applied: u64,
-    /// Voting nodes.
+    /// The Raft voters.
     pub voters: Vec<NodeId>,
-    /// Learning nodes.
+    /// The Raft learners.
     pub learners: Vec<NodeId>,
     /// Last log index of the newest snapshot.
     pub snapshot: u64,
-    /// Up to where the log was purged.
+    /// Index of the last purged log entry.
     pub purged: u64,
-    /// Whether voters come or go, and it is not settled yet.
+    /// Whether a membership change is in progress.
     pub changing: bool,
-    /// Which lives of the voting nodes vote, in their order.
+    /// The incarnation of each voter, in the order of `voters`.
     pub voter_lives: Vec<Incarnation>,
-    /// Whether its records were lost and are being rebuilt from those of the leader.
+    /// Whether its records were lost and are being rebuilt from the leader.
     pub rebuilding: bool,
     /// The feature level that this replica has applied.
     pub level: FeatureLevel,

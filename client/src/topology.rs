@@ -1,4 +1,4 @@
-//! The site map this client holds, who leads which group, and which nodes failed lately.
+//! The client's routing state: the cached cluster map, group leaders, and recently failed nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,17 +17,17 @@ use crate::error::{Error, Result};
 use crate::servers::Call;
 use crate::trial::Trial;
 
-/// How long a node that failed is asked last.
+/// How long a node that failed is tried last.
 const SHUN: Duration = Duration::from_secs(5);
 
-/// What is known of the site. All of it may be out of date; servers say so.
+/// Cached routing state. Any of it may be stale; server errors trigger a refresh.
 #[derive(Default)]
 pub(crate) struct Topology {
     map: Mutex<Arc<SiteMap>>,
     leaders: Mutex<BTreeMap<GroupId, NodeId>>,
     failed: Mutex<BTreeMap<NodeId, Instant>>,
     refreshing: tokio::sync::Mutex<()>,
-    /// When a node was last asked whether there is a newer map, and answered.
+    /// When the last successful map request was sent.
     refreshed: Mutex<Option<Instant>>,
     turn: AtomicU64,
     rounds: AtomicU64,
@@ -38,7 +38,7 @@ impl Topology {
         self.map.lock().clone()
     }
 
-    /// Takes a map if it is newer than the one held.
+    /// Caches a map if it is newer than the current one.
     pub(crate) fn offer(&self, map: SiteMap) {
         let mut held = self.map.lock();
         if map.version > held.version {
@@ -46,7 +46,7 @@ impl Topology {
         }
     }
 
-    /// Whether the map was as new as some node's not longer ago than this.
+    /// Whether the map was validated against a node within the given time.
     pub(crate) fn is_fresh(&self, within: Duration) -> bool {
         self.refreshed.lock().is_some_and(|at| at.elapsed() <= within)
     }
@@ -59,7 +59,7 @@ impl Topology {
         self.map().pgs.iter().find(|pg| pg.id == id).cloned()
     }
 
-    /// The group in which a space lives.
+    /// The metadata group that owns a space.
     pub(crate) fn group_of(&self, space: SpaceId) -> Option<GroupId> {
         self.map().volumes.iter().find(|volume| volume.space == space).map(|volume| volume.group)
     }
@@ -72,7 +72,7 @@ impl Topology {
         self.leaders.lock().insert(group, node);
     }
 
-    /// Forgets a leader that turned out to be none.
+    /// Clears the cached leader of a group, if it is `node`.
     pub(crate) fn drop_leader(&self, group: GroupId, node: NodeId) {
         let mut leaders = self.leaders.lock();
         if leaders.get(&group) == Some(&node) {
@@ -80,7 +80,7 @@ impl Topology {
         }
     }
 
-    /// A node did not answer: for a while others are asked first.
+    /// Marks a node as unresponsive, so that others are tried first for a while.
     pub(crate) fn shun(&self, node: NodeId) {
         self.failed.lock().insert(node, Instant::now());
     }
@@ -89,7 +89,7 @@ impl Topology {
         self.failed.lock().remove(&node);
     }
 
-    /// Whether a node is there as far as is known.
+    /// Whether a node is neither marked down nor recently unresponsive.
     pub(crate) fn looks_up(&self, node: &Node) -> bool {
         node.status != NodeStatus::Away && !self.shunned(node.id)
     }
@@ -98,15 +98,15 @@ impl Topology {
         self.failed.lock().get(&node).is_some_and(|at| at.elapsed() < SHUN)
     }
 
-    /// Who should hold replicas of a group.
+    /// The nodes that the map assigns replicas of a group to.
     pub(crate) fn replicas(&self, group: GroupId) -> Vec<NodeId> {
         let map = self.map();
         let group = map.groups.iter().find(|known| known.id == group);
         group.map(|group| group.replicas.iter().map(|replica| replica.node).collect()).unwrap_or_default()
     }
 
-    /// Addresses of the site in the order to try them: those that look up first, the given ones last, each time from
-    /// another start.
+    /// Node addresses in the order to try them: nodes that appear to be up first, seed addresses last. The starting
+    /// point rotates with each call.
     pub(crate) fn addrs(&self, given: &[String]) -> Vec<String> {
         let map = self.map();
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) as usize;
@@ -128,7 +128,7 @@ impl Topology {
 }
 
 impl Shared {
-    /// What rides along with a call outside sessions.
+    /// The envelope for a call outside any session.
     pub(crate) fn plain_call(&self, wait: Duration) -> Call {
         Call {
             client: ClientId(self.client_id.load(Ordering::Relaxed)),
@@ -139,14 +139,14 @@ impl Shared {
         }
     }
 
-    /// Asks one node after another for a newer map until one answers. Callers at the same time share one round.
+    /// Asks each node in turn for a newer map until one replies. Concurrent callers share one round.
     pub(crate) async fn refresh(&self) -> Result<(), Refusal> {
         let round = self.topology.rounds.load(Ordering::Relaxed);
         let _alone = self.topology.refreshing.lock().await;
         if self.topology.rounds.load(Ordering::Relaxed) != round {
             return Ok(());
         }
-        let mut last = Refusal::Unknown { why: "no address to ask".into() };
+        let mut last = Refusal::Unknown { why: "no node address is known".into() };
         for addr in self.topology.addrs(&self.options.addrs) {
             let (have, asked) = (self.topology.map().version, Instant::now());
             match self.servers.map(&addr, self.plain_call(self.options.attempt), have).await {
@@ -164,7 +164,7 @@ impl Shared {
         Err(last)
     }
 
-    /// The same until one answers or the deadline has passed.
+    /// Like `refresh`, retrying until the deadline.
     pub(crate) async fn refresh_surely(&self) -> Result<()> {
         let mut trial = Trial::new(&self.options);
         loop {

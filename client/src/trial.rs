@@ -1,4 +1,4 @@
-//! How long and how often something is tried: a deadline over everything, pauses that grow and differ.
+//! Retry policy: an overall deadline, and exponential backoff with jitter.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use crate::parts::Dice;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
-/// Deadlines within which an operation ends, also where servers answer that they are busy.
+/// Busy replies can extend an operation to at most this many times its deadline.
 const MOST_DEADLINES: u32 = 10;
 
-/// One operation's tries.
+/// The retry state of one operation.
 pub(crate) struct Trial {
     started: Instant,
     within: Duration,
@@ -23,40 +23,40 @@ pub(crate) struct Trial {
 }
 
 impl Trial {
-    /// Begins now, with the deadline of the settings.
+    /// Starts now, with the configured deadline.
     pub(crate) fn new(options: &ConnectOptions) -> Trial {
         Trial::within(options, options.deadline)
     }
 
-    /// Begins now, with a deadline of its own.
+    /// Starts now, with the given deadline.
     pub(crate) fn within(options: &ConnectOptions, deadline: Duration) -> Trial {
         let started = Instant::now();
         let (within, attempt) = (deadline, options.attempt);
         Trial { started, within, deadline: started + within, attempt, pause: FIRST_PAUSE }
     }
 
-    /// A server answered that it has too much to do. It is there, so the deadline counts from now: a queue is waited in, a
-    /// silence is not. But not for ever.
+    /// Restarts the deadline after a busy reply, up to [`MOST_DEADLINES`]. An overloaded server is worth waiting for
+    /// longer than an unreachable one.
     pub(crate) fn pushed_back(&mut self) {
         self.deadline = (Instant::now() + self.within).min(self.started + self.within * MOST_DEADLINES);
     }
 
-    /// How long the next attempt may take; never zero, so that a last attempt is made.
+    /// The timeout for the next attempt. Never zero, so that a final attempt can be made.
     pub(crate) fn wait(&self) -> Duration {
         self.left().min(self.attempt).max(Duration::from_millis(10))
     }
 
-    /// The same for moving a whole chunk. It grows with the time spent, so that a slow link succeeds in the end.
+    /// The timeout for transferring a chunk. It grows with the elapsed time, so that a slow link eventually succeeds.
     pub(crate) fn long_wait(&self) -> Duration {
         self.left().min(self.started.elapsed().max(self.attempt * 2)).max(Duration::from_millis(10))
     }
 
-    /// Until the deadline.
+    /// The time remaining until the deadline.
     pub(crate) fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Waits before the next round, at least `least`.
+    /// Sleeps before the next attempt, for at least `least` but not beyond the deadline.
     ///
     /// # Errors
     /// [`Error::Unknown`] once the deadline has passed.
@@ -71,7 +71,7 @@ impl Trial {
         Ok(())
     }
 
-    /// The error of a passed deadline.
+    /// The error for an expired deadline.
     pub(crate) fn over(&self, why: &str) -> Error {
         Error::Unknown { waited_ms: self.started.elapsed().as_millis() as u64, why: why.to_string() }
     }

@@ -1,4 +1,4 @@
-//! Who this client is, and what an administrator asks about trust: users, join tokens, keys.
+//! The client's identity, and security administration: users, join tokens, capability keys and CAs.
 
 use std::borrow::Cow;
 use std::future::Future;
@@ -21,52 +21,52 @@ use crate::client::{Client, Shared};
 use crate::error::{Error, Result};
 use crate::servers::Call;
 
-/// A user to make.
+/// A user to create.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NewUser {
-    /// What people call it.
+    /// The user name.
     pub name: String,
-    /// Groups of people.
+    /// The names of the groups that the user belongs to.
     pub groups: Vec<String>,
-    /// Roles; `admin` may change the site.
+    /// The user's roles. `admin` may administer the cluster.
     pub roles: Vec<String>,
-    /// Whose volumes it sees; 0: those of all.
+    /// The tenant whose volumes the user can see; 0 for all tenants.
     pub tenant: u32,
-    /// User ids it may speak for.
+    /// The uids that the user may act as.
     pub uids: IdRanges,
-    /// Group ids it may speak for.
+    /// The gids that the user may act as.
     pub gids: IdRanges,
-    /// Class of service of its requests; 0 is the usual one.
+    /// The QoS class of the user's requests; 0 is the default.
     pub qos: u32,
-    /// Days for which the credential is good; 0: a year.
+    /// Validity of the credential, in days; 0 means one year.
     pub days: u32,
 }
 
-/// A user of the site.
+/// A user of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
-    /// Who.
+    /// The user's identity and permissions.
     pub principal: Principal,
-    /// Until when the credential is good, in seconds since 1970.
+    /// Expiry of the credential, in Unix seconds.
     pub until: i64,
-    /// Whether it was revoked.
+    /// Whether the user has been revoked.
     pub revoked: bool,
 }
 
-/// Who a client is to the site.
+/// The identity of a client, as the cluster sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Whoami {
-    /// The site is one in plain text: nobody is asked.
+    /// The cluster uses plaintext connections and does not authenticate clients.
     Plain,
-    /// This user.
+    /// The authenticated user.
     User(Principal),
 }
 
 impl Client {
-    /// Who this client is to the site.
+    /// This client's identity, as the cluster sees it.
     ///
     /// # Errors
-    /// No node answered within the deadline.
+    /// No node replied within the deadline.
     pub async fn whoami(&self) -> Result<Whoami> {
         let reply = self.shared.at_site(async |addr, call| {
             let request = pb::WhoamiRequest { envelope: envelope(&call) };
@@ -78,12 +78,12 @@ impl Client {
         })
     }
 
-    /// Makes a user. Its private key is made here and is in the credential alone.
+    /// Creates a user. The private key is generated locally and exists only in the returned credential.
     ///
     /// # Errors
-    /// There is a user of that name; this client is no administrator; the site is one in plain text.
+    /// The name is in use, the caller is not an administrator, or the cluster uses plaintext.
     pub async fn add_user(&self, new: NewUser) -> Result<(User, Credential)> {
-        let key = new_key().map_err(|error| Error::Local { what: "make a key", why: error.to_string() })?;
+        let key = new_key().map_err(|error| Error::Local { what: "cannot generate a key", why: error.to_string() })?;
         let principal = pb::Principal {
             id: 0,
             name: new.name,
@@ -98,70 +98,70 @@ impl Client {
         credential(self.ask_trust(Ask::AddUser(add)).await?, key)
     }
 
-    /// Another credential for the same user, signed by the newest authority; those it has are good until they expire.
+    /// Issues a new credential for a user, signed by the newest CA. Existing credentials stay valid until they expire.
     ///
     /// # Errors
-    /// There is no such user; this client is no administrator.
+    /// The user does not exist, or the caller is not an administrator.
     pub async fn renew_user(&self, name: &str, days: u32) -> Result<(User, Credential)> {
-        let key = new_key().map_err(|error| Error::Local { what: "make a key", why: error.to_string() })?;
+        let key = new_key().map_err(|error| Error::Local { what: "cannot generate a key", why: error.to_string() })?;
         let principal = pb::Principal { name: name.to_string(), ..pb::Principal::default() };
         let add = pb::AddUser { principal: Some(principal), public_key: key.public.clone().into(), days };
         credential(self.ask_trust(Ask::RenewUser(add)).await?, key)
     }
 
-    /// Refuses a user from now on, wherever its credential is.
+    /// Revokes a user and all of the user's credentials.
     ///
     /// # Errors
-    /// There is no such user; this client is no administrator.
+    /// The user does not exist, or the caller is not an administrator.
     pub async fn revoke_user(&self, name: &str) -> Result<User> {
         let reply = self.ask_trust(Ask::RevokeUser(name.to_string())).await?;
-        let user = reply.users.into_iter().next().ok_or_else(|| Error::unexpected("the end of a user"))?;
+        let user = reply.users.into_iter().next().ok_or_else(|| Error::unexpected("a user revocation"))?;
         parse_user(user)
     }
 
-    /// All users, those revoked too.
+    /// Lists all users, including revoked ones.
     ///
     /// # Errors
-    /// This client is no administrator.
+    /// The caller is not an administrator.
     pub async fn users(&self) -> Result<Vec<User>> {
         self.ask_trust(Ask::ListUsers(true)).await?.users.into_iter().map(parse_user).collect()
     }
 
-    /// A word with which one node may join, for so many seconds.
+    /// Creates a single-use join token for a node, valid for `seconds`.
     ///
     /// # Errors
-    /// This client is no administrator; the site is one in plain text.
+    /// The caller is not an administrator, or the cluster uses plaintext.
     pub async fn join_token(&self, seconds: u32) -> Result<String> {
         Ok(self.ask_trust(Ask::AddTokenS(seconds)).await?.token)
     }
 
-    /// Makes a new key of capabilities. Those made under the last one are good until they expire.
+    /// Rotates the key that signs capabilities. Capabilities signed with the previous key stay valid until they expire.
     ///
     /// # Errors
-    /// The last key was made a few minutes ago; this client is no administrator; the site is one in plain text.
+    /// The last rotation was only minutes ago, the caller is not an administrator, or the cluster uses plaintext.
     pub async fn rotate_keys(&self) -> Result<()> {
         self.ask_trust(Ask::RotateKeys(true)).await.map(drop)
     }
 
-    /// The same at once, and everything made under former keys is refused: for when one was stolen. Clients take new
-    /// capabilities by themselves, and wait for a moment.
+    /// Replaces the capability key immediately and revokes all capabilities signed with older keys. Use it after a key
+    /// is compromised. Clients pause briefly and renew their capabilities automatically.
     ///
     /// # Errors
-    /// This client is no administrator; the site is one in plain text.
+    /// The caller is not an administrator, or the cluster uses plaintext.
     pub async fn replace_keys(&self) -> Result<()> {
         self.ask_trust(Ask::ReplaceKeys(true)).await.map(drop)
     }
 
-    /// Makes a new authority, which signs from now on. Nodes take new certificates by themselves; what the former one
-    /// signed is good until [`Client::drop_authorities`].
+    /// Creates a new CA, which signs all certificates from now on. Nodes renew their certificates automatically.
+    /// Certificates from the previous CA stay valid until [`Client::drop_authorities`].
     ///
     /// # Errors
-    /// As [`Client::rotate_keys`]; too many rotations are under way.
+    /// As [`Client::rotate_keys`]; also if too many rotations are in progress.
     pub async fn rotate_authority(&self) -> Result<()> {
         self.ask_trust(Ask::RotateAuthority(true)).await.map(drop)
     }
 
-    /// Only the newest authority is believed from now on: credentials that a former one signed are refused.
+    /// Stops trusting all CAs but the newest. Credentials signed by an older CA are rejected.
     ///
     /// # Errors
     /// As [`Client::rotate_keys`].
@@ -180,11 +180,11 @@ impl Client {
 }
 
 impl Shared {
-    /// On whose behalf a request really is: what this client's credential makes of it, as every node would say. Asked
-    /// before anything is answered or kept here.
+    /// The effective credentials of a request: `cred` as mapped by this client's certificate, exactly as a node would
+    /// map it. Call this before serving or buffering anything locally.
     ///
     /// # Errors
-    /// The credential does not speak for that uid (EACCES).
+    /// The certificate does not allow acting as that uid (EACCES).
     pub(crate) fn speak<'a>(&self, cred: &'a Cred) -> Result<Cow<'a, Cred>> {
         match self.parts.dial.shown().as_deref() {
             Some(Name::User(user)) => Ok(Cow::Owned(user.principal.speak(cred)?)),
@@ -192,7 +192,7 @@ impl Shared {
         }
     }
 
-    /// One question to the node of an address.
+    /// Makes one call to the `Site` service of the node at `addr`.
     pub(crate) async fn ask_site<T, F>(
         &self,
         addr: &str,
@@ -203,7 +203,7 @@ impl Shared {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let channel = link::channel(self.parts.dial.clone(), addr)
-            .map_err(|error| Refusal::Invalid { why: format!("address {addr}: {error}") })?;
+            .map_err(|error| Refusal::Invalid { why: format!("invalid address {addr}: {error}") })?;
         let site = SiteClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
         match tokio::time::timeout(call.wait, ask(site)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -215,7 +215,7 @@ impl Shared {
 
 fn credential(reply: pb::TrustReply, key: NewKey) -> Result<(User, Credential)> {
     let (Some(certificate), Some(user)) = (reply.certificate, reply.users.into_iter().next()) else {
-        return Err(Error::unexpected("a request for a user"));
+        return Err(Error::unexpected("a credential request"));
     };
     let others = certificate.authorities.iter().map(|der| der.to_vec());
     let credential = Credential::of(certificate.own.to_vec(), key.private, others, certificate.until);
@@ -228,7 +228,7 @@ pub(crate) fn envelope(call: &Call) -> Option<pb::Envelope> {
 }
 
 fn parse(wire: pb::Principal) -> Result<Principal> {
-    let ids = |text: String| text.parse::<IdRanges>().map_err(|_| Error::unexpected("a question about users"));
+    let ids = |text: String| text.parse::<IdRanges>().map_err(|_| Error::unexpected("a user query"));
     Ok(Principal {
         id: PrincipalId(wire.id),
         name: wire.name,
@@ -242,6 +242,6 @@ fn parse(wire: pb::Principal) -> Result<Principal> {
 }
 
 fn parse_user(wire: pb::User) -> Result<User> {
-    let principal = wire.principal.ok_or_else(|| Error::unexpected("a question about users"))?;
+    let principal = wire.principal.ok_or_else(|| Error::unexpected("a user query"))?;
     Ok(User { principal: parse(principal)?, until: wire.until, revoked: wire.revoked })
 }

@@ -32,7 +32,7 @@ pub struct Upgrade {
 
 /// The cluster's level according to its nodes' reports; `None` without any report.
 pub fn cluster_level(reports: &BTreeMap<NodeId, NodeReport>) -> Option<FeatureLevel> {
-    // A node takes on a level only once the cluster has it, so the highest one is right.
+    // A node adopts a level only after the cluster has, so the highest reported level is the cluster's.
     reports.values().map(|report| report.level).max()
 }
 
@@ -86,7 +86,7 @@ fn plan(map: &SiteMap, reports: &BTreeMap<NodeId, NodeReport>) -> Upgrade {
     Upgrade { previous, target, blockers: blockers(target, reported) }
 }
 
-/// A node or group that has not reached `level` yet, in words.
+/// Describes a node or group that has not reached `level` yet.
 fn lagging(map: &SiteMap, reports: &BTreeMap<NodeId, NodeReport>, level: FeatureLevel) -> Option<String> {
     if let Some(report) = reports.values().find(|report| report.level < level) {
         return Some(format!("node {} is still at feature level {}", report.node, report.level));

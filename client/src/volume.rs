@@ -1,4 +1,4 @@
-//! A volume: the calls of POSIX on inode numbers.
+//! Volumes: POSIX operations on inode numbers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,11 +25,11 @@ use crate::servers::Limits;
 use crate::snapshot::Sight;
 use crate::trial::Trial;
 
-/// Files made durable at the same time.
+/// Maximum number of files flushed concurrently.
 const AT_ONCE: usize = 32;
 
-/// A volume of the site. Cloning it is cheap. Every method takes the credentials on whose behalf it is made and fails
-/// with what POSIX says for the call ([`Error::errno`]).
+/// A handle to a volume. Cloning it is cheap. File system operations take the caller's credentials and fail with the
+/// errors that POSIX specifies ([`Error::errno`]).
 #[derive(Clone)]
 pub struct Volume {
     pub(crate) client: Client,
@@ -37,40 +37,40 @@ pub struct Volume {
     pub(crate) sight: Sight,
 }
 
-/// A part of a directory's listing.
+/// One page of a directory listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listing {
-    /// In name order. Go on after the last one's name.
+    /// Sorted by name. Pass the last name as `after` to continue.
     pub entries: Vec<ListedEntry>,
-    /// Whether the directory ends here.
+    /// Whether this is the last page.
     pub end: bool,
-    /// The directory itself.
+    /// The directory's own attributes.
     pub dir: Attr,
-    /// All this was so at some moment after this one: [`Volume::sure_for`] tells for how long it stays so.
+    /// The listing was current at some point after this instant. A cache derives its TTL from it.
     pub asked: Instant,
 }
 
-/// What a rename did.
+/// The result of a rename.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renamed {
-    /// The inode that moved, after it.
+    /// The moved inode's attributes after the rename.
     pub attr: Attr,
-    /// What the new name stood for before, after losing it: `nlink` 0 if that was its last.
+    /// The replaced inode's attributes after the rename. `nlink` is 0 if that was its last link.
     pub replaced: Option<Attr>,
 }
 
 impl Volume {
-    /// Its id.
+    /// The volume's id.
     pub fn id(&self) -> VolumeId {
         self.info.id
     }
 
-    /// The high 24 bits of its inode numbers on mounts.
+    /// Its view: the high 24 bits of its inode numbers on mounts.
     pub fn view(&self) -> ViewId {
         self.info.view
     }
 
-    /// What the site knows of it.
+    /// Its entry in the cluster map, as of when this handle was created.
     pub fn info(&self) -> &site::Volume {
         &self.info
     }
@@ -80,20 +80,20 @@ impl Volume {
         &self.client
     }
 
-    // -- questions --
+    // -- queries --
 
-    /// What a name in a directory stands for.
+    /// Looks up a name in a directory.
     pub async fn lookup(&self, cred: &Cred, parent: Ino, name: Name) -> Result<Found> {
         match self.query(cred, &Query::Lookup { parent, name }).await? {
             Answer::Found(Found::Inode(attr)) => Ok(Found::Inode(self.merged(attr))),
-            // It would lead to the present.
+            // A junction would lead out of the snapshot into a live volume.
             Answer::Found(Found::Junction(_)) if !self.is_live() => Err(Error::Refused(Refusal::NoEntry)),
             Answer::Found(junction) => Ok(junction),
             _ => Err(Error::unexpected("lookup")),
         }
     }
 
-    /// An inode's attributes, with the size and times of what this client has written and not committed yet.
+    /// An inode's attributes. The size and times include this client's uncommitted writes.
     pub async fn getattr(&self, cred: &Cred, ino: Ino) -> Result<Attr> {
         match self.query(cred, &Query::Getattr { ino }).await? {
             Answer::Attr(attr) => Ok(self.merged(attr)),
@@ -101,7 +101,7 @@ impl Volume {
         }
     }
 
-    /// Up to `limit` entries of a directory after a name, in name order.
+    /// Lists up to `limit` entries of a directory, sorted by name and starting after `after`.
     pub async fn readdir(
         &self,
         cred: &Cred,
@@ -155,7 +155,7 @@ impl Volume {
         }
     }
 
-    /// Use and limits of the volume.
+    /// The volume's usage and quotas.
     pub async fn statfs(&self, cred: &Cred) -> Result<VolumeUse> {
         match self.query(cred, &Query::Statfs).await? {
             Answer::Statfs(used) => Ok(used),
@@ -163,7 +163,7 @@ impl Volume {
         }
     }
 
-    /// Whether `cred` may do what `mask` says: 4 read, 2 write, 1 execute. EACCES if not.
+    /// Checks that `cred` has the permissions in `mask` (4 read, 2 write, 1 execute). Fails with EACCES otherwise.
     pub async fn access(&self, cred: &Cred, ino: Ino, mask: u8) -> Result<()> {
         self.settle_rights(ino).await;
         match self.query(cred, &Query::Access { ino, mask }).await? {
@@ -172,20 +172,20 @@ impl Volume {
         }
     }
 
-    /// Sets how many bytes and inodes the volume may hold; 0: no limit. What is there already stays, and nothing is added
-    /// while it is more. For administrators.
+    /// Sets the hard quotas for bytes and inodes; 0 means unlimited. Existing data is kept, but nothing can be added
+    /// while usage exceeds a quota. Administrators only.
     ///
     /// # Errors
-    /// The volume is gone, or a mount does not give back what it works on alone.
+    /// The volume has been deleted, or a client does not return its write leases.
     pub async fn set_limits(&self, max_bytes: u64, max_inodes: u64) -> Result<()> {
         self.limit(Limits { bytes: max_bytes, inodes: max_inodes, soft: false }).await
     }
 
-    /// Sets from where on [`Volume::usage`] tells that the volume holds much; 0: never. Nothing is refused for it. For
-    /// administrators.
+    /// Sets the soft quotas for bytes and inodes; 0 means none. [`Volume::usage`] reports when one is exceeded, but
+    /// writes still succeed. Administrators only.
     ///
     /// # Errors
-    /// The volume is gone.
+    /// The volume has been deleted.
     pub async fn set_soft_limits(&self, bytes: u64, inodes: u64) -> Result<()> {
         self.limit(Limits { bytes, inodes, soft: true }).await
     }
@@ -200,10 +200,10 @@ impl Volume {
         Ok(set.await?)
     }
 
-    /// Makes durable what this client was answered below write leases, and what it wrote to files of the volume.
+    /// Makes durable this client's writes to the volume's files, and the changes it buffered under write leases.
     ///
     /// # Errors
-    /// The first of them, after everything else was made durable: some of it is lost (told once), or can't be made durable
+    /// Returns the first error, after syncing everything else: data was lost (reported once), or cannot be made durable
     /// within the deadline.
     pub async fn sync(&self) -> Result<()> {
         if !self.is_live() {
@@ -215,13 +215,14 @@ impl Volume {
         first.and(self.client.shared.settle_leases(self.info.id).await)
     }
 
-    /// For how long nobody else changes what was asked at `asked` or later about a directory, unless [`Client::forgets`] says so
-    /// before: up to a second, and no time at all without a lease.
+    /// How long a result about a directory, requested at or after `asked`, may be cached. No other client can change it
+    /// in that time without an invalidation on [`Client::forgets`]. At most one second, and zero without a lease.
     pub fn sure_for(&self, dir: Ino, asked: Instant) -> Duration {
         self.sure((dir, dir), asked)
     }
 
-    /// The same of any inode. A file is leased with the directory where it last got a name ([`Attr::parent`]).
+    /// Like [`Volume::sure_for`], for any inode. A file is covered by the lease on the directory where it was last
+    /// linked ([`Attr::parent`]).
     pub fn sure_of(&self, attr: &Attr, asked: Instant) -> Duration {
         self.sure((if attr.kind == Kind::Directory { attr.ino } else { attr.parent }, attr.ino), asked)
     }
@@ -229,29 +230,30 @@ impl Volume {
     fn sure(&self, leased: (Ino, Ino), asked: Instant) -> Duration {
         match self.sight {
             Sight::Live => self.client.shared.sure(self.info.id, leased, asked),
-            // Its attributes are those of the root directory.
+            // The snapshot directory's attributes derive from those of the root directory.
             Sight::List => self.client.shared.sure(self.info.id, (Ino::ROOT, Ino::ROOT), asked),
             Sight::At(_) => BELIEVED,
         }
     }
 
-    /// The same of the name that an inode has in a directory.
+    /// Like [`Volume::sure_for`], for an inode's entry in a directory.
     pub fn sure_of_name(&self, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
         match self.sight {
             Sight::Live => self.client.shared.sure_of_name(self.info.id, dir, attr, asked),
-            // A snapshot that is deleted may be shown for as long.
+            // A deleted snapshot may stay visible for this long.
             Sight::List | Sight::At(_) => BELIEVED,
         }
     }
 
-    // -- changes of the tree --
+    // -- namespace mutations --
 
-    /// Makes a directory.
+    /// Creates a directory.
     pub async fn mkdir(&self, cred: &Cred, parent: Ino, name: Name, mode: u16) -> Result<Attr> {
         self.created(cred, Op::Mkdir { parent, name, mode }).await.map(|(attr, _)| attr)
     }
 
-    /// Makes a regular file without opening it. Without `exclusive` an existing one is returned, `false` beside it.
+    /// Creates a regular file without opening it, and returns whether it is new. Without `exclusive`, an existing file
+    /// is returned.
     pub async fn create(
         &self,
         cred: &Cred,
@@ -263,25 +265,26 @@ impl Volume {
         self.created(cred, Op::Create { parent, name, mode, exclusive }).await
     }
 
-    /// Makes a file of any kind but directory and symbolic link.
+    /// Creates a file of any type except directory and symbolic link.
     pub async fn mknod(&self, cred: &Cred, parent: Ino, name: Name, kind: Kind, mode: u16, rdev: u32) -> Result<Attr> {
         self.created(cred, Op::Mknod { parent, name, kind, mode, rdev }).await.map(|(attr, _)| attr)
     }
 
-    /// Makes a symbolic link.
+    /// Creates a symbolic link.
     pub async fn symlink(&self, cred: &Cred, parent: Ino, name: Name, target: Bytes) -> Result<Attr> {
         self.created(cred, Op::Symlink { parent, name, target }).await.map(|(attr, _)| attr)
     }
 
-    /// Makes another name of a file. What this client wrote to it is durable before the name is there, and so is what it wrote to
-    /// any file and closed.
+    /// Creates a hard link. This client's writes to the file, and to any file it has closed, are durable before the new
+    /// name appears.
     pub async fn link(&self, cred: &Cred, ino: Ino, parent: Ino, name: Name) -> Result<Attr> {
         self.settle(ino).await?;
         self.client.shared.settle_closed(self.info.id).await?;
         self.attr(cred, Op::Link { ino, parent, name }).await
     }
 
-    /// Removes a name of anything but a directory. Returns the inode after it: `nlink` 0 if that was its last name.
+    /// Removes a name that is not a directory. Returns the inode's attributes afterwards; `nlink` is 0 if that was its
+    /// last link.
     pub async fn unlink(&self, cred: &Cred, parent: Ino, name: Name) -> Result<Attr> {
         self.removed(cred, Op::Unlink { parent, name }).await
     }
@@ -291,9 +294,10 @@ impl Volume {
         self.removed(cred, Op::Rmdir { parent, name }).await
     }
 
-    /// Moves a name. What this client wrote to the file, and to one that changes places with it, is durable before the new
-    /// name is there; if some of it is lost, that is said (once) and nothing is moved. What it wrote to any file and closed is
-    /// durable before, too: whoever moves a directory to its place, or a file that names others, has written those first.
+    /// Renames a file or directory. This client's writes to the file (to both files in an exchange) are durable before
+    /// the new name appears. If some were lost, the loss is reported once and nothing is renamed. Writes to any file
+    /// that this client has closed become durable first too, because a rename often publishes a directory, or a
+    /// manifest that refers to other files.
     pub async fn rename(
         &self,
         cred: &Cred,
@@ -321,12 +325,12 @@ impl Volume {
         }
     }
 
-    /// Makes a junction: a name that stands for the root of the volume in a slot. Superuser only.
+    /// Creates a junction: a directory entry that leads to the root of the volume in `slot`. Superuser only.
     pub async fn make_junction(&self, cred: &Cred, parent: Ino, name: Name, slot: SlotRef) -> Result<()> {
         self.apply(cred, Op::MakeJunction { parent, name, slot }).await.map(drop)
     }
 
-    /// Removes a junction; the volume stays. Superuser only.
+    /// Removes a junction, but not its volume. Superuser only.
     pub async fn remove_junction(&self, cred: &Cred, parent: Ino, name: Name) -> Result<()> {
         self.apply(cred, Op::RemoveJunction { parent, name }).await.map(drop)
     }
@@ -336,10 +340,10 @@ impl Volume {
         self.client.follow(slot).await
     }
 
-    // -- changes of an inode --
+    // -- inode mutations --
 
-    /// Sets attributes. For a file with written data not committed yet, they ride in its next commit, but for rights to what
-    /// others can read of it already.
+    /// Sets attributes. If the file has uncommitted writes, the change is piggybacked on the next commit. The exception
+    /// is a change of mode or owner on a file with committed data, which is applied immediately.
     pub async fn setattr(&self, cred: &Cred, ino: Ino, set: SetAttr) -> Result<Attr> {
         if let Some(state) = self.open_state(ino)
             && state.is_dirty()
@@ -349,14 +353,14 @@ impl Volume {
         self.attr(cred, Op::Setattr { ino, set }).await
     }
 
-    /// Says that files were read and directories listed, [`weft_core::limits::MAX_ACCESSES`] at the most: their times of access
-    /// move as with `relatime`. Reading by itself moves none. Whoever has a lease, this client too, may go on answering with the
-    /// former times.
+    /// Reports reads of files and directories, at most [`weft_core::limits::MAX_ACCESSES`] in a call, and updates their
+    /// atimes by `relatime` rules. Reads never update atime by themselves. Lease holders, including this client, may
+    /// keep returning the old atimes.
     pub async fn accessed(&self, cred: &Cred, reads: Vec<Access>) -> Result<()> {
         self.apply(cred, Op::Accessed { reads }).await.map(drop)
     }
 
-    /// Sets the size, and attributes with it.
+    /// Sets the size, together with the attributes in `set`.
     pub async fn truncate(&self, cred: &Cred, ino: Ino, size: u64, set: SetAttr) -> Result<Attr> {
         if let Some(state) = self.open_state(ino) {
             return state.truncate(cred, size, set, false).await;
@@ -368,15 +372,16 @@ impl Volume {
         Ok(attr)
     }
 
-    /// Reserves, punches or zeroes a span.
+    /// Preallocates, punches a hole in, or zeroes a range, like `fallocate`.
     pub async fn allocate(&self, cred: &Cred, ino: Ino, mode: AllocateMode, offset: u64, len: u64) -> Result<Attr> {
         self.settle(ino).await?;
         self.attr(cred, Op::Allocate { ino, mode, offset, len }).await
     }
 
-    /// Shares the bytes of a span of `source` in this volume with `target` in `target_volume`, which must be of the
-    /// same space (EXDEV otherwise, and for what a snapshot saw). Returns how many bytes were shared, fewer than asked at
-    /// the source's end or the bound of one command, and the target's attributes.
+    /// Copies a range of `source` in this volume to `target` in `target_volume` by sharing chunks (a reflink). Fails
+    /// with EXDEV if the volumes are in different spaces or the source is in a snapshot. Returns the number of bytes
+    /// copied and the target's attributes. The count is short at the end of the source, or at the size limit of one
+    /// command.
     #[allow(clippy::too_many_arguments)]
     pub async fn copy_range(
         &self,
@@ -394,7 +399,7 @@ impl Volume {
         self.settle(source).await?;
         target_volume.settle(target).await?;
         if self.info.id != target_volume.info.id {
-            // The group reads the source as it has it.
+            // The metadata group reads the source from its own records, so send the buffered changes first.
             self.client.shared.push_leases(self.info.id).await?;
         }
         let op = Op::CopyRange { source_volume: self.info.id, source, source_offset, target, target_offset, len };
@@ -407,7 +412,7 @@ impl Volume {
     /// Sets an extended attribute.
     pub async fn set_xattr(&self, cred: &Cred, ino: Ino, name: XattrName, value: Bytes, mode: XattrMode) -> Result<()> {
         if name == XattrName::capability() {
-            // The commit of what was written before would end it.
+            // A later commit of earlier writes would clear `security.capability`.
             self.settle(ino).await?;
         }
         self.settle_rights(ino).await;
@@ -426,14 +431,14 @@ impl Volume {
 
     // -- files --
 
-    /// Opens a regular file. EACCES unless `cred` may read and write as asked; rights are decided now, not at each
-    /// call.
+    /// Opens a regular file. Fails with EACCES unless `cred` has the requested access. Permissions are checked only
+    /// here, not on each read or write.
     pub async fn open(&self, cred: &Cred, ino: Ino, read: bool, write: bool) -> Result<File> {
         File::open(self, cred, ino, read, write).await
     }
 
-    /// Makes a regular file, or without `exclusive` opens the one that is there, for reading and writing. Returns
-    /// whether it is new.
+    /// Creates a regular file and opens it for reading and writing. Without `exclusive`, an existing file is opened.
+    /// Also returns whether the file is new.
     pub async fn create_file(
         &self,
         cred: &Cred,
@@ -445,13 +450,13 @@ impl Volume {
         File::create(self, cred, parent, name, mode, exclusive).await
     }
 
-    /// Makes a regular file that has no name yet, in the place of one in `parent`, and opens it. [`Volume::link`] gives
-    /// it a name; without one it goes when it is closed.
+    /// Creates and opens an unnamed regular file as if in `parent`, like `O_TMPFILE`. It is deleted on close unless
+    /// [`Volume::link`] gives it a name.
     pub async fn create_nameless(&self, cred: &Cred, parent: Ino, mode: u16) -> Result<(File, Attr)> {
         File::create_nameless(self, cred, parent, mode).await
     }
 
-    // -- below --
+    // -- helpers --
 
     pub(crate) async fn apply(&self, cred: &Cred, op: Op) -> Result<Outcome> {
         self.may_change()?;
@@ -462,7 +467,7 @@ impl Volume {
         self.query_when(cred, query, &mut Instant::now()).await
     }
 
-    /// The same, and says when: the answer was right at some moment after `asked`.
+    /// Like `query`, and sets `asked`: the reply was current at some point after it.
     async fn query_when(&self, cred: &Cred, query: &Query, asked: &mut Instant) -> Result<Answer> {
         let (space, volume) = (self.info.space, self.info.id);
         match self.sight {
@@ -475,12 +480,12 @@ impl Volume {
         }
     }
 
-    /// The state of an inode that is open in this client.
+    /// The state of an inode, if it is open in this client.
     fn open_state(&self, ino: Ino) -> Option<Arc<FileState>> {
         self.is_live().then(|| self.client.shared.files.find(self.info.id, ino)).flatten()
     }
 
-    /// Commits what this client wrote to an inode.
+    /// Commits this client's writes to an inode, and reports any that were lost.
     async fn settle(&self, ino: Ino) -> Result<()> {
         if let Some(state) = self.open_state(ino) {
             state.settle().await?;
@@ -488,14 +493,14 @@ impl Volume {
         self.client.shared.tell_lost(self.info.id, ino)
     }
 
-    /// Has the group know what this client changed of who may do what with an inode.
+    /// Commits this client's pending changes to an inode's mode or owner.
     async fn settle_rights(&self, ino: Ino) {
         if let Some(state) = self.open_state(ino) {
             state.settle_rights().await;
         }
     }
 
-    /// What is known of an open file's attributes is not all.
+    /// Marks the cached attributes of an open file as stale.
     fn outdate(&self, ino: Ino) {
         if let Some(state) = self.open_state(ino) {
             state.outdate();
@@ -505,14 +510,14 @@ impl Volume {
     async fn created(&self, cred: &Cred, op: Op) -> Result<(Attr, bool)> {
         match self.apply(cred, op).await? {
             Outcome::Created { attr, fresh } => Ok((attr, fresh)),
-            _ => Err(Error::unexpected("a creation")),
+            _ => Err(Error::unexpected("a create request")),
         }
     }
 
     async fn attr(&self, cred: &Cred, op: Op) -> Result<Attr> {
         match self.apply(cred, op).await? {
             Outcome::Attr(attr) => Ok(self.merged(attr)),
-            _ => Err(Error::unexpected("a change of attributes")),
+            _ => Err(Error::unexpected("an attribute change")),
         }
     }
 
@@ -523,7 +528,7 @@ impl Volume {
         }
     }
 
-    /// With what this client wrote to the inode and has not committed.
+    /// Overlays this client's uncommitted changes on attributes from the server.
     fn merged(&self, attr: Attr) -> Attr {
         match self.open_state(attr.ino) {
             Some(state) => state.observe(attr),

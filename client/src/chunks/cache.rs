@@ -1,4 +1,4 @@
-//! Pieces of chunks fetched ahead of readers. Chunks never change, so neither does what is kept here.
+//! Readahead cache of chunk pieces. Chunks are immutable, so entries never need invalidation.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::gather;
 
-/// Length of one piece; pieces begin at multiples of it in their chunk.
+/// Maximum length of a cached piece. Pieces are aligned to it within their chunk.
 pub(crate) const PIECE: u32 = 1 << 20;
 
-/// A piece nobody used for so long may make room for others.
+/// A piece fetched longer ago than this may be evicted even if it was not read.
 const IDLE: Duration = Duration::from_secs(2);
 
-/// One piece, there or on its way.
+/// One piece, cached or in flight.
 pub(crate) struct Cell {
     lo: u32,
     hi: u32,
     made: Instant,
-    /// Read to its end by someone: the first to go.
+    /// Set once the piece has been read to its end, which makes it evictable.
     used: AtomicBool,
     bytes: watch::Receiver<Option<Result<Vec<Bytes>>>>,
     task: AbortHandle,
@@ -41,7 +41,7 @@ impl Drop for Cell {
 }
 
 impl Cell {
-    /// Bytes `at..at + len` of the chunk, which lie in the piece, once they are there.
+    /// Waits for the fetch and returns bytes `at..at + len` of the chunk, which must lie within the piece.
     pub(crate) async fn wait(&self, at: u32, len: u32) -> Result<Vec<Bytes>> {
         let mut bytes = self.bytes.clone();
         let found = match bytes.wait_for(Option::is_some).await.as_deref() {
@@ -55,13 +55,13 @@ impl Cell {
         found
     }
 
-    /// One past its last byte in the chunk.
+    /// The exclusive end offset within the chunk.
     pub(crate) fn hi(&self) -> u32 {
         self.hi
     }
 }
 
-/// The pieces of all files, bounded in bytes.
+/// The cached pieces of all files, bounded in bytes.
 pub(crate) struct ReadCache {
     limit: u64,
     held: Mutex<Held>,
@@ -86,7 +86,7 @@ impl Held {
         }
     }
 
-    /// Lets go of what was used or lies idle until `len` more bytes fit; says whether they do.
+    /// Evicts consumed or expired pieces until `len` more bytes fit. Returns whether they do.
     fn make_room(&mut self, len: u64, limit: u64) -> bool {
         let mut at = 0;
         while self.bytes + len > limit && at < self.order.len() {
@@ -112,7 +112,7 @@ impl ReadCache {
         ReadCache { limit, held: Mutex::default() }
     }
 
-    /// The piece that holds byte `at` of the chunk, if it is there or on its way.
+    /// The piece that contains byte `at` of the chunk, if it is cached or in flight.
     pub(crate) fn find(&self, chunk: ChunkId, at: u32) -> Option<Arc<Cell>> {
         self.held.lock().find(chunk, at)
     }
@@ -124,8 +124,8 @@ impl ReadCache {
 }
 
 impl Shared {
-    /// The piece that holds byte `at` of the chunk, fetched if it is not there; it stays within `lo..hi`, the part of the
-    /// chunk that the file uses. `None` if there is no room.
+    /// The piece that contains byte `at` of the chunk; starts a fetch on a miss. A new piece is clipped to `lo..hi`,
+    /// the part of the chunk that the file references. Returns `None` if the cache is full.
     pub(crate) fn piece(
         self: &Arc<Self>,
         space: SpaceId,
@@ -138,7 +138,7 @@ impl Shared {
             return Some(cell);
         }
         let mut start = (at / PIECE * PIECE).max(lo);
-        // Another file's piece may hold some of it.
+        // A piece fetched for another file may overlap this one.
         if let Some((_, before)) = held.cells.range((place.chunk, 0)..=(place.chunk, at)).next_back() {
             start = start.max(before.hi);
         }
@@ -151,7 +151,7 @@ impl Shared {
             return None;
         }
         let (done, bytes) = watch::channel(None);
-        // The task must not keep a client alive that everybody let go.
+        // The task must not keep a dropped client alive.
         let shared = Arc::downgrade(self);
         let task = tokio::spawn(async move {
             let Some(shared) = shared.upgrade() else { return };
@@ -160,7 +160,7 @@ impl Shared {
                 let mut held = shared.cache.held.lock();
                 held.remove((place.chunk, start));
             }
-            // Nobody waiting is fine.
+            // There may be no receiver.
             let _ = done.send(Some(fetched));
         });
         let cell = Arc::new(Cell {

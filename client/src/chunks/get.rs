@@ -1,4 +1,4 @@
-//! Reading a chunk: replicas in a good order, the next one on error, on wrong bytes, or when the first is slow.
+//! Chunk reads. Fails over to the next replica on an error or a checksum mismatch, and hedges when a replica is slow.
 
 use std::time::Duration;
 
@@ -18,15 +18,17 @@ use crate::gather;
 use crate::servers::{GetChunk, Piece};
 use crate::trial::Trial;
 
-/// Rounds over all replicas that give wrong bytes before the bytes count as lost.
+/// The read fails after this many rounds over all replicas have ended in a checksum mismatch.
 const BAD_ROUNDS: u32 = 3;
 
 impl Shared {
-    /// Bytes `at..at + len` of a chunk, checked, in the parts in which they came. With `patient` a chunk that no replica
-    /// has is asked for until the deadline, since its file's map says that it is there.
+    /// Reads and verifies bytes `at..at + len` of a chunk, and returns them in the buffers they arrived in. With
+    /// `patient`, a chunk missing from every replica is retried until the deadline, because a fresh extent map
+    /// references it.
     ///
     /// # Errors
-    /// [`Refusal::NoChunk`] if a replica says so and none gives it; [`Refusal::BadSum`] if all give wrong bytes.
+    /// [`Refusal::NoChunk`] if a replica reports that and none returns the chunk; [`Refusal::BadSum`] if none returns
+    /// intact data.
     pub(crate) async fn get_chunk(
         &self,
         space: SpaceId,
@@ -36,14 +38,14 @@ impl Shared {
         patient: bool,
     ) -> Result<Vec<Bytes>> {
         if len == 0 || at.checked_add(len).is_none_or(|end| end > place.len) {
-            let why = format!("bytes {at}+{len} of chunk {} with {} bytes", place.chunk, place.len);
+            let why = format!("range {at}+{len} is invalid for chunk {} of {} bytes", place.chunk, place.len);
             return Err(Error::Refused(Refusal::Invalid { why }));
         }
         let start = at / BLOCK * BLOCK;
         let end = (at + len).next_multiple_of(BLOCK).min(place.len);
         let get = GetChunk { chunk: place.chunk, pg: place.pg, offset: start, len: end - start };
         let wanted = (at - start) as usize..(at - start + len) as usize;
-        // A chunk that is read as a whole is read once: to ask where it lies would cost as much.
+        // A full-chunk read happens only once, so locating the chunk would cost as much as fetching it.
         if get.len < place.len
             && let Some(bytes) = self.get_near(space, get).await
         {
@@ -76,7 +78,7 @@ impl Shared {
                     }
                     continue;
                 }
-                // It may be the clocks of those that answered that are wrong.
+                // The replicas that rejected the capability may have skewed clocks; retry the others.
                 Refusal::NotTrusted { .. } if !all_answered => {}
                 Refusal::NotTrusted { .. } | Refusal::Denied | Refusal::NotPermitted | Refusal::WrongVersion { .. } => {
                     return Err(Error::Refused(refusal));
@@ -90,17 +92,17 @@ impl Shared {
             }
             trial.pause(&*self.parts.dice, least, &refusal.to_string()).await?;
             if let Err(refusal) = self.refresh().await {
-                tracing::debug!(%refusal, "refresh the site map");
+                tracing::debug!(%refusal, "failed to refresh the cluster map");
             }
         }
     }
 
-    /// Asks one replica after another until one gives intact bytes; else the refusal that says most, and whether every one
-    /// answered.
+    /// Tries the replicas in order until one returns intact data. Otherwise returns the most informative error, and
+    /// whether every replica replied.
     async fn get_round(&self, space: SpaceId, get: GetChunk, trial: &Trial) -> Result<Vec<Bytes>, (Refusal, bool)> {
         let mut replicas = self.replicas_to_read(&get).into_iter();
         let mut asked = FuturesUnordered::new();
-        let mut worst = Refusal::Unknown { why: format!("no server of placement group {} is known", get.pg) };
+        let mut worst = Refusal::Unknown { why: format!("no known chunk server for placement group {}", get.pg) };
         let mut all_answered = true;
         let Some(first) = replicas.next() else { return Err((worst, false)) };
         asked.push(self.get_once(space, get, first, trial));
@@ -141,7 +143,7 @@ impl Shared {
         let call = self.chunk_call(space, wait);
         let answer = match tokio::time::timeout(wait, self.servers.get(&addr, call, get)).await {
             Ok(answer) => answer,
-            Err(_) => Err(Refusal::Unknown { why: format!("node {node} did not give a chunk in time") }),
+            Err(_) => Err(Refusal::Unknown { why: format!("chunk read from node {node} timed out") }),
         };
         let answer =
             answer.and_then(|pieces| checked(get, pieces).inspect_err(|_| self.suspect(space, get, addr.clone())));
@@ -155,26 +157,25 @@ impl Shared {
                     self.topology.shun(node);
                 }
                 if matches!(refusal, Refusal::BadSum { .. }) {
-                    tracing::warn!(chunk = %get.chunk, pg = %get.pg, %node, %refusal, "a replica gave wrong bytes");
+                    tracing::warn!(chunk = %get.chunk, pg = %get.pg, %node, %refusal, "replica returned corrupt data");
                 }
                 Err(refusal)
             }
         }
     }
 
-    /// Says that wrong bytes came from a server which did not see it: it should read the chunk again. Whether it hears of
-    /// it changes nothing here.
+    /// Reports corrupt data that the server did not detect, so that it verifies its copy. Best effort.
     pub(super) fn suspect(&self, space: SpaceId, get: GetChunk, addr: String) {
         let (servers, call) = (self.servers.clone(), self.chunk_call(space, self.options.attempt));
         tokio::spawn(async move {
             if let Err(refusal) = servers.suspect(&addr, call, get).await {
-                tracing::debug!(%refusal, chunk = %get.chunk, "say that a replica gave wrong bytes");
+                tracing::debug!(%refusal, chunk = %get.chunk, "failed to report a corrupt replica");
             }
         });
     }
 
-    /// Servers that should hold the chunk: complete ones that look up first, each chunk from another of them, so that
-    /// load spreads; incomplete and missing ones last, since they may still have it.
+    /// The replicas in read order. Complete, reachable ones come first, rotated by chunk id to spread the load.
+    /// Incomplete and down ones come last, because they may still have the chunk.
     pub(super) fn replicas_to_read(&self, get: &GetChunk) -> Vec<(NodeId, String)> {
         let Some(pg) = self.topology.pg(get.pg) else { return Vec::new() };
         let map = self.topology.map();
@@ -201,8 +202,8 @@ impl Shared {
     }
 }
 
-/// Of several servers' refusals the one that says most: wrong bytes, then distrust, then that one may have it who is busy, then
-/// absence, then silence.
+/// The more informative of two replica errors. From most to least: checksum mismatch, rejected capability, busy (the
+/// replica may have the chunk), not found, no reply.
 fn worse(a: Refusal, b: Refusal) -> Refusal {
     let rank = |refusal: &Refusal| match refusal {
         Refusal::BadSum { .. } => 4,
@@ -214,23 +215,23 @@ fn worse(a: Refusal, b: Refusal) -> Refusal {
     if rank(&b) >= rank(&a) { b } else { a }
 }
 
-/// The bytes of pieces that cover exactly what was asked and match their sums.
+/// Verifies that the pieces cover exactly the requested range and match their checksums, and returns their data.
 fn checked(get: GetChunk, pieces: Vec<Piece>) -> Result<Vec<Bytes>, Refusal> {
     let mut expected = get.offset;
     for piece in &pieces {
         if piece.offset != expected || piece.offset % BLOCK != 0 || piece.data.is_empty() {
-            return Err(Refusal::BadSum { what: format!("a piece at {} instead of {expected}", piece.offset) });
+            return Err(Refusal::BadSum { what: format!("piece at offset {}, expected {expected}", piece.offset) });
         }
         if let Some(block) = first_bad_block(get.chunk, piece.offset / BLOCK, &piece.data, &piece.sums) {
             return Err(Refusal::BadSum { what: format!("block {block} of chunk {}", get.chunk) });
         }
         expected = match u32::try_from(piece.data.len()).ok().and_then(|len| expected.checked_add(len)) {
             Some(next) if next <= get.offset + get.len => next,
-            _ => return Err(Refusal::BadSum { what: "more bytes than asked for".into() }),
+            _ => return Err(Refusal::BadSum { what: "more bytes than requested".into() }),
         };
     }
     if expected != get.offset + get.len {
-        return Err(Refusal::BadSum { what: format!("{} bytes of {}", expected - get.offset, get.len) });
+        return Err(Refusal::BadSum { what: format!("received {} of {} bytes", expected - get.offset, get.len) });
     }
     Ok(pieces.into_iter().map(|piece| piece.data).collect())
 }

@@ -1,5 +1,5 @@
-//! Chunks: uploaded once to a placement group, read from whichever replica gives intact bytes first, or from the disk
-//! where they lie.
+//! Chunk I/O. A chunk is uploaded once to a placement group, and read from the first replica that returns intact data,
+//! or directly from a local node's disk.
 
 mod cache;
 mod get;
@@ -16,17 +16,17 @@ pub(crate) use naming::{Naming, Stored, Ticket};
 pub(crate) use near::Near;
 pub use near::may_wait;
 
-/// Fresh rights asked for when chunk servers take none, before that is told: after the first, a server may not have heard
-/// of the key under which it was made.
+/// Capability renewals before a rejection is returned to the caller. One may not be enough: a chunk server may not yet
+/// know the key that signed the new capability.
 const MOST_RENEWALS: u32 = 6;
-/// Between them: servers hear of keys with their heartbeats.
+/// Delay between renewals. Chunk servers receive new keys with their heartbeats.
 const UNHEARD: Duration = Duration::from_millis(500);
 
-/// Where a chunk is.
+/// The location of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     pub(crate) chunk: ChunkId,
     pub(crate) pg: PgId,
-    /// Its length in bytes.
+    /// Chunk length in bytes.
     pub(crate) len: u32,
 }

@@ -1,5 +1,6 @@
-//! Which chunks of this client may still be named by a commit for the first time. All below the lowest of them never will
-//! be: the group is told so with each sign of life, and lets go of what it keeps to refuse them.
+//! Tracks this client's uncommitted chunks: those that a commit may still reference for the first time. The lowest such
+//! chunk number is a watermark. Each keep-alive reports it, so that the metadata group can drop the tombstones it keeps
+//! to reject late references below it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::Place;
 
-/// Counts the chunks of this process, whatever the client id.
+/// Allocates the chunk numbers of this process, across all its client ids.
 #[derive(Default)]
 pub(crate) struct Naming(Arc<Mutex<Counters>>);
 
@@ -18,14 +19,14 @@ struct Counters {
     may: BTreeSet<u64>,
 }
 
-/// While it lives, its chunk may be named. An attempt to store it holds one, then the bytes that were stored, until they
-/// are committed or overwritten.
+/// Keeps the watermark at or below its chunk while alive. It is held by the upload attempt, and then by the uploaded
+/// data until that is committed or overwritten.
 pub(crate) struct Ticket {
     counters: Arc<Mutex<Counters>>,
     counter: u64,
 }
 
-/// A chunk that is durable, and perhaps not named yet.
+/// A durable chunk that may not be referenced yet.
 #[derive(Clone)]
 pub(crate) struct Stored {
     pub(crate) place: Place,
@@ -33,7 +34,7 @@ pub(crate) struct Stored {
 }
 
 impl Naming {
-    /// The number of a new chunk.
+    /// Allocates a chunk number.
     pub(crate) fn begin(&self) -> Ticket {
         let mut counters = self.0.lock();
         counters.last += 1;
@@ -42,7 +43,7 @@ impl Naming {
         Ticket { counters: self.0.clone(), counter }
     }
 
-    /// No chunk with a lower number will be named for the first time.
+    /// The watermark: no chunk with a lower number will be referenced for the first time.
     pub(crate) fn below(&self) -> u64 {
         let counters = self.0.lock();
         counters.may.first().copied().unwrap_or(counters.last + 1)
@@ -74,7 +75,7 @@ mod tests {
         drop(two);
         assert_eq!(naming.below(), 1);
         drop(one);
-        assert_eq!(naming.below(), 3, "2 is no more, and 3 may be named");
+        assert_eq!(naming.below(), 3, "2 was dropped, but 3 may still be referenced");
         drop(three);
         assert_eq!(naming.below(), 4);
         let four = naming.begin();

@@ -1,10 +1,10 @@
-//! Chunks read where they lie, if that is a disk of this machine.
+//! Short-circuit local reads: chunks on a disk of this machine are read directly from the node's files.
 //!
-//! A node says where a chunk lies; from then on its bytes are read from that file, and nobody is asked. Who may open the
-//! file, the system decides. The bytes are checked like all others, against sums that hold which chunk and block they are
-//! of: whatever else lies there by then is not taken for them, and the chunk is asked for as ever. What a node said
-//! counts for [`TRUSTED`], so that files which it removed are let go.
-#![allow(clippy::disallowed_methods, reason = "files of real nodes, read where `read_near` is set")]
+//! The node is asked once for the chunk's file and offset; later reads need no RPC. File permissions decide access. The
+//! data is verified as on any other read, against checksums that cover the chunk id and block number. If the file
+//! region has been reused, verification fails and the read falls back to the chunk server. A location is cached for
+//! [`TRUSTED`], so that files which the node has deleted get closed.
+#![allow(clippy::disallowed_methods, reason = "reads the files of real nodes, and only if `read_near` is set")]
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -28,11 +28,11 @@ use weft_core::refusal::Refusal;
 use crate::client::Shared;
 use crate::servers::{GetChunk, Located};
 
-/// How long a place counts, and a node's files as out of reach.
+/// How long a location is cached, and how long a node stays marked as remote.
 const TRUSTED: Duration = Duration::from_secs(30);
-/// Places known at once: some 4 KiB each.
+/// Maximum number of cached locations, each about 4 KiB.
 const MOST: usize = 4096;
-/// Longer reads go to threads of their own.
+/// Longer reads go to the blocking thread pool.
 const SHORT: usize = 64 << 10;
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
@@ -40,7 +40,8 @@ thread_local! {
     static MAY_WAIT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `work` on a thread that may wait for a disk: a short read from one of this machine then needs no other thread.
+/// Runs `work` with the current thread marked as allowed to block on disk I/O. Small short-circuit local reads are then
+/// done inline instead of on the blocking thread pool.
 pub fn may_wait<T>(work: impl FnOnce() -> T) -> T {
     let before = MAY_WAIT.replace(true);
     let result = work();
@@ -48,22 +49,22 @@ pub fn may_wait<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// What is known of chunks on disks of this machine.
+/// The cache of local chunk locations.
 pub(crate) struct Near {
-    /// What the kernel calls itself since it was started.
+    /// The kernel's boot id, which identifies this machine.
     machine: String,
     known: Mutex<Known>,
 }
 
-/// `None`: no node of this machine has it.
+/// Holds `None` if no local node has the chunk.
 type Place = Arc<OnceCell<Option<Arc<Found>>>>;
 
 #[derive(Default)]
 struct Known {
     places: BTreeMap<ChunkId, (Instant, Place)>,
-    /// Nodes whose files can't be opened here.
+    /// Nodes whose files this process cannot open.
     far: BTreeMap<NodeId, Instant>,
-    /// By device and inode.
+    /// Open files by device and inode number.
     files: BTreeMap<(u64, u64), Weak<File>>,
 }
 
@@ -76,13 +77,13 @@ impl Known {
 }
 
 impl Near {
-    /// `None` where the machine does not say who it is.
+    /// Returns `None` if the boot id is unavailable.
     pub(crate) fn new() -> Option<Near> {
         let machine = std::fs::read_to_string(BOOT_ID).ok()?.trim().to_string();
         Some(Near { machine, known: Mutex::default() })
     }
 
-    /// Lets go of what counts no more.
+    /// Evicts expired entries.
     pub(crate) fn tidy(&self) {
         self.known.lock().tidy();
     }
@@ -109,11 +110,11 @@ impl Near {
         self.known.lock().far.get(&node).is_some_and(|since| since.elapsed() < TRUSTED)
     }
 
-    /// Opens what a node named, if it is there and the very file.
+    /// Opens the file that a node reported, if it is on this machine and has the reported device and inode number.
     async fn open(&self, addr: String, located: Located) -> io::Result<Found> {
         let Located { machine, path, file: id, at, sums } = located;
         if machine != self.machine {
-            return Err(io::Error::new(io::ErrorKind::NotFound, "it is on another machine"));
+            return Err(io::Error::new(io::ErrorKind::NotFound, "the file is on another machine"));
         }
         let open = self.known.lock().files.get(&id).and_then(Weak::upgrade);
         let file = match open {
@@ -128,19 +129,19 @@ impl Near {
     }
 }
 
-/// A chunk in a file.
+/// A chunk in an open local file.
 struct Found {
-    /// Where the server is that has it.
+    /// Address of the chunk server that owns the file.
     addr: String,
     file: Arc<File>,
-    /// Where its first byte is.
+    /// File offset of the chunk.
     at: u64,
-    /// Of all its blocks.
+    /// Checksums of all the chunk's blocks.
     sums: Vec<u32>,
 }
 
 impl Found {
-    /// Whole blocks of the chunk; `InvalidData` if they are not what they should be.
+    /// Reads full blocks of the chunk. Fails with `InvalidData` on a checksum mismatch.
     async fn read(self: &Arc<Self>, get: GetChunk) -> io::Result<Bytes> {
         let len = get.len as usize;
         if len <= SHORT {
@@ -148,7 +149,7 @@ impl Found {
             let how = if MAY_WAIT.get() { ReadWriteFlags::empty() } else { ReadWriteFlags::NOWAIT };
             match preadv2(&self.file, &mut [IoSliceMut::new(&mut buffer)], self.at + u64::from(get.offset), how) {
                 Ok(read) if read == len => return self.checked(get, buffer.freeze()),
-                // Not all of it is in the page cache, or the file system can't say.
+                // The range is not fully in the page cache, or the file system does not support `RWF_NOWAIT`.
                 Ok(_) | Err(Errno::AGAIN | Errno::INTR | Errno::OPNOTSUPP) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -175,26 +176,28 @@ impl Found {
         let (first, count) = (get.offset / BLOCK, get.len.div_ceil(BLOCK));
         let sums = self.sums.get(first as usize..(first + count) as usize).unwrap_or_default();
         match first_bad_block(get.chunk, first, &bytes, sums) {
-            Some(block) => Err(io::Error::new(io::ErrorKind::InvalidData, format!("block {block} does not match"))),
+            Some(block) => {
+                Err(io::Error::new(io::ErrorKind::InvalidData, format!("checksum mismatch in block {block}")))
+            }
             None => Ok(bytes),
         }
     }
 }
 
-/// Opens a file if it is the one that is meant.
+/// Opens a regular file, provided that it has the expected device and inode number.
 fn open_file(path: &Path, id: (u64, u64)) -> io::Result<Arc<File>> {
     let check = |about: Metadata| match about.is_file() && (about.dev(), about.ino()) == id {
         true => Ok(()),
-        false => Err(io::Error::new(io::ErrorKind::NotFound, "another file lies there")),
+        false => Err(io::Error::new(io::ErrorKind::NotFound, "the path refers to a different file")),
     };
-    // Before it is opened too: whoever names it may not be honest, and some things do harm by being opened.
+    // Check before opening too: the path is untrusted, and opening a device or FIFO can have side effects.
     check(std::fs::symlink_metadata(path)?)?;
     let file = File::open(path)?;
     check(file.metadata()?)?;
     Ok(Arc::new(file))
 }
 
-/// A disk is waited for no longer than a server: then the bytes are asked for.
+/// Bounds disk I/O by the same time as a request to a replica. After that, the read falls back to the chunk server.
 async fn in_time<T>(within: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(within, work).await.unwrap_or_else(|late| Err(late.into()))
 }
@@ -204,7 +207,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 }
 
 impl Shared {
-    /// Whole blocks of a chunk from a disk of this machine, checked. `None`: they must be asked for.
+    /// Reads and verifies full blocks of a chunk from a local disk. On `None` the caller must use a chunk server.
     pub(super) async fn get_near(&self, space: SpaceId, get: GetChunk) -> Option<Bytes> {
         let near = self.near.as_ref()?;
         let place = near.place(get.chunk);
@@ -212,11 +215,11 @@ impl Shared {
         match in_time(self.options.hedge_after, found.read(get)).await {
             Ok(bytes) => Some(bytes),
             Err(error) => {
-                tracing::debug!(%error, chunk = %get.chunk, "read a chunk from a disk of this machine");
+                tracing::debug!(%error, chunk = %get.chunk, "short-circuit local read failed");
                 if error.kind() == io::ErrorKind::InvalidData {
                     self.suspect(space, get, found.addr.clone());
                 }
-                // Asked for until the place counts no more.
+                // Use the chunk server until this entry expires.
                 let nowhere = Place::new(OnceCell::new_with(Some(None)));
                 near.known.lock().places.insert(get.chunk, (Instant::now(), nowhere));
                 None
@@ -229,7 +232,7 @@ impl Shared {
             if near.is_far(node) {
                 continue;
             }
-            // Not worth a longer wait: whoever has it can be asked for the bytes as well.
+            // Use a short timeout: the chunk server can always serve the read instead.
             let call = self.chunk_call(space, self.options.hedge_after);
             let why = match self.servers.locate(&addr, call, get).await {
                 Ok(located) => match in_time(self.options.hedge_after, near.open(addr, located)).await {
@@ -239,7 +242,7 @@ impl Shared {
                 Err(Refusal::NoChunk) => continue,
                 Err(refusal) => refusal.to_string(),
             };
-            tracing::debug!(%node, why, "chunks of a node are not read from its disk");
+            tracing::debug!(%node, why, "short-circuit local reads are unavailable for this node");
             near.known.lock().far.insert(node, Instant::now());
         }
         None

@@ -1,4 +1,4 @@
-//! Uploading a chunk: into a healthy placement group, and into another one under a new id when that fails.
+//! Chunk uploads. Picks a healthy placement group; after a failure, retries on another one under a new chunk id.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use crate::session::Session;
 use crate::trial::Trial;
 
 impl Shared {
-    /// Stores a chunk on every live member of some placement group of the factor. Durable when it returns.
+    /// Stores a chunk on every live member of a placement group with this replication factor. Durable on return.
     pub(crate) async fn put_chunk(&self, session: &Session, factor: u8, data: Bytes) -> Result<Stored> {
-        assert!(!data.is_empty(), "the planner makes no empty chunks");
+        assert!(!data.is_empty(), "the flush planner never produces empty chunks");
         let mut trial = Trial::new(&self.options);
         let mut avoid = BTreeSet::new();
-        let mut last = Refusal::Unknown { why: format!("no placement group with {factor} copies is known") };
+        let mut last = Refusal::Unknown { why: format!("no usable placement group with replication factor {factor}") };
         let mut renewals = 0;
         loop {
             self.open()?;
@@ -35,7 +35,7 @@ impl Shared {
                 avoid.clear();
                 continue;
             };
-            // A new id each time: what became of the last attempt is not known.
+            // Each attempt gets a new id, because the outcome of the previous one is unknown.
             let ticket = self.naming.begin();
             let chunk = ChunkId { client: session.client, counter: ticket.counter() };
             let stored = |len: usize| {
@@ -71,18 +71,18 @@ impl Shared {
                     return Ok(stored(data.len()));
                 }
                 Ok(Err(refusal)) => refusal,
-                Err(_) => Refusal::Unknown { why: format!("node {node} did not store a chunk in time") },
+                Err(_) => Refusal::Unknown { why: format!("chunk upload to node {node} timed out") },
             };
-            tracing::debug!(%chunk, pg = %pg.id, %node, %refusal, "store a chunk elsewhere");
+            tracing::debug!(%chunk, pg = %pg.id, %node, %refusal, "chunk upload attempt failed");
             match &refusal {
                 Refusal::StalePlacement { .. } => {
                     self.rest(&mut trial, Duration::ZERO, &refusal).await?;
                     self.refresh_quietly().await;
                 }
                 Refusal::MayNotAcknowledge { .. } | Refusal::NoSpace { .. } | Refusal::DiskFailed { .. } => {
-                    // A member is silent or its disk takes nothing, and the site has not called it out yet. Another group
-                    // may hold it as well: each try costs a chunk that nobody will name, so they are few until the map
-                    // has changed.
+                    // A member is unresponsive or cannot write, and the cluster map does not show it yet. Other
+                    // placement groups may include the same node, and each attempt can leave an orphan, so retry slowly
+                    // until the map changes.
                     avoid.insert(pg.id);
                     let before = self.topology.map().version;
                     self.refresh_quietly().await;
@@ -95,7 +95,7 @@ impl Shared {
                     }
                 }
                 Refusal::Busy { retry_after_ms } => {
-                    // The others have as much to do: whoever went on at once would only add to it.
+                    // The other placement groups are probably as loaded. Back off instead of adding to it.
                     avoid.insert(pg.id);
                     trial.pushed_back();
                     self.rest(&mut trial, Duration::from_millis(u64::from(*retry_after_ms)), &refusal).await?;
@@ -115,7 +115,7 @@ impl Shared {
                 Refusal::NotTrusted { .. } if renewals < MOST_RENEWALS => {
                     renewals += 1;
                     if renewals > 1 {
-                        // It may be the server's clock that is wrong.
+                        // The server's clock may be skewed.
                         avoid.insert(pg.id);
                         trial.pause(&*self.parts.dice, UNHEARD, &refusal.to_string()).await?;
                     }
@@ -130,18 +130,18 @@ impl Shared {
         }
     }
 
-    /// Waits before the next try, or gives up.
+    /// Backs off before the next attempt. Fails once the deadline has passed.
     async fn rest(&self, trial: &mut Trial, least: Duration, why: &Refusal) -> Result<()> {
         trial.pause(&*self.parts.dice, least, &why.to_string()).await.map_err(|over| given_up(over, why))
     }
 
     async fn refresh_quietly(&self) {
         if let Err(refusal) = self.refresh().await {
-            tracing::debug!(%refusal, "refresh the site map");
+            tracing::debug!(%refusal, "failed to refresh the cluster map");
         }
     }
 
-    /// A placement group that can take a chunk, with the server to send it to: any of the healthiest.
+    /// Picks one of the healthiest usable placement groups at random, and the member to send the chunk to.
     fn choose_pg(&self, factor: u8, avoid: &BTreeSet<PgId>) -> Option<(Pg, ReplicaId, String)> {
         let map = self.topology.map();
         let usable: Vec<(usize, &Pg, ReplicaId, &String)> = map
@@ -156,8 +156,8 @@ impl Shared {
                 let first = serving.first()?;
                 let node = map.nodes.iter().find(|node| node.id == first.replica.node)?;
                 let ill = serving.iter().filter(|member| self.topology.shunned(member.replica.node)).count();
-                // A full disk takes nothing, a silent first server costs a time-out, a missing copy safety, another silent
-                // one some time.
+                // Penalties, worst first: a full disk (the upload fails), an unresponsive first member (a timeout), a
+                // missing replica (less redundancy), another unresponsive member (a delay).
                 let closed = usize::from(map.closed_member(pg).is_some());
                 let missing = usize::from(factor) - serving.len().min(usize::from(factor));
                 let first_up = if self.topology.looks_up(node) { 0 } else { 100 };
@@ -172,8 +172,8 @@ impl Shared {
     }
 }
 
-/// What to say when there is no more time. Whatever became of the chunk, nobody will name it: so what the last server said
-/// of its disk is the whole truth.
+/// The error to return at the deadline. The chunk will never be referenced even if it was stored, so a disk error from
+/// the last attempt is a definite failure, not an unknown outcome.
 fn given_up(over: Error, last: &Refusal) -> Error {
     match last {
         Refusal::NoSpace { .. } | Refusal::DiskFailed { .. } => Error::Refused(last.clone()),
@@ -181,8 +181,8 @@ fn given_up(over: Error, last: &Refusal) -> Error {
     }
 }
 
-/// Between tries while the map says nothing new.
+/// Minimum delay between attempts while the cluster map is unchanged.
 const UNCHANGED: Duration = Duration::from_millis(250);
 
-/// An attempt watches its own wait; this is the net below it.
+/// An attempt enforces its own timeout. The outer timeout, a backstop, is longer by this much.
 const SLACK: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! The chunk servers, and all of a node's calls joined.
+//! The fake's chunk servers, and its implementation of [`Servers`].
 
 use std::time::Duration;
 
@@ -20,14 +20,14 @@ use crate::servers::{Call, GetChunk, Limits, Located, NewVolume, NodeOrder, Piec
 use crate::status::NodeReport;
 
 impl State {
-    /// A commit names only chunks that every member holds.
+    /// Checks that every stored replica of a committed chunk has the committed length.
     pub(super) fn check_chunks(&self, extents: &[Extent]) {
         for extent in extents {
             let ExtentBody::Chunk { chunk, pg, chunk_len, .. } = &extent.body else { continue };
             let pg = self.map.pgs.iter().find(|known| known.id == *pg).expect("a known placement group");
             for member in &pg.members {
                 let held = self.chunks.get(&(member.replica.node.0, *chunk));
-                // What a later write of the same file freed may be deleted before a repeated commit comes.
+                // A chunk freed by a later write may already be deleted when a retried commit arrives.
                 if let Some(held) = held {
                     assert_eq!(held.len() as u32, *chunk_len);
                 }
@@ -41,7 +41,7 @@ fn node_of(addr: &str) -> u32 {
 }
 
 impl State {
-    /// The right to chunks, as it is given now.
+    /// The currently valid capability.
     fn right(&self) -> Bytes {
         if self.key == 0 { Bytes::new() } else { vec![self.key].into() }
     }
@@ -49,7 +49,7 @@ impl State {
     fn check_right(&self, call: &Call) -> Result<(), Refusal> {
         match call.capability == self.right() {
             true => Ok(()),
-            false => Err(Refusal::NotTrusted { why: "the capability is good no more".into() }),
+            false => Err(Refusal::NotTrusted { why: "the capability is no longer valid".into() }),
         }
     }
 }
@@ -79,7 +79,7 @@ impl Servers for Fake {
     async fn delete_volume(&self, _: &str, _: Call, volume: VolumeId) -> Result<(), Refusal> {
         let known = self.state.lock().map.volumes.iter().any(|known| known.id == volume);
         Err(if known {
-            Refusal::Invalid { why: "volumes stay here".into() }
+            Refusal::Invalid { why: "the fake does not delete volumes".into() }
         } else {
             Refusal::NoVolume { what: volume.to_string() }
         })
@@ -127,7 +127,7 @@ impl Servers for Fake {
     async fn order_node(&self, _addr: &str, _call: Call, node: NodeId, order: NodeOrder) -> Result<SiteMap, Refusal> {
         let mut state = self.state.lock();
         if !state.map.nodes.iter().any(|known| known.id == node) {
-            return Err(Refusal::Invalid { why: format!("this site has no node {node}") });
+            return Err(Refusal::Invalid { why: format!("the cluster has no node {node}") });
         }
         match order {
             NodeOrder::Drain { on } => {
@@ -213,7 +213,7 @@ impl Servers for Fake {
         let mut state = self.state.lock();
         state.check_right(&call)?;
         state.counts.puts += 1;
-        assert_eq!(first_bad_block(put.chunk, 0, &put.data, &put.sums), None, "the client's sums are right");
+        assert_eq!(first_bad_block(put.chunk, 0, &put.data, &put.sums), None, "the client's checksums are correct");
         let at = state.map.pgs.iter().position(|pg| pg.id == put.pg).expect("a known placement group");
         if state.happens(|trouble| trouble.stale_placement) {
             state.map.pgs[at].epoch.0 += 1;
@@ -224,7 +224,7 @@ impl Servers for Fake {
             return Err(Refusal::StalePlacement { pg: put.pg, epoch: pg.epoch });
         }
         assert_eq!(put.to.node.0, node_of(addr));
-        assert!(pg.members.iter().any(|member| member.replica == put.to), "a member is asked");
+        assert!(pg.members.iter().any(|member| member.replica == put.to), "the recipient is a member");
         if pg.members.iter().any(|member| member.state.is_live() && state.full.contains(&member.replica.node.0)) {
             return Err(Refusal::NoSpace { why: "the disk is full".into() });
         }
@@ -258,7 +258,7 @@ impl Servers for Fake {
         state.counts.gets += 1;
         state.counts.got_bytes += u64::from(get.len);
         let data = state.chunks.get(&(node_of(addr), get.chunk)).cloned().ok_or(Refusal::NoChunk)?;
-        assert!(get.offset.is_multiple_of(BLOCK), "reads begin at a block");
+        assert!(get.offset.is_multiple_of(BLOCK), "reads are block-aligned");
         let mut pieces = Vec::new();
         let (mut at, end) = (get.offset, get.offset + get.len);
         while at < end {

@@ -1,4 +1,4 @@
-//! The group and the site: the real machine behind a leader that loses requests and answers.
+//! The fake's metadata group: the real state machine, behind a leader that drops requests and replies.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -25,10 +25,10 @@ use weft_proto::convert::Watching;
 use super::{Fake, GROUP, NODES, State};
 use crate::servers::{Call, Recalls};
 
-/// How often a change comes again before those who do not heed its notice are asked for their leases.
+/// Retries of a mutation before the leases of clients that have not acknowledged its invalidation are recalled.
 const PATIENCE: u32 = 8;
 
-/// A change that waits until its notice is heeded.
+/// A mutation that is waiting for its invalidation to be acknowledged.
 pub(super) struct Announced {
     id: NoticeId,
     volume: VolumeId,
@@ -37,13 +37,14 @@ pub(super) struct Announced {
 }
 
 impl State {
-    /// What to put into the log for a client's change; `None`: it is to come again when watchers have heeded its notice.
+    /// The command to log for a client's mutation. Returns `None` if the client must retry after the watchers have
+    /// acknowledged the invalidation.
     fn announce(&mut self, caller: &Caller, volume: VolumeId, op: &Op) -> Option<Command> {
         let (command, key) = (Command::Op { volume, op: op.clone() }, (caller.client, caller.seq));
         let entry = Entry { time: Timestamp::default(), caller: Some(caller.clone()), command };
         let watching = |lease: &LeaseInfo| self.watched.get(&(lease.client, volume));
         let watches = |lease: &LeaseInfo| watching(lease).is_some_and(|watching| watching.dirs.contains(&lease.dir));
-        let plan = lease::announce(&self.records, GROUP, &entry, watches).expect("a map in memory does not fail");
+        let plan = lease::announce(&self.records, GROUP, &entry, watches).expect("the in-memory store cannot fail");
         let before = self.announced.remove(&key);
         let tries = before.as_ref().map_or(0, |before| before.tries + 1);
         let Some(plan) = plan.filter(|_| tries < PATIENCE) else { return Some(entry.command) };
@@ -57,11 +58,11 @@ impl State {
         None
     }
 
-    /// Applies an entry as the leader's log would.
+    /// Applies an entry as if it had been committed.
     pub(super) fn log(&mut self, caller: Option<Caller>, command: Command) -> Result<Outcome, Refusal> {
         self.time += 1_000_000;
         let entry = Entry { time: Timestamp::from_nanos(1_700_000_000_000_000_000 + self.time), caller, command };
-        let applied = machine::apply(&self.records, GROUP, &entry).expect("a map in memory does not fail");
+        let applied = machine::apply(&self.records, GROUP, &entry).expect("the in-memory store cannot fail");
         for (key, value) in applied.changes {
             match value {
                 Some(value) => self.records.insert(key, value),
@@ -71,40 +72,41 @@ impl State {
         applied.reply
     }
 
-    /// One round of the leader's background work; chunks nobody can reach any more are deleted at once.
+    /// One round of the leader's background work. Unreferenced chunks are deleted without a grace period.
     fn background(&mut self) {
-        let pending = machine::pending_steps(&self.records).expect("a map in memory does not fail");
+        let pending = machine::pending_steps(&self.records).expect("the in-memory store cannot fail");
         for (volume, ino) in pending.cuts {
             self.step(Step::FinishCut { volume, ino });
         }
-        let settling = clone::settling(&self.records, 10).expect("a map in memory does not fail");
+        let settling = clone::settling(&self.records, 10).expect("the in-memory store cannot fail");
         for volume in settling {
             self.step(Step::Settle { volume });
         }
         let spaces: Vec<SpaceId> = self.map.volumes.iter().map(|volume| volume.space).collect();
         for space in spaces {
-            let freed = machine::freed_chunks(&self.records, space, None, 10_000).expect("a map in memory");
+            let freed =
+                machine::freed_chunks(&self.records, space, None, 10_000).expect("the in-memory store cannot fail");
             for freed in freed {
                 (1..=NODES).for_each(|node| drop(self.chunks.remove(&(node, freed.chunk))));
             }
         }
     }
 
-    /// Takes a step. Where readers are in its way, it comes again when they have let go.
+    /// Applies a background step. If leases block it, recalls them; a later round retries the step.
     fn step(&mut self, step: Step) {
         match self.log(None, Command::Step(step)) {
             Ok(_) => {}
             Err(Refusal::Leased { volume, dir }) => self.want_back(volume, dir, Asker::GROUP),
-            Err(refusal) => panic!("steps are not refused: {refusal}"),
+            Err(refusal) => panic!("background step rejected: {refusal}"),
         }
     }
 
     fn want_back(&mut self, volume: VolumeId, dir: Ino, asker: Asker) {
-        let found = lease::in_the_way(&self.records, volume, dir, asker).expect("a map in memory does not fail");
+        let found = lease::in_the_way(&self.records, volume, dir, asker).expect("the in-memory store cannot fail");
         self.recalled.extend(found.into_iter().map(|lease| (lease.client, volume, dir, asker.changes)));
     }
 
-    /// A leased directory is wanted back, or a client is to give way with its locks, and the request comes again.
+    /// Turns a lease or lock delegation conflict into a recall, and a `Busy` reply so that the caller retries.
     fn recall<T>(&mut self, volume: VolumeId, asker: Asker, answer: Result<T, Refusal>) -> Result<T, Refusal> {
         match answer {
             Err(Refusal::Locked { ino, client, yields: true, .. }) => {
@@ -119,7 +121,7 @@ impl State {
         }
     }
 
-    /// What may happen to any request at a meta node before it is carried out.
+    /// Injects the faults that can hit a metadata request before it is applied.
     pub(super) fn arrive(&mut self, addr: &str, group: GroupId) -> Result<(), Refusal> {
         if self.happens(|trouble| trouble.elections) {
             self.leader = (self.roll() % u64::from(NODES)) as u32 + 1;
@@ -137,10 +139,10 @@ impl State {
         Ok(())
     }
 
-    /// What may happen to any answer.
+    /// Injects the loss of a reply.
     pub(super) fn answer<T>(&mut self, answer: Result<T, Refusal>) -> Result<T, Refusal> {
         match self.happens(|trouble| trouble.lost_answers) {
-            true => Err(Refusal::Unknown { why: "the answer was lost".into() }),
+            true => Err(Refusal::Unknown { why: "the reply was lost".into() }),
             false => answer,
         }
     }
@@ -148,7 +150,7 @@ impl State {
 
 impl Fake {
     pub(crate) fn add_volume(&self, name: &str, replication: u8) -> VolumeId {
-        self.make_volume(name, replication, 0, None).expect("a new volume is not refused")
+        self.make_volume(name, replication, 0, None).expect("volume created")
     }
 
     pub(super) fn make_volume(
@@ -214,7 +216,7 @@ impl Fake {
                 .retain(|(client, of, dir, _)| (*client, *of) != (call.client, volume) || !give_up.contains(dir));
         }
         let reply = match op {
-            // Whoever wants a lease goes on without it.
+            // A conflicting lease request does not trigger a recall; the client continues without the lease.
             Op::Lease { .. } | Op::Share { .. } => reply,
             _ => state.recall(volume, asker, reply),
         };
@@ -226,7 +228,8 @@ impl Fake {
         let mut state = self.state.lock();
         state.arrive(addr, GROUP)?;
         state.counts.queries += 1;
-        let answer = machine::query(&state.records, volume, call.client, &call.cred, query).expect("a map in memory");
+        let answer = machine::query(&state.records, volume, call.client, &call.cred, query)
+            .expect("the in-memory store cannot fail");
         let answer = state.recall(volume, Asker { client: Some(call.client), changes: false }, answer);
         state.answer(answer)
     }
@@ -240,8 +243,9 @@ impl Fake {
     ) -> Result<Recalls, Refusal> {
         let mut state = self.state.lock();
         state.arrive(addr, GROUP)?;
-        let leases = lease::lease_list(&state.records).expect("a map in memory");
-        let lost_shared = lease::times_lost(&state.records, call.client, call.space).expect("a map in memory");
+        let leases = lease::lease_list(&state.records).expect("the in-memory store cannot fail");
+        let lost_shared =
+            lease::times_lost(&state.records, call.client, call.space).expect("the in-memory store cannot fail");
         let held_by = |client: ClientId, volume: VolumeId, dir: Ino| {
             leases.iter().find(|lease| (lease.client, lease.volume, lease.dir) == (client, volume, dir))
         };
@@ -264,11 +268,11 @@ impl Fake {
     pub(super) fn do_lock_recalls(&self, addr: &str, call: Call) -> Result<Recalls, Refusal> {
         let mut state = self.state.lock();
         state.arrive(addr, GROUP)?;
-        machine::session(&state.records, call.client, call.space).expect("a map in memory")?;
+        machine::session(&state.records, call.client, call.space).expect("the in-memory store cannot fail")?;
         let wanted: Vec<_> = state.in_the_way.iter().filter(|(client, ..)| *client == call.client).copied().collect();
         let mut recalled = Vec::new();
         for (client, volume, ino) in wanted {
-            match lock::yields(&state.records, volume, ino, client).expect("a map in memory") {
+            match lock::yields(&state.records, volume, ino, client).expect("the in-memory store cannot fail") {
                 true => recalled.push((volume, ino)),
                 false => {
                     state.in_the_way.remove(&(client, volume, ino));
@@ -290,32 +294,32 @@ impl Fake {
         state.answer(reply.map(drop))
     }
 
-    /// Ends a session behind the client's back.
+    /// Ends a session without telling the client.
     pub(crate) fn end_session(&self, client: ClientId, space: SpaceId) {
-        self.state.lock().log(None, Command::EndSession { client, space }).expect("ending is not refused");
+        self.state.lock().log(None, Command::EndSession { client, space }).expect("session ended");
     }
 
-    /// Whether a session decides about a file's locks alone.
+    /// Whether a session holds the delegation or the append lock of a file.
     pub(crate) fn decides_alone(&self, client: ClientId, volume: VolumeId, ino: Ino) -> bool {
-        lock::yields(&self.state.lock().records, volume, ino, client).expect("a map in memory")
+        lock::yields(&self.state.lock().records, volume, ino, client).expect("the in-memory store cannot fail")
     }
 
-    /// Takes a lease from whoever has it.
+    /// Revokes all leases on a directory.
     pub(crate) fn revoke(&self, volume: VolumeId, dir: Ino) {
         let mut state = self.state.lock();
-        for lease in lease::leases_on(&state.records, volume, dir).expect("a map in memory") {
+        for lease in lease::leases_on(&state.records, volume, dir).expect("the in-memory store cannot fail") {
             let command = Command::Revoke { volume, dir, client: lease.client };
-            state.log(None, command).expect("revoking is not refused");
+            state.log(None, command).expect("lease revoked");
         }
     }
 
-    /// Sets how many bytes a volume may hold.
+    /// Sets a volume's byte quota.
     pub(crate) fn limit(&self, volume: VolumeId, max_bytes: u64) {
         let command = Command::SetQuota { volume, max_bytes, max_inodes: 0 };
-        self.state.lock().log(None, command).expect("limits are not refused");
+        self.state.lock().log(None, command).expect("quota set");
     }
 
-    /// Runs a client's change at the server without a client.
+    /// Applies a mutation directly on the server, outside any session.
     pub(crate) fn as_root(&self, volume: VolumeId, op: Op) -> Result<Outcome, Refusal> {
         let mut state = self.state.lock();
         let reply = state.log(None, Command::Op { volume, op });
@@ -326,16 +330,16 @@ impl Fake {
     pub(crate) fn stat(&self, volume: VolumeId, ino: weft_core::ids::Ino) -> Attr {
         let state = self.state.lock();
         let answer = machine::query(&state.records, volume, ClientId(0), &crate::Cred::root(), &Query::Getattr { ino });
-        match answer.expect("a map in memory") {
+        match answer.expect("the in-memory store cannot fail") {
             Ok(Answer::Attr(attr)) => attr,
             other => panic!("{other:?}"),
         }
     }
 
-    /// All counts are right, and every chunk that a record names is on its servers.
+    /// Checks that all counts in the metadata are consistent, and that it is not empty.
     pub(crate) fn check(&self) {
         let state = self.state.lock();
-        let wrong = machine::recount(&state.records).expect("a map in memory");
+        let wrong = machine::recount(&state.records).expect("the in-memory store cannot fail");
         assert!(wrong.is_empty(), "{wrong:?}");
         let mut records = 0;
         state
@@ -344,7 +348,7 @@ impl Fake {
                 records += 1;
                 ControlFlow::Continue(())
             })
-            .expect("a map in memory");
+            .expect("the in-memory store cannot fail");
         assert!(records > 0);
     }
 }

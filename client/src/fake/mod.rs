@@ -1,5 +1,5 @@
-//! A site in memory: the real machine on an ordered map, chunks in another, and as much trouble on the way as a test
-//! asks for. Three nodes; one group with a leader that may change; every volume's chunks on all three.
+//! An in-memory cluster for tests: the real state machine on an ordered map, chunks in another map, and configurable
+//! fault injection. It has three nodes that all store chunks, and one metadata group whose leader can change.
 
 mod chunks;
 mod meta;
@@ -32,7 +32,7 @@ pub(crate) use trouble::Trouble;
 pub(crate) const GROUP: GroupId = GroupId(1);
 const NODES: u32 = 3;
 
-/// See the module. Cloning shares it.
+/// The fake cluster. Clones share its state.
 #[derive(Clone)]
 pub(crate) struct Fake {
     state: Arc<Mutex<State>>,
@@ -44,34 +44,34 @@ struct State {
     map: SiteMap,
     leader: u32,
     records: BTreeMap<Bytes, Bytes>,
-    /// By node.
+    /// Chunk replicas, by node and chunk id.
     chunks: BTreeMap<(u32, ChunkId), Bytes>,
-    /// Chunks that lie in files, too.
+    /// Replicas that are also stored in files, for short-circuit reads.
     files: BTreeMap<(u32, ChunkId), Located>,
     next_client: u64,
     time: u64,
-    /// What the next keep-alive asks about, and what was answered.
+    /// The inodes that keep-alive replies ask about. `not_open` collects the clients' responses.
     ask: Vec<(VolumeId, Ino)>,
     not_open: Vec<(VolumeId, Ino)>,
-    /// Leases that somebody wants back from whom, and whether to change something.
+    /// Recalled leases by holder, each with whether the recall is for a mutation.
     recalled: BTreeSet<(ClientId, VolumeId, Ino, bool)>,
-    /// What each client watches, and the changes that wait for some of them.
+    /// The directories that each client watches. `announced` has the mutations that wait for watchers.
     watched: BTreeMap<(ClientId, VolumeId), Watching>,
     announced: BTreeMap<(ClientId, Seq), meta::Announced>,
-    /// Who is to give way with locks of which files.
+    /// Recalled lock delegations and append locks, by holder and file.
     in_the_way: BTreeSet<(ClientId, VolumeId, Ino)>,
-    /// Nodes whose disks take nothing.
+    /// Nodes whose disks are full.
     full: BTreeSet<u32>,
-    /// What the right to chunks is made with; 0: none is wanted.
+    /// The capability key; 0 if no capability is required.
     key: u8,
-    /// A node that gives wrong bytes, late.
+    /// A node that returns corrupt data, slowly.
     bad_node: Option<u32>,
-    /// Chunks of which a client got wrong bytes, and from whom.
+    /// Replicas that a client has reported as corrupt.
     suspected: BTreeSet<(u32, ChunkId)>,
     counts: Counts,
 }
 
-/// How often what was asked.
+/// Request counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) applies: u64,
@@ -113,7 +113,7 @@ impl State {
         mix(self.dice)
     }
 
-    /// True as many times of a thousand as the test asks for.
+    /// Returns true with the configured probability, in thousandths.
     fn happens(&mut self, per_mille: impl Fn(&Trouble) -> u32) -> bool {
         self.roll() % 1000 < u64::from(per_mille(&self.trouble))
     }
@@ -179,7 +179,7 @@ impl Fake {
         fake
     }
 
-    /// A client of it, with small bounds so that tests reach them.
+    /// Connects a client, with small memory limits so that tests reach them.
     pub(crate) async fn client(&self) -> Client {
         self.client_with(|_| {}).await
     }
@@ -197,17 +197,17 @@ impl Fake {
             clock: Arc::new(FakeClock(AtomicU64::new(0))),
             dice: Arc::new(FakeDice(AtomicU64::new(seed))),
         };
-        Client::connect_to(options, parts, Arc::new(self.clone())).await.expect("the fake answers in the end")
+        Client::connect_to(options, parts, Arc::new(self.clone())).await.expect("the fake eventually replies")
     }
 
-    /// Puts all chunks into files too, where processes of a machine may find them.
+    /// Also writes all chunks to files, and reports them as being on `machine`.
     pub(crate) fn lay_out(&self, folder: &Path, machine: &str) {
         let state = &mut *self.state.lock();
         for ((node, chunk), bytes) in &state.chunks {
             let path = folder.join(format!("{node} {chunk}"));
-            // Not at its beginning, as in a segment.
+            // Use a non-zero offset, as in a segment file.
             std::fs::write(&path, [&[7; 100], &bytes[..]].concat()).expect("written");
-            let about = std::fs::metadata(&path).expect("there");
+            let about = std::fs::metadata(&path).expect("exists");
             let (file, sums) = ((about.dev(), about.ino()), block_sums(*chunk, 0, bytes));
             let located = Located { machine: machine.to_string(), path, file, at: 100, sums };
             state.files.insert((*node, *chunk), located);
@@ -222,22 +222,23 @@ impl Fake {
         self.state.lock().counts
     }
 
-    /// What keep-alives ask about from now on.
+    /// Sets the inodes that keep-alive replies ask about.
     pub(crate) fn ask(&self, inodes: Vec<(VolumeId, Ino)>) {
         self.state.lock().ask = inodes;
     }
 
-    /// What was answered.
+    /// The inodes that clients have reported as not open.
     pub(crate) fn not_open(&self) -> Vec<(VolumeId, Ino)> {
         self.state.lock().not_open.clone()
     }
 
-    /// The disks of these nodes and no others take nothing. The site has yet to hear of it.
+    /// Makes the disks of exactly these nodes full, without updating the cluster map.
     pub(crate) fn fill(&self, nodes: &[u32]) {
         self.state.lock().full = nodes.iter().copied().collect();
     }
 
-    /// The site hears how the disks are, and has those leave that are full, where two others have room.
+    /// Updates the cluster map with the disk states. Full members start leaving a placement group if two other members
+    /// have free space.
     pub(crate) fn hear_of_disks(&self) {
         let state = &mut *self.state.lock();
         let full = |node: NodeId| state.full.contains(&node.0);
@@ -255,17 +256,17 @@ impl Fake {
         state.map.version += 1;
     }
 
-    /// What was given as a right to chunks is good no more; there is another from now on.
+    /// Rotates the capability key, which invalidates all existing capabilities.
     pub(crate) fn rotate(&self) {
         self.state.lock().key += 1;
     }
 
-    /// The nodes from which clients say that they got wrong bytes.
+    /// The nodes that clients have reported for returning corrupt data.
     pub(crate) fn suspected(&self) -> BTreeSet<u32> {
         self.state.lock().suspected.iter().map(|(node, _)| *node).collect()
     }
 
-    /// A node gives wrong bytes and takes two seconds for it.
+    /// Makes a node return corrupt data, after a delay of 1.5 seconds.
     pub(crate) fn bad_node(&self, node: u32, bad: bool) {
         self.state.lock().bad_node = bad.then_some(node);
     }

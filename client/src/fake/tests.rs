@@ -1,4 +1,4 @@
-//! The client against the fake site.
+//! Tests of the client against the fake cluster.
 
 mod appends;
 mod clones;

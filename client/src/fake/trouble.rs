@@ -1,30 +1,30 @@
-//! What goes wrong on the way, each so many times of a thousand.
+//! Fault injection settings.
 
-/// See the module.
+/// The probability of each fault, in thousandths.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Trouble {
-    /// A request is lost before it is carried out.
+    /// A request is lost before it is applied.
     pub(crate) lost_requests: u32,
-    /// An answer is lost after it.
+    /// A reply is lost after the request was applied.
     pub(crate) lost_answers: u32,
-    /// A node is busy.
+    /// A metadata node replies that it is busy.
     pub(crate) busy: u32,
-    /// Another node leads from now on.
+    /// The leader changes.
     pub(crate) elections: u32,
-    /// A chunk server does not store.
+    /// A chunk upload fails.
     pub(crate) failed_puts: u32,
-    /// A chunk server has too much to do.
+    /// A chunk server replies that it is busy.
     pub(crate) busy_puts: u32,
     /// A chunk server's epoch is newer than the client's.
     pub(crate) stale_placement: u32,
-    /// A replica gives wrong bytes.
+    /// A replica returns corrupt data.
     pub(crate) rot: u32,
-    /// A replica answers late.
+    /// A replica replies slowly.
     pub(crate) slow_gets: u32,
 }
 
 impl Trouble {
-    /// A bit of everything.
+    /// A low rate of every fault.
     pub(crate) fn everywhere() -> Trouble {
         Trouble {
             lost_requests: 60,

@@ -1,5 +1,5 @@
-//! What was written to a file and is not in its committed map yet, by offset: held in memory, on its way to a chunk
-//! server, or placed there. Later writes cut what they cover. A value: no I/O, no locks.
+//! The write buffer of a file: uncommitted data by offset. Each segment is in memory, being uploaded, or stored in a
+//! chunk. Later writes replace the ranges they overlap. A pure data structure, without I/O or locks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,19 +11,19 @@ use weft_core::span::Span;
 
 use crate::chunks::{Place, Stored, Ticket};
 
-/// Writes up to this length are appended to the bytes before them, so that many small ones become one stretch.
+/// Writes up to this length are coalesced with the preceding segment.
 const MERGE: usize = 64 << 10;
-/// Merged bytes grow no longer than this.
+/// Maximum length of a coalesced segment.
 const MERGED: usize = 1 << 20;
 
-/// Numbers the uploads of one file.
+/// Identifies an upload within one file.
 pub(super) type UploadId = u64;
 
-/// See the module. Segments never overlap.
+/// The write buffer. Invariant: segments never overlap.
 #[derive(Default)]
 pub(super) struct Dirty {
     segments: BTreeMap<u64, Segment>,
-    /// Bytes that segments keep in memory.
+    /// Total bytes of the segments that are in memory.
     held: u64,
     uploads: BTreeMap<UploadId, Vec<Span>>,
     next_upload: UploadId,
@@ -35,9 +35,9 @@ struct Segment {
 }
 
 enum Body {
-    /// In memory. `sealed`: the next commit takes it as it is.
+    /// In memory. If `sealed`, it goes inline into the next commit.
     Held { data: Data, sealed: bool },
-    /// In memory and being stored as bytes `at..` of a chunk.
+    /// In memory, and being uploaded as bytes `at..` of a chunk.
     Uploading { upload: UploadId, at: u32, data: Bytes },
     /// Durable in a chunk.
     Placed { place: Place, at: u32, ticket: Arc<Ticket> },
@@ -48,18 +48,18 @@ enum Data {
     Growing(BytesMut),
 }
 
-/// Where bytes of a span are, for a reader.
+/// Where a reader gets the bytes of a span.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Source {
-    /// Here.
+    /// In memory.
     Bytes(Bytes),
-    /// Nowhere: they are zero.
+    /// A hole or zeroed range.
     Zero,
-    /// From byte `at` of a chunk, of which the extent uses `lo..hi`.
+    /// In a chunk, starting at offset `at`. The extent covers `lo..hi` of the chunk.
     Chunk { place: Place, at: u32, lo: u32, hi: u32 },
 }
 
-/// Bytes to store as one chunk.
+/// The data of one chunk to upload.
 pub(super) struct Upload {
     pub(super) id: UploadId,
     pub(super) data: Bytes,
@@ -82,7 +82,7 @@ impl Data {
 }
 
 impl Body {
-    /// Takes what lies at and beyond `at` off.
+    /// Splits off and returns the bytes from `at` onwards.
     fn split(&mut self, at: u64) -> Body {
         match self {
             Body::Held { data, sealed } => {
@@ -101,7 +101,7 @@ impl Body {
         }
     }
 
-    /// Bytes `from..to` of it, unsealed. Nobody waits for its upload any more.
+    /// Bytes `from..to`, unsealed and detached from any upload.
     fn part(&self, from: usize, to: usize) -> Body {
         let held = |bytes| Body::Held { data: Data::Shared(bytes), sealed: false };
         match self {
@@ -128,12 +128,12 @@ impl Dirty {
         self.held
     }
 
-    /// All bytes in it, wherever they are.
+    /// Total bytes, whether in memory or already uploaded.
     pub(super) fn bytes(&self) -> u64 {
         self.segments.values().map(|segment| segment.len).sum()
     }
 
-    /// Those in memory, counted.
+    /// Recounts the bytes in memory.
     #[cfg(test)]
     pub(super) fn in_memory(&self) -> u64 {
         self.segments.values().filter(|segment| segment.body.in_memory()).map(|segment| segment.len).sum()
@@ -144,12 +144,12 @@ impl Dirty {
         self.segments.len()
     }
 
-    /// One past the last byte, 0 if there is none.
+    /// The exclusive end offset of the data; 0 if empty.
     pub(super) fn end(&self) -> u64 {
         self.segments.last_key_value().map_or(0, |(start, segment)| start + segment.len)
     }
 
-    /// Lays bytes over what is there. No segment reaches over a multiple of `MAX_CHUNK` of the file.
+    /// Writes over existing data. No segment crosses a file offset that is a multiple of `MAX_CHUNK`.
     pub(super) fn write(&mut self, mut offset: u64, mut data: Bytes) {
         while !data.is_empty() {
             let to_boundary = u64::from(MAX_CHUNK) - offset % u64::from(MAX_CHUNK);
@@ -192,25 +192,24 @@ impl Dirty {
         self.segments.insert(offset, Segment { len, body });
     }
 
-    /// Takes out what lies at and beyond `size`.
+    /// Removes and returns the data from `size` onwards.
     pub(super) fn cut(&mut self, size: u64) -> Dirty {
         self.take_span(Span { start: size, end: self.end().max(size) })
     }
 
-    /// Takes out everything, with the uploads that are under way.
+    /// Removes and returns everything, including the uploads in flight.
     pub(super) fn take(&mut self) -> Dirty {
         let next_upload = self.next_upload;
         std::mem::replace(self, Dirty { next_upload, ..Dirty::default() })
     }
 
-    /// Removes everything.
     pub(super) fn clear_all(&mut self) {
         self.segments.clear();
         self.uploads.clear();
         self.held = 0;
     }
 
-    /// Makes `at` a boundary of segments.
+    /// Ensures that there is a segment boundary at `at`.
     fn split(&mut self, at: u64) {
         if let Some((start, segment)) = self.segments.range_mut(..at).next_back()
             && start + segment.len > at
@@ -222,7 +221,7 @@ impl Dirty {
         }
     }
 
-    /// Removes what lies in a span.
+    /// Discards the data in a span.
     pub(super) fn drop_span(&mut self, span: Span) {
         self.take_span(span);
     }
@@ -242,7 +241,7 @@ impl Dirty {
         taken
     }
 
-    /// Parts of a span that are here, in order.
+    /// The buffered parts of a span, in order.
     pub(super) fn sources(&self, span: Span) -> Vec<(Span, Source)> {
         let before = self.segments.range(..span.start).next_back();
         let within = self.segments.range(span.start..span.end);
@@ -265,7 +264,8 @@ impl Dirty {
             .collect()
     }
 
-    /// Stretches of bytes held and not sealed, each within one `MAX_CHUNK`-aligned part of the file.
+    /// The contiguous runs of unsealed data that is not uploaded or uploading. Each lies within one `MAX_CHUNK`-aligned
+    /// region.
     pub(super) fn runs(&self) -> Vec<Span> {
         let mut runs: Vec<Span> = Vec::new();
         for (start, segment) in &self.segments {
@@ -282,7 +282,7 @@ impl Dirty {
         runs
     }
 
-    /// The stretch of held, unsealed bytes that ends at `end` within its aligned part of the file, if there is one.
+    /// The run that ends at `end`, if any. See [`Dirty::runs`].
     pub(super) fn run_ending_at(&self, end: u64) -> Option<Span> {
         let floor = end.checked_sub(1)? / u64::from(MAX_CHUNK) * u64::from(MAX_CHUNK);
         let mut start = end;
@@ -295,10 +295,10 @@ impl Dirty {
         (start < end).then_some(Span { start, end })
     }
 
-    /// Gathers stretches of held bytes into one upload, one behind the other.
+    /// Concatenates runs into one upload and marks them as uploading.
     pub(super) fn upload(&mut self, spans: &[Span]) -> Upload {
         let len: u64 = spans.iter().map(|span| span.len()).sum();
-        assert!(len > 0 && len <= u64::from(MAX_CHUNK), "an upload is one chunk");
+        assert!(len > 0 && len <= u64::from(MAX_CHUNK), "an upload must fit one non-empty chunk");
         self.next_upload += 1;
         let id = self.next_upload;
         let data = self.gather(spans, len);
@@ -328,9 +328,8 @@ impl Dirty {
         for span in spans {
             let mut at = span.start;
             while at < span.end {
-                let (start, segment) =
-                    self.segments.range(..=at).next_back().expect("a run is held from its start to its end");
-                let Body::Held { data, .. } = &segment.body else { panic!("a run is held from its start to its end") };
+                let (start, segment) = self.segments.range(..=at).next_back().expect("a run is entirely in memory");
+                let Body::Held { data, .. } = &segment.body else { panic!("a run is entirely in memory") };
                 let stop = span.end.min(start + segment.len);
                 all.extend_from_slice(&data.as_slice()[(at - start) as usize..(stop - start) as usize]);
                 at = stop;
@@ -339,7 +338,8 @@ impl Dirty {
         all.freeze()
     }
 
-    /// An upload ended: what no later write covered is placed, or without a place held again.
+    /// Completes an upload. Data not overwritten since then refers to the chunk, or is dirty again if `stored` is
+    /// `None`.
     pub(super) fn uploaded(&mut self, id: UploadId, stored: Option<Stored>) {
         for span in self.uploads.remove(&id).unwrap_or_default() {
             for (_, segment) in self.segments.range_mut(span.start..span.end) {
@@ -358,17 +358,17 @@ impl Dirty {
         }
     }
 
-    /// Whether an upload is under way.
+    /// Whether any upload is in flight.
     pub(super) fn is_uploading(&self) -> bool {
         !self.uploads.is_empty()
     }
 
-    /// Whether the upload with this number is one of these.
+    /// Whether the upload belongs to this buffer.
     pub(super) fn knows(&self, upload: UploadId) -> bool {
         self.uploads.contains_key(&upload)
     }
 
-    /// Seals stretches of held bytes: the next commit takes them, and later writes are not merged into them.
+    /// Seals runs: they go inline into the next commit, and later writes are not coalesced with them.
     pub(super) fn seal(&mut self, spans: &[Span]) {
         for span in spans {
             self.split(span.start);
@@ -381,13 +381,13 @@ impl Dirty {
         }
     }
 
-    /// Whether all of it can be committed: it is placed or sealed.
+    /// Whether the buffer can be committed: every segment is uploaded or sealed.
     pub(super) fn is_ready(&self) -> bool {
         let ready = |body: &Body| matches!(body, Body::Placed { .. } | Body::Held { sealed: true, .. });
         self.segments.values().all(|segment| ready(&segment.body))
     }
 
-    /// Puts what was taken out back below what was written since.
+    /// Puts back data that was taken out, underneath any newer writes.
     pub(super) fn restore(&mut self, taken: Dirty) {
         for (start, segment) in taken.segments {
             let whole = Span { start, end: start + segment.len };
@@ -410,8 +410,7 @@ impl Dirty {
             .collect()
     }
 
-    /// What is ready to be committed, as extents: neighbouring small bytes together, nothing longer than an extent may
-    /// be.
+    /// Converts a ready buffer to extents. Adjacent inline data is merged, up to the maximum inline extent size.
     pub(super) fn extents(&self) -> Vec<Extent> {
         let mut extents: Vec<Extent> = Vec::new();
         for (start, segment) in &self.segments {
@@ -425,7 +424,7 @@ impl Dirty {
                     let mut from = 0;
                     while from < segment.len {
                         let offset = start + from;
-                        // Whole blocks of the file, so that overwriting one cuts no other.
+                        // Align to file blocks, so that overwriting one block does not split another extent.
                         let inline = u64::from(MAX_INLINE);
                         let block_end = ((offset / inline + 1) * inline - start).min(segment.len);
                         let to = if segment.len <= inline { segment.len } else { block_end };
@@ -433,14 +432,14 @@ impl Dirty {
                         from = to;
                     }
                 }
-                Body::Uploading { .. } => unreachable!("only placed and sealed segments are ready"),
+                Body::Uploading { .. } => unreachable!("a ready buffer has no upload in flight"),
             }
         }
         extents
     }
 }
 
-/// Adds bytes, to the extent before them if both fit into one.
+/// Appends inline data, merging it into the previous extent if it is adjacent and fits.
 fn push_inline(extents: &mut Vec<Extent>, offset: u64, bytes: Bytes) {
     if let Some(last) = extents.last_mut()
         && last.offset + u64::from(last.len) == offset
@@ -457,7 +456,7 @@ fn push_inline(extents: &mut Vec<Extent>, offset: u64, bytes: Bytes) {
     extents.push(Extent { offset, len: bytes.len() as u32, body: ExtentBody::Inline(bytes) });
 }
 
-/// What of `whole` lies in none of `covered`, which are in order and within it.
+/// The parts of `whole` outside `covered`, which must be sorted and lie within `whole`.
 pub(super) fn gaps(whole: Span, covered: &[Span]) -> Vec<Span> {
     let mut gaps = Vec::new();
     let mut at = whole.start;

@@ -1,4 +1,5 @@
-//! Making what was written durable and true for everyone: chunks first, then one commit that names them.
+//! Flushing: uploads the chunks, then commits the extents that reference them, which makes the writes durable and
+//! visible.
 
 use std::sync::Arc;
 
@@ -19,13 +20,12 @@ use crate::error::{Error, Result};
 use crate::lease::Uploading;
 
 impl FileState {
-    /// Makes everything written before durable and committed. Goes on to its end even if nobody waits for it any more,
-    /// so that commits stay in order.
+    /// Commits all earlier writes. Runs to completion even if the future is dropped, so that commits stay in order.
     pub(super) async fn flush(self: &Arc<Self>) -> Result<()> {
         self.flush_by(plan::at_flush).await
     }
 
-    /// The same, where `planning` says what becomes chunks.
+    /// Like `flush`, with `planning` choosing between chunks and inline data.
     pub(super) async fn flush_by(self: &Arc<Self>, planning: Planning) -> Result<()> {
         if self.lock().is_clean() && self.commit.try_lock().is_ok() {
             return Ok(());
@@ -33,37 +33,37 @@ impl FileState {
         let state = self.clone();
         finish(async move {
             let _alone = state.commit.lock().await;
-            // Whoever had the lock before may have committed what this one came for.
+            // Group commit: the previous holder of the lock may have committed this caller's writes.
             let clean = state.lock().is_clean();
             if clean { Ok(()) } else { state.flush_alone(planning).await }
         })
         .await
     }
 
-    /// Whether a flush has nothing to upload and nothing to wait for.
+    /// Whether a flush needs no upload and would not wait for one or for another commit.
     pub(super) fn flushes_at_once(&self) -> bool {
         let free = self.commit.try_lock().is_ok();
         let inner = self.lock();
         free && !inner.dirty.is_uploading() && plan::at_flush(&inner.dirty.runs()).chunks.is_empty()
     }
 
-    /// The same, with an error kept for whoever writes or flushes next.
+    /// Flushes in a background task. An error is reported by the next write or flush.
     pub(super) fn flush_in_background(self: &Arc<Self>) {
         self.flush_behind(None);
     }
 
-    /// The same, with something that is kept until it is over.
+    /// Like `flush_in_background`, and holds the guard `kept` until the flush ends.
     pub(super) fn flush_behind(self: &Arc<Self>, kept: Option<Uploading>) {
         let state = self.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
-                // Until the error is noted, too: whoever empties the file next has nothing to do with it.
+                // Hold the lock until the error is recorded, so that a later truncation to zero does not inherit it.
                 let _alone = state.commit.lock().await;
                 if state.is_dirty()
                     && let Err(error) = state.flush_alone(plan::at_flush).await
                 {
-                    tracing::warn!(volume = %state.volume.id, ino = %state.ino, %error, "flush in the background");
-                    // What is left is tried again, and lost with the last who has the file open.
+                    tracing::warn!(volume = %state.volume.id, ino = %state.ino, %error, "background flush failed");
+                    // Data that is still dirty is retried. It counts as lost only when the last handle is dropped.
                     if !state.is_dirty() {
                         state.shared.note_lost(state.volume.id, state.ino, &error);
                     }
@@ -74,9 +74,9 @@ impl FileState {
         }
     }
 
-    /// Commits everything before somebody else may write to the file, since nothing of it may come later, over what others
-    /// write. What is refused is given up for that reason: whoever syncs or closes the file next is told. `false`: it is not
-    /// known whether all is there, and nobody else may write yet.
+    /// Flushes before another client may write to the file. No buffered write may be committed later, over that
+    /// client's data, so rejected writes are discarded and the next sync or close reports the loss. Returns `false` if
+    /// the outcome is unknown; the other client must then keep waiting.
     pub(crate) async fn hand_over(self: &Arc<Self>) -> bool {
         if self.lock().is_clean() && self.commit.try_lock().is_ok() {
             return true;
@@ -91,7 +91,7 @@ impl FileState {
             if let Err(error) = &flushed
                 && is_refused_right(error)
             {
-                // Of the attributes that rode along: the bytes go without them now.
+                // The piggybacked attribute change was denied. Retry the data without it.
                 state.shared.note_lost(state.volume.id, state.ino, error);
                 state.change(|inner| inner.fail(error.clone()));
                 flushed = state.flush_alone(plan::at_flush).await;
@@ -108,12 +108,13 @@ impl FileState {
             flushed
         });
         let Err(error) = flushed.await else { return true };
-        tracing::warn!(volume = %self.volume.id, ino = %self.ino, %error, "commit a file for whoever locks it next");
+        tracing::warn!(volume = %self.volume.id, ino = %self.ino, %error, "flush before a lock handover failed");
         self.shared.note_lost(self.volume.id, self.ino, &error);
         error.refusal().is_some()
     }
 
-    /// Flushes in the background what has been held for a while, so that readers elsewhere can follow a busy writer.
+    /// Starts a background flush if data has been dirty for `flush_after`, so that other clients can follow a busy
+    /// writer.
     pub(crate) fn flush_if_idle(self: &Arc<Self>) {
         let after = self.shared.options.flush_after;
         let due = {
@@ -126,12 +127,12 @@ impl FileState {
         }
     }
 
-    /// Flushes, for a caller outside the file's handles.
+    /// `flush`, for callers outside this module.
     pub(crate) async fn settle(self: &Arc<Self>) -> Result<()> {
         self.flush().await
     }
 
-    /// With the commit lock held.
+    /// Flushes. The caller must hold the commit lock.
     async fn flush_alone(self: &Arc<Self>, planning: Planning) -> Result<()> {
         if let Err(error) = self.session.check() {
             if self.is_dirty() {
@@ -140,14 +141,14 @@ impl FileState {
             }
             return Ok(());
         }
-        // What is written from now on lies over it and waits for the next flush, so that this one leaves out no byte that
-        // somebody overwrites meanwhile.
+        // Freeze the buffer. New writes go into a fresh one for the next flush, so that a concurrent overwrite cannot
+        // remove data from this commit.
         let uploads = self.change(|inner| {
             let plan = planning(&inner.dirty.runs());
             let uploads: Vec<_> = plan.chunks.iter().map(|spans| inner.dirty.upload(spans)).collect();
             inner.dirty.seal(&plan.inline);
             inner.committing = inner.dirty.take();
-            // Counts anew for what is written from now on.
+            // The next write restarts the timer.
             inner.dirty_since = None;
             uploads
         });
@@ -174,7 +175,8 @@ impl FileState {
         self.change(|inner| match &result {
             Ok(()) => {
                 let made = std::mem::take(&mut inner.committing_pending);
-                // With it went the times of what was written meanwhile. They hold for what is left, too.
+                // The commit also carried the timestamps of concurrent writes. Keep them for the data that is still
+                // dirty.
                 if !inner.dirty.is_empty() && inner.pending.mtime.is_none() {
                     inner.pending.mtime = made.mtime;
                     inner.pending.ctime = inner.pending.ctime.max(made.ctime);
@@ -184,7 +186,7 @@ impl FileState {
             Err(error) if is_final(error) => inner.lose(error.clone()),
             Err(error) => {
                 if is_refused_right(error) {
-                    // Of the attributes that rode along: the data must not wait for a right that is not granted.
+                    // Drop the piggybacked attribute change, so that its denial does not block the data.
                     inner.committing_pending.set = SetAttr::default();
                     inner.committing_pending.ctime = None;
                 }
@@ -198,7 +200,7 @@ impl FileState {
         result
     }
 
-    /// In as few commits as can hold it; what one committed is no more in `committing`.
+    /// Commits the extents in as few requests as possible. Each successful one removes its extents from `committing`.
     async fn commit_all(&self, writer: &Cred, extents: Vec<Extent>, pending: Pending) -> Result<()> {
         let parts = plan::commits(extents);
         let last = parts.len() - 1;
@@ -223,9 +225,9 @@ impl FileState {
         Ok(())
     }
 
-    /// When a commit changes the file. Where nobody else can have seen it without that, it is when the client that writes says
-    /// already that it was: whoever reads the file meanwhile, as `tar` does, must not find it changed. `None`: when it is
-    /// committed, since others go by that to find what has changed since they looked.
+    /// The ctime for a commit. If no other client can have seen the file without these writes, it is the ctime that
+    /// this client already reports, so that a reader such as `tar` does not see the file change. Otherwise it is
+    /// `None`, meaning the commit time, because other clients use ctime to detect changes.
     fn change_time(&self, writer: &Cred, pending: &Pending) -> Option<SetTime> {
         if !self.shared.is_own(self.volume.id, self.ino) {
             return None;
@@ -235,14 +237,14 @@ impl FileState {
         pending.ctime.map(|ctime| SetTime::To(ctime.max(attr.ctime)))
     }
 
-    /// Sets the size after what was written before.
+    /// Sets the size, ordered after all earlier writes.
     pub(crate) async fn truncate(self: &Arc<Self>, cred: &Cred, size: u64, set: SetAttr, opened: bool) -> Result<Attr> {
         let (state, cred) = (self.clone(), cred.clone());
         finish(async move {
             let _alone = state.commit.lock().await;
             state.session.check()?;
             let (cut, losses) = state.change(|inner| (inner.dirty.cut(size), inner.troubles.losses));
-            // Where the size stays, so does what was written beyond it.
+            // If the truncation fails, restore the buffered data beyond `size`.
             let put_back = |cut| {
                 state.change(|inner| {
                     if inner.troubles.losses == losses {
@@ -256,7 +258,7 @@ impl FileState {
                 put_back(cut);
                 return Err(error);
             }
-            // Attributes changed after the last byte that is left go with the new size.
+            // If no dirty data remains, send the pending attribute changes with the truncation.
             let pending = state.change(|inner| match inner.dirty.is_empty() {
                 true => std::mem::take(&mut inner.pending),
                 false => Pending::default(),
@@ -266,7 +268,7 @@ impl FileState {
             let asked = Instant::now();
             let applied = state.apply(&cred, &op).await;
             if size == 0 && applied.is_ok() {
-                // Whatever was lost of it would be gone now anyway.
+                // Any data lost earlier would have been truncated anyway.
                 state.shared.take_lost(state.volume.id, state.ino);
                 state.change(|inner| inner.troubles.last = None);
             }
@@ -300,8 +302,8 @@ impl FileState {
         .await
     }
 
-    /// Sets attributes: with the next commit where it is sure that they will be granted, else at once after what was
-    /// written before. Who may do what with bytes that others can read already is set at once, too.
+    /// Sets attributes. A change that is certain to be permitted is piggybacked on the next commit. Any other is sent
+    /// immediately, after earlier writes, and so is a change of mode or owner on a file with committed data.
     pub(crate) async fn setattr(self: &Arc<Self>, cred: &Cred, mut set: SetAttr) -> Result<Attr> {
         let spoken = self.shared.speak(cred)?;
         let cred = &*spoken;
@@ -347,8 +349,8 @@ impl FileState {
     }
 }
 
-/// Does work to its end, also if nobody waits for it any more. Under a write lease most needs no waiting, and so no task: that would
-/// wake another thread, and this one again.
+/// Runs `work` to completion even if the returned future is dropped. It is polled inline first: under a write lease it
+/// usually finishes without waiting, and spawning a task would cost two thread wakeups.
 async fn finish<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
     let mut work = Box::pin(work);
     if let Some(done) = work.as_mut().now_or_never() {
@@ -362,7 +364,7 @@ async fn finish<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send 
     }
 }
 
-/// After these, trying again can't help.
+/// Whether the error is permanent, so that retrying the commit cannot help.
 fn is_final(error: &Error) -> bool {
     matches!(
         error.refusal(),
@@ -375,20 +377,21 @@ fn is_final(error: &Error) -> bool {
     )
 }
 
-/// A commit's data needs no right that was not checked at open; what rides along may.
+/// Whether the piggybacked attribute change was denied. The data itself needs no permission beyond the check at open.
 fn is_refused_right(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::Denied | Refusal::NotPermitted | Refusal::Invalid { .. }))
 }
 
-/// A commit's answer: the map is as it was known, with the commit's extents over it, if nobody changed it in between.
+/// Applies the reply to a commit: overlays its extents on the cached map, which is invalidated first if another client
+/// changed the file in between.
 fn committed(inner: &mut Inner, asked: Instant, attr: Attr, extents: Vec<Extent>) {
     for extent in &extents {
         inner.committing.drop_span(Span { start: extent.offset, end: extent.offset + u64::from(extent.len) });
     }
     let known = inner.attr.as_ref().map_or(0, |known| known.version);
-    // A newer version is known already: what is known of it includes this commit.
+    // If this version or a newer one is already cached, the cache includes this commit.
     if attr.version > known {
-        // A commit without data leaves the version as it is, so a higher one is another client's.
+        // A commit without data does not bump the version, so a higher version means another client wrote.
         if attr.version != known + 1 || extents.is_empty() {
             inner.map.forget();
             inner.ours_since = attr.version;
@@ -399,7 +402,7 @@ fn committed(inner: &mut Inner, asked: Instant, attr: Attr, extents: Vec<Extent>
     newest(inner, attr);
 }
 
-/// Keeps the newer of two answers.
+/// Caches `attr` unless a newer version is already cached.
 fn newest(inner: &mut Inner, attr: Attr) {
     if inner.attr.as_ref().is_none_or(|known| attr.version >= known.version) {
         inner.learn(attr);

@@ -1,4 +1,5 @@
-//! What is known of a file's committed map: which extents, and which parts of the file they were asked for. A value.
+//! The cache of a file's committed extent map: the extents, and the ranges for which they are complete. A pure data
+//! structure.
 
 use std::collections::BTreeMap;
 
@@ -8,29 +9,29 @@ use weft_core::span::Span;
 use super::dirty::Source;
 use crate::chunks::Place;
 
-/// More extents than this are not kept: the file's map is asked for again in pieces.
+/// Beyond this many extents, the cache is cleared and refilled page by page.
 const MOST_EXTENTS: usize = 64 << 10;
 
-/// The part of a committed map that is known.
+/// The cached part of a committed extent map.
 #[derive(Default)]
 pub(super) struct Map {
     extents: BTreeMap<u64, Extent>,
-    /// Parts of the file for which `extents` says all: start -> end, apart from each other.
+    /// The disjoint ranges (start -> end) for which `extents` is complete.
     known: BTreeMap<u64, u64>,
 }
 
 impl Map {
-    /// A map known to be empty everywhere.
+    /// The complete map of an empty file.
     pub(super) fn empty() -> Map {
         Map { extents: BTreeMap::new(), known: BTreeMap::from([(0, u64::MAX)]) }
     }
 
-    /// Forgets everything.
+    /// Invalidates the whole cache.
     pub(super) fn forget(&mut self) {
         *self = Map::default();
     }
 
-    /// Learns that `span` holds exactly these extents.
+    /// Records that `span` contains exactly these extents.
     pub(super) fn learn(&mut self, span: Span, extents: Vec<Extent>) {
         if self.extents.len() > MOST_EXTENTS {
             self.forget();
@@ -45,7 +46,7 @@ impl Map {
         }
     }
 
-    /// An extent was committed over what was there.
+    /// Applies a committed extent over the existing ones.
     pub(super) fn overlay(&mut self, extent: Extent) {
         let span = Span { start: extent.offset, end: extent.offset + u64::from(extent.len) };
         self.clear(span);
@@ -53,14 +54,14 @@ impl Map {
         self.extents.insert(span.start, extent);
     }
 
-    /// The file was cut: nothing is at and beyond `size`.
+    /// Applies a truncation to `size`.
     pub(super) fn cut(&mut self, size: u64) {
         let beyond = Span { start: size, end: u64::MAX };
         self.clear(beyond);
         self.know(beyond);
     }
 
-    /// Where the bytes of a span are, in order and without gaps; or the first byte of which it is not known.
+    /// The sources of a span's bytes, in order and without gaps. On a cache miss, returns the first uncached offset.
     pub(super) fn sources(&self, span: Span) -> Result<Vec<(Span, Source)>, u64> {
         let known = self.known.range(..=span.start).next_back().map_or(0, |(_, end)| *end);
         if known <= span.start {
@@ -120,7 +121,7 @@ impl Map {
     }
 }
 
-/// The part of an extent within `part`, which lies in it.
+/// Clips an extent to `part`, which must lie within it.
 fn clip(extent: &Extent, part: Span) -> Extent {
     let from = (part.start - extent.offset) as u32;
     let len = part.len() as u32;

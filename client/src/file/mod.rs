@@ -1,9 +1,12 @@
 //! Open files.
 //!
-//! All opens of an inode in one client share a [`state::FileState`]: what is written lies in memory ([`dirty`]), goes
-//! to chunk servers in the background ([`write`]), and becomes true for everyone in one commit ([`flush`]). Reads
-//! ([`read`]) see it over the committed map ([`map`]). What always holds: the bytes a reader of this client sees are the
-//! last written here, and a commit names only chunks that are durable.
+//! All handles to an inode in one client share a [`state::FileState`]. Writes are buffered in memory ([`dirty`]),
+//! uploaded to chunk servers in the background ([`write`]), and published by a commit ([`flush`]). Reads ([`read`])
+//! overlay the buffer on the committed extent map ([`map`]).
+//!
+//! Invariants:
+//! - A read returns this client's latest writes.
+//! - A commit references only durable chunks.
 
 mod dirty;
 mod flush;
@@ -44,13 +47,13 @@ use read::Reader;
 pub(crate) use state::FileState;
 pub(crate) use table::FileTable;
 
-/// An open file. Cloning it shares the handle. All opens of one inode in one client share what is written and cached.
+/// An open file. Clones share the handle. All handles to an inode in one client share its write buffer and cache.
 #[derive(Clone)]
 pub struct File {
     handle: Arc<Handle>,
 }
 
-/// One open.
+/// The state of one `open` call.
 struct Handle {
     volume: Volume,
     state: Arc<FileState>,
@@ -61,7 +64,7 @@ struct Handle {
     reported: Mutex<Reported>,
 }
 
-/// Which troubles of the state this handle's user has been told.
+/// The background error counts already reported through this handle.
 #[derive(Clone, Copy, Default)]
 struct Reported {
     failures: u64,
@@ -94,7 +97,7 @@ impl File {
         read: bool,
         write: bool,
     ) -> Result<File> {
-        // Known as open before the question is asked, so that the inode is not reaped meanwhile.
+        // Register the inode as open before the query, so that it is not reaped if it is unlinked meanwhile.
         let state = FileState::of(&volume.client.shared, volume, session, ino);
         state.settle_rights().await;
         let asked = Instant::now();
@@ -142,7 +145,7 @@ impl File {
             let file = File::new(volume, state, cred, true, true);
             return Ok((file, attr, true));
         }
-        // It was there: whether it may be read and written is decided as for any open.
+        // The file already existed, so check permissions as for any open.
         let file = File::open_in(&session, volume, cred, attr.ino, true, true).await?;
         let attr = file.handle.state.observe(attr);
         Ok((file, attr, false))
@@ -193,27 +196,27 @@ impl File {
         }
     }
 
-    /// Its inode number.
+    /// The file's inode number.
     pub fn ino(&self) -> Ino {
         self.handle.state.key().1
     }
 
-    /// Its volume.
+    /// The file's volume.
     pub fn volume(&self) -> &Volume {
         &self.handle.volume
     }
 
-    /// Up to `len` bytes from `offset`; fewer only at the end of the file. Includes what this client wrote and has not
-    /// committed.
+    /// Reads up to `len` bytes at `offset`. The read is short only at the end of the file, and includes this client's
+    /// uncommitted writes.
     ///
     /// # Errors
-    /// EBADF if not opened for reading; EIO if no replica gives intact bytes within the deadline.
+    /// EBADF if not open for reading; EIO if no replica returns intact data within the deadline.
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Bytes> {
         self.read_parts(offset, len).await.map(gather::joined)
     }
 
-    /// The same in parts, one behind the other, as they came: for whoever can hand them on without joining them. There
-    /// are never more than one system call takes.
+    /// Like [`File::read_at`], but returns the buffers without concatenating them, for vectored I/O. Their number stays
+    /// below `IOV_MAX`.
     ///
     /// # Errors
     /// As [`File::read_at`].
@@ -224,26 +227,26 @@ impl File {
         self.handle.state.read(&self.handle.cred, &self.handle.reader, offset, len as u64).await
     }
 
-    /// Writes at `offset`. Returns once the bytes are held; they are durable after [`File::flush`]. Waits while too many
-    /// bytes are held already.
+    /// Writes at `offset`. Returns once the data is buffered; it is durable after [`File::flush`]. Waits while the
+    /// write buffer is full.
     ///
     /// # Errors
-    /// EBADF if not opened for writing, EFBIG, or what an earlier upload in the background failed with; then nothing of
-    /// `data` is taken.
+    /// EBADF if not open for writing, EFBIG, or the error of an earlier background upload. On error, none of `data` is
+    /// written.
     pub async fn write_at(&self, offset: u64, data: Bytes) -> Result<()> {
         self.writable()?;
         self.report_failures()?;
         self.handle.state.write(&self.handle.cred, offset, data).await
     }
 
-    /// Whoever writes next through the handle has no right to keep the file's set-user-id and set-group-id: the next
-    /// commit clears them.
+    /// Makes the next commit clear the set-user-ID and set-group-ID bits. Call it before writing for a caller that
+    /// lacks the privilege to keep them.
     pub fn forgo_privilege(&self) {
         self.handle.state.forgo_privilege();
     }
 
-    /// Writes at the file's end; returns where that was. What several clients append lies one behind the other, each write
-    /// whole. Waits while another client is appending.
+    /// Appends to the file and returns the offset of the data. Appends are atomic across clients. Waits while another
+    /// client is appending.
     ///
     /// # Errors
     /// As [`File::write_at`].
@@ -251,8 +254,8 @@ impl File {
         self.append_part(data, false).await
     }
 
-    /// The same for a write that comes in parts: with `more` the next one follows at once, and no other client's bytes come
-    /// between them.
+    /// Like [`File::append`], for one write that is split into parts. With `more`, the next part must follow
+    /// immediately, and no other client's data is placed between them.
     ///
     /// # Errors
     /// As [`File::write_at`].
@@ -262,16 +265,17 @@ impl File {
         self.handle.state.append(&self.handle.cred, data, more).await
     }
 
-    /// The first byte at or behind `offset` that is data; `None` if there is none. Reserved zeroes are no data.
+    /// The first offset at or after `offset` that holds data, like `SEEK_DATA`; `None` if there is none. Preallocated
+    /// ranges count as holes.
     ///
     /// # Errors
-    /// EIO if the map can't be had within the deadline.
+    /// EIO if the extent map cannot be fetched within the deadline.
     pub async fn seek_data(&self, offset: u64) -> Result<Option<u64>> {
         self.handle.state.seek(&self.handle.cred, offset, false).await
     }
 
-    /// The first byte at or behind `offset` that is in a hole, where the end of the file is one; `None` if `offset` is
-    /// not in the file.
+    /// The first offset at or after `offset` that is in a hole, like `SEEK_HOLE`. The end of the file counts as a hole.
+    /// Returns `None` if `offset` is at or beyond the end.
     ///
     /// # Errors
     /// As [`File::seek_data`].
@@ -279,15 +283,15 @@ impl File {
         self.handle.state.seek(&self.handle.cred, offset, true).await
     }
 
-    /// Sets the size. Durable when it returns, and everything written before with it.
+    /// Sets the size. The new size and all earlier writes are durable on return.
     ///
     /// # Errors
-    /// EBADF if not opened for writing, EFBIG, and those of writing.
+    /// EBADF if not open for writing, EFBIG, or any error of a flush.
     pub async fn truncate(&self, size: u64) -> Result<Attr> {
         self.truncate_with(&self.handle.cred, size, SetAttr::default()).await
     }
 
-    /// Sets the size, and attributes with it, on behalf of `cred`.
+    /// Sets the size, together with the attributes in `set`, as `cred`.
     ///
     /// # Errors
     /// As [`File::truncate`] and [`File::setattr`].
@@ -296,20 +300,19 @@ impl File {
         self.handle.state.truncate(cred, size, set, true).await
     }
 
-    /// Sets attributes. With written data not committed yet they ride in its next commit.
+    /// Sets attributes. If the file has uncommitted writes, the change may be piggybacked on the next commit.
     ///
     /// # Errors
-    /// As POSIX says for chmod, chown and utimens.
+    /// As POSIX specifies for chmod, chown and utimens.
     pub async fn setattr(&self, cred: &Cred, set: SetAttr) -> Result<Attr> {
         self.handle.state.setattr(cred, set).await
     }
 
-    /// Makes everything written so far durable and visible to other clients: data to the chunk servers, then one
-    /// commit.
+    /// Makes all earlier writes durable and visible to other clients: uploads the data, then commits it.
     ///
     /// # Errors
-    /// Of this flush, or that bytes written earlier were given up in the background (told once to each handle). What
-    /// could not be written is kept and tried again by the next flush, unless the file or the session is gone.
+    /// This flush failed, or earlier writes were lost in the background (reported once to each handle). Data that could
+    /// not be written is kept for the next flush, unless the file or the session no longer exists.
     pub async fn flush(&self) -> Result<()> {
         self.flush_by(plan::at_flush).await
     }
@@ -318,14 +321,14 @@ impl File {
         let (volume, ino) = self.handle.state.key();
         let shared = &self.handle.volume.client.shared;
         if let Err(error) = self.flush_here(planning).await {
-            // What is noted for whoever asks next is told with it.
+            // This error also covers any loss recorded for the next caller.
             shared.take_lost(volume, ino);
             return Err(error);
         }
         shared.settle_file(volume, ino).await
     }
 
-    /// Below a write lease, up to where the commit is held back.
+    /// Flushes the write buffer. Under a write lease, the commit only reaches the write-back batch.
     async fn flush_here(&self, planning: Planning) -> Result<()> {
         let begun = Instant::now();
         let result = self.handle.state.flush_by(planning).await;
@@ -346,7 +349,8 @@ impl File {
         }
     }
 
-    /// [`File::flush`] for whoever writes little and waits each time, as a data base does: up to 16 KiB take one request.
+    /// Like [`File::flush`], optimised for small synchronous writes such as a database's: up to 16 KiB take one
+    /// request.
     ///
     /// # Errors
     /// As [`File::flush`].
@@ -354,10 +358,10 @@ impl File {
         self.flush_by(plan::at_sync).await
     }
 
-    /// The file's attributes with the size and times of what this client has written and not committed.
+    /// The file's attributes. The size and times include this client's uncommitted writes.
     ///
     /// # Errors
-    /// ESTALE if the file is gone.
+    /// ESTALE if the file no longer exists.
     pub async fn attr(&self) -> Result<Attr> {
         let state = &self.handle.state;
         state.revalidate(&self.handle.cred).await?;
@@ -368,41 +372,42 @@ impl File {
         }
     }
 
-    /// The same as it was last answered, without asking again.
+    /// Like [`File::attr`], but from the cache, without revalidation.
     pub fn last_attr(&self) -> Option<Attr> {
         let inner = self.handle.state.lock();
         inner.attr.clone().map(|attr| inner.show(attr))
     }
 
-    /// Has the file leased with its directory, for whoever keeps bytes that are read from now on. Says whether it is: then
-    /// [`crate::Client::forgets`] tells when they are to be forgotten, and else nobody does.
+    /// Acquires the read lease that covers the file, for a caller that caches the data it reads from now on. Returns
+    /// whether the lease is held. Only then does [`crate::Client::forgets`] deliver invalidations for the file.
     pub async fn hold(&self) -> bool {
         self.handle.state.is_held() || self.handle.state.hold(&self.handle.cred).await
     }
 
-    /// The directory with which it is: where it last got a name.
+    /// The directory where the file was last linked, whose lease covers it.
     pub fn home(&self) -> Option<Ino> {
         self.handle.state.home()
     }
 
-    /// Whether it is leased so already.
+    /// Whether a lease already covers the file. See [`File::hold`].
     pub fn is_held(&self) -> bool {
         self.handle.state.is_held()
     }
 
-    /// The file's content version, and the version since which every change was made by this client: what was read of
-    /// the file at or after that one and changed along with the writes made here is still right.
+    /// Returns the file's content version, and the version since which only this client has changed it. A write-through
+    /// cache filled at or after the second version is still valid.
     pub fn versions(&self) -> (u64, u64) {
         let inner = self.handle.state.lock();
         (inner.attr.as_ref().map_or(0, |attr| attr.version), inner.ours_since)
     }
 
-    /// Flushes, if the file was opened for writing; the handle should not be used afterwards. Below a write lease it
-    /// returns before that: what was written is durable within a second. A handle dropped without it is flushed in the
-    /// background, where nobody hears of errors.
+    /// Flushes the file if it is open for writing. Do not use the handle afterwards. Under a write lease, this returns
+    /// early and the data is durable within a second. A handle dropped without `close` is flushed in the background,
+    /// and cannot report errors.
     ///
     /// # Errors
-    /// As [`File::flush`]; below a write lease, what failed before, also of what others wrote to the file and closed.
+    /// As [`File::flush`]. Under a write lease, any earlier failure, including those of other closed handles to the
+    /// file.
     pub async fn close(&self) -> Result<()> {
         let (volume, ino) = self.handle.state.key();
         if !self.handle.write {
@@ -422,7 +427,8 @@ impl File {
         }
     }
 
-    /// The same at the end of a handle, where nobody hears of errors: what can't be stored is for [`Volume::sync`] to say.
+    /// The final flush of a handle, for callers that cannot return an error, such as FUSE `RELEASE`. [`Volume::sync`]
+    /// reports any lost data.
     pub async fn leave(&self) {
         let state = &self.handle.state;
         if !self.handle.write || !state.is_dirty() {
@@ -431,20 +437,21 @@ impl File {
         let (volume, ino) = state.key();
         let _uploading = state.shared.begin_upload(volume, ino);
         if let Err(error) = state.flush().await {
-            tracing::warn!(%volume, %ino, %error, "store what was left at the end of a file's use");
+            tracing::warn!(%volume, %ino, %error, "flush on release failed");
         }
     }
 
-    /// Takes an advisory lock of the file, or changes the owner's: it holds over all clients of the site. `owner` tells the
-    /// users of this client apart. With `wait` it waits until the lock is free; to drop the future is to give up, and then
-    /// the owner holds what it held before. Says whether other clients may have changed the file since the owner last held
-    /// a lock: what they did is seen from now on.
+    /// Acquires or converts an advisory lock, which is enforced across all clients of the cluster. `lock.owner`
+    /// distinguishes lock owners within this client. With `wait`, blocks until the lock is available. Dropping the
+    /// future cancels the wait and leaves the owner's locks unchanged. Returns whether other clients may have changed
+    /// the file since the owner last held a lock; their changes are now visible.
     ///
-    /// In a snapshot, which nobody changes, whoever wants to share a lock has it, and nobody gets one for itself (EROFS).
+    /// In a snapshot, shared locks always succeed and exclusive locks fail with EROFS.
     ///
     /// # Errors
-    /// EAGAIN if it is not free and `wait` is not set, EDEADLK if waiting would be for ever, ENOLCK. EIO once the session
-    /// has ended, as it does when this client was cut off from the site for seconds and another one wanted its locks.
+    /// EAGAIN on a conflict without `wait`, EDEADLK on a deadlock, or ENOLCK. EIO once the session has ended, which
+    /// happens if this client is partitioned from the cluster for several seconds while another client waits for its
+    /// locks.
     pub async fn lock(&self, lock: Lock, wait: bool) -> Result<bool> {
         let state = &self.handle.state;
         match state.is_past() {
@@ -455,7 +462,7 @@ impl File {
         state.shared.lock_file(&state.session, state.key(), lock, wait).await
     }
 
-    /// Lets go what an owner holds of some bytes. What was written before is committed first, where others may be waiting.
+    /// Releases an owner's locks in a range. If other clients may be waiting, earlier writes are committed first.
     ///
     /// # Errors
     /// EIO once the session has ended.
@@ -467,7 +474,8 @@ impl File {
         state.shared.unlock_file(&state.session, state.key(), (kind, owner, span)).await
     }
 
-    /// A lock of somebody else that is in the way of one, and whether its owner is a user of this client.
+    /// Finds another owner's lock that conflicts with `lock`, like `F_GETLK`. Also returns whether that owner is in
+    /// this client.
     ///
     /// # Errors
     /// EIO once the session has ended.
@@ -480,14 +488,14 @@ impl File {
         Ok(found.map(|found| (found.lock, found.client == state.session.client)))
     }
 
-    /// Whether an owner holds locks of a kind.
+    /// Whether an owner holds any lock of this kind on the file.
     pub fn holds_locks(&self, kind: LockKind, owner: u64) -> bool {
         let state = &self.handle.state;
         let (volume, ino) = state.key();
         !state.is_past() && state.shared.holds_locks(volume, ino, kind, owner)
     }
 
-    /// Whether anybody of this client holds locks of the file or did lately.
+    /// Whether any owner in this client holds, or recently held, a lock on the file.
     pub fn was_locked(&self) -> bool {
         let state = &self.handle.state;
         let (volume, ino) = state.key();
@@ -501,7 +509,7 @@ impl File {
         }
     }
 
-    /// Tells what failed in the background since this handle last heard.
+    /// Returns any background failure not yet reported through this handle.
     fn report_failures(&self) -> Result<()> {
         let troubles = self.handle.state.lock().troubles.clone();
         let mut reported = self.handle.reported.lock();

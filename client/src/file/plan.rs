@@ -1,27 +1,28 @@
-//! How written stretches are stored at a flush: which become chunks, which share one, which ride in the commit.
+//! Flush planning: decides which dirty runs get their own chunk, which share one, and which go inline into the commit.
 
 use weft_core::limits::{MAX_CHUNK, MAX_COMMIT_EXTENTS, MAX_INLINE};
 use weft_core::namespace::inode::{Extent, ExtentBody};
 use weft_core::span::Span;
 
-/// More small bytes than this in one flush share chunks instead of riding in commits.
+/// If the small runs of one flush exceed this total, they are packed into chunks instead of going inline.
 pub(super) const MOST_INLINE: u64 = 128 << 10;
-/// Where somebody waits for no more than this, all of it rides in the commit: a few pages of a data base or of its journal take one
-/// trip, not two. Files that are only closed are many and stay, so they leave the records to what is smaller.
+/// An fsync of up to this many bytes goes entirely inline, so that a few database or journal pages take one round trip
+/// instead of two. A plain close uses the lower `MAX_INLINE` threshold: such files are numerous and long-lived, and
+/// would bloat the metadata.
 const MOST_AWAITED: u64 = 16 << 10;
-/// Bytes in the extents of one commit at the most; well below the bound of a command.
+/// Maximum inline bytes in one commit; well below the size limit of a command.
 const COMMIT_BYTES: usize = 1 << 20;
 
-/// What to do with the stretches held at a flush.
+/// How a flush stores the dirty runs.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct FlushPlan {
-    /// Each a chunk, of one or several stretches.
+    /// The runs of each chunk.
     pub(super) chunks: Vec<Vec<Span>>,
-    /// These ride in the commit.
+    /// The runs that go inline into the commit.
     pub(super) inline: Vec<Span>,
 }
 
-/// `runs` are in order and none is longer than a chunk.
+/// The plan for an ordinary flush. `runs` must be sorted, and none may be longer than a chunk.
 pub(super) fn at_flush(runs: &[Span]) -> FlushPlan {
     let is_small = |run: &&Span| run.len() <= u64::from(MAX_INLINE);
     let small: Vec<Span> = runs.iter().filter(is_small).copied().collect();
@@ -35,7 +36,7 @@ pub(super) fn at_flush(runs: &[Span]) -> FlushPlan {
     plan
 }
 
-/// The same at an `fsync`.
+/// The plan for an `fsync`.
 pub(super) fn at_sync(runs: &[Span]) -> FlushPlan {
     match runs.iter().map(|run| run.len()).sum::<u64>() <= MOST_AWAITED {
         true => FlushPlan { chunks: Vec::new(), inline: runs.to_vec() },
@@ -43,10 +44,10 @@ pub(super) fn at_sync(runs: &[Span]) -> FlushPlan {
     }
 }
 
-/// One of the two.
+/// [`at_flush`] or [`at_sync`].
 pub(super) type Planning = fn(&[Span]) -> FlushPlan;
 
-/// Stretches packed into as few chunks as hold them in order.
+/// Packs runs, in order, into as few chunks as possible.
 pub(super) fn packed(runs: &[Span]) -> Vec<Vec<Span>> {
     let mut chunks: Vec<Vec<Span>> = Vec::new();
     let mut room = 0;
@@ -63,7 +64,7 @@ pub(super) fn packed(runs: &[Span]) -> Vec<Vec<Span>> {
     chunks
 }
 
-/// Extents in as few commits as hold them, in order.
+/// Splits extents, in order, into as few commits as possible.
 pub(super) fn commits(extents: Vec<Extent>) -> Vec<Vec<Extent>> {
     let mut commits: Vec<Vec<Extent>> = vec![Vec::new()];
     let mut bytes = 0;

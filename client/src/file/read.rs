@@ -1,4 +1,5 @@
-//! Reading: what this client wrote, over the committed map, over holes; sequential readers are fetched ahead of.
+//! The read path: overlays this client's writes on the committed extents, fills holes with zeroes, and reads ahead for
+//! sequential readers.
 
 use std::sync::Arc;
 
@@ -15,16 +16,17 @@ use crate::chunks::{Cell, PIECE, Place};
 use crate::error::{Error, Result};
 use crate::gather;
 
-/// Chunk reads of one call under way at once.
+/// Maximum number of concurrent chunk reads in one call.
 const AT_ONCE: usize = 8;
-/// Questions about the map in one read; a file whose map changes faster than it can be asked for fails.
+/// Maximum number of extent map fetches in one read. The read fails if the map changes faster than it can be fetched.
 pub(super) const MOST_RELOADS: u32 = 64;
-/// A read no further from the last one's end than this follows it: requests of one reader arrive out of order.
+/// A read within this distance of the previous one's end counts as sequential, because requests can arrive out of
+/// order.
 const NEAR: u64 = 256 << 10;
-/// A first read of this length or more begins a sequential one.
+/// A first read of at least this length is treated as the start of a sequential scan.
 const LONG: u64 = 16 << 10;
 
-/// Where a handle's reader is, to see whether it goes on from there.
+/// A handle's state for detecting sequential reads.
 #[derive(Default)]
 pub(super) struct Reader {
     expect: u64,
@@ -33,7 +35,8 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// A read of `span` in a file of `size` bytes: whether whole pieces should be fetched for it, and how far ahead.
+    /// Records a read of `span` in a file of `size` bytes. Returns whether to fetch full pieces, and the readahead
+    /// window.
     fn note(&mut self, span: Span, size: u64, most: u64) -> (bool, u64) {
         let near = NEAR.max(2 * span.len());
         if span.start > self.expect + near || span.start + near < self.expect {
@@ -50,7 +53,7 @@ impl Reader {
     }
 }
 
-/// Some of the bytes asked for.
+/// One part of a read.
 enum Part {
     Here(Bytes),
     Zero(u64),
@@ -59,7 +62,7 @@ enum Part {
 }
 
 impl Inner {
-    /// Where the bytes of a span are, or from where on the map must be asked for.
+    /// The sources of a span's bytes, or the offset from which the extent map must be fetched.
     pub(super) fn sources(&self, span: Span) -> Result<Vec<(Span, Source)>, u64> {
         let mut all = self.dirty.sources(span);
         for gap in uncovered(span, &all) {
@@ -80,7 +83,7 @@ fn uncovered(span: Span, sources: &[(Span, Source)]) -> Vec<Span> {
 }
 
 impl FileState {
-    /// Up to `len` bytes from `offset`, in parts; fewer only at the file's end.
+    /// Reads up to `len` bytes at `offset`, as a list of buffers. Short only at the end of the file.
     pub(super) async fn read(
         self: &Arc<Self>,
         cred: &Cred,
@@ -116,17 +119,17 @@ impl FileState {
             self.fetch_ahead(span.end, ahead);
             match self.gather(parts, patient).await {
                 Err(Error::Refused(Refusal::NoChunk)) if !patient => {
-                    // The map was old: its chunk is gone. Under the new one the chunk must be there.
+                    // The cached map is stale and its chunk was deleted. The chunks of a fresh map must exist.
                     self.lock().map.forget();
                     patient = true;
                 }
                 result => return result.map(gather::bounded),
             }
         }
-        Err(Error::Refused(Refusal::Unknown { why: "the file's map changes too fast to be read".into() }))
+        Err(Error::Refused(Refusal::Unknown { why: "cannot read the file: its extent map changes too fast".into() }))
     }
 
-    /// Cuts sources where pieces fetched ahead begin and end.
+    /// Splits sources at the boundaries of cached pieces.
     fn parts(self: &Arc<Self>, sources: Vec<(Span, Source)>, whole_pieces: bool) -> Vec<Part> {
         let mut parts = Vec::with_capacity(sources.len());
         for (span, source) in sources {
@@ -159,7 +162,7 @@ impl FileState {
         parts
     }
 
-    /// Begins to fetch what a sequential reader will ask for next.
+    /// Starts readahead of `window` bytes at `from`.
     fn fetch_ahead(self: &Arc<Self>, from: u64, window: u64) {
         if window == 0 {
             return;
@@ -172,7 +175,7 @@ impl FileState {
             }
             match inner.map.sources(Span { start: from, end }) {
                 Ok(sources) => sources,
-                // Asked for when the reader gets there.
+                // This part of the map is fetched when the reader reaches it.
                 Err(_) => return,
             }
         };
@@ -202,7 +205,7 @@ impl FileState {
             Part::Zero(len) => return Ok(vec![gather::zeroes(len as usize)]),
             Part::Ahead(cell, place, at, len) => match cell.wait(at, len).await {
                 Ok(bytes) => return Ok(bytes),
-                // Whoever fetched ahead did not try as hard as this reader will.
+                // Readahead gives up sooner than a foreground read, so retry directly.
                 Err(_) => (place, at, len),
             },
             Part::Fetch(place, at, len) => (place, at, len),

@@ -1,4 +1,4 @@
-//! Finding data and holes, for whoever copies sparse files.
+//! `SEEK_DATA` and `SEEK_HOLE`, for copying sparse files.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use super::state::{FileState, Inner};
 use crate::error::{Error, Result};
 
 impl FileState {
-    /// The first byte at or behind `offset` that is in a hole (with `hole`) or is data. Reserved zeroes count as a
-    /// hole; the end of the file begins one. `None`: `offset` is not in the file, or no data follows.
+    /// The first offset at or after `offset` that is in a hole (with `hole`) or holds data. Preallocated ranges and the
+    /// end of the file count as holes. Returns `None` if `offset` is at or beyond the end, or no data follows.
     pub(super) async fn seek(self: &Arc<Self>, cred: &Cred, offset: u64, hole: bool) -> Result<Option<u64>> {
         self.session.check()?;
         self.revalidate(cred).await?;
@@ -35,7 +35,7 @@ impl FileState {
                     loads = 0;
                 }
                 Step::Unknown if loads == MOST_RELOADS => {
-                    let why = "the file's map changes too fast to be searched".into();
+                    let why = "cannot seek in the file: its extent map changes too fast".into();
                     return Err(Error::Refused(Refusal::Unknown { why }));
                 }
                 Step::Unknown => {
@@ -49,9 +49,9 @@ impl FileState {
 
 enum Step {
     Found(u64),
-    /// Nothing up to here.
+    /// No match before this offset.
     Passed(u64),
-    /// The map must be asked for first.
+    /// The extent map must be fetched first.
     Unknown,
 }
 

@@ -1,4 +1,4 @@
-//! What all opens of one inode in one client share.
+//! The state shared by all handles to an inode in one client.
 
 use std::sync::Arc;
 
@@ -24,16 +24,16 @@ use crate::error::{Error, Result};
 use crate::session::Session;
 use crate::volume::Volume;
 
-/// Changed by every open of the inode; bound to the session in which it was opened.
+/// The state of an open inode. It is bound to the session in which the inode was opened.
 pub(crate) struct FileState {
     pub(super) shared: Arc<Shared>,
     pub(super) volume: Arc<site::Volume>,
     pub(super) session: Arc<Session>,
     pub(super) ino: Ino,
-    /// The snapshot as which the file is seen; 0: as it is.
+    /// The epoch of the snapshot that the file is in; 0 for the live volume.
     at: Epoch,
     inner: Mutex<Inner>,
-    /// One commit, truncation or change of attributes at a time, in order.
+    /// Serialises commits, truncations and attribute changes, in FIFO order.
     pub(super) commit: tokio::sync::Mutex<()>,
     pub(super) uploads: Arc<Semaphore>,
     pub(super) changed: Notify,
@@ -41,55 +41,55 @@ pub(crate) struct FileState {
 }
 
 pub(super) struct Inner {
-    /// As committed, as far as is known; `None` while the first open is under way.
+    /// The cached committed attributes; `None` while the first open is in progress.
     pub(super) attr: Option<Attr>,
-    /// An access list or extended attribute was changed since `attr` was learnt.
+    /// An ACL or extended attribute has changed since `attr` was cached.
     pub(super) outdated: bool,
-    /// Every change of content after this version was made by this client.
+    /// Only this client has changed the contents after this version.
     pub(super) ours_since: u64,
-    /// When `attr` and `map` were last known to be right.
+    /// When `attr` and `map` were last validated.
     pub(super) checked: Option<Instant>,
     pub(super) map: Map,
-    /// Written, over `committing`, over `map`.
+    /// The write buffer. Reads check it first, then `committing`, then `map`.
     pub(super) dirty: Dirty,
-    /// In a commit that is under way, from before its chunks are stored.
+    /// The frozen buffer of the flush in progress, from before its chunks are uploaded until the commit.
     pub(super) committing: Dirty,
     pub(super) pending: Pending,
     pub(super) committing_pending: Pending,
-    /// On whose behalf the last write was made.
+    /// The credentials of the last write.
     pub(super) writer: Cred,
     pub(super) dirty_since: Option<Instant>,
     pub(super) last_write: Option<Instant>,
     pub(super) troubles: Troubles,
-    /// What of it the client's budget knows.
+    /// The bytes currently charged to the client's budget.
     accounted: u64,
 }
 
-/// Changes of attributes that ride in the next commit.
+/// Attribute changes to piggyback on the next commit.
 #[derive(Clone, Default)]
 pub(super) struct Pending {
     pub(super) mtime: Option<Timestamp>,
-    /// When the last of them was made, or the last byte written.
+    /// The time of the last attribute change or write.
     pub(super) ctime: Option<Timestamp>,
     pub(super) set: SetAttr,
     pub(super) clear_suid: bool,
 }
 
-/// What went wrong in the background. Handles compare the counts with those they have reported.
+/// Background errors. Each handle compares these counts with the ones it has reported.
 #[derive(Clone, Default)]
 pub(super) struct Troubles {
-    /// How many times something failed.
+    /// The number of failures.
     pub(super) failures: u64,
-    /// How many times written bytes were given up.
+    /// How many times dirty data was discarded.
     pub(super) losses: u64,
-    /// The last of them, unless the file was emptied since.
+    /// The last error. Truncating to zero clears it.
     pub(super) last: Option<Error>,
-    /// Whoever wrote until then was told that not all of it can be stored.
+    /// A failed flush has been reported for all writes made before this instant.
     pub(super) told: Option<Instant>,
 }
 
 impl Pending {
-    /// Whether it changes who may do what with the file.
+    /// Whether the mode or owner changes.
     fn has_rights(&self) -> bool {
         has_rights(&self.set)
     }
@@ -98,7 +98,7 @@ impl Pending {
         self.mtime.is_none() && !self.clear_suid && self.set == SetAttr::default()
     }
 
-    /// Lays `newer` over this.
+    /// Merges `newer` over these changes.
     pub(super) fn absorb(&mut self, newer: Pending) {
         if newer.mtime.is_some() {
             self.mtime = newer.mtime;
@@ -129,14 +129,14 @@ impl Pending {
     }
 }
 
-/// Whether attributes to set say who may do what.
+/// Whether `set` changes the mode or owner.
 pub(super) fn has_rights(set: &SetAttr) -> bool {
     set.mode.is_some() || set.uid.is_some() || set.gid.is_some()
 }
 
-/// `newer` where it says something, else `older`: what one change then the other leave of a regular file.
+/// Combines two attribute changes of a regular file into one with the effect of `older` followed by `newer`.
 pub(super) fn over(older: SetAttr, newer: SetAttr) -> SetAttr {
-    // A new owner must not inherit what the old one let the file do.
+    // A change of owner clears the set-user-ID and set-group-ID bits.
     let given_away = newer.uid.is_some() || newer.gid.is_some();
     let older_mode = if given_away { older.mode.map(without_suid) } else { older.mode };
     SetAttr {
@@ -149,29 +149,29 @@ pub(super) fn over(older: SetAttr, newer: SetAttr) -> SetAttr {
     }
 }
 
-/// What a plain user's write, or a new owner, leaves of a mode.
+/// The mode after an unprivileged write or a change of owner.
 pub(super) fn without_suid(mode: u16) -> u16 {
     let sgid = if mode & 0o010 != 0 { 0o2000 } else { 0 };
     mode & !(0o4000 | sgid)
 }
 
 impl Inner {
-    /// Nothing of this client's is uncommitted.
+    /// Whether this client has no uncommitted changes.
     pub(super) fn is_clean(&self) -> bool {
         self.dirty.is_empty() && self.committing.is_empty() && self.pending.is_empty()
     }
 
-    /// One past the last byte for readers of this client.
+    /// The file size, including uncommitted writes.
     pub(super) fn size(&self) -> u64 {
         let committed = self.attr.as_ref().map_or(0, |attr| attr.size);
         committed.max(self.dirty.end()).max(self.committing.end())
     }
 
-    /// With what this client wrote.
+    /// Overlays this client's uncommitted changes on `attr`.
     pub(super) fn show(&self, mut attr: Attr) -> Attr {
         attr.size = attr.size.max(self.dirty.end()).max(self.committing.end());
-        // So that a file never looks like one hole to those who go by its blocks, wherever its bytes are by now. What lies over
-        // others takes no more than they do.
+        // Count uncommitted data as allocated, uploaded or not, so that tools which check `st_blocks` do not take the
+        // file for one hole. The cap keeps overwrites from inflating the count.
         let written = self.dirty.bytes() + self.committing.bytes();
         attr.allocated = (attr.allocated + written).min(attr.allocated.max(attr.size));
         self.committing_pending.show(&mut attr);
@@ -179,8 +179,8 @@ impl Inner {
         attr
     }
 
-    /// Takes attributes answered by the server, and with them perhaps what part of the map is. What was known of
-    /// another version is forgotten; an answer older than what is known is ignored.
+    /// Caches attributes from the server and, optionally, a page of the extent map. A new version invalidates the
+    /// cached map. A reply older than the cache is ignored.
     pub(super) fn adopt(&mut self, attr: Attr, page: Option<(Span, Vec<Extent>)>) {
         if let Some(known) = &self.attr {
             if attr.version < known.version {
@@ -190,7 +190,7 @@ impl Inner {
                 self.map.forget();
                 self.ours_since = attr.version;
             } else if attr.ctime < known.ctime {
-                // Of the same content, but before a change of attributes that is known already.
+                // The contents are the same, but the reply predates a cached attribute change.
                 if let Some((span, extents)) = page {
                     self.map.learn(span, extents);
                 }
@@ -205,13 +205,13 @@ impl Inner {
         }
     }
 
-    /// An upload ended, of what is being committed or of what was written since.
+    /// Completes an upload in the buffer that owns it, `committing` or `dirty`.
     pub(super) fn uploaded(&mut self, upload: UploadId, stored: Option<Stored>) {
         let layer = if self.committing.knows(upload) { &mut self.committing } else { &mut self.dirty };
         layer.uploaded(upload, stored);
     }
 
-    /// The file's newest attributes.
+    /// Replaces the cached attributes.
     pub(super) fn learn(&mut self, attr: Attr) {
         self.attr = Some(attr);
         self.outdated = false;
@@ -222,7 +222,7 @@ impl Inner {
         self.troubles.last = Some(error);
     }
 
-    /// Gives up everything that is not committed.
+    /// Discards all uncommitted changes and records the loss.
     pub(super) fn lose(&mut self, error: Error) {
         self.dirty.clear_all();
         self.committing.clear_all();
@@ -235,7 +235,7 @@ impl Inner {
 }
 
 impl FileState {
-    /// The state of an inode, shared with its other opens.
+    /// Finds or creates the shared state of an inode.
     pub(super) fn of(shared: &Arc<Shared>, volume: &Volume, session: &Arc<Session>, ino: Ino) -> Arc<FileState> {
         let (info, at) = (&volume.info, volume.epoch());
         shared.files.find_or_make((info.id, at, ino), || {
@@ -273,7 +273,7 @@ impl FileState {
         self.inner.lock()
     }
 
-    /// Changes what is held and tells the budget.
+    /// Mutates the state and updates the client's budget.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
         let mut inner = self.inner.lock();
         let result = change(&mut inner);
@@ -294,8 +294,9 @@ impl FileState {
         !self.lock().is_clean()
     }
 
-    /// The attributes with what this client wrote, after taking a server's newer ones. Where the server answered before
-    /// a commit of this client that is known already, those that the commit left: what it wrote is not held here any more.
+    /// Caches attributes from the server and returns them with this client's uncommitted changes overlaid. If the reply
+    /// predates a completed commit, the cached attributes are used instead, because that commit's data has left the
+    /// buffer.
     pub(crate) fn observe(&self, attr: Attr) -> Attr {
         let mut inner = self.lock();
         if inner.attr.is_some() {
@@ -308,23 +309,23 @@ impl FileState {
         inner.show(newest)
     }
 
-    /// Whether rights that were changed here wait for a commit.
+    /// Whether a change of mode or owner is waiting for a commit.
     pub(super) fn has_new_rights(&self) -> bool {
         let inner = self.lock();
         inner.pending.has_rights() || inner.committing_pending.has_rights()
     }
 
-    /// Has the group know them, before it is asked who may do what.
+    /// Commits a pending change of mode or owner, so that the server's next permission check sees it.
     pub(crate) async fn settle_rights(self: &Arc<Self>) {
         if self.has_new_rights()
             && let Err(error) = self.flush().await
         {
-            // Those from before decide then, and whoever wrote is told.
-            tracing::debug!(volume = %self.volume.id, ino = %self.ino, %error, "commit a change of rights");
+            // The check then uses the old permissions, and the writer gets the error.
+            tracing::debug!(volume = %self.volume.id, ino = %self.ino, %error, "failed to commit a permission change");
         }
     }
 
-    /// Asks a question about the file in its session.
+    /// Sends a query about the file in its session.
     pub(super) async fn query(&self, cred: &Cred, query: &Query) -> Result<Answer> {
         self.session.check()?;
         let (at, volume) = (self.at, self.volume.id);
@@ -337,7 +338,7 @@ impl FileState {
         }
     }
 
-    /// Makes sure that what is known of a file that this client is not writing is no older than the settings allow.
+    /// Refreshes the cached attributes if their TTL or lease has expired. Files with uncommitted changes are skipped.
     pub(super) async fn revalidate(&self, cred: &Cred) -> Result<()> {
         if self.is_current() {
             return Ok(());
@@ -362,7 +363,7 @@ impl FileState {
     fn is_current(&self) -> bool {
         let (checked, home) = {
             let inner = self.lock();
-            // What a snapshot saw does not change.
+            // Snapshots are immutable.
             if self.is_past() && inner.attr.is_some() || !inner.is_clean() {
                 return true;
             }
@@ -377,7 +378,7 @@ impl FileState {
         }
     }
 
-    /// Whether others can't change the file without this client hearing of it before.
+    /// Whether this client is sure to be notified before another client changes the file.
     pub(super) fn is_held(&self) -> bool {
         self.is_past()
             || self
@@ -385,7 +386,7 @@ impl FileState {
                 .is_some_and(|home| !self.shared.sure(self.volume.id, (home, self.ino), Instant::now()).is_zero())
     }
 
-    /// Has the lease taken under which that is so. Whether it is there.
+    /// Acquires the read lease that covers the file. Returns whether it is held.
     pub(super) async fn hold(&self, cred: &Cred) -> bool {
         match self.home() {
             Some(home) => self.shared.hold(&self.session, cred, self.volume.id, (home, self.ino)).await,
@@ -393,34 +394,34 @@ impl FileState {
         }
     }
 
-    /// The directory with which the file is leased.
+    /// The directory whose lease covers the file.
     pub(super) fn home(&self) -> Option<Ino> {
         self.lock().attr.as_ref().map(|attr| attr.parent)
     }
 
-    /// Takes attributes that were right at some moment after `asked`.
+    /// Caches attributes that were current at some point after `asked`.
     pub(crate) fn renew(&self, attr: Attr, asked: Instant) {
         let mut inner = self.lock();
         inner.adopt(attr, None);
         inner.checked = inner.checked.max(Some(asked));
     }
 
-    /// Others may have changed the file: whoever reads it next asks.
+    /// Forces revalidation on the next read, because another client may have changed the file.
     pub(crate) fn doubt(&self) {
         self.lock().checked = None;
     }
 
-    /// Learns the part of the map that begins at `offset`.
+    /// Fetches the page of the extent map that starts at `offset`.
     pub(super) async fn load_map(&self, cred: &Cred, offset: u64) -> Result<()> {
         let asked = Instant::now();
         let query = Query::Map { ino: self.ino, offset, limit: MAX_MAP };
         match self.query(cred, &query).await? {
             Answer::Map { attr, extents, more_from } => self.learn_page(asked, attr, offset, extents, more_from),
-            _ => Err(Error::unexpected("a question about a map")),
+            _ => Err(Error::unexpected("an extent map query")),
         }
     }
 
-    /// Takes the answer to a question about the map from `offset` on.
+    /// Caches a page of the extent map that starts at `offset`.
     pub(super) fn learn_page(
         &self,
         asked: Instant,
@@ -431,7 +432,7 @@ impl FileState {
     ) -> Result<()> {
         let end = more_from.unwrap_or(u64::MAX);
         if end <= offset {
-            let why = format!("the server's map of inode {} does not go on", self.ino);
+            let why = format!("the server returned an extent map page for inode {} that makes no progress", self.ino);
             return Err(Error::Refused(Refusal::Invalid { why }));
         }
         let mut inner = self.lock();
@@ -440,25 +441,26 @@ impl FileState {
         Ok(())
     }
 
-    /// An access list or extended attribute is being changed at the server.
+    /// Marks the cached attributes as stale, because an ACL or extended attribute is being changed on the server.
     pub(crate) fn outdate(&self) {
         self.lock().outdated = true;
     }
 
-    /// What is known of the file is not so: an answer about it was lost, and the versions it gave are given to others.
+    /// Invalidates the whole cache after a locally acknowledged change was lost. Its version numbers will be reused for
+    /// other contents.
     pub(crate) fn distrust(&self) {
         let mut inner = self.lock();
         inner.map.forget();
         inner.checked = None;
         inner.ours_since = u64::MAX;
         if let Some(attr) = &mut inner.attr {
-            // Older than whatever the server says.
+            // Make any reply from the server count as newer.
             attr.version = 0;
             attr.ctime = Timestamp::default();
         }
     }
 
-    /// Whether it is seen as a snapshot saw it.
+    /// Whether the file is in a snapshot.
     pub(super) fn is_past(&self) -> bool {
         self.at != Epoch(0)
     }
@@ -472,7 +474,7 @@ impl Drop for FileState {
     fn drop(&mut self) {
         let inner = self.inner.get_mut();
         if !inner.dirty.is_empty() || !inner.committing.is_empty() {
-            tracing::warn!(volume = %self.volume.id, ino = %self.ino, "written bytes were given up with the file");
+            tracing::warn!(volume = %self.volume.id, ino = %self.ino, "discarding unflushed data of a closed file");
             if inner.troubles.told < inner.last_write {
                 let error = inner.troubles.last.clone().unwrap_or(Error::Closed);
                 self.shared.note_lost(self.volume.id, self.ino, &error);

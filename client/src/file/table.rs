@@ -1,4 +1,4 @@
-//! Which files are open in this client: one state for all opens of an inode.
+//! The open file table: one shared state for each open inode.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,25 +14,25 @@ pub(crate) struct FileTable {
     states: Mutex<BTreeMap<Key, Weak<FileState>>>,
 }
 
-/// An inode of a volume as it is, or as the snapshot of an epoch saw it.
+/// An inode in the live volume or in the snapshot of an epoch.
 type Key = (VolumeId, Epoch, Ino);
 
-/// The epoch that stands for the present.
+/// The epoch that denotes the live volume.
 const LIVE: Epoch = Epoch(0);
 
 impl FileTable {
-    /// Whether somebody has the inode open here.
+    /// Whether the inode is open in this client.
     pub(crate) fn is_open(&self, volume: VolumeId, ino: Ino) -> bool {
         self.states.lock().get(&(volume, LIVE, ino)).is_some_and(|state| state.strong_count() > 0)
     }
 
-    /// The inode's state, if it is open here in a session that lives.
+    /// The inode's state, if it is open in a live session.
     pub(crate) fn find(&self, volume: VolumeId, ino: Ino) -> Option<Arc<FileState>> {
         let state = self.states.lock().get(&(volume, LIVE, ino)).and_then(Weak::upgrade);
         state.filter(|state| !state.ended())
     }
 
-    /// The same, or what `make` makes. `make` must not touch the table.
+    /// Like `find`, but calls `make` on a miss. `make` must not access the table.
     pub(super) fn find_or_make(&self, key: Key, make: impl FnOnce() -> Arc<FileState>) -> Arc<FileState> {
         let mut states = self.states.lock();
         let found = states.get(&key).and_then(Weak::upgrade);
@@ -45,12 +45,12 @@ impl FileTable {
             }
         };
         drop(states);
-        // Perhaps the last holder: its end takes the lock.
+        // This may be the last reference, and its destructor locks the table.
         drop(replaced);
         state
     }
 
-    /// Forgets an inode whose state is gone.
+    /// Removes an entry whose state has been dropped.
     pub(super) fn gone(&self, key: Key) {
         let mut states = self.states.lock();
         if states.get(&key).is_some_and(|state| state.strong_count() == 0) {
@@ -63,7 +63,7 @@ impl FileTable {
         self.states.lock().values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Open files of a volume with writes that are not committed.
+    /// A volume's open files that have uncommitted changes.
     pub(crate) fn dirty(&self, volume: VolumeId) -> Vec<Arc<FileState>> {
         let range = (volume, LIVE, Ino(0))..=(volume, LIVE, Ino(u64::MAX));
         let open: Vec<_> = self.states.lock().range(range).filter_map(|(_, state)| state.upgrade()).collect();

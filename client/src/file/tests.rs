@@ -1,5 +1,5 @@
-//! The values below a file against a map from offset to byte: whatever is written, cut, uploaded, committed or put back,
-//! a reader sees the last byte written.
+//! Model tests of the write buffer and extent map: after any sequence of writes, truncations, uploads, commits and
+//! failures, a read returns the latest data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,30 +26,30 @@ enum Step {
     Cut {
         size: u64,
     },
-    /// Begins to upload the n-th run.
+    /// Starts uploading the n-th run.
     Upload {
         run: usize,
     },
-    /// Begins to upload all runs together, as under pressure.
+    /// Starts uploading all runs packed together, as under memory pressure.
     Pack,
-    /// The oldest upload ends.
+    /// Completes the oldest upload.
     Uploaded {
         well: bool,
     },
-    /// Begins to commit everything written so far.
+    /// Starts a flush of all writes so far.
     Flush,
-    /// Commits it, or puts it back, if its uploads have ended.
+    /// Commits the flush or rolls it back, if its uploads have completed.
     Commit {
         well: bool,
     },
 }
 
-/// Offsets around the multiples of a chunk, where the boundaries are.
+/// Offsets near chunk boundaries.
 fn offset() -> impl Strategy<Value = u64> {
     (1u64..3, 0u64..20_000).prop_map(|(chunk, at)| chunk * u64::from(MAX_CHUNK) - 10_000 + at)
 }
 
-/// What is looked at: the surroundings of two boundaries.
+/// The checked range around one of two chunk boundaries.
 fn window(which: usize) -> Span {
     let start = (which as u64 + 1) * u64::from(MAX_CHUNK) - 12_000;
     Span { start, end: start + 40_000 }
@@ -76,10 +76,10 @@ fn step() -> impl Strategy<Value = Step> {
 struct Model {
     dirty: Dirty,
     committing: Option<Dirty>,
-    /// What a reader elsewhere should see after the commit.
+    /// The contents that another client should see after the commit.
     flushed: [Vec<u8>; 2],
     map: Option<Map>,
-    /// What a reader should see in each window.
+    /// The expected contents of each window.
     bytes: [Vec<u8>; 2],
     uploads: Vec<Upload>,
     chunks: BTreeMap<u64, Bytes>,
@@ -106,7 +106,7 @@ impl Model {
     fn step(&mut self, step: Step) {
         match step {
             Step::Write { offset, len, fill } => self.write(offset, len, fill),
-            // The size changes after all commits before it.
+            // A truncation is ordered after earlier commits.
             Step::Cut { .. } if self.committing.is_some() => {}
             Step::Cut { size } => {
                 for which in 0..2 {
@@ -155,10 +155,7 @@ impl Model {
                 extents.into_iter().for_each(|extent| map.overlay(extent));
                 for (which, span) in windows().enumerate() {
                     let flushed = std::mem::take(&mut self.flushed[which]);
-                    assert!(
-                        same(&self.committed(span), &flushed),
-                        "all that was written before the flush is committed"
-                    );
+                    assert!(same(&self.committed(span), &flushed), "the commit includes every write before the flush");
                 }
             }
         }
@@ -179,17 +176,17 @@ impl Model {
     }
 
     fn committed(&self, span: Span) -> Vec<u8> {
-        let map = self.map.as_ref().map(|map| map.sources(span).expect("an empty map is known"));
+        let map = self.map.as_ref().map(|map| map.sources(span).expect("an empty map is complete"));
         self.laid(span, [map.unwrap_or_default()])
     }
 
     fn seen(&self, span: Span) -> Vec<u8> {
-        let map = self.map.as_ref().map(|map| map.sources(span).expect("an empty map is known"));
+        let map = self.map.as_ref().map(|map| map.sources(span).expect("an empty map is complete"));
         let committing = self.committing.as_ref().map(|taken| taken.sources(span));
         self.laid(span, [map.unwrap_or_default(), committing.unwrap_or_default(), self.dirty.sources(span)])
     }
 
-    /// Each layer over the one before.
+    /// Overlays the layers in order.
     fn laid<const N: usize>(&self, span: Span, layers: [Vec<(Span, Source)>; N]) -> Vec<u8> {
         let mut bytes = vec![0; span.len() as usize];
         for sources in layers {
@@ -199,7 +196,10 @@ impl Model {
                     Source::Bytes(data) => bytes[range].copy_from_slice(&data),
                     Source::Zero => bytes[range].fill(0),
                     Source::Chunk { place, at, lo, hi } => {
-                        assert!(lo <= at && at + part.len() as u32 <= hi && hi <= place.len, "a part of its extent");
+                        assert!(
+                            lo <= at && at + part.len() as u32 <= hi && hi <= place.len,
+                            "the source lies within its extent"
+                        );
                         let chunk = &self.chunks[&place.chunk.counter];
                         bytes[range].copy_from_slice(&chunk[at as usize..at as usize + part.len() as usize]);
                     }
@@ -211,21 +211,21 @@ impl Model {
 
     fn check(&self) {
         for (which, span) in windows().enumerate() {
-            assert!(same(&self.seen(span), &self.bytes[which]), "a reader sees other bytes than were written");
+            assert!(same(&self.seen(span), &self.bytes[which]), "read differs from the written data");
         }
         for run in self.dirty.runs() {
             let same = run.start / u64::from(MAX_CHUNK) == (run.end - 1) / u64::from(MAX_CHUNK);
-            assert!(same, "a run lies within one aligned part of the file");
-            let found = self.dirty.run_ending_at(run.end).expect("a run ends where it ends");
+            assert!(same, "a run lies within one chunk-aligned region");
+            let found = self.dirty.run_ending_at(run.end).expect("a run is found by its end offset");
             assert_eq!(found, run);
         }
         for layer in self.committing.iter().chain([&self.dirty]) {
-            assert_eq!(layer.in_memory(), layer.held(), "the count of held bytes is their number");
+            assert_eq!(layer.in_memory(), layer.held(), "the in-memory byte count is accurate");
         }
     }
 }
 
-/// Nothing written is zeroes.
+/// Compares contents. An unwritten window must read as zeroes.
 fn same(seen: &[u8], written: &[u8]) -> bool {
     if written.is_empty() { seen.iter().all(|byte| *byte == 0) } else { seen == written }
 }
@@ -233,14 +233,14 @@ fn same(seen: &[u8], written: &[u8]) -> bool {
 fn check_extents(extents: &[Extent]) {
     let mut end = 0;
     for extent in extents {
-        assert!(extent.offset >= end && extent.len > 0, "extents are in order and apart");
+        assert!(extent.offset >= end && extent.len > 0, "extents are sorted and disjoint");
         end = extent.offset + u64::from(extent.len);
         match &extent.body {
             ExtentBody::Inline(bytes) => {
                 assert!(bytes.len() == extent.len as usize && extent.len <= MAX_INLINE);
             }
             ExtentBody::Chunk { at, chunk_len, .. } => assert!(at + extent.len <= *chunk_len),
-            ExtentBody::Zero => panic!("nobody writes zeroes that count"),
+            ExtentBody::Zero => panic!("writes never produce zero extents"),
         }
     }
     let commits = plan::commits(extents.to_vec());
@@ -304,7 +304,7 @@ proptest! {
             }
             Err(from) => {
                 prop_assert!(from >= span.start && from < span.end);
-                prop_assert!(!model.contains_key(&from), "what was learned is known");
+                prop_assert!(!model.contains_key(&from), "a fetched range stays cached");
                 prop_assert!((span.start..from).all(|at| model.contains_key(&at)));
             }
         }

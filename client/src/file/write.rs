@@ -1,4 +1,5 @@
-//! Writing: into memory, with full chunks uploaded in the background and a bound on what is held.
+//! The write path: buffers data in memory, uploads full chunks in the background, and applies backpressure when the
+//! buffer is full.
 
 use std::sync::Arc;
 
@@ -16,21 +17,20 @@ use super::state::{FileState, Inner, without_suid};
 use crate::error::{Error, Result};
 use crate::trial::Trial;
 
-/// Under pressure shorter stretches than this share a chunk.
+/// Under memory pressure, runs shorter than this share a chunk.
 const WORTH_A_CHUNK: u64 = 64 << 10;
-/// More segments than this are committed without waiting for a flush.
+/// A buffer with more segments than this triggers a background flush.
 const MOST_SEGMENTS: usize = 2048;
 
 impl FileState {
-    /// Writes at an offset.
     pub(super) async fn write(self: &Arc<Self>, cred: &Cred, offset: u64, data: Bytes) -> Result<()> {
         self.session.check()?;
         self.room(data.len() as u64).await?;
         self.take(cred, Some(offset), data).map(drop)
     }
 
-    /// Writes at the end, wherever others have brought it; returns where that was. With `more` the rest comes next, and
-    /// nothing of others between.
+    /// Appends at the cluster-wide end of the file and returns the offset. With `more`, the rest of the write follows,
+    /// and no other client may append in between.
     pub(super) async fn append(self: &Arc<Self>, cred: &Cred, data: Bytes, more: bool) -> Result<u64> {
         self.session.check()?;
         self.revalidate(cred).await?;
@@ -43,12 +43,13 @@ impl FileState {
             if let Some(written) = locks.at_end(more, || self.take(cred, None, data.clone())) {
                 return written;
             }
-            // Whoever had the end before has committed what it wrote there, and the file is known as that left it.
+            // The previous holder of the append lock has committed its data, and the grant refreshes the cached size.
             locks.lock(&self.shared, Lock::END, true).await?;
         }
     }
 
-    /// Takes bytes for which there is room, at an offset or at the end as it is known here; returns where.
+    /// Buffers data at an offset, or at the cached end of the file, and returns the offset. The caller must have waited
+    /// for buffer space.
     fn take(self: &Arc<Self>, cred: &Cred, at: Option<u64>, data: Bytes) -> Result<u64> {
         let now = self.shared.write_time(self.volume.id, self.ino);
         let (offset, uploads, many) = self.change(|inner| {
@@ -81,12 +82,12 @@ impl FileState {
         Ok(offset)
     }
 
-    /// What is committed next clears set-user-id and set-group-id.
+    /// Makes the next commit clear the set-user-ID and set-group-ID bits.
     pub(super) fn forgo_privilege(&self) {
         self.change(forgo_privilege);
     }
 
-    /// Waits until `len` more bytes may be held; what is held is uploaded meanwhile.
+    /// Backpressure: waits until `len` more bytes fit in the buffer, and uploads buffered data to make space.
     async fn room(self: &Arc<Self>, len: u64) -> Result<()> {
         let options = &self.shared.options;
         let budget = &self.shared.budget;
@@ -118,12 +119,12 @@ impl FileState {
                 }
             }
             if tokio::time::timeout(trial.left(), shrunk).await.is_err() {
-                return Err(trial.over("what was written before is still not stored"));
+                return Err(trial.over("the write buffer is full and earlier data is still not uploaded"));
             }
         }
     }
 
-    /// Uploads what is held, unless an upload is under way already.
+    /// Uploads buffered data to free memory, unless an upload is already in flight.
     fn press(self: &Arc<Self>) {
         let uploads = self.change(|inner| {
             if inner.dirty.is_uploading() || inner.committing.is_uploading() {
@@ -138,7 +139,7 @@ impl FileState {
         self.start(uploads);
     }
 
-    /// Uploads in the background.
+    /// Starts uploads in the background.
     pub(super) fn start(self: &Arc<Self>, uploads: Vec<Upload>) {
         for upload in uploads {
             let state = self.clone();
@@ -149,7 +150,7 @@ impl FileState {
                 state.change(|inner| match stored {
                     Ok(stored) => inner.uploaded(upload.id, Some(stored)),
                     Err(error) => {
-                        tracing::warn!(volume = %state.volume.id, ino = %state.ino, %error, "store written bytes");
+                        tracing::warn!(volume = %state.volume.id, ino = %state.ino, %error, "chunk upload failed");
                         inner.uploaded(upload.id, None);
                         inner.fail(error);
                     }
@@ -166,7 +167,7 @@ fn forgo_privilege(inner: &mut Inner) {
     inner.pending.set.mode = inner.pending.set.mode.map(without_suid);
 }
 
-/// Uploads for the aligned parts of the file that a write completed.
+/// Prepares uploads for the chunk-aligned regions that a write has completed.
 fn full_chunks(inner: &mut Inner, written: Span) -> Vec<Upload> {
     let chunk = u64::from(MAX_CHUNK);
     let mut uploads = Vec::new();

@@ -1,4 +1,4 @@
-//! The questions of a check: each asked again for a while where its answer was lost.
+//! The RPCs of fsck, with bounded retries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,17 +24,17 @@ use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::trial::Trial;
 
-/// How often a server is asked the same before it counts as not there.
+/// Attempts before a chunk server counts as unreachable.
 const TRIES: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long a piece of a long answer, or an answer that needs much reading, may take.
+/// Timeout for one message of a streamed reply, or for a request that reads a lot of data.
 pub(super) const LONG: Duration = Duration::from_secs(30);
-/// How long finding a leader may take.
+/// Timeout for finding a leader.
 const LEADER_WITHIN: Duration = Duration::from_secs(30);
-/// Keys asked for at a time.
+/// Keys requested in each page.
 const PAGE: u32 = 2048;
 
-/// Asks the nodes of a site.
+/// Sends fsck requests to the cluster's nodes.
 #[derive(Clone)]
 pub(super) struct Asker {
     pub(super) shared: Arc<Shared>,
@@ -50,10 +50,10 @@ impl Asker {
         self.shared.topology.map()
     }
 
-    /// Asks for the newest map. What is held stays if nobody answers.
+    /// Refreshes the cluster map. Keeps the cached one if no node replies.
     pub(super) async fn refresh(&self) {
         if let Err(refusal) = self.shared.refresh().await {
-            tracing::debug!(%refusal, "refresh the site map");
+            tracing::debug!(%refusal, "failed to refresh the cluster map");
         }
     }
 
@@ -63,7 +63,7 @@ impl Asker {
             return Ok(channel.clone());
         }
         let channel = link::channel(self.shared.parts.dial.clone(), addr)
-            .map_err(|error| Refusal::Invalid { why: format!("address {addr}: {error}") })?;
+            .map_err(|error| Refusal::Invalid { why: format!("invalid address {addr}: {error}") })?;
         channels.insert(addr.to_string(), channel.clone());
         Ok(channel)
     }
@@ -78,18 +78,18 @@ impl Asker {
         Some(Envelope { deadline_ms, cred: Cred::root(), ..Envelope::default() }.to_wire())
     }
 
-    /// Where a server of the map answers; a later life of its node is another one.
+    /// The address of a replica. Fails if its node has a different incarnation now.
     fn addr_of(&self, replica: ReplicaId) -> Result<String, Refusal> {
         let node = self.shared.topology.node(replica.node).filter(|node| node.replica() == replica);
         Ok(node.ok_or_else(|| Refusal::NotServed { what: format!("{replica}") })?.addr)
     }
 
-    /// Whether a server is known to the site in this life.
+    /// Whether the cluster map has the replica's node in this incarnation.
     pub(super) fn is_there(&self, replica: ReplicaId) -> bool {
         self.addr_of(replica).is_ok()
     }
 
-    /// Asks the leader of a group.
+    /// Sends a request to the leader of a group.
     pub(super) async fn leader<T, F>(
         &self,
         group: GroupId,
@@ -107,7 +107,7 @@ impl Asker {
         self.shared.at_leader(group, &mut trial, attempt).await.map_err(Error::from)
     }
 
-    /// Asks a chunk server, again and again for a while.
+    /// Sends a request to a chunk server, retrying transient errors.
     async fn server<T, F>(&self, wait: Duration, ask: impl Fn() -> Result<F, Refusal>) -> Result<T, Refusal>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -128,7 +128,7 @@ impl Asker {
         }
     }
 
-    /// Named chunks of a space behind one of them, and whether that was the end.
+    /// A page of a space's referenced chunks, starting after `after`, and whether it is the last page.
     pub(super) async fn named(
         &self,
         group: GroupId,
@@ -147,12 +147,12 @@ impl Asker {
         });
         let named: Vec<_> = named.collect::<Result<_, Refusal>>()?;
         if named.is_empty() && !reply.end {
-            return Err(Error::unexpected("a question about named chunks"));
+            return Err(Error::unexpected("a query for referenced chunks"));
         }
         Ok((named, reply.end))
     }
 
-    /// What a group knows of chunks now, in their order.
+    /// The current reference state of each chunk, in the order given.
     pub(super) async fn states(
         &self,
         group: GroupId,
@@ -166,12 +166,12 @@ impl Asker {
         });
         let reply = reply.await?;
         if reply.chunks.len() != chunks.len() {
-            return Err(Error::unexpected("a question about chunks"));
+            return Err(Error::unexpected("a chunk state query"));
         }
         Ok(reply.chunks)
     }
 
-    /// Rereads chunks on a server; in their order, what it found.
+    /// Has a server read and verify chunks. Returns the results in the order given.
     pub(super) async fn verify(
         &self,
         to: ReplicaId,
@@ -201,14 +201,14 @@ impl Asker {
             };
             let reply = self.server(LONG, ask).await?;
             if reply.chunks.is_empty() || reply.chunks.len() > left.len() {
-                return Err(Refusal::Invalid { why: "the server's answer is about other chunks".into() });
+                return Err(Refusal::Invalid { why: "the server's reply does not match the requested chunks".into() });
             }
             verified.extend(reply.chunks);
         }
         Ok(verified)
     }
 
-    /// Chunks that a server has not healed yet, each with its placement group.
+    /// The damaged chunks awaiting repair on a server, each with its placement group.
     pub(super) async fn sick(&self, on: ReplicaId) -> Result<Vec<(Key, PgId)>, Refusal> {
         let wait = self.shared.options.attempt;
         let request =
@@ -227,7 +227,7 @@ impl Asker {
     }
 }
 
-/// One answer within its time.
+/// Awaits a reply, with a timeout.
 pub(super) async fn answered<T>(
     wait: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
@@ -239,17 +239,17 @@ pub(super) async fn answered<T>(
     }
 }
 
-/// The next piece of a long answer.
+/// The next message of a streamed reply.
 pub(super) async fn piece<T>(stream: &mut Streaming<T>) -> Result<T, Refusal> {
     match tokio::time::timeout(LONG, stream.message()).await {
         Ok(Ok(Some(piece))) => Ok(piece),
-        Ok(Ok(None)) => Err(Refusal::Unknown { why: "the answer broke off".into() }),
+        Ok(Ok(None)) => Err(Refusal::Unknown { why: "the reply stream ended early".into() }),
         Ok(Err(status)) => Err(from_status(&status)),
         Err(_) => Err(Refusal::Unknown { why: format!("no answer in {} ms", LONG.as_millis()) }),
     }
 }
 
-/// What one server holds of one placement group.
+/// The paginated list of one server's chunks in one placement group.
 pub(super) struct Listing {
     pub(super) asker: Asker,
     pub(super) pg: PgId,

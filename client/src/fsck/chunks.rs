@@ -1,4 +1,4 @@
-//! Every chunk that a record names against what the servers hold, both in the order of their keys, page by page.
+//! Compares the referenced chunks with the chunks stored on the servers, as a merge join of sorted, paginated lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,36 +17,36 @@ use super::suspects::{Suspect, Suspects};
 use super::{FsckOptions, FsckProgress, Scope, Watch};
 use crate::error::Result;
 
-/// Bytes of chunks of one placement group that are reread together.
+/// Target size in bytes of a verification batch, which covers one placement group.
 const BATCH_BYTES: u64 = 16 << 20;
-/// Chunks of them.
+/// Maximum number of chunks in a verification batch.
 const BATCH_CHUNKS: usize = 256;
-/// Chunks whose standing is asked for together.
+/// Chunks in one chunk state query.
 const ASK_CHUNKS: usize = 512;
 
 /// One member of a placement group.
 type Place = (PgId, ReplicaId);
 
-/// Where the comparison is.
+/// The state of the comparison.
 struct Walk<'a> {
     asker: &'a Asker,
     scope: &'a Scope,
     options: &'a FsckOptions,
     report: &'a mut FsckReport,
-    /// The placement groups as they were at the start.
+    /// The placement groups at the start of the check.
     pgs: BTreeMap<PgId, Pg>,
     cursors: BTreeMap<Place, Cursor<Listing>>,
-    /// Servers that no longer answer.
+    /// Members that stopped replying.
     gone: BTreeSet<Place>,
     used: BTreeSet<PgId>,
     batches: BTreeMap<PgId, Vec<(Key, u32)>>,
-    /// Held and not named.
+    /// Chunks that are stored but not referenced.
     others: Vec<Key>,
     suspects: Suspects,
     pace: Pace,
 }
 
-/// Looks at all chunks. What looks wrong is returned, to be looked at again.
+/// Checks all chunks. Returns the suspect replicas, which must be rechecked.
 pub(super) async fn check(
     asker: &Asker,
     scope: &Scope,
@@ -83,7 +83,7 @@ pub(super) async fn check(
             for named in &named {
                 walk.look_at(*space, named).await;
             }
-            let what = if options.deep { "rereading chunks" } else { "chunks" };
+            let what = if options.deep { "verifying chunks" } else { "chunks" };
             watch(FsckProgress { what: what.into(), done: walk.report.chunks, bytes: walk.report.bytes });
             after = named.last().map(|named| named.chunk).or(after);
             if end {
@@ -91,7 +91,7 @@ pub(super) async fn check(
             }
         }
         if scope.part {
-            // The next space may begin further on than the cursors are.
+            // The next space in scope may start far beyond the cursors.
             walk.cursors.clear();
         }
     }
@@ -105,7 +105,7 @@ impl Walk<'_> {
         self.report.chunks += 1;
         self.report.bytes += u64::from(named.len);
         let Some(pg) = self.pgs.get(&named.pg) else {
-            self.report.unseen(format!("placement group {}, which the site map does not have", named.pg));
+            self.report.unseen(format!("placement group {}, which is not in the cluster map", named.pg));
             return;
         };
         self.used.insert(pg.id);
@@ -142,7 +142,7 @@ impl Walk<'_> {
         }
     }
 
-    /// Rereads a batch on all members at once.
+    /// Verifies a batch on all members concurrently.
     async fn reread(&mut self, pg: PgId) {
         let (Some(batch), Some(members)) = (self.batches.remove(&pg), self.pgs.get(&pg)) else { return };
         let members: Vec<ReplicaId> = serving(members).filter(|at| !self.gone.contains(&(pg, *at))).collect();
@@ -153,7 +153,7 @@ impl Walk<'_> {
             let verified = match answer {
                 Ok(verified) => verified,
                 Err(refusal) => {
-                    self.report.unseen(format!("rereading chunks on node {}: {refusal}", member.node));
+                    self.report.unseen(format!("chunk verification on node {}: {refusal}", member.node));
                     self.gone.insert((pg, *member));
                     continue;
                 }
@@ -172,7 +172,7 @@ impl Walk<'_> {
         self.pace.wait(bytes).await;
     }
 
-    /// What is left in batches and in cursors.
+    /// Processes the remaining batches and the rest of each cursor.
     async fn finish(&mut self) {
         for pg in self.batches.keys().copied().collect::<Vec<_>>() {
             self.reread(pg).await;
@@ -196,7 +196,7 @@ impl Walk<'_> {
         }
     }
 
-    /// What the servers found damaged themselves when they read it: no list shows that.
+    /// Collects the damage that the servers detected themselves, which chunk listings do not show.
     async fn ask_for_sick(&mut self) {
         let used = self.used.iter().filter_map(|pg| self.pgs.get(pg));
         let servers: BTreeSet<ReplicaId> = used.flat_map(serving).collect();
@@ -206,13 +206,16 @@ impl Walk<'_> {
                     let here = sick.into_iter().filter(|((space, _), _)| self.scope.spaces.contains_key(space));
                     here.for_each(|(key, pg)| self.suspects.add(Suspect { key, pg, on }));
                 }
-                Err(refusal) => self.report.unseen(format!("what node {} found damaged: {refusal}", on.node)),
+                Err(refusal) => {
+                    self.report.unseen(format!("the list of damaged chunks on node {}: {refusal}", on.node))
+                }
             }
         }
     }
 
-    /// What servers hold beyond the last named chunk. Where nothing is named, nothing is missed on a server that lost its
-    /// folder: placement groups of volumes that there are not wait for such a one.
+    /// Lists the chunks stored beyond the last referenced one. Skips members that lost their data directory if their
+    /// placement group has no referenced chunks: nothing is missing there, and a placement group that no volume uses
+    /// may keep such a member.
     async fn drain(&mut self) {
         let places: Vec<Place> = self.pgs.values().flat_map(|pg| serving(pg).map(|member| (pg.id, member))).collect();
         let asker = self.asker.clone();
@@ -238,7 +241,7 @@ impl Walk<'_> {
         }
     }
 
-    /// Asks how copies stand that nothing names, once there are so many.
+    /// Classifies the unreferenced replicas, once at least `enough` have accumulated.
     async fn count_others(&mut self, enough: usize) {
         if self.others.len() < enough {
             return;
@@ -266,7 +269,7 @@ impl Walk<'_> {
 
 fn count(surplus: &mut Surplus, standing: pb::Standing) {
     match standing {
-        // Named since.
+        // Referenced since it was listed.
         pb::Standing::Named => {}
         pb::Standing::Freed => surplus.freed += 1,
         pb::Standing::Open => surplus.open += 1,
@@ -275,18 +278,18 @@ fn count(surplus: &mut Surplus, standing: pb::Standing) {
     }
 }
 
-/// Members that hold all chunks of a placement group.
+/// The members that have all chunks of a placement group.
 pub(super) fn serving(pg: &Pg) -> impl Iterator<Item = ReplicaId> {
     pg.members.iter().filter(|member| member.state == MemberState::Serving).map(|member| member.replica)
 }
 
-/// The last key below a space.
+/// The last key before a space.
 fn before(space: SpaceId) -> Option<Key> {
     let last = ChunkId { client: ClientId(u64::MAX), counter: u64::MAX };
     space.0.checked_sub(1).map(|below| (SpaceId(below), last))
 }
 
-/// Spreads rereading over time.
+/// Rate limiter for verification.
 struct Pace {
     bytes_per_s: u64,
     since: Instant,
@@ -294,7 +297,7 @@ struct Pace {
 }
 
 impl Pace {
-    /// So many bytes were reread: waits until that was not too fast.
+    /// Accounts for `bytes` and sleeps until the average rate is within the limit.
     async fn wait(&mut self, bytes: u64) {
         self.moved += bytes;
         if self.bytes_per_s > 0 {

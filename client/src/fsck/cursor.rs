@@ -1,21 +1,21 @@
-//! A sorted list that comes in pages, compared with sorted keys.
+//! A cursor over a sorted, paginated list, for merge joins.
 
 use std::collections::VecDeque;
 
 use weft_core::ids::{ChunkId, SpaceId};
 use weft_core::refusal::Refusal;
 
-/// A chunk's place in the order of both sides.
+/// The sort key of a chunk on both sides of the join.
 pub(super) type Key = (SpaceId, ChunkId);
 
-/// What somebody holds, in pages.
+/// A paginated source of stored chunks.
 #[async_trait::async_trait]
 pub(super) trait Pages: Send {
-    /// What comes after a key, with lengths, in order; and whether that was the end.
+    /// The sorted keys and lengths that follow `after`, and whether this is the last page.
     async fn after(&mut self, after: Option<Key>) -> Result<(Vec<(Key, u32)>, bool), Refusal>;
 }
 
-/// Goes through pages once, forward.
+/// A forward-only cursor.
 pub(super) struct Cursor<P> {
     pages: P,
     ahead: VecDeque<(Key, u32)>,
@@ -24,15 +24,15 @@ pub(super) struct Cursor<P> {
 }
 
 impl<P: Pages> Cursor<P> {
-    /// Begins behind a key.
+    /// Starts after the given key.
     pub(super) fn new(pages: P, after: Option<Key>) -> Cursor<P> {
         Cursor { pages, ahead: VecDeque::new(), last: after, end: false }
     }
 
-    /// The length under a key, if it is held. What is held below it and was not asked for goes to `others`.
+    /// Advances to `key` and returns its length if it is present. Skipped keys are added to `others`.
     ///
     /// # Errors
-    /// A page could not be had; the cursor may be asked again.
+    /// A page could not be fetched. The call may be retried.
     pub(super) async fn find(&mut self, key: Key, others: &mut Vec<Key>) -> Result<Option<u32>, Refusal> {
         while let Some((held, len)) = self.peek().await? {
             if held > key {
@@ -47,10 +47,10 @@ impl<P: Pages> Cursor<P> {
         Ok(None)
     }
 
-    /// What is held from here on, the next page of it; nothing at the end.
+    /// The next page of remaining keys; empty at the end.
     ///
     /// # Errors
-    /// A page could not be had; the cursor may be asked again.
+    /// A page could not be fetched. The call may be retried.
     pub(super) async fn rest(&mut self) -> Result<Vec<Key>, Refusal> {
         self.peek().await?;
         Ok(self.ahead.drain(..).map(|(key, _)| key).collect())

@@ -1,4 +1,4 @@
-//! The records of groups: recounted by their leaders, and compared between replicas.
+//! Metadata checks: each group's leader audits its records, and the replicas are compared by digest.
 
 use futures::future::join_all;
 use weft_core::ids::{GroupId, NodeId};
@@ -10,10 +10,10 @@ use super::report::{DigestReport, FsckReport, GroupAudit, MOST, ReplicaDigest};
 use super::{FsckProgress, Scope, Watch};
 use crate::error::{Error, Result};
 
-/// How often something is begun anew that broke off.
+/// Attempts for an audit or comparison that is interrupted.
 const TRIES: u32 = 3;
 
-/// Lets the leader recount.
+/// Has the leader audit a group's records.
 pub(super) async fn audit(asker: &Asker, group: GroupId, scope: &Scope, report: &mut FsckReport, watch: Watch<'_>) {
     let mut last = None;
     for _ in 0..TRIES {
@@ -54,7 +54,7 @@ async fn audit_once(asker: &Asker, group: GroupId, scope: &Scope, watch: Watch<'
     }
 }
 
-/// Compares what the replicas of a group hold at a mark in its log.
+/// Compares the digests of a group's replicas, taken at the same mark in its log.
 pub(super) async fn compare(asker: &Asker, group: GroupId, report: &mut FsckReport, watch: Watch<'_>) {
     let mut missing = Vec::new();
     for _ in 0..TRIES {

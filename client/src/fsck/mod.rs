@@ -1,8 +1,9 @@
-//! Is everything that is promised there? A check of a running site that changes nothing and holds nobody up.
+//! Online consistency check. It is read-only and does not block other clients.
 //!
-//! The records of every group are recounted by its leader; deep, the replicas' records are compared at one place of the
-//! log. Every chunk that a record names must be held by every server that serves its placement group; deep, every copy is
-//! reread. Because the site goes on meanwhile, whatever looks wrong is asked again before it is told.
+//! The leader of each group audits its records. Every referenced chunk must be present on every serving member of its
+//! placement group. A deep check also compares the metadata replicas at one log position, and verifies the checksums of
+//! every chunk replica. The cluster keeps changing during the check, so each suspected problem is rechecked before it
+//! is reported.
 
 mod ask;
 mod chunks;
@@ -26,45 +27,45 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use ask::Asker;
 
-/// What to look at.
+/// The scope and depth of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FsckOptions {
-    /// Names of the volumes; all if none is named.
+    /// The names of the volumes to check; all volumes if empty.
     pub volumes: Vec<String>,
-    /// Reread every chunk, and compare the replicas of the records.
+    /// Also verify the checksums of every chunk, and compare the metadata replicas.
     pub deep: bool,
-    /// Bytes a second that each server rereads at the most; 0: as many as it can.
+    /// Maximum verification rate of each server, in bytes per second; 0 means unlimited.
     pub bytes_per_s: u64,
 }
 
-/// How far a check has come.
+/// The progress of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FsckProgress {
-    /// What is being looked at.
+    /// The current phase.
     pub what: String,
-    /// Records read, or chunks looked at.
+    /// Records or chunks checked so far.
     pub done: u64,
-    /// Bytes of the chunks looked at.
+    /// Total size of the chunks checked so far, in bytes.
     pub bytes: u64,
 }
 
-/// Whom to tell how far a check has come.
+/// A progress callback.
 pub type Watch<'a> = &'a (dyn Fn(FsckProgress) + Send + Sync);
 
-/// Which groups and spaces a check is about.
+/// The groups and spaces that a check covers.
 struct Scope {
     /// The group of each space.
     spaces: BTreeMap<SpaceId, GroupId>,
     groups: BTreeSet<GroupId>,
-    /// Not the whole site.
+    /// Whether only part of the cluster is checked.
     part: bool,
 }
 
 impl Client {
-    /// Checks a site while it runs. What could not be looked at is in the report.
+    /// Checks a running cluster. Anything that could not be checked is listed in the report.
     ///
     /// # Errors
-    /// There is no such volume, or no node answered at all.
+    /// A named volume does not exist, or no node replied.
     pub async fn fsck(&self, options: &FsckOptions, watch: Watch<'_>) -> Result<FsckReport> {
         self.shared.open()?;
         let map = self.refresh_map().await?;

@@ -1,166 +1,166 @@
-//! What a check found.
+//! The fsck report.
 
 use weft_core::ids::{ChunkId, GroupId, Ino, NodeId, PgId, SpaceId};
 
-/// Things of one kind that a report tells one by one; further ones are counted.
+/// Maximum number of findings of one kind that a report lists individually.
 pub(super) const MOST: usize = 10_000;
 
-/// What a check found.
+/// The findings of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FsckReport {
-    /// Whether everything was reread.
+    /// Whether this was a deep check.
     pub deep: bool,
-    /// The recount of each group.
+    /// The audit of each group.
     pub audits: Vec<GroupAudit>,
-    /// The comparison of each group's replicas, if deep.
+    /// The replica comparison of each group; deep checks only.
     pub digests: Vec<DigestReport>,
-    /// Chunks that records name.
+    /// The number of referenced chunks.
     pub chunks: u64,
-    /// Their bytes.
+    /// Their total size in bytes.
     pub bytes: u64,
-    /// Copies of them that were looked at.
+    /// The number of chunk replicas checked.
     pub copies: u64,
-    /// Bytes of copies that were reread.
+    /// Bytes of chunk replicas read and verified.
     pub reread: u64,
-    /// Copies that are not as promised.
+    /// Missing or corrupt chunk replicas.
     pub damage: Vec<DamagedChunk>,
-    /// Further ones that are not told one by one.
+    /// Suspect replicas beyond the listing limit, which were not rechecked.
     pub more_damage: u64,
-    /// Copies of chunks that nothing names.
+    /// Replicas of unreferenced chunks.
     pub surplus: Surplus,
-    /// Placement groups that hold chunks and have fewer copies than promised.
+    /// Under-replicated placement groups that hold chunks.
     pub degraded: Vec<Degraded>,
-    /// What could not be looked at, and why.
+    /// The parts that could not be checked, each with the reason.
     pub unseen: Vec<String>,
 }
 
-/// What to make of a report.
+/// The overall result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Everything that is promised is there.
+    /// All data is present and fully replicated.
     Clean,
-    /// Nothing is damaged as far as could be seen, but not everything could be looked at.
+    /// No damage was found, but some parts could not be checked or are degraded.
     Incomplete,
-    /// Something is not as promised.
+    /// Damage was found.
     Damaged,
 }
 
-/// The recount of a group.
+/// The audit of a group's records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupAudit {
-    /// The group.
+    /// The audited group.
     pub group: GroupId,
-    /// Records read.
+    /// The number of records read.
     pub records: u64,
-    /// What is wrong, in words.
+    /// Descriptions of the inconsistencies found.
     pub wrong: Vec<String>,
 }
 
-/// The comparison of a group's replicas at one place of its log.
+/// The comparison of a group's replicas at one log position.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DigestReport {
-    /// The group.
+    /// The compared group.
     pub group: GroupId,
-    /// Those that answered.
+    /// The digests of the replicas that replied.
     pub replicas: Vec<ReplicaDigest>,
 }
 
 impl DigestReport {
-    /// Whether all that answered hold the same.
+    /// Whether all replicas that replied have the same digest.
     pub fn agree(&self) -> bool {
         let digest = |replica: &ReplicaDigest| (replica.records, replica.bytes, replica.sum);
         self.replicas.windows(2).all(|pair| digest(&pair[0]) == digest(&pair[1]))
     }
 }
 
-/// The records of one replica, summed up.
+/// A digest of one replica's records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaDigest {
-    /// Whose.
+    /// The replica's node.
     pub node: NodeId,
-    /// How many there are.
+    /// The number of records.
     pub records: u64,
-    /// Their bytes.
+    /// Their total size in bytes.
     pub bytes: u64,
-    /// CRC-32 over all of them.
+    /// CRC-32 checksum of all records.
     pub sum: u32,
 }
 
-/// What is wrong with a copy.
+/// The kind of damage to a chunk replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WhatIsWrong {
-    /// The server does not hold it.
+    /// The server does not have the chunk.
     Missing,
-    /// Its bytes do not match their sums.
+    /// Corrupt: the data does not match its checksums.
     Rotten,
-    /// It is longer or shorter than the records say.
+    /// The length differs from the one in the metadata.
     OtherLength,
-    /// The disk fails to give its bytes.
+    /// Reading it fails with a disk error.
     Unreadable,
 }
 
-/// A copy that is not as promised.
+/// A missing or corrupt chunk replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DamagedChunk {
     /// The chunk's space.
     pub space: SpaceId,
-    /// The chunk.
+    /// The chunk's id.
     pub chunk: ChunkId,
     /// Its placement group.
     pub pg: PgId,
-    /// Its bytes.
+    /// Its length in bytes.
     pub len: u32,
-    /// On which node.
+    /// The node with the damaged replica.
     pub node: NodeId,
-    /// What is wrong with it there.
+    /// The kind of damage.
     pub what: WhatIsWrong,
-    /// What the server says of it.
+    /// The server's description of the damage.
     pub why: String,
-    /// Nodes that have it whole.
+    /// The nodes that have an intact replica.
     pub whole_on: Vec<NodeId>,
-    /// The files whose bytes it holds.
+    /// The files that reference the chunk.
     pub files: Vec<DamagedFile>,
 }
 
-/// A file with bytes in a damaged chunk.
+/// A file that references a damaged chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DamagedFile {
     /// The name of its volume.
     pub volume: String,
     /// Its inode.
     pub ino: Ino,
-    /// Its paths in the volume, the first few; none: it has no name any more and is open somewhere, or about to go.
+    /// Its first few paths in the volume. Empty if the file is unlinked, and either still open or about to be deleted.
     pub paths: Vec<Vec<u8>>,
 }
 
-/// Copies of chunks that nothing names. None of them is damage: they go by themselves.
+/// Counts of replicas of unreferenced chunks. They are not damage: garbage collection removes them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Surplus {
-    /// Of chunks that were named and are no more.
+    /// The chunk is no longer referenced.
     pub freed: u64,
-    /// Of chunks that their uploader may yet name.
+    /// The uploader may still commit a reference to the chunk.
     pub open: u64,
-    /// Of chunks that were never named, and whose uploader has gone.
+    /// Orphans: the chunk was never referenced and the uploader's session has ended.
     pub abandoned: u64,
-    /// Of chunks of spaces or sessions that nobody knows.
+    /// The chunk's space or session is unknown.
     pub unknown: u64,
 }
 
-/// A placement group with fewer copies than promised.
+/// An under-replicated placement group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Degraded {
     /// The placement group.
     pub pg: PgId,
-    /// How many copies are promised.
+    /// Its replication factor.
     pub factor: u8,
     /// Nodes that have all of its chunks.
     pub serving: Vec<NodeId>,
-    /// Its other members: away, or behind and catching up.
+    /// Its other members, such as those that are down or backfilling.
     pub lacking: Vec<NodeId>,
 }
 
 impl FsckReport {
-    /// What to make of it.
+    /// The overall result.
     pub fn verdict(&self) -> Verdict {
         let wrong = self.audits.iter().any(|audit| !audit.wrong.is_empty());
         if wrong || !self.damage.is_empty() || self.digests.iter().any(|digest| !digest.agree()) {
@@ -172,7 +172,7 @@ impl FsckReport {
         }
     }
 
-    /// Something could not be looked at.
+    /// Records that a part could not be checked.
     pub(super) fn unseen(&mut self, what: String) {
         if self.unseen.len() < MOST && !self.unseen.contains(&what) {
             self.unseen.push(what);
@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(report.verdict(), Verdict::Clean);
         let lone = Degraded { pg: PgId(1), factor: 2, serving: vec![NodeId(1)], lacking: vec![NodeId(2)] };
         let degraded = FsckReport { degraded: vec![lone], ..report.clone() };
-        assert_eq!(degraded.verdict(), Verdict::Incomplete, "a copy that is promised is not there");
+        assert_eq!(degraded.verdict(), Verdict::Incomplete, "a required replica is missing");
         report.unseen("node 3".into());
         report.unseen("node 3".into());
         assert_eq!((report.verdict(), report.unseen.len()), (Verdict::Incomplete, 1));

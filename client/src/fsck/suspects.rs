@@ -1,4 +1,4 @@
-//! What looked wrong is asked again after a moment, by the newest records and the newest map, before it is told.
+//! Rechecks suspect replicas after a delay, against current metadata and a fresh cluster map, before they are reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,12 +14,12 @@ use super::report::{DamagedChunk, DamagedFile, FsckReport, MOST, WhatIsWrong};
 use super::{FsckProgress, Scope, Watch};
 use crate::error::{Error, Result};
 
-/// The moment.
+/// The delay before the recheck.
 const MOMENT: Duration = Duration::from_secs(1);
-/// Copies, or chunks, that are asked about together.
+/// Replicas or chunks in one request.
 const TOGETHER: usize = 256;
 
-/// A copy that looked wrong.
+/// A chunk replica that failed the first check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Suspect {
     pub(super) key: Key,
@@ -27,7 +27,7 @@ pub(super) struct Suspect {
     pub(super) on: ReplicaId,
 }
 
-/// All that looked wrong.
+/// The set of suspect replicas.
 #[derive(Debug, Default)]
 pub(super) struct Suspects {
     found: BTreeMap<(Key, ReplicaId), Suspect>,
@@ -35,7 +35,7 @@ pub(super) struct Suspects {
 }
 
 impl Suspects {
-    /// Takes one; a copy counts once.
+    /// Adds a suspect, ignoring duplicates.
     pub(super) fn add(&mut self, suspect: Suspect) {
         if self.found.len() < MOST {
             self.found.entry((suspect.key, suspect.on)).or_insert(suspect);
@@ -45,7 +45,7 @@ impl Suspects {
     }
 }
 
-/// Looks again. What still is wrong goes into the report, with the files it belongs to.
+/// Rechecks the suspects. Confirmed damage goes into the report, with the affected files.
 pub(super) async fn settle(
     asker: &Asker,
     scope: &Scope,
@@ -59,7 +59,7 @@ pub(super) async fn settle(
     }
     tokio::time::sleep(MOMENT).await;
     asker.refresh().await;
-    watch(FsckProgress { what: "looking again".into(), done: suspects.found.len() as u64, bytes: 0 });
+    watch(FsckProgress { what: "rechecking suspect chunks".into(), done: suspects.found.len() as u64, bytes: 0 });
     let named = still_named(asker, scope, &suspects, report).await;
     let mut by_place: BTreeMap<(PgId, ReplicaId), Vec<(Key, u32)>> = BTreeMap::new();
     for suspect in suspects.found.values() {
@@ -71,7 +71,7 @@ pub(super) async fn settle(
         let map = asker.map();
         let members: Vec<ReplicaId> = map.pgs.iter().filter(|known| known.id == pg).flat_map(serving).collect();
         if !members.contains(&on) {
-            // It is no longer counted on; that is told of the placement group.
+            // The member no longer serves; that is reported as a degraded placement group.
             continue;
         }
         for chunks in chunks.chunks(TOGETHER) {
@@ -82,7 +82,7 @@ pub(super) async fn settle(
     Ok(())
 }
 
-/// The chunks that are named now, with their lengths.
+/// The suspect chunks that are still referenced, with their lengths.
 async fn still_named(asker: &Asker, scope: &Scope, suspects: &Suspects, report: &mut FsckReport) -> BTreeMap<Key, u32> {
     let mut by_space: BTreeMap<SpaceId, BTreeSet<ChunkId>> = BTreeMap::new();
     for suspect in suspects.found.values() {
@@ -99,14 +99,14 @@ async fn still_named(asker: &Asker, scope: &Scope, suspects: &Suspects, report: 
                     let still = states.filter(|(_, state)| state.standing() == pb::Standing::Named);
                     named.extend(still.map(|(chunk, state)| ((space, *chunk), state.len)));
                 }
-                Err(error) => report.unseen(format!("chunks of space {space} that look wrong: {error}")),
+                Err(error) => report.unseen(format!("suspect chunks of space {space}: {error}")),
             }
         }
     }
     named
 }
 
-/// Rereads copies on their server, and those that are wrong on the other members too.
+/// Verifies suspect replicas on their server. For damaged ones, looks for intact replicas on the other members.
 async fn look_again(
     asker: &Asker,
     pg: PgId,
@@ -118,7 +118,7 @@ async fn look_again(
     let verified = match asker.verify(on, pg, chunks).await {
         Ok(verified) => verified,
         Err(refusal) => {
-            report.unseen(format!("chunks on node {} that look wrong: {refusal}", on.node));
+            report.unseen(format!("suspect chunks on node {}: {refusal}", on.node));
             return;
         }
     };
@@ -157,13 +157,13 @@ async fn look_again(
                     }
                 }
             }
-            Err(refusal) => report.unseen(format!("other copies on node {}: {refusal}", other.node)),
+            Err(refusal) => report.unseen(format!("other replicas on node {}: {refusal}", other.node)),
         }
     }
     report.damage.extend(damaged);
 }
 
-/// Finds the files of damaged chunks.
+/// Finds the files that reference damaged chunks.
 async fn find_files(asker: &Asker, scope: &Scope, report: &mut FsckReport, watch: Watch<'_>) {
     let mut by_space: BTreeMap<SpaceId, BTreeSet<ChunkId>> = BTreeMap::new();
     for damaged in &report.damage {
@@ -208,7 +208,7 @@ async fn files_of(
             let (volume, ino) = convert::parse_inode_ref(pb::InodeRef { volume: file.volume, ino: file.ino })?;
             let name = map.volumes.iter().find(|known| known.id == volume).map(|known| known.name.clone());
             let named = DamagedFile {
-                volume: name.unwrap_or_else(|| format!("number {volume}")),
+                volume: name.unwrap_or_else(|| format!("id {volume}")),
                 ino,
                 paths: file.paths.iter().map(|path| path.to_vec()).collect(),
             };

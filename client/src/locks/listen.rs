@@ -1,4 +1,5 @@
-//! Says that a session that holds locks lives, hears where it is to give way, and puts right what is not as it should be.
+//! The background task of a session that holds locks. It renews the lock lease, handles recalls, and reconciles the
+//! client's lock state with the metadata group's.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,16 +13,16 @@ use crate::meta::Failed;
 use crate::session::{Session, note_end};
 use crate::trial::Trial;
 
-/// The least time between two requests, where they are answered at once.
+/// Minimum interval between requests, in case the server replies immediately.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long giving way may take before it is asked for again.
+/// How long to wait for recalled delegations to be returned before polling again.
 const GIVING_WAY: Duration = Duration::from_secs(1);
-/// For so long the right to decide alone is kept of a file that nobody has open here.
+/// The delegation for a file that is not open in this client is returned after this much idle time.
 const IDLE: Duration = Duration::from_secs(10);
-/// Files looked after at a time.
+/// Maximum number of files reconciled in one round.
 const AT_ONCE: usize = 64;
 
-/// Begins, unless it has.
+/// Starts the task unless it is already running.
 pub(super) fn begin(shared: &Arc<Shared>, session: &Arc<Session>) {
     if !std::mem::replace(&mut session.locks.lock().listening, true) {
         tokio::spawn(run(Arc::downgrade(shared), session.clone()));
@@ -29,13 +30,13 @@ pub(super) fn begin(shared: &Arc<Shared>, session: &Arc<Session>) {
 }
 
 impl Locks {
-    /// Forgets files of which nothing is held; says whether any of a session's are left.
+    /// Drops the entries of files without locks. Returns whether the session has any entries left.
     fn tidy(&self, session: &Session) -> bool {
         let mut files = self.files.lock();
         files.retain(|_, file| {
             let inner = file.inner.lock();
             let over = file.session.ended() || inner.is_idle() && inner.used.elapsed() >= SHARED;
-            // Whoever is about to lock it holds it as well.
+            // A caller that is about to lock the file also holds a reference.
             Arc::strong_count(file) > 1 || !over
         });
         files.values().any(|file| file.session.client == session.client)
@@ -43,7 +44,7 @@ impl Locks {
 }
 
 impl FileLocks {
-    /// Whether the group has something else of the file than is held here, or something that nobody needs.
+    /// Whether the group's lock state may differ from the client's, or includes an unused delegation or append lock.
     fn is_wrong(&self, shared: &Shared) -> bool {
         let inner = self.inner.lock();
         let unused = inner.has_end() && inner.kept().is_empty() && inner.used.elapsed() >= IDLE;
@@ -53,11 +54,11 @@ impl FileLocks {
 
 async fn give_way(shared: &Arc<Shared>, files: impl Iterator<Item = Arc<FileLocks>>, wanted: bool) {
     let given = join_all(files.map(|file| async move { file.give_way(shared, wanted).await }));
-    // What takes longer goes on, and is asked for again.
+    // Slower returns continue in the background, and the server recalls them again.
     let _ = tokio::time::timeout(GIVING_WAY, given).await;
 }
 
-/// Runs while the group has locks of the session.
+/// Runs for as long as the session has lock state.
 async fn run(shared: Weak<Shared>, session: Arc<Session>) {
     loop {
         let Some(shared) = shared.upgrade() else { return };
@@ -76,7 +77,7 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
             .at_leader(session.group, &mut trial, |addr, wait| {
                 let (call, group) = (shared.session_call(&session, wait), session.group);
                 let servers = shared.servers.clone();
-                // The last attempt is the one that is answered.
+                // The lease runs from the last attempt, which is the one that gets the reply.
                 *sent.lock() = Instant::now();
                 async move { servers.lock_recalls(&addr, call, group).await }
             })
@@ -94,7 +95,7 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
             }
             Err(Failed { error, .. }) => {
                 note_end(&session, &error);
-                tracing::debug!(space = %session.space, %error, "keep the locks");
+                tracing::debug!(space = %session.space, %error, "failed to renew the lock lease");
                 tokio::time::sleep(PAUSE).await;
             }
         }

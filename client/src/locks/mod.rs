@@ -1,16 +1,19 @@
-//! Locks of files: what the users of this client hold, and what the group knows of it.
+//! Advisory file locks: the locks of this client's owners, and their synchronisation with the metadata group.
 //!
-//! The rules are those of [`weft_core::namespace::lock`]: this client keeps the locks of its own users and states them to
-//! the group. Where nobody else locks a file it *decides alone*, and a lock costs no request. One task for each session
-//! ([`listen`]) says that it lives, hears where others want to lock or append, and puts right what a lost answer left open.
+//! The rules are in [`weft_core::namespace::lock`]. The client tracks its own owners' locks and sends the full set to
+//! the group in a *lock update*. If no other client locks a file, the client gets a *delegation* (`alone`) and grants
+//! locks without a request. One task for each session ([`listen`]) renews the lock lease, handles recalls when other
+//! clients want to lock or append, and reconciles the state after a lost reply.
 //!
-//! What always holds:
-//! - A lock is granted here only while this client decides alone, by its own clock; else the group grants it.
-//! - What was written to a file is committed before the group hears that one of its locks was let go, or that this client
-//!   decides alone no longer. Whoever is granted a lock by the group looks at the file afresh.
-//! - Bytes are written at the end of a file only while that is this client's, and committed before another one has it.
-//! - A client that was silent for too long while others wanted its locks finds its session ended: what it wrote since is
-//!   refused, and every use of its open files is EIO.
+//! Invariants:
+//! - A lock is granted locally only under a delegation that is still valid by this client's clock. Otherwise the group
+//!   grants it.
+//! - A file's writes are committed before the group learns that one of its locks was released or its delegation
+//!   returned. A client that is granted a lock by the group revalidates the file.
+//! - Data is appended only under the append lock or a delegation, and is committed before another client gets the
+//!   append lock.
+//! - Fencing: if a client is unresponsive for too long while others wait for its locks, its session is ended. Its later
+//!   writes are rejected, and every operation on its open files fails with EIO.
 
 mod listen;
 
@@ -38,29 +41,29 @@ use crate::meta::Failed;
 use crate::session::Session;
 use crate::trial::Trial;
 
-/// So long a user waits for another one of this client before the group is asked, which alone sees those who wait for each
-/// other over several clients.
+/// How long an owner waits for another owner in this client before waiting at the group. Only the group can detect
+/// deadlocks that span clients.
 const HERE: Duration = Duration::from_secs(1);
-/// After somebody else came, this client does not ask to decide alone for so long: each lock is one request then, where
-/// two who take the right from each other would need several.
+/// After contention, the client does not request a delegation for this long. Each lock then costs one request, whereas
+/// passing the delegation back and forth would cost several.
 const SHARED: Duration = Duration::from_secs(5);
-/// The right to write at the end of a file, or to decide alone, is kept for so long at the least: those who append take turns
-/// of many writes.
+/// Minimum time to keep the append lock or a delegation, so that competing appenders get many writes in each turn.
 const KEEP: Duration = Duration::from_millis(20);
-/// For so long giving way waits for an append that was promised the end of the file, or for the rest of one.
+/// How long a recall waits for appends that were already granted the append lock, or for the rest of a multi-part
+/// append.
 const FINISH: Duration = Duration::from_millis(200);
-/// How often to look again where only time may help.
+/// Poll interval while waiting for a recall to finish or the lock lease to be renewed.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What keeps the locks of a session.
+/// The lease that protects a session's locks.
 #[derive(Default)]
 pub(crate) struct LockTerm {
-    /// Until then nobody else is told that they are free, whatever happens.
+    /// The group will not give the locks to another client before this instant.
     until: Option<Instant>,
     listening: bool,
 }
 
-/// The files of which this client knows locks.
+/// The lock state of all files in this client.
 #[derive(Default)]
 pub(crate) struct Locks {
     files: Mutex<BTreeMap<(VolumeId, Ino), Arc<FileLocks>>>,
@@ -72,42 +75,42 @@ pub(crate) struct FileLocks {
     volume: VolumeId,
     ino: Ino,
     inner: Mutex<Inner>,
-    /// One statement at a time.
+    /// Serialises lock updates.
     stating: tokio::sync::Mutex<()>,
-    /// Rung at every change that somebody may wait for.
+    /// Notified on every change that a waiter may depend on.
     changed: Notify,
 }
 
 struct Inner {
-    /// What the users of this client were promised.
+    /// The locks granted to this client's owners.
     held: LockSet,
-    /// What the group has; `None`: an answer was lost. Counts for nothing while this client decides alone.
+    /// The locks that the group has recorded; `None` after a lost reply. Irrelevant under a delegation.
     stated: Option<LockSet>,
-    /// This client decides alone.
+    /// Whether this client holds the delegation.
     alone: bool,
-    /// Somebody else wants to: nothing is decided here until that is over.
+    /// A recall is in progress. No lock is granted locally until it ends.
     yielding: bool,
-    /// When somebody else came last.
+    /// When another client last contended for the file.
     shared: Option<Instant>,
     used: Instant,
-    /// When the group granted what gives way.
+    /// When the group last granted the delegation or the append lock.
     since: Option<Instant>,
-    /// Appends that were granted the end of the file and have not been made.
+    /// Appends that were granted the append lock but have not been written yet.
     promised: usize,
-    /// An append was made of which the rest comes next.
+    /// A multi-part append is in progress.
     unfinished: bool,
 }
 
-/// How a lock is to be had.
+/// The result of trying to grant a lock locally.
 enum Here {
     Granted,
-    /// Another user of this client has one in the way.
+    /// It conflicts with the lock of another owner in this client.
     Taken,
-    /// It can't be told at the moment.
+    /// It cannot be decided now: a recall is in progress or the lock lease has expired.
     Later,
-    /// From the group.
+    /// The group must decide.
     Ask,
-    /// No more of them.
+    /// The file has reached `MAX_LOCKS`.
     TooMany,
 }
 
@@ -120,7 +123,7 @@ impl Locks {
         let mut files = self.files.lock();
         match files.get(&(volume, ino)) {
             Some(there) if Arc::ptr_eq(&there.session, session) => return Ok(there.clone()),
-            // A file that was opened in an earlier session: it must not take the place of what lives.
+            // A handle from an earlier session must not replace the live session's entry.
             _ => session.check()?,
         }
         let made = Arc::new(FileLocks {
@@ -145,12 +148,12 @@ impl Locks {
         Ok(made)
     }
 
-    /// The same for a file with which the group says that this session is to give way.
+    /// Like `of`, for a file that the group has recalled.
     fn named(&self, session: &Arc<Session>, volume: VolumeId, ino: Ino) -> Option<Arc<FileLocks>> {
         let file = self.of(session, volume, ino).ok()?;
         let mut inner = file.inner.lock();
         if !inner.has_end() && !inner.yielding {
-            // Nothing is known here of what it means.
+            // There is nothing to recall as far as this client knows, so the group's state must differ.
             inner.stated = None;
         }
         drop(inner);
@@ -161,7 +164,7 @@ impl Locks {
         self.files.lock().values().filter(|file| file.session.client == session.client).cloned().collect()
     }
 
-    /// Whether locks of a file are or were lately held here.
+    /// Whether this client holds, or recently held, locks on a file.
     pub(crate) fn knows(&self, volume: VolumeId, ino: Ino) -> bool {
         self.files.lock().contains_key(&(volume, ino))
     }
@@ -193,34 +196,35 @@ impl Inner {
         self.promised += usize::from(lock.kind == LockKind::End);
     }
 
-    /// Whether the end of the file is this client's.
+    /// Whether this client may append.
     fn has_end(&self) -> bool {
         self.alone || self.held.has(LockKind::End, Lock::END.owner)
     }
 
-    /// What the users hold, without what gives way.
+    /// The locks that survive a recall: all but the append lock.
     fn kept(&self) -> LockSet {
         let mut kept = self.held.clone();
         kept.clear(LockKind::End, Lock::END.owner, Lock::END.span);
         kept
     }
 
-    /// Whether the group need not be told anything.
+    /// Whether no lock update is needed.
     fn is_stated(&self) -> bool {
         self.alone || self.stated.as_ref() == Some(&self.held)
     }
 
-    /// Whether the group has nothing of this file, nor needs to.
+    /// Whether neither this client nor the group has any of its lock state for the file.
     fn is_idle(&self) -> bool {
         !self.alone && self.held.is_empty() && self.is_stated()
     }
 }
 
 impl Shared {
-    /// Takes a lock for a user of this client. Says whether the group was asked, so that what others did before is new.
+    /// Acquires a lock for an owner in this client. Returns whether the group granted it, in which case other clients
+    /// may have changed the file.
     ///
     /// # Errors
-    /// EAGAIN: somebody else's is in the way, and `wait` is not set. EDEADLK, ENOLCK; EIO once the session has ended.
+    /// EAGAIN on a conflict without `wait`, EDEADLK, or ENOLCK. EIO once the session has ended.
     pub(crate) async fn lock_file(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -231,10 +235,10 @@ impl Shared {
         self.locks.of(session, volume, ino)?.lock(self, lock, wait).await
     }
 
-    /// Lets go what an owner holds of some bytes.
+    /// Releases an owner's locks in a range.
     ///
     /// # Errors
-    /// EIO once the session has ended: the lock may have been another's for long.
+    /// EIO once the session has ended: another client may have held the lock for some time.
     pub(crate) async fn unlock_file(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -249,7 +253,7 @@ impl Shared {
         }
     }
 
-    /// A lock of another owner, here or elsewhere, that is in the way of one.
+    /// Finds a conflicting lock of another owner, in this client or another.
     ///
     /// # Errors
     /// EIO once the session has ended.
@@ -271,13 +275,13 @@ impl Shared {
             }
         }
         match file.ask(self, lock, false).await {
-            // Made here and held back: nobody else can have locked it.
+            // The file's creation is still in the write-back batch, so no other client can have locked it.
             Err(Error::Refused(Refusal::NoInode { .. })) => Ok(None),
             found => found,
         }
     }
 
-    /// Whether an owner holds locks of a kind.
+    /// Whether an owner holds any lock of this kind.
     pub(crate) fn holds_locks(&self, volume: VolumeId, ino: Ino, kind: LockKind, owner: u64) -> bool {
         let file = self.locks.files.lock().get(&(volume, ino)).cloned();
         file.is_some_and(|file| file.inner.lock().held.has(kind, owner))
@@ -285,8 +289,8 @@ impl Shared {
 }
 
 impl FileLocks {
-    /// Makes a write at the end of the file, if that is this client's at the moment; if not, [`Lock::END`] is to be had
-    /// first. `more`: the rest of the same write comes next, and nothing of others may come between.
+    /// Runs `write` if this client may append now. Otherwise returns `None`, and the caller must acquire [`Lock::END`]
+    /// first. With `more`, the rest of the write follows, and no other client may append in between.
     pub(crate) fn at_end<T>(&self, more: bool, write: impl FnOnce() -> T) -> Option<T> {
         let mut inner = self.inner.lock();
         if !inner.has_end() || inner.yielding && inner.promised == 0 && !inner.unfinished {
@@ -332,14 +336,14 @@ impl FileLocks {
                     let trial = unsure.get_or_insert_with(|| Trial::new(&shared.options));
                     let left = trial.left();
                     if left.is_zero() {
-                        return Err(trial.over("the group does not say who may decide about the file's locks"));
+                        return Err(trial.over("cannot confirm the file's lock delegation with the metadata group"));
                     }
                     let _ = tokio::time::timeout(left.min(LOOK), changed).await;
                     continue;
                 }
                 Here::Ask => match self.state(shared, Some(lock)).await {
                     Ok(true) => return Ok(true),
-                    // Something has changed meanwhile.
+                    // The state changed concurrently; retry.
                     Ok(false) => {}
                     Err(Error::Refused(Refusal::Locked { .. })) if wait => {
                         self.convert(shared, &lock).await?;
@@ -357,8 +361,8 @@ impl FileLocks {
         }
     }
 
-    /// A lock of the whole file that can't be had at once in exchange for another one costs that: `flock` lets go first, so
-    /// that two who want more at the same time don't wait for each other.
+    /// Implements `flock` conversion: if the new lock is not available immediately, the old one is released first, so
+    /// that two owners upgrading at once do not deadlock.
     async fn convert(self: &Arc<Self>, shared: &Arc<Shared>, lock: &Lock) -> Result<()> {
         if lock.kind != LockKind::Whole || !self.inner.lock().held.has(lock.kind, lock.owner) {
             return Ok(());
@@ -380,30 +384,30 @@ impl FileLocks {
         };
         self.changed.notify_waiters();
         if !told && let Err(error) = self.state(shared, None).await {
-            // It is tried again by the listener, and those who wait hear of it then.
-            tracing::debug!(volume = %self.volume, ino = %self.ino, %error, "let go of a lock");
+            // The background task retries the update, which then wakes the waiters.
+            tracing::debug!(volume = %self.volume, ino = %self.ino, %error, "failed to send a lock release");
             self.session.check()?;
         }
         Ok(())
     }
 
-    /// Which lock known to the group is in the way of one. With `wait` it takes a moment to say so.
+    /// Asks the group for a conflicting lock. With `wait`, the query is a long poll.
     async fn ask(&self, shared: &Arc<Shared>, lock: Lock, wait: bool) -> Result<Option<Obstacle>> {
         let query = Query::Obstacle { ino: self.ino, lock, wait };
         match shared.query_in(&self.session, &Cred::root(), self.volume, &query, &mut Instant::now()).await? {
             Answer::Obstacle(found) => Ok(found),
-            _ => Err(Error::unexpected("a question about locks")),
+            _ => Err(Error::unexpected("a lock query")),
         }
     }
 
-    /// Returns when a lock seems to be free.
+    /// Waits until the lock appears to be available.
     async fn until_free(&self, shared: &Arc<Shared>, lock: Lock) -> Result<()> {
         while self.ask(shared, lock, true).await?.is_some() {}
         Ok(())
     }
 
-    /// States to the group what is held here, with `wanted` over it, and says whether it was. A statement that nobody waits
-    /// for any more is made all the same, but grants nothing.
+    /// Sends a lock update with the held locks plus `wanted`, and returns whether it was sent. If the future is
+    /// dropped, the update still completes but grants nothing.
     async fn state(self: &Arc<Self>, shared: &Arc<Shared>, wanted: Option<Lock>) -> Result<bool> {
         let (tell, told) = oneshot::channel();
         let (file, shared) = (self.clone(), shared.clone());
@@ -415,8 +419,8 @@ impl FileLocks {
 
     async fn state_alone(&self, shared: &Arc<Shared>, wanted: Option<Lock>, tell: oneshot::Sender<Result<Before>>) {
         let _alone = self.stating.lock().await;
-        // Before the file is committed: what is written meanwhile, under a lock that is then let go, waits for the next
-        // statement, and so does the end of that lock.
+        // Capture the lock set before the flush. If data is written and its lock released meanwhile, both the data and
+        // the release wait for the next update.
         let (next, alone) = {
             let inner = self.inner.lock();
             let mut next = inner.held.clone();
@@ -444,7 +448,7 @@ impl FileLocks {
                 inner.stated = Some(next);
                 inner.since = Some(Instant::now());
                 let before = wanted.map(|lock| of_owner(&inner.held, &lock)).unwrap_or_default();
-                // Only what somebody hears of is held.
+                // Grant the lock only if the caller is still waiting.
                 if tell.send(Ok(Some(before))).is_ok() {
                     wanted.iter().for_each(|lock| inner.grant(lock));
                 }
@@ -461,7 +465,7 @@ impl FileLocks {
         listen::begin(shared, &self.session);
     }
 
-    /// Sends a statement. Returns the file as it is now, and whether this client decides alone.
+    /// Sends a lock update. Returns the file's current attributes, and whether this client holds the delegation.
     async fn tell_group(&self, shared: &Arc<Shared>, held: &LockSet, alone: bool) -> Result<(Attr, bool), Failed> {
         let sent = Instant::now();
         let op = Op::Lock { ino: self.ino, held: held.clone(), alone };
@@ -470,11 +474,11 @@ impl FileLocks {
                 self.session.locks.lock().extend(sent + Duration::from_millis(LEASE_MS.into()));
                 Ok((attr, alone))
             }
-            _ => Err(Failed { error: Error::unexpected("a lock"), ambiguous: true }),
+            _ => Err(Failed { error: Error::unexpected("a lock update"), ambiguous: true }),
         }
     }
 
-    /// What others wrote under their locks is to be seen, in this file and in those that went with it.
+    /// Makes the writes of earlier lock holders visible, in this file and in any other file that the lock may protect.
     fn see(&self, shared: &Shared, attr: &Attr, asked: Instant, kind: LockKind) {
         if kind != LockKind::End {
             shared.files.all().iter().for_each(|file| file.doubt());
@@ -484,7 +488,8 @@ impl FileLocks {
         }
     }
 
-    /// Commits what was written here, for whoever is next to lock the file. `false`: that can't be said yet, and nobody may.
+    /// Commits this client's writes for the next lock holder. Returns `false` if the outcome is unknown; the locks must
+    /// then not be handed over.
     async fn write_back(&self, shared: &Shared) -> bool {
         match shared.files.find(self.volume, self.ino) {
             Some(file) => file.hand_over().await,
@@ -492,11 +497,11 @@ impl FileLocks {
         }
     }
 
-    /// The group hears what is held here, and this client decides alone no longer; with `wanted` because somebody else is
-    /// there, or has to know who waits for whom.
+    /// Returns the delegation and the append lock, and sends the held locks to the group. `wanted` means contention:
+    /// another client is waiting, or the group needs the locks for deadlock detection.
     async fn give_way(self: &Arc<Self>, shared: &Arc<Shared>, wanted: bool) {
         let (file, shared) = (self.clone(), shared.clone());
-        // Goes on to its end even if nobody waits for it any more.
+        // Spawned, so that it completes even if this future is dropped.
         let given = tokio::spawn(async move { file.give_way_alone(&shared, wanted).await });
         let _ = given.await;
     }
@@ -508,10 +513,10 @@ impl FileLocks {
         }
         self.inner.lock().yielding = true;
         let _alone = self.stating.lock().await;
-        // Again: whoever gave way just before has ended that. Nobody is promised anything from here on.
+        // Set it again, because a preceding recall may have cleared it. No lock is granted from here on.
         self.inner.lock().yielding = true;
         self.finish_appends().await;
-        // Before the file is committed, as for any statement.
+        // Capture the lock set before the flush, as for any lock update.
         let (due, held) = {
             let inner = self.inner.lock();
             (inner.has_end() || !inner.is_stated(), inner.kept())
@@ -527,14 +532,14 @@ impl FileLocks {
                 Ok((_, alone)) => (inner.alone, inner.stated) = (alone, Some(held)),
                 Err(failed) => {
                     let error = &failed.error;
-                    tracing::debug!(volume = %self.volume, ino = %self.ino, %error, "give way to another client's locks");
+                    tracing::debug!(volume = %self.volume, ino = %self.ino, %error, "failed to return a lock delegation");
                     match error.refusal() {
                         Some(Refusal::NoInode { .. } | Refusal::NoVolume { .. }) => {
-                            // With the file its locks are gone.
+                            // The file was deleted, and its locks with it.
                             (inner.alone, inner.held) = (false, LockSet::default());
                             inner.stated = Some(LockSet::default());
                         }
-                        // Somebody else may have been granted something since.
+                        // The group may have granted locks to another client since.
                         _ if is_unsure(&failed) => (inner.alone, inner.stated) = (false, None),
                         _ => {}
                     }
@@ -545,8 +550,8 @@ impl FileLocks {
         self.changed.notify_waiters();
     }
 
-    /// Waits a moment for appends that were granted the end of the file, so that each who waited for it gets somewhere, and
-    /// for the rest of a write of which a part was made.
+    /// Waits briefly for appends that were granted the append lock, so that every waiter makes progress, and for the
+    /// rest of a multi-part append.
     async fn finish_appends(&self) {
         let until = Instant::now() + FINISH;
         loop {
@@ -565,19 +570,19 @@ impl FileLocks {
     }
 }
 
-/// Whether the group may have done what was asked.
+/// Whether the group may have applied the failed request.
 fn is_unsure(failed: &Failed) -> bool {
     failed.ambiguous || failed.error.refusal().is_none()
 }
 
-/// What the owner of a new lock held before, for whoever has to go back to it; `None`: nothing was stated.
+/// The owner's locks before a grant, used to roll back on cancellation. `None` if no update was sent.
 type Before = Option<Vec<Lock>>;
 
 fn of_owner(held: &LockSet, lock: &Lock) -> Vec<Lock> {
     held.iter().filter(|held| (held.kind, held.owner) == (lock.kind, lock.owner)).copied().collect()
 }
 
-/// Somebody who waits for a grant. Whoever stops waiting in the moment in which it comes does not hold the lock.
+/// A waiter's cancellation guard. If the waiter is dropped just as the grant arrives, the grant is rolled back.
 struct Granted<'a> {
     file: &'a FileLocks,
     wanted: Option<Lock>,
@@ -587,7 +592,7 @@ struct Granted<'a> {
 impl Drop for Granted<'_> {
     fn drop(&mut self) {
         self.told.close();
-        // Nothing is there where it was heard.
+        // The channel is empty if the waiter received the grant.
         if let (Some(lock), Ok(Ok(Some(before)))) = (self.wanted, self.told.try_recv()) {
             let mut inner = self.file.inner.lock();
             inner.held.clear(lock.kind, lock.owner, Span { start: 0, end: u64::MAX });
@@ -615,25 +620,25 @@ mod tests {
     async fn nothing_is_granted_here_while_a_client_gives_way_for_the_second_time() {
         let fake = Fake::new(79);
         let client = fake.client_with(|options| options.deadline = Duration::from_secs(2)).await;
-        let (shared, volume) = (&client.shared, client.volume("root").await.expect("there"));
+        let (shared, volume) = (&client.shared, client.volume("root").await.expect("exists"));
         let name = Name::parse("file").expect("a name");
-        let (file, ..) = volume.create_file(&Cred::root(), Ino::ROOT, name, 0o644, true).await.expect("made");
+        let (file, ..) = volume.create_file(&Cred::root(), Ino::ROOT, name, 0o644, true).await.expect("created");
         let byte = |start| {
             let span = Span { start, end: start + 1 };
             Lock { kind: LockKind::Range, owner: 1, span, write: true, pid: 7 }
         };
         file.lock(byte(0), false).await.expect("free");
-        file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("taken");
+        file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
         fake.trouble(Trouble { busy_puts: 1000, ..Trouble::default() });
 
         let session = shared.session(volume.info().space).await.expect("open");
         let locks = shared.locks.of(&session, volume.id(), file.ino()).expect("open");
         let give_way = async { tokio::join!(locks.give_way(shared, true), locks.give_way(shared, true)) };
         let try_lock = async {
-            // Busy servers are given twenty seconds: the first has given up by now, and the second has not.
+            // Busy servers are retried for twenty seconds: by now the first recall has given up and the second has not.
             tokio::time::sleep(Duration::from_secs(33)).await;
             let granted = tokio::time::timeout(Duration::from_secs(1), file.lock(byte(5), false)).await;
-            assert!(granted.is_err(), "the group would not hear of it: {granted:?}");
+            assert!(granted.is_err(), "the group would not learn of this lock: {granted:?}");
             fake.trouble(Trouble::default());
         };
         tokio::join!(give_way, try_lock);

@@ -1,4 +1,4 @@
-//! Appends of several clients to one file: each write is whole, and there once.
+//! Concurrent appends from several clients: each write is atomic and appears exactly once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::model::run;
 use crate::fake::{Fake, Trouble};
 use crate::{Client, Cred, File};
 
-/// Who wrote a record, which of its records it is, and how long it is; the rest is filled with a number that follows.
+/// A record with a header of writer id, sequence number and length, padded with a byte derived from the header.
 fn record(who: u8, nth: u16, len: usize) -> Bytes {
     let mut bytes = vec![who ^ nth as u8; len];
     bytes[0] = who;
@@ -19,7 +19,7 @@ fn record(who: u8, nth: u16, len: usize) -> Bytes {
     bytes.into()
 }
 
-/// How many records each has in a file that holds nothing else.
+/// Parses a file of records and returns each writer's sequence numbers.
 fn records(mut bytes: &[u8]) -> BTreeMap<u8, Vec<u16>> {
     let mut found: BTreeMap<u8, Vec<u16>> = BTreeMap::new();
     while !bytes.is_empty() {
@@ -36,7 +36,7 @@ async fn open_in(fake: &Fake, clients: usize) -> (Vec<Client>, Vec<File>) {
     let (mut all, mut files) = (Vec::new(), Vec::<File>::new());
     for _ in 0..clients {
         let client = fake.client().await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         files.push(match files.first() {
             None => new_file(&volume, "log").await,
             Some(first) => volume.open(&Cred::root(), first.ino(), true, true).await.expect("opened"),
@@ -47,7 +47,7 @@ async fn open_in(fake: &Fake, clients: usize) -> (Vec<Client>, Vec<File>) {
 }
 
 async fn content(fake: &Fake, file: &File) -> Bytes {
-    let volume = fake.client().await.volume("root").await.expect("there");
+    let volume = fake.client().await.volume("root").await.expect("exists");
     let file = volume.open(&Cred::root(), file.ino(), true, false).await.expect("opened");
     file.read_at(0, 1 << 30).await.expect("read")
 }
@@ -60,7 +60,7 @@ async fn append_all(fake: &Fake, trouble: Trouble) {
         let file = file.clone();
         tokio::spawn(async move {
             for nth in 0..EACH {
-                // Small ones that ride in commits, longer ones that are chunks, some across where chunks end.
+                // Small records go inline, larger ones into chunks, and some cross chunk boundaries.
                 let len = [20, 700, 5_000, 90_000, 300_000][usize::from(nth * 7 + u16::from(who)) % 5];
                 let at = file.append(record(who, nth, len)).await.expect("appended");
                 if nth % 9 == 0 {
@@ -79,7 +79,7 @@ async fn append_all(fake: &Fake, trouble: Trouble) {
     fake.trouble(Trouble::default());
     let found = records(&content(fake, &files[0]).await);
     let wanted: BTreeMap<u8, Vec<u16>> = (1..=3).map(|who| (who, (0..EACH).collect())).collect();
-    assert_eq!(found, wanted, "each in its order, and once");
+    assert_eq!(found, wanted, "each writer's records appear once and in order");
     for client in clients {
         client.close().await.expect("closed");
     }

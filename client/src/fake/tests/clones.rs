@@ -1,4 +1,4 @@
-//! Clones through the client: written apart from what they began as, and seen in its place.
+//! Clones through the client: isolation from the origin, promotion, rollback and flattening.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ async fn write(volume: &Volume, called: &str, text: &'static str) {
     file.close().await.expect("durable");
 }
 
-/// What a path shows.
+/// Reads the file at a path.
 async fn at(client: &Client, path: &[u8]) -> Option<Bytes> {
     let found = client.resolve(&Cred::root(), path).await.ok()?;
     read(&found.volume, std::str::from_utf8(path.rsplit(|byte| *byte == b'/').next()?).ok()?).await
@@ -39,7 +39,7 @@ fn a_clone_is_changed_apart_compared_promoted_and_put_back() {
                 fake.trouble(Trouble { elections: 20, lost_requests: 20, lost_answers: 60, ..Trouble::default() });
             }
             let (client, cred) = (fake.client().await, Cred::root());
-            let train = client.create_volume("train", 2, Some(b"/train")).await.expect("made");
+            let train = client.create_volume("train", 2, Some(b"/train")).await.expect("created");
             write(&train, "same", "same").await;
             write(&train, "bad", "bad row").await;
             let v1 = train.take_snapshot(&cred, name("v1"), &[]).await.expect("taken");
@@ -47,33 +47,33 @@ fn a_clone_is_changed_apart_compared_promoted_and_put_back() {
             write(&clean, "bad", "GOOD").await;
             write(&clean, "new", "new").await;
             write(&train, "late", "late").await;
-            assert_eq!(read(&clean, "bad").await.expect("there"), "GOODrow");
+            assert_eq!(read(&clean, "bad").await.expect("exists"), "GOODrow");
             assert_eq!(read(&clean, "late").await, None);
             assert_eq!(
-                (read(&train, "bad").await.expect("there"), read(&train, "new").await),
+                (read(&train, "bad").await.expect("exists"), read(&train, "new").await),
                 ("bad row".into(), None)
             );
             let differ = clean.diff(&cred, &v1, None).all().await.expect("compared");
             let differ: Vec<_> = differ.into_iter().map(|one| (one.path, one.how)).collect();
             assert_eq!(differ, [(b"bad".to_vec(), How::Changed), (b"new".to_vec(), How::Added)]);
 
-            // Another client finds it in the same place, but for a moment.
+            // Another client sees the promotion after a short delay.
             let other = fake.client().await;
             let open = new_file(&train, "open").await;
-            assert_eq!(at(&other, b"/train/late").await.expect("there"), "late");
+            assert_eq!(at(&other, b"/train/late").await.expect("exists"), "late");
             client.promote(&clean, "train").await.expect("promoted");
-            assert_eq!(client.volume("train").await.expect("there").id(), clean.id());
+            assert_eq!(client.volume("train").await.expect("exists").id(), clean.id());
             tokio::time::sleep(Duration::from_secs(2)).await;
             fake.trouble(Trouble::default());
             for client in [&client, &other] {
-                assert_eq!(at(client, b"/train/new").await.expect("there"), "new");
-                assert_eq!(at(client, b"/clean/late").await.expect("there"), "late");
+                assert_eq!(at(client, b"/train/new").await.expect("exists"), "new");
+                assert_eq!(at(client, b"/clean/late").await.expect("exists"), "late");
             }
             open.write_at(0, Bytes::from_static(b"still")).await.expect("written");
-            open.close().await.expect("who has it open stays where it is");
-            assert_eq!(at(&other, b"/clean/open").await.expect("there"), "still");
-            client.promote(&train, "train").await.expect("put back");
-            assert_eq!(at(&client, b"/train/open").await.expect("there"), "still");
+            open.close().await.expect("an open file stays in its volume");
+            assert_eq!(at(&other, b"/clean/open").await.expect("exists"), "still");
+            client.promote(&train, "train").await.expect("promoted back");
+            assert_eq!(at(&client, b"/train/open").await.expect("exists"), "still");
             client.close().await.expect("closed");
             fake.check();
         }
@@ -85,22 +85,22 @@ fn a_volume_is_rolled_back_and_can_go_forward_again() {
     run(async {
         let fake = Fake::new(135);
         let (client, cred) = (fake.client().await, Cred::root());
-        let team = client.create_volume("team", 2, Some(b"/team")).await.expect("made");
+        let team = client.create_volume("team", 2, Some(b"/team")).await.expect("created");
         write(&team, "plan", "first").await;
         let monday = team.take_snapshot(&cred, name("monday"), &[]).await.expect("taken");
         write(&team, "plan", "later").await;
         let now = client.roll_back(&team, &monday, "bad", Some(b"/bad")).await.expect("rolled back");
         assert_eq!((now.info().name.as_str(), now.is_same(&team)), ("team", false));
-        assert_eq!(at(&client, b"/team/plan").await.expect("there"), "first");
-        assert_eq!(at(&client, b"/bad/plan").await.expect("there"), "later");
-        let former = client.volume("bad").await.expect("there");
+        assert_eq!(at(&client, b"/team/plan").await.expect("exists"), "first");
+        assert_eq!(at(&client, b"/bad/plan").await.expect("exists"), "later");
+        let former = client.volume("bad").await.expect("exists");
         client.promote(&former, "team").await.expect("undone");
-        assert_eq!(at(&client, b"/team/plan").await.expect("there"), "later");
-        let root = client.volume("root").await.expect("there");
+        assert_eq!(at(&client, b"/team/plan").await.expect("exists"), "later");
+        let root = client.volume("root").await.expect("exists");
         let taken = root.take_snapshot(&cred, name("s"), &[]).await.expect("taken");
         let refused = client.roll_back(&root, &taken, "worse", None).await;
-        assert_eq!(refused.err().expect("every mount holds on to it").errno(), EINVAL);
-        assert_eq!(client.volume("worse").await.err().expect("nothing was made").errno(), ENOENT);
+        assert_eq!(refused.err().expect("the root volume cannot be rolled back").errno(), EINVAL);
+        assert_eq!(client.volume("worse").await.err().expect("no clone was created").errno(), ENOENT);
         client.close().await.expect("closed");
         fake.check();
     });
@@ -111,30 +111,30 @@ fn what_a_clone_rests_on_stays_until_it_stands_alone() {
     run(async {
         let fake = Fake::new(136);
         let (client, cred) = (fake.client().await, Cred::root());
-        let origin = client.create_volume("origin", 2, None).await.expect("made");
+        let origin = client.create_volume("origin", 2, None).await.expect("created");
         write(&origin, "file", "shared").await;
         let taken = origin.take_snapshot(&cred, name("s"), &[]).await.expect("taken");
         let clone = client.clone_volume(&origin, &taken, "fork", None).await.expect("cloned");
         write(&clone, "own", "own").await;
-        let usage = clone.usage().await.expect("known");
+        let usage = clone.usage().await.expect("queried");
         let cloned = usage.cloned.expect("a clone");
         assert_eq!((usage.live.bytes, cloned.own_bytes, cloned.volume), (9, 3, origin.id()));
-        assert_eq!(origin.usage().await.expect("known").clones, [(clone.id(), taken.epoch)]);
+        assert_eq!(origin.usage().await.expect("queried").clones, [(clone.id(), taken.epoch)]);
 
         let refused = [client.delete_volume("origin").await, origin.delete_snapshot(&cred, name("s")).await];
-        for error in refused.map(|refused| refused.expect_err("a clone rests on it")) {
+        for error in refused.map(|refused| refused.expect_err("a clone depends on it")) {
             assert_eq!(error.errno(), EBUSY);
             assert!(error.to_string().contains("volume fork is a clone"), "{error}");
         }
         clone.set_soft_limits(5, 0).await.expect("set");
-        clone.settle_clone(&cred).await.expect("begun");
-        while clone.usage().await.expect("known").cloned.is_some() {
-            // The fake works on at every change.
+        clone.settle_clone(&cred).await.expect("started");
+        while clone.usage().await.expect("queried").cloned.is_some() {
+            // The fake runs background work after every mutation.
             write(&origin, "on", "on").await;
         }
-        assert!(clone.usage().await.expect("known").is_over(), "9 bytes are more than 5");
-        origin.delete_snapshot(&cred, name("s")).await.expect("nobody needs it");
-        assert_eq!(read(&clone, "file").await.expect("there"), "shared");
+        assert!(clone.usage().await.expect("queried").is_over(), "9 bytes exceed the soft quota of 5");
+        origin.delete_snapshot(&cred, name("s")).await.expect("no clone depends on it");
+        assert_eq!(read(&clone, "file").await.expect("exists"), "shared");
         assert_eq!(clone.snapshots(&cred).await, Ok(vec![]));
         client.close().await.expect("closed");
         fake.check();

@@ -1,5 +1,4 @@
-//! What is told to differ between two snapshots leads from the one to the other: done to the first, it gives the
-//! second.
+//! Property test: applying the diff of two snapshots to the first one yields the second.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,16 +11,16 @@ use super::model::run;
 use crate::fake::Fake;
 use crate::{Attr, Cred, Difference, How, Ino, Kind, Name, RenameMode, SetAttr, Volume};
 
-/// A change of whatever is there; what can't be is not done.
+/// A random mutation of the current tree. Invalid ones have no effect.
 #[derive(Clone, Debug)]
 enum Step {
-    /// A directory, in a directory of those there are.
+    /// Creates a directory in an existing directory.
     Make(u8, u8),
-    /// A few bytes, in a file that may be there.
+    /// Writes a few bytes to a new or existing file.
     Write(u8, u8, u8),
     Remove(u8),
     Move(u8, u8, u8),
-    /// Two change places.
+    /// Exchanges two entries.
     Swap(u8, u8),
     Set(u8, u8),
 }
@@ -37,7 +36,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Something below a volume's root.
+/// A file or directory below the volume's root.
 struct Entry {
     path: Vec<u8>,
     dir: Ino,
@@ -45,15 +44,15 @@ struct Entry {
     attr: Attr,
 }
 
-/// All that is there, each directory before what is in it.
+/// All entries, each directory before its contents.
 async fn entries(volume: &Volume) -> Vec<Entry> {
     let mut all = Vec::new();
     let mut dirs = vec![(Ino::ROOT, Vec::new())];
     while let Some((dir, above)) = dirs.pop() {
         let listing = volume.readdir(&Cred::root(), dir, None, 1000, true).await.expect("listed");
-        assert!(listing.end, "so few are one answer");
+        assert!(listing.end, "the listing fits in one page");
         for entry in listing.entries {
-            let attr = entry.attr.expect("it was asked for");
+            let attr = entry.attr.expect("attributes were requested");
             let path = [&above[..], entry.name.as_bytes()].concat();
             if attr.kind == Kind::Directory {
                 dirs.push((attr.ino, [&path[..], b"/"].concat()));
@@ -70,7 +69,7 @@ async fn change(volume: &Volume, step: &Step) -> crate::Result<()> {
         .chain(all.iter().filter(|entry| entry.attr.kind == Kind::Directory).map(|entry| entry.attr.ino))
         .collect();
     let dir = |dice: u8| dirs[usize::from(dice) % dirs.len()];
-    // Few names, so that things come in the place of others.
+    // Use few names, so that entries often replace each other.
     let called = |dice: u8| name(["a", "b", "c", "d"][usize::from(dice) % 4]);
     let entry = |dice: u8| all.get(usize::from(dice) % all.len().max(1));
     match *step {
@@ -105,7 +104,7 @@ async fn change(volume: &Volume, step: &Step) -> crate::Result<()> {
     }
 }
 
-/// By path: what it is, its mode, its bytes.
+/// The type, mode and contents of each path.
 type Tree = BTreeMap<Vec<u8>, (Kind, u16, Bytes)>;
 
 async fn tree(volume: &Volume) -> Tree {
@@ -123,12 +122,13 @@ async fn tree(volume: &Volume) -> Tree {
     tree
 }
 
-/// Does to a state what is told. What is new or changed is taken from the other one.
+/// Applies a diff to a tree. Added and changed entries are copied from `to`.
 fn led(mut tree: Tree, told: &[Difference], to: &Tree) -> Tree {
     for gone in told.iter().filter(|one| one.how == How::Removed) {
-        assert!(tree.remove(&gone.path).is_some(), "{gone:?} was not there");
+        assert!(tree.remove(&gone.path).is_some(), "{gone:?} did not exist");
     }
-    // All at once, since two may have changed places; what lay in something that moved too by itself.
+    // Apply all renames at once, because two entries may be swapped. Go deepest first, because an entry may have moved
+    // out of a directory that also moved.
     let moved = |one: &Difference| match &one.how {
         How::Renamed { from } => Some((from.clone(), one.path.clone())),
         _ => None,
@@ -141,15 +141,15 @@ fn led(mut tree: Tree, told: &[Difference], to: &Tree) -> Tree {
             other.strip_prefix(&from[..]).is_some_and(|rest| [None, Some(&b'/')].contains(&rest.first()))
         };
         let within: Vec<Vec<u8>> = tree.keys().filter(|other| is_within(other)).cloned().collect();
-        assert!(!within.is_empty(), "{} was not there", String::from_utf8_lossy(&from));
+        assert!(!within.is_empty(), "{} did not exist", String::from_utf8_lossy(&from));
         for old in within {
-            let what = tree.remove(&old).expect("it is there");
+            let what = tree.remove(&old).expect("the path exists");
             taken.push(([&path[..], &old[from.len()..]].concat(), what));
         }
     }
     tree.extend(taken);
     for new in told.iter().filter(|one| matches!(one.how, How::Added | How::Changed) && one.path != b".") {
-        let what = to.get(&new.path).unwrap_or_else(|| panic!("{new:?} is not there"));
+        let what = to.get(&new.path).unwrap_or_else(|| panic!("{new:?} does not exist"));
         tree.insert(new.path.clone(), what.clone());
     }
     tree
@@ -165,13 +165,13 @@ proptest! {
     ) {
         run(async {
             let client = Fake::new(7).client().await;
-            let (volume, cred) = (client.volume("root").await.expect("there"), Cred::root());
+            let (volume, cred) = (client.volume("root").await.expect("exists"), Cred::root());
             let mut states = Vec::new();
-            // Of the second stretch there is a snapshot in the middle.
+            // Take an extra snapshot in the middle of the second sequence.
             let (early, late) = then.split_at(then.len() / 2);
             for (steps, called) in [(&first[..], "first"), (early, "middle"), (late, "then")] {
                 for step in steps {
-                    // Some are refused: what is not empty is not removed, and nothing moves into itself.
+                    // Some steps fail, such as removing a non-empty directory or moving one into itself.
                     let _ = change(&volume, step).await;
                 }
                 states.push(volume.take_snapshot(&cred, name(called), &[]).await.expect("taken"));

@@ -1,4 +1,4 @@
-//! The example does what it says.
+//! Runs the `hello` example.
 
 #[allow(dead_code, unreachable_pub)]
 #[path = "../../../examples/hello.rs"]

@@ -1,4 +1,4 @@
-//! Lost answers, ended sessions, servers that fail: nothing happens twice, nothing is lost silently.
+//! Lost replies, ended sessions and failing servers: no mutation is applied twice, and no data is lost silently.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn lost_answers_make_nothing_happen_twice() {
         for seed in 0..20 {
             let fake = Fake::new(seed);
             let client = fake.client().await;
-            let volume = client.volume("root").await.expect("there");
+            let volume = client.volume("root").await.expect("exists");
             fake.trouble(Trouble {
                 lost_answers: 400,
                 lost_requests: 200,
@@ -25,7 +25,7 @@ fn lost_answers_make_nothing_happen_twice() {
                 ..Trouble::default()
             });
             let cred = Cred::root();
-            // Each of these is refused when it is done a second time.
+            // Each of these would fail if it were applied twice.
             let tasks = (0..12).map(|n| {
                 let (volume, cred) = (volume.clone(), cred.clone());
                 async move {
@@ -42,7 +42,7 @@ fn lost_answers_make_nothing_happen_twice() {
                     Ok::<(), Error>(())
                 }
             });
-            futures::future::try_join_all(tasks).await.expect("each done once");
+            futures::future::try_join_all(tasks).await.expect("each applied once");
             let listing = volume.readdir(&cred, Ino::ROOT, None, 100, true).await.expect("listed");
             assert_eq!(listing.entries.len(), 6);
             fake.check();
@@ -55,13 +55,13 @@ fn many_requests_wait_for_the_window() {
     run(async {
         let fake = Fake::new(40);
         let client = fake.client().await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         fake.trouble(Trouble { lost_answers: 300, ..Trouble::default() });
         let tasks = (0..3000).map(|n| {
             let volume = volume.clone();
             async move { volume.mkdir(&Cred::root(), Ino::ROOT, name(&format!("{n}")), 0o755).await }
         });
-        futures::future::try_join_all(tasks).await.expect("all made");
+        futures::future::try_join_all(tasks).await.expect("all created");
         assert_eq!(fake.stat(volume.id(), Ino::ROOT).size, 3000);
     });
 }
@@ -71,15 +71,15 @@ fn an_ended_session_is_an_error_for_what_it_held_and_for_nothing_else() {
     run(async {
         let fake = Fake::new(41);
         let client = fake.client().await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         let file = new_file(&volume, "held").await;
         file.write_at(0, Bytes::from_static(b"held")).await.expect("written");
         let session = client.shared.session(volume.info().space).await.expect("open");
         fake.end_session(session.client, session.space);
         assert_eq!(file.flush().await.expect_err("the session has ended").errno(), 5);
         assert_eq!(file.write_at(0, Bytes::from_static(b"more")).await.expect_err("ended").errno(), 5);
-        // What has nothing to do with it goes on in a new session.
-        volume.mkdir(&Cred::root(), Ino::ROOT, name("dir"), 0o755).await.expect("made");
+        // Unrelated operations continue in a new session.
+        volume.mkdir(&Cred::root(), Ino::ROOT, name("dir"), 0o755).await.expect("created");
         let again = volume.open(&Cred::root(), file.ino(), true, true).await.expect("opened");
         again.write_at(0, Bytes::from(vec![5; 100_000])).await.expect("written");
         again.close().await.expect("closed");
@@ -93,7 +93,7 @@ fn an_operation_that_is_never_answered_is_unknown_after_the_deadline() {
     run(async {
         let fake = Fake::new(42);
         let client = fake.client_with(|options| options.deadline = Duration::from_secs(7)).await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         let file = new_file(&volume, "kept").await;
         file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("written");
         let small = new_file(&volume, "small").await;
@@ -107,7 +107,7 @@ fn an_operation_that_is_never_answered_is_unknown_after_the_deadline() {
         assert_eq!(small.flush().await.expect_err("not known to be committed").errno(), 5);
         assert_eq!(small.read_at(0, 9).await.expect("read")[..], *b"small");
         small.write_at(0, Bytes::from_static(b"S")).await.expect("written");
-        // Nothing was given up: what was written is stored as soon as that is possible.
+        // No data was discarded: it is stored once the faults stop.
         fake.trouble(Trouble::default());
         file.flush().await.expect("flushed");
         assert_eq!(fake.stat(volume.id(), file.ino()).size, 100_000);
@@ -124,19 +124,19 @@ fn a_failed_background_upload_is_told_to_every_writer_once() {
     run(async {
         let fake = Fake::new(43);
         let client = fake.client_with(|options| options.deadline = Duration::from_secs(2)).await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         let first = new_file(&volume, "failing").await;
         let second = volume.open(&Cred::root(), first.ino(), true, true).await.expect("opened");
         fake.trouble(Trouble { failed_puts: 1000, ..Trouble::default() });
-        first.write_at(0, Bytes::from(vec![1; 4 << 20])).await.expect("taken");
-        // Servers that say that they are busy are waited for up to ten times the deadline.
+        first.write_at(0, Bytes::from(vec![1; 4 << 20])).await.expect("buffered");
+        // Busy servers are retried for up to ten times the deadline.
         tokio::time::sleep(Duration::from_secs(25)).await;
         fake.trouble(Trouble::default());
         for file in [&first, &second] {
             file.write_at(0, Bytes::from_static(b"x")).await.expect_err("the upload failed");
-            file.write_at(0, Bytes::from_static(b"x")).await.expect("told once");
+            file.write_at(0, Bytes::from_static(b"x")).await.expect("reported only once");
         }
-        first.close().await.expect("stored in the end");
+        first.close().await.expect("eventually stored");
         assert_eq!(fake.stat(volume.id(), first.ino()).size, 4 << 20);
     });
 }
@@ -146,11 +146,11 @@ fn a_full_site_is_said_to_be_full_at_once() {
     run(async {
         let fake = Fake::new(44);
         let client = fake.client().await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         let file = new_file(&volume, "full").await;
         fake.fill(&[1, 2, 3]);
         fake.hear_of_disks();
-        file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("taken");
+        file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
         let begun = tokio::time::Instant::now();
         let error = file.flush().await.expect_err("no space");
         assert!(matches!(error.refusal(), Some(Refusal::NoSpace { .. })), "{error}");
@@ -166,23 +166,23 @@ fn busy_servers_are_waited_for_longer_than_silent_ones_but_not_for_ever() {
     run(async {
         let fake = Fake::new(48);
         let client = fake.client_with(|options| options.deadline = Duration::from_secs(2)).await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         let file = new_file(&volume, "queued").await;
         fake.trouble(Trouble { busy_puts: 1000, ..Trouble::default() });
-        file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("taken");
+        file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
         let others = async {
             tokio::time::sleep(Duration::from_secs(10)).await;
             fake.trouble(Trouble::default());
         };
         let (flushed, ()) = tokio::join!(file.flush(), others);
-        flushed.expect("its turn came");
+        flushed.expect("stored once the servers are no longer busy");
         fake.trouble(Trouble { busy_puts: 1000, ..Trouble::default() });
-        file.write_at(0, Bytes::from(vec![2; 100_000])).await.expect("taken");
+        file.write_at(0, Bytes::from(vec![2; 100_000])).await.expect("buffered");
         let begun = tokio::time::Instant::now();
         assert!(matches!(file.flush().await, Err(Error::Unknown { .. })));
         assert!((Duration::from_secs(18)..Duration::from_secs(30)).contains(&begun.elapsed()), "{:?}", begun.elapsed());
         fake.trouble(Trouble::default());
-        file.close().await.expect("stored in the end");
+        file.close().await.expect("eventually stored");
     });
 }
 
@@ -192,22 +192,22 @@ fn a_writer_waits_until_the_site_goes_on_without_a_full_disk() {
         let fake = Fake::new(47);
         fake.add_volume("three", 3);
         let client = fake.client().await;
-        let volume = client.volume("three").await.expect("there");
+        let volume = client.volume("three").await.expect("exists");
         let file = new_file(&volume, "waits").await;
         fake.fill(&[2]);
-        file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("taken");
+        file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
         let heard = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             fake.hear_of_disks();
         };
         let (flushed, ()) = tokio::join!(file.flush(), heard);
-        flushed.expect("two copies are enough");
+        flushed.expect("two replicas are enough");
         let tries = fake.counts().puts;
-        assert!(tries < 10, "each of {tries} tries may have left a chunk that nobody names");
-        // Another disk is too much, and it need not be heard of for ever.
+        assert!(tries < 10, "each of {tries} attempts may have left an orphan");
+        // A second full disk leaves too few replicas, so the flush fails instead of waiting.
         fake.fill(&[2, 3]);
         fake.hear_of_disks();
-        file.write_at(0, Bytes::from(vec![2; 100_000])).await.expect("taken");
+        file.write_at(0, Bytes::from(vec![2; 100_000])).await.expect("buffered");
         let error = file.flush().await.expect_err("one disk is left");
         assert!(matches!(error.refusal(), Some(Refusal::NoSpace { .. })), "{error}");
         fake.fill(&[]);
@@ -221,7 +221,7 @@ fn a_slow_replica_is_overtaken_and_a_wrong_one_passed_over() {
     run(async {
         let fake = Fake::new(45);
         let client = fake.client().await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         let file = new_file(&volume, "read").await;
         file.write_at(0, Bytes::from(vec![9; 100_000])).await.expect("written");
         file.close().await.expect("closed");
@@ -241,7 +241,7 @@ fn a_server_hears_of_the_wrong_bytes_it_gave() {
     run(async {
         let fake = Fake::new(46);
         let client = fake.client().await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         let file = new_file(&volume, "read").await;
         file.write_at(0, Bytes::from(vec![9; 100_000])).await.expect("written");
         file.close().await.expect("closed");
@@ -263,9 +263,9 @@ fn a_right_to_chunks_that_is_good_no_more_is_renewed_and_nobody_is_told() {
         let fake = Fake::new(41);
         fake.rotate();
         let client = fake.client_with(|options| options.read_cache_bytes = 0).await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         for n in 0..3 {
-            // Sooner than the next sign of life, which would bring another.
+            // Rotate before the next keep-alive can deliver a fresh capability.
             fake.rotate();
             let file = new_file(&volume, &format!("{n}")).await;
             file.write_at(0, Bytes::from(vec![n; 100_000])).await.expect("written");

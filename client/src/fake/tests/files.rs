@@ -1,4 +1,4 @@
-//! What single calls cost and do.
+//! The behaviour and request cost of individual file operations.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) async fn new_file(volume: &Volume, text: &str) -> File {
 
 async fn root(fake: &Fake) -> (Client, Volume) {
     let client = fake.client().await;
-    let volume = client.volume("root").await.expect("there");
+    let volume = client.volume("root").await.expect("exists");
     (client, volume)
 }
 
@@ -42,7 +42,7 @@ fn a_small_write_and_a_flush_cost_one_commit_and_no_chunk() {
         file.flush().await.expect("nothing to do");
         assert_eq!(fake.counts(), after);
         assert_eq!(file.read_at(8190, 10).await.expect("read")[..], [0, 0, 7, 7, 7, 7, 7, 7, 7, 7]);
-        assert_eq!(fake.counts().queries, before.queries, "the map is known from the commit");
+        assert_eq!(fake.counts().queries, before.queries, "the commit updated the cached map");
     });
 }
 
@@ -78,7 +78,7 @@ fn flushes_that_wait_for_each_other_share_commits() {
         }
         let flushes = futures::future::join_all((0..8).map(|_| file.flush()));
         flushes.await.into_iter().for_each(|flushed| flushed.expect("flushed"));
-        assert_eq!(fake.counts().commits - before.commits, 1, "what the first one committed needs no other");
+        assert_eq!(fake.counts().commits - before.commits, 1, "the first commit covers all flushes");
     });
 }
 
@@ -92,7 +92,7 @@ fn a_long_write_goes_up_in_full_chunks_and_one_commit() {
         for at in 0..40u64 {
             file.write_at(at << 20, Bytes::from(vec![at as u8; 1 << 20])).await.expect("written");
         }
-        assert!(fake.counts().puts - before.puts >= 7, "chunks go up while writing");
+        assert!(fake.counts().puts - before.puts >= 7, "chunks are uploaded during the writes");
         file.flush().await.expect("flushed");
         let after = fake.counts();
         assert_eq!((after.puts - before.puts, after.commits - before.commits), (10, 1));
@@ -111,7 +111,7 @@ fn what_is_stored_and_not_committed_is_no_hole() {
         let fake = Fake::new(18);
         let (_client, volume) = root(&fake).await;
         let file = new_file(&volume, "written").await;
-        // Exactly a chunk, so that nothing of it is left in memory.
+        // Write exactly one chunk, so that nothing stays in memory.
         file.write_at(0, Bytes::from(vec![7; 4 << 20])).await.expect("written");
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert_eq!((fake.counts().puts, fake.stat(volume.id(), file.ino()).size), (1, 0), "stored, not committed");
@@ -119,7 +119,7 @@ fn what_is_stored_and_not_committed_is_no_hole() {
         assert_eq!(shown(file.attr().await.expect("attributes")), (4 << 20, 4 << 20));
         file.flush().await.expect("flushed");
         file.write_at(0, Bytes::from(vec![8; 1 << 20])).await.expect("written");
-        assert_eq!(shown(file.attr().await.expect("attributes")), (4 << 20, 4 << 20), "over what was there");
+        assert_eq!(shown(file.attr().await.expect("attributes")), (4 << 20, 4 << 20), "an overwrite allocates nothing");
     });
 }
 
@@ -159,7 +159,7 @@ fn who_reads_on_finds_what_comes_next_on_its_way() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         let ahead = fake.counts();
         assert!(ahead.got_bytes - before.got_bytes >= 4 << 20, "{} bytes", ahead.got_bytes - before.got_bytes);
-        // Whoever comes to it asks for nothing that is here.
+        // Reading prefetched data needs no request.
         assert_eq!(file.read_at(1 << 20, 1 << 16).await.expect("read").len(), 1 << 16);
         assert_eq!(fake.counts().gets, ahead.gets);
     });
@@ -184,7 +184,7 @@ fn attributes_ride_in_the_commit_and_are_seen_before_it() {
         assert_eq!(fake.counts().applies, before.applies + 1);
         let attr = fake.stat(volume.id(), file.ino());
         assert_eq!((attr.mode, attr.mtime, attr.size), (0o600, time, 3));
-        // A later write is later than the time that was set.
+        // A later write overrides the explicit mtime.
         file.write_at(3, Bytes::from_static(b"d")).await.expect("written");
         file.flush().await.expect("flushed");
         assert!(fake.stat(volume.id(), file.ino()).mtime > time);
@@ -201,7 +201,7 @@ fn a_time_that_was_set_stays_that_of_bytes_written_before() {
         fake.trouble(Trouble { busy_puts: 1000, ..Trouble::default() });
         let time = Timestamp { secs: 12345, nanos: 6 };
         let rest = async {
-            // While the first bytes are being stored.
+            // While the first write is being uploaded.
             tokio::time::sleep(Duration::from_millis(100)).await;
             file.write_at(100_000, Bytes::from_static(b"the rest")).await.expect("written");
             let set = SetAttr { mtime: Some(SetTime::To(time)), ..SetAttr::default() };
@@ -256,7 +256,11 @@ fn rights_to_what_others_can_read_are_set_at_once() {
         file.write_at(3, Bytes::from_static(b" and new")).await.expect("written");
         let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
         volume.setattr(&Cred::root(), file.ino(), set).await.expect("set");
-        assert_eq!(fake.stat(volume.id(), file.ino()).mode, 0o600, "whoever has it open goes on writing");
+        assert_eq!(
+            fake.stat(volume.id(), file.ino()).mode,
+            0o600,
+            "the mode is set although the file is still being written"
+        );
     });
 }
 
@@ -266,14 +270,14 @@ fn whoever_is_given_a_file_may_open_it_at_once() {
         let fake = Fake::new(75);
         let (_client, volume) = root(&fake).await;
         let (root, user) = (Cred::root(), Cred { uid: 1000, gid: 1000, ..Cred::default() });
-        // Each way by itself: what one has the group know, the next one needs no more.
+        // Use a new file for each operation, because the first permission check commits the change.
         for way in ["open", "ask", "cut"] {
-            let (file, ..) = volume.create_file(&root, Ino::ROOT, name(way), 0o600, true).await.expect("made");
+            let (file, ..) = volume.create_file(&root, Ino::ROOT, name(way), 0o600, true).await.expect("created");
             file.write_at(0, Bytes::from_static(b"begun by root")).await.expect("written");
             let before = fake.counts().applies;
             let given = SetAttr { uid: Some(1000), ..SetAttr::default() };
-            file.setattr(&root, given).await.expect("given");
-            assert_eq!(fake.counts().applies, before, "it rides with the bytes");
+            file.setattr(&root, given).await.expect("chowned");
+            assert_eq!(fake.counts().applies, before, "the change is piggybacked on the commit");
             let done = match way {
                 "open" => volume.open(&user, file.ino(), true, true).await.map(drop),
                 "ask" => volume.access(&user, file.ino(), 6).await,
@@ -303,11 +307,11 @@ fn what_is_written_all_the_time_is_committed_every_now_and_then() {
     run(async {
         let fake = Fake::new(17);
         let client = fake.client_with(|options| options.flush_after = Duration::from_millis(100)).await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         let (file, bytes) = (new_file(&volume, "busy").await, Bytes::from(vec![7; 5_000]));
         let (before, begun) = (fake.counts().commits, tokio::time::Instant::now());
         while begun.elapsed() < Duration::from_secs(5) {
-            // Also during each commit.
+            // Keep writing during the commits too.
             file.write_at(0, bytes.clone()).await.expect("written");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -377,7 +381,7 @@ fn what_was_written_before_does_not_end_a_capability() {
         volume.set_xattr(&cred, file.ino(), name.clone(), value.clone(), XattrMode::Set).await.expect("set");
         file.close().await.expect("closed");
         assert_eq!(volume.get_xattr(&cred, file.ino(), name.clone()).await, Ok(value));
-        // Attributes that ride with what is written next know of it.
+        // The attributes returned by a later `setattr` reflect the xattr changes.
         file.write_at(0, Bytes::from_static(b"other bytes")).await.expect("written");
         let kept = XattrName::parse("user.kept").expect("a name");
         volume.set_xattr(&cred, file.ino(), kept, Bytes::new(), XattrMode::Set).await.expect("set");
@@ -401,7 +405,7 @@ fn another_clients_change_is_seen_within_a_second_and_at_open() {
         assert_eq!(file.read_at(0, 3).await.expect("read")[..], [1, 1, 1]);
         mine.write_at(0, Bytes::from(vec![2; 10_000])).await.expect("written");
         mine.flush().await.expect("flushed");
-        // The old chunk is gone; the new map is asked for.
+        // The old chunk has been deleted; the open fetches the new map.
         let again = theirs.open(&cred, mine.ino(), true, true).await.expect("opened");
         assert_eq!(again.read_at(0, 3).await.expect("read")[..], [2, 2, 2]);
         mine.write_at(0, Bytes::from(vec![3; 10_000])).await.expect("written");
@@ -453,14 +457,16 @@ fn a_junction_leads_into_another_volume() {
         let fake = Fake::new(10);
         let (client, volume) = root(&fake).await;
         let cred = Cred::root();
-        volume.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("made");
+        volume.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("created");
         fake.trouble(Trouble { lost_answers: 300, ..Trouble::default() });
-        let made = client.create_volume("data", 3, Some(b"/dir/data")).await.expect("made");
+        let made = client.create_volume("data", 3, Some(b"/dir/data")).await.expect("created");
         assert_eq!(made.info().replication, 3);
         let file = new_file(&made, "inside").await;
         file.write_at(0, Bytes::from_static(b"in")).await.expect("written");
         file.close().await.expect("closed");
-        made.symlink(&cred, Ino::ROOT, name("up"), Bytes::from_static(b"../../dir/data/inside")).await.expect("made");
+        made.symlink(&cred, Ino::ROOT, name("up"), Bytes::from_static(b"../../dir/data/inside"))
+            .await
+            .expect("created");
         let found = client.resolve(&cred, b"/dir/./data/inside").await.expect("found");
         assert_eq!((found.volume.id(), found.found.size), (made.id(), 2));
         let found = client.resolve_follow(&cred, b"dir/data/up").await.expect("found");
@@ -473,9 +479,9 @@ fn a_junction_leads_into_another_volume() {
                 assert_eq!(slot, SlotRef { space: made.info().space, slot: made.info().slot });
                 assert_eq!(volume.follow(slot).await.expect("followed").id(), made.id());
             }
-            Found::Inode(_) => panic!("a junction"),
+            Found::Inode(_) => panic!("expected a junction"),
         }
-        let error = client.resolve(&cred, b"/dir/data/inside/").await.err().expect("no directory");
+        let error = client.resolve(&cred, b"/dir/data/inside/").await.err().expect("not a directory");
         assert_eq!(error.errno(), 20);
         assert_eq!(client.resolve(&cred, b"/none").await.err().expect("none").errno(), 2);
         let parent = client.resolve_parent(&cred, b"/dir/data/new/").await.expect("found");
@@ -511,17 +517,17 @@ fn a_plain_users_write_clears_set_user_id() {
         let fake = Fake::new(12);
         let (_client, volume) = root(&fake).await;
         let user = Cred { uid: 1000, gid: 1000, ..Cred::default() };
-        let (file, ..) = volume.create_file(&user, Ino::ROOT, name("tool"), 0o4755, true).await.expect("made");
+        let (file, ..) = volume.create_file(&user, Ino::ROOT, name("tool"), 0o4755, true).await.expect("created");
         file.write_at(0, Bytes::from_static(b"x")).await.expect("written");
         assert_eq!(file.attr().await.expect("attributes").mode, 0o755);
         file.close().await.expect("closed");
         assert_eq!(fake.stat(volume.id(), file.ino()).mode, 0o755);
-        // Made unwritable after it was opened: the open counts.
+        // Permissions are checked at open, so a later chmod does not affect the handle.
         let set = SetAttr { mode: Some(0o444), ..SetAttr::default() };
         file.setattr(&user, set).await.expect("set");
         file.write_at(0, Bytes::from_static(b"y")).await.expect("written");
         file.close().await.expect("closed");
-        file.truncate(0).await.expect("cut");
+        file.truncate(0).await.expect("truncated");
         assert_eq!(volume.open(&user, file.ino(), false, true).await.err().expect("denied").errno(), 13);
     });
 }
@@ -564,7 +570,7 @@ fn a_closed_client_says_so() {
             set: SetAttr::default(),
             clear_suid: false,
         };
-        fake.as_root(volume.id(), Op::Commit(commit)).expect("the server goes on");
+        fake.as_root(volume.id(), Op::Commit(commit)).expect("the server is unaffected");
     });
 }
 
@@ -573,14 +579,15 @@ fn an_answer_from_before_a_commit_does_not_take_back_what_was_committed() {
     run(async {
         let fake = Fake::new(70);
         let client = fake.client().await;
-        let volume = client.volume("root").await.expect("there");
-        let (file, ..) = volume.create_file(&Cred::root(), Ino::ROOT, name("file"), 0o644, true).await.expect("made");
+        let volume = client.volume("root").await.expect("exists");
+        let (file, ..) =
+            volume.create_file(&Cred::root(), Ino::ROOT, name("file"), 0o644, true).await.expect("created");
         file.write_at(0, Bytes::from_static(b"old")).await.expect("written");
         file.flush().await.expect("durable");
-        let before = volume.getattr(&Cred::root(), file.ino()).await.expect("known");
+        let before = volume.getattr(&Cred::root(), file.ino()).await.expect("queried");
         file.write_at(3, Bytes::from_static(b" and new")).await.expect("written");
         let state = client.shared.files.find(volume.id(), file.ino()).expect("open");
-        assert_eq!(state.observe(before.clone()).size, 11, "held");
+        assert_eq!(state.observe(before.clone()).size, 11, "buffered");
         file.flush().await.expect("durable");
         assert_eq!(state.observe(before).size, 11, "committed meanwhile");
         client.close().await.expect("closed");

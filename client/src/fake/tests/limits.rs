@@ -1,4 +1,4 @@
-//! A volume with limits: who is told that bytes do not fit, and who is not.
+//! Quotas: which callers are told that a write exceeded the quota.
 
 use std::time::Duration;
 
@@ -11,16 +11,16 @@ use crate::{Cred, File, Volume};
 
 const MIB: usize = 1 << 20;
 
-/// A volume with room for a mebibyte, of a client that keeps what it is answered.
+/// A volume with a quota of 1 MiB, opened by a client with read leases.
 async fn limited(fake: &Fake) -> Volume {
     let client = fake.client_with(|options| options.read_leases = true).await;
-    let volume = client.volume("root").await.expect("there");
+    let volume = client.volume("root").await.expect("exists");
     fake.limit(volume.id(), MIB as u64);
     volume
 }
 
 async fn write_too_much(file: &File) {
-    file.write_at(0, Bytes::from(vec![7; 2 * MIB])).await.expect("taken");
+    file.write_at(0, Bytes::from(vec![7; 2 * MIB])).await.expect("buffered");
 }
 
 #[test]
@@ -30,12 +30,12 @@ fn who_was_told_that_bytes_do_not_fit_is_not_told_again() {
         let volume = limited(&fake).await;
         let file = new_file(&volume, "file").await;
         write_too_much(&file).await;
-        assert_eq!(file.flush().await.expect_err("too much").errno(), 122);
-        assert_eq!(file.close().await.expect_err("too much").errno(), 122);
+        assert_eq!(file.flush().await.expect_err("over quota").errno(), 122);
+        assert_eq!(file.close().await.expect_err("over quota").errno(), 122);
         drop(file);
         tokio::time::sleep(Duration::from_secs(3)).await;
-        volume.sync().await.expect("it is known");
-        volume.client().close().await.expect("it is known");
+        volume.sync().await.expect("already reported");
+        volume.client().close().await.expect("already reported");
     });
 }
 
@@ -46,13 +46,13 @@ fn bytes_that_nobody_was_told_of_are_told_to_who_syncs() {
         let volume = limited(&fake).await;
         let file = new_file(&volume, "file").await;
         write_too_much(&file).await;
-        assert_eq!(file.flush().await.expect_err("too much").errno(), 122);
+        assert_eq!(file.flush().await.expect_err("over quota").errno(), 122);
         write_too_much(&file).await;
         file.leave().await;
         drop(file);
         tokio::time::sleep(Duration::from_secs(3)).await;
-        assert_eq!(volume.sync().await.expect_err("they are lost").errno(), 122);
-        volume.sync().await.expect("it was told");
+        assert_eq!(volume.sync().await.expect_err("the data was lost").errno(), 122);
+        volume.sync().await.expect("already reported");
     });
 }
 
@@ -64,7 +64,7 @@ fn what_failed_before_a_file_was_emptied_is_not_told_to_who_writes_it_anew() {
         let file = new_file(&volume, "file").await;
         let other = volume.open(&Cred::root(), file.ino(), true, true).await.expect("opened");
         write_too_much(&file).await;
-        // What it leaves is tried in the background, and fails while somebody waits to empty the file.
+        // Dropping the handle starts a background flush, which fails while the truncation is waiting.
         drop(file);
         fake.trouble(Trouble { busy: 1000, ..Trouble::default() });
         let calm = async {
@@ -76,7 +76,7 @@ fn what_failed_before_a_file_was_emptied_is_not_told_to_who_writes_it_anew() {
             other.truncate(0).await
         };
         tokio::join!(calm, empty).1.expect("emptied");
-        other.write_at(0, Bytes::from_static(b"little")).await.expect("there is room for it");
+        other.write_at(0, Bytes::from_static(b"little")).await.expect("within the quota");
         other.close().await.expect("stored");
         volume.sync().await.expect("nothing is missing");
         assert_eq!(fake.stat(volume.id(), other.ino()).size, 6);

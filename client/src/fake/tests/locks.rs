@@ -1,4 +1,4 @@
-//! Locks between clients: who has one sees what was done under it before, and nobody else has it.
+//! Locks across clients: mutual exclusion, and visibility of the previous holder's writes.
 
 use std::time::Duration;
 
@@ -26,13 +26,13 @@ async fn clients(fake: &Fake, count: usize) -> Vec<(Client, Volume)> {
     let mut clients = Vec::new();
     for _ in 0..count {
         let client = fake.client().await;
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         clients.push((client, volume));
     }
     clients
 }
 
-/// A file, open in each client.
+/// Creates a file and opens it in each client.
 async fn shared_file(clients: &[(Client, Volume)]) -> Vec<File> {
     let ino = new_file(&clients[0].1, "shared").await.ino();
     let mut files = Vec::new();
@@ -51,11 +51,11 @@ fn a_sole_user_needs_one_request_for_many_locks() {
         let before = fake.counts();
         for round in 0..1000 {
             file.lock(range(1, round, round + 10, true), false).await.expect("free");
-            assert_eq!(file.lock(range(2, round, round + 1, false), false).await.expect_err("taken").errno(), 11);
-            let (found, own) = file.obstacle(range(2, 0, 5000, false)).await.expect("asked").expect("in the way");
+            assert_eq!(file.lock(range(2, round, round + 1, false), false).await.expect_err("conflict").errno(), 11);
+            let (found, own) = file.obstacle(range(2, 0, 5000, false)).await.expect("queried").expect("a conflict");
             assert_eq!((found, own), (range(1, round, round + 10, true), true));
             file.unlock(LockKind::Range, 1, ALL).await.expect("free");
-            // So long that it has to be said that this client lives.
+            // Run long enough that the lock lease must be renewed.
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let after = fake.counts();
@@ -71,7 +71,7 @@ fn what_nobody_uses_any_more_is_given_back() {
         let clients = clients(&fake, 1).await;
         let mut files = shared_file(&clients).await;
         files[0].lock(whole(1, true), false).await.expect("free");
-        files[0].unlock(LockKind::Whole, 1, ALL).await.expect("let go");
+        files[0].unlock(LockKind::Whole, 1, ALL).await.expect("unlocked");
         let (client, volume) = &clients[0];
         let (ino, session) = (files[0].ino(), client.shared.session(volume.info().space).await.expect("open"));
         files.clear();
@@ -89,34 +89,34 @@ fn kinds_are_apart_and_a_lock_keeps_others_out() {
         let clients = clients(&fake, 2).await;
         let files = shared_file(&clients).await;
         files[0].lock(range(1, 0, 10, true), false).await.expect("free");
-        files[1].lock(range(1, 10, 20, true), false).await.expect("other bytes");
+        files[1].lock(range(1, 10, 20, true), false).await.expect("a disjoint range");
         files[1].lock(whole(5, false), false).await.expect("another kind");
-        files[0].lock(whole(5, false), false).await.expect("two may read");
-        assert_eq!(files[1].lock(range(1, 5, 15, false), false).await.expect_err("taken").errno(), 11);
-        let (found, own) = files[1].obstacle(range(1, 5, 15, false)).await.expect("asked").expect("in the way");
+        files[0].lock(whole(5, false), false).await.expect("shared locks are compatible");
+        assert_eq!(files[1].lock(range(1, 5, 15, false), false).await.expect_err("conflict").errno(), 11);
+        let (found, own) = files[1].obstacle(range(1, 5, 15, false)).await.expect("queried").expect("a conflict");
         assert_eq!((found, own), (range(1, 0, 10, true), false));
-        // As flock has it: whoever wants more than it can get loses what it had.
-        assert_eq!(files[0].lock(whole(5, true), false).await.expect_err("taken").errno(), 11);
+        // As with flock, a failed upgrade releases the existing lock.
+        assert_eq!(files[0].lock(whole(5, true), false).await.expect_err("conflict").errno(), 11);
         assert!(!files[0].holds_locks(LockKind::Whole, 5));
-        files[1].lock(whole(5, true), false).await.expect("it is alone now");
-        files[0].unlock(LockKind::Range, 1, Span { start: 5, end: 7 }).await.expect("let go");
+        files[1].lock(whole(5, true), false).await.expect("no other holder is left");
+        files[0].unlock(LockKind::Range, 1, Span { start: 5, end: 7 }).await.expect("unlocked");
         files[1].lock(range(1, 5, 7, true), false).await.expect("free");
-        assert_eq!(files[1].lock(range(1, 4, 7, true), false).await.expect_err("taken").errno(), 11);
+        assert_eq!(files[1].lock(range(1, 4, 7, true), false).await.expect_err("conflict").errno(), 11);
         for (client, _) in clients {
             client.close().await.expect("closed");
         }
     });
 }
 
-/// Adds one to a number in a file, as only who holds its lock can.
+/// Increments a counter in the file under an exclusive lock.
 async fn count_up(file: File, owner: u64, times: u64) {
     for _ in 0..times {
-        file.lock(range(owner, 0, 8, true), true).await.expect("free in the end");
+        file.lock(range(owner, 0, 8, true), true).await.expect("eventually granted");
         let old = file.read_at(0, 8).await.expect("read");
         let old = <[u8; 8]>::try_from(&old[..]).map_or(0, u64::from_be_bytes);
         file.write_at(0, Bytes::copy_from_slice(&(old + 1).to_be_bytes())).await.expect("written");
-        // Neither flushed nor closed: to let go is enough.
-        file.unlock(LockKind::Range, owner, ALL).await.expect("let go");
+        // No flush or close is needed: unlocking publishes the write.
+        file.unlock(LockKind::Range, owner, ALL).await.expect("unlocked");
     }
 }
 
@@ -155,7 +155,7 @@ fn nor_with_trouble_on_the_way() {
 #[test]
 fn a_lock_that_is_let_go_while_others_are_stated_is_free_once_its_bytes_are_there() {
     run(async {
-        // What states the locks: another client that comes, or the end of another lock.
+        // Trigger the lock update either by another client's request or by releasing another lock.
         for comes in [true, false] {
             let fake = Fake::new(77);
             let clients = clients(&fake, 2).await;
@@ -168,7 +168,7 @@ fn a_lock_that_is_let_go_while_others_are_stated_is_free_once_its_bytes_are_ther
             }
             let busy = Trouble { busy_puts: 1000, ..Trouble::default() };
             fake.trouble(busy);
-            mine.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("taken");
+            mine.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
             let before = fake.counts().commits;
             let state = async {
                 match comes {
@@ -177,9 +177,9 @@ fn a_lock_that_is_let_go_while_others_are_stated_is_free_once_its_bytes_are_ther
                 }
             };
             let let_go = async {
-                // While the bytes before are being stored.
+                // While the earlier write is being uploaded.
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                mine.write_at(0, Bytes::from(vec![2; 100_000])).await.expect("taken");
+                mine.write_at(0, Bytes::from(vec![2; 100_000])).await.expect("buffered");
                 mine.unlock(LockKind::Range, 1, ALL).await
             };
             let try_early = async {
@@ -195,10 +195,10 @@ fn a_lock_that_is_let_go_while_others_are_stated_is_free_once_its_bytes_are_ther
                 early
             };
             let (stated, let_go, early) = tokio::join!(state, let_go, try_early);
-            stated.expect("nothing is in the way");
-            let_go.expect("let go");
-            assert_eq!(early.expect_err("its bytes are not there").errno(), errno::EAGAIN);
-            theirs.lock(range(1, 0, 8, true), true).await.expect("free in the end");
+            stated.expect("no conflict");
+            let_go.expect("unlocked");
+            assert_eq!(early.expect_err("its data is not committed yet").errno(), errno::EAGAIN);
+            theirs.lock(range(1, 0, 8, true), true).await.expect("eventually granted");
             assert_eq!(theirs.read_at(0, 3).await.expect("read")[..], [2; 3]);
             for (client, _) in clients {
                 client.close().await.expect("closed");
@@ -214,19 +214,19 @@ fn bytes_do_not_go_with_a_change_of_attributes_that_is_refused() {
         let fake = Fake::new(78);
         let clients = clients(&fake, 2).await;
         let (volume, user) = (&clients[0].1, Cred { uid: 1000, gid: 1000, ..Cred::default() });
-        let (mine, ..) = volume.create_file(&user, Ino::ROOT, name("file"), 0o666, true).await.expect("made");
+        let (mine, ..) = volume.create_file(&user, Ino::ROOT, name("file"), 0o666, true).await.expect("created");
         let theirs = clients[1].1.open(&Cred::root(), mine.ino(), true, true).await.expect("opened");
         mine.lock(range(1, 0, 8, true), false).await.expect("free");
-        mine.write_at(0, Bytes::from_static(b"mine")).await.expect("taken");
+        mine.write_at(0, Bytes::from_static(b"mine")).await.expect("buffered");
         let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-        mine.setattr(&user, set).await.expect("it rides with the bytes");
+        mine.setattr(&user, set).await.expect("piggybacked on the commit");
         let given_away = SetAttr { uid: Some(1), ..SetAttr::default() };
-        fake.as_root(volume.id(), Op::Setattr { ino: mine.ino(), set: given_away }).expect("another one's");
-        mine.unlock(LockKind::Range, 1, ALL).await.expect("let go");
-        theirs.lock(range(1, 0, 8, true), true).await.expect("free in the end");
+        fake.as_root(volume.id(), Op::Setattr { ino: mine.ino(), set: given_away }).expect("owner changed");
+        mine.unlock(LockKind::Range, 1, ALL).await.expect("unlocked");
+        theirs.lock(range(1, 0, 8, true), true).await.expect("eventually granted");
         assert_eq!(theirs.read_at(0, 100).await.expect("read"), "mine");
         assert_eq!(fake.stat(volume.id(), mine.ino()).mode, 0o666);
-        mine.write_at(4, Bytes::from_static(b"!")).await.expect_err("what was refused is told");
+        mine.write_at(4, Bytes::from_static(b"!")).await.expect_err("the denial is reported");
         mine.write_at(4, Bytes::from_static(b"!")).await.expect("once");
         fake.check();
     });
@@ -241,14 +241,14 @@ fn what_was_refused_never_comes_over_what_others_write() {
         let volume = &clients[0].1;
         volume.set_limits(5_000, 0).await.expect("limited");
         files[0].lock(range(1, 0, 8, true), true).await.expect("free");
-        files[0].write_at(0, Bytes::from(vec![b'x'; 100_000])).await.expect("taken");
-        files[0].unlock(LockKind::Range, 1, ALL).await.expect("let go");
-        files[1].lock(range(1, 0, 8, true), true).await.expect("free in the end");
+        files[0].write_at(0, Bytes::from(vec![b'x'; 100_000])).await.expect("buffered");
+        files[0].unlock(LockKind::Range, 1, ALL).await.expect("unlocked");
+        files[1].lock(range(1, 0, 8, true), true).await.expect("eventually granted");
         files[1].write_at(0, Bytes::from_static(b"new")).await.expect("written");
         files[1].flush().await.expect("it fits");
         volume.set_limits(0, 0).await.expect("unlimited");
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert_eq!(files[0].flush().await.expect_err("it is lost").errno(), 122);
+        assert_eq!(files[0].flush().await.expect_err("the write was lost").errno(), 122);
         assert_eq!(files[0].read_at(0, 100).await.expect("read"), "new");
         for (client, _) in clients {
             client.close().await.expect("closed");
@@ -270,15 +270,15 @@ fn whoever_gives_up_waiting_does_not_hold_the_lock() {
             let given_up = tokio::time::timeout(Duration::from_millis(10 + seed), wait);
             let let_go = async {
                 tokio::time::sleep(Duration::from_millis(10)).await;
-                files[0].unlock(LockKind::Range, 1, ALL).await.expect("let go");
+                files[0].unlock(LockKind::Range, 1, ALL).await.expect("unlocked");
             };
             let (given_up, ()) = tokio::join!(given_up, let_go);
             let got = matches!(given_up, Ok(Ok(_)));
             tokio::time::sleep(Duration::from_secs(2)).await;
             let free = files[0].lock(range(1, 0, 10, true), false).await;
-            assert_eq!(free.is_err(), got, "{seed}: held by who was told so, and by nobody else");
+            assert_eq!(free.is_err(), got, "{seed}: the lock is held only if the waiter saw the grant");
             let before = files[0].lock(range(1, 20, 30, true), false).await;
-            assert!(before.is_err(), "{seed}: what it held before it holds still");
+            assert!(before.is_err(), "{seed}: the waiter keeps its earlier lock");
         }
     });
 }
@@ -290,18 +290,18 @@ fn the_locks_of_an_ended_session_are_free_and_its_files_fail() {
         let clients = clients(&fake, 2).await;
         let files = shared_file(&clients).await;
         files[0].lock(range(1, 0, 10, true), false).await.expect("free");
-        files[0].write_at(0, Bytes::from_static(b"under the lock")).await.expect("taken");
+        files[0].write_at(0, Bytes::from_static(b"under the lock")).await.expect("buffered");
         let session = clients[0].0.shared.session(clients[0].1.info().space).await.expect("open");
         fake.end_session(session.client, session.space);
         files[1].lock(range(1, 0, 10, true), false).await.expect("free");
         tokio::time::sleep(Duration::from_millis(u64::from(LEASE_MS))).await;
         assert_eq!(files[0].lock(range(1, 50, 60, true), false).await.expect_err("ended").errno(), errno::EIO);
         assert_eq!(files[0].read_at(0, 5).await.expect_err("ended").errno(), errno::EIO);
-        assert_eq!(files[0].flush().await.expect_err("it comes too late").errno(), errno::EIO);
+        assert_eq!(files[0].flush().await.expect_err("the session is fenced").errno(), errno::EIO);
         assert_eq!(files[1].read_at(0, 5).await.expect("read").len(), 0);
-        // Opened again it is as new.
+        // A reopened file works normally.
         let again = clients[0].1.open(&Cred::root(), files[0].ino(), true, true).await.expect("opened");
-        assert_eq!(again.lock(range(1, 0, 10, true), false).await.expect_err("taken").errno(), errno::EAGAIN);
+        assert_eq!(again.lock(range(1, 0, 10, true), false).await.expect_err("conflict").errno(), errno::EAGAIN);
         again.lock(range(1, 50, 60, true), false).await.expect("free");
     });
 }
@@ -311,18 +311,18 @@ fn a_file_below_a_write_lease_is_locked_like_any_other() {
     run(async {
         let fake = Fake::new(75);
         let client = fake.client_with(|options| options.write_leases = true).await;
-        let volume = client.volume("root").await.expect("there");
-        let dir = volume.mkdir(&Cred::root(), Ino::ROOT, name("dir"), 0o755).await.expect("made").ino;
-        let (file, ..) = volume.create_file(&Cred::root(), dir, name("file"), 0o644, true).await.expect("made");
-        assert_eq!(file.obstacle(range(1, 0, 1, true)).await, Ok(None), "nobody else knows of it yet");
+        let volume = client.volume("root").await.expect("exists");
+        let dir = volume.mkdir(&Cred::root(), Ino::ROOT, name("dir"), 0o755).await.expect("created").ino;
+        let (file, ..) = volume.create_file(&Cred::root(), dir, name("file"), 0o644, true).await.expect("created");
+        assert_eq!(file.obstacle(range(1, 0, 1, true)).await, Ok(None), "the file exists only in this client");
         file.write_at(0, Bytes::from_static(b"mine")).await.expect("written");
         file.lock(range(1, 0, 10, true), false).await.expect("free");
         assert_eq!(client.lease_stats().recalled, 0);
         let (_, theirs) = &clients(&fake, 1).await[0];
         let other = theirs.open(&Cred::root(), file.ino(), true, true).await.expect("opened");
-        assert_eq!(other.lock(range(1, 5, 6, false), false).await.expect_err("taken").errno(), errno::EAGAIN);
+        assert_eq!(other.lock(range(1, 5, 6, false), false).await.expect_err("conflict").errno(), errno::EAGAIN);
         file.write_at(4, Bytes::from_static(b", and more")).await.expect("written");
-        file.unlock(LockKind::Range, 1, ALL).await.expect("let go");
+        file.unlock(LockKind::Range, 1, ALL).await.expect("unlocked");
         other.lock(range(1, 5, 6, false), false).await.expect("free");
         assert_eq!(&other.read_at(0, 100).await.expect("read")[..], b"mine, and more");
         client.close().await.expect("closed");
@@ -341,7 +341,7 @@ fn no_more_locks_are_held_than_others_can_be_told_of() {
             files[0].lock(apart(at), false).await.expect("free");
         }
         assert_eq!(files[0].lock(apart(MAX_LOCKS), false).await.expect_err("too many").errno(), errno::ENOLCK);
-        assert_eq!(files[1].lock(apart(MAX_LOCKS - 1), false).await.expect_err("taken").errno(), errno::EAGAIN);
+        assert_eq!(files[1].lock(apart(MAX_LOCKS - 1), false).await.expect_err("conflict").errno(), errno::EAGAIN);
         files[1].lock(apart(MAX_LOCKS), false).await.expect("free");
     });
 }

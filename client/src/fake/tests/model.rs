@@ -1,5 +1,5 @@
-//! Whole files against a vector of bytes: random calls through two handles and from a second client, with and without
-//! trouble on the way.
+//! Model test of a file against a byte vector: random operations through two handles and a second client, with and
+//! without faults.
 
 use std::future::Future;
 
@@ -36,13 +36,13 @@ enum Step {
         offset: u64,
         len: u64,
     },
-    /// Another client writes; this one flushed before and opens again after.
+    /// This client flushes, another client writes, and this client reopens the file.
     Elsewhere {
         offset: u64,
         len: usize,
         fill: u8,
     },
-    /// The file is cut and written behind the client's back; it hears within a second.
+    /// Waits for the background flush, then checks the file from another client.
     Idle,
     CopyWithin {
         from: u64,
@@ -97,8 +97,8 @@ struct World {
 impl World {
     async fn new(fake: &Fake) -> World {
         let client = fake.client().await;
-        let volume = client.volume("root").await.expect("there");
-        let other = fake.client().await.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
+        let other = fake.client().await.volume("root").await.expect("exists");
         let name = Name::parse("file").expect("a name");
         let (first, attr, fresh) =
             volume.create_file(&Cred::root(), Ino::ROOT, name, 0o644, true).await.expect("created");
@@ -187,10 +187,10 @@ impl World {
         let found = file.read_at(offset, len).await?;
         let start = self.model.len().min(offset as usize);
         let end = self.model.len().min(offset as usize + len);
-        assert_eq!(found.len(), end - start, "as many bytes as there are");
+        assert_eq!(found.len(), end - start, "the read has the expected length");
         if found[..] != self.model[start..end] {
             let wrong = found.iter().zip(&self.model[start..end]).position(|(a, b)| a != b);
-            panic!("other bytes {wrong:?} behind {offset}");
+            panic!("data differs at index {wrong:?} of the read at {offset}");
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Chunks on disks of this machine.
+//! Short-circuit local reads.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,25 +18,25 @@ fn byte(at: usize) -> u8 {
     (at / 1000) as u8
 }
 
-/// Writes a file, has `prepare` lay its chunks out in a folder, and opens it with another client.
+/// Writes a file, lets `prepare` export its chunks to a directory, and opens the file with another client.
 async fn open_after(prepare: impl FnOnce(&Fake, &Path)) -> (Fake, TempDir, File) {
-    let (fake, folder) = (Fake::new(5), tempfile::tempdir().expect("a folder"));
+    let (fake, folder) = (Fake::new(5), tempfile::tempdir().expect("a temporary directory"));
     let client = fake.client().await;
-    let file = new_file(&client.volume("root").await.expect("there"), "file").await;
+    let file = new_file(&client.volume("root").await.expect("exists"), "file").await;
     file.write_at(0, (0..LEN).map(byte).collect::<Vec<u8>>().into()).await.expect("written");
     file.flush().await.expect("flushed");
     prepare(&fake, folder.path());
 
     let reader = fake.client_with(|options| options.read_near = true).await;
-    let volume = reader.volume("root").await.expect("there");
-    let Found::Inode(attr) = volume.lookup(&Cred::root(), Ino::ROOT, name("file")).await.expect("there") else {
-        panic!("a file");
+    let volume = reader.volume("root").await.expect("exists");
+    let Found::Inode(attr) = volume.lookup(&Cred::root(), Ino::ROOT, name("file")).await.expect("exists") else {
+        panic!("expected a file");
     };
     let file = volume.open(&Cred::root(), attr.ino, true, false).await.expect("opened");
     (fake, folder, file)
 }
 
-/// The same, and reads some of it; what that cost, and which nodes are said to have given wrong bytes.
+/// Like `open_after`, then reads parts of the file. Returns the request counts and the nodes reported for corruption.
 async fn read_after(prepare: impl FnOnce(&Fake, &Path)) -> (Counts, BTreeSet<u32>) {
     let (fake, _folder, file) = open_after(prepare).await;
     let before = fake.counts();
@@ -46,7 +46,7 @@ async fn read_after(prepare: impl FnOnce(&Fake, &Path)) -> (Counts, BTreeSet<u32
     };
     for at in [3 << 20, 17, 4_190_000, 2 << 20, LEN - 10] {
         check(at, file.read_at(at as u64, 5000).await.expect("read"), 5000);
-        // On a thread that may wait, and on one that may not.
+        // Read both with and without permission to block.
         let read = crate::may_wait(|| futures::FutureExt::now_or_never(file.read_at(at as u64, 900)));
         let read = match read {
             Some(read) => read,
@@ -68,7 +68,7 @@ fn this_machine() -> String {
 fn what_lies_on_this_machine_is_not_asked_for() {
     run(async {
         let (cost, blamed) = read_after(|fake, folder| fake.lay_out(folder, &this_machine())).await;
-        assert_eq!((cost.gets, cost.locates), (0, 2), "two chunks are looked for once");
+        assert_eq!((cost.gets, cost.locates), (0, 2), "each of two chunks is located once");
         assert!(blamed.is_empty());
     });
 }
@@ -88,7 +88,7 @@ fn what_lies_elsewhere_or_is_damaged_is_asked_for() {
         })
         .await;
         assert!(cost.gets >= 5 && (1..=2).contains(&cost.locates), "{cost:?}");
-        assert!(!blamed.is_empty(), "the server looks after it");
+        assert!(!blamed.is_empty(), "the corruption is reported to the server");
         let (cost, blamed) = read_after(|fake, folder| {
             fake.lay_out(folder, &this_machine());
             std::fs::remove_dir_all(folder).expect("removed");
@@ -100,13 +100,13 @@ fn what_lies_elsewhere_or_is_damaged_is_asked_for() {
 
 #[test]
 fn a_disk_that_does_not_answer_holds_nobody_up() {
-    // Who reads from a disk needs the one thread there is for it, as long as the disk takes.
+    // Disk reads need the only blocking thread, so occupying it simulates a hung disk.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
     runtime.expect("a runtime").block_on(async {
         let (fake, _folder, file) = open_after(|fake, folder| fake.lay_out(folder, &this_machine())).await;
         let read = async |at: usize| {
             let read = tokio::time::timeout(Duration::from_secs(20), file.read_at(at as u64, 100_000)).await;
-            let read = read.expect("it goes on without the disk").expect("read");
+            let read = read.expect("the read falls back to the server").expect("read");
             assert!(read.len() == 100_000 && read.iter().enumerate().all(|(n, found)| *found == byte(at + n)));
         };
         let before = fake.counts().gets;
@@ -117,6 +117,6 @@ fn a_disk_that_does_not_answer_holds_nobody_up() {
         read(3 << 20).await;
         assert!(fake.counts().gets > before);
         drop(answer);
-        stuck.await.expect("no panic").expect_err("it had nothing to say");
+        stuck.await.expect("no panic").expect_err("the sender was dropped");
     });
 }

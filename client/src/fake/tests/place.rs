@@ -1,4 +1,4 @@
-//! Orders about nodes, when answers get lost.
+//! Node commands when replies are lost.
 
 use super::model::run;
 use crate::fake::{Fake, Trouble};

@@ -1,4 +1,4 @@
-//! Volumes as they were: through every call that asks, and with what other clients had been answered and held back.
+//! Snapshots through the client: reads, caching, diffs, and the interaction with write leases.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ fn a_file_is_read_as_it_is_and_as_it_was_at_the_same_time() {
     run(async {
         let fake = Fake::new(120);
         let (client, cred) = (fake.client().await, Cred::root());
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         let file = new_file(&volume, "file").await;
         let mut snapshots = Vec::new();
         for (called, text) in [("one", "first"), ("two", "second!")] {
@@ -46,30 +46,30 @@ fn a_file_is_read_as_it_is_and_as_it_was_at_the_same_time() {
         assert_eq!(read(&olds[0], file.ino()).await, "first");
         assert_eq!(read(&olds[1], file.ino()).await, "second!");
         assert_eq!(read(&volume, file.ino()).await, "nowond!");
-        assert_eq!(open.attr().await.expect("known").size, 5);
+        assert_eq!(open.attr().await.expect("queried").size, 5);
         assert_eq!(volume.snapshots(&cred).await.expect("listed"), snapshots);
 
-        // What is written and not committed is of the present.
+        // Uncommitted writes affect only the live volume.
         file.write_at(0, Bytes::from_static(b"later")).await.expect("written");
-        assert_eq!(olds[1].getattr(&cred, file.ino()).await.expect("known").size, 7);
+        assert_eq!(olds[1].getattr(&cred, file.ino()).await.expect("queried").size, 7);
         assert_eq!(read(&olds[1], file.ino()).await, "second!");
 
         let before = fake.counts();
         tokio::time::sleep(Duration::from_secs(10)).await;
         assert_eq!(open.read_at(0, 100).await.expect("read"), "first");
-        assert_eq!(fake.counts().queries, before.queries, "what does not change is not asked for again");
+        assert_eq!(fake.counts().queries, before.queries, "snapshot metadata is not revalidated");
 
         let lock =
             |write| Lock { kind: LockKind::Whole, owner: 1, span: Span { start: 0, end: u64::MAX }, write, pid: 7 };
-        open.lock(lock(false), true).await.expect("whoever shares it has it");
-        assert_eq!(open.lock(lock(true), true).await.expect_err("nobody has it alone").errno(), EROFS);
-        assert_eq!(open.obstacle(lock(true)).await.expect("asked"), None);
-        open.unlock(LockKind::Whole, 1, lock(false).span).await.expect("let go");
-        file.lock(lock(true), false).await.expect("the present is another file");
+        open.lock(lock(false), true).await.expect("shared locks always succeed");
+        assert_eq!(open.lock(lock(true), true).await.expect_err("exclusive locks always fail").errno(), EROFS);
+        assert_eq!(open.obstacle(lock(true)).await.expect("queried"), None);
+        open.unlock(LockKind::Whole, 1, lock(false).span).await.expect("unlocked");
+        file.lock(lock(true), false).await.expect("the live file has separate locks");
 
         volume.delete_snapshot(&cred, name("one")).await.expect("deleted");
         let gone = olds[0].open(&cred, file.ino(), true, false).await;
-        assert_eq!(gone.err().expect("it is gone").errno(), ENOENT);
+        assert_eq!(gone.err().expect("the snapshot was deleted").errno(), ENOENT);
         client.close().await.expect("closed");
         fake.check();
     });
@@ -79,38 +79,38 @@ fn a_file_is_read_as_it_is_and_as_it_was_at_the_same_time() {
 fn what_a_snapshot_shows_is_asked_for_once_and_in_few_questions() {
     run(async {
         let (fake, cred) = (Fake::new(126), Cred::root());
-        let maker = fake.client().await.volume("root").await.expect("there");
-        let dir = maker.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("made").ino;
+        let maker = fake.client().await.volume("root").await.expect("exists");
+        let dir = maker.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("created").ino;
         for file in 0..50 {
-            put(&maker, dir, &format!("{file}"), 6000).await.expect("made");
+            put(&maker, dir, &format!("{file}"), 6000).await.expect("created");
         }
         let snapshot = maker.take_snapshot(&cred, name("s"), &[]).await.expect("taken");
         maker.unlink(&cred, dir, name("7")).await.expect("removed");
 
         let client = fake.client_with(|options| options.read_leases = true).await;
-        let old = client.volume("root").await.expect("there").at(&snapshot);
+        let old = client.volume("root").await.expect("exists").at(&snapshot);
         let read_all = async || {
             for file in 0..50 {
-                let found = old.lookup(&cred, dir, name(&format!("{file}"))).await.expect("there");
+                let found = old.lookup(&cred, dir, name(&format!("{file}"))).await.expect("exists");
                 let Found::Inode(attr) = found else { panic!("there are no junctions") };
                 assert_eq!(read(&old, attr.ino).await, vec![7; 6000]);
             }
-            assert_eq!(old.lookup(&cred, dir, name("missing")).await.expect_err("not there").errno(), ENOENT);
+            assert_eq!(old.lookup(&cred, dir, name("missing")).await.expect_err("not found").errno(), ENOENT);
             assert_eq!(names(&old, dir).await.len(), 50);
         };
         let before = fake.counts().queries;
         read_all().await;
         let first = fake.counts().queries;
-        assert!(first - before <= 6, "{} questions", first - before);
+        assert!(first - before <= 6, "{} queries", first - before);
         read_all().await;
         assert_eq!(fake.counts().queries, first);
         let refused = old.access(&cred, dir, 2).await;
-        assert_eq!(refused.expect_err("nobody writes there").errno(), EROFS);
+        assert_eq!(refused.expect_err("snapshots are read-only").errno(), EROFS);
 
-        // Somebody else deletes it: that is seen after a while.
+        // A deletion by another client becomes visible when the cache expires.
         maker.delete_snapshot(&cred, name("s")).await.expect("deleted");
         tokio::time::sleep(Duration::from_secs(11)).await;
-        assert_eq!(old.getattr(&cred, dir).await.expect_err("it is gone").errno(), ENOENT);
+        assert_eq!(old.getattr(&cred, dir).await.expect_err("the snapshot was deleted").errno(), ENOENT);
         client.close().await.expect("closed");
     });
 }
@@ -121,11 +121,11 @@ fn paths_lead_into_snapshots_and_nothing_changes_there() {
         let fake = Fake::new(121);
         fake.add_volume("team", 2);
         let (client, cred) = (fake.client().await, Cred::root());
-        let (root, team) = (client.volume("root").await.expect("there"), client.volume("team").await.expect("there"));
+        let (root, team) = (client.volume("root").await.expect("exists"), client.volume("team").await.expect("exists"));
         let slot = crate::SlotRef { space: team.info().space, slot: team.info().slot };
-        root.make_junction(&cred, Ino::ROOT, name("team"), slot).await.expect("made");
-        let dir = team.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("made").ino;
-        let file = team.create_file(&cred, dir, name("file"), 0o644, true).await.expect("made").0;
+        root.make_junction(&cred, Ino::ROOT, name("team"), slot).await.expect("created");
+        let dir = team.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("created").ino;
+        let file = team.create_file(&cred, dir, name("file"), 0o644, true).await.expect("created").0;
         write(&file, "text").await;
         for volume in [&root, &team] {
             volume.take_snapshot(&cred, name("monday"), &[]).await.expect("taken");
@@ -133,18 +133,18 @@ fn paths_lead_into_snapshots_and_nothing_changes_there() {
         team.unlink(&cred, dir, name("file")).await.expect("removed");
 
         let Resolved { volume: old, found } =
-            client.resolve(&cred, b"/team/.snapshot/monday/dir/file").await.expect("there");
+            client.resolve(&cred, b"/team/.snapshot/monday/dir/file").await.expect("exists");
         assert_eq!((found.ino, read(&old, found.ino).await), (file.ino(), Bytes::from_static(b"text")));
-        let up = client.resolve(&cred, b"/team/.snapshot/monday/../../dir").await.expect("there");
+        let up = client.resolve(&cred, b"/team/.snapshot/monday/../../dir").await.expect("exists");
         assert!(up.volume.is_live() && up.found.ino == dir);
         for (path, errno) in [(&b"/team/.snapshot/tuesday"[..], ENOENT), (&b"/team/dir/.snapshot"[..], ENOENT)] {
-            assert_eq!(client.resolve(&cred, path).await.err().expect("not there").errno(), errno);
+            assert_eq!(client.resolve(&cred, path).await.err().expect("not found").errno(), errno);
         }
-        // Not shown where it is, and other volumes are not part of it.
+        // `.snapshot` is hidden from listings, and snapshots omit junctions.
         let shown = |path: &'static [u8]| {
             let (client, cred) = (client.clone(), cred.clone());
             async move {
-                let Resolved { volume, found } = client.resolve(&cred, path).await.expect("there");
+                let Resolved { volume, found } = client.resolve(&cred, path).await.expect("exists");
                 assert_eq!(found.kind, Kind::Directory);
                 names(&volume, found.ino).await
             }
@@ -157,7 +157,7 @@ fn paths_lead_into_snapshots_and_nothing_changes_there() {
             Ok(true)
         );
 
-        let list = client.resolve(&cred, b"/team/.snapshot").await.expect("there").volume;
+        let list = client.resolve(&cred, b"/team/.snapshot").await.expect("exists").volume;
         assert_eq!(SNAPSHOT_DIRECTORY, b".snapshot");
         for volume in [&old, &list] {
             let refused = [
@@ -175,7 +175,7 @@ fn paths_lead_into_snapshots_and_nothing_changes_there() {
             );
         }
         let shared = old.copy_range(&cred, file.ino(), 0, &team, dir, 0, 4).await;
-        assert_eq!(shared.expect_err("it is read and written instead").errno(), EXDEV);
+        assert_eq!(shared.expect_err("reflinks from snapshots are not supported").errno(), EXDEV);
         client.close().await.expect("closed");
     });
 }
@@ -189,18 +189,19 @@ fn what_others_were_answered_is_in_it() {
                 fake.trouble(Trouble::everywhere());
             }
             let client = fake.client_with(|options| options.write_leases = true).await;
-            let (volume, cred) = (client.volume("root").await.expect("there"), Cred::root());
-            let dir = volume.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("made").ino;
+            let (volume, cred) = (client.volume("root").await.expect("exists"), Cred::root());
+            let dir = volume.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("created").ino;
             for nth in 0..20 {
-                let file = volume.create_file(&cred, dir, name(&nth.to_string()), 0o644, true).await.expect("made").0;
+                let file =
+                    volume.create_file(&cred, dir, name(&nth.to_string()), 0o644, true).await.expect("created").0;
                 file.write_at(0, Bytes::from(vec![nth; 3000])).await.expect("written");
                 file.close().await.expect("closed");
             }
             if seed == 0 {
-                assert_eq!(fake.stat(volume.id(), dir).size, 0, "all of it is held back");
+                assert_eq!(fake.stat(volume.id(), dir).size, 0, "all changes are still buffered");
             }
-            // By another client, and by the holder itself.
-            let other = fake.client().await.volume("root").await.expect("there");
+            // Take one snapshot from another client and one from the lease holder.
+            let other = fake.client().await.volume("root").await.expect("exists");
             for (taker, called) in [(&other, "theirs"), (&volume, "own")] {
                 let old = taker.at(&taker.take_snapshot(&cred, name(called), &[]).await.expect("taken"));
                 assert_eq!(names(&old, dir).await.len(), 20);
@@ -218,16 +219,17 @@ fn what_others_were_answered_is_in_it() {
 fn differences_are_told_as_paths() {
     run(async {
         let fake = Fake::new(123);
-        // What is held back is part of the present.
+        // Changes buffered under a write lease count as part of the live volume.
         let client = fake.client_with(|options| options.write_leases = true).await;
-        let (volume, cred) = (client.volume("root").await.expect("there"), Cred::root());
+        let (volume, cred) = (client.volume("root").await.expect("exists"), Cred::root());
         let dir = |parent, called| volume.mkdir(&cred, parent, name(called), 0o755);
-        let data = dir(Ino::ROOT, "data").await.expect("made").ino;
-        let (old, still) = (dir(data, "old").await.expect("made").ino, dir(data, "still").await.expect("made").ino);
+        let data = dir(Ino::ROOT, "data").await.expect("created").ino;
+        let (old, still) =
+            (dir(data, "old").await.expect("created").ino, dir(data, "still").await.expect("created").ino);
         for (parent, called) in
             [(old, "in"), (still, "grows"), (still, "same"), (data, "moves"), (data, "goes"), (data, "saved")]
         {
-            let file = volume.create_file(&cred, parent, name(called), 0o644, true).await.expect("made").0;
+            let file = volume.create_file(&cred, parent, name(called), 0o644, true).await.expect("created").0;
             write(&file, "12345").await;
             file.close().await.expect("closed");
         }
@@ -242,12 +244,12 @@ fn differences_are_told_as_paths() {
         };
         rename(data, "old", data, "new").await.expect("renamed");
         rename(data, "moves", still, "moved").await.expect("renamed");
-        // As editors save.
-        let saved = volume.create_file(&cred, data, name("saved~"), 0o644, true).await.expect("made").0;
+        // Save by renaming over the original, as editors do.
+        let saved = volume.create_file(&cred, data, name("saved~"), 0o644, true).await.expect("created").0;
         write(&saved, "123").await;
         rename(data, "saved~", data, "saved").await.expect("renamed");
         volume.unlink(&cred, data, name("goes")).await.expect("removed");
-        let fresh = volume.create_file(&cred, old, name("fresh"), 0o644, true).await.expect("made").0;
+        let fresh = volume.create_file(&cred, old, name("fresh"), 0o644, true).await.expect("created").0;
         write(&fresh, "1").await;
         volume.setattr(&cred, data, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await.expect("set");
 
@@ -273,7 +275,7 @@ fn differences_are_told_as_paths() {
         let then = volume.diff(&cred, &before, Some(&after)).all().await.expect("compared");
         assert_eq!(shown(then), expected);
         let back = volume.diff(&cred, &after, Some(&before)).all().await;
-        assert_eq!(back.expect_err("the older one comes first").errno(), EINVAL);
+        assert_eq!(back.expect_err("the older snapshot must come first").errno(), EINVAL);
         client.close().await.expect("closed");
         fake.check();
     });
@@ -285,9 +287,9 @@ fn differences_are_told_as_they_come() {
     run(async {
         let fake = Fake::new(125);
         let (client, cred) = (fake.client().await, Cred::root());
-        let volume = client.volume("root").await.expect("there");
-        // Its two names are the first and the last in the root: the servers tell them in different answers.
-        let moved = volume.create_file(&cred, Ino::ROOT, name("aa"), 0o644, true).await.expect("made").0;
+        let volume = client.volume("root").await.expect("exists");
+        // Its old and new names sort first and last in the root, so the server reports them in different replies.
+        let moved = volume.create_file(&cred, Ino::ROOT, name("aa"), 0o644, true).await.expect("created").0;
         write(&moved, "123").await;
         moved.close().await.expect("closed");
         let before = volume.take_snapshot(&cred, name("before"), &[]).await.expect("taken");
@@ -295,12 +297,12 @@ fn differences_are_told_as_they_come() {
         rename("aa", "zz").await.expect("renamed");
         for nth in 0..NEW {
             if nth == NEW / 2 {
-                // What was told of one epoch is told again of the next.
+                // A name that changed in two epochs is reported by the server twice.
                 volume.take_snapshot(&cred, name("between"), &[]).await.expect("taken");
                 rename("zz", "aa").await.expect("renamed");
                 rename("aa", "zz").await.expect("renamed");
             }
-            volume.mkdir(&cred, Ino::ROOT, name(&format!("new{nth:04}")), 0o755).await.expect("made");
+            volume.mkdir(&cred, Ino::ROOT, name(&format!("new{nth:04}")), 0o755).await.expect("created");
         }
 
         let (mut told, mut pages) = (volume.diff(&cred, &before, None), Vec::new());
@@ -312,18 +314,18 @@ fn differences_are_told_as_they_come() {
         let mut all = pages.concat();
         all.sort_by(|a, b| a.path.cmp(&b.path));
         assert_eq!(volume.diff(&cred, &before, None).all().await, Ok(all.clone()));
-        let last = all.pop().expect("one more than there are new ones");
+        let last = all.pop().expect("the rename follows the additions");
         assert_eq!((last.path, last.how), (b"zz".to_vec(), How::Renamed { from: b"aa".to_vec() }));
         assert_eq!((last.size_before, last.size), (Some(3), Some(3)));
         let expected: Vec<Vec<u8>> = (0..NEW).map(|nth| format!("new{nth:04}").into_bytes()).collect();
         assert!(all.iter().all(|one| one.how == How::Added));
-        assert_eq!(all.into_iter().map(|one| one.path).collect::<Vec<_>>(), expected, "each of them once");
+        assert_eq!(all.into_iter().map(|one| one.path).collect::<Vec<_>>(), expected, "each addition appears once");
 
-        // The first page is here before the servers are asked for the others.
+        // The first page is returned before the later ones are requested.
         let mut told = volume.diff(&cred, &before, None);
         assert!(told.page().await.expect("compared").is_some());
         volume.delete_snapshot(&cred, name("before")).await.expect("deleted");
-        assert_eq!(told.page().await.expect_err("nobody knows it any more").errno(), ENOENT);
+        assert_eq!(told.page().await.expect_err("the snapshot was deleted").errno(), ENOENT);
         client.close().await.expect("closed");
     });
 }
@@ -333,11 +335,11 @@ fn whoever_is_given_a_volume_takes_its_snapshots() {
     run(async {
         let fake = Fake::new(124);
         let (client, anna) = (fake.client().await, Cred { uid: 1000, gid: 100, ..Cred::default() });
-        let volume = client.create_volume("team", 2, None).await.expect("made");
+        let volume = client.create_volume("team", 2, None).await.expect("created");
         let refused = volume.take_snapshot(&anna, name("monday"), &[]).await;
-        assert_eq!(refused.expect_err("it is the superuser's").errno(), EPERM);
-        volume.give(&anna).await.expect("given");
-        let root = volume.getattr(&anna, Ino::ROOT).await.expect("known");
+        assert_eq!(refused.expect_err("the superuser owns the volume").errno(), EPERM);
+        volume.give(&anna).await.expect("chowned");
+        let root = volume.getattr(&anna, Ino::ROOT).await.expect("queried");
         assert_eq!((root.uid, root.gid, root.mode), (1000, 100, 0o777), "nothing else has changed");
         volume.take_snapshot(&anna, name("monday"), &[]).await.expect("taken");
         volume.delete_snapshot(&anna, name("monday")).await.expect("deleted");
@@ -351,7 +353,7 @@ fn refusals_say_why() {
     run(async {
         let fake = Fake::new(122);
         let (client, cred) = (fake.client().await, Cred::root());
-        let volume = client.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("exists");
         volume.take_snapshot(&cred, name("a"), &[]).await.expect("taken");
         let again = volume.take_snapshot(&cred, name("a"), &[]).await;
         assert_eq!(again.expect_err("the name is taken").errno(), EEXIST);
@@ -360,11 +362,11 @@ fn refusals_say_why() {
         assert_eq!(deleted.expect_err("protected").errno(), EBUSY);
         let far = Volume { info: std::sync::Arc::new(far(&volume)), ..volume.clone() };
         let both = volume.take_snapshot(&cred, name("b"), &[far]).await;
-        assert_eq!(both.expect_err("no moment in common").errno(), EINVAL);
+        assert_eq!(both.expect_err("the volumes are in different groups").errno(), EINVAL);
     });
 }
 
-/// A volume of another group.
+/// A copy of the volume's record, in a different metadata group.
 fn far(volume: &Volume) -> crate::site::Volume {
     crate::site::Volume { group: crate::GroupId(99), ..volume.info().clone() }
 }
