@@ -15,7 +15,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::{self, SiteMap};
 
 use crate::budget::Budget;
-use crate::chunks::{Naming, Near, ReadCache};
+use crate::chunks::{LocalReads, ReadCache, UncommittedChunks};
 use crate::error::{Error, Result};
 use crate::file::FileTable;
 use crate::grpc::Grpc;
@@ -23,21 +23,21 @@ use crate::lease::{Forget, LeaseStats, Leases};
 use crate::locks::Locks;
 use crate::options::ConnectOptions;
 use crate::parts::ClientParts;
-use crate::past::Pasts;
 use crate::servers::{Call, NewVolume, Servers};
 use crate::session::Sessions;
-use crate::snapshot::Sight;
+use crate::snapshot::VolumeState;
+use crate::snapshot_cache::SnapshotCache;
 use crate::status::NodeReport;
 use crate::topology::Topology;
 use crate::trial::Trial;
 use crate::volume::Volume;
 
 /// Interval between scans for files that are due for a background flush.
-const TICK: Duration = Duration::from_millis(250);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between periodic refreshes of the cluster map.
-const MAP_EVERY: Duration = Duration::from_secs(5);
+const MAP_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// How long following a junction waits for a cluster map refresh.
-const LOOK_UP: Duration = Duration::from_secs(1);
+const JUNCTION_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection to one cluster. Clones share the connection; [`Client::close`] closes it.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ pub(crate) struct Shared {
     pub(crate) sessions: Sessions,
     pub(crate) files: FileTable,
     pub(crate) leases: Leases,
-    pub(crate) pasts: Pasts,
+    pub(crate) snapshot_cache: SnapshotCache,
     pub(crate) locks: Locks,
     /// How many times changes acknowledged under a write lease were lost.
     pub(crate) losses: AtomicU64,
@@ -62,9 +62,9 @@ pub(crate) struct Shared {
     pub(crate) budget: Budget,
     /// The client id assigned on connecting; 0 until then.
     pub(crate) client_id: AtomicU64,
-    pub(crate) naming: Naming,
+    pub(crate) naming: UncommittedChunks,
     /// `None` unless short-circuit local reads are enabled and available.
-    pub(crate) near: Option<Near>,
+    pub(crate) local: Option<LocalReads>,
     closed: AtomicBool,
 }
 
@@ -98,22 +98,22 @@ impl Client {
             sessions: Sessions::default(),
             files: FileTable::default(),
             leases: Leases::default(),
-            pasts: Pasts::default(),
+            snapshot_cache: SnapshotCache::default(),
             locks: Locks::default(),
             losses: AtomicU64::new(0),
             cache: ReadCache::new(options.read_cache_bytes),
             budget: Budget::default(),
             client_id: AtomicU64::new(0),
-            naming: Naming::default(),
-            near: if options.read_near { Near::new() } else { None },
+            naming: UncommittedChunks::default(),
+            local: if options.read_near { LocalReads::new() } else { None },
             closed: AtomicBool::new(false),
             options,
             parts,
             servers,
         });
-        shared.refresh_surely().await?;
+        shared.refresh_with_retry().await?;
         shared.client_id.store(shared.new_client_id().await?.0, Ordering::Relaxed);
-        tokio::spawn(tend(Arc::downgrade(&shared)));
+        tokio::spawn(maintain(Arc::downgrade(&shared)));
         Ok(Client { shared })
     }
 
@@ -127,7 +127,7 @@ impl Client {
     /// # Errors
     /// No node replied within the deadline.
     pub async fn refresh_map(&self) -> Result<Arc<SiteMap>> {
-        self.shared.refresh_surely().await?;
+        self.shared.refresh_with_retry().await?;
         Ok(self.site_map())
     }
 
@@ -191,7 +191,7 @@ impl Client {
             return Err(Error::Refused(Refusal::Invalid { why: "the root volume cannot be deleted".into() }));
         }
         let volume = self.volume(name).await?;
-        self.guard_clones(&volume).await?;
+        self.check_no_clones(&volume).await?;
         let slot = SlotRef { space: volume.info.space, slot: volume.info.slot };
         if let Ok(entry) = Name::parse(name.as_bytes().to_vec()) {
             let (root, cred) = (self.volume(site::ROOT_VOLUME).await?, Cred::root());
@@ -202,7 +202,7 @@ impl Client {
             }
         }
         let id = volume.id();
-        self.shared.at_site(async |addr, call| self.shared.servers.delete_volume(addr, call, id).await).await?;
+        self.shared.at_any_node(async |addr, call| self.shared.servers.delete_volume(addr, call, id).await).await?;
         let mut trial = Trial::new(&self.shared.options);
         while self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && !volume.deleting) {
             // The node that served the map has not seen the deletion yet.
@@ -235,7 +235,7 @@ impl Client {
     pub async fn follow(&self, slot: SlotRef) -> Result<Volume> {
         if !self.shared.topology.is_fresh(self.shared.options.map_ttl) {
             // Volumes rarely change slots, so use the cached map if no node replies quickly.
-            let asked = tokio::time::timeout(LOOK_UP, self.shared.refresh()).await;
+            let asked = tokio::time::timeout(JUNCTION_REFRESH_TIMEOUT, self.shared.refresh()).await;
             tracing::trace!(?asked, "refreshed the cluster map to follow a junction");
         }
         let is_there =
@@ -333,18 +333,18 @@ impl Client {
     }
 
     fn make_volume(&self, info: &site::Volume) -> Volume {
-        Volume { client: self.clone(), info: Arc::new(info.clone()), sight: Sight::Live }
+        Volume { client: self.clone(), info: Arc::new(info.clone()), state: VolumeState::Live }
     }
 }
 
 impl Shared {
     /// Creates a volume, retrying until the outcome is known. The token makes the request idempotent.
     async fn create_volume(&self, new: NewVolume) -> Result<VolumeId> {
-        self.at_site(async |addr, call| self.servers.create_volume(addr, call, new.clone()).await).await
+        self.at_any_node(async |addr, call| self.servers.create_volume(addr, call, new.clone()).await).await
     }
 
     /// Sends a cluster-level request to each node in turn until the outcome is known. The request must be idempotent.
-    pub(crate) async fn at_site<T>(&self, ask: impl AsyncFn(&str, Call) -> Result<T, Refusal>) -> Result<T> {
+    pub(crate) async fn at_any_node<T>(&self, ask: impl AsyncFn(&str, Call) -> Result<T, Refusal>) -> Result<T> {
         let mut trial = Trial::new(&self.options);
         loop {
             self.open()?;
@@ -369,10 +369,10 @@ impl Shared {
 }
 
 /// Background maintenance: flushes files that are due, expires local chunk locations, and refreshes the cluster map.
-async fn tend(shared: Weak<Shared>) {
-    let mut map_at = Instant::now() + MAP_EVERY;
+async fn maintain(shared: Weak<Shared>) {
+    let mut map_at = Instant::now() + MAP_REFRESH_INTERVAL;
     loop {
-        tokio::time::sleep(TICK).await;
+        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         let Some(shared) = shared.upgrade() else { return };
         if shared.open().is_err() {
             return;
@@ -380,14 +380,14 @@ async fn tend(shared: Weak<Shared>) {
         for file in shared.files.all() {
             file.flush_if_idle();
         }
-        if let Some(near) = &shared.near {
-            near.tidy();
+        if let Some(local) = &shared.local {
+            local.expire();
         }
         if Instant::now() >= map_at {
             if let Err(refusal) = shared.refresh().await {
                 tracing::debug!(%refusal, "failed to refresh the cluster map");
             }
-            map_at = Instant::now() + MAP_EVERY;
+            map_at = Instant::now() + MAP_REFRESH_INTERVAL;
         }
     }
 }

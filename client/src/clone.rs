@@ -51,7 +51,7 @@ impl Client {
     pub async fn promote(&self, volume: &Volume, name: &str) -> Result<()> {
         let id = volume.id();
         let promoted =
-            self.shared.at_site(async |addr, call| self.shared.servers.promote_volume(addr, call, id, name).await);
+            self.shared.at_any_node(async |addr, call| self.shared.servers.promote_volume(addr, call, id, name).await);
         promoted.await?;
         let mut trial = Trial::new(&self.shared.options);
         while !self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && volume.name == name) {
@@ -84,15 +84,15 @@ impl Client {
     }
 
     /// Fails if clones depend on the volume. The error names one of them.
-    pub(crate) async fn guard_clones(&self, volume: &Volume) -> Result<()> {
+    pub(crate) async fn check_no_clones(&self, volume: &Volume) -> Result<()> {
         match volume.usage().await?.clones.first() {
-            Some((clone, _)) => Err(self.say_which(Error::Refused(Refusal::Cloned { clone: *clone }))),
+            Some((clone, _)) => Err(self.with_clone_name(Error::Refused(Refusal::Cloned { clone: *clone }))),
             None => Ok(()),
         }
     }
 
     /// Adds the dependent clone's name to an error. The metadata group knows only its id.
-    pub(crate) fn say_which(&self, error: Error) -> Error {
+    pub(crate) fn with_clone_name(&self, error: Error) -> Error {
         let Error::Refused(Refusal::Cloned { clone }) = &error else { return error };
         match self.name_of(*clone) {
             Some(name) => {

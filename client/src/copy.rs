@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 
 /// Size of the copy buffer, in bytes.
-const STEP: usize = 1 << 20;
+const BUFFER_BYTES: usize = 1 << 20;
 
 impl Client {
     /// Streams `source` into the file at `path`, which is created with `mode` or truncated. The data is durable on
@@ -37,9 +37,9 @@ impl Client {
         }
         let mut at = 0u64;
         loop {
-            let mut step = BytesMut::with_capacity(STEP);
-            while step.len() < STEP {
-                let room = STEP - step.len();
+            let mut step = BytesMut::with_capacity(BUFFER_BYTES);
+            while step.len() < BUFFER_BYTES {
+                let room = BUFFER_BYTES - step.len();
                 let read = (&mut *source).take(room as u64).read_buf(&mut step).await;
                 if read.map_err(|error| local("cannot read the source", &error))? == 0 {
                     break;
@@ -79,7 +79,7 @@ impl Client {
         let file = from.volume.open(cred, from.found.ino, true, false).await?;
         let mut at = 0u64;
         loop {
-            let bytes = file.read_at(at, STEP).await?;
+            let bytes = file.read_at(at, BUFFER_BYTES).await?;
             if bytes.is_empty() {
                 break;
             }

@@ -15,9 +15,9 @@ use weft_proto::trust::{Credential, CredentialError, Distrust, Name, SecureDial,
 use crate::parts::{ClientParts, Clock, SystemClock};
 
 /// Interval between checks of the file.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between expiry warnings.
-const TELL: Duration = Duration::from_secs(86_400);
+const WARN_INTERVAL: Duration = Duration::from_secs(86_400);
 const DAY_S: i64 = 86_400;
 
 /// Reads a credential file.
@@ -40,25 +40,25 @@ impl ClientParts {
     /// The credential is invalid or has expired.
     pub fn following_with(credential: &Credential, file: &Path, load: LoadCredential) -> Result<ClientParts, Distrust> {
         let (parts, dial, trust) = ClientParts::secure(credential)?;
-        tokio::spawn(follow(Arc::downgrade(&dial), trust, credential.clone(), file.to_path_buf(), load));
+        tokio::spawn(watch_file(Arc::downgrade(&dial), trust, credential.clone(), file.to_path_buf(), load));
         Ok(parts)
     }
 }
 
-async fn follow(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file: PathBuf, load: LoadCredential) {
+async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file: PathBuf, load: LoadCredential) {
     let (mut seen, mut told) = (None, None::<Instant>);
     while used.strong_count() > 0 {
         let now = SystemClock.now().secs;
-        if expires_soon(held.until, now) && told.is_none_or(|told| told.elapsed() >= TELL) {
+        if expires_soon(held.until, now) && told.is_none_or(|told| told.elapsed() >= WARN_INTERVAL) {
             told = Some(Instant::now());
             let (file, days) = (file.display(), (held.until - now).div_euclid(DAY_S));
             tracing::warn!(%file, days, "the credential expires soon: request a new one (weft user renew)");
         }
-        match look(file.clone(), seen, load).await {
+        match load_if_changed(file.clone(), seen, load).await {
             Ok(None) => {}
             Ok(Some((mark, read))) => {
                 seen = Some(mark);
-                match read.map_err(|error| error.to_string()).and_then(|read| take(&trust, &held, read)) {
+                match read.map_err(|error| error.to_string()).and_then(|read| switch_to(&trust, &held, read)) {
                     Ok(None) => {}
                     Ok(Some(new)) => {
                         tracing::info!(file = %file.display(), until = new.until, "reloaded the credential");
@@ -70,23 +70,23 @@ async fn follow(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file
             // The file may be in the middle of being replaced.
             Err(error) => tracing::debug!(file = %file.display(), %error, "cannot check the credential file"),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Inode number, mtime (seconds, nanoseconds) and size, used to detect a change of the file.
-type Mark = (u64, i64, i64, u64);
+type FileStamp = (u64, i64, i64, u64);
 
-fn mark(of: &Metadata) -> Mark {
+fn mark(of: &Metadata) -> FileStamp {
     (of.ino(), of.mtime(), of.mtime_nsec(), of.len())
 }
 
 /// Loads the file if it has changed. Runs on the blocking thread pool, because the disk may hang.
-async fn look(
+async fn load_if_changed(
     file: PathBuf,
-    seen: Option<Mark>,
+    seen: Option<FileStamp>,
     load: LoadCredential,
-) -> io::Result<Option<(Mark, Result<Credential, CredentialError>)>> {
+) -> io::Result<Option<(FileStamp, Result<Credential, CredentialError>)>> {
     let looked = tokio::task::spawn_blocking(move || {
         let now = mark(&std::fs::metadata(&file)?);
         Ok((seen != Some(now)).then(|| (now, load(&file))))
@@ -95,7 +95,7 @@ async fn look(
 }
 
 /// Switches to a new credential. It must be the same user's, because sessions and open files belong to that user.
-fn take(trust: &Trust, held: &Credential, read: Credential) -> Result<Option<Credential>, String> {
+fn switch_to(trust: &Trust, held: &Credential, read: Credential) -> Result<Option<Credential>, String> {
     if read.held.certificate == held.held.certificate {
         return Ok(None);
     }

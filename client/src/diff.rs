@@ -20,7 +20,7 @@ use crate::volume::Volume;
 /// Maximum number of path components. It guards against cycles.
 const MAX_DEPTH: usize = 4096;
 /// Maximum number of concurrent directory queries.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_QUERIES: usize = 16;
 
 /// One entry of a diff between two states of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub enum How {
 }
 
 /// A directory entry: parent inode and name.
-type Place = (Ino, Name);
+type EntryKey = (Ino, Name);
 
 impl Volume {
     /// Compares a snapshot with a later one, or with the live volume if `to` is `None`. The cost is proportional to the
@@ -68,7 +68,7 @@ impl Volume {
             was: Paths::new(self.at(from)),
             is: Paths::new(is),
             start: Some(Bytes::new()),
-            names: Names::default(),
+            names: RenameDetector::default(),
             changed: BTreeSet::new(),
             found: Vec::new(),
             told: 0,
@@ -83,11 +83,11 @@ pub struct Differences {
     is: Paths,
     /// Continuation token for the next query; `None` at the end.
     start: Option<Bytes>,
-    names: Names,
+    names: RenameDetector,
     /// Inodes already reported as changed. The server may repeat them.
     changed: BTreeSet<Ino>,
     /// Differences not yet returned.
-    found: Vec<Found>,
+    found: Vec<Unresolved>,
     /// The number of differences returned so far.
     told: usize,
 }
@@ -101,7 +101,7 @@ impl Differences {
     /// volume's root (EPERM).
     pub async fn page(&mut self) -> Result<Option<Vec<Difference>>> {
         while let Some(start) = self.start.clone() {
-            self.ask(start).await?;
+            self.fetch(start).await?;
             // Resolving paths requires listing directories, so pages grow geometrically: the first arrives quickly, and
             // a large directory is not listed once for every reply.
             if self.found.len() > self.told {
@@ -114,18 +114,18 @@ impl Differences {
         let (mut old, mut new, mut files) = (Vec::new(), Vec::new(), Vec::new());
         for found in &self.found {
             match &found.what {
-                What::Removed((dir, _)) => old.push(*dir),
-                What::Added((dir, _)) | What::Changed((dir, _)) => new.push(*dir),
-                What::Renamed { from, to } => {
+                Change::Removed((dir, _)) => old.push(*dir),
+                Change::Added((dir, _)) | Change::Changed((dir, _)) => new.push(*dir),
+                Change::Renamed { from, to } => {
                     old.push(from.0);
                     new.push(to.0);
                 }
-                What::Written { ino, dir } => files.push((*ino, *dir)),
+                Change::Written { ino, dir } => files.push((*ino, *dir)),
             }
         }
         self.was.find(&self.cred, old, &[]).await?;
         self.is.find(&self.cred, new, &files).await?;
-        let mut page: Vec<Difference> = self.found.drain(..).map(|found| found.shown(&self.was, &self.is)).collect();
+        let mut page: Vec<Difference> = self.found.drain(..).map(|found| found.resolve(&self.was, &self.is)).collect();
         page.sort_by(in_order);
         self.told += page.len();
         Ok(Some(page))
@@ -145,7 +145,7 @@ impl Differences {
     }
 
     /// Fetches the next batch of changes from the server.
-    async fn ask(&mut self, start: Bytes) -> Result<()> {
+    async fn fetch(&mut self, start: Bytes) -> Result<()> {
         let (was, is) = (&self.was.volume, &self.is.volume);
         let (shared, info) = (&is.client.shared, &is.info);
         if is.is_live() && start.is_empty() {
@@ -172,9 +172,9 @@ impl Differences {
             let moved = self.names.moved.get(&is.ino);
             if differs(&was, &is, moved.is_none()) && self.changed.insert(is.ino) {
                 let place = moved.and_then(|moved| moved.place.clone());
-                let what = place.map_or(What::Written { ino: is.ino, dir }, What::Changed);
+                let what = place.map_or(Change::Written { ino: is.ino, dir }, Change::Changed);
                 let size = |attr: &Attr| (attr.kind != Kind::Directory).then_some(attr.size);
-                self.found.push(Found { what, kind: is.kind, size_before: size(&was), size: size(&is) });
+                self.found.push(Unresolved { what, kind: is.kind, size_before: size(&was), size: size(&is) });
             }
         }
         self.start = Some(next).filter(|next| !next.is_empty());
@@ -187,20 +187,20 @@ fn in_order(a: &Difference, b: &Difference) -> std::cmp::Ordering {
 }
 
 /// A difference whose paths are not resolved yet.
-struct Found {
-    what: What,
+struct Unresolved {
+    what: Change,
     kind: Kind,
     size_before: Option<u64>,
     size: Option<u64>,
 }
 
-enum What {
-    Added(Place),
-    Removed(Place),
-    Changed(Place),
+enum Change {
+    Added(EntryKey),
+    Removed(EntryKey),
+    Changed(EntryKey),
     Renamed {
-        from: Place,
-        to: Place,
+        from: EntryKey,
+        to: EntryKey,
     },
     /// The inode changed but its names did not. One of them should be in `dir`.
     Written {
@@ -209,14 +209,16 @@ enum What {
     },
 }
 
-impl Found {
-    fn shown(self, was: &Paths, is: &Paths) -> Difference {
+impl Unresolved {
+    fn resolve(self, was: &Paths, is: &Paths) -> Difference {
         let (path, how) = match self.what {
-            What::Added((dir, name)) => (is.within(dir, &name), How::Added),
-            What::Removed((dir, name)) => (was.within(dir, &name), How::Removed),
-            What::Changed((dir, name)) => (is.within(dir, &name), How::Changed),
-            What::Renamed { from, to } => (is.within(to.0, &to.1), How::Renamed { from: was.within(from.0, &from.1) }),
-            What::Written { ino, .. } => (is.of(ino), How::Changed),
+            Change::Added((dir, name)) => (is.within(dir, &name), How::Added),
+            Change::Removed((dir, name)) => (was.within(dir, &name), How::Removed),
+            Change::Changed((dir, name)) => (is.within(dir, &name), How::Changed),
+            Change::Renamed { from, to } => {
+                (is.within(to.0, &to.1), How::Renamed { from: was.within(from.0, &from.1) })
+            }
+            Change::Written { ino, .. } => (is.of(ino), How::Changed),
         };
         Difference { path, how, kind: self.kind, size_before: self.size_before, size: self.size }
     }
@@ -244,11 +246,11 @@ impl Side {
 /// Rename detection. Name changes of an inode that exists in both states are deferred, so that a removed and an added
 /// name can be paired as a rename.
 #[derive(Default)]
-struct Names {
+struct RenameDetector {
     /// All names seen so far. The server may repeat them.
-    known: BTreeSet<Place>,
+    known: BTreeSet<EntryKey>,
     /// The old and new inode of each name that may still be part of a rename.
-    open: BTreeMap<Place, (Option<Side>, Option<Side>)>,
+    open: BTreeMap<EntryKey, (Option<Side>, Option<Side>)>,
     /// Inodes that exist in both states, under different names.
     moved: BTreeMap<Ino, Moved>,
 }
@@ -256,15 +258,15 @@ struct Names {
 #[derive(Default)]
 struct Moved {
     /// Removed names that are not paired yet.
-    lost: Vec<Place>,
+    removed: Vec<EntryKey>,
     /// Added names that are not paired yet.
-    got: Vec<Place>,
+    added: Vec<EntryKey>,
     /// One of the added names, paired or not.
-    place: Option<Place>,
+    place: Option<EntryKey>,
 }
 
-impl Names {
-    fn add(&mut self, place: Place, was: Option<Side>, is: Option<Side>, found: &mut Vec<Found>) {
+impl RenameDetector {
+    fn add(&mut self, place: EntryKey, was: Option<Side>, is: Option<Side>, found: &mut Vec<Unresolved>) {
         if !self.known.insert(place.clone()) {
             return;
         }
@@ -274,83 +276,88 @@ impl Names {
             let moved = self.moved.entry(side.ino).or_default();
             if is_new {
                 moved.place = Some(place.clone());
-                moved.got.push(place.clone());
+                moved.added.push(place.clone());
             } else {
-                moved.lost.push(place.clone());
+                moved.removed.push(place.clone());
             }
-            if let (Some(from), Some(to)) = (moved.lost.last().cloned(), moved.got.last().cloned()) {
-                moved.lost.pop();
-                moved.got.pop();
+            if let (Some(from), Some(to)) = (moved.removed.last().cloned(), moved.added.last().cloned()) {
+                moved.removed.pop();
+                moved.added.pop();
                 self.rename(from, to, side.kind, found);
             }
         }
         self.close(&place, found);
     }
 
-    fn rename(&mut self, from: Place, to: Place, kind: Kind, found: &mut Vec<Found>) {
+    fn rename(&mut self, from: EntryKey, to: EntryKey, kind: Kind, found: &mut Vec<Unresolved>) {
         let was = self.open.get_mut(&from).and_then(|(was, _)| was.take());
         let is = self.open.get_mut(&to).and_then(|(_, is)| is.take());
         self.close(&from, found);
         self.close(&to, found);
         let (size_before, size) = (was.and_then(|was| was.size), is.and_then(|is| is.size));
-        found.push(Found { what: What::Renamed { from, to }, kind, size_before, size });
+        found.push(Unresolved { what: Change::Renamed { from, to }, kind, size_before, size });
     }
 
     /// Emits the change of a name, unless it may still be part of a rename.
-    fn close(&mut self, place: &Place, found: &mut Vec<Found>) {
+    fn close(&mut self, place: &EntryKey, found: &mut Vec<Unresolved>) {
         let waits = |side: Option<Side>| side.is_some_and(|side| side.in_both);
         if let Some((was, is)) = self.open.get(place).copied().filter(|(was, is)| !waits(*was) && !waits(*is)) {
             self.open.remove(place);
-            tell(place.clone(), was, is, found);
+            emit(place.clone(), was, is, found);
         }
     }
 
     /// Called after the last name. Deferred names are not renames but added or removed hard links.
-    fn end(&mut self, found: &mut Vec<Found>) {
+    fn end(&mut self, found: &mut Vec<Unresolved>) {
         for (place, (was, is)) in std::mem::take(&mut self.open) {
             // Names from the live volume may arrive late. They must not be paired with those emitted now.
             for side in [was, is].into_iter().flatten() {
-                self.moved.entry(side.ino).and_modify(|moved| (moved.lost, moved.got) = Default::default());
+                self.moved.entry(side.ino).and_modify(|moved| (moved.removed, moved.added) = Default::default());
             }
-            tell(place, was, is, found);
+            emit(place, was, is, found);
         }
     }
 }
 
 /// Emits a name change that is not a rename.
-fn tell(place: Place, was: Option<Side>, is: Option<Side>, found: &mut Vec<Found>) {
+fn emit(place: EntryKey, was: Option<Side>, is: Option<Side>, found: &mut Vec<Unresolved>) {
     match (was, is) {
         // Replacing a file counts as a change: many programs save by renaming a new file over the old one.
         (Some(was), Some(is)) if was.kind == is.kind => {
-            found.push(Found { what: What::Changed(place), kind: is.kind, size_before: was.size, size: is.size });
+            found.push(Unresolved {
+                what: Change::Changed(place),
+                kind: is.kind,
+                size_before: was.size,
+                size: is.size,
+            });
         }
         (was, is) => {
             if let Some(Side { kind, size, .. }) = was {
-                found.push(Found { what: What::Removed(place.clone()), kind, size_before: size, size: None });
+                found.push(Unresolved { what: Change::Removed(place.clone()), kind, size_before: size, size: None });
             }
             if let Some(Side { kind, size, .. }) = is {
-                found.push(Found { what: What::Added(place), kind, size_before: None, size });
+                found.push(Unresolved { what: Change::Added(place), kind, size_before: None, size });
             }
         }
     }
 }
 
-/// Whether an inode changed in more than its atime. `named_alike` says that none of its names changed; otherwise ctime
+/// Whether an inode changed in more than its atime. `names_unchanged` says that none of its names changed; otherwise ctime
 /// is ignored, because a name change updates it.
-fn differs(was: &Attr, is: &Attr, named_alike: bool) -> bool {
+fn differs(was: &Attr, is: &Attr, names_unchanged: bool) -> bool {
     let set = |of: &Attr| (of.mode, of.uid, of.gid, of.acl.clone(), of.default_acl.clone());
     if set(was) != set(is) {
         return true;
     }
     // A directory's times and size reflect changes to its entries, which are reported separately.
     let content = |of: &Attr| (of.version, of.size, of.generation, of.mtime);
-    is.kind != Kind::Directory && (content(was) != content(is) || named_alike && was.ctime != is.ctime)
+    is.kind != Kind::Directory && (content(was) != content(is) || names_unchanged && was.ctime != is.ctime)
 }
 
 /// A reverse index from inodes to names, for one state of a volume.
 struct Paths {
     volume: Volume,
-    known: BTreeMap<Ino, Place>,
+    known: BTreeMap<Ino, EntryKey>,
 }
 
 impl Paths {
@@ -383,9 +390,9 @@ impl Paths {
                 let (volume, cred) = (self.volume.clone(), cred.clone());
                 async move { (dir, volume.getattr(&cred, dir).await) }
             });
-            let told: Vec<_> = futures::stream::iter(asked).buffer_unordered(AT_ONCE).collect().await;
+            let told: Vec<_> = futures::stream::iter(asked).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
             for (dir, attr) in told {
-                if let Some(attr) = there(attr)? {
+                if let Some(attr) = if_accessible(attr)? {
                     wanted.entry(attr.parent).or_default().insert(dir);
                     above.push(attr.parent);
                 }
@@ -393,7 +400,7 @@ impl Paths {
             climb = above;
         }
         let asked = wanted.into_iter().map(|(dir, inos)| names(self.volume.clone(), cred.clone(), dir, inos));
-        let told: Vec<_> = futures::stream::iter(asked).buffer_unordered(AT_ONCE).collect().await;
+        let told: Vec<_> = futures::stream::iter(asked).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
         for names in told {
             self.known.extend(names?);
         }
@@ -424,10 +431,10 @@ impl Paths {
 }
 
 /// Finds the names of `inos` in a directory. Inodes without an entry there are omitted.
-async fn names(volume: Volume, cred: Cred, dir: Ino, mut inos: BTreeSet<Ino>) -> Result<Vec<(Ino, Place)>> {
+async fn names(volume: Volume, cred: Cred, dir: Ino, mut inos: BTreeSet<Ino>) -> Result<Vec<(Ino, EntryKey)>> {
     let (mut found, mut after) = (Vec::new(), None);
     while !inos.is_empty() {
-        let Some(listing) = there(volume.readdir(&cred, dir, after, MAX_READDIR, false).await)? else { break };
+        let Some(listing) = if_accessible(volume.readdir(&cred, dir, after, MAX_READDIR, false).await)? else { break };
         after = listing.entries.last().map(|last| last.name.clone());
         for entry in listing.entries {
             if let Dirent::Inode { ino, .. } = entry.dirent
@@ -444,7 +451,7 @@ async fn names(volume: Volume, cred: Cred, dir: Ino, mut inos: BTreeSet<Ino>) ->
 }
 
 /// Maps ESTALE and EACCES to `None`.
-fn there<T>(answer: Result<T>) -> Result<Option<T>> {
+fn if_accessible<T>(answer: Result<T>) -> Result<Option<T>> {
     match answer {
         Err(error) if [ESTALE, EACCES].contains(&error.errno()) => Ok(None),
         answer => answer.map(Some),
@@ -456,13 +463,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_was_told_as_removed_is_not_renamed_later() {
+    fn name_reported_as_removed_is_not_paired_into_a_later_rename() {
         let file = Some(Side { ino: Ino(7), kind: Kind::File, size: Some(1), in_both: true });
-        let (mut names, mut found) = (Names::default(), Vec::new());
+        let (mut names, mut found) = (RenameDetector::default(), Vec::new());
         for (name, was, is) in [("early", file, None), ("late", None, file)] {
             names.add((Ino::ROOT, Name::parse(name).expect("a name")), was, is, &mut found);
             names.end(&mut found);
         }
-        assert!(matches!(found[..], [Found { what: What::Removed(_), .. }, Found { what: What::Added(_), .. }]));
+        assert!(matches!(
+            found[..],
+            [Unresolved { what: Change::Removed(_), .. }, Unresolved { what: Change::Added(_), .. }]
+        ));
     }
 }

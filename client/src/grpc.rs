@@ -29,7 +29,7 @@ use weft_proto::pb::site_client::SiteClient;
 use weft_proto::status::from_status;
 use weft_proto::trust::Name;
 
-use crate::servers::{Call, GetChunk, Limits, Located, NewVolume, NodeOrder, Piece, PutChunk, Recalls, Servers};
+use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
 use crate::status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
 
 /// Channels to nodes. Each node gets one for small calls and several for chunk data, to avoid head-of-line blocking.
@@ -174,13 +174,13 @@ impl Servers for Grpc {
         answer(addr, wait, self.site(addr)?.promote_volume(request)).await.map(drop)
     }
 
-    async fn limit_volume(
+    async fn set_volume_quota(
         &self,
         addr: &str,
         call: Call,
         group: GroupId,
         volume: VolumeId,
-        Limits { bytes, inodes, soft }: Limits,
+        Quota { bytes, inodes, soft }: Quota,
     ) -> Result<(), Refusal> {
         let (wait, envelope, group, volume) = (call.wait, Some(envelope(call).to_wire()), group.0, volume.0);
         let request = pb::LimitRequest { envelope, group, volume, max_bytes: bytes, max_inodes: inodes, soft };
@@ -193,14 +193,14 @@ impl Servers for Grpc {
         Ok(report(answer(addr, wait, self.site(addr)?.node_status(request)).await?))
     }
 
-    async fn order_node(&self, addr: &str, call: Call, node: NodeId, order: NodeOrder) -> Result<SiteMap, Refusal> {
+    async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal> {
         let (wait, envelope, node) = (call.wait, Some(envelope(call).to_wire()), node.0);
         let mut site = self.site(addr)?;
         let map = match order {
-            NodeOrder::Drain { on } => {
+            NodeCommand::Drain { on } => {
                 answer(addr, wait, site.drain_node(pb::DrainNodeRequest { envelope, node, on })).await?.map
             }
-            NodeOrder::Remove { force } => {
+            NodeCommand::Remove { force } => {
                 answer(addr, wait, site.remove_node(pb::RemoveNodeRequest { envelope, node, force })).await?.map
             }
         };

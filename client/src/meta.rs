@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::trial::Trial;
 
 /// Maximum number of leader redirects followed without backing off.
-const MOST_HOPS: u32 = 4;
+const MAX_REDIRECTS: u32 = 4;
 
 /// A failed request to a group.
 pub(crate) struct Failed {
@@ -93,17 +93,17 @@ impl Shared {
                 hops = 0;
                 continue;
             };
-            let refusal = match tokio::time::timeout(trial.wait() + SLACK, attempt(addr, trial.wait())).await {
+            let refusal = match tokio::time::timeout(trial.wait() + TIMEOUT_SLACK, attempt(addr, trial.wait())).await {
                 Ok(Ok(answer)) => {
                     self.topology.set_leader(group, node);
-                    self.topology.unshun(node);
+                    self.topology.clear_failed(node);
                     return Ok(answer);
                 }
                 Ok(Err(refusal)) => refusal,
                 Err(_) => Refusal::Unknown { why: format!("node {node} did not answer in time") },
             };
             match next(&refusal, &mut ambiguous) {
-                Next::Follow(to) if to != node && hops < MOST_HOPS => {
+                Next::Follow(to) if to != node && hops < MAX_REDIRECTS => {
                     hops += 1;
                     tried.insert(node);
                     tried.remove(&to);
@@ -111,7 +111,7 @@ impl Shared {
                 }
                 Next::Follow(_) | Next::Elsewhere => {
                     if matches!(refusal, Refusal::Unknown { .. } | Refusal::DiskFailed { .. }) {
-                        self.topology.shun(node);
+                        self.topology.mark_failed(node);
                     }
                     self.topology.drop_leader(group, node);
                     tried.insert(node);
@@ -132,11 +132,11 @@ impl Shared {
     /// An untried replica, preferring those that appear to be up.
     fn pick_replica(&self, group: GroupId, tried: &BTreeSet<NodeId>) -> Option<NodeId> {
         let replicas = self.topology.replicas(group);
-        let looks_up = |id: &NodeId| self.topology.node(*id).is_some_and(|n| self.topology.looks_up(&n));
+        let appears_up = |id: &NodeId| self.topology.node(*id).is_some_and(|n| self.topology.appears_up(&n));
         let mut left = replicas.iter().filter(|id| !tried.contains(id));
-        left.clone().find(|id| looks_up(id)).or_else(|| left.next()).copied()
+        left.clone().find(|id| appears_up(id)).or_else(|| left.next()).copied()
     }
 }
 
 /// An attempt enforces its own timeout. The outer timeout, a backstop, is longer by this much.
-const SLACK: Duration = Duration::from_millis(500);
+const TIMEOUT_SLACK: Duration = Duration::from_millis(500);

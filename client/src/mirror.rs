@@ -19,7 +19,7 @@ impl Client {
     /// # Errors
     /// The caller is not an administrator, or no node replied within the deadline.
     pub async fn site_card(&self) -> Result<PeerSite> {
-        let reply = self.ask_trust(Ask::ShowSite(true)).await?;
+        let reply = self.call_trust(Ask::ShowSite(true)).await?;
         codec::decode_peer(&reply.site).map_err(|_| Error::unexpected("a trust bundle request"))
     }
 
@@ -28,7 +28,7 @@ impl Client {
     /// # Errors
     /// As [`Client::site_card`]; also if a different trusted site has the same name.
     pub async fn trust_site(&self, site: &PeerSite) -> Result<()> {
-        self.ask_trust(Ask::TrustSite(codec::encode_peer(site))).await.map(drop)
+        self.call_trust(Ask::TrustSite(codec::encode_peer(site))).await.map(drop)
     }
 
     /// Stops trusting another site.
@@ -36,7 +36,7 @@ impl Client {
     /// # Errors
     /// As [`Client::site_card`]; also if the site was not trusted.
     pub async fn forget_site(&self, site: SiteId) -> Result<()> {
-        self.ask_trust(Ask::ForgetSite(site.0)).await.map(drop)
+        self.call_trust(Ask::ForgetSite(site.0)).await.map(drop)
     }
 }
 

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::volume::Volume;
 
 /// Maximum number of symbolic links followed in one path, as on Linux. More fail with ELOOP.
-const MAX_FOLLOWED: u32 = 40;
+const MAX_SYMLINKS: u32 = 40;
 
 /// The target of a path.
 #[derive(Clone)]
@@ -121,7 +121,7 @@ impl Client {
                 continue;
             }
             followed += 1;
-            if followed > MAX_FOLLOWED {
+            if followed > MAX_SYMLINKS {
                 return Err(Error::Refused(Refusal::TooDeep));
             }
             let target = here.volume.readlink(cred, found.ino).await?;
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_cut_at_its_slashes() {
+    fn path_is_split_at_slashes() {
         let names = |path: &[u8]| components(path).iter().map(|name| name.to_vec()).collect::<Vec<_>>();
         assert_eq!(names(b"/a//b"), [b"a".to_vec(), b"b".to_vec()]);
         assert_eq!(names(b"a/"), [b"a".to_vec(), b"".to_vec()]);

@@ -91,7 +91,7 @@ pub(crate) struct NewVolume {
 
 /// A volume's quotas; 0 means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Limits {
+pub(crate) struct Quota {
     pub(crate) bytes: u64,
     pub(crate) inodes: u64,
     /// Soft quotas are reported but not enforced.
@@ -100,7 +100,7 @@ pub(crate) struct Limits {
 
 /// An administrative command for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NodeOrder {
+pub(crate) enum NodeCommand {
     /// Start or cancel draining it.
     Drain { on: bool },
     /// Remove it from the cluster.
@@ -134,17 +134,17 @@ pub(crate) trait Servers: Send + Sync + 'static {
     async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId) -> Result<(), Refusal>;
     /// Swaps the names and slots of two volumes.
     async fn promote_volume(&self, addr: &str, call: Call, volume: VolumeId, name: &str) -> Result<(), Refusal>;
-    async fn limit_volume(
+    async fn set_volume_quota(
         &self,
         addr: &str,
         call: Call,
         group: GroupId,
         volume: VolumeId,
-        limits: Limits,
+        limits: Quota,
     ) -> Result<(), Refusal>;
     async fn node_status(&self, addr: &str, call: Call) -> Result<NodeReport, Refusal>;
     /// Applies a node command and returns the resulting cluster map.
-    async fn order_node(&self, addr: &str, call: Call, node: NodeId, order: NodeOrder) -> Result<SiteMap, Refusal>;
+    async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal>;
     async fn apply(
         &self,
         addr: &str,

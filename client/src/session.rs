@@ -20,7 +20,7 @@ use weft_core::refusal::Refusal;
 
 use crate::client::Shared;
 use crate::error::{Error, Result};
-use crate::locks::LockTerm;
+use crate::locks::LockLease;
 use crate::meta::Failed;
 use crate::servers::Call;
 use crate::trial::Trial;
@@ -38,7 +38,7 @@ pub(crate) struct Session {
     capability: Mutex<Bytes>,
     /// Allows one capability renewal at a time.
     renewing: tokio::sync::Mutex<()>,
-    pub(crate) locks: Mutex<LockTerm>,
+    pub(crate) locks: Mutex<LockLease>,
 }
 
 /// The sequence number window: the next number, and those still awaiting a reply.
@@ -57,7 +57,7 @@ impl Window {
 #[derive(Default)]
 struct Creations {
     next: u64,
-    under_way: BTreeSet<u64>,
+    in_flight: BTreeSet<u64>,
 }
 
 impl Session {
@@ -101,7 +101,7 @@ impl Session {
     }
 
     /// Allocates the next sequence number, waiting while the window is full.
-    async fn begin(&self, trial: &Trial) -> Result<Numbered<'_>> {
+    async fn begin(&self, trial: &Trial) -> Result<SeqGuard<'_>> {
         loop {
             let moved = self.moved.notified();
             tokio::pin!(moved);
@@ -113,7 +113,7 @@ impl Session {
                     let seq = window.next;
                     window.next += 1;
                     window.unanswered.insert(seq);
-                    return Ok(Numbered { session: self, seq });
+                    return Ok(SeqGuard { session: self, seq });
                 }
             }
             if tokio::time::timeout(trial.left(), moved).await.is_err() {
@@ -127,7 +127,7 @@ impl Session {
         let mut creations = self.creations.lock();
         creations.next += 1;
         let ticket = creations.next;
-        creations.under_way.insert(ticket);
+        creations.in_flight.insert(ticket);
         Creating { session: self, ticket }
     }
 
@@ -136,18 +136,18 @@ impl Session {
     }
 
     fn creations_done_up_to(&self, mark: u64) -> bool {
-        self.creations.lock().under_way.first().is_none_or(|first| *first > mark)
+        self.creations.lock().in_flight.first().is_none_or(|first| *first > mark)
     }
 }
 
 /// A sequence number in use. Once dropped, after a reply or a cancellation, it counts as acknowledged and is never
 /// reused.
-struct Numbered<'a> {
+struct SeqGuard<'a> {
     session: &'a Session,
     seq: u64,
 }
 
-impl Drop for Numbered<'_> {
+impl Drop for SeqGuard<'_> {
     fn drop(&mut self) {
         self.session.window.lock().unanswered.remove(&self.seq);
         self.session.moved.notify_waiters();
@@ -162,7 +162,7 @@ pub(crate) struct Creating<'a> {
 
 impl Drop for Creating<'_> {
     fn drop(&mut self) {
-        self.session.creations.lock().under_way.remove(&self.ticket);
+        self.session.creations.lock().in_flight.remove(&self.ticket);
     }
 }
 
@@ -360,7 +360,7 @@ impl Shared {
     ) -> Result<Outcome> {
         let session = self.session(space).await?;
         match self.apply_in(&session, cred, volume, op).await {
-            Err(Failed { error, ambiguous: false }) if is_end(&error) => {
+            Err(Failed { error, ambiguous: false }) if is_session_end(&error) => {
                 let session = self.session(space).await?;
                 self.apply_in(&session, cred, volume, op).await.map_err(Error::from)
             }
@@ -390,7 +390,7 @@ impl Shared {
     ) -> Result<Answer> {
         let session = self.session(space).await?;
         match self.query_in(&session, cred, volume, query, asked).await {
-            Err(error) if is_end(&error) => {
+            Err(error) if is_session_end(&error) => {
                 let session = self.session(space).await?;
                 self.query_in(&session, cred, volume, query, asked).await
             }
@@ -420,12 +420,12 @@ impl Shared {
 }
 
 /// Whether the error means that the session has ended. A session that the server no longer knows has ended too.
-pub(crate) fn is_end(error: &Error) -> bool {
+pub(crate) fn is_session_end(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::SessionEnded { .. } | Refusal::NoSession { .. }))
 }
 
 pub(crate) fn note_end(session: &Session, error: &Error) {
-    if is_end(error) && !session.ended() {
+    if is_session_end(error) && !session.ended() {
         tracing::warn!(client = %session.client, space = %session.space, "the session has ended");
         session.end();
     }

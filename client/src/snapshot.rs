@@ -18,11 +18,11 @@ use crate::error::{Error, Result};
 use crate::volume::Volume;
 
 /// Snapshots requested in each page.
-const PAGE: u32 = 1024;
+const PAGE_SIZE: u32 = 1024;
 
 /// The state of a volume that a handle shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sight {
+pub(crate) enum VolumeState {
     /// The live volume.
     Live,
     /// The `.snapshot` directory.
@@ -31,12 +31,12 @@ pub(crate) enum Sight {
     At(Epoch),
 }
 
-impl Sight {
+impl VolumeState {
     /// The snapshot's epoch; 0 otherwise.
     pub(crate) fn epoch(self) -> Epoch {
         match self {
-            Sight::At(epoch) => epoch,
-            Sight::Live | Sight::List => Epoch(0),
+            VolumeState::At(epoch) => epoch,
+            VolumeState::Live | VolumeState::List => Epoch(0),
         }
     }
 }
@@ -81,8 +81,8 @@ impl Volume {
     /// root (EPERM).
     pub async fn delete_snapshot(&self, cred: &Cred, name: Name) -> Result<()> {
         let deleted = self.apply(cred, Op::DropSnapshot { name }).await;
-        self.client.shared.pasts.forget(self.info.id);
-        deleted.map(drop).map_err(|error| self.client.say_which(error))
+        self.client.shared.snapshot_cache.forget(self.info.id);
+        deleted.map(drop).map_err(|error| self.client.with_clone_name(error))
     }
 
     /// Sets or clears a snapshot's protection against deletion.
@@ -117,7 +117,7 @@ impl Volume {
     /// # Errors
     /// ENOENT if it does not exist.
     pub async fn snapshot(&self, cred: &Cred, name: Name) -> Result<Snapshot> {
-        let (mut found, _) = self.ask_snapshots(cred, Query::Snapshot { name }).await?;
+        let (mut found, _) = self.query_snapshots(cred, Query::Snapshot { name }).await?;
         found.pop().ok_or_else(|| Error::unexpected("a snapshot query"))
     }
 
@@ -128,7 +128,7 @@ impl Volume {
     pub async fn snapshots(&self, cred: &Cred) -> Result<Vec<Snapshot>> {
         let (mut all, mut after) = (Vec::new(), None);
         loop {
-            let (page, end) = self.ask_snapshots(cred, Query::Snapshots { after, limit: PAGE }).await?;
+            let (page, end) = self.query_snapshots(cred, Query::Snapshots { after, limit: PAGE_SIZE }).await?;
             after = page.last().map(|last| last.name.clone());
             all.extend(page);
             if end || after.is_none() {
@@ -141,27 +141,27 @@ impl Volume {
     /// A read-only handle to a snapshot of this volume. Mutations fail with EROFS. Junctions are omitted, because other
     /// volumes have their own snapshots.
     pub fn at(&self, snapshot: &Snapshot) -> Volume {
-        Volume { sight: Sight::At(snapshot.epoch), ..self.clone() }
+        Volume { state: VolumeState::At(snapshot.epoch), ..self.clone() }
     }
 
     /// Whether this handle shows the live volume, rather than a snapshot or the `.snapshot` directory.
     pub fn is_live(&self) -> bool {
-        self.sight == Sight::Live
+        self.state == VolumeState::Live
     }
 
     /// Whether this handle shows the `.snapshot` directory.
     pub fn is_snapshot_list(&self) -> bool {
-        self.sight == Sight::List
+        self.state == VolumeState::List
     }
 
     /// The epoch of the snapshot that this handle shows; 0 for the live volume.
     pub fn epoch(&self) -> Epoch {
-        self.sight.epoch()
+        self.state.epoch()
     }
 
     /// Whether both handles show the same volume in the same state.
     pub fn is_same(&self, other: &Volume) -> bool {
-        (self.info.id, self.sight) == (other.info.id, other.sight)
+        (self.info.id, self.state) == (other.info.id, other.state)
     }
 
     /// The same handle with a different view, so that several states of a volume get distinct inode numbers on one
@@ -178,17 +178,17 @@ impl Volume {
     /// # Errors
     /// The snapshot does not exist (ENOENT).
     pub async fn behind(&self, cred: &Cred, parent: Ino, name: &Name) -> Result<Option<Volume>> {
-        match self.sight {
-            Sight::Live if parent == Ino::ROOT && name.as_bytes() == DIRECTORY => {
-                Ok(Some(Volume { sight: Sight::List, ..self.clone() }))
+        match self.state {
+            VolumeState::Live if parent == Ino::ROOT && name.as_bytes() == DIRECTORY => {
+                Ok(Some(Volume { state: VolumeState::List, ..self.clone() }))
             }
-            Sight::List => Ok(Some(self.at(&self.snapshot(cred, name.clone()).await?))),
-            Sight::Live | Sight::At(_) => Ok(None),
+            VolumeState::List => Ok(Some(self.at(&self.snapshot(cred, name.clone()).await?))),
+            VolumeState::Live | VolumeState::At(_) => Ok(None),
         }
     }
 
     /// Queries the live volume for snapshots, whichever state this handle shows.
-    async fn ask_snapshots(&self, cred: &Cred, query: Query) -> Result<(Vec<Snapshot>, bool)> {
+    async fn query_snapshots(&self, cred: &Cred, query: Query) -> Result<(Vec<Snapshot>, bool)> {
         match self.client.shared.query(self.info.space, cred, self.info.id, &query).await? {
             Answer::Snapshots { snapshots, end } => Ok((snapshots, end)),
             _ => Err(Error::unexpected("a snapshot query")),
@@ -196,19 +196,19 @@ impl Volume {
     }
 
     /// Fails with EROFS unless this is the live volume.
-    pub(crate) fn may_change(&self) -> Result<()> {
+    pub(crate) fn check_writable(&self) -> Result<()> {
         if self.is_live() { Ok(()) } else { Err(Error::Refused(Refusal::ReadOnly)) }
     }
 
     /// Serves a query about the `.snapshot` directory.
-    pub(crate) async fn ask_list(&self, cred: &Cred, query: &Query) -> Result<Answer> {
+    pub(crate) async fn query_snapshot_dir(&self, cred: &Cred, query: &Query) -> Result<Answer> {
         let refuse = |refusal| Err(Error::Refused(refusal));
         match query {
-            Query::Getattr { ino: Ino::ROOT } => Ok(Answer::Attr(self.list_attr(cred).await?)),
+            Query::Getattr { ino: Ino::ROOT } => Ok(Answer::Attr(self.snapshot_dir_attr(cred).await?)),
             Query::Readdir { dir: Ino::ROOT, after, limit, with_attrs } => {
-                let dir = self.list_attr(cred).await?;
+                let dir = self.snapshot_dir_attr(cred).await?;
                 let query = Query::Snapshots { after: after.clone(), limit: *limit };
-                let (snapshots, end) = self.ask_snapshots(cred, query).await?;
+                let (snapshots, end) = self.query_snapshots(cred, query).await?;
                 let entry = |snapshot: Snapshot| {
                     let (ino, made) = (Ino(snapshot.epoch.0), snapshot.made);
                     let attr = Attr { ino, mtime: made, ctime: made, btime: made, ..dir.clone() };
@@ -238,7 +238,7 @@ impl Volume {
     }
 
     /// The attributes of `.snapshot`: those of the root directory, without write permission.
-    async fn list_attr(&self, cred: &Cred) -> Result<Attr> {
+    async fn snapshot_dir_attr(&self, cred: &Cred) -> Result<Attr> {
         let shared = &self.client.shared;
         let (session, spoken) = (shared.session(self.info.space).await?, shared.speak(cred)?);
         // Every path into a snapshot passes through here, so cache the root under a read lease.

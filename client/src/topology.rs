@@ -18,7 +18,7 @@ use crate::servers::Call;
 use crate::trial::Trial;
 
 /// How long a node that failed is tried last.
-const SHUN: Duration = Duration::from_secs(5);
+const FAILURE_PENALTY: Duration = Duration::from_secs(5);
 
 /// Cached routing state. Any of it may be stale; server errors trigger a refresh.
 #[derive(Default)]
@@ -81,21 +81,21 @@ impl Topology {
     }
 
     /// Marks a node as unresponsive, so that others are tried first for a while.
-    pub(crate) fn shun(&self, node: NodeId) {
+    pub(crate) fn mark_failed(&self, node: NodeId) {
         self.failed.lock().insert(node, Instant::now());
     }
 
-    pub(crate) fn unshun(&self, node: NodeId) {
+    pub(crate) fn clear_failed(&self, node: NodeId) {
         self.failed.lock().remove(&node);
     }
 
     /// Whether a node is neither marked down nor recently unresponsive.
-    pub(crate) fn looks_up(&self, node: &Node) -> bool {
-        node.status != NodeStatus::Away && !self.shunned(node.id)
+    pub(crate) fn appears_up(&self, node: &Node) -> bool {
+        node.status != NodeStatus::Away && !self.failed_recently(node.id)
     }
 
-    pub(crate) fn shunned(&self, node: NodeId) -> bool {
-        self.failed.lock().get(&node).is_some_and(|at| at.elapsed() < SHUN)
+    pub(crate) fn failed_recently(&self, node: NodeId) -> bool {
+        self.failed.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_PENALTY)
     }
 
     /// The nodes that the map assigns replicas of a group to.
@@ -115,7 +115,7 @@ impl Topology {
             let by = turn % nodes.len();
             nodes.rotate_left(by);
         }
-        nodes.sort_by_key(|node| !self.looks_up(node));
+        nodes.sort_by_key(|node| !self.appears_up(node));
         let mut addrs: Vec<String> = nodes.into_iter().map(|node| node.addr.clone()).collect();
         for at in 0..given.len() {
             let addr = &given[(at + turn) % given.len()];
@@ -165,7 +165,7 @@ impl Shared {
     }
 
     /// Like `refresh`, retrying until the deadline.
-    pub(crate) async fn refresh_surely(&self) -> Result<()> {
+    pub(crate) async fn refresh_with_retry(&self) -> Result<()> {
         let mut trial = Trial::new(&self.options);
         loop {
             self.open()?;

@@ -8,10 +8,10 @@ use crate::error::{Error, Result};
 use crate::options::ConnectOptions;
 use crate::parts::Dice;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// Busy replies can extend an operation to at most this many times its deadline.
-const MOST_DEADLINES: u32 = 10;
+const MAX_DEADLINES: u32 = 10;
 
 /// The retry state of one operation.
 pub(crate) struct Trial {
@@ -32,13 +32,13 @@ impl Trial {
     pub(crate) fn within(options: &ConnectOptions, deadline: Duration) -> Trial {
         let started = Instant::now();
         let (within, attempt) = (deadline, options.attempt);
-        Trial { started, within, deadline: started + within, attempt, pause: FIRST_PAUSE }
+        Trial { started, within, deadline: started + within, attempt, pause: INITIAL_BACKOFF }
     }
 
-    /// Restarts the deadline after a busy reply, up to [`MOST_DEADLINES`]. An overloaded server is worth waiting for
+    /// Restarts the deadline after a busy reply, up to [`MAX_DEADLINES`]. An overloaded server is worth waiting for
     /// longer than an unreachable one.
-    pub(crate) fn pushed_back(&mut self) {
-        self.deadline = (Instant::now() + self.within).min(self.started + self.within * MOST_DEADLINES);
+    pub(crate) fn extend_for_busy(&mut self) {
+        self.deadline = (Instant::now() + self.within).min(self.started + self.within * MAX_DEADLINES);
     }
 
     /// The timeout for the next attempt. Never zero, so that a final attempt can be made.
@@ -47,7 +47,7 @@ impl Trial {
     }
 
     /// The timeout for transferring a chunk. It grows with the elapsed time, so that a slow link eventually succeeds.
-    pub(crate) fn long_wait(&self) -> Duration {
+    pub(crate) fn transfer_timeout(&self) -> Duration {
         self.left().min(self.started.elapsed().max(self.attempt * 2)).max(Duration::from_millis(10))
     }
 
@@ -67,7 +67,7 @@ impl Trial {
         let half = self.pause / 2;
         let jitter = Duration::from_micros(dice.roll() % (half.as_micros() as u64 + 1));
         tokio::time::sleep((half + jitter).max(least).min(self.left())).await;
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+        self.pause = (self.pause * 2).min(MAX_BACKOFF);
         Ok(())
     }
 
@@ -82,11 +82,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn each_timeout_of_a_chunk_doubles_the_time_spent() {
+    async fn each_chunk_timeout_doubles_the_elapsed_time() {
         let trial = Trial::new(&ConnectOptions::new(["node:7400"]));
         for seconds in [6, 6, 12, 24, 12] {
-            assert_eq!(trial.long_wait().as_secs(), seconds);
-            tokio::time::advance(trial.long_wait()).await;
+            assert_eq!(trial.transfer_timeout().as_secs(), seconds);
+            tokio::time::advance(trial.transfer_timeout()).await;
         }
     }
 }

@@ -68,9 +68,9 @@ impl Client {
     /// # Errors
     /// No node replied within the deadline.
     pub async fn whoami(&self) -> Result<Whoami> {
-        let reply = self.shared.at_site(async |addr, call| {
+        let reply = self.shared.at_any_node(async |addr, call| {
             let request = pb::WhoamiRequest { envelope: envelope(&call) };
-            self.shared.ask_site(addr, &call, |mut site| async move { site.whoami(request).await }).await
+            self.shared.call_site_service(addr, &call, |mut site| async move { site.whoami(request).await }).await
         });
         Ok(match reply.await?.principal {
             Some(principal) => Whoami::User(parse(principal)?),
@@ -95,7 +95,7 @@ impl Client {
             qos: new.qos,
         };
         let add = pb::AddUser { principal: Some(principal), public_key: key.public.clone().into(), days: new.days };
-        credential(self.ask_trust(Ask::AddUser(add)).await?, key)
+        credential(self.call_trust(Ask::AddUser(add)).await?, key)
     }
 
     /// Issues a new credential for a user, signed by the newest CA. Existing credentials stay valid until they expire.
@@ -106,7 +106,7 @@ impl Client {
         let key = new_key().map_err(|error| Error::Local { what: "cannot generate a key", why: error.to_string() })?;
         let principal = pb::Principal { name: name.to_string(), ..pb::Principal::default() };
         let add = pb::AddUser { principal: Some(principal), public_key: key.public.clone().into(), days };
-        credential(self.ask_trust(Ask::RenewUser(add)).await?, key)
+        credential(self.call_trust(Ask::RenewUser(add)).await?, key)
     }
 
     /// Revokes a user and all of the user's credentials.
@@ -114,7 +114,7 @@ impl Client {
     /// # Errors
     /// The user does not exist, or the caller is not an administrator.
     pub async fn revoke_user(&self, name: &str) -> Result<User> {
-        let reply = self.ask_trust(Ask::RevokeUser(name.to_string())).await?;
+        let reply = self.call_trust(Ask::RevokeUser(name.to_string())).await?;
         let user = reply.users.into_iter().next().ok_or_else(|| Error::unexpected("a user revocation"))?;
         parse_user(user)
     }
@@ -124,7 +124,7 @@ impl Client {
     /// # Errors
     /// The caller is not an administrator.
     pub async fn users(&self) -> Result<Vec<User>> {
-        self.ask_trust(Ask::ListUsers(true)).await?.users.into_iter().map(parse_user).collect()
+        self.call_trust(Ask::ListUsers(true)).await?.users.into_iter().map(parse_user).collect()
     }
 
     /// Creates a single-use join token for a node, valid for `seconds`.
@@ -132,7 +132,7 @@ impl Client {
     /// # Errors
     /// The caller is not an administrator, or the cluster uses plaintext.
     pub async fn join_token(&self, seconds: u32) -> Result<String> {
-        Ok(self.ask_trust(Ask::AddTokenS(seconds)).await?.token)
+        Ok(self.call_trust(Ask::AddTokenS(seconds)).await?.token)
     }
 
     /// Rotates the key that signs capabilities. Capabilities signed with the previous key stay valid until they expire.
@@ -140,7 +140,7 @@ impl Client {
     /// # Errors
     /// The last rotation was only minutes ago, the caller is not an administrator, or the cluster uses plaintext.
     pub async fn rotate_keys(&self) -> Result<()> {
-        self.ask_trust(Ask::RotateKeys(true)).await.map(drop)
+        self.call_trust(Ask::RotateKeys(true)).await.map(drop)
     }
 
     /// Replaces the capability key immediately and revokes all capabilities signed with older keys. Use it after a key
@@ -149,7 +149,7 @@ impl Client {
     /// # Errors
     /// The caller is not an administrator, or the cluster uses plaintext.
     pub async fn replace_keys(&self) -> Result<()> {
-        self.ask_trust(Ask::ReplaceKeys(true)).await.map(drop)
+        self.call_trust(Ask::ReplaceKeys(true)).await.map(drop)
     }
 
     /// Creates a new CA, which signs all certificates from now on. Nodes renew their certificates automatically.
@@ -158,7 +158,7 @@ impl Client {
     /// # Errors
     /// As [`Client::rotate_keys`]; also if too many rotations are in progress.
     pub async fn rotate_authority(&self) -> Result<()> {
-        self.ask_trust(Ask::RotateAuthority(true)).await.map(drop)
+        self.call_trust(Ask::RotateAuthority(true)).await.map(drop)
     }
 
     /// Stops trusting all CAs but the newest. Credentials signed by an older CA are rejected.
@@ -166,14 +166,14 @@ impl Client {
     /// # Errors
     /// As [`Client::rotate_keys`].
     pub async fn drop_authorities(&self) -> Result<()> {
-        self.ask_trust(Ask::DropAuthorities(true)).await.map(drop)
+        self.call_trust(Ask::DropAuthorities(true)).await.map(drop)
     }
 
-    pub(crate) async fn ask_trust(&self, ask: Ask) -> Result<pb::TrustReply> {
+    pub(crate) async fn call_trust(&self, ask: Ask) -> Result<pb::TrustReply> {
         self.shared
-            .at_site(async |addr, call| {
+            .at_any_node(async |addr, call| {
                 let request = pb::TrustRequest { envelope: envelope(&call), ask: Some(ask.clone()) };
-                self.shared.ask_site(addr, &call, |mut site| async move { site.trust(request).await }).await
+                self.shared.call_site_service(addr, &call, |mut site| async move { site.trust(request).await }).await
             })
             .await
     }
@@ -193,7 +193,7 @@ impl Shared {
     }
 
     /// Makes one call to the `Site` service of the node at `addr`.
-    pub(crate) async fn ask_site<T, F>(
+    pub(crate) async fn call_site_service<T, F>(
         &self,
         addr: &str,
         call: &Call,

@@ -21,12 +21,12 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::{File, FileState};
 use crate::lease::BELIEVED;
-use crate::servers::Limits;
-use crate::snapshot::Sight;
+use crate::servers::Quota;
+use crate::snapshot::VolumeState;
 use crate::trial::Trial;
 
 /// Maximum number of files flushed concurrently.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_FLUSHES: usize = 32;
 
 /// A handle to a volume. Cloning it is cheap. File system operations take the caller's credentials and fail with the
 /// errors that POSIX specifies ([`Error::errno`]).
@@ -34,7 +34,7 @@ const AT_ONCE: usize = 32;
 pub struct Volume {
     pub(crate) client: Client,
     pub(crate) info: Arc<site::Volume>,
-    pub(crate) sight: Sight,
+    pub(crate) state: VolumeState,
 }
 
 /// One page of a directory listing.
@@ -140,7 +140,7 @@ impl Volume {
 
     /// An extended attribute's value.
     pub async fn get_xattr(&self, cred: &Cred, ino: Ino, name: XattrName) -> Result<Bytes> {
-        self.settle_rights(ino).await;
+        self.flush_permissions(ino).await;
         match self.query(cred, &Query::GetXattr { ino, name }).await? {
             Answer::Bytes(value) => Ok(value),
             _ => Err(Error::unexpected("getxattr")),
@@ -165,7 +165,7 @@ impl Volume {
 
     /// Checks that `cred` has the permissions in `mask` (4 read, 2 write, 1 execute). Fails with EACCES otherwise.
     pub async fn access(&self, cred: &Cred, ino: Ino, mask: u8) -> Result<()> {
-        self.settle_rights(ino).await;
+        self.flush_permissions(ino).await;
         match self.query(cred, &Query::Access { ino, mask }).await? {
             Answer::Done => Ok(()),
             _ => Err(Error::unexpected("access")),
@@ -178,7 +178,7 @@ impl Volume {
     /// # Errors
     /// The volume has been deleted, or a client does not return its write leases.
     pub async fn set_limits(&self, max_bytes: u64, max_inodes: u64) -> Result<()> {
-        self.limit(Limits { bytes: max_bytes, inodes: max_inodes, soft: false }).await
+        self.send_quota(Quota { bytes: max_bytes, inodes: max_inodes, soft: false }).await
     }
 
     /// Sets the soft quotas for bytes and inodes; 0 means none. [`Volume::usage`] reports when one is exceeded, but
@@ -187,15 +187,15 @@ impl Volume {
     /// # Errors
     /// The volume has been deleted.
     pub async fn set_soft_limits(&self, bytes: u64, inodes: u64) -> Result<()> {
-        self.limit(Limits { bytes, inodes, soft: true }).await
+        self.send_quota(Quota { bytes, inodes, soft: true }).await
     }
 
-    async fn limit(&self, limits: Limits) -> Result<()> {
+    async fn send_quota(&self, limits: Quota) -> Result<()> {
         let (shared, id, group) = (&self.client.shared, self.info.id, self.info.group);
         let mut trial = Trial::new(&shared.options);
         let set = shared.at_leader(group, &mut trial, |addr, wait| {
             let (servers, call) = (shared.servers.clone(), shared.plain_call(wait));
-            async move { servers.limit_volume(&addr, call, group, id, limits).await }
+            async move { servers.set_volume_quota(&addr, call, group, id, limits).await }
         });
         Ok(set.await?)
     }
@@ -211,7 +211,10 @@ impl Volume {
         }
         let files = self.client.shared.files.dirty(self.info.id).into_iter();
         let settled = futures::stream::iter(files.map(|file| async move { file.settle().await }));
-        let first = settled.buffer_unordered(AT_ONCE).fold(Ok(()), |first, result| async { first.and(result) }).await;
+        let first = settled
+            .buffer_unordered(MAX_CONCURRENT_FLUSHES)
+            .fold(Ok(()), |first, result| async { first.and(result) })
+            .await;
         first.and(self.client.shared.settle_leases(self.info.id).await)
     }
 
@@ -228,20 +231,20 @@ impl Volume {
     }
 
     fn sure(&self, leased: (Ino, Ino), asked: Instant) -> Duration {
-        match self.sight {
-            Sight::Live => self.client.shared.sure(self.info.id, leased, asked),
+        match self.state {
+            VolumeState::Live => self.client.shared.sure(self.info.id, leased, asked),
             // The snapshot directory's attributes derive from those of the root directory.
-            Sight::List => self.client.shared.sure(self.info.id, (Ino::ROOT, Ino::ROOT), asked),
-            Sight::At(_) => BELIEVED,
+            VolumeState::List => self.client.shared.sure(self.info.id, (Ino::ROOT, Ino::ROOT), asked),
+            VolumeState::At(_) => BELIEVED,
         }
     }
 
     /// Like [`Volume::sure_for`], for an inode's entry in a directory.
     pub fn sure_of_name(&self, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
-        match self.sight {
-            Sight::Live => self.client.shared.sure_of_name(self.info.id, dir, attr, asked),
+        match self.state {
+            VolumeState::Live => self.client.shared.sure_of_name(self.info.id, dir, attr, asked),
             // A deleted snapshot may stay visible for this long.
-            Sight::List | Sight::At(_) => BELIEVED,
+            VolumeState::List | VolumeState::At(_) => BELIEVED,
         }
     }
 
@@ -415,17 +418,17 @@ impl Volume {
             // A later commit of earlier writes would clear `security.capability`.
             self.settle(ino).await?;
         }
-        self.settle_rights(ino).await;
+        self.flush_permissions(ino).await;
         let set = self.apply(cred, Op::SetXattr { ino, name, value, mode }).await;
-        self.outdate(ino);
+        self.mark_attrs_stale(ino);
         set.map(drop)
     }
 
     /// Removes an extended attribute.
     pub async fn remove_xattr(&self, cred: &Cred, ino: Ino, name: XattrName) -> Result<()> {
-        self.settle_rights(ino).await;
+        self.flush_permissions(ino).await;
         let removed = self.apply(cred, Op::RemoveXattr { ino, name }).await;
-        self.outdate(ino);
+        self.mark_attrs_stale(ino);
         removed.map(drop)
     }
 
@@ -459,7 +462,7 @@ impl Volume {
     // -- helpers --
 
     pub(crate) async fn apply(&self, cred: &Cred, op: Op) -> Result<Outcome> {
-        self.may_change()?;
+        self.check_writable()?;
         self.client.shared.apply(self.info.space, cred, self.info.id, &op).await
     }
 
@@ -470,10 +473,10 @@ impl Volume {
     /// Like `query`, and sets `asked`: the reply was current at some point after it.
     async fn query_when(&self, cred: &Cred, query: &Query, asked: &mut Instant) -> Result<Answer> {
         let (space, volume) = (self.info.space, self.info.id);
-        match self.sight {
-            Sight::Live => self.client.shared.query_when(space, cred, volume, query, asked).await,
-            Sight::List => self.ask_list(cred, query).await,
-            Sight::At(epoch) => {
+        match self.state {
+            VolumeState::Live => self.client.shared.query_when(space, cred, volume, query, asked).await,
+            VolumeState::List => self.query_snapshot_dir(cred, query).await,
+            VolumeState::At(epoch) => {
                 let query = Query::At { epoch, query: Box::new(query.clone()) };
                 self.client.shared.query(space, cred, volume, &query).await
             }
@@ -494,16 +497,16 @@ impl Volume {
     }
 
     /// Commits this client's pending changes to an inode's mode or owner.
-    async fn settle_rights(&self, ino: Ino) {
+    async fn flush_permissions(&self, ino: Ino) {
         if let Some(state) = self.open_state(ino) {
-            state.settle_rights().await;
+            state.flush_permissions().await;
         }
     }
 
     /// Marks the cached attributes of an open file as stale.
-    fn outdate(&self, ino: Ino) {
+    fn mark_attrs_stale(&self, ino: Ino) {
         if let Some(state) = self.open_state(ino) {
-            state.outdate();
+            state.mark_attrs_stale();
         }
     }
 

@@ -12,45 +12,45 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use weft_core::ids::{ChunkId, SpaceId};
 
-use super::Place;
+use super::ChunkLocation;
+use crate::buffers;
 use crate::client::Shared;
 use crate::error::{Error, Result};
-use crate::gather;
 
 /// Maximum length of a cached piece. Pieces are aligned to it within their chunk.
-pub(crate) const PIECE: u32 = 1 << 20;
+pub(crate) const PIECE_BYTES: u32 = 1 << 20;
 
 /// A piece fetched longer ago than this may be evicted even if it was not read.
-const IDLE: Duration = Duration::from_secs(2);
+const EVICT_AFTER: Duration = Duration::from_secs(2);
 
 /// One piece, cached or in flight.
-pub(crate) struct Cell {
+pub(crate) struct CachedPiece {
     lo: u32,
     hi: u32,
-    made: Instant,
+    created: Instant,
     /// Set once the piece has been read to its end, which makes it evictable.
-    used: AtomicBool,
+    consumed: AtomicBool,
     bytes: watch::Receiver<Option<Result<Vec<Bytes>>>>,
     task: AbortHandle,
 }
 
-impl Drop for Cell {
+impl Drop for CachedPiece {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Cell {
+impl CachedPiece {
     /// Waits for the fetch and returns bytes `at..at + len` of the chunk, which must lie within the piece.
     pub(crate) async fn wait(&self, at: u32, len: u32) -> Result<Vec<Bytes>> {
         let mut bytes = self.bytes.clone();
         let found = match bytes.wait_for(Option::is_some).await.as_deref() {
-            Ok(Some(Ok(parts))) => Ok(gather::slice(parts, (at - self.lo) as usize, len as usize)),
+            Ok(Some(Ok(parts))) => Ok(buffers::slice(parts, (at - self.lo) as usize, len as usize)),
             Ok(Some(Err(error))) => Err(error.clone()),
             Ok(None) | Err(_) => Err(Error::Closed),
         };
         if found.is_ok() && at + len == self.hi {
-            self.used.store(true, Ordering::Relaxed);
+            self.consumed.store(true, Ordering::Relaxed);
         }
         found
     }
@@ -64,18 +64,18 @@ impl Cell {
 /// The cached pieces of all files, bounded in bytes.
 pub(crate) struct ReadCache {
     limit: u64,
-    held: Mutex<Held>,
+    entries: Mutex<Entries>,
 }
 
 #[derive(Default)]
-struct Held {
-    cells: BTreeMap<(ChunkId, u32), Arc<Cell>>,
+struct Entries {
+    cells: BTreeMap<(ChunkId, u32), Arc<CachedPiece>>,
     order: VecDeque<(ChunkId, u32)>,
     bytes: u64,
 }
 
-impl Held {
-    fn find(&self, chunk: ChunkId, at: u32) -> Option<Arc<Cell>> {
+impl Entries {
+    fn find(&self, chunk: ChunkId, at: u32) -> Option<Arc<CachedPiece>> {
         let (_, cell) = self.cells.range((chunk, 0)..=(chunk, at)).next_back()?;
         (at < cell.hi).then(|| cell.clone())
     }
@@ -87,12 +87,12 @@ impl Held {
     }
 
     /// Evicts consumed or expired pieces until `len` more bytes fit. Returns whether they do.
-    fn make_room(&mut self, len: u64, limit: u64) -> bool {
+    fn evict_for(&mut self, len: u64, limit: u64) -> bool {
         let mut at = 0;
         while self.bytes + len > limit && at < self.order.len() {
             let key = self.order[at];
             let goes = match self.cells.get(&key) {
-                Some(cell) => cell.used.load(Ordering::Relaxed) || cell.made.elapsed() > IDLE,
+                Some(cell) => cell.consumed.load(Ordering::Relaxed) || cell.created.elapsed() > EVICT_AFTER,
                 None => true,
             };
             match goes {
@@ -109,17 +109,17 @@ impl Held {
 
 impl ReadCache {
     pub(crate) fn new(limit: u64) -> ReadCache {
-        ReadCache { limit, held: Mutex::default() }
+        ReadCache { limit, entries: Mutex::default() }
     }
 
     /// The piece that contains byte `at` of the chunk, if it is cached or in flight.
-    pub(crate) fn find(&self, chunk: ChunkId, at: u32) -> Option<Arc<Cell>> {
-        self.held.lock().find(chunk, at)
+    pub(crate) fn find(&self, chunk: ChunkId, at: u32) -> Option<Arc<CachedPiece>> {
+        self.entries.lock().find(chunk, at)
     }
 
     pub(crate) fn clear(&self) {
-        let mut held = self.held.lock();
-        *held = Held::default();
+        let mut entries = self.entries.lock();
+        *entries = Entries::default();
     }
 }
 
@@ -129,25 +129,25 @@ impl Shared {
     pub(crate) fn piece(
         self: &Arc<Self>,
         space: SpaceId,
-        place: Place,
+        place: ChunkLocation,
         (lo, hi): (u32, u32),
         at: u32,
-    ) -> Option<Arc<Cell>> {
-        let mut held = self.cache.held.lock();
-        if let Some(cell) = held.find(place.chunk, at) {
+    ) -> Option<Arc<CachedPiece>> {
+        let mut entries = self.cache.entries.lock();
+        if let Some(cell) = entries.find(place.chunk, at) {
             return Some(cell);
         }
-        let mut start = (at / PIECE * PIECE).max(lo);
+        let mut start = (at / PIECE_BYTES * PIECE_BYTES).max(lo);
         // A piece fetched for another file may overlap this one.
-        if let Some((_, before)) = held.cells.range((place.chunk, 0)..=(place.chunk, at)).next_back() {
+        if let Some((_, before)) = entries.cells.range((place.chunk, 0)..=(place.chunk, at)).next_back() {
             start = start.max(before.hi);
         }
-        let mut end = (at / PIECE * PIECE).saturating_add(PIECE).min(hi);
-        if let Some(((_, next), _)) = held.cells.range((place.chunk, at + 1)..=(place.chunk, u32::MAX)).next() {
+        let mut end = (at / PIECE_BYTES * PIECE_BYTES).saturating_add(PIECE_BYTES).min(hi);
+        if let Some(((_, next), _)) = entries.cells.range((place.chunk, at + 1)..=(place.chunk, u32::MAX)).next() {
             end = end.min(*next);
         }
         let len = end - start;
-        if !held.make_room(u64::from(len), self.cache.limit) {
+        if !entries.evict_for(u64::from(len), self.cache.limit) {
             return None;
         }
         let (done, bytes) = watch::channel(None);
@@ -157,23 +157,23 @@ impl Shared {
             let Some(shared) = shared.upgrade() else { return };
             let fetched = shared.get_chunk(space, place, start, len, false).await;
             if fetched.is_err() {
-                let mut held = shared.cache.held.lock();
-                held.remove((place.chunk, start));
+                let mut entries = shared.cache.entries.lock();
+                entries.remove((place.chunk, start));
             }
             // There may be no receiver.
             let _ = done.send(Some(fetched));
         });
-        let cell = Arc::new(Cell {
+        let cell = Arc::new(CachedPiece {
             lo: start,
             hi: end,
-            made: Instant::now(),
-            used: AtomicBool::new(false),
+            created: Instant::now(),
+            consumed: AtomicBool::new(false),
             bytes,
             task: task.abort_handle(),
         });
-        held.cells.insert((place.chunk, start), cell.clone());
-        held.order.push_back((place.chunk, start));
-        held.bytes += u64::from(len);
+        entries.cells.insert((place.chunk, start), cell.clone());
+        entries.order.push_back((place.chunk, start));
+        entries.bytes += u64::from(len);
         Some(cell)
     }
 }

@@ -11,19 +11,19 @@ use weft_core::limits::BLOCK;
 use weft_core::refusal::Refusal;
 use weft_core::site::MemberState;
 
-use super::{MOST_RENEWALS, Place, UNHEARD};
+use super::{ChunkLocation, MAX_RENEWALS, RENEWAL_DELAY};
+use crate::buffers;
 use crate::client::Shared;
 use crate::error::{Error, Result};
-use crate::gather;
 use crate::servers::{GetChunk, Piece};
 use crate::trial::Trial;
 
 /// The read fails after this many rounds over all replicas have ended in a checksum mismatch.
-const BAD_ROUNDS: u32 = 3;
+const MAX_CORRUPT_ROUNDS: u32 = 3;
 
 impl Shared {
     /// Reads and verifies bytes `at..at + len` of a chunk, and returns them in the buffers they arrived in. With
-    /// `patient`, a chunk missing from every replica is retried until the deadline, because a fresh extent map
+    /// `must_exist`, a chunk missing from every replica is retried until the deadline, because a fresh extent map
     /// references it.
     ///
     /// # Errors
@@ -32,10 +32,10 @@ impl Shared {
     pub(crate) async fn get_chunk(
         &self,
         space: SpaceId,
-        place: Place,
+        place: ChunkLocation,
         at: u32,
         len: u32,
-        patient: bool,
+        must_exist: bool,
     ) -> Result<Vec<Bytes>> {
         if len == 0 || at.checked_add(len).is_none_or(|end| end > place.len) {
             let why = format!("range {at}+{len} is invalid for chunk {} of {} bytes", place.chunk, place.len);
@@ -47,7 +47,7 @@ impl Shared {
         let wanted = (at - start) as usize..(at - start + len) as usize;
         // A full-chunk read happens only once, so locating the chunk would cost as much as fetching it.
         if get.len < place.len
-            && let Some(bytes) = self.get_near(space, get).await
+            && let Some(bytes) = self.read_local(space, get).await
         {
             return Ok(vec![bytes.slice(wanted)]);
         }
@@ -57,21 +57,21 @@ impl Shared {
             self.open()?;
             let capability = self.sessions.of(space).map(|session| session.capability()).unwrap_or_default();
             let (refusal, all_answered) = match self.get_round(space, get, &trial).await {
-                Ok(parts) => return Ok(gather::slice(&parts, wanted.start, wanted.len())),
+                Ok(parts) => return Ok(buffers::slice(&parts, wanted.start, wanted.len())),
                 Err(failed) => failed,
             };
             match &refusal {
-                Refusal::NoChunk if !patient => return Err(Error::Refused(refusal)),
+                Refusal::NoChunk if !must_exist => return Err(Error::Refused(refusal)),
                 Refusal::BadSum { .. } => {
                     bad_rounds += 1;
-                    if bad_rounds == BAD_ROUNDS {
+                    if bad_rounds == MAX_CORRUPT_ROUNDS {
                         return Err(Error::Refused(refusal));
                     }
                 }
-                Refusal::NotTrusted { .. } if renewals < MOST_RENEWALS => {
+                Refusal::NotTrusted { .. } if renewals < MAX_RENEWALS => {
                     renewals += 1;
                     if renewals > 1 {
-                        trial.pause(&*self.parts.dice, UNHEARD, &refusal.to_string()).await?;
+                        trial.pause(&*self.parts.dice, RENEWAL_DELAY, &refusal.to_string()).await?;
                     }
                     if let Some(session) = self.sessions.of(space) {
                         self.renew_capability(&session, &capability).await?;
@@ -87,7 +87,7 @@ impl Shared {
             }
             let mut least = Duration::ZERO;
             if let Refusal::Busy { retry_after_ms } = &refusal {
-                trial.pushed_back();
+                trial.extend_for_busy();
                 least = Duration::from_millis(u64::from(*retry_after_ms));
             }
             trial.pause(&*self.parts.dice, least, &refusal.to_string()).await?;
@@ -114,7 +114,7 @@ impl Shared {
                     Some(Ok(bytes)) => return Ok(bytes),
                     Some(Err(refusal)) => {
                         all_answered &= !matches!(refusal, Refusal::Unknown { .. });
-                        worst = worse(worst, refusal);
+                        worst = more_informative(worst, refusal);
                         match replicas.next() {
                             Some(next) => asked.push(self.get_once(space, get, next, trial)),
                             None if asked.is_empty() => return Err((worst, all_answered)),
@@ -139,22 +139,22 @@ impl Shared {
         (node, addr): (NodeId, String),
         trial: &Trial,
     ) -> Result<Vec<Bytes>, Refusal> {
-        let wait = trial.long_wait();
+        let wait = trial.transfer_timeout();
         let call = self.chunk_call(space, wait);
         let answer = match tokio::time::timeout(wait, self.servers.get(&addr, call, get)).await {
             Ok(answer) => answer,
             Err(_) => Err(Refusal::Unknown { why: format!("chunk read from node {node} timed out") }),
         };
-        let answer =
-            answer.and_then(|pieces| checked(get, pieces).inspect_err(|_| self.suspect(space, get, addr.clone())));
+        let answer = answer
+            .and_then(|pieces| verify_pieces(get, pieces).inspect_err(|_| self.suspect(space, get, addr.clone())));
         match answer {
             Ok(bytes) => {
-                self.topology.unshun(node);
+                self.topology.clear_failed(node);
                 Ok(bytes)
             }
             Err(refusal) => {
                 if matches!(refusal, Refusal::Unknown { .. }) {
-                    self.topology.shun(node);
+                    self.topology.mark_failed(node);
                 }
                 if matches!(refusal, Refusal::BadSum { .. }) {
                     tracing::warn!(chunk = %get.chunk, pg = %get.pg, %node, %refusal, "replica returned corrupt data");
@@ -184,7 +184,7 @@ impl Shared {
             .iter()
             .filter_map(|member| {
                 let node = map.nodes.iter().find(|node| node.id == member.replica.node)?;
-                let rank = match (member.state, self.topology.looks_up(node)) {
+                let rank = match (member.state, self.topology.appears_up(node)) {
                     (MemberState::Serving, true) => 0,
                     (MemberState::Serving, false) => 1,
                     (MemberState::Behind | MemberState::Leaving, _) => 2,
@@ -204,7 +204,7 @@ impl Shared {
 
 /// The more informative of two replica errors. From most to least: checksum mismatch, rejected capability, busy (the
 /// replica may have the chunk), not found, no reply.
-fn worse(a: Refusal, b: Refusal) -> Refusal {
+fn more_informative(a: Refusal, b: Refusal) -> Refusal {
     let rank = |refusal: &Refusal| match refusal {
         Refusal::BadSum { .. } => 4,
         Refusal::NotTrusted { .. } => 3,
@@ -216,7 +216,7 @@ fn worse(a: Refusal, b: Refusal) -> Refusal {
 }
 
 /// Verifies that the pieces cover exactly the requested range and match their checksums, and returns their data.
-fn checked(get: GetChunk, pieces: Vec<Piece>) -> Result<Vec<Bytes>, Refusal> {
+fn verify_pieces(get: GetChunk, pieces: Vec<Piece>) -> Result<Vec<Bytes>, Refusal> {
     let mut expected = get.offset;
     for piece in &pieces {
         if piece.offset != expected || piece.offset % BLOCK != 0 || piece.data.is_empty() {

@@ -3,28 +3,28 @@
 
 mod cache;
 mod get;
-mod naming;
-mod near;
+mod local;
 mod put;
+mod uncommitted;
 
 use std::time::Duration;
 
 use weft_core::ids::{ChunkId, PgId};
 
-pub(crate) use cache::{Cell, PIECE, ReadCache};
-pub(crate) use naming::{Naming, Stored, Ticket};
-pub(crate) use near::Near;
-pub use near::may_wait;
+pub(crate) use cache::{CachedPiece, PIECE_BYTES, ReadCache};
+pub(crate) use local::LocalReads;
+pub use local::may_wait;
+pub(crate) use uncommitted::{StoredChunk, UncommittedChunks, UncommittedGuard};
 
 /// Capability renewals before a rejection is returned to the caller. One may not be enough: a chunk server may not yet
 /// know the key that signed the new capability.
-const MOST_RENEWALS: u32 = 6;
+const MAX_RENEWALS: u32 = 6;
 /// Delay between renewals. Chunk servers receive new keys with their heartbeats.
-const UNHEARD: Duration = Duration::from_millis(500);
+const RENEWAL_DELAY: Duration = Duration::from_millis(500);
 
 /// The location of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct ChunkLocation {
     pub(crate) chunk: ChunkId,
     pub(crate) pg: PgId,
     /// Chunk length in bytes.

@@ -11,7 +11,7 @@ use weft_core::ids::{ChunkId, PgId, ReplicaId};
 use weft_core::refusal::Refusal;
 use weft_core::site::{MemberState, Pg};
 
-use super::{MOST_RENEWALS, Place, Stored, UNHEARD};
+use super::{ChunkLocation, MAX_RENEWALS, RENEWAL_DELAY, StoredChunk};
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::servers::{Call, PutChunk};
@@ -20,7 +20,7 @@ use crate::trial::Trial;
 
 impl Shared {
     /// Stores a chunk on every live member of a placement group with this replication factor. Durable on return.
-    pub(crate) async fn put_chunk(&self, session: &Session, factor: u8, data: Bytes) -> Result<Stored> {
+    pub(crate) async fn put_chunk(&self, session: &Session, factor: u8, data: Bytes) -> Result<StoredChunk> {
         assert!(!data.is_empty(), "the flush planner never produces empty chunks");
         let mut trial = Trial::new(&self.options);
         let mut avoid = BTreeSet::new();
@@ -30,8 +30,8 @@ impl Shared {
             self.open()?;
             session.check()?;
             let Some((pg, to, addr)) = self.choose_pg(factor, &avoid) else {
-                self.rest(&mut trial, Duration::ZERO, &last).await?;
-                self.refresh_quietly().await;
+                self.back_off(&mut trial, Duration::ZERO, &last).await?;
+                self.try_refresh().await;
                 avoid.clear();
                 continue;
             };
@@ -39,8 +39,8 @@ impl Shared {
             let ticket = self.naming.begin();
             let chunk = ChunkId { client: session.client, counter: ticket.counter() };
             let stored = |len: usize| {
-                let place = Place { chunk, pg: pg.id, len: len as u32 };
-                Stored { place, ticket: Arc::new(ticket) }
+                let place = ChunkLocation { chunk, pg: pg.id, len: len as u32 };
+                StoredChunk { place, ticket: Arc::new(ticket) }
             };
             let put = PutChunk {
                 chunk,
@@ -50,7 +50,7 @@ impl Shared {
                 data: data.clone(),
                 sums: block_sums(chunk, 0, &data),
             };
-            let (node, wait) = (to.node, trial.long_wait());
+            let (node, wait) = (to.node, trial.transfer_timeout());
             let capability = session.capability();
             let call = Call {
                 client: session.client,
@@ -65,9 +65,9 @@ impl Shared {
                 tokio::spawn(async move { servers.put(&addr, call, put).await });
                 return Ok(stored(data.len()));
             }
-            let refusal = match tokio::time::timeout(wait + SLACK, self.servers.put(&addr, call, put)).await {
+            let refusal = match tokio::time::timeout(wait + TIMEOUT_SLACK, self.servers.put(&addr, call, put)).await {
                 Ok(Ok(_copies)) => {
-                    self.topology.unshun(node);
+                    self.topology.clear_failed(node);
                     return Ok(stored(data.len()));
                 }
                 Ok(Err(refusal)) => refusal,
@@ -76,8 +76,8 @@ impl Shared {
             tracing::debug!(%chunk, pg = %pg.id, %node, %refusal, "chunk upload attempt failed");
             match &refusal {
                 Refusal::StalePlacement { .. } => {
-                    self.rest(&mut trial, Duration::ZERO, &refusal).await?;
-                    self.refresh_quietly().await;
+                    self.back_off(&mut trial, Duration::ZERO, &refusal).await?;
+                    self.try_refresh().await;
                 }
                 Refusal::MayNotAcknowledge { .. } | Refusal::NoSpace { .. } | Refusal::DiskFailed { .. } => {
                     // A member is unresponsive or cannot write, and the cluster map does not show it yet. Other
@@ -85,39 +85,39 @@ impl Shared {
                     // until the map changes.
                     avoid.insert(pg.id);
                     let before = self.topology.map().version;
-                    self.refresh_quietly().await;
+                    self.try_refresh().await;
                     let map = self.topology.map();
                     if let Some(refusal) = map.no_room(factor) {
                         return Err(Error::Refused(refusal));
                     }
                     if map.version == before {
-                        self.rest(&mut trial, UNCHANGED, &refusal).await?;
+                        self.back_off(&mut trial, STALE_MAP_DELAY, &refusal).await?;
                     }
                 }
                 Refusal::Busy { retry_after_ms } => {
                     // The other placement groups are probably as loaded. Back off instead of adding to it.
                     avoid.insert(pg.id);
-                    trial.pushed_back();
-                    self.rest(&mut trial, Duration::from_millis(u64::from(*retry_after_ms)), &refusal).await?;
+                    trial.extend_for_busy();
+                    self.back_off(&mut trial, Duration::from_millis(u64::from(*retry_after_ms)), &refusal).await?;
                 }
                 Refusal::NotServed { .. } | Refusal::WrongRecipient { .. } => {
                     avoid.insert(pg.id);
-                    self.refresh_quietly().await;
+                    self.try_refresh().await;
                 }
                 Refusal::Unknown { .. } => {
-                    self.topology.shun(node);
+                    self.topology.mark_failed(node);
                     avoid.insert(pg.id);
-                    self.refresh_quietly().await;
+                    self.try_refresh().await;
                 }
                 Refusal::BadSum { .. } => {
                     avoid.insert(pg.id);
                 }
-                Refusal::NotTrusted { .. } if renewals < MOST_RENEWALS => {
+                Refusal::NotTrusted { .. } if renewals < MAX_RENEWALS => {
                     renewals += 1;
                     if renewals > 1 {
                         // The server's clock may be skewed.
                         avoid.insert(pg.id);
-                        trial.pause(&*self.parts.dice, UNHEARD, &refusal.to_string()).await?;
+                        trial.pause(&*self.parts.dice, RENEWAL_DELAY, &refusal.to_string()).await?;
                     }
                     self.renew_capability(session, &capability).await?;
                 }
@@ -125,17 +125,17 @@ impl Shared {
             }
             last = refusal;
             if trial.left().is_zero() {
-                return Err(given_up(trial.over(&last.to_string()), &last));
+                return Err(deadline_error(trial.over(&last.to_string()), &last));
             }
         }
     }
 
     /// Backs off before the next attempt. Fails once the deadline has passed.
-    async fn rest(&self, trial: &mut Trial, least: Duration, why: &Refusal) -> Result<()> {
-        trial.pause(&*self.parts.dice, least, &why.to_string()).await.map_err(|over| given_up(over, why))
+    async fn back_off(&self, trial: &mut Trial, least: Duration, why: &Refusal) -> Result<()> {
+        trial.pause(&*self.parts.dice, least, &why.to_string()).await.map_err(|over| deadline_error(over, why))
     }
 
-    async fn refresh_quietly(&self) {
+    async fn try_refresh(&self) {
         if let Err(refusal) = self.refresh().await {
             tracing::debug!(%refusal, "failed to refresh the cluster map");
         }
@@ -155,12 +155,12 @@ impl Shared {
                 }
                 let first = serving.first()?;
                 let node = map.nodes.iter().find(|node| node.id == first.replica.node)?;
-                let ill = serving.iter().filter(|member| self.topology.shunned(member.replica.node)).count();
+                let ill = serving.iter().filter(|member| self.topology.failed_recently(member.replica.node)).count();
                 // Penalties, worst first: a full disk (the upload fails), an unresponsive first member (a timeout), a
                 // missing replica (less redundancy), another unresponsive member (a delay).
                 let closed = usize::from(map.closed_member(pg).is_some());
                 let missing = usize::from(factor) - serving.len().min(usize::from(factor));
-                let first_up = if self.topology.looks_up(node) { 0 } else { 100 };
+                let first_up = if self.topology.appears_up(node) { 0 } else { 100 };
                 let rank = closed * 1000 + first_up + missing * 10 + ill;
                 Some((rank, pg, first.replica, &node.addr))
             })
@@ -174,7 +174,7 @@ impl Shared {
 
 /// The error to return at the deadline. The chunk will never be referenced even if it was stored, so a disk error from
 /// the last attempt is a definite failure, not an unknown outcome.
-fn given_up(over: Error, last: &Refusal) -> Error {
+fn deadline_error(over: Error, last: &Refusal) -> Error {
     match last {
         Refusal::NoSpace { .. } | Refusal::DiskFailed { .. } => Error::Refused(last.clone()),
         _ => over,
@@ -182,7 +182,7 @@ fn given_up(over: Error, last: &Refusal) -> Error {
 }
 
 /// Minimum delay between attempts while the cluster map is unchanged.
-const UNCHANGED: Duration = Duration::from_millis(250);
+const STALE_MAP_DELAY: Duration = Duration::from_millis(250);
 
 /// An attempt enforces its own timeout. The outer timeout, a backstop, is longer by this much.
-const SLACK: Duration = Duration::from_millis(500);
+const TIMEOUT_SLACK: Duration = Duration::from_millis(500);

@@ -16,7 +16,7 @@ use weft_core::site::{self, SiteMap};
 use weft_proto::convert::Watching;
 
 use super::{Fake, State};
-use crate::servers::{Call, GetChunk, Limits, Located, NewVolume, NodeOrder, Piece, PutChunk, Recalls, Servers};
+use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
 use crate::status::NodeReport;
 
 impl State {
@@ -42,12 +42,12 @@ fn node_of(addr: &str) -> u32 {
 
 impl State {
     /// The currently valid capability.
-    fn right(&self) -> Bytes {
+    fn current_capability(&self) -> Bytes {
         if self.key == 0 { Bytes::new() } else { vec![self.key].into() }
     }
 
-    fn check_right(&self, call: &Call) -> Result<(), Refusal> {
-        match call.capability == self.right() {
+    fn check_capability(&self, call: &Call) -> Result<(), Refusal> {
+        match call.capability == self.current_capability() {
             true => Ok(()),
             false => Err(Refusal::NotTrusted { why: "the capability is no longer valid".into() }),
         }
@@ -102,13 +102,13 @@ impl Servers for Fake {
         state.answer(Ok(()))
     }
 
-    async fn limit_volume(
+    async fn set_volume_quota(
         &self,
         addr: &str,
         _call: Call,
         group: GroupId,
         volume: VolumeId,
-        Limits { bytes, inodes, soft }: Limits,
+        Quota { bytes, inodes, soft }: Quota,
     ) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         state.arrive(addr, group)?;
@@ -124,16 +124,22 @@ impl Servers for Fake {
         Ok(NodeReport::default())
     }
 
-    async fn order_node(&self, _addr: &str, _call: Call, node: NodeId, order: NodeOrder) -> Result<SiteMap, Refusal> {
+    async fn command_node(
+        &self,
+        _addr: &str,
+        _call: Call,
+        node: NodeId,
+        order: NodeCommand,
+    ) -> Result<SiteMap, Refusal> {
         let mut state = self.state.lock();
         if !state.map.nodes.iter().any(|known| known.id == node) {
             return Err(Refusal::Invalid { why: format!("the cluster has no node {node}") });
         }
         match order {
-            NodeOrder::Drain { on } => {
+            NodeCommand::Drain { on } => {
                 state.map.nodes.iter_mut().filter(|known| known.id == node).for_each(|known| known.draining = on);
             }
-            NodeOrder::Remove { .. } => state.map.nodes.retain(|known| known.id != node),
+            NodeCommand::Remove { .. } => state.map.nodes.retain(|known| known.id != node),
         }
         state.map.version += 1;
         let map = state.map.clone();
@@ -170,7 +176,7 @@ impl Servers for Fake {
 
     async fn open_session(&self, addr: &str, call: Call, _group: GroupId) -> Result<(Duration, Bytes), Refusal> {
         self.session(addr, call, true)?;
-        Ok((Duration::from_secs(1), self.state.lock().right()))
+        Ok((Duration::from_secs(1), self.state.lock().current_capability()))
     }
 
     async fn end_session(&self, addr: &str, call: Call, _group: GroupId) -> Result<(), Refusal> {
@@ -188,7 +194,7 @@ impl Servers for Fake {
         let mut state = self.state.lock();
         state.arrive(addr, group)?;
         state.not_open.extend(not_open);
-        Ok((state.ask.clone(), state.right()))
+        Ok((state.ask.clone(), state.current_capability()))
     }
 
     async fn recalls(
@@ -211,7 +217,7 @@ impl Servers for Fake {
     async fn put(&self, addr: &str, call: Call, put: PutChunk) -> Result<u32, Refusal> {
         tokio::time::sleep(Duration::from_millis(1)).await;
         let mut state = self.state.lock();
-        state.check_right(&call)?;
+        state.check_capability(&call)?;
         state.counts.puts += 1;
         assert_eq!(first_bad_block(put.chunk, 0, &put.data, &put.sums), None, "the client's checksums are correct");
         let at = state.map.pgs.iter().position(|pg| pg.id == put.pg).expect("a known placement group");
@@ -247,7 +253,7 @@ impl Servers for Fake {
     }
 
     async fn get(&self, addr: &str, call: Call, get: GetChunk) -> Result<Vec<Piece>, Refusal> {
-        self.state.lock().check_right(&call)?;
+        self.state.lock().check_capability(&call)?;
         let (slow, bad) = {
             let mut state = self.state.lock();
             let bad = state.bad_node == Some(node_of(addr));
@@ -267,7 +273,7 @@ impl Servers for Fake {
             pieces.push(Piece { offset: at, sums: block_sums(get.chunk, at / BLOCK, &bytes), data: bytes });
             at = to;
         }
-        if state.happens(|trouble| trouble.rot) || bad {
+        if state.happens(|trouble| trouble.corrupt_gets) || bad {
             let broken = (state.roll() % pieces.len() as u64) as usize;
             let mut bytes = pieces[broken].data.to_vec();
             bytes[0] ^= 1;

@@ -26,7 +26,7 @@ use super::{Fake, GROUP, NODES, State};
 use crate::servers::{Call, Recalls};
 
 /// Retries of a mutation before the leases of clients that have not acknowledged its invalidation are recalled.
-const PATIENCE: u32 = 8;
+const MAX_INVALIDATION_RETRIES: u32 = 8;
 
 /// A mutation that is waiting for its invalidation to be acknowledged.
 pub(super) struct Announced {
@@ -47,7 +47,7 @@ impl State {
         let plan = lease::announce(&self.records, GROUP, &entry, watches).expect("the in-memory store cannot fail");
         let before = self.announced.remove(&key);
         let tries = before.as_ref().map_or(0, |before| before.tries + 1);
-        let Some(plan) = plan.filter(|_| tries < PATIENCE) else { return Some(entry.command) };
+        let Some(plan) = plan.filter(|_| tries < MAX_INVALIDATION_RETRIES) else { return Some(entry.command) };
         let new = NoticeId { term: 1, leader: NodeId(1), number: self.counts.applies };
         let id = before.filter(|before| before.plan == plan).map_or(new, |before| before.id);
         let heeds = |lease| watching(lease).is_some_and(|watching| watching.open.contains(&(id, true)));
@@ -96,12 +96,12 @@ impl State {
     fn step(&mut self, step: Step) {
         match self.log(None, Command::Step(step)) {
             Ok(_) => {}
-            Err(Refusal::Leased { volume, dir }) => self.want_back(volume, dir, Asker::GROUP),
+            Err(Refusal::Leased { volume, dir }) => self.recall_leases(volume, dir, Asker::GROUP),
             Err(refusal) => panic!("background step rejected: {refusal}"),
         }
     }
 
-    fn want_back(&mut self, volume: VolumeId, dir: Ino, asker: Asker) {
+    fn recall_leases(&mut self, volume: VolumeId, dir: Ino, asker: Asker) {
         let found = lease::in_the_way(&self.records, volume, dir, asker).expect("the in-memory store cannot fail");
         self.recalled.extend(found.into_iter().map(|lease| (lease.client, volume, dir, asker.changes)));
     }
@@ -110,11 +110,11 @@ impl State {
     fn recall<T>(&mut self, volume: VolumeId, asker: Asker, answer: Result<T, Refusal>) -> Result<T, Refusal> {
         match answer {
             Err(Refusal::Locked { ino, client, yields: true, .. }) => {
-                self.in_the_way.insert((client, volume, ino));
+                self.lock_recalls.insert((client, volume, ino));
                 Err(Refusal::Busy { retry_after_ms: 3 })
             }
             Err(Refusal::Leased { volume, dir }) => {
-                self.want_back(volume, dir, asker);
+                self.recall_leases(volume, dir, asker);
                 Err(Refusal::Busy { retry_after_ms: 3 })
             }
             answer => answer,
@@ -269,13 +269,13 @@ impl Fake {
         let mut state = self.state.lock();
         state.arrive(addr, GROUP)?;
         machine::session(&state.records, call.client, call.space).expect("the in-memory store cannot fail")?;
-        let wanted: Vec<_> = state.in_the_way.iter().filter(|(client, ..)| *client == call.client).copied().collect();
+        let wanted: Vec<_> = state.lock_recalls.iter().filter(|(client, ..)| *client == call.client).copied().collect();
         let mut recalled = Vec::new();
         for (client, volume, ino) in wanted {
             match lock::yields(&state.records, volume, ino, client).expect("the in-memory store cannot fail") {
                 true => recalled.push((volume, ino)),
                 false => {
-                    state.in_the_way.remove(&(client, volume, ino));
+                    state.lock_recalls.remove(&(client, volume, ino));
                 }
             }
         }
@@ -300,7 +300,7 @@ impl Fake {
     }
 
     /// Whether a session holds the delegation or the append lock of a file.
-    pub(crate) fn decides_alone(&self, client: ClientId, volume: VolumeId, ino: Ino) -> bool {
+    pub(crate) fn has_delegation(&self, client: ClientId, volume: VolumeId, ino: Ino) -> bool {
         lock::yields(&self.state.lock().records, volume, ino, client).expect("the in-memory store cannot fail")
     }
 

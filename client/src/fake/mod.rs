@@ -2,10 +2,10 @@
 //! fault injection. It has three nodes that all store chunks, and one metadata group whose leader can change.
 
 mod chunks;
+mod faults;
 mod meta;
 #[cfg(test)]
 mod tests;
-mod trouble;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -27,7 +27,7 @@ use weft_proto::convert::Watching;
 use crate::parts::{ClientParts, Clock, Dice, Tcp};
 use crate::servers::Located;
 use crate::{Client, ConnectOptions};
-pub(crate) use trouble::Trouble;
+pub(crate) use faults::Trouble;
 
 pub(crate) const GROUP: GroupId = GroupId(1);
 const NODES: u32 = 3;
@@ -59,7 +59,7 @@ struct State {
     watched: BTreeMap<(ClientId, VolumeId), Watching>,
     announced: BTreeMap<(ClientId, Seq), meta::Announced>,
     /// Recalled lock delegations and append locks, by holder and file.
-    in_the_way: BTreeSet<(ClientId, VolumeId, Ino)>,
+    lock_recalls: BTreeSet<(ClientId, VolumeId, Ino)>,
     /// Nodes whose disks are full.
     full: BTreeSet<u32>,
     /// The capability key; 0 if no capability is required.
@@ -91,9 +91,9 @@ impl Clock for FakeClock {
     }
 }
 
-struct FakeDice(AtomicU64);
+struct FakeRng(AtomicU64);
 
-impl Dice for FakeDice {
+impl Dice for FakeRng {
     fn roll(&self) -> u64 {
         mix(self.0.fetch_add(1, Ordering::Relaxed))
     }
@@ -167,7 +167,7 @@ impl Fake {
                 recalled: BTreeSet::new(),
                 watched: BTreeMap::new(),
                 announced: BTreeMap::new(),
-                in_the_way: BTreeSet::new(),
+                lock_recalls: BTreeSet::new(),
                 full: BTreeSet::new(),
                 key: 0,
                 bad_node: None,
@@ -195,13 +195,13 @@ impl Fake {
         let parts = ClientParts {
             dial: Arc::new(Tcp),
             clock: Arc::new(FakeClock(AtomicU64::new(0))),
-            dice: Arc::new(FakeDice(AtomicU64::new(seed))),
+            dice: Arc::new(FakeRng(AtomicU64::new(seed))),
         };
         Client::connect_to(options, parts, Arc::new(self.clone())).await.expect("the fake eventually replies")
     }
 
     /// Also writes all chunks to files, and reports them as being on `machine`.
-    pub(crate) fn lay_out(&self, folder: &Path, machine: &str) {
+    pub(crate) fn export_chunks(&self, folder: &Path, machine: &str) {
         let state = &mut *self.state.lock();
         for ((node, chunk), bytes) in &state.chunks {
             let path = folder.join(format!("{node} {chunk}"));

@@ -9,12 +9,12 @@ use weft_core::limits::{MAX_CHUNK, MAX_INLINE};
 use weft_core::namespace::inode::{Extent, ExtentBody};
 use weft_core::span::Span;
 
-use crate::chunks::{Place, Stored, Ticket};
+use crate::chunks::{ChunkLocation, StoredChunk, UncommittedGuard};
 
 /// Writes up to this length are coalesced with the preceding segment.
-const MERGE: usize = 64 << 10;
+const MAX_COALESCED_WRITE: usize = 64 << 10;
 /// Maximum length of a coalesced segment.
-const MERGED: usize = 1 << 20;
+const MAX_COALESCED_SEGMENT: usize = 1 << 20;
 
 /// Identifies an upload within one file.
 pub(super) type UploadId = u64;
@@ -36,11 +36,11 @@ struct Segment {
 
 enum Body {
     /// In memory. If `sealed`, it goes inline into the next commit.
-    Held { data: Data, sealed: bool },
+    Buffered { data: Data, sealed: bool },
     /// In memory, and being uploaded as bytes `at..` of a chunk.
     Uploading { upload: UploadId, at: u32, data: Bytes },
     /// Durable in a chunk.
-    Placed { place: Place, at: u32, ticket: Arc<Ticket> },
+    Uploaded { place: ChunkLocation, at: u32, ticket: Arc<UncommittedGuard> },
 }
 
 enum Data {
@@ -56,7 +56,7 @@ pub(super) enum Source {
     /// A hole or zeroed range.
     Zero,
     /// In a chunk, starting at offset `at`. The extent covers `lo..hi` of the chunk.
-    Chunk { place: Place, at: u32, lo: u32, hi: u32 },
+    Chunk { place: ChunkLocation, at: u32, lo: u32, hi: u32 },
 }
 
 /// The data of one chunk to upload.
@@ -85,36 +85,36 @@ impl Body {
     /// Splits off and returns the bytes from `at` onwards.
     fn split(&mut self, at: u64) -> Body {
         match self {
-            Body::Held { data, sealed } => {
+            Body::Buffered { data, sealed } => {
                 let rest = match data {
                     Data::Shared(bytes) => Data::Shared(bytes.split_off(at as usize)),
                     Data::Growing(bytes) => Data::Growing(bytes.split_off(at as usize)),
                 };
-                Body::Held { data: rest, sealed: *sealed }
+                Body::Buffered { data: rest, sealed: *sealed }
             }
             Body::Uploading { upload, at: begin, data } => {
                 Body::Uploading { upload: *upload, at: *begin + at as u32, data: data.split_off(at as usize) }
             }
-            Body::Placed { place, at: begin, ticket } => {
-                Body::Placed { place: *place, at: *begin + at as u32, ticket: ticket.clone() }
+            Body::Uploaded { place, at: begin, ticket } => {
+                Body::Uploaded { place: *place, at: *begin + at as u32, ticket: ticket.clone() }
             }
         }
     }
 
     /// Bytes `from..to`, unsealed and detached from any upload.
     fn part(&self, from: usize, to: usize) -> Body {
-        let held = |bytes| Body::Held { data: Data::Shared(bytes), sealed: false };
+        let held = |bytes| Body::Buffered { data: Data::Shared(bytes), sealed: false };
         match self {
-            Body::Held { data, .. } => held(data.slice(from, to)),
+            Body::Buffered { data, .. } => held(data.slice(from, to)),
             Body::Uploading { data, .. } => held(data.slice(from..to)),
-            Body::Placed { place, at, ticket } => {
-                Body::Placed { place: *place, at: at + from as u32, ticket: ticket.clone() }
+            Body::Uploaded { place, at, ticket } => {
+                Body::Uploaded { place: *place, at: at + from as u32, ticket: ticket.clone() }
             }
         }
     }
 
     fn in_memory(&self) -> bool {
-        matches!(self, Body::Held { .. } | Body::Uploading { .. })
+        matches!(self, Body::Buffered { .. } | Body::Uploading { .. })
     }
 }
 
@@ -164,12 +164,12 @@ impl Dirty {
         let len = data.len() as u64;
         self.drop_span(Span { start: offset, end: offset + len });
         self.held += len;
-        if data.len() <= MERGE
+        if data.len() <= MAX_COALESCED_WRITE
             && !offset.is_multiple_of(u64::from(MAX_CHUNK))
             && let Some((start, before)) = self.segments.range_mut(..offset).next_back()
             && start + before.len == offset
-            && let Body::Held { data: kept, sealed: false } = &mut before.body
-            && before.len as usize + data.len() <= MERGED
+            && let Body::Buffered { data: kept, sealed: false } = &mut before.body
+            && before.len as usize + data.len() <= MAX_COALESCED_SEGMENT
         {
             match kept {
                 Data::Growing(bytes) => {
@@ -177,7 +177,7 @@ impl Dirty {
                     before.len += len;
                     return;
                 }
-                Data::Shared(bytes) if bytes.len() <= MERGE => {
+                Data::Shared(bytes) if bytes.len() <= MAX_COALESCED_WRITE => {
                     let mut grown = BytesMut::with_capacity((bytes.len() + data.len()) * 2);
                     grown.extend_from_slice(bytes);
                     grown.extend_from_slice(&data);
@@ -188,7 +188,7 @@ impl Dirty {
                 Data::Shared(_) => {}
             }
         }
-        let body = Body::Held { data: Data::Shared(data), sealed: false };
+        let body = Body::Buffered { data: Data::Shared(data), sealed: false };
         self.segments.insert(offset, Segment { len, body });
     }
 
@@ -253,9 +253,9 @@ impl Dirty {
                 let part = whole.overlap(span)?;
                 let (from, to) = (part.start - start, part.end - start);
                 let source = match &segment.body {
-                    Body::Held { data, .. } => Source::Bytes(data.slice(from as usize, to as usize)),
+                    Body::Buffered { data, .. } => Source::Bytes(data.slice(from as usize, to as usize)),
                     Body::Uploading { data, .. } => Source::Bytes(data.slice(from as usize..to as usize)),
-                    Body::Placed { place, at, .. } => {
+                    Body::Uploaded { place, at, .. } => {
                         Source::Chunk { place: *place, at: at + from as u32, lo: *at, hi: at + segment.len as u32 }
                     }
                 };
@@ -269,7 +269,7 @@ impl Dirty {
     pub(super) fn runs(&self) -> Vec<Span> {
         let mut runs: Vec<Span> = Vec::new();
         for (start, segment) in &self.segments {
-            if !matches!(segment.body, Body::Held { sealed: false, .. }) {
+            if !matches!(segment.body, Body::Buffered { sealed: false, .. }) {
                 continue;
             }
             match runs.last_mut() {
@@ -287,7 +287,7 @@ impl Dirty {
         let floor = end.checked_sub(1)? / u64::from(MAX_CHUNK) * u64::from(MAX_CHUNK);
         let mut start = end;
         for (at, segment) in self.segments.range(floor..end).rev() {
-            if at + segment.len != start || !matches!(segment.body, Body::Held { sealed: false, .. }) {
+            if at + segment.len != start || !matches!(segment.body, Body::Buffered { sealed: false, .. }) {
                 break;
             }
             start = *at;
@@ -318,7 +318,7 @@ impl Dirty {
 
     fn gather(&self, spans: &[Span], len: u64) -> Bytes {
         if let [span] = spans
-            && let Some(Segment { len: whole, body: Body::Held { data: Data::Shared(bytes), .. } }) =
+            && let Some(Segment { len: whole, body: Body::Buffered { data: Data::Shared(bytes), .. } }) =
                 self.segments.get(&span.start)
             && *whole == len
         {
@@ -329,7 +329,7 @@ impl Dirty {
             let mut at = span.start;
             while at < span.end {
                 let (start, segment) = self.segments.range(..=at).next_back().expect("a run is entirely in memory");
-                let Body::Held { data, .. } = &segment.body else { panic!("a run is entirely in memory") };
+                let Body::Buffered { data, .. } = &segment.body else { panic!("a run is entirely in memory") };
                 let stop = span.end.min(start + segment.len);
                 all.extend_from_slice(&data.as_slice()[(at - start) as usize..(stop - start) as usize]);
                 at = stop;
@@ -340,7 +340,7 @@ impl Dirty {
 
     /// Completes an upload. Data not overwritten since then refers to the chunk, or is dirty again if `stored` is
     /// `None`.
-    pub(super) fn uploaded(&mut self, id: UploadId, stored: Option<Stored>) {
+    pub(super) fn uploaded(&mut self, id: UploadId, stored: Option<StoredChunk>) {
         for span in self.uploads.remove(&id).unwrap_or_default() {
             for (_, segment) in self.segments.range_mut(span.start..span.end) {
                 let Body::Uploading { upload, at, data } = &segment.body else { continue };
@@ -348,11 +348,11 @@ impl Dirty {
                     continue;
                 }
                 segment.body = match &stored {
-                    Some(Stored { place, ticket }) => {
+                    Some(StoredChunk { place, ticket }) => {
                         self.held -= segment.len;
-                        Body::Placed { place: *place, at: *at, ticket: ticket.clone() }
+                        Body::Uploaded { place: *place, at: *at, ticket: ticket.clone() }
                     }
-                    None => Body::Held { data: Data::Shared(data.clone()), sealed: false },
+                    None => Body::Buffered { data: Data::Shared(data.clone()), sealed: false },
                 };
             }
         }
@@ -374,7 +374,7 @@ impl Dirty {
             self.split(span.start);
             self.split(span.end);
             for (_, segment) in self.segments.range_mut(span.start..span.end) {
-                if let Body::Held { sealed, .. } = &mut segment.body {
+                if let Body::Buffered { sealed, .. } = &mut segment.body {
                     *sealed = true;
                 }
             }
@@ -383,7 +383,7 @@ impl Dirty {
 
     /// Whether the buffer can be committed: every segment is uploaded or sealed.
     pub(super) fn is_ready(&self) -> bool {
-        let ready = |body: &Body| matches!(body, Body::Placed { .. } | Body::Held { sealed: true, .. });
+        let ready = |body: &Body| matches!(body, Body::Uploaded { .. } | Body::Buffered { sealed: true, .. });
         self.segments.values().all(|segment| ready(&segment.body))
     }
 
@@ -415,12 +415,12 @@ impl Dirty {
         let mut extents: Vec<Extent> = Vec::new();
         for (start, segment) in &self.segments {
             match &segment.body {
-                Body::Placed { place, at, .. } => extents.push(Extent {
+                Body::Uploaded { place, at, .. } => extents.push(Extent {
                     offset: *start,
                     len: segment.len as u32,
                     body: ExtentBody::Chunk { chunk: place.chunk, pg: place.pg, at: *at, chunk_len: place.len },
                 }),
-                Body::Held { data, .. } => {
+                Body::Buffered { data, .. } => {
                     let mut from = 0;
                     while from < segment.len {
                         let offset = start + from;

@@ -14,8 +14,8 @@ use weft_core::refusal::Refusal;
 use weft_core::span::Span;
 
 use super::map::Map;
-use super::plan::{self, Planning};
-use super::state::{FileState, Inner, Pending, has_rights, over};
+use super::plan::{self, Planner};
+use super::state::{FileState, Inner, Pending, changes_permissions, merge_setattr};
 use crate::error::{Error, Result};
 use crate::lease::Uploading;
 
@@ -26,22 +26,22 @@ impl FileState {
     }
 
     /// Like `flush`, with `planning` choosing between chunks and inline data.
-    pub(super) async fn flush_by(self: &Arc<Self>, planning: Planning) -> Result<()> {
+    pub(super) async fn flush_by(self: &Arc<Self>, planning: Planner) -> Result<()> {
         if self.lock().is_clean() && self.commit.try_lock().is_ok() {
             return Ok(());
         }
         let state = self.clone();
-        finish(async move {
+        run_to_completion(async move {
             let _alone = state.commit.lock().await;
             // Group commit: the previous holder of the lock may have committed this caller's writes.
             let clean = state.lock().is_clean();
-            if clean { Ok(()) } else { state.flush_alone(planning).await }
+            if clean { Ok(()) } else { state.flush_locked(planning).await }
         })
         .await
     }
 
     /// Whether a flush needs no upload and would not wait for one or for another commit.
-    pub(super) fn flushes_at_once(&self) -> bool {
+    pub(super) fn flushes_without_waiting(&self) -> bool {
         let free = self.commit.try_lock().is_ok();
         let inner = self.lock();
         free && !inner.dirty.is_uploading() && plan::at_flush(&inner.dirty.runs()).chunks.is_empty()
@@ -49,18 +49,18 @@ impl FileState {
 
     /// Flushes in a background task. An error is reported by the next write or flush.
     pub(super) fn flush_in_background(self: &Arc<Self>) {
-        self.flush_behind(None);
+        self.flush_with_guard(None);
     }
 
     /// Like `flush_in_background`, and holds the guard `kept` until the flush ends.
-    pub(super) fn flush_behind(self: &Arc<Self>, kept: Option<Uploading>) {
+    pub(super) fn flush_with_guard(self: &Arc<Self>, kept: Option<Uploading>) {
         let state = self.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 // Hold the lock until the error is recorded, so that a later truncation to zero does not inherit it.
                 let _alone = state.commit.lock().await;
                 if state.is_dirty()
-                    && let Err(error) = state.flush_alone(plan::at_flush).await
+                    && let Err(error) = state.flush_locked(plan::at_flush).await
                 {
                     tracing::warn!(volume = %state.volume.id, ino = %state.ino, %error, "background flush failed");
                     // Data that is still dirty is retried. It counts as lost only when the last handle is dropped.
@@ -82,19 +82,19 @@ impl FileState {
             return true;
         }
         let state = self.clone();
-        let flushed = finish(async move {
+        let flushed = run_to_completion(async move {
             let _alone = state.commit.lock().await;
             if state.lock().is_clean() {
                 return Ok(());
             }
-            let mut flushed = state.flush_alone(plan::at_flush).await;
+            let mut flushed = state.flush_locked(plan::at_flush).await;
             if let Err(error) = &flushed
-                && is_refused_right(error)
+                && is_attr_change_denied(error)
             {
                 // The piggybacked attribute change was denied. Retry the data without it.
                 state.shared.note_lost(state.volume.id, state.ino, error);
                 state.change(|inner| inner.fail(error.clone()));
-                flushed = state.flush_alone(plan::at_flush).await;
+                flushed = state.flush_locked(plan::at_flush).await;
             }
             if let Err(error) = &flushed
                 && error.refusal().is_some()
@@ -133,7 +133,7 @@ impl FileState {
     }
 
     /// Flushes. The caller must hold the commit lock.
-    async fn flush_alone(self: &Arc<Self>, planning: Planning) -> Result<()> {
+    async fn flush_locked(self: &Arc<Self>, planning: Planner) -> Result<()> {
         if let Err(error) = self.session.check() {
             if self.is_dirty() {
                 self.change(|inner| inner.lose(error.clone()));
@@ -166,7 +166,7 @@ impl FileState {
             if !inner.committing.is_ready() {
                 let left = std::mem::take(&mut inner.committing);
                 inner.dirty.restore(left);
-                return Err(inner.troubles.last.clone().unwrap_or(Error::Closed));
+                return Err(inner.errors.last.clone().unwrap_or(Error::Closed));
             }
             inner.committing_pending = std::mem::take(&mut inner.pending);
             Ok((inner.committing.extents(), inner.committing_pending.clone(), inner.writer.clone()))
@@ -183,9 +183,9 @@ impl FileState {
                     inner.pending.set.mtime = inner.pending.set.mtime.or(made.set.mtime);
                 }
             }
-            Err(error) if is_final(error) => inner.lose(error.clone()),
+            Err(error) if is_permanent(error) => inner.lose(error.clone()),
             Err(error) => {
-                if is_refused_right(error) {
+                if is_attr_change_denied(error) {
                     // Drop the piggybacked attribute change, so that its denial does not block the data.
                     inner.committing_pending.set = SetAttr::default();
                     inner.committing_pending.ctime = None;
@@ -240,20 +240,20 @@ impl FileState {
     /// Sets the size, ordered after all earlier writes.
     pub(crate) async fn truncate(self: &Arc<Self>, cred: &Cred, size: u64, set: SetAttr, opened: bool) -> Result<Attr> {
         let (state, cred) = (self.clone(), cred.clone());
-        finish(async move {
+        run_to_completion(async move {
             let _alone = state.commit.lock().await;
             state.session.check()?;
-            let (cut, losses) = state.change(|inner| (inner.dirty.cut(size), inner.troubles.losses));
+            let (cut, losses) = state.change(|inner| (inner.dirty.cut(size), inner.errors.losses));
             // If the truncation fails, restore the buffered data beyond `size`.
             let put_back = |cut| {
                 state.change(|inner| {
-                    if inner.troubles.losses == losses {
+                    if inner.errors.losses == losses {
                         inner.dirty.restore(cut);
                     }
                 });
             };
-            if (size > 0 || !opened && state.has_new_rights())
-                && let Err(error) = state.flush_alone(plan::at_flush).await
+            if (size > 0 || !opened && state.has_pending_permissions())
+                && let Err(error) = state.flush_locked(plan::at_flush).await
             {
                 put_back(cut);
                 return Err(error);
@@ -263,20 +263,20 @@ impl FileState {
                 true => std::mem::take(&mut inner.pending),
                 false => Pending::default(),
             });
-            let set = over(SetAttr { mtime: None, ..pending.set.clone() }, set);
+            let set = merge_setattr(SetAttr { mtime: None, ..pending.set.clone() }, set);
             let op = Op::Truncate { ino: state.ino, size, set, opened };
             let asked = Instant::now();
             let applied = state.apply(&cred, &op).await;
             if size == 0 && applied.is_ok() {
                 // Any data lost earlier would have been truncated anyway.
                 state.shared.take_lost(state.volume.id, state.ino);
-                state.change(|inner| inner.troubles.last = None);
+                state.change(|inner| inner.errors.last = None);
             }
             match applied {
                 Ok(Outcome::Attr(attr)) => Ok(state.change(|inner| {
                     let known = inner.attr.as_ref().map_or(0, |known| known.version);
                     if attr.version > known + 1 {
-                        inner.ours_since = attr.version;
+                        inner.sole_writer_since = attr.version;
                     }
                     match attr.version {
                         version if version < known => inner.map.forget(),
@@ -286,7 +286,7 @@ impl FileState {
                     }
                     inner.checked = Some(asked);
                     newest(inner, attr.clone());
-                    inner.show(attr)
+                    inner.with_uncommitted(attr)
                 })),
                 Ok(_) => Err(Error::unexpected("truncate")),
                 Err(error) => {
@@ -311,9 +311,9 @@ impl FileState {
         let rode = self.change(|inner| {
             let (owner, size) = inner.attr.as_ref().map(|attr| (attr.uid, attr.size))?;
             let granted = cred.uid == 0 || cred.uid == owner && set.uid.is_none() && set.gid.is_none();
-            let urgent = size > 0 && has_rights(&set);
+            let urgent = size > 0 && changes_permissions(&set);
             let commits = !inner.dirty.is_empty() || inner.committing.is_uploading();
-            if !commits || inner.writer.uid != cred.uid || !granted || urgent || inner.outdated {
+            if !commits || inner.writer.uid != cred.uid || !granted || urgent || inner.attrs_stale {
                 return None;
             }
             for time in [&mut set.atime, &mut set.mtime, &mut set.ctime] {
@@ -322,18 +322,18 @@ impl FileState {
                 }
             }
             let older = std::mem::take(&mut inner.pending.set);
-            inner.pending.set = over(older, set.clone());
+            inner.pending.set = merge_setattr(older, set.clone());
             inner.pending.ctime = inner.pending.ctime.max(Some(now));
-            inner.attr.clone().map(|attr| inner.show(attr))
+            inner.attr.clone().map(|attr| inner.with_uncommitted(attr))
         });
         if let Some(attr) = rode {
             return Ok(attr);
         }
         let (state, cred) = (self.clone(), cred.clone());
-        finish(async move {
+        run_to_completion(async move {
             let _alone = state.commit.lock().await;
             if state.is_dirty() {
-                state.flush_alone(plan::at_flush).await?;
+                state.flush_locked(plan::at_flush).await?;
             }
             match state.apply(&cred, &Op::Setattr { ino: state.ino, set }).await? {
                 Outcome::Attr(attr) => Ok(state.observe(attr)),
@@ -351,7 +351,7 @@ impl FileState {
 
 /// Runs `work` to completion even if the returned future is dropped. It is polled inline first: under a write lease it
 /// usually finishes without waiting, and spawning a task would cost two thread wakeups.
-async fn finish<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+async fn run_to_completion<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
     let mut work = Box::pin(work);
     if let Some(done) = work.as_mut().now_or_never() {
         return done;
@@ -365,7 +365,7 @@ async fn finish<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send 
 }
 
 /// Whether the error is permanent, so that retrying the commit cannot help.
-fn is_final(error: &Error) -> bool {
+fn is_permanent(error: &Error) -> bool {
     matches!(
         error.refusal(),
         Some(
@@ -378,7 +378,7 @@ fn is_final(error: &Error) -> bool {
 }
 
 /// Whether the piggybacked attribute change was denied. The data itself needs no permission beyond the check at open.
-fn is_refused_right(error: &Error) -> bool {
+fn is_attr_change_denied(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::Denied | Refusal::NotPermitted | Refusal::Invalid { .. }))
 }
 
@@ -394,7 +394,7 @@ fn committed(inner: &mut Inner, asked: Instant, attr: Attr, extents: Vec<Extent>
         // A commit without data does not bump the version, so a higher version means another client wrote.
         if attr.version != known + 1 || extents.is_empty() {
             inner.map.forget();
-            inner.ours_since = attr.version;
+            inner.sole_writer_since = attr.version;
         }
         extents.into_iter().for_each(|extent| inner.map.overlay(extent));
         inner.checked = inner.checked.max(Some(asked));

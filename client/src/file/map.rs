@@ -7,10 +7,10 @@ use weft_core::namespace::inode::{Extent, ExtentBody};
 use weft_core::span::Span;
 
 use super::dirty::Source;
-use crate::chunks::Place;
+use crate::chunks::ChunkLocation;
 
 /// Beyond this many extents, the cache is cleared and refilled page by page.
-const MOST_EXTENTS: usize = 64 << 10;
+const MAX_CACHED_EXTENTS: usize = 64 << 10;
 
 /// The cached part of a committed extent map.
 #[derive(Default)]
@@ -33,7 +33,7 @@ impl Map {
 
     /// Records that `span` contains exactly these extents.
     pub(super) fn learn(&mut self, span: Span, extents: Vec<Extent>) {
-        if self.extents.len() > MOST_EXTENTS {
+        if self.extents.len() > MAX_CACHED_EXTENTS {
             self.forget();
         }
         self.clear(span);
@@ -139,7 +139,7 @@ fn source(extent: &Extent, part: Span) -> Source {
     let from = (part.start - extent.offset) as u32;
     match &extent.body {
         ExtentBody::Chunk { chunk, pg, at, chunk_len } => Source::Chunk {
-            place: Place { chunk: *chunk, pg: *pg, len: *chunk_len },
+            place: ChunkLocation { chunk: *chunk, pg: *pg, len: *chunk_len },
             at: at + from,
             lo: *at,
             hi: at + extent.len,

@@ -36,13 +36,13 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 use weft_core::span::Span;
 
+use crate::buffers;
 use crate::error::{Error, Result};
-use crate::gather;
 use crate::meta::Failed;
-use crate::session::{Session, is_end};
+use crate::session::{Session, is_session_end};
 use crate::volume::Volume;
 use map::Map;
-use plan::Planning;
+use plan::Planner;
 use read::Reader;
 pub(crate) use state::FileState;
 pub(crate) use table::FileTable;
@@ -74,14 +74,14 @@ struct Reported {
 impl File {
     pub(crate) async fn open(volume: &Volume, cred: &Cred, ino: Ino, read: bool, write: bool) -> Result<File> {
         if write {
-            volume.may_change()?;
+            volume.check_writable()?;
         }
         let shared = &volume.client.shared;
         let spoken = shared.speak(cred)?;
         let cred = &*spoken;
         let session = shared.session(volume.info.space).await?;
         match File::open_in(&session, volume, cred, ino, read, write).await {
-            Err(error) if is_end(&error) => {
+            Err(error) if is_session_end(&error) => {
                 let session = shared.session(volume.info.space).await?;
                 File::open_in(&session, volume, cred, ino, read, write).await
             }
@@ -99,7 +99,7 @@ impl File {
     ) -> Result<File> {
         // Register the inode as open before the query, so that it is not reaped if it is unlinked meanwhile.
         let state = FileState::of(&volume.client.shared, volume, session, ino);
-        state.settle_rights().await;
+        state.flush_permissions().await;
         let asked = Instant::now();
         match state.query(cred, &Query::Open { ino, read, write }).await? {
             Answer::Map { attr, extents, more_from } => match attr.kind {
@@ -128,14 +128,14 @@ impl File {
     }
 
     async fn make(volume: &Volume, cred: &Cred, op: &Op) -> Result<(File, Attr, bool)> {
-        volume.may_change()?;
+        volume.check_writable()?;
         let shared = &volume.client.shared;
         let spoken = shared.speak(cred)?;
         let cred = &*spoken;
         let mut session = shared.session(volume.info.space).await?;
         let mut created = File::create_in(&session, volume, cred, op).await;
         if let Err(Failed { error, ambiguous: false }) = &created
-            && is_end(error)
+            && is_session_end(error)
         {
             session = shared.session(volume.info.space).await?;
             created = File::create_in(&session, volume, cred, op).await;
@@ -180,8 +180,8 @@ impl File {
 
     fn new(volume: &Volume, state: Arc<FileState>, cred: &Cred, read: bool, write: bool) -> File {
         let reported = {
-            let troubles = &state.lock().troubles;
-            Reported { failures: troubles.failures, losses: troubles.losses }
+            let errors = &state.lock().errors;
+            Reported { failures: errors.failures, losses: errors.losses }
         };
         File {
             handle: Arc::new(Handle {
@@ -212,7 +212,7 @@ impl File {
     /// # Errors
     /// EBADF if not open for reading; EIO if no replica returns intact data within the deadline.
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Bytes> {
-        self.read_parts(offset, len).await.map(gather::joined)
+        self.read_parts(offset, len).await.map(buffers::joined)
     }
 
     /// Like [`File::read_at`], but returns the buffers without concatenating them, for vectored I/O. Their number stays
@@ -317,10 +317,10 @@ impl File {
         self.flush_by(plan::at_flush).await
     }
 
-    async fn flush_by(&self, planning: Planning) -> Result<()> {
+    async fn flush_by(&self, planning: Planner) -> Result<()> {
         let (volume, ino) = self.handle.state.key();
         let shared = &self.handle.volume.client.shared;
-        if let Err(error) = self.flush_here(planning).await {
+        if let Err(error) = self.flush_buffer(planning).await {
             // This error also covers any loss recorded for the next caller.
             shared.take_lost(volume, ino);
             return Err(error);
@@ -329,20 +329,20 @@ impl File {
     }
 
     /// Flushes the write buffer. Under a write lease, the commit only reaches the write-back batch.
-    async fn flush_here(&self, planning: Planning) -> Result<()> {
+    async fn flush_buffer(&self, planning: Planner) -> Result<()> {
         let begun = Instant::now();
         let result = self.handle.state.flush_by(planning).await;
-        let troubles = {
+        let errors = {
             let mut inner = self.handle.state.lock();
             if result.is_err() {
-                inner.troubles.told = Some(begun);
+                inner.errors.reported_until = Some(begun);
             }
-            inner.troubles.clone()
+            inner.errors.clone()
         };
         let mut reported = self.handle.reported.lock();
-        let lost = troubles.losses > reported.losses;
-        *reported = Reported { failures: troubles.failures, losses: troubles.losses };
-        match (result, troubles.last) {
+        let lost = errors.losses > reported.losses;
+        *reported = Reported { failures: errors.failures, losses: errors.losses };
+        match (result, errors.last) {
             (Err(error), _) => Err(error),
             (Ok(()), Some(error)) if lost => Err(error),
             (Ok(()), _) => Ok(()),
@@ -367,7 +367,7 @@ impl File {
         state.revalidate(&self.handle.cred).await?;
         let inner = state.lock();
         match inner.attr.clone() {
-            Some(attr) => Ok(inner.show(attr)),
+            Some(attr) => Ok(inner.with_uncommitted(attr)),
             None => Err(Error::Closed),
         }
     }
@@ -375,7 +375,7 @@ impl File {
     /// Like [`File::attr`], but from the cache, without revalidation.
     pub fn last_attr(&self) -> Option<Attr> {
         let inner = self.handle.state.lock();
-        inner.attr.clone().map(|attr| inner.show(attr))
+        inner.attr.clone().map(|attr| inner.with_uncommitted(attr))
     }
 
     /// Acquires the read lease that covers the file, for a caller that caches the data it reads from now on. Returns
@@ -398,7 +398,7 @@ impl File {
     /// cache filled at or after the second version is still valid.
     pub fn versions(&self) -> (u64, u64) {
         let inner = self.handle.state.lock();
-        (inner.attr.as_ref().map_or(0, |attr| attr.version), inner.ours_since)
+        (inner.attr.as_ref().map_or(0, |attr| attr.version), inner.sole_writer_since)
     }
 
     /// Flushes the file if it is open for writing. Do not use the handle afterwards. Under a write lease, this returns
@@ -418,10 +418,10 @@ impl File {
         };
         self.report_failures()?;
         let lost = self.handle.volume.client.shared.tell_lost(volume, ino);
-        match self.handle.state.flushes_at_once() {
-            true => self.flush_here(plan::at_flush).await.and(lost),
+        match self.handle.state.flushes_without_waiting() {
+            true => self.flush_buffer(plan::at_flush).await.and(lost),
             false => {
-                self.handle.state.flush_behind(Some(uploading));
+                self.handle.state.flush_with_guard(Some(uploading));
                 lost
             }
         }
@@ -454,7 +454,7 @@ impl File {
     /// locks.
     pub async fn lock(&self, lock: Lock, wait: bool) -> Result<bool> {
         let state = &self.handle.state;
-        match state.is_past() {
+        match state.is_in_snapshot() {
             true if lock.write => return Err(Error::Refused(Refusal::ReadOnly)),
             true => return Ok(false),
             false => {}
@@ -468,7 +468,7 @@ impl File {
     /// EIO once the session has ended.
     pub async fn unlock(&self, kind: LockKind, owner: u64, span: Span) -> Result<()> {
         let state = &self.handle.state;
-        if state.is_past() {
+        if state.is_in_snapshot() {
             return Ok(());
         }
         state.shared.unlock_file(&state.session, state.key(), (kind, owner, span)).await
@@ -481,10 +481,10 @@ impl File {
     /// EIO once the session has ended.
     pub async fn obstacle(&self, lock: Lock) -> Result<Option<(Lock, bool)>> {
         let state = &self.handle.state;
-        if state.is_past() {
+        if state.is_in_snapshot() {
             return Ok(None);
         }
-        let found = state.shared.find_obstacle(&state.session, state.key(), lock).await?;
+        let found = state.shared.find_conflict(&state.session, state.key(), lock).await?;
         Ok(found.map(|found| (found.lock, found.client == state.session.client)))
     }
 
@@ -492,14 +492,14 @@ impl File {
     pub fn holds_locks(&self, kind: LockKind, owner: u64) -> bool {
         let state = &self.handle.state;
         let (volume, ino) = state.key();
-        !state.is_past() && state.shared.holds_locks(volume, ino, kind, owner)
+        !state.is_in_snapshot() && state.shared.holds_locks(volume, ino, kind, owner)
     }
 
     /// Whether any owner in this client holds, or recently held, a lock on the file.
     pub fn was_locked(&self) -> bool {
         let state = &self.handle.state;
         let (volume, ino) = state.key();
-        !state.is_past() && state.shared.locks.knows(volume, ino)
+        !state.is_in_snapshot() && state.shared.locks.knows(volume, ino)
     }
 
     fn writable(&self) -> Result<()> {
@@ -511,12 +511,12 @@ impl File {
 
     /// Returns any background failure not yet reported through this handle.
     fn report_failures(&self) -> Result<()> {
-        let troubles = self.handle.state.lock().troubles.clone();
+        let errors = self.handle.state.lock().errors.clone();
         let mut reported = self.handle.reported.lock();
-        if troubles.failures > reported.failures
-            && let Some(error) = troubles.last
+        if errors.failures > reported.failures
+            && let Some(error) = errors.last
         {
-            *reported = Reported { failures: troubles.failures, losses: troubles.losses };
+            *reported = Reported { failures: errors.failures, losses: errors.losses };
             return Err(error);
         }
         Ok(())

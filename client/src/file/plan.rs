@@ -5,11 +5,11 @@ use weft_core::namespace::inode::{Extent, ExtentBody};
 use weft_core::span::Span;
 
 /// If the small runs of one flush exceed this total, they are packed into chunks instead of going inline.
-pub(super) const MOST_INLINE: u64 = 128 << 10;
+pub(super) const MAX_INLINE_PER_FLUSH: u64 = 128 << 10;
 /// An fsync of up to this many bytes goes entirely inline, so that a few database or journal pages take one round trip
 /// instead of two. A plain close uses the lower `MAX_INLINE` threshold: such files are numerous and long-lived, and
 /// would bloat the metadata.
-const MOST_AWAITED: u64 = 16 << 10;
+const MAX_INLINE_SYNC: u64 = 16 << 10;
 /// Maximum inline bytes in one commit; well below the size limit of a command.
 const COMMIT_BYTES: usize = 1 << 20;
 
@@ -28,7 +28,7 @@ pub(super) fn at_flush(runs: &[Span]) -> FlushPlan {
     let small: Vec<Span> = runs.iter().filter(is_small).copied().collect();
     let mut plan = FlushPlan::default();
     plan.chunks.extend(runs.iter().filter(|run| !is_small(run)).map(|run| vec![*run]));
-    if small.iter().map(|run| run.len()).sum::<u64>() <= MOST_INLINE {
+    if small.iter().map(|run| run.len()).sum::<u64>() <= MAX_INLINE_PER_FLUSH {
         plan.inline = small;
     } else {
         plan.chunks.extend(packed(&small));
@@ -38,14 +38,14 @@ pub(super) fn at_flush(runs: &[Span]) -> FlushPlan {
 
 /// The plan for an `fsync`.
 pub(super) fn at_sync(runs: &[Span]) -> FlushPlan {
-    match runs.iter().map(|run| run.len()).sum::<u64>() <= MOST_AWAITED {
+    match runs.iter().map(|run| run.len()).sum::<u64>() <= MAX_INLINE_SYNC {
         true => FlushPlan { chunks: Vec::new(), inline: runs.to_vec() },
         false => at_flush(runs),
     }
 }
 
 /// [`at_flush`] or [`at_sync`].
-pub(super) type Planning = fn(&[Span]) -> FlushPlan;
+pub(super) type Planner = fn(&[Span]) -> FlushPlan;
 
 /// Packs runs, in order, into as few chunks as possible.
 pub(super) fn packed(runs: &[Span]) -> Vec<Vec<Span>> {

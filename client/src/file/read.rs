@@ -12,25 +12,25 @@ use weft_core::span::Span;
 
 use super::dirty::{Source, gaps};
 use super::state::{FileState, Inner};
-use crate::chunks::{Cell, PIECE, Place};
+use crate::buffers;
+use crate::chunks::{CachedPiece, ChunkLocation, PIECE_BYTES};
 use crate::error::{Error, Result};
-use crate::gather;
 
 /// Maximum number of concurrent chunk reads in one call.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_READS: usize = 8;
 /// Maximum number of extent map fetches in one read. The read fails if the map changes faster than it can be fetched.
-pub(super) const MOST_RELOADS: u32 = 64;
+pub(super) const MAX_MAP_FETCHES: u32 = 64;
 /// A read within this distance of the previous one's end counts as sequential, because requests can arrive out of
 /// order.
-const NEAR: u64 = 256 << 10;
+const SEQUENTIAL_SLACK: u64 = 256 << 10;
 /// A first read of at least this length is treated as the start of a sequential scan.
-const LONG: u64 = 16 << 10;
+const MIN_SEQUENTIAL_READ: u64 = 16 << 10;
 
 /// A handle's state for detecting sequential reads.
 #[derive(Default)]
 pub(super) struct Reader {
     expect: u64,
-    follows: u32,
+    sequential_reads: u32,
     window: u64,
 }
 
@@ -38,27 +38,27 @@ impl Reader {
     /// Records a read of `span` in a file of `size` bytes. Returns whether to fetch full pieces, and the readahead
     /// window.
     fn note(&mut self, span: Span, size: u64, most: u64) -> (bool, u64) {
-        let near = NEAR.max(2 * span.len());
+        let near = SEQUENTIAL_SLACK.max(2 * span.len());
         if span.start > self.expect + near || span.start + near < self.expect {
-            *self = Reader { expect: span.end, follows: 0, window: 0 };
+            *self = Reader { expect: span.end, sequential_reads: 0, window: 0 };
             return (false, 0);
         }
         self.expect = self.expect.max(span.end);
-        self.follows += 1;
-        if self.follows == 1 {
-            return (span.len() >= LONG || size <= u64::from(PIECE), 0);
+        self.sequential_reads += 1;
+        if self.sequential_reads == 1 {
+            return (span.len() >= MIN_SEQUENTIAL_READ || size <= u64::from(PIECE_BYTES), 0);
         }
-        self.window = (self.window * 2).max(u64::from(PIECE)).min(most);
+        self.window = (self.window * 2).max(u64::from(PIECE_BYTES)).min(most);
         (true, self.window)
     }
 }
 
 /// One part of a read.
 enum Part {
-    Here(Bytes),
+    Memory(Bytes),
     Zero(u64),
-    Ahead(Arc<Cell>, Place, u32, u32),
-    Fetch(Place, u32, u32),
+    Cached(Arc<CachedPiece>, ChunkLocation, u32, u32),
+    Fetch(ChunkLocation, u32, u32),
 }
 
 impl Inner {
@@ -93,9 +93,9 @@ impl FileState {
     ) -> Result<Vec<Bytes>> {
         self.session.check()?;
         self.revalidate(cred).await?;
-        let mut patient = false;
+        let mut must_exist = false;
         let mut noted = None;
-        for _ in 0..MOST_RELOADS {
+        for _ in 0..MAX_MAP_FETCHES {
             let (span, size, planned) = {
                 let inner = self.lock();
                 let size = inner.size();
@@ -116,14 +116,14 @@ impl FileState {
             let (whole_pieces, ahead) =
                 *noted.get_or_insert_with(|| reader.lock().note(span, size, self.shared.options.readahead_bytes));
             let parts = self.parts(sources, whole_pieces);
-            self.fetch_ahead(span.end, ahead);
-            match self.gather(parts, patient).await {
-                Err(Error::Refused(Refusal::NoChunk)) if !patient => {
+            self.read_ahead(span.end, ahead);
+            match self.gather(parts, must_exist).await {
+                Err(Error::Refused(Refusal::NoChunk)) if !must_exist => {
                     // The cached map is stale and its chunk was deleted. The chunks of a fresh map must exist.
                     self.lock().map.forget();
-                    patient = true;
+                    must_exist = true;
                 }
-                result => return result.map(gather::bounded),
+                result => return result.map(buffers::bounded),
             }
         }
         Err(Error::Refused(Refusal::Unknown { why: "cannot read the file: its extent map changes too fast".into() }))
@@ -135,7 +135,7 @@ impl FileState {
         for (span, source) in sources {
             let (place, at, lo, hi) = match source {
                 Source::Bytes(bytes) => {
-                    parts.push(Part::Here(bytes));
+                    parts.push(Part::Memory(bytes));
                     continue;
                 }
                 Source::Zero => {
@@ -155,7 +155,7 @@ impl FileState {
                     break;
                 };
                 let to = end.min(cell.hi());
-                parts.push(Part::Ahead(cell, place, at, to - at));
+                parts.push(Part::Cached(cell, place, at, to - at));
                 at = to;
             }
         }
@@ -163,7 +163,7 @@ impl FileState {
     }
 
     /// Starts readahead of `window` bytes at `from`.
-    fn fetch_ahead(self: &Arc<Self>, from: u64, window: u64) {
+    fn read_ahead(self: &Arc<Self>, from: u64, window: u64) {
         if window == 0 {
             return;
         }
@@ -191,25 +191,26 @@ impl FileState {
         }
     }
 
-    async fn gather(&self, mut parts: Vec<Part>, patient: bool) -> Result<Vec<Bytes>> {
+    async fn gather(&self, mut parts: Vec<Part>, must_exist: bool) -> Result<Vec<Bytes>> {
         if parts.len() == 1 {
-            return self.bytes(parts.swap_remove(0), patient).await;
+            return self.bytes(parts.swap_remove(0), must_exist).await;
         }
-        let fetched = stream::iter(parts.into_iter().map(|part| self.bytes(part, patient))).buffered(AT_ONCE);
+        let fetched =
+            stream::iter(parts.into_iter().map(|part| self.bytes(part, must_exist))).buffered(MAX_CONCURRENT_READS);
         fetched.try_concat().await
     }
 
-    async fn bytes(&self, part: Part, patient: bool) -> Result<Vec<Bytes>> {
+    async fn bytes(&self, part: Part, must_exist: bool) -> Result<Vec<Bytes>> {
         let (place, at, len) = match part {
-            Part::Here(bytes) => return Ok(vec![bytes]),
-            Part::Zero(len) => return Ok(vec![gather::zeroes(len as usize)]),
-            Part::Ahead(cell, place, at, len) => match cell.wait(at, len).await {
+            Part::Memory(bytes) => return Ok(vec![bytes]),
+            Part::Zero(len) => return Ok(vec![buffers::zeroes(len as usize)]),
+            Part::Cached(cell, place, at, len) => match cell.wait(at, len).await {
                 Ok(bytes) => return Ok(bytes),
                 // Readahead gives up sooner than a foreground read, so retry directly.
                 Err(_) => (place, at, len),
             },
             Part::Fetch(place, at, len) => (place, at, len),
         };
-        self.shared.get_chunk(self.volume.space, place, at, len, patient).await
+        self.shared.get_chunk(self.volume.space, place, at, len, must_exist).await
     }
 }

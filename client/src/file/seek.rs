@@ -7,7 +7,7 @@ use weft_core::refusal::Refusal;
 use weft_core::span::Span;
 
 use super::dirty::Source;
-use super::read::MOST_RELOADS;
+use super::read::MAX_MAP_FETCHES;
 use super::state::{FileState, Inner};
 use crate::error::{Error, Result};
 
@@ -34,7 +34,7 @@ impl FileState {
                     at = end;
                     loads = 0;
                 }
-                Step::Unknown if loads == MOST_RELOADS => {
+                Step::Unknown if loads == MAX_MAP_FETCHES => {
                     let why = "cannot seek in the file: its extent map changes too fast".into();
                     return Err(Error::Refused(Refusal::Unknown { why }));
                 }

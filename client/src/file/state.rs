@@ -18,7 +18,7 @@ use weft_core::time::Timestamp;
 
 use super::dirty::{Dirty, UploadId};
 use super::map::Map;
-use crate::chunks::Stored;
+use crate::chunks::StoredChunk;
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::session::Session;
@@ -44,9 +44,9 @@ pub(super) struct Inner {
     /// The cached committed attributes; `None` while the first open is in progress.
     pub(super) attr: Option<Attr>,
     /// An ACL or extended attribute has changed since `attr` was cached.
-    pub(super) outdated: bool,
+    pub(super) attrs_stale: bool,
     /// Only this client has changed the contents after this version.
-    pub(super) ours_since: u64,
+    pub(super) sole_writer_since: u64,
     /// When `attr` and `map` were last validated.
     pub(super) checked: Option<Instant>,
     pub(super) map: Map,
@@ -60,7 +60,7 @@ pub(super) struct Inner {
     pub(super) writer: Cred,
     pub(super) dirty_since: Option<Instant>,
     pub(super) last_write: Option<Instant>,
-    pub(super) troubles: Troubles,
+    pub(super) errors: BackgroundErrors,
     /// The bytes currently charged to the client's budget.
     accounted: u64,
 }
@@ -77,7 +77,7 @@ pub(super) struct Pending {
 
 /// Background errors. Each handle compares these counts with the ones it has reported.
 #[derive(Clone, Default)]
-pub(super) struct Troubles {
+pub(super) struct BackgroundErrors {
     /// The number of failures.
     pub(super) failures: u64,
     /// How many times dirty data was discarded.
@@ -85,13 +85,13 @@ pub(super) struct Troubles {
     /// The last error. Truncating to zero clears it.
     pub(super) last: Option<Error>,
     /// A failed flush has been reported for all writes made before this instant.
-    pub(super) told: Option<Instant>,
+    pub(super) reported_until: Option<Instant>,
 }
 
 impl Pending {
     /// Whether the mode or owner changes.
-    fn has_rights(&self) -> bool {
-        has_rights(&self.set)
+    fn changes_permissions(&self) -> bool {
+        changes_permissions(&self.set)
     }
 
     fn is_empty(&self) -> bool {
@@ -108,10 +108,10 @@ impl Pending {
         if newer.clear_suid {
             self.clear_suid = true;
         }
-        self.set = over(std::mem::take(&mut self.set), newer.set);
+        self.set = merge_setattr(std::mem::take(&mut self.set), newer.set);
     }
 
-    fn show(&self, attr: &mut Attr) {
+    fn with_uncommitted(&self, attr: &mut Attr) {
         attr.mtime = self.mtime.unwrap_or(attr.mtime);
         attr.ctime = self.ctime.unwrap_or(attr.ctime).max(attr.ctime);
         if self.clear_suid || self.set.uid.is_some() || self.set.gid.is_some() {
@@ -130,12 +130,12 @@ impl Pending {
 }
 
 /// Whether `set` changes the mode or owner.
-pub(super) fn has_rights(set: &SetAttr) -> bool {
+pub(super) fn changes_permissions(set: &SetAttr) -> bool {
     set.mode.is_some() || set.uid.is_some() || set.gid.is_some()
 }
 
 /// Combines two attribute changes of a regular file into one with the effect of `older` followed by `newer`.
-pub(super) fn over(older: SetAttr, newer: SetAttr) -> SetAttr {
+pub(super) fn merge_setattr(older: SetAttr, newer: SetAttr) -> SetAttr {
     // A change of owner clears the set-user-ID and set-group-ID bits.
     let given_away = newer.uid.is_some() || newer.gid.is_some();
     let older_mode = if given_away { older.mode.map(without_suid) } else { older.mode };
@@ -168,14 +168,14 @@ impl Inner {
     }
 
     /// Overlays this client's uncommitted changes on `attr`.
-    pub(super) fn show(&self, mut attr: Attr) -> Attr {
+    pub(super) fn with_uncommitted(&self, mut attr: Attr) -> Attr {
         attr.size = attr.size.max(self.dirty.end()).max(self.committing.end());
         // Count uncommitted data as allocated, uploaded or not, so that tools which check `st_blocks` do not take the
         // file for one hole. The cap keeps overwrites from inflating the count.
         let written = self.dirty.bytes() + self.committing.bytes();
         attr.allocated = (attr.allocated + written).min(attr.allocated.max(attr.size));
-        self.committing_pending.show(&mut attr);
-        self.pending.show(&mut attr);
+        self.committing_pending.with_uncommitted(&mut attr);
+        self.pending.with_uncommitted(&mut attr);
         attr
     }
 
@@ -188,7 +188,7 @@ impl Inner {
             }
             if attr.version != known.version || attr.generation != known.generation {
                 self.map.forget();
-                self.ours_since = attr.version;
+                self.sole_writer_since = attr.version;
             } else if attr.ctime < known.ctime {
                 // The contents are the same, but the reply predates a cached attribute change.
                 if let Some((span, extents)) = page {
@@ -197,7 +197,7 @@ impl Inner {
                 return;
             }
         } else {
-            self.ours_since = attr.version;
+            self.sole_writer_since = attr.version;
         }
         self.learn(attr);
         if let Some((span, extents)) = page {
@@ -206,7 +206,7 @@ impl Inner {
     }
 
     /// Completes an upload in the buffer that owns it, `committing` or `dirty`.
-    pub(super) fn uploaded(&mut self, upload: UploadId, stored: Option<Stored>) {
+    pub(super) fn uploaded(&mut self, upload: UploadId, stored: Option<StoredChunk>) {
         let layer = if self.committing.knows(upload) { &mut self.committing } else { &mut self.dirty };
         layer.uploaded(upload, stored);
     }
@@ -214,12 +214,12 @@ impl Inner {
     /// Replaces the cached attributes.
     pub(super) fn learn(&mut self, attr: Attr) {
         self.attr = Some(attr);
-        self.outdated = false;
+        self.attrs_stale = false;
     }
 
     pub(super) fn fail(&mut self, error: Error) {
-        self.troubles.failures += 1;
-        self.troubles.last = Some(error);
+        self.errors.failures += 1;
+        self.errors.last = Some(error);
     }
 
     /// Discards all uncommitted changes and records the loss.
@@ -229,7 +229,7 @@ impl Inner {
         self.pending = Pending::default();
         self.committing_pending = Pending::default();
         self.map.forget();
-        self.troubles.losses += 1;
+        self.errors.losses += 1;
         self.fail(error);
     }
 }
@@ -247,8 +247,8 @@ impl FileState {
                 at,
                 inner: Mutex::new(Inner {
                     attr: None,
-                    outdated: false,
-                    ours_since: 0,
+                    attrs_stale: false,
+                    sole_writer_since: 0,
                     checked: None,
                     map: Map::default(),
                     dirty: Dirty::default(),
@@ -258,7 +258,7 @@ impl FileState {
                     writer: Cred::root(),
                     dirty_since: None,
                     last_write: None,
-                    troubles: Troubles::default(),
+                    errors: BackgroundErrors::default(),
                     accounted: 0,
                 }),
                 commit: tokio::sync::Mutex::new(()),
@@ -306,18 +306,18 @@ impl FileState {
             Some(known) if (attr.version, attr.ctime) < (known.version, known.ctime) => known.clone(),
             _ => attr,
         };
-        inner.show(newest)
+        inner.with_uncommitted(newest)
     }
 
     /// Whether a change of mode or owner is waiting for a commit.
-    pub(super) fn has_new_rights(&self) -> bool {
+    pub(super) fn has_pending_permissions(&self) -> bool {
         let inner = self.lock();
-        inner.pending.has_rights() || inner.committing_pending.has_rights()
+        inner.pending.changes_permissions() || inner.committing_pending.changes_permissions()
     }
 
     /// Commits a pending change of mode or owner, so that the server's next permission check sees it.
-    pub(crate) async fn settle_rights(self: &Arc<Self>) {
-        if self.has_new_rights()
+    pub(crate) async fn flush_permissions(self: &Arc<Self>) {
+        if self.has_pending_permissions()
             && let Err(error) = self.flush().await
         {
             // The check then uses the old permissions, and the writer gets the error.
@@ -364,7 +364,7 @@ impl FileState {
         let (checked, home) = {
             let inner = self.lock();
             // Snapshots are immutable.
-            if self.is_past() && inner.attr.is_some() || !inner.is_clean() {
+            if self.is_in_snapshot() && inner.attr.is_some() || !inner.is_clean() {
                 return true;
             }
             (inner.checked, inner.attr.as_ref().map(|attr| attr.parent))
@@ -380,7 +380,7 @@ impl FileState {
 
     /// Whether this client is sure to be notified before another client changes the file.
     pub(super) fn is_held(&self) -> bool {
-        self.is_past()
+        self.is_in_snapshot()
             || self
                 .home()
                 .is_some_and(|home| !self.shared.sure(self.volume.id, (home, self.ino), Instant::now()).is_zero())
@@ -407,7 +407,7 @@ impl FileState {
     }
 
     /// Forces revalidation on the next read, because another client may have changed the file.
-    pub(crate) fn doubt(&self) {
+    pub(crate) fn require_revalidation(&self) {
         self.lock().checked = None;
     }
 
@@ -442,8 +442,8 @@ impl FileState {
     }
 
     /// Marks the cached attributes as stale, because an ACL or extended attribute is being changed on the server.
-    pub(crate) fn outdate(&self) {
-        self.lock().outdated = true;
+    pub(crate) fn mark_attrs_stale(&self) {
+        self.lock().attrs_stale = true;
     }
 
     /// Invalidates the whole cache after a locally acknowledged change was lost. Its version numbers will be reused for
@@ -452,7 +452,7 @@ impl FileState {
         let mut inner = self.lock();
         inner.map.forget();
         inner.checked = None;
-        inner.ours_since = u64::MAX;
+        inner.sole_writer_since = u64::MAX;
         if let Some(attr) = &mut inner.attr {
             // Make any reply from the server count as newer.
             attr.version = 0;
@@ -461,7 +461,7 @@ impl FileState {
     }
 
     /// Whether the file is in a snapshot.
-    pub(super) fn is_past(&self) -> bool {
+    pub(super) fn is_in_snapshot(&self) -> bool {
         self.at != Epoch(0)
     }
 
@@ -475,8 +475,8 @@ impl Drop for FileState {
         let inner = self.inner.get_mut();
         if !inner.dirty.is_empty() || !inner.committing.is_empty() {
             tracing::warn!(volume = %self.volume.id, ino = %self.ino, "discarding unflushed data of a closed file");
-            if inner.troubles.told < inner.last_write {
-                let error = inner.troubles.last.clone().unwrap_or(Error::Closed);
+            if inner.errors.reported_until < inner.last_write {
+                let error = inner.errors.last.clone().unwrap_or(Error::Closed);
                 self.shared.note_lost(self.volume.id, self.ino, &error);
             }
         }

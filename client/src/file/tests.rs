@@ -14,7 +14,7 @@ use weft_core::span::Span;
 use super::dirty::{Dirty, Source, Upload};
 use super::map::Map;
 use super::plan;
-use crate::chunks::{Naming, Place, Stored};
+use crate::chunks::{ChunkLocation, StoredChunk, UncommittedChunks};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -34,13 +34,13 @@ enum Step {
     Pack,
     /// Completes the oldest upload.
     Uploaded {
-        well: bool,
+        succeeds: bool,
     },
     /// Starts a flush of all writes so far.
     Flush,
     /// Commits the flush or rolls it back, if its uploads have completed.
     Commit {
-        well: bool,
+        succeeds: bool,
     },
 }
 
@@ -66,9 +66,9 @@ fn step() -> impl Strategy<Value = Step> {
         1 => offset().prop_map(|size| Step::Cut { size }),
         2 => (0usize..4).prop_map(|run| Step::Upload { run }),
         1 => Just(Step::Pack),
-        2 => any::<bool>().prop_map(|well| Step::Uploaded { well }),
+        2 => any::<bool>().prop_map(|succeeds| Step::Uploaded { succeeds }),
         2 => Just(Step::Flush),
-        3 => any::<bool>().prop_map(|well| Step::Commit { well }),
+        3 => any::<bool>().prop_map(|succeeds| Step::Commit { succeeds }),
     ]
 }
 
@@ -93,11 +93,11 @@ impl Model {
         let which = windows().position(|window| window.start <= offset && offset + len <= window.end);
         let which = which.expect("writes stay within the windows");
         let at = (offset - window(which).start) as usize;
-        self.seen_before(which)[at..at + len as usize].copy_from_slice(&data);
+        self.expected(which)[at..at + len as usize].copy_from_slice(&data);
         self.dirty.write(offset, Bytes::from(data));
     }
 
-    fn seen_before(&mut self, which: usize) -> &mut [u8] {
+    fn expected(&mut self, which: usize) -> &mut [u8] {
         let bytes = &mut self.bytes[which];
         bytes.resize(window(which).len() as usize, 0);
         bytes
@@ -111,7 +111,7 @@ impl Model {
             Step::Cut { size } => {
                 for which in 0..2 {
                     let keep = size.saturating_sub(window(which).start).min(window(which).len());
-                    self.seen_before(which)[keep as usize..].fill(0);
+                    self.expected(which)[keep as usize..].fill(0);
                 }
                 self.dirty.cut(size);
                 self.map.get_or_insert_with(Map::empty).cut(size);
@@ -128,10 +128,10 @@ impl Model {
                     self.uploads.push(upload);
                 }
             }
-            Step::Uploaded { well } => {
+            Step::Uploaded { succeeds } => {
                 if !self.uploads.is_empty() {
                     let upload = self.uploads.remove(0);
-                    self.ended(upload, well);
+                    self.ended(upload, succeeds);
                 }
             }
             Step::Flush if self.committing.is_some() => {}
@@ -143,9 +143,9 @@ impl Model {
                 self.committing = Some(self.dirty.take());
                 self.flushed = self.bytes.clone();
             }
-            Step::Commit { well } => {
+            Step::Commit { succeeds } => {
                 let Some(taken) = self.committing.take_if(|taken| !taken.is_uploading()) else { return };
-                if !well || !taken.is_ready() {
+                if !succeeds || !taken.is_ready() {
                     self.dirty.restore(taken);
                     return;
                 }
@@ -161,33 +161,33 @@ impl Model {
         }
     }
 
-    fn ended(&mut self, upload: Upload, well: bool) {
-        let place = Place {
+    fn ended(&mut self, upload: Upload, succeeds: bool) {
+        let place = ChunkLocation {
             chunk: ChunkId { client: ClientId(1), counter: upload.id },
             pg: PgId(1),
             len: upload.data.len() as u32,
         };
-        if well {
+        if succeeds {
             self.chunks.insert(upload.id, upload.data.clone());
         }
-        let stored = Stored { place, ticket: Arc::new(Naming::default().begin()) };
+        let stored = StoredChunk { place, ticket: Arc::new(UncommittedChunks::default().begin()) };
         let layer = self.committing.as_mut().filter(|taken| taken.knows(upload.id));
-        layer.unwrap_or(&mut self.dirty).uploaded(upload.id, well.then_some(stored));
+        layer.unwrap_or(&mut self.dirty).uploaded(upload.id, succeeds.then_some(stored));
     }
 
     fn committed(&self, span: Span) -> Vec<u8> {
         let map = self.map.as_ref().map(|map| map.sources(span).expect("an empty map is complete"));
-        self.laid(span, [map.unwrap_or_default()])
+        self.overlay(span, [map.unwrap_or_default()])
     }
 
     fn seen(&self, span: Span) -> Vec<u8> {
         let map = self.map.as_ref().map(|map| map.sources(span).expect("an empty map is complete"));
         let committing = self.committing.as_ref().map(|taken| taken.sources(span));
-        self.laid(span, [map.unwrap_or_default(), committing.unwrap_or_default(), self.dirty.sources(span)])
+        self.overlay(span, [map.unwrap_or_default(), committing.unwrap_or_default(), self.dirty.sources(span)])
     }
 
     /// Overlays the layers in order.
-    fn laid<const N: usize>(&self, span: Span, layers: [Vec<(Span, Source)>; N]) -> Vec<u8> {
+    fn overlay<const N: usize>(&self, span: Span, layers: [Vec<(Span, Source)>; N]) -> Vec<u8> {
         let mut bytes = vec![0; span.len() as usize];
         for sources in layers {
             for (part, source) in sources {
@@ -252,7 +252,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_reader_sees_the_last_byte_written(steps in prop::collection::vec(step(), 1..40)) {
+    fn reads_return_the_latest_write(steps in prop::collection::vec(step(), 1..40)) {
         let mut model = Model::default();
         for step in steps {
             model.step(step);
@@ -266,7 +266,7 @@ proptest! {
     }
 
     #[test]
-    fn a_known_part_of_a_map_is_what_was_learned(
+    fn cached_extent_map_matches_the_fetched_pages(
         pages in prop::collection::vec((0u64..100, 1u64..40, prop::collection::vec((0u64..100, 1u32..9), 0..9)), 1..12),
         at in 0u64..100,
         len in 1u64..50,
@@ -312,7 +312,7 @@ proptest! {
 }
 
 #[test]
-fn many_small_stretches_share_a_chunk_and_few_ride_in_the_commit() {
+fn small_runs_go_inline_until_the_limit_then_share_a_chunk() {
     let run = |at: u64, len: u64| Span { start: at, end: at + len };
     let few: Vec<Span> = (0..32).map(|n| run(n * 8192, 4096)).collect();
     let plan = plan::at_flush(&few);

@@ -18,15 +18,15 @@ use crate::error::{Error, Result};
 use crate::trial::Trial;
 
 /// Under memory pressure, runs shorter than this share a chunk.
-const WORTH_A_CHUNK: u64 = 64 << 10;
+const MIN_OWN_CHUNK: u64 = 64 << 10;
 /// A buffer with more segments than this triggers a background flush.
-const MOST_SEGMENTS: usize = 2048;
+const MAX_SEGMENTS: usize = 2048;
 
 impl FileState {
     pub(super) async fn write(self: &Arc<Self>, cred: &Cred, offset: u64, data: Bytes) -> Result<()> {
         self.session.check()?;
-        self.room(data.len() as u64).await?;
-        self.take(cred, Some(offset), data).map(drop)
+        self.wait_for_space(data.len() as u64).await?;
+        self.buffer(cred, Some(offset), data).map(drop)
     }
 
     /// Appends at the cluster-wide end of the file and returns the offset. With `more`, the rest of the write follows,
@@ -37,10 +37,10 @@ impl FileState {
         if data.is_empty() {
             return Ok(self.lock().size());
         }
-        self.room(data.len() as u64).await?;
+        self.wait_for_space(data.len() as u64).await?;
         let locks = self.shared.locks.of(&self.session, self.volume.id, self.ino)?;
         loop {
-            if let Some(written) = locks.at_end(more, || self.take(cred, None, data.clone())) {
+            if let Some(written) = locks.at_end(more, || self.buffer(cred, None, data.clone())) {
                 return written;
             }
             // The previous holder of the append lock has committed its data, and the grant refreshes the cached size.
@@ -50,7 +50,7 @@ impl FileState {
 
     /// Buffers data at an offset, or at the cached end of the file, and returns the offset. The caller must have waited
     /// for buffer space.
-    fn take(self: &Arc<Self>, cred: &Cred, at: Option<u64>, data: Bytes) -> Result<u64> {
+    fn buffer(self: &Arc<Self>, cred: &Cred, at: Option<u64>, data: Bytes) -> Result<u64> {
         let now = self.shared.write_time(self.volume.id, self.ino);
         let (offset, uploads, many) = self.change(|inner| {
             let offset = at.unwrap_or_else(|| inner.size());
@@ -73,7 +73,7 @@ impl FileState {
             let instant = Instant::now();
             inner.last_write = Some(instant);
             inner.dirty_since.get_or_insert(instant);
-            Ok((offset, full_chunks(inner, Span { start: offset, end }), inner.dirty.len() > MOST_SEGMENTS))
+            Ok((offset, full_chunks(inner, Span { start: offset, end }), inner.dirty.len() > MAX_SEGMENTS))
         })?;
         self.start(uploads);
         if many && self.commit.try_lock().is_ok() {
@@ -88,7 +88,7 @@ impl FileState {
     }
 
     /// Backpressure: waits until `len` more bytes fit in the buffer, and uploads buffered data to make space.
-    async fn room(self: &Arc<Self>, len: u64) -> Result<()> {
+    async fn wait_for_space(self: &Arc<Self>, len: u64) -> Result<()> {
         let options = &self.shared.options;
         let budget = &self.shared.budget;
         let mut entered: Option<(Trial, u64)> = None;
@@ -99,7 +99,7 @@ impl FileState {
             let (mine, failures, last) = {
                 let inner = self.lock();
                 let held = inner.dirty.held() + inner.committing.held();
-                (held, inner.troubles.failures, inner.troubles.last.clone())
+                (held, inner.errors.failures, inner.errors.last.clone())
             };
             let all = budget.held();
             let fits = |held: u64, limit: u64| held == 0 || held + len <= limit;
@@ -112,10 +112,10 @@ impl FileState {
             {
                 return Err(error);
             }
-            self.press();
+            self.relieve_pressure();
             if !fits(all, options.client_dirty_bytes) {
                 for other in self.shared.files.all() {
-                    other.press();
+                    other.relieve_pressure();
                 }
             }
             if tokio::time::timeout(trial.left(), shrunk).await.is_err() {
@@ -125,14 +125,14 @@ impl FileState {
     }
 
     /// Uploads buffered data to free memory, unless an upload is already in flight.
-    fn press(self: &Arc<Self>) {
+    fn relieve_pressure(self: &Arc<Self>) {
         let uploads = self.change(|inner| {
             if inner.dirty.is_uploading() || inner.committing.is_uploading() {
                 return Vec::new();
             }
             let runs = inner.dirty.runs();
             let large: Vec<Vec<Span>> =
-                runs.iter().filter(|run| run.len() >= WORTH_A_CHUNK).map(|run| vec![*run]).collect();
+                runs.iter().filter(|run| run.len() >= MIN_OWN_CHUNK).map(|run| vec![*run]).collect();
             let chunks = if large.is_empty() { plan::packed(&runs) } else { large };
             chunks.iter().map(|spans| inner.dirty.upload(spans)).collect()
         });

@@ -10,9 +10,9 @@ use weft_core::machine::NamedChunk;
 use weft_core::site::{MemberState, Pg};
 use weft_proto::pb;
 
-use super::ask::{Asker, Listing};
 use super::cursor::{Cursor, Key};
 use super::report::{Degraded, FsckReport, Surplus};
+use super::rpc::{Listing, Rpc};
 use super::suspects::{Suspect, Suspects};
 use super::{FsckOptions, FsckProgress, Scope, Watch};
 use crate::error::Result;
@@ -22,42 +22,42 @@ const BATCH_BYTES: u64 = 16 << 20;
 /// Maximum number of chunks in a verification batch.
 const BATCH_CHUNKS: usize = 256;
 /// Chunks in one chunk state query.
-const ASK_CHUNKS: usize = 512;
+const STATE_QUERY_CHUNKS: usize = 512;
 
 /// One member of a placement group.
-type Place = (PgId, ReplicaId);
+type Member = (PgId, ReplicaId);
 
 /// The state of the comparison.
-struct Walk<'a> {
-    asker: &'a Asker,
+struct Comparison<'a> {
+    rpc: &'a Rpc,
     scope: &'a Scope,
     options: &'a FsckOptions,
     report: &'a mut FsckReport,
     /// The placement groups at the start of the check.
     pgs: BTreeMap<PgId, Pg>,
-    cursors: BTreeMap<Place, Cursor<Listing>>,
+    cursors: BTreeMap<Member, Cursor<Listing>>,
     /// Members that stopped replying.
-    gone: BTreeSet<Place>,
+    gone: BTreeSet<Member>,
     used: BTreeSet<PgId>,
     batches: BTreeMap<PgId, Vec<(Key, u32)>>,
     /// Chunks that are stored but not referenced.
     others: Vec<Key>,
     suspects: Suspects,
-    pace: Pace,
+    pace: RateLimiter,
 }
 
 /// Checks all chunks. Returns the suspect replicas, which must be rechecked.
 pub(super) async fn check(
-    asker: &Asker,
+    rpc: &Rpc,
     scope: &Scope,
     options: &FsckOptions,
     report: &mut FsckReport,
     watch: Watch<'_>,
 ) -> Result<Suspects> {
-    let pgs: BTreeMap<PgId, Pg> = asker.map().pgs.iter().map(|pg| (pg.id, pg.clone())).collect();
-    let pace = Pace { bytes_per_s: options.bytes_per_s, since: Instant::now(), moved: 0 };
-    let mut walk = Walk {
-        asker,
+    let pgs: BTreeMap<PgId, Pg> = rpc.map().pgs.iter().map(|pg| (pg.id, pg.clone())).collect();
+    let pace = RateLimiter { bytes_per_s: options.bytes_per_s, since: Instant::now(), moved: 0 };
+    let mut walk = Comparison {
+        rpc,
         scope,
         options,
         report,
@@ -73,7 +73,7 @@ pub(super) async fn check(
     for (space, group) in &scope.spaces {
         let mut after = None;
         loop {
-            let (named, end) = match walk.asker.named(*group, *space, after).await {
+            let (named, end) = match walk.rpc.named(*group, *space, after).await {
                 Ok(page) => page,
                 Err(error) => {
                     walk.report.unseen(format!("the chunks of space {space}: {error}"));
@@ -81,7 +81,7 @@ pub(super) async fn check(
                 }
             };
             for named in &named {
-                walk.look_at(*space, named).await;
+                walk.check_chunk(*space, named).await;
             }
             let what = if options.deep { "verifying chunks" } else { "chunks" };
             watch(FsckProgress { what: what.into(), done: walk.report.chunks, bytes: walk.report.bytes });
@@ -90,7 +90,7 @@ pub(super) async fn check(
                 break;
             }
         }
-        if scope.part {
+        if scope.partial {
             // The next space in scope may start far beyond the cursors.
             walk.cursors.clear();
         }
@@ -99,8 +99,8 @@ pub(super) async fn check(
     Ok(walk.suspects)
 }
 
-impl Walk<'_> {
-    async fn look_at(&mut self, space: SpaceId, named: &NamedChunk) {
+impl Comparison<'_> {
+    async fn check_chunk(&mut self, space: SpaceId, named: &NamedChunk) {
         let key = (space, named.chunk);
         self.report.chunks += 1;
         self.report.bytes += u64::from(named.len);
@@ -115,8 +115,8 @@ impl Walk<'_> {
             if self.gone.contains(&place) {
                 continue;
             }
-            let start = self.scope.part.then(|| before(space));
-            let listing = || Listing { asker: self.asker.clone(), pg: named.pg, of: member };
+            let start = self.scope.partial.then(|| before(space));
+            let listing = || Listing { rpc: self.rpc.clone(), pg: named.pg, of: member };
             let cursor = self.cursors.entry(place).or_insert_with(|| Cursor::new(listing(), start.flatten()));
             match cursor.find(key, &mut self.others).await {
                 Ok(found) => {
@@ -131,7 +131,7 @@ impl Walk<'_> {
                 }
             }
         }
-        self.count_others(ASK_CHUNKS).await;
+        self.classify_unreferenced(STATE_QUERY_CHUNKS).await;
         if self.options.deep {
             let batch = self.batches.entry(named.pg).or_default();
             batch.push((key, named.len));
@@ -146,7 +146,7 @@ impl Walk<'_> {
     async fn reread(&mut self, pg: PgId) {
         let (Some(batch), Some(members)) = (self.batches.remove(&pg), self.pgs.get(&pg)) else { return };
         let members: Vec<ReplicaId> = serving(members).filter(|at| !self.gone.contains(&(pg, *at))).collect();
-        let asked = members.iter().map(|member| self.asker.verify(*member, pg, &batch));
+        let asked = members.iter().map(|member| self.rpc.verify(*member, pg, &batch));
         let answers = join_all(asked).await;
         let bytes: u64 = batch.iter().map(|(_, len)| u64::from(*len)).sum();
         for (member, answer) in members.iter().zip(answers) {
@@ -177,11 +177,11 @@ impl Walk<'_> {
         for pg in self.batches.keys().copied().collect::<Vec<_>>() {
             self.reread(pg).await;
         }
-        if !self.scope.part {
+        if !self.scope.partial {
             self.drain().await;
         }
-        self.count_others(1).await;
-        self.ask_for_sick().await;
+        self.classify_unreferenced(1).await;
+        self.collect_known_damage().await;
         for pg in self.used.iter().filter_map(|pg| self.pgs.get(pg)) {
             let held: Vec<_> = serving(pg).map(|member| member.node).collect();
             if held.len() < usize::from(pg.factor) || held.len() < pg.members.len() {
@@ -197,11 +197,11 @@ impl Walk<'_> {
     }
 
     /// Collects the damage that the servers detected themselves, which chunk listings do not show.
-    async fn ask_for_sick(&mut self) {
+    async fn collect_known_damage(&mut self) {
         let used = self.used.iter().filter_map(|pg| self.pgs.get(pg));
         let servers: BTreeSet<ReplicaId> = used.flat_map(serving).collect();
         for on in servers.into_iter().filter(|on| !self.gone.iter().any(|(_, gone)| gone == on)) {
-            match self.asker.sick(on).await {
+            match self.rpc.sick(on).await {
                 Ok(sick) => {
                     let here = sick.into_iter().filter(|((space, _), _)| self.scope.spaces.contains_key(space));
                     here.for_each(|(key, pg)| self.suspects.add(Suspect { key, pg, on }));
@@ -217,16 +217,16 @@ impl Walk<'_> {
     /// placement group has no referenced chunks: nothing is missing there, and a placement group that no volume uses
     /// may keep such a member.
     async fn drain(&mut self) {
-        let places: Vec<Place> = self.pgs.values().flat_map(|pg| serving(pg).map(|member| (pg.id, member))).collect();
-        let asker = self.asker.clone();
-        let places = places.into_iter().filter(|(pg, member)| self.used.contains(pg) || asker.is_there(*member));
-        let places: Vec<Place> = places.collect();
+        let places: Vec<Member> = self.pgs.values().flat_map(|pg| serving(pg).map(|member| (pg.id, member))).collect();
+        let rpc = self.rpc.clone();
+        let places = places.into_iter().filter(|(pg, member)| self.used.contains(pg) || rpc.is_in_map(*member));
+        let places: Vec<Member> = places.collect();
         for place in places {
             loop {
                 if self.gone.contains(&place) {
                     break;
                 }
-                let listing = || Listing { asker: self.asker.clone(), pg: place.0, of: place.1 };
+                let listing = || Listing { rpc: self.rpc.clone(), pg: place.0, of: place.1 };
                 let cursor = self.cursors.entry(place).or_insert_with(|| Cursor::new(listing(), None));
                 match cursor.rest().await {
                     Ok(rest) if rest.is_empty() => break,
@@ -236,13 +236,13 @@ impl Walk<'_> {
                         self.gone.insert(place);
                     }
                 }
-                self.count_others(ASK_CHUNKS).await;
+                self.classify_unreferenced(STATE_QUERY_CHUNKS).await;
             }
         }
     }
 
     /// Classifies the unreferenced replicas, once at least `enough` have accumulated.
-    async fn count_others(&mut self, enough: usize) {
+    async fn classify_unreferenced(&mut self, enough: usize) {
         if self.others.len() < enough {
             return;
         }
@@ -252,13 +252,13 @@ impl Walk<'_> {
         }
         for (space, chunks) in by_space {
             let Some(group) = self.scope.spaces.get(&space) else {
-                if !self.scope.part {
+                if !self.scope.partial {
                     self.report.surplus.unknown += chunks.len() as u64;
                 }
                 continue;
             };
-            for chunks in chunks.chunks(ASK_CHUNKS) {
-                match self.asker.states(*group, space, chunks).await {
+            for chunks in chunks.chunks(STATE_QUERY_CHUNKS) {
+                match self.rpc.states(*group, space, chunks).await {
                     Ok(states) => states.iter().for_each(|state| count(&mut self.report.surplus, state.standing())),
                     Err(error) => self.report.unseen(format!("surplus chunks of space {space}: {error}")),
                 }
@@ -290,13 +290,13 @@ fn before(space: SpaceId) -> Option<Key> {
 }
 
 /// Rate limiter for verification.
-struct Pace {
+struct RateLimiter {
     bytes_per_s: u64,
     since: Instant,
     moved: u64,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Accounts for `bytes` and sleeps until the average rate is within the limit.
     async fn wait(&mut self, bytes: u64) {
         self.moved += bytes;

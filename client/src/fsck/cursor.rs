@@ -84,10 +84,10 @@ mod tests {
 
     use super::*;
 
-    struct Held(BTreeMap<Key, u32>, usize);
+    struct StoredChunks(BTreeMap<Key, u32>, usize);
 
     #[async_trait::async_trait]
-    impl Pages for Held {
+    impl Pages for StoredChunks {
         async fn after(&mut self, after: Option<Key>) -> Result<(Vec<(Key, u32)>, bool), Refusal> {
             let rest = self.0.iter().filter(|(key, _)| after.is_none_or(|after| **key > after));
             let page: Vec<_> = rest.take(self.1).map(|(key, len)| (*key, *len)).collect();
@@ -102,14 +102,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_key_is_told_once_as_wanted_missing_or_other(
+        fn each_key_is_classified_once_as_present_missing_or_extra(
             named in prop::collection::btree_set(0u8..64, 0..40),
             held in prop::collection::btree_map(0u8..64, 1u32..9, 0..40),
             page in 1usize..9,
         ) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let by_key: BTreeMap<Key, u32> = held.iter().map(|(n, len)| (key(*n), *len)).collect();
-            let mut cursor = Cursor::new(Held(by_key.clone(), page), None);
+            let mut cursor = Cursor::new(StoredChunks(by_key.clone(), page), None);
             let mut others = Vec::new();
             runtime.block_on(async {
                 for n in &named {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_list_out_of_order_is_refused() {
+    async fn unsorted_list_is_rejected() {
         struct Same;
         #[async_trait::async_trait]
         impl Pages for Same {

@@ -5,19 +5,19 @@ use weft_core::ids::{GroupId, NodeId};
 use weft_core::refusal::Refusal;
 use weft_proto::pb;
 
-use super::ask::{Asker, LONG, answered, piece};
-use super::report::{DigestReport, FsckReport, GroupAudit, MOST, ReplicaDigest};
+use super::report::{DigestReport, FsckReport, GroupAudit, MAX_FINDINGS, ReplicaDigest};
+use super::rpc::{LONG_TIMEOUT, Rpc, piece, reply_within};
 use super::{FsckProgress, Scope, Watch};
 use crate::error::{Error, Result};
 
 /// Attempts for an audit or comparison that is interrupted.
-const TRIES: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 /// Has the leader audit a group's records.
-pub(super) async fn audit(asker: &Asker, group: GroupId, scope: &Scope, report: &mut FsckReport, watch: Watch<'_>) {
+pub(super) async fn audit(rpc: &Rpc, group: GroupId, scope: &Scope, report: &mut FsckReport, watch: Watch<'_>) {
     let mut last = None;
-    for _ in 0..TRIES {
-        match audit_once(asker, group, scope, watch).await {
+    for _ in 0..MAX_ATTEMPTS {
+        match audit_once(rpc, group, scope, watch).await {
             Ok(audit) => {
                 report.audits.push(audit);
                 return;
@@ -30,12 +30,12 @@ pub(super) async fn audit(asker: &Asker, group: GroupId, scope: &Scope, report: 
     }
 }
 
-async fn audit_once(asker: &Asker, group: GroupId, scope: &Scope, watch: Watch<'_>) -> Result<GroupAudit> {
-    let spaces: Vec<u64> = match scope.part {
+async fn audit_once(rpc: &Rpc, group: GroupId, scope: &Scope, watch: Watch<'_>) -> Result<GroupAudit> {
+    let spaces: Vec<u64> = match scope.partial {
         true => scope.spaces.iter().filter(|(_, at)| **at == group).map(|(space, _)| space.0).collect(),
         false => Vec::new(),
     };
-    let mut pieces = asker
+    let mut pieces = rpc
         .leader(group, |mut client, envelope| {
             let request = pb::AuditRequest { envelope, group: group.0, spaces: spaces.clone() };
             async move { client.audit(request).await }
@@ -46,7 +46,7 @@ async fn audit_once(asker: &Asker, group: GroupId, scope: &Scope, watch: Watch<'
         let piece = piece(&mut pieces).await?;
         audit.records = piece.records;
         audit.wrong.extend(piece.wrong);
-        audit.wrong.truncate(MOST);
+        audit.wrong.truncate(MAX_FINDINGS);
         watch(FsckProgress { what: format!("records of group {group}"), done: audit.records, bytes: 0 });
         if piece.end {
             return Ok(audit);
@@ -55,11 +55,11 @@ async fn audit_once(asker: &Asker, group: GroupId, scope: &Scope, watch: Watch<'
 }
 
 /// Compares the digests of a group's replicas, taken at the same mark in its log.
-pub(super) async fn compare(asker: &Asker, group: GroupId, report: &mut FsckReport, watch: Watch<'_>) {
+pub(super) async fn compare(rpc: &Rpc, group: GroupId, report: &mut FsckReport, watch: Watch<'_>) {
     let mut missing = Vec::new();
-    for _ in 0..TRIES {
-        asker.refresh().await;
-        match compare_once(asker, group, watch).await {
+    for _ in 0..MAX_ATTEMPTS {
+        rpc.refresh().await;
+        match compare_once(rpc, group, watch).await {
             Ok((digests, silent)) => {
                 missing = silent;
                 if missing.is_empty() || !digests.agree() {
@@ -75,17 +75,16 @@ pub(super) async fn compare(asker: &Asker, group: GroupId, report: &mut FsckRepo
     missing.into_iter().for_each(|what| report.unseen(what));
 }
 
-async fn compare_once(asker: &Asker, group: GroupId, watch: Watch<'_>) -> Result<(DigestReport, Vec<String>)> {
-    let mark = asker.shared.parts.dice.roll();
-    asker
-        .leader(group, |mut client, envelope| {
-            let request = pb::MarkRequest { envelope, group: group.0, mark };
-            async move { client.mark(request).await }
-        })
-        .await?;
+async fn compare_once(rpc: &Rpc, group: GroupId, watch: Watch<'_>) -> Result<(DigestReport, Vec<String>)> {
+    let mark = rpc.shared.parts.dice.roll();
+    rpc.leader(group, |mut client, envelope| {
+        let request = pb::MarkRequest { envelope, group: group.0, mark };
+        async move { client.mark(request).await }
+    })
+    .await?;
     watch(FsckProgress { what: format!("replicas of group {group}"), done: 0, bytes: 0 });
-    let nodes = asker.shared.topology.replicas(group);
-    let digests = join_all(nodes.iter().map(|node| digest(asker, group, mark, *node))).await;
+    let nodes = rpc.shared.topology.replicas(group);
+    let digests = join_all(nodes.iter().map(|node| digest(rpc, group, mark, *node))).await;
     let mut silent = Vec::new();
     let mut replicas = Vec::new();
     for (node, digest) in nodes.iter().zip(digests) {
@@ -97,12 +96,12 @@ async fn compare_once(asker: &Asker, group: GroupId, watch: Watch<'_>) -> Result
     Ok((DigestReport { group, replicas }, silent))
 }
 
-async fn digest(asker: &Asker, group: GroupId, mark: u64, node: NodeId) -> Result<ReplicaDigest> {
+async fn digest(rpc: &Rpc, group: GroupId, mark: u64, node: NodeId) -> Result<ReplicaDigest> {
     let none = || Error::Refused(Refusal::NotServed { what: format!("node {node}") });
-    let mut client = asker.fsck(&asker.node(node).ok_or_else(none)?)?;
-    let wait = LONG / 3;
-    let request = pb::ReplicaDigestRequest { envelope: asker.envelope(wait), group: group.0, mark };
-    let mut pieces = answered(wait * 2, client.digest(request)).await?;
+    let mut client = rpc.fsck(&rpc.node(node).ok_or_else(none)?)?;
+    let wait = LONG_TIMEOUT / 3;
+    let request = pb::ReplicaDigestRequest { envelope: rpc.envelope(wait), group: group.0, mark };
+    let mut pieces = reply_within(wait * 2, client.digest(request)).await?;
     loop {
         let piece = piece(&mut pieces).await?;
         if piece.end {

@@ -5,11 +5,11 @@
 //! every chunk replica. The cluster keeps changing during the check, so each suspected problem is rechecked before it
 //! is reported.
 
-mod ask;
 mod chunks;
 mod cursor;
 mod groups;
 mod report;
+mod rpc;
 mod suspects;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ pub use report::{
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use ask::Asker;
+use rpc::Rpc;
 
 /// The scope and depth of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,7 +58,7 @@ struct Scope {
     spaces: BTreeMap<SpaceId, GroupId>,
     groups: BTreeSet<GroupId>,
     /// Whether only part of the cluster is checked.
-    part: bool,
+    partial: bool,
 }
 
 impl Client {
@@ -69,30 +69,30 @@ impl Client {
     pub async fn fsck(&self, options: &FsckOptions, watch: Watch<'_>) -> Result<FsckReport> {
         self.shared.open()?;
         let map = self.refresh_map().await?;
-        let part = !options.volumes.is_empty();
+        let partial = !options.volumes.is_empty();
         if let Some(missing) = options.volumes.iter().find(|name| !map.volumes.iter().any(|v| v.name == **name)) {
             return Err(Error::Refused(Refusal::NoVolume { what: missing.clone() }));
         }
-        let mut scope = Scope { spaces: BTreeMap::new(), groups: BTreeSet::new(), part };
+        let mut scope = Scope { spaces: BTreeMap::new(), groups: BTreeSet::new(), partial };
         for volume in map.volumes.iter().filter(|volume| volume.ready) {
-            if !part || options.volumes.contains(&volume.name) {
+            if !partial || options.volumes.contains(&volume.name) {
                 scope.spaces.insert(volume.space, volume.group);
                 scope.groups.insert(volume.group);
             }
         }
-        if !part {
+        if !partial {
             scope.groups.extend(map.groups.iter().map(|group| group.id));
         }
-        let asker = Asker::new(Arc::clone(&self.shared));
+        let rpc = Rpc::new(Arc::clone(&self.shared));
         let mut report = FsckReport { deep: options.deep, ..FsckReport::default() };
         for group in &scope.groups {
-            groups::audit(&asker, *group, &scope, &mut report, watch).await;
+            groups::audit(&rpc, *group, &scope, &mut report, watch).await;
             if options.deep {
-                groups::compare(&asker, *group, &mut report, watch).await;
+                groups::compare(&rpc, *group, &mut report, watch).await;
             }
         }
-        let suspects = chunks::check(&asker, &scope, options, &mut report, watch).await?;
-        suspects::settle(&asker, &scope, suspects, &mut report, watch).await?;
+        let suspects = chunks::check(&rpc, &scope, options, &mut report, watch).await?;
+        suspects::recheck(&rpc, &scope, suspects, &mut report, watch).await?;
         Ok(report)
     }
 }

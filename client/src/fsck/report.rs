@@ -3,7 +3,7 @@
 use weft_core::ids::{ChunkId, GroupId, Ino, NodeId, PgId, SpaceId};
 
 /// Maximum number of findings of one kind that a report lists individually.
-pub(super) const MOST: usize = 10_000;
+pub(super) const MAX_FINDINGS: usize = 10_000;
 
 /// The findings of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -174,7 +174,7 @@ impl FsckReport {
 
     /// Records that a part could not be checked.
     pub(super) fn unseen(&mut self, what: String) {
-        if self.unseen.len() < MOST && !self.unseen.contains(&what) {
+        if self.unseen.len() < MAX_FINDINGS && !self.unseen.contains(&what) {
             self.unseen.push(what);
         }
     }
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damage_outweighs_what_was_not_seen_and_surplus_is_neither() {
+    fn damage_outranks_incomplete_and_surplus_is_clean() {
         let mut report =
             FsckReport { surplus: Surplus { abandoned: 3, ..Surplus::default() }, ..FsckReport::default() };
         assert_eq!(report.verdict(), Verdict::Clean);

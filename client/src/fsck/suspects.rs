@@ -7,17 +7,17 @@ use weft_core::ids::{ChunkId, GroupId, PgId, ReplicaId, SpaceId};
 use weft_proto::convert;
 use weft_proto::pb;
 
-use super::ask::{Asker, piece};
 use super::chunks::serving;
 use super::cursor::Key;
-use super::report::{DamagedChunk, DamagedFile, FsckReport, MOST, WhatIsWrong};
+use super::report::{DamagedChunk, DamagedFile, FsckReport, MAX_FINDINGS, WhatIsWrong};
+use super::rpc::{Rpc, piece};
 use super::{FsckProgress, Scope, Watch};
 use crate::error::{Error, Result};
 
 /// The delay before the recheck.
-const MOMENT: Duration = Duration::from_secs(1);
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// Replicas or chunks in one request.
-const TOGETHER: usize = 256;
+const BATCH_SIZE: usize = 256;
 
 /// A chunk replica that failed the first check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub(super) struct Suspects {
 impl Suspects {
     /// Adds a suspect, ignoring duplicates.
     pub(super) fn add(&mut self, suspect: Suspect) {
-        if self.found.len() < MOST {
+        if self.found.len() < MAX_FINDINGS {
             self.found.entry((suspect.key, suspect.on)).or_insert(suspect);
         } else {
             self.more += 1;
@@ -46,8 +46,8 @@ impl Suspects {
 }
 
 /// Rechecks the suspects. Confirmed damage goes into the report, with the affected files.
-pub(super) async fn settle(
-    asker: &Asker,
+pub(super) async fn recheck(
+    rpc: &Rpc,
     scope: &Scope,
     suspects: Suspects,
     report: &mut FsckReport,
@@ -57,10 +57,10 @@ pub(super) async fn settle(
     if suspects.found.is_empty() {
         return Ok(());
     }
-    tokio::time::sleep(MOMENT).await;
-    asker.refresh().await;
+    tokio::time::sleep(RECHECK_DELAY).await;
+    rpc.refresh().await;
     watch(FsckProgress { what: "rechecking suspect chunks".into(), done: suspects.found.len() as u64, bytes: 0 });
-    let named = still_named(asker, scope, &suspects, report).await;
+    let named = still_referenced(rpc, scope, &suspects, report).await;
     let mut by_place: BTreeMap<(PgId, ReplicaId), Vec<(Key, u32)>> = BTreeMap::new();
     for suspect in suspects.found.values() {
         if let Some(len) = named.get(&suspect.key) {
@@ -68,22 +68,27 @@ pub(super) async fn settle(
         }
     }
     for ((pg, on), chunks) in by_place {
-        let map = asker.map();
+        let map = rpc.map();
         let members: Vec<ReplicaId> = map.pgs.iter().filter(|known| known.id == pg).flat_map(serving).collect();
         if !members.contains(&on) {
             // The member no longer serves; that is reported as a degraded placement group.
             continue;
         }
-        for chunks in chunks.chunks(TOGETHER) {
-            look_again(asker, pg, on, &members, chunks, report).await;
+        for chunks in chunks.chunks(BATCH_SIZE) {
+            recheck_replicas(rpc, pg, on, &members, chunks, report).await;
         }
     }
-    find_files(asker, scope, report, watch).await;
+    find_files(rpc, scope, report, watch).await;
     Ok(())
 }
 
 /// The suspect chunks that are still referenced, with their lengths.
-async fn still_named(asker: &Asker, scope: &Scope, suspects: &Suspects, report: &mut FsckReport) -> BTreeMap<Key, u32> {
+async fn still_referenced(
+    rpc: &Rpc,
+    scope: &Scope,
+    suspects: &Suspects,
+    report: &mut FsckReport,
+) -> BTreeMap<Key, u32> {
     let mut by_space: BTreeMap<SpaceId, BTreeSet<ChunkId>> = BTreeMap::new();
     for suspect in suspects.found.values() {
         by_space.entry(suspect.key.0).or_default().insert(suspect.key.1);
@@ -92,8 +97,8 @@ async fn still_named(asker: &Asker, scope: &Scope, suspects: &Suspects, report: 
     for (space, chunks) in by_space {
         let Some(group) = scope.spaces.get(&space) else { continue };
         let chunks: Vec<ChunkId> = chunks.into_iter().collect();
-        for chunks in chunks.chunks(TOGETHER) {
-            match asker.states(*group, space, chunks).await {
+        for chunks in chunks.chunks(BATCH_SIZE) {
+            match rpc.states(*group, space, chunks).await {
                 Ok(states) => {
                     let states = chunks.iter().zip(states);
                     let still = states.filter(|(_, state)| state.standing() == pb::Standing::Named);
@@ -107,15 +112,15 @@ async fn still_named(asker: &Asker, scope: &Scope, suspects: &Suspects, report: 
 }
 
 /// Verifies suspect replicas on their server. For damaged ones, looks for intact replicas on the other members.
-async fn look_again(
-    asker: &Asker,
+async fn recheck_replicas(
+    rpc: &Rpc,
     pg: PgId,
     on: ReplicaId,
     members: &[ReplicaId],
     chunks: &[(Key, u32)],
     report: &mut FsckReport,
 ) {
-    let verified = match asker.verify(on, pg, chunks).await {
+    let verified = match rpc.verify(on, pg, chunks).await {
         Ok(verified) => verified,
         Err(refusal) => {
             report.unseen(format!("suspect chunks on node {}: {refusal}", on.node));
@@ -149,7 +154,7 @@ async fn look_again(
     }
     let chunks: Vec<_> = damaged.iter().map(|damaged| ((damaged.space, damaged.chunk), damaged.len)).collect();
     for other in members.iter().filter(|other| **other != on && !chunks.is_empty()) {
-        match asker.verify(*other, pg, &chunks).await {
+        match rpc.verify(*other, pg, &chunks).await {
             Ok(verified) => {
                 for (damaged, verified) in damaged.iter_mut().zip(verified) {
                     if verified.copy() == pb::Copy::Whole {
@@ -164,7 +169,7 @@ async fn look_again(
 }
 
 /// Finds the files that reference damaged chunks.
-async fn find_files(asker: &Asker, scope: &Scope, report: &mut FsckReport, watch: Watch<'_>) {
+async fn find_files(rpc: &Rpc, scope: &Scope, report: &mut FsckReport, watch: Watch<'_>) {
     let mut by_space: BTreeMap<SpaceId, BTreeSet<ChunkId>> = BTreeMap::new();
     for damaged in &report.damage {
         by_space.entry(damaged.space).or_default().insert(damaged.chunk);
@@ -173,8 +178,8 @@ async fn find_files(asker: &Asker, scope: &Scope, report: &mut FsckReport, watch
         let Some(group) = scope.spaces.get(&space) else { continue };
         watch(FsckProgress { what: "files of damaged chunks".into(), done: chunks.len() as u64, bytes: 0 });
         let chunks: Vec<ChunkId> = chunks.into_iter().collect();
-        for chunks in chunks.chunks(TOGETHER) {
-            match files_of(asker, *group, space, chunks).await {
+        for chunks in chunks.chunks(BATCH_SIZE) {
+            match files_of(rpc, *group, space, chunks).await {
                 Ok(files) => {
                     for (chunk, file) in files {
                         let of_it = |damaged: &&mut DamagedChunk| damaged.space == space && damaged.chunk == chunk;
@@ -188,19 +193,19 @@ async fn find_files(asker: &Asker, scope: &Scope, report: &mut FsckReport, watch
 }
 
 async fn files_of(
-    asker: &Asker,
+    rpc: &Rpc,
     group: GroupId,
     space: SpaceId,
     chunks: &[ChunkId],
 ) -> Result<Vec<(ChunkId, DamagedFile)>> {
-    let mut pieces = asker
+    let mut pieces = rpc
         .leader(group, |mut client, envelope| {
             let chunks = chunks.iter().copied().map(convert::chunk_ref).collect();
             let request = pb::FilesOfRequest { envelope, group: group.0, space: space.0, chunks };
             async move { client.files_of(request).await }
         })
         .await?;
-    let map = asker.map();
+    let map = rpc.map();
     let mut found = Vec::new();
     loop {
         let piece = piece(&mut pieces).await.map_err(Error::Refused)?;

@@ -7,20 +7,20 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{FileLocks, Locks, SHARED};
+use super::{CONTENTION_COOLDOWN, FileLocks, Locks};
 use crate::client::Shared;
 use crate::meta::Failed;
 use crate::session::{Session, note_end};
 use crate::trial::Trial;
 
 /// Minimum interval between requests, in case the server replies immediately.
-const PAUSE: Duration = Duration::from_millis(20);
+const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for recalled delegations to be returned before polling again.
-const GIVING_WAY: Duration = Duration::from_secs(1);
+const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delegation for a file that is not open in this client is returned after this much idle time.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of files reconciled in one round.
-const AT_ONCE: usize = 64;
+const MAX_FILES_PER_ROUND: usize = 64;
 
 /// Starts the task unless it is already running.
 pub(super) fn begin(shared: &Arc<Shared>, session: &Arc<Session>) {
@@ -31,11 +31,11 @@ pub(super) fn begin(shared: &Arc<Shared>, session: &Arc<Session>) {
 
 impl Locks {
     /// Drops the entries of files without locks. Returns whether the session has any entries left.
-    fn tidy(&self, session: &Session) -> bool {
+    fn drop_idle(&self, session: &Session) -> bool {
         let mut files = self.files.lock();
         files.retain(|_, file| {
             let inner = file.inner.lock();
-            let over = file.session.ended() || inner.is_idle() && inner.used.elapsed() >= SHARED;
+            let over = file.session.ended() || inner.is_idle() && inner.used.elapsed() >= CONTENTION_COOLDOWN;
             // A caller that is about to lock the file also holds a reference.
             Arc::strong_count(file) > 1 || !over
         });
@@ -45,17 +45,17 @@ impl Locks {
 
 impl FileLocks {
     /// Whether the group's lock state may differ from the client's, or includes an unused delegation or append lock.
-    fn is_wrong(&self, shared: &Shared) -> bool {
+    fn needs_reconciling(&self, shared: &Shared) -> bool {
         let inner = self.inner.lock();
-        let unused = inner.has_end() && inner.kept().is_empty() && inner.used.elapsed() >= IDLE;
-        !inner.is_stated() || unused && !shared.files.is_open(self.volume, self.ino)
+        let unused = inner.may_append() && inner.kept().is_empty() && inner.used.elapsed() >= IDLE_TIMEOUT;
+        !inner.is_in_sync() || unused && !shared.files.is_open(self.volume, self.ino)
     }
 }
 
-async fn give_way(shared: &Arc<Shared>, files: impl Iterator<Item = Arc<FileLocks>>, wanted: bool) {
-    let given = join_all(files.map(|file| async move { file.give_way(shared, wanted).await }));
+async fn return_delegation(shared: &Arc<Shared>, files: impl Iterator<Item = Arc<FileLocks>>, wanted: bool) {
+    let given = join_all(files.map(|file| async move { file.return_delegation(shared, wanted).await }));
     // Slower returns continue in the background, and the server recalls them again.
-    let _ = tokio::time::timeout(GIVING_WAY, given).await;
+    let _ = tokio::time::timeout(RECALL_TIMEOUT, given).await;
 }
 
 /// Runs for as long as the session has lock state.
@@ -64,13 +64,18 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
         let Some(shared) = shared.upgrade() else { return };
         {
             let mut term = session.locks.lock();
-            if shared.open().is_err() || session.ended() || !shared.locks.tidy(&session) {
+            if shared.open().is_err() || session.ended() || !shared.locks.drop_idle(&session) {
                 term.listening = false;
                 return;
             }
         }
-        let wrong = shared.locks.all(&session).into_iter().filter(|file| file.is_wrong(&shared)).take(AT_ONCE);
-        give_way(&shared, wrong, false).await;
+        let wrong = shared
+            .locks
+            .all(&session)
+            .into_iter()
+            .filter(|file| file.needs_reconciling(&shared))
+            .take(MAX_FILES_PER_ROUND);
+        return_delegation(&shared, wrong, false).await;
         let mut trial = Trial::new(&shared.options);
         let sent = parking_lot::Mutex::new(Instant::now());
         let answered = shared
@@ -89,14 +94,14 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
                 let files = shared.locks.all(&session);
                 files.iter().for_each(|file| file.changed.notify_waiters());
                 let wanted = recalls.recalled.into_iter();
-                let wanted = wanted.filter_map(|(volume, ino)| shared.locks.named(&session, volume, ino));
-                give_way(&shared, wanted, true).await;
-                tokio::time::sleep_until(sent + PAUSE).await;
+                let wanted = wanted.filter_map(|(volume, ino)| shared.locks.recalled_file(&session, volume, ino));
+                return_delegation(&shared, wanted, true).await;
+                tokio::time::sleep_until(sent + MIN_REQUEST_INTERVAL).await;
             }
             Err(Failed { error, .. }) => {
                 note_end(&session, &error);
                 tracing::debug!(space = %session.space, %error, "failed to renew the lock lease");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(MIN_REQUEST_INTERVAL).await;
             }
         }
     }

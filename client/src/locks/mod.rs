@@ -1,7 +1,7 @@
 //! Advisory file locks: the locks of this client's owners, and their synchronisation with the metadata group.
 //!
 //! The rules are in [`weft_core::namespace::lock`]. The client tracks its own owners' locks and sends the full set to
-//! the group in a *lock update*. If no other client locks a file, the client gets a *delegation* (`alone`) and grants
+//! the group in a *lock update*. If no other client locks a file, the client gets a *delegation* (`alone` in the protocol) and grants
 //! locks without a request. One task for each session ([`listen`]) renews the lock lease, handles recalls when other
 //! clients want to lock or append, and reconciles the state after a lost reply.
 //!
@@ -43,21 +43,21 @@ use crate::trial::Trial;
 
 /// How long an owner waits for another owner in this client before waiting at the group. Only the group can detect
 /// deadlocks that span clients.
-const HERE: Duration = Duration::from_secs(1);
+const LOCAL_WAIT: Duration = Duration::from_secs(1);
 /// After contention, the client does not request a delegation for this long. Each lock then costs one request, whereas
 /// passing the delegation back and forth would cost several.
-const SHARED: Duration = Duration::from_secs(5);
+const CONTENTION_COOLDOWN: Duration = Duration::from_secs(5);
 /// Minimum time to keep the append lock or a delegation, so that competing appenders get many writes in each turn.
-const KEEP: Duration = Duration::from_millis(20);
+const MIN_HOLD: Duration = Duration::from_millis(20);
 /// How long a recall waits for appends that were already granted the append lock, or for the rest of a multi-part
 /// append.
-const FINISH: Duration = Duration::from_millis(200);
+const APPEND_GRACE: Duration = Duration::from_millis(200);
 /// Poll interval while waiting for a recall to finish or the lock lease to be renewed.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lease that protects a session's locks.
 #[derive(Default)]
-pub(crate) struct LockTerm {
+pub(crate) struct LockLease {
     /// The group will not give the locks to another client before this instant.
     until: Option<Instant>,
     listening: bool,
@@ -76,7 +76,7 @@ pub(crate) struct FileLocks {
     ino: Ino,
     inner: Mutex<Inner>,
     /// Serialises lock updates.
-    stating: tokio::sync::Mutex<()>,
+    updating: tokio::sync::Mutex<()>,
     /// Notified on every change that a waiter may depend on.
     changed: Notify,
 }
@@ -85,31 +85,31 @@ struct Inner {
     /// The locks granted to this client's owners.
     held: LockSet,
     /// The locks that the group has recorded; `None` after a lost reply. Irrelevant under a delegation.
-    stated: Option<LockSet>,
+    at_group: Option<LockSet>,
     /// Whether this client holds the delegation.
-    alone: bool,
+    delegated: bool,
     /// A recall is in progress. No lock is granted locally until it ends.
-    yielding: bool,
+    recalling: bool,
     /// When another client last contended for the file.
-    shared: Option<Instant>,
+    contended: Option<Instant>,
     used: Instant,
     /// When the group last granted the delegation or the append lock.
     since: Option<Instant>,
     /// Appends that were granted the append lock but have not been written yet.
-    promised: usize,
+    granted_appends: usize,
     /// A multi-part append is in progress.
     unfinished: bool,
 }
 
 /// The result of trying to grant a lock locally.
-enum Here {
+enum LocalGrant {
     Granted,
     /// It conflicts with the lock of another owner in this client.
-    Taken,
+    Conflict,
     /// It cannot be decided now: a recall is in progress or the lock lease has expired.
     Later,
     /// The group must decide.
-    Ask,
+    AskGroup,
     /// The file has reached `MAX_LOCKS`.
     TooMany,
 }
@@ -132,16 +132,16 @@ impl Locks {
             ino,
             inner: Mutex::new(Inner {
                 held: LockSet::default(),
-                stated: Some(LockSet::default()),
-                alone: false,
-                yielding: false,
-                shared: None,
+                at_group: Some(LockSet::default()),
+                delegated: false,
+                recalling: false,
+                contended: None,
                 used: Instant::now(),
                 since: None,
-                promised: 0,
+                granted_appends: 0,
                 unfinished: false,
             }),
-            stating: tokio::sync::Mutex::default(),
+            updating: tokio::sync::Mutex::default(),
             changed: Notify::new(),
         });
         files.insert((volume, ino), made.clone());
@@ -149,12 +149,12 @@ impl Locks {
     }
 
     /// Like `of`, for a file that the group has recalled.
-    fn named(&self, session: &Arc<Session>, volume: VolumeId, ino: Ino) -> Option<Arc<FileLocks>> {
+    fn recalled_file(&self, session: &Arc<Session>, volume: VolumeId, ino: Ino) -> Option<Arc<FileLocks>> {
         let file = self.of(session, volume, ino).ok()?;
         let mut inner = file.inner.lock();
-        if !inner.has_end() && !inner.yielding {
+        if !inner.may_append() && !inner.recalling {
             // There is nothing to recall as far as this client knows, so the group's state must differ.
-            inner.stated = None;
+            inner.at_group = None;
         }
         drop(inner);
         Some(file)
@@ -171,34 +171,34 @@ impl Locks {
 }
 
 impl Inner {
-    fn try_lock(&mut self, lock: &Lock, now: Instant, until: Option<Instant>) -> Here {
+    fn try_lock(&mut self, lock: &Lock, now: Instant, until: Option<Instant>) -> LocalGrant {
         self.used = now;
         if self.held.obstacle(lock).is_some() {
-            return Here::Taken;
+            return LocalGrant::Conflict;
         }
-        if self.yielding || self.alone && until.is_none_or(|until| now >= until) {
-            return Here::Later;
+        if self.recalling || self.delegated && until.is_none_or(|until| now >= until) {
+            return LocalGrant::Later;
         }
         let mut next = self.held.clone();
         next.set(*lock);
         if next.len() > MAX_LOCKS {
-            return Here::TooMany;
+            return LocalGrant::TooMany;
         }
-        if self.alone || next == self.held && self.is_stated() {
+        if self.delegated || next == self.held && self.is_in_sync() {
             self.grant(lock);
-            return Here::Granted;
+            return LocalGrant::Granted;
         }
-        Here::Ask
+        LocalGrant::AskGroup
     }
 
     fn grant(&mut self, lock: &Lock) {
         self.held.set(*lock);
-        self.promised += usize::from(lock.kind == LockKind::End);
+        self.granted_appends += usize::from(lock.kind == LockKind::End);
     }
 
     /// Whether this client may append.
-    fn has_end(&self) -> bool {
-        self.alone || self.held.has(LockKind::End, Lock::END.owner)
+    fn may_append(&self) -> bool {
+        self.delegated || self.held.has(LockKind::End, Lock::END.owner)
     }
 
     /// The locks that survive a recall: all but the append lock.
@@ -209,13 +209,13 @@ impl Inner {
     }
 
     /// Whether no lock update is needed.
-    fn is_stated(&self) -> bool {
-        self.alone || self.stated.as_ref() == Some(&self.held)
+    fn is_in_sync(&self) -> bool {
+        self.delegated || self.at_group.as_ref() == Some(&self.held)
     }
 
     /// Whether neither this client nor the group has any of its lock state for the file.
     fn is_idle(&self) -> bool {
-        !self.alone && self.held.is_empty() && self.is_stated()
+        !self.delegated && self.held.is_empty() && self.is_in_sync()
     }
 }
 
@@ -257,7 +257,7 @@ impl Shared {
     ///
     /// # Errors
     /// EIO once the session has ended.
-    pub(crate) async fn find_obstacle(
+    pub(crate) async fn find_conflict(
         self: &Arc<Self>,
         session: &Arc<Session>,
         (volume, ino): (VolumeId, Ino),
@@ -270,11 +270,11 @@ impl Shared {
             if let Some(held) = inner.held.obstacle(&lock) {
                 return Ok(Some(Obstacle { client: session.client, lock: *held }));
             }
-            if inner.alone && !inner.yielding && until.is_some_and(|until| Instant::now() < until) {
+            if inner.delegated && !inner.recalling && until.is_some_and(|until| Instant::now() < until) {
                 return Ok(None);
             }
         }
-        match file.ask(self, lock, false).await {
+        match file.query_conflict(self, lock, false).await {
             // The file's creation is still in the write-back batch, so no other client can have locked it.
             Err(Error::Refused(Refusal::NoInode { .. })) => Ok(None),
             found => found,
@@ -293,11 +293,11 @@ impl FileLocks {
     /// first. With `more`, the rest of the write follows, and no other client may append in between.
     pub(crate) fn at_end<T>(&self, more: bool, write: impl FnOnce() -> T) -> Option<T> {
         let mut inner = self.inner.lock();
-        if !inner.has_end() || inner.yielding && inner.promised == 0 && !inner.unfinished {
+        if !inner.may_append() || inner.recalling && inner.granted_appends == 0 && !inner.unfinished {
             return None;
         }
         inner.used = Instant::now();
-        inner.promised = inner.promised.saturating_sub(1);
+        inner.granted_appends = inner.granted_appends.saturating_sub(1);
         inner.unfinished = more;
         let written = write();
         drop(inner);
@@ -315,33 +315,33 @@ impl FileLocks {
             let until = self.session.locks.lock().until;
             let here = self.inner.lock().try_lock(&lock, Instant::now(), until);
             match here {
-                Here::Granted => return Ok(false),
-                Here::TooMany => return Err(Error::Refused(Refusal::TooManyLocks { ino: self.ino })),
-                Here::Taken => {
+                LocalGrant::Granted => return Ok(false),
+                LocalGrant::TooMany => return Err(Error::Refused(Refusal::TooManyLocks { ino: self.ino })),
+                LocalGrant::Conflict => {
                     self.convert(shared, &lock).await?;
                     if !wait {
                         return Err(Error::Refused(self.locked()));
                     }
-                    match HERE.checked_sub(begun.elapsed()) {
+                    match LOCAL_WAIT.checked_sub(begun.elapsed()) {
                         Some(left) if !left.is_zero() => {
                             let _ = tokio::time::timeout(left, changed).await;
                         }
                         _ => {
-                            self.give_way(shared, true).await;
+                            self.return_delegation(shared, true).await;
                             self.until_free(shared, lock).await?;
                         }
                     }
                 }
-                Here::Later => {
+                LocalGrant::Later => {
                     let trial = unsure.get_or_insert_with(|| Trial::new(&shared.options));
                     let left = trial.left();
                     if left.is_zero() {
                         return Err(trial.over("cannot confirm the file's lock delegation with the metadata group"));
                     }
-                    let _ = tokio::time::timeout(left.min(LOOK), changed).await;
+                    let _ = tokio::time::timeout(left.min(POLL_INTERVAL), changed).await;
                     continue;
                 }
-                Here::Ask => match self.state(shared, Some(lock)).await {
+                LocalGrant::AskGroup => match self.update(shared, Some(lock)).await {
                     Ok(true) => return Ok(true),
                     // The state changed concurrently; retry.
                     Ok(false) => {}
@@ -380,10 +380,10 @@ impl FileLocks {
             let mut inner = self.inner.lock();
             inner.used = Instant::now();
             inner.held.clear(kind, owner, span);
-            inner.is_stated() && !inner.yielding
+            inner.is_in_sync() && !inner.recalling
         };
         self.changed.notify_waiters();
-        if !told && let Err(error) = self.state(shared, None).await {
+        if !told && let Err(error) = self.update(shared, None).await {
             // The background task retries the update, which then wakes the waiters.
             tracing::debug!(volume = %self.volume, ino = %self.ino, %error, "failed to send a lock release");
             self.session.check()?;
@@ -392,7 +392,7 @@ impl FileLocks {
     }
 
     /// Asks the group for a conflicting lock. With `wait`, the query is a long poll.
-    async fn ask(&self, shared: &Arc<Shared>, lock: Lock, wait: bool) -> Result<Option<Obstacle>> {
+    async fn query_conflict(&self, shared: &Arc<Shared>, lock: Lock, wait: bool) -> Result<Option<Obstacle>> {
         let query = Query::Obstacle { ino: self.ino, lock, wait };
         match shared.query_in(&self.session, &Cred::root(), self.volume, &query, &mut Instant::now()).await? {
             Answer::Obstacle(found) => Ok(found),
@@ -402,50 +402,55 @@ impl FileLocks {
 
     /// Waits until the lock appears to be available.
     async fn until_free(&self, shared: &Arc<Shared>, lock: Lock) -> Result<()> {
-        while self.ask(shared, lock, true).await?.is_some() {}
+        while self.query_conflict(shared, lock, true).await?.is_some() {}
         Ok(())
     }
 
     /// Sends a lock update with the held locks plus `wanted`, and returns whether it was sent. If the future is
     /// dropped, the update still completes but grants nothing.
-    async fn state(self: &Arc<Self>, shared: &Arc<Shared>, wanted: Option<Lock>) -> Result<bool> {
+    async fn update(self: &Arc<Self>, shared: &Arc<Shared>, wanted: Option<Lock>) -> Result<bool> {
         let (tell, told) = oneshot::channel();
         let (file, shared) = (self.clone(), shared.clone());
-        tokio::spawn(async move { file.state_alone(&shared, wanted, tell).await });
-        let mut waiting = Granted { file: self, wanted, told };
+        tokio::spawn(async move { file.update_task(&shared, wanted, tell).await });
+        let mut waiting = GrantGuard { file: self, wanted, told };
         // The sender is dropped only with the runtime.
         (&mut waiting.told).await.unwrap_or(Err(Error::Closed)).map(|before| before.is_some())
     }
 
-    async fn state_alone(&self, shared: &Arc<Shared>, wanted: Option<Lock>, tell: oneshot::Sender<Result<Before>>) {
-        let _alone = self.stating.lock().await;
+    async fn update_task(
+        &self,
+        shared: &Arc<Shared>,
+        wanted: Option<Lock>,
+        tell: oneshot::Sender<Result<PreviousLocks>>,
+    ) {
+        let _alone = self.updating.lock().await;
         // Capture the lock set before the flush. If data is written and its lock released meanwhile, both the data and
         // the release wait for the next update.
         let (next, alone) = {
             let inner = self.inner.lock();
             let mut next = inner.held.clone();
             let free = wanted.is_none_or(|lock| next.obstacle(&lock).is_none());
-            if inner.alone || !free || wanted.is_none() && inner.is_stated() {
+            if inner.delegated || !free || wanted.is_none() && inner.is_in_sync() {
                 let _ = tell.send(Ok(None));
                 return;
             }
             wanted.into_iter().for_each(|lock| next.set(lock));
-            (next, inner.shared.is_none_or(|came| came.elapsed() >= SHARED))
+            (next, inner.contended.is_none_or(|came| came.elapsed() >= CONTENTION_COOLDOWN))
         };
         if !self.write_back(shared).await {
             let _ = tell.send(Err(Error::Refused(self.locked())));
             return;
         }
         let asked = Instant::now();
-        let stated = self.tell_group(shared, &next, alone && !next.is_empty()).await;
-        if let (Ok((attr, _)), Some(lock)) = (&stated, wanted) {
-            self.see(shared, attr, asked, lock.kind);
+        let at_group = self.send_update(shared, &next, alone && !next.is_empty()).await;
+        if let (Ok((attr, _)), Some(lock)) = (&at_group, wanted) {
+            self.revalidate_files(shared, attr, asked, lock.kind);
         }
         let mut inner = self.inner.lock();
-        match stated {
+        match at_group {
             Ok((_, alone)) => {
-                inner.alone = alone;
-                inner.stated = Some(next);
+                inner.delegated = alone;
+                inner.at_group = Some(next);
                 inner.since = Some(Instant::now());
                 let before = wanted.map(|lock| of_owner(&inner.held, &lock)).unwrap_or_default();
                 // Grant the lock only if the caller is still waiting.
@@ -454,8 +459,8 @@ impl FileLocks {
                 }
             }
             Err(failed) => {
-                if is_unsure(&failed) {
-                    inner.stated = None;
+                if is_ambiguous(&failed) {
+                    inner.at_group = None;
                 }
                 let _ = tell.send(Err(failed.error));
             }
@@ -466,7 +471,7 @@ impl FileLocks {
     }
 
     /// Sends a lock update. Returns the file's current attributes, and whether this client holds the delegation.
-    async fn tell_group(&self, shared: &Arc<Shared>, held: &LockSet, alone: bool) -> Result<(Attr, bool), Failed> {
+    async fn send_update(&self, shared: &Arc<Shared>, held: &LockSet, alone: bool) -> Result<(Attr, bool), Failed> {
         let sent = Instant::now();
         let op = Op::Lock { ino: self.ino, held: held.clone(), alone };
         match shared.apply_in(&self.session, &Cred::root(), self.volume, &op).await? {
@@ -479,9 +484,9 @@ impl FileLocks {
     }
 
     /// Makes the writes of earlier lock holders visible, in this file and in any other file that the lock may protect.
-    fn see(&self, shared: &Shared, attr: &Attr, asked: Instant, kind: LockKind) {
+    fn revalidate_files(&self, shared: &Shared, attr: &Attr, asked: Instant, kind: LockKind) {
         if kind != LockKind::End {
-            shared.files.all().iter().for_each(|file| file.doubt());
+            shared.files.all().iter().for_each(|file| file.require_revalidation());
         }
         if let Some(file) = shared.files.find(self.volume, self.ino) {
             file.renew(attr.clone(), asked);
@@ -499,69 +504,69 @@ impl FileLocks {
 
     /// Returns the delegation and the append lock, and sends the held locks to the group. `wanted` means contention:
     /// another client is waiting, or the group needs the locks for deadlock detection.
-    async fn give_way(self: &Arc<Self>, shared: &Arc<Shared>, wanted: bool) {
+    async fn return_delegation(self: &Arc<Self>, shared: &Arc<Shared>, wanted: bool) {
         let (file, shared) = (self.clone(), shared.clone());
         // Spawned, so that it completes even if this future is dropped.
-        let given = tokio::spawn(async move { file.give_way_alone(&shared, wanted).await });
+        let given = tokio::spawn(async move { file.return_delegation_task(&shared, wanted).await });
         let _ = given.await;
     }
 
-    async fn give_way_alone(&self, shared: &Arc<Shared>, wanted: bool) {
+    async fn return_delegation_task(&self, shared: &Arc<Shared>, wanted: bool) {
         let since = self.inner.lock().since;
         if let Some(since) = since {
-            tokio::time::sleep_until(since + KEEP).await;
+            tokio::time::sleep_until(since + MIN_HOLD).await;
         }
-        self.inner.lock().yielding = true;
-        let _alone = self.stating.lock().await;
+        self.inner.lock().recalling = true;
+        let _alone = self.updating.lock().await;
         // Set it again, because a preceding recall may have cleared it. No lock is granted from here on.
-        self.inner.lock().yielding = true;
+        self.inner.lock().recalling = true;
         self.finish_appends().await;
         // Capture the lock set before the flush, as for any lock update.
         let (due, held) = {
             let inner = self.inner.lock();
-            (inner.has_end() || !inner.is_stated(), inner.kept())
+            (inner.may_append() || !inner.is_in_sync(), inner.kept())
         };
         if due && self.write_back(shared).await {
-            let told = self.tell_group(shared, &held, false).await;
+            let told = self.send_update(shared, &held, false).await;
             let mut inner = self.inner.lock();
-            inner.shared = inner.shared.max(wanted.then(Instant::now));
-            if !matches!(&told, Err(failed) if !is_unsure(failed)) {
+            inner.contended = inner.contended.max(wanted.then(Instant::now));
+            if !matches!(&told, Err(failed) if !is_ambiguous(failed)) {
                 inner.held = inner.kept();
             }
             match told {
-                Ok((_, alone)) => (inner.alone, inner.stated) = (alone, Some(held)),
+                Ok((_, alone)) => (inner.delegated, inner.at_group) = (alone, Some(held)),
                 Err(failed) => {
                     let error = &failed.error;
                     tracing::debug!(volume = %self.volume, ino = %self.ino, %error, "failed to return a lock delegation");
                     match error.refusal() {
                         Some(Refusal::NoInode { .. } | Refusal::NoVolume { .. }) => {
                             // The file was deleted, and its locks with it.
-                            (inner.alone, inner.held) = (false, LockSet::default());
-                            inner.stated = Some(LockSet::default());
+                            (inner.delegated, inner.held) = (false, LockSet::default());
+                            inner.at_group = Some(LockSet::default());
                         }
                         // The group may have granted locks to another client since.
-                        _ if is_unsure(&failed) => (inner.alone, inner.stated) = (false, None),
+                        _ if is_ambiguous(&failed) => (inner.delegated, inner.at_group) = (false, None),
                         _ => {}
                     }
                 }
             }
         }
-        self.inner.lock().yielding = false;
+        self.inner.lock().recalling = false;
         self.changed.notify_waiters();
     }
 
     /// Waits briefly for appends that were granted the append lock, so that every waiter makes progress, and for the
     /// rest of a multi-part append.
     async fn finish_appends(&self) {
-        let until = Instant::now() + FINISH;
+        let until = Instant::now() + APPEND_GRACE;
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             {
                 let mut inner = self.inner.lock();
-                if inner.promised == 0 && !inner.unfinished || Instant::now() >= until {
-                    (inner.promised, inner.unfinished) = (0, false);
+                if inner.granted_appends == 0 && !inner.unfinished || Instant::now() >= until {
+                    (inner.granted_appends, inner.unfinished) = (0, false);
                     return;
                 }
             }
@@ -571,25 +576,25 @@ impl FileLocks {
 }
 
 /// Whether the group may have applied the failed request.
-fn is_unsure(failed: &Failed) -> bool {
+fn is_ambiguous(failed: &Failed) -> bool {
     failed.ambiguous || failed.error.refusal().is_none()
 }
 
 /// The owner's locks before a grant, used to roll back on cancellation. `None` if no update was sent.
-type Before = Option<Vec<Lock>>;
+type PreviousLocks = Option<Vec<Lock>>;
 
 fn of_owner(held: &LockSet, lock: &Lock) -> Vec<Lock> {
     held.iter().filter(|held| (held.kind, held.owner) == (lock.kind, lock.owner)).copied().collect()
 }
 
 /// A waiter's cancellation guard. If the waiter is dropped just as the grant arrives, the grant is rolled back.
-struct Granted<'a> {
+struct GrantGuard<'a> {
     file: &'a FileLocks,
     wanted: Option<Lock>,
-    told: oneshot::Receiver<Result<Before>>,
+    told: oneshot::Receiver<Result<PreviousLocks>>,
 }
 
-impl Drop for Granted<'_> {
+impl Drop for GrantGuard<'_> {
     fn drop(&mut self) {
         self.told.close();
         // The channel is empty if the waiter received the grant.
@@ -597,12 +602,12 @@ impl Drop for Granted<'_> {
             let mut inner = self.file.inner.lock();
             inner.held.clear(lock.kind, lock.owner, Span { start: 0, end: u64::MAX });
             before.into_iter().for_each(|lock| inner.held.set(lock));
-            inner.promised = inner.promised.saturating_sub(usize::from(lock.kind == LockKind::End));
+            inner.granted_appends = inner.granted_appends.saturating_sub(usize::from(lock.kind == LockKind::End));
         }
     }
 }
 
-impl LockTerm {
+impl LockLease {
     fn extend(&mut self, until: Instant) {
         self.until = self.until.max(Some(until));
     }
@@ -617,7 +622,7 @@ mod tests {
     use crate::fake::{Fake, Trouble};
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_granted_here_while_a_client_gives_way_for_the_second_time() {
+    async fn no_local_grant_during_the_second_of_two_concurrent_recalls() {
         let fake = Fake::new(79);
         let client = fake.client_with(|options| options.deadline = Duration::from_secs(2)).await;
         let (shared, volume) = (&client.shared, client.volume("root").await.expect("exists"));
@@ -633,7 +638,8 @@ mod tests {
 
         let session = shared.session(volume.info().space).await.expect("open");
         let locks = shared.locks.of(&session, volume.id(), file.ino()).expect("open");
-        let give_way = async { tokio::join!(locks.give_way(shared, true), locks.give_way(shared, true)) };
+        let return_delegation =
+            async { tokio::join!(locks.return_delegation(shared, true), locks.return_delegation(shared, true)) };
         let try_lock = async {
             // Busy servers are retried for twenty seconds: by now the first recall has given up and the second has not.
             tokio::time::sleep(Duration::from_secs(33)).await;
@@ -641,8 +647,8 @@ mod tests {
             assert!(granted.is_err(), "the group would not learn of this lock: {granted:?}");
             fake.trouble(Trouble::default());
         };
-        tokio::join!(give_way, try_lock);
-        assert!(!fake.decides_alone(session.client, volume.id(), file.ino()));
+        tokio::join!(return_delegation, try_lock);
+        assert!(!fake.has_delegation(session.client, volume.id(), file.ino()));
         file.lock(byte(5), false).await.expect("free");
     }
 }

@@ -87,12 +87,12 @@ async fn append_all(fake: &Fake, trouble: Trouble) {
 }
 
 #[test]
-fn what_several_append_lies_one_behind_the_other() {
+fn concurrent_appends_do_not_interleave() {
     run(async { append_all(&Fake::new(80), Trouble::default()).await });
 }
 
 #[test]
-fn and_does_so_with_trouble_on_the_way() {
+fn concurrent_appends_do_not_interleave_under_faults() {
     run(async {
         for seed in 0..5 {
             append_all(&Fake::new(seed), Trouble::everywhere()).await;
@@ -101,7 +101,7 @@ fn and_does_so_with_trouble_on_the_way() {
 }
 
 #[test]
-fn nothing_comes_between_the_parts_of_a_write() {
+fn multi_part_append_is_atomic() {
     run(async {
         let fake = Fake::new(81);
         let (_clients, files) = open_in(&fake, 2).await;
@@ -127,7 +127,7 @@ fn nothing_comes_between_the_parts_of_a_write() {
 }
 
 #[test]
-fn who_appends_alone_asks_once() {
+fn uncontended_appends_need_one_request() {
     run(async {
         let fake = Fake::new(82);
         let (_clients, files) = open_in(&fake, 1).await;

@@ -31,7 +31,7 @@ async fn at(client: &Client, path: &[u8]) -> Option<Bytes> {
 }
 
 #[test]
-fn a_clone_is_changed_apart_compared_promoted_and_put_back() {
+fn clone_is_isolated_diffed_promoted_and_demoted() {
     run(async {
         for seed in 0..4 {
             let fake = Fake::new(130 + seed);
@@ -81,7 +81,7 @@ fn a_clone_is_changed_apart_compared_promoted_and_put_back() {
 }
 
 #[test]
-fn a_volume_is_rolled_back_and_can_go_forward_again() {
+fn rollback_can_be_undone() {
     run(async {
         let fake = Fake::new(135);
         let (client, cred) = (fake.client().await, Cred::root());
@@ -107,7 +107,7 @@ fn a_volume_is_rolled_back_and_can_go_forward_again() {
 }
 
 #[test]
-fn what_a_clone_rests_on_stays_until_it_stands_alone() {
+fn origin_cannot_be_deleted_until_the_clone_is_flattened() {
     run(async {
         let fake = Fake::new(136);
         let (client, cred) = (fake.client().await, Cred::root());

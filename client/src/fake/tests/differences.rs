@@ -123,7 +123,7 @@ async fn tree(volume: &Volume) -> Tree {
 }
 
 /// Applies a diff to a tree. Added and changed entries are copied from `to`.
-fn led(mut tree: Tree, told: &[Difference], to: &Tree) -> Tree {
+fn apply_diff(mut tree: Tree, told: &[Difference], to: &Tree) -> Tree {
     for gone in told.iter().filter(|one| one.how == How::Removed) {
         assert!(tree.remove(&gone.path).is_some(), "{gone:?} did not exist");
     }
@@ -159,7 +159,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn differences_lead_from_one_state_to_the_other(
+    fn applying_a_diff_reproduces_the_later_snapshot(
         first in prop::collection::vec(step(), 0..30),
         then in prop::collection::vec(step(), 0..30),
     ) {
@@ -179,7 +179,7 @@ proptest! {
             let is = tree(&volume.at(&states[2])).await;
             for from in &states[..2] {
                 let told = volume.diff(&cred, from, Some(&states[2])).all().await.expect("compared");
-                assert_eq!(led(tree(&volume.at(from)).await, &told, &is), is, "{told:?}");
+                assert_eq!(apply_diff(tree(&volume.at(from)).await, &told, &is), is, "{told:?}");
             }
             client.close().await.expect("closed");
         });

@@ -11,7 +11,7 @@ use crate::fake::{Fake, Trouble};
 use crate::{Cred, Error, Found, Ino, RenameMode};
 
 #[test]
-fn lost_answers_make_nothing_happen_twice() {
+fn mutations_apply_once_when_replies_are_lost() {
     run(async {
         for seed in 0..20 {
             let fake = Fake::new(seed);
@@ -67,7 +67,7 @@ fn many_requests_wait_for_the_window() {
 }
 
 #[test]
-fn an_ended_session_is_an_error_for_what_it_held_and_for_nothing_else() {
+fn ended_session_fails_only_its_open_files() {
     run(async {
         let fake = Fake::new(41);
         let client = fake.client().await;
@@ -89,7 +89,7 @@ fn an_ended_session_is_an_error_for_what_it_held_and_for_nothing_else() {
 }
 
 #[test]
-fn an_operation_that_is_never_answered_is_unknown_after_the_deadline() {
+fn outcome_is_unknown_after_the_deadline() {
     run(async {
         let fake = Fake::new(42);
         let client = fake.client_with(|options| options.deadline = Duration::from_secs(7)).await;
@@ -120,7 +120,7 @@ fn an_operation_that_is_never_answered_is_unknown_after_the_deadline() {
 }
 
 #[test]
-fn a_failed_background_upload_is_told_to_every_writer_once() {
+fn background_upload_failure_is_reported_once_per_handle() {
     run(async {
         let fake = Fake::new(43);
         let client = fake.client_with(|options| options.deadline = Duration::from_secs(2)).await;
@@ -142,7 +142,7 @@ fn a_failed_background_upload_is_told_to_every_writer_once() {
 }
 
 #[test]
-fn a_full_site_is_said_to_be_full_at_once() {
+fn full_cluster_fails_fast_with_no_space() {
     run(async {
         let fake = Fake::new(44);
         let client = fake.client().await;
@@ -162,7 +162,7 @@ fn a_full_site_is_said_to_be_full_at_once() {
 }
 
 #[test]
-fn busy_servers_are_waited_for_longer_than_silent_ones_but_not_for_ever() {
+fn busy_replies_extend_the_deadline_up_to_a_limit() {
     run(async {
         let fake = Fake::new(48);
         let client = fake.client_with(|options| options.deadline = Duration::from_secs(2)).await;
@@ -187,7 +187,7 @@ fn busy_servers_are_waited_for_longer_than_silent_ones_but_not_for_ever() {
 }
 
 #[test]
-fn a_writer_waits_until_the_site_goes_on_without_a_full_disk() {
+fn writer_waits_until_a_full_node_leaves_its_placement_groups() {
     run(async {
         let fake = Fake::new(47);
         fake.add_volume("three", 3);
@@ -217,7 +217,7 @@ fn a_writer_waits_until_the_site_goes_on_without_a_full_disk() {
 }
 
 #[test]
-fn a_slow_replica_is_overtaken_and_a_wrong_one_passed_over() {
+fn hedged_read_bypasses_a_slow_corrupt_replica() {
     run(async {
         let fake = Fake::new(45);
         let client = fake.client().await;
@@ -237,7 +237,7 @@ fn a_slow_replica_is_overtaken_and_a_wrong_one_passed_over() {
 }
 
 #[test]
-fn a_server_hears_of_the_wrong_bytes_it_gave() {
+fn corrupt_data_is_reported_to_its_server() {
     run(async {
         let fake = Fake::new(46);
         let client = fake.client().await;
@@ -246,7 +246,7 @@ fn a_server_hears_of_the_wrong_bytes_it_gave() {
         file.write_at(0, Bytes::from(vec![9; 100_000])).await.expect("written");
         file.close().await.expect("closed");
         assert!(fake.suspected().is_empty());
-        fake.trouble(Trouble { rot: 400, ..Trouble::default() });
+        fake.trouble(Trouble { corrupt_gets: 400, ..Trouble::default() });
         for _ in 0..20 {
             let file = volume.open(&Cred::root(), file.ino(), true, false).await.expect("opened");
             client.shared.cache.clear();
@@ -258,7 +258,7 @@ fn a_server_hears_of_the_wrong_bytes_it_gave() {
 }
 
 #[test]
-fn a_right_to_chunks_that_is_good_no_more_is_renewed_and_nobody_is_told() {
+fn rejected_capability_is_renewed_transparently() {
     run(async {
         let fake = Fake::new(41);
         fake.rotate();

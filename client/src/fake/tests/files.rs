@@ -47,7 +47,7 @@ fn a_small_write_and_a_flush_cost_one_commit_and_no_chunk() {
 }
 
 #[test]
-fn a_few_pages_are_synced_by_one_request_and_closed_into_a_chunk() {
+fn small_sync_goes_inline_but_close_uploads_a_chunk() {
     run(async {
         let fake = Fake::new(1);
         let (_client, volume) = root(&fake).await;
@@ -67,7 +67,7 @@ fn a_few_pages_are_synced_by_one_request_and_closed_into_a_chunk() {
 }
 
 #[test]
-fn flushes_that_wait_for_each_other_share_commits() {
+fn concurrent_flushes_share_a_commit() {
     run(async {
         let fake = Fake::new(1);
         let (_client, volume) = root(&fake).await;
@@ -83,7 +83,7 @@ fn flushes_that_wait_for_each_other_share_commits() {
 }
 
 #[test]
-fn a_long_write_goes_up_in_full_chunks_and_one_commit() {
+fn large_write_uploads_full_chunks_and_commits_once() {
     run(async {
         let fake = Fake::new(2);
         let (_client, volume) = root(&fake).await;
@@ -106,7 +106,7 @@ fn a_long_write_goes_up_in_full_chunks_and_one_commit() {
 }
 
 #[test]
-fn what_is_stored_and_not_committed_is_no_hole() {
+fn uploaded_uncommitted_data_counts_as_allocated() {
     run(async {
         let fake = Fake::new(18);
         let (_client, volume) = root(&fake).await;
@@ -124,7 +124,7 @@ fn what_is_stored_and_not_committed_is_no_hole() {
 }
 
 #[test]
-fn a_random_read_moves_one_block() {
+fn random_read_fetches_one_block() {
     run(async {
         let fake = Fake::new(3);
         let (_client, volume) = root(&fake).await;
@@ -142,7 +142,7 @@ fn a_random_read_moves_one_block() {
 }
 
 #[test]
-fn who_reads_on_finds_what_comes_next_on_its_way() {
+fn sequential_reads_trigger_readahead() {
     run(async {
         let fake = Fake::new(77);
         let (_client, volume) = root(&fake).await;
@@ -166,7 +166,7 @@ fn who_reads_on_finds_what_comes_next_on_its_way() {
 }
 
 #[test]
-fn attributes_ride_in_the_commit_and_are_seen_before_it() {
+fn attribute_changes_are_piggybacked_and_visible_before_the_commit() {
     run(async {
         let fake = Fake::new(4);
         let (_client, volume) = root(&fake).await;
@@ -192,7 +192,7 @@ fn attributes_ride_in_the_commit_and_are_seen_before_it() {
 }
 
 #[test]
-fn a_time_that_was_set_stays_that_of_bytes_written_before() {
+fn explicit_mtime_survives_the_commit_of_earlier_writes() {
     run(async {
         let fake = Fake::new(16);
         let (_client, volume) = root(&fake).await;
@@ -218,7 +218,7 @@ fn a_time_that_was_set_stays_that_of_bytes_written_before() {
 }
 
 #[test]
-fn the_superusers_change_of_owner_rides_too_in_the_order_it_was_asked_for() {
+fn superuser_chown_and_chmod_are_piggybacked_in_order() {
     run(async {
         let fake = Fake::new(15);
         let (_client, volume) = root(&fake).await;
@@ -246,7 +246,7 @@ fn the_superusers_change_of_owner_rides_too_in_the_order_it_was_asked_for() {
 }
 
 #[test]
-fn rights_to_what_others_can_read_are_set_at_once() {
+fn chmod_of_a_file_with_committed_data_is_immediate() {
     run(async {
         let fake = Fake::new(74);
         let (_client, volume) = root(&fake).await;
@@ -265,7 +265,7 @@ fn rights_to_what_others_can_read_are_set_at_once() {
 }
 
 #[test]
-fn whoever_is_given_a_file_may_open_it_at_once() {
+fn new_owner_has_access_immediately_after_chown() {
     run(async {
         let fake = Fake::new(75);
         let (_client, volume) = root(&fake).await;
@@ -289,7 +289,7 @@ fn whoever_is_given_a_file_may_open_it_at_once() {
 }
 
 #[test]
-fn what_is_left_alone_is_committed_after_a_second() {
+fn idle_file_is_flushed_after_a_second() {
     run(async {
         let fake = Fake::new(5);
         let (_client, volume) = root(&fake).await;
@@ -303,7 +303,7 @@ fn what_is_left_alone_is_committed_after_a_second() {
 }
 
 #[test]
-fn what_is_written_all_the_time_is_committed_every_now_and_then() {
+fn continuously_written_file_is_flushed_periodically() {
     run(async {
         let fake = Fake::new(17);
         let client = fake.client_with(|options| options.flush_after = Duration::from_millis(100)).await;
@@ -335,7 +335,7 @@ fn a_dropped_handle_is_flushed() {
 }
 
 #[test]
-fn a_name_comes_after_its_data() {
+fn rename_and_link_flush_the_file_first() {
     run(async {
         let fake = Fake::new(7);
         let (_client, volume) = root(&fake).await;
@@ -351,7 +351,7 @@ fn a_name_comes_after_its_data() {
 }
 
 #[test]
-fn both_names_of_an_exchange_come_after_their_data() {
+fn exchange_flushes_both_files_first() {
     run(async {
         let fake = Fake::new(71);
         let (_client, volume) = root(&fake).await;
@@ -369,7 +369,7 @@ fn both_names_of_an_exchange_come_after_their_data() {
 }
 
 #[test]
-fn what_was_written_before_does_not_end_a_capability() {
+fn earlier_writes_do_not_clear_file_capabilities() {
     run(async {
         let fake = Fake::new(72);
         let (_client, volume) = root(&fake).await;
@@ -436,7 +436,7 @@ fn another_clients_commit_before_ours_is_seen_after_ours() {
 }
 
 #[test]
-fn an_old_map_whose_chunk_is_gone_is_asked_for_again() {
+fn stale_extent_map_is_refetched_when_its_chunk_is_missing() {
     run(async {
         let fake = Fake::new(9);
         let (_client, volume) = root(&fake).await;
@@ -490,7 +490,7 @@ fn a_junction_leads_into_another_volume() {
 }
 
 #[test]
-fn streams_go_in_and_come_out() {
+fn copy_in_and_copy_out_round_trip() {
     run(async {
         let fake = Fake::new(11);
         let (client, _) = root(&fake).await;
@@ -512,7 +512,7 @@ fn streams_go_in_and_come_out() {
 }
 
 #[test]
-fn a_plain_users_write_clears_set_user_id() {
+fn unprivileged_write_clears_set_user_id() {
     run(async {
         let fake = Fake::new(12);
         let (_client, volume) = root(&fake).await;
@@ -533,7 +533,7 @@ fn a_plain_users_write_clears_set_user_id() {
 }
 
 #[test]
-fn an_inode_open_here_is_said_to_be_open() {
+fn keep_alive_reports_only_closed_inodes_as_not_open() {
     run(async {
         let fake = Fake::new(13);
         let (_client, volume) = root(&fake).await;
@@ -551,7 +551,7 @@ fn an_inode_open_here_is_said_to_be_open() {
 }
 
 #[test]
-fn a_closed_client_says_so() {
+fn closed_client_flushes_and_rejects_later_calls() {
     run(async {
         let fake = Fake::new(14);
         let (client, volume) = root(&fake).await;
@@ -575,7 +575,7 @@ fn a_closed_client_says_so() {
 }
 
 #[test]
-fn an_answer_from_before_a_commit_does_not_take_back_what_was_committed() {
+fn stale_reply_does_not_roll_back_committed_attributes() {
     run(async {
         let fake = Fake::new(70);
         let client = fake.client().await;

@@ -43,7 +43,7 @@ async fn shared_file(clients: &[(Client, Volume)]) -> Vec<File> {
 }
 
 #[test]
-fn a_sole_user_needs_one_request_for_many_locks() {
+fn uncontended_locks_need_one_request() {
     run(async {
         let fake = Fake::new(70);
         let clients = clients(&fake, 1).await;
@@ -65,7 +65,7 @@ fn a_sole_user_needs_one_request_for_many_locks() {
 }
 
 #[test]
-fn what_nobody_uses_any_more_is_given_back() {
+fn idle_delegation_is_returned() {
     run(async {
         let fake = Fake::new(71);
         let clients = clients(&fake, 1).await;
@@ -75,15 +75,15 @@ fn what_nobody_uses_any_more_is_given_back() {
         let (client, volume) = &clients[0];
         let (ino, session) = (files[0].ino(), client.shared.session(volume.info().space).await.expect("open"));
         files.clear();
-        assert!(fake.decides_alone(session.client, volume.id(), ino));
+        assert!(fake.has_delegation(session.client, volume.id(), ino));
         tokio::time::sleep(Duration::from_secs(30)).await;
-        assert!(!fake.decides_alone(session.client, volume.id(), ino));
+        assert!(!fake.has_delegation(session.client, volume.id(), ino));
         assert!(!client.shared.locks.knows(volume.id(), ino));
     });
 }
 
 #[test]
-fn kinds_are_apart_and_a_lock_keeps_others_out() {
+fn locks_exclude_other_clients_and_kinds_are_independent() {
     run(async {
         let fake = Fake::new(72);
         let clients = clients(&fake, 2).await;
@@ -139,12 +139,12 @@ async fn count(fake: &Fake, trouble: Trouble) {
 }
 
 #[test]
-fn under_a_lock_nothing_is_lost() {
+fn locks_prevent_lost_updates() {
     run(async { count(&Fake::new(73), Trouble::default()).await });
 }
 
 #[test]
-fn nor_with_trouble_on_the_way() {
+fn locks_prevent_lost_updates_under_faults() {
     run(async {
         for seed in 0..10 {
             count(&Fake::new(seed), Trouble::everywhere()).await;
@@ -153,7 +153,7 @@ fn nor_with_trouble_on_the_way() {
 }
 
 #[test]
-fn a_lock_that_is_let_go_while_others_are_stated_is_free_once_its_bytes_are_there() {
+fn lock_released_during_an_update_is_held_until_its_data_is_committed() {
     run(async {
         // Trigger the lock update either by another client's request or by releasing another lock.
         for comes in [true, false] {
@@ -209,7 +209,7 @@ fn a_lock_that_is_let_go_while_others_are_stated_is_free_once_its_bytes_are_ther
 }
 
 #[test]
-fn bytes_do_not_go_with_a_change_of_attributes_that_is_refused() {
+fn data_is_committed_when_a_piggybacked_chmod_is_denied() {
     run(async {
         let fake = Fake::new(78);
         let clients = clients(&fake, 2).await;
@@ -233,7 +233,7 @@ fn bytes_do_not_go_with_a_change_of_attributes_that_is_refused() {
 }
 
 #[test]
-fn what_was_refused_never_comes_over_what_others_write() {
+fn rejected_write_never_overwrites_the_next_lock_holder() {
     run(async {
         let fake = Fake::new(74);
         let clients = clients(&fake, 2).await;
@@ -258,7 +258,7 @@ fn what_was_refused_never_comes_over_what_others_write() {
 }
 
 #[test]
-fn whoever_gives_up_waiting_does_not_hold_the_lock() {
+fn cancelled_waiter_does_not_hold_the_lock() {
     run(async {
         for seed in 0..30 {
             let fake = Fake::new(seed);
@@ -331,7 +331,7 @@ fn a_file_below_a_write_lease_is_locked_like_any_other() {
 }
 
 #[test]
-fn no_more_locks_are_held_than_others_can_be_told_of() {
+fn lock_count_is_limited_to_max_locks() {
     run(async {
         let fake = Fake::new(76);
         let clients = clients(&fake, 2).await;

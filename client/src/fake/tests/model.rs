@@ -235,12 +235,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_file_is_a_vector_of_bytes(seed in any::<u64>(), steps in prop::collection::vec(step(), 1..30)) {
+    fn file_matches_a_byte_vector(seed in any::<u64>(), steps in prop::collection::vec(step(), 1..30)) {
         try_all(seed, Trouble::default(), steps);
     }
 
     #[test]
-    fn it_is_one_with_trouble_on_the_way(seed in any::<u64>(), steps in prop::collection::vec(step(), 1..30)) {
+    fn file_matches_a_byte_vector_under_faults(seed in any::<u64>(), steps in prop::collection::vec(step(), 1..30)) {
         try_all(seed, Trouble::everywhere(), steps);
     }
 }

@@ -29,7 +29,7 @@ async fn names(volume: &Volume, dir: Ino) -> Vec<String> {
 }
 
 #[test]
-fn a_file_is_read_as_it_is_and_as_it_was_at_the_same_time() {
+fn live_and_snapshot_versions_of_a_file_are_read_concurrently() {
     run(async {
         let fake = Fake::new(120);
         let (client, cred) = (fake.client().await, Cred::root());
@@ -76,7 +76,7 @@ fn a_file_is_read_as_it_is_and_as_it_was_at_the_same_time() {
 }
 
 #[test]
-fn what_a_snapshot_shows_is_asked_for_once_and_in_few_questions() {
+fn snapshot_metadata_is_prefetched_and_cached() {
     run(async {
         let (fake, cred) = (Fake::new(126), Cred::root());
         let maker = fake.client().await.volume("root").await.expect("exists");
@@ -116,7 +116,7 @@ fn what_a_snapshot_shows_is_asked_for_once_and_in_few_questions() {
 }
 
 #[test]
-fn paths_lead_into_snapshots_and_nothing_changes_there() {
+fn snapshots_are_reachable_by_path_and_read_only() {
     run(async {
         let fake = Fake::new(121);
         fake.add_volume("team", 2);
@@ -181,7 +181,7 @@ fn paths_lead_into_snapshots_and_nothing_changes_there() {
 }
 
 #[test]
-fn what_others_were_answered_is_in_it() {
+fn snapshot_includes_changes_buffered_under_write_leases() {
     run(async {
         for seed in 0..6 {
             let fake = Fake::new(seed);
@@ -216,7 +216,7 @@ fn what_others_were_answered_is_in_it() {
 }
 
 #[test]
-fn differences_are_told_as_paths() {
+fn diff_reports_paths() {
     run(async {
         let fake = Fake::new(123);
         // Changes buffered under a write lease count as part of the live volume.
@@ -282,7 +282,7 @@ fn differences_are_told_as_paths() {
 }
 
 #[test]
-fn differences_are_told_as_they_come() {
+fn diff_is_streamed_in_pages() {
     const NEW: usize = 2500;
     run(async {
         let fake = Fake::new(125);
@@ -331,7 +331,7 @@ fn differences_are_told_as_they_come() {
 }
 
 #[test]
-fn whoever_is_given_a_volume_takes_its_snapshots() {
+fn root_directory_owner_can_manage_snapshots() {
     run(async {
         let fake = Fake::new(124);
         let (client, anna) = (fake.client().await, Cred { uid: 1000, gid: 100, ..Cred::default() });
@@ -349,7 +349,7 @@ fn whoever_is_given_a_volume_takes_its_snapshots() {
 }
 
 #[test]
-fn refusals_say_why() {
+fn snapshot_errors_have_the_right_errno() {
     run(async {
         let fake = Fake::new(122);
         let (client, cred) = (fake.client().await, Cred::root());

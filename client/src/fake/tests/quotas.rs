@@ -24,7 +24,7 @@ async fn write_too_much(file: &File) {
 }
 
 #[test]
-fn who_was_told_that_bytes_do_not_fit_is_not_told_again() {
+fn reported_quota_error_is_not_repeated_by_sync() {
     run(async {
         let fake = Fake::new(80);
         let volume = limited(&fake).await;
@@ -40,7 +40,7 @@ fn who_was_told_that_bytes_do_not_fit_is_not_told_again() {
 }
 
 #[test]
-fn bytes_that_nobody_was_told_of_are_told_to_who_syncs() {
+fn unreported_quota_error_is_returned_by_sync() {
     run(async {
         let fake = Fake::new(81);
         let volume = limited(&fake).await;
@@ -57,7 +57,7 @@ fn bytes_that_nobody_was_told_of_are_told_to_who_syncs() {
 }
 
 #[test]
-fn what_failed_before_a_file_was_emptied_is_not_told_to_who_writes_it_anew() {
+fn truncating_to_zero_clears_earlier_write_errors() {
     run(async {
         let fake = Fake::new(82);
         let volume = limited(&fake).await;

@@ -4,7 +4,7 @@
 use bytes::{Bytes, BytesMut};
 
 /// Maximum number of buffers in one result; longer lists are concatenated. `IOV_MAX` is 1,024.
-const MOST: usize = 512;
+const MAX_BUFFERS: usize = 512;
 
 /// Backing memory for reads of holes.
 static ZEROES: [u8; 1 << 20] = [0; 1 << 20];
@@ -21,7 +21,7 @@ pub(crate) fn joined(mut parts: Vec<Bytes>) -> Bytes {
 
 /// Returns the same data in few enough buffers for one vectored system call.
 pub(crate) fn bounded(parts: Vec<Bytes>) -> Vec<Bytes> {
-    if parts.len() <= MOST { parts } else { vec![joined(parts)] }
+    if parts.len() <= MAX_BUFFERS { parts } else { vec![joined(parts)] }
 }
 
 /// Bytes `at..at + len` of the concatenation, without copying.
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_span_of_the_parts_is_the_span_of_the_whole() {
+    fn slice_matches_the_concatenation() {
         let parts: Vec<Bytes> = ["abc", "", "d", "efghi", "jk"].map(Bytes::from).into();
         let whole = joined(parts.clone());
         assert_eq!(whole, "abcdefghijk");
@@ -70,15 +70,15 @@ mod tests {
     }
 
     #[test]
-    fn too_many_parts_become_one() {
-        let parts = vec![Bytes::from_static(b"x"); MOST];
-        assert_eq!(bounded(parts.clone()).len(), MOST);
+    fn long_lists_are_concatenated() {
+        let parts = vec![Bytes::from_static(b"x"); MAX_BUFFERS];
+        assert_eq!(bounded(parts.clone()).len(), MAX_BUFFERS);
         let more = bounded([parts, vec![Bytes::from_static(b"y")]].concat());
-        assert_eq!((more.len(), more[0].len(), more[0][MOST]), (1, MOST + 1, b'y'));
+        assert_eq!((more.len(), more[0].len(), more[0][MAX_BUFFERS]), (1, MAX_BUFFERS + 1, b'y'));
     }
 
     #[test]
-    fn zeroes_are_as_many_as_asked_for() {
+    fn zeroes_have_the_requested_length() {
         for len in [0, 1, ZEROES.len(), ZEROES.len() + 1] {
             assert!(zeroes(len).len() == len && zeroes(len).iter().all(|byte| *byte == 0));
         }

@@ -9,7 +9,7 @@ use weft_core::site::SiteMap;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::servers::NodeOrder;
+use crate::servers::NodeCommand;
 use crate::trial::Trial;
 
 impl Client {
@@ -18,7 +18,7 @@ impl Client {
     /// # Errors
     /// The node does not exist, or no node replied within the deadline.
     pub async fn drain_node(&self, node: NodeId, on: bool) -> Result<Arc<SiteMap>> {
-        self.order_node(node, NodeOrder::Drain { on }).await
+        self.command_node(node, NodeCommand::Drain { on }).await
     }
 
     /// Removes a node from the cluster. With `force`, also removes a node that is down and held the only replica of
@@ -29,7 +29,7 @@ impl Client {
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<Arc<SiteMap>> {
         let is_known = |map: &SiteMap| map.nodes.iter().any(|known| known.id == node);
         let known = is_known(&*self.refresh_map().await?);
-        match self.order_node(node, NodeOrder::Remove { force }).await {
+        match self.command_node(node, NodeCommand::Remove { force }).await {
             // A retry after a lost reply fails because the node has already been removed.
             Err(Error::Refused(Refusal::Invalid { why })) if known => match self.refresh_map().await? {
                 map if is_known(&map) => Err(Error::Refused(Refusal::Invalid { why })),
@@ -41,14 +41,14 @@ impl Client {
 
     /// Sends the command to each node in turn until one replies; nodes forward it to the leader. The commands are
     /// idempotent.
-    async fn order_node(&self, node: NodeId, order: NodeOrder) -> Result<Arc<SiteMap>> {
+    async fn command_node(&self, node: NodeId, order: NodeCommand) -> Result<Arc<SiteMap>> {
         let shared = &self.shared;
         let mut trial = Trial::new(&shared.options);
         loop {
             shared.open()?;
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in shared.topology.addrs(&shared.options.addrs) {
-                match shared.servers.order_node(&addr, shared.plain_call(trial.wait()), node, order).await {
+                match shared.servers.command_node(&addr, shared.plain_call(trial.wait()), node, order).await {
                     Ok(map) => {
                         shared.topology.offer(map);
                         return Ok(self.site_map());

@@ -3,7 +3,7 @@
 //! The node is asked once for the chunk's file and offset; later reads need no RPC. File permissions decide access. The
 //! data is verified as on any other read, against checksums that cover the chunk id and block number. If the file
 //! region has been reused, verification fails and the read falls back to the chunk server. A location is cached for
-//! [`TRUSTED`], so that files which the node has deleted get closed.
+//! [`LOCATION_TTL`], so that files which the node has deleted get closed.
 #![allow(clippy::disallowed_methods, reason = "reads the files of real nodes, and only if `read_near` is set")]
 
 use std::cell::Cell;
@@ -29,89 +29,89 @@ use crate::client::Shared;
 use crate::servers::{GetChunk, Located};
 
 /// How long a location is cached, and how long a node stays marked as remote.
-const TRUSTED: Duration = Duration::from_secs(30);
+const LOCATION_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of cached locations, each about 4 KiB.
-const MOST: usize = 4096;
+const MAX_LOCATIONS: usize = 4096;
 /// Longer reads go to the blocking thread pool.
-const SHORT: usize = 64 << 10;
+const MAX_INLINE_READ: usize = 64 << 10;
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 thread_local! {
-    static MAY_WAIT: Cell<bool> = const { Cell::new(false) };
+    static BLOCKING_ALLOWED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `work` with the current thread marked as allowed to block on disk I/O. Small short-circuit local reads are then
 /// done inline instead of on the blocking thread pool.
 pub fn may_wait<T>(work: impl FnOnce() -> T) -> T {
-    let before = MAY_WAIT.replace(true);
+    let before = BLOCKING_ALLOWED.replace(true);
     let result = work();
-    MAY_WAIT.set(before);
+    BLOCKING_ALLOWED.set(before);
     result
 }
 
 /// The cache of local chunk locations.
-pub(crate) struct Near {
+pub(crate) struct LocalReads {
     /// The kernel's boot id, which identifies this machine.
     machine: String,
-    known: Mutex<Known>,
+    known: Mutex<Locations>,
 }
 
 /// Holds `None` if no local node has the chunk.
-type Place = Arc<OnceCell<Option<Arc<Found>>>>;
+type LocationCell = Arc<OnceCell<Option<Arc<LocalChunk>>>>;
 
 #[derive(Default)]
-struct Known {
-    places: BTreeMap<ChunkId, (Instant, Place)>,
+struct Locations {
+    places: BTreeMap<ChunkId, (Instant, LocationCell)>,
     /// Nodes whose files this process cannot open.
-    far: BTreeMap<NodeId, Instant>,
+    remote: BTreeMap<NodeId, Instant>,
     /// Open files by device and inode number.
     files: BTreeMap<(u64, u64), Weak<File>>,
 }
 
-impl Known {
-    fn tidy(&mut self) {
-        self.places.retain(|_, (since, _)| since.elapsed() < TRUSTED);
-        self.far.retain(|_, since| since.elapsed() < TRUSTED);
+impl Locations {
+    fn expire(&mut self) {
+        self.places.retain(|_, (since, _)| since.elapsed() < LOCATION_TTL);
+        self.remote.retain(|_, since| since.elapsed() < LOCATION_TTL);
         self.files.retain(|_, file| file.strong_count() > 0);
     }
 }
 
-impl Near {
+impl LocalReads {
     /// Returns `None` if the boot id is unavailable.
-    pub(crate) fn new() -> Option<Near> {
+    pub(crate) fn new() -> Option<LocalReads> {
         let machine = std::fs::read_to_string(BOOT_ID).ok()?.trim().to_string();
-        Some(Near { machine, known: Mutex::default() })
+        Some(LocalReads { machine, known: Mutex::default() })
     }
 
     /// Evicts expired entries.
-    pub(crate) fn tidy(&self) {
-        self.known.lock().tidy();
+    pub(crate) fn expire(&self) {
+        self.known.lock().expire();
     }
 
-    fn place(&self, chunk: ChunkId) -> Place {
+    fn place(&self, chunk: ChunkId) -> LocationCell {
         let known = &mut *self.known.lock();
         if let Some((since, place)) = known.places.get(&chunk)
-            && since.elapsed() < TRUSTED
+            && since.elapsed() < LOCATION_TTL
         {
             return place.clone();
         }
-        if known.places.len() >= MOST {
-            known.tidy();
-            if known.places.len() >= MOST {
+        if known.places.len() >= MAX_LOCATIONS {
+            known.expire();
+            if known.places.len() >= MAX_LOCATIONS {
                 known.places.clear();
             }
         }
-        let place = Place::default();
+        let place = LocationCell::default();
         known.places.insert(chunk, (Instant::now(), place.clone()));
         place
     }
 
-    fn is_far(&self, node: NodeId) -> bool {
-        self.known.lock().far.get(&node).is_some_and(|since| since.elapsed() < TRUSTED)
+    fn is_remote(&self, node: NodeId) -> bool {
+        self.known.lock().remote.get(&node).is_some_and(|since| since.elapsed() < LOCATION_TTL)
     }
 
     /// Opens the file that a node reported, if it is on this machine and has the reported device and inode number.
-    async fn open(&self, addr: String, located: Located) -> io::Result<Found> {
+    async fn open(&self, addr: String, located: Located) -> io::Result<LocalChunk> {
         let Located { machine, path, file: id, at, sums } = located;
         if machine != self.machine {
             return Err(io::Error::new(io::ErrorKind::NotFound, "the file is on another machine"));
@@ -125,12 +125,12 @@ impl Near {
                 file
             }
         };
-        Ok(Found { addr, file, at, sums })
+        Ok(LocalChunk { addr, file, at, sums })
     }
 }
 
 /// A chunk in an open local file.
-struct Found {
+struct LocalChunk {
     /// Address of the chunk server that owns the file.
     addr: String,
     file: Arc<File>,
@@ -140,15 +140,15 @@ struct Found {
     sums: Vec<u32>,
 }
 
-impl Found {
+impl LocalChunk {
     /// Reads full blocks of the chunk. Fails with `InvalidData` on a checksum mismatch.
     async fn read(self: &Arc<Self>, get: GetChunk) -> io::Result<Bytes> {
         let len = get.len as usize;
-        if len <= SHORT {
+        if len <= MAX_INLINE_READ {
             let mut buffer = BytesMut::zeroed(len);
-            let how = if MAY_WAIT.get() { ReadWriteFlags::empty() } else { ReadWriteFlags::NOWAIT };
+            let how = if BLOCKING_ALLOWED.get() { ReadWriteFlags::empty() } else { ReadWriteFlags::NOWAIT };
             match preadv2(&self.file, &mut [IoSliceMut::new(&mut buffer)], self.at + u64::from(get.offset), how) {
-                Ok(read) if read == len => return self.checked(get, buffer.freeze()),
+                Ok(read) if read == len => return self.verify(get, buffer.freeze()),
                 // The range is not fully in the page cache, or the file system does not support `RWF_NOWAIT`.
                 Ok(_) | Err(Errno::AGAIN | Errno::INTR | Errno::OPNOTSUPP) => {}
                 Err(error) => return Err(error.into()),
@@ -167,12 +167,12 @@ impl Found {
                 }
             }
             buffer.truncate(len);
-            found.checked(get, buffer.into())
+            found.verify(get, buffer.into())
         })
         .await
     }
 
-    fn checked(&self, get: GetChunk, bytes: Bytes) -> io::Result<Bytes> {
+    fn verify(&self, get: GetChunk, bytes: Bytes) -> io::Result<Bytes> {
         let (first, count) = (get.offset / BLOCK, get.len.div_ceil(BLOCK));
         let sums = self.sums.get(first as usize..(first + count) as usize).unwrap_or_default();
         match first_bad_block(get.chunk, first, &bytes, sums) {
@@ -198,7 +198,7 @@ fn open_file(path: &Path, id: (u64, u64)) -> io::Result<Arc<File>> {
 }
 
 /// Bounds disk I/O by the same time as a request to a replica. After that, the read falls back to the chunk server.
-async fn in_time<T>(within: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(within: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(within, work).await.unwrap_or_else(|late| Err(late.into()))
 }
 
@@ -208,11 +208,11 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 
 impl Shared {
     /// Reads and verifies full blocks of a chunk from a local disk. On `None` the caller must use a chunk server.
-    pub(super) async fn get_near(&self, space: SpaceId, get: GetChunk) -> Option<Bytes> {
-        let near = self.near.as_ref()?;
-        let place = near.place(get.chunk);
-        let found = place.get_or_init(|| self.locate(near, space, get)).await.as_ref()?;
-        match in_time(self.options.hedge_after, found.read(get)).await {
+    pub(super) async fn read_local(&self, space: SpaceId, get: GetChunk) -> Option<Bytes> {
+        let local = self.local.as_ref()?;
+        let place = local.place(get.chunk);
+        let found = place.get_or_init(|| self.locate(local, space, get)).await.as_ref()?;
+        match with_timeout(self.options.hedge_after, found.read(get)).await {
             Ok(bytes) => Some(bytes),
             Err(error) => {
                 tracing::debug!(%error, chunk = %get.chunk, "short-circuit local read failed");
@@ -220,22 +220,22 @@ impl Shared {
                     self.suspect(space, get, found.addr.clone());
                 }
                 // Use the chunk server until this entry expires.
-                let nowhere = Place::new(OnceCell::new_with(Some(None)));
-                near.known.lock().places.insert(get.chunk, (Instant::now(), nowhere));
+                let nowhere = LocationCell::new(OnceCell::new_with(Some(None)));
+                local.known.lock().places.insert(get.chunk, (Instant::now(), nowhere));
                 None
             }
         }
     }
 
-    async fn locate(&self, near: &Near, space: SpaceId, get: GetChunk) -> Option<Arc<Found>> {
+    async fn locate(&self, local: &LocalReads, space: SpaceId, get: GetChunk) -> Option<Arc<LocalChunk>> {
         for (node, addr) in self.replicas_to_read(&get) {
-            if near.is_far(node) {
+            if local.is_remote(node) {
                 continue;
             }
             // Use a short timeout: the chunk server can always serve the read instead.
             let call = self.chunk_call(space, self.options.hedge_after);
             let why = match self.servers.locate(&addr, call, get).await {
-                Ok(located) => match in_time(self.options.hedge_after, near.open(addr, located)).await {
+                Ok(located) => match with_timeout(self.options.hedge_after, local.open(addr, located)).await {
                     Ok(found) => return Some(Arc::new(found)),
                     Err(error) => error.to_string(),
                 },
@@ -243,7 +243,7 @@ impl Shared {
                 Err(refusal) => refusal.to_string(),
             };
             tracing::debug!(%node, why, "short-circuit local reads are unavailable for this node");
-            near.known.lock().far.insert(node, Instant::now());
+            local.known.lock().remote.insert(node, Instant::now());
         }
         None
     }

@@ -65,21 +65,21 @@ fn this_machine() -> String {
 }
 
 #[test]
-fn what_lies_on_this_machine_is_not_asked_for() {
+fn local_chunks_are_read_without_get_requests() {
     run(async {
-        let (cost, blamed) = read_after(|fake, folder| fake.lay_out(folder, &this_machine())).await;
+        let (cost, blamed) = read_after(|fake, folder| fake.export_chunks(folder, &this_machine())).await;
         assert_eq!((cost.gets, cost.locates), (0, 2), "each of two chunks is located once");
         assert!(blamed.is_empty());
     });
 }
 
 #[test]
-fn what_lies_elsewhere_or_is_damaged_is_asked_for() {
+fn remote_corrupt_or_deleted_files_fall_back_to_the_server() {
     run(async {
-        let (cost, _) = read_after(|fake, folder| fake.lay_out(folder, "another machine")).await;
+        let (cost, _) = read_after(|fake, folder| fake.export_chunks(folder, "another machine")).await;
         assert!(cost.gets >= 5 && cost.locates <= 3, "{cost:?}");
         let (cost, blamed) = read_after(|fake, folder| {
-            fake.lay_out(folder, &this_machine());
+            fake.export_chunks(folder, &this_machine());
             for file in std::fs::read_dir(folder).expect("listed") {
                 let path = file.expect("a file").path();
                 let rotten: Vec<u8> = std::fs::read(&path).expect("read").iter().map(|byte| byte ^ 1).collect();
@@ -90,7 +90,7 @@ fn what_lies_elsewhere_or_is_damaged_is_asked_for() {
         assert!(cost.gets >= 5 && (1..=2).contains(&cost.locates), "{cost:?}");
         assert!(!blamed.is_empty(), "the corruption is reported to the server");
         let (cost, blamed) = read_after(|fake, folder| {
-            fake.lay_out(folder, &this_machine());
+            fake.export_chunks(folder, &this_machine());
             std::fs::remove_dir_all(folder).expect("removed");
         })
         .await;
@@ -99,11 +99,11 @@ fn what_lies_elsewhere_or_is_damaged_is_asked_for() {
 }
 
 #[test]
-fn a_disk_that_does_not_answer_holds_nobody_up() {
+fn hung_local_disk_falls_back_to_the_server() {
     // Disk reads need the only blocking thread, so occupying it simulates a hung disk.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
     runtime.expect("a runtime").block_on(async {
-        let (fake, _folder, file) = open_after(|fake, folder| fake.lay_out(folder, &this_machine())).await;
+        let (fake, _folder, file) = open_after(|fake, folder| fake.export_chunks(folder, &this_machine())).await;
         let read = async |at: usize| {
             let read = tokio::time::timeout(Duration::from_secs(20), file.read_at(at as u64, 100_000)).await;
             let read = read.expect("the read falls back to the server").expect("read");

@@ -5,7 +5,7 @@ use crate::fake::{Fake, Trouble};
 use crate::{Error, NodeId};
 
 #[test]
-fn an_order_is_done_though_its_answer_is_lost() {
+fn drain_and_remove_succeed_when_replies_are_lost() {
     run(async {
         let fake = Fake::new(11);
         let client = fake.client().await;

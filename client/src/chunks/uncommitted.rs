@@ -7,58 +7,58 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::Place;
+use super::ChunkLocation;
 
 /// Allocates the chunk numbers of this process, across all its client ids.
 #[derive(Default)]
-pub(crate) struct Naming(Arc<Mutex<Counters>>);
+pub(crate) struct UncommittedChunks(Arc<Mutex<Counters>>);
 
 #[derive(Default)]
 struct Counters {
     last: u64,
-    may: BTreeSet<u64>,
+    live: BTreeSet<u64>,
 }
 
 /// Keeps the watermark at or below its chunk while alive. It is held by the upload attempt, and then by the uploaded
 /// data until that is committed or overwritten.
-pub(crate) struct Ticket {
+pub(crate) struct UncommittedGuard {
     counters: Arc<Mutex<Counters>>,
     counter: u64,
 }
 
 /// A durable chunk that may not be referenced yet.
 #[derive(Clone)]
-pub(crate) struct Stored {
-    pub(crate) place: Place,
-    pub(crate) ticket: Arc<Ticket>,
+pub(crate) struct StoredChunk {
+    pub(crate) place: ChunkLocation,
+    pub(crate) ticket: Arc<UncommittedGuard>,
 }
 
-impl Naming {
+impl UncommittedChunks {
     /// Allocates a chunk number.
-    pub(crate) fn begin(&self) -> Ticket {
+    pub(crate) fn begin(&self) -> UncommittedGuard {
         let mut counters = self.0.lock();
         counters.last += 1;
         let counter = counters.last;
-        counters.may.insert(counter);
-        Ticket { counters: self.0.clone(), counter }
+        counters.live.insert(counter);
+        UncommittedGuard { counters: self.0.clone(), counter }
     }
 
     /// The watermark: no chunk with a lower number will be referenced for the first time.
     pub(crate) fn below(&self) -> u64 {
         let counters = self.0.lock();
-        counters.may.first().copied().unwrap_or(counters.last + 1)
+        counters.live.first().copied().unwrap_or(counters.last + 1)
     }
 }
 
-impl Ticket {
+impl UncommittedGuard {
     pub(crate) fn counter(&self) -> u64 {
         self.counter
     }
 }
 
-impl Drop for Ticket {
+impl Drop for UncommittedGuard {
     fn drop(&mut self) {
-        self.counters.lock().may.remove(&self.counter);
+        self.counters.lock().live.remove(&self.counter);
     }
 }
 
@@ -67,8 +67,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_that_lives_holds_back_all_above() {
-        let naming = Naming::default();
+    fn watermark_is_the_lowest_live_ticket() {
+        let naming = UncommittedChunks::default();
         assert_eq!(naming.below(), 1);
         let [one, two, three] = [naming.begin(), naming.begin(), naming.begin()];
         assert_eq!(([one.counter(), two.counter(), three.counter()], naming.below()), ([1, 2, 3], 1));

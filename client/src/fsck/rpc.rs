@@ -25,25 +25,25 @@ use crate::error::{Error, Result};
 use crate::trial::Trial;
 
 /// Attempts before a chunk server counts as unreachable.
-const TRIES: u32 = 4;
-const PAUSE: Duration = Duration::from_millis(500);
+const MAX_ATTEMPTS: u32 = 4;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for one message of a streamed reply, or for a request that reads a lot of data.
-pub(super) const LONG: Duration = Duration::from_secs(30);
+pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for finding a leader.
-const LEADER_WITHIN: Duration = Duration::from_secs(30);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Keys requested in each page.
-const PAGE: u32 = 2048;
+const PAGE_SIZE: u32 = 2048;
 
 /// Sends fsck requests to the cluster's nodes.
 #[derive(Clone)]
-pub(super) struct Asker {
+pub(super) struct Rpc {
     pub(super) shared: Arc<Shared>,
     channels: Arc<Mutex<BTreeMap<String, Channel>>>,
 }
 
-impl Asker {
-    pub(super) fn new(shared: Arc<Shared>) -> Asker {
-        Asker { shared, channels: Arc::default() }
+impl Rpc {
+    pub(super) fn new(shared: Arc<Shared>) -> Rpc {
+        Rpc { shared, channels: Arc::default() }
     }
 
     pub(super) fn map(&self) -> Arc<SiteMap> {
@@ -85,7 +85,7 @@ impl Asker {
     }
 
     /// Whether the cluster map has the replica's node in this incarnation.
-    pub(super) fn is_there(&self, replica: ReplicaId) -> bool {
+    pub(super) fn is_in_map(&self, replica: ReplicaId) -> bool {
         self.addr_of(replica).is_ok()
     }
 
@@ -98,11 +98,11 @@ impl Asker {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let deadline = self.shared.options.deadline.min(LEADER_WITHIN);
+        let deadline = self.shared.options.deadline.min(LEADER_TIMEOUT);
         let mut trial = Trial::within(&self.shared.options, deadline);
         let attempt = |addr: String, wait: Duration| {
             let call = self.fsck(&addr).map(|client| ask(client, self.envelope(wait)));
-            async move { answered(wait, call?).await }
+            async move { reply_within(wait, call?).await }
         };
         self.shared.at_leader(group, &mut trial, attempt).await.map_err(Error::from)
     }
@@ -115,13 +115,15 @@ impl Asker {
         let mut tries = 0;
         loop {
             let result = match ask() {
-                Ok(call) => answered(wait, call).await,
+                Ok(call) => reply_within(wait, call).await,
                 Err(refusal) => Err(refusal),
             };
             tries += 1;
             match result {
-                Err(Refusal::Busy { .. } | Refusal::Unknown { .. } | Refusal::DiskFailed { .. }) if tries < TRIES => {
-                    tokio::time::sleep(PAUSE).await;
+                Err(Refusal::Busy { .. } | Refusal::Unknown { .. } | Refusal::DiskFailed { .. })
+                    if tries < MAX_ATTEMPTS =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 result => return result,
             }
@@ -137,7 +139,7 @@ impl Asker {
     ) -> Result<(Vec<NamedChunk>, bool)> {
         let reply = self.leader(group, |mut client, envelope| {
             let after = after.map(convert::chunk_ref);
-            let request = pb::NamedChunksRequest { envelope, group: group.0, space: space.0, after, limit: PAGE };
+            let request = pb::NamedChunksRequest { envelope, group: group.0, space: space.0, after, limit: PAGE_SIZE };
             async move { client.named_chunks(request).await }
         });
         let reply = reply.await?;
@@ -182,7 +184,7 @@ impl Asker {
         while verified.len() < chunks.len() {
             let left = &chunks[verified.len()..];
             let request = pb::VerifyRequest {
-                envelope: self.envelope(LONG),
+                envelope: self.envelope(LONG_TIMEOUT),
                 pg: pg.0,
                 to_node: to.node.0,
                 to_incarnation: to.incarnation.0,
@@ -199,7 +201,7 @@ impl Asker {
                 let (mut client, request) = (self.fsck(&self.addr_of(to)?)?, request.clone());
                 Ok(async move { client.verify(request).await })
             };
-            let reply = self.server(LONG, ask).await?;
+            let reply = self.server(LONG_TIMEOUT, ask).await?;
             if reply.chunks.is_empty() || reply.chunks.len() > left.len() {
                 return Err(Refusal::Invalid { why: "the server's reply does not match the requested chunks".into() });
             }
@@ -228,7 +230,7 @@ impl Asker {
 }
 
 /// Awaits a reply, with a timeout.
-pub(super) async fn answered<T>(
+pub(super) async fn reply_within<T>(
     wait: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Refusal> {
@@ -241,17 +243,17 @@ pub(super) async fn answered<T>(
 
 /// The next message of a streamed reply.
 pub(super) async fn piece<T>(stream: &mut Streaming<T>) -> Result<T, Refusal> {
-    match tokio::time::timeout(LONG, stream.message()).await {
+    match tokio::time::timeout(LONG_TIMEOUT, stream.message()).await {
         Ok(Ok(Some(piece))) => Ok(piece),
         Ok(Ok(None)) => Err(Refusal::Unknown { why: "the reply stream ended early".into() }),
         Ok(Err(status)) => Err(from_status(&status)),
-        Err(_) => Err(Refusal::Unknown { why: format!("no answer in {} ms", LONG.as_millis()) }),
+        Err(_) => Err(Refusal::Unknown { why: format!("no answer in {} ms", LONG_TIMEOUT.as_millis()) }),
     }
 }
 
 /// The paginated list of one server's chunks in one placement group.
 pub(super) struct Listing {
-    pub(super) asker: Asker,
+    pub(super) rpc: Rpc,
     pub(super) pg: PgId,
     pub(super) of: ReplicaId,
 }
@@ -259,23 +261,23 @@ pub(super) struct Listing {
 #[async_trait::async_trait]
 impl Pages for Listing {
     async fn after(&mut self, after: Option<Key>) -> Result<(Vec<(Key, u32)>, bool), Refusal> {
-        let wait = self.asker.shared.options.attempt;
+        let wait = self.rpc.shared.options.attempt;
         let request = pb::ListRequest {
-            envelope: self.asker.envelope(wait),
+            envelope: self.rpc.envelope(wait),
             pg: self.pg.0,
             after_space: after.map_or(0, |(space, _)| space.0),
             after: after.map(|(_, chunk)| convert::chunk_ref(chunk)),
-            limit: PAGE,
+            limit: PAGE_SIZE,
             to_node: self.of.node.0,
             to_incarnation: self.of.incarnation.0,
         };
         let ask = || {
-            let channel = self.asker.channel(&self.asker.addr_of(self.of)?)?;
+            let channel = self.rpc.channel(&self.rpc.addr_of(self.of)?)?;
             let mut client = ChunkClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
             let request = request.clone();
             Ok(async move { client.list(request).await })
         };
-        let reply = self.asker.server(wait, ask).await?;
+        let reply = self.rpc.server(wait, ask).await?;
         let listed = reply.chunks.into_iter().map(|listed| {
             let chunk = convert::parse_chunk_ref(listed.chunk)?;
             Ok(((SpaceId(listed.space), chunk), listed.len))

@@ -2,7 +2,7 @@
 //!
 //! Snapshots are immutable, so replies are cached as if under read leases that are never recalled ([`Seen`]), and
 //! neighbouring entries are prefetched. Only the snapshot's existence can change. Every successful reply confirms it
-//! for [`THERE`].
+//! for [`EXISTENCE_TTL`].
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -25,67 +25,67 @@ use crate::error::{Error, Result};
 use crate::session::Session;
 
 /// How long a snapshot deleted by another client may stay visible.
-const THERE: Duration = Duration::from_secs(10);
+const EXISTENCE_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of cached snapshots.
-const MOST: usize = 8;
+const MAX_SNAPSHOTS: usize = 8;
 /// Approximate memory limit for each snapshot, in bytes.
-const MOST_KNOWN: usize = 16 << 20;
+const MAX_CACHE_BYTES: usize = 16 << 20;
 /// Approximate overhead of a directory on top of its records, in bytes.
 const DIR_COST: usize = 256;
 /// Prefetching of entries stops after the first page in directories with more entries than this.
-const MOST_LISTED: u64 = 16 << 10;
+const MAX_PREFETCH_ENTRIES: u64 = 16 << 10;
 
 /// Identifies a snapshot by volume and epoch.
 type Key = (VolumeId, Epoch);
 
 /// The caches of all snapshots.
 #[derive(Default)]
-pub(crate) struct Pasts(Mutex<BTreeMap<Key, Past>>);
+pub(crate) struct SnapshotCache(Mutex<BTreeMap<Key, CachedSnapshot>>);
 
 /// The cache of one snapshot.
-struct Past {
+struct CachedSnapshot {
     seen: Seen,
     /// When the last request that confirmed the snapshot's existence was sent.
-    there: Instant,
+    confirmed: Instant,
     /// Entry prefetch state of directories that had a lookup miss.
-    names: BTreeMap<Ino, Rest>,
+    names: BTreeMap<Ino, Prefetch>,
     /// Extent map prefetch state of directories that had a miss on open.
-    files: BTreeMap<Ino, Rest>,
+    files: BTreeMap<Ino, Prefetch>,
 }
 
 /// The prefetch cursor of a directory.
-enum Rest {
+enum Prefetch {
     /// Continue after this name, or from the start.
-    Behind(Option<Name>),
+    After(Option<Name>),
     /// Finished, or a request is in flight.
     Nothing,
 }
 
-impl Rest {
+impl Prefetch {
     /// The position to prefetch from now, if any. The first miss in a directory does not trigger a prefetch.
-    fn take(rests: &mut BTreeMap<Ino, Rest>, dir: Ino) -> Option<Option<Name>> {
+    fn take(rests: &mut BTreeMap<Ino, Prefetch>, dir: Ino) -> Option<Option<Name>> {
         match rests.entry(dir) {
             Entry::Vacant(first) => {
-                first.insert(Rest::Behind(None));
+                first.insert(Prefetch::After(None));
                 None
             }
-            Entry::Occupied(mut again) => match std::mem::replace(again.get_mut(), Rest::Nothing) {
-                Rest::Behind(after) => Some(after),
-                Rest::Nothing => None,
+            Entry::Occupied(mut again) => match std::mem::replace(again.get_mut(), Prefetch::Nothing) {
+                Prefetch::After(after) => Some(after),
+                Prefetch::Nothing => None,
             },
         }
     }
 
     /// Advances the cursor after a reply.
-    fn set(rests: &mut BTreeMap<Ino, Rest>, dir: Ino, next: Option<Name>) {
-        let rest = next.map_or(Rest::Nothing, |next| Rest::Behind(Some(next)));
+    fn set(rests: &mut BTreeMap<Ino, Prefetch>, dir: Ino, next: Option<Name>) {
+        let rest = next.map_or(Prefetch::Nothing, |next| Prefetch::After(Some(next)));
         rests.insert(dir, rest);
     }
 }
 
-impl Past {
-    fn is_there(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.there) < THERE
+impl CachedSnapshot {
+    fn is_confirmed(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.confirmed) < EXISTENCE_TTL
     }
 
     fn bytes(&self) -> usize {
@@ -93,15 +93,15 @@ impl Past {
     }
 
     /// A prefetch query that covers `query` and its likely successors.
-    fn wider(&mut self, query: &Query) -> Option<Query> {
+    fn prefetch_query(&mut self, query: &Query) -> Option<Query> {
         match query {
             Query::Lookup { parent, .. } if !self.seen.is_listed(*parent) => {
-                let after = Rest::take(&mut self.names, *parent)?;
+                let after = Prefetch::take(&mut self.names, *parent)?;
                 Some(Query::Readdir { dir: *parent, after, limit: MAX_READDIR, with_attrs: true })
             }
             Query::Open { ino, .. } => {
                 let dir = self.seen.home(*ino).filter(|dir| dir != ino)?;
-                let after = Rest::take(&mut self.files, dir)?;
+                let after = Prefetch::take(&mut self.files, dir)?;
                 Some(Query::Contents { dir, after })
             }
             _ => None,
@@ -117,16 +117,16 @@ impl Past {
         self.seen.learn(asked, query, answer);
         match (query, answer) {
             (Query::Readdir { dir, .. }, Answer::Entries { entries, end, dir: attr }) => {
-                let goes_on = !end && attr.size <= MOST_LISTED;
+                let goes_on = !end && attr.size <= MAX_PREFETCH_ENTRIES;
                 let next = entries.last().filter(|_| goes_on).map(|last| last.name.clone());
-                Rest::set(&mut self.names, *dir, next);
+                Prefetch::set(&mut self.names, *dir, next);
             }
             (Query::Contents { dir, .. }, Answer::Contents { next, .. }) => {
-                Rest::set(&mut self.files, *dir, next.clone());
+                Prefetch::set(&mut self.files, *dir, next.clone());
             }
             _ => {}
         }
-        while self.bytes() > MOST_KNOWN && !self.seen.is_empty() {
+        while self.bytes() > MAX_CACHE_BYTES && !self.seen.is_empty() {
             for dir in self.seen.oldest(self.seen.len().div_ceil(4)) {
                 self.seen.give_up(dir);
             }
@@ -155,7 +155,7 @@ fn dirs(query: &Query, answer: &Answer) -> Vec<Ino> {
     }
 }
 
-impl Pasts {
+impl SnapshotCache {
     fn answer(&self, key: Key, cred: &Cred, query: &Query) -> Option<Result<Answer, Refusal>> {
         match query {
             // Write access fails with EROFS regardless of permissions, which the cached records do not show.
@@ -163,32 +163,32 @@ impl Pasts {
             Query::Access { mask, .. } if mask & 2 != 0 => return None,
             _ => {}
         }
-        let mut pasts = self.0.lock();
-        let past = pasts.get_mut(&key).filter(|past| past.is_there(Instant::now()))?;
+        let mut snapshot_cache = self.0.lock();
+        let past = snapshot_cache.get_mut(&key).filter(|past| past.is_confirmed(Instant::now()))?;
         past.seen.answer(cred, query)
     }
 
-    fn wider(&self, key: Key, query: &Query) -> Option<Query> {
-        let mut pasts = self.0.lock();
-        pasts.get_mut(&key).filter(|past| past.is_there(Instant::now()))?.wider(query)
+    fn prefetch_query(&self, key: Key, query: &Query) -> Option<Query> {
+        let mut snapshot_cache = self.0.lock();
+        snapshot_cache.get_mut(&key).filter(|past| past.is_confirmed(Instant::now()))?.prefetch_query(query)
     }
 
     /// Caches the reply to a query sent at `asked`.
     fn learn(&self, key: Key, space: SpaceId, asked: Instant, query: &Query, answer: &Answer) {
-        let mut pasts = self.0.lock();
-        if !pasts.contains_key(&key) && pasts.len() >= MOST {
-            let oldest = pasts.iter().min_by_key(|(_, past)| past.there).map(|(key, _)| *key);
+        let mut snapshot_cache = self.0.lock();
+        if !snapshot_cache.contains_key(&key) && snapshot_cache.len() >= MAX_SNAPSHOTS {
+            let oldest = snapshot_cache.iter().min_by_key(|(_, past)| past.confirmed).map(|(key, _)| *key);
             if let Some(oldest) = oldest {
-                pasts.remove(&oldest);
+                snapshot_cache.remove(&oldest);
             }
         }
-        let past = pasts.entry(key).or_insert_with(|| Past {
+        let past = snapshot_cache.entry(key).or_insert_with(|| CachedSnapshot {
             seen: Seen::new(key.0, space),
-            there: asked,
+            confirmed: asked,
             names: BTreeMap::new(),
             files: BTreeMap::new(),
         });
-        past.there = past.there.max(asked);
+        past.confirmed = past.confirmed.max(asked);
         past.learn(query, answer);
     }
 
@@ -208,29 +208,31 @@ impl Shared {
         query: &Query,
     ) -> Result<Answer> {
         let key = (volume, epoch);
-        if let Some(answer) = self.pasts.answer(key, cred, query) {
+        if let Some(answer) = self.snapshot_cache.answer(key, cred, query) {
             return answer.map_err(Error::Refused);
         }
-        if let Some(wider) = self.pasts.wider(key, query) {
-            match self.learn_past(session, cred, key, &wider).await {
+        if let Some(prefetch_query) = self.snapshot_cache.prefetch_query(key, query) {
+            match self.fetch_and_cache(session, cred, key, &prefetch_query).await {
                 // The original query may be permitted even if the prefetch is not.
                 Ok(_) | Err(Error::Refused(_)) => {}
                 Err(error) => return Err(error),
             }
-            if let Some(answer) = self.pasts.answer(key, cred, query) {
+            if let Some(answer) = self.snapshot_cache.answer(key, cred, query) {
                 return answer.map_err(Error::Refused);
             }
         }
-        self.learn_past(session, cred, key, query).await
+        self.fetch_and_cache(session, cred, key, query).await
     }
 
-    async fn learn_past(&self, session: &Session, cred: &Cred, key: Key, query: &Query) -> Result<Answer> {
+    async fn fetch_and_cache(&self, session: &Session, cred: &Cred, key: Key, query: &Query) -> Result<Answer> {
         let (asked, (volume, epoch)) = (Instant::now(), key);
         let at = Query::At { epoch, query: Box::new(query.clone()) };
         let answer = self.query_at_server(session, cred, volume, &at).await;
         match &answer {
-            Ok(answer) => self.pasts.learn(key, session.space, asked, query, answer),
-            Err(Error::Refused(Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. })) => self.pasts.forget(volume),
+            Ok(answer) => self.snapshot_cache.learn(key, session.space, asked, query, answer),
+            Err(Error::Refused(Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. })) => {
+                self.snapshot_cache.forget(volume)
+            }
             Err(_) => {}
         }
         answer

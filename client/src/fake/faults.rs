@@ -18,7 +18,7 @@ pub(crate) struct Trouble {
     /// A chunk server's epoch is newer than the client's.
     pub(crate) stale_placement: u32,
     /// A replica returns corrupt data.
-    pub(crate) rot: u32,
+    pub(crate) corrupt_gets: u32,
     /// A replica replies slowly.
     pub(crate) slow_gets: u32,
 }
@@ -34,7 +34,7 @@ impl Trouble {
             failed_puts: 100,
             busy_puts: 50,
             stale_placement: 40,
-            rot: 60,
+            corrupt_gets: 60,
             slow_gets: 40,
         }
     }
