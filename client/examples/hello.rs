@@ -6,7 +6,7 @@
 //! ```
 
 use bytes::Bytes;
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, RenameMode};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, RenameMode};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -14,7 +14,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (Some(addr), Some(path)) = (args.next(), args.next()) else {
         return Err("usage: hello HOST:PORT /PATH".into());
     };
-    let client = Client::connect(ConnectOptions::new([addr]), ClientParts::real()).await?;
+    let client = Client::connect(ConnectOptions::new([addr]), ClientEnv::real()).await?;
     let read = hello(&client, path.as_bytes()).await?;
     client.close().await?;
     use std::io::Write;

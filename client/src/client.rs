@@ -12,17 +12,18 @@ use weft_core::name::Name;
 use weft_core::namespace::inode::SlotRef;
 use weft_core::namespace::query::Found;
 use weft_core::refusal::Refusal;
-use weft_core::site::{self, SiteMap};
+use weft_core::site;
 
+use crate::ClusterMap;
 use crate::budget::Budget;
 use crate::chunks::{LocalReads, ReadCache, UncommittedChunks};
+use crate::env::ClientEnv;
 use crate::error::{Error, Result};
 use crate::file::FileTable;
 use crate::grpc::Grpc;
 use crate::lease::{Forget, LeaseStats, Leases};
 use crate::locks::Locks;
 use crate::options::ConnectOptions;
-use crate::parts::ClientParts;
 use crate::servers::{Call, NewVolume, Servers};
 use crate::session::Sessions;
 use crate::snapshot::VolumeState;
@@ -48,7 +49,7 @@ pub struct Client {
 /// State shared by all clones of a [`Client`].
 pub(crate) struct Shared {
     pub(crate) options: ConnectOptions,
-    pub(crate) parts: ClientParts,
+    pub(crate) parts: ClientEnv,
     pub(crate) servers: Arc<dyn Servers>,
     pub(crate) topology: Topology,
     pub(crate) sessions: Sessions,
@@ -83,14 +84,14 @@ impl Client {
     ///
     /// # Errors
     /// No address replied within the deadline, or the cluster uses a different protocol version.
-    pub async fn connect(options: ConnectOptions, parts: ClientParts) -> Result<Client> {
-        let servers = Arc::new(Grpc::new(parts.dial.clone(), options.data_connections));
-        Client::connect_to(options, parts, servers).await
+    pub async fn connect(options: ConnectOptions, env: ClientEnv) -> Result<Client> {
+        let servers = Arc::new(Grpc::new(env.dial.clone(), options.data_connections));
+        Client::connect_to(options, env, servers).await
     }
 
     pub(crate) async fn connect_to(
         options: ConnectOptions,
-        parts: ClientParts,
+        parts: ClientEnv,
         servers: Arc<dyn Servers>,
     ) -> Result<Client> {
         let shared = Arc::new(Shared {
@@ -118,7 +119,7 @@ impl Client {
     }
 
     /// The newest cluster map that this client has seen.
-    pub fn site_map(&self) -> Arc<SiteMap> {
+    pub fn cluster_map(&self) -> Arc<ClusterMap> {
         self.shared.topology.map()
     }
 
@@ -126,9 +127,9 @@ impl Client {
     ///
     /// # Errors
     /// No node replied within the deadline.
-    pub async fn refresh_map(&self) -> Result<Arc<SiteMap>> {
+    pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>> {
         self.shared.refresh_with_retry().await?;
-        Ok(self.site_map())
+        Ok(self.cluster_map())
     }
 
     /// Lists the cluster's volumes, ordered by id.
@@ -145,7 +146,7 @@ impl Client {
     /// # Errors
     /// The name is in use, or the junction cannot be created. In the latter case the volume exists without it.
     pub async fn create_volume(&self, name: &str, replication: u8, at: Option<&[u8]>) -> Result<Volume> {
-        self.create_volume_of(0, name, replication, at).await
+        self.create_tenant_volume(0, name, replication, at).await
     }
 
     /// Like [`Client::create_volume`], for a tenant. Other tenants cannot see the volume by name or by id. Tenant 0
@@ -153,7 +154,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::create_volume`]; also if this client is an administrator of a different tenant.
-    pub async fn create_volume_of(
+    pub async fn create_tenant_volume(
         &self,
         tenant: u32,
         name: &str,
@@ -175,7 +176,7 @@ impl Client {
         let volume = self.ready_volume(|volume| volume.id == id, &name).await?;
         if let Some(place) = place {
             let slot = SlotRef { space: volume.info.space, slot: volume.info.slot };
-            place.volume.make_junction(&Cred::root(), place.parent, place.name, slot).await?;
+            place.volume.create_junction(&Cred::root(), place.parent, place.name, slot).await?;
         }
         Ok(volume)
     }
@@ -232,7 +233,7 @@ impl Client {
     ///
     /// # Errors
     /// ENOENT if the slot does not exist.
-    pub async fn follow(&self, slot: SlotRef) -> Result<Volume> {
+    pub async fn follow_junction(&self, slot: SlotRef) -> Result<Volume> {
         if !self.shared.topology.is_fresh(self.shared.options.map_ttl) {
             // Volumes rarely change slots, so use the cached map if no node replies quickly.
             let asked = tokio::time::timeout(JUNCTION_REFRESH_TIMEOUT, self.shared.refresh()).await;
@@ -261,7 +262,7 @@ impl Client {
 
     /// How many times changes acknowledged under a write lease were lost. A loss lets file versions be reused, so a
     /// cache keyed by version is valid only while this count is unchanged.
-    pub fn losses(&self) -> u64 {
+    pub fn write_loss_count(&self) -> u64 {
         self.shared.losses.load(Ordering::Acquire)
     }
 
@@ -270,9 +271,9 @@ impl Client {
         self.shared.leases.stats()
     }
 
-    /// Subscribes to invalidations. A caller that caches this client's results for up to [`Volume::sure_for`] is sent
+    /// Subscribes to invalidations. A caller that caches this client's results for up to [`Volume::cache_ttl`] is sent
     /// the entries to drop before another client may change them.
-    pub fn forgets(&self) -> mpsc::UnboundedReceiver<Forget> {
+    pub fn invalidations(&self) -> mpsc::UnboundedReceiver<Forget> {
         self.shared.leases.listeners.listen()
     }
 
@@ -309,7 +310,7 @@ impl Client {
     /// Finds a volume in the cached cluster map, refreshing it on a miss.
     async fn find_volume(&self, is_it: impl Fn(&site::Volume) -> bool, what: &str) -> Result<Volume> {
         self.shared.open()?;
-        if let Some(found) = self.site_map().volumes.iter().find(|volume| is_it(volume) && volume.ready) {
+        if let Some(found) = self.cluster_map().volumes.iter().find(|volume| is_it(volume) && volume.ready) {
             return Ok(self.make_volume(found));
         }
         match self.refresh_map().await?.volumes.iter().find(|volume| is_it(volume)) {

@@ -94,7 +94,7 @@ impl Client {
     /// Adds the dependent clone's name to an error. The metadata group knows only its id.
     pub(crate) fn with_clone_name(&self, error: Error) -> Error {
         let Error::Refused(Refusal::Cloned { clone }) = &error else { return error };
-        match self.name_of(*clone) {
+        match self.volume_name(*clone) {
             Some(name) => {
                 let why = format!("volume {name} is a clone that depends on it");
                 Error::Refused(Refusal::InUse { why })
@@ -104,8 +104,8 @@ impl Client {
     }
 
     /// The name of a volume, if it is in the cached cluster map.
-    pub fn name_of(&self, volume: VolumeId) -> Option<String> {
-        self.site_map().volumes.iter().find(|known| known.id == volume).map(|known| known.name.clone())
+    pub fn volume_name(&self, volume: VolumeId) -> Option<String> {
+        self.cluster_map().volumes.iter().find(|known| known.id == volume).map(|known| known.name.clone())
     }
 }
 
@@ -116,7 +116,7 @@ impl Volume {
     ///
     /// # Errors
     /// The volume is not a clone (EINVAL), or `cred` does not own its root directory (EPERM).
-    pub async fn settle_clone(&self, cred: &Cred) -> Result<()> {
+    pub async fn flatten_clone(&self, cred: &Cred) -> Result<()> {
         self.apply(cred, Op::SettleClone).await.map(drop)
     }
 
@@ -136,7 +136,7 @@ impl Volume {
     ///
     /// # Errors
     /// The snapshot does not exist, or `cred` lacks search permission on the root directory (EACCES).
-    pub async fn only_in(&self, cred: &Cred, snapshot: &Snapshot) -> Result<u64> {
+    pub async fn snapshot_unique_bytes(&self, cred: &Cred, snapshot: &Snapshot) -> Result<u64> {
         let (mut all, mut start) = (0, Bytes::new());
         loop {
             let query = Query::OnlyIn { epoch: snapshot.epoch, start };

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_core::site::trust::expires_soon;
-use weft_proto::trust::{Credential, CredentialError, Distrust, Name, SecureDial, Trust, UserName};
+use weft_proto::trust::{Credential, CredentialError, Name, SecureDial, Trust, UserName};
 
-use crate::parts::{ClientParts, Clock, SystemClock};
+use crate::env::{ClientEnv, Clock, SystemClock, VerifyError};
 
 /// Interval between checks of the file.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -23,23 +23,27 @@ const DAY_S: i64 = 86_400;
 /// Reads a credential file.
 pub type LoadCredential = fn(&Path) -> Result<Credential, CredentialError>;
 
-impl ClientParts {
-    /// Like [`ClientParts::with_credential`], for a credential that was read from `file`. When the file is replaced by
+impl ClientEnv {
+    /// Like [`ClientEnv::with_credential`], for a credential that was read from `file`. When the file is replaced by
     /// another credential of the same user, the client switches to it. Must be called in a tokio runtime: a task polls
     /// the file every two seconds for as long as the result is in use.
     ///
     /// # Errors
     /// The credential is invalid or has expired.
-    pub fn following(credential: &Credential, file: &Path) -> Result<ClientParts, Distrust> {
-        ClientParts::following_with(credential, file, Credential::load)
+    pub fn with_credential_file(credential: &Credential, file: &Path) -> Result<ClientEnv, VerifyError> {
+        ClientEnv::with_credential_loader(credential, file, Credential::load)
     }
 
-    /// Like [`ClientParts::following`], with a custom loader such as [`Credential::load_group_readable`].
+    /// Like [`ClientEnv::with_credential_file`], with a custom loader such as [`Credential::load_group_readable`].
     ///
     /// # Errors
     /// The credential is invalid or has expired.
-    pub fn following_with(credential: &Credential, file: &Path, load: LoadCredential) -> Result<ClientParts, Distrust> {
-        let (parts, dial, trust) = ClientParts::secure(credential)?;
+    pub fn with_credential_loader(
+        credential: &Credential,
+        file: &Path,
+        load: LoadCredential,
+    ) -> Result<ClientEnv, VerifyError> {
+        let (parts, dial, trust) = ClientEnv::secure(credential)?;
         tokio::spawn(watch_file(Arc::downgrade(&dial), trust, credential.clone(), file.to_path_buf(), load));
         Ok(parts)
     }

@@ -29,7 +29,7 @@ pub struct Difference {
     /// whose name cannot be resolved is shown by its inode number.
     pub path: Vec<u8>,
     /// The kind of change.
-    pub how: How,
+    pub how: ChangeKind,
     /// The file type.
     pub kind: Kind,
     /// The old size in bytes; `None` for an addition or a directory.
@@ -40,7 +40,7 @@ pub struct Difference {
 
 /// How a file or directory changed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum How {
+pub enum ChangeKind {
     /// The path is new.
     Added,
     /// The path no longer exists.
@@ -212,13 +212,13 @@ enum Change {
 impl Unresolved {
     fn resolve(self, was: &Paths, is: &Paths) -> Difference {
         let (path, how) = match self.what {
-            Change::Added((dir, name)) => (is.within(dir, &name), How::Added),
-            Change::Removed((dir, name)) => (was.within(dir, &name), How::Removed),
-            Change::Changed((dir, name)) => (is.within(dir, &name), How::Changed),
+            Change::Added((dir, name)) => (is.within(dir, &name), ChangeKind::Added),
+            Change::Removed((dir, name)) => (was.within(dir, &name), ChangeKind::Removed),
+            Change::Changed((dir, name)) => (is.within(dir, &name), ChangeKind::Changed),
             Change::Renamed { from, to } => {
-                (is.within(to.0, &to.1), How::Renamed { from: was.within(from.0, &from.1) })
+                (is.within(to.0, &to.1), ChangeKind::Renamed { from: was.within(from.0, &from.1) })
             }
-            Change::Written { ino, .. } => (is.of(ino), How::Changed),
+            Change::Written { ino, .. } => (is.of(ino), ChangeKind::Changed),
         };
         Difference { path, how, kind: self.kind, size_before: self.size_before, size: self.size }
     }

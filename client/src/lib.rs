@@ -43,7 +43,9 @@ mod client;
 mod clone;
 mod copy;
 mod credential;
+mod deprecated;
 mod diff;
+pub mod env;
 mod error;
 #[cfg(test)]
 mod fake;
@@ -57,7 +59,6 @@ mod meta;
 mod mirror;
 mod nodes;
 mod options;
-pub mod parts;
 mod path;
 mod servers;
 mod session;
@@ -70,15 +71,18 @@ mod trust;
 mod upgrade;
 mod volume;
 
-pub use chunks::may_wait;
+pub use chunks::allow_blocking;
 pub use client::Client;
 pub use credential::LoadCredential;
-pub use diff::{Difference, Differences, How};
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use deprecated::{ClientParts, Distrust, How, may_wait, parts};
+pub use diff::{ChangeKind, Difference, Differences};
+pub use env::{ClientEnv, Credential, CredentialError, VerifyError};
 pub use error::{Error, Result};
 pub use file::File;
 pub use lease::{Forget, LeaseStats};
 pub use options::ConnectOptions;
-pub use parts::{ClientParts, Credential, CredentialError, Distrust};
 pub use path::{Resolved, ResolvedParent};
 pub use status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
 pub use trust::{NewUser, User, Whoami};
@@ -101,3 +105,15 @@ pub use weft_core::refusal::Refusal;
 pub use weft_core::site::{self, SiteMap};
 pub use weft_core::span::Span;
 pub use weft_core::time::Timestamp;
+
+/// The cluster map: a versioned description of the cluster's nodes, metadata groups, volumes and placement groups.
+pub type ClusterMap = weft_core::site::SiteMap;
+
+/// The mirror state of a volume: its source, if it is a mirror, and its destinations.
+pub type MirrorState = weft_core::mirror::Book;
+
+/// The policy of a mirror: its schedule, its bandwidth limit, and which site connects.
+pub type MirrorPolicy = weft_core::mirror::Terms;
+
+/// The reason a request was rejected. [`Error::Refused`] carries it.
+pub type RequestError = weft_core::refusal::Refusal;

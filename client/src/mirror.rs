@@ -3,12 +3,13 @@
 use weft_core::codec;
 use weft_core::entry::Cred;
 use weft_core::ids::SiteId;
-use weft_core::mirror::{Book, MirrorOp};
+use weft_core::mirror::MirrorOp;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::site::peers::PeerSite;
 use weft_proto::pb::trust_request::Ask;
 
+use crate::MirrorState;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::volume::Volume;
@@ -18,7 +19,7 @@ impl Client {
     ///
     /// # Errors
     /// The caller is not an administrator, or no node replied within the deadline.
-    pub async fn site_card(&self) -> Result<PeerSite> {
+    pub async fn trust_bundle(&self) -> Result<PeerSite> {
         let reply = self.call_trust(Ask::ShowSite(true)).await?;
         codec::decode_peer(&reply.site).map_err(|_| Error::unexpected("a trust bundle request"))
     }
@@ -26,7 +27,7 @@ impl Client {
     /// Trusts another site, which allows mirroring between the two in both directions.
     ///
     /// # Errors
-    /// As [`Client::site_card`]; also if a different trusted site has the same name.
+    /// As [`Client::trust_bundle`]; also if a different trusted site has the same name.
     pub async fn trust_site(&self, site: &PeerSite) -> Result<()> {
         self.call_trust(Ask::TrustSite(codec::encode_peer(site))).await.map(drop)
     }
@@ -34,15 +35,15 @@ impl Client {
     /// Stops trusting another site.
     ///
     /// # Errors
-    /// As [`Client::site_card`]; also if the site was not trusted.
-    pub async fn forget_site(&self, site: SiteId) -> Result<()> {
+    /// As [`Client::trust_bundle`]; also if the site was not trusted.
+    pub async fn untrust_site(&self, site: SiteId) -> Result<()> {
         self.call_trust(Ask::ForgetSite(site.0)).await.map(drop)
     }
 }
 
 impl Volume {
     /// Generates a random, non-zero token that identifies a new mirror.
-    pub fn new_token(&self) -> u64 {
+    pub fn new_mirror_token(&self) -> u64 {
         self.client.shared.parts.dice.roll().max(1)
     }
 
@@ -50,7 +51,7 @@ impl Volume {
     ///
     /// # Errors
     /// The operation is not allowed in the mirror's current state. The message says what to do.
-    pub async fn mirror(&self, op: MirrorOp) -> Result<()> {
+    pub async fn configure_mirror(&self, op: MirrorOp) -> Result<()> {
         self.apply(&Cred::root(), Op::Mirror(op)).await.map(drop)
     }
 
@@ -58,7 +59,7 @@ impl Volume {
     ///
     /// # Errors
     /// `cred` lacks search permission on the root directory (EACCES).
-    pub async fn mirrors(&self, cred: &Cred) -> Result<Book> {
+    pub async fn mirror_state(&self, cred: &Cred) -> Result<MirrorState> {
         match self.client.shared.query(self.info.space, cred, self.info.id, &Query::Mirrors).await? {
             Answer::Mirrors(book) => Ok(*book),
             _ => Err(Error::unexpected("a mirror state query")),

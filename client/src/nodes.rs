@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use weft_core::ids::NodeId;
 use weft_core::refusal::Refusal;
-use weft_core::site::SiteMap;
 
+use crate::ClusterMap;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::servers::NodeCommand;
@@ -17,7 +17,7 @@ impl Client {
     ///
     /// # Errors
     /// The node does not exist, or no node replied within the deadline.
-    pub async fn drain_node(&self, node: NodeId, on: bool) -> Result<Arc<SiteMap>> {
+    pub async fn drain_node(&self, node: NodeId, on: bool) -> Result<Arc<ClusterMap>> {
         self.command_node(node, NodeCommand::Drain { on }).await
     }
 
@@ -26,8 +26,8 @@ impl Client {
     ///
     /// # Errors
     /// The node still holds data or does not exist, or no node replied within the deadline.
-    pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<Arc<SiteMap>> {
-        let is_known = |map: &SiteMap| map.nodes.iter().any(|known| known.id == node);
+    pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<Arc<ClusterMap>> {
+        let is_known = |map: &ClusterMap| map.nodes.iter().any(|known| known.id == node);
         let known = is_known(&*self.refresh_map().await?);
         match self.command_node(node, NodeCommand::Remove { force }).await {
             // A retry after a lost reply fails because the node has already been removed.
@@ -41,7 +41,7 @@ impl Client {
 
     /// Sends the command to each node in turn until one replies; nodes forward it to the leader. The commands are
     /// idempotent.
-    async fn command_node(&self, node: NodeId, order: NodeCommand) -> Result<Arc<SiteMap>> {
+    async fn command_node(&self, node: NodeId, order: NodeCommand) -> Result<Arc<ClusterMap>> {
         let shared = &self.shared;
         let mut trial = Trial::new(&shared.options);
         loop {
@@ -51,7 +51,7 @@ impl Client {
                 match shared.servers.command_node(&addr, shared.plain_call(trial.wait()), node, order).await {
                     Ok(map) => {
                         shared.topology.offer(map);
-                        return Ok(self.site_map());
+                        return Ok(self.cluster_map());
                     }
                     Err(
                         refusal @ (Refusal::NotLeader { .. }

@@ -105,14 +105,14 @@ impl Client {
                 _ => {}
             }
             let name = Name::parse(component)?;
-            if let Some(volume) = here.volume.behind(cred, here.found.ino, &name).await? {
+            if let Some(volume) = here.volume.lookup_virtual(cred, here.found.ino, &name).await? {
                 trail.push(self.root_of(cred, volume).await?);
                 continue;
             }
             let found = match here.volume.lookup(cred, here.found.ino, name).await? {
                 Found::Inode(found) => found,
                 Found::Junction(slot) => {
-                    trail.push(self.root_of(cred, self.follow(slot).await?).await?);
+                    trail.push(self.root_of(cred, self.follow_junction(slot).await?).await?);
                     continue;
                 }
             };

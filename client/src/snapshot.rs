@@ -2,7 +2,7 @@
 //!
 //! A [`Volume`] handle shows either the live volume or one of its snapshots ([`Volume::at`]); all queries work on both.
 //! It can also show the virtual `.snapshot` directory, which has no record and is reached through a hidden name in the
-//! root ([`Volume::behind`]).
+//! root ([`Volume::lookup_virtual`]).
 
 use weft_core::entry::Cred;
 use weft_core::ids::{Epoch, Ino, ViewId};
@@ -46,7 +46,7 @@ impl Volume {
     ///
     /// # Errors
     /// This client's credential may not act as the superuser (EPERM).
-    pub async fn give(&self, owner: &Cred) -> Result<()> {
+    pub async fn set_root_owner(&self, owner: &Cred) -> Result<()> {
         let set = SetAttr { uid: Some(owner.uid), gid: Some(owner.gid), ..SetAttr::default() };
         self.setattr(&Cred::root(), Ino::ROOT, set).await.map(drop)
     }
@@ -150,7 +150,7 @@ impl Volume {
     }
 
     /// Whether this handle shows the `.snapshot` directory.
-    pub fn is_snapshot_list(&self) -> bool {
+    pub fn is_snapshot_dir(&self) -> bool {
         self.state == VolumeState::List
     }
 
@@ -167,7 +167,7 @@ impl Volume {
     /// The same handle with a different view, so that several states of a volume get distinct inode numbers on one
     /// mount.
     #[must_use]
-    pub fn shown_as(&self, view: ViewId) -> Volume {
+    pub fn with_view(&self, view: ViewId) -> Volume {
         let info = weft_core::site::Volume { view, ..(*self.info).clone() };
         Volume { info: info.into(), ..self.clone() }
     }
@@ -177,7 +177,7 @@ impl Volume {
     ///
     /// # Errors
     /// The snapshot does not exist (ENOENT).
-    pub async fn behind(&self, cred: &Cred, parent: Ino, name: &Name) -> Result<Option<Volume>> {
+    pub async fn lookup_virtual(&self, cred: &Cred, parent: Ino, name: &Name) -> Result<Option<Volume>> {
         match self.state {
             VolumeState::Live if parent == Ino::ROOT && name.as_bytes() == DIRECTORY => {
                 Ok(Some(Volume { state: VolumeState::List, ..self.clone() }))

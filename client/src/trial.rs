@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::env::Rng;
 use crate::error::{Error, Result};
 use crate::options::ConnectOptions;
-use crate::parts::Dice;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
@@ -60,7 +60,7 @@ impl Trial {
     ///
     /// # Errors
     /// [`Error::Unknown`] once the deadline has passed.
-    pub(crate) async fn pause(&mut self, dice: &dyn Dice, least: Duration, why: &str) -> Result<()> {
+    pub(crate) async fn pause(&mut self, dice: &dyn Rng, least: Duration, why: &str) -> Result<()> {
         if self.left().is_zero() {
             return Err(self.over(why));
         }

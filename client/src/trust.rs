@@ -153,11 +153,11 @@ impl Client {
     }
 
     /// Creates a new CA, which signs all certificates from now on. Nodes renew their certificates automatically.
-    /// Certificates from the previous CA stay valid until [`Client::drop_authorities`].
+    /// Certificates from the previous CA stay valid until [`Client::drop_old_cas`].
     ///
     /// # Errors
     /// As [`Client::rotate_keys`]; also if too many rotations are in progress.
-    pub async fn rotate_authority(&self) -> Result<()> {
+    pub async fn rotate_ca(&self) -> Result<()> {
         self.call_trust(Ask::RotateAuthority(true)).await.map(drop)
     }
 
@@ -165,7 +165,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::rotate_keys`].
-    pub async fn drop_authorities(&self) -> Result<()> {
+    pub async fn drop_old_cas(&self) -> Result<()> {
         self.call_trust(Ask::DropAuthorities(true)).await.map(drop)
     }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use weft_core::ids::NodeId;
 use weft_core::level::{Blocker, FeatureLevel, blockers};
-use weft_core::site::SiteMap;
 use weft_proto::pb;
 
+use crate::ClusterMap;
 use crate::client::Client;
 use crate::error::Result;
 use crate::status::NodeReport;
@@ -38,7 +38,7 @@ pub fn cluster_level(reports: &BTreeMap<NodeId, NodeReport>) -> Option<FeatureLe
 
 impl Client {
     /// The reports of all nodes of `map` that answer within three seconds.
-    pub async fn node_reports(&self, map: &SiteMap) -> BTreeMap<NodeId, NodeReport> {
+    pub async fn node_reports(&self, map: &ClusterMap) -> BTreeMap<NodeId, NodeReport> {
         let reports = join_all(map.nodes.iter().map(|node| async {
             let report = tokio::time::timeout(REPORT_TIMEOUT, self.node_status(node.id)).await;
             Some((node.id, report.ok()?.ok()?))
@@ -78,7 +78,7 @@ impl Client {
 
 /// Aims for the newest node's level. If no node offers more than the cluster has, it aims for this build's level, so that
 /// the caller learns which nodes still need the new binary.
-fn plan(map: &SiteMap, reports: &BTreeMap<NodeId, NodeReport>) -> Upgrade {
+fn plan(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -> Upgrade {
     let previous = cluster_level(reports).unwrap_or_default();
     let offered = reports.values().map(|report| report.max_level).max().filter(|offered| *offered > previous);
     let target = offered.unwrap_or(previous.max(FeatureLevel::MAX));
@@ -87,7 +87,7 @@ fn plan(map: &SiteMap, reports: &BTreeMap<NodeId, NodeReport>) -> Upgrade {
 }
 
 /// Describes a node or group that has not reached `level` yet.
-fn lagging(map: &SiteMap, reports: &BTreeMap<NodeId, NodeReport>, level: FeatureLevel) -> Option<String> {
+fn lagging(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>, level: FeatureLevel) -> Option<String> {
     if let Some(report) = reports.values().find(|report| report.level < level) {
         return Some(format!("node {} is still at feature level {}", report.node, report.level));
     }
@@ -109,7 +109,7 @@ mod tests {
         let report =
             |max| NodeReport { level: FeatureLevel(level), max_level: FeatureLevel(max), ..Default::default() };
         let reports = ids.zip(max_levels).filter_map(|(id, max)| Some((id, report((*max)?)))).collect();
-        let upgrade = plan(&SiteMap { nodes, ..SiteMap::default() }, &reports);
+        let upgrade = plan(&ClusterMap { nodes, ..ClusterMap::default() }, &reports);
         (upgrade.target.0, upgrade.blockers.iter().map(|blocker| blocker.node.0).collect())
     }
 

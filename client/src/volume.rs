@@ -177,7 +177,7 @@ impl Volume {
     ///
     /// # Errors
     /// The volume has been deleted, or a client does not return its write leases.
-    pub async fn set_limits(&self, max_bytes: u64, max_inodes: u64) -> Result<()> {
+    pub async fn set_quota(&self, max_bytes: u64, max_inodes: u64) -> Result<()> {
         self.send_quota(Quota { bytes: max_bytes, inodes: max_inodes, soft: false }).await
     }
 
@@ -186,7 +186,7 @@ impl Volume {
     ///
     /// # Errors
     /// The volume has been deleted.
-    pub async fn set_soft_limits(&self, bytes: u64, inodes: u64) -> Result<()> {
+    pub async fn set_soft_quota(&self, bytes: u64, inodes: u64) -> Result<()> {
         self.send_quota(Quota { bytes, inodes, soft: true }).await
     }
 
@@ -219,14 +219,14 @@ impl Volume {
     }
 
     /// How long a result about a directory, requested at or after `asked`, may be cached. No other client can change it
-    /// in that time without an invalidation on [`Client::forgets`]. At most one second, and zero without a lease.
-    pub fn sure_for(&self, dir: Ino, asked: Instant) -> Duration {
+    /// in that time without an invalidation on [`Client::invalidations`]. At most one second, and zero without a lease.
+    pub fn cache_ttl(&self, dir: Ino, asked: Instant) -> Duration {
         self.sure((dir, dir), asked)
     }
 
-    /// Like [`Volume::sure_for`], for any inode. A file is covered by the lease on the directory where it was last
+    /// Like [`Volume::cache_ttl`], for any inode. A file is covered by the lease on the directory where it was last
     /// linked ([`Attr::parent`]).
-    pub fn sure_of(&self, attr: &Attr, asked: Instant) -> Duration {
+    pub fn attr_cache_ttl(&self, attr: &Attr, asked: Instant) -> Duration {
         self.sure((if attr.kind == Kind::Directory { attr.ino } else { attr.parent }, attr.ino), asked)
     }
 
@@ -239,8 +239,8 @@ impl Volume {
         }
     }
 
-    /// Like [`Volume::sure_for`], for an inode's entry in a directory.
-    pub fn sure_of_name(&self, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
+    /// Like [`Volume::cache_ttl`], for an inode's entry in a directory.
+    pub fn entry_cache_ttl(&self, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
         match self.state {
             VolumeState::Live => self.client.shared.sure_of_name(self.info.id, dir, attr, asked),
             // A deleted snapshot may stay visible for this long.
@@ -329,7 +329,7 @@ impl Volume {
     }
 
     /// Creates a junction: a directory entry that leads to the root of the volume in `slot`. Superuser only.
-    pub async fn make_junction(&self, cred: &Cred, parent: Ino, name: Name, slot: SlotRef) -> Result<()> {
+    pub async fn create_junction(&self, cred: &Cred, parent: Ino, name: Name, slot: SlotRef) -> Result<()> {
         self.apply(cred, Op::MakeJunction { parent, name, slot }).await.map(drop)
     }
 
@@ -339,8 +339,8 @@ impl Volume {
     }
 
     /// The volume a junction leads to.
-    pub async fn follow(&self, slot: SlotRef) -> Result<Volume> {
-        self.client.follow(slot).await
+    pub async fn follow_junction(&self, slot: SlotRef) -> Result<Volume> {
+        self.client.follow_junction(slot).await
     }
 
     // -- inode mutations --
@@ -359,7 +359,7 @@ impl Volume {
     /// Reports reads of files and directories, at most [`weft_core::limits::MAX_ACCESSES`] in a call, and updates their
     /// atimes by `relatime` rules. Reads never update atime by themselves. Lease holders, including this client, may
     /// keep returning the old atimes.
-    pub async fn accessed(&self, cred: &Cred, reads: Vec<Access>) -> Result<()> {
+    pub async fn update_atimes(&self, cred: &Cred, reads: Vec<Access>) -> Result<()> {
         self.apply(cred, Op::Accessed { reads }).await.map(drop)
     }
 
@@ -455,8 +455,8 @@ impl Volume {
 
     /// Creates and opens an unnamed regular file as if in `parent`, like `O_TMPFILE`. It is deleted on close unless
     /// [`Volume::link`] gives it a name.
-    pub async fn create_nameless(&self, cred: &Cred, parent: Ino, mode: u16) -> Result<(File, Attr)> {
-        File::create_nameless(self, cred, parent, mode).await
+    pub async fn create_tmpfile(&self, cred: &Cred, parent: Ino, mode: u16) -> Result<(File, Attr)> {
+        File::create_tmpfile(self, cred, parent, mode).await
     }
 
     // -- helpers --

@@ -42,7 +42,7 @@ thread_local! {
 
 /// Runs `work` with the current thread marked as allowed to block on disk I/O. Small short-circuit local reads are then
 /// done inline instead of on the blocking thread pool.
-pub fn may_wait<T>(work: impl FnOnce() -> T) -> T {
+pub fn allow_blocking<T>(work: impl FnOnce() -> T) -> T {
     let before = BLOCKING_ALLOWED.replace(true);
     let result = work();
     BLOCKING_ALLOWED.set(before);

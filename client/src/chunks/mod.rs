@@ -13,7 +13,7 @@ use weft_core::ids::{ChunkId, PgId};
 
 pub(crate) use cache::{CachedPiece, PIECE_BYTES, ReadCache};
 pub(crate) use local::LocalReads;
-pub use local::may_wait;
+pub use local::allow_blocking;
 pub(crate) use uncommitted::{StoredChunk, UncommittedChunks, UncommittedGuard};
 
 /// Capability renewals before a rejection is returned to the caller. One may not be enough: a chunk server may not yet

@@ -24,7 +24,7 @@ use weft_core::site::{Group, MemberState, Node, NodeStatus, Pg, PgMember, SiteMa
 use weft_core::time::Timestamp;
 use weft_proto::convert::Watching;
 
-use crate::parts::{ClientParts, Clock, Dice, Tcp};
+use crate::env::{ClientEnv, Clock, Rng, Tcp};
 use crate::servers::Located;
 use crate::{Client, ConnectOptions};
 pub(crate) use faults::Trouble;
@@ -93,7 +93,7 @@ impl Clock for FakeClock {
 
 struct FakeRng(AtomicU64);
 
-impl Dice for FakeRng {
+impl Rng for FakeRng {
     fn roll(&self) -> u64 {
         mix(self.0.fetch_add(1, Ordering::Relaxed))
     }
@@ -192,7 +192,7 @@ impl Fake {
         options.readahead_bytes = 4 << 20;
         change(&mut options);
         let seed = self.state.lock().roll();
-        let parts = ClientParts {
+        let parts = ClientEnv {
             dial: Arc::new(Tcp),
             clock: Arc::new(FakeClock(AtomicU64::new(0))),
             dice: Arc::new(FakeRng(AtomicU64::new(seed))),

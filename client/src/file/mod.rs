@@ -123,7 +123,7 @@ impl File {
         File::make(volume, cred, &Op::Create { parent, name, mode, exclusive }).await
     }
 
-    pub(crate) async fn create_nameless(volume: &Volume, cred: &Cred, parent: Ino, mode: u16) -> Result<(File, Attr)> {
+    pub(crate) async fn create_tmpfile(volume: &Volume, cred: &Cred, parent: Ino, mode: u16) -> Result<(File, Attr)> {
         File::make(volume, cred, &Op::Tmpfile { parent, mode }).await.map(|(file, attr, _)| (file, attr))
     }
 
@@ -241,8 +241,8 @@ impl File {
 
     /// Makes the next commit clear the set-user-ID and set-group-ID bits. Call it before writing for a caller that
     /// lacks the privilege to keep them.
-    pub fn forgo_privilege(&self) {
-        self.handle.state.forgo_privilege();
+    pub fn clear_suid_on_commit(&self) {
+        self.handle.state.clear_suid_on_commit();
     }
 
     /// Appends to the file and returns the offset of the data. Appends are atomic across clients. Waits while another
@@ -373,25 +373,25 @@ impl File {
     }
 
     /// Like [`File::attr`], but from the cache, without revalidation.
-    pub fn last_attr(&self) -> Option<Attr> {
+    pub fn cached_attr(&self) -> Option<Attr> {
         let inner = self.handle.state.lock();
         inner.attr.clone().map(|attr| inner.with_uncommitted(attr))
     }
 
     /// Acquires the read lease that covers the file, for a caller that caches the data it reads from now on. Returns
-    /// whether the lease is held. Only then does [`crate::Client::forgets`] deliver invalidations for the file.
-    pub async fn hold(&self) -> bool {
-        self.handle.state.is_held() || self.handle.state.hold(&self.handle.cred).await
+    /// whether the lease is held. Only then does [`crate::Client::invalidations`] deliver invalidations for the file.
+    pub async fn acquire_read_lease(&self) -> bool {
+        self.handle.state.is_leased() || self.handle.state.acquire_read_lease(&self.handle.cred).await
     }
 
     /// The directory where the file was last linked, whose lease covers it.
-    pub fn home(&self) -> Option<Ino> {
-        self.handle.state.home()
+    pub fn parent(&self) -> Option<Ino> {
+        self.handle.state.parent()
     }
 
-    /// Whether a lease already covers the file. See [`File::hold`].
-    pub fn is_held(&self) -> bool {
-        self.handle.state.is_held()
+    /// Whether a lease already covers the file. See [`File::acquire_read_lease`].
+    pub fn is_leased(&self) -> bool {
+        self.handle.state.is_leased()
     }
 
     /// Returns the file's content version, and the version since which only this client has changed it. A write-through
@@ -429,7 +429,7 @@ impl File {
 
     /// The final flush of a handle, for callers that cannot return an error, such as FUSE `RELEASE`. [`Volume::sync`]
     /// reports any lost data.
-    pub async fn leave(&self) {
+    pub async fn release(&self) {
         let state = &self.handle.state;
         if !self.handle.write || !state.is_dirty() {
             return;
@@ -479,7 +479,7 @@ impl File {
     ///
     /// # Errors
     /// EIO once the session has ended.
-    pub async fn obstacle(&self, lock: Lock) -> Result<Option<(Lock, bool)>> {
+    pub async fn conflicting_lock(&self, lock: Lock) -> Result<Option<(Lock, bool)>> {
         let state = &self.handle.state;
         if state.is_in_snapshot() {
             return Ok(None);

@@ -347,8 +347,8 @@ impl FileState {
         if self.is_current() {
             return Ok(());
         }
-        if let Some(home) = self.home() {
-            self.shared.share_again(&self.session, cred, self.volume.id, home).await;
+        if let Some(parent) = self.parent() {
+            self.shared.share_again(&self.session, cred, self.volume.id, parent).await;
         }
         let asked = Instant::now();
         match self.query(cred, &Query::Getattr { ino: self.ino }).await? {
@@ -361,7 +361,7 @@ impl FileState {
     }
 
     fn is_current(&self) -> bool {
-        let (checked, home) = {
+        let (checked, parent) = {
             let inner = self.lock();
             // Snapshots are immutable.
             if self.is_in_snapshot() && inner.attr.is_some() || !inner.is_clean() {
@@ -369,9 +369,9 @@ impl FileState {
             }
             (inner.checked, inner.attr.as_ref().map(|attr| attr.parent))
         };
-        match (checked, home) {
-            (Some(at), Some(home)) if self.shared.options.read_leases => {
-                !self.shared.sure(self.volume.id, (home, self.ino), at).is_zero()
+        match (checked, parent) {
+            (Some(at), Some(parent)) if self.shared.options.read_leases => {
+                !self.shared.sure(self.volume.id, (parent, self.ino), at).is_zero()
             }
             (Some(at), _) => at.elapsed() <= self.shared.options.map_ttl,
             (None, _) => false,
@@ -379,23 +379,23 @@ impl FileState {
     }
 
     /// Whether this client is sure to be notified before another client changes the file.
-    pub(super) fn is_held(&self) -> bool {
+    pub(super) fn is_leased(&self) -> bool {
         self.is_in_snapshot()
             || self
-                .home()
-                .is_some_and(|home| !self.shared.sure(self.volume.id, (home, self.ino), Instant::now()).is_zero())
+                .parent()
+                .is_some_and(|parent| !self.shared.sure(self.volume.id, (parent, self.ino), Instant::now()).is_zero())
     }
 
     /// Acquires the read lease that covers the file. Returns whether it is held.
-    pub(super) async fn hold(&self, cred: &Cred) -> bool {
-        match self.home() {
-            Some(home) => self.shared.hold(&self.session, cred, self.volume.id, (home, self.ino)).await,
+    pub(super) async fn acquire_read_lease(&self, cred: &Cred) -> bool {
+        match self.parent() {
+            Some(parent) => self.shared.hold(&self.session, cred, self.volume.id, (parent, self.ino)).await,
             None => false,
         }
     }
 
     /// The directory whose lease covers the file.
-    pub(super) fn home(&self) -> Option<Ino> {
+    pub(super) fn parent(&self) -> Option<Ino> {
         self.lock().attr.as_ref().map(|attr| attr.parent)
     }
 

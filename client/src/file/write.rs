@@ -67,7 +67,7 @@ impl FileState {
             inner.pending.ctime = inner.pending.ctime.max(Some(now));
             inner.pending.set.mtime = None;
             if cred.uid != 0 {
-                forgo_privilege(inner);
+                clear_suid_on_commit(inner);
             }
             inner.writer = cred.clone();
             let instant = Instant::now();
@@ -83,8 +83,8 @@ impl FileState {
     }
 
     /// Makes the next commit clear the set-user-ID and set-group-ID bits.
-    pub(super) fn forgo_privilege(&self) {
-        self.change(forgo_privilege);
+    pub(super) fn clear_suid_on_commit(&self) {
+        self.change(clear_suid_on_commit);
     }
 
     /// Backpressure: waits until `len` more bytes fit in the buffer, and uploads buffered data to make space.
@@ -162,7 +162,7 @@ impl FileState {
     }
 }
 
-fn forgo_privilege(inner: &mut Inner) {
+fn clear_suid_on_commit(inner: &mut Inner) {
     inner.pending.clear_suid = true;
     inner.pending.set.mode = inner.pending.set.mode.map(without_suid);
 }

@@ -14,7 +14,7 @@ use super::cursor::{Cursor, Key};
 use super::report::{Degraded, FsckReport, Surplus};
 use super::rpc::{Listing, Rpc};
 use super::suspects::{Suspect, Suspects};
-use super::{FsckOptions, FsckProgress, Scope, Watch};
+use super::{FsckOptions, FsckProgress, ProgressCallback, Scope};
 use crate::error::Result;
 
 /// Target size in bytes of a verification batch, which covers one placement group.
@@ -52,7 +52,7 @@ pub(super) async fn check(
     scope: &Scope,
     options: &FsckOptions,
     report: &mut FsckReport,
-    watch: Watch<'_>,
+    watch: ProgressCallback<'_>,
 ) -> Result<Suspects> {
     let pgs: BTreeMap<PgId, Pg> = rpc.map().pgs.iter().map(|pg| (pg.id, pg.clone())).collect();
     let pace = RateLimiter { bytes_per_s: options.bytes_per_s, since: Instant::now(), moved: 0 };

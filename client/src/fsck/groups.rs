@@ -7,14 +7,20 @@ use weft_proto::pb;
 
 use super::report::{DigestReport, FsckReport, GroupAudit, MAX_FINDINGS, ReplicaDigest};
 use super::rpc::{LONG_TIMEOUT, Rpc, piece, reply_within};
-use super::{FsckProgress, Scope, Watch};
+use super::{FsckProgress, ProgressCallback, Scope};
 use crate::error::{Error, Result};
 
 /// Attempts for an audit or comparison that is interrupted.
 const MAX_ATTEMPTS: u32 = 3;
 
 /// Has the leader audit a group's records.
-pub(super) async fn audit(rpc: &Rpc, group: GroupId, scope: &Scope, report: &mut FsckReport, watch: Watch<'_>) {
+pub(super) async fn audit(
+    rpc: &Rpc,
+    group: GroupId,
+    scope: &Scope,
+    report: &mut FsckReport,
+    watch: ProgressCallback<'_>,
+) {
     let mut last = None;
     for _ in 0..MAX_ATTEMPTS {
         match audit_once(rpc, group, scope, watch).await {
@@ -30,7 +36,7 @@ pub(super) async fn audit(rpc: &Rpc, group: GroupId, scope: &Scope, report: &mut
     }
 }
 
-async fn audit_once(rpc: &Rpc, group: GroupId, scope: &Scope, watch: Watch<'_>) -> Result<GroupAudit> {
+async fn audit_once(rpc: &Rpc, group: GroupId, scope: &Scope, watch: ProgressCallback<'_>) -> Result<GroupAudit> {
     let spaces: Vec<u64> = match scope.partial {
         true => scope.spaces.iter().filter(|(_, at)| **at == group).map(|(space, _)| space.0).collect(),
         false => Vec::new(),
@@ -55,7 +61,7 @@ async fn audit_once(rpc: &Rpc, group: GroupId, scope: &Scope, watch: Watch<'_>) 
 }
 
 /// Compares the digests of a group's replicas, taken at the same mark in its log.
-pub(super) async fn compare(rpc: &Rpc, group: GroupId, report: &mut FsckReport, watch: Watch<'_>) {
+pub(super) async fn compare(rpc: &Rpc, group: GroupId, report: &mut FsckReport, watch: ProgressCallback<'_>) {
     let mut missing = Vec::new();
     for _ in 0..MAX_ATTEMPTS {
         rpc.refresh().await;
@@ -75,7 +81,7 @@ pub(super) async fn compare(rpc: &Rpc, group: GroupId, report: &mut FsckReport, 
     missing.into_iter().for_each(|what| report.unseen(what));
 }
 
-async fn compare_once(rpc: &Rpc, group: GroupId, watch: Watch<'_>) -> Result<(DigestReport, Vec<String>)> {
+async fn compare_once(rpc: &Rpc, group: GroupId, watch: ProgressCallback<'_>) -> Result<(DigestReport, Vec<String>)> {
     let mark = rpc.shared.parts.dice.roll();
     rpc.leader(group, |mut client, envelope| {
         let request = pb::MarkRequest { envelope, group: group.0, mark };

@@ -19,11 +19,14 @@ use weft_core::ids::{GroupId, SpaceId};
 use weft_core::refusal::Refusal;
 
 pub use report::{
-    DamagedChunk, DamagedFile, Degraded, DigestReport, FsckReport, GroupAudit, ReplicaDigest, Surplus, Verdict,
-    WhatIsWrong,
+    DamageKind, DamagedChunk, DamagedFile, Degraded, DigestReport, FsckReport, GroupAudit, ReplicaDigest, Surplus,
+    Verdict,
 };
 
 use crate::client::Client;
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::deprecated::{Watch, WhatIsWrong};
 use crate::error::{Error, Result};
 use rpc::Rpc;
 
@@ -50,7 +53,7 @@ pub struct FsckProgress {
 }
 
 /// A progress callback.
-pub type Watch<'a> = &'a (dyn Fn(FsckProgress) + Send + Sync);
+pub type ProgressCallback<'a> = &'a (dyn Fn(FsckProgress) + Send + Sync);
 
 /// The groups and spaces that a check covers.
 struct Scope {
@@ -66,7 +69,7 @@ impl Client {
     ///
     /// # Errors
     /// A named volume does not exist, or no node replied.
-    pub async fn fsck(&self, options: &FsckOptions, watch: Watch<'_>) -> Result<FsckReport> {
+    pub async fn fsck(&self, options: &FsckOptions, watch: ProgressCallback<'_>) -> Result<FsckReport> {
         self.shared.open()?;
         let map = self.refresh_map().await?;
         let partial = !options.volumes.is_empty();

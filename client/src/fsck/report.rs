@@ -88,7 +88,7 @@ pub struct ReplicaDigest {
 
 /// The kind of damage to a chunk replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WhatIsWrong {
+pub enum DamageKind {
     /// The server does not have the chunk.
     Missing,
     /// Corrupt: the data does not match its checksums.
@@ -113,7 +113,7 @@ pub struct DamagedChunk {
     /// The node with the damaged replica.
     pub node: NodeId,
     /// The kind of damage.
-    pub what: WhatIsWrong,
+    pub what: DamageKind,
     /// The server's description of the damage.
     pub why: String,
     /// The nodes that have an intact replica.

@@ -9,9 +9,9 @@ use weft_proto::pb;
 
 use super::chunks::serving;
 use super::cursor::Key;
-use super::report::{DamagedChunk, DamagedFile, FsckReport, MAX_FINDINGS, WhatIsWrong};
+use super::report::{DamageKind, DamagedChunk, DamagedFile, FsckReport, MAX_FINDINGS};
 use super::rpc::{Rpc, piece};
-use super::{FsckProgress, Scope, Watch};
+use super::{FsckProgress, ProgressCallback, Scope};
 use crate::error::{Error, Result};
 
 /// The delay before the recheck.
@@ -51,7 +51,7 @@ pub(super) async fn recheck(
     scope: &Scope,
     suspects: Suspects,
     report: &mut FsckReport,
-    watch: Watch<'_>,
+    watch: ProgressCallback<'_>,
 ) -> Result<()> {
     report.more_damage = suspects.more;
     if suspects.found.is_empty() {
@@ -131,10 +131,10 @@ async fn recheck_replicas(
     for (((space, chunk), len), verified) in chunks.iter().copied().zip(verified) {
         let what = match verified.copy() {
             pb::Copy::Whole => continue,
-            pb::Copy::Missing => WhatIsWrong::Missing,
-            pb::Copy::Rotten => WhatIsWrong::Rotten,
-            pb::Copy::OtherLength => WhatIsWrong::OtherLength,
-            pb::Copy::Failed => WhatIsWrong::Unreadable,
+            pb::Copy::Missing => DamageKind::Missing,
+            pb::Copy::Rotten => DamageKind::Rotten,
+            pb::Copy::OtherLength => DamageKind::OtherLength,
+            pb::Copy::Failed => DamageKind::Unreadable,
             pb::Copy::Unread => {
                 report.unseen(format!("a chunk on node {}: {}", on.node, verified.why));
                 continue;
@@ -169,7 +169,7 @@ async fn recheck_replicas(
 }
 
 /// Finds the files that reference damaged chunks.
-async fn find_files(rpc: &Rpc, scope: &Scope, report: &mut FsckReport, watch: Watch<'_>) {
+async fn find_files(rpc: &Rpc, scope: &Scope, report: &mut FsckReport, watch: ProgressCallback<'_>) {
     let mut by_space: BTreeMap<SpaceId, BTreeSet<ChunkId>> = BTreeMap::new();
     for damaged in &report.damage {
         by_space.entry(damaged.space).or_default().insert(damaged.chunk);

@@ -8,7 +8,7 @@ use weft_core::refusal::errno::{EBUSY, EINVAL, ENOENT};
 use super::files::{name, new_file};
 use super::model::run;
 use crate::fake::{Fake, Trouble};
-use crate::{Client, Cred, Found, How, Ino, Volume};
+use crate::{ChangeKind, Client, Cred, Found, Ino, Volume};
 
 async fn read(volume: &Volume, called: &str) -> Option<Bytes> {
     let cred = Cred::root();
@@ -55,7 +55,7 @@ fn clone_is_isolated_diffed_promoted_and_demoted() {
             );
             let differ = clean.diff(&cred, &v1, None).all().await.expect("compared");
             let differ: Vec<_> = differ.into_iter().map(|one| (one.path, one.how)).collect();
-            assert_eq!(differ, [(b"bad".to_vec(), How::Changed), (b"new".to_vec(), How::Added)]);
+            assert_eq!(differ, [(b"bad".to_vec(), ChangeKind::Changed), (b"new".to_vec(), ChangeKind::Added)]);
 
             // Another client sees the promotion after a short delay.
             let other = fake.client().await;
@@ -126,8 +126,8 @@ fn origin_cannot_be_deleted_until_the_clone_is_flattened() {
             assert_eq!(error.errno(), EBUSY);
             assert!(error.to_string().contains("volume fork is a clone"), "{error}");
         }
-        clone.set_soft_limits(5, 0).await.expect("set");
-        clone.settle_clone(&cred).await.expect("started");
+        clone.set_soft_quota(5, 0).await.expect("set");
+        clone.flatten_clone(&cred).await.expect("started");
         while clone.usage().await.expect("queried").cloned.is_some() {
             // The fake runs background work after every mutation.
             write(&origin, "on", "on").await;

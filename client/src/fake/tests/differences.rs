@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::files::name;
 use super::model::run;
 use crate::fake::Fake;
-use crate::{Attr, Cred, Difference, How, Ino, Kind, Name, RenameMode, SetAttr, Volume};
+use crate::{Attr, ChangeKind, Cred, Difference, Ino, Kind, Name, RenameMode, SetAttr, Volume};
 
 /// A random mutation of the current tree. Invalid ones have no effect.
 #[derive(Clone, Debug)]
@@ -124,13 +124,13 @@ async fn tree(volume: &Volume) -> Tree {
 
 /// Applies a diff to a tree. Added and changed entries are copied from `to`.
 fn apply_diff(mut tree: Tree, told: &[Difference], to: &Tree) -> Tree {
-    for gone in told.iter().filter(|one| one.how == How::Removed) {
+    for gone in told.iter().filter(|one| one.how == ChangeKind::Removed) {
         assert!(tree.remove(&gone.path).is_some(), "{gone:?} did not exist");
     }
     // Apply all renames at once, because two entries may be swapped. Go deepest first, because an entry may have moved
     // out of a directory that also moved.
     let moved = |one: &Difference| match &one.how {
-        How::Renamed { from } => Some((from.clone(), one.path.clone())),
+        ChangeKind::Renamed { from } => Some((from.clone(), one.path.clone())),
         _ => None,
     };
     let mut moves: Vec<(Vec<u8>, Vec<u8>)> = told.iter().filter_map(moved).collect();
@@ -148,7 +148,8 @@ fn apply_diff(mut tree: Tree, told: &[Difference], to: &Tree) -> Tree {
         }
     }
     tree.extend(taken);
-    for new in told.iter().filter(|one| matches!(one.how, How::Added | How::Changed) && one.path != b".") {
+    for new in told.iter().filter(|one| matches!(one.how, ChangeKind::Added | ChangeKind::Changed) && one.path != b".")
+    {
         let what = to.get(&new.path).unwrap_or_else(|| panic!("{new:?} does not exist"));
         tree.insert(new.path.clone(), what.clone());
     }

@@ -9,7 +9,7 @@ use weft_core::namespace::op::{Commit, Op};
 use super::model::run;
 use crate::fake::{Fake, Trouble};
 use crate::{
-    Attr, Client, ClientParts, Cred, Error, File, Found, Ino, Name, RenameMode, SetAttr, SetTime, SlotRef, Timestamp,
+    Attr, Client, ClientEnv, Cred, Error, File, Found, Ino, Name, RenameMode, SetAttr, SetTime, SlotRef, Timestamp,
     Volume, XattrMode, XattrName,
 };
 
@@ -477,7 +477,7 @@ fn a_junction_leads_into_another_volume() {
         match volume.lookup(&cred, dir, name("data")).await.expect("found") {
             Found::Junction(slot) => {
                 assert_eq!(slot, SlotRef { space: made.info().space, slot: made.info().slot });
-                assert_eq!(volume.follow(slot).await.expect("followed").id(), made.id());
+                assert_eq!(volume.follow_junction(slot).await.expect("followed").id(), made.id());
             }
             Found::Inode(_) => panic!("expected a junction"),
         }
@@ -561,7 +561,7 @@ fn closed_client_flushes_and_rejects_later_calls() {
         assert_eq!(fake.stat(volume.id(), file.ino()).size, 3);
         assert!(file.write_at(0, Bytes::from_static(b"abc")).await.is_err());
         assert!(volume.mkdir(&Cred::root(), Ino::ROOT, name("late"), 0o755).await.is_err());
-        let _ = (ClientParts::real(), ClientId(1));
+        let _ = (ClientEnv::real(), ClientId(1));
         let commit = Commit {
             ino: file.ino(),
             extents: Vec::new(),

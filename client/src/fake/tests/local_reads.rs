@@ -47,7 +47,7 @@ async fn read_after(prepare: impl FnOnce(&Fake, &Path)) -> (Counts, BTreeSet<u32
     for at in [3 << 20, 17, 4_190_000, 2 << 20, LEN - 10] {
         check(at, file.read_at(at as u64, 5000).await.expect("read"), 5000);
         // Read both with and without permission to block.
-        let read = crate::may_wait(|| futures::FutureExt::now_or_never(file.read_at(at as u64, 900)));
+        let read = crate::allow_blocking(|| futures::FutureExt::now_or_never(file.read_at(at as u64, 900)));
         let read = match read {
             Some(read) => read,
             None => file.read_at(at as u64, 900).await,

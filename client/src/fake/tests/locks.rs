@@ -52,7 +52,8 @@ fn uncontended_locks_need_one_request() {
         for round in 0..1000 {
             file.lock(range(1, round, round + 10, true), false).await.expect("free");
             assert_eq!(file.lock(range(2, round, round + 1, false), false).await.expect_err("conflict").errno(), 11);
-            let (found, own) = file.obstacle(range(2, 0, 5000, false)).await.expect("queried").expect("a conflict");
+            let (found, own) =
+                file.conflicting_lock(range(2, 0, 5000, false)).await.expect("queried").expect("a conflict");
             assert_eq!((found, own), (range(1, round, round + 10, true), true));
             file.unlock(LockKind::Range, 1, ALL).await.expect("free");
             // Run long enough that the lock lease must be renewed.
@@ -93,7 +94,8 @@ fn locks_exclude_other_clients_and_kinds_are_independent() {
         files[1].lock(whole(5, false), false).await.expect("another kind");
         files[0].lock(whole(5, false), false).await.expect("shared locks are compatible");
         assert_eq!(files[1].lock(range(1, 5, 15, false), false).await.expect_err("conflict").errno(), 11);
-        let (found, own) = files[1].obstacle(range(1, 5, 15, false)).await.expect("queried").expect("a conflict");
+        let (found, own) =
+            files[1].conflicting_lock(range(1, 5, 15, false)).await.expect("queried").expect("a conflict");
         assert_eq!((found, own), (range(1, 0, 10, true), false));
         // As with flock, a failed upgrade releases the existing lock.
         assert_eq!(files[0].lock(whole(5, true), false).await.expect_err("conflict").errno(), 11);
@@ -239,14 +241,14 @@ fn rejected_write_never_overwrites_the_next_lock_holder() {
         let clients = clients(&fake, 2).await;
         let files = shared_file(&clients).await;
         let volume = &clients[0].1;
-        volume.set_limits(5_000, 0).await.expect("limited");
+        volume.set_quota(5_000, 0).await.expect("limited");
         files[0].lock(range(1, 0, 8, true), true).await.expect("free");
         files[0].write_at(0, Bytes::from(vec![b'x'; 100_000])).await.expect("buffered");
         files[0].unlock(LockKind::Range, 1, ALL).await.expect("unlocked");
         files[1].lock(range(1, 0, 8, true), true).await.expect("eventually granted");
         files[1].write_at(0, Bytes::from_static(b"new")).await.expect("written");
         files[1].flush().await.expect("it fits");
-        volume.set_limits(0, 0).await.expect("unlimited");
+        volume.set_quota(0, 0).await.expect("unlimited");
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(files[0].flush().await.expect_err("the write was lost").errno(), 122);
         assert_eq!(files[0].read_at(0, 100).await.expect("read"), "new");
@@ -314,7 +316,7 @@ fn a_file_below_a_write_lease_is_locked_like_any_other() {
         let volume = client.volume("root").await.expect("exists");
         let dir = volume.mkdir(&Cred::root(), Ino::ROOT, name("dir"), 0o755).await.expect("created").ino;
         let (file, ..) = volume.create_file(&Cred::root(), dir, name("file"), 0o644, true).await.expect("created");
-        assert_eq!(file.obstacle(range(1, 0, 1, true)).await, Ok(None), "the file exists only in this client");
+        assert_eq!(file.conflicting_lock(range(1, 0, 1, true)).await, Ok(None), "the file exists only in this client");
         file.write_at(0, Bytes::from_static(b"mine")).await.expect("written");
         file.lock(range(1, 0, 10, true), false).await.expect("free");
         assert_eq!(client.lease_stats().recalled, 0);

@@ -48,7 +48,7 @@ fn unreported_quota_error_is_returned_by_sync() {
         write_too_much(&file).await;
         assert_eq!(file.flush().await.expect_err("over quota").errno(), 122);
         write_too_much(&file).await;
-        file.leave().await;
+        file.release().await;
         drop(file);
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert_eq!(volume.sync().await.expect_err("the data was lost").errno(), 122);

@@ -10,7 +10,8 @@ use super::leases::put;
 use super::model::run;
 use crate::fake::{Fake, Trouble};
 use crate::{
-    Cred, File, Found, How, Ino, Kind, Lock, LockKind, RenameMode, Resolved, SNAPSHOT_DIRECTORY, SetAttr, Span, Volume,
+    ChangeKind, Cred, File, Found, Ino, Kind, Lock, LockKind, RenameMode, Resolved, SNAPSHOT_DIRECTORY, SetAttr, Span,
+    Volume,
 };
 
 async fn read(volume: &Volume, ino: Ino) -> Bytes {
@@ -63,7 +64,7 @@ fn live_and_snapshot_versions_of_a_file_are_read_concurrently() {
             |write| Lock { kind: LockKind::Whole, owner: 1, span: Span { start: 0, end: u64::MAX }, write, pid: 7 };
         open.lock(lock(false), true).await.expect("shared locks always succeed");
         assert_eq!(open.lock(lock(true), true).await.expect_err("exclusive locks always fail").errno(), EROFS);
-        assert_eq!(open.obstacle(lock(true)).await.expect("queried"), None);
+        assert_eq!(open.conflicting_lock(lock(true)).await.expect("queried"), None);
         open.unlock(LockKind::Whole, 1, lock(false).span).await.expect("unlocked");
         file.lock(lock(true), false).await.expect("the live file has separate locks");
 
@@ -123,7 +124,7 @@ fn snapshots_are_reachable_by_path_and_read_only() {
         let (client, cred) = (fake.client().await, Cred::root());
         let (root, team) = (client.volume("root").await.expect("exists"), client.volume("team").await.expect("exists"));
         let slot = crate::SlotRef { space: team.info().space, slot: team.info().slot };
-        root.make_junction(&cred, Ino::ROOT, name("team"), slot).await.expect("created");
+        root.create_junction(&cred, Ino::ROOT, name("team"), slot).await.expect("created");
         let dir = team.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("created").ino;
         let file = team.create_file(&cred, dir, name("file"), 0o644, true).await.expect("created").0;
         write(&file, "text").await;
@@ -254,13 +255,13 @@ fn diff_reports_paths() {
         volume.setattr(&cred, data, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await.expect("set");
 
         let expected = [
-            ("data", How::Changed, None, None),
-            ("data/goes", How::Removed, Some(5), None),
-            ("data/new", How::Renamed { from: b"data/old".to_vec() }, None, None),
-            ("data/new/fresh", How::Added, None, Some(1)),
-            ("data/saved", How::Changed, Some(5), Some(3)),
-            ("data/still/grows", How::Changed, Some(5), Some(9)),
-            ("data/still/moved", How::Renamed { from: b"data/moves".to_vec() }, Some(5), Some(5)),
+            ("data", ChangeKind::Changed, None, None),
+            ("data/goes", ChangeKind::Removed, Some(5), None),
+            ("data/new", ChangeKind::Renamed { from: b"data/old".to_vec() }, None, None),
+            ("data/new/fresh", ChangeKind::Added, None, Some(1)),
+            ("data/saved", ChangeKind::Changed, Some(5), Some(3)),
+            ("data/still/grows", ChangeKind::Changed, Some(5), Some(9)),
+            ("data/still/moved", ChangeKind::Renamed { from: b"data/moves".to_vec() }, Some(5), Some(5)),
         ];
         let shown = |found: Vec<crate::Difference>| -> Vec<_> {
             let text = |path| String::from_utf8(path).expect("text");
@@ -315,10 +316,10 @@ fn diff_is_streamed_in_pages() {
         all.sort_by(|a, b| a.path.cmp(&b.path));
         assert_eq!(volume.diff(&cred, &before, None).all().await, Ok(all.clone()));
         let last = all.pop().expect("the rename follows the additions");
-        assert_eq!((last.path, last.how), (b"zz".to_vec(), How::Renamed { from: b"aa".to_vec() }));
+        assert_eq!((last.path, last.how), (b"zz".to_vec(), ChangeKind::Renamed { from: b"aa".to_vec() }));
         assert_eq!((last.size_before, last.size), (Some(3), Some(3)));
         let expected: Vec<Vec<u8>> = (0..NEW).map(|nth| format!("new{nth:04}").into_bytes()).collect();
-        assert!(all.iter().all(|one| one.how == How::Added));
+        assert!(all.iter().all(|one| one.how == ChangeKind::Added));
         assert_eq!(all.into_iter().map(|one| one.path).collect::<Vec<_>>(), expected, "each addition appears once");
 
         // The first page is returned before the later ones are requested.
@@ -338,7 +339,7 @@ fn root_directory_owner_can_manage_snapshots() {
         let volume = client.create_volume("team", 2, None).await.expect("created");
         let refused = volume.take_snapshot(&anna, name("monday"), &[]).await;
         assert_eq!(refused.expect_err("the superuser owns the volume").errno(), EPERM);
-        volume.give(&anna).await.expect("chowned");
+        volume.set_root_owner(&anna).await.expect("chowned");
         let root = volume.getattr(&anna, Ino::ROOT).await.expect("queried");
         assert_eq!((root.uid, root.gid, root.mode), (1000, 100, 0o777), "nothing else has changed");
         volume.take_snapshot(&anna, name("monday"), &[]).await.expect("taken");

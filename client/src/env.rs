@@ -1,5 +1,5 @@
 //! The injected environment: the client's network, clock and random number generator. Programs pass
-//! [`ClientParts::real`]; the simulator passes its own implementations.
+//! [`ClientEnv::real`]; the simulator passes its own implementations.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -9,24 +9,31 @@ use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use weft_core::time::Timestamp;
 pub use weft_proto::link::{Dial, Link, Loopback, Tcp};
-pub use weft_proto::trust::{Credential, CredentialError, Distrust};
+pub use weft_proto::trust::{Credential, CredentialError};
 use weft_proto::trust::{SecureDial, Trust};
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::deprecated::{ClientParts, Dice, Distrust, SystemDice};
+
+/// The reason a certificate failed verification.
+pub type VerifyError = weft_proto::trust::Distrust;
 
 /// The injected environment of one client.
 #[derive(Clone)]
-pub struct ClientParts {
+pub struct ClientEnv {
     /// Opens outgoing connections.
     pub dial: Arc<dyn Dial>,
     /// The wall clock, for file timestamps.
     pub clock: Arc<dyn Clock>,
     /// The random number generator, for chunk placement, backoff jitter and tokens.
-    pub dice: Arc<dyn Dice>,
+    pub dice: Arc<dyn Rng>,
 }
 
-impl ClientParts {
+impl ClientEnv {
     /// The system clock and RNG, with plaintext connections restricted to this machine.
-    pub fn real() -> ClientParts {
-        ClientParts::over(Arc::new(Loopback))
+    pub fn real() -> ClientEnv {
+        ClientEnv::over(Arc::new(Loopback))
     }
 
     /// The system clock and RNG, with mutual TLS. The client presents `credential` and accepts only nodes of the
@@ -34,18 +41,18 @@ impl ClientParts {
     ///
     /// # Errors
     /// The credential is invalid or has expired.
-    pub fn with_credential(credential: &Credential) -> Result<ClientParts, Distrust> {
-        ClientParts::secure(credential).map(|(parts, ..)| parts)
+    pub fn with_credential(credential: &Credential) -> Result<ClientEnv, VerifyError> {
+        ClientEnv::secure(credential).map(|(parts, ..)| parts)
     }
 
-    pub(crate) fn secure(credential: &Credential) -> Result<(ClientParts, Arc<SecureDial>, Trust), Distrust> {
+    pub(crate) fn secure(credential: &Credential) -> Result<(ClientEnv, Arc<SecureDial>, Trust), VerifyError> {
         let trust = Trust::new(&credential.held, Arc::new(|| SystemClock.now().secs.max(0).unsigned_abs()))?;
         let dial = Arc::new(SecureDial::new(Arc::new(Tcp), trust.clone()));
-        Ok((ClientParts::over(dial.clone()), dial, trust))
+        Ok((ClientEnv::over(dial.clone()), dial, trust))
     }
 
-    fn over(dial: Arc<dyn Dial>) -> ClientParts {
-        ClientParts { dial, clock: Arc::new(SystemClock), dice: Arc::new(SystemDice::default()) }
+    fn over(dial: Arc<dyn Dial>) -> ClientEnv {
+        ClientEnv { dial, clock: Arc::new(SystemClock), dice: Arc::new(SystemRng::default()) }
     }
 }
 
@@ -56,7 +63,7 @@ pub trait Clock: Send + Sync + 'static {
 }
 
 /// A random number generator.
-pub trait Dice: Send + Sync + 'static {
+pub trait Rng: Send + Sync + 'static {
     /// 64 random bits.
     fn roll(&self) -> u64;
 }
@@ -75,15 +82,15 @@ impl Clock for SystemClock {
 }
 
 /// A non-cryptographic generator seeded by the operating system.
-pub struct SystemDice(Mutex<SmallRng>);
+pub struct SystemRng(Mutex<SmallRng>);
 
-impl Default for SystemDice {
-    fn default() -> SystemDice {
-        SystemDice(Mutex::new(SmallRng::from_os_rng()))
+impl Default for SystemRng {
+    fn default() -> SystemRng {
+        SystemRng(Mutex::new(SmallRng::from_os_rng()))
     }
 }
 
-impl Dice for SystemDice {
+impl Rng for SystemRng {
     fn roll(&self) -> u64 {
         self.0.lock().next_u64()
     }
