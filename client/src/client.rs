@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{Ino, NodeId, VolumeId};
@@ -21,7 +20,7 @@ use crate::env::ClientEnv;
 use crate::error::{Error, Result};
 use crate::file::FileTable;
 use crate::grpc::Grpc;
-use crate::lease::{Forget, LeaseStats, Leases};
+use crate::lease::Leases;
 use crate::locks::Locks;
 use crate::options::ConnectOptions;
 use crate::servers::{Call, NewVolume, Servers};
@@ -258,23 +257,6 @@ impl Client {
         };
         let call = self.shared.plain_call(self.shared.options.attempt);
         Ok(self.shared.servers.node_status(&node.addr, call).await?)
-    }
-
-    /// How many times changes acknowledged under a write lease were lost. A loss lets file versions be reused, so a
-    /// cache keyed by version is valid only while this count is unchanged.
-    pub fn write_loss_count(&self) -> u64 {
-        self.shared.losses.load(Ordering::Acquire)
-    }
-
-    /// Lease counters, including the requests that leases have saved.
-    pub fn lease_stats(&self) -> LeaseStats {
-        self.shared.leases.stats()
-    }
-
-    /// Subscribes to invalidations. A caller that caches this client's results for up to [`Volume::cache_ttl`] is sent
-    /// the entries to drop before another client may change them.
-    pub fn invalidations(&self) -> mpsc::UnboundedReceiver<Forget> {
-        self.shared.leases.listeners.listen()
     }
 
     /// Makes all of this client's writes and other changes durable, in every volume.

@@ -11,10 +11,10 @@ use weft_core::site::peers::PeerSite;
 
 use crate::env::SystemRng;
 use crate::fsck::{DamageKind, ProgressCallback};
-use crate::lease::Forget;
+use crate::mount::{self, Access, Invalidation};
 use crate::{
-    Access, Attr, ChangeKind, Client, ClientEnv, ClusterMap, Cred, Credential, File, Ino, LoadCredential, Lock,
-    MirrorOp, MirrorState, Name, Result, SlotRef, Snapshot, VerifyError, ViewId, Volume, VolumeId,
+    Attr, ChangeKind, Client, ClientEnv, ClusterMap, Cred, Credential, File, Ino, LoadCredential, Lock, MirrorOp,
+    MirrorState, Name, Result, SlotRef, Snapshot, VerifyError, ViewId, Volume, VolumeId,
 };
 
 // A re-export cannot be deprecated, and a trait has no other kind of alias.
@@ -46,7 +46,7 @@ pub type Watch<'a> = ProgressCallback<'a>;
 
 #[deprecated(note = "use `allow_blocking`")]
 pub fn may_wait<T>(work: impl FnOnce() -> T) -> T {
-    crate::allow_blocking(work)
+    mount::allow_blocking(work)
 }
 
 #[doc(hidden)]
@@ -115,7 +115,7 @@ impl Client {
     }
 
     #[deprecated(note = "use `invalidations`")]
-    pub fn forgets(&self) -> mpsc::UnboundedReceiver<Forget> {
+    pub fn forgets(&self) -> mpsc::UnboundedReceiver<Invalidation> {
         self.invalidations()
     }
 

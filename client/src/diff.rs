@@ -342,8 +342,8 @@ fn emit(place: EntryKey, was: Option<Side>, is: Option<Side>, found: &mut Vec<Un
     }
 }
 
-/// Whether an inode changed in more than its atime. `names_unchanged` says that none of its names changed; otherwise ctime
-/// is ignored, because a name change updates it.
+/// Whether an inode changed in more than its atime. `names_unchanged` says that none of its names changed; otherwise
+/// ctime is ignored, because a name change updates it.
 fn differs(was: &Attr, is: &Attr, names_unchanged: bool) -> bool {
     let set = |of: &Attr| (of.mode, of.uid, of.gid, of.acl.clone(), of.default_acl.clone());
     if set(was) != set(is) {

@@ -57,6 +57,7 @@ mod lease;
 mod locks;
 mod meta;
 mod mirror;
+pub mod mount;
 mod nodes;
 mod options;
 mod path;
@@ -71,7 +72,6 @@ mod trust;
 mod upgrade;
 mod volume;
 
-pub use chunks::allow_blocking;
 pub use client::Client;
 pub use credential::LoadCredential;
 #[doc(hidden)]
@@ -81,7 +81,8 @@ pub use diff::{ChangeKind, Difference, Differences};
 pub use env::{ClientEnv, Credential, CredentialError, VerifyError};
 pub use error::{Error, Result};
 pub use file::File;
-pub use lease::{Forget, LeaseStats};
+#[doc(hidden)]
+pub use mount::{Access, Forget, Invalidation, LeaseStats, allow_blocking};
 pub use options::ConnectOptions;
 pub use path::{Resolved, ResolvedParent};
 pub use status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
@@ -94,7 +95,6 @@ pub use weft_core::ids::{Epoch, GroupId, Incarnation, Ino, NodeId, ReplicaId, Sl
 pub use weft_core::level::{Blocker, FeatureLevel};
 pub use weft_core::mirror::{self as mirrors, Book, MirrorOp};
 pub use weft_core::name::{Name, XattrName};
-pub use weft_core::namespace::atime::Access;
 pub use weft_core::namespace::inode::{Attr, Digest, Dirent, Extension, Extent, ExtentBody, Kind, SlotRef};
 pub use weft_core::namespace::lock::{Lock, LockKind};
 pub use weft_core::namespace::op::{AllocateMode, RenameMode, SetAttr, SetTime, XattrMode};

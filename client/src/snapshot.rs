@@ -5,7 +5,7 @@
 //! root ([`Volume::lookup_virtual`]).
 
 use weft_core::entry::Cred;
-use weft_core::ids::{Epoch, Ino, ViewId};
+use weft_core::ids::{Epoch, Ino};
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Attr, Dirent, Kind};
 use weft_core::namespace::op::{Op, SetAttr};
@@ -162,14 +162,6 @@ impl Volume {
     /// Whether both handles show the same volume in the same state.
     pub fn is_same(&self, other: &Volume) -> bool {
         (self.info.id, self.state) == (other.info.id, other.state)
-    }
-
-    /// The same handle with a different view, so that several states of a volume get distinct inode numbers on one
-    /// mount.
-    #[must_use]
-    pub fn with_view(&self, view: ViewId) -> Volume {
-        let info = weft_core::site::Volume { view, ..(*self.info).clone() };
-        Volume { info: info.into(), ..self.clone() }
     }
 
     /// Looks up a virtual entry: `.snapshot` in a volume's root, or a snapshot inside `.snapshot`. Returns `None` for

@@ -46,13 +46,13 @@ impl Client {
         reports.await.into_iter().flatten().collect()
     }
 
-    /// Raises the cluster to the highest feature level that its nodes support, and waits until every node that answers and
-    /// every group has it. This cannot be undone: older binaries refuse the data directories afterwards. Calling it again
-    /// is harmless.
+    /// Raises the cluster to the highest feature level that its nodes support, and waits until every node that answers
+    /// and every group has it. This cannot be undone: older binaries refuse the data directories afterwards. Calling it
+    /// again is harmless.
     ///
     /// # Errors
-    /// The caller is not an administrator of the cluster, or the deadline passed. Nodes that are too old or not running are
-    /// not an error: see [`Upgrade::blockers`].
+    /// The caller is not an administrator of the cluster, or the deadline passed. Nodes that are too old or not running
+    /// are not an error: see [`Upgrade::blockers`].
     pub async fn upgrade(&self) -> Result<Upgrade> {
         let map = self.refresh_map().await?;
         let mut upgrade = plan(&map, &self.node_reports(&map).await);
@@ -76,8 +76,8 @@ impl Client {
     }
 }
 
-/// Aims for the newest node's level. If no node offers more than the cluster has, it aims for this build's level, so that
-/// the caller learns which nodes still need the new binary.
+/// Aims for the newest node's level. If no node offers more than the cluster has, it aims for this build's level, so
+/// that the caller learns which nodes still need the new binary.
 fn plan(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -> Upgrade {
     let previous = cluster_level(reports).unwrap_or_default();
     let offered = reports.values().map(|report| report.max_level).max().filter(|offered| *offered > previous);

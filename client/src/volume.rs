@@ -1,15 +1,13 @@
 //! Volumes: POSIX operations on inode numbers.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
-use weft_core::ids::{Ino, ViewId, VolumeId};
+use weft_core::ids::{Ino, VolumeId};
 use weft_core::name::{Name, XattrName};
-use weft_core::namespace::atime::Access;
 use weft_core::namespace::inode::{Attr, Dirent, Kind, SlotRef};
 use weft_core::namespace::op::{AllocateMode, Op, RenameMode, SetAttr, XattrMode};
 use weft_core::namespace::outcome::Outcome;
@@ -20,7 +18,6 @@ use weft_core::site;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::{File, FileState};
-use crate::lease::BELIEVED;
 use crate::servers::Quota;
 use crate::snapshot::VolumeState;
 use crate::trial::Trial;
@@ -63,11 +60,6 @@ impl Volume {
     /// The volume's id.
     pub fn id(&self) -> VolumeId {
         self.info.id
-    }
-
-    /// Its view: the high 24 bits of its inode numbers on mounts.
-    pub fn view(&self) -> ViewId {
-        self.info.view
     }
 
     /// Its entry in the cluster map, as of when this handle was created.
@@ -218,36 +210,6 @@ impl Volume {
         first.and(self.client.shared.settle_leases(self.info.id).await)
     }
 
-    /// How long a result about a directory, requested at or after `asked`, may be cached. No other client can change it
-    /// in that time without an invalidation on [`Client::invalidations`]. At most one second, and zero without a lease.
-    pub fn cache_ttl(&self, dir: Ino, asked: Instant) -> Duration {
-        self.sure((dir, dir), asked)
-    }
-
-    /// Like [`Volume::cache_ttl`], for any inode. A file is covered by the lease on the directory where it was last
-    /// linked ([`Attr::parent`]).
-    pub fn attr_cache_ttl(&self, attr: &Attr, asked: Instant) -> Duration {
-        self.sure((if attr.kind == Kind::Directory { attr.ino } else { attr.parent }, attr.ino), asked)
-    }
-
-    fn sure(&self, leased: (Ino, Ino), asked: Instant) -> Duration {
-        match self.state {
-            VolumeState::Live => self.client.shared.sure(self.info.id, leased, asked),
-            // The snapshot directory's attributes derive from those of the root directory.
-            VolumeState::List => self.client.shared.sure(self.info.id, (Ino::ROOT, Ino::ROOT), asked),
-            VolumeState::At(_) => BELIEVED,
-        }
-    }
-
-    /// Like [`Volume::cache_ttl`], for an inode's entry in a directory.
-    pub fn entry_cache_ttl(&self, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
-        match self.state {
-            VolumeState::Live => self.client.shared.sure_of_name(self.info.id, dir, attr, asked),
-            // A deleted snapshot may stay visible for this long.
-            VolumeState::List | VolumeState::At(_) => BELIEVED,
-        }
-    }
-
     // -- namespace mutations --
 
     /// Creates a directory.
@@ -354,13 +316,6 @@ impl Volume {
             return state.setattr(cred, set).await;
         }
         self.attr(cred, Op::Setattr { ino, set }).await
-    }
-
-    /// Reports reads of files and directories, at most [`weft_core::limits::MAX_ACCESSES`] in a call, and updates their
-    /// atimes by `relatime` rules. Reads never update atime by themselves. Lease holders, including this client, may
-    /// keep returning the old atimes.
-    pub async fn update_atimes(&self, cred: &Cred, reads: Vec<Access>) -> Result<()> {
-        self.apply(cred, Op::Accessed { reads }).await.map(drop)
     }
 
     /// Sets the size, together with the attributes in `set`.

@@ -239,27 +239,17 @@ impl File {
         self.handle.state.write(&self.handle.cred, offset, data).await
     }
 
-    /// Makes the next commit clear the set-user-ID and set-group-ID bits. Call it before writing for a caller that
-    /// lacks the privilege to keep them.
-    pub fn clear_suid_on_commit(&self) {
-        self.handle.state.clear_suid_on_commit();
-    }
-
     /// Appends to the file and returns the offset of the data. Appends are atomic across clients. Waits while another
     /// client is appending.
     ///
     /// # Errors
     /// As [`File::write_at`].
     pub async fn append(&self, data: Bytes) -> Result<u64> {
-        self.append_part(data, false).await
+        self.append_with(data, false).await
     }
 
-    /// Like [`File::append`], for one write that is split into parts. With `more`, the next part must follow
-    /// immediately, and no other client's data is placed between them.
-    ///
-    /// # Errors
-    /// As [`File::write_at`].
-    pub async fn append_part(&self, data: Bytes, more: bool) -> Result<u64> {
+    /// Appends one part of a write. With `more`, the next part follows immediately.
+    pub(crate) async fn append_with(&self, data: Bytes, more: bool) -> Result<u64> {
         self.writable()?;
         self.report_failures()?;
         self.handle.state.append(&self.handle.cred, data, more).await
@@ -365,40 +355,7 @@ impl File {
     pub async fn attr(&self) -> Result<Attr> {
         let state = &self.handle.state;
         state.revalidate(&self.handle.cred).await?;
-        let inner = state.lock();
-        match inner.attr.clone() {
-            Some(attr) => Ok(inner.with_uncommitted(attr)),
-            None => Err(Error::Closed),
-        }
-    }
-
-    /// Like [`File::attr`], but from the cache, without revalidation.
-    pub fn cached_attr(&self) -> Option<Attr> {
-        let inner = self.handle.state.lock();
-        inner.attr.clone().map(|attr| inner.with_uncommitted(attr))
-    }
-
-    /// Acquires the read lease that covers the file, for a caller that caches the data it reads from now on. Returns
-    /// whether the lease is held. Only then does [`crate::Client::invalidations`] deliver invalidations for the file.
-    pub async fn acquire_read_lease(&self) -> bool {
-        self.handle.state.is_leased() || self.handle.state.acquire_read_lease(&self.handle.cred).await
-    }
-
-    /// The directory where the file was last linked, whose lease covers it.
-    pub fn parent(&self) -> Option<Ino> {
-        self.handle.state.parent()
-    }
-
-    /// Whether a lease already covers the file. See [`File::acquire_read_lease`].
-    pub fn is_leased(&self) -> bool {
-        self.handle.state.is_leased()
-    }
-
-    /// Returns the file's content version, and the version since which only this client has changed it. A write-through
-    /// cache filled at or after the second version is still valid.
-    pub fn versions(&self) -> (u64, u64) {
-        let inner = self.handle.state.lock();
-        (inner.attr.as_ref().map_or(0, |attr| attr.version), inner.sole_writer_since)
+        state.cached_attr().ok_or(Error::Closed)
     }
 
     /// Flushes the file if it is open for writing. Do not use the handle afterwards. Under a write lease, this returns
@@ -424,20 +381,6 @@ impl File {
                 self.handle.state.flush_with_guard(Some(uploading));
                 lost
             }
-        }
-    }
-
-    /// The final flush of a handle, for callers that cannot return an error, such as FUSE `RELEASE`. [`Volume::sync`]
-    /// reports any lost data.
-    pub async fn release(&self) {
-        let state = &self.handle.state;
-        if !self.handle.write || !state.is_dirty() {
-            return;
-        }
-        let (volume, ino) = state.key();
-        let _uploading = state.shared.begin_upload(volume, ino);
-        if let Err(error) = state.flush().await {
-            tracing::warn!(%volume, %ino, %error, "flush on release failed");
         }
     }
 
@@ -488,21 +431,16 @@ impl File {
         Ok(found.map(|found| (found.lock, found.client == state.session.client)))
     }
 
-    /// Whether an owner holds any lock of this kind on the file.
-    pub fn holds_locks(&self, kind: LockKind, owner: u64) -> bool {
-        let state = &self.handle.state;
-        let (volume, ino) = state.key();
-        !state.is_in_snapshot() && state.shared.holds_locks(volume, ino, kind, owner)
+    pub(crate) fn state(&self) -> &Arc<FileState> {
+        &self.handle.state
     }
 
-    /// Whether any owner in this client holds, or recently held, a lock on the file.
-    pub fn was_locked(&self) -> bool {
-        let state = &self.handle.state;
-        let (volume, ino) = state.key();
-        !state.is_in_snapshot() && state.shared.locks.knows(volume, ino)
+    /// The credentials that the file was opened with.
+    pub(crate) fn cred(&self) -> &Cred {
+        &self.handle.cred
     }
 
-    fn writable(&self) -> Result<()> {
+    pub(crate) fn writable(&self) -> Result<()> {
         match self.handle.write {
             true => Ok(()),
             false => Err(Error::BadHandle { what: "writing" }),

@@ -309,6 +309,18 @@ impl FileState {
         inner.with_uncommitted(newest)
     }
 
+    /// The cached attributes, with this client's uncommitted changes overlaid.
+    pub(crate) fn cached_attr(&self) -> Option<Attr> {
+        let inner = self.lock();
+        inner.attr.clone().map(|attr| inner.with_uncommitted(attr))
+    }
+
+    /// The cached content version, and the version since which only this client has written.
+    pub(crate) fn versions(&self) -> (u64, u64) {
+        let inner = self.lock();
+        (inner.attr.as_ref().map_or(0, |attr| attr.version), inner.sole_writer_since)
+    }
+
     /// Whether a change of mode or owner is waiting for a commit.
     pub(super) fn has_pending_permissions(&self) -> bool {
         let inner = self.lock();
@@ -379,7 +391,7 @@ impl FileState {
     }
 
     /// Whether this client is sure to be notified before another client changes the file.
-    pub(super) fn is_leased(&self) -> bool {
+    pub(crate) fn is_leased(&self) -> bool {
         self.is_in_snapshot()
             || self
                 .parent()
@@ -387,7 +399,7 @@ impl FileState {
     }
 
     /// Acquires the read lease that covers the file. Returns whether it is held.
-    pub(super) async fn acquire_read_lease(&self, cred: &Cred) -> bool {
+    pub(crate) async fn acquire_read_lease(&self, cred: &Cred) -> bool {
         match self.parent() {
             Some(parent) => self.shared.hold(&self.session, cred, self.volume.id, (parent, self.ino)).await,
             None => false,
@@ -395,7 +407,7 @@ impl FileState {
     }
 
     /// The directory whose lease covers the file.
-    pub(super) fn parent(&self) -> Option<Ino> {
+    pub(crate) fn parent(&self) -> Option<Ino> {
         self.lock().attr.as_ref().map(|attr| attr.parent)
     }
 
@@ -461,11 +473,11 @@ impl FileState {
     }
 
     /// Whether the file is in a snapshot.
-    pub(super) fn is_in_snapshot(&self) -> bool {
+    pub(crate) fn is_in_snapshot(&self) -> bool {
         self.at != Epoch(0)
     }
 
-    pub(super) fn key(&self) -> (VolumeId, Ino) {
+    pub(crate) fn key(&self) -> (VolumeId, Ino) {
         (self.volume.id, self.ino)
     }
 }

@@ -83,7 +83,7 @@ impl FileState {
     }
 
     /// Makes the next commit clear the set-user-ID and set-group-ID bits.
-    pub(super) fn clear_suid_on_commit(&self) {
+    pub(crate) fn clear_suid_on_commit(&self) {
         self.change(clear_suid_on_commit);
     }
 

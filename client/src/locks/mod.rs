@@ -1,9 +1,9 @@
 //! Advisory file locks: the locks of this client's owners, and their synchronisation with the metadata group.
 //!
 //! The rules are in [`weft_core::namespace::lock`]. The client tracks its own owners' locks and sends the full set to
-//! the group in a *lock update*. If no other client locks a file, the client gets a *delegation* (`alone` in the protocol) and grants
-//! locks without a request. One task for each session ([`listen`]) renews the lock lease, handles recalls when other
-//! clients want to lock or append, and reconciles the state after a lost reply.
+//! the group in a *lock update*. If no other client locks a file, the client gets a *delegation* (`alone` in the
+//! protocol) and grants locks without a request. One task for each session ([`listen`]) renews the lock lease, handles
+//! recalls when other clients want to lock or append, and reconciles the state after a lost reply.
 //!
 //! Invariants:
 //! - A lock is granted locally only under a delegation that is still valid by this client's clock. Otherwise the group
@@ -537,7 +537,7 @@ impl FileLocks {
                 Ok((_, alone)) => (inner.delegated, inner.at_group) = (alone, Some(held)),
                 Err(failed) => {
                     let error = &failed.error;
-                    tracing::debug!(volume = %self.volume, ino = %self.ino, %error, "failed to return a lock delegation");
+                    tracing::debug!(volume = %self.volume, ino = %self.ino, %error, "failed to return a delegation");
                     match error.refusal() {
                         Some(Refusal::NoInode { .. } | Refusal::NoVolume { .. }) => {
                             // The file was deleted, and its locks with it.
