@@ -1,4 +1,4 @@
-//! On whose behalf: the kernel says user, group and thread; supplementary groups are read from `/proc`.
+//! Caller credentials. The kernel supplies the uid, gid and thread id; supplementary groups are read from `/proc`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use weft_core::limits::MAX_GIDS;
 
 use crate::request::Process;
 
-/// How long the groups of a thread are believed. A thread id can be given to another process of the same user and group
-/// within this time; the groups of one user rarely differ.
+/// How long a thread's groups are cached. Within this time its id may be reused by another process with the same uid
+/// and gid, but one user's groups rarely differ.
 const BELIEVED: Duration = Duration::from_secs(1);
-/// Threads remembered at the most; when there are more, all are forgotten.
+/// Limit on cached threads. When it is reached, the cache is cleared.
 const REMEMBERED: usize = 4096;
 
-/// Supplementary groups of the threads that asked lately.
+/// A cache of the supplementary groups of recent callers.
 #[derive(Default)]
 pub(crate) struct Creds {
     known: Mutex<BTreeMap<(u32, u32, u32), Groups>>,
@@ -78,7 +78,7 @@ impl Creds {
         let gids = match std::fs::read_to_string(format!("/proc/{}/status", process.pid)) {
             Ok(status) => parse_groups(&status),
             Err(error) => {
-                tracing::debug!(pid = process.pid, %error, "read the groups of a process");
+                tracing::debug!(pid = process.pid, %error, "could not read the groups of a process");
                 Vec::new()
             }
         };

@@ -1,8 +1,8 @@
-//! Where a reader of a directory is. The kernel knows places in a listing as numbers, the fabric as names.
+//! Maps `readdir` offsets to names. The kernel identifies a position in a listing by a number, the cluster by a name.
 //!
-//! Behind each entry that was shown lies a *cut*: a name that is not before the entry's, and before that of the next one.
-//! Whatever is made and removed meanwhile, who goes on from the cut gets what was there all the time, and gets it once.
-//! Cuts are short and have most of their bytes in common with the one before, so that some bytes for each entry are enough.
+//! For each entry returned, the cursor stores a *separator*: a name that sorts at or after the entry and before the
+//! next one. Resuming from a separator returns every entry that existed throughout exactly once, despite concurrent
+//! creates and removals. Separators are short and prefix-compressed, so each takes a few bytes.
 
 use std::collections::VecDeque;
 
@@ -10,35 +10,35 @@ use weft_core::name::Name;
 
 /// Offset of the start: `.` comes next.
 pub(crate) const START: u64 = 0;
-/// Offset behind `.`.
+/// The offset after `.`.
 pub(crate) const BEHIND_SELF: u64 = 1;
-/// Offset behind `..`: the first entry comes next.
+/// The offset after `..`: the first entry comes next.
 pub(crate) const BEHIND_PARENT: u64 = 2;
 
-/// Cuts that are found together, one from the other.
+/// Separators in one prefix-compressed block.
 const BLOCK: u64 = 128;
-/// Bytes kept for one open directory: the places of some millions of entries. Beyond it the oldest are forgotten.
+/// Memory limit for one open directory, enough for a few million entries. Beyond it the oldest positions are evicted.
 const MOST_BYTES: usize = 16 << 20;
 
-/// Places by offset, for one open directory.
+/// The positions of one open directory, by offset.
 #[derive(Debug)]
 pub(crate) struct Cursor {
-    /// The offset given last.
+    /// The last offset issued.
     last: u64,
-    /// The name before it, until the next one tells how much of it is needed.
+    /// The name at that offset, kept in full until the next name determines the separator.
     newest: Option<Name>,
-    /// The offset at which the present pass over the directory began.
+    /// The offset at which the current pass over the directory began.
     base: u64,
-    /// Of all offsets before, in order and without a gap.
+    /// The separators of all earlier offsets, in order and without gaps.
     blocks: VecDeque<Block>,
-    /// The last cut in there.
+    /// The last separator in `blocks`.
     tail: Vec<u8>,
     bytes: usize,
     most_bytes: usize,
 }
 
-/// Cuts of neighbouring offsets. Each is the number of bytes that it has in common with the one before, the number of
-/// those that follow, and these.
+/// The separators of consecutive offsets. Each is encoded as the length of the prefix shared with its predecessor, the
+/// length of the suffix, and the suffix.
 #[derive(Debug)]
 struct Block {
     first: u64,
@@ -61,8 +61,8 @@ impl Default for Cursor {
 }
 
 impl Cursor {
-    /// The directory is read from its start again. The places of this pass keep their meaning through the next one;
-    /// those of earlier ones lose it, as POSIX allows.
+    /// Starts a new pass. The offsets of the pass that ends stay valid during the new one; earlier ones become invalid,
+    /// as POSIX allows.
     pub(crate) fn rewind(&mut self) {
         if self.last == self.base {
             return;
@@ -77,13 +77,13 @@ impl Cursor {
         self.begin(self.last + 1);
     }
 
-    /// The number that [`Cursor::issue`] would give next.
+    /// The offset that [`Cursor::issue`] will return next.
     pub(crate) fn next(&self) -> u64 {
         self.last + 1
     }
 
-    /// Gives the place behind a name a number. Numbers only rise, so that old ones keep their meaning when a reader went
-    /// back.
+    /// Assigns an offset to the position after `name`. Offsets only increase, so old ones stay valid after a seek
+    /// backwards.
     pub(crate) fn issue(&mut self, name: &Name) -> u64 {
         if let Some(before) = self.newest.replace(name.clone()) {
             self.keep(cut(&before, name).as_bytes());
@@ -92,30 +92,30 @@ impl Cursor {
         self.last
     }
 
-    /// The name behind which to go on from an offset; `None`: from the first entry, also where the place is forgotten.
-    /// Then entries come again, and none is missing.
+    /// The name after which to resume at `offset`. `None` means from the first entry; that is also returned for an
+    /// evicted position, so that entries are repeated rather than missed.
     pub(crate) fn find(&self, offset: u64) -> Option<Name> {
         if offset <= BEHIND_PARENT {
             return None;
         }
         if self.newest.is_some() && offset >= self.last {
-            // What was never given lies behind all that was seen so far.
+            // An offset that was never issued is taken to follow all that were.
             return self.newest.clone();
         }
         let behind = self.blocks.partition_point(|block| block.first <= offset.min(self.last));
         let block = self.blocks.get(behind.checked_sub(1)?)?;
-        // What was a name when it was put there is one now.
+        // Only valid names are stored.
         Name::parse(block.cut(offset.min(self.last) - block.first)).ok()
     }
 
-    /// Keeps the cut of the last offset.
+    /// Stores the separator of the last offset.
     fn keep(&mut self, cut: &[u8]) {
         if self.blocks.back().is_none_or(|block| block.count == BLOCK) {
             self.begin(self.last);
         }
         let Some(block) = self.blocks.back_mut() else { return };
         let common = common(&self.tail, cut);
-        // Names have 255 bytes at the most.
+        // Names are at most 255 bytes long.
         block.cuts.extend([common as u8, (cut.len() - common) as u8]);
         block.cuts.extend_from_slice(&cut[common..]);
         block.count += 1;
@@ -157,14 +157,15 @@ impl Block {
     }
 }
 
-/// A name as short as can be that is not before `name`, and before `next` if that comes behind.
+/// The shortest name that sorts at or after `name` and before `next`. Returns `name` itself if `next` does not sort
+/// after it.
 fn cut(name: &Name, next: &Name) -> Name {
     let (bytes, next) = (name.as_bytes(), next.as_bytes());
     if bytes < next {
         for (at, byte) in bytes.iter().enumerate().skip(common(bytes, next)) {
             let Some(higher) = byte.checked_add(1) else { continue };
             let short = [&bytes[..at], &[higher]].concat();
-            // Not every string is a name: `/` is none.
+            // Not every string is a valid name, for example `/`.
             if &short[..] < next
                 && let Ok(short) = Name::parse(short)
             {
@@ -175,7 +176,7 @@ fn cut(name: &Name, next: &Name) -> Name {
     name.clone()
 }
 
-/// How many bytes two strings have in common at their beginnings.
+/// The length of the common prefix.
 fn common(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
@@ -188,9 +189,9 @@ mod tests {
         Name::parse(format!("file{number:08}.txt")).unwrap()
     }
 
-    /// Whether going on behind `after` gives the names from `next` on, and none before.
+    /// Whether resuming after `after` yields exactly the names from `next` on.
     fn is_between(after: Option<Name>, names: &[Name], next: usize) -> bool {
-        let after = after.expect("a place that is kept");
+        let after = after.expect("a stored position");
         after >= names[next - 1] && names.get(next).is_none_or(|next| after < *next)
     }
 
@@ -220,7 +221,7 @@ mod tests {
         let mut cursor = Cursor::default();
         let offsets: Vec<u64> = names.iter().map(|name| cursor.issue(name)).collect();
         for (at, offset) in offsets.into_iter().enumerate() {
-            assert!(is_between(cursor.find(offset), &names, at + 1), "behind {:?}", names[at]);
+            assert!(is_between(cursor.find(offset), &names, at + 1), "after {:?}", names[at]);
         }
     }
 
@@ -238,7 +239,7 @@ mod tests {
                 assert!(is_between(cursor.find(offset), &names, at + 1));
             }
         }
-        assert!(gone.into_iter().all(|offset| cursor.find(offset).is_none()), "all comes again");
+        assert!(gone.into_iter().all(|offset| cursor.find(offset).is_none()), "older offsets restart the listing");
         let blocks = cursor.blocks.len();
         (0..9).for_each(|_| cursor.rewind());
         assert!(cursor.blocks.len() <= blocks + 1);

@@ -1,4 +1,4 @@
-//! Taking a mount away: by the system call where that is allowed, by `fusermount3` where it is not.
+//! Unmounting, with the system call if permitted and with `fusermount3` otherwise.
 
 use std::ffi::CString;
 use std::io;
@@ -6,16 +6,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::Command;
 
-/// What became of a mount.
+/// The result of [`detach`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Detach {
-    /// It is gone.
+    /// Fully unmounted.
     Gone,
-    /// It is gone from the tree, but files of it are open.
+    /// Detached from the file tree, but files are still open.
     InUse,
 }
 
-/// Unmounts; where files are open, detaches. What is not mounted is gone.
+/// Unmounts, lazily if files are open. Succeeds if nothing is mounted at `path`.
 pub(crate) fn detach(path: &Path) -> io::Result<Detach> {
     match unmount(path, false) {
         Ok(()) => Ok(Detach::Gone),
@@ -28,7 +28,7 @@ pub(crate) fn detach(path: &Path) -> io::Result<Detach> {
     }
 }
 
-/// Takes the mount out of the tree without asking who uses it.
+/// Detaches the mount from the file tree even if it is in use.
 pub(crate) fn detach_lazily(path: &Path) -> io::Result<()> {
     unmount(path, true)
 }
@@ -37,7 +37,7 @@ pub(crate) fn detach_lazily(path: &Path) -> io::Result<()> {
 pub(crate) fn unmount(path: &Path, lazy: bool) -> io::Result<()> {
     let target = CString::new(path.as_os_str().as_bytes())?;
     let flags = libc::UMOUNT_NOFOLLOW | if lazy { libc::MNT_DETACH } else { 0 };
-    // SAFETY: `target` is a string ended by NUL that lives through the call.
+    // SAFETY: `target` is a NUL-terminated string that outlives the call.
     if unsafe { libc::umount2(target.as_ptr(), flags) } == 0 {
         return Ok(());
     }
@@ -45,7 +45,7 @@ pub(crate) fn unmount(path: &Path, lazy: bool) -> io::Result<()> {
     if error.raw_os_error() == Some(libc::EPERM) { by_helper(path, lazy) } else { Err(error) }
 }
 
-/// Ordinary users unmount by the set-user-id helper.
+/// Unmounts through the setuid helper, for unprivileged users.
 fn by_helper(path: &Path, lazy: bool) -> io::Result<()> {
     let mut command = Command::new("fusermount3");
     command.arg("-u");

@@ -1,4 +1,4 @@
-//! Open files and directories, by the numbers under which the kernel has them.
+//! The table of open files and directories, by FUSE handle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,27 +13,28 @@ use crate::request::{HandleId, NodeId};
 pub(crate) struct OpenFile {
     pub(crate) node: NodeId,
     pub(crate) file: File,
-    /// Who opened it, if what is read through it moves the time of access.
+    /// The opener's credentials, if reads through this handle update atime.
     pub(crate) reader: Option<Cred>,
     pub(crate) writable: bool,
-    /// What is written through it goes past the kernel's pages.
+    /// Whether writes bypass the page cache.
     pub(crate) direct: bool,
-    /// Who took `fcntl` locks through it, and has closed no descriptor of the file since, as far as the kernel told.
+    /// The owners that acquired `fcntl` locks through this handle, and for which the kernel has reported no close
+    /// since.
     pub(crate) lockers: Mutex<BTreeSet<u64>>,
 }
 
 /// An open directory.
 pub(crate) struct OpenDir {
     pub(crate) node: NodeId,
-    /// Who opened it: what is read through it is read on their behalf.
+    /// The opener's credentials, which are used for all reads.
     pub(crate) cred: Cred,
-    /// Whether listing it moves the time of access.
+    /// Whether listing it updates atime.
     pub(crate) noted: bool,
-    /// One reader at a time: a position is shared by all who hold the descriptor.
+    /// Serialises readers, because all holders of the descriptor share one position.
     pub(crate) state: tokio::sync::Mutex<DirState>,
 }
 
-/// All that is open.
+/// All open handles of a mount.
 #[derive(Default)]
 pub(crate) struct Handles {
     inner: Mutex<Inner>,
@@ -43,7 +44,7 @@ pub(crate) struct Handles {
 struct Inner {
     last: u64,
     files: BTreeMap<u64, Arc<OpenFile>>,
-    /// Handles of each node's files.
+    /// An index of the file handles by node.
     by_node: BTreeSet<(NodeId, u64)>,
     dirs: BTreeMap<u64, Arc<OpenDir>>,
 }
@@ -76,14 +77,15 @@ impl Handles {
         inner.files.get(number).cloned()
     }
 
-    /// An owner of locks closed a descriptor of a node's file: they are gone, through whatever handle they were taken.
+    /// Records that a lock owner closed a descriptor of the file. That releases its locks, through whichever handle it
+    /// acquired them.
     pub(crate) fn closed_by(&self, node: NodeId, owner: u64) {
         self.lockers(node, |lockers| {
             lockers.remove(&owner);
         });
     }
 
-    /// Of those who took locks through a handle that was closed: who took none through another one.
+    /// The owners that acquired locks through a closed handle and through no other.
     pub(crate) fn gone_with(&self, closed: &OpenFile) -> BTreeSet<u64> {
         let mut gone = std::mem::take(&mut *closed.lockers.lock());
         if !gone.is_empty() {
@@ -120,7 +122,7 @@ impl Handles {
         self.inner.lock().dirs.remove(&handle.0);
     }
 
-    /// Forgets everything, when the kernel is gone.
+    /// Drops all handles, after the kernel has disconnected.
     pub(crate) fn clear(&self) {
         let mut inner = self.inner.lock();
         inner.files.clear();

@@ -1,9 +1,8 @@
-//! The inodes that the kernel knows of this mount: where each lives, how often it was looked up, and what is needed to
-//! tell whether an answer that was long on its way is still true.
+//! The table of inodes that the kernel holds: their location, lookup count and cached versions.
 //!
-//! Each successful change made through the mount advances a clock and stamps what it changed. An answer that was asked
-//! for before the stamp may be older than the change: it is asked for again instead of being shown to the kernel, which
-//! might go on believing it.
+//! Each successful mutation through the mount advances a logical clock and stamps the inodes that it changed. A query
+//! that began before the stamp may return the old state, so it is repeated rather than given to the kernel, which might
+//! cache it.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,32 +15,30 @@ use weft_core::namespace::inode::{Attr, Kind};
 use crate::request::NodeId;
 
 const INO_BITS: u32 = 40;
-/// A view that no volume ever gets: nodes of it stand for junctions that can't be followed at the moment.
+/// A view id that no volume gets. Its nodes stand for junctions that currently cannot be followed.
 const BROKEN_VIEW: u64 = (1 << 24) - 1;
 
-/// A moment in the order of changes made through this mount.
+/// A value of the mount's logical clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Tick(u64);
 
-/// Where an inode lives.
+/// An inode of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place<V> {
-    /// Its volume.
     pub(crate) volume: V,
-    /// Its number there.
     pub(crate) ino: Ino,
 }
 
-/// How what the server says of a file compares with what the kernel has.
+/// Which of the kernel's caches match a given content version of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Known {
-    /// The kernel's attributes are of this version of the content.
+    /// The cached attributes are of this version.
     pub(crate) attributes: bool,
-    /// The kernel's pages, if it has any, are of this version.
+    /// The cached pages, if any, are of this version.
     pub(crate) pages: bool,
 }
 
-/// All of them. `V` is what it takes to reach a volume.
+/// The inodes that the kernel holds. `V` is a handle to a volume.
 pub(crate) struct InodeTable<V> {
     root: (ViewId, Ino),
     inner: Mutex<Inner<V>>,
@@ -50,7 +47,7 @@ pub(crate) struct InodeTable<V> {
 struct Inner<V> {
     nodes: HashMap<u64, Node<V>>,
     now: u64,
-    /// The newest stamp among forgotten nodes.
+    /// The newest stamp of any node that is not in the table.
     forgotten: u64,
     /// See [`InodeTable::distrust`].
     losses: u64,
@@ -61,17 +58,17 @@ struct Node<V> {
     lookups: u64,
     /// For a volume's root: the directory whose junction led to it.
     above: Option<NodeId>,
-    /// Last change of it through this mount.
+    /// The tick of its last mutation through this mount.
     changed: u64,
-    /// Last change of names in it through this mount.
+    /// The tick of the last mutation of its entries through this mount.
     renamed: u64,
-    /// The content version of the attributes that the kernel was last told.
+    /// The content version of the attributes last sent to the kernel.
     told: Option<u64>,
-    /// Of a directory: how many names it had then.
+    /// For a directory: its number of entries at that time.
     names: u64,
-    /// The content version of the pages that the kernel may hold; `None`: it holds none.
+    /// The content version of the pages that the kernel may hold; `None` if it holds none.
     cached: Option<u64>,
-    /// The kernel's size of it, as far as is known.
+    /// The size that the kernel has, if known.
     size: Option<u64>,
     /// The content version with which the kernel was last given a new size.
     resized: Option<u64>,
@@ -79,15 +76,15 @@ struct Node<V> {
     size_sent: Option<Instant>,
     /// Requests in flight whose reply may change the size: the offset of a read, or `None` for a GETATTR.
     refreshes: Vec<Option<u64>>,
-    /// Owner, group and mode, as the kernel was last told.
+    /// The owner, group and mode last sent to the kernel.
     rights: (u32, u32, u16),
     /// Whether it was looked up under a name that ends in `-shm`.
     shm: bool,
     /// The kernel has no cached page from this offset on.
     pages_end: u64,
-    /// It was ever given some, or wrote whole pages.
+    /// Whether the kernel has ever read pages of it, or written whole pages.
     paged: bool,
-    /// Where an append past the kernel's pages begins that is under way.
+    /// The offset of a direct (uncached) append in flight.
     appending: Option<u64>,
     /// The offset of the page that an append in flight keeps locked.
     locked_page: Option<u64>,
@@ -119,13 +116,13 @@ impl<V> Node<V> {
 }
 
 impl<V: Clone> InodeTable<V> {
-    /// A table with the mount's root, which is never forgotten.
+    /// Creates a table with the mount's root, which is never removed.
     pub(crate) fn new(volume: V, view: ViewId, ino: Ino) -> InodeTable<V> {
         let nodes = HashMap::from([(NodeId::ROOT.0, Node::new(Place { volume, ino }))]);
         InodeTable { root: (view, ino), inner: Mutex::new(Inner { nodes, now: 0, forgotten: 0, losses: 0 }) }
     }
 
-    /// Reads or changes a node; the default if the kernel does not know it.
+    /// Runs `work` on a node, or returns the default if the node is unknown.
     fn with<T: Default>(&self, node: NodeId, work: impl FnOnce(&mut Node<V>) -> T) -> T {
         self.inner.lock().nodes.get_mut(&node.0).map(work).unwrap_or_default()
     }
@@ -135,12 +132,12 @@ impl<V: Clone> InodeTable<V> {
         if (view, ino) == self.root { NodeId::ROOT } else { NodeId(st_ino(view, ino)) }
     }
 
-    /// Where a node lives; `None` if the kernel has no right to ask for it.
+    /// The volume and inode of a node; `None` if the kernel holds no reference to it.
     pub(crate) fn place(&self, node: NodeId) -> Option<Place<V>> {
         self.inner.lock().nodes.get(&node.0).map(|found| found.place.clone())
     }
 
-    /// Counts a lookup of an inode that the kernel is about to be told of.
+    /// Counts a lookup of an inode that is about to be sent to the kernel.
     pub(crate) fn looked_up(&self, node: NodeId, place: &Place<V>, above: Option<NodeId>) {
         if node == NodeId::ROOT {
             return;
@@ -153,7 +150,7 @@ impl<V: Clone> InodeTable<V> {
         }
     }
 
-    /// The kernel forgets so many lookups; with the last one it forgets the inode and its pages.
+    /// Handles a FORGET. When the lookup count reaches zero, the kernel has dropped the inode and its pages.
     pub(crate) fn forget(&self, node: NodeId, lookups: u64) {
         if node == NodeId::ROOT {
             return;
@@ -173,17 +170,17 @@ impl<V: Clone> InodeTable<V> {
         self.inner.lock().nodes.get(&node.0)?.above
     }
 
-    /// Now, to be taken before a question is asked.
+    /// The current tick. Read it before starting a query.
     pub(crate) fn now(&self) -> Tick {
         Tick(self.inner.lock().now)
     }
 
-    /// An inode was changed through this mount.
+    /// Records a mutation of an inode through this mount.
     pub(crate) fn changed(&self, node: NodeId) {
         self.stamp(node, |found, now| found.changed = now);
     }
 
-    /// Names in a directory were changed through this mount, and so was it.
+    /// Records a mutation of a directory's entries through this mount, which also changes the directory.
     pub(crate) fn renamed(&self, node: NodeId) {
         self.stamp(node, |found, now| {
             found.changed = now;
@@ -197,25 +194,25 @@ impl<V: Clone> InodeTable<V> {
         let now = inner.now;
         match inner.nodes.get_mut(&node.0) {
             Some(found) => set(found, now),
-            // Not known to the kernel: only an answer under way can hold something older.
+            // The kernel does not hold it, so only a query in flight can have older state.
             None => inner.forgotten = now,
         }
     }
 
-    /// Whether an inode is unchanged since `tick`, so that an answer asked for then is still true of it.
+    /// Whether an inode is unchanged since `tick`, so that a query begun then is still valid.
     pub(crate) fn unchanged_since(&self, node: NodeId, tick: Tick) -> bool {
         let inner = self.inner.lock();
         inner.nodes.get(&node.0).map_or(inner.forgotten, |found| found.changed) <= tick.0
     }
 
-    /// The same of the names in a directory.
+    /// The same for a directory's entries.
     pub(crate) fn names_unchanged_since(&self, node: NodeId, tick: Tick) -> bool {
         let inner = self.inner.lock();
         inner.nodes.get(&node.0).map_or(inner.forgotten, |found| found.renamed) <= tick.0
     }
 
-    /// Answers of this mount were lost, and versions that it gave stand for other contents now: the kernel has nothing
-    /// that is known to be right. `losses` counts them; nothing happens where that is known already.
+    /// Marks all of the kernel's caches as stale after a write-back failure, because the lost version numbers may now
+    /// denote other contents. `losses` counts the failures; the call does nothing if it is unchanged.
     pub(crate) fn distrust(&self, losses: u64) {
         let mut inner = self.inner.lock();
         if inner.losses == losses {
@@ -224,7 +221,7 @@ impl<V: Clone> InodeTable<V> {
         inner.losses = losses;
         for node in inner.nodes.values_mut() {
             (node.told, node.resized) = (None, None);
-            // No version: pages are dropped before the kernel is told anything.
+            // This matches no version, so the pages are dropped before the next attributes are sent.
             node.cached = node.cached.map(|_| u64::MAX);
         }
     }
@@ -236,7 +233,7 @@ impl<V: Clone> InodeTable<V> {
         Known { attributes: found.told == Some(version), pages: found.cached.is_none_or(|cached| cached == version) }
     }
 
-    /// The kernel is being told these attributes.
+    /// Records the attributes that are being sent to the kernel.
     pub(crate) fn told(&self, node: NodeId, attr: &Attr) {
         self.with(node, |found| {
             (found.told, found.size) = (Some(attr.version), Some(attr.size));
@@ -244,7 +241,7 @@ impl<V: Clone> InodeTable<V> {
         });
     }
 
-    /// Whether attributes that the kernel is about to be told change its size of the file. If so, that is noted.
+    /// Returns whether these attributes change the size that the kernel has, and records it if so.
     pub(crate) fn resize(&self, node: NodeId, attr: &Attr) -> bool {
         self.with(node, |found| {
             let differs = attr.kind == Kind::File && found.size.is_some_and(|size| size != attr.size);
@@ -255,7 +252,7 @@ impl<V: Clone> InodeTable<V> {
         })
     }
 
-    /// The kernel reads up to `end`. Returns how far it expects to get bytes.
+    /// Records a read up to `end`. Returns the offset up to which the kernel expects data.
     pub(crate) fn begin_read(&self, node: NodeId, end: u64) -> u64 {
         self.caches_pages(node, end);
         self.with(node, |found| found.size.unwrap_or(0).min(end))
@@ -320,19 +317,19 @@ impl<V: Clone> InodeTable<V> {
         self.with(node, |found| found.shm)
     }
 
-    /// The kernel is being told that a directory has so many names.
+    /// Records the entry count of a directory whose attributes are being sent to the kernel.
     pub(crate) fn has_names(&self, node: NodeId, names: u64) {
         if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
             found.names = names;
         }
     }
 
-    /// How many it was last told of.
+    /// The entry count last sent to the kernel.
     pub(crate) fn names(&self, node: NodeId) -> u64 {
         self.inner.lock().nodes.get(&node.0).map_or(0, |found| found.names)
     }
 
-    /// Whether the kernel has had pages of a file, which it reads from without asking.
+    /// Whether the kernel has ever had pages of a file, from which it serves reads without a request.
     pub(crate) fn had_pages(&self, node: NodeId) -> bool {
         self.inner.lock().nodes.get(&node.0).is_some_and(|found| found.paged)
     }
@@ -357,7 +354,7 @@ impl<V: Clone> InodeTable<V> {
         self.with(node, |found| found.pages_end > offset && std::mem::take(&mut found.pages_end) > 0)
     }
 
-    /// An append past the kernel's pages begins there; `None`: it is over, and no page from before it is left.
+    /// Records the offset of a direct append. `None` means that it has finished and no older page remains.
     pub(crate) fn appends(&self, node: NodeId, from: Option<u64>) {
         if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
             found.appending = from;
@@ -372,13 +369,13 @@ impl<V: Clone> InodeTable<V> {
         self.with(node, |found| found.locked_page)
     }
 
-    /// Where the one begins that is under way.
+    /// The offset of the direct append in flight.
     pub(crate) fn appending(&self, node: NodeId) -> Option<u64> {
         self.inner.lock().nodes.get(&node.0)?.appending
     }
 
-    /// The content is of this version now, and every change since `ours_since` was made through this mount, so that the
-    /// kernel has seen it happen: what it has of a version from there on is right.
+    /// Advances the kernel's cached versions to `version`, given that every mutation since `ours_since` went through
+    /// this mount. The kernel saw those mutations, so caches of any version in that range are current.
     pub(crate) fn own_changes(&self, node: NodeId, ours_since: u64, version: u64) {
         if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
             for known in [&mut found.told, &mut found.cached].into_iter().flatten() {
@@ -395,13 +392,13 @@ impl<V: Clone> InodeTable<V> {
     }
 }
 
-/// The `st_ino` of an inode: unique over all volumes of a site.
+/// The `st_ino` of an inode, unique across all volumes of a cluster.
 pub(crate) fn st_ino(view: ViewId, ino: Ino) -> u64 {
     (u64::from(view.0) << INO_BITS) | (ino.0 & Ino::MAX.0)
 }
 
-/// A number for a junction that can't be followed at the moment. No table holds it: every question about it is answered
-/// with ESTALE, which makes the kernel look the name up again.
+/// A node id for a junction that currently cannot be followed. It is not in the table, so every request for it gets
+/// `ESTALE`, and the kernel repeats the lookup.
 pub(crate) fn broken_junction(slot: u64) -> u64 {
     (BROKEN_VIEW << INO_BITS) | (slot & Ino::MAX.0)
 }
@@ -519,7 +516,7 @@ mod tests {
         table.own_changes(node, 3, 5);
         assert_eq!(table.known(node, 5), Known { attributes: true, pages: false });
         table.cached(node, 5);
-        // Version 6 was somebody else's.
+        // Another client wrote version 6.
         table.own_changes(node, 6, 7);
         assert_eq!(table.known(node, 7), Known { attributes: false, pages: false });
     }

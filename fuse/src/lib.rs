@@ -1,17 +1,16 @@
-//! The mount: kernel requests become calls of the client library, and its answers the kernel's.
+//! The FUSE mount: translates kernel requests into calls of the client library.
 //!
-//! The way of a request: the kernel -> `transport` (fuser) -> [`request`] (owned requests
-//! and reply handles) -> `fs` (one file per kind of request) -> `weft-client`. What finishes without waiting, as writes
-//! into the client's buffers and reads from its caches do, is answered on the transport's own threads; the rest moves
-//! to the tokio runtime.
+//! A request goes from the kernel through `transport` (fuser), [`request`] (owned requests and reply handles) and `fs`
+//! (one file for each kind of request) to `weft-client`. Requests that complete without waiting, such as buffered
+//! writes and cache hits, are answered on the transport's threads; the rest move to the tokio runtime.
 //!
-//! # What always holds
-//! - The kernel answers by itself only what is leased, for at most one second, and has forgotten it before others change it.
-//!   It never believes that a name does not exist.
-//! - Closing or syncing a file makes what was written durable and visible elsewhere; who opens it after that sees it.
-//! - Nothing that waits for a server or a lock runs on the transport's threads.
-//! - A signal frees whoever waits for a site that hangs; what was begun goes on.
-//! - Nothing is kept of an inode that the kernel has forgotten.
+//! # Invariants
+//! - The kernel caches only what is under a lease, for at most one second, and is invalidated before another client
+//!   changes it. There are no negative dentries.
+//! - Closing or syncing a file makes its writes durable and visible on other mounts (close-to-open consistency).
+//! - The transport's threads never wait for a server or a lock.
+//! - A signal interrupts a caller that is waiting for an unresponsive cluster; the operation itself continues.
+//! - No state is kept for an inode after the kernel has forgotten it.
 
 mod cred;
 mod cursor;

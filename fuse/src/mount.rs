@@ -17,26 +17,26 @@ use crate::notices::{Notices, Waiting};
 use crate::request::{Handler, Invalidate};
 use crate::transport::{Session, SessionOptions};
 
-/// How long the kernel may believe names and attributes at the most.
+/// The longest TTL for the kernel's dentries and attributes.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(1);
 /// How long [`Mounted::unmount`] waits for the kernel after the mount is detached. Files still open keep it longer.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How to mount: data, each setting with its unit and default.
+/// Mount options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountOptions {
-    /// How long the kernel may answer by itself from what it was told under a lease. Whoever changes that elsewhere waits until
-    /// the kernel has forgotten it, or for this time. Default and most 1 s.
+    /// How long the kernel may cache dentries and attributes under a lease. A mutation on another mount waits for their
+    /// invalidation, or at most this long. The default and maximum is 1 s.
     pub ttl: Duration,
-    /// Whether other users than the one who mounts may use it. Default `None`: yes for the superuser, no for others.
+    /// Whether other users may access the mount. The default, `None`, means yes if root mounts it and no otherwise.
     pub allow_other: Option<bool>,
-    /// Nothing can be changed through it. Default no.
+    /// Mount read-only. Default: false.
     pub read_only: bool,
-    /// Reading leaves times of access as they are. Default no: they move as with `relatime`.
+    /// Do not update atime on reads. Default: false, which behaves like `relatime`.
     pub no_atime: bool,
-    /// Threads that take requests from the kernel. Default 2; more help on large machines.
+    /// Threads that receive requests from the kernel. Default: 2; more help on large machines.
     pub loops: usize,
-    /// Kibibytes that the kernel reads ahead. Default 4096; only the superuser can set it, others get the kernel's 128.
+    /// The kernel's read-ahead in KiB. Default: 4096. Only root can set it; other users get the kernel's 128.
     pub read_ahead_kib: u32,
 }
 
@@ -61,7 +61,7 @@ pub struct MountSource {
     pub root: Ino,
     /// The first field in `/proc/mounts`. Default `weft`.
     pub name: String,
-    /// Whether programs on the mount cannot be run. Default no.
+    /// Forbid executing programs on the mount. Default: false.
     pub no_exec: bool,
 }
 
@@ -74,64 +74,69 @@ impl Default for MountSource {
 /// Why a mount failed, and what to do about it.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
-    /// There is nothing at the path.
-    #[error("{path} does not exist: make the directory first, `mkdir -p {path}`")]
+    /// The mount point does not exist.
+    #[error("{path} does not exist: create it with `mkdir -p {path}`")]
     Missing {
-        /// The path.
+        /// The mount point.
         path: String,
     },
-    /// The path is something else.
-    #[error("{path} is not a directory: a mount needs an existing directory")]
+    /// The mount point is not a directory.
+    #[error("{path} is not a directory: the mount point must be an existing directory")]
     NotDirectory {
-        /// The path.
+        /// The mount point.
         path: String,
     },
-    /// A mount whose process is gone is in the way.
+    /// The mount point has a stale mount whose process has exited.
     #[error(
-        "{path} holds a mount whose process is gone (`Transport endpoint is not connected`): remove it with `fusermount3 -u {path}`"
+        "{path} has a stale mount whose process has exited (`Transport endpoint is not connected`): remove \
+         it with `fusermount3 -u {path}`"
     )]
     Stale {
-        /// The path.
+        /// The mount point.
         path: String,
     },
-    /// Weft is mounted there.
+    /// Weft is already mounted there.
     #[error(
-        "a weft file system is mounted on {path} already: unmount it with `weft unmount {path}`, or choose another directory"
+        "a weft file system is already mounted on {path}: unmount it with `weft unmount {path}`, or choose \
+         another directory"
     )]
     AlreadyMounted {
-        /// The path.
+        /// The mount point.
         path: String,
     },
-    /// The kernel offers no FUSE.
+    /// FUSE is not available.
     #[error(
-        "/dev/fuse can't be opened ({why}): load the module with `modprobe fuse`; in a container give it `--device /dev/fuse --cap-add SYS_ADMIN`"
+        "cannot open /dev/fuse ({why}): load the module with `modprobe fuse`; start a container with \
+         `--device /dev/fuse --cap-add SYS_ADMIN`"
     )]
     NoDevice {
-        /// What the system said.
+        /// The operating system's error.
         why: String,
     },
-    /// An ordinary user needs the helper.
+    /// The `fusermount3` helper, which unprivileged users need, is missing.
     #[error(
-        "fusermount3 is not installed, which ordinary users need to mount: install the package `fuse3`, or mount as root"
+        "fusermount3 is not installed, and unprivileged users need it to mount: install the package `fuse3`, \
+         or mount as root"
     )]
     NoHelper,
-    /// Other users may not be let in.
+    /// This user may not set `allow_other`.
     #[error(
-        "only root may let other users in: mount as root, turn `allow_other` off, or put `user_allow_other` into /etc/fuse.conf"
+        "only root may use `allow_other`: mount as root, turn `allow_other` off, or add `user_allow_other` \
+         to /etc/fuse.conf"
     )]
     AllowOther,
-    /// Anything else.
-    #[error("{what} {path}: {source}")]
+    /// Any other I/O error.
+    #[error("cannot {what} {path}: {source}")]
     Io {
-        /// What was done.
+        /// The operation that failed.
         what: &'static str,
-        /// With which path.
+        /// The mount point.
         path: String,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// What was written could not be made durable at the end.
-    #[error("write what was left at the end of the mount: {0}")]
+    /// Written data could not be made durable at unmount.
+    #[error("cannot flush written data at unmount: {0}")]
     Unwritten(#[from] weft_client::Error),
 }
 
@@ -143,10 +148,10 @@ pub struct Mounted {
 }
 
 /// Mounts a volume on a directory. `client` is kept until the mount ends; requests run on `runtime`. Without
-/// [`weft_client::ConnectOptions::read_leases`] the kernel may answer nothing by itself.
+/// [`weft_client::ConnectOptions::read_leases`] the kernel caches no metadata.
 ///
 /// # Errors
-/// [`MountError`] says what stands in the way and what to do about it.
+/// Each [`MountError`] gives the cause and the remedy.
 pub fn mount(
     client: Client,
     volume: Volume,
@@ -179,27 +184,28 @@ pub fn mount_source(
 }
 
 impl Mounted {
-    /// Where it is mounted.
+    /// The mount point.
     pub fn path(&self) -> &Path {
         &self.attached.path
     }
 
-    /// Returns when it is unmounted, by [`Mounted::unmount`] or by anybody (`fusermount3 -u`), and everything that was
-    /// written is durable.
+    /// Waits until the file system is unmounted, by [`Mounted::unmount`] or externally (`fusermount3 -u`), and all
+    /// written data is durable.
     ///
     /// # Errors
-    /// [`MountError::Unwritten`] if something written could not be made durable; [`MountError::Io`] if the mount broke.
+    /// [`MountError::Unwritten`] if written data could not be made durable; [`MountError::Io`] if the FUSE session
+    /// failed.
     pub async fn wait(&self) -> Result<(), MountError> {
         let result = self.attached.ended().await;
         self.fs.finish().await?;
         result
     }
 
-    /// Makes everything written durable and unmounts. Where files are still open the mount leaves the tree at once, and
-    /// those who hold the files can use them until this process ends.
+    /// Makes all written data durable and unmounts. If files are still open the unmount is lazy: they stay usable until
+    /// this process exits.
     ///
     /// # Errors
-    /// As [`Mounted::wait`]; [`MountError::Io`] if the mount could not be taken away.
+    /// As [`Mounted::wait`]; [`MountError::Io`] if the unmount failed.
     pub async fn unmount(&self) -> Result<(), MountError> {
         self.fs.sync_all().await?;
         self.attached.detach().await?;
@@ -241,55 +247,55 @@ impl Attached {
             move |source| MountError::Io { what, path, source }
         };
         let kernel = session.notifier();
-        waiting.start(kernel.clone()).map_err(io("start the notice thread of"))?;
+        waiting.start(kernel.clone()).map_err(io("start the invalidation thread for"))?;
         let (tell, ended) = watch::channel(None);
         std::thread::Builder::new()
             .name("weft-mount".into())
             .spawn(move || {
                 let result = match session.run() {
-                    // Somebody took the connection away (a lazy or forced unmount): the mount ended all the same.
+                    // A lazy or forced unmount aborted the connection. That is a normal end.
                     Err(error) if error.raw_os_error() == Some(libc::ECONNABORTED) => {
-                        tracing::warn!(%error, "the mount was taken away");
+                        tracing::warn!(%error, "the FUSE connection was aborted by an unmount");
                         Ok(())
                     }
                     other => other.map_err(|error| error.to_string()),
                 };
                 if let Err(error) = &result {
-                    tracing::warn!(error, "the mount ended");
+                    tracing::warn!(error, "the FUSE session failed");
                 }
                 drop(kept);
                 let _ = tell.send(Some(result));
             })
-            .map_err(io("start the threads of"))?;
+            .map_err(io("start the threads for"))?;
         if root {
             read_ahead(&path, options.read_ahead_kib);
         }
         Ok(Attached { path, kernel, ended })
     }
 
-    /// Returns when the kernel has let go.
+    /// Waits until the FUSE session has ended.
     async fn ended(&self) -> Result<(), MountError> {
         let mut ended = self.ended.clone();
         let result = match ended.wait_for(Option::is_some).await {
             Ok(result) => result.clone().unwrap_or(Ok(())),
-            Err(_) => Err("its thread is gone".into()),
+            Err(_) => Err("its thread has exited".into()),
         };
         result.map_err(|why| self.io("serve the mount on", io::Error::other(why)))
     }
 
-    /// Takes the mount out of the tree, if it is still there.
+    /// Unmounts, unless the session has already ended.
     async fn detach(&self) -> Result<(), MountError> {
         if self.ended.borrow().is_some() {
             return Ok(());
         }
         let path = self.path.clone();
-        // The kernel writes mapped pages out before it lets go, which this process must serve meanwhile.
+        // The kernel writes back mapped pages during the unmount, and this process must keep serving them.
         let detached = tokio::task::spawn_blocking(move || detach(&path)).await;
         match detached.unwrap_or_else(|error| Err(io::Error::other(error))) {
             Ok(Detach::Gone) => {}
             Ok(Detach::InUse) => tracing::warn!(
                 path = %self.path.display(),
-                "files are still open: the mount is gone from the tree, and ends with this process"
+                "files are still open: the mount is detached, and ends when this process exits"
             ),
             Err(error) => return Err(self.io("unmount", error)),
         }
@@ -306,7 +312,7 @@ impl Drop for Attached {
         if self.ended.borrow().is_none()
             && let Err(error) = crate::detach::detach_lazily(&self.path)
         {
-            tracing::debug!(path = %self.path.display(), %error, "unmount");
+            tracing::debug!(path = %self.path.display(), %error, "could not unmount");
         }
     }
 }
@@ -325,7 +331,7 @@ fn helper_installed() -> bool {
 }
 
 fn is_root() -> bool {
-    // SAFETY: takes nothing, touches no memory, cannot fail.
+    // SAFETY: `geteuid` takes no arguments, accesses no memory and cannot fail.
     unsafe { libc::geteuid() == 0 }
 }
 
@@ -349,14 +355,14 @@ fn explain(error: io::Error, path: &Path, config: &SessionOptions) -> MountError
     MountError::Io { what: "mount on", path: path.display().to_string(), source: error }
 }
 
-/// Lets the kernel read further ahead than its default, which a network needs.
+/// Raises the kernel's read-ahead, whose default is too small for a network file system.
 fn read_ahead(path: &Path, kib: u32) {
     let mounts = mountinfo::read();
     // The last one is on top.
     let Some(mount) = mounts.iter().rev().find(|mount| mount.path == path) else { return };
     let file = format!("/sys/class/bdi/{}/read_ahead_kb", mount.device);
     if let Err(error) = std::fs::write(&file, kib.to_string()) {
-        tracing::debug!(file, %error, "set the read-ahead of the mount");
+        tracing::debug!(file, %error, "could not set the read-ahead of the mount");
     }
 }
 
@@ -419,7 +425,7 @@ mod tests {
                 Operation::Lookup { reply, .. } => reply.send(Err(Errno(libc::ENOENT))),
                 Operation::Statfs { reply } => reply.send(Ok(Statfs { bytes: 1 << 40, ..Statfs::default() })),
                 Operation::Releasedir { reply, .. } => reply.send(Ok(())),
-                // Everything else is answered with EIO by dropping it.
+                // Dropping any other request replies with EIO.
                 _ => {}
             }
         }
@@ -433,7 +439,7 @@ mod tests {
 
     fn mountable() -> bool {
         let can = is_root() && check_device().is_ok();
-        assert!(can || std::env::var_os("CI").is_none(), "nothing can be mounted here: root and /dev/fuse are needed");
+        assert!(can || std::env::var_os("CI").is_none(), "cannot mount: this test needs root and /dev/fuse");
         can
     }
 
@@ -454,7 +460,7 @@ mod tests {
         assert!(again.contains("already"), "{again}");
         let open = std::fs::File::open(folder.path()).unwrap();
         attached.detach().await.unwrap();
-        assert_ne!(std::fs::metadata(folder.path()).unwrap().ino(), 77, "gone from the tree at once");
+        assert_ne!(std::fs::metadata(folder.path()).unwrap().ino(), 77, "detached immediately");
         drop(open);
         attached.ended().await.unwrap();
     }
@@ -469,7 +475,7 @@ mod tests {
         assert_eq!(detach(folder.path()).unwrap(), Detach::Gone);
         attached.ended().await.unwrap();
         attached.detach().await.unwrap();
-        assert_eq!(detach(folder.path()).unwrap(), Detach::Gone, "what is not mounted is gone");
+        assert_eq!(detach(folder.path()).unwrap(), Detach::Gone, "detach is idempotent");
     }
 
     #[test]

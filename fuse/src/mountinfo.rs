@@ -1,4 +1,4 @@
-//! What is mounted where, as `/proc/self/mountinfo` says.
+//! Parses the mount table in `/proc/self/mountinfo`.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -9,18 +9,18 @@ use std::path::PathBuf;
 pub(crate) struct Mount {
     /// `major:minor`.
     pub(crate) device: String,
-    /// Where.
+    /// The mount point.
     pub(crate) path: PathBuf,
     /// The file system's type.
     pub(crate) kind: String,
 }
 
-/// All mounts, later ones above earlier ones; none if they can't be read.
+/// All mounts, with later ones stacked on earlier ones. Empty if the table cannot be read.
 pub(crate) fn read() -> Vec<Mount> {
     match std::fs::read("/proc/self/mountinfo") {
         Ok(text) => text.split(|byte| *byte == b'\n').filter_map(parse).collect(),
         Err(error) => {
-            tracing::debug!(%error, "read /proc/self/mountinfo");
+            tracing::debug!(%error, "could not read /proc/self/mountinfo");
             Vec::new()
         }
     }

@@ -69,7 +69,7 @@ pub(crate) fn prepare(path: &Path) -> Result<PathBuf, MountError> {
         Some(libc::ENOENT) => MountError::Missing { path: shown() },
         Some(libc::ENOTDIR) => MountError::NotDirectory { path: shown() },
         Some(libc::ENOTCONN | libc::ECONNABORTED) => MountError::Stale { path: shown() },
-        _ => MountError::Io { what: "look at", path: shown(), source },
+        _ => MountError::Io { what: "access", path: shown(), source },
     };
     let path = absolute(path).map_err(explain)?;
     while is_weft(&path) {

@@ -1,6 +1,5 @@
-//! What the kernel must drop from its caches because somebody else changed it. The kernel may keep a notice waiting
-//! until reads and writes of the pages are over, so notices are sent by a thread of their own, which nothing that they
-//! could wait for depends on.
+//! The queue of inode invalidations for the kernel. The kernel may block an invalidation until reads and writes of the
+//! pages finish, so they are sent by a dedicated thread on which those reads and writes do not depend.
 
 use std::io;
 use std::sync::Arc;
@@ -11,12 +10,12 @@ use tokio::sync::oneshot;
 
 use crate::request::{Invalidate, NodeId};
 
-/// The way to the notice thread.
+/// The sending side of the queue.
 pub(crate) struct Notices {
     queue: Mutex<Option<Sender<Notice>>>,
 }
 
-/// The notices that wait, for the thread that sends them.
+/// The receiving side, for the invalidation thread.
 pub(crate) struct Waiting(Receiver<Notice>);
 
 struct Notice {
@@ -32,7 +31,7 @@ type Condition = Box<dyn FnOnce(&dyn Invalidate) -> bool + Send>;
 #[derive(Clone, Copy, Debug)]
 enum What {
     Attributes,
-    /// With the pages from this byte on.
+    /// Attributes, and the pages from this offset on.
     Tail(u64),
     Everything,
 }
@@ -43,19 +42,19 @@ impl Notices {
         (Notices { queue: Mutex::new(Some(send)) }, Waiting(wait))
     }
 
-    /// The kernel asks for the attributes again before it uses them. Returns when it knows.
+    /// Invalidates an inode's attributes, and waits for that.
     pub(crate) async fn drop_attributes(&self, node: NodeId) {
         self.send(node, What::Attributes).await;
     }
 
-    /// The kernel drops attributes and pages. Returns when it has. Must not be waited for by an answer to a read or
-    /// write of the inode, whose pages are locked until then.
+    /// Invalidates attributes and pages, and waits for that. The reply to a read or write of the inode must not await
+    /// this, because the pages are locked until that reply.
     pub(crate) async fn drop_pages(&self, node: NodeId) {
         self.send(node, What::Everything).await;
     }
 
-    /// The same of the pages from the byte at `from` on. The answer to a write may wait for it if that went past the kernel's
-    /// pages, since it has none of them locked.
+    /// The same for the pages from offset `from` on. The reply to a direct write may await this, because it has no page
+    /// locked.
     pub(crate) async fn drop_tail(&self, node: NodeId, from: u64) {
         self.send(node, What::Tail(from)).await;
     }
@@ -69,7 +68,7 @@ impl Notices {
         self.send_if(node, What::Everything, Some(Box::new(now))).await
     }
 
-    /// Ends the thread once what waits is sent.
+    /// Stops the thread once the queue is empty.
     pub(crate) fn close(&self) {
         self.queue.lock().take();
     }
@@ -79,7 +78,7 @@ impl Notices {
     }
 
     async fn send_if(&self, node: NodeId, what: What, condition: Option<Condition>) -> bool {
-        // After the end of the mount there are no caches left to speak to.
+        // After an unmount there are no caches to invalidate.
         let Some(queue) = self.queue.lock().clone() else { return true };
         let (done, wait) = oneshot::channel();
         queue.send(Notice { node, what, condition, done }).is_err() || wait.await.unwrap_or(true)
@@ -104,9 +103,9 @@ impl Waiting {
                 What::Everything => kernel.inode(node),
             };
             if let Err(error) = result {
-                tracing::debug!(node = node.0, ?what, %error, "tell the kernel to drop what it cached");
+                tracing::debug!(node = node.0, ?what, %error, "could not invalidate the kernel's cache");
             }
-            // Whoever asked may have been cancelled.
+            // The requester may have been cancelled.
             let _ = done.send(true);
         }
     }

@@ -1,6 +1,6 @@
-//! What the kernel asks of a mount, as owned values: the narrow door between a transport (FUSE through
-//! fuser) and the file system behind it. A request can be moved to another thread and answered whenever its answer
-//! is known; a reply handle that is dropped unanswered says `EIO`, so that no caller ever waits for nothing.
+//! Kernel requests as owned values: the interface between the transport (FUSE, through fuser) and the file system. A
+//! request can be moved to another thread and answered later. A reply handle that is dropped replies with `EIO`, so
+//! that no caller hangs.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,8 +11,7 @@ use tokio::sync::Notify;
 use weft_core::namespace::inode::{Attr, Kind};
 use weft_core::namespace::op::SetTime;
 
-/// Number by which the kernel knows an inode of this mount; [`NodeId::ROOT`] is the mount's root, every other one is
-/// also the inode's `st_ino`.
+/// The kernel's id for an inode of this mount. Except for [`NodeId::ROOT`], it is also the inode's `st_ino`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
@@ -21,60 +20,60 @@ impl NodeId {
     pub const ROOT: NodeId = NodeId(1);
 }
 
-/// Number of an open file or directory, given by the file system at open.
+/// The id of an open file or directory, assigned by the file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HandleId(pub u64);
 
-/// A positive errno value of Linux.
+/// A positive Linux errno value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Errno(pub i32);
 
-/// The process that made the system call, as the kernel says.
+/// The process that made the system call, as reported by the kernel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Process {
     /// File-system user id.
     pub uid: u32,
     /// File-system group id.
     pub gid: u32,
-    /// Thread id; 0 for what the kernel does on its own (write-back of mapped pages) and for other pid namespaces.
+    /// Thread id; 0 for the kernel's own requests (write-back of mapped pages) and for other pid namespaces.
     pub pid: u32,
 }
 
 /// One request.
 #[derive(Debug)]
 pub struct Request {
-    /// On whose behalf.
+    /// The caller.
     pub process: Process,
     /// The inode, or for operations on a name its directory.
     pub node: NodeId,
-    /// What to do.
+    /// The operation and its arguments.
     pub operation: Operation,
 }
 
-/// Takes requests. Called from the transport's loops: must not block, and answers later what needs waiting.
+/// Handles requests. It is called on the transport's threads and must not block; a request that has to wait is answered
+/// later.
 pub trait Handler: Send + Sync + 'static {
-    /// Takes one request.
+    /// Handles one request.
     fn handle(&self, request: Request);
 }
 
-/// Tells the kernel to drop what it has cached of an inode. May block for as long as pages of the inode are being
-/// read or written, or a name in it is being looked up or changed, so it is called from a thread of its own and never from
-/// [`Handler::handle`].
+/// Invalidates the kernel's caches. A call may block while the inode's pages are being read or written, or its entries
+/// looked up or changed. So it is made on a separate thread, never from [`Handler::handle`].
 pub trait Invalidate: Send + Sync + 'static {
     /// Drops attributes and all cached pages.
     fn inode(&self, node: NodeId) -> std::io::Result<()>;
-    /// Drops attributes, and cached pages from the one on in which the byte at `from` lies.
+    /// Drops attributes, and the cached pages from the one that contains offset `from` on.
     fn tail(&self, node: NodeId, from: u64) -> std::io::Result<()>;
     /// Drops attributes, and at least the cached pages that hold the bytes `from..to`.
     fn range(&self, node: NodeId, from: u64, _to: u64) -> std::io::Result<()> {
         self.tail(node, from)
     }
-    /// Drops attributes alone.
+    /// Drops only attributes.
     fn attributes(&self, node: NodeId) -> std::io::Result<()>;
-    /// Has a name in a directory looked up again before it is used.
+    /// Expires a dentry, so that the kernel revalidates it before its next use.
     ///
     /// # Errors
-    /// Unsupported: the kernel could only drop what lies below as well, with what is mounted there.
+    /// `Unsupported` if the kernel could only drop the dentry together with its subtree and any mounts on it.
     fn name(&self, dir: NodeId, name: &[u8]) -> std::io::Result<()>;
     /// Whether the kernel has queued requests that were not received yet.
     fn has_requests(&self) -> bool {
@@ -82,57 +81,57 @@ pub trait Invalidate: Send + Sync + 'static {
     }
 }
 
-/// What to do, with the handle for the answer.
+/// An operation, with its reply handle.
 #[derive(Debug)]
 pub enum Operation {
-    /// What a name stands for. Counts one lookup of the node.
+    /// Resolves a name, and increments the node's lookup count.
     Lookup { name: Bytes, reply: Reply<Entry> },
-    /// So many lookups of the node are forgotten.
+    /// Decrements the node's lookup count.
     Forget { lookups: u64 },
-    /// Attributes.
+    /// Gets attributes.
     Getattr { handle: Option<HandleId>, reply: Reply<Attributes> },
     /// Changes attributes.
     Setattr { set: SetAttributes, handle: Option<HandleId>, reply: Reply<Attributes> },
-    /// A symlink's target.
+    /// Reads a symlink's target.
     Readlink { reply: Reply<Bytes> },
-    /// Makes a file of any kind but directory and symlink; `mode` carries the kind (`S_IFMT`). Neither here nor below has
-    /// the umask been applied: where the directory has a default access list, it does not count.
+    /// Creates any type of file except a directory or symlink; `mode` includes the type (`S_IFMT`). Here and below the
+    /// umask has not been applied, because a default ACL on the directory overrides it.
     Mknod { name: Bytes, mode: u32, umask: u16, rdev: u32, reply: Reply<Entry> },
-    /// Makes a directory.
+    /// Creates a directory.
     Mkdir { name: Bytes, mode: u32, umask: u16, reply: Reply<Entry> },
-    /// Makes a symlink.
+    /// Creates a symlink.
     Symlink { name: Bytes, target: Bytes, reply: Reply<Entry> },
-    /// Makes another name of `node` in another directory.
+    /// Creates a hard link to `node` in `parent`.
     Link { parent: NodeId, name: Bytes, reply: Reply<Entry> },
     /// Removes a name.
     Unlink { name: Bytes, reply: Reply<()> },
     /// Removes an empty directory.
     Rmdir { name: Bytes, reply: Reply<()> },
-    /// Moves a name; `flags` as of `renameat2`.
+    /// Renames; `flags` as in `renameat2`.
     Rename { name: Bytes, new_parent: NodeId, new_name: Bytes, flags: u32, reply: Reply<()> },
-    /// Opens a file; `flags` as of `open`.
+    /// Opens a file; `flags` as in `open`.
     Open { flags: i32, reply: Reply<Opened> },
-    /// Makes and opens a file.
+    /// Creates and opens a file.
     Create { name: Bytes, mode: u32, umask: u16, flags: i32, reply: Reply<Created> },
-    /// Makes and opens a file without a name, in the volume of the directory (`O_TMPFILE`).
+    /// Creates and opens an unnamed file in the directory's volume (`O_TMPFILE`).
     Tmpfile { mode: u32, umask: u16, flags: i32, reply: Reply<Created> },
-    /// Reads. The answer may come in parts, which the transport puts together.
+    /// Reads. The reply may consist of several buffers, which the transport concatenates.
     Read { handle: HandleId, offset: u64, len: u32, reply: Reply<Vec<Bytes>> },
-    /// Writes. `kill_suid`: whoever writes has no right to keep set-user-id and set-group-id.
+    /// Writes. `kill_suid` means that the writer lacks the privilege to keep the setuid and setgid bits.
     Write { handle: HandleId, offset: u64, data: Bytes, flags: i32, kill_suid: bool, reply: Reply<u32> },
-    /// A descriptor of the file was closed, and with it all `fcntl` locks of `owner` are gone.
+    /// A descriptor of the file was closed, which releases all `fcntl` locks of `owner`.
     Flush { handle: HandleId, owner: u64, reply: Reply<()> },
-    /// Makes what was written durable.
+    /// Makes written data durable.
     Fsync { handle: HandleId, reply: Reply<()> },
-    /// The last descriptor and mapping of an open is gone, and the lock that `flock` may have taken for this owner.
+    /// The last descriptor and mapping of an open file is gone, which releases the `flock` lock of this owner, if any.
     Release { handle: HandleId, flock: Option<u64>, reply: Reply<()> },
-    /// Which lock is in the way of one.
+    /// Finds a conflicting lock (`F_GETLK`).
     TestLock { handle: HandleId, lock: FileLock, reply: Reply<Option<FileLock>> },
-    /// Takes a lock or lets it go. With `wait` it waits until the lock is free.
+    /// Acquires or releases a lock. With `wait` it blocks until the lock is available.
     SetLock { handle: HandleId, lock: FileLock, wait: bool, interrupted: Interrupted, reply: Reply<()> },
-    /// Reserves, punches or zeroes; `mode` as of `fallocate`.
+    /// Preallocates, punches a hole or zeroes a range; `mode` as in `fallocate`.
     Fallocate { handle: HandleId, offset: u64, len: u64, mode: i32, reply: Reply<()> },
-    /// Finds data or a hole; `whence` as of `lseek`.
+    /// Finds data or a hole; `whence` as in `lseek`.
     Lseek { handle: HandleId, offset: i64, whence: i32, reply: Reply<u64> },
     /// Copies within the mount from `node`.
     CopyRange {
@@ -146,20 +145,21 @@ pub enum Operation {
     },
     /// Opens a directory.
     Opendir { flags: i32, reply: Reply<Opened> },
-    /// Entries behind an offset, as many as the listing takes. With `plus` each taken entry but `.` and `..` counts
-    /// one lookup of its node.
+    /// Lists the entries after an offset, as many as fit. With `plus`, each entry except `.` and `..` counts as a
+    /// lookup of its node.
     Readdir { handle: HandleId, offset: u64, plus: bool, listing: Box<dyn Listing> },
     /// Makes changes of a directory durable.
     Fsyncdir { reply: Reply<()> },
     /// A directory's last descriptor is gone.
     Releasedir { handle: HandleId, reply: Reply<()> },
-    /// Use of the volume.
+    /// Gets the volume's capacity and usage.
     Statfs { reply: Reply<Statfs> },
-    /// Sets an extended attribute; `flags` as of `setxattr`. `kill_sgid`: by somebody whose access lists end set-group-id.
+    /// Sets an extended attribute; `flags` as in `setxattr`. `kill_sgid` means that setting an ACL must clear the
+    /// setgid bit for this caller.
     Setxattr { name: Bytes, value: Bytes, flags: i32, kill_sgid: bool, reply: Reply<()> },
-    /// An extended attribute's value.
+    /// Gets an extended attribute.
     Getxattr { name: Bytes, size: u32, reply: Reply<Xattr> },
-    /// All names, each ended by NUL.
+    /// Lists the names of the extended attributes, each NUL-terminated.
     Listxattr { size: u32, reply: Reply<Xattr> },
     /// Removes an extended attribute.
     Removexattr { name: Bytes, reply: Reply<()> },
@@ -168,21 +168,21 @@ pub enum Operation {
 /// An advisory lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileLock {
-    /// Of the whole file, by `flock`, and not of some bytes, by `fcntl`.
+    /// Whether it is a whole-file `flock` lock rather than an `fcntl` byte-range lock.
     pub flock: bool,
-    /// Whose: processes for `fcntl`, opens for `flock`.
+    /// The lock owner: a process for `fcntl`, an open file description for `flock`.
     pub owner: u64,
     /// First byte.
     pub first: u64,
     /// Last byte.
     pub last: u64,
-    /// Whether others are kept from reading as well; `None`: no lock, or none any more.
+    /// Whether the lock is exclusive; `None` means unlocked.
     pub write: Option<bool>,
-    /// The process that has it.
+    /// The process that holds it.
     pub pid: u32,
 }
 
-/// Says when the caller of a request got a signal, so that who waits for what may never come can give up.
+/// Reports that a request's caller received a signal, so that an unbounded wait can be abandoned.
 #[derive(Clone, Debug, Default)]
 pub struct Interrupted {
     told: Arc<Notify>,
@@ -190,55 +190,55 @@ pub struct Interrupted {
 }
 
 impl Interrupted {
-    /// Returns when it has.
+    /// Waits for a signal.
     pub async fn wait(&self) {
         self.told.notified().await;
     }
 
-    /// Returns when it has, and is to be freed even if it waits for nothing but an answer.
+    /// Waits until the signal's grace period has passed, after which even a wait for the server must be abandoned.
     pub async fn wait_until_freed(&self) {
         self.freed.notified().await;
     }
 
-    /// It has.
+    /// Reports a signal.
     pub fn tell(&self) {
         self.told.notify_one();
     }
 
-    /// It is to be freed.
+    /// Reports the end of the grace period.
     pub fn free(&self) {
         self.freed.notify_one();
     }
 }
 
-/// What a mount shows of an inode, and for how long the kernel may believe it.
+/// An inode's attributes, and their TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attributes {
     /// Its `st_ino`.
     pub st_ino: u64,
-    /// The rest.
+    /// The other attributes.
     pub attr: Attr,
-    /// How long the kernel may answer by itself.
+    /// How long the kernel may cache them.
     pub ttl: Duration,
 }
 
-/// For how long the kernel may answer by itself what it was told under a name.
+/// How long the kernel may cache the result of a lookup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ttl {
-    /// What the name stands for.
+    /// The TTL of the dentry.
     pub name: Duration,
-    /// The attributes of that.
+    /// The TTL of the attributes.
     pub attr: Duration,
 }
 
-/// An inode found under a name.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The node, whose lookups it counts.
+    /// The node, whose lookup count this entry increments.
     pub node: NodeId,
-    /// What it is.
+    /// Its attributes.
     pub attr: Attr,
-    /// How long the kernel may believe it.
+    /// How long the kernel may cache it.
     pub ttl: Ttl,
 }
 
@@ -247,27 +247,27 @@ pub struct Entry {
 pub struct Opened {
     /// The handle.
     pub handle: HandleId,
-    /// Pages cached before are still right.
+    /// Previously cached pages are still valid.
     pub keep_cache: bool,
-    /// Closing needs no `Flush`: nothing can be written through it.
+    /// Closing needs no `Flush`, because the handle is read-only.
     pub no_flush: bool,
-    /// Reads and writes go past the kernel's pages.
+    /// Reads and writes bypass the page cache.
     pub direct: bool,
 }
 
-/// A file made and opened.
+/// A newly created and opened file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Created {
-    /// What was made.
+    /// The new inode.
     pub entry: Entry,
-    /// How it is open.
+    /// Its open handle.
     pub opened: Opened,
 }
 
 /// Attributes to set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SetAttributes {
-    /// `0o7777`.
+    /// The permission bits (`0o7777`).
     pub mode: Option<u16>,
     /// Owner.
     pub uid: Option<u32>,
@@ -275,11 +275,11 @@ pub struct SetAttributes {
     pub gid: Option<u32>,
     /// Length.
     pub size: Option<u64>,
-    /// Last read.
+    /// Access time.
     pub atime: Option<SetTime>,
-    /// Last change of content.
+    /// Modification time.
     pub mtime: Option<SetTime>,
-    /// Last change of anything.
+    /// Status change time.
     pub ctime: Option<SetTime>,
 }
 
@@ -288,50 +288,50 @@ pub struct SetAttributes {
 pub struct DirItem {
     /// Its name.
     pub name: Bytes,
-    /// Where to go on behind it.
+    /// The offset at which to resume after this entry.
     pub next: u64,
     /// Its `st_ino`.
     pub st_ino: u64,
-    /// What it is.
+    /// Its file type.
     pub kind: Kind,
-    /// With `plus`: its attributes and how long to believe it.
+    /// With `plus`: its attributes and TTLs.
     pub attr: Option<(Attr, Ttl)>,
 }
 
 /// What `statfs` shows, in bytes and inodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statfs {
-    /// All bytes.
+    /// Total bytes.
     pub bytes: u64,
     /// Free bytes.
     pub free_bytes: u64,
-    /// All inodes.
+    /// Total inodes.
     pub inodes: u64,
     /// Free inodes.
     pub free_inodes: u64,
 }
 
-/// Bytes, or how many there are when the asker gave no room for them.
+/// The reply to an xattr query: the data, or its length if the caller passed no buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Xattr {
-    /// They.
+    /// The data.
     Bytes(Bytes),
-    /// How many.
+    /// Its length in bytes.
     Len(u32),
 }
 
 type SendAnswer<T> = Box<dyn FnOnce(Result<T, Errno>) + Send>;
 
-/// The right and the duty to answer a request once.
+/// A handle that replies to a request exactly once.
 pub struct Reply<T>(Option<SendAnswer<T>>);
 
 impl<T> Reply<T> {
-    /// A handle that gives the answer to `send`.
+    /// Creates a handle that passes the reply to `send`.
     pub fn new(send: impl FnOnce(Result<T, Errno>) + Send + 'static) -> Reply<T> {
         Reply(Some(Box::new(send)))
     }
 
-    /// Answers.
+    /// Sends the reply.
     pub fn send(mut self, answer: Result<T, Errno>) {
         if let Some(send) = self.0.take() {
             send(answer);
@@ -353,13 +353,13 @@ impl<T> fmt::Debug for Reply<T> {
     }
 }
 
-/// Takes entries of a directory until it is full, then is sent. Dropped unsent it says `EIO`.
+/// A directory listing reply that is being filled. If it is dropped unsent, it replies with `EIO`.
 pub trait Listing: Send + fmt::Debug {
-    /// Takes an entry; `false`: there is no room for it, nor for any further one.
+    /// Adds an entry. Returns `false` if the buffer is full; add no further entries then.
     fn add(&mut self, item: &DirItem) -> bool;
-    /// What was taken is not to be believed for any time.
+    /// Sets the TTL of all added entries to zero.
     fn doubt(&mut self);
-    /// Sends what was taken, or an error. Nothing taken means that the directory ends here.
+    /// Sends the entries, or an error. An empty listing marks the end of the directory.
     fn send(self: Box<Self>, result: Result<(), Errno>);
 }
 

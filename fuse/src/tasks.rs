@@ -1,4 +1,4 @@
-//! Work under way, so that an unmount can wait for the last of it.
+//! Runs request handlers, and counts those in flight so that an unmount can wait for them.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-/// Runs work at once where it needs no waiting, on the runtime where it does.
+/// Runs work inline if it completes without waiting, and on the runtime otherwise.
 pub(crate) struct Tasks {
     runtime: Handle,
     counted: Arc<Counted>,
-    /// Threads that may wait for a disk now: all but one of those that take requests.
+    /// Permits to block on disk I/O inline: one fewer than the threads that receive requests.
     patient: AtomicUsize,
 }
 
@@ -37,13 +37,13 @@ impl Drop for Running {
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl Tasks {
-    /// For so many threads that start work.
+    /// `threads` is the number of threads that call [`Self::run`].
     pub(crate) fn new(runtime: Handle, threads: usize) -> Tasks {
         Tasks { runtime, counted: Arc::default(), patient: AtomicUsize::new(threads.saturating_sub(1)) }
     }
 
-    /// Starts work on the calling thread. What finishes without waiting, as answers from caches and writes into a
-    /// buffer do, costs no wake-up of another thread; the rest goes on on the runtime, once there is something to do.
+    /// Polls `work` once on the calling thread, so that cache hits and buffered writes wake no other thread. If it is
+    /// pending, it moves to the runtime when it is first woken.
     pub(crate) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
         let _context = self.runtime.enter();
         let mut work: Work = Box::pin(work);
@@ -65,7 +65,7 @@ impl Tasks {
         }
     }
 
-    /// Returns when no work is under way. Work that starts meanwhile is waited for too.
+    /// Waits until no work is in flight, including work that starts meanwhile.
     pub(crate) async fn idle(&self) {
         loop {
             let mut idle = std::pin::pin!(self.counted.idle.notified());
@@ -78,16 +78,16 @@ impl Tasks {
     }
 }
 
-/// Work that waits for its first event. The runtime need not look at it before.
+/// Holds pending work until its first wake-up, which saves the runtime a poll.
 struct Parked {
     runtime: Handle,
     place: Mutex<Place>,
 }
 
 enum Place {
-    /// Still with the thread that started it, or on the runtime.
+    /// The work is still being polled by the thread that started it.
     Elsewhere,
-    /// The event came before it was here.
+    /// The wake-up has arrived.
     Called,
     Here(Work, Running),
 }
@@ -102,7 +102,7 @@ impl Parked {
         *place = Place::Here(work, running);
     }
 
-    /// From now on the work says by itself where it wants to be called.
+    /// Moves the work to the runtime, where its next poll registers a new waker.
     fn go_on(&self, work: Work, running: Running) {
         self.runtime.spawn(async move {
             work.await;
@@ -164,7 +164,7 @@ mod tests {
                     for _ in 0..2000 {
                         let (call, wait) = tokio::sync::oneshot::channel();
                         let finished = finished.clone();
-                        // On another thread, before, while or after the work is put aside.
+                        // The wake-up comes from another thread before, while or after the work is parked.
                         tasks.runtime.spawn(async move { call.send(()) });
                         tasks.run(async move {
                             wait.await.expect("called");
@@ -177,7 +177,7 @@ mod tests {
         tokio::task::spawn_blocking(|| threads.into_iter().for_each(|thread| thread.join().expect("no panic")))
             .await
             .expect("joined");
-        tokio::time::timeout(Duration::from_secs(30), tasks.idle()).await.expect("nothing is forgotten");
+        tokio::time::timeout(Duration::from_secs(30), tasks.idle()).await.expect("no wake-up is lost");
         assert_eq!(finished.load(Ordering::Relaxed), 4000);
     }
 }

@@ -1,9 +1,11 @@
-//! How leases end. Whoever believes what was answered under one forgets it first, while the lease goes on: nothing that waits
-//! for this client can then be what the forgetting waits for. After that nothing below it is answered here, what is held back is
-//! sent, and the lease is given up behind it.
+//! Releasing and downgrading leases.
 //!
-//! A write lease that is in the way of this client itself becomes a read lease instead: what was told stays right, and nobody
-//! need forget anything while the request waits that brought this about.
+//! Downstream caches are invalidated first, while the lease still serves requests. Otherwise the invalidation could
+//! deadlock with a request that waits for the release. Then local serving stops, the queue is flushed, and the lease is
+//! released after its last mutation.
+//!
+//! A write lease that conflicts with this client's own request is downgraded to a read lease instead. Cached data stays
+//! valid, so no invalidation has to run while that request waits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,24 +24,24 @@ use crate::client::Shared;
 use crate::error::Result;
 use crate::trial::Trial;
 
-/// Leases on removed directories end together: so many, or when the first has waited for so long.
+/// Leases on removed directories are released together: when there are this many, or the oldest has waited this long.
 const MOST_GONE: usize = 16;
 const GONE: Duration = Duration::from_secs(1);
 
 impl Inner {
-    /// Whether a lease is to end.
+    /// Whether the release of a lease has begun.
     pub(super) fn is_ending(&self, dir: Ino) -> bool {
         self.ending.contains(&dir) || self.closing.contains(&dir)
     }
 
-    /// A lease is to end.
+    /// Begins an orderly release.
     pub(super) fn end(&mut self, dir: Ino) {
         if !self.closing.contains(&dir) && self.ending.insert(dir) {
             self.to_tell.push(dir);
         }
     }
 
-    /// Somebody else wants a lease back.
+    /// Handles a recall.
     pub(super) fn wanted_back(&mut self, dir: Ino, now: Instant) {
         if self.is_ending(dir) {
             return;
@@ -51,7 +53,7 @@ impl Inner {
         self.end(dir);
     }
 
-    /// What is known under a lease is not so, or not for much longer: nothing is answered there.
+    /// Stops serving under a lease at once, because its cached state is wrong or about to be.
     pub(super) fn lose(&mut self, dir: Ino) {
         let below = self.local.dirs_under(dir);
         self.to_tell.extend(below);
@@ -60,13 +62,13 @@ impl Inner {
         self.close(dir);
     }
 
-    /// The same of the leases of many changes: each is looked through once, however many came under it.
+    /// Abandons the leases of many mutations, visiting each lease only once.
     pub(super) fn lose_each(&mut self, roots: &[Ino]) {
         let roots: BTreeSet<Ino> = roots.iter().copied().collect();
         roots.into_iter().for_each(|root| self.lose(root));
     }
 
-    /// From now on nothing is answered under a lease, and it is given up behind what is held back.
+    /// Stops serving under a lease. It is released after its queued mutations.
     pub(super) fn close(&mut self, dir: Ino) {
         if !broken::is(Variant::LeaseRemembered) {
             self.reads.give_up(dir);
@@ -75,7 +77,8 @@ impl Inner {
         self.closing.insert(dir);
     }
 
-    /// A write lease is in the way of this client itself.
+    /// Begins to downgrade a write lease that conflicts with this client's own request, or to release it if there is no
+    /// room for read leases.
     pub(super) fn lower(&mut self, root: Ino) {
         if self.local.root_of(root) != Some(root) || self.is_ending(root) {
             return;
@@ -88,8 +91,8 @@ impl Inner {
         }
     }
 
-    /// A write lease is a read lease now, and so are those that were `taken` of the directories in it. Where it was held until now,
-    /// nobody else changed anything since it began.
+    /// Completes a downgrade: `taken` are the directories in `dirs` that now have a read lease. If the write lease
+    /// `was_held` without a gap, cached data stays valid.
     fn lowered(&mut self, root: Ino, dirs: Vec<Ino>, taken: &BTreeSet<Ino>, was_held: bool, now: Instant) {
         let since = self.since.get(&root).copied().filter(|_| was_held).unwrap_or(now);
         self.ended(root);
@@ -97,7 +100,7 @@ impl Inner {
             self.reads.give_up(dir);
             self.since.remove(&dir);
             let goes_on = taken.contains(&dir);
-            // Unless it is wanted back already: then it would be kept beyond its end.
+            // If the new lease is already recalled, the cache would outlive it.
             if goes_on && !self.is_ending(dir) {
                 self.keep(dir, since);
             }
@@ -107,8 +110,8 @@ impl Inner {
         }
     }
 
-    /// A directory was removed that has a write lease. Nobody can want that any more but who has a file open that was in there, so
-    /// it ends later, with those of others.
+    /// Records the removal of a write-leased directory. Only a client with a file from it still open can need the
+    /// lease, so its release is deferred and batched.
     pub(super) fn removed(&mut self, dir: Ino, now: Instant) {
         self.local.give_up(dir);
         self.reads.give_up(dir);
@@ -118,7 +121,7 @@ impl Inner {
         self.gone.insert(dir, now);
     }
 
-    /// How long the leases on removed directories may still wait for others; `None`: there are none that wait.
+    /// The time until the leases on removed directories are due for release, or `None` if none is waiting.
     pub(super) fn gone_for(&self, now: Instant) -> Option<Duration> {
         let waiting = self.gone.iter().filter(|(dir, _)| !self.is_ending(**dir));
         let (count, oldest) = waiting.fold((0, now), |(count, oldest), (_, since)| (count + 1, oldest.min(*since)));
@@ -129,7 +132,7 @@ impl Inner {
         }
     }
 
-    /// Ends them once they have waited for long, or are many.
+    /// Begins to release the leases on removed directories, if they are due.
     pub(super) fn let_go(&mut self, now: Instant) {
         if self.gone_for(now) == Some(Duration::ZERO) {
             let gone: Vec<Ino> = self.gone.keys().copied().collect();
@@ -137,7 +140,7 @@ impl Inner {
         }
     }
 
-    /// A lease is no more.
+    /// Completes the release of a lease.
     pub(super) fn ended(&mut self, dir: Ino) {
         if self.local.is_adopted(dir) {
             self.stirred.rest(dir, Instant::now());
@@ -155,7 +158,7 @@ impl Inner {
 }
 
 impl VolumeLeases {
-    /// Has forgotten what was told under leases that end, and closes them then.
+    /// Sends the pending invalidations to downstream caches, and closes the affected leases once they are acknowledged.
     pub(super) fn tell(self: &Arc<Self>) {
         let (dirs, told, removed) = {
             let mut inner = self.inner.lock();
@@ -192,7 +195,7 @@ impl VolumeLeases {
         self.work.notify_one();
     }
 
-    /// Ends write leases that are in the way of this client itself, after what is held back.
+    /// Downgrades or releases write leases that conflict with this client's own request, and waits for that.
     pub(super) async fn step_aside(&self, shared: &Shared, roots: Vec<Ino>) -> Result<()> {
         {
             let mut inner = self.inner.lock();
@@ -202,21 +205,21 @@ impl VolumeLeases {
         self.until(shared, |inner| !roots.iter().any(|root| inner.is_ending(*root))).await
     }
 
-    /// Makes a read lease of a write lease under which nothing is held back any more, and others of the directories in it: of
-    /// so many at a time as one entry takes.
+    /// Converts a write lease with no queued mutations into read leases on its directory and all subdirectories, as
+    /// many per log entry as fit.
     pub(super) async fn share_own(&self, shared: &Shared, root: Ino, trial: &mut Trial) {
         let (mut dirs, held_until) = {
             let inner = self.inner.lock();
             (inner.local.dirs_under(root), inner.held_until.get(&root).copied())
         };
-        // The leased one comes last: until then nobody else gets to those in it.
+        // The root comes last: until then its write lease keeps other clients out of the subdirectories.
         dirs.retain(|dir| *dir != root);
         dirs.push(root);
         let (mut taken, mut answered): (BTreeSet<Ino>, Option<(u64, Instant)>) = (BTreeSet::new(), None);
         for some in dirs.chunks(MAX_LEASES_AT_ONCE) {
             let (sent, op) = (Instant::now(), Op::Share { dirs: some.to_vec() });
             match shared.apply_in_trial(&self.session, &Cred::root(), self.volume, &op, trial).await {
-                // Where all were lost since the first of them, those are gone too.
+                // If the session's read leases were revoked between two requests, the earlier grants are void.
                 Ok(Outcome::Shared { dirs, lost }) if answered.is_none_or(|(before, _)| before == lost) => {
                     taken.extend(dirs);
                     answered = Some((lost, sent + Duration::from_millis(LEASE_MS.into())));
@@ -227,14 +230,14 @@ impl VolumeLeases {
         let mut inner = self.inner.lock();
         let is_shared = taken.contains(&root) && answered.is_some_and(|(lost, until)| inner.heard(lost, until));
         if is_shared {
-            // What was heard meanwhile does not count: it may be about the new lease.
+            // Use the expiry from before the request: a renewal since then may have been for the new lease.
             let now = Instant::now();
             inner.lowered(root, dirs, &taken, held_until.is_some_and(|until| now < until), now);
         } else {
-            tracing::debug!(volume = %self.volume, %root, "no read lease for a write lease");
+            tracing::debug!(volume = %self.volume, %root, "could not downgrade a write lease");
             inner.leaving.remove(&root);
-            // It may have become one: nothing is answered there any more, and it is given up when all have forgotten, with those
-            // that were taken of the directories in it.
+            // The downgrade may have been applied. Stop serving, invalidate, then release the lease together with the
+            // read leases acquired on its subdirectories.
             inner.lose(root);
             inner.ending.insert(root);
             taken.into_iter().for_each(|dir| inner.end(dir));
@@ -253,7 +256,7 @@ mod tests {
     fn what_is_wanted_back_before_it_is_known_to_be_shared_is_not_kept() {
         let (mut inner, now) = (inner(), Instant::now());
         let (kept, wanted) = (Ino(8), Ino(9));
-        // Others found it as soon as the group had it shared, and the answer that says so came later than their wish.
+        // The recall of the new read lease overtook the reply that granted it.
         inner.close(wanted);
         inner.lowered(DIR, vec![kept, wanted, DIR], &BTreeSet::from([kept, wanted, DIR]), true, now);
         assert_eq!([kept, wanted, DIR].map(|dir| inner.reads.seen.has(dir)), [true, false, true]);

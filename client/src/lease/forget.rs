@@ -1,5 +1,5 @@
-//! Who goes on believing what this client answered: the kernel behind a mount. It is told what to forget before the lease ends
-//! under which that was so.
+//! Invalidation of downstream caches, such as the kernel behind a mount. They are invalidated before the lease that
+//! covers their contents is released.
 
 use std::time::Duration;
 
@@ -9,41 +9,43 @@ use tokio::sync::{mpsc, oneshot};
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::namespace::lease::Notice;
 
-/// For so long something may be believed at the most.
+/// The longest TTL given to a downstream cache.
 pub(crate) const BELIEVED: Duration = Duration::from_secs(1);
-/// Believing may begin so much later than it was allowed.
+/// Allowance for the delay between granting a TTL and the cache starting to count it.
 const SLACK: Duration = Duration::from_millis(20);
 
-/// Something that is to be forgotten by whoever goes on believing what this client answered ([`crate::Client::forgets`]).
-/// To drop it says that it is forgotten. After a second it counts as forgotten anyway.
+/// An invalidation request for a cache of this client's results; see [`crate::Client::forgets`]. Drop it to
+/// acknowledge. After a second it counts as acknowledged, because every TTL has expired by then.
 #[derive(Debug)]
 pub struct Forget {
-    /// In which volume.
+    /// The volume that the inodes belong to.
     pub volume: VolumeId,
-    /// Directories: what was said of them, of the names in them, and of files that last got a name there.
+    /// Directories to invalidate entirely: their attributes, their entries, and the files that were last linked into
+    /// them.
     pub dirs: Vec<Ino>,
-    /// Those of them that were removed by this client, with all names in them: of those nobody has to be told.
+    /// The subset of `dirs` that this client removed. Their entries are already gone and need no invalidation.
     pub removed: Vec<Ino>,
-    /// Inodes of which only what `stat` shows is to be forgotten, and the bytes: their directories stay leased.
+    /// Inodes of which only attributes and data must be invalidated. Their directories stay leased.
     pub changed: Vec<Ino>,
-    /// Those of them whose names are to be forgotten too.
+    /// The subset of `changed` whose directory entries must be invalidated too.
     pub unnamed: Vec<Ino>,
     _forgotten: oneshot::Sender<()>,
 }
 
-/// All who want to hear.
+/// The subscribers to invalidations.
 #[derive(Default)]
 pub(crate) struct Listeners(Mutex<Vec<mpsc::UnboundedSender<Forget>>>);
 
 impl Listeners {
-    /// One more.
+    /// Adds a subscriber.
     pub(crate) fn listen(&self) -> mpsc::UnboundedReceiver<Forget> {
         let (send, hear) = mpsc::unbounded_channel();
         self.0.lock().push(send);
         hear
     }
 
-    /// Tells them; `None`: there is nobody. The future is over when all have forgotten.
+    /// Invalidates whole directories. The future completes when all subscribers have acknowledged; `None` if there are
+    /// no subscribers.
     pub(super) fn tell(
         &self,
         volume: VolumeId,
@@ -53,7 +55,7 @@ impl Listeners {
         self.send(volume, [dirs, removed, &[], &[]])
     }
 
-    /// The same of what a change of others is about.
+    /// Like [`Self::tell`], for the inodes that another client's mutation affects.
     pub(super) fn tell_of(&self, volume: VolumeId, notice: &Notice) -> Option<impl Future<Output = ()> + Send + use<>> {
         self.send(volume, [&[], &[], &[&notice.dirs[..], &notice.files].concat(), notice.unnamed()])
     }
@@ -90,8 +92,9 @@ mod tests {
         assert!(listeners.tell(VolumeId(1), &DIRS, &[]).is_none());
         let (mut quick, mut slow) = (listeners.listen(), listeners.listen());
         let start = Instant::now();
-        let told = listeners.tell(VolumeId(1), &DIRS, &[]).expect("there are two");
-        let (first, second) = (quick.recv().await.expect("told"), slow.recv().await.expect("told"));
+        let told = listeners.tell(VolumeId(1), &DIRS, &[]).expect("two subscribers");
+        let (first, second) =
+            (quick.recv().await.expect("an invalidation"), slow.recv().await.expect("an invalidation"));
         assert_eq!((first.volume, &first.dirs[..]), (VolumeId(1), &DIRS[..]));
         drop(first);
         tokio::spawn(async move {
@@ -101,10 +104,13 @@ mod tests {
         told.await;
         assert_eq!(start.elapsed(), Duration::from_millis(300));
 
-        let told = listeners.tell(VolumeId(1), &DIRS, &[]).expect("there are two");
+        let told = listeners.tell(VolumeId(1), &DIRS, &[]).expect("two subscribers");
         told.await;
-        assert!(start.elapsed() >= Duration::from_millis(300) + BELIEVED, "nobody was heard of");
+        assert!(
+            start.elapsed() >= Duration::from_millis(300) + BELIEVED,
+            "without acknowledgements it waits for the TTL"
+        );
         drop((quick, slow));
-        assert!(listeners.tell(VolumeId(1), &DIRS, &[]).is_none(), "they are gone");
+        assert!(listeners.tell(VolumeId(1), &DIRS, &[]).is_none(), "the subscribers are gone");
     }
 }

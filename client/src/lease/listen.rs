@@ -1,4 +1,4 @@
-//! Keeps the leases, and hears when one is wanted back or something under it is about to change.
+//! The renewal task. Its long poll (`Recalls`) renews the leases, and returns recalls and invalidations.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,25 +14,26 @@ use crate::client::Shared;
 use crate::meta::Failed;
 use crate::trial::Trial;
 
-/// The least time between two requests, where they are answered at once.
+/// The minimum interval between polls that return immediately.
 const PAUSE: Duration = Duration::from_millis(20);
-/// The same where something was given up between them: whoever wanted that may want the next one.
+/// The same after a release: the client that caused the recall may need another lease next.
 const BRIEF: Duration = Duration::from_millis(1);
-/// How long giving up may take before it is asked again what else is wanted back.
+/// How long to wait for a release before polling for further recalls.
 const GIVING_UP: Duration = Duration::from_millis(100);
-/// The same of heeding a notice.
+/// How long to wait for an invalidation to be acknowledged before polling again.
 const HEEDING: Duration = Duration::from_millis(5);
-/// How long one request is tried, unless a term runs out before.
+/// The retry deadline of one poll, unless a lease expires sooner.
 const TRY: Duration = Duration::from_secs(2);
 
 impl VolumeLeases {
-    /// Gives a lease up without waiting for it.
+    /// Begins to release a recalled lease, without waiting.
     fn want_back(self: &Arc<Self>, dir: Ino) {
         self.inner.lock().wanted_back(dir, Instant::now());
         self.tell();
     }
 
-    /// Puts aside what open notices are about, and no longer what the others were. Whether that is other than before.
+    /// Applies the leader's list of open invalidations: suspends caching for the new ones and resumes it for the
+    /// finished ones. Returns whether the list has changed.
     fn hear(self: &Arc<Self>, notices: Vec<(NoticeId, Notice)>) -> bool {
         let (new, differ) = {
             let (inner, now) = (&mut *self.inner.lock(), Instant::now());
@@ -55,7 +56,7 @@ impl VolumeLeases {
         differ
     }
 
-    /// Listens, unless somebody does.
+    /// Starts the renewal task, if it is needed and not running.
     pub(super) fn listen(self: &Arc<Self>, shared: &Arc<Shared>) {
         let listens = {
             let mut inner = self.inner.lock();
@@ -68,9 +69,9 @@ impl VolumeLeases {
     }
 }
 
-/// Runs while there are leases.
+/// Runs as long as there are leases.
 async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
-    // Whether the leader was last told of watches: it is to hear of their end.
+    // Whether the last poll listed any watches. If so, one more poll must tell the leader that they have ended.
     let mut watched = false;
     loop {
         let Some(shared) = shared.upgrade() else { return };
@@ -78,7 +79,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             leases.inner.lock().listening = false;
             return;
         }
-        // This request says it.
+        // Consume a pending wake-up: this poll carries its update.
         let _ = leases.news.notified().now_or_never();
         let (roots, watching, end) = {
             let (mut inner, now) = (leases.inner.lock(), Instant::now());
@@ -99,7 +100,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
         let answered = shared.at_leader(leases.session.group, &mut trial, |addr, wait| {
             let (call, held) = (shared.session_call(&leases.session, wait), held.clone());
             let (servers, group, watching) = (shared.servers.clone(), leases.session.group, &watching);
-            // The last attempt is the one that is answered.
+            // The lease term counts from the last attempt, which is the one that gets the reply.
             *sent.lock() = Instant::now();
             async move { servers.recalls(&addr, call, group, held, watching).await }
         });
@@ -108,8 +109,9 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             answered = tokio::time::timeout_at(end, answered) => answered,
             () = leases.news.notified() => continue,
         };
-        let answered =
-            answered.unwrap_or_else(|_| Err(Failed { error: trial.over("a term runs out"), ambiguous: true }));
+        let answered = answered.unwrap_or_else(|_| {
+            Err(Failed { error: trial.over("a lease expired before it could be renewed"), ambiguous: true })
+        });
         let sent = sent.into_inner();
         match answered {
             Ok(recalls) => {
@@ -118,10 +120,10 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                     if *volume == leases.volume {
                         giving_up.push(*dir);
                     } else {
-                        // Of a volume that may have no listener of its own.
+                        // That volume may have no renewal task of its own.
                         match shared.leases.of(&shared, &leases.session, *volume) {
                             Ok(other) => other.want_back(*dir),
-                            Err(error) => tracing::debug!(%volume, %error, "a lease is wanted back"),
+                            Err(error) => tracing::debug!(%volume, %error, "could not handle a lease recall"),
                         }
                     }
                 }
@@ -135,7 +137,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                         giving_up.push(*dir);
                     }
                     for root in roots.iter().filter(|root| !recalls.lost.contains(&(leases.volume, **root))) {
-                        // Unless it was given up meanwhile.
+                        // Unless it was released during the poll.
                         if inner.local.root_of(*root) == Some(*root) {
                             inner.held_until.insert(*root, sent + recalls.lease);
                             inner.since.entry(*root).or_insert(now);
@@ -145,11 +147,11 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                 }
                 let has_notices = leases.hear(recalls.notices);
                 leases.changed.notify_waiters();
-                // Also while a batch is under way.
+                // Invalidate from here too: the write-back task may be busy with a batch.
                 leases.tell();
                 leases.work.notify_one();
                 if has_notices && giving_up.is_empty() {
-                    // Somebody waits for the next request.
+                    // Another client is waiting for the acknowledgement in the next poll.
                     if leases.inner.lock().watches.open().iter().any(|(_, heeded)| !heeded) {
                         let _ = tokio::time::timeout(HEEDING, leases.news.notified()).await;
                     }
@@ -168,7 +170,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             }
             Err(Failed { error, .. }) => {
                 crate::session::note_end(&leases.session, &error);
-                tracing::debug!(volume = %leases.volume, %error, "keep the leases");
+                tracing::debug!(volume = %leases.volume, %error, "could not renew leases");
                 leases.inner.lock().expire(Instant::now());
                 leases.tell();
                 leases.work.notify_one();

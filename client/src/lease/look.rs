@@ -1,8 +1,8 @@
-//! Read leases: what this client keeps of what it was answered, and for how long that is sure.
+//! Read leases: the metadata cache, its TTLs, and prefetching.
 //!
-//! It takes them where it looks again and again: on a directory, and on those beside it when it goes from one to the next. What
-//! it was answered since is kept ([`Seen`]) and answers the same questions again; what comes next is asked before somebody wants
-//! to know it. One entry takes or ends many of them.
+//! The client acquires a read lease on a directory that it reads repeatedly, and on its siblings when it is traversing
+//! them. Query results obtained under the lease are cached in [`Seen`], and the results likely to be needed next are
+//! prefetched. One log entry acquires or releases many leases.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,92 +28,94 @@ use crate::error::Result;
 use crate::meta::Failed;
 use crate::session::Session;
 
-/// Tasks that ask ahead. Few: answers that are on their way together share it and the servers, so that the first of many comes hardly
-/// before the last, and so does what somebody waits for.
+/// Concurrent prefetch tasks. There are few because concurrent replies share the network and the servers: with many,
+/// the first would arrive hardly before the last, and foreground queries would be delayed as much.
 const SEEKERS: usize = 4;
-/// Questions that wait for them at the most.
+/// Capacity of the prefetch queue.
 const MOST_AHEAD: usize = 256;
-/// Directories listed ahead of somebody who lists one after the other.
+/// The number of sibling directories listed ahead of a traversal.
 const NEXT: usize = 32;
-/// A directory with more entries is not listed ahead, and its names alone are not kept.
+/// A directory with more entries is not prefetched, and its listing without attributes is not cached.
 const MOST_LISTED: u64 = 16 << 10;
-/// So many questions cost as much as a lease that is soon wanted back; twice as many for each time that it was refused, up to so often.
+/// The cost, in queries, of a lease that is soon recalled. It doubles with each denial, up to the limit below.
 const LEASE_COSTS: u64 = 12;
 const MOST_REFUSALS: u32 = 8;
-/// So many cost as much as a listing, and one more for so many names in it.
+/// The cost of a listing, in queries: a fixed part, plus one for each so many entries.
 const LISTING_COSTS: u64 = 4;
 const NAMES_A_QUESTION: u64 = 32;
-/// Places remembered where something was looked for.
+/// Capacity of the tables of cache misses and of denials.
 const MOST_LOOKED: usize = 4096;
-/// How long a question waits for a lease.
+/// How long a query waits for a lease.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long it waits for what others have asked.
+/// How long a query waits for another caller's request that may answer it.
 const JOINED: Duration = Duration::from_millis(20);
-/// How long a read waits for a lease that is just being given up.
+/// How long a read waits for a release to finish so that it can reacquire the lease.
 const GIVEN_UP: Duration = Duration::from_millis(50);
-/// For so long a read asks for no lease after it was refused twice in a row. The first time it may be because of somebody who
-/// works there alone, and who gives way to what the read asks next.
+/// How long reads stop requesting a lease after two denials in a row. A single denial may be due to a write lease,
+/// which the read's next request recalls.
 const REFUSED: Duration = Duration::from_secs(1);
-/// A file that was left alone for so long is not one of those that get another name or go as soon as they are written.
+/// A file unchanged for this long is assumed not to be a temporary file, renamed or removed as soon as it is written.
 const SETTLED: Duration = Duration::from_millis(250);
 
-/// What a session has under read leases in a volume.
+/// A session's read leases in one volume, and their cache.
 pub(super) struct Reads {
-    /// Whether there are to be any.
+    /// Whether read leases are enabled.
     on: bool,
     pub(super) seen: Seen,
-    /// Until when all of them are held without hearing from the group.
+    /// When all of them expire unless they are renewed.
     until: Option<Instant>,
-    /// How often the group took them all, as far as is known.
+    /// How many times the group is known to have revoked all of them.
     lost: u64,
-    /// Those that are being taken.
+    /// Directories whose lease is being acquired.
     pub(super) taking: BTreeSet<Ino>,
-    /// Directories of which the lease was refused lately: how often in a row, and when last.
+    /// Recent denials by directory: the number in a row, and the time of the last.
     refused: BTreeMap<Ino, (u32, Instant)>,
-    /// Where something was looked for that was not known.
+    /// Recent cache misses, by directory and kind.
     looked: BTreeSet<(Ino, For)>,
-    /// What is to be asked ahead, and on whose behalf: about where somebody is, then about where he comes next.
+    /// The prefetch queue, with the credentials to use. Work for the current directory goes first, then the directories
+    /// expected next.
     ahead: VecDeque<(Cred, Ahead)>,
     seekers: usize,
-    /// Directories to which somebody comes who lists one after the other: they are to be listed ahead, or were, and whether with attributes.
+    /// Directories that a traversal is expected to reach, queued for prefetch or already prefetched, and whether with
+    /// attributes.
     next: BTreeMap<Ino, bool>,
-    /// Directories of which somebody has asked for much. Whoever wants something there waits for that answer.
+    /// Directories with a query in flight for which other queries on the directory wait (request coalescing).
     coming: BTreeSet<Ino>,
-    /// Directories that are being listed ahead, or can't be.
+    /// Directories whose listing is being prefetched, or cannot be.
     listing: BTreeSet<Ino>,
-    /// Directories of which files were asked for with their maps.
+    /// The progress of prefetching file contents, by directory.
     files: BTreeMap<Ino, Rest>,
 }
 
-/// What somebody looked for in a directory.
+/// The kind of a cache miss in a directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum For {
     Names,
-    /// All of them, without attributes.
+    /// A listing without attributes.
     Listing,
-    /// What `stat` shows of the directories in it.
+    /// The attributes of a subdirectory.
     Directories,
-    /// Names in the directories in it.
+    /// The listing of a subdirectory.
     Lists,
     Contents,
-    /// What became of a file that is open.
+    /// The revalidation of an open file.
     News,
 }
 
 enum Ahead {
     Leases(Vec<Ino>),
     Names(Ino),
-    /// The same, unless whoever was to come there has asked for them.
+    /// Like `Names`, but skipped if the traversal has already listed the directory.
     Next(Ino),
-    /// Those behind a name.
+    /// The extent maps and inline data of the files after a name.
     Files(Ino, Option<Name>),
 }
 
-/// Which files of a directory are still to be asked for.
+/// The files of a directory that remain to be prefetched.
 enum Rest {
-    /// Those behind a name, or all.
+    /// Those after a name, or all.
     Behind(Option<Name>),
-    /// None, or none before an answer is here.
+    /// None, or unknown until the request in flight returns.
     Nothing,
 }
 
@@ -136,17 +138,17 @@ impl Reads {
         }
     }
 
-    /// Whether the leases are held at a moment, by this client's clock.
+    /// Whether the leases are valid at `at`, by this client's clock.
     pub(super) fn are_held(&self, at: Instant) -> bool {
         self.until.is_some_and(|until| at < until)
     }
 
-    /// Whether any are there or on their way.
+    /// Whether any lease is held or being acquired.
     pub(super) fn any(&self) -> bool {
         !self.seen.is_empty() || !self.taking.is_empty()
     }
 
-    /// Whether there is room for so many more.
+    /// Whether `more` leases fit within the limit.
     pub(super) fn has_room(&self, more: usize) -> bool {
         self.on && self.seen.len() + more <= MAX_SHARED as usize
     }
@@ -158,7 +160,7 @@ impl Reads {
         self.files.remove(&dir);
     }
 
-    /// A lease on a directory could not be had.
+    /// Records that a lease was denied.
     fn refuse(&mut self, dir: Ino, now: Instant) {
         if self.refused.len() >= MOST_LOOKED {
             self.refused.clear();
@@ -168,12 +170,12 @@ impl Reads {
         (*times, *last) = (if in_a_row { *times + 1 } else { 1 }, now);
     }
 
-    /// Whether it is of no use to ask for one.
+    /// Whether a lease was denied so often and so recently that a request is pointless.
     fn is_refused(&self, dir: Ino, now: Instant) -> bool {
         self.refused.get(&dir).is_some_and(|(times, last)| *times > 1 && now.saturating_duration_since(*last) < REFUSED)
     }
 
-    /// Whether somebody looked for this before; once is no reason for a lease.
+    /// Records a cache miss and returns whether it is a repeat. A single miss does not justify a lease.
     fn again(&mut self, dir: Ino, what: For) -> bool {
         if self.looked.len() >= MOST_LOOKED {
             self.looked.clear();
@@ -195,7 +197,7 @@ impl Reads {
         }
     }
 
-    /// A file in a leased directory was opened whose map is not known: those of others in it come next.
+    /// Prefetches the siblings of a file that was opened in a leased directory without a cached extent map.
     fn open_ahead(&mut self, cred: &Cred, ino: Ino) {
         let Some(dir) = self.seen.home(ino).filter(|dir| *dir != ino) else { return };
         if !self.again(dir, For::Contents) || self.ahead.len() >= MOST_AHEAD {
@@ -209,7 +211,7 @@ impl Reads {
 }
 
 impl Inner {
-    /// Answers a question that is about nothing under a write lease from what is kept, or says which leases to take first.
+    /// Serves a query that is outside all write leases from the cache, or returns the step to take first.
     pub(super) fn look(&mut self, cred: &Cred, query: &Query, now: Instant) -> Step<Answer> {
         if !self.reads.on {
             return Step::Away;
@@ -260,8 +262,8 @@ impl Inner {
         if wanted.is_empty() { Step::Away } else { Step::Share(wanted) }
     }
 
-    /// Somebody looks for names in a directory: from the second time on all of them are learnt. Where names come and go, a listing
-    /// may be worth nothing after the next change: it is asked for once the looks since the last one have cost as much.
+    /// Handles a lookup miss: the second one prefetches the whole listing. In a changing directory the next mutation
+    /// may make a listing useless, so it is fetched only once the misses since the last one have cost as much.
     fn look_for_names(&mut self, cred: &Cred, dir: Ino, now: Instant) {
         let seen = &self.reads.seen;
         let unknown = if seen.has(dir) { !seen.is_listed_with(dir, true) } else { self.may_share(dir, now) };
@@ -279,23 +281,23 @@ impl Inner {
         }
     }
 
-    /// A question goes to the group. Whether those since the last change have cost as much as the lease on a directory that has none
-    /// because it changes.
+    /// Counts a miss in a directory that is unleased because it keeps changing. Returns whether the misses since the
+    /// last mutation have cost as much as a lease.
     fn is_lease_due(&mut self, dir: Ino, now: Instant) -> bool {
         let changes = self.stirred.is_stirred(dir, now) || self.stirred.rests(dir, now);
         let refusals = self.reads.refused.get(&dir).map_or(0, |(times, _)| *times);
         changes && self.can_share(dir) && self.stirred.missed(dir, LEASE_COSTS << refusals.min(MOST_REFUSALS))
     }
 
-    /// Whether something is on its way after which questions about a directory may need no request.
+    /// Whether something is in flight that may let queries on the directory be served from the cache.
     fn is_coming(&self, dir: Ino, now: Instant) -> bool {
-        // One that is being given up can be had again after that.
+        // A lease that is being released can be reacquired afterwards.
         let lease = self.reads.taking.contains(&dir) || self.closing.contains(&dir);
         self.reads.coming.contains(&dir) || lease && self.stirred.is_stirred(dir, now) || self.watches.is_changing(dir)
     }
 
-    /// The leased directory of which the answer to a question tells what others are likely to ask meanwhile. Where one changes, all who
-    /// are on their way through it miss the same.
+    /// The leased directory on which concurrent queries should wait for this query's result. After a mutation, all path
+    /// lookups through a directory miss on the same data.
     fn tells_of(&self, query: &Query, now: Instant) -> Option<Ino> {
         let dir = match query {
             Query::Readdir { dir, after: None, .. } | Query::Contents { dir, .. } => *dir,
@@ -305,7 +307,8 @@ impl Inner {
         self.reads.seen.has(dir).then_some(dir)
     }
 
-    /// Somebody looks at a directory in a leased one that has no lease itself: with the second one come those beside it.
+    /// Handles a miss on an unleased subdirectory of a leased directory. From the second miss on, returns it and its
+    /// siblings to be leased.
     fn beside(&mut self, ino: Ino, now: Instant) -> Vec<Ino> {
         match self.reads.seen.above(ino) {
             Some(above) if !self.reads.seen.has(ino) && self.reads.again(above, For::Directories) => {
@@ -315,14 +318,15 @@ impl Inner {
         }
     }
 
-    /// Somebody lists a directory: whoever does so with a second one in the same directory goes on with the others.
+    /// Handles a listing miss, and returns the directories to lease. Listing a second subdirectory of the same parent
+    /// is taken as a traversal of all of them.
     fn list(&mut self, cred: &Cred, dir: Ino, with_attrs: bool, now: Instant) -> Vec<Ino> {
         self.reads.next.remove(&dir);
         let above = self.reads.seen.above(dir).filter(|above| self.reads.again(*above, For::Lists));
         if !self.reads.seen.has(dir) {
             return match above {
                 Some(above) => self.unleased(above, dir, now),
-                // Whoever wants all names with what they stand for comes back for that: it pays to wait for a lease.
+                // A caller that lists with attributes is likely to use them again, so waiting for a lease pays off.
                 None if self.may_share(dir, now) && (with_attrs || self.reads.again(dir, For::Listing)) => vec![dir],
                 None => Vec::new(),
             };
@@ -333,14 +337,15 @@ impl Inner {
             let next: Vec<Ino> = others.take(NEXT).collect();
             next.into_iter().for_each(|next| self.reads.list_next(cred, next, with_attrs));
         }
-        // Names are known, but not what all of the directories among them are.
+        // The names are cached, but not the attributes of all subdirectories.
         match with_attrs && self.reads.seen.is_listed_with(dir, true) && self.reads.again(dir, For::Directories) {
             true => self.unleased(dir, Ino(0), now),
             false => Vec::new(),
         }
     }
 
-    /// Somebody comes to a directory that was listed ahead of him: those behind it are listed as far ahead, and leased before.
+    /// Advances the prefetch window when a traversal reaches a prefetched directory: lists the next siblings, and
+    /// leases those further ahead.
     fn go_on(&mut self, cred: &Cred, dir: Ino, with_attrs: bool, now: Instant) {
         let Some(above) = self.reads.seen.above(dir) else { return };
         let near = self.reads.seen.below(above, dir).take(1 + NEXT).filter(|next| self.is_unlisted(*next, with_attrs));
@@ -354,25 +359,25 @@ impl Inner {
         }
     }
 
-    /// Whether a directory is to be listed ahead with attributes or without; `None`: not any more.
+    /// Whether to prefetch a directory with attributes or without; `None` if it is no longer needed.
     fn still_next(&self, dir: Ino) -> Option<bool> {
         let with_attrs = *self.reads.next.get(&dir)?;
         (self.is_unlisted(dir, with_attrs) && !self.reads.coming.contains(&dir)).then_some(with_attrs)
     }
 
-    /// Whether a directory has a read lease, and no such listing of it is known.
+    /// Whether a directory has a read lease but no such listing in the cache.
     fn is_unlisted(&self, dir: Ino, with_attrs: bool) -> bool {
         let seen = &self.reads.seen;
         seen.has(dir) && !seen.is_listed_with(dir, with_attrs) && self.local.root_of(dir).is_none()
     }
 
-    /// Directories in a leased one that have no lease yet, beginning with one of them.
+    /// The unleased subdirectories of `above`, starting at `first`.
     fn unleased(&self, above: Ino, first: Ino, now: Instant) -> Vec<Ino> {
         let wanted = self.reads.seen.below(above, first).filter(|dir| self.is_unleased(*dir, now));
         wanted.take(MAX_LEASES_AT_ONCE).collect()
     }
 
-    /// Whether a directory has no lease and is worth one before somebody looks at it.
+    /// Whether a directory has no lease and is worth leasing in advance.
     fn is_unleased(&self, dir: Ino, now: Instant) -> bool {
         self.may_share(dir, now) && !self.is_new(dir, now)
     }
@@ -381,14 +386,14 @@ impl Inner {
         self.can_share(dir) && !self.stirred.rests(dir, now)
     }
 
-    /// Whether a read lease on a directory can be asked for: not while it has one, nor while one comes or goes.
+    /// Whether a read lease can be requested: the directory has no lease, and none is being acquired or released.
     fn can_share(&self, dir: Ino) -> bool {
         let has = self.reads.seen.has(dir) || self.local.root_of(dir).is_some();
         let comes = self.reads.taking.contains(&dir) || self.taking == Some(dir);
         self.reads.on && !has && !comes && !self.is_ending(dir)
     }
 
-    /// Read leases that were of no use for the longest time make room for others.
+    /// Releases the least recently used read leases when near the limit on their number or memory.
     fn make_room(&mut self, more: usize) {
         let many = !self.reads.has_room(more + 2 * MAX_LEASES_AT_ONCE);
         if many || self.reads.seen.bytes() > MOST_KNOWN {
@@ -400,8 +405,8 @@ impl Inner {
         }
     }
 
-    /// There is a lease on a directory, and nobody else has changed it since then. Under a write lease, too, it is answered from
-    /// here what it is in the directory above.
+    /// Starts caching a leased directory that no other client has changed since `since`. A write-leased directory is
+    /// registered too, so that lookups of it in its parent are served from the cache.
     pub(super) fn keep(&mut self, dir: Ino, since: Instant) {
         if self.reads.on {
             self.reads.seen.lease(dir);
@@ -409,8 +414,8 @@ impl Inner {
         self.since.entry(dir).or_insert(since);
     }
 
-    /// The group answered how often it took all read leases of this session, and until when the others are held. `false`: more
-    /// were taken since.
+    /// Applies a renewal: the number of times the group has revoked all of this session's read leases, and the new
+    /// expiry. Returns `false` if a later revocation is already known.
     pub(super) fn heard(&mut self, lost: u64, until: Instant) -> bool {
         if lost > self.reads.lost {
             self.reads.lost = lost;
@@ -422,13 +427,13 @@ impl Inner {
         lost == self.reads.lost
     }
 
-    /// When the next term runs out if nothing is heard until then.
+    /// The next time that a lease expires unless it is renewed.
     pub(super) fn next_end(&self, now: Instant) -> Option<Instant> {
         self.held_until.values().copied().chain(self.reads.until).filter(|until| *until > now).min()
     }
 
-    /// The group was not heard of: read leases end with their term, and nothing is sure any more under write leases whose term is
-    /// over. What others change from then on is not known here.
+    /// Handles a failed renewal. Expired read leases are abandoned, and downstream caches are invalidated for expired
+    /// write leases, because other clients' mutations may now go unnoticed.
     pub(super) fn expire(&mut self, now: Instant) {
         if !self.reads.are_held(now) {
             self.lose_reads();
@@ -441,7 +446,8 @@ impl Inner {
         }
     }
 
-    /// Nothing kept under read leases is sure any more. Those that are still held are given up once the group can be reached.
+    /// Drops everything cached under read leases. Leases that the group still records are released once it is
+    /// reachable.
     pub(super) fn lose_reads(&mut self) {
         for dir in self.reads.seen.dirs() {
             if self.local.root_of(dir).is_none() {
@@ -451,12 +457,14 @@ impl Inner {
         }
     }
 
-    /// For how long nobody else changes what was asked at `asked` about a directory or one of its files, unless it is said before.
+    /// The TTL of a result obtained at `asked` for a directory or one of its files. Within it, other clients change the
+    /// inode only after an invalidation.
     fn sure(&self, (dir, ino): (Ino, Ino), asked: Instant, now: Instant) -> Duration {
         if self.watches.may_change(ino, asked) { Duration::ZERO } else { self.leased_for(dir, asked, now) }
     }
 
-    /// For how long a directory stays leased that has been so since `asked`.
+    /// The remaining term of a directory's lease, capped at the maximum TTL. Zero unless it has been held since
+    /// `asked`.
     fn leased_for(&self, dir: Ino, asked: Instant, now: Instant) -> Duration {
         let (lease, until) = match self.local.root_of(dir) {
             Some(root) => (root, self.held_until.get(&root).copied()),
@@ -469,9 +477,9 @@ impl Inner {
         }
     }
 
-    /// The same of the name that an inode has in it, `settled` if that was left alone lately. Not where it is likely to be wanted back while names
-    /// are changed at the group: whoever believes it may have locked the directory for a change, could not forget it before that is
-    /// done, and others might wait for that in turn.
+    /// The TTL of an inode's directory entry; `settled` says that the inode has not changed recently. Zero where a
+    /// recall is likely during directory mutations: the kernel may hold the directory's lock for a mutation, cannot
+    /// invalidate the entry until that finishes, and other clients may be waiting for the invalidation in turn.
     fn sure_of_name(&self, dir: Ino, (attr, settled): (&Attr, bool), asked: Instant, now: Instant) -> Duration {
         let is_dir = attr.kind == Kind::Directory;
         let stays = match self.watches.has(dir) {
@@ -480,18 +488,18 @@ impl Inner {
         };
         match stays {
             false => Duration::ZERO,
-            // No notice takes the name of a directory.
+            // A directory's own name is changed only by a recall, never by an invalidation.
             true if is_dir => self.leased_for(dir, asked, now),
             true => self.sure((dir, attr.ino), asked, now),
         }
     }
 }
 
-/// A question on its way, of which nothing is learnt if no answer comes.
+/// Guard for a query in flight. If it is dropped without a reply, nothing is cached.
 struct Asking<'a> {
     leases: &'a VolumeLeases,
     asked: Option<Asked>,
-    /// The directory in which others wait for the answer.
+    /// The directory on which other queries wait for this one.
     tells_of: Option<Ino>,
 }
 
@@ -507,7 +515,7 @@ impl Drop for Asking<'_> {
     }
 }
 
-/// A change on its way, of which nothing may ever be heard.
+/// Guard for a mutation in flight. If it is dropped, the outcome is treated as unknown.
 struct Changing<'a> {
     leases: &'a VolumeLeases,
     change: Option<Change>,
@@ -522,12 +530,12 @@ impl Drop for Changing<'_> {
 }
 
 impl VolumeLeases {
-    /// Asks the group, and keeps what it answers of what is leased.
+    /// Sends a query to the group, and caches the parts of the result that are under a lease.
     pub(super) async fn ask(&self, shared: &Shared, cred: &Cred, query: &Query) -> Result<Answer> {
         let mut asking = {
             let mut inner = self.inner.lock();
             let (tells_of, reads) = (inner.tells_of(query, Instant::now()), &mut inner.reads);
-            // More than is kept would be forgotten again.
+            // Far above the memory budget, the result would only be evicted again.
             let keeps = !reads.seen.is_empty() && reads.seen.bytes() <= 2 * MOST_KNOWN;
             let tells_of = tells_of.filter(|dir| keeps && reads.coming.insert(*dir));
             Asking { leases: self, asked: keeps.then(|| reads.seen.ask()), tells_of }
@@ -546,7 +554,7 @@ impl VolumeLeases {
         Ok(inner.local.correct(answer))
     }
 
-    /// Makes a change at the group past what is kept, and learns what it came to.
+    /// Sends a mutation to the group, and updates the cache from its outcome (write-through).
     pub(super) async fn change_there(&self, shared: &Shared, cred: &Cred, op: &Op) -> Result<Outcome, Failed> {
         let change = {
             let mut inner = self.inner.lock();
@@ -554,7 +562,7 @@ impl VolumeLeases {
         };
         let mut changing = Changing { leases: self, change };
         let made = shared.apply_at_server(&self.session, cred, self.volume, op).await;
-        // Else nobody knows whether it was made, or will be.
+        // After an ambiguous failure, the mutation may have been applied or may still be.
         if !matches!(made, Err(Failed { ambiguous: true, .. }))
             && let Some(change) = changing.change.take()
         {
@@ -563,13 +571,13 @@ impl VolumeLeases {
         made
     }
 
-    /// Takes read leases, those that can be had, and waits for it as long as it pays.
+    /// Acquires those read leases that are available, and waits a bounded time for them.
     pub(super) async fn share(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dirs: Vec<Ino>) {
         let (leases, shared, cred) = (self.clone(), shared.clone(), cred.clone());
-        // It goes on to its end: nothing else may be begun with these directories before.
+        // Spawned so that it cannot be cancelled: these directories are blocked until it finishes.
         let taken = tokio::spawn(async move {
             let taken = leases.take_shared(&shared, dirs).await;
-            // What `stat` shows of them was told before they were leased.
+            // Their attributes were fetched before the leases and were not cached, so list the parent again.
             if let [first, _, ..] = taken[..] {
                 let reads = &mut leases.inner.lock().reads;
                 if let Some(above) = reads.seen.above(first) {
@@ -581,7 +589,7 @@ impl VolumeLeases {
         let _ = tokio::time::timeout(PATIENCE, taken).await;
     }
 
-    /// Returns those that could be had.
+    /// Returns the directories whose lease was granted.
     async fn take_shared(self: &Arc<Self>, shared: &Arc<Shared>, mut dirs: Vec<Ino>) -> Vec<Ino> {
         {
             let mut inner = self.inner.lock();
@@ -607,7 +615,7 @@ impl VolumeLeases {
         let outcome = shared.apply_at_server(&self.session, &Cred::root(), self.volume, &op).await;
         let is_rash = broken::is(Variant::GrantAfterRecall);
         if is_rash {
-            // Answers come later than recalls now and then. Here they all do.
+            // A recall sometimes overtakes the grant. In this injected bug it always does.
             tokio::time::sleep(PATIENCE / 3).await;
         }
         let taken = {
@@ -617,7 +625,7 @@ impl VolumeLeases {
                 Ok(Outcome::Shared { dirs, lost }) if inner.heard(lost, until) => dirs,
                 Ok(_) => Vec::new(),
                 Err(Failed { error, .. }) => {
-                    tracing::debug!(volume = %self.volume, ?dirs, %error, "no read leases");
+                    tracing::debug!(volume = %self.volume, ?dirs, %error, "could not acquire read leases");
                     Vec::new()
                 }
             };
@@ -629,7 +637,7 @@ impl VolumeLeases {
                     continue;
                 }
                 inner.reads.refused.remove(dir);
-                // Unless it is wanted back already.
+                // Unless the lease is already recalled.
                 if is_rash || !inner.is_ending(*dir) {
                     inner.keep(*dir, now);
                 }
@@ -639,12 +647,12 @@ impl VolumeLeases {
         };
         self.listen(shared);
         self.changed.notify_waiters();
-        // Perhaps some were wanted back already.
+        // Some of them may already be recalled.
         self.work.notify_one();
         taken
     }
 
-    /// Returns when what is on its way of a directory is here, or has taken too long.
+    /// Waits a bounded time for the requests in flight on a directory.
     pub(super) async fn join(&self, shared: &Shared, dir: Ino) {
         let here = self.until(shared, |inner| !inner.is_coming(dir, Instant::now()));
         let _ = tokio::time::timeout(JOINED, here).await;
@@ -684,7 +692,7 @@ impl VolumeLeases {
         is_held()
     }
 
-    /// Has what waits for it asked ahead.
+    /// Starts prefetch tasks for queued work, up to the limit.
     pub(super) fn look_ahead(self: &Arc<Self>, shared: &Arc<Shared>) {
         loop {
             let next = {
@@ -725,7 +733,7 @@ impl VolumeLeases {
         }
     }
 
-    /// Learns all names in a directory, unless they are too many, after taking the lease if there is none.
+    /// Prefetches a directory's listing unless it is too large, acquiring the lease first if needed.
     async fn learn_names(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino, with_attrs: bool) {
         if !self.inner.lock().reads.seen.has(dir) {
             self.share(shared, cred, vec![dir]).await;
@@ -738,14 +746,14 @@ impl VolumeLeases {
                 Ok(Answer::Entries { entries, dir, .. }) if dir.size <= MOST_LISTED && !entries.is_empty() => {
                     after = entries.last().map(|last| last.name.clone());
                 }
-                // Another try would come to the same.
+                // The directory stays in `listing`: a retry would fail the same way.
                 _ => return,
             }
         }
         self.inner.lock().reads.listing.remove(&dir);
     }
 
-    /// Learns what an open tells of the next files in a directory.
+    /// Prefetches the extent maps and inline data of the next files in a directory.
     async fn learn_files(&self, shared: &Shared, cred: &Cred, dir: Ino, after: Option<Name>) {
         let rest = match self.ask(shared, cred, &Query::Contents { dir, after }).await {
             Ok(Answer::Contents { next: Some(next), .. }) => Rest::Behind(Some(next)),
@@ -758,8 +766,8 @@ impl VolumeLeases {
 }
 
 impl Shared {
-    /// Takes the read lease on the directory of a file, also where it was wanted back lately: bytes of the file are to be kept
-    /// by whoever listens. Whether it is there.
+    /// Acquires the read lease on a file's directory so that a downstream cache can keep its data, even if the lease
+    /// was recently recalled. Returns whether it is held.
     pub(crate) async fn hold(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -773,8 +781,8 @@ impl Shared {
         }
     }
 
-    /// Somebody asks what became of an open file: from the second time on under the lease on its directory, so that it need not
-    /// be asked again. Unlike [`Shared::hold`] it leaves a directory alone that was wanted back lately.
+    /// Called when an open file is revalidated. The second time it acquires the lease on the directory, which makes
+    /// further revalidation free. Unlike [`Shared::hold`] it respects the backoff after a recall.
     pub(crate) async fn share_again(self: &Arc<Self>, session: &Arc<Session>, cred: &Cred, volume: VolumeId, dir: Ino) {
         if !self.options.read_leases {
             return;
@@ -789,14 +797,14 @@ impl Shared {
         }
     }
 
-    /// For how long nobody else changes what was asked at `asked` about an inode that is leased with a directory, unless those
-    /// who listen are told before.
+    /// The TTL of a result obtained at `asked` for an inode covered by the lease on `dir`. Within it, other clients
+    /// change the inode only after subscribers have received an invalidation.
     pub(crate) fn sure(&self, volume: VolumeId, (dir, ino): (Ino, Ino), asked: Instant) -> Duration {
         let leases = self.leases.find(volume).filter(|leases| !leases.session.ended());
         leases.map_or(Duration::ZERO, |leases| leases.inner.lock().sure((dir, ino), asked, Instant::now()))
     }
 
-    /// The same of the name that an inode has in a directory.
+    /// The TTL of an inode's entry in `dir`.
     pub(crate) fn sure_of_name(&self, volume: VolumeId, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
         let settled = attr.ctime.after(SETTLED) <= self.parts.clock.now();
         let leases = self.leases.find(volume).filter(|leases| !leases.session.ended());
@@ -823,6 +831,6 @@ mod tests {
         assert_eq!(inner.reads.ahead.len(), 0);
         now += Duration::from_secs(1);
         assert!(matches!(inner.look(&cred, &query, now), Step::Away));
-        assert_eq!(inner.reads.ahead.len(), 1, "whoever goes on looking wants to know all of them");
+        assert_eq!(inner.reads.ahead.len(), 1, "further lookups prefetch the listing");
     }
 }

@@ -1,17 +1,20 @@
-//! Leases: what this client answers on its own.
+//! Directory leases: the client's metadata cache and write-back queue.
 //!
-//! Under read leases it keeps what it was answered ([`look`]), also over changes of others that it is told of ([`watch`]). Under
-//! write leases it changes things and sends that in batches.
-//! It takes one with the first thing that it makes in a directory of its own; in a directory of files that was there before,
-//! after some changes ([`stirred`]), or at once where it has the read lease and knows what is in it. What is below is then its
-//! own: requests about it are answered here by [`weft_core::namespace::lease::Local`], changes are held back in order and sent
-//! by one task ([`push`]), another task keeps the leases and hears when one is wanted back ([`listen`]). What always holds:
-//! - Nothing is answered here after the lease's end as this client counts it, nor from the moment in which it is being
-//!   given up.
-//! - Whoever goes on believing what was answered here ([`forget`]) has forgotten it before the lease is given up ([`end`]).
-//! - Changes reach the group in the order in which they were answered, and all of them before any change that goes to
-//!   the server directly.
-//! - What is held back is older than a second only while the group can't be reached; then new changes wait.
+//! Under a read lease the client caches query results ([`look`]), and can keep them across other clients' mutations if
+//! it receives an invalidation for each ([`watch`]). Under a write lease it executes mutations locally, with
+//! [`weft_core::namespace::lease::Local`], and queues them. One task sends the queue in batches ([`push`]); another
+//! renews the leases and receives recalls ([`listen`]).
+//!
+//! A write lease is acquired with the first create in a directory that this client made. In an existing directory that
+//! has only files it is acquired after a few mutations ([`stirred`]), or at once if the client has the read lease and a
+//! full listing.
+//!
+//! Invariants:
+//! - No request is served locally after the lease has expired by the client's clock, or once its release has begun.
+//! - Downstream caches ([`forget`]) are invalidated before the lease is released ([`end`]).
+//! - Queued mutations reach the metadata group in the order in which they were acknowledged, and before any later
+//!   mutation that is sent directly.
+//! - A queued mutation is older than a second only while the group is unreachable; new mutations then block.
 
 mod end;
 mod forget;
@@ -55,32 +58,32 @@ use crate::meta::Failed;
 use crate::session::Session;
 use crate::trial::Trial;
 
-/// Lost files that are remembered one by one; of further ones only that there were some.
+/// Limit on the files for which a write-back error is recorded. Beyond it only the volume's last error is kept.
 const MOST_LOST: usize = 64 << 10;
-/// Memory for what is known below leased directories, in bytes: beyond it the maps of files are forgotten, and beyond
-/// twice as much the leases are given up.
+/// Memory budget for metadata cached under leases, in bytes. Above it, extent maps are evicted; above twice as much,
+/// the leases are released.
 const MOST_KNOWN: usize = 64 << 20;
 
-/// What the leases of a client have spared it.
+/// A client's lease counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseStats {
-    /// Write leases taken.
+    /// Write leases acquired.
     pub taken: u64,
-    /// Read leases taken.
+    /// Read leases acquired.
     pub shared: u64,
-    /// Leases wanted back by others.
+    /// Leases recalled for other clients.
     pub recalled: u64,
-    /// Changes of others over which read leases were kept.
+    /// Invalidations received in place of a recall.
     pub noticed: u64,
-    /// Write leases lost by silence, with what was held back under them.
+    /// Write leases revoked because they were not renewed. Mutations queued under them are lost.
     pub lost: u64,
-    /// Read leases lost by silence.
+    /// Read leases that expired because they were not renewed.
     pub expired: u64,
-    /// Questions answered without a request.
+    /// Queries served from the cache.
     pub answered: u64,
-    /// Changes answered without a request.
+    /// Mutations executed locally and queued for write-back.
     pub held: u64,
-    /// Requests in which those changes went out.
+    /// Write-back batches in which those mutations were sent.
     pub batches: u64,
 }
 
@@ -91,12 +94,12 @@ pub(crate) struct Leases {
     pub(crate) listeners: Arc<Listeners>,
 }
 
-/// What was answered in a volume and then lost, in whatever session, for those who ask for durability.
+/// A volume's write-back errors: acknowledged mutations that were lost. They outlive the session, and the next sync
+/// reports them.
 #[derive(Default)]
 struct Lost {
-    /// By file.
     files: BTreeMap<Ino, Error>,
-    /// The last of all.
+    /// The most recent error, for any file.
     last: Option<Error>,
 }
 
@@ -107,68 +110,68 @@ pub(crate) struct VolumeLeases {
     lost: Arc<Mutex<Lost>>,
     listeners: Arc<Listeners>,
     inner: Mutex<Inner>,
-    /// One lease is taken at a time.
+    /// Serialises the acquisition of write leases.
     taking: tokio::sync::Mutex<()>,
-    /// Shared by changes on their way to the server: while what is in a leased directory is listed there are none.
+    /// Held shared by mutations sent directly to the server, and exclusively while a newly leased directory is listed.
     direct: tokio::sync::RwLock<()>,
-    /// Rung at every change that somebody may wait for.
+    /// Notified on every state change that a request may be waiting for.
     changed: Notify,
-    /// Rung when there is something to send.
+    /// Wakes the write-back task.
     work: Notify,
-    /// Rung when the leader has to hear of a watch or a notice.
+    /// Wakes the renewal task, to report a new watch or acknowledge an invalidation.
     news: Notify,
 }
 
 struct Inner {
     reads: Reads,
-    /// Since when nobody else has changed what is under each lease, of either kind.
+    /// For each lease, read or write: since when no other client can have changed what it covers.
     since: BTreeMap<Ino, Instant>,
-    /// Whether there are to be write leases.
+    /// Whether write leases are enabled.
     writes: bool,
     local: Local,
     queue: VecDeque<Queued>,
     queued_bytes: usize,
-    /// The number of the next change, and the first that is not in the group.
+    /// The sequence numbers of the next mutation, and of the first one that the group has not applied.
     next: u64,
     made_below: u64,
-    /// Up to where somebody waits.
+    /// A caller is waiting for all mutations below this sequence number.
     wanted_below: u64,
-    /// Leases that are to end once nobody goes on believing what was told under them.
+    /// Leases that will be released once downstream caches are invalidated.
     ending: BTreeSet<Ino>,
-    /// Of these and others, those of whom that has not been asked for yet.
+    /// Directories for which that invalidation has yet to be requested.
     to_tell: Vec<Ino>,
-    /// Leases that are being given up: nothing below is answered here.
+    /// Leases that are being released: no request under them is served locally.
     closing: BTreeSet<Ino>,
-    /// Those of them that become read leases.
+    /// The closing leases that will be downgraded to read leases.
     lowering: BTreeSet<Ino>,
-    /// Leases below which a request has gone to the server: what it changes is not known yet.
+    /// Leases under which a request is at the server, so that the local state may be out of date.
     busy: BTreeSet<Ino>,
-    /// Of closed files below each lease, how many still upload.
+    /// For each lease, the number of closed files that are still uploading.
     uploading: BTreeMap<Ino, usize>,
-    /// Their numbers, in the order in which they were closed, and the next one.
+    /// The sequence numbers of those uploads, in the order of closing, and the next number.
     uploads: BTreeSet<u64>,
     next_upload: u64,
-    /// Leases whose end is on its way.
+    /// Leases whose release is in flight.
     leaving: BTreeSet<Ino>,
-    /// Directories that were removed with a write lease on them, which has yet to end, and when.
+    /// Removed directories whose write lease has yet to be released, with the time of removal.
     gone: BTreeMap<Ino, Instant>,
-    /// The directory of which the lease is being taken.
+    /// The directory whose write lease is being acquired.
     taking: Option<Ino>,
-    /// Directories that this session made and nobody has made anything in, as far as is known, and when it made them.
+    /// Directories that this session created and that are still empty as far as it knows, with the time of creation.
     fresh: VecDeque<(Ino, Instant)>,
     stirred: Stirred,
     watches: Watches,
-    /// The group's time at a moment, and the last time given to a change.
+    /// The group's time at a local instant, and the last timestamp given to a mutation.
     clock: Option<(Timestamp, Instant)>,
     last: Timestamp,
     /// How far the group's time may be ahead of `clock`: the round trip of the request that set it.
     clock_error: Duration,
-    /// Until when each lease is held without hearing from the group.
+    /// When each write lease expires unless it is renewed.
     held_until: BTreeMap<Ino, Instant>,
     listening: bool,
-    /// Files that the batch under way is about.
+    /// The files that the batch in flight modifies.
     in_flight: Vec<Ino>,
-    /// The lowest number among the chunks of this session that they name.
+    /// The lowest counter among this session's chunks that the batch in flight references.
     in_flight_chunk: Option<u64>,
     stats: LeaseStats,
 }
@@ -178,12 +181,12 @@ struct Queued {
     weight: usize,
     bytes: usize,
     since: Instant,
-    /// Whoever waits for what comes of it. All others were answered.
+    /// Set if a caller is waiting for the result. All other mutations have already been acknowledged.
     tell: Option<oneshot::Sender<Verdict>>,
 }
 
 impl Leases {
-    /// The leases of a session in a volume.
+    /// Returns a session's leases in a volume, creating the state on first use.
     ///
     /// # Errors
     /// The session has ended.
@@ -191,9 +194,9 @@ impl Leases {
         let mut volumes = self.volumes.lock();
         let lost = match volumes.get(&volume) {
             Some(there) if Arc::ptr_eq(&there.session, session) => return Ok(there.clone()),
-            // A file that was opened in an earlier session: it must not take the place of what lives.
+            // The caller is a file opened in an earlier session, which must not replace the live session's state.
             Some(_) if session.ended() => return Err(session.end_error()),
-            // What the earlier session held back is lost from now on, also for whoever asks in the new one.
+            // The earlier session's queued mutations are lost; the new session reports the errors.
             Some(before) => {
                 before.lose_all();
                 before.lost.clone()
@@ -231,7 +234,7 @@ impl Leases {
         self.volumes.lock().get(&volume).cloned()
     }
 
-    /// What they have spared so far, in the sessions that are open.
+    /// Adds up the counters of each volume's current session.
     pub(crate) fn stats(&self) -> LeaseStats {
         let mut sum = LeaseStats::default();
         for leases in self.all() {
@@ -252,7 +255,7 @@ impl Leases {
 }
 
 impl Shared {
-    /// Changes a volume: here, where it is leased, else at the server.
+    /// Applies a mutation: locally under a write lease, otherwise at the server.
     pub(crate) async fn apply_in(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -271,7 +274,7 @@ impl Shared {
         }
     }
 
-    /// Asks about a volume: here, where it is leased, else the server. What was asked for at `asked` or later is answered.
+    /// Runs a query: locally under a lease, otherwise at the server. The result reflects the state at `asked` or later.
     pub(crate) async fn query_in(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -284,7 +287,7 @@ impl Shared {
         let cred = &*spoken;
         let leases = self.options.write_leases || self.options.read_leases;
         match query {
-            // What a snapshot saw is changed by nobody, and takes no lease.
+            // Snapshots are immutable, so they are cached without a lease.
             Query::At { epoch, query } if self.options.read_leases => {
                 self.query_past(session, cred, (volume, *epoch), query).await
             }
@@ -294,10 +297,10 @@ impl Shared {
         }
     }
 
-    /// Makes what was held back in a volume durable.
+    /// Makes a volume's queued mutations durable.
     ///
     /// # Errors
-    /// Some of what was answered is lost (told once), or the group can't be reached within the deadline.
+    /// An acknowledged mutation was lost (reported once), or the group is unreachable until the deadline.
     pub(crate) async fn settle_leases(&self, volume: VolumeId) -> Result<()> {
         match self.leases.find(volume) {
             Some(leases) => leases.settle(self).await,
@@ -305,7 +308,7 @@ impl Shared {
         }
     }
 
-    /// The same for a file: what was held back of it, and before that.
+    /// Makes a file's queued mutations durable, and all that precede them.
     pub(crate) async fn settle_file(&self, volume: VolumeId, ino: Ino) -> Result<()> {
         let Some(leases) = self.leases.find(volume) else { return Ok(()) };
         if self.is_leased(volume, ino) {
@@ -314,29 +317,29 @@ impl Shared {
         self.tell_lost(volume, ino)
     }
 
-    /// Whether bytes of any file of a volume were given up, and nobody who asked for them was told.
+    /// Whether any file in the volume has an unreported write-back error.
     pub(crate) fn has_lost(&self, volume: VolumeId) -> bool {
         self.leases.find(volume).is_some_and(|leases| !leases.lost.lock().files.is_empty())
     }
 
-    /// What was answered about a file and is lost, if anything: told once, to whoever would build on it.
+    /// Returns and clears a file's write-back error, for a caller that depends on the lost mutations.
     pub(crate) fn tell_lost(&self, volume: VolumeId, ino: Ino) -> Result<()> {
         self.take_lost(volume, ino).map_or(Ok(()), Err)
     }
 
-    /// The same for whoever replaces what is lost.
+    /// Takes a file's write-back error, for a caller that overwrites the lost data.
     pub(crate) fn take_lost(&self, volume: VolumeId, ino: Ino) -> Option<Error> {
         self.leases.find(volume)?.lost.lock().files.remove(&ino)
     }
 
-    /// Something failed behind an answer about a file; whoever asks for durability is told.
+    /// Records that an acknowledged operation on a file failed later. The next sync reports it.
     pub(crate) fn note_lost(&self, volume: VolumeId, ino: Ino, error: &Error) {
         if let Some(leases) = self.leases.find(volume) {
             leases.lost.lock().note([ino], error);
         }
     }
 
-    /// Gives all leases up, after all that was held back.
+    /// Flushes the write-back queues and releases all write leases.
     pub(crate) async fn end_leases(&self) -> Result<()> {
         let mut result = Ok(());
         for leases in self.leases.all() {
@@ -349,13 +352,14 @@ impl Shared {
         result
     }
 
-    /// Whether changes of an inode are held back.
+    /// Whether an inode is under a write lease, so that its mutations are queued.
     fn is_leased(&self, volume: VolumeId, ino: Ino) -> bool {
         self.options.write_leases
             && self.leases.find(volume).is_some_and(|leases| leases.inner.lock().local.root_of(ino).is_some())
     }
 
-    /// Whether a file was made below a write lease that goes on: nobody else has seen it since without all that was written to it.
+    /// Whether a file was created under a write lease that is still held, so that no other client has seen it partly
+    /// written.
     pub(crate) fn is_own(&self, volume: VolumeId, ino: Ino) -> bool {
         let leases = self.options.write_leases.then(|| self.leases.find(volume)).flatten();
         leases.is_some_and(|leases| leases.inner.lock().local.is_new(ino))
@@ -370,7 +374,7 @@ impl Shared {
         if inner.local.is_new(ino) { inner.reconcile_time(local, Instant::now()) } else { local }
     }
 
-    /// Makes all held-back changes durable, in every volume.
+    /// Makes the queued mutations of every volume durable.
     pub(crate) async fn settle_all_leases(&self) -> Result<()> {
         let mut result = Ok(());
         for leases in self.leases.all() {
@@ -379,8 +383,8 @@ impl Shared {
         result
     }
 
-    /// A file below a lease is closed, and its bytes may go on being stored behind the answer: whoever wants the lease
-    /// back waits for them. `None` if it is not below one, or below one that is being given up.
+    /// Registers a closed file whose data goes on uploading in the background. A recall of its write lease waits for
+    /// the upload. Returns `None` if the file was not created under a write lease, or the lease is being released.
     pub(crate) fn begin_upload(&self, volume: VolumeId, ino: Ino) -> Option<Uploading> {
         let leases = self.options.write_leases.then(|| self.leases.find(volume)).flatten()?;
         let mut inner = leases.inner.lock();
@@ -393,8 +397,8 @@ impl Shared {
         Some(Uploading { leases, root, number })
     }
 
-    /// Returns when the bytes of all files of a volume that were closed before are stored, and what says so waits with the other
-    /// changes: a name that is given from now on, by which others find them, comes behind it.
+    /// Waits until all files closed so far in a volume are uploaded and their commits queued. A later rename or link,
+    /// through which other clients may find them, is then ordered after their data.
     pub(crate) async fn settle_closed(&self, volume: VolumeId) -> Result<()> {
         let Some(leases) = self.leases.find(volume) else { return Ok(()) };
         let below = {
@@ -412,12 +416,12 @@ impl Shared {
                 return Ok(());
             }
             leases.session.check()?;
-            // Each ends by itself, and later than a request does where servers are busy.
+            // No deadline here: each upload has its own, which is longer than a request's when servers are busy.
             changed.await;
         }
     }
 
-    /// Makes sure that the group has what was held back in a volume, for a request in another one.
+    /// Flushes a volume's write-back queue, before a request in another volume that depends on it.
     pub(crate) async fn push_leases(&self, volume: VolumeId) -> Result<()> {
         match self.leases.find(volume) {
             Some(leases) => leases.pushed(self).await,
@@ -425,7 +429,7 @@ impl Shared {
         }
     }
 
-    /// What this client believes of files is not so: what it answered about them is lost.
+    /// Invalidates the cached state of files whose acknowledged mutations were lost.
     fn distrust(&self, volume: VolumeId, files: &[Ino]) {
         self.losses.fetch_add(1, Ordering::AcqRel);
         for state in files.iter().filter_map(|file| self.files.find(volume, *file)) {
@@ -434,7 +438,7 @@ impl Shared {
     }
 }
 
-/// See [`Shared::begin_upload`].
+/// Guard for a background upload; see [`Shared::begin_upload`].
 pub(crate) struct Uploading {
     leases: Arc<VolumeLeases>,
     root: Ino,
@@ -461,7 +465,7 @@ impl Drop for Uploading {
 }
 
 impl VolumeLeases {
-    /// Returns when all that is held back now is in the group, or lost.
+    /// Waits until every mutation queued so far is applied or lost.
     async fn pushed(&self, shared: &Shared) -> Result<()> {
         let below = {
             let mut inner = self.inner.lock();
@@ -475,13 +479,13 @@ impl VolumeLeases {
         self.until(shared, |inner| inner.made_below >= below).await
     }
 
-    /// The same, and whether anything was lost since somebody last asked.
+    /// Flushes the queue, then returns and clears the volume's last write-back error.
     async fn settle(&self, shared: &Shared) -> Result<()> {
         self.pushed(shared).await?;
         self.lost.lock().last.take().map_or(Ok(()), Err)
     }
 
-    /// Gives all write leases up, after what is held back. Nobody asks here any more; read leases end with the session.
+    /// Flushes the queue and releases all write leases, at shutdown. Read leases end with the session.
     async fn end_all(&self, shared: &Shared) -> Result<()> {
         {
             let mut inner = self.inner.lock();
@@ -518,7 +522,7 @@ impl Lost {
 }
 
 impl Inner {
-    /// Nothing is leased yet. `writes` and `reads`: whether there are to be leases of that kind.
+    /// `writes` and `reads` enable the two kinds of lease.
     fn new((writes, reads): (bool, bool), volume: VolumeId, client: ClientId, space: SpaceId) -> Inner {
         Inner {
             reads: Reads::new(reads, volume, space),
@@ -557,8 +561,9 @@ impl Inner {
 }
 
 impl Shared {
-    /// No chunk of the session with a lower number will be named for the first time: none that a file has, nor one of what
-    /// is held back, which a file lets go of once it is in the queue, and so is looked at second.
+    /// A low-water mark: the session will add no first reference to a chunk with a lower counter. It covers the chunks
+    /// of open files and of queued commits. A chunk moves from its file to the queue, so the files must be checked
+    /// first.
     pub(crate) fn named_below(&self, session: &Session) -> u64 {
         let below = self.naming.below();
         let volumes = self.leases.volumes.lock();
@@ -571,7 +576,7 @@ impl Shared {
     }
 }
 
-/// The file that a change makes or is about.
+/// The file that a mutation creates or modifies.
 fn file_of(item: &Held) -> Option<Ino> {
     item.new_ino.or(match &item.op {
         Op::Commit(commit) => Some(commit.ino),
@@ -582,7 +587,7 @@ fn file_of(item: &Held) -> Option<Ino> {
     })
 }
 
-/// The lowest number among the chunks of a client that a change names.
+/// The lowest counter among the chunks of `client` that a mutation references.
 fn lowest_chunk(item: &Held, client: ClientId) -> Option<u64> {
     let Op::Commit(commit) = &item.op else { return None };
     let own = commit.extents.iter().filter_map(|extent| match extent.body {

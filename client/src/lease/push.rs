@@ -1,4 +1,5 @@
-//! Sends what was held back: one batch at a time, in order, until its outcome is known.
+//! The write-back task. It sends queued mutations in order, one batch at a time, and retries each batch until its
+//! outcome is known.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -21,14 +22,14 @@ use crate::error::Error;
 use crate::meta::Failed;
 use crate::trial::Trial;
 
-/// How long changes are gathered where nobody waits for them.
+/// How long mutations are coalesced when no caller is waiting for them.
 const GATHER: Duration = Duration::from_millis(100);
-/// Changes and bytes that are sent at once.
+/// Limits on one batch: mutations and bytes.
 const BATCH: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
-/// How long one batch is tried: as long as a silent session lives.
+/// The retry deadline of a batch: as long as a session survives without heartbeats.
 const TRY: Duration = Duration::from_secs(3600);
-/// How often to look whether the client is still there.
+/// How often the idle task checks whether the client still exists.
 const LOOK: Duration = Duration::from_secs(5);
 
 /// Runs until the session or the client ends.
@@ -61,15 +62,15 @@ enum Due {
     In(Duration),
 }
 
-/// What whoever waits for a change is told of it: why it was refused, if it was, or why nobody knows.
+/// The result of a queued mutation: `Ok(None)` if applied, `Ok(Some(_))` if rejected, `Err` if the outcome is unknown.
 pub(super) type Verdict = Result<Option<Refusal>, Error>;
 
-/// Changes in order that are sent at once.
+/// Mutations that are sent in one log entry, in order.
 struct Batch {
     items: Vec<Held>,
-    /// Who waits for some of them, by their places.
+    /// The callers waiting for a result, by index in `items`.
     awaited: BTreeMap<u32, oneshot::Sender<Verdict>>,
-    /// The leases that end behind them.
+    /// The leases to release after the mutations.
     give_up: Vec<Ino>,
 }
 
@@ -85,7 +86,7 @@ impl VolumeLeases {
         let roots: Vec<Ino> = items.iter().map(|item| item.root).collect();
         let mut made = Ok(Outcome::Held { refused: Vec::new() });
         if count > 0 || !give_up.is_empty() {
-            tracing::trace!(volume = %self.volume, count, ?give_up, "send what was held back");
+            tracing::trace!(volume = %self.volume, count, ?give_up, "sending a write-back batch");
             let op = Op::Held { items, give_up: give_up.clone() };
             let mut trial = Trial::within(&shared.options, TRY);
             made = shared.apply_in_trial(&self.session, &Cred::root(), self.volume, &op, &mut trial).await;
@@ -95,7 +96,7 @@ impl VolumeLeases {
             inner.stats.batches += u64::from(count > 0);
             let refused = match made {
                 Ok(Outcome::Held { refused }) => Ok(refused),
-                Ok(_) => Err(Error::unexpected("held-back changes")),
+                Ok(_) => Err(Error::unexpected("a write-back batch")),
                 Err(Failed { error, .. }) => Err(error),
             };
             let mut lost: Vec<(Option<Ino>, Error)> = Vec::new();
@@ -104,8 +105,8 @@ impl VolumeLeases {
                     let mut wrong: Vec<Ino> = Vec::new();
                     for (at, refusal) in refused {
                         let waits = awaited.remove(at);
-                        // Below a lease of which something was refused, what is known here is not so; but nothing is known yet
-                        // of a change for which somebody waits.
+                        // A rejected mutation makes the local state under its lease wrong, unless a caller is waiting
+                        // for it: such a mutation has not been applied locally.
                         if waits.is_none() || matches!(refusal, Refusal::NoLease { .. }) {
                             wrong.extend(roots.get(*at as usize));
                         }
@@ -129,12 +130,12 @@ impl VolumeLeases {
                 let _ = tell.send(refused.as_ref().map(|_| None).map_err(Error::clone));
             }
             if let Some((_, error)) = lost.first() {
-                tracing::error!(volume = %self.volume, lost = lost.len(), %error, "changes held back under a write lease are lost");
+                tracing::error!(volume = %self.volume, lost = lost.len(), %error, "write-back failed; mutations queued under a write lease are lost");
                 let mut noted = self.lost.lock();
                 lost.iter().for_each(|(file, error)| noted.note(*file, error));
             }
             let files: Vec<Ino> = lost.iter().filter_map(|(file, _)| *file).collect();
-            // Only now: whoever waits for it looks at what was lost next.
+            // Only after the errors are recorded: a woken caller checks them next.
             inner.in_flight.clear();
             inner.in_flight_chunk = None;
             inner.made_below += count as u64;
@@ -152,12 +153,12 @@ impl VolumeLeases {
         }
     }
 
-    /// The session or the client is no more, and with it what was not known to be made.
+    /// Drops all leases and records unconfirmed mutations as lost, because the session or the client has ended.
     pub(super) fn lose_all(&self) {
         let mut inner = self.inner.lock();
         if !inner.queue.is_empty() || !inner.in_flight.is_empty() {
             let count = inner.queue.len();
-            tracing::error!(volume = %self.volume, count, "changes held back under a write lease are lost with the session");
+            tracing::error!(volume = %self.volume, count, "the session ended; mutations queued under a write lease are lost");
             let error = self.session.end_error();
             let queued = inner.queue.iter().filter_map(|queued| file_of(&queued.item));
             self.lost.lock().note(queued.chain(inner.in_flight.iter().copied()), &error);
@@ -175,7 +176,7 @@ impl VolumeLeases {
         inner.closing.clear();
         inner.gone.clear();
         drop(inner);
-        // Nobody waits for it.
+        // Do not wait for the acknowledgements.
         drop(self.listeners.tell(self.volume, &told, &[]));
         self.changed.notify_waiters();
     }
@@ -192,7 +193,7 @@ impl Inner {
         if urgent || self.has_batch() || gathered >= GATHER { Due::Now } else { Due::In(GATHER - gathered) }
     }
 
-    /// Whether the change that was held back just now has something sent sooner. For the others nobody is woken.
+    /// Whether the mutation just queued moves the next batch forward. Only then is the write-back task woken.
     pub(super) fn is_sooner_due(&self) -> bool {
         self.queue.len() == 1 || self.has_batch()
     }
@@ -201,7 +202,7 @@ impl Inner {
         self.queue.len() >= BATCH || self.queued_bytes >= BATCH_BYTES
     }
 
-    /// The next changes, and the leases that end behind them.
+    /// Takes the next batch from the queue, with the leases to release after it.
     fn batch(&mut self, client: ClientId) -> Batch {
         let (mut items, mut weight, mut size): (Vec<Held>, usize, usize) = (Vec::new(), 0, 0);
         let mut awaited = BTreeMap::new();
@@ -231,7 +232,7 @@ impl Inner {
         Batch { items, awaited, give_up }
     }
 
-    /// The leases that nothing which waits comes under any more, as many as end at once.
+    /// The closing leases that no queued or running work depends on, as many as one log entry can release.
     fn to_give_up(&self) -> Vec<Ino> {
         let waiting: BTreeSet<Ino> = self.queue.iter().map(|queued| queued.item.root).collect();
         let waits = |root: &Ino| {
@@ -240,13 +241,13 @@ impl Inner {
                 || self.busy.contains(root)
                 || self.taking == Some(*root)
                 || self.reads.taking.contains(root)
-                // Where the lease is lost, what uploads comes too late.
+                // Once the lease has expired, an upload would commit too late anyway.
                 || self.uploading.contains_key(root) && self.is_held(*root, Instant::now())
         };
         self.closing.iter().copied().filter(|root| !waits(root)).take(MAX_LEASES_AT_ONCE).collect()
     }
 
-    /// Keeps what is known within bounds.
+    /// Enforces the memory budget.
     fn shed(&mut self) {
         if self.local.bytes() > MOST_KNOWN {
             let held: BTreeSet<Ino> = self.queue.iter().filter_map(|queued| file_of(&queued.item)).collect();

@@ -1,8 +1,8 @@
-//! Removing a directory that has a write lease: `rm -rf` empties one after the other.
+//! Removal of a write-leased directory, as `rm -rf` does for each directory it has emptied.
 //!
-//! The removal changes the directory above, at which others may look, so that it is not answered here. But the lease need not end
-//! for it, nor become another one: the group makes it as a change that was held back under the lease, in the same entry as those
-//! before it, and whoever wants it waits for that.
+//! The removal modifies the parent, which other clients may read, so it cannot be acknowledged locally. But the lease
+//! need not be released or downgraded first: the removal is queued under the lease, goes in the same log entry as the
+//! preceding mutations, and the caller waits for its result.
 
 use std::sync::Arc;
 
@@ -21,12 +21,12 @@ use crate::error::Error;
 use crate::meta::Failed;
 use crate::trial::Trial;
 
-/// Records that a removal changes: the name, both directories, and what is to be cleared away.
+/// The records that a removal changes: the entry, both directories, and the cleanup records.
 const WEIGHT: usize = 8;
 
 impl VolumeLeases {
-    /// Removes an empty directory. `None`: the group does not make it so, for instance because others look at the directory above,
-    /// or something was made in it meanwhile.
+    /// Removes an empty directory. Returns `None` if that cannot be done under the lease, for example because another
+    /// client has a lease on the parent, or the directory is no longer empty.
     pub(super) async fn remove(
         self: &Arc<Self>,
         shared: &Shared,
@@ -37,13 +37,13 @@ impl VolumeLeases {
         let unknown = |error| Failed { error, ambiguous: true };
         let trial = Trial::new(&shared.options);
         let (leases, cred, op) = (self.clone(), cred.clone(), op.clone());
-        // It goes on to its end: until then nothing is answered below the lease.
+        // Spawned so that it cannot be cancelled: requests under the lease must wait until it finishes.
         let removed = tokio::spawn(async move { leases.remove_alone(cred, op, dir).await });
         match tokio::time::timeout(trial.left(), removed).await {
             Ok(Ok(removed)) => removed,
             // The runtime is shutting down.
             Ok(Err(_)) => Err(unknown(Error::Closed)),
-            Err(_) => Err(unknown(trial.over("what was held back under a write lease can't be sent"))),
+            Err(_) => Err(unknown(trial.over("could not send the mutations queued under a write lease"))),
         }
     }
 
@@ -72,7 +72,7 @@ impl VolumeLeases {
                 Ok(Some(Outcome::Removed { attr }))
             }
             Ok(Some(refusal)) => {
-                tracing::debug!(volume = %self.volume, %dir, %refusal, "a directory is not removed under its lease");
+                tracing::debug!(volume = %self.volume, %dir, %refusal, "could not remove a directory under its write lease");
                 inner.reads.seen.end(change, &op, None);
                 Ok(None)
             }

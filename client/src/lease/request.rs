@@ -1,4 +1,4 @@
-//! What happens to a request: it is answered here, or goes to the server, after what has to come before it.
+//! Request routing: a request is served locally, or sent to the server after the work that must precede it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,33 +22,33 @@ use crate::error::{Error, Result};
 use crate::meta::Failed;
 use crate::trial::Trial;
 
-/// Whoever removes so many files, and then their directory, pays no more for that than with a write lease.
+/// Removing this many files and then their directory costs no more without a write lease than with one.
 const FEW: u64 = 2;
-/// How often a question waits for what others have asked: for a lease to go, to come, and for what is in there. That may not be all, or
-/// not for everybody.
+/// How many times a query waits for other callers' requests: for a release, an acquisition and a listing. The limit is
+/// needed because their results may be incomplete, or not usable with this caller's credentials.
 const MOST_JOINED: usize = 3;
-/// Changes held back before new ones wait.
+/// Limit on queued mutations; beyond it new ones block (backpressure).
 const MOST_HELD: usize = 4096;
-/// The same in bytes.
+/// The same limit in bytes.
 const MOST_HELD_BYTES: usize = 16 << 20;
-/// For so long a change is held back at the most; while it can't be sent, new ones wait.
+/// New mutations block while the oldest queued one is older than this.
 const OLDEST: Duration = Duration::from_secs(1);
 
-/// What to do for a request.
+/// The next step for a request.
 pub(super) enum Step<T> {
     Answer(Result<T, Refusal>),
-    /// At the server, behind what is held back.
+    /// Send it to the server; a mutation flushes the queue first.
     Away,
-    /// The same, below these leases.
+    /// Flush the queue and send it to the server, blocking other requests under these write leases meanwhile.
     Through(Vec<Ino>),
     Break(Vec<Ino>),
-    /// Takes a lease on the directory, or more numbers under one.
+    /// Acquire a write lease on the directory, or reserve more inode numbers under one.
     Take(Ino),
-    /// Takes read leases on these first.
+    /// Acquire read leases on these directories first.
     Share(Vec<Ino>),
-    /// Waits for what somebody has asked of this directory.
+    /// Wait for another caller's request on this directory.
     Join(Ino),
-    /// Removes this directory, which has a write lease, behind what is held back below it.
+    /// Remove this write-leased directory, after the mutations queued under it.
     Remove(Ino),
     Wait,
 }
@@ -57,7 +57,7 @@ impl VolumeLeases {
     pub(super) async fn apply(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, op: &Op) -> Result<Outcome, Failed> {
         let sure = |error| Failed { error, ambiguous: false };
         if matches!(op, Op::Accessed { .. }) {
-            // It changes nothing that a lease covers. The inodes must be there.
+            // Leases do not cover atime, but the inodes must exist at the server.
             self.pushed(shared).await.map_err(sure)?;
             return shared.apply_at_server(&self.session, cred, self.volume, op).await;
         }
@@ -93,8 +93,9 @@ impl VolumeLeases {
                     return Ok(outcome);
                 }
                 Step::Through(roots) => {
-                    // Only a copy reaches beyond these leases, perhaps into a directory that is just being leased: that
-                    // lease it has to break. Nothing else may wait here: whoever wants a lease back waits for it.
+                    // Only a copy reaches outside these leases, possibly into a directory that is being leased, and
+                    // must then break that lease. Other operations must not wait for the lock, because a recall waits
+                    // for them.
                     let _direct = match op {
                         Op::CopyRange { .. } => Some(self.direct.read().await),
                         _ => None,
@@ -152,7 +153,7 @@ impl VolumeLeases {
                     return self.ask(shared, cred, query).await;
                 }
                 Step::Wait => self.wait(&trial, changed).await?,
-                // Once: those of the next ones are taken with the next question.
+                // Only once per query: the next query acquires further leases.
                 Step::Share(dirs) if !std::mem::replace(&mut shared_some, true) => self.share(shared, cred, dirs).await,
                 Step::Join(dir) if joined < MOST_JOINED => {
                     joined += 1;
@@ -160,7 +161,7 @@ impl VolumeLeases {
                 }
                 Step::Away | Step::Break(_) | Step::Take(_) | Step::Share(_) | Step::Join(_) | Step::Remove(_) => {
                     let answer = self.ask(shared, cred, query).await;
-                    // What somebody waits for goes first.
+                    // Prefetch only after the foreground query.
                     self.look_ahead(shared);
                     return answer;
                 }
@@ -169,16 +170,17 @@ impl VolumeLeases {
     }
 
     pub(super) async fn wait(&self, trial: &Trial, changed: impl Future<Output = ()>) -> Result<()> {
-        // Also to see a lease's end by the clock.
+        // The timeout also lets the caller notice that a lease has expired.
         let left = trial.left();
         if left.is_zero() {
-            return Err(trial.over("what was held back under a write lease can't be sent"));
+            return Err(trial.over("could not send the mutations queued under a write lease"));
         }
         let _ = tokio::time::timeout(left.min(OLDEST), changed).await;
         Ok(())
     }
 
-    /// Marks leases below which a request goes to the server; nothing if another one does or they are given up.
+    /// Marks write leases as busy with a request at the server. Returns `None` if one is already busy or is being
+    /// released.
     pub(super) fn begin(self: &Arc<Self>, roots: &[Ino]) -> Option<Busy> {
         let mut inner = self.inner.lock();
         let shut = |root: &Ino| {
@@ -193,7 +195,7 @@ impl VolumeLeases {
     }
 }
 
-/// See [`VolumeLeases::begin`].
+/// Guard returned by [`VolumeLeases::begin`].
 pub(super) struct Busy {
     leases: Arc<VolumeLeases>,
     roots: Vec<Ino>,
@@ -203,7 +205,7 @@ impl Drop for Busy {
     fn drop(&mut self) {
         self.leases.inner.lock().busy.retain(|root| !self.roots.contains(root));
         self.leases.changed.notify_waiters();
-        // What was wanted back meanwhile can go now.
+        // A lease that was recalled meanwhile can be released now.
         self.leases.work.notify_one();
     }
 }
@@ -231,7 +233,7 @@ impl Inner {
                         Step::Answer(Ok(outcome))
                     }
                     Tried::Refused(refusal) => Step::Answer(Err(refusal)),
-                    // Only of files: at the server, a leased directory is changed by nobody but through what is held back.
+                    // Only for files: the server accepts mutations of a leased directory only in a write-back batch.
                     Tried::Elsewhere if matches!(op, Op::Commit(_) | Op::Truncate { .. }) => Step::Through(vec![root]),
                     Tried::Elsewhere => Step::Break(vec![root]),
                 }
@@ -239,7 +241,7 @@ impl Inner {
         }
     }
 
-    /// A change of what is not leased, or not yet.
+    /// Routes a mutation that is not under a write lease, and decides whether to acquire one.
     fn away(&self, op: &Op, now: Instant) -> Step<Outcome> {
         if let Op::Rmdir { parent, name } = op {
             let (meant, empty) = (self.directory(*parent, name, now), self.local.empty_in(*parent));
@@ -247,7 +249,7 @@ impl Inner {
                 Some(dir) if !empty.contains(&dir) => Step::Away,
                 Some(dir) if self.is_open(dir, now) && !self.is_full(now) => Step::Remove(dir),
                 _ if empty.is_empty() => Step::Away,
-                // One of them may be meant, and the server would have to ask for it.
+                // The target may be one of them, and the server would have to recall it.
                 _ => Step::Break(empty),
             };
         }
@@ -265,14 +267,15 @@ impl Inner {
         let is_fresh = |dir: &Ino| self.is_fresh(*dir) && parent_of_new(op).is_some();
         let is_free = |dir: &Ino| !self.reads.taking.contains(dir) && !self.is_ending(*dir);
         match changed_in(op).filter(|dir| is_free(dir) && (is_fresh(dir) || self.is_worth(*dir, full, now))) {
-            // Numbers rise: the first is the oldest. Where there is none, removed directories have them all.
+            // Inode numbers increase, so the first lease is the oldest. If there is none, removed directories hold all
+            // the leases.
             Some(_) if full => roots.first().map_or(Step::Away, |oldest| Step::Break(vec![*oldest])),
             Some(dir) => Step::Take(dir),
             None => Step::Away,
         }
     }
 
-    /// The directory that a name stands for, where that is known.
+    /// The directory that a name resolves to, if that is cached.
     fn directory(&self, parent: Ino, name: &Name, now: Instant) -> Option<Ino> {
         match self.reads.are_held(now).then(|| self.reads.seen.named(parent, name)).flatten() {
             Some(Dirent::Inode { ino, kind: Kind::Directory }) => Some(ino),
@@ -291,7 +294,7 @@ impl Inner {
                     Step::Answer(answer)
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "what is known under a write lease is not whole");
+                    tracing::warn!(%error, "the local state under a write lease is incomplete; querying the server");
                     Step::Through(vec![root])
                 }
             },
@@ -299,7 +302,7 @@ impl Inner {
         }
     }
 
-    /// Whether requests below a lease may be answered here now.
+    /// Whether requests under a write lease may be served locally now.
     fn is_open(&self, root: Ino, now: Instant) -> bool {
         self.is_held(root, now) && !self.closing.contains(&root)
     }
@@ -308,8 +311,8 @@ impl Inner {
         self.held_until.get(&root).is_some_and(|until| now < *until) && !self.busy.contains(&root)
     }
 
-    /// Whether a change below a lease that is being given up may still join the queue: the bytes of a file that was
-    /// closed before, for which the giving up waits.
+    /// Whether a mutation may still be queued under a closing lease. That is so for the commit of an already closed
+    /// file, for which the release waits.
     fn may_join(&self, root: Ino, op: &Op, now: Instant) -> bool {
         matches!(op, Op::Commit(_))
             && self.is_held(root, now)
@@ -323,7 +326,7 @@ impl Inner {
             || self.queue.front().is_some_and(|oldest| now.saturating_duration_since(oldest.since) >= OLDEST)
     }
 
-    /// The group's time, as far as is known; it never goes back.
+    /// The estimate of the group's time. It is monotonic.
     pub(super) fn time(&mut self, now: Instant) -> Timestamp {
         if let Some((time, at)) = self.clock {
             self.last = self.last.max(time.after(now.saturating_duration_since(at)));
@@ -361,12 +364,13 @@ impl Inner {
     }
 }
 
-/// The directory in which an operation makes something new.
+/// The directory in which an operation creates an inode.
 pub(super) fn parent_of_new(op: &Op) -> Option<Ino> {
     op.footprint().creates_in()
 }
 
-/// The one directory in which an operation makes, moves or removes a name, where that says that more will follow.
+/// The single directory in which an operation creates, renames or removes an entry, if the operation suggests that more
+/// will follow.
 pub(super) fn changed_in(op: &Op) -> Option<Ino> {
     match op {
         Op::Unlink { parent, .. } => Some(*parent),
@@ -375,7 +379,7 @@ pub(super) fn changed_in(op: &Op) -> Option<Ino> {
     }
 }
 
-/// Bytes that an operation carries, roughly.
+/// The approximate size of an operation's payload.
 fn bytes_of(op: &Op) -> usize {
     match op {
         Op::Commit(commit) => commit
@@ -408,7 +412,7 @@ mod tests {
         let op = Op::Mkdir { parent: DIR, name: Name::parse("new").expect("a name"), mode: 0o755 };
         assert!(matches!(inner.change(&cred, &op, now), Step::Take(dir) if dir == DIR));
         (0..MAX_LEASES as u64).for_each(|nth| inner.removed(Ino(100 + nth), now));
-        // To give up a lease that there is not would come to the same question again, at once and without end.
+        // There is no live lease to break, and trying to would loop forever.
         assert!(matches!(inner.change(&cred, &op, now), Step::Away));
     }
 }

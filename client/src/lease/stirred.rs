@@ -1,6 +1,8 @@
-//! Which directories this client changes again and again at the server, though others may know what is in them: those are
-//! worth a write lease. And which of them others want to change: those are left alone for a while, unless
-//! this client looks there far more often than anybody changes something. Decides with the time it is given.
+//! Per-directory contention tracking, which decides when a lease pays off.
+//!
+//! An existing directory that this client mutates repeatedly is worth a write lease. After a recall, the directory is
+//! not leased again for a period that grows exponentially, unless this client reads it far more often than it changes.
+//! The caller supplies the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,24 +10,25 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::ids::Ino;
 
-/// Changes at the server before a lease is worth what it costs: an entry, a listing, and another entry at its end.
+/// Mutations at the server before a write lease is worth its cost: a log entry, a listing, and another entry to release
+/// it.
 const ENOUGH: u32 = 3;
-/// The same where another lease must be given up for it.
+/// The same if another lease must be evicted for it.
 const ENOUGH_TO_CHANGE: u32 = 32;
 /// A write lease begins with a listing. Up to this size that is always worth it.
 const SMALL_DIR_ENTRIES: u64 = 16 << 10;
 /// In a larger directory, listing this many entries costs about as much as one change at the server.
 const ENTRIES_PER_CHANGE: u64 = 1024;
-/// How long a directory is left to the server after its lease was wanted back or was of no use; doubled each time.
+/// The backoff after a lease was recalled or proved useless. It doubles each time.
 const FIRST_REST: Duration = Duration::from_secs(1);
 const LONGEST_REST: Duration = Duration::from_secs(64);
-/// After so many rests without a recall the next one is short again.
+/// The backoff resets after this many backoff periods without a recall.
 const QUIET: u32 = 4;
-/// For so long a change is the last thing that happened.
+/// How long a mutation counts as recent.
 const LATELY: Duration = Duration::from_secs(1);
-/// So many changes of this client alone, each within [`LATELY`] of the last, say that more will follow.
+/// This many of the client's own mutations, each within [`LATELY`] of the last, predict more.
 const IN_A_ROW: u32 = 3;
-/// Directories remembered.
+/// Limit on the directories tracked.
 const MOST: usize = 256;
 
 #[derive(Default)]
@@ -37,13 +40,13 @@ struct Dir {
     changes: u32,
     /// The number of changes that repays its listing, as of its last write lease.
     listing_cost: u64,
-    /// Looks at the server since anybody was known to change it.
+    /// Cache misses since the last known mutation.
     misses: u64,
     last: Instant,
     rest: Duration,
     rests_until: Instant,
     stirred_until: Instant,
-    /// Changes since it was last left alone.
+    /// The length of the current burst of mutations.
     in_a_row: u32,
 }
 
@@ -55,7 +58,7 @@ impl Dir {
 }
 
 impl Stirred {
-    /// A change was made in a directory at the server.
+    /// Records this client's mutation of a directory at the server.
     pub(super) fn changed(&mut self, dir: Ino, now: Instant) {
         let dir = self.dir(dir, now);
         dir.changes += 1;
@@ -63,34 +66,34 @@ impl Stirred {
         dir.stir(1, now);
     }
 
-    /// Somebody else wants to change a directory on which there is a read lease.
+    /// Records that another client is about to mutate a read-leased directory.
     pub(super) fn wanted(&mut self, dir: Ino, now: Instant) {
         self.rest(dir, now);
         self.dir(dir, now).stir(IN_A_ROW, now);
     }
 
-    /// A look into a directory that changes goes to the server. Whether something pays now that `costs` as much as so many of them.
-    /// Whoever buys it then pays at most twice what it would if it knew when the next change comes (the ski rental problem: Karlin et
-    /// al., Competitive snoopy caching, 1988).
+    /// Counts a cache miss in a changing directory, and returns whether the misses add up to `costs`. Paying for the
+    /// lease or listing at that point costs at most twice as much as the offline optimum (the ski rental problem:
+    /// Karlin et al., Competitive snoopy caching, 1988).
     pub(super) fn missed(&mut self, dir: Ino, costs: u64) -> bool {
         let Some(dir) = self.dirs.get_mut(&dir) else { return false };
         dir.misses += 1;
         dir.misses >= costs
     }
 
-    /// What paid is asked for: looks are counted anew.
+    /// Resets the miss count, once the lease or listing has been requested.
     pub(super) fn bought(&mut self, dir: Ino) {
         self.dirs.entry(dir).and_modify(|dir| dir.misses = 0);
     }
 
-    /// Whether a lease should be asked for. `full`: another one must go for it.
+    /// Whether to request a write lease. `full` says that another lease must be evicted for it.
     pub(super) fn is_worth(&self, dir: Ino, full: bool, now: Instant) -> bool {
         let enough = if full { ENOUGH_TO_CHANGE } else { ENOUGH };
         let repaid = |dir: &Dir| u64::from(dir.changes) >= dir.listing_cost.max(enough.into());
         self.dirs.get(&dir).is_some_and(|dir| repaid(dir) && now >= dir.rests_until)
     }
 
-    /// Notes the size of a directory, and says whether the changes so far have cost as much as listing it.
+    /// Records the size of a directory, and returns whether the mutations so far have cost as much as listing it.
     pub(super) fn repays_listing(&mut self, dir: Ino, entries: u64, now: Instant) -> bool {
         if entries <= SMALL_DIR_ENTRIES {
             return true;
@@ -100,27 +103,27 @@ impl Stirred {
         u64::from(dir.changes) >= dir.listing_cost
     }
 
-    /// Whether a directory was changed just now, by this client or by others.
+    /// Whether any client mutated the directory recently.
     pub(super) fn is_stirred(&self, dir: Ino, now: Instant) -> bool {
         self.dirs.get(&dir).is_some_and(|dir| now < dir.stirred_until)
     }
 
-    /// Whether more changes are likely to follow: others made one just now, or this client several.
+    /// Whether more mutations are likely: another client made one recently, or this client made several.
     pub(super) fn is_changing(&self, dir: Ino, now: Instant) -> bool {
         self.dirs.get(&dir).is_some_and(|dir| now < dir.stirred_until && dir.in_a_row >= IN_A_ROW)
     }
 
-    /// Whether a directory is left alone.
+    /// Whether the directory is in backoff.
     pub(super) fn rests(&self, dir: Ino, now: Instant) -> bool {
         self.dirs.get(&dir).is_some_and(|dir| now < dir.rests_until)
     }
 
-    /// A lease was wanted back, or is of no use there.
+    /// Starts or extends the backoff, because a lease was recalled or is useless.
     pub(super) fn rest(&mut self, dir: Ino, now: Instant) {
         let dir = self.dir(dir, now);
         dir.changes = 0;
         if now < dir.rests_until {
-            // It is the same unrest.
+            // This is the same episode of contention, so do not double the backoff.
             dir.rests_until = dir.rests_until.max(now + FIRST_REST);
             return;
         }
@@ -176,7 +179,10 @@ mod tests {
         }
         now += (QUIET + 1) * LONGEST_REST;
         stirred.rest(DIR, now);
-        assert!(stirred.rests(DIR, now) && !stirred.rests(DIR, now + FIRST_REST), "it was quiet for long");
+        assert!(
+            stirred.rests(DIR, now) && !stirred.rests(DIR, now + FIRST_REST),
+            "the backoff resets after a quiet period"
+        );
     }
 
     #[test]

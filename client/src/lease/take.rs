@@ -1,4 +1,4 @@
-//! How a write lease is taken: on which directories, and with what is in them.
+//! Acquiring write leases: choosing the directories, and loading their existing entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,18 +17,18 @@ use super::{Inner, VolumeLeases};
 use crate::client::Shared;
 use crate::meta::Failed;
 
-/// Directories made lately that may be worth a lease.
+/// Limit on the newly created directories remembered as candidates for a lease.
 const MOST_FRESH: usize = 256;
-/// For so long whoever made a directory is expected to go on in it.
+/// How long after creating a directory the client is expected to create entries in it.
 const NEW: Duration = Duration::from_secs(1);
-/// Inode numbers taken with a lease, and when few are left.
+/// Inode numbers reserved with a lease, and in a refill when few are left.
 const FIRST_NUMBERS: u32 = 256;
 const MORE_NUMBERS: u32 = 8192;
-/// How long changes that are on their way to the server may hold up a lease on a directory with something in it.
+/// How long leasing an existing directory waits for the direct mutations in flight to finish.
 const STILL: Duration = Duration::from_millis(50);
 
 impl VolumeLeases {
-    /// Takes more numbers before the last one is used.
+    /// Reserves more inode numbers in the background before they run out.
     pub(super) fn stock_up(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred) {
         let root = {
             let inner = self.inner.lock();
@@ -41,8 +41,8 @@ impl VolumeLeases {
         }
     }
 
-    /// Takes a lease, or more numbers, for somebody who changes the directory. Where it is refused, or that one may not
-    /// list what is there, the directory is left to the server.
+    /// Acquires a write lease, or more inode numbers, for a caller that mutates `dir`. If the lease is denied, or
+    /// `cred` may not list the directory, its mutations keep going to the server.
     pub(super) async fn take(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino) {
         let _alone = self.taking.lock().await;
         let adopts = {
@@ -63,7 +63,7 @@ impl VolumeLeases {
             };
             let ends = match more {
                 true => inner.closing.contains(&dir),
-                // A read lease that is on its way would take the place of this one.
+                // A read lease in flight would replace this one.
                 false => inner.is_ending(dir) || inner.reads.taking.contains(&dir),
             };
             if !needed || ends {
@@ -103,9 +103,9 @@ impl VolumeLeases {
                     let now_here = Instant::now();
                     inner.held_until.entry(dir).or_insert(sent + Duration::from_millis(LEASE_MS.into()));
                     let known = inner.local.root_of(dir) == Some(dir);
-                    // Wanted back already, it would be kept beyond the lease's end.
+                    // If the lease is already recalled, the cache would outlive it.
                     if !known && !inner.closing.contains(&dir) {
-                        // What was kept under a read lease is right where it was held until now.
+                        // Data cached under a read lease is valid only if that lease has not expired.
                         if inner.reads.seen.has(dir) && !inner.reads.are_held(now_here) {
                             inner.reads.give_up(dir);
                             inner.since.remove(&dir);
@@ -125,29 +125,30 @@ impl VolumeLeases {
                             inner.stirred.rest(dir, now_here);
                         }
                         inner.lower(dir);
-                        // Not all is known that is there: nothing is answered, also where it can't become a read lease.
+                        // The local listing is incomplete, so stop serving even if the lease cannot be downgraded.
                         inner.closing.insert(dir);
                     }
-                    // Behind the group's time by the way of the answer, and never before what was said already.
+                    // The estimate lags the group's time by the reply's latency, and never precedes a timestamp already
+                    // issued.
                     inner.set_clock(now, sent, now_here);
                     inner.stats.taken += 1;
                 }
                 (Ok(_), _) => {}
                 (Err(Failed { error, .. }), _) => {
-                    tracing::debug!(volume = %self.volume, %dir, %error, "no write lease on the directory");
+                    tracing::debug!(volume = %self.volume, %dir, %error, "could not acquire a write lease");
                     inner.stirred.rest(dir, Instant::now());
-                    // Without more numbers nothing can be made below: the server goes on.
+                    // Nothing can be created locally without more inode numbers, so fall back to the server.
                     inner.lower(dir);
                 }
             }
         }
         self.listen(shared);
         self.changed.notify_waiters();
-        // Perhaps it was wanted back already.
+        // The lease may already be recalled.
         self.work.notify_one();
     }
 
-    /// What is in a directory that was leased just now, if it can be had: as it is kept, where there was a read lease until then.
+    /// Lists a directory that was just leased, from the cache if it had a read lease. Returns `None` on failure.
     async fn entries(&self, shared: &Shared, cred: &Cred, dir: Ino) -> Option<Vec<ListedEntry>> {
         let mut all: Vec<ListedEntry> = Vec::new();
         loop {
@@ -161,8 +162,9 @@ impl VolumeLeases {
                 Some(Ok(answer)) => Ok(answer),
                 _ => shared.query_at_server(&self.session, cred, self.volume, &page).await,
             };
-            let answer = answer
-                .inspect_err(|error| tracing::debug!(volume = %self.volume, %dir, %error, "list what was leased"));
+            let answer = answer.inspect_err(
+                |error| tracing::debug!(volume = %self.volume, %dir, %error, "could not list a newly leased directory"),
+            );
             let Ok(Answer::Entries { entries, end, .. }) = answer else { return None };
             let last = end || entries.is_empty();
             all.extend(entries);
@@ -178,14 +180,15 @@ impl Inner {
         self.fresh.iter().any(|(fresh, _)| *fresh == dir)
     }
 
-    /// Whether a directory was made here just now: something will be made in it, and with that comes the write lease.
+    /// Whether this client has just created the directory. A create in it, and with that a write lease, is likely to
+    /// follow.
     pub(super) fn is_new(&self, dir: Ino, now: Instant) -> bool {
         let is_it = |(fresh, made): &(Ino, Instant)| *fresh == dir && now.saturating_duration_since(*made) < NEW;
         self.fresh.iter().any(is_it)
     }
 
-    /// Whether a directory that was there before is worth a write lease: at once where it is known that it can be had, and what
-    /// is in it.
+    /// Whether an existing directory is worth a write lease. It is at once if the cache has its listing and shows that
+    /// it is eligible.
     pub(super) fn is_worth(&self, dir: Ino, full: bool, now: Instant) -> bool {
         let known = !full && self.reads.are_held(now) && self.reads.seen.is_of_files(dir);
         known && !self.stirred.rests(dir, now) || self.stirred.is_worth(dir, full, now)
@@ -195,13 +198,14 @@ impl Inner {
         self.local.numbers_left() < u64::from(FIRST_NUMBERS) / 2
     }
 
-    /// What a change made at the server says about directories worth a lease.
+    /// Updates the lease heuristics and the clock after a mutation at the server.
     pub(super) fn note(&mut self, op: &Op, outcome: &Outcome, now: Instant) {
         if let Some(dir) = changed_in(op) {
             self.stirred.changed(dir, now);
         }
         if let Outcome::Created { attr, fresh: true } | Outcome::Removed { attr } = outcome {
-            // The time of its entry. What is held back from now on comes later, also where it changes the same directory.
+            // This is the timestamp of its log entry. Mutations queued later must not be stamped earlier: they may
+            // modify the same directory.
             self.last = self.last.max(attr.ctime);
         }
         match (op, outcome) {

@@ -1,4 +1,4 @@
-//! What is decided about leases, without a site.
+//! Unit tests of the lease logic, without a cluster.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn a_lease_is_lost_once_with_all_that_came_under_it() {
 fn what_is_held_back_is_not_older_than_what_was_done_at_the_group_before() {
     let (mut inner, now) = (inner(), Instant::now());
     let time = |secs| Timestamp { secs, nanos: 0 };
-    // The answer took a second, which nobody here knows.
+    // The reply took a second, which the client does not know.
     inner.clock = Some((time(100), now));
     let attr = Attr {
         volume: VolumeId(1),
@@ -76,7 +76,7 @@ fn a_write_is_stamped_with_a_time_that_its_commit_can_keep() {
         inner.set_clock(at(500), sent, now);
         assert_eq!(inner.reconcile_time(at(local), now), at(stamp));
         assert_eq!(inner.time(now), at(stamp));
-        assert_eq!(inner.time(now + Duration::from_millis(1)), at(stamp + 1), "the clock does not stand still");
+        assert_eq!(inner.time(now + Duration::from_millis(1)), at(stamp + 1), "the clock keeps running");
         assert_eq!(inner.reconcile_time(at(9000), now + Duration::from_millis(2)), at(522));
     }
 }

@@ -1,9 +1,11 @@
-//! Directories that others keep changing while this client keeps looking: it *watches* them. The leader then gives notice of each
-//! change instead of wanting the read lease back, and only what the change is about is put aside until it is over. Decides with the
-//! time it is given.
+//! Watches on directories that other clients keep changing while this client keeps reading them.
 //!
-//! Each notice costs whoever changes something a round trip. So a directory is watched only for as long as somebody keeps asking
-//! about it. How often does not say much: a kernel asks once after each change, and answers by itself until the next.
+//! For a watched directory the leader sends an invalidation (a [`Notice`]) before each mutation instead of recalling
+//! the read lease. Only the affected inodes are uncached, until the mutation has finished. The caller supplies the
+//! time.
+//!
+//! Each invalidation costs the writer a round trip, so a watch lasts only while the directory is being queried. The
+//! query rate says little: the kernel queries once after each mutation, then uses its own cache until the next.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,25 +15,25 @@ use weft_core::ids::Ino;
 use weft_core::limits::MAX_WATCHED;
 use weft_core::namespace::lease::{Change, Notice, NoticeId, Seen};
 
-/// So many notices without a question between them end a watch.
+/// A watch ends after this many invalidations without a query.
 const CREDIT: u32 = 64;
-/// A watch ends when there was no notice for so long, and one that did not pay is not begun again before.
+/// A watch ends after this long without an invalidation. One that did not pay off is not restarted for as long.
 const QUIET: Duration = Duration::from_secs(8);
-/// Notices remembered when they are over. Nothing is sure that was asked before the ones before them were.
+/// Finished invalidations that are remembered. A result older than the last one evicted gets no TTL.
 const REMEMBERED: usize = 64;
 
-/// See the module.
+/// The watched directories and their invalidations.
 #[derive(Default)]
 pub(super) struct Watches {
     dirs: BTreeMap<Ino, Watch>,
     open: BTreeMap<NoticeId, Open>,
-    /// The last ones, each with when it was heard to be over.
+    /// The most recently finished invalidations, each with the time at which the client learnt that.
     over: VecDeque<(Instant, Notice)>,
     forgotten: Option<Instant>,
 }
 
 struct Watch {
-    /// Notices that are still welcome without a question; 0: it has ended.
+    /// Invalidations left before the watch ends, unless a query resets it; 0 once it has ended.
     credit: u32,
     last: Instant,
 }
@@ -39,14 +41,15 @@ struct Watch {
 struct Open {
     notice: Notice,
     change: Change,
-    /// Whether all who go on believing answers have forgotten what it is about.
+    /// Whether all downstream caches have acknowledged it.
     heeded: bool,
-    /// The watched directories that it is about.
+    /// The watched directories that it affects.
     watched: Vec<Ino>,
 }
 
 impl Watches {
-    /// A lease is taken again on a directory that changes. Whether the leader has to hear of something new.
+    /// Starts watching a changing directory whose lease is being reacquired. Returns whether the watch is new, so that
+    /// the leader must be told.
     pub(super) fn begin(&mut self, dir: Ino, now: Instant) -> bool {
         let is_new = self.dirs.len() < MAX_WATCHED && !self.dirs.contains_key(&dir);
         if is_new {
@@ -55,31 +58,31 @@ impl Watches {
         is_new
     }
 
-    /// Somebody asks about a directory.
+    /// Records a query on a directory, which refills the credit of its watch.
     pub(super) fn used(&mut self, dir: Ino) {
         if let Some(watch) = self.dirs.get_mut(&dir).filter(|watch| watch.credit > 0) {
             watch.credit = CREDIT;
         }
     }
 
-    /// Whether notices are wanted for a directory.
+    /// Whether a directory is watched.
     pub(super) fn has(&self, dir: Ino) -> bool {
         self.dirs.get(&dir).is_some_and(|watch| watch.credit > 0)
     }
 
-    /// All for which they are wanted now.
+    /// Expires idle watches and returns the active ones.
     pub(super) fn dirs(&mut self, now: Instant) -> Vec<Ino> {
         self.dirs.retain(|_, watch| now.saturating_duration_since(watch.last) < QUIET);
         self.dirs.keys().copied().filter(|dir| self.has(*dir)).collect()
     }
 
-    /// The notices that are not known to be over, in order, and whether each is heeded.
+    /// The invalidations not known to be finished, in order, and whether each is acknowledged.
     pub(super) fn open(&self) -> Vec<(NoticeId, bool)> {
         self.open.iter().map(|(id, open)| (*id, open.heeded)).collect()
     }
 
-    /// The leader says which notices are open: the others are over. Returns the new ones, and the watched directories that they
-    /// are about.
+    /// Applies the leader's list of open invalidations; all others have finished. Returns the new ones, and the watched
+    /// directories that they affect.
     pub(super) fn hear(
         &mut self,
         seen: &mut Seen,
@@ -88,7 +91,7 @@ impl Watches {
     ) -> (Vec<(NoticeId, Notice)>, Vec<Ino>) {
         for (_, open) in self.open.extract_if(.., |id, _| !notices.iter().any(|(still, _)| still == id)) {
             if !open.heeded {
-                // That took too long, and the next ones would fare no better.
+                // The acknowledgement was too slow, and later ones would be too.
                 self.dirs.extend(open.watched.iter().map(|dir| (*dir, Watch { credit: 0, last: now })));
             }
             seen.made(open.change);
@@ -101,7 +104,7 @@ impl Watches {
         let mut stirred = Vec::new();
         for (id, notice) in &new {
             let homes: Vec<Ino> = notice.files.iter().filter_map(|file| seen.home(*file)).collect();
-            // Where it is not known in which directory a file is, all may be to blame.
+            // If the file's directory is unknown, charge every watch.
             let unknown = notice.dirs.is_empty() && homes.is_empty();
             let mut watched = Vec::new();
             for (dir, watch) in self.dirs.iter_mut().filter(|(_, watch)| watch.credit > 0) {
@@ -116,18 +119,18 @@ impl Watches {
         (new, stirred)
     }
 
-    /// Nobody goes on believing what a notice is about.
+    /// Records that all downstream caches have acknowledged an invalidation.
     pub(super) fn heeded(&mut self, id: NoticeId) {
         self.open.entry(id).and_modify(|open| open.heeded = true);
     }
 
-    /// Whether others are changing an inode, and wait for nothing here any more.
+    /// Whether another client is mutating an inode and no longer waits for this client's acknowledgement.
     pub(super) fn is_changing(&self, ino: Ino) -> bool {
         let about = || self.open.values().filter(|open| open.notice.is_about(ino));
         about().next().is_some() && about().all(|open| open.heeded)
     }
 
-    /// Whether others may have changed an inode since `asked` though it was leased, or may do so now.
+    /// Whether another client may have mutated a leased inode since `asked`, or may be doing so now.
     pub(super) fn may_change(&self, ino: Ino, asked: Instant) -> bool {
         let since = self.over.iter().rev().take_while(|(at, _)| *at >= asked).map(|(_, notice)| notice);
         let mut notices = self.open.values().map(|open| &open.notice).chain(since);
@@ -164,14 +167,14 @@ mod tests {
     fn what_was_asked_before_a_notice_was_over_is_not_sure_of_what_that_is_about() {
         let (mut watches, mut seen, start) = watching();
         assert_eq!(watches.hear(&mut seen, notice(1, &[FILE]), start).0.len(), 1);
-        assert!(watches.hear(&mut seen, notice(1, &[FILE]), start).0.is_empty(), "it is known already");
+        assert!(watches.hear(&mut seen, notice(1, &[FILE]), start).0.is_empty(), "it is not new");
         assert!(watches.may_change(FILE, start + MS) && !watches.may_change(Ino(9), start));
         watches.hear(&mut seen, Vec::new(), start + 2 * MS);
         assert!(watches.may_change(FILE, start + MS) && !watches.may_change(FILE, start + 3 * MS));
         for number in 0..=REMEMBERED as u64 {
             watches.hear(&mut seen, notice(2 + number, &[]), start + 4 * MS);
         }
-        assert!(watches.may_change(FILE, start + MS), "nor when that notice is forgotten");
+        assert!(watches.may_change(FILE, start + MS), "also after the invalidation is evicted");
         assert!(!watches.may_change(FILE, start + 3 * MS));
     }
 

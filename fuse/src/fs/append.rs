@@ -19,7 +19,7 @@ use crate::transport::MAX_REQUEST;
 const MAX_INVALIDATION: Duration = Duration::from_millis(100);
 
 impl State {
-    /// Appends `data`, which the kernel believes to go to `offset`.
+    /// Appends `data`, which the kernel assumes to go to `offset`.
     pub(super) async fn append(&self, node: NodeId, open: &OpenFile, offset: u64, data: Bytes) -> Answer<()> {
         let (len, page) = (data.len() as u64, page_size());
         self.inodes.appends(node, open.direct.then_some(offset));
@@ -46,12 +46,12 @@ impl State {
         Ok(())
     }
 
-    /// Does not use the notice thread, which may be waiting for the page that this write has locked.
+    /// Bypasses the invalidation thread, which may be waiting for the page that this write has locked.
     async fn invalidate_for_write(&self, send: impl FnOnce(&dyn Invalidate) -> io::Result<()> + Send + 'static) {
         let Some(kernel) = self.kernel.get().and_then(Weak::upgrade) else { return };
         let sent = tokio::task::spawn_blocking(move || send(&*kernel));
         if let Ok(Ok(Err(error))) = tokio::time::timeout(MAX_INVALIDATION, sent).await {
-            tracing::debug!(%error, "invalidate the pages of an append");
+            tracing::debug!(%error, "could not invalidate the pages of an append");
         }
     }
 }

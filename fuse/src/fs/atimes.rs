@@ -1,8 +1,8 @@
-//! Times of access ([the rule](weft_core::namespace::atime)). No read waits for one: the mount shows it at once, and tells the
-//! servers some seconds later, many in one request.
+//! Asynchronous atime updates ([the rule](weft_core::namespace::atime)). A read never waits for one: the mount shows
+//! the new atime at once, and sends updates in batches a few seconds later.
 //!
-//! Leases do not cover these times, so the client goes on answering with the former one. What was noted is therefore laid over
-//! its answers also after it was sent, for as long as there is room.
+//! Leases do not cover atime, so the client's cache keeps returning the old value. Recorded reads are therefore
+//! overlaid on its results even after they were sent, until they are evicted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,35 +14,36 @@ use tokio::time::timeout;
 use weft_client::{Access, Attr, Cred, Ino, Refusal, Timestamp, ViewId, Volume};
 use weft_core::limits::MAX_ACCESSES;
 
-/// For so long reads are gathered.
+/// How long updates are coalesced.
 const GATHERED: Duration = Duration::from_secs(5);
-/// So many of one reader are sent without waiting for more.
+/// This many updates from one reader are sent without further delay.
 const ENOUGH: usize = 16 << 10;
-/// For so long the end of a mount waits for them to be sent.
+/// How long an unmount waits for pending updates.
 const AT_END: Duration = Duration::from_secs(3);
-/// So many reads are shown at the least, and twice as many at the most. No more wait to be sent: further ones are not noted.
+/// The overlay holds between this many reads and twice as many. It is also the limit on unsent updates; further reads
+/// are not recorded.
 const MOST: usize = 64 << 10;
 
-/// See the module.
+/// A mount's pending atime updates, and their overlay.
 #[derive(Default)]
 pub(super) struct Atimes {
     inner: Mutex<Inner>,
-    /// Rung when a request is over, enough have been gathered, or the mount ends.
+    /// Notified when a request completes, a batch is full, or the mount ends.
     changed: Notify,
 }
 
 #[derive(Default)]
 struct Inner {
     shown: Shown,
-    /// Each has a task that sends them, so that a volume that does not answer holds up no other.
+    /// Each reader has its own sending task, so that an unresponsive volume does not delay the others.
     unsent: BTreeMap<Reader, Unsent>,
     ending: bool,
 }
 
-/// In which volume, and with what rights: user, group, further groups.
+/// A volume and credentials: uid, gid and supplementary groups.
 type Reader = (ViewId, u32, u32, Vec<u32>);
 
-/// The last reads that were noted.
+/// The most recently recorded reads, in two generations.
 #[derive(Default)]
 struct Shown {
     newer: HashMap<(ViewId, Ino), Access>,
@@ -52,12 +53,12 @@ struct Shown {
 #[derive(Default)]
 struct Unsent {
     waiting: BTreeMap<Ino, Access>,
-    /// In the request that is under way.
+    /// The updates in the request in flight.
     on_way: Vec<Access>,
 }
 
 impl Atimes {
-    /// Somebody reads what the client has these attributes of. Says whether that moves its time.
+    /// Records a read of the inode with these attributes. Returns whether its atime changes.
     pub(super) fn note(self: &Arc<Self>, volume: &Volume, cred: &Cred, attr: &Attr) -> bool {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let read = Access { ino: attr.ino, was: attr.atime, time: Timestamp::default().after(since_1970) };
@@ -83,12 +84,13 @@ impl Atimes {
         true
     }
 
-    /// What the client answered, with the time of the last read on this mount.
+    /// Overlays the time of the last read on this mount on the client's attributes.
     pub(super) fn show(&self, view: ViewId, attr: Attr) -> Attr {
         Attr { atime: self.inner.lock().shown.time(view, &attr), ..attr }
     }
 
-    /// The time of an inode is about to be set: no read from before moves it, not even where it is set to what it was.
+    /// Cancels an inode's updates before its atime is set explicitly. No earlier read may override that, even if the
+    /// atime is set to its old value.
     pub(super) async fn forget(&self, view: ViewId, ino: Ino) {
         self.until(|inner| {
             inner.shown.remove(view, ino);
@@ -102,22 +104,22 @@ impl Atimes {
         .await;
     }
 
-    /// Has what waits sent, at the end of the mount. A site that does not answer is not waited for because of that.
+    /// Flushes pending updates at unmount. The wait is bounded, in case the cluster is unreachable.
     pub(super) async fn finish(&self) {
         self.inner.lock().ending = true;
         self.changed.notify_waiters();
         if timeout(AT_END, self.until(|inner| inner.unsent.is_empty())).await.is_err() {
-            tracing::debug!("times of access were not sent");
+            tracing::debug!("timed out sending atime updates");
         }
     }
 
-    /// Sends what a reader has read, until there is no more.
+    /// Sends a reader's updates until none is left.
     async fn send(self: Arc<Self>, reader: Reader, volume: Volume, cred: Cred) {
         loop {
             let is_urgent = |inner: &mut Inner| inner.ending || inner.of(&reader).waiting.len() >= ENOUGH;
-            // Urgent or not, they go now.
+            // Send on timeout as well.
             let _ = timeout(GATHERED, self.until(is_urgent)).await;
-            // As many as wait now: whoever goes on reading does not keep this going with a request for each file.
+            // Send only the current backlog, so that a continuous reader does not cause one request per file.
             let waiting = self.inner.lock().of(&reader).waiting.len();
             for _ in 0..waiting.div_ceil(MAX_ACCESSES) {
                 let reads = self.inner.lock().of(&reader).take();
@@ -150,11 +152,12 @@ impl Inner {
         self.unsent.get_mut(reader).expect("only its task removes it")
     }
 
-    /// A request is over. What did not arrive is not shown any more, so that the next read counts; but a mirror would refuse that too.
+    /// Completes a request. Failed updates leave the overlay so that the next read retries, except on a mirror, which
+    /// would reject that too.
     fn over(&mut self, reader: &Reader, sent: weft_client::Result<()>) {
         let reads = std::mem::take(&mut self.of(reader).on_way);
         if let Some(error) = sent.err().filter(|error| error.refusal() != Some(&Refusal::Mirrored)) {
-            tracing::debug!(%error, "send times of access");
+            tracing::debug!(%error, "could not send atime updates");
             for read in reads {
                 self.shown.remove(reader.0, read.ino);
             }
@@ -163,7 +166,7 @@ impl Inner {
 }
 
 impl Unsent {
-    /// As many as one request holds: they are on their way from now on.
+    /// Moves as many updates as fit in one request to the in-flight list.
     fn take(&mut self) -> Vec<Access> {
         let first = std::iter::from_fn(|| self.waiting.pop_first()).take(MAX_ACCESSES);
         self.on_way = first.map(|(_, read)| read).collect();
@@ -172,7 +175,7 @@ impl Unsent {
 }
 
 impl Shown {
-    /// When an inode was last read, of which the client has these attributes.
+    /// The atime to show for an inode with these attributes.
     fn time(&self, view: ViewId, attr: &Attr) -> Timestamp {
         let noted = self.newer.get(&(view, attr.ino)).or_else(|| self.older.get(&(view, attr.ino)));
         noted.filter(|read| read.moves(attr)).map_or(attr.atime, |read| read.time)

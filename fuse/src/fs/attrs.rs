@@ -1,4 +1,4 @@
-//! Attributes: showing and setting them.
+//! GETATTR and SETATTR.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ impl State {
         if size.is_some() {
             self.made(node, &attr);
         } else {
-            // The content is as it was, so its last change may be another mount's.
+            // The data is unchanged, so its current version may be another mount's.
             self.inodes.changed(node);
             self.claim_own_changes(node);
         }
@@ -64,14 +64,14 @@ impl State {
         Ok(self.attributes(&place, attr, ttl))
     }
 
-    /// A change made through this mount left a file with these attributes.
+    /// Records a mutation through this mount that left a file with these attributes.
     pub(super) fn made(&self, node: NodeId, attr: &Attr) {
         self.inodes.changed(node);
         self.claim_own_changes(node);
         self.inodes.own_changes(node, attr.version.saturating_sub(1), attr.version);
     }
 
-    /// What was written through open handles, also by the client's own timer, is no news to the kernel.
+    /// Marks the versions written through open handles, including background flushes, as already known to the kernel.
     pub(super) fn claim_own_changes(&self, node: NodeId) {
         if let Some(place) = self.inodes.place(node) {
             self.inodes.distrust(place.volume.client().losses());

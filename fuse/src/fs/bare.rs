@@ -1,8 +1,8 @@
-//! Which listings go without attributes.
+//! READDIRPLUS policy: which listings omit attributes.
 //!
-//! The kernel asks for them with the beginning of every directory, and with the rest only where somebody looked at the names before.
-//! They are most of what a listing costs the servers, the client and the kernel, and `ls`, `find` or a `glob` have no use for them.
-//! So large directories begin without, until somebody turns out to look at the files in them.
+//! The kernel requests attributes for the first page of every directory, and for later pages only if entries were
+//! looked up. Attributes are most of the cost of a listing for the servers, the client and the kernel, and `ls`, `find`
+//! or a glob do not use them. So large directories are listed without, until a lookup shows that they were needed.
 
 use std::time::Duration;
 
@@ -11,24 +11,25 @@ use tokio::time::Instant;
 
 use crate::request::NodeId;
 
-/// The attributes of so many names cost no more than the request.
+/// Up to this many entries, attributes cost no more than the request itself.
 const FEW: u64 = 256;
-/// For so long all get them after somebody missed them: whether they are of use then only the kernel knows.
+/// After such a lookup, all listings include attributes for this long. Meanwhile the mount cannot see whether they are
+/// used.
 const WANTED: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// Decides which listings omit attributes.
 #[derive(Default)]
 pub(super) struct Bare(Mutex<Lately>);
 
 #[derive(Default)]
 struct Lately {
-    /// The last directory that was listed without.
+    /// The last directory listed without attributes.
     listed: Option<NodeId>,
     wanted_until: Option<Instant>,
 }
 
 impl Bare {
-    /// Whether the listing of a directory of so many names is to begin without attributes.
+    /// Whether to omit attributes from the first page of a directory with `names` entries.
     pub(super) fn will_do(&self, dir: NodeId, names: u64, now: Instant) -> bool {
         let mut lately = self.0.lock();
         let will_do = names > FEW && lately.wanted_until < Some(now);
@@ -38,7 +39,7 @@ impl Bare {
         will_do
     }
 
-    /// The kernel asked for a name in a directory that stands for no other directory.
+    /// Records a lookup in `dir` that found something other than a directory.
     pub(super) fn file_looked_up(&self, dir: NodeId, now: Instant) {
         let mut lately = self.0.lock();
         if lately.listed == Some(dir) {
@@ -56,7 +57,7 @@ mod tests {
         let (bare, now, [one, other]) = (Bare::default(), Instant::now(), [NodeId(7), NodeId(8)]);
         assert!(!bare.will_do(other, FEW, now) && bare.will_do(one, FEW + 1, now));
         bare.file_looked_up(other, now);
-        assert!(bare.will_do(one, FEW + 1, now), "there they were told");
+        assert!(bare.will_do(one, FEW + 1, now), "the other directory was listed with attributes");
         bare.file_looked_up(one, now);
         assert!(!bare.will_do(other, FEW + 1, now + WANTED));
         assert!(bare.will_do(other, FEW + 1, now + 2 * WANTED));

@@ -33,7 +33,7 @@ impl State {
         synced
     }
 
-    /// To be awaited between a change and its reply.
+    /// Must be awaited between a mutation and its reply.
     pub(super) async fn pass_barrier(&self) -> Answer<()> {
         let until = *self.barrier.0.lock();
         match until {

@@ -1,4 +1,4 @@
-//! How much fits in: what `df` shows.
+//! STATFS: the capacity that `df` shows.
 
 use std::time::Duration;
 
@@ -10,15 +10,15 @@ use weft_client::site::NodeStatus;
 use super::{Answer, State};
 use crate::request::{NodeId, Process, Statfs};
 
-/// What is shown as the size of a volume without a limit while no node says how much room it has.
+/// The size shown for a volume without a quota when no node reports free space.
 const UNLIMITED_BYTES: u64 = 1 << 50;
 const UNLIMITED_INODES: u64 = 1 << 40;
-/// How long the free space of the nodes is believed. Other volumes are written meanwhile, so it is never exact.
+/// How long the nodes' free space is cached. It is never exact anyway, because other volumes share it.
 const BELIEVED: Duration = Duration::from_secs(5);
-/// How long a node has to answer.
+/// The timeout for a node's reply.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Free bytes on the disks of all chunk servers, as they last said.
+/// The cached total of free bytes on all chunk servers.
 #[derive(Default)]
 pub(super) struct Capacity(tokio::sync::Mutex<Option<(Instant, u64)>>);
 
@@ -64,8 +64,8 @@ impl Capacity {
         while let Some(answer) = asked.join_next().await {
             match answer {
                 Ok(Ok(Ok(report))) => free = free.saturating_add(report.free_bytes),
-                Ok(Ok(Err(error))) => tracing::debug!(%error, "ask a node for its free space"),
-                Ok(Err(_)) | Err(_) => tracing::debug!("a node does not say its free space in time"),
+                Ok(Ok(Err(error))) => tracing::debug!(%error, "could not query a node's free space"),
+                Ok(Err(_)) | Err(_) => tracing::debug!("timed out querying a node's free space"),
             }
         }
         *known = Some((Instant::now(), free));

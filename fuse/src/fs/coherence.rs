@@ -1,10 +1,11 @@
-//! Keeps the kernel's size and pages of a file in step with the attributes that it is given.
+//! Keeps the kernel's cached size and pages of a file consistent with the attributes that it is given.
 //!
-//! The kernel discards a reply's attributes if the inode was invalidated while the request was in flight, and the system
-//! call then goes on with the old size. Therefore:
-//! - A reply that changes the size comes without an invalidation. The kernel drops the pages itself when it takes the size.
-//! - Invalidations in the background wait, for a bounded time, until a refresh of the size is through. A read counts as
-//!   one if it may come back short, because that is how the kernel learns that a file has shrunk.
+//! The kernel discards a reply's attributes if the inode was invalidated while the request was in flight, and the
+//! system call then continues with the old size. Therefore:
+//! - A reply that changes the size comes without an invalidation. The kernel drops the pages itself when it accepts the
+//!   size.
+//! - Background invalidations wait, for a bounded time, until a refresh of the size has completed. A read counts as one
+//!   if it may come back short, because that is how the kernel learns that a file has shrunk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,10 +81,11 @@ impl State {
         }
     }
 
-    /// To be awaited before the kernel is given attributes, so that it never has them with pages of another version.
+    /// Must be awaited before the kernel is given attributes, so that it never combines them with pages of another
+    /// version.
     pub(super) async fn settle(&self, node: NodeId, attr: &Attr) {
         self.claim_own_changes(node);
-        // After a resize the pages stay marked as old, in case the kernel had that size already and keeps them.
+        // After a resize the pages stay marked as stale, in case the kernel had that size already and keeps them.
         let invalidate = !self.inodes.resize(node, attr) && self.inodes.needs_invalidation(node, attr.version);
         self.tell(node, attr, invalidate).await;
     }

@@ -1,8 +1,9 @@
-//! Listing directories. An open directory holds a stretch of entries fetched in one question and hands them to the
-//! kernel in the pieces that it asks for.
+//! READDIR and READDIRPLUS. An open directory buffers one page of entries from the server, and returns them in the
+//! pieces that the kernel requests.
 //!
-//! Once the end of the directory was fetched no name is added. POSIX would allow it; but of names that are made in order the reader
-//! would get later ones, and miss an earlier one that sorts before its place. A table's log with such a gap counts as broken.
+//! Once the end of the directory has been fetched, no new entry is returned. POSIX would allow it, but of files created
+//! in sequence the reader could see later ones and miss an earlier one that sorts before its position. Table formats
+//! treat a log with such a gap as corrupt.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -18,23 +19,23 @@ use crate::handles::OpenDir;
 use crate::inodes::{Place, Tick, broken_junction, st_ino};
 use crate::request::{DirItem, Errno, HandleId, Listing, NodeId, Opened, Process, Ttl};
 
-/// Entries fetched in one question.
+/// Entries fetched in one query.
 const FETCH: u32 = 1024;
 
-/// Where readers of an open directory are, and what was fetched for them.
+/// The read position and the buffered entries of an open directory.
 #[derive(Default)]
 pub(crate) struct DirState {
     cursor: Cursor,
     /// The offset at which `fetched` begins.
     at: u64,
-    /// The name before it.
+    /// The name that precedes `fetched`.
     after: Option<Name>,
     fetched: VecDeque<ListedEntry>,
-    /// When and how `fetched` was asked for.
+    /// When and how `fetched` was requested.
     asked: Option<Asked>,
-    /// Whether the directory ends behind `fetched`.
+    /// Whether `fetched` reaches the end of the directory.
     end: bool,
-    /// The directory's parent, known from the first question on.
+    /// The directory's parent, known after the first query.
     parent: Option<Ino>,
 }
 
@@ -46,7 +47,7 @@ struct Asked {
 }
 
 impl DirState {
-    /// Goes to an offset. Reading on where the last piece ended costs nothing.
+    /// Moves to an offset. Sequential reading keeps the buffer.
     fn seek(&mut self, offset: u64) {
         if offset == START {
             self.drop_fetched();
@@ -111,14 +112,15 @@ impl State {
         while !(state.end && state.fetched.is_empty()) {
             if !self.current(&dir, state, plus) {
                 if added {
-                    // What is there is worth sending; the kernel comes back for the rest.
+                    // Return the entries so far; the kernel will request the rest.
                     return Ok(());
                 }
                 self.fetch(&dir, &place, state, plus).await?;
             }
             let Some(entry) = state.fetched.front() else { continue };
             let next = if state.at < BEHIND_PARENT { BEHIND_PARENT } else { state.cursor.next() };
-            // What changes faster than it can be asked for is shown without attributes: a lookup will tell them.
+            // An inode that changes faster than it can be fetched is listed without attributes; a lookup will supply
+            // them.
             let with_attributes = plus && refetched < TRIES;
             let shown = match self.item(&dir, &place, state, entry, next, with_attributes).await? {
                 Shown::Item(shown) => shown,
@@ -151,8 +153,8 @@ impl State {
         Ok(())
     }
 
-    /// Whether what was fetched may still be shown: not older than the kernel may believe anything, asked with
-    /// attributes if they are wanted, and no name of the directory changed through this mount since.
+    /// Whether the buffer is still usable: it is no older than the TTL, has attributes if they are needed, and no entry
+    /// was changed through this mount since.
     fn current(&self, dir: &OpenDir, state: &DirState, plus: bool) -> bool {
         let Some(asked) = state.asked else { return false };
         !state.fetched.is_empty()
@@ -194,7 +196,7 @@ impl State {
         Ok(st_ino(place.volume.view(), state.parent.unwrap_or(place.ino)))
     }
 
-    /// An entry as the kernel is shown it.
+    /// Converts an entry for the kernel.
     async fn item(
         &self,
         dir: &OpenDir,
@@ -226,8 +228,8 @@ impl State {
                 match cross(&dir.cred, &place.volume, slot).await {
                     Ok((volume, attr, _)) => (volume, attr, Some(dir.node)),
                     Err(errno) => {
-                        // A volume that can't be reached does not make the directory above it unreadable.
-                        tracing::debug!(?slot, ?errno, "follow a junction");
+                        // An unreachable volume must not make the parent directory unreadable.
+                        tracing::debug!(?slot, ?errno, "could not follow a junction");
                         let (st_ino, kind) = (broken_junction(slot.slot.0), Kind::Directory);
                         return Ok(Shown::plain(DirItem { name, next, st_ino, kind, attr: None }));
                     }
@@ -263,7 +265,7 @@ impl State {
 }
 
 impl DirState {
-    /// Takes the first fetched entry off: reading goes on behind it.
+    /// Advances past the first buffered entry.
     fn pass(&mut self) {
         if let Some(entry) = self.fetched.pop_front() {
             self.after = Some(entry.name);
@@ -273,7 +275,7 @@ impl DirState {
 
 enum Shown {
     Item(Box<ShownItem>),
-    /// Its attributes are older than a change made through this mount.
+    /// Its attributes predate a mutation through this mount.
     Old,
     /// It was removed.
     Gone,
@@ -284,7 +286,7 @@ struct ShownItem {
     looked_up: Option<LookedUp>,
 }
 
-/// What the kernel has looked up once the entry is in its hands.
+/// The lookup to count once the entry has been added to the reply.
 struct LookedUp {
     node: NodeId,
     place: Place<Volume>,

@@ -1,4 +1,4 @@
-//! Open files: reading, writing and what makes written data durable.
+//! Open files: reads, writes and durability.
 
 use std::sync::{Arc, Weak};
 
@@ -13,12 +13,13 @@ use crate::handles::OpenFile;
 use crate::inodes::Place;
 use crate::request::{Created, Errno, HandleId, NodeId, Opened, Process};
 
-/// The kernel opens a program to run it with this flag beside `O_RDONLY`: the right to execute is needed, not to read.
+/// The kernel adds this flag to `O_RDONLY` when it opens a program to run it. That needs execute permission, not read
+/// permission.
 const FMODE_EXEC: i32 = 0x20;
-/// Most bytes that one copy reports: the answer has 32 bits.
+/// The most bytes that one copy reports, because the reply's count has 32 bits.
 const MAX_COPY: u64 = 1 << 30;
 
-/// A byte of an open file.
+/// A position in an open file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Spot {
     pub(super) handle: HandleId,
@@ -48,16 +49,18 @@ impl State {
         };
         let attr = file.last_attr().ok_or(Errno(libc::EIO))?;
         if attr.nlink == 0 && !looked_again && self.handles.of_node(node).is_none() {
-            // The kernel came by a name that stands for another file by now, or for none: it looks again. Who has a lock must not find what was replaced or removed under it before.
+            // The kernel used a stale dentry; `ESTALE` makes it repeat the lookup. A process that holds a lock must not
+            // open a file that the previous holder replaced or removed.
             return Err(Errno(libc::ESTALE));
         }
         Ok(self.opened(node, file, &attr, (cred, flags), asked).await)
     }
 
-    /// Gives an open file its handle. The kernel keeps its pages if they are of this version, and asks for the size
-    /// again if it was told that of another one: who opens after a close elsewhere sees what was written there. But it keeps
-    /// them only where the file has been leased since before the version was asked for, at `asked`: else nobody says when
-    /// others change it, and the kernel reads no page again that it has.
+    /// Creates the handle of an open file, with close-to-open consistency.
+    ///
+    /// The kernel refetches the size if it has that of another version. It keeps its pages only if they are of this
+    /// version and the file has been leased since `asked`. Without a lease no invalidation would arrive, and the kernel
+    /// never rereads a cached page.
     async fn opened(
         &self,
         node: NodeId,
@@ -74,7 +77,7 @@ impl State {
             self.notices.drop_attributes(node).await;
         }
         let (keep_cache, reader) = (known.pages && held, self.notes_reads(file.volume(), flags).then_some(cred));
-        // Of what it reads from pages that it has the kernel says nothing: the open stands for that.
+        // The kernel does not report reads served from the page cache, so the open counts as one.
         if let Some(cred) = reader.as_ref().filter(|_| keep_cache && attr.size > 0 && self.inodes.had_pages(node))
             && self.atimes.note(file.volume(), cred, attr)
         {
@@ -84,7 +87,7 @@ impl State {
         // Otherwise the kernel sends the parts of a large direct append at once, and their order is lost.
         let direct = writable && flags & libc::O_APPEND != 0 && flags & libc::O_DIRECT != 0;
         Opened {
-            // Where locks are taken, each close counts.
+            // If the file is being locked, every close must be seen, to release the locks.
             no_flush: !writable && !file.was_locked(),
             handle: self.handles.open_file(OpenFile {
                 node,
@@ -99,14 +102,14 @@ impl State {
         }
     }
 
-    /// Attributes alone are dropped without any lock, so that takes no other thread.
+    /// Invalidating only attributes takes no kernel lock, so it needs no separate thread.
     fn drop_attributes_now(&self, node: NodeId) {
         if let Some(Err(error)) = self.kernel.get().and_then(Weak::upgrade).map(|kernel| kernel.attributes(node)) {
-            tracing::debug!(node = node.0, %error, "tell the kernel to drop attributes");
+            tracing::debug!(node = node.0, %error, "could not invalidate the kernel's attributes");
         }
     }
 
-    /// Bytes of an open file were read. Says whether that moves its time of access.
+    /// Records a read of an open file, and returns whether its atime changes.
     fn note_read(&self, open: &OpenFile) -> bool {
         let Some(cred) = &open.reader else { return false };
         open.file.last_attr().is_some_and(|attr| self.atimes.note(open.file.volume(), cred, &attr))
@@ -129,14 +132,15 @@ impl State {
                 self.inodes.renamed(parent);
                 (file, attr)
             }
-            // Somebody else made it since the kernel looked, which believes that it is new and checks nothing.
+            // Another client created it since the lookup. The kernel assumes that it is new and checks no permissions.
             Ok((_there, attr, false)) => self.open_found(&cred, &place, attr, flags).await?,
-            // Something else got the name: this makes the kernel look again.
+            // The name now refers to something else; `ESTALE` makes the kernel repeat the lookup.
             Err(error) if !exclusive && error.errno() == libc::EEXIST => return Err(Errno(libc::ESTALE)),
-            // Of a file that was made meanwhile more is asked there than this caller may want: to read and to write it.
+            // If the file was created meanwhile, `create_file` requires both read and write permission, which may be
+            // more than this caller requests.
             Err(error) if !exclusive && error.refusal() == Some(&Refusal::Denied) => {
                 let (attr, _) = place.volume.create(&cred, place.ino, new, permissions(mode), false).await?;
-                // Unless it was gone again.
+                // It may have been removed again and created by this call.
                 self.inodes.renamed(parent);
                 self.open_found(&cred, &place, attr, flags).await?
             }
@@ -147,7 +151,7 @@ impl State {
         Ok(Created { entry, opened })
     }
 
-    /// A file without a name in the volume of a directory; a link gives it one.
+    /// Creates an `O_TMPFILE` file in the directory's volume. A later link gives it a name.
     pub(super) async fn tmpfile(
         &self,
         process: Process,
@@ -184,7 +188,7 @@ impl State {
         Ok((file, attr))
     }
 
-    /// The kernel keeps what it reads until it is told otherwise: the file is leased for that.
+    /// The kernel caches the data until it is invalidated, so the read first acquires a lease.
     pub(super) async fn read(
         self: &Arc<Self>,
         node: NodeId,
@@ -208,11 +212,11 @@ impl State {
         if read_end < expected {
             self.short_read(node, offset, read_end).await;
         }
-        // Where others have moved the file, it was the former directory that is leased.
+        // If another client has moved the file, the lease is on its former directory.
         if !leased || open.file.home() != home {
             self.drop_pages_later(node);
         }
-        // The kernel asks for that time by itself after a read.
+        // The kernel invalidates its cached atime itself after a read.
         self.note_read(&open);
         Ok(bytes)
     }
@@ -230,7 +234,7 @@ impl State {
         if kill_suid {
             open.file.forgo_privilege();
         }
-        // The kernel keeps the pages that a write covers wholly.
+        // The kernel keeps the pages that a write covers completely.
         let cached = u64::from(len) >= page_size() && !open.direct;
         if flags & libc::O_APPEND != 0 {
             self.append(node, &open, offset, data).await?;
@@ -250,15 +254,15 @@ impl State {
         Ok(len)
     }
 
-    /// Makes all that was written to the file durable, whoever wrote it, and through a descriptor for reading too: `sync FILE`
-    /// opens none other.
+    /// Makes all writes to the file durable, through whichever handle they came. It must work on a read-only descriptor
+    /// too, because `sync FILE` opens one.
     pub(super) async fn sync(&self, node: NodeId, handle: HandleId) -> Answer<()> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
-        // What a snapshot saw is durable.
+        // Snapshots are already durable.
         if open.file.volume().is_live() { self.commit(node, &open).await } else { Ok(()) }
     }
 
-    /// A descriptor was closed: durable then, or below a write lease within a second.
+    /// Handles the close of a descriptor. Its writes are durable on return, or within a second under a write lease.
     pub(super) async fn closed(&self, node: NodeId, handle: HandleId, owner: u64) -> Answer<()> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let mut result = Ok(());
@@ -287,7 +291,7 @@ impl State {
         for owner in self.handles.gone_with(&open) {
             self.let_go(&open.file, LockKind::Range, owner).await;
         }
-        // There may be bytes that were written through memory after the last close.
+        // Data may have been written through a mapping after the last close.
         open.file.leave().await;
         self.release_shm(open.node, &open.file).await;
         if open.writable {
@@ -352,7 +356,7 @@ impl State {
     }
 }
 
-/// Whether a file opened so may be read and written.
+/// Whether these open flags permit reading and writing.
 fn rights(flags: i32) -> (bool, bool) {
     match flags & libc::O_ACCMODE {
         libc::O_RDONLY => (true, false),

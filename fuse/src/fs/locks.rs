@@ -1,5 +1,5 @@
-//! Advisory locks. They hold over all mounts of the site; what is kept here is through which handles they were taken, since
-//! the kernel does not always tell when their owner closes the file.
+//! Advisory locks, which apply across all mounts of the cluster. The mount tracks the handles through which they were
+//! acquired, because the kernel does not always report that their owner has closed the file.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use super::{Answer, State};
 use crate::handles::OpenFile;
 use crate::request::{Errno, FileLock, HandleId, Interrupted, NodeId};
 
-/// After so long it is tried again to take a lock of `flock` that can't be had at once: the kernel tells of the last close
-/// of a file behind the back of who closes it.
+/// The delay before a conflicting non-blocking `flock` is retried once. The kernel reports the last close
+/// asynchronously, so the conflicting lock may be about to be released.
 const CLOSING: Duration = Duration::from_millis(10);
 const ALL: Span = Span { start: 0, end: u64::MAX };
 
@@ -23,10 +23,10 @@ impl State {
             flock: wanted.flock,
             owner: found.owner,
             first: found.span.start,
-            // What reaches to the end of all files does so for the kernel as well.
+            // The kernel represents "to the end of the file" as `i64::MAX`.
             last: (found.span.end - 1).min(i64::MAX as u64),
             write: Some(found.write),
-            // Processes of other machines have no numbers here.
+            // A pid from another machine is meaningless here.
             pid: if own { found.pid } else { 0 },
         }))
     }
@@ -52,7 +52,7 @@ impl State {
             return tokio::select! {
                 biased;
                 gone = open.file.unlock(kind, wanted.owner, span) => Ok(gone?),
-                // It is gone here, and the site will hear of it.
+                // The lock is already released locally, and the cluster will be told.
                 () = signal => Ok(()),
             };
         };
@@ -71,13 +71,13 @@ impl State {
         Ok(())
     }
 
-    /// Others may have had the lock before: the kernel drops what it has of the file, if that is old.
+    /// Invalidates the kernel's cache of a newly locked file, if a previous holder changed the file.
     async fn see_others(&self, node: NodeId, open: &OpenFile) {
         let version = match open.file.attr().await {
             Ok(attr) => attr.version,
             Err(error) => {
-                // The lock is there; reading will say what is wrong.
-                tracing::debug!(node = node.0, %error, "look at a file that was locked");
+                // The lock was acquired; a later read will report the error.
+                tracing::debug!(node = node.0, %error, "could not revalidate a locked file");
                 return self.notices.drop_pages(node).await;
             }
         };
@@ -91,12 +91,12 @@ impl State {
         self.inodes.cached(node, version);
     }
 
-    /// Lets go all locks of an owner who closed the file.
+    /// Releases all locks of an owner that has closed the file.
     pub(super) async fn let_go(&self, file: &File, kind: LockKind, owner: u64) {
         if file.holds_locks(kind, owner)
             && let Err(error) = file.unlock(kind, owner, ALL).await
         {
-            tracing::debug!(ino = %file.ino(), %error, "let go of locks at a close");
+            tracing::debug!(ino = %file.ino(), %error, "could not release locks on close");
         }
     }
 }
@@ -118,7 +118,7 @@ fn place(lock: &FileLock) -> (LockKind, Span) {
     }
 }
 
-/// `None`: it is to be let go.
+/// Returns `None` for an unlock request.
 fn wanted_lock(wanted: &FileLock) -> Option<Lock> {
     let (kind, span) = place(wanted);
     let FileLock { owner, pid, .. } = *wanted;

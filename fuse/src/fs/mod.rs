@@ -1,8 +1,8 @@
-//! The file system behind the mount: each kernel request becomes calls of the client library.
+//! The file system behind the mount: translates each kernel request into calls of the client library.
 //!
-//! One file per kind of request. Rights are decided by the kernel from mode bits and access lists
-//! (`default_permissions`) and again by the servers. Nothing here is kept beyond what the kernel holds: inodes it has looked
-//! up, handles it has open, what it may still believe ([`told`]).
+//! There is one file for each kind of request. The kernel checks permissions from mode bits and ACLs
+//! (`default_permissions`), and the servers check them again. This layer only tracks what the kernel holds: looked-up
+//! inodes, open handles, and cached entries and attributes ([`told`]).
 
 mod append;
 mod atimes;
@@ -53,7 +53,7 @@ use crate::notices::Notices;
 use crate::request::{Attributes, Entry, Errno, Handler, Invalidate, NodeId, Operation, Process, Reply, Request, Ttl};
 use crate::tasks::Tasks;
 
-/// Answers whose inode changed meanwhile are asked for again so often, then shown without being believed for any time.
+/// Attempts at a query whose inode keeps changing concurrently. The last result is returned with a TTL of zero.
 const TRIES: usize = 4;
 
 type Answer<T> = Result<T, Errno>;
@@ -61,11 +61,11 @@ type Answer<T> = Result<T, Errno>;
 /// The file system of one mount.
 pub(crate) struct FileSystem {
     state: Arc<State>,
-    /// Has the kernel forget things.
+    /// The task that forwards the client's invalidations to the kernel.
     forgetting: Mutex<Option<AbortHandle>>,
 }
 
-/// What all requests share.
+/// The state shared by all requests.
 struct State {
     inodes: InodeTable<Volume>,
     handles: Handles,
@@ -78,9 +78,9 @@ struct State {
     bare: Bare,
     barrier: Barrier,
     atimes: Arc<Atimes>,
-    /// Whether reads move times of access.
+    /// Whether reads update atime.
     relatime: bool,
-    /// For as long as it is told what to forget.
+    /// The channel for invalidations, while they are being forwarded.
     kernel: OnceLock<Weak<dyn Invalidate>>,
     ttl: Duration,
     tasks: Tasks,
@@ -118,14 +118,14 @@ impl FileSystem {
         }
     }
 
-    /// From now on the kernel forgets what the client says is to be forgotten.
+    /// Starts forwarding the client's invalidations to the kernel.
     pub(crate) fn forget(&self, mut forgets: UnboundedReceiver<Forget>, kernel: Arc<dyn Invalidate>, runtime: &Handle) {
         self.state.kernel.get_or_init(|| Arc::downgrade(&kernel));
         let state = Arc::downgrade(&self.state);
         let task = runtime.spawn(async move {
             while let Some(forget) = forgets.recv().await {
                 let (Some(state), kernel) = (state.upgrade(), kernel.clone()) else { return };
-                // One after the other they would wait for each other's locks.
+                // Run them concurrently: in sequence, one could wait for a kernel lock that depends on a later one.
                 tokio::spawn(async move { state.forget(forget, kernel).await });
             }
         });
@@ -139,7 +139,7 @@ impl FileSystem {
             if open.writable {
                 let result = open.file.flush().await;
                 if let Err(error) = &result {
-                    tracing::warn!(ino = %open.file.ino(), %error, "write a file at the end of the mount");
+                    tracing::warn!(ino = %open.file.ino(), %error, "could not flush a file at unmount");
                 }
                 first = first.and(result);
             }
@@ -147,12 +147,12 @@ impl FileSystem {
         first
     }
 
-    /// Returns when no request is under way.
+    /// Waits until no request is in flight.
     pub(crate) async fn idle(&self) {
         self.state.tasks.idle().await;
     }
 
-    /// After the last request: closes what the kernel left open and ends the notices.
+    /// Shuts down after the last request: stops invalidations and closes the files that the kernel left open.
     pub(crate) async fn finish(&self) -> Result<(), weft_client::Error> {
         self.state.notices.close();
         if let Some(forgetting) = self.forgetting.lock().take() {
@@ -170,7 +170,7 @@ impl FileSystem {
         T: Send + 'static,
         F: Future<Output = Answer<T>> + Send + 'static,
     {
-        // It takes kilobytes, which would be copied with each future that it is put into.
+        // The future takes kilobytes; boxing avoids copying it into each enclosing future.
         let (fs, work) = (self.state.clone(), Box::pin(work));
         self.state.tasks.run(async move {
             let answer = work.await;
@@ -178,7 +178,7 @@ impl FileSystem {
         });
     }
 
-    /// The same where the kernel may go on believing the answer.
+    /// Like [`Self::run`], for a reply that the kernel may cache.
     fn run_believed<T, F>(&self, reply: Reply<T>, work: F)
     where
         T: Believed + Send + 'static,
@@ -245,7 +245,7 @@ impl Handler for FileSystem {
                 self.run(reply, async move { fs.rename(process, (node, name), (new_parent, new_name), flags).await });
             }
             Operation::Open { flags, reply } => {
-                // Files that are open are made to forget; this one is not open yet.
+                // Invalidations reach only the files that are already open, so this reply needs the same check.
                 self.run_believed(reply, async move { fs.open(process, node, flags).await });
             }
             Operation::Create { name, mode, umask, flags, reply } => {
@@ -267,7 +267,7 @@ impl Handler for FileSystem {
                 self.run(reply, async move { fs.sync(node, handle).await });
             }
             Operation::Release { handle, flock, reply } => {
-                // Nobody waits for it, so it need not wait for what it closes.
+                // No process waits for a RELEASE, so reply before doing the work.
                 reply.send(Ok(()));
                 self.state.tasks.run(async move { fs.release(node, handle, flock).await });
             }
@@ -361,12 +361,12 @@ impl State {
         }
     }
 
-    /// Tells the kernel of an inode under a name, as it was asked for at `asked`: counts the lookup. The name itself is believed
-    /// only where that is said ([`State::name_ttl`]).
+    /// Builds the entry reply for attributes fetched at `asked`, and counts the lookup. The name gets no TTL unless the
+    /// caller sets one ([`State::name_ttl`]).
     async fn entry(&self, volume: &Volume, attr: Attr, above: Option<NodeId>, asked: Instant) -> Answer<Entry> {
         let node = self.inodes.node(volume.view(), attr.ino);
         if node == NodeId::ROOT {
-            // The mount's own root behind a junction: a directory can't be seen in two places.
+            // A junction leads to the mount's own root, but a directory cannot appear in two places.
             return Err(Errno(libc::ELOOP));
         }
         let place = Place { volume: volume.clone(), ino: attr.ino };
@@ -376,7 +376,7 @@ impl State {
         Ok(Entry { node, attr: self.atimes.show(volume.view(), attr), ttl })
     }
 
-    /// The same for an inode of the volume of the directory that has the name.
+    /// Like [`Self::entry`], with a TTL for the name. The inode is in the same volume as its directory.
     async fn named(
         &self,
         (dir, name): (NodeId, &Bytes),
@@ -397,7 +397,7 @@ impl State {
         Attributes { st_ino: st_ino(view, place.ino), attr: self.atimes.show(view, attr), ttl }
     }
 
-    /// Whether what is read through an open with these flags moves the time of access.
+    /// Whether reads through a handle opened with these flags update atime.
     fn notes_reads(&self, volume: &Volume, flags: i32) -> bool {
         self.relatime && volume.is_live() && flags & libc::O_NOATIME == 0 && flags & libc::O_ACCMODE != libc::O_WRONLY
     }
@@ -409,7 +409,7 @@ impl From<weft_client::Error> for Errno {
         if errno == libc::EIO {
             tracing::warn!(%error, "a request failed");
         } else {
-            tracing::debug!(%error, errno, "a request was refused");
+            tracing::debug!(%error, errno, "a request was rejected");
         }
         Errno(errno)
     }

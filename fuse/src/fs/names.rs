@@ -1,4 +1,4 @@
-//! Names: looking them up, making, moving and removing them.
+//! Namespace operations: lookup, create, link, rename and remove.
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -58,7 +58,7 @@ impl State {
     ) -> Answer<Entry> {
         let place = self.place(parent)?;
         let kind = match mode & libc::S_IFMT {
-            // No kind means a regular file, as mknod(2) says.
+            // A file type of zero means a regular file; see mknod(2).
             0 | libc::S_IFREG => Kind::File,
             libc::S_IFIFO => Kind::Fifo,
             libc::S_IFSOCK => Kind::Socket,
@@ -145,7 +145,7 @@ impl State {
         let (name, new_name) = (parse_name(name)?, parse_name(new_name)?);
         let (cred, asked) = (self.cred(process), Instant::now());
         let renamed = source.volume.rename(&cred, source.ino, name.clone(), target.ino, new_name.clone(), mode).await?;
-        // First: a look for the former name that ends from now on has it believed for no time.
+        // Do this first, so that a concurrent lookup of the old name gets no TTL.
         self.inodes.renamed(parent);
         self.inodes.renamed(new_parent);
         self.moved_to((new_parent, new_name.to_bytes()), &target, &renamed.attr, asked);
@@ -162,8 +162,8 @@ impl State {
         for node in moved {
             self.inodes.changed(node);
             if parent != new_parent {
-                // Files are leased with another directory now, if at all: what the kernel was told of them, and the pages that
-                // it read, went with the former one.
+                // The file is now covered by another directory's lease, if any. Its attributes and pages were cached
+                // under the old one.
                 self.notices.drop_pages(node).await;
             }
         }
@@ -171,7 +171,7 @@ impl State {
     }
 }
 
-/// The volume behind a junction, the attributes of its root, and when they were asked for.
+/// Follows a junction. Returns the target volume, the attributes of its root, and when they were requested.
 pub(super) async fn cross(cred: &Cred, from: &Volume, slot: SlotRef) -> Answer<(Volume, Attr, Instant)> {
     let follow = async || -> weft_client::Result<_> {
         let (volume, asked) = (from.follow(slot).await?, Instant::now());
@@ -179,7 +179,8 @@ pub(super) async fn cross(cred: &Cred, from: &Volume, slot: SlotRef) -> Answer<(
         Ok((volume, attr, asked))
     };
     match follow().await {
-        // It was deleted within the second for which the site map is believed. Another one may have taken its place before.
+        // The volume was deleted during the second for which the cluster map is cached. Another may have taken its
+        // slot.
         Err(error) if matches!(error.refusal(), Some(Refusal::NoVolume { .. })) => {
             from.client().refresh_map().await?;
             Ok(follow().await?)
@@ -188,7 +189,7 @@ pub(super) async fn cross(cred: &Cred, from: &Volume, slot: SlotRef) -> Answer<(
     }
 }
 
-/// The permission bits of a mode; the umask goes to the servers beside it.
+/// The permission bits of a mode. The umask is sent to the servers separately.
 pub(super) fn permissions(mode: u32) -> u16 {
     (mode & 0o7777) as u16
 }

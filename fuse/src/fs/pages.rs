@@ -1,7 +1,8 @@
-//! Dropping the pages of a file that is being read.
+//! Page invalidation for a file that is being read, without deadlock.
 //!
-//! A read waits for a lease that is being given up, to have the next one. The lease waits for the pages to be dropped, and the kernel
-//! drops none while its read is unanswered. So such a read is let through, and the pages are dropped once more behind it.
+//! A read waits for a lease's release so that it can reacquire the lease. The release waits for the page invalidation,
+//! and the kernel blocks that until the read is answered. To break the cycle, such a read proceeds without a lease, and
+//! the pages are invalidated again after it.
 
 use std::io;
 
@@ -10,10 +11,10 @@ use tokio::sync::Notify;
 
 use crate::request::NodeId;
 
-/// How often reads are let through. Then they wait, or whoever reads all the time would keep the lease.
+/// Rounds in which reads may proceed. After that they wait, or a continuous reader would block the release forever.
 const TURNS: usize = 3;
 
-/// See the module.
+/// The page invalidations in progress.
 #[derive(Default)]
 pub(super) struct Pages {
     dropping: Mutex<Dropping>,
@@ -22,14 +23,15 @@ pub(super) struct Pages {
 
 #[derive(Default)]
 struct Dropping {
-    /// Each as often as threads are at it.
+    /// One element for each thread that is invalidating the file.
     files: Vec<NodeId>,
-    /// Reads that were let through so far.
+    /// The number of reads that have proceeded without a lease.
     passed: u64,
 }
 
 impl Pages {
-    /// Has the pages of a file dropped by `kernel`, which blocks: for the last time after all reads that were let through.
+    /// Invalidates a file's pages with the blocking call `kernel`. The last call follows every read that was allowed to
+    /// proceed.
     pub(super) fn drop_all(&self, node: NodeId, kernel: impl Fn() -> io::Result<()>) -> io::Result<()> {
         for _ in 0..TURNS {
             let before = {
@@ -50,7 +52,7 @@ impl Pages {
         kernel()
     }
 
-    /// Returns when a read of a file is to be answered without a lease.
+    /// Completes when a read of the file must proceed without a lease.
     pub(super) async fn let_through(&self, node: NodeId) {
         loop {
             let begun = self.begun.notified();
@@ -76,7 +78,7 @@ mod tests {
 
     const FILE: NodeId = NodeId(8);
 
-    /// For each time that the pages are dropped, whether a read was let through; so many come, one after the other.
+    /// Simulates `reads` successive reads, and returns for each invalidation round whether one was allowed to proceed.
     fn turns(read: NodeId, reads: usize) -> Vec<bool> {
         let (pages, turns) = (Pages::default(), RefCell::new(Vec::new()));
         let passes = || pin!(pages.let_through(read)).poll(&mut Context::from_waker(Waker::noop())).is_ready();
@@ -87,7 +89,7 @@ mod tests {
             Ok(())
         };
         pages.drop_all(FILE, kernel).expect("dropped");
-        assert!(!passes(), "nobody would drop what it reads");
+        assert!(!passes(), "no invalidation would follow this read");
         turns.into_inner()
     }
 

@@ -1,7 +1,8 @@
-//! Snapshots on the mount: `.snapshot` in the root of each volume, which no listing shows, and in there each snapshot.
+//! The `.snapshot` directory. It is in the root of each volume, is hidden from listings, and has one entry for each
+//! snapshot.
 //!
-//! What a snapshot saw has the inode numbers that it had, in a view of its own: the upper half of all views is the mount's
-//! to give, the lower half the site's. A view is given to one snapshot for as long as the mount lives.
+//! A snapshot keeps its original inode numbers, in a view of its own. The cluster assigns the lower half of the view
+//! ids and the mount the upper half. A snapshot keeps its view for the lifetime of the mount.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,12 @@ use super::{Answer, State};
 use crate::inodes::{Place, st_ino};
 use crate::request::{Entry, Errno, NodeId};
 
-/// The first view that is the mount's to give.
+/// The first view id that the mount assigns.
 const FIRST: u32 = 1 << 23;
-/// The last one; the one above stands for what can't be followed.
+/// The last one. The id above it is reserved for broken junctions.
 const LAST: u32 = (1 << 24) - 2;
 
-/// The views of what was looked up so far: of each snapshot, and under epoch 0 of the directory of them.
+/// The views assigned so far, by snapshot. Epoch 0 stands for the `.snapshot` directory itself.
 #[derive(Default)]
 pub(super) struct SnapshotViews(Mutex<BTreeMap<(VolumeId, Epoch), ViewId>>);
 
@@ -30,7 +31,7 @@ impl SnapshotViews {
             return Ok(*view);
         }
         if next > LAST {
-            tracing::error!("this mount has shown as many snapshots as it can tell apart: mount the site anew");
+            tracing::error!("this mount has run out of view ids for snapshots; remount to access more");
             return Err(Errno(libc::ENOSPC));
         }
         views.insert((volume, epoch), ViewId(next));
@@ -39,7 +40,7 @@ impl SnapshotViews {
 }
 
 impl State {
-    /// Looks for a name that leads to snapshots; `None`: it is like any other.
+    /// Looks up `.snapshot` or a snapshot in it. Returns `None` for an ordinary name.
     pub(super) async fn lookup_snapshot(
         &self,
         cred: &Cred,
@@ -52,12 +53,12 @@ impl State {
         let asked = Instant::now();
         let attr = volume.getattr(cred, Ino::ROOT).await?;
         let mut entry = self.entry(&volume, attr, Some(parent), asked).await?;
-        // Nobody takes it back: a snapshot that is deleted may be found for as long.
+        // This name is never invalidated, so a deleted snapshot may stay visible until the TTL expires.
         entry.ttl.name = volume.sure_of_name(Ino::ROOT, &entry.attr, asked).min(self.ttl);
         Ok(Some(entry))
     }
 
-    /// The `st_ino` of an entry in a directory of snapshots; `None` in any other.
+    /// The `st_ino` of an entry in a `.snapshot` directory; `None` in any other directory.
     pub(super) fn snapshot_ino(&self, volume: &Volume, entry: &ListedEntry) -> Answer<Option<u64>> {
         match entry.dirent {
             Dirent::Inode { ino, .. } if volume.is_snapshot_list() => {
@@ -78,9 +79,9 @@ mod tests {
         let views = SnapshotViews::default();
         let all: Vec<ViewId> = (0..3)
             .flat_map(|volume| (0..100).map(move |epoch| (VolumeId(volume), Epoch(epoch))))
-            .map(|(volume, epoch)| views.of(volume, epoch).expect("there are enough"))
+            .map(|(volume, epoch)| views.of(volume, epoch).expect("a free view id"))
             .collect();
         assert!(all.windows(2).all(|pair| pair[0] < pair[1]) && all[0] == ViewId(FIRST));
-        assert_eq!(views.of(VolumeId(1), Epoch(5)), Ok(all[105]), "the same as before");
+        assert_eq!(views.of(VolumeId(1), Epoch(5)), Ok(all[105]), "the view is stable");
     }
 }

@@ -1,7 +1,8 @@
-//! Opens by names that the kernel was told a while ago, and that stand for other files by now.
+//! Opens through a stale dentry, whose name now refers to another file.
 //!
-//! Such an open is refused with ESTALE, and the kernel looks the name up again, but only once. What it comes back with is
-//! opened then, even if it lost its name since: the name stood for it after the caller asked.
+//! Such an open fails with `ESTALE`, and the kernel repeats the lookup, but only once. So the second open must succeed
+//! even if its file has been unlinked meanwhile. That is linearizable: the name referred to the file during the system
+//! call.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,20 +14,20 @@ use weft_client::{Cred, Kind};
 use super::{Answer, State, TRIES};
 use crate::request::{Entry, NodeId, Process};
 
-/// Threads remembered. One that is forgotten may be refused twice.
+/// Limit on tracked threads. An evicted thread may get `ESTALE` twice.
 const MOST: usize = 1024;
-/// For so long what such a thread is told of is kept from vanishing before it opens it. That may take it seconds on a
-/// machine with much to do, and it does not look a third time.
+/// How long the file found by the repeated lookup is kept open, so that it still exists for the second open. That can
+/// take seconds on a loaded machine, and there is no third attempt.
 const HELD: Duration = Duration::from_secs(10);
 
-/// Threads whose last open was refused, and what they were told of names since.
+/// The threads whose last open got `ESTALE`, and the node that each has looked up since.
 #[derive(Default)]
 pub(super) struct StaleOpens {
     threads: Mutex<BTreeMap<u32, Option<NodeId>>>,
 }
 
 impl StaleOpens {
-    /// A thread is told to look again.
+    /// Records that a thread's open got `ESTALE`.
     pub(super) fn refused(&self, thread: u32) {
         let mut threads = self.threads.lock();
         if threads.len() >= MOST {
@@ -39,7 +40,7 @@ impl StaleOpens {
         self.threads.lock().contains_key(&thread)
     }
 
-    /// A thread was told what a name stands for; `None`: for nothing.
+    /// Records the result of a thread's lookup; `None` if it failed.
     pub(super) fn looked_up(&self, thread: u32, found: Option<NodeId>) {
         let mut threads = self.threads.lock();
         if found.is_none() {
@@ -49,14 +50,14 @@ impl StaleOpens {
         }
     }
 
-    /// A thread opens something: whether it was refused and has looked that up since.
+    /// Whether this open is a retry after `ESTALE`, of the node that the thread has looked up since.
     pub(super) fn looked_again(&self, thread: u32, node: NodeId) -> bool {
         self.threads.lock().remove(&thread) == Some(Some(node))
     }
 }
 
 impl State {
-    /// Looks a name up, as the kernel asks for it.
+    /// Handles a LOOKUP request.
     pub(super) async fn look(&self, process: Process, parent: NodeId, name: Bytes) -> Answer<Entry> {
         let mut left = TRIES;
         loop {
@@ -72,12 +73,12 @@ impl State {
                         tokio::time::sleep(HELD).await;
                         drop(file);
                     })),
-                    // Replaced and gone already: the kernel is not told of it.
+                    // The file was already replaced and deleted, so do not return it to the kernel.
                     Err(error) if error.errno() == libc::ESTALE && left > 0 => {
                         self.inodes.forget(*node, 1);
                         continue;
                     }
-                    // Opening it will say what is wrong.
+                    // The open will report the error.
                     Err(_) => {}
                 }
             }
@@ -95,19 +96,19 @@ mod tests {
     fn only_what_was_looked_up_after_a_refusal_is_opened_without_a_name() {
         let (stale, file, other) = (StaleOpens::default(), NodeId(7), NodeId(8));
         stale.looked_up(1, Some(file));
-        assert!(!stale.looked_again(1, file), "it was not refused");
+        assert!(!stale.looked_again(1, file), "there was no ESTALE");
         stale.refused(1);
-        assert!(!stale.looked_again(1, file), "it did not look");
+        assert!(!stale.looked_again(1, file), "there was no lookup");
         stale.refused(1);
         stale.looked_up(2, Some(file));
         stale.looked_up(1, Some(other));
         stale.looked_up(1, Some(file));
         assert!(!stale.looked_again(2, file), "another thread");
         assert!(stale.looked_again(1, file));
-        assert!(!stale.looked_again(1, file), "that was for one open");
+        assert!(!stale.looked_again(1, file), "the exemption covers one open");
         stale.refused(1);
         stale.looked_up(1, None);
         stale.looked_up(1, Some(file));
-        assert!(!stale.looked_again(1, file), "the name was gone, and that open is over");
+        assert!(!stale.looked_again(1, file), "the lookup failed, which ended that open");
     }
 }

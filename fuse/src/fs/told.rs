@@ -1,8 +1,10 @@
-//! What the kernel was told and may still believe, so that it can be made to forget it before others change it.
+//! Kernel cache invalidation: tracks what the kernel may have cached, and invalidates it before another client changes
+//! it.
 //!
-//! Where the client has a lease, the kernel may answer by itself for a while; where it has none, it asks each time. Before the
-//! client gives a lease up it says so, and what was told under it is taken back: attributes, pages of open files, and names. All
-//! that is done in threads of its own, since the kernel may keep them waiting until a request is answered that holds a lock.
+//! Replies get a TTL only under a lease; otherwise the kernel asks every time. Before the client releases a lease it
+//! sends a [`Forget`], and the mount invalidates the attributes, the pages of open files and the dentries cached under
+//! it. Invalidations run on their own threads, because the kernel may block them until a request that holds a lock is
+//! answered.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,49 +21,49 @@ use super::pages::Pages;
 use crate::inodes::Place;
 use crate::request::{Attributes, Created, Entry, Invalidate, NodeId, Opened, Ttl};
 
-/// Things remembered. What comes on top is not to be believed for any time.
+/// Limit on tracked cache entries. Further replies get a TTL of zero.
 const MOST: usize = 256 << 10;
-/// How long they are remembered: they are believed for a second from when the kernel has them.
+/// How long an entry is tracked. Its TTL is at most a second, counted from when the kernel receives the reply.
 const REMEMBERED: Duration = Duration::from_millis(1500);
-/// An answer that took longer is not to be believed: some of what it tells may be that old already.
+/// A reply that took longer gets no TTL: its entries may have been tracked for that long already.
 const PROMPT: Duration = Duration::from_millis(400);
-/// How long the kernel may take to do with an answer what it says. A name that was told since is taken back once more.
+/// How long the kernel may take to apply a reply. A dentry sent within this time is invalidated a second time.
 const TAKEN_IN: Duration = Duration::from_millis(10);
-/// For so long the kernel keeps pages of a file without a lease.
+/// How long the kernel keeps the pages of a file that is not under a lease.
 const UNLEASED: Duration = Duration::from_millis(10);
 
-/// See the module.
+/// The entries that the kernel may have cached.
 #[derive(Default)]
 pub(super) struct Told {
-    /// Shared by those who send an answer: it is sent before something is to be forgotten, or knows of that.
+    /// Held shared while a reply is sent, so that each reply either precedes an invalidation or observes it.
     sending: RwLock<()>,
-    /// How often something was to be forgotten.
+    /// The invalidation generation: the number of invalidations begun so far.
     forgets: AtomicU64,
     recent: Mutex<VecDeque<Belief>>,
     named: Mutex<Named>,
-    /// Files without a lease of which the kernel has pages that are to go.
+    /// Unleased files whose pages are scheduled for invalidation.
     unleased: Mutex<BTreeSet<NodeId>>,
     pub(super) pages: Pages,
 }
 
 struct Belief {
     at: Instant,
-    /// How often something was to be forgotten before.
+    /// The invalidation generation when the entry was recorded.
     forgets: u64,
     of: Of,
     what: What,
 }
 
-/// Which inode something is believed of.
+/// The inode that a cache entry describes.
 #[derive(Clone, Copy)]
 struct Of {
     volume: VolumeId,
-    /// The directory with which that is leased.
+    /// The directory whose lease covers the entry.
     home: Ino,
     ino: Ino,
 }
 
-/// What is to be forgotten in a volume: the lists of a [`Forget`].
+/// The scope of an invalidation in a volume: the lists of a [`Forget`].
 #[derive(Default)]
 struct Wanted {
     dirs: BTreeSet<Ino>,
@@ -70,7 +72,7 @@ struct Wanted {
     unnamed: Vec<Ino>,
 }
 
-/// Inodes of which the kernel may believe a name: those since a moment, and those of the time before that.
+/// The inodes for which the kernel may have a valid dentry, in two generations: since `since`, and the period before.
 #[derive(Default)]
 struct Named {
     since: Option<Instant>,
@@ -89,18 +91,18 @@ impl Named {
     }
 }
 
-/// Something that the kernel believes.
+/// An item in the kernel's cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum What {
-    /// What a name in a directory stands for.
+    /// A dentry: a directory and a name.
     Name(NodeId, Bytes),
-    /// What `stat` shows of an inode.
+    /// The attributes of an inode.
     Attributes(NodeId),
 }
 
-/// An answer that may be believed for a while.
+/// A reply that the kernel may cache.
 pub(super) trait Believed {
-    /// It is not to be believed for any time.
+    /// Prevents the kernel from caching the reply.
     fn doubt(&mut self);
 }
 
@@ -129,7 +131,7 @@ impl Believed for Opened {
     }
 }
 
-/// When an answer was begun.
+/// The invalidation generation and the time at which a request began.
 #[derive(Clone, Copy)]
 pub(super) struct Begun {
     forgets: u64,
@@ -137,18 +139,18 @@ pub(super) struct Begun {
 }
 
 impl Told {
-    /// To be taken before an answer is made.
+    /// Must be called before a reply is computed.
     pub(super) fn begin(&self) -> Begun {
         Begun { forgets: self.forgets.load(Ordering::Acquire), at: Instant::now() }
     }
 
-    /// Sends an answer that was begun then, after saying whether it may be believed.
+    /// Calls `send` with whether the reply may be cached: it was prompt, and no invalidation has begun since `begun`.
     pub(super) fn send(&self, begun: Begun, send: impl FnOnce(bool)) {
         let _sending = self.sending.read();
         send(self.forgets.load(Ordering::Acquire) == begun.forgets && begun.at.elapsed() <= PROMPT);
     }
 
-    /// The kernel is to be told something. Returns for how long it may believe it.
+    /// Records an item that is about to be sent to the kernel, and returns the TTL to give it.
     fn believe(&self, of: Of, what: What, ttl: Duration) -> Duration {
         if ttl.is_zero() {
             return ttl;
@@ -167,14 +169,16 @@ impl Told {
         ttl
     }
 
-    /// Whether the kernel may believe any name of an inode.
+    /// Whether the kernel may have a valid dentry for an inode.
     fn is_named(&self, volume: VolumeId, ino: Ino) -> bool {
         self.named.lock().at(Instant::now()).iter().any(|named| named.contains(&(volume, ino)))
     }
 
-    /// What of it was told lately, with the moments, and the number by which to say that it is [`Told::forgotten`]. Until then
-    /// it is found again: whoever wants the same back meanwhile must not find nothing to wait for. What is on its way will not be
-    /// believed. Of directories that were removed the kernel has no names any more.
+    /// Begins an invalidation. Returns the matching items with their times, and the generation to pass to
+    /// [`Told::forgotten`].
+    ///
+    /// The items stay tracked until then, so that a concurrent invalidation of them waits too. Replies in flight lose
+    /// their TTL. Dentries in removed directories are skipped, because the kernel has dropped them.
     fn forget(&self, volume: VolumeId, wanted: &Wanted) -> (Vec<(Instant, What)>, u64) {
         let sending = self.sending.write();
         let forgets = self.forgets.fetch_add(1, Ordering::AcqRel);
@@ -186,7 +190,7 @@ impl Told {
         (found.map(|belief| (belief.at, belief.what.clone())).collect(), forgets)
     }
 
-    /// The kernel has forgotten that.
+    /// Completes an invalidation, and stops tracking its items.
     fn forgotten(&self, volume: VolumeId, wanted: &Wanted, forgets: u64) {
         self.recent.lock().retain(|belief| belief.forgets > forgets || !belief.is_wanted(volume, wanted));
     }
@@ -200,7 +204,7 @@ impl Belief {
 }
 
 impl State {
-    /// For how long the kernel may believe what was asked for at `asked`: what a name in a directory stands for.
+    /// The TTL for a dentry that was fetched at `asked`. Tracks the dentry for invalidation.
     pub(super) fn name_ttl(
         &self,
         (dir, name): (NodeId, &Bytes),
@@ -213,36 +217,38 @@ impl State {
         self.told.believe(of, What::Name(dir, name.clone()), ttl)
     }
 
-    /// The same of attributes.
+    /// The same for attributes.
     pub(super) fn attr_ttl(&self, node: NodeId, volume: &Volume, attr: &Attr, asked: Instant) -> Duration {
         let home = if attr.kind == Kind::Directory { attr.ino } else { attr.parent };
         let ttl = volume.sure_of(attr, asked).min(self.ttl);
         self.told.believe(Of { volume: volume.id(), home, ino: attr.ino }, What::Attributes(node), ttl)
     }
 
-    /// A rename that began at `asked` gave an inode this name. The kernel will believe it for as long as it would have the former.
+    /// Tracks or invalidates the new name from a rename that began at `asked`. The kernel carries the old dentry's TTL
+    /// over to it.
     pub(super) fn moved_to(&self, (dir, name): (NodeId, Bytes), place: &Place<Volume>, attr: &Attr, asked: Instant) {
         let of = Of { volume: place.volume.id(), home: place.ino, ino: attr.ino };
         if !self.told.is_named(of.volume, of.ino) {
             return;
         }
-        // In this order: either it is taken back with the rest, or it is found not to be sure any more.
+        // Track first, then check: either a concurrent invalidation finds the dentry, or the check finds the lease
+        // gone.
         let is_kept = !self.told.believe(of, What::Name(dir, name.clone()), self.ttl).is_zero();
         if is_kept && !place.volume.sure_of_name(place.ino, attr, asked).is_zero() {
             return;
         }
         if let Some(kernel) = self.kernel.get().and_then(Weak::upgrade) {
-            // The kernel lets it wait until the rename is through, so the answer can't wait for it.
+            // The kernel blocks this until the rename completes, so the reply must not wait for it.
             tokio::task::spawn_blocking(move || warn(kernel.name(dir, &name), &name));
         }
     }
 
-    /// Bytes of a file that is not leased are going to the kernel, or came from there: nobody will say when others change them.
+    /// Schedules the invalidation of an unleased file's pages after a read or write, because no recall will do it.
     pub(super) fn drop_pages_later(self: &Arc<Self>, node: NodeId) {
         if self.told.unleased.lock().insert(node) {
             let fs = self.clone();
             tokio::spawn(async move {
-                // Not at once: whoever reads has to get them first.
+                // Give the reader time to consume the pages.
                 tokio::time::sleep(UNLEASED).await;
                 fs.drop_pages_between_refreshes(node, |fs, node| {
                     fs.told.unleased.lock().remove(&node);
@@ -253,7 +259,7 @@ impl State {
         }
     }
 
-    /// Has the kernel forget what others want to change.
+    /// Invalidates the kernel's cache of the inodes that another client is about to change.
     pub(super) async fn forget(self: Arc<Self>, forget: Forget, kernel: Arc<dyn Invalidate>) {
         let wanted = Wanted {
             dirs: forget.dirs.iter().copied().collect(),
@@ -272,7 +278,8 @@ impl State {
             return;
         }
         self.after_refreshes(open.iter().copied()).await;
-        // An append may be waiting for the very mount that waits for this, so the page that it has locked is left for later.
+        // An append may be waiting for the very mount that waits for this invalidation, so its locked page is left for
+        // later.
         let locked: Vec<_> = open.iter().filter_map(|node| Some((*node, self.inodes.locked_page(*node)?))).collect();
         for (node, _) in &locked {
             open.remove(node);
@@ -296,16 +303,17 @@ impl State {
 
 fn warn(result: std::io::Result<()>, what: &dyn std::fmt::Debug) {
     if let Err(error) = result {
-        tracing::debug!(?what, %error, "have the kernel forget what it was told");
+        tracing::debug!(?what, %error, "could not invalidate the kernel's cache");
     }
 }
 
-/// Names come last: for them the kernel may wait for a request that waits for others in turn.
+/// Sends the invalidations. Dentries come last: the kernel may block them on a request that is itself waiting for
+/// another client.
 fn take_back(kernel: &dyn Invalidate, pages: &Pages, told: &[(Instant, What)], open: &BTreeSet<NodeId>) {
     let started = Instant::now();
     let mut done = BTreeSet::new();
     for (_, what) in told {
-        // Where names are not believed, attributes were told with each step of each path.
+        // Deduplicate: where dentries get no TTL, every path lookup has recorded the attributes again.
         if let What::Attributes(node) = what
             && done.insert(*node)
         {
@@ -325,7 +333,7 @@ fn take_back(kernel: &dyn Invalidate, pages: &Pages, told: &[(Instant, What)], o
     for (dir, name) in names(None) {
         match kernel.name(dir, name) {
             Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {
-                // An older kernel: it believes them for no longer than this.
+                // An older kernel cannot expire dentries, so wait out their TTL.
                 return std::thread::sleep(REMEMBERED);
             }
             result => warn(result, name),
@@ -351,7 +359,7 @@ mod tests {
         What::Name(NodeId(5), Bytes::from_static(text.as_bytes()))
     }
 
-    /// All at once.
+    /// Begins and completes an invalidation.
     fn forget(told: &Told, volume: VolumeId, wanted: &Wanted) -> Vec<(Instant, What)> {
         let (found, forgets) = told.forget(volume, wanted);
         told.forgotten(volume, wanted, forgets);
@@ -387,7 +395,7 @@ mod tests {
         told.send(told.begin(), |sure| assert!(sure));
         let long = told.begin();
         tokio::time::sleep(REMEMBERED - TTL).await;
-        told.send(long, |sure| assert!(!sure, "it would be believed for longer than it is remembered"));
+        told.send(long, |sure| assert!(!sure, "the TTL would outlast the tracking"));
         assert_eq!(told.recent.lock().len(), 1);
     }
 
@@ -455,7 +463,7 @@ mod tests {
     #[test]
     fn names_are_taken_back_last_and_late_ones_twice() {
         let (kernel, now) = (Kernel::default(), Instant::now());
-        let before = now.checked_sub(Duration::from_millis(500)).expect("the machine runs for longer");
+        let before = now.checked_sub(Duration::from_millis(500)).expect("the uptime exceeds 500 ms");
         let attributes = (now, What::Attributes(NodeId(7)));
         let told = [(before, name("old")), (now, name("new")), attributes.clone(), attributes];
         take_back(&kernel, &Pages::default(), &told, &BTreeSet::from([NodeId(8)]));

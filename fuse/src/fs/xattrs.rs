@@ -75,7 +75,7 @@ fn parse(name: Bytes) -> Answer<XattrName> {
     XattrName::parse(name).map_err(|refusal| Errno(refusal.errno()))
 }
 
-/// The bytes, if the asker gave room for them; how many there are, if it asked for that.
+/// The reply for a buffer of `size` bytes: the length if `size` is zero, otherwise the value or `ERANGE`.
 fn sized(bytes: Bytes, size: u32) -> Answer<Xattr> {
     let len = bytes.len() as u32;
     match size {

@@ -128,7 +128,8 @@ impl<R: Fail> Interrupt for Call<R> {
     }
 }
 
-/// Whether a thread is gone, or will be as soon as it gets its reply. One that cannot be seen may live on.
+/// Whether a thread has exited, or will as soon as it gets its reply. One in another pid namespace is assumed to
+/// survive.
 fn is_terminating(thread: u32) -> bool {
     thread != 0 && std::fs::read_to_string(format!("/proc/{thread}/status")).ok().is_none_or(|text| terminates(&text))
 }

@@ -1,7 +1,7 @@
 //! Turns each callback of fuser into an owned [`Request`].
 //!
-//! If a signal ended a call before its result was ready, the kernel never learns of the lookup or handle in that result,
-//! so they are given back here.
+//! If a signal interrupted a call before its result was ready, the kernel never learns of the lookup or handle in that
+//! result, so they are released here.
 
 use std::ffi::OsStr;
 use std::io;
@@ -30,7 +30,7 @@ use crate::request::{
     Created, Entry, FileLock, HandleId, Handler, NodeId, Opened, Operation, Process, Reply, Request, SetAttributes,
 };
 
-/// The id of a caller that has none on this mount.
+/// The uid or gid of a caller whose id is not mapped on this mount.
 const NOBODY: u32 = 65_534;
 
 pub(super) struct Dispatcher {
@@ -54,12 +54,12 @@ impl Dispatcher {
         self.linger.poll();
     }
 
-    /// Dispatches a request whose result needs nothing given back.
+    /// Dispatches a request whose result holds no resource.
     fn ask<T: 'static>(&self, req: &Header, node: INodeNo, reply: impl Respond<T>, make: impl Make<T>) {
         self.dispatch(req, node, reply, |call| make(reply_to(call, drop)));
     }
 
-    /// Dispatches a request whose result counts a lookup or opens a handle, which `undo` gives back.
+    /// Dispatches a request whose result counts a lookup or opens a handle, which `undo` releases.
     fn acquire<T: 'static>(
         &self,
         (req, node): (&Header, INodeNo),
@@ -86,7 +86,7 @@ impl Dispatcher {
         });
     }
 
-    /// Lingers like any request: a FORGET follows each unlink, and the caller's next request follows that.
+    /// Busy-polls like any request: a FORGET follows each unlink, and the caller's next request follows that.
     fn forget_all(&self, nodes: impl IntoIterator<Item = (INodeNo, u64)>) {
         self.linger.received();
         for (INodeNo(node), lookups) in nodes {

@@ -1,13 +1,14 @@
-//! Waiting for the next request without going to sleep.
+//! Adaptive busy polling for the next request.
 //!
-//! Whoever walks a tree asks again some microseconds after each answer. To wake a thread for that costs several times what the
-//! answer does, most of all where an idle processor of a virtual machine has to be woken first. So a loop looks out for a moment
-//! before it sleeps, as long as that has paid lately (like Linux's `haltpoll`).
+//! A tree walk sends its next request microseconds after each reply. Waking a thread for it costs several times as much
+//! as the reply, especially if an idle virtual CPU has to be woken first. So a thread polls briefly before it blocks,
+//! as long as that has recently paid off (like Linux's `haltpoll`).
 //!
-//! # What always holds
-//! - It takes no processor that somebody else wants: it gives way after each look.
-//! - Where processors are busy it is left off: none has to be woken there, and who gives way is served last.
-//! - One loop lingers at a time. Giving way may last a whole turn of another thread, and meanwhile the kernel wakes one that sleeps.
+//! # Invariants
+//! - Polling takes no CPU from other threads: it yields after each poll.
+//! - It is suspended while the CPUs are busy. None has to be woken then, and a thread that yields is scheduled last.
+//! - Only one thread polls at a time. A yield may last a whole time slice, and meanwhile the kernel can wake a blocked
+//!   thread.
 
 use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
@@ -16,15 +17,16 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// For so long a loop looks out. Callers that have to be woken themselves are back in half of it.
+/// How long a thread polls. A caller that has to be woken itself returns in half of this time.
 const MOMENT: Duration = Duration::from_micros(100);
-/// So many pauses in a row that are longer end it, until there is a short one.
+/// This many longer gaps in a row disable polling, until there is a short one.
 const IN_VAIN: u32 = 4;
-/// Whoever had the processor for so long meanwhile has other work than to ask. Nobody lingers for so many times as long then.
+/// A poll that took this long means that the CPU is busy with other work. Polling is then suspended for the following
+/// multiple of that time.
 const BUSY: Duration = Duration::from_millis(1);
 const LEFT_OFF: u32 = 32;
 
-/// What the loops of a mount know of the pauses between requests.
+/// The polling state shared by a mount's request threads.
 #[derive(Default)]
 pub(super) struct Linger {
     device: OnceLock<OwnedFd>,
@@ -59,23 +61,23 @@ impl Linger {
     }
 }
 
-/// Whether a read would return at once. What is wrong with the device it says too.
+/// Whether a read would return at once, with a request or an error.
 fn is_readable(device: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&Timespec::default())) != Ok(0)
 }
 
 #[derive(Default)]
 struct Pauses {
-    /// When any loop was last through with a request: loops that sleep are woken in turns.
+    /// When any thread last finished a request. It is shared because the kernel wakes blocked threads in turn.
     since: Option<Instant>,
-    /// Pauses for which it is still tried.
+    /// Unsuccessful polls left before polling is disabled.
     tries: u32,
     not_before: Option<Instant>,
     is_taken: bool,
 }
 
 impl Pauses {
-    /// A loop is through with a request: whether it is to linger.
+    /// Records that a thread has finished a request, and returns whether it should poll.
     fn begin(&mut self, now: Instant) -> bool {
         self.since = Some(now);
         self.tries > 0 && self.not_before <= Some(now) && !std::mem::replace(&mut self.is_taken, true)
@@ -90,7 +92,7 @@ impl Pauses {
         self.is_taken = false;
     }
 
-    /// A loop has the next request.
+    /// Records that a thread has received a request.
     fn asked(&mut self, now: Instant) {
         if self.since.is_some_and(|since| now.saturating_duration_since(since) < MOMENT) {
             self.tries = IN_VAIN;
@@ -106,13 +108,13 @@ mod tests {
     fn one_loop_lingers_and_only_while_pauses_are_short() {
         let (mut pauses, mut now) = (Pauses::default(), Instant::now());
         for pause in [10 * MOMENT, MOMENT, MOMENT / 2] {
-            assert!(!pauses.begin(now), "a mount that is asked now and then just sleeps");
+            assert!(!pauses.begin(now), "a lightly used mount does not poll");
             now += pause;
             pauses.asked(now);
         }
         for _ in 0..IN_VAIN {
             assert!(pauses.begin(now));
-            assert!(!pauses.begin(now), "the others sleep");
+            assert!(!pauses.begin(now), "the other threads block");
             pauses.end(now, now + MOMENT);
         }
         assert!(!pauses.begin(now));

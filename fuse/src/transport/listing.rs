@@ -1,4 +1,4 @@
-//! One reply to READDIR or READDIRPLUS. Entries are collected first, because their cache times can still be withdrawn.
+//! One reply to READDIR or READDIRPLUS. Entries are collected first, because their TTLs can still be withdrawn.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

@@ -1,4 +1,4 @@
-//! Times of access: `relatime`, unless the mount or the open says otherwise.
+//! Atime follows `relatime`, unless mount options or open flags disable it.
 
 use std::fs::{self, File, FileTimes};
 use std::io::Read;
@@ -20,7 +20,7 @@ fn set_atime(path: &Path, time: SystemTime) {
     File::options().write(true).open(path).unwrap().set_times(FileTimes::new().set_accessed(time)).unwrap();
 }
 
-/// Whether a call moves the time of access, to when it was made. The other times must stay.
+/// Whether a call updates atime to the time of the call. Asserts that the other timestamps do not change.
 fn moves(path: &Path, call: impl FnOnce()) -> bool {
     let (before, begun) = (fs::metadata(path).unwrap(), SystemTime::now());
     call();
@@ -36,7 +36,7 @@ fn read_moves(path: &Path) -> bool {
     moves(path, || drop(fs::read(path).unwrap()))
 }
 
-/// The time as the servers have it.
+/// The atime stored on the servers.
 async fn stored(rig: &Rig, path: &str) -> SystemTime {
     let client = Client::connect(ConnectOptions::new([rig.site.addr()]), ClientParts::real()).await.unwrap();
     let Timestamp { secs, nanos } = client.resolve(&Cred::root(), path.as_bytes()).await.unwrap().found.atime;
@@ -49,9 +49,12 @@ async fn the_first_read_after_a_change_moves_the_time_of_access() {
     let Some(rig) = Rig::start(2).await else { return };
     let (root, path) = (rig.path(0), rig.path(0).join("file"));
     fs::write(rig.path(1).join("file"), [1; 8192]).unwrap();
-    assert!(!moves(&path, || (0..3).for_each(|_| drop(File::open(&path).unwrap()))), "it has no pages of it");
+    assert!(
+        !moves(&path, || (0..3).for_each(|_| drop(File::open(&path).unwrap()))),
+        "an open without cached pages is not a read"
+    );
     assert!(read_moves(&path) && !read_moves(&path));
-    // The kernel keeps these pages, and asks for none.
+    // The kernel keeps these pages, and sends no READ.
     fs::write(&path, [2; 8192]).unwrap();
     let unnoticed = || File::options().read(true).custom_flags(libc::O_NOATIME).open(&path).unwrap();
     assert!(!moves(&path, || assert_eq!(unnoticed().read_to_end(&mut Vec::new()).unwrap(), 8192)));
@@ -62,7 +65,7 @@ async fn the_first_read_after_a_change_moves_the_time_of_access() {
 
     let since = Instant::now();
     while (stored(&rig, "/file").await, stored(&rig, "/").await) != (atime(&path), atime(&root)) {
-        assert!(since.elapsed() < Duration::from_secs(120), "the servers are not told");
+        assert!(since.elapsed() < Duration::from_secs(120), "the atime never reached the servers");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     rig.stop().await;

@@ -1,4 +1,4 @@
-//! Clones on a mount: volumes like any other, and what is seen when one takes another's place.
+//! Clones on a mount: they behave like any volume, and promotion swaps them in place.
 
 use std::fs;
 use std::io::{Read, Seek, SeekFrom};
@@ -14,7 +14,7 @@ fn name(text: &str) -> Name {
     Name::parse(text.to_string()).unwrap()
 }
 
-/// Waits until a file reads as it should; other mounts look after volumes' places once a second.
+/// Waits until a file has the expected contents. Other mounts re-resolve junctions once a second.
 async fn comes_to_read(path: &Path, text: &str) {
     let since = Instant::now();
     while fs::read_to_string(path).ok().as_deref() != Some(text) {
@@ -50,7 +50,7 @@ async fn a_clone_is_written_apart_and_takes_the_place_of_its_origin() {
         [Some("fork".into()), None, Some("new".into())]
     );
     let inode = |path: &str| fs::metadata(here.join(path)).unwrap().ino();
-    assert_ne!(inode("other/dir/a"), inode("fork/dir/a"), "two files to every program");
+    assert_ne!(inode("other/dir/a"), inode("fork/dir/a"), "the files have distinct inode numbers");
     let moved = fs::rename(here.join("fork/dir/c"), here.join("other/dir/c"));
     assert_eq!(moved.unwrap_err().raw_os_error(), Some(libc::EXDEV));
 
@@ -64,7 +64,7 @@ async fn a_clone_is_written_apart_and_takes_the_place_of_its_origin() {
     let mut text = String::new();
     open.seek(SeekFrom::Start(0)).unwrap();
     open.read_to_string(&mut text).unwrap();
-    assert_eq!(text, "origin", "who has it open stays where it is");
+    assert_eq!(text, "origin", "an open file stays on the old volume");
     drop(open);
 
     let former = rig.clients[0].volume("fork").await.unwrap();

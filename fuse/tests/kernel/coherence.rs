@@ -1,4 +1,4 @@
-//! Two mounts of one volume.
+//! Cache coherence between two mounts of one volume.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
@@ -14,7 +14,7 @@ use weft_client::Ino;
 use crate::Rig;
 use crate::mapped::Mapped;
 
-/// All that is in a folder: names, modes, lengths and bytes.
+/// The names, modes, sizes and contents of the files in a directory.
 fn shown(at: &Path) -> Vec<(String, u32, u64, Vec<u8>)> {
     let mut all = Vec::new();
     for entry in fs::read_dir(at).unwrap() {
@@ -84,7 +84,8 @@ fn read(file: &File, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Somebody else makes a file in a directory: whoever has it leased gives that up, and leaves it alone for a second.
+/// Creates a file from outside the mounts. That recalls all leases on the directory, and their holders back off for a
+/// second.
 fn disturb(rig: &Rig, dir: &Path) {
     let ino = match dir == rig.path(0) {
         true => Ino::ROOT,
@@ -115,7 +116,7 @@ async fn an_open_file_that_was_moved_shows_what_others_write_to_it() {
     fs::write(here.join("old/file"), b"before").unwrap();
     let open = File::open(there.join("old/file")).unwrap();
     assert_eq!(read(&open, 6), b"before");
-    // The directory that it goes to is not leased then.
+    // Make sure that the target directory is not leased.
     assert_eq!(fs::read_dir(there.join("new")).unwrap().count(), 0);
     disturb(&rig, &here.join("new"));
     fs::rename(there.join("old/file"), there.join("new/file")).unwrap();
@@ -140,7 +141,7 @@ async fn a_follower_of_a_growing_file_never_sees_bytes_that_were_not_written() {
         while got.len() < wanted.len() {
             follower.read_to_end(&mut got).unwrap();
             assert!(wanted.starts_with(&got), "line {line}: {} bytes of {}", got.len(), wanted.len());
-            assert!(begun.elapsed() < Duration::from_secs(60), "line {line} does not come");
+            assert!(begun.elapsed() < Duration::from_secs(60), "timed out waiting for line {line}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -168,7 +169,7 @@ async fn appends_of_two_mounts_at_the_same_time_stay_whole() {
     const EACH: usize = 12;
     let Some(rig) = Rig::start(2).await else { return };
     File::create(rig.path(0).join("log")).unwrap();
-    // As long as is promised, and from a place in memory that makes two requests of it.
+    // Up to the largest size that is guaranteed atomic, from an unaligned buffer so that the kernel sends two requests.
     let lens = [1 << 20, 100, (1 << 20) - 5, 70_000];
     let writers: Vec<_> = (0..4)
         .map(|who| {
@@ -216,7 +217,7 @@ async fn names_are_there_for_everyone_at_once() {
     rig.stop().await;
 }
 
-/// Opens files to read them, and makes those that are not there, as user and group 4000.
+/// Opens files with `O_RDONLY | O_CREAT`, as user and group 4000.
 const OPENER: &str = "
 import os, sys
 os.setgroups([])
@@ -226,7 +227,7 @@ for n in range(int(sys.argv[2])):
     os.close(os.open(f'{sys.argv[1]}/{n}', os.O_RDONLY | os.O_CREAT, 0o644))
 ";
 
-/// Who opens a file that somebody else makes in that moment needs the rights that it asks for, and no others.
+/// Opening a file that another mount creates concurrently needs only the permissions that the open requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_made_by_two_at_once_are_opened_by_both() {
     const FILES: usize = 300;
@@ -236,7 +237,7 @@ async fn files_made_by_two_at_once_are_opened_by_both() {
     fs::set_permissions(&here, fs::Permissions::from_mode(0o777)).unwrap();
     let mut opener = Command::new("python3").args(["-c", OPENER]).arg(&there).arg(FILES.to_string()).spawn().unwrap();
     for n in 0..FILES {
-        // Whoever is ahead makes them, and the other one catches up.
+        // The process that is ahead creates the files, and the other catches up.
         let mut options = OpenOptions::new();
         drop(options.read(true).write(true).create(true).truncate(false).open(here.join(n.to_string())).unwrap());
     }
@@ -245,7 +246,7 @@ async fn files_made_by_two_at_once_are_opened_by_both() {
     rig.stop().await;
 }
 
-/// A name that always stands for some file can always be opened, however fast the files change.
+/// A name that always refers to some file can always be opened, however fast the file is replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_live_is_stale_where_files_are_replaced_from_elsewhere() {
     let Some(rig) = Rig::start(2).await else { return };

@@ -24,7 +24,7 @@ async fn a_file_lives_as_long_as_it_is_open() {
     assert_eq!(open.metadata().unwrap().nlink(), 0);
     open.write_all(b" and after").unwrap();
     open.sync_all().unwrap();
-    // Longer than the site takes to ask whether it is still open.
+    // Wait until the cluster has asked whether the orphan is still open.
     std::thread::sleep(std::time::Duration::from_millis(700));
     open.seek(SeekFrom::Start(0)).unwrap();
     let mut text = String::new();
@@ -51,7 +51,7 @@ async fn a_rename_over_an_open_file_leaves_its_bytes_to_who_has_it_open() {
     rig.stop().await;
 }
 
-/// As `tail -f` does beside a program that logs.
+/// Like `tail -f` on a log that is being written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_follows_a_file_reads_what_is_appended_to_it_and_nothing_else() {
     const LINES: usize = 5000;
@@ -60,7 +60,7 @@ async fn who_follows_a_file_reads_what_is_appended_to_it_and_nothing_else() {
     let mut log = OpenOptions::new().append(true).create(true).open(&path).unwrap();
     let mut follower = File::open(&path).unwrap();
     let wanted: String = (0..LINES).map(|line| format!("line {line}\n")).collect();
-    // Also a failure waits for the writer: a process can't end while one of its threads waits for its own mount.
+    // Join the writer even on failure: a process cannot exit while one of its threads waits for its own mount.
     std::thread::scope(|threads| {
         let writer = threads.spawn(move || {
             for line in 0..LINES {
@@ -71,8 +71,8 @@ async fn who_follows_a_file_reads_what_is_appended_to_it_and_nothing_else() {
         while got.len() < wanted.len() {
             let finished = writer.is_finished();
             follower.read_to_end(&mut got).unwrap();
-            assert!(wanted.as_bytes().starts_with(&got), "something else is among the first {} bytes", got.len());
-            assert!(!finished || got.len() == wanted.len(), "{} of {} bytes are there", got.len(), wanted.len());
+            assert!(wanted.as_bytes().starts_with(&got), "wrong data in the first {} bytes", got.len());
+            assert!(!finished || got.len() == wanted.len(), "read only {} of {} bytes", got.len(), wanted.len());
         }
     });
     rig.stop().await;
@@ -136,7 +136,7 @@ async fn a_copy_inside_the_mount_moves_no_bytes() {
     fs::copy(&source, &target).unwrap();
     assert!(fs::read(&target).unwrap() == bytes);
     assert_eq!(rig.site.chunks(), before);
-    // The kernel hands FICLONE to no FUSE file system.
+    // The kernel does not pass FICLONE to FUSE file systems.
     let clone = Command::new("cp").arg("--reflink=always").args([&source, &target]).stderr(Stdio::null()).status();
     assert!(!clone.unwrap().success());
     rig.stop().await;
@@ -148,7 +148,7 @@ async fn what_is_open_at_an_unmount_is_written() {
     let mut open = both(&rig.path(0).join("file"));
     open.write_all(b"not closed").unwrap();
     let mounted = rig.mounted.remove(0);
-    // Somebody holds a file: the mount leaves the tree all the same.
+    // A file is still open, so the unmount is lazy.
     let unmounting = tokio::spawn(async move { mounted.unmount().await.map(|()| mounted) });
     while rig.path(0).join("file").exists() {
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;

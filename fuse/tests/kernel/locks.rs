@@ -1,4 +1,4 @@
-//! Locks of `fcntl` and `flock`, of one mount and of two.
+//! `fcntl` and `flock` locks, on one mount and across two.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,12 +14,12 @@ fn open(path: &Path) -> File {
     File::options().read(true).write(true).open(path).unwrap()
 }
 
-/// `fcntl` with a lock of `len` bytes from `start`; 0: to the end.
+/// Calls `fcntl` with a lock of `len` bytes from `start`; a length of 0 means to the end of the file.
 fn fcntl(file: &File, command: i32, kind: i32, start: i64, len: i64) -> io::Result<libc::flock> {
-    // SAFETY: a plain structure, of which zeroes are a value.
+    // SAFETY: all zeroes is a valid `flock` structure.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     (lock.l_type, lock.l_start, lock.l_len) = (kind as i16, start, len);
-    // SAFETY: the descriptor is open and the structure lives through the call.
+    // SAFETY: the descriptor is open and the structure outlives the call.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &mut lock) } {
         0 => Ok(lock),
         _ => Err(io::Error::last_os_error()),
@@ -68,13 +68,13 @@ async fn locks_hold_over_two_mounts_and_whoever_gets_one_sees_what_was_written()
         fcntl(here, libc::F_SETLK, libc::F_UNLCK, 0, 0).unwrap();
         assert_eq!(i32::from(fcntl(there, libc::F_GETLK, libc::F_RDLCK, 5, 5).unwrap().l_type), libc::F_UNLCK);
     }
-    // Of bytes that are apart, and of the other kind, each has its own.
+    // Disjoint ranges do not conflict, nor do `fcntl` locks with `flock` locks.
     fcntl(&a, libc::F_SETLK, libc::F_WRLCK, 0, 10).unwrap();
     fcntl(&b, libc::F_SETLK, libc::F_WRLCK, 10, 0).unwrap();
     flock(&b, libc::LOCK_SH | libc::LOCK_NB).unwrap();
     flock(&a, libc::LOCK_SH | libc::LOCK_NB).unwrap();
     assert!(taken(flock(&a, libc::LOCK_EX | libc::LOCK_NB)));
-    // To close any descriptor of the file lets go all that `fcntl` took.
+    // Closing any descriptor of the file releases all of the process's `fcntl` locks.
     assert!(taken(fcntl(&b, libc::F_SETLK, libc::F_RDLCK, 0, 1)));
     drop(open(&rig.path(0).join("file")));
     fcntl(&b, libc::F_SETLK, libc::F_RDLCK, 0, 1).unwrap();
@@ -91,7 +91,7 @@ async fn a_lock_taken_through_a_descriptor_for_reading_goes_with_it() {
         fcntl(&reader, libc::F_SETLK, libc::F_RDLCK, 0, 0).unwrap();
         assert!(taken(fcntl(&other, libc::F_SETLK, libc::F_WRLCK, 0, 0)));
         drop(reader);
-        // The first close is told behind its back.
+        // The kernel reports the first close asynchronously, so wait for the lock.
         fcntl(&other, libc::F_SETLKW, libc::F_WRLCK, 0, 0).unwrap();
     }
     rig.stop().await;
@@ -101,7 +101,7 @@ async fn a_lock_taken_through_a_descriptor_for_reading_goes_with_it() {
 async fn a_signal_ends_a_wait_and_nothing_is_left_of_it() {
     let Some(rig) = Rig::start(2).await else { return };
     fs::write(rig.path(0).join("file"), b"0").unwrap();
-    // In turn where the lock is held on the same mount and on another one.
+    // The lock is held on the same mount, then on another.
     for mount in [0, 1] {
         let (holder, path) = (open(&rig.path(0).join("file")), rig.path(mount).join("file"));
         fcntl(&holder, libc::F_SETLK, libc::F_WRLCK, 0, 0).unwrap();
@@ -133,11 +133,11 @@ sys.stdin.read()
         });
         assert_eq!(&heard.await.unwrap().unwrap(), b"rang\n");
         drop(holder);
-        // Whoever gave up still has the file open.
+        // The interrupted process still has the file open.
         let other = open(&rig.path(1).join("file"));
         fcntl(&other, libc::F_SETLK, libc::F_WRLCK, 0, 0).unwrap();
         drop(other);
-        // One who is killed while it waits is gone at once.
+        // A process that is killed while waiting exits promptly.
         let holder = open(&rig.path(0).join("file"));
         flock(&holder, libc::LOCK_EX).unwrap();
         let mut killed = Command::new("flock").arg(&path).arg("true").spawn().unwrap();
@@ -145,7 +145,7 @@ sys.stdin.read()
         killed.kill().unwrap();
         let since = Instant::now();
         tokio::task::spawn_blocking(move || killed.wait().unwrap()).await.unwrap();
-        assert!(since.elapsed() < Duration::from_secs(30), "it hangs");
+        assert!(since.elapsed() < Duration::from_secs(30), "the killed process did not exit");
         drop(holder);
         flock(&open(&path), libc::LOCK_EX).unwrap();
         drop(waiting.stdin.take());
@@ -160,7 +160,7 @@ async fn a_name_never_leads_to_what_was_replaced() {
     let (here, there) = (rig.path(0), rig.path(1));
     fs::write(here.join("state"), b"0").unwrap();
     for round in 1..20 {
-        // The other mount's kernel knows the name, and may believe it.
+        // Let the other mount's kernel cache the dentry.
         assert_eq!(fs::read_to_string(there.join("state")).unwrap(), (round - 1).to_string());
         fs::write(here.join("new"), round.to_string()).unwrap();
         fs::rename(here.join("new"), here.join("state")).unwrap();

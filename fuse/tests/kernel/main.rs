@@ -1,5 +1,5 @@
-//! The mount on the real kernel, with a site in memory behind it. Needs root and `/dev/fuse`: without them nothing is tried,
-//! but where `CI` is set that is a fault.
+//! Tests of the mount on the real kernel, backed by an in-memory cluster. They need root and `/dev/fuse`; without those
+//! they are skipped, or fail if `CI` is set.
 
 mod atime;
 mod clones;
@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 use weft_client::Client;
 use weft_fuse::{MountOptions, Mounted};
 
-/// A site and mounts of it, each with a client of its own.
+/// A cluster and its mounts, each with its own client.
 struct Rig {
     site: site::Site,
     clients: Vec<Client>,
@@ -31,20 +31,20 @@ struct Rig {
 }
 
 impl Rig {
-    /// `None` where nothing can be mounted.
+    /// Returns `None` if mounting is not possible here.
     async fn start(mounts: usize) -> Option<Rig> {
-        // SAFETY: takes nothing, touches no memory, cannot fail.
+        // SAFETY: `geteuid` takes no arguments, accesses no memory and cannot fail.
         let root = unsafe { libc::geteuid() == 0 };
         if !root || !Path::new("/dev/fuse").exists() {
-            assert!(std::env::var_os("CI").is_none(), "nothing can be mounted here: root and /dev/fuse are needed");
+            assert!(std::env::var_os("CI").is_none(), "cannot mount: these tests need root and /dev/fuse");
             return None;
         }
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a temporary directory");
         allow_all(folder.path());
         let mut rig = Rig { site: site::Site::start().await, clients: Vec::new(), mounted: Vec::new(), folder };
         for number in 0..mounts {
             let path = rig.path(number);
-            std::fs::create_dir(&path).expect("a folder");
+            std::fs::create_dir(&path).expect("a mount point");
             let client = rig.site.client().await;
             rig.mounted.push(mount(&client, &path).await);
             rig.clients.push(client);
@@ -56,7 +56,7 @@ impl Rig {
         self.folder.path().join(format!("mount{mount}"))
     }
 
-    /// Unmounts everything; what was written must be stored without an error.
+    /// Unmounts everything, and asserts that all writes were stored.
     async fn stop(self) {
         for mounted in &self.mounted {
             mounted.unmount().await.expect("unmount");

@@ -1,4 +1,4 @@
-//! One file under random operations, against an array of bytes: what fsx does.
+//! Random operations on one file, checked against a byte array, like fsx.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;

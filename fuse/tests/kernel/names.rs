@@ -24,7 +24,7 @@ fn c(path: &Path) -> CString {
 
 fn rename2(from: &Path, to: &Path, flags: u32) -> std::io::Result<()> {
     let (from, to) = (c(from), c(to));
-    // SAFETY: both are strings ended by NUL that live through the call.
+    // SAFETY: both are NUL-terminated strings that outlive the call.
     match unsafe { libc::renameat2(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), flags) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),
@@ -56,11 +56,11 @@ async fn a_listing_is_whole_while_what_it_lists_is_removed() {
     rig.stop().await;
 }
 
-/// As the log of a Delta table grows: each entry is written under a name that sorts behind the one that it gets.
+/// Like a Delta table's log: each entry is written under a temporary name that sorts after its final one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_listing_has_no_later_name_without_an_earlier_one() {
     let Some(rig) = Rig::start(1).await else { return };
-    // With the second, the kernel has not been given all when the names come.
+    // With 900 more entries, the kernel has not received the whole listing when the new names appear.
     for behind in [0, 900] {
         let dir = rig.path(0).join(behind.to_string());
         fs::create_dir(&dir).unwrap();
@@ -84,7 +84,7 @@ async fn a_place_in_a_listing_can_be_returned_to() {
         File::create(rig.path(0).join(format!("file{number:05}"))).unwrap();
     }
     let path = c(&rig.path(0));
-    // SAFETY: a string ended by NUL; the stream is closed below and its entries are copied before the next call.
+    // SAFETY: the path is NUL-terminated; the stream is closed below, and each entry is copied before the next call.
     unsafe {
         let stream = libc::opendir(path.as_ptr());
         assert!(!stream.is_null());
@@ -110,7 +110,8 @@ async fn a_place_in_a_listing_can_be_returned_to() {
     rig.stop().await;
 }
 
-/// Places stay right however far back they lie and whatever comes and goes. `WEFT_ENTRIES=1000000` for a million.
+/// Offsets stay valid however old they are, despite creates and removals. Set `WEFT_ENTRIES=1000000` for a million
+/// entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn places_in_a_large_directory_outlive_its_changes() {
     let Some(rig) = Rig::start(1).await else { return };
@@ -122,11 +123,11 @@ async fn places_in_a_large_directory_outlive_its_changes() {
     let passing = |n: usize| format!("{n:08} passing");
     rig.site.make(ino, (0..entries).map(kept).chain((0..entries).step_by(50).map(passing)));
     let path = c(&dir);
-    // SAFETY: a string ended by NUL; the stream is closed below and its entries are copied before the next call.
+    // SAFETY: the path is NUL-terminated; the stream is closed below, and each entry is copied before the next call.
     unsafe {
         let stream = libc::opendir(path.as_ptr());
         assert!(!stream.is_null());
-        // The next entry that is there all the time.
+        // The next entry that exists throughout the test.
         let next = || loop {
             let entry = libc::readdir(stream);
             if entry.is_null() {
@@ -142,7 +143,7 @@ async fn places_in_a_large_directory_outlive_its_changes() {
             assert_eq!(next(), Some(n));
             if n % 50 == 25 {
                 places.push((libc::telldir(stream), n + 1));
-                // Before the reader something goes, behind it something comes.
+                // Remove an entry that was already read, and create one elsewhere.
                 rig.site.remove(ino, &passing(n - 25));
                 rig.site.make(ino, [format!("{:08} new", entries - 1 - n)]);
             }
@@ -158,7 +159,6 @@ async fn places_in_a_large_directory_outlive_its_changes() {
     rig.stop().await;
 }
 
-/// A file that changes all the time is listed all the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_file_is_never_missing_from_a_listing() {
     let Some(rig) = Rig::start(1).await else { return };
@@ -173,7 +173,7 @@ async fn a_busy_file_is_never_missing_from_a_listing() {
             busy.sync_all().unwrap();
         }
     });
-    // Many changes to each answer.
+    // Slow queries down, so that the file changes many times during each.
     rig.site.think(20);
     for _ in 0..10 {
         assert_eq!(listed(&dir), ["busy"]);
@@ -228,7 +228,7 @@ async fn a_junction_leads_to_another_volume() {
     assert_eq!(fs::read(there.join("file")).unwrap(), b"in the other volume");
     assert_eq!(there.metadata().unwrap().ino(), (2 << 40) | Ino::ROOT.0);
     assert_eq!(there.join("..").metadata().unwrap().ino(), (1 << 40) | dir.0);
-    // A junction that leads nowhere is listed, and harms nobody else.
+    // A dangling junction is listed, and does not affect the other entries.
     assert_eq!(listed(&rig.path(0).join("dir")), ["gone", "there"]);
     assert!(rig.path(0).join("dir/gone").metadata().is_err());
     let output = std::process::Command::new("find").arg(rig.path(0)).output().unwrap();

@@ -1,4 +1,4 @@
-//! What programs of Linux expect beyond the plain calls, asked of the real kernel.
+//! POSIX and Linux features beyond the basic calls.
 
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
@@ -34,7 +34,7 @@ fn sh(command: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Whether a process ends; long before the patience is over, unless it hangs.
+/// Whether a process exits within a generous timeout.
 fn ends(child: &mut Child) -> bool {
     let since = Instant::now();
     while since.elapsed() < Duration::from_secs(60) {
@@ -51,7 +51,8 @@ async fn a_signal_frees_a_call_that_hangs_and_others_go_on() {
     let Some(rig) = Rig::start(1).await else { return };
     let dir = rig.path(0);
     fs::write(dir.join("file"), b"there").unwrap();
-    // Each in a folder of its own: the kernel keeps a folder locked for who changes it, and that wait knows no signals.
+    // Use separate directories: the kernel locks a directory during a mutation, and the wait for that lock is
+    // uninterruptible.
     fs::create_dir(dir.join("one")).unwrap();
     fs::create_dir(dir.join("two")).unwrap();
     let hung = rig.site.hang().await;
@@ -63,23 +64,24 @@ async fn a_signal_frees_a_call_that_hangs_and_others_go_on() {
     // SAFETY: the pid is of a child that was not waited for.
     unsafe { libc::kill(freed.id() as i32, libc::SIGTERM) };
     let ended = tokio::task::spawn_blocking(move || ends(&mut freed)).await.unwrap();
-    assert!(ended, "a signal frees who waits");
-    assert!(patient.try_wait().unwrap().is_none(), "nobody answers yet");
+    assert!(ended, "the signal interrupts the call");
+    assert!(patient.try_wait().unwrap().is_none(), "the other call is still waiting");
     drop(hung);
     let ended = tokio::task::spawn_blocking(move || ends(&mut patient) && patient.wait().unwrap().success());
-    assert!(ended.await.unwrap(), "who waited on is served once the site wakes");
+    assert!(ended.await.unwrap(), "the other call completes when the cluster resumes");
     assert!(dir.join("two/patient").is_dir());
     assert_eq!(fs::read(dir.join("file")).unwrap(), b"there");
     rig.stop().await;
 }
 
-/// Each is ready before the site hangs: to open a file would hang as well.
+/// Each process opens its file before the cluster hangs, because the open would hang too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_signal_frees_who_reads_syncs_or_closes() {
     let Some(rig) = Rig::start(1).await else { return };
     let file = rig.path(0).join("read");
     fs::write(&file, vec![7; 1 << 20]).unwrap();
-    // The kernel is to ask for the bytes. SAFETY: the descriptor is open; the call touches no memory of ours.
+    // Drop the cached pages, so that the kernel sends a READ. SAFETY: the descriptor is open; the call touches no
+    // memory of ours.
     let forget = |file: File| unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
     assert_eq!(forget(File::open(&file).unwrap()), 0);
     let ready = |redirect: &str, then: &str| {
@@ -98,7 +100,7 @@ async fn a_signal_frees_who_reads_syncs_or_closes() {
         ready(&format!("{written}2"), "if=/dev/zero >&3"),
     ];
     let hung = rig.site.hang().await;
-    // What is known of the file is believed for as long as the lease lasts.
+    // Wait for the lease to expire: until then the file is served from the cache.
     tokio::time::sleep(Duration::from_millis(u64::from(LEASE_MS) + 200)).await;
     for child in &mut children {
         child.stdin.take().unwrap().write_all(b"go\n").unwrap();
@@ -107,7 +109,7 @@ async fn a_signal_frees_who_reads_syncs_or_closes() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     for child in &children {
-        // `dd` ends by itself on SIGINT, and closes its output for that. SAFETY: the pid is of a child not waited for.
+        // `dd` would handle SIGINT and close its output. SAFETY: the pid is of a child that was not waited for.
         unsafe { libc::kill(child.id() as i32, libc::SIGTERM) };
     }
     let freed = tokio::task::spawn_blocking(move || children.map(|mut child| ends(&mut child)));
@@ -124,11 +126,11 @@ async fn a_file_without_a_name_is_written_and_then_named() {
     let mut file = open.read(true).write(true).mode(0o640).custom_flags(libc::O_TMPFILE).open(&dir).unwrap();
     file.write_all(b"made without a name").unwrap();
     assert_eq!((file.metadata().unwrap().nlink(), fs::read_dir(&dir).unwrap().count()), (0, 0));
-    // Longer than the site takes to ask whether it is still open.
+    // Wait until the cluster has asked whether the orphan is still open.
     tokio::time::sleep(Duration::from_millis(700)).await;
     let from = CString::new(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap();
     let to = c(&dir.join("named"));
-    // SAFETY: both are strings ended by NUL that live through the call.
+    // SAFETY: both are NUL-terminated strings that outlive the call.
     check(unsafe { libc::linkat(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), libc::AT_SYMLINK_FOLLOW) })
         .unwrap();
     drop(file);
@@ -167,14 +169,14 @@ fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {
 
 fn set_xattr(path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
     let (path, name) = (c(path), CString::new(name).unwrap());
-    // SAFETY: strings ended by NUL, and a value of the length given; all live through the call.
+    // SAFETY: the strings are NUL-terminated, the value has the given length, and all outlive the call.
     check(unsafe { libc::setxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) })
 }
 
 fn get_xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
     let (path, name) = (c(path), CString::new(name).unwrap());
     let mut value = vec![0u8; 70_000];
-    // SAFETY: strings ended by NUL, and room of the length given; all live through the call.
+    // SAFETY: the strings are NUL-terminated, the buffer has the given length, and all outlive the call.
     let len = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
     usize::try_from(len).ok().map(|len| value[..len].to_vec())
 }
@@ -200,15 +202,15 @@ async fn access_lists_are_honoured_and_inherited() {
     let list = acl(&[(1, 6, ANY), (2, 4, 4000), (4, 0, ANY), (16, 4, ANY), (32, 0, ANY)]);
     set_xattr(&file, "system.posix_acl_access", &list).unwrap();
     assert_eq!(fs::metadata(&file).unwrap().mode() & 0o7777, 0o640);
-    assert!(as_4000(&cat), "the list names user 4000");
+    assert!(as_4000(&cat), "the ACL grants user 4000 access");
     assert!(!as_4000(&format!("echo x >> {}", file.display())));
     assert_eq!(get_xattr(&file, "system.posix_acl_access"), Some(list));
-    // `cp -a` takes the list along.
+    // `cp -a` preserves the ACL.
     let copy = rig.path(0).join("copy");
     sh(&format!("cp -a {} {}", file.display(), copy.display()));
     assert_eq!(get_xattr(&copy, "system.posix_acl_access"), get_xattr(&file, "system.posix_acl_access"));
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-    assert!(!as_4000(&cat), "chmod took the mask away");
+    assert!(!as_4000(&cat), "chmod cleared the ACL mask");
 
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
@@ -216,8 +218,8 @@ async fn access_lists_are_honoured_and_inherited() {
     let default = acl(&[(1, 7, ANY), (2, 6, 4000), (4, 5, ANY), (16, 7, ANY), (32, 0, ANY)]);
     set_xattr(&dir, "system.posix_acl_default", &default).unwrap();
     sh(&format!("umask 077; echo x > {0}/made; mkdir {0}/below", dir.display()));
-    assert_eq!(fs::metadata(dir.join("made")).unwrap().mode() & 0o777, 0o660, "the umask does not count");
-    assert!(as_4000(&format!("echo more >> {}/made", dir.display())), "the list that it inherited names user 4000");
+    assert_eq!(fs::metadata(dir.join("made")).unwrap().mode() & 0o777, 0o660, "a default ACL overrides the umask");
+    assert!(as_4000(&format!("echo more >> {}/made", dir.display())), "the inherited ACL grants user 4000 access");
     assert_eq!(get_xattr(&dir.join("below"), "system.posix_acl_default"), Some(default));
     sh(&format!("umask 027; echo x > {}/plain", rig.path(0).display()));
     assert_eq!(fs::metadata(rig.path(0).join("plain")).unwrap().mode() & 0o777, 0o640);
@@ -264,7 +266,7 @@ async fn capabilities_are_kept_until_content_or_owner_change() {
         assert_eq!(get_xattr(&file, name), Some(CAPABILITY.to_vec()), "before {what}");
         let copy = rig.path(0).join("copy");
         sh(&format!("rm -f {1}; cp -a {0} {1}", file.display(), copy.display()));
-        assert_eq!(get_xattr(&copy, name), Some(CAPABILITY.to_vec()), "`cp -a` takes it along");
+        assert_eq!(get_xattr(&copy, name), Some(CAPABILITY.to_vec()), "`cp -a` preserves the capability");
         end(what);
         assert_eq!(get_xattr(&file, name), None, "after {what}");
     }
@@ -287,7 +289,7 @@ async fn large_offsets_long_names_and_deep_paths_work() {
     fs::write(&long, b"x").unwrap();
     let longer = rig.path(0).join("n".repeat(256));
     assert_eq!(fs::write(longer, b"x").unwrap_err().raw_os_error(), Some(libc::ENAMETOOLONG));
-    // As long a path as the kernel takes: 4095 bytes, walked from inside.
+    // The longest path that the kernel accepts: 4095 bytes.
     let mut path = rig.path(0);
     while path.as_os_str().len() + 101 < 4095 {
         path = path.join("d".repeat(100));
@@ -334,7 +336,7 @@ async fn renames_keep_their_flags_apart() {
     fs::write(&b, b"b").unwrap();
     let rename = |flags| {
         let (from, to) = (c(&a), c(&b));
-        // SAFETY: both are strings ended by NUL that live through the call.
+        // SAFETY: both are NUL-terminated strings that outlive the call.
         check(unsafe { libc::renameat2(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), flags) })
     };
     assert_eq!(errno(rename(libc::RENAME_NOREPLACE)), libc::EEXIST);
@@ -342,7 +344,7 @@ async fn renames_keep_their_flags_apart() {
     assert_eq!((fs::read(&a).unwrap(), fs::read(&b).unwrap()), (b"b".to_vec(), b"a".to_vec()));
     rename(0).unwrap();
     assert_eq!((a.exists(), fs::read(&b).unwrap()), (false, b"b".to_vec()));
-    // What a union of folders leaves where a name of a lower one is hidden.
+    // Overlayfs uses a whiteout to hide a name in a lower layer.
     fs::write(&a, b"a").unwrap();
     rename(libc::RENAME_WHITEOUT).unwrap();
     let left = fs::metadata(&a).unwrap();
@@ -371,7 +373,7 @@ async fn pipes_and_sockets_lead_somewhere_and_devices_do_not() {
     let mut said = String::new();
     listener.accept().unwrap().0.read_to_string(&mut said).unwrap();
     assert_eq!(said, "through");
-    // As `/dev/null` is.
+    // The device numbers of `/dev/null`.
     sh(&format!("mknod {} c 1 3", at("device").display()));
     let device = fs::metadata(at("device")).unwrap();
     assert!(device.file_type().is_char_device() && device.rdev() == 0x103);
@@ -396,7 +398,7 @@ async fn a_listing_stays_in_step_while_others_change_the_directory() {
         }
     }
     let kept: Vec<_> = seen.iter().filter(|(name, _)| name.as_bytes().starts_with(b"kept")).collect();
-    assert_eq!(kept.len(), 5000, "what is there all the time is listed");
+    assert_eq!(kept.len(), 5000, "every entry that exists throughout is listed");
     assert!(kept.iter().all(|(_, times)| **times == 1), "once");
     rig.stop().await;
 }
@@ -410,20 +412,20 @@ async fn locks_of_both_kinds_keep_others_out_and_are_freed_with_their_holder() {
     // SAFETY: the descriptor is open; the call touches no memory of ours.
     check(unsafe { libc::flock(holder.as_raw_fd(), libc::LOCK_EX) }).unwrap();
     let flock = |how: &str| Command::new("flock").arg(how).arg(&path).arg("true").status().unwrap().success();
-    assert!(!flock("--nonblock"), "another open of the file waits");
+    assert!(!flock("--nonblock"), "another open of the file conflicts");
     let script = format!(
         "import fcntl; f = open({:?}, 'r+'); fcntl.lockf(f, fcntl.LOCK_EX | fcntl.LOCK_NB)",
         path.display().to_string()
     );
     let fcntl = || Command::new("python3").args(["-c", &script]).stderr(std::process::Stdio::null()).status();
-    assert!(fcntl().unwrap().success(), "fcntl locks are apart from those of flock");
+    assert!(fcntl().unwrap().success(), "fcntl locks are independent of flock locks");
     // SAFETY: a plain structure; zeroes mean the whole file.
     let mut whole: libc::flock = unsafe { std::mem::zeroed() };
     whole.l_type = libc::F_WRLCK as i16;
-    // SAFETY: the descriptor is open and the structure lives through the call.
+    // SAFETY: the descriptor is open and the structure outlives the call.
     check(unsafe { libc::fcntl(holder.as_raw_fd(), libc::F_SETLK, &whole) }).unwrap();
     assert!(!fcntl().unwrap().success());
-    // Who waits for a lock can be stopped, and does not get it afterwards.
+    // A waiting process can be terminated, and does not get the lock afterwards.
     let mut waiting = Command::new("flock").arg(&path).arg("true").spawn().unwrap();
     let (call, waits) = (format!("/proc/{}/syscall", waiting.id()), format!("{} ", libc::SYS_flock));
     while !fs::read_to_string(&call).unwrap().starts_with(&waits) {

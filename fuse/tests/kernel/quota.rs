@@ -1,4 +1,4 @@
-//! A volume with limits: what `df` shows, and where EDQUOT comes from.
+//! Volume quotas: what `df` shows, and which calls fail with EDQUOT.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -15,13 +15,13 @@ fn errno<T: std::fmt::Debug>(result: io::Result<T>) -> i32 {
     result.unwrap_err().raw_os_error().unwrap_or(0)
 }
 
-/// `close(2)`, whose answer dropping a file does not tell.
+/// Calls `close(2)` and returns its result, which dropping a file discards.
 fn close(file: File) -> io::Result<()> {
-    // SAFETY: the descriptor is ours to close, and nobody uses it afterwards.
+    // SAFETY: we own the descriptor, and it is not used afterwards.
     if unsafe { libc::close(file.into_raw_fd()) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// All and free blocks of 4 KiB, all and free inodes.
+/// Total and free 4 KiB blocks, then total and free inodes.
 fn df(path: &Path) -> [u64; 4] {
     let output = Command::new("stat").args(["-f", "-c", "%b %f %c %d"]).arg(path).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -45,7 +45,7 @@ async fn limits_are_shown_and_refuse_what_is_too_much() {
     let sync = || OpenOptions::new().write(true).custom_flags(libc::O_SYNC).open(at("file")).unwrap();
     let mut file = sync();
     assert_eq!(errno(file.write_all(&vec![7; 3 * MIB])), libc::EDQUOT);
-    // What fits is taken all the same, also through the same descriptor.
+    // A write that fits still succeeds, even through the same descriptor.
     file.set_len(0).unwrap();
     file.write_all(b"little").unwrap();
     close(file).unwrap();
@@ -57,7 +57,7 @@ async fn limits_are_shown_and_refuse_what_is_too_much() {
     assert_eq!(errno(fs::create_dir(at("more"))), libc::EDQUOT);
     fs::remove_file(at("last")).unwrap();
 
-    // Who is over a limit that was lowered may still remove and rename, and read what is there.
+    // A volume that is over a lowered quota still allows removal, rename and reads.
     rig.site.limit(1 << 20, 0);
     assert_eq!(df(&rig.path(0))[1], 0);
     fs::rename(at("kept"), at("dir/kept")).unwrap();

@@ -1,4 +1,4 @@
-//! Who may do what, asked by processes of other users.
+//! Permission checks, exercised by processes of other users.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -7,7 +7,7 @@ use std::process::Command;
 
 use crate::Rig;
 
-/// Runs a shell command as user and group 4000, with supplementary group 4321 if told so.
+/// Runs a shell command as user and group 4000, with the given supplementary groups.
 fn as_user(groups: &str, command: &str) -> bool {
     let groups = format!("--groups={groups}");
     let output = Command::new("setpriv")
@@ -53,7 +53,7 @@ async fn who_makes_a_read_only_file_may_write_what_it_has_open() {
     assert!(as_user("4000", &script));
     assert_eq!(fs::read_to_string(dir.join("file")).unwrap(), "made\n");
     assert_eq!(mode(&dir.join("file")), 0o444);
-    // Open for writing, then the right to write is taken away: what is open stays writable.
+    // An open descriptor stays writable after write permission is removed.
     let script = format!("cd {} && exec 5> other && chmod 0 other && echo late >&5", dir.display());
     assert!(as_user("4000", &script));
     assert_eq!(fs::read_to_string(dir.join("other")).unwrap(), "late\n");
@@ -70,7 +70,7 @@ async fn set_id_bits_end_with_a_write_of_somebody_else() {
         assert!(as_user("4000", &format!("{change} {}", file.display())));
         assert_eq!(mode(&file), left, "{change}");
     }
-    // The superuser opens it, and somebody else writes: whose write it is the kernel says.
+    // Root opens the file and another user writes; the kernel reports the writer's privilege.
     set_mode(&file, 0o6777);
     let user = "setpriv --reuid=4000 --regid=4000 --clear-groups";
     let script = format!("{user} sh -c 'echo x >&5' 5<>{}", file.display());
@@ -92,7 +92,7 @@ async fn a_program_runs_that_may_not_be_read() {
     set_mode(&program, 0o711);
     assert!(as_user("4000", &program.display().to_string()));
     assert!(!as_user("4000", &format!("cat {}", program.display())));
-    // Whoever runs it stays who they are, whatever its mode says.
+    // The mount is `nosuid`, so set-id bits have no effect.
     set_mode(&program, 0o6711);
     assert!(as_user("4000", &format!("test $({} -u) = 4000", program.display())));
     rig.stop().await;
@@ -124,7 +124,7 @@ async fn an_access_list_set_from_outside_the_group_ends_set_group_id() {
     let file = rig.path(0).join("file");
     fs::write(&file, b"x").unwrap();
     chown(&file, Some(4000), Some(4321)).unwrap();
-    // Each names another user: what changes nothing is not set.
+    // Each ACL names a different user, because `setfacl` skips an ACL that is unchanged.
     for (groups, user, left) in [("4321", 5000, 0o2775), ("4000", 5001, 0o775)] {
         set_mode(&file, 0o2775);
         assert!(as_user(groups, &format!("setfacl -m u:{user}:r {}", file.display())));

@@ -1,5 +1,5 @@
-//! A site in memory: the real machine of a meta group over an ordered map, and a chunk server that is another map,
-//! behind the real protocol on a loopback port. What nodes add to these - replicas, disks - no mount can tell.
+//! An in-memory cluster: the real metadata state machine over an ordered map, and a chunk server over another map,
+//! served with the real protocol on a loopback port. It has no replicas or disks, which a mount cannot observe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -38,12 +38,12 @@ use weft_proto::{convert, status};
 const GROUP: GroupId = GroupId(1);
 const SITE: SiteId = SiteId(77);
 
-/// How long a question waits for its answer to change.
+/// The timeout of a long poll.
 const LISTEN: Duration = Duration::from_millis(300);
-/// How long a change waits for leases that are in its way.
+/// How long a mutation waits for conflicting leases to be released.
 const GIVING_UP: Duration = Duration::from_secs(2);
 
-/// A running site.
+/// A running in-memory cluster.
 pub(crate) struct Site {
     addr: String,
     shared: Arc<Shared>,
@@ -52,23 +52,23 @@ pub(crate) struct Site {
 struct Shared {
     addr: String,
     records: Mutex<BTreeMap<Bytes, Bytes>>,
-    /// The map's version, and the volumes in it.
+    /// The version of the cluster map, and its volumes.
     volumes: Mutex<(u64, Vec<site::Volume>)>,
     chunks: Mutex<BTreeMap<(u64, u64), Bytes>>,
     clients: Mutex<u64>,
-    /// Clients with a session, and which of them said of an orphan that they do not have it open.
+    /// The clients with a session, and for each orphan those that reported not having it open.
     sessions: Mutex<BTreeSet<u64>>,
     not_open: Mutex<BTreeMap<(VolumeId, Ino), BTreeSet<u64>>>,
-    /// Who is to give way with locks of which files.
+    /// Recalled locks, by client and file.
     in_the_way: Mutex<BTreeSet<(ClientId, VolumeId, Ino)>>,
-    /// Who is to give back which leases.
+    /// Recalled leases, by client and directory.
     recalled: Mutex<BTreeSet<(ClientId, VolumeId, Ino)>>,
-    /// Rung at every entry.
+    /// Notified after each log entry.
     applied: Notify,
-    /// Held while the site hangs.
+    /// Write-locked while the cluster hangs.
     hung: tokio::sync::RwLock<()>,
     waiting: AtomicUsize,
-    /// How long questions about volumes take, in milliseconds.
+    /// The added latency of queries.
     thinks_ms: AtomicU64,
 }
 
@@ -76,7 +76,7 @@ struct Shared {
 struct Node(Arc<Shared>);
 
 impl Site {
-    /// Starts one with the volumes `root` and `other`, each of a space of its own.
+    /// Starts a cluster with the volumes `root` and `other`, each in its own space.
     pub(crate) async fn start() -> Site {
         let accept = Tcp.listen("127.0.0.1:0").await.expect("listen on a loopback port");
         let addr = accept.local_addr().expect("the port");
@@ -108,38 +108,38 @@ impl Site {
         Site { addr, shared }
     }
 
-    /// Where it answers.
+    /// The address that it listens on.
     pub(crate) fn addr(&self) -> &str {
         &self.addr
     }
 
-    /// A client of it that can have mounts.
+    /// Connects a client that is suitable for mounts.
     pub(crate) async fn client(&self) -> Client {
         let options = ConnectOptions { read_leases: true, ..ConnectOptions::new([self.addr.clone()]) };
         Client::connect(options, ClientParts::real()).await.expect("connect")
     }
 
-    /// The site answers no change and no question about volumes until what this returns is dropped.
+    /// Blocks all mutations and queries until the returned guard is dropped.
     pub(crate) async fn hang(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
         self.shared.hung.write().await
     }
 
-    /// From now on questions about volumes take so long.
+    /// Delays all further queries by `ms`.
     pub(crate) fn think(&self, ms: u64) {
         self.shared.thinks_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// Changes and questions that wait for the site to wake.
+    /// The number of requests blocked by [`Self::hang`].
     pub(crate) fn waiting(&self) -> usize {
         self.shared.waiting.load(Ordering::Relaxed)
     }
 
-    /// Sets the limits of the volume `root`; 0 is none.
+    /// Sets the quota of the volume `root`; 0 means unlimited.
     pub(crate) fn limit(&self, max_bytes: u64, max_inodes: u64) {
         self.shared.apply(None, Command::SetQuota { volume: VolumeId(1), max_bytes, max_inodes }).expect("limits");
     }
 
-    /// Makes empty files, as somebody else than the mounts.
+    /// Creates empty files, bypassing the mounts.
     pub(crate) fn make(&self, parent: Ino, names: impl IntoIterator<Item = String>) {
         for name in names {
             let name = Name::parse(name).expect("a name");
@@ -147,20 +147,20 @@ impl Site {
         }
     }
 
-    /// Removes a file, as somebody else than the mounts.
+    /// Removes a file, bypassing the mounts.
     pub(crate) fn remove(&self, parent: Ino, name: &str) {
         self.change(parent, Op::Unlink { parent, name: Name::parse(name.to_string()).expect("a name") });
     }
 
     fn change(&self, dir: Ino, op: Op) {
-        // What is not done in a session looks for no leases by itself.
+        // A mutation without a session does not check for leases, so recall them first.
         while self.shared.want_back(VolumeId(1), dir, Asker::GROUP) {
             std::thread::sleep(Duration::from_millis(2));
         }
-        self.shared.apply(None, Command::Op { volume: VolumeId(1), op }).expect("a change of the root volume");
+        self.shared.apply(None, Command::Op { volume: VolumeId(1), op }).expect("a mutation of the root volume");
     }
 
-    /// Has the group know a volume no more.
+    /// Deletes a volume from the metadata group.
     pub(crate) fn delete(&self, volume: VolumeId) {
         while let Err(refusal) = self.shared.apply(None, Command::Step(Step::DropVolume { volume })) {
             let Refusal::Leased { dir, .. } = refusal else { panic!("{refusal}") };
@@ -169,7 +169,7 @@ impl Site {
         }
     }
 
-    /// Chunks that are stored.
+    /// The number of stored chunks.
     pub(crate) fn chunks(&self) -> usize {
         self.shared.chunks.lock().len()
     }
@@ -204,7 +204,7 @@ impl Shared {
         self.waiting.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Makes a change as a leader does: at once when the leases that are in its way are gone.
+    /// Applies a mutation as a leader does: as soon as the conflicting leases are released.
     async fn change(&self, asker: Asker, caller: &Caller, command: &Command) -> Result<Outcome, Refusal> {
         let until = Instant::now() + GIVING_UP;
         loop {
@@ -234,7 +234,9 @@ impl Shared {
             let entry = Entry { time: now, caller: caller.clone(), command: command.clone() };
             match write(&mut records, &entry) {
                 Err(Refusal::CutPending { ino }) => {
-                    let Command::Op { volume, .. } = &command else { unreachable!("only operations wait for cuts") };
+                    let Command::Op { volume, .. } = &command else {
+                        unreachable!("only operations wait for a pending truncation")
+                    };
                     let step = Command::Step(Step::FinishCut { volume: *volume, ino });
                     let step = write(&mut records, &Entry { time: now, caller: None, command: step });
                     if let Err(Refusal::Leased { volume, dir }) = step {
@@ -248,7 +250,7 @@ impl Shared {
         }
     }
 
-    /// Removes files without a name once nobody is there who may have them open.
+    /// Deletes orphans once no session remains that could have them open.
     fn reap(&self) {
         if !self.sessions.lock().is_empty() {
             return;
@@ -260,7 +262,7 @@ impl Shared {
         }
     }
 
-    /// Has clones stand alone that are to.
+    /// Completes the pending flattening of clones.
     fn settle(&self) {
         let settling = clone::settling(&*self.records.lock(), 10).expect("a map does not fail");
         for volume in settling {
@@ -274,14 +276,14 @@ impl Shared {
         self.recall(volume, asker, answer.expect("a map does not fail"))
     }
 
-    /// Leases on a directory are wanted back from whoever is in the way there. Says whether somebody is.
+    /// Recalls the conflicting leases on a directory, and returns whether there are any.
     fn want_back(&self, volume: VolumeId, dir: Ino, asker: Asker) -> bool {
         let found = lease::in_the_way(&*self.records.lock(), volume, dir, asker).expect("a map does not fail");
         self.recalled.lock().extend(found.iter().map(|lease| (lease.client, volume, dir)));
         !found.is_empty()
     }
 
-    /// Whoever is to give way, with its locks or a lease, is told, and the request comes again.
+    /// Turns a lease or lock conflict into a recall, and tells the caller to retry.
     fn recall<T>(&self, volume: VolumeId, asker: Asker, answer: Result<T, Refusal>) -> Result<T, Refusal> {
         match answer {
             Err(Refusal::Leased { volume, dir }) => {
@@ -355,7 +357,7 @@ fn refuse(refusal: Refusal) -> Status {
 #[tonic::async_trait]
 impl meta_server::Meta for Node {
     async fn garbage(&self, _: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {
-        Err(Status::unimplemented("nobody looks for garbage here"))
+        Err(Status::unimplemented("the test cluster has no garbage collection"))
     }
 
     async fn apply(&self, request: Request<pb::ApplyRequest>) -> Result<Response<pb::ApplyReply>, Status> {
@@ -410,7 +412,7 @@ impl meta_server::Meta for Node {
         Ok(Response::new(pb::EndSessionReply {}))
     }
 
-    /// Reaps what no client has open.
+    /// Deletes the orphans that no client has open.
     async fn keep_alive(&self, request: Request<pb::KeepAliveRequest>) -> Result<Response<pb::KeepAliveReply>, Status> {
         let request = request.into_inner();
         let client = convert::parse_envelope(request.envelope).map_err(refuse)?.client.0;
@@ -475,7 +477,7 @@ impl site_server::Site for Node {
         &self,
         _: Request<pb::DeleteVolumeRequest>,
     ) -> Result<Response<pb::DeleteVolumeReply>, Status> {
-        Err(Status::unimplemented("volumes stay here"))
+        Err(Status::unimplemented("the test cluster cannot delete volumes"))
     }
 
     async fn promote_volume(
@@ -506,11 +508,11 @@ impl site_server::Site for Node {
     }
 
     async fn join(&self, _: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {
-        Err(Status::unimplemented("no node joins this site"))
+        Err(Status::unimplemented("the test cluster has a single node"))
     }
 
     async fn heartbeat(&self, _: Request<pb::HeartbeatRequest>) -> Result<Response<pb::HeartbeatReply>, Status> {
-        Err(Status::unimplemented("no node joins this site"))
+        Err(Status::unimplemented("the test cluster has a single node"))
     }
 
     async fn create_volume(
@@ -521,7 +523,7 @@ impl site_server::Site for Node {
         let from = Origin { volume: VolumeId(from_volume), epoch: Epoch(from_epoch) };
         let (version, volumes) = &mut *self.0.volumes.lock();
         let Some(of) = volumes.iter().find(|known| known.id == from.volume).cloned() else {
-            return Err(Status::unimplemented("this site has its volumes, and clones of them"));
+            return Err(Status::unimplemented("the test cluster can only create clones"));
         };
         let (id, space) = (volumes.len() as u64 + 1, of.space);
         let (volume, slot, view) = (VolumeId(id), SlotId(id), ViewId(id as u32));
@@ -532,11 +534,11 @@ impl site_server::Site for Node {
     }
 
     async fn drain_node(&self, _: Request<pb::DrainNodeRequest>) -> Result<Response<pb::DrainNodeReply>, Status> {
-        Err(Status::unimplemented("this site keeps its node"))
+        Err(Status::unimplemented("the test cluster has a single node"))
     }
 
     async fn remove_node(&self, _: Request<pb::RemoveNodeRequest>) -> Result<Response<pb::RemoveNodeReply>, Status> {
-        Err(Status::unimplemented("this site keeps its node"))
+        Err(Status::unimplemented("the test cluster has a single node"))
     }
 
     async fn node_status(&self, _: Request<pb::NodeStatusRequest>) -> Result<Response<pb::NodeStatusReply>, Status> {
@@ -548,15 +550,15 @@ impl site_server::Site for Node {
     }
 
     async fn trust(&self, _: Request<pb::TrustRequest>) -> Result<Response<pb::TrustReply>, Status> {
-        Err(Status::unimplemented("this site is in plain text"))
+        Err(Status::unimplemented("the test cluster has no TLS"))
     }
 
     async fn renew(&self, _: Request<pb::RenewRequest>) -> Result<Response<pb::RenewReply>, Status> {
-        Err(Status::unimplemented("this site is in plain text"))
+        Err(Status::unimplemented("the test cluster has no TLS"))
     }
 
     async fn upgrade(&self, _: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradeReply>, Status> {
-        Err(Status::unimplemented("this site has no feature levels"))
+        Err(Status::unimplemented("the test cluster has no feature levels"))
     }
 }
 
@@ -593,18 +595,18 @@ impl chunk_server::Chunk for Node {
     }
 
     async fn list(&self, _: Request<pb::ListRequest>) -> Result<Response<pb::ListReply>, Status> {
-        Err(Status::unimplemented("nobody compares this server with another"))
+        Err(Status::unimplemented("the test cluster cannot list chunks"))
     }
     async fn delete(&self, _: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteReply>, Status> {
-        Err(Status::unimplemented("nothing is deleted here"))
+        Err(Status::unimplemented("the test cluster cannot delete chunks"))
     }
 
     async fn digest(&self, _: Request<pb::DigestRequest>) -> Result<Response<pb::DigestReply>, Status> {
-        Err(Status::unimplemented("not here"))
+        Err(Status::unimplemented("the test cluster has no chunk digests"))
     }
 
     async fn locate(&self, _: Request<pb::LocateRequest>) -> Result<Response<pb::LocateReply>, Status> {
-        Err(refuse(Refusal::NotServed { what: "a file for other processes".into() }))
+        Err(refuse(Refusal::NotServed { what: "short-circuit reads".into() }))
     }
 
     async fn suspect(&self, _: Request<pb::SuspectRequest>) -> Result<Response<pb::SuspectReply>, Status> {

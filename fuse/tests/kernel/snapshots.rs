@@ -1,4 +1,4 @@
-//! `.snapshot` on a mount: how the volume was, beside how it is.
+//! The `.snapshot` directory on a mount.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -39,14 +39,14 @@ async fn what_was_lies_beside_what_is() {
     fs::remove_dir_all(&dir).unwrap();
     fs::write(root.join("new"), "new").unwrap();
 
-    assert_eq!(listed(&root), ["new"], "no listing shows it");
+    assert_eq!(listed(&root), ["new"], "`.snapshot` is hidden from listings");
     let snapshots = root.join(".snapshot");
     assert_eq!(listed(&snapshots), ["one", "two"]);
     let (one, two) = (snapshots.join("one"), snapshots.join("two"));
     assert_eq!((listed(&one), listed(&two.join("dir"))), (vec!["dir".into()], vec!["file".into(), "link".into()]));
     assert_eq!(fs::read_to_string(one.join("dir/file")).unwrap(), "first");
     assert_eq!(fs::read_to_string(two.join("dir/link")).unwrap(), "second, and longer");
-    // All at once in the kernel, each with numbers of its own.
+    // The kernel holds all of them at once, with distinct inode numbers.
     let numbers = [
         &root,
         &snapshots,
@@ -93,13 +93,13 @@ async fn nothing_can_be_changed_there() {
     for (nth, result) in refused.into_iter().enumerate() {
         assert_eq!(result.unwrap_err().raw_os_error(), Some(libc::EROFS), "{nth}");
     }
-    // Between the two there is no moving and no linking, in either direction.
+    // Rename and link between a snapshot and the live volume fail in both directions.
     for (from, to) in [(old.join("file"), root.join("out")), (root.join("file"), old.join("in"))] {
         assert_eq!(fs::rename(&from, &to).unwrap_err().raw_os_error(), Some(libc::EXDEV));
         assert_eq!(fs::hard_link(&from, &to).unwrap_err().raw_os_error(), Some(libc::EXDEV));
     }
     assert_eq!(fs::create_dir(root.join(".snapshot")).unwrap_err().kind(), ErrorKind::AlreadyExists);
-    // What is there can be copied back, as it was.
+    // A file can be restored by copying it.
     fs::write(root.join("file"), "changed").unwrap();
     assert_eq!(fs::copy(old.join("file"), root.join("file")).unwrap(), 4);
     assert_eq!(fs::read_to_string(root.join("file")).unwrap(), "text");
@@ -121,7 +121,7 @@ async fn each_volume_has_its_own() {
     assert_eq!(listed(&root.join(".snapshot")), ["of-root"]);
     assert_eq!(listed(&root.join("other/.snapshot")), ["of-other"]);
     assert_eq!(fs::read_to_string(root.join("other/.snapshot/of-other/file")).unwrap(), "text");
-    assert_eq!(listed(&root.join(".snapshot/of-root")), [""; 0], "another volume is not part of it");
+    assert_eq!(listed(&root.join(".snapshot/of-root")), [""; 0], "a snapshot does not include other volumes");
     assert_eq!(fs::metadata(root.join(".snapshot/of-root/other")).unwrap_err().kind(), ErrorKind::NotFound);
     fs::create_dir(root.join("dir")).unwrap();
     assert!(!root.join("dir/.snapshot").exists(), "only in the root of a volume");

@@ -1,4 +1,4 @@
-//! A union of folders whose changes lie on the mount, as containers have them.
+//! Overlayfs with its upper layer on the mount, as container runtimes use it.
 
 use std::fs;
 use std::io::{ErrorKind, Write};
@@ -10,7 +10,7 @@ use crate::Rig;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_union_keeps_its_changes_on_the_mount() {
     if !fs::read_to_string("/proc/filesystems").unwrap().contains("overlay") {
-        // This kernel makes none.
+        // This kernel has no overlayfs.
         return;
     }
     let Some(rig) = Rig::start(1).await else { return };

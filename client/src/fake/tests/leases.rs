@@ -1,5 +1,4 @@
-//! Clients with leases against one without: the same calls give the same answers, whoever makes them, and the same tree in
-//! the end.
+//! Write leases. Clients with leases must return the same results as a client without, and leave the same tree.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,10 +53,10 @@ fn call() -> impl Strategy<Value = Call> {
     ]
 }
 
-/// What a caller can tell the outcome by.
+/// The observable result of a call: a summary, or an errno.
 type Seen = std::result::Result<String, i32>;
 
-/// Of a path the inode above it, and its last name.
+/// Resolves a path to its parent directory and last component.
 async fn above(volume: &Volume, path: &str) -> Result<(Ino, crate::Name)> {
     let mut dir = Ino::ROOT;
     let mut parts = path.split('/').peekable();
@@ -73,7 +72,7 @@ async fn above(volume: &Volume, path: &str) -> Result<(Ino, crate::Name)> {
 async fn found(volume: &Volume, dir: Ino, part: crate::Name) -> Result<Ino> {
     match volume.lookup(&Cred::root(), dir, part).await? {
         Found::Inode(attr) => Ok(attr.ino),
-        Found::Junction(_) => panic!("there are none"),
+        Found::Junction(_) => panic!("unexpected junction"),
     }
 }
 
@@ -171,7 +170,7 @@ async fn read(volume: &Volume, ino: Ino) -> Result<String> {
     Ok(format!("{} {sum}", bytes.len()))
 }
 
-/// Everything there is, by path.
+/// A summary of every inode, by path.
 async fn tree(volume: &Volume) -> BTreeMap<String, String> {
     let mut seen = BTreeMap::new();
     let mut dirs = vec![(String::new(), Ino::ROOT)];
@@ -179,7 +178,7 @@ async fn tree(volume: &Volume) -> BTreeMap<String, String> {
         let listing = volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
         for entry in listing.entries {
             let path = format!("{path}/{}", String::from_utf8_lossy(entry.name.as_bytes()));
-            let attr = entry.attr.expect("asked for");
+            let attr = entry.attr.expect("attributes were requested");
             let content = match attr.kind {
                 Kind::File => read(volume, attr.ino).await.expect("read"),
                 _ => String::new(),
@@ -221,7 +220,7 @@ fn try_all(seed: u64, trouble: Trouble, calls: Vec<(bool, Call)>) {
         }
         fake.trouble(Trouble::default());
         let third = fake.client().await.volume("root").await.expect("there");
-        assert_eq!(tree(&third).await, tree(&expected).await, "to somebody else");
+        assert_eq!(tree(&third).await, tree(&expected).await, "as a third client sees it");
         for client in clients {
             client.close().await.expect("closed");
         }
@@ -274,7 +273,7 @@ fn many_small_files_go_out_in_few_requests() {
         }
         volume.sync().await.expect("durable");
         let after = fake.counts();
-        assert!(after.queries - before.queries <= 1, "nothing is asked of a directory once it is leased");
+        assert!(after.queries - before.queries <= 1, "a leased directory needs no queries");
         assert!(after.applies - before.applies <= 20, "{} requests", after.applies - before.applies);
         let stats = client.lease_stats();
         assert_eq!((stats.taken, stats.held, stats.recalled, stats.lost), (2, 2000, 0, 0), "{stats:?}");
@@ -304,10 +303,10 @@ fn a_directory_that_was_there_is_leased_once_it_is_changed_again_and_again() {
         }
         volume.sync().await.expect("durable");
         let asked = fake.counts().applies - before.applies;
-        assert!(asked < 20, "{asked} requests for 800 changes");
+        assert!(asked < 20, "{asked} requests for 800 mutations");
         assert_eq!(fake.stat(volume.id(), dir).size, 100);
 
-        // Whoever knows a file in there hears what became of it.
+        // Another client that knows a file by its inode number sees the removal.
         volume.unlink(&Cred::root(), dir, name("499")).await.expect("removed");
         assert_eq!(theirs.getattr(&Cred::root(), kept).await.map(|attr| attr.nlink).unwrap_or(0), 0);
         put(&volume, dir, "new", 10).await.expect("made");
@@ -332,7 +331,7 @@ fn a_directory_that_its_user_may_not_list_is_left_to_the_server() {
         for (mode, from) in [(0o300, 0), (0o700, 10)] {
             let set = SetAttr { mode: Some(mode), ..SetAttr::default() };
             theirs.setattr(&user, dir, set).await.expect("set");
-            // After a lease that was of no use the directory rests for a second.
+            // Wait out the backoff of one second after a useless lease.
             tokio::time::sleep(Duration::from_secs(2)).await;
             for n in from..from + 10 {
                 volume.unlink(&user, dir, name(&format!("{n}"))).await.expect("removed");
@@ -387,7 +386,7 @@ fn what_is_held_back_is_there_within_a_second_without_being_asked_for() {
         let volume = client.volume("root").await.expect("there");
         let dir = new_dir(&volume).await;
         let ino = put(&volume, dir, "file", 300_000).await.expect("made");
-        assert_eq!(fake.stat(volume.id(), dir).size, 0, "it is held back");
+        assert_eq!(fake.stat(volume.id(), dir).size, 0, "the create is still queued");
         tokio::time::sleep(Duration::from_millis(900)).await;
         assert_eq!(fake.stat(volume.id(), ino).size, 300_000);
     });
@@ -402,11 +401,11 @@ fn while_the_group_can_not_be_reached_so_much_is_held_back_and_for_so_long() {
         let dir = new_dir(&volume).await;
         let ino = put(&volume, dir, "file", 10).await.expect("made");
         let mode = |nth: u16| 0o600 + nth % 64;
-        // Whether it is answered at once.
+        // Returns whether the mutation completed without blocking.
         let change = async |nth: u16| {
             let set = SetAttr { mode: Some(mode(nth)), ..SetAttr::default() };
             let changed = tokio::time::timeout(Duration::from_millis(1), volume.setattr(&Cred::root(), ino, set)).await;
-            changed.map(|changed| changed.expect("answered here")).is_ok()
+            changed.map(|changed| changed.expect("executed locally")).is_ok()
         };
         let unreachable = Trouble { lost_requests: 1000, ..Trouble::default() };
         volume.sync().await.expect("durable");
@@ -415,20 +414,20 @@ fn while_the_group_can_not_be_reached_so_much_is_held_back_and_for_so_long() {
         while change(held).await {
             held += 1;
         }
-        // Besides those that wait, one batch may be on its way.
+        // In addition to the queue, one batch may be in flight.
         assert!((4096..=4096 + 512).contains(&held), "{held}");
         fake.trouble(Trouble::default());
         volume.sync().await.expect("durable");
-        assert_eq!(fake.stat(volume.id(), ino).mode, mode(held - 1), "who waited has given up");
+        assert_eq!(fake.stat(volume.id(), ino).mode, mode(held - 1), "the blocked mutation was cancelled");
 
         fake.trouble(unreachable);
-        // The first is on its way when the second comes, and that waits.
+        // The first mutation is in flight when the second is queued, so the second ages in the queue.
         for nth in 0..2 {
             assert!(change(nth).await);
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert!(!change(2).await, "nobody is answered far ahead of what is sent");
+        assert!(!change(2).await, "new mutations block while the queue is stale");
         fake.trouble(Trouble::default());
         volume.sync().await.expect("durable");
         assert_eq!((fake.stat(volume.id(), ino).mode, client.lease_stats().lost), (mode(1), 0));
@@ -446,11 +445,11 @@ fn a_lost_lease_is_an_error_for_whoever_asks_for_durability_once() {
         let dir = new_dir(&volume).await;
         put(&volume, dir, "file", 10).await.expect("made");
         fake.revoke(volume.id(), dir);
-        assert_eq!(volume.sync().await.expect_err("it is lost").errno(), 5);
-        volume.sync().await.expect("it was told");
+        assert_eq!(volume.sync().await.expect_err("the queued mutations are lost").errno(), 5);
+        volume.sync().await.expect("the error is reported only once");
         let unknown: Result<Ino> = at(&volume, "dir/file").await;
         assert!(matches!(unknown, Err(Error::Refused(crate::Refusal::NoEntry))), "{unknown:?}");
-        put(&volume, dir, "file", 10).await.expect("made at the server");
+        put(&volume, dir, "file", 10).await.expect("created at the server");
         fake.check();
     });
 }
@@ -466,12 +465,12 @@ fn what_a_flush_has_told_the_next_one_does_not_tell_again() {
         fake.fill(&[1, 2, 3]);
         fake.hear_of_disks();
         file.write_at(0, Bytes::from(vec![1; 80_000])).await.expect("taken");
-        file.close().await.expect("its bytes go on being stored behind the answer");
+        file.close().await.expect("the upload continues in the background");
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert_eq!(file.flush().await.expect_err("they found no disk").errno(), 28);
+        assert_eq!(file.flush().await.expect_err("all disks are full").errno(), 28);
         fake.fill(&[]);
         fake.hear_of_disks();
-        file.flush().await.expect("they are stored now");
+        file.flush().await.expect("the data is stored now");
         assert_eq!(fake.stat(volume.id(), file.ino()).size, 80_000);
         fake.check();
     });
@@ -489,20 +488,20 @@ fn whose_file_is_lost_is_told_and_nobody_else() {
             async move { volume.create_file(&Cred::root(), dir, name(called), 0o644, true).await.expect("made").0 }
         };
         let (lost, other) = (create(dir, "lost").await, create(Ino::ROOT, "other").await);
-        lost.flush().await.expect("made and durable");
+        lost.flush().await.expect("durable");
         lost.write_at(0, Bytes::from_static(b"lost")).await.expect("written");
-        lost.close().await.expect("held back");
+        lost.close().await.expect("queued");
         fake.revoke(volume.id(), dir);
         tokio::time::sleep(Duration::from_millis(500)).await;
         other.write_at(0, Bytes::from_static(b"other")).await.expect("written");
-        other.flush().await.expect("it has nothing to do with it");
-        assert_eq!(lost.flush().await.expect_err("its bytes are lost").errno(), 5);
+        other.flush().await.expect("another file is unaffected");
+        assert_eq!(lost.flush().await.expect_err("the write is lost").errno(), 5);
         let session = client.shared.session(volume.info().space).await.expect("open");
         let again = volume.mkdir(&Cred::root(), Ino::ROOT, name("again"), 0o755).await.expect("made").ino;
         let gone = create(again, "gone").await;
         fake.end_session(session.client, session.space);
         assert!(at(&volume, "other").await.is_ok(), "in a new session");
-        assert_eq!(gone.flush().await.expect_err("it went with the session").errno(), 5);
+        assert_eq!(gone.flush().await.expect_err("the create was lost with the session").errno(), 5);
     });
 }
 
@@ -546,7 +545,7 @@ fn who_opens_a_file_that_was_closed_waits_for_its_bytes() {
     });
 }
 
-/// As those publish who write some files and then move one that names them, or the directory that they are in, to its place.
+/// Applications publish by writing files and then renaming a manifest, or their directory, into place.
 #[test]
 fn a_new_name_comes_after_the_bytes_of_all_that_was_closed_before() {
     run(async {
@@ -558,7 +557,9 @@ fn a_new_name_comes_after_the_bytes_of_all_that_was_closed_before() {
         volume.sync().await.expect("durable");
         for way in ["renamed", "linked"] {
             fake.trouble(Trouble { busy_puts: 1000, ..Trouble::default() });
-            put(&volume, dir, &format!("data of the {way}"), 100_000).await.expect("closed before it is stored");
+            put(&volume, dir, &format!("data of the {way}"), 100_000)
+                .await
+                .expect("closed before the upload completes");
             let naming = async {
                 let (root, new) = (Cred::root(), name(way));
                 let named = match way {
@@ -568,22 +569,22 @@ fn a_new_name_comes_after_the_bytes_of_all_that_was_closed_before() {
                     }
                     _ => volume.link(&root, marker, dir, new).await.map(drop),
                 };
-                named.expect("it has a new name");
+                named.expect("renamed or linked");
                 client.shared.files.dirty(volume.id()).len()
             };
             let relief = async {
-                // Longer than servers may be silent: they are busy.
+                // Longer than the deadline for unresponsive servers; these are only busy.
                 tokio::time::sleep(Duration::from_secs(100)).await;
                 fake.trouble(Trouble::default());
             };
-            assert_eq!(tokio::join!(naming, relief).0, 0, "{way}: all is stored by then");
+            assert_eq!(tokio::join!(naming, relief).0, 0, "{way}: all uploads have completed");
         }
         client.close().await.expect("closed");
         fake.check();
     });
 }
 
-/// `tar` says that a file changed while it was read, and fails, if its times did.
+/// `tar` fails with "file changed as we read it" if the timestamps change.
 #[test]
 fn storing_a_file_that_was_closed_does_not_change_its_times() {
     run(async {
@@ -600,9 +601,9 @@ fn storing_a_file_that_was_closed_does_not_change_its_times() {
         let written = times().await;
         tokio::time::sleep(Duration::from_millis(500)).await;
         file.close().await.expect("closed");
-        assert_eq!(times().await, written, "while it is stored");
+        assert_eq!(times().await, written, "during the upload");
         volume.sync().await.expect("durable");
-        assert_eq!(times().await, written, "and then");
+        assert_eq!(times().await, written, "after the upload");
         let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
         volume.setattr(&Cred::root(), file.ino(), set).await.expect("set");
         assert!(times().await.1 > written.1);
@@ -623,7 +624,7 @@ fn versions_that_were_lost_are_not_taken_for_those_of_others() {
         file.flush().await.expect("durable");
         for _ in 0..3 {
             file.write_at(0, Bytes::from_static(b"lost")).await.expect("written");
-            file.close().await.expect("held back");
+            file.close().await.expect("queued");
         }
         fake.revoke(volume.id(), dir);
         let theirs = other.open(&Cred::root(), file.ino(), true, true).await.expect("opened");
@@ -632,13 +633,13 @@ fn versions_that_were_lost_are_not_taken_for_those_of_others() {
             theirs.close().await.expect("closed");
         }
         let before = client.losses();
-        assert!(file.flush().await.is_err(), "it is lost");
+        assert!(file.flush().await.is_err(), "the writes are lost");
         assert!(client.losses() > before);
         assert_eq!(&file.read_at(0, 10).await.expect("read")[..], b"theirs");
         file.write_at(0, Bytes::from_static(b"mine")).await.expect("written");
         file.flush().await.expect("durable");
         assert_eq!(&file.read_at(0, 10).await.expect("read")[..], b"miners");
-        assert!(volume.sync().await.is_err(), "told once of the volume, too");
+        assert!(volume.sync().await.is_err(), "the volume also reports the error once");
         client.close().await.expect("closed");
         fake.check();
     });
@@ -654,9 +655,9 @@ fn an_ended_session_loses_what_it_held_back_and_says_so() {
         put(&volume, dir, "file", 10).await.expect("made");
         let session = client.shared.session(volume.info().space).await.expect("open");
         fake.end_session(session.client, session.space);
-        assert_eq!(volume.sync().await.expect_err("it is lost").errno(), 5);
+        assert_eq!(volume.sync().await.expect_err("the queued mutations are lost").errno(), 5);
         assert!(at(&volume, "dir/file").await.is_err());
-        put(&volume, dir, "file", 10).await.expect("made in a new session");
+        put(&volume, dir, "file", 10).await.expect("created in a new session");
     });
 }
 
@@ -669,7 +670,7 @@ fn a_directory_given_up_is_left_to_the_server_and_a_new_one_below_is_not() {
         let other = fake.client().await.volume("root").await.expect("there");
         let dir = new_dir(&volume).await;
         put(&volume, dir, "a", 10).await.expect("made");
-        assert!(at(&other, "dir/a").await.is_ok(), "at once for others");
+        assert!(at(&other, "dir/a").await.is_ok(), "another client sees the file immediately");
         assert_eq!(client.lease_stats().recalled, 1);
         put(&volume, dir, "b", 10).await.expect("made");
         assert_eq!(fake.stat(volume.id(), dir).size, 2, "at the server");
@@ -693,18 +694,18 @@ fn no_name_comes_over_bytes_that_found_no_disk() {
 
         fake.fill(&[1, 2, 3]);
         fake.hear_of_disks();
-        let new = put(&volume, dir, "new", 80_000).await.expect("its bytes go on being stored behind the answer");
+        let new = put(&volume, dir, "new", 80_000).await.expect("the upload continues in the background");
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert_eq!(rename().await.expect_err("its bytes are lost").errno(), 28, "no space");
-        assert_eq!(found(&volume, dir, name("good")).await.expect("there"), good, "nothing was moved");
+        assert_eq!(rename().await.expect_err("the upload failed").errno(), 28, "no space");
+        assert_eq!(found(&volume, dir, name("good")).await.expect("there"), good, "the target is unchanged");
 
-        // Whoever adds to it hears of it too, once; whoever writes it anew need not.
+        // A later write to the file also gets the error, once, unless it truncates the file first.
         for whole in [false, true] {
             fake.fill(&[1, 2, 3]);
             fake.hear_of_disks();
             let file = volume.open(&root, new, true, true).await.expect("opened");
             file.write_at(0, Bytes::from(vec![1; 80_000])).await.expect("taken");
-            file.close().await.expect("its bytes go on being stored behind the answer");
+            file.close().await.expect("the upload continues in the background");
             drop(file);
             tokio::time::sleep(Duration::from_secs(5)).await;
             fake.fill(&[]);
@@ -716,7 +717,7 @@ fn no_name_comes_over_bytes_that_found_no_disk() {
             file.write_at(0, Bytes::from_static(b"more")).await.expect("written");
             assert_eq!(file.close().await.is_ok(), whole);
         }
-        rename().await.expect("all of it is stored");
+        rename().await.expect("all data is stored");
         assert_eq!(found(&volume, dir, name("good")).await.expect("there"), new);
         fake.check();
     });

@@ -1,4 +1,4 @@
-//! Clients that keep what they were answered under read leases.
+//! Read leases and the metadata cache.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn reading(fake: &Fake, writes: bool) -> (Client, Volume) {
     (client, volume)
 }
 
-/// Looks at everything, and reads it.
+/// Stats and reads everything in the volume, and returns the number of entries.
 async fn walk(volume: &Volume) -> usize {
     let (cred, mut found, mut dirs) = (Cred::root(), 0, vec![Ino::ROOT]);
     while let Some(dir) = dirs.pop() {
@@ -46,7 +46,7 @@ async fn walk(volume: &Volume) -> usize {
 async fn at_name(volume: &Volume, dir: Ino, name: crate::Name) -> Ino {
     match volume.lookup(&Cred::root(), dir, name).await.expect("there") {
         crate::Found::Inode(attr) => attr.ino,
-        crate::Found::Junction(_) => panic!("there are none"),
+        crate::Found::Junction(_) => panic!("unexpected junction"),
     }
 }
 
@@ -73,7 +73,7 @@ fn a_warm_tree_takes_no_request() {
         assert_eq!(fake.counts(), before);
         assert_eq!(client.lease_stats().shared, 11);
 
-        // What somebody else changes is asked for again, and nothing besides.
+        // Only the directory that another client changes is fetched again.
         put(&maker, at(&maker, "3").await.expect("there"), "new", 100).await.expect("made");
         assert_eq!(walk(&volume).await, 5 * 22 + 1);
         assert_eq!(client.lease_stats().recalled, 1);
@@ -99,11 +99,11 @@ fn the_first_way_through_a_directory_takes_few_questions() {
             let file = volume.open(&Cred::root(), ino, true, false).await.expect("opened");
             assert_eq!(file.read_at(0, 200).await.expect("read").len(), 100);
             file.close().await.expect("closed");
-            // What is asked ahead is answered meanwhile.
+            // Let the prefetch complete.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let asked = fake.counts().queries - before;
-        assert!(asked < FILES as u64 / 2, "{asked} questions, where each file alone takes some");
+        assert!(asked < FILES as u64 / 2, "{asked} queries; without prefetch each file needs several");
         fake.check();
     });
 }
@@ -125,7 +125,7 @@ fn where_others_change_names_a_lease_is_taken_again_and_kept_by_who_looks_often_
             for round in 0..ROUNDS {
                 let new = format!("{looks}-{round}");
                 let ino = put(&maker, dir, &new, 10).await.expect("made");
-                // It makes names itself, too.
+                // The reader creates entries too.
                 put(&volume, dir, &format!("own {new}"), 10).await.expect("made");
                 for file in 0..looks {
                     // As a kernel does.
@@ -135,7 +135,7 @@ fn where_others_change_names_a_lease_is_taken_again_and_kept_by_who_looks_often_
                 assert_eq!(at_name(&volume, dir, name(&new)).await, ino);
             }
             let asked = fake.counts().queries - before;
-            assert!(asked <= 30 * ROUNDS, "{asked} questions");
+            assert!(asked <= 30 * ROUNDS, "{asked} queries");
             assert_eq!(client.lease_stats().shared, 1 + leases);
             assert_eq!(client.lease_stats().noticed >= ROUNDS, leases > 0);
             client.close().await.expect("closed");
@@ -164,13 +164,13 @@ fn who_watches_forgets_what_a_change_is_about_before_it_is_made_and_nothing_else
         assert!(is_sure(&goes) && is_sure(&stays));
 
         let removed = tokio::spawn(async move { other.unlink(&Cred::root(), dir, name("goes")).await });
-        let forget = forgets.recv().await.expect("it is told");
+        let forget = forgets.recv().await.expect("an invalidation");
         assert_eq!(
             (&forget.dirs[..], &forget.changed[..], &forget.unnamed[..]),
             (&[][..], &[dir, goes.ino][..], &[goes.ino][..])
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
-        assert_eq!(fake.stat(volume.id(), goes.ino).nlink, 1, "it is not forgotten yet");
+        assert_eq!(fake.stat(volume.id(), goes.ino).nlink, 1, "the mutation waits for the acknowledgement");
         drop(forget);
         removed.await.expect("no panic").expect("removed");
         assert!(!is_sure(&goes) && is_sure(&stays) && volume.sure_for(dir, asked).is_zero());
@@ -197,12 +197,12 @@ fn paths_go_on_through_a_directory_in_which_a_name_was_moved_until_its_rights_ch
         volume.lookup(&user, dir, name("stays")).await.expect("there");
         assert_eq!(fake.counts(), before);
 
-        // Its outcome does not tell the directory's attributes, so none are known behind it.
+        // The result of setting an ACL has no directory attributes, so none are cached afterwards.
         let closed: Vec<u8> =
             [[2, 0, 0, 0], [1, 0, 7, 0], [255; 4], [4, 0, 0, 0], [255; 4], [32, 0, 0, 0], [255; 4]].concat();
         let list = XattrName::parse("system.posix_acl_access").expect("a name");
-        volume.set_xattr(&root, dir, list, closed.into(), XattrMode::Set).await.expect("closed to others");
-        let refused = volume.lookup(&user, dir, name("stays")).await.expect_err("it is closed");
+        volume.set_xattr(&root, dir, list, closed.into(), XattrMode::Set).await.expect("the ACL is set");
+        let refused = volume.lookup(&user, dir, name("stays")).await.expect_err("the ACL denies access");
         assert_eq!(refused.refusal(), Some(&Refusal::Denied));
         fake.check();
     });
@@ -246,7 +246,7 @@ fn who_lists_one_directory_after_the_other_waits_for_none_and_each_is_asked_for_
         for n in 0..DIRS {
             dirs.push(maker.mkdir(&cred, top, name(&format!("{n}")), 0o755).await.expect("made").ino);
         }
-        // Whoever hurries comes to directories that are still on their way.
+        // A fast reader reaches directories whose prefetch is still in flight.
         for (hurries, with_attrs) in [(true, true), (false, true), (true, false), (false, false)] {
             let (_client, volume) = reading(&fake, false).await;
             let before = fake.counts().queries;
@@ -263,7 +263,7 @@ fn who_lists_one_directory_after_the_other_waits_for_none_and_each_is_asked_for_
                 }
             }
             let asked = fake.counts().queries - before;
-            assert!(asked <= DIRS + 3, "{asked} questions");
+            assert!(asked <= DIRS + 3, "{asked} queries");
             assert!(hurries || waited.is_zero(), "{waited:?}");
         }
         fake.check();
@@ -293,10 +293,10 @@ fn names_without_attributes_are_kept_too_and_who_misses_those_gets_them_all_at_o
                 volume.lookup(&cred, dir, name(&format!("{n}"))).await.expect("there");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
-            assert_eq!(fake.counts().queries - before, 3, "two looks, and a listing");
+            assert_eq!(fake.counts().queries - before, 3, "two lookups and a listing");
         };
         look_at_all(&volume).await;
-        // As a kernel lists.
+        // The kernel lists the first page with attributes and the rest without.
         let (_client, volume) = reading(&fake, false).await;
         let first = volume.readdir(&cred, dir, None, 10, true).await.expect("listed").entries;
         let after = first.last().map(|last| last.name.clone());
@@ -323,7 +323,7 @@ fn a_directory_that_is_being_filled_gets_no_read_lease_before() {
             dirs.push(dir);
         }
         let stats = client.lease_stats();
-        assert_eq!((stats.shared, stats.recalled), (2, 0), "the one above, and the one that was there before");
+        assert_eq!((stats.shared, stats.recalled), (2, 0), "only the parent and the existing directory");
         client.close().await.expect("closed");
         assert!(dirs.iter().all(|dir| fake.stat(volume.id(), *dir).size == 1));
         fake.check();
@@ -349,11 +349,11 @@ fn reads_ask_for_a_lease_that_can_not_be_had_once_a_second() {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             let before = fake.counts().applies;
             for _ in 0..20 {
-                assert!(!file.hold().await, "there is no room");
+                assert!(!file.hold().await, "the lease has the maximum number of holders");
             }
             assert_eq!(fake.counts().applies - before, most);
         }
-        sharers.pop().expect("there are some").close().await.expect("closed");
+        sharers.pop().expect("a holder").close().await.expect("closed");
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(file.hold().await);
         assert_eq!(client.lease_stats().shared, 1);
@@ -382,7 +382,7 @@ fn the_only_user_of_a_file_writes_and_appends_durably_by_one_request() {
             for nth in 0..6 {
                 step(nth).await;
             }
-            // Then its name is known, with what it stands for.
+            // This caches the directory entry and its attributes.
             volume.lookup(&cred, dir, name("log")).await.expect("there");
             let before = fake.counts();
             for nth in 0..100 {
@@ -414,13 +414,16 @@ fn who_goes_on_believing_an_answer_forgets_it_before_others_change_it() {
         assert_eq!(volume.sure_for(dir, Instant::now()), Duration::from_secs(1));
         let file = volume.getattr(&Cred::root(), at_name(&volume, dir, name("file")).await).await.expect("there");
         assert_eq!(volume.sure_of_name(dir, &file, Instant::now()), Duration::from_secs(1));
-        assert!(volume.sure_for(dir, early).is_zero(), "others may have changed it before the lease was there");
+        assert!(
+            volume.sure_for(dir, early).is_zero(),
+            "another client may have changed it before the lease was granted"
+        );
 
         let start = Instant::now();
         let made = tokio::spawn(async move { put(&other, dir, "new", 10).await });
-        let forget = forgets.recv().await.expect("it is told");
+        let forget = forgets.recv().await.expect("an invalidation");
         assert_eq!((forget.volume, &forget.dirs[..]), (volume.id(), &[dir][..]));
-        assert!(volume.sure_for(dir, start).is_zero(), "nothing more is believed");
+        assert!(volume.sure_for(dir, start).is_zero(), "no TTL is granted during a recall");
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert!(!made.is_finished());
         drop(forget);
@@ -450,14 +453,14 @@ fn the_only_reader_goes_on_alone_with_what_it_knows() {
         assert_eq!(client.lease_stats().taken, 1);
         assert!(!volume.sure_for(dir, Instant::now()).is_zero());
 
-        // What it can't do alone makes a read lease of it again, and nothing that was told is wrong.
+        // A rename out of the directory downgrades the lease, and invalidates nothing.
         let moved = volume.rename(&Cred::root(), dir, name("45"), Ino::ROOT, name("45"), RenameMode::Replace).await;
         moved.expect("moved");
         assert!(forgets.try_recv().is_err());
         assert!(!volume.sure_for(dir, Instant::now()).is_zero());
         assert_eq!(fake.stat(volume.id(), dir).size, 9);
 
-        // Others get it as soon as they change something.
+        // Another client's mutation recalls it.
         put(&maker, dir, "new", 10).await.expect("made");
         assert!(volume.sure_for(dir, Instant::now()).is_zero());
         assert_eq!(volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed").entries.len(), 10);
@@ -480,7 +483,7 @@ fn so_does_who_made_a_large_tree_and_moves_something_out_of_it() {
         let mut forgets = client.forgets();
         let moved = volume.rename(&cred, dir, name("file"), Ino::ROOT, name("file"), RenameMode::Replace).await;
         moved.expect("moved");
-        assert!(forgets.try_recv().is_err(), "nothing that was told is wrong");
+        assert!(forgets.try_recv().is_err(), "nothing is invalidated");
         let now = Instant::now();
         assert!(dirs.iter().all(|dir| !volume.sure_for(*dir, now).is_zero()));
         let stats = client.lease_stats();
@@ -492,7 +495,7 @@ fn so_does_who_made_a_large_tree_and_moves_something_out_of_it() {
     });
 }
 
-/// Removes all files of a directory, and it.
+/// Removes a directory and its files.
 async fn remove(volume: &Volume, top: Ino, called: &str, files: usize) {
     let (cred, dir) = (Cred::root(), at_name(volume, top, name(called)).await);
     for file in 0..files {
@@ -530,7 +533,7 @@ fn a_tree_is_removed_by_two_entries_for_most_directories() {
         let stats = client.lease_stats();
         assert_eq!((stats.taken, stats.recalled, stats.lost), (40, 0, 0));
         assert_eq!(fake.stat(volume.id(), top).size, 0);
-        // The last of the leases end by themselves.
+        // The remaining leases are released by the timer.
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert!(fake.counts().applies - before <= asked + 1);
         client.close().await.expect("closed");
@@ -575,8 +578,8 @@ fn a_reader_who_lost_its_leases_keeps_nothing() {
         let seen = volume.getattr(&Cred::root(), file).await.expect("there");
         fake.revoke(volume.id(), dir);
         let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-        other.setattr(&Cred::root(), file, set).await.expect("nobody is in the way");
-        // Its term is over before anybody takes a lease from it.
+        other.setattr(&Cred::root(), file, set).await.expect("no lease conflicts");
+        // A real leader revokes a lease only after its term has expired.
         tokio::time::sleep(Duration::from_secs(6)).await;
         let now = volume.getattr(&Cred::root(), file).await.expect("there");
         assert_eq!((seen.mode, now.mode, client.lease_stats().expired), (0o644, 0o600, 1));
@@ -584,8 +587,8 @@ fn a_reader_who_lost_its_leases_keeps_nothing() {
     });
 }
 
-/// Nothing reaches the site for so long. Then the group takes the lease on a directory from whoever is silent, and somebody gives
-/// a file there another name and other bytes, before it can be reached again.
+/// Partitions the client from the cluster for `ms`. Before the partition heals, the group revokes the lease on `dir`,
+/// and a file in it is renamed and overwritten.
 async fn cut_off(fake: &Fake, volume: &Volume, dir: Ino, ms: u64) {
     fake.trouble(Trouble { lost_requests: 1000, ..Trouble::default() });
     tokio::time::sleep(Duration::from_millis(ms)).await;
@@ -661,7 +664,7 @@ fn what_was_told_is_forgotten_when_a_term_runs_out() {
             assert!(!volume.sure_for(dir, Instant::now()).is_zero());
             fake.trouble(Trouble { lost_requests: 1000, ..Trouble::default() });
             let term = Duration::from_millis(u64::from(LEASE_MS) + 10);
-            let told = tokio::time::timeout(term, forgets.recv()).await.expect("in time").expect("it is told");
+            let told = tokio::time::timeout(term, forgets.recv()).await.expect("in time").expect("an invalidation");
             assert!(told.dirs.contains(&dir), "{writes} {ms}");
             fake.trouble(Trouble::default());
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -687,7 +690,7 @@ fn nothing_is_sure_from_before_a_lease_that_others_had_in_between() {
             tokio::time::sleep(Duration::from_millis(1)).await;
             put(&other, dir, "last", 10).await.expect("made");
             fake.trouble(Trouble::default());
-            // It is left alone for a while.
+            // Wait out the longest backoff.
             tokio::time::sleep(Duration::from_secs(70)).await;
             volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
             tokio::time::sleep(Duration::from_millis(100)).await;
