@@ -1,4 +1,4 @@
-//! The HTTP port of a node: `/metrics` for Prometheus, `/healthz` for whoever restarts processes.
+//! The node's HTTP endpoint: `/metrics` for Prometheus and `/healthz` for a process supervisor.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,21 +15,21 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use weft_proto::link::{Accept, Link};
 
-/// Connections at a time; further ones wait in the listener's queue.
+/// Maximum concurrent connections; further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection is closed after so long: scrapers open another.
+/// Maximum lifetime of a connection. Scrapers reconnect.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What the port tells.
+/// Provides the contents of the HTTP endpoints.
 pub trait Pages: Send + Sync + 'static {
-    /// The page of metrics.
+    /// The metrics, in OpenMetrics text format.
     fn metrics(&self) -> BoxFuture<'_, String>;
-    /// `Ok` while the node serves; else what is wrong.
+    /// `Ok` if the node is serving, otherwise a description of the problem.
     fn health(&self) -> Result<String, String>;
 }
 
-/// Serves the pages until `stop` is true or its sender is gone.
+/// Serves the endpoints until `stop` is true or its sender is dropped.
 pub async fn serve(mut accept: Box<dyn Accept>, pages: Arc<dyn Pages>, mut stop: watch::Receiver<bool>) {
     let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut connections = JoinSet::new();
@@ -50,7 +50,7 @@ pub async fn serve(mut accept: Box<dyn Accept>, pages: Arc<dyn Pages>, mut stop:
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "accept a connection on the HTTP port");
+                tracing::warn!(%error, "failed to accept an HTTP connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -70,7 +70,7 @@ async fn connection(link: Link, pages: Arc<dyn Pages>) {
         .auto_date_header(false)
         .serve_connection(TokioIo::new(link), answers);
     if let Ok(Err(error)) = tokio::time::timeout(CONNECTION_TIMEOUT, served).await {
-        tracing::debug!(%error, "connection on the HTTP port");
+        tracing::debug!(%error, "HTTP connection failed");
     }
 }
 
@@ -84,8 +84,10 @@ async fn answer(method: &Method, path: &str, pages: &dyn Pages) -> Response<Full
             Ok(fine) => (StatusCode::OK, TEXT, fine + "\n"),
             Err(wrong) => (StatusCode::SERVICE_UNAVAILABLE, TEXT, wrong + "\n"),
         },
-        (&Method::GET | &Method::HEAD, _) => (StatusCode::NOT_FOUND, TEXT, "here are /metrics and /healthz\n".into()),
-        _ => (StatusCode::METHOD_NOT_ALLOWED, TEXT, "only GET is answered here\n".into()),
+        (&Method::GET | &Method::HEAD, _) => {
+            (StatusCode::NOT_FOUND, TEXT, "not found: the endpoints are /metrics and /healthz\n".into())
+        }
+        _ => (StatusCode::METHOD_NOT_ALLOWED, TEXT, "method not allowed: use GET or HEAD\n".into()),
     };
     let mut response = Response::new(Full::new(Bytes::from(body)));
     *response.status_mut() = status;

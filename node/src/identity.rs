@@ -1,5 +1,5 @@
-//! Who a node is, and the data folder that says so: a format version, the identity written when the node joined a
-//! site and never changed after, and marks of what is only half done. Every small file carries a checksum.
+//! Node identity and the small files of the data directory: the format version, the identity (written once, when the
+//! node joins a cluster), and markers of unfinished operations. Every file carries a checksum.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -26,19 +26,19 @@ const MAP_FILE: &str = "map";
 const LOG_FILE: &str = "log";
 const LOCK_FILE: &str = "lock";
 
-/// Bytes of a site's name at the most.
+/// Maximum length of a cluster name, in bytes.
 pub const MAX_SITE_NAME: usize = 64;
 
-/// Who a node is.
+/// The identity of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The site.
+    /// The id of the node's cluster.
     pub site: SiteId,
-    /// What people call the site.
+    /// The name of the cluster.
     pub site_name: String,
-    /// The node.
+    /// The node's id.
     pub node: NodeId,
-    /// The life of the data folder.
+    /// The incarnation of the data directory: new each time the directory is created.
     pub incarnation: Incarnation,
 }
 
@@ -49,49 +49,49 @@ impl Identity {
     }
 }
 
-/// Which of the node's Raft logs, one after the other, its folder holds.
+/// The generation of the Raft log in the data directory. It advances each time the log is discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLife {
-    /// How many damaged ones were given up before it.
+    /// Number of logs discarded before this one.
     pub lost: u32,
-    /// Whether it was begun. What lies in its folder before is what is left of the one before.
+    /// Whether this log was created. Until then, any files in the log directory belong to the previous generation.
     pub begun: bool,
 }
 
-/// What the first node of a new site has yet to write into the system group.
+/// Parameters that the first node of a new cluster has yet to write to the cluster group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bootstrap {
-    /// How many meta groups for volumes.
+    /// Number of metadata groups for volumes.
     pub groups: u32,
-    /// Copies of each chunk of the root volume.
+    /// Replication factor of the root volume.
     pub replication: u8,
 }
 
-/// Why a data folder can't be used.
+/// An error in opening or using a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
-    /// Another process has it open.
-    #[error("data folder {folder} is in use by another process: stop that one first, or name another folder")]
+    /// Another process holds the lock.
+    #[error("data directory {folder} is in use by another process: stop that process, or use another directory")]
     InUse {
-        /// Which.
+        /// The directory's path.
         folder: String,
     },
-    /// A later version wrote it.
+    /// The directory was written by a newer version.
     #[error(
-        "the data folder has format {found}, this version knows formats up to {FORMAT}: \
-         start it with the version that wrote it or a later one; nothing was changed"
+        "the data directory has format {found}, but this version supports formats up to {FORMAT}: \
+             start the node with the version that wrote it or a later one; nothing was changed"
     )]
     Future {
-        /// Its format.
+        /// The directory's format.
         found: u32,
     },
-    /// An earlier version wrote it, of which the records are no longer read.
+    /// The directory was written by an older version whose format is no longer supported.
     #[error(
-        "the data folder has format {found}, and this version reads formats from {OLDEST_FORMAT} on: copy the files out with \
-         the version that wrote it, and begin with an empty folder; nothing was changed"
+        "the data directory has format {found}, but this version needs format {OLDEST_FORMAT} or later: copy the files out with \
+             the version that wrote it, and start with an empty directory; nothing was changed"
     )]
     Past {
-        /// Its format.
+        /// The directory's format.
         found: u64,
     },
     /// The cluster uses features that this version lacks.
@@ -103,59 +103,63 @@ pub enum FolderError {
         /// The cluster's level.
         level: FeatureLevel,
     },
-    /// It is nobody's yet.
+    /// The directory is not initialised.
     #[error(
-        "the data folder belongs to no site yet: make a new site in it (weft cluster init) or join one (weft cluster join)"
+        "the data directory does not belong to a cluster yet: create one (weft cluster init) or join one \
+         (weft cluster join)"
     )]
     Fresh,
-    /// It belongs to a site already.
-    #[error("the data folder already belongs to node {node} of site {site}: name an empty folder")]
+    /// The directory already belongs to a cluster.
+    #[error("the data directory already belongs to node {node} of cluster {site}: use an empty directory")]
     Taken {
-        /// Of which site.
+        /// The cluster's name.
         site: String,
-        /// Its node.
+        /// The node's id.
         node: NodeId,
     },
-    /// It holds other things.
-    #[error("the data folder is not empty ({found} is in it) and not Weft's: name an empty folder")]
+    /// The directory contains unrelated files.
+    #[error(
+        "the data directory is not empty (it contains {found}) and was not created by Weft: use an empty directory"
+    )]
     Foreign {
-        /// Something found in it.
+        /// The name of one such file.
         found: String,
     },
-    /// A file of it is torn or was altered.
+    /// A file in the directory is torn or corrupt.
     #[error(
-        "file {file} in the data folder is damaged: {why}; restore it, or empty the folder and join again as a new node"
+        "file {file} in the data directory is corrupt: {why}; restore it, or empty the directory and join \
+         again as a new node"
     )]
     Damaged {
-        /// Which.
+        /// The file's name.
         file: &'static str,
-        /// In what way.
+        /// The defect found.
         why: String,
     },
-    /// The disk failed.
+    /// An I/O error.
     #[error("{doing}: {source}")]
     Disk {
-        /// What was tried.
+        /// The operation that failed.
         doing: String,
-        /// What the disk said.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// Keeps other processes out of a data folder for as long as it lives.
+/// An exclusive lock on a data directory, released on drop.
 #[derive(Debug)]
 pub struct FolderLock(File);
 
 impl FolderLock {
-    /// Makes the folder if it is missing, its owner's alone, and locks it. Only for folders of the real file system.
+    /// Creates the directory if it is missing, sets its mode to 0700 and locks it. Works only on the real file system.
     ///
     /// # Errors
-    /// Another process holds the lock, or the folder can't be made or written.
-    #[allow(clippy::disallowed_methods, reason = "it keeps other processes out of a real folder")]
+    /// Another process holds the lock, or the directory cannot be created or written.
+    #[allow(clippy::disallowed_methods, reason = "locks a real directory against other processes")]
     pub fn take(folder: &Path) -> Result<FolderLock, FolderError> {
-        let disk = |source| FolderError::Disk { doing: format!("lock data folder {}", folder.display()), source };
+        let disk = |source| FolderError::Disk { doing: format!("lock data directory {}", folder.display()), source };
         std::fs::create_dir_all(folder).map_err(disk)?;
-        // It holds keys and everybody's files.
+        // The directory holds private keys and the data of all users.
         std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o700)).map_err(disk)?;
         let path = folder.join(LOCK_FILE);
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(path).map_err(disk)?;
@@ -169,16 +173,16 @@ impl FolderLock {
 
 impl Drop for FolderLock {
     fn drop(&mut self) {
-        // Closing the file unlocks it too; a failure here changes nothing.
+        // Closing the file also releases the lock, so a failure here is harmless.
         let _ = self.0.unlock();
     }
 }
 
-/// The small files of a data folder that say whose it is.
+/// Reads and writes the identity, format and marker files of a data directory.
 pub struct Folder<'a>(pub &'a dyn Disk);
 
 impl Folder<'_> {
-    /// The feature level that the directory's format stands for; `None` if it is fresh.
+    /// The feature level that the directory's format corresponds to; `None` if it is not initialised.
     ///
     /// # Errors
     /// This version does not read the format, the file is corrupt, or the disk failed.
@@ -200,10 +204,10 @@ impl Folder<'_> {
         self.write(FORMAT_FILE, &[("format", (OLDEST_FORMAT + level.0).to_string())]).await
     }
 
-    /// Whose the folder is; `None` if it is fresh.
+    /// The stored identity; `None` if the directory is not initialised.
     ///
     /// # Errors
-    /// A later version wrote it, a file is damaged, the disk failed.
+    /// The format is unsupported, a file is corrupt, or the disk failed.
     pub async fn identity(&self) -> Result<Option<Identity>, FolderError> {
         if self.level().await?.is_none() {
             return Ok(None);
@@ -221,24 +225,24 @@ impl Folder<'_> {
         }))
     }
 
-    /// Refuses a folder that belongs to a site or holds other things.
+    /// Checks that the directory is not initialised and holds no unrelated files.
     ///
     /// # Errors
-    /// It does, or it can't be read.
+    /// The check failed, or the directory cannot be read.
     pub async fn must_be_fresh(&self) -> Result<(), FolderError> {
         if let Some(identity) = self.identity().await? {
             return Err(FolderError::Taken { site: identity.site_name, node: identity.node });
         }
         let ours =
             [FORMAT_FILE, BOOTSTRAP_FILE, JOINING_FILE, MAP_FILE, LOCK_FILE, TRUST_FILE, FOUNDING_FILE, "lost+found"];
-        let names = self.0.list(Path::new("")).await.map_err(|source| disk_error("list the data folder", source))?;
+        let names = self.0.list(Path::new("")).await.map_err(|source| disk_error("list the data directory", source))?;
         match names.into_iter().find(|name| !ours.iter().any(|known| name.starts_with(known))) {
             Some(found) => Err(FolderError::Foreign { found }),
             None => Ok(()),
         }
     }
 
-    /// Makes the directory this identity's, at the highest feature level. The last step of creating a cluster.
+    /// Writes the identity, at the highest feature level. The last step of creating a cluster.
     ///
     /// # Errors
     /// The disk failed.
@@ -246,7 +250,7 @@ impl Folder<'_> {
         self.set_identity_at(identity, FeatureLevel::MAX).await
     }
 
-    /// Makes the directory this identity's, at the feature level of its cluster. The last step of joining.
+    /// Writes the identity, at the feature level of its cluster. The last step of joining.
     ///
     /// # Errors
     /// This version does not support the level, or the disk failed.
@@ -261,10 +265,10 @@ impl Folder<'_> {
         self.write(IDENTITY_FILE, &fields).await
     }
 
-    /// The mark of a new site's first node, if its first entry may not be written yet.
+    /// The bootstrap marker, present on the first node of a new cluster until its first entry is known to be written.
     ///
     /// # Errors
-    /// It is damaged or the disk failed.
+    /// The marker is corrupt, or the disk failed.
     pub async fn bootstrap(&self) -> Result<Option<Bootstrap>, FolderError> {
         let Some(fields) = self.read(BOOTSTRAP_FILE).await? else { return Ok(None) };
         let out_of_range = |_| fields.damaged("a number is out of range".to_string());
@@ -274,7 +278,7 @@ impl Folder<'_> {
         }))
     }
 
-    /// Sets or removes the mark.
+    /// Writes or removes the bootstrap marker.
     ///
     /// # Errors
     /// The disk failed.
@@ -284,10 +288,10 @@ impl Folder<'_> {
         self.write(BOOTSTRAP_FILE, &fields).await
     }
 
-    /// Which log the folder holds; `None` before the first.
+    /// The generation of the Raft log; `None` before the first log is created.
     ///
     /// # Errors
-    /// The mark is damaged or the disk failed.
+    /// The file is corrupt, or the disk failed.
     pub async fn log_life(&self) -> Result<Option<LogLife>, FolderError> {
         let Some(fields) = self.read(LOG_FILE).await? else { return Ok(None) };
         let out_of_range = |_| fields.damaged("a number is out of range".to_string());
@@ -295,7 +299,7 @@ impl Folder<'_> {
         Ok(Some(LogLife { lost, begun: fields.number("begun")? != 0 }))
     }
 
-    /// Says which log the folder holds.
+    /// Records the generation of the Raft log.
     ///
     /// # Errors
     /// The disk failed.
@@ -304,11 +308,11 @@ impl Folder<'_> {
         self.write(LOG_FILE, &fields).await
     }
 
-    /// The incarnation under which the folder asks to join: kept, so that asking again after a crash does not leave
-    /// a node behind that never was.
+    /// The incarnation to use in a join request: the stored one, or else `roll`, which is then stored. This makes a
+    /// join that is retried after a crash idempotent, so it leaves no phantom node in the cluster map.
     ///
     /// # Errors
-    /// It is damaged or the disk failed.
+    /// The file is corrupt, or the disk failed.
     pub async fn joining(&self, roll: u64) -> Result<Incarnation, FolderError> {
         if let Some(fields) = self.read(JOINING_FILE).await? {
             return Ok(Incarnation(fields.number("incarnation")?));
@@ -317,14 +321,15 @@ impl Folder<'_> {
         Ok(Incarnation(roll))
     }
 
-    /// The site map the node saw last, encoded; only a hint where to ask. Damage reads as none.
+    /// The last cluster map that the node saw, encoded. It is only a hint for finding peers, so a corrupt file reads as
+    /// `None`.
     pub async fn last_map(&self) -> Option<Vec<u8>> {
         let bytes = self.0.read_small(Path::new(MAP_FILE)).await.ok()?;
         let (map, sum) = bytes.split_last_chunk::<4>()?;
         (crc32fast::hash(map) == u32::from_be_bytes(*sum)).then(|| map.to_vec())
     }
 
-    /// Remembers the site map.
+    /// Stores the cluster map.
     ///
     /// # Errors
     /// The disk failed.
@@ -334,14 +339,14 @@ impl Folder<'_> {
         self.0
             .write_small(Path::new(MAP_FILE), &bytes)
             .await
-            .map_err(|source| disk_error("write map in the data folder", source))
+            .map_err(|source| disk_error("write map in the data directory", source))
     }
 
     async fn read(&self, file: &'static str) -> Result<Option<Fields>, FolderError> {
         match self.0.read_small(Path::new(file)).await {
             Ok(bytes) => Fields::parse(file, &bytes).map(Some),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(disk_error(&format!("read {file} in the data folder"), source)),
+            Err(source) => Err(disk_error(&format!("read {file} in the data directory"), source)),
         }
     }
 
@@ -350,13 +355,13 @@ impl Folder<'_> {
         self.0
             .write_small(Path::new(file), bytes.as_bytes())
             .await
-            .map_err(|source| disk_error(&format!("write {file} in the data folder"), source))
+            .map_err(|source| disk_error(&format!("write {file} in the data directory"), source))
     }
 
     async fn remove(&self, file: &'static str) -> Result<(), FolderError> {
         match self.0.remove(Path::new(file)).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(disk_error(&format!("remove {file} in the data folder"), error))
+                Err(disk_error(&format!("remove {file} in the data directory"), error))
             }
             _ => Ok(()),
         }
@@ -367,7 +372,7 @@ pub(crate) fn disk_error(doing: &str, source: io::Error) -> FolderError {
     FolderError::Disk { doing: doing.to_string(), source }
 }
 
-/// Lines of `key value`, then `crc32` of all before it: readable by people, and damage is noticed.
+/// A human-readable file of `key value` lines, followed by a `crc32` line that covers them.
 struct Fields {
     file: &'static str,
     pairs: Vec<(String, String)>,

@@ -1,9 +1,9 @@
-//! A Weft node: it acts on what `weft-core` decides.
+//! The Weft node: the I/O driver around the deterministic logic of `weft-core`.
 //!
-//! `meta/` replicates groups of records with Raft, `chunk/` keeps file bytes, `records/` and `disk/` are what they
-//! stand on, `site/` joins the node to its site. Everything outside is reached through [`parts`];
-//! `clippy.toml` sees to it.
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand outside"))]
+//! `meta/` replicates metadata groups with Raft, `chunk/` stores file data, `records/` and `disk/` are the storage
+//! layers below them, and `site/` handles cluster membership. Clock, disk, network and randomness are injected through
+//! [`parts`], which `clippy.toml` enforces.
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests may use the real environment"))]
 
 pub mod chunk;
 pub mod disk;

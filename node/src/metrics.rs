@@ -1,5 +1,4 @@
-//! What a node counts, as Prometheus reads it. Requests are counted as they pass; everything else is looked up when
-//! the page is asked for.
+//! The node's Prometheus metrics. Requests are counted as they pass; everything else is sampled at scrape time.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -18,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::chunk::ChunkHealth;
 
-/// What a request was and how it ended.
+/// Labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Ended {
     rpc: String,
@@ -44,135 +43,135 @@ type MirrorGauges = Family<OfVolume, Gauge<i64, AtomicI64>>;
 type Levels = Family<OfGroup, Gauge<i64, AtomicI64>>;
 type Level = Gauge<i64, AtomicI64>;
 
-/// What one group reports.
+/// The metric values of one metadata group.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GroupLevels {
-    /// The group.
+    /// The group's id.
     pub group: u32,
-    /// Whether this node leads it.
+    /// Whether this node is the leader.
     pub leader: bool,
-    /// Its term.
+    /// The Raft term.
     pub term: u64,
-    /// Last entry in the log.
+    /// Index of the last log entry.
     pub last_log: u64,
-    /// Last committed entry.
+    /// Index of the last committed entry.
     pub committed: u64,
-    /// Last applied entry.
+    /// Index of the last applied entry.
     pub applied: u64,
-    /// First entry still in the log, less one.
+    /// Index of the last purged entry.
     pub purged: u64,
     /// Whether its records were lost and are being rebuilt.
     pub rebuilding: bool,
 }
 
-/// What a volume reports that follows one of another site, where this node leads its group.
+/// The metric values of a mirror whose group this node leads.
 #[derive(Clone, Debug, Default)]
 pub struct MirrorLevels {
-    /// What it is called.
+    /// The name of the destination volume.
     pub volume: String,
-    /// Seconds that it lies behind at the most.
+    /// Upper bound on the replication lag, in seconds.
     pub lag_s: u64,
-    /// Snapshots of its source that are newer.
+    /// Number of newer snapshots on the source.
     pub lag_snapshots: u64,
-    /// Whether something stands in its way.
+    /// Whether replication is blocked.
     pub waiting: bool,
-    /// Bytes that the transfer under way was sent, or else the last one.
+    /// Bytes sent in the current transfer, or else in the last one.
     pub sent_bytes: u64,
 }
 
-/// What became of the leases that clients have on directories, in the groups that a node led since its start.
+/// Directory lease counts, over the groups that the node has led since it started.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LeaseLevels {
-    /// Given to clients.
+    /// Leases granted.
     pub given: u64,
-    /// Wanted back.
+    /// Leases recalled.
     pub recalled: u64,
-    /// Changes over which some were kept.
+    /// Mutations that sent invalidations instead of recalling leases.
     pub noticed: u64,
-    /// Taken from clients that were silent.
+    /// Leases revoked from unresponsive clients.
     pub expired: u64,
-    /// Requests that waited for leases of others.
+    /// Requests that waited for another client's lease.
     pub waits: u64,
-    /// For how long, in all.
+    /// Their total waiting time.
     pub waited_ms: u64,
 }
 
-/// What a node reports besides its groups.
+/// The node-wide metric values.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NodeLevels {
-    /// Bytes of the disk.
+    /// Size of the data directory's file system, in bytes.
     pub total_bytes: u64,
-    /// Bytes free on it.
+    /// Its free bytes.
     pub free_bytes: u64,
-    /// Bytes of chunks.
+    /// Bytes of stored chunks.
     pub chunk_bytes: u64,
-    /// Chunks.
+    /// Number of stored chunks.
     pub chunks: u64,
-    /// Whether the chunk server takes no new chunks.
+    /// Whether the chunk server is too full to accept new chunks.
     pub full: bool,
     /// Whether the disk failed.
     pub disk_failed: bool,
-    /// Whether the start found the chunk index damaged or lost, and made it anew.
+    /// Whether the chunk index was corrupt or missing at startup, and was rebuilt.
     pub rebuilt_index: bool,
-    /// Chunk segments that the start found with damaged headers.
+    /// Chunk segments quarantined at startup because of corrupt headers.
     pub set_aside: u64,
-    /// Chunks stored on request.
+    /// Chunks stored by put requests.
     pub chunk_puts: u64,
-    /// Their bytes.
+    /// Bytes stored by put requests.
     pub chunk_put_bytes: u64,
-    /// Reads of chunks answered.
+    /// Chunk reads served.
     pub chunk_gets: u64,
-    /// Bytes sent in answer.
+    /// Bytes sent in reply to chunk reads.
     pub chunk_get_bytes: u64,
     /// Chunks copied here from other members.
     pub chunks_fetched: u64,
-    /// Chunks deleted here, for whatever reason.
+    /// Chunks deleted here, for any reason.
     pub chunks_deleted: u64,
-    /// Of these, those that a walk found.
+    /// The subset deleted by the orphan scan.
     pub chunks_orphaned: u64,
-    /// Extent records whose bytes this node moved into chunks, as a leader.
+    /// Inline extents that this node compacted into chunks, as a leader.
     pub extents_compacted: u64,
-    /// Their bytes.
+    /// Bytes in those extents.
     pub bytes_compacted: u64,
-    /// Leases of clients.
+    /// Directory lease counts.
     pub leases: LeaseLevels,
-    /// Bytes of chunk segments given back to the file system.
+    /// Bytes of chunk segments reclaimed by the file system.
     pub chunk_bytes_given_back: u64,
-    /// Blocks found damaged on the disk.
+    /// Blocks that failed checksum verification on disk.
     pub bad_sums: u64,
-    /// Damaged Raft logs given up.
+    /// Raft logs discarded.
     pub lost_logs: u32,
-    /// Times that a group's records were found damaged.
+    /// Times that a group's records were found corrupt or missing.
     pub lost_records: u64,
-    /// What was found damaged or missing, and what became of it.
+    /// Scrub, repair and backfill counts.
     pub chunk_health: ChunkHealth,
-    /// Milliseconds for which chunks may still be acknowledged.
+    /// Remaining time of the chunk server's lease, during which it may acknowledge writes.
     pub lease_left_ms: u64,
-    /// Version of the site map held.
+    /// Version of the node's cluster map.
     pub map_version: u64,
-    /// Nodes of the site that are up, as far as this node knows.
+    /// Nodes that are up in that map.
     pub nodes_up: u64,
-    /// Placement groups with a member that does not serve.
+    /// Placement groups with fewer serving members than their replication factor.
     pub pgs_degraded: u64,
-    /// Calls that were denied for want of trust.
+    /// Calls denied by authentication or authorisation.
     pub trust_denied: u64,
-    /// Peers that were not believed.
+    /// Peers that failed certificate verification or the TLS handshake.
     pub trust_refused: u64,
-    /// Calls that modes, access lists or ownership forbid.
+    /// Calls denied by file permissions, ACLs or ownership.
     pub trust_forbidden: u64,
-    /// Connections closed, and requests put off, because there were too many.
+    /// Connections and requests shed because of a concurrency limit.
     pub trust_crowded: u64,
-    /// Requests for chunks refused for want of a capability.
+    /// Chunk requests rejected for lack of a valid capability.
     pub chunks_not_trusted: u64,
-    /// Seconds for which the node's certificate is good; 0 in a site in plain text.
+    /// Seconds until the node's certificate expires; 0 in a plaintext cluster.
     pub certificate_left_s: u64,
-    /// The same of the authority that signs.
+    /// Seconds until the newest CA certificate expires; 0 in a plaintext cluster.
     pub authority_left_s: u64,
-    /// Users whose credential ends soon; 0 where the node keeps no users.
+    /// Users whose credential expires soon; 0 on a node without a replica of the cluster group.
     pub users_expiring: u64,
 }
 
-/// A node's metrics. Cloning shares them, and costs little: each request does so.
+/// A node's metrics. Clones share them and are cheap, because each request makes one.
 #[derive(Clone)]
 pub struct Metrics(Arc<Counted>);
 
@@ -252,107 +251,130 @@ fn latency() -> Histogram {
 }
 
 impl Metrics {
-    /// All at zero.
+    /// Registers all metrics, at zero.
     pub fn new() -> Metrics {
         let mut registry = Registry::with_prefix("weft");
         let requests = Family::default();
-        registry.register("requests", "Requests answered, by call and outcome", requests.clone());
+        registry.register("requests", "Requests served, by RPC and outcome", requests.clone());
         let seconds = Family::new_with_constructor(latency as fn() -> Histogram);
-        registry.register("request_seconds", "Time to the first byte of the answer, by call", seconds.clone());
-        registry.register("build", "Version of this node", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
+        registry.register("request_seconds", "Request latency up to the response headers, by RPC", seconds.clone());
+        registry.register("build", "Weft version of this node", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
         let (lease_left_s, lease_waited_s) = (Gauge::default(), Counter::default());
         registry.register(
             "lease_left_seconds",
-            "Time for which chunks may still be acknowledged",
+            "Remaining time of the chunk server's lease, during which it may acknowledge writes",
             lease_left_s.clone(),
         );
-        registry.register("lease_waited_seconds", "Time that requests waited for leases", lease_waited_s.clone());
+        registry.register(
+            "lease_waited_seconds",
+            "Time that requests spent waiting for other clients' directory leases",
+            lease_waited_s.clone(),
+        );
         let mut of_group = |name: &str, help: &str| {
             let family = Levels::default();
             registry.register(name, help, family.clone());
             family
         };
-        let leads = of_group("raft_leader", "1 where this node leads the group");
-        let term = of_group("raft_term", "Raft term");
-        let last_log = of_group("raft_last_log", "Index of the last entry in the log");
+        let leads = of_group("raft_leader", "1 if this node is the leader of the metadata group");
+        let term = of_group("raft_term", "Current Raft term");
+        let last_log = of_group("raft_last_log", "Index of the last Raft log entry");
         let committed = of_group("raft_committed", "Index of the last committed entry");
         let applied = of_group("raft_applied", "Index of the last applied entry");
-        let purged = of_group("raft_purged", "Index of the last entry given back");
-        let rebuilding = of_group("raft_rebuilding", "Whether the records were lost and are being rebuilt");
+        let purged = of_group("raft_purged", "Index of the last entry purged from the Raft log");
+        let rebuilding =
+            of_group("raft_rebuilding", "1 while the replica rebuilds its lost records from a Raft snapshot");
         let mut of_mirror = |name: &str, help: &str| {
             let family = MirrorGauges::default();
             registry.register(name, help, family.clone());
             family
         };
-        let mirror_lag_s = of_mirror("mirror_lag_seconds", "Seconds that a mirror lies behind its source at the most");
+        let mirror_lag_s = of_mirror("mirror_lag_seconds", "Upper bound on a mirror's replication lag");
         let mirror_lag_snapshots =
-            of_mirror("mirror_lag_snapshots", "Snapshots of a mirror's source that it is getting");
-        let mirror_waiting = of_mirror("mirror_waiting", "1 while something stands in a mirror's way");
-        let mirror_sent_bytes = of_mirror("mirror_sent_bytes", "Bytes of files sent to a mirror in its last transfer");
+            of_mirror("mirror_lag_snapshots", "Source snapshots that a mirror has yet to receive");
+        let mirror_waiting = of_mirror("mirror_waiting", "1 while a mirror's replication is blocked");
+        let mirror_sent_bytes =
+            of_mirror("mirror_sent_bytes", "File data sent to a mirror in its current or last transfer");
         let mut level = |name: &str, help: &str| {
             let level = Level::default();
             registry.register(name, help, level.clone());
             level
         };
-        let total_bytes = level("disk_total_bytes", "Bytes of the disk under the data folder");
-        let free_bytes = level("disk_free_bytes", "Bytes free on the disk under the data folder");
-        let chunk_bytes = level("chunk_bytes", "Bytes of chunks kept here");
-        let chunks = level("chunks", "Chunks kept here");
-        let full = level("chunk_full", "1 while no new chunks are taken for want of space");
+        let total_bytes = level("disk_total_bytes", "Size of the file system that holds the data directory");
+        let free_bytes = level("disk_free_bytes", "Free space on the file system that holds the data directory");
+        let chunk_bytes = level("chunk_bytes", "Size of the chunks stored on this node");
+        let chunks = level("chunks", "Chunks stored on this node");
+        let full = level("chunk_full", "1 while the node is too full to accept new chunks");
         let disk_failed = level("disk_failed", "1 while chunks, the Raft log or the records cannot be written");
-        let rebuilt_index = level("chunk_index_rebuilt", "1 if the last start made the chunk index anew");
+        let rebuilt_index = level("chunk_index_rebuilt", "1 if the chunk index was rebuilt at startup");
         let set_aside =
-            level("chunk_segments_set_aside", "Chunk segments found with damaged headers at the last start");
-        let lease_left_ms = level("lease_left_ms", "Milliseconds for which chunks may still be acknowledged");
-        let map_version = level("site_map_version", "Version of the site map held");
-        let nodes_up = level("site_nodes_up", "Nodes of the site that are up in the map held");
-        let pgs_degraded = level("site_pgs_degraded", "Placement groups with a member that does not serve");
-        let certificate_left_s = level("certificate_left_seconds", "Seconds for which this node's certificate is good");
-        let authority_left_s = level("authority_left_seconds", "Seconds for which the site's newest authority is good");
-        let users_expiring = level("users_expiring", "Users whose credential ends within two weeks, or did lately");
-        let chunks_ill = level("chunks_ill", "Damaged or missing chunks that are not healed yet");
-        let chunks_unhealed = level("chunks_unhealed", "Damaged or missing chunks that no other member has whole");
+            level("chunk_segments_set_aside", "Chunk segments quarantined at startup because of corrupt headers");
+        let lease_left_ms = level("lease_left_ms", "Remaining time of the chunk server's lease, in milliseconds");
+        let map_version = level("site_map_version", "Version of this node's cluster map");
+        let nodes_up = level("site_nodes_up", "Nodes that are up in this node's cluster map");
+        let pgs_degraded =
+            level("site_pgs_degraded", "Placement groups with fewer serving members than their replication factor");
+        let certificate_left_s =
+            level("certificate_left_seconds", "Time until this node's certificate expires; 0 in a plaintext cluster");
+        let authority_left_s =
+            level("authority_left_seconds", "Time until the newest CA certificate expires; 0 in a plaintext cluster");
+        let users_expiring =
+            level("users_expiring", "Users whose credential expires within two weeks or expired recently");
+        let chunks_ill = level("chunks_ill", "Corrupt or missing chunks that await repair");
+        let chunks_unhealed =
+            level("chunks_unhealed", "Corrupt or missing chunks for which no other member has an intact copy");
         let catch_up_chunks =
-            level("catch_up_chunks", "Chunks known to be lacking after an absence or on a new member");
-        let catch_up_bytes = level("catch_up_bytes", "Their bytes");
+            level("catch_up_chunks", "Chunks still to be backfilled after an outage or on a new member");
+        let catch_up_bytes = level("catch_up_bytes", "Size of the chunks still to be backfilled");
         let mut counter = |name: &str, help: &str| {
             let counter = Counter::default();
             registry.register(name, help, counter.clone());
             counter
         };
-        let trust_denied = counter("trust_denied", "Calls denied to whom they are not for");
-        let trust_refused = counter("trust_refused", "Peers that were not believed or did not finish a handshake");
-        let trust_forbidden = counter("trust_forbidden", "Calls that modes, access lists or ownership forbid");
-        let trust_crowded = counter("trust_crowded", "Connections closed and requests put off: there were too many");
-        let chunks_not_trusted = counter("chunks_not_trusted", "Requests for chunks refused for want of a capability");
-        let mirror_given_bytes = counter("mirror_given_bytes", "Bytes of chunks given to mirrors on other sites");
-        let mirror_link_bytes = counter("mirror_link_bytes", "What was sent for them: fewer where packing pays");
-        let chunk_puts = counter("chunk_puts", "Chunks stored here on request");
-        let chunk_put_bytes = counter("chunk_put_bytes", "Bytes of chunks stored here on request");
-        let chunk_gets = counter("chunk_gets", "Reads of chunks answered");
-        let chunk_get_bytes = counter("chunk_get_bytes", "Bytes of chunks sent in answer to reads");
-        let chunks_fetched = counter("chunks_fetched", "Chunks copied here from other members");
-        let chunks_deleted = counter("chunks_deleted", "Chunks deleted here");
-        let chunks_orphaned = counter("chunks_orphaned", "Chunks deleted here that a walk found: not named, or left");
-        let extents_compacted = counter("extents_compacted", "Extent records whose bytes moved into chunks");
-        let bytes_compacted = counter("bytes_compacted", "Bytes moved from records into chunks");
-        let leases_given = counter("leases_given", "Leases on directories given to clients");
-        let leases_recalled = counter("leases_recalled", "Leases on directories wanted back for others");
-        let lease_notices = counter("lease_notices", "Changes that holders of leases were told of instead of a recall");
-        let leases_expired = counter("leases_expired", "Leases on directories taken from silent clients");
-        let lease_waits = counter("lease_waits", "Requests that waited for leases of others");
-        let lease_waited_ms = counter("lease_waited_ms", "Milliseconds that they waited");
-        let chunk_bytes_given_back = counter("chunk_bytes_given_back", "Bytes of segments given back to the disk");
-        let bad_sums = counter("chunk_bad_sums", "Blocks found damaged on the disk");
-        let lost_logs = counter("raft_lost_logs", "Damaged Raft logs that this data folder gave up");
-        let lost_records = counter("meta_lost_records", "Times that a group's records were found damaged");
-        let chunks_reread = counter("chunks_reread", "Chunks read again to find what rots");
-        let chunks_damaged = counter("chunks_damaged", "Chunks found damaged on the disk");
-        let chunks_missing = counter("chunks_missing", "Chunks found missing that other members have");
-        let chunks_healed =
-            counter("chunks_healed", "Chunks fetched from other members in place of damaged or missing ones");
+        let trust_denied = counter("trust_denied", "Calls denied by authentication or authorisation");
+        let trust_refused = counter("trust_refused", "Peers that failed certificate verification or the TLS handshake");
+        let trust_forbidden = counter("trust_forbidden", "Calls denied by file permissions, ACLs or ownership");
+        let trust_crowded = counter("trust_crowded", "Connections and requests shed because of a concurrency limit");
+        let chunks_not_trusted =
+            counter("chunks_not_trusted", "Chunk requests rejected for lack of a valid capability");
+        let mirror_given_bytes =
+            counter("mirror_given_bytes", "Chunk data sent to mirrors on other sites, before compression");
+        let mirror_link_bytes =
+            counter("mirror_link_bytes", "Chunk data sent to mirrors on other sites, after compression");
+        let chunk_puts = counter("chunk_puts", "Chunks stored by put requests");
+        let chunk_put_bytes = counter("chunk_put_bytes", "Bytes stored by put requests");
+        let chunk_gets = counter("chunk_gets", "Chunk reads served");
+        let chunk_get_bytes = counter("chunk_get_bytes", "Bytes sent in reply to chunk reads");
+        let chunks_fetched = counter("chunks_fetched", "Chunks copied to this node from other members");
+        let chunks_deleted = counter("chunks_deleted", "Chunks deleted on this node");
+        let chunks_orphaned = counter(
+            "chunks_orphaned",
+            "Chunks deleted by the orphan scan: unreferenced, or of a placement group that this node left",
+        );
+        let extents_compacted = counter("extents_compacted", "Inline extents compacted into chunks");
+        let bytes_compacted = counter("bytes_compacted", "Bytes of inline extents compacted into chunks");
+        let leases_given = counter("leases_given", "Directory leases granted to clients");
+        let leases_recalled = counter("leases_recalled", "Directory leases recalled from clients");
+        let lease_notices =
+            counter("lease_notices", "Mutations that sent invalidations instead of recalling read leases");
+        let leases_expired = counter("leases_expired", "Directory leases revoked from unresponsive clients");
+        let lease_waits = counter("lease_waits", "Requests that waited for other clients' directory leases");
+        let lease_waited_ms =
+            counter("lease_waited_ms", "Time that requests spent waiting for leases, in milliseconds");
+        let chunk_bytes_given_back =
+            counter("chunk_bytes_given_back", "Space of chunk segments returned to the file system");
+        let bad_sums = counter("chunk_bad_sums", "Chunk blocks that failed checksum verification on disk");
+        let lost_logs =
+            counter("raft_lost_logs", "Raft logs that this data directory has discarded as corrupt or lost");
+        let lost_records = counter(
+            "meta_lost_records",
+            "Times that a group's records were found corrupt or missing and were discarded",
+        );
+        let chunks_reread = counter("chunks_reread", "Chunks verified by the scrub");
+        let chunks_damaged = counter("chunks_damaged", "Chunks found corrupt on disk");
+        let chunks_missing = counter("chunks_missing", "Chunks found missing here that other members have");
+        let chunks_healed = counter("chunks_healed", "Corrupt or missing chunks repaired from other members");
         let uptime_s = Gauge::<f64, AtomicU64>::default();
-        registry.register("uptime_seconds", "Seconds since the node was started", uptime_s.clone());
+        registry.register("uptime_seconds", "Time since the node started", uptime_s.clone());
         Metrics(Arc::new(Counted {
             registry,
             requests,
@@ -424,12 +446,12 @@ impl Metrics {
         }))
     }
 
-    /// Time since the node was started.
+    /// Time since the node started.
     pub fn uptime(&self) -> std::time::Duration {
         self.0.started.elapsed()
     }
 
-    /// The page, with these levels.
+    /// Updates the sampled metrics with these values and encodes all metrics as OpenMetrics text.
     pub fn page(&self, node: NodeLevels, groups: &[GroupLevels], mirrors: &[MirrorLevels]) -> String {
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         for level in groups {
@@ -442,7 +464,7 @@ impl Metrics {
             self.0.purged.get_or_create(&of).set(number(level.purged));
             self.0.rebuilding.get_or_create(&of).set(i64::from(level.rebuilding));
         }
-        // Another node speaks for those that this one led before.
+        // Drop the mirrors of groups that another node now leads and reports.
         let Counted { mirror_lag_s, mirror_lag_snapshots, mirror_waiting, mirror_sent_bytes, .. } = &*self.0;
         let of_mirrors = [mirror_lag_s, mirror_lag_snapshots, mirror_waiting, mirror_sent_bytes];
         of_mirrors.iter().for_each(|family| family.clear());
@@ -461,7 +483,7 @@ impl Metrics {
         self.0.disk_failed.set(i64::from(node.disk_failed));
         self.0.rebuilt_index.set(i64::from(node.rebuilt_index));
         self.0.set_aside.set(number(node.set_aside));
-        // Counted elsewhere since the node's start: the page only shows where they are.
+        // These counters are maintained elsewhere; copy their current values.
         self.0.chunk_puts.inner().store(node.chunk_puts, Ordering::Relaxed);
         self.0.chunk_put_bytes.inner().store(node.chunk_put_bytes, Ordering::Relaxed);
         self.0.chunk_gets.inner().store(node.chunk_gets, Ordering::Relaxed);
@@ -507,12 +529,12 @@ impl Metrics {
         self.0.users_expiring.set(number(node.users_expiring));
         self.0.uptime_s.set(self.uptime().as_secs_f64());
         let mut page = String::new();
-        // Strings take all that is written to them.
+        // Writing to a `String` cannot fail.
         let _ = text::encode(&mut page, &self.0.registry);
         page
     }
 
-    /// Bytes of a chunk went to a mirror on another site, as so many.
+    /// Counts `bytes` of chunk data sent to a mirror, compressed to `sent` bytes.
     pub(crate) fn gave(&self, bytes: usize, sent: usize) {
         self.0.mirror_given_bytes.inc_by(bytes as u64);
         self.0.mirror_link_bytes.inc_by(sent as u64);
@@ -524,7 +546,7 @@ impl Metrics {
         self.0.requests.get_or_create(&Ended { rpc, outcome: outcome.to_string() }).inc();
     }
 
-    /// What counts the requests of a gRPC server.
+    /// A tower layer that counts the requests of a gRPC server.
     pub fn layer(&self) -> CountLayer {
         CountLayer(self.clone())
     }
@@ -536,7 +558,7 @@ impl Default for Metrics {
     }
 }
 
-/// Puts [`Count`] around a service.
+/// Wraps a service in [`Count`].
 #[derive(Clone)]
 pub struct CountLayer(Metrics);
 
@@ -547,7 +569,7 @@ impl<S> tower::Layer<S> for CountLayer {
     }
 }
 
-/// Counts requests and how long they took.
+/// Middleware that records the outcome and latency of each request.
 #[derive(Clone)]
 pub struct Count<S> {
     metrics: Metrics,
@@ -583,12 +605,12 @@ where
     }
 }
 
-/// prometheus-client writes label values as they are.
+/// prometheus-client does not escape label values.
 fn escape_label(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-/// The calls that are counted under their names.
+/// The RPCs that get their own label value.
 const CALLS: &[&str] = &[
     "Chunk/Delete",
     "Chunk/Digest",
@@ -632,14 +654,14 @@ const CALLS: &[&str] = &[
     "Site/Whoami",
 ];
 
-/// `/weft.v1.Meta/Apply` is `Meta/Apply`; whatever else is asked for is `other`. Each name takes memory for as long as
-/// the node runs, and strangers may ask for whatever they like.
+/// Maps `/weft.v1.Meta/Apply` to `Meta/Apply`, and unknown paths to `other`. This bounds the label's cardinality: each
+/// value takes memory for the life of the process, and unauthenticated peers can request any path.
 fn rpc_name(path: &str) -> &'static str {
     let asked = path.strip_prefix("/weft.v1.").unwrap_or_default();
     CALLS.iter().find(|call| **call == asked).copied().unwrap_or("other")
 }
 
-/// An answer that is nothing but a refusal carries its status in the headers.
+/// An error response is trailers-only, so its status is in the headers.
 fn outcome(headers: &http::HeaderMap) -> &'static str {
     match headers.get("grpc-status").map(http::HeaderValue::as_bytes) {
         None | Some(b"0") => "ok",

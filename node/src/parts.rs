@@ -1,10 +1,10 @@
-//! The seams: everything a node does to the outside goes through these traits. The release binary passes the real
-//! parts, the simulator its own, and the code between is the same.
+//! The node's injected environment: all clock, randomness, disk and network access goes through these traits. The
+//! release binary passes real implementations and the simulator its own, so both run the same code.
 //!
-//! What may block has no seam of its own: it lies behind the seam of what it waits for. Files are written by threads
-//! behind [`Disk`]; the databases' calls that wait for a disk (opening, wiping, persisting) are handed to tokio's blocking threads
-//! inside the real [`RecordStores`] and [`ChunkIndexes`]. So no code between the seams starts a thread or hands work to
-//! one, and in the simulator everything runs where it is called. `clippy.toml` refuses what would reach around the seams.
+//! Blocking work has no trait of its own; it is hidden inside the implementation of whatever it waits for. Files are
+//! written by threads behind [`Disk`]. Database calls that wait for a disk (open, wipe, persist) are moved to tokio's
+//! blocking pool inside the real [`RecordStores`] and [`ChunkIndexes`]. So no other code starts a thread or hands work
+//! to one, and in the simulator everything runs inline. `clippy.toml` forbids calls that would bypass these traits.
 
 use std::fmt::Debug;
 use std::io;
@@ -20,110 +20,111 @@ use weft_proto::link::{Dial, Listen};
 use crate::chunk::index::ChunkIndexes;
 use crate::records::RecordStores;
 
-/// All parts of one node.
+/// The injected environment of one node.
 #[derive(Clone)]
 pub struct Parts {
     /// Wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Randomness.
+    /// Random number generator.
     pub dice: Arc<dyn Dice>,
-    /// Files.
+    /// File storage.
     pub disk: Arc<dyn Disk>,
     /// Outgoing connections.
     pub dial: Arc<dyn Dial>,
     /// Incoming connections.
     pub listen: Arc<dyn Listen>,
-    /// Datagrams.
+    /// Datagram sockets.
     pub datagrams: Arc<dyn Datagrams>,
-    /// Where meta groups keep their records.
+    /// The record stores of the metadata groups.
     pub records: Arc<dyn RecordStores>,
-    /// Where the chunk server keeps its index.
+    /// The chunk server's index.
     pub indexes: Arc<dyn ChunkIndexes>,
 }
 
 /// The wall clock. Durations are measured with tokio's time, never with this.
 pub trait Clock: Send + Sync + 'static {
-    /// Now. May jump, also backwards.
+    /// The current time. It may jump, also backwards.
     fn now(&self) -> Timestamp;
 }
 
-/// Randomness.
+/// A random number generator.
 pub trait Dice: Send + Sync + 'static {
     /// 64 random bits.
     fn roll(&self) -> u64;
 }
 
-/// Opens sockets for datagrams.
+/// Opens datagram sockets and resolves their addresses.
 #[async_trait::async_trait]
 pub trait Datagrams: Send + Sync + 'static {
-    /// Opens a socket at `addr`, `host:port`; port 0 takes any.
+    /// Binds a socket to `addr` (`host:port`). Port 0 picks a free port.
     async fn bind(&self, addr: &str) -> io::Result<Arc<dyn DatagramSocket>>;
-    /// Where datagrams for `addr`, `host:port`, go.
+    /// Resolves `addr` (`host:port`) to one socket address.
     async fn find(&self, addr: &str) -> io::Result<SocketAddr>;
-    /// The same for all addresses of a name.
+    /// Resolves `addr` to all its socket addresses.
     async fn find_all(&self, addr: &str) -> io::Result<Vec<SocketAddr>> {
         Ok(vec![self.find(addr).await?])
     }
 }
 
-/// A socket for datagrams, in the shape in which QUIC takes sockets: it never blocks, and says when to try again.
+/// A non-blocking datagram socket, in the form that the QUIC stack needs.
 ///
-/// A datagram that was sent may be lost, doubled, or overtaken by later ones. It arrives whole or not at all; who it is
-/// from may be a lie.
+/// Datagrams may be lost, duplicated or reordered. Each arrives whole or not at all, and its source address may be
+/// spoofed.
 pub trait DatagramSocket: Send + Sync + Debug + 'static {
-    /// Where it is bound, with the real port.
+    /// The bound address, with the actual port.
     fn local_addr(&self) -> io::Result<SocketAddr>;
-    /// How many datagrams one call sends at the most, and how many one receives: the way through the kernel costs as much for
-    /// one as for many.
+    /// The maximum number of datagrams per send call and per receive call (GSO and GRO). Batching amortises the cost of
+    /// the kernel's network stack.
     fn at_once(&self) -> (usize, usize);
-    /// Hands datagrams to the network that lie one behind the other, all but the last of `each` bytes. `WouldBlock`: wait for
-    /// [`DatagramSocket::poll_send_ready`] and try again.
+    /// Sends concatenated datagrams of `each` bytes; the last may be shorter. On `WouldBlock`, wait for
+    /// [`DatagramSocket::poll_send_ready`] and retry.
     fn try_send(&self, to: SocketAddr, datagrams: &[u8], each: usize) -> io::Result<()>;
-    /// Ready when sending is worth another try; it may still be refused then. Wakes the last task that asked.
+    /// Ready when a send is worth retrying; it may still fail with `WouldBlock`. Wakes only the last task that polled.
     fn poll_send_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
-    /// The next datagrams of one sender; what of them does not fit into `buf` is lost. Wakes the last task that asked.
+    /// Receives the next datagrams from one sender, truncated to `buf`. Wakes only the last task that polled.
     fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<Received>>;
 }
 
-/// Datagrams that lie in a buffer, one behind the other.
+/// Describes the concatenated datagrams in a receive buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received {
-    /// Bytes of all of them.
+    /// Their total length in bytes.
     pub len: usize,
-    /// Bytes of each; the last may have fewer.
+    /// The length of each datagram; the last may be shorter.
     pub each: usize,
-    /// Who sent them.
+    /// Their source address.
     pub from: SocketAddr,
 }
 
-/// Called once when a durable write is on media or has failed; may run on any thread and must not block.
+/// A write's completion callback, called once with its result. It may run on any thread and must not block.
 pub type WriteDone = Box<dyn FnOnce(io::Result<()>) + Send + 'static>;
 
 /// How to open a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// It must exist; only reads.
+    /// Opens an existing file read-only.
     Read,
-    /// It must exist; reads and writes.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// The same for a log: each write lies behind all before it, and may turn the bytes up to the next 4 KiB into zeroes.
+    /// Like `Write`, for a log: each write comes after all earlier ones in the file, and may zero the bytes up to the
+    /// next 4 KiB boundary.
     Append,
-    /// Made if missing, with this many zero bytes really written (not only allocated), and durable as such, so that
-    /// later durable writes within it change no file-system metadata. Reads and writes.
+    /// Opens for reading and writing. A missing file is created and durably filled with zeroes (written, not just
+    /// allocated), so that later durable writes within it change no file-system metadata.
     Create {
-        /// Its length.
+        /// The file's length.
         len: u64,
     },
-    /// Made if missing, with room for this many bytes taken from the disk but not written; they read as zeroes. Costs
-    /// no writing now, and a little more at the first write of each place. Reads and writes.
+    /// Opens for reading and writing. A missing file is created with its space allocated but not written; it reads as
+    /// zeroes. This costs no writes now, and slightly more at the first write to each block.
     Reserve {
-        /// Its length.
+        /// The file's length.
         len: u64,
     },
 }
 
 impl OpenMode {
-    /// The length at least of a file that is made if it is missing.
+    /// The minimum length of the file, if this mode creates missing files.
     pub fn makes(self) -> Option<u64> {
         match self {
             OpenMode::Read | OpenMode::Write | OpenMode::Append => None,
@@ -132,82 +133,82 @@ impl OpenMode {
     }
 }
 
-/// A disk: one folder tree of a node. Paths are relative to its root.
+/// A node's directory tree. Paths are relative to its root.
 #[async_trait::async_trait]
 pub trait Disk: Send + Sync + 'static {
     /// Opens a file.
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
-    /// Names in a folder, sorted; empty if the folder is missing.
+    /// The sorted names in a directory; empty if the directory is missing.
     async fn list(&self, folder: &Path) -> io::Result<Vec<String>>;
-    /// Makes a folder and its parents, durably.
+    /// Creates a directory and its parents, durably.
     async fn make_folder(&self, folder: &Path) -> io::Result<()>;
     /// Renames a file over another, durably.
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file, durably.
     async fn remove(&self, path: &Path) -> io::Result<()>;
-    /// A small file's bytes; `NotFound` if missing.
+    /// Reads a whole small file; `NotFound` if it is missing.
     async fn read_small(&self, path: &Path) -> io::Result<Bytes>;
-    /// Replaces a small file: after a crash either the old or the new bytes are there. Durable when it returns.
+    /// Atomically and durably replaces a small file: a crash leaves either the old or the new contents.
     async fn write_small(&self, path: &Path, bytes: &[u8]) -> io::Result<()>;
-    /// Size and free bytes of the file system below.
+    /// The size and free space of the underlying file system.
     async fn space(&self) -> io::Result<Space>;
 }
 
-/// Bytes of a file system.
+/// The capacity of a file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// All.
+    /// Its size in bytes.
     pub total_bytes: u64,
-    /// Free to an ordinary user.
+    /// Bytes available to an unprivileged user.
     pub free_bytes: u64,
 }
 
 /// An open file.
 ///
-/// What `write` wrote may be lost, torn at 512 bytes or reordered by a crash until a later `write_durable` or `sync` on
-/// the same file has completed.
+/// A crash may lose data written with `write`, tear it at 512-byte boundaries or reorder it, until a later
+/// `write_durable` or `sync` on the same file has completed.
 ///
-/// After one of these has failed, nobody knows what of all that was written before is on media, and what is not may never
-/// come there: reads may go on to see it, and later calls succeed without it. Only writing it again helps. So it is with
-/// what a killed process has left.
+/// After one of those fails, it is unknown which earlier writes are durable, and the others may never become so: reads
+/// may still see them, and later flushes succeed without writing them. The only remedy is to write the data again. The
+/// same applies to data left by a killed process.
 #[async_trait::async_trait]
 pub trait DiskFile: Send + Sync + 'static {
     /// Its length in bytes.
     fn len(&self) -> u64;
-    /// Whether it has no bytes.
+    /// Whether its length is zero.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
     /// Exactly `len` bytes from `offset`; `UnexpectedEof` beyond the end.
     async fn read(&self, offset: u64, len: usize) -> io::Result<Bytes>;
-    /// Says that a span will be read soon; the disk may begin to fetch it. Never blocks and never fails.
+    /// A read-ahead hint for a range. Never blocks and never fails.
     fn will_read(&self, _offset: u64, _len: u64) {}
-    /// Where other processes of this machine find the file; `None` where there is no such place.
+    /// How other processes on this machine can open the file; `None` if they cannot.
     fn outside(&self) -> Option<Outside> {
         None
     }
-    /// Queues a write of the parts one behind the other from `offset`, calls `done` once it and everything queued on
-    /// this file before it is on media. Never blocks. Writes queued while another is under way share one flush (group
-    /// commit). Writes to the file take effect in the order they were queued.
+    /// Queues a vectored write at `offset`, and calls `done` once it and all earlier writes to this file are durable.
+    /// Never blocks. Writes queued while another is in flight share one flush (group commit). Writes to a file take
+    /// effect in the order in which they were queued.
     fn write_durable(&self, offset: u64, parts: Vec<Bytes>, done: WriteDone);
-    /// Queues a write without waiting for media.
+    /// Queues a write that completes without being durable.
     fn write(&self, offset: u64, parts: Vec<Bytes>, done: WriteDone);
-    /// Everything queued before is on media when it returns.
+    /// Waits until all earlier writes are durable.
     async fn sync(&self) -> io::Result<()>;
-    /// Gives a span's space back to the file system; it reads as zeroes.
+    /// Punches a hole: frees the range's space, after which it reads as zeroes.
     async fn punch(&self, offset: u64, len: u64) -> io::Result<()>;
 }
 
-/// A file as other processes of its machine know it.
+/// Identifies a file to other processes on the same machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outside {
-    /// What the kernel calls itself since it was started.
+    /// The kernel's boot id.
     pub machine: String,
-    /// Absolute.
+    /// The absolute path.
     pub path: PathBuf,
-    /// Device and inode, which tell whether it is the file that is meant.
+    /// The device number. With `inode`, it lets a reader verify that it opened the right file.
     pub device: u64,
-    /// See `device`.
+    /// The inode number.
     pub inode: u64,
 }
 
@@ -224,7 +225,7 @@ pub async fn write(file: &dyn DiskFile, offset: u64, parts: Vec<Bytes>) -> io::R
 async fn answered(ask: impl FnOnce(WriteDone)) -> io::Result<()> {
     let (done, wait) = tokio::sync::oneshot::channel();
     ask(Box::new(move |result| {
-        // Whoever no longer waits no longer needs the answer.
+        // The caller may have stopped waiting.
         let _ = done.send(result);
     }));
     wait.await.unwrap_or_else(|_| Err(io::Error::other("the disk was shut down")))

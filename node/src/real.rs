@@ -1,5 +1,5 @@
-//! The real parts of a node: this machine's clock, randomness, disk and network.
-#![allow(clippy::disallowed_methods, reason = "this is what lies behind the seams")]
+//! The real environment of a node: this machine's clock, randomness, disk and network.
+#![allow(clippy::disallowed_methods, reason = "this module implements the injected environment")]
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
@@ -27,18 +27,19 @@ use crate::records::memory::MemoryRecords;
 use crate::records::sled::SledRecords;
 use crate::settings::{RecordStoreKind, Settings};
 
-/// The parts of a real node, and the lock on its data folder, to be kept until the node was shut down. Makes the
-/// folder if it is missing. Blocks for a moment: called once at the start.
+/// Builds the real environment and locks the data directory, creating it if it is missing. Keep the lock until the node
+/// has shut down. Blocks briefly, so call it once at startup.
 ///
 /// # Errors
-/// Another process has the folder, or it can't be made.
+/// Another process holds the lock, or the directory cannot be created.
 pub fn open(settings: &Settings) -> Result<(Parts, FolderLock), FolderError> {
     let lock = FolderLock::take(&settings.data)?;
     let disk = RealDisk::open(&settings.data).map_err(|source| FolderError::Disk {
-        doing: format!("open data folder {}", settings.data.display()),
+        doing: format!("open data directory {}", settings.data.display()),
         source,
     })?;
-    // The system group, the two others of a small site, and one to spare share the memory for hot records.
+    // The hot-record cache is split four ways: the cluster group, the two volume groups of a small cluster, and a
+    // spare.
     let (cache, hot) = (settings.records.cache_mib << 20, ((settings.records.hot_mib as usize) << 20) / 4);
     let records: Arc<dyn RecordStores> = match settings.record_store {
         RecordStoreKind::Fjall => Arc::new(FjallRecords::new(cache, hot).gathering(settings.records.gather_mib << 20)),
@@ -66,7 +67,7 @@ impl Clock for RealClock {
     fn now(&self) -> Timestamp {
         match SystemTime::now().duration_since(UNIX_EPOCH) {
             Ok(since) => Timestamp { secs: since.as_secs() as i64, nanos: since.subsec_nanos() },
-            // Before 1970 the parts of a second count forwards from the earlier second.
+            // Before 1970, the nanoseconds count forwards from the earlier second.
             Err(before) => {
                 let before = before.duration();
                 let nanos = (1_000_000_000 - before.subsec_nanos()) % 1_000_000_000;
@@ -76,27 +77,27 @@ impl Clock for RealClock {
     }
 }
 
-/// The operating system's randomness.
+/// The operating system's random number generator.
 pub struct OsDice;
 
 impl Dice for OsDice {
     fn roll(&self) -> u64 {
-        // Without randomness ids may collide and marks may be forged: there is no way to go on.
-        OsRng.try_next_u64().expect("the operating system gives random bytes")
+        // Without randomness, ids may collide and record stamps may be forged, so the node cannot continue.
+        OsRng.try_next_u64().expect("the operating system provides random bytes")
     }
 }
 
-/// UDP of this machine.
+/// Real UDP sockets.
 pub struct Udp;
 
-/// Bytes of datagrams that the kernel is asked to hold, each way; it grants no more than `net.core.rmem_max` and `wmem_max`.
-/// What it holds unasked is full after a pause of a millisecond.
+/// The requested socket buffer size in each direction, capped by `net.core.rmem_max` and `wmem_max`. The default buffer
+/// overflows after a pause of one millisecond.
 const SOCKET_BUFFER: usize = 8 << 20;
 
 #[derive(Debug)]
 struct UdpDatagrams {
     socket: UdpSocket,
-    /// Has the kernel cut and join datagrams where it can (GSO, GRO).
+    /// Enables segmentation offload (GSO, GRO) where it is available.
     state: UdpSocketState,
     /// On a wildcard socket: the local address that each peer last used. A peer discards replies from any other.
     reply_from: Option<Mutex<BTreeMap<SocketAddr, IpAddr>>>,
@@ -118,7 +119,7 @@ impl Datagrams for Udp {
 
     async fn find(&self, addr: &str) -> io::Result<SocketAddr> {
         let mut found = tokio::net::lookup_host(addr).await?;
-        found.next().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address"))
+        found.next().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address"))
     }
 
     async fn find_all(&self, addr: &str) -> io::Result<Vec<SocketAddr>> {

@@ -1,5 +1,5 @@
-//! What an operator can set. Settings are data: they can be printed, read back and compared. Every one says its unit,
-//! its default and when to touch it; the same words are the documentation of the Rust field and of the TOML file.
+//! The node's settings. They can be printed, parsed and compared. Each field's doc comment gives its unit, its default
+//! and when to change it, and is also printed as its comment in the TOML template.
 
 mod file;
 pub mod values;
@@ -9,47 +9,47 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use weft_core::site::Labels;
 
-/// Why settings can't be used.
+/// An error in loading or validating settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    /// The file can't be read.
-    #[error("read settings {file}: {why}")]
+    /// The file cannot be read.
+    #[error("cannot read the settings file {file}: {why}")]
     Read {
-        /// Which.
+        /// The file's path.
         file: String,
-        /// Why not.
+        /// The cause.
         why: String,
     },
-    /// The text is not TOML, or a value is of the wrong kind.
+    /// The text is not valid TOML, or a value has the wrong type.
     #[error("{file} line {line}: {why}")]
     Syntax {
-        /// Where.
+        /// The file's name.
         file: String,
-        /// Counted from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What is wrong.
+        /// The parser's message.
         why: String,
     },
-    /// A key that means nothing.
+    /// An unknown key.
     #[error("unknown key {key} in {file} line {line}{}", did_you_mean(.nearest))]
     UnknownKey {
         /// The key, with its table: `raft.hartbeat_ms`.
         key: String,
-        /// Where.
+        /// The file's name.
         file: String,
-        /// Counted from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What was probably meant.
+        /// The most similar known key.
         nearest: Option<String>,
     },
-    /// A value makes no sense.
+    /// An invalid value.
     #[error("setting {key} in {file}: {why}")]
     Invalid {
         /// The key, with its table.
         key: String,
-        /// Where the settings come from.
+        /// The source of the settings.
         file: String,
-        /// Why not.
+        /// The reason.
         why: String,
     },
 }
@@ -58,7 +58,7 @@ fn did_you_mean(nearest: &Option<String>) -> String {
     nearest.as_ref().map(|key| format!(": did you mean {key}?")).unwrap_or_default()
 }
 
-/// Defines a struct of settings, its defaults, and the words about each key from the same doc comments.
+/// Defines a settings struct with its defaults, and reuses its doc comments as the template's comments.
 macro_rules! settings {
     ($(#[doc = $about:literal])* $name:ident { $($(#[doc = $doc:literal])* $field:ident: $type:ty = $default:expr,)* }) => {
         $(#[doc = $about])*
@@ -83,113 +83,114 @@ macro_rules! settings {
 settings! {
     /// Settings of one node.
     Settings {
-        /// The data folder: identity, logs, records, chunks. Default "weft-data" in the current folder. One folder
-        /// belongs to one node for ever; put it on the disk that should hold the data.
+        /// The data directory, which holds the node's identity, Raft log, metadata and chunks. Default: "weft-data" in
+        /// the working directory. It belongs to this node permanently; put it on the disk that should hold the data.
         data: PathBuf = PathBuf::from("weft-data"),
-        /// Address and port to listen on for other nodes and clients, `host:port`; port 0 takes any free one.
-        /// Default "127.0.0.1:7400". A site in plain text (`weft dev`) takes
-        /// loopback addresses only.
+        /// Address to listen on for clients and other nodes, as `host:port`. Port 0 picks a free port. Default:
+        /// "127.0.0.1:7400". A plaintext cluster (`weft dev`) accepts only loopback addresses.
         listen: String = "127.0.0.1:7400".into(),
-        /// Address at which others reach this node, `host:port`. Default empty: the same as `listen`. Set it when
-        /// `listen` is 0.0.0.0 or the node sits behind a port mapping.
+        /// Address that clients and other nodes use to reach this node, as `host:port`. Default: empty, which means
+        /// `listen`. Set it if `listen` is 0.0.0.0 or the node is behind NAT or a port mapping.
         advertise: String = String::new(),
-        /// Address of the HTTP port with /metrics and /healthz, `host:port`. Default "127.0.0.1:7401"; empty
-        /// switches it off.
+        /// Address of the HTTP endpoint for /metrics and /healthz, as `host:port`. Default: "127.0.0.1:7401". Empty
+        /// disables it.
         http: String = "127.0.0.1:7401".into(),
-        /// What the machine is like: "server" (default), or "edge" for a small one that does other things too, as in a
-        /// van or a machine hall. There everything below that is left at its default gets a size that fits, and a node
-        /// with nothing to do stays below 150 MiB of memory. `weft node --role edge --print-config` shows the sizes.
+        /// Resource profile: "server" (default), or "edge" for a small or shared machine, such as one in a vehicle or
+        /// on a factory floor. "edge" lowers the thread count, cache sizes and concurrency limits that are left at
+        /// their defaults, so that an idle node stays below 150 MiB of memory. `weft node --role edge --print-config`
+        /// shows the values.
         role: Role = Role::Server,
-        /// Whether the node holds replicas of metadata groups. Default true. Set it to false on nodes added for
-        /// space alone.
+        /// Whether this node holds replicas of metadata groups. Default: true. Set it to false on nodes that only add
+        /// capacity.
         meta: bool = true,
-        /// Whether the node holds chunks of file data. Default true.
+        /// Whether this node stores file data (chunks). Default: true.
         chunk: bool = true,
-        /// Addresses of other nodes of the site, `host:port`, asked when the folder remembers none that answers.
-        /// Default empty: the folder remembers the site map by itself. Set it when nodes changed their addresses
-        /// while this one was down, also when all did at once.
+        /// Seed addresses of other nodes, as `host:port`, tried when no node in the saved cluster map responds.
+        /// Default: empty. Set it if other nodes changed their addresses while this one was down, or if all addresses
+        /// changed at once.
         peers: Vec<String> = Vec::new(),
-        /// Where metadata records are kept: "fjall" (default) or "sled" on disk, "memory" for tests (rebuilt from
-        /// the log at each start). Touch it only on an empty folder.
+        /// Storage engine for metadata: "fjall" (default), "sled", or "memory" (for tests only; rebuilt from the Raft
+        /// log at each start). Change it only while the data directory is empty.
         record_store: RecordStoreKind = RecordStoreKind::Fjall,
-        /// Milliseconds between heartbeats of this node to the site. Default 500; at most a third of `lease_ms`.
+        /// Interval between this node's heartbeats to the cluster, in milliseconds. Default: 500. Must be at most a
+        /// third of `lease_ms`.
         heartbeat_ms: u64 = 500,
-        /// Milliseconds for which a heartbeat lets a chunk server acknowledge writes. A silent node is called away
-        /// after it and 10 %. Default 3000. Longer: slower failover; shorter: nodes under load are called away.
-        /// The same on all nodes of a site.
+        /// Term of the lease that each heartbeat grants, in milliseconds. A chunk server acknowledges writes only while
+        /// its lease is valid, and a node is marked down after this time plus 10% without a heartbeat. Default: 3000. A
+        /// longer term slows failover; a shorter one may mark overloaded nodes down. Use the same value on all nodes.
         lease_ms: u64 = 3000,
-        /// Seconds of silence after which others take the place of a node: its chunks are copied to other nodes, its
-        /// replicas of metadata move. Default 600. Longer: a machine may be down for a while without being replaced;
-        /// shorter: fewer copies are missing for long. The same on all nodes of a site.
+        /// How long a node must be down before it is replaced, in seconds: its chunks are then re-replicated and its
+        /// metadata replicas moved. Default: 600. A longer delay tolerates reboots and maintenance without moving data;
+        /// a shorter one restores redundancy sooner. Use the same value on all nodes.
         repair_after_s: u64 = 600,
-        /// Threads that serve requests; others write to the disk. Default 0: one per processor. Set it to the node's
-        /// share of the processors where several nodes are on one machine: handing work to a thread that sleeps costs
-        /// more than doing it.
+        /// Number of threads that serve requests; disk writes use separate threads. Default: 0, one per CPU. If several
+        /// nodes share a machine, set it to each node's share of the CPUs, because waking an idle thread costs more
+        /// than most requests.
         threads: usize = 0,
-        /// Requests that one connection may have in progress at a time; further ones wait. Default 512.
+        /// Maximum concurrent requests per connection; further requests wait. Default: 512.
         requests_per_connection: usize = 512,
-        /// Where the node's machine stands, so that copies are kept apart.
+        /// Failure domains of this node, used to place replicas apart.
         labels: LabelSettings = LabelSettings::default(),
-        /// Raft: replication of metadata.
+        /// Raft replication of metadata.
         raft: RaftSettings = RaftSettings::default(),
-        /// The record store below the metadata.
+        /// The metadata storage engine.
         records: RecordSettings = RecordSettings::default(),
-        /// The chunk server.
+        /// The chunk server, which stores file data.
         chunks: ChunkSettings = ChunkSettings::default(),
     }
 }
 
 settings! {
-    /// Where a node's machine stands. Copies of a chunk are kept on other hosts, in other racks, in other zones as far
-    /// as there are such.
+    /// Failure domains of a node. Replicas of a chunk are spread over different hosts, racks and zones where possible.
     LabelSettings {
-        /// The machine. Default empty: the host of the address at which others reach the node.
+        /// The machine that this node runs on. Default: empty, which means the host part of the advertised address.
         host: String = String::new(),
-        /// The rack it is in. Default empty: not known. Set it on all nodes or on none.
+        /// The machine's rack. Default: empty (unknown). Set it on all nodes or on none.
         rack: String = String::new(),
-        /// The zone, room or building it is in. Default empty: not known. Set it on all nodes or on none.
+        /// The machine's zone, such as a room or building. Default: empty (unknown). Set it on all nodes or on none.
         zone: String = String::new(),
     }
 }
 
 settings! {
-    /// Replication of metadata.
+    /// Raft replication of metadata.
     RaftSettings {
-        /// Milliseconds between heartbeats of a group's leader. Default 150. The same on all nodes of a site.
+        /// Interval between a Raft leader's heartbeats, in milliseconds. Default: 150. Use the same value on all nodes.
         heartbeat_ms: u64 = 150,
-        /// Shortest wait in milliseconds for a leader before an election. Default 600; at least three heartbeats.
+        /// Minimum election timeout, in milliseconds. Default: 600. Must be at least three times `heartbeat_ms`.
         election_min_ms: u64 = 600,
-        /// Longest wait in milliseconds for a leader before an election. Default 1200. Raise both where the network
-        /// between the nodes is slow.
+        /// Maximum election timeout, in milliseconds. Default: 1200. Raise both timeouts if the network between the
+        /// nodes has high latency.
         election_max_ms: u64 = 1200,
-        /// Entries between two snapshot points of a group; the log before one is given back. Default 50000.
-        /// Lower: less log on disk and a shorter start; higher: fewer flushes of the record store.
+        /// Log entries between two Raft snapshots of a group. The log is purged only up to a snapshot. Default: 50000.
+        /// A lower value keeps less log on disk and shortens startup; a higher one flushes the metadata store less
+        /// often.
         snapshot_every: u64 = 50_000,
-        /// Entries kept behind a snapshot point, so that a replica that lags a little needs no snapshot.
-        /// Default 10000.
+        /// Log entries retained before the latest Raft snapshot, so that a slightly lagging replica can catch up
+        /// without a snapshot transfer. Default: 10000.
         keep_logs: u64 = 10_000,
-        /// Entries in one message to a follower at the most. Default 512.
+        /// Maximum log entries per message to a follower. Default: 512.
         max_batch: u64 = 512,
-        /// MiB of recent log entries of all groups kept in memory. Default 32.
+        /// Size of the cache of recent log entries, shared by all groups, in MiB. Default: 32.
         cache_mib: u64 = 32,
-        /// MiB of one segment file of the log, 8 to 1024. Default 64. Lower: less of the disk is taken, and read at a start.
-        /// Only new segments are affected.
+        /// Size of a Raft log segment file, in MiB, from 8 to 1024. Default: 64. Smaller segments use less disk space
+        /// and shorten startup. Applies only to new segments.
         segment_mib: u32 = 64,
-        /// Milliseconds between two heartbeats of a session that clients are asked for. Default 2000.
+        /// Interval at which clients are told to send session keep-alives, in milliseconds. Default: 2000.
         keepalive_ms: u64 = 2000,
     }
 }
 
 settings! {
-    /// The record store below the metadata.
+    /// The metadata storage engine.
     RecordSettings {
-        /// MiB of memory for the store's block cache. Default 64. Raise it when the metadata no longer fits and
-        /// the disk is read for stat and readdir.
+        /// Size of the block cache, in MiB. Default: 64. Raise it if the metadata working set no longer fits, so that
+        /// stat and readdir read from disk.
         cache_mib: u64 = 64,
-        /// MiB of hot records kept before the store. Default 32.
+        /// Size of the cache of frequently used records in front of the engine, in MiB. Default: 32.
         hot_mib: u64 = 32,
-        /// MiB of changes that each group gathers in memory before they go to the store's tables. Default 8. Lower:
-        /// less memory; higher: fewer bytes written. Holds for groups that the node gets from then on.
+        /// Size of each metadata group's write buffer (memtable), in MiB. Default: 8. A smaller buffer uses less
+        /// memory; a larger one reduces write amplification. Applies only to replicas created on this node afterwards.
         gather_mib: u64 = 8,
     }
 }
@@ -197,72 +198,73 @@ settings! {
 settings! {
     /// The chunk server.
     ChunkSettings {
-        /// MiB of one segment file. Default 64. Only new segments are affected.
+        /// Size of a chunk segment file, in MiB, from 8 to 4096. Default: 64. Applies only to new segments.
         segment_mib: u64 = 64,
-        /// MiB left free on the disk: below it the server takes no new chunks and says it is full. Default 512.
+        /// Disk space that chunks leave free for metadata, in MiB. With less free space, the node reports itself as
+        /// full and accepts no new chunks. Default: 512.
         reserve_mib: u64 = 512,
-        /// MiB of memory for the chunk index's cache. Default 64.
+        /// Size of the chunk index cache, in MiB. Default: 64.
         index_cache_mib: u64 = 64,
-        /// Puts in progress at a time, counted in whole chunks of 4 MiB: of smaller ones there may be more. Further ones are
-        /// told to come again. Default 8. Raise it where many clients write large files at a time, and disks, network and
-        /// memory have room to spare: about 30 MiB for each.
+        /// Maximum concurrent chunk writes, in units of a full 4 MiB chunk; smaller chunks count for less. Further
+        /// writes are told to retry. Default: 8. Raise it if many clients write large files at once and the disks and
+        /// network have headroom. Each unit takes about 30 MiB of memory.
         max_puts: usize = 8,
-        /// Reads of chunks in progress at a time, counted like puts. Further ones wait a moment, then go to another replica.
-        /// Default 16.
+        /// Maximum concurrent chunk reads, in the same units as `max_puts`. Further reads wait briefly and then go to
+        /// another replica. Default: 16.
         max_gets: usize = 16,
-        /// MiB per second for copying chunks to a server that was away. Default 200; 0: no limit.
+        /// Rate limit for backfilling chunks to a node that was down, in MiB/s. Default: 200. 0 means unlimited.
         catch_up_mib_s: u64 = 200,
-        /// Seconds for which chunks that no file names any more stay, for readers that hold an old map of their file.
-        /// Default 60. Shorter: room comes back sooner; longer: fewer readers have to ask again.
+        /// Grace period before an unreferenced chunk is deleted, in seconds. It protects readers that have cached an
+        /// old extent map. Default: 60. A shorter period reclaims space sooner; a longer one makes fewer readers retry.
         keep_freed_s: u64 = 60,
-        /// Seconds that one walk through all chunks takes at least, which looks for chunks that were stored and never
-        /// named, and for those of placement groups this node has left. Default 14400. Shorter finds them sooner, for
-        /// more questions to the metadata.
+        /// Minimum duration of one orphan scan, in seconds. The scan deletes chunks that were uploaded but never
+        /// referenced, and chunks of placement groups that this node has left. Default: 14400. A shorter scan reclaims
+        /// them sooner but sends more queries to the metadata groups.
         walk_s: u64 = 14_400,
-        /// MiB per second for rereading all chunks, to find what rots before anybody needs it. Default 8; 0: nothing is
-        /// reread. Lower it where the disk has no time to spare; a round over a full disk takes its bytes by this.
+        /// Rate limit of the scrub, which verifies the checksums of all chunks in the background, in MiB/s. Default: 8.
+        /// 0 disables scrubbing. Lower it if the disk is busy. One pass takes the stored bytes divided by this rate.
         scrub_mib_s: u64 = 8,
-        /// Seconds between two rounds of rereading. Default 21600.
+        /// Pause between two scrub passes, in seconds. Default: 21600.
         scrub_pause_s: u64 = 21_600,
-        /// Seconds between two comparisons of what is here with what the other members of the placement groups have.
-        /// Default 600; 0: only once after each start. It reads indexes, not chunks.
+        /// Interval at which this node compares its chunk list with those of the other placement group members, in
+        /// seconds. This reads only indexes, not chunk data. Default: 600. 0 means only once after each start.
         compare_s: u64 = 600,
-        /// Seconds for which a chunk must be missing here before it is fetched from a member that has it: it may be on
-        /// its way, or being deleted. Default 60. Not so after an absence: then all that is missing is fetched at once.
+        /// How long a chunk must be missing on this node before it is repaired from another member, in seconds; until
+        /// then it may still be in flight or being deleted. Default: 60. Backfill after an outage does not wait.
         missing_s: u64 = 60,
     }
 }
 
-/// What the machine of a node is like.
+/// The resource profile of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// One that is there for the node.
+    /// A machine dedicated to the node.
     #[default]
     Server,
-    /// A small one, or one that does other things too.
+    /// A small or shared machine.
     Edge,
 }
 
-/// Which record store.
+/// The storage engine for metadata records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RecordStoreKind {
-    /// Log-structured, the default.
+    /// An LSM tree; the default.
     #[default]
     Fjall,
-    /// B-tree like.
+    /// A B-tree-like store.
     Sled,
     /// In memory.
     Memory,
 }
 
 impl Settings {
-    /// Reads settings from a TOML file.
+    /// Loads settings from a TOML file.
     ///
     /// # Errors
-    /// The file can't be read, is not TOML, has an unknown key or a value that makes no sense.
-    #[allow(clippy::disallowed_methods, reason = "read before there is a node")]
+    /// The file cannot be read, is not valid TOML, or has an unknown key or an invalid value.
+    #[allow(clippy::disallowed_methods, reason = "runs before the node's environment exists")]
     pub fn load(path: &Path) -> Result<Settings, SettingsError> {
         let file = path.display().to_string();
         let text = std::fs::read_to_string(path)
@@ -270,17 +272,17 @@ impl Settings {
         Settings::parse(&text, &file)
     }
 
-    /// Reads settings from TOML text; `file` is what errors call it.
+    /// Parses settings from TOML text. `file` names the source in errors.
     ///
     /// # Errors
-    /// It is not TOML, has an unknown key or a value that makes no sense.
+    /// The text is not valid TOML, or has an unknown key or an invalid value.
     pub fn parse(text: &str, file: &str) -> Result<Settings, SettingsError> {
         let settings = file::parse(text, file)?;
         settings.check(file)?;
         Ok(settings)
     }
 
-    /// What holds for a role where nothing else is said.
+    /// The default settings of a role.
     pub fn of(role: Role) -> Settings {
         let mut settings = Settings { role, ..Settings::default() };
         if role == Role::Edge {
@@ -294,8 +296,7 @@ impl Settings {
         settings
     }
 
-    /// The same for another role: what is as it is for the former one where nothing is said becomes what it is for the
-    /// new one.
+    /// Switches to another role. Values that equal the old role's default are changed to the new role's default.
     #[must_use]
     pub fn for_role(mut self, role: Role) -> Settings {
         let (former, new) = (Settings::of(self.role), Settings::of(role));
@@ -311,20 +312,20 @@ impl Settings {
         self
     }
 
-    /// The settings as TOML, each with its words. Reading it back gives the same settings.
+    /// The settings as TOML, each with its documentation. Parsing the text gives the same settings.
     pub fn documented_toml(&self) -> String {
         file::print(self)
     }
 
-    /// Checks what types can't say; `file` is what errors call the source.
+    /// Validates the settings. `file` names their source in errors.
     ///
     /// # Errors
-    /// A value makes no sense.
+    /// A value is invalid.
     pub fn check(&self, file: &str) -> Result<(), SettingsError> {
         let refuse =
             |key: &str, why: String| Err(SettingsError::Invalid { key: key.to_string(), file: file.to_string(), why });
         if self.data.as_os_str().is_empty() {
-            return refuse("data", "no folder is named".into());
+            return refuse("data", "the path is empty".into());
         }
         for (key, addr) in [("listen", &self.listen), ("advertise", &self.advertise), ("http", &self.http)] {
             if key != "listen" && addr.is_empty() {
@@ -340,7 +341,7 @@ impl Settings {
             }
         }
         if self.advertise.is_empty() && ["0.0.0.0", "[::]"].iter().any(|any| self.listen.starts_with(any)) {
-            return refuse("advertise", format!("needed, since others can't reach {}", self.listen));
+            return refuse("advertise", format!("required, because other nodes cannot connect to {}", self.listen));
         }
         if !self.meta && !self.chunk {
             return refuse("meta", "a node needs a role: meta, chunk or both".into());
@@ -372,10 +373,10 @@ impl Settings {
             );
         }
         if !(8..=1024).contains(&raft.segment_mib) {
-            return refuse("raft.segment_mib", format!("{} is not within 8 to 1024", raft.segment_mib));
+            return refuse("raft.segment_mib", format!("{} is not between 8 and 1024", raft.segment_mib));
         }
         if self.chunks.segment_mib < 8 || self.chunks.segment_mib > 4096 {
-            return refuse("chunks.segment_mib", format!("{} is not within 8 to 4096", self.chunks.segment_mib));
+            return refuse("chunks.segment_mib", format!("{} is not between 8 and 4096", self.chunks.segment_mib));
         }
         for (key, value) in [
             ("repair_after_s", self.repair_after_s),
@@ -388,13 +389,13 @@ impl Settings {
             ("chunks.max_gets", self.chunks.max_gets as u64),
         ] {
             if value == 0 {
-                return refuse(key, "0 makes no sense here".into());
+                return refuse(key, "must be greater than 0".into());
             }
         }
         Ok(())
     }
 
-    /// What of the node would be reached in plain text from other machines: for sites without certificates.
+    /// The first listen or advertised address that is not a loopback address. A plaintext cluster must have none.
     pub fn beyond_loopback(&self) -> Option<&str> {
         [&self.listen, &self.advertise]
             .into_iter()
@@ -402,14 +403,14 @@ impl Settings {
             .map(String::as_str)
     }
 
-    /// Where the machine of a node stands that others reach at `addr`.
+    /// The failure domains of a node that is advertised at `addr`.
     pub fn labels_at(&self, addr: &str) -> Labels {
         let LabelSettings { host, rack, zone } = self.labels.clone();
         let of_addr = || addr.rsplit_once(':').map_or(addr, |(host, _)| host).to_string();
         Labels { host: if host.is_empty() { of_addr() } else { host }, rack, zone }
     }
 
-    /// Where others reach a node that really listens on `bound`. A DNS name stays a name, since its address may change.
+    /// The advertised address of a node that is bound to `bound`. A DNS name is kept, because its address may change.
     pub fn advertised(&self, bound: &str) -> String {
         match (self.listen.rsplit_once(':'), bound.rsplit_once(':')) {
             _ if !self.advertise.is_empty() => self.advertise.clone(),
@@ -421,21 +422,21 @@ impl Settings {
     }
 }
 
-/// Makes a size that is as it was where nothing is said what it is now.
+/// Replaces a value with the `new` default if it equals the `former` one.
 fn adapt<T: PartialEq>(size: &mut T, former: T, new: T) {
     if *size == former {
         *size = new;
     }
 }
 
-/// Whether only this machine reaches an address.
+/// Whether an address is reachable only from this machine.
 fn is_loopback(addr: &str) -> bool {
     let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     bare == "localhost" || bare.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// An address is `host:port`; the host may be a name, an IPv4 address or an IPv6 address in brackets.
+/// Checks that an address is `host:port`. The host may be a name, an IPv4 address or a bracketed IPv6 address.
 pub(crate) fn check_addr(addr: &str) -> Result<(), String> {
     let Some((host, port)) = addr.rsplit_once(':') else {
         return Err(format!("{addr:?} is not host:port"));
@@ -451,10 +452,10 @@ pub(crate) fn check_addr(addr: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Bytes of a label at the most.
+/// Maximum length of a label, in bytes.
 const MAX_LABEL: usize = 255;
 
-/// A label is one word that prints, or nothing.
+/// Checks that a label is empty or one word without control characters.
 pub(crate) fn check_label(label: &str) -> Result<(), String> {
     if label.len() > MAX_LABEL || label.contains(|c: char| c.is_whitespace() || c.is_control()) {
         return Err(format!("{label:?} is not one word of at most {MAX_LABEL} bytes"));

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::parts::{DiskFile, OpenMode, Space};
 
-/// A disk of small files in memory.
+/// An in-memory disk that supports only small files.
 #[derive(Default)]
 struct SmallFiles(Mutex<BTreeMap<PathBuf, Bytes>>);
 
@@ -93,7 +93,7 @@ async fn damage_at_any_byte_is_noticed() {
             disk.write_small(Path::new(file), &bad).await.unwrap();
             assert!(matches!(folder.identity().await, Err(FolderError::Damaged { .. })), "{file} byte {at}");
             disk.write_small(Path::new(file), &good[..at]).await.unwrap();
-            assert!(matches!(folder.identity().await, Err(FolderError::Damaged { .. })), "{file} cut at {at}");
+            assert!(matches!(folder.identity().await, Err(FolderError::Damaged { .. })), "{file} truncated at {at}");
         }
         disk.write_small(Path::new(file), &good).await.unwrap();
     }

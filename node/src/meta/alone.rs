@@ -1,12 +1,13 @@
-//! Going on alone: what is left to do with a site whose majority of meta nodes is lost for good.
+//! Forced recovery from quorum loss: a surviving node becomes the only voter of its groups after a majority of the
+//! metadata nodes is permanently lost.
 //!
-//! Raft forbids it, with reason: entries that only the lost nodes had are gone, though they were acknowledged. So only
-//! people can decide it, on a stopped node, and only while no other one answers.
+//! This breaks Raft's guarantees: acknowledged entries that only the lost nodes had are gone. So it needs an operator's
+//! decision, a stopped node, and no other metadata node reachable.
 //!
-//! What always holds: nobody who comes back meets this node with what it promised before. The node that goes on is another
-//! member of its groups, as after a damaged log (`forsake`), and so are all others: the system group says that their logs
-//! are lost, and each gives its own up when it hears of it. Two or more who come back together and hear nothing of it are a
-//! site of their own, and nothing can prevent that but people.
+//! Invariant: a returning node never takes part in a group with its old votes and entries. The survivor gets a new Raft
+//! identity, as after a corrupt log (`log_reset`), and so does every other node: the cluster group records their logs
+//! as lost, and each discards its log when it learns this. If two or more nodes return together without learning it,
+//! they form a separate cluster (split brain). Only the operator can prevent that.
 
 use std::io;
 use std::sync::Arc;
@@ -29,58 +30,60 @@ use crate::identity::{Folder, FolderError, Identity, LogLife};
 use crate::parts::{Disk, Parts};
 use crate::settings::Settings;
 
-/// A node that is there answers a connection in this time.
+/// A node that does not accept a connection within this time counts as unreachable.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// Why a node can't go on alone.
+/// An error in forced recovery.
 #[derive(Debug, thiserror::Error)]
 pub enum AloneError {
-    /// The folder can't be used.
+    /// The data directory is unusable.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// It holds nothing to go on from.
+    /// The node has no replica of the cluster group.
     #[error(
-        "this node does not hold the records of the site (metadata group 0): only a node that does can go on with it"
+        "this node has no replica of the cluster group (metadata group 0): run the recovery on a node that \
+         has one"
     )]
     NoSite,
-    /// Nothing was lost.
-    #[error("this node needs no other one: start it")]
+    /// The node is already the only voter of all its groups.
+    #[error("this node already has a quorum by itself: no recovery is needed, start it")]
     Needless,
-    /// Others are there.
+    /// Another metadata node is reachable.
     #[error(
-        "node {node} answers at {addr}: with a majority the site goes on by itself; stop the others first if there is none"
+        "node {node} is reachable at {addr}: with a quorum the cluster recovers by itself; if there is none, \
+         stop the other nodes first"
     )]
     Answered {
-        /// Who.
+        /// The reachable node.
         node: NodeId,
-        /// Where.
+        /// Its address.
         addr: String,
     },
-    /// What it holds of a group can't be used alone.
+    /// The local replica of a group cannot be used for recovery.
     #[error("metadata group {group}: {why}")]
     Group {
-        /// Which.
+        /// The group's id.
         group: GroupId,
-        /// Why not.
+        /// The cause.
         why: io::Error,
     },
-    /// The log can't be used.
-    #[error("the Raft log: {0}")]
+    /// The Raft log is unusable.
+    #[error("cannot use the Raft log: {0}")]
     Log(String),
 }
 
-/// What a node has of a group.
+/// How much of a group survives on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Left {
-    /// The group.
+    /// The group's id.
     pub group: GroupId,
-    /// Its last entry here.
+    /// Index of the last local log entry.
     pub last: u64,
-    /// When the last change in it was made, if it is known.
+    /// Time of the last mutation, if known.
     pub until: Option<Timestamp>,
 }
 
-/// A stopped node that can go on alone.
+/// A stopped node that is eligible for forced recovery.
 pub struct Alone {
     disk: Arc<dyn Disk>,
     identity: Identity,
@@ -93,10 +96,10 @@ pub struct Alone {
 }
 
 impl Alone {
-    /// Looks at what a stopped node has. Changes nothing of it.
+    /// Inspects a stopped node without modifying it.
     ///
     /// # Errors
-    /// It can't go on alone, or need not.
+    /// Recovery is not possible, or not needed.
     pub async fn look(settings: &Settings, parts: &Parts) -> Result<Alone, AloneError> {
         let folder = Folder(&*parts.disk);
         let identity = folder.identity().await?.ok_or(FolderError::Fresh)?;
@@ -118,7 +121,7 @@ impl Alone {
         }
         let me = identity.replica();
         let (now, next) = (me.after_lost_logs(life.lost), me.after_lost_logs(life.lost + 1));
-        // Also where this was begun and broken off.
+        // `next` is a voter if an earlier recovery was interrupted.
         groups.retain(|(_, stopped)| stopped.voters().contains(&now) || stopped.voters().contains(&next));
         if map.version == 0 || !groups.iter().any(|(group, _)| *group == GroupId::SYSTEM) {
             return Err(AloneError::NoSite);
@@ -131,17 +134,17 @@ impl Alone {
         Ok(Alone { disk: parts.disk.clone(), identity, addr, clock, map, life, groups, log })
     }
 
-    /// Which node it is, and of which site.
+    /// The identity of the node.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The site as this node knows it.
+    /// The cluster map in this node's records.
     pub fn map(&self) -> &SiteMap {
         &self.map
     }
 
-    /// How far it has each of its groups. Those that it does not have are lost.
+    /// The surviving state of each local group. Groups without a local replica are lost.
     pub fn left(&self) -> Vec<Left> {
         let time = |command: &Bytes| codec::decode_entry(command).ok().map(|entry| entry.time);
         let left = |(group, stopped): &(GroupId, Stopped)| Left {
@@ -152,10 +155,10 @@ impl Alone {
         self.groups.iter().map(left).collect()
     }
 
-    /// Makes sure that no other meta node of the site can be reached.
+    /// Checks that no other metadata node of the cluster is reachable.
     ///
     /// # Errors
-    /// One answers.
+    /// One of them accepts a connection.
     pub async fn nobody_answers(&self, parts: &Parts) -> Result<(), AloneError> {
         let others = self.map.nodes.iter().filter(|node| node.meta && node.id != self.identity.node);
         let asked = others.map(|node| async move {
@@ -165,7 +168,7 @@ impl Alone {
         join_all(asked).await.into_iter().flatten().next().map_or(Ok(()), Err)
     }
 
-    /// Makes this node the only voter of its groups. It goes on when it is started. Interrupted, it is to be done again.
+    /// Makes this node the only voter of its groups, effective at its next start. If interrupted, it must be run again.
     ///
     /// # Errors
     /// The disk failed.
@@ -175,7 +178,7 @@ impl Alone {
         let me: ReplicaId = survivor.after_lost_logs(lost_logs);
         let accept = Command::Site(SiteCommand::AcceptLoss { survivor, lost_logs });
         for (group, stopped) in self.groups {
-            // Where this was broken off, some of it may be done.
+            // An interrupted run may have done part of this.
             let is_alone = stopped.voters().iter().eq([&me]);
             let said = stopped.newest().and_then(|last| codec::decode_entry(last).ok()).map(|last| last.command);
             let is_said = group != GroupId::SYSTEM || said.as_ref() == Some(&accept);
@@ -188,7 +191,7 @@ impl Alone {
             voted.map_err(|why| AloneError::Group { group, why })?;
         }
         self.log.flush().await.map_err(|error| AloneError::Log(error.to_string()))?;
-        // Last: from now on it is that member.
+        // Last, because this switches the node to its new Raft identity.
         Folder(&*self.disk).set_log_life(LogLife { lost: lost_logs, begun: true }).await?;
         Ok(())
     }

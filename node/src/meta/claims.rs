@@ -1,56 +1,56 @@
-//! What is wanted back: as long as somebody wants it nothing new is given there. Else whoever reads or works there all
-//! the time would keep him waiting without end.
+//! Claims block new lease grants while a request waits for a recall. Without them, a client that keeps reacquiring a
+//! lease could starve the request.
 //!
-//! The machine refuses what leases are in the way of, so none of this has to be sure: one that is given all the same is
-//! wanted back like any other.
+//! Claims are best effort. The state machine rejects any mutation that conflicts with a lease, so a lease granted
+//! despite a claim is recalled like any other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use weft_core::ids::{Ino, VolumeId};
 
-/// Leases that somebody wants back.
+/// The leases that a claim covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Claimed {
-    /// Those on a directory.
+    /// The leases on a directory.
     Dir(VolumeId, Ino),
-    /// All in a volume.
+    /// All leases in a volume.
     Volume(VolumeId),
     /// The write leases in a volume.
     Writers(VolumeId),
 }
 
-/// What is wanted, and by how many.
+/// The active claims, reference-counted.
 #[derive(Default)]
 pub(crate) struct Claims(Mutex<BTreeMap<Claimed, usize>>);
 
 impl Claims {
-    /// What one request wants: nothing yet.
+    /// Starts an empty claim for one request.
     pub(crate) fn begin(&self) -> Claim<'_> {
         Claim { of: self, all: BTreeSet::new() }
     }
 
-    /// Whether nobody is to get a read lease on a directory.
+    /// Whether new read leases on a directory are blocked.
     pub(crate) fn keep_readers_out(&self, volume: VolumeId, dir: Ino) -> bool {
         let all = self.0.lock();
         all.contains_key(&Claimed::Dir(volume, dir)) || all.contains_key(&Claimed::Volume(volume))
     }
 
-    /// Whether nobody is to get a write lease in a volume.
+    /// Whether new write leases in a volume are blocked.
     pub(crate) fn keep_writers_out(&self, volume: VolumeId) -> bool {
         let all = self.0.lock();
         all.contains_key(&Claimed::Writers(volume)) || all.contains_key(&Claimed::Volume(volume))
     }
 }
 
-/// What one request wants, until this is dropped.
+/// The claims of one request, released on drop.
 pub(crate) struct Claim<'a> {
     of: &'a Claims,
     all: BTreeSet<Claimed>,
 }
 
 impl Claim<'_> {
-    /// It wants this too.
+    /// Extends the claim. Idempotent.
     pub(crate) fn add(&mut self, wanted: Claimed) {
         if self.all.insert(wanted) {
             *self.of.0.lock().entry(wanted).or_default() += 1;
@@ -90,7 +90,7 @@ mod tests {
         [(); 2].iter().for_each(|()| second.add(Claimed::Writers(VOLUMES[1])));
         drop(first);
         assert_eq!(VOLUMES.map(|volume| claims.keep_writers_out(volume)), [false, true]);
-        assert!(!claims.keep_readers_out(VOLUMES[1], DIR), "they are in nobody's way");
+        assert!(!claims.keep_readers_out(VOLUMES[1], DIR), "a claim on write leases does not block read leases");
         drop(second);
         assert!(!claims.keep_writers_out(VOLUMES[1]) && claims.0.lock().is_empty());
     }

@@ -1,12 +1,12 @@
-//! What a group's leader does about files of many small writes: it moves bytes that lie in their records into chunks, a
-//! bounded piece at a time (`weft_core::namespace::compact`).
+//! Compaction of files with many small writes: a group's leader moves inline data from extent records into chunks, in
+//! bounded steps (`weft_core::namespace::compact`).
 //!
-//! The chunk is durable on its placement group before the step that names it is proposed, and the step swaps only what is
-//! still as it was read. So it does not matter how old the records are that this is read from, nor whether this replica
-//! still leads: at the worst a chunk was stored that nobody names, and goes with the session that stored it.
+//! The chunk is durable on its placement group before the step that references it is proposed, and the step replaces
+//! only extents that are unchanged since they were read. So stale reads and loss of leadership are harmless: at worst
+//! they leave an orphan chunk, which is collected after the session that uploaded it ends.
 //!
-//! To name chunks a leader has a session of its own in each space where it has something to do. It holds no file open,
-//! and ends when there was nothing to do for a while; after a change of leader, like any that fell silent.
+//! To allocate chunk ids, the leader opens its own session in each space that has work. The session holds no open
+//! files. It is ended when idle; after a leader change it expires like any other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,38 +30,39 @@ use super::upload::{Upload, upload};
 use crate::node::stopped;
 use crate::site::peers::Peers;
 
-/// How often a leader looks.
+/// Interval between passes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Files looked after at one look; where they ended the next look goes on.
+/// Maximum files per pass. The next pass resumes after the last one.
 const FILES: usize = 64;
-/// Steps in a row for one file, before others get their turn.
+/// Maximum consecutive steps for one file, for fairness.
 const STEPS: usize = 8;
-/// Less than this at the end of a file is left for later, where there may be more before it.
+/// A file's tail with fewer extents than this is deferred, because a rescan from the start may find more to combine it
+/// with.
 const FEWEST: usize = 16;
-/// Files whose place is remembered at the most. Beyond it they begin anew, which costs reading.
+/// Maximum number of per-file cursors. Beyond it all are dropped, which costs a rescan.
 const MOST: usize = 4096;
-/// A session that stored nothing for so long is ended.
+/// An upload session that is idle for this long is ended.
 const IDLE: Duration = Duration::from_secs(600);
 
-/// Asks the system group for a client id.
+/// Allocates a client id from the cluster group.
 pub(crate) type NewClient = Box<dyn Fn() -> BoxFuture<'static, Result<ClientId, Refusal>> + Send + Sync>;
 
-/// What was moved into chunks since the start.
+/// Totals moved into chunks since the node started.
 #[derive(Debug, Default)]
 pub(crate) struct Compacted {
-    /// Extent records.
+    /// Number of extent records.
     pub(crate) extents: AtomicU64,
-    /// Their bytes.
+    /// Bytes in those records.
     pub(crate) bytes: AtomicU64,
 }
 
-/// What a leader remembers of one group.
+/// A leader's compaction state for one group.
 #[derive(Default)]
 struct Table {
     uploaders: BTreeMap<SpaceId, Uploader>,
-    /// The file behind which the next look begins.
+    /// The next pass resumes after this file.
     after: Option<(VolumeId, Ino)>,
-    /// How far files have been looked through.
+    /// The offset up to which each file has been scanned.
     places: BTreeMap<(VolumeId, Ino), u64>,
 }
 
@@ -71,18 +72,18 @@ struct Uploader {
     used: Instant,
 }
 
-/// What is to be done with what was gathered.
+/// The action to take on a batch of gathered extents.
 #[derive(Debug, PartialEq, Eq)]
 enum Todo {
-    /// It moves into a chunk.
+    /// Move them into a chunk.
     Swap,
-    /// It is not worth one: all of the file has too little.
+    /// The whole file has too few inline extents: mark it as done.
     Settle,
-    /// It is looked on from here.
+    /// Continue scanning from this offset.
     GoOn(u64),
 }
 
-/// Looks after the groups that this node leads, again and again, until the node stops.
+/// Compacts the groups that this node leads, until the node stops.
 pub(crate) async fn run(groups: Arc<Groups>, peers: Peers, client: NewClient, mut stop: watch::Receiver<bool>) {
     let mut tables: BTreeMap<GroupId, Table> = BTreeMap::new();
     let work = async {
@@ -94,7 +95,7 @@ pub(crate) async fn run(groups: Arc<Groups>, peers: Peers, client: NewClient, mu
                 let mut leader = Leader { groups: &groups, peers: &peers, client: &client, group, table };
                 match leader.look().await {
                     Ok(()) | Err(Refusal::NotLeader { .. } | Refusal::Busy { .. }) => {}
-                    Err(refusal) => tracing::info!(group = %group.id(), %refusal, "bytes wait to be compacted"),
+                    Err(refusal) => tracing::info!(group = %group.id(), %refusal, "compaction failed; will retry"),
                 }
             }
         }
@@ -116,11 +117,11 @@ struct Leader<'a> {
 
 impl Leader<'_> {
     async fn look(&mut self) -> Result<(), Refusal> {
-        // Said at each look: a leader that led before with a break in between has forgotten it.
+        // Repeated on every pass, because the session table is reset when leadership changes.
         for (space, uploader) in &self.table.uploaders {
             let mut sessions = self.group.sessions().lock();
             sessions.own((uploader.client, *space));
-            // Nothing is under way now.
+            // No upload is in flight at this point.
             sessions.named_below((uploader.client, *space), uploader.counter + 1);
         }
         let files = self.group.read_local(|view| compact::waiting(view, self.table.after, FILES))?;
@@ -133,7 +134,7 @@ impl Leader<'_> {
         }
         for (volume, ino) in files {
             match self.compact(volume, ino).await {
-                // What has gone meanwhile needs nothing.
+                // The volume was deleted in the meantime.
                 Ok(()) | Err(Refusal::NoVolume { .. }) => {}
                 Err(refusal) => return Err(refusal),
             }
@@ -141,7 +142,7 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// Takes some steps for one file.
+    /// Runs a bounded number of compaction steps on one file.
     async fn compact(&mut self, volume: VolumeId, ino: Ino) -> Result<(), Refusal> {
         let mut from = self.table.places.remove(&(volume, ino)).unwrap_or(0);
         for _ in 0..STEPS {
@@ -167,7 +168,8 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// Stores what was gathered and has it named. Says whether the file waits for more.
+    /// Uploads the gathered data and proposes the step that references it. Returns whether the file needs more
+    /// compaction.
     async fn swap(&mut self, volume: VolumeId, ino: Ino, gathered: &Gathered) -> Result<bool, Refusal> {
         let map = self.groups.map().get();
         let Some(known) = map.volumes.iter().find(|known| known.id == volume) else {
@@ -185,7 +187,7 @@ impl Leader<'_> {
         let compacted = self.groups.compacted();
         compacted.extents.fetch_add(gathered.extents as u64, Ordering::Relaxed);
         compacted.bytes.fetch_add(gathered.bytes.len() as u64, Ordering::Relaxed);
-        tracing::debug!(group = %self.group.id(), %volume, %ino, extents = gathered.extents, "bytes moved into a chunk");
+        tracing::debug!(group = %self.group.id(), %volume, %ino, extents = gathered.extents, "compacted inline extents into a chunk");
         Ok(more)
     }
 
@@ -204,7 +206,7 @@ impl Leader<'_> {
         }
     }
 
-    /// A chunk id of this leader's session in a space, which is opened if there is none.
+    /// Allocates a chunk id from this leader's session in a space, opening the session if necessary.
     async fn next_chunk(&mut self, space: SpaceId) -> Result<ChunkId, Refusal> {
         if !self.table.uploaders.contains_key(&space) {
             let client = (self.client)().await?;
@@ -250,12 +252,12 @@ mod tests {
     #[test]
     fn little_is_left_where_it_is_and_much_moves() {
         assert_eq!(todo(&gathered(64, None), 0), Todo::Swap);
-        assert_eq!(todo(&gathered(63, None), 0), Todo::Settle, "fewer than made it wait");
-        assert_eq!(todo(&gathered(0, None), 0), Todo::Settle, "no file any more, or all written over");
-        // Behind what was looked at already there may be little, and much before it again.
+        assert_eq!(todo(&gathered(63, None), 0), Todo::Settle, "below the compaction threshold");
+        assert_eq!(todo(&gathered(0, None), 0), Todo::Settle, "the file was deleted or overwritten");
+        // The tail may be small while new inline extents have accumulated before the cursor.
         assert_eq!(todo(&gathered(15, None), 500), Todo::GoOn(0));
         assert_eq!(todo(&gathered(16, None), 500), Todo::Swap);
-        // Among many chunks bytes are rare.
+        // Inline extents are sparse among many chunk extents.
         assert_eq!(todo(&gathered(0, Some(900)), 500), Todo::GoOn(900));
         assert_eq!(todo(&gathered(1, Some(900)), 0), Todo::Swap);
     }

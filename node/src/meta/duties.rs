@@ -1,5 +1,5 @@
-//! What a node does for its groups unasked: making records durable, asking for lost ones, and, where it leads, finishing
-//! cuts, letting nameless inodes go and ending sessions that fell silent.
+//! Background tasks of the metadata groups. Every replica persists its records and requests a snapshot if it lost them.
+//! A leader also finishes truncations, reaps orphan inodes and expires sessions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -19,22 +19,22 @@ use super::group::Group;
 use super::groups::Groups;
 use super::room;
 
-/// How often records are made durable, which bounds what is replayed after a crash.
+/// Interval at which records are made durable. It bounds log replay after a crash.
 const PERSIST_EVERY: Duration = Duration::from_secs(2);
-/// How often a leader looks for work.
+/// Interval between a leader's maintenance passes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Steps a leader takes in a row for one inode or file, before others get their turn.
+/// Maximum consecutive steps for one inode, for fairness.
 const STEPS: usize = 16;
-/// Inodes and files that a leader looks after at one look.
+/// Maximum inodes handled per pass.
 const AT_ONCE: usize = 8192;
-/// Of these, how many at the same time, so that their steps share writes to the log.
+/// Inodes processed concurrently, so that their steps share log writes.
 const ABREAST: usize = 64;
-/// Sessions ended at one look.
+/// Maximum sessions ended per pass.
 const END_AT_ONCE: usize = 64;
-/// How long a replica that asked for a snapshot waits for an answer.
+/// Timeout of a replica's request for a snapshot.
 const ASK_LIMIT: Duration = Duration::from_secs(2);
 
-/// Makes records durable, again and again.
+/// Periodically makes records durable.
 pub(super) async fn persist(node: Weak<Groups>) {
     loop {
         tokio::time::sleep(PERSIST_EVERY).await;
@@ -44,29 +44,29 @@ pub(super) async fn persist(node: Weak<Groups>) {
             match group.machine().persist_if_dirty().await {
                 Ok(()) if group.machine().failure().is_none() => groups.note_records_work(group.id()),
                 Ok(()) => {}
-                Err(error) => tracing::error!(group = %group.id(), %error, "make records durable"),
+                Err(error) => tracing::error!(group = %group.id(), %error, "failed to persist records"),
             }
         }
     }
 }
 
-/// Gives back what removed records take, again and again. It may take long, and nothing waits for it.
+/// Periodically reclaims the disk space of deleted records. This can be slow, so it has its own task.
 pub(super) async fn tidy(node: Weak<Groups>) {
     loop {
         tokio::time::sleep(PERSIST_EVERY).await;
         let Some(groups) = node.upgrade() else { return };
         for group in groups.all() {
-            // It writes what is left anew before the old goes: not on a disk that has no room.
+            // Compaction rewrites live data before it frees anything, so skip it on a critically full disk.
             if !groups.room().is_packed()
                 && let Err(error) = group.machine().tidy_at_rest().await
             {
-                tracing::warn!(group = %group.id(), %error, "give back what removed records take");
+                tracing::warn!(group = %group.id(), %error, "failed to reclaim the space of deleted records");
             }
         }
     }
 }
 
-/// Looks after the groups, again and again.
+/// Periodically runs group maintenance.
 pub(super) async fn lead(node: Weak<Groups>) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -79,7 +79,7 @@ pub(super) async fn lead(node: Weak<Groups>) {
             }
             match look_after(&group).await {
                 Ok(()) | Err(Refusal::NotLeader { .. }) => {}
-                Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "look after the group"),
+                Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "group maintenance failed"),
             }
         }
     }
@@ -97,7 +97,7 @@ async fn look_after(group: &Arc<Group>) -> Result<(), Refusal> {
     group.leases().lock().retain(&sessions);
     group.lockers().lock().retain(&sessions);
     for (client, space) in due.end.into_iter().take(END_AT_ONCE) {
-        tracing::info!(group = %group.id(), %client, %space, "ending a session that fell silent");
+        tracing::info!(group = %group.id(), %client, %space, "ending an expired session");
         group.propose(None, Command::EndSession { client, space }).await?;
     }
     let cuts = pending.cuts.into_iter().map(|(volume, ino)| Step::FinishCut { volume, ino });
@@ -113,7 +113,7 @@ async fn abreast(group: &Group, steps: impl Iterator<Item = Step>, most: usize) 
     Ok(())
 }
 
-/// Many orphans to a step: each alone would cost as much as the removal that made it one.
+/// Batches orphans into steps. Reaping each one separately would cost as much as the unlink that orphaned it.
 fn together(orphans: Vec<(VolumeId, Ino)>) -> impl Iterator<Item = Step> {
     let mut by_volume: BTreeMap<VolumeId, Vec<Ino>> = BTreeMap::new();
     for (volume, ino) in orphans {
@@ -136,9 +136,9 @@ async fn take(group: &Group, step: Step) -> Result<(), Refusal> {
         match group.step_unasked(&mut claim, step.clone()).await {
             Ok(Outcome::Stepped { more: true }) => {}
             Ok(_) => return Ok(()),
-            // What has gone meanwhile needs no step.
+            // The inode or volume was deleted in the meantime.
             Err(Refusal::NoInode { .. } | Refusal::NoVolume { .. }) => return Ok(()),
-            // One reader who does not let go keeps nothing else waiting: the next look finds the step again.
+            // A reader that does not release its lease must not block other work. The next pass retries the step.
             Err(Refusal::Busy { .. }) => return Ok(()),
             Err(refusal) => return Err(refusal),
         }

@@ -1,16 +1,17 @@
-//! How a node comes by its Raft log, and how it gives up one that is damaged.
+//! Opens a node's Raft log, and discards it if it is corrupt.
 //!
-//! A log that lost something durable may have lost votes and entries that others count on: to go on with what is left of
-//! it could elect two leaders or lose what was acknowledged. So the node becomes another member of its groups, one that
-//! has promised nothing: the number of logs it gave up is part of who it is there. With its next heartbeat the site hears
-//! of it, and the leaders take it in as they take in any new member, and let the former one go. Its chunks stay.
+//! A log that lost durable data may have lost votes and entries that other nodes rely on. Using the remainder could
+//! elect two leaders or lose acknowledged writes. So the node discards the log and rejoins its groups as a new member:
+//! the number of logs it has discarded is part of its Raft identity. Its next heartbeat reports this, and the leaders
+//! add the new member and remove the old one. The node keeps its chunks.
 //!
-//! What always holds: a log is read only by the member that wrote it. The mark that says which member the node is now is
-//! on media before anything of the former log is touched, and the new log is begun only when nothing of the former one
-//! is left in its folder. A log that is all there is of some group is not given up by itself.
+//! Invariants:
+//! - A log is read only by the member that wrote it. The new log generation is durable before the old log is touched,
+//!   and the new log is created only once the log directory is empty.
+//! - A corrupt log that is the only copy of a group is never discarded automatically.
 //!
-//! A log is given up too when the site says that it is lost: another node went on without it (`alone`), or the folder is an
-//! old copy of one that has given it up since.
+//! A log is also discarded when the cluster map records it as lost: after a forced recovery on another node
+//! (`force_recovery`), or because the data directory is a stale copy of one that has since discarded the log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,32 +35,32 @@ use crate::records::OpenError;
 use crate::settings::RaftSettings;
 use crate::site::route::client;
 
-/// The folder of the shared log, in the data folder.
+/// Directory of the shared log, relative to the data directory.
 pub(super) const LOG_FOLDER: &str = "raft";
-/// Where the files of the last damaged log are kept, for people to look at.
+/// Directory that keeps the last discarded log for inspection.
 pub(super) const DAMAGED_FOLDER: &str = "raft-damaged";
-/// A node that is there says in this time which groups it leads.
+/// Timeout for asking another node which groups it leads.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// The node's log as it is after a start.
+/// The node's log after recovery.
 pub(super) struct Opened {
     pub(super) log: Arc<SegmentLog>,
-    /// What each group has in it.
+    /// The recovered state of each group.
     pub(super) groups: BTreeMap<GroupId, LogState>,
-    /// How many logs were given up before this one.
+    /// Number of logs discarded before this one.
     pub(super) lost: u32,
 }
 
-/// How many logs the site says that a node's folder has lost.
+/// The number of logs that a node has lost, according to the cluster map.
 pub(super) fn lost_by(map: &SiteMap, me: ReplicaId) -> u32 {
     map.nodes.iter().find(|known| known.replica() == me).map_or(0, |known| known.lost_logs)
 }
 
-/// Opens the log of a node, `me` in its site. One that is damaged is set aside, and an empty one takes its place under
-/// another name of the node, if `map` knows others that hold what it held; so is one that `map` says is lost.
+/// Opens the log of node `me`. The log is quarantined and replaced by an empty one, under a new Raft identity, if `map`
+/// records it as lost, or if it is corrupt and other nodes hold its groups.
 ///
 /// # Errors
-/// The disk failed; the log is damaged and can't be given up.
+/// The disk failed, or the log is corrupt and cannot be discarded.
 pub(super) async fn open(
     parts: &Parts,
     settings: &RaftSettings,
@@ -76,26 +77,30 @@ pub(super) async fn open(
     let lost = lost_by(map, me);
     if life.begun && lost > life.lost {
         tracing::error!(
-            "the site has gone on without this node's log: giving it up, with all votes in it; the others must take this node in again"
+            "the cluster has recorded this node's Raft log as lost: discarding the log and its votes; the \
+             node will rejoin its groups as a new member"
         );
         life = LogLife { lost: lost.saturating_add(1), begun: false };
     }
     if life.begun {
         let opened = match there {
             true => open_log(parts, settings).await,
-            false => {
-                Err(LogError::Damaged { segment: LOG_FOLDER.into(), offset: 0, what: "all segments are gone".into() })
-            }
+            false => Err(LogError::Damaged {
+                segment: LOG_FOLDER.into(),
+                offset: 0,
+                what: "all segments are missing".into(),
+            }),
         };
         match opened {
             Ok((log, groups)) => return Ok(Opened { log, groups, lost: life.lost }),
             Err(error @ LogError::Damaged { .. }) => {
                 if let Some(why) = sole_holder(parts, records, me.node, map).await? {
                     return Err(io::Error::other(format!(
-                        "{error}; {why}, so what the log lost is nowhere else: restore the data folder from a copy"
+                        "{error}; {why}, so the lost entries have no other copy: restore the data directory \
+                         from a backup"
                     )));
                 }
-                tracing::error!(%error, "giving up the damaged log, with all votes in it: the others must take this node in again");
+                tracing::error!(%error, "discarding the corrupt Raft log and its votes; the node will rejoin its groups as a new member");
             }
             Err(error) => return Err(error.into()),
         }
@@ -108,15 +113,15 @@ pub(super) async fn open(
     Ok(Opened { log, groups, lost: life.lost })
 }
 
-/// Why a node's log must not be given up: it may be all there is of a group. The records, where they are whole, know
-/// better than the map who votes: those that the map names may not have got there yet.
+/// Returns a reason if the log must not be discarded because it may be the only copy of a group. The voters in intact
+/// records take precedence over the map, whose replicas may not have joined yet.
 async fn sole_holder(parts: &Parts, records: &Path, node: NodeId, map: &SiteMap) -> io::Result<Option<String>> {
     if map.version == 0 {
-        return Ok(Some("this node does not know who else holds its metadata groups".into()));
+        return Ok(Some("this node does not know which other nodes hold its metadata groups".into()));
     }
     for group in map.groups.iter().filter(|group| group.replicas.iter().any(|replica| replica.node == node)) {
         let mut holders: Vec<NodeId> = group.replicas.iter().map(|replica| replica.node).collect();
-        // Where they can't be read they stay as they are: nobody may have another copy.
+        // Leave unreadable records untouched: they may be the only copy.
         let position = match parts.records.try_open(records, group.id).await {
             Ok(store) => store.get(POSITION).ok().flatten(),
             Err(OpenError::Corrupt(_)) => None,
@@ -132,8 +137,8 @@ async fn sole_holder(parts: &Parts, records: &Path, node: NodeId, map: &SiteMap)
     Ok(None)
 }
 
-/// Whether another node says that it leads a group. Map and records in the folder are some seconds old: they may be from just
-/// before others came.
+/// Whether another node reports that it leads a group. The local map and records lag by a few seconds, so they may
+/// predate the addition of other replicas.
 async fn is_led_elsewhere(parts: &Parts, me: NodeId, map: &SiteMap, group: GroupId) -> bool {
     let asked = map.nodes.iter().filter(|node| node.meta && node.id != me).map(|node| async move {
         let mut site = client(link::channel_to(parts.dial.clone(), &node.addr, Whom::Node(node.id)).ok()?);
@@ -145,7 +150,7 @@ async fn is_led_elsewhere(parts: &Parts, me: NodeId, map: &SiteMap, group: Group
     join_all(asked).await.contains(&Some(true))
 }
 
-/// Empties the log's folder. The files of the log that was given up last are kept, those of earlier ones are not.
+/// Empties the log directory by moving its files to quarantine, where they replace those of earlier generations.
 async fn set_aside(disk: &dyn Disk, lost: u32) -> io::Result<()> {
     let (from, to) = (Path::new(LOG_FOLDER), Path::new(DAMAGED_FOLDER));
     let names = disk.list(from).await?;
@@ -163,10 +168,10 @@ async fn set_aside(disk: &dyn Disk, lost: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens the log as it is.
+/// Opens the log without ever discarding it.
 ///
 /// # Errors
-/// It is damaged, or the disk failed.
+/// The log is corrupt, or the disk failed.
 pub(super) async fn open_log(
     parts: &Parts,
     settings: &RaftSettings,

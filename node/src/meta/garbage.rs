@@ -1,24 +1,22 @@
-//! What a group's leader does about its freed chunks: it has them deleted by all members of their placement groups, and
-//! then forgets them.
+//! Garbage collection of unreferenced (*freed*) chunks: a group's leader deletes them on all members of their placement
+//! groups, then removes their tombstones.
 //!
-//! A chunk that is named is never deleted. Only chunks among the freed are looked at, and freed is final: while the record
-//! is there the machine refuses to name the chunk again, and it lets the record go only once the only client that could
-//! name the chunk can't any more: its session has ended, or it said so with a sign of life, and that is in the records
-//! too (`weft_core::namespace::garbage`). A commit on its way that names it is
-//! refused like any later one. So it does not matter how old the records are that this is read from, nor whether this
-//! replica still leads.
+//! Invariants:
+//! - A referenced chunk is never deleted. Only freed chunks are considered, and being freed is final: the state machine
+//!   rejects a new reference while the tombstone exists. It removes the tombstone only when the uploader, the only
+//!   client that could reference the chunk, can no longer do so: its session has ended, or the watermark from its
+//!   keep-alives has passed the chunk and is in the records (`weft_core::namespace::garbage`). A commit in flight that
+//!   references the chunk is rejected like any later one. So stale reads and loss of leadership are harmless.
+//! - Replication never resurrects a deleted chunk. A deletion is complete only when all members are serving or leaving
+//!   (neither state copies chunks) and all confirm at the same epoch. A member that joins or returns at a later epoch
+//!   copies only from members that have adopted that epoch, and those confirmed earlier. A replica that reappears in
+//!   another way (a put delayed beyond the grace period, the disk of a former member) is found by the orphan scan
+//!   (`chunk/orphans.rs`).
 //!
-//! A deleted chunk does not come back by copying. All members serve or are leaving, which copy nothing, and all confirm at
-//! one epoch. A member that joins or comes back at a later epoch copies only from members that have adopted that epoch, and
-//! those confirmed before. What else may bring a
-//! replica back (a put that was on its way for longer than the grace, a disk that was a member before) is found by the
-//! walk of the chunk servers (`chunk/orphans.rs`).
+//! If a member is down or its disk has failed, the others still delete their replicas, so deletions free space while a
+//! node is missing. The tombstone stays until that member has confirmed too.
 //!
-//! Where a member is away or its disk failed, the others delete what they have all the same: removals give room also
-//! while a node is missing. The record stays until that one has confirmed too.
-//!
-//! Everything here is soft: a new leader begins anew, waits the grace again and has deleted what was deleted before,
-//! which costs a question.
+//! All state here is soft. A new leader waits out the grace period again and repeats deletions, which are idempotent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -39,59 +37,59 @@ use super::group::Group;
 use super::groups::Groups;
 use crate::chunk::delete;
 
-/// How often a leader looks.
+/// Interval between passes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// What some member did not confirm waits for so long.
+/// Delay before retrying a deletion that some member did not confirm.
 const TRY_AGAIN: Duration = Duration::from_secs(10);
-/// Freed chunks read at a time, and deleted with one request.
+/// Freed chunks per read, and per delete request.
 const PAGE: usize = 512;
-/// Pages read at one look; where they ended the next look goes on.
+/// Maximum pages per pass. The next pass resumes after the last one.
 const PAGES: usize = 16;
-/// Requests of deletion on their way at a time, each to all members of a placement group.
+/// Maximum concurrent deletions, each sent to all members of a placement group.
 const ABREAST: usize = 4;
-/// Chunks, and stretches of chunks, that are remembered at the most. Beyond it new ones wait for their turn, and what
-/// was deleted is forgotten and deleted again.
+/// Maximum entries in each of the in-memory tables. Beyond it, newly freed chunks wait for a free entry, and completed
+/// deletions are forgotten and repeated.
 const MOST: usize = 200_000;
 
-/// What a client says of chunks that it names no more goes into the records this often at the most.
+/// Minimum interval between log entries that record a client's watermark.
 const SAY_EVERY: Duration = Duration::from_secs(5);
 
 type Key = (SpaceId, ChunkId);
 
-/// What a leader remembers of its group's freed chunks.
+/// A leader's soft state about its group's freed chunks.
 #[derive(Default)]
 pub(crate) struct GarbageTable {
-    /// Those that wait: since when, and for how long.
+    /// Chunks in their grace period or retry delay: its start and duration.
     waits: BTreeMap<Key, (Instant, Duration)>,
-    /// Those that all members have deleted, by uploader: first to last counter of each stretch.
+    /// Chunks deleted on all members, by uploader, as inclusive ranges of counters.
     deleted: BTreeMap<(SpaceId, ClientId), BTreeMap<u64, u64>>,
     stretches: usize,
-    /// Up to where the records were read.
+    /// The last tombstone read.
     cursor: Option<Key>,
-    /// When clients' words that they name none below were last put into the records.
+    /// When each client's watermark was last proposed.
     said: BTreeMap<(SpaceId, ClientId), Instant>,
 }
 
-/// What should be done about a page of freed chunks.
+/// The actions due for a page of freed chunks.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Due {
-    /// To be deleted by their placement group.
+    /// Chunks to delete, by placement group.
     pub(crate) delete: BTreeMap<PgId, Vec<Freed>>,
-    /// Deleted everywhere, and nobody can name them: their records may go.
+    /// Chunks that are deleted everywhere and can no longer be referenced: their tombstones can be removed.
     pub(crate) forget: BTreeMap<SpaceId, Vec<ChunkId>>,
-    /// Deleted everywhere, and kept so that their uploader can't name them: the lowest of each.
+    /// For each uploader, the lowest counter that is deleted everywhere but still needs its tombstone.
     pub(crate) kept: BTreeMap<(SpaceId, ClientId), u64>,
 }
 
 impl GarbageTable {
-    /// What to do about a page, freed for `keep` at least as far as this leader knows.
+    /// The actions due for a page. A chunk is deleted only once this leader has seen it freed for at least `keep`.
     pub(crate) fn due(&mut self, page: &[Freed], now: Instant, keep: Duration) -> Due {
         let mut due = Due::default();
         for freed in page {
             if self.is_deleted(freed) {
                 match freed.ended {
                     true => due.forget.entry(freed.space).or_default().push(freed.chunk),
-                    // In the order of the records: the lowest comes first.
+                    // The page is in key order, so the lowest counter comes first.
                     false => {
                         due.kept.entry((freed.space, freed.chunk.client)).or_insert(freed.chunk.counter);
                     }
@@ -111,8 +109,9 @@ impl GarbageTable {
         due
     }
 
-    /// Some member has not confirmed that it deleted it. Where many wait it gives its place to another, and has its turn
-    /// again: else all that is freed later would stay on the others while a member is away for long.
+    /// Records that some member did not confirm a deletion. If the table is more than half full, the chunk gives up its
+    /// entry and is picked up again later. Otherwise a long outage of one member would stop the others from deleting
+    /// newly freed chunks.
     pub(crate) fn not_everywhere(&mut self, freed: &Freed, now: Instant) {
         let key = (freed.space, freed.chunk);
         if self.waits.len() > MOST / 2 {
@@ -122,7 +121,7 @@ impl GarbageTable {
         }
     }
 
-    /// All members have deleted it.
+    /// Records that all members have deleted a chunk.
     pub(crate) fn deleted(&mut self, freed: &Freed) {
         self.waits.remove(&(freed.space, freed.chunk));
         if self.is_deleted(freed) {
@@ -150,16 +149,16 @@ impl GarbageTable {
         }
     }
 
-    /// Its record is gone.
+    /// Drops the deleted ranges of a client whose tombstones were removed.
     fn forgotten(&mut self, space: SpaceId, client: ClientId) {
-        // Ended: as a whole, once nothing of it is left to be done, or deleted again, which costs a question.
+        // Dropping all ranges is safe: any chunk that still has a tombstone is just deleted again.
         if let Some(stretches) = self.deleted.remove(&(space, client)) {
             self.stretches -= stretches.len();
         }
     }
 
-    /// Whether what a client said of chunks it names no more should go into the records: it makes some record
-    /// superfluous, and not too often.
+    /// Whether to propose a client's watermark: only if it makes some tombstone unnecessary, and subject to a rate
+    /// limit.
     pub(crate) fn should_say(&mut self, of: (SpaceId, ClientId), kept: u64, named_below: u64, now: Instant) -> bool {
         if named_below <= kept || self.said.get(&of).is_some_and(|at| now.saturating_duration_since(*at) < SAY_EVERY) {
             return false;
@@ -179,7 +178,7 @@ impl GarbageTable {
     }
 }
 
-/// Looks after the freed chunks of the groups that this node leads, again and again.
+/// Periodically collects the freed chunks of the groups that this node leads.
 pub(super) async fn run(node: Weak<Groups>) {
     let mut tables: BTreeMap<GroupId, GarbageTable> = BTreeMap::new();
     loop {
@@ -191,7 +190,7 @@ pub(super) async fn run(node: Weak<Groups>) {
             let table = tables.entry(group.id()).or_default();
             match look(&groups, &group, table).await {
                 Ok(()) | Err(Refusal::NotLeader { .. } | Refusal::Busy { .. }) => {}
-                Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "look after freed chunks"),
+                Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "chunk garbage collection failed"),
             }
         }
     }
@@ -215,7 +214,7 @@ async fn look(groups: &Groups, group: &Group, table: &mut GarbageTable) -> Resul
     for ((space, client), lowest) in std::mem::take(&mut all.kept) {
         let counter = group.sessions().lock().names_none_below((client, space));
         if table.should_say((space, client), lowest, counter, Instant::now()) {
-            // What it makes superfluous is seen with the next look.
+            // The next pass removes the tombstones that this makes unnecessary.
             group.propose(None, Command::NameNoneBelow { client, space, counter }).await?;
         }
     }
@@ -227,11 +226,11 @@ async fn look(groups: &Groups, group: &Group, table: &mut GarbageTable) -> Resul
     let mut batches = futures::stream::iter(batches).buffer_unordered(ABREAST);
     while let Some((pg, part, result)) = batches.next().await {
         if let Err(why) = result {
-            tracing::debug!(group = %group.id(), %pg, %why, "freed chunks wait");
+            tracing::debug!(group = %group.id(), %pg, %why, "deletion of unreferenced chunks is incomplete; will retry");
             part.iter().for_each(|freed| table.not_everywhere(freed, Instant::now()));
             continue;
         }
-        tracing::debug!(group = %group.id(), %pg, chunks = part.len(), "freed chunks are deleted");
+        tracing::debug!(group = %group.id(), %pg, chunks = part.len(), "deleted unreferenced chunks");
         for freed in &part {
             table.deleted(freed);
             if freed.ended {
@@ -252,8 +251,8 @@ async fn look(groups: &Groups, group: &Group, table: &mut GarbageTable) -> Resul
     Ok(())
 }
 
-/// Has all members of a placement group delete chunks, each whatever becomes of the others. `Ok` only if all of them
-/// have what was there and confirmed it at one epoch, which is still the newest known here.
+/// Deletes chunks on each member of a placement group independently. Returns `Ok` only if all members are serving or
+/// leaving and confirmed at the same epoch, and that epoch is still the latest known here.
 async fn delete_all(groups: &Groups, id: PgId, chunks: Vec<Freed>) -> (PgId, Vec<Freed>, Result<(), Refusal>) {
     let keys: Vec<Key> = chunks.iter().map(|freed| (freed.space, freed.chunk)).collect();
     let result = confirmed(groups, id, &keys).await;
@@ -261,15 +260,15 @@ async fn delete_all(groups: &Groups, id: PgId, chunks: Vec<Freed>) -> (PgId, Vec
 }
 
 async fn confirmed(groups: &Groups, id: PgId, keys: &[Key]) -> Result<(), Refusal> {
-    let unknown = || Refusal::Unknown { why: format!("placement group {id} is not known") };
+    let unknown = || Refusal::Unknown { why: format!("placement group {id} is not in the cluster map") };
     let pg = groups.map().pg(id).ok_or_else(unknown)?;
-    // A full server is leaving until it has room, which it gets only by deleting.
+    // A full server stays in state `Leaving` until it has free space, which it gets only by deleting.
     let may = |member: &PgMember| matches!(member.state, MemberState::Serving | MemberState::Leaving);
     let there: Vec<ReplicaId> = pg.members.iter().filter(|member| may(member)).map(|member| member.replica).collect();
     let asked = there.iter().map(|replica| delete::ask(groups.peers(), *replica, id, pg.epoch, keys));
     join_all(asked).await.into_iter().collect::<Result<(), Refusal>>()?;
     if there.is_empty() || there.len() < pg.members.len() {
-        return Err(Refusal::Unknown { why: format!("not all members of placement group {id} are there") });
+        return Err(Refusal::Unknown { why: format!("not all members of placement group {id} are available") });
     }
     match groups.map().pg(id).is_some_and(|now| now.epoch == pg.epoch) {
         true => Ok(()),
@@ -300,11 +299,11 @@ mod tests {
         assert!(due.kept.is_empty(), "not deleted yet");
         table.not_everywhere(&page[4], start + KEEP);
         let due = table.due(&page, start + KEEP + TRY_AGAIN / 2, KEEP);
-        assert_eq!(due.delete[&PgId(0)].len(), 4, "a member was away: that one is tried again later");
+        assert_eq!(due.delete[&PgId(0)].len(), 4, "an unconfirmed deletion waits for the retry delay");
         page.iter().filter(|freed| freed.chunk.counter != 4).for_each(|freed| table.deleted(freed));
         let due = table.due(&page, start + 2 * KEEP, KEEP);
         assert_eq!(due.delete, BTreeMap::from([(PgId(0), vec![freed(4, false)])]), "one was not confirmed");
-        assert_eq!(due.kept.values().copied().collect::<Vec<_>>(), [0], "the others wait for their client");
+        assert_eq!(due.kept.values().copied().collect::<Vec<_>>(), [0], "the others wait for their client's watermark");
         let ended: Vec<Freed> = (0..10).map(|counter| freed(counter, true)).collect();
         let due = table.due(&ended, start + 2 * KEEP, KEEP);
         let all_but_one: Vec<ChunkId> = ended.iter().map(|freed| freed.chunk).filter(|c| c.counter != 4).collect();
@@ -321,9 +320,9 @@ mod tests {
         table.due(&all, start, KEEP);
         let due = table.due(&all, start + KEEP, KEEP);
         assert_eq!(due.delete.values().map(Vec::len).sum::<usize>(), MOST);
-        assert!(!has_last(&due), "there is no place for it");
+        assert!(!has_last(&due), "the table is full");
         due.delete.values().flatten().for_each(|freed| table.not_everywhere(freed, start + KEEP));
-        // Whoever lost its place comes behind it.
+        // The new chunk takes an entry before the evicted ones are seen again.
         table.due(&all[MOST..], start + KEEP, KEEP);
         assert!(has_last(&table.due(&all, start + 2 * KEEP, KEEP)));
     }
@@ -336,8 +335,8 @@ mod tests {
         page.iter().for_each(|freed| table.deleted(freed));
         let of = (SpaceId(1), ClientId(7));
         assert_eq!(table.due(&page, start, KEEP).kept, BTreeMap::from([(of, 5)]));
-        assert!(!table.should_say(of, 5, 0, start), "it said nothing");
-        assert!(!table.should_say(of, 5, 5, start), "it may name the first of them yet");
+        assert!(!table.should_say(of, 5, 0, start), "the client reported no watermark");
+        assert!(!table.should_say(of, 5, 5, start), "the client may still reference the first chunk");
         assert!(table.should_say(of, 5, 6, start));
         assert!(!table.should_say(of, 6, 10, start + SAY_EVERY / 2));
         assert!(table.should_say(of, 6, 10, start + SAY_EVERY));

@@ -1,4 +1,4 @@
-//! One meta group as this node takes part in it.
+//! This node's replica of one metadata group: proposals, linearizable reads and membership changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,29 +34,29 @@ use super::sessions::{InodeKey, SessionTable};
 use crate::parts::Clock;
 use crate::site::map::MapCell;
 
-/// Entries proposed here and not yet answered, at the most; beyond it callers are pushed back.
+/// Maximum proposals in flight. Beyond it callers get `Busy` (backpressure).
 const IN_FLIGHT: usize = 8192;
-/// What a caller that is pushed back is told.
+/// The retry delay sent with `Busy`.
 pub(super) const RETRY_AFTER_MS: u32 = 20;
-/// How long an entry may take where the caller does not say.
+/// Default timeout of a proposal.
 const PROPOSE_LIMIT: Duration = Duration::from_secs(10);
-/// How long a step that nobody waits for waits itself until readers have let go: a mount needs a second at the most.
+/// How long a background step waits for read leases to be released. A mount needs at most a second.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long a read may take.
+/// Timeout of a read barrier.
 const READ_LIMIT: Duration = Duration::from_secs(5);
-/// How long after a replica was opened, with all its records read, one that can't be read is no reason to do so again.
+/// Opening a replica verifies all its records. For this long afterwards, a read error does not trigger another reopen.
 const TRUSTED: Duration = Duration::from_secs(3);
-/// Steps taken for one caller whose file is still being cut.
+/// Maximum steps taken on behalf of one caller to finish a pending truncation.
 const CUT_STEPS: usize = 4096;
 
-/// One group on this node.
+/// This node's replica of a metadata group.
 pub struct Group {
     id: GroupId,
     consensus: Consensus,
     machine: Arc<Machine>,
     clock: Arc<dyn Clock>,
     map: MapCell,
-    /// The latest time put into an entry.
+    /// The latest timestamp assigned to an entry.
     stamped: Mutex<Timestamp>,
     slots: Semaphore,
     reads: Reads,
@@ -66,13 +66,13 @@ pub struct Group {
     lease_counts: LeaseCounts,
     claims: Claims,
     notices: Arc<Notices>,
-    /// Who was heard of those who hold locks of files, and what is wanted back of them.
+    /// Liveness of the sessions that hold file locks, and the lock recalls pending for them.
     lockers: Mutex<LeaseTable>,
     locks: Mutex<LockLine>,
     opened: Instant,
-    /// A record could not be read.
+    /// Signalled when a record cannot be read.
     doubt: Notify,
-    /// People asked something of a mirror.
+    /// Signalled when a user's mirror operation has been applied.
     ordered: Arc<Notify>,
 }
 
@@ -107,60 +107,61 @@ impl Group {
         }
     }
 
-    /// Which group.
+    /// The group's id.
     pub fn id(&self) -> GroupId {
         self.id
     }
 
-    /// Whether this node leads it, as far as it knows.
+    /// Whether this node is the leader, as far as it knows.
     pub fn leading(&self) -> bool {
         *self.leading.borrow()
     }
 
-    /// The term in which this node leads it, as far as it knows: another one after another has led, however shortly.
+    /// The term in which this node is the leader, as far as it knows. It changes if another node has led in between,
+    /// however briefly.
     pub fn led_term(&self) -> Option<u64> {
         self.consensus.led_term().filter(|_| self.leading())
     }
 
-    /// Sees changes of [`Group::leading`].
+    /// Subscribes to changes of [`Group::leading`].
     pub fn watch_leading(&self) -> watch::Receiver<bool> {
         self.leading.subscribe()
     }
 
-    /// Which node leads, as far as this one knows.
+    /// The current leader, as far as this node knows.
     pub fn leader(&self) -> Option<NodeId> {
         self.consensus.leader().map(|leader| leader.node)
     }
 
-    /// Sees the index of the last entry applied here, at every change of it. Closed when the group is closed here.
+    /// Subscribes to the index of the last applied entry. The channel closes when the replica does.
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
         self.machine.watch_applied()
     }
 
-    /// Ends when people have asked something of a mirror here, counted from this call on.
+    /// Completes at the first mirror operation applied through this replica after this call.
     pub(crate) fn mirror_ordered(&self) -> impl Future<Output = ()> + use<> {
         self.ordered.clone().notified_owned()
     }
 
-    /// What this replica knows of the group.
+    /// This replica's view of the group.
     pub fn status(&self) -> GroupStatus {
         self.consensus.status()
     }
 
-    /// Puts a command into the group's log and says what came of it. Answered once it is durable on a majority and
-    /// applied here.
+    /// Proposes a command and returns its outcome, once it is durable on a quorum and applied here.
     ///
     /// # Errors
-    /// The machine's refusal. `NotLeader`, `Busy`, `TooLarge`: the command was not taken. `Unknown`: it may or may not
-    /// have been; asking again with the same sequence number is safe.
+    /// The state machine's error. `NotLeader`, `Busy`, `TooLarge`: the command was not accepted. `Unknown`: it may or
+    /// may not have been applied; retrying with the same sequence number is safe.
     pub async fn propose(&self, caller: Option<Caller>, command: Command) -> Result<Outcome, Refusal> {
         self.propose_within(caller, command, PROPOSE_LIMIT).await
     }
 
-    /// [`Group::propose`] that gives up after `limit`. Where a file is still being cut, the cut is finished first.
+    /// [`Group::propose`] with a timeout of `limit`. Conflicting leases and cached locks are recalled, and a pending
+    /// truncation or mirror rollback is finished, before the command is retried.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Group::propose`].
     pub async fn propose_within(
         &self,
         caller: Option<Caller>,
@@ -173,7 +174,7 @@ impl Group {
             _ => None,
         };
         let asker = match &command {
-            // What becomes of a mirror everybody sees.
+            // A mirror operation affects every client, including the caller.
             Command::Op { op, .. } if !matches!(op, Op::Mirror(_)) => {
                 Asker { client: caller.as_ref().map(|caller| caller.client), changes: true }
             }
@@ -197,7 +198,7 @@ impl Group {
                     false => return result,
                 }
             }
-            // Whoever wants a lease goes on without it: it is not taken from one who works there.
+            // A request for a lease never recalls another client's lease: the caller continues without one.
             if let Err(Refusal::Leased { volume, dir }) = result
                 && !matches!(entry.command, Command::Op { op: Op::Lease { .. }, .. })
             {
@@ -216,16 +217,16 @@ impl Group {
         }
     }
 
-    /// Takes a step that nobody waits for. Whoever takes several in a row keeps `claim`, or readers come in between.
+    /// Proposes a background step. Keep `claim` across consecutive steps, or readers reacquire their leases in between.
     ///
     /// # Errors
-    /// `Busy`: readers who are in its way have not let go yet. It is to be tried again later. As [`Group::propose`].
+    /// `Busy`: conflicting read leases have not been released yet; retry later. Otherwise as [`Group::propose`].
     pub(super) async fn step_unasked(&self, claim: &mut Claim<'_>, step: Step) -> Result<Outcome, Refusal> {
         let now = Instant::now();
         self.step(claim, step, now + PROPOSE_LIMIT, now + PATIENCE).await
     }
 
-    /// Takes a step, once readers have let go of what it changes, for whom it waits until `patient`.
+    /// Proposes a step, recalling conflicting read leases first. Waits for the recalls until `patient`.
     async fn step(
         &self,
         claim: &mut Claim<'_>,
@@ -244,10 +245,10 @@ impl Group {
         }
     }
 
-    /// Takes steps until what a mirror was getting is taken back.
+    /// Rolls back the partially applied delta of a mirror, in steps.
     ///
     /// # Errors
-    /// `Busy`: there is more of it. As [`Group::propose`].
+    /// `Busy`: the rollback was not finished by `deadline`. Otherwise as [`Group::propose`].
     pub(crate) async fn undo(&self, volume: VolumeId, deadline: Instant) -> Result<(), Refusal> {
         let mut claim = self.claims.begin();
         while Instant::now() < deadline {
@@ -260,7 +261,7 @@ impl Group {
         Err(Refusal::Busy { retry_after_ms: RETRY_AFTER_MS })
     }
 
-    /// Takes steps until a file's cut is finished. Says whether it is.
+    /// Proposes steps to finish a file's pending truncation. Returns whether it is finished.
     async fn finish_cut(
         &self,
         claim: &mut Claim<'_>,
@@ -288,7 +289,7 @@ impl Group {
         result
     }
 
-    /// Gives an entry its time and a place among those that are under way; its bytes.
+    /// Admission control: checks an entry, takes an in-flight permit, then timestamps and encodes the entry.
     pub(super) fn admit(&self, entry: &mut Entry) -> Result<(SemaphorePermit<'_>, Bytes), Refusal> {
         if !self.leading() {
             return Err(Refusal::NotLeader { group: self.id, leader: self.leader() });
@@ -308,7 +309,7 @@ impl Group {
         Ok((slot, bytes))
     }
 
-    /// Keeps out of the log what some replica might not decode: such a replica would stop at that entry for good.
+    /// Rejects a command that some replica might not decode: such a replica would stop at that entry permanently.
     fn check_level(&self, command: &Command) -> Result<(), Refusal> {
         if let Command::RaiseFeatureLevel(level) = *command
             && FeatureLevel(level) > FeatureLevel::MAX
@@ -320,7 +321,7 @@ impl Group {
             return Ok(());
         }
         self.cluster_level().require(needed)?;
-        // The cluster has the level, and this group is about to follow.
+        // The cluster has reached the level, and this group will shortly.
         Err(Refusal::Busy { retry_after_ms: RETRY_AFTER_MS })
     }
 
@@ -337,40 +338,40 @@ impl Group {
         self.machine.fence().level()
     }
 
-    /// The wall clock, but never going back.
+    /// The wall-clock time, made monotonic.
     pub(super) fn stamp(&self) -> Timestamp {
         let mut stamped = self.stamped.lock();
         *stamped = (*stamped).max(self.clock.now());
         *stamped
     }
 
-    /// The group's records as of a moment after this call, with everything in them that was answered before it. They
-    /// stay as they are while one holds them, which some stores pay for with a copy: for small groups and rare use.
+    /// A linearizable snapshot of the group's records: it includes every mutation acknowledged before this call. Some
+    /// stores copy the records to provide it, so use it rarely and only for small groups.
     ///
     /// # Errors
-    /// `NotLeader`, also when no majority can be reached; `DiskFailed`.
+    /// `NotLeader`, also if no quorum is reachable; `DiskFailed`.
     pub async fn linear_view(&self) -> Result<Arc<dyn View + Send + Sync>, Refusal> {
         self.barrier().await?;
         self.local_view()
     }
 
-    /// Asks a question of the group's records, which have everything in them that was answered before this call.
-    /// Nothing is applied while `ask` runs, so it must be quick.
+    /// Runs a linearizable query: it sees every mutation acknowledged before this call. No entry is applied while `ask`
+    /// runs, so it must be quick.
     ///
     /// # Errors
-    /// `NotLeader`, also when no majority can be reached; `DiskFailed`.
+    /// `NotLeader`, also if no quorum is reachable; `DiskFailed`.
     pub async fn read<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
         self.barrier().await?;
         self.read_local(ask)
     }
 
-    /// [`Group::read`] of the records as this replica has them, perhaps behind the leader's.
+    /// Like [`Group::read`], but on the local records, which may be stale.
     ///
     /// # Errors
     /// `DiskFailed`.
     pub fn read_local<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
         self.machine.read(ask).map_err(|error| {
-            tracing::error!(group = %self.id, %error, "read a record");
+            tracing::error!(group = %self.id, %error, "failed to read a record");
             if self.opened.elapsed() >= TRUSTED {
                 self.doubt.notify_one();
             }
@@ -378,7 +379,7 @@ impl Group {
         })
     }
 
-    /// How this replica's records stood at a mark in the log, as soon as it has applied it, but not later than `within`.
+    /// This replica's records as of a marker entry in the log. Waits up to `within` for the entry to be applied.
     pub(crate) async fn marked(&self, mark: u64, within: Duration) -> Option<Arc<dyn View + Send + Sync>> {
         let mut applied = self.watch_applied();
         let deadline = Instant::now() + within;
@@ -404,8 +405,7 @@ impl Group {
         }
     }
 
-    /// The group's records as this replica has them, perhaps behind the leader's. As [`Group::linear_view`], for small
-    /// groups.
+    /// A snapshot of the local records, which may be stale. Like [`Group::linear_view`], it is meant for small groups.
     ///
     /// # Errors
     /// `DiskFailed`.
@@ -413,11 +413,11 @@ impl Group {
         self.machine.snapshot().map_err(|error| Refusal::DiskFailed { why: error.to_string() })
     }
 
-    /// Takes one step from the members the group has towards these. Says whether there is nothing left to do. Asked of
-    /// the leader, again and again.
+    /// Moves the group's membership one step towards `wanted`. Returns true if it has converged. Call it repeatedly on
+    /// the leader.
     ///
     /// # Errors
-    /// `NotLeader`; a new member's address is not in the site map yet; the change was not taken.
+    /// `NotLeader`; a new member's address is not in the cluster map yet; the change was not accepted.
     pub async fn reconcile_members(&self, wanted: &[ReplicaId]) -> Result<bool, Refusal> {
         let wanted: BTreeSet<ReplicaId> = wanted.iter().copied().collect();
         let addr_of = |replica: ReplicaId| {
@@ -427,11 +427,11 @@ impl Group {
         self.consensus.reconcile(&wanted, addr_of).await
     }
 
-    /// Asks the group's replica on another node to take over the lead. Asked of the leader; answered before the other
-    /// one leads, if it ever does.
+    /// Starts a leadership transfer to the replica on another node. Call it on the leader. It returns before the
+    /// transfer completes, and the transfer may fail.
     ///
     /// # Errors
-    /// `NotLeader`; that node does not vote in the group; the replica was stopped.
+    /// `NotLeader`; the node is not a voter; the replica was stopped.
     pub async fn transfer_lead(&self, to: NodeId) -> Result<(), Refusal> {
         self.consensus.transfer_lead(to).await
     }
@@ -478,7 +478,7 @@ impl Group {
         self.leading.send_replace(false);
     }
 
-    /// Follows the replica until it stops, or its records must be looked through again, and says why.
+    /// Tracks leadership changes until the replica stops or its records need to be verified again. Returns the reason.
     pub(crate) async fn follow(&self) -> String {
         let ended = self.consensus.watch_leading(|leading| {
             tracing::info!(group = %self.id, leading, "leadership");
@@ -492,7 +492,7 @@ impl Group {
             biased;
             why = ended => why,
             why = self.machine.until_failed() => why,
-            () = self.doubt.notified() => "a record can't be read".to_string(),
+            () = self.doubt.notified() => "a record cannot be read".to_string(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! All meta groups of a node: opened from what the shared log holds, and watched while they run.
+//! All metadata groups of a node: opens them from the shared log and supervises them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -34,17 +34,17 @@ use crate::settings::{RaftSettings, Settings};
 use crate::site::map::MapCell;
 use crate::site::peers::Peers;
 
-/// The folder of the record stores, in the data folder.
+/// Directory of the record stores, relative to the data directory.
 pub(super) const RECORDS_FOLDER: &str = "records";
-/// The folder of snapshots being received, in the data folder.
+/// Directory of incoming Raft snapshots, relative to the data directory.
 const SPOOL_FOLDER: &str = "incoming";
-/// How long writes of a log that failed are waited for at a time.
+/// How long one attempt to reopen a failed log waits for its outstanding writes.
 const LOG_OVER: Duration = Duration::from_secs(10);
-/// First and longest pause before a replica that stopped by itself is opened again.
+/// Initial and maximum backoff before a failed replica is reopened.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
 const REOPEN_AFTER_MAX: Duration = Duration::from_secs(8);
 
-/// All meta groups of a node.
+/// All metadata groups of a node.
 pub struct Groups {
     parts: Parts,
     settings: RaftSettings,
@@ -56,19 +56,19 @@ pub struct Groups {
     addr: String,
     records: PathBuf,
     map: MapCell,
-    /// Channels of their own, so that heartbeats don't queue behind chunks.
+    /// Dedicated connections, so that Raft heartbeats do not queue behind chunk transfers.
     peers: Peers,
     log: RwLock<Arc<SegmentLog>>,
-    /// Since when the log takes nothing, as of the last heartbeat.
+    /// When a heartbeat first found the log failed.
     log_failed_since: Mutex<Option<Instant>>,
-    /// Why the records of groups cannot be written or opened, until they work again.
+    /// The error of each group whose records cannot be written or opened. Cleared when they work again.
     records_failed: Mutex<BTreeMap<GroupId, String>>,
-    /// How many damaged logs were given up before this one.
+    /// Number of logs discarded before the current one.
     lost_logs: AtomicU32,
-    /// How often records were found damaged and rebuilt, since the start.
+    /// Number of times records were discarded for rebuilding since the node started.
     rebuilt: AtomicU64,
     open: Mutex<BTreeMap<GroupId, Arc<Group>>>,
-    /// Held while a group is opened or closed.
+    /// Held while a group is opened or closed. False once the node is shutting down.
     opening: tokio::sync::Mutex<bool>,
     /// Groups that are receiving a snapshot.
     receiving: Mutex<BTreeSet<GroupId>>,
@@ -76,10 +76,10 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Opens every group that the node's log knows.
+    /// Opens every group found in the node's log.
     ///
     /// # Errors
-    /// The log or a record store can't be opened.
+    /// The log or a record store cannot be opened.
     pub async fn open(
         parts: &Parts,
         settings: &Settings,
@@ -139,10 +139,10 @@ impl Groups {
         self.open.lock().values().cloned().collect()
     }
 
-    /// Makes this node the only member of a new group. Repeating it changes nothing.
+    /// Makes this node the only member of a new group. Idempotent.
     ///
     /// # Errors
-    /// The group can't be opened, or is not led after a while.
+    /// The group cannot be opened, or this node does not become its leader within ten seconds.
     pub async fn bootstrap(self: &Arc<Self>, id: GroupId) -> Result<(), Refusal> {
         let group = self.ensure(id).await?;
         if !group.consensus().initialized().await {
@@ -156,7 +156,7 @@ impl Groups {
         }
     }
 
-    /// What this node knows of its groups, as `weft cluster status` shows it.
+    /// The status of the local replicas, as `weft cluster status` shows it.
     pub fn status(&self) -> Vec<pb::GroupStatus> {
         let status = |group: Arc<Group>| {
             let status = group.status();
@@ -191,19 +191,19 @@ impl Groups {
         }
         for group in open.values() {
             if let Err(error) = group.machine().persist_if_dirty().await {
-                tracing::warn!(group = %group.id(), %error, "make records durable");
+                tracing::warn!(group = %group.id(), %error, "failed to persist records");
             }
         }
         let log = self.log.read().clone();
         if let Err(error) = log.flush().await {
-            tracing::warn!(%error, "flush the log");
+            tracing::warn!(%error, "failed to flush the Raft log");
         }
     }
 
-    /// The group, opened as an empty replica if it is not here yet.
+    /// Returns the group, creating an empty replica if there is none.
     ///
     /// # Errors
-    /// It can't be opened, or the node is being stopped.
+    /// It cannot be opened, or the node is shutting down.
     pub(crate) async fn ensure(self: &Arc<Self>, id: GroupId) -> Result<Arc<Group>, Refusal> {
         if let Some(group) = self.group(id) {
             return Ok(group);
@@ -219,22 +219,22 @@ impl Groups {
         &self.fence
     }
 
-    /// Who this node is in its meta groups.
+    /// This node's Raft identity.
     pub(crate) fn me(&self) -> ReplicaId {
         self.identity.replica().after_lost_logs(self.lost_logs())
     }
 
-    /// How many damaged logs this node gave up.
+    /// Number of Raft logs that this node has discarded.
     pub fn lost_logs(&self) -> u32 {
         self.lost_logs.load(Ordering::Acquire)
     }
 
-    /// Why the log takes nothing now, if its disk failed: it is opened again until that works.
+    /// The I/O error that made the log fail, if any. The log is reopened until it works.
     pub fn log_failed(&self) -> Option<String> {
         self.log.read().failed()
     }
 
-    /// Why the record store does not work now. It is reopened until it does.
+    /// The error that made the record store fail, if any. The store is reopened until it works.
     pub fn records_failed(&self) -> Option<String> {
         self.records_failed.lock().values().next().cloned()
     }
@@ -248,8 +248,7 @@ impl Groups {
         self.records_failed.lock().remove(&id);
     }
 
-    /// For how many milliseconds the log has taken nothing, since its disk failed; 0: it does. Asked for each
-    /// heartbeat.
+    /// Milliseconds since the log failed, or 0 if it works. Called for each heartbeat.
     pub(crate) fn log_failed_ms(&self) -> u64 {
         let mut since = self.log_failed_since.lock();
         if self.log_failed().is_none() {
@@ -259,32 +258,32 @@ impl Groups {
         (since.get_or_insert_with(Instant::now).elapsed().as_millis() as u64).max(1)
     }
 
-    /// How often records of a group were found damaged or lost and were thrown away, since the start.
+    /// Number of times a group's records were found corrupt or missing and were discarded, since the node started.
     pub fn records_thrown_away(&self) -> u64 {
         self.rebuilt.load(Ordering::Relaxed)
     }
 
-    /// For how long a chunk that is named no more stays at least.
+    /// The grace period before an unreferenced chunk is deleted.
     pub(crate) fn keep_freed(&self) -> Duration {
         self.keep_freed
     }
 
-    /// What was moved from records into chunks since the start.
+    /// Compaction totals since the node started.
     pub(crate) fn compacted(&self) -> &Compacted {
         &self.compacted
     }
 
-    /// Extent records whose bytes this node moved into chunks since its start.
+    /// Number of inline extents that this node has compacted into chunks since it started.
     pub fn compacted_extents(&self) -> u64 {
         self.compacted.extents.load(Ordering::Relaxed)
     }
 
-    /// Whether the disk is so full that metadata must not grow.
+    /// Whether the disk is critically full, so that metadata must not grow.
     pub fn is_packed(&self) -> bool {
         self.room.is_packed()
     }
 
-    /// How many segments the entries fill that all groups keep.
+    /// The live log data of all groups, in whole segments.
     pub(super) fn log_fills(&self) -> u64 {
         let status = self.log.read().status();
         status.live_bytes / status.segment_bytes
@@ -314,12 +313,12 @@ impl Groups {
         &self.settings
     }
 
-    /// Where a snapshot of a group is received, if none is being received already.
+    /// Takes the permit to receive a snapshot of a group; `None` if one is being received already.
     pub(crate) fn receive(self: &Arc<Self>, id: GroupId) -> Option<Receiving> {
         self.receiving.lock().insert(id).then(|| Receiving { groups: self.clone(), id })
     }
 
-    /// Runs something that ends with the node.
+    /// Spawns a task that is aborted at shutdown.
     pub(crate) fn in_background(&self, work: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
@@ -329,7 +328,7 @@ impl Groups {
     async fn open_group(self: Arc<Self>, id: GroupId) -> io::Result<Arc<Group>> {
         let opening = self.opening.lock().await;
         if !*opening {
-            return Err(io::Error::other("the node is being stopped"));
+            return Err(io::Error::other("the node is shutting down"));
         }
         self.mend_log().await?;
         match self.group(id) {
@@ -338,35 +337,36 @@ impl Groups {
         }
     }
 
-    /// Whether the site says that this node's log is lost: it went on without it.
+    /// Whether the cluster map records this node's log as lost.
     fn is_log_lost(&self) -> bool {
         forsake::lost_by(&self.map.get(), self.identity.replica()) > self.lost_logs()
     }
 
-    /// Gives the log up if the site has gone on without it.
+    /// Discards the log if the cluster map records it as lost.
     pub(crate) async fn heed_loss(self: &Arc<Self>) {
         if !self.is_log_lost() {
             return;
         }
         let opening = self.opening.lock().await;
         if *opening && let Err(error) = self.mend_log().await {
-            tracing::error!(%error, "give up the log that the site has gone on without");
+            tracing::error!(%error, "failed to discard the Raft log that the cluster has recorded as lost");
         }
     }
 
-    /// A log that failed takes nothing more, and what it knows may not be on media: no replica may start on it; nor on one
-    /// that the site has gone on without. All groups are opened again, on the log as it is on media. While nobody else opens or closes one.
+    /// Reopens the log and all groups from disk, if the log has failed or is recorded as lost. No replica may start on
+    /// such a log: a failed log accepts no writes, and its in-memory state may not be durable. The caller holds
+    /// `opening`.
     async fn mend_log(self: &Arc<Self>) -> io::Result<()> {
         if !self.log.read().status().broken && !self.is_log_lost() {
             return Ok(());
         }
         if !self.room.fits_log(self.parts.disk.space().await?.free_bytes, u64::from(self.settings.segment_mib) << 20) {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk has no room for the log"));
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "not enough free disk space for the Raft log"));
         }
         self.close_all().await;
         let failed = self.log.read().clone();
         if tokio::time::timeout(LOG_OVER, failed.over()).await.is_err() {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the disk still holds writes of the log that failed"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "writes to the failed Raft log are still in flight"));
         }
         drop(failed);
         let map = self.map.get();
@@ -381,7 +381,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Stops all replicas and drops their stores. Each one's `watch_over` opens it again.
+    /// Stops all replicas and drops their stores. Each one's `watch_over` task reopens it.
     async fn close_all(&self) {
         let all = std::mem::take(&mut *self.open.lock());
         for group in all.values() {
@@ -416,7 +416,7 @@ impl Groups {
         opened.inspect_err(|error| self.note_records_failed(id, error.to_string())).map_err(io::Error::other)
     }
 
-    /// Opens a group that is not open, while nobody else opens or closes one.
+    /// Opens a group that is not open. The caller holds `opening`.
     async fn open_locked(self: &Arc<Self>, id: GroupId) -> io::Result<Arc<Group>> {
         spool::clear(&*self.parts.disk, &spool_folder(id)).await?;
         let (machine, position) = self.open_machine(id).await?;
@@ -440,7 +440,7 @@ impl Groups {
         Ok(group)
     }
 
-    /// Opens a group again whose replica stopped by itself.
+    /// Reopens a group whose replica has failed.
     async fn reopen(self: &Arc<Self>, stopped: &Arc<Group>) -> io::Result<()> {
         let opening = self.opening.lock().await;
         let id = stopped.id();
@@ -459,7 +459,8 @@ impl Groups {
     }
 }
 
-/// Follows a replica; where it stops by itself (its disk failed, say), opens it again from what is on media.
+/// Supervises a replica: if it stops (after a disk failure, for example), reopens it from disk with exponential
+/// backoff.
 fn watch_over(node: Weak<Groups>, group: Arc<Group>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let why = group.follow().await;
@@ -468,26 +469,26 @@ fn watch_over(node: Weak<Groups>, group: Arc<Group>) -> BoxFuture<'static, ()> {
         }
         let mut pause = REOPEN_AFTER;
         loop {
-            tracing::error!(group = %group.id(), why, ?pause, "the replica stopped: opening it again");
+            tracing::error!(group = %group.id(), why, ?pause, "the replica stopped; reopening it");
             tokio::time::sleep(pause).await;
             let Some(groups) = node.upgrade() else { return };
             match groups.reopen(&group).await {
                 Ok(()) => return,
-                Err(error) => tracing::error!(group = %group.id(), %error, "open the replica again"),
+                Err(error) => tracing::error!(group = %group.id(), %error, "failed to reopen the replica"),
             }
             pause = (pause * 2).min(REOPEN_AFTER_MAX);
         }
     })
 }
 
-/// The right to receive a snapshot of a group, held by one at a time.
+/// The exclusive permit to receive a snapshot of a group.
 pub(crate) struct Receiving {
     groups: Arc<Groups>,
     id: GroupId,
 }
 
 impl Receiving {
-    /// An empty spool.
+    /// Creates an empty spool.
     ///
     /// # Errors
     /// The disk failed.

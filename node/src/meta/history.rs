@@ -1,4 +1,4 @@
-//! What a stopped node's log says, entry by entry: to look into, and to feed to a model.
+//! Reads the Raft log of a stopped node, for inspection or for replay against a model.
 
 use std::io;
 use std::path::Path;
@@ -13,14 +13,14 @@ use super::log::SegmentLog;
 use super::raft::logged_command;
 use crate::parts::{Dice, Disk};
 
-/// Bytes read at a time.
+/// Bytes per read.
 const PIECE: usize = 4 << 20;
 
-/// The commands in a group's log, with their indexes, in order: those that were not given back yet. The newest may not
-/// be committed. The node must not run.
+/// The commands in a group's log that have not been purged, in order, with their indexes. The newest may be
+/// uncommitted. The node must be stopped.
 ///
 /// # Errors
-/// The log can't be opened or read.
+/// The log cannot be opened or read.
 pub async fn read_log(disk: Arc<dyn Disk>, dice: Arc<dyn Dice>, group: GroupId) -> io::Result<Vec<(u64, Entry)>> {
     let (log, states) = SegmentLog::open(disk, Path::new(LOG_FOLDER), dice).await.map_err(io::Error::other)?;
     let Some(last) = states.get(&group).and_then(|state| state.last) else { return Ok(Vec::new()) };

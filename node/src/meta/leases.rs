@@ -1,8 +1,8 @@
-//! Soft state of a group's leader about leases: who was heard of, and which leases are wanted back.
+//! A leader's soft state about leases: the liveness of holders and the pending recalls.
 //!
-//! The leases themselves are records ([`weft_core::namespace::lease`]), so a new leader knows them all; what it does not
-//! know is when their holders were last heard, and it counts from the moment it came to lead. It decides with the time
-//! it is given and touches nothing but the bell that wakes whoever listens for a session.
+//! The leases themselves are records ([`weft_core::namespace::lease`]), so a new leader knows them all. It does not
+//! know when they were last renewed, so it counts from the start of its leadership. The table takes the time as an
+//! argument, and its only side effect is to wake a session's long poll.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,23 +19,23 @@ use weft_core::namespace::lease::LeaseInfo;
 use super::sessions::{InodeKey, SessionKey};
 use crate::metrics::LeaseLevels;
 
-/// A holder that was silent for so long loses what is wanted back: its term, and a tenth more for clocks of different
-/// speed.
+/// A recalled lease can be revoked after its holder has been silent for this long: the lease term plus 10% for clock
+/// drift.
 const SILENT: Duration = Duration::from_millis(LEASE_MS as u64 / 10 * 11);
-/// How long a listener waits for a recall before it is answered without.
+/// How long a long poll waits for a recall before it returns empty.
 pub(crate) const LISTEN: Duration = Duration::from_secs(1);
 
-/// What a leader knows of the holders of leases.
+/// A leader's state about lease holders.
 #[derive(Default)]
 pub struct LeaseTable {
-    /// Since when this replica leads without a break.
+    /// The start of this replica's current leadership.
     since: Option<Instant>,
     holders: BTreeMap<SessionKey, Holder>,
-    /// Directories of which sessions want notices instead of recalls.
+    /// The directories for which each session wants invalidations instead of recalls.
     watched: BTreeMap<VolumeId, BTreeMap<SessionKey, Vec<Ino>>>,
 }
 
-/// What became of leases in a group while this node led it, for its metrics.
+/// Lease metrics of a group, counted while this node leads it.
 #[derive(Default)]
 pub(crate) struct LeaseCounts {
     given: AtomicU64,
@@ -46,7 +46,7 @@ pub(crate) struct LeaseCounts {
     waited_us: AtomicU64,
 }
 
-/// A request that waits until leases are given up.
+/// Times a request's wait for leases to be released, until dropped.
 pub(crate) struct Wait<'a> {
     counts: &'a LeaseCounts,
     began: Instant,
@@ -60,33 +60,33 @@ impl Drop for Wait<'_> {
 }
 
 impl LeaseCounts {
-    /// So many leases were given.
+    /// Counts granted leases.
     pub(crate) fn given(&self, count: usize) {
         self.given.fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    /// So many were wanted back.
+    /// Counts recalled leases.
     pub(crate) fn recalled(&self, count: usize) {
         self.recalled.fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    /// Some were kept over a change, of which their holders were told.
+    /// Counts a mutation that sent invalidations instead of recalling leases.
     pub(crate) fn noticed(&self) {
         self.noticed.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// One was taken from a silent holder.
+    /// Counts a lease revoked from an unresponsive holder.
     pub(crate) fn expired(&self) {
         self.expired.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a request that waits, and for how long.
+    /// Counts a waiting request and starts timing it.
     pub(crate) fn wait(&self) -> Wait<'_> {
         self.waits.fetch_add(1, Ordering::Relaxed);
         Wait { counts: self, began: Instant::now() }
     }
 
-    /// Adds them to what a node reports.
+    /// Adds the counts to the node's totals.
     pub(crate) fn add_to(&self, levels: &mut LeaseLevels) {
         let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
         levels.given += of(&self.given);
@@ -102,24 +102,24 @@ impl LeaseCounts {
 struct Holder {
     heard: Option<Instant>,
     recalled: BTreeSet<InodeKey>,
-    /// Those of them that are being taken away.
+    /// The leases that are being revoked.
     taken: BTreeSet<InodeKey>,
     bell: Arc<Notify>,
     turn: Arc<Mutex<()>>,
 }
 
-/// What is wanted back from a session.
+/// The pending recalls of a session.
 pub(crate) struct Wanted {
-    /// All of it.
+    /// All recalled leases.
     pub(crate) recalled: Vec<InodeKey>,
-    /// What is no longer its own.
+    /// The leases that are being revoked.
     pub(crate) taken: Vec<InodeKey>,
-    /// Rings when that changes, and when the lead ends.
+    /// Notified on a new recall, and when leadership ends.
     pub(crate) bell: Arc<Notify>,
 }
 
 impl LeaseTable {
-    /// This replica leads from `now`, or, with `None`, no longer.
+    /// Resets the table: this replica is the leader from `now`, or no longer if `None`.
     pub fn lead(&mut self, now: Option<Instant>) {
         for holder in self.holders.values() {
             holder.bell.notify_waiters();
@@ -127,7 +127,7 @@ impl LeaseTable {
         *self = LeaseTable { since: now, ..LeaseTable::default() };
     }
 
-    /// A request of a session came at `at` and was answered while this replica led.
+    /// Renews a session's leases: a request arrived at `at` and was answered while this replica was the leader.
     pub fn heard(&mut self, key: SessionKey, at: Instant) {
         if self.since.is_some() {
             let holder = self.holders.entry(key).or_default();
@@ -135,8 +135,8 @@ impl LeaseTable {
         }
     }
 
-    /// A lease is wanted back. `Err` says when to ask again; `Ok`: the holder was silent for too long, and from now on
-    /// is told that it lost the lease, which must be taken.
+    /// Recalls a lease. `Err` holds the time at which it expires. `Ok` means that it has expired: from now on the
+    /// holder is told that it lost the lease, and the caller must revoke it.
     pub fn recall(&mut self, key: SessionKey, dir: InodeKey, now: Instant) -> Result<(), Instant> {
         let holder = self.holders.entry(key).or_default();
         if holder.recalled.insert(dir) {
@@ -145,7 +145,7 @@ impl LeaseTable {
         self.silent(key, dir, now)
     }
 
-    /// The same for what its holder need not give back as long as it lives.
+    /// Like `recall`, but only checks for expiry: a live holder keeps what it holds.
     pub(crate) fn silent(&mut self, key: SessionKey, dir: InodeKey, now: Instant) -> Result<(), Instant> {
         let since = self.since.unwrap_or(now);
         let holder = self.holders.entry(key).or_default();
@@ -161,22 +161,22 @@ impl LeaseTable {
         Ok(())
     }
 
-    /// The leases of a session that are wanted back.
+    /// The recalled leases of a session.
     pub(crate) fn recalled(&self, key: SessionKey) -> Vec<InodeKey> {
         self.holders.get(&key).map(|holder| holder.recalled.iter().copied().collect()).unwrap_or_default()
     }
 
-    /// Those of them that are being taken away.
+    /// The leases of a session that are being revoked.
     pub(crate) fn taken(&self, key: SessionKey) -> Vec<InodeKey> {
         self.holders.get(&key).map(|holder| holder.taken.iter().copied().collect()).unwrap_or_default()
     }
 
-    /// Held by whoever takes one away: all do so in turn.
+    /// The mutex that serialises revocations of a session's leases.
     pub(crate) fn turn(&mut self, key: SessionKey) -> Arc<Mutex<()>> {
         self.holders.entry(key).or_default().turn.clone()
     }
 
-    /// A lease is no more.
+    /// Records that a lease has ended.
     pub fn gone(&mut self, key: SessionKey, dir: InodeKey) {
         if let Some(holder) = self.holders.get_mut(&key) {
             holder.recalled.remove(&dir);
@@ -184,14 +184,14 @@ impl LeaseTable {
         }
     }
 
-    /// What is wanted back from a session.
+    /// The pending recalls of a session.
     pub(crate) fn wanted(&mut self, key: SessionKey) -> Wanted {
         let holder = self.holders.entry(key).or_default();
         let list = |set: &BTreeSet<InodeKey>| set.iter().copied().collect();
         Wanted { recalled: list(&holder.recalled), taken: list(&holder.taken), bell: holder.bell.clone() }
     }
 
-    /// A session says which directories of a volume it watches.
+    /// Sets the directories that a session watches in a volume.
     pub(crate) fn watch(&mut self, key: SessionKey, volume: VolumeId, dirs: Vec<Ino>) {
         if !dirs.is_empty() {
             self.watched.entry(volume).or_default().insert(key, dirs);
@@ -200,7 +200,7 @@ impl LeaseTable {
         }
     }
 
-    /// Whether anybody watches anything in a volume.
+    /// Whether any session watches a directory in a volume.
     pub(crate) fn is_watched(&self, volume: VolumeId) -> bool {
         self.watched.get(&volume).is_some_and(|sessions| !sessions.is_empty())
     }
@@ -211,7 +211,7 @@ impl LeaseTable {
         dirs.is_some_and(|dirs| dirs.contains(&lease.dir))
     }
 
-    /// Forgets sessions that are not open any more.
+    /// Drops the state of sessions that are no longer open.
     pub(crate) fn retain(&mut self, open: &[SessionKey]) {
         let open: BTreeSet<SessionKey> = open.iter().copied().collect();
         self.holders.retain(|key, _| open.contains(key));
@@ -241,9 +241,9 @@ mod tests {
         assert_eq!(table.recall(A, DIR, start + Duration::from_secs(3)), Err(silent_at));
         assert_eq!((table.wanted(A).recalled, table.wanted(A).taken), (vec![DIR], vec![]));
         assert_eq!(table.recall(A, DIR, silent_at), Ok(()));
-        assert_eq!(table.wanted(A).taken, [DIR], "whoever listens now is told");
+        assert_eq!(table.wanted(A).taken, [DIR], "the holder's next poll reports the revocation");
         table.heard(A, silent_at);
-        assert_eq!(table.recall(A, DIR, silent_at), Ok(()), "it is being taken already");
+        assert_eq!(table.recall(A, DIR, silent_at), Ok(()), "a renewal does not cancel a revocation");
         table.gone(A, DIR);
         assert!(table.wanted(A).recalled.is_empty() && table.wanted(A).taken.is_empty());
     }
@@ -256,7 +256,11 @@ mod tests {
         table.heard(A, start);
         let later = start + Duration::from_secs(60);
         table.lead(Some(later));
-        assert_eq!(table.recall(A, DIR, later), Err(later + SILENT), "it does not know whom the last leader heard");
+        assert_eq!(
+            table.recall(A, DIR, later),
+            Err(later + SILENT),
+            "it does not know when the previous leader renewed the lease"
+        );
     }
 
     #[tokio::test]
@@ -275,7 +279,7 @@ mod tests {
         tokio::pin!(again);
         again.as_mut().enable();
         assert!(table.recall(A, DIR, start).is_err());
-        assert!(futures::FutureExt::now_or_never(again.as_mut()).is_none(), "it is known already");
+        assert!(futures::FutureExt::now_or_never(again.as_mut()).is_none(), "a repeated recall does not wake the poll");
         table.lead(None);
         again.await;
     }

@@ -1,7 +1,7 @@
-//! Locks of files at the leader of their group: who is asked to give way, who waits for whom, whose turn it is.
+//! File locks on a group's leader: recalls of cached locks, the wait queue, and deadlock detection.
 //!
-//! The locks themselves are records ([`weft_core::namespace::lock`]), so a new leader knows them all. What is kept here
-//! only helps those who wait, who come again by themselves after a second.
+//! The locks themselves are records ([`weft_core::namespace::lock`]), so a new leader knows them all. The state here is
+//! soft and serves only waiters, which retry every second anyway.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,17 +22,17 @@ use weft_core::view::View;
 use super::group::{Group, RETRY_AFTER_MS};
 use super::sessions::{InodeKey, SessionKey};
 
-/// For so long a lock that was found free is kept for the one who waited for it.
+/// How long a lock that became free is reserved for its waiter.
 const TURN: Duration = Duration::from_secs(1);
 
-/// Those who wait for locks.
+/// The queue of lock waiters.
 #[derive(Default)]
 pub(crate) struct LockLine {
     next: u64,
     waiting: BTreeMap<u64, Waiting>,
-    /// Told that their lock is free, and until when it is theirs to take.
+    /// Reservations: waiters that were told their lock is free, each with its expiry.
     called: Vec<(Waiting, Instant)>,
-    /// Rung at every change of the locks of a file that somebody waits for.
+    /// For each file with waiters, notified whenever its locks change.
     bells: BTreeMap<InodeKey, Arc<Notify>>,
 }
 
@@ -41,7 +41,7 @@ fn file(wait: &Waiting) -> InodeKey {
 }
 
 impl LockLine {
-    /// Another leader, or none: whoever waits looks again.
+    /// Drops all reservations and wakes all waiters, as on a leadership change.
     pub(super) fn lead(&mut self) {
         self.called.clear();
         self.bells.values().for_each(|bell| bell.notify_waiters());
@@ -60,14 +60,14 @@ impl LockLine {
         }
     }
 
-    /// Those who waited before, and what rings when something may have become free. Of two who come to wait for each other
-    /// at the same time only the later one sees it, so that one of them goes on.
+    /// Returns the earlier waiters, and the notifier for the file. Deadlock detection considers only earlier waiters,
+    /// so of two that block each other only the later one fails.
     fn look(&mut self, ticket: u64, wait: &Waiting) -> (Vec<Waiting>, Arc<Notify>) {
         let before = self.waiting.range(..ticket).map(|(_, wait)| *wait).collect();
         (before, self.bells.entry(file(wait)).or_default().clone())
     }
 
-    /// Nothing held is in the way of one who waits: the lock is kept for it, unless it is kept for another.
+    /// Reserves a free lock for a waiter. Fails with the conflicting reservation if there is one.
     fn call(&mut self, wait: &Waiting, now: Instant) -> Result<(), (Waiting, Instant)> {
         let who = |wait: &Waiting| (wait.client, wait.lock.owner);
         self.called.retain(|(other, until)| now < *until && (file(other) != file(wait) || who(other) != who(wait)));
@@ -80,7 +80,7 @@ impl LockLine {
         }
     }
 
-    /// Whether one of the locks that a session wants is kept for a user of another.
+    /// The client, if any, that has a reservation conflicting with the locks that `client` wants.
     fn kept_from(&self, at: InodeKey, client: ClientId, wanted: &LockSet, now: Instant) -> Option<ClientId> {
         let kept = |(wait, until): &&(Waiting, Instant)| {
             let theirs = file(wait) == at && wait.client != client && now < *until;
@@ -89,7 +89,7 @@ impl LockLine {
         self.called.iter().find(kept).map(|(wait, _)| wait.client)
     }
 
-    /// A session has stated what it holds of a file.
+    /// A session has updated its locks on a file: drops its reservations and wakes the waiters.
     fn stated(&mut self, at: InodeKey, client: Option<ClientId>) {
         self.called.retain(|(wait, _)| file(wait) != at || Some(wait.client) != client);
         if let Some(bell) = self.bells.get(&at) {
@@ -98,7 +98,7 @@ impl LockLine {
     }
 }
 
-/// A place in the line, until it is dropped.
+/// An entry in the wait queue, removed on drop.
 struct Place<'a> {
     group: &'a Group,
     ticket: u64,
@@ -111,8 +111,8 @@ impl Drop for Place<'_> {
 }
 
 impl Group {
-    /// What others hold is in the way of many a request for a lock, as when somebody asks again and again: that is found
-    /// out without an entry. A first look is at what this replica has; what it finds is asked for surely.
+    /// Detects a conflicting lock request without writing a log entry, which keeps polling cheap. Checks the local
+    /// records first, and confirms a conflict with a linearizable read.
     ///
     /// # Errors
     /// `NotLeader`, `DiskFailed`.
@@ -123,7 +123,7 @@ impl Group {
         };
         let kept = self.locks().lock().kept_from((*volume, *ino), caller.client, held, Instant::now());
         if let Some(client) = kept
-            // Who decides alone states what is so already.
+            // A client that manages the file's locks locally only reports locks that it has already granted.
             && !self.read_local(|view| lock::yields(view, *volume, *ino, caller.client))?
         {
             return Ok(Some(Refusal::Locked { ino: *ino, client, space: caller.space, yields: false }));
@@ -135,11 +135,11 @@ impl Group {
         }
     }
 
-    /// Another session is in the way: it is asked to give way, where it does, and ended where it was silent for too long.
-    /// Says whether to try again.
+    /// Resolves a conflict with another session: recalls its locks if it `yields`, and ends it if it has expired.
+    /// Returns whether to retry.
     ///
     /// # Errors
-    /// `Busy`: it has not given way by `deadline`. `NotLeader`, `DiskFailed`.
+    /// `Busy`: the recall was not answered by `deadline`. `NotLeader`, `DiskFailed`.
     pub(super) async fn make_way(
         &self,
         at: InodeKey,
@@ -180,27 +180,27 @@ impl Group {
         }
     }
 
-    /// Whether a session that is in the way was silent for too long; if not, when it will have been. Where it `yields` it
-    /// hears that it is to.
+    /// `Ok` if a conflicting session has expired, otherwise the time at which it will. If it `yields`, also sends it a
+    /// recall.
     fn is_silent(&self, key: SessionKey, at: InodeKey, yields: bool) -> Result<(), Instant> {
         let (mut lockers, now) = (self.lockers().lock(), Instant::now());
         let silent = if yields { lockers.recall(key, at, now) } else { lockers.silent(key, at, now) };
         if broken::is(Variant::LocksKept) { Err(now + TURN) } else { silent }
     }
 
-    /// Ends a session that holds what others want and was silent for too long. What it wrote under its locks and has not
-    /// committed comes too late from now on, wherever it is: that is why nothing less will do.
+    /// Ends an expired session that holds contended locks. Ending the whole session fences it: writes that it made
+    /// under its locks, to any file, can no longer be committed.
     async fn end_silent(&self, key: SessionKey, at: InodeKey, deadline: Instant) -> Result<(), Refusal> {
         let (client, space) = key;
-        tracing::warn!(group = %self.id(), %client, %space, volume = %at.0, ino = %at.1, "a silent client loses its locks");
+        tracing::warn!(group = %self.id(), %client, %space, volume = %at.0, ino = %at.1, "revoking the locks of an unresponsive client");
         let command = Command::EndSession { client, space };
         self.propose_once(&mut Entry { time: Timestamp::default(), caller: None, command }, deadline).await?;
         self.lockers().lock().gone(key, at);
         Ok(())
     }
 
-    /// Returns when nobody's lock is in the way of one, which is then kept for it for a moment; or at `until`, with one
-    /// that is.
+    /// Waits until a lock is free, reserves it briefly and returns `None`. At `until`, returns a conflicting lock
+    /// instead.
     ///
     /// # Errors
     /// `Deadlock`; `NotLeader`, `Busy`, `DiskFailed`.
@@ -251,12 +251,12 @@ impl Group {
             if now >= until {
                 return Ok(in_the_way.first().copied());
             }
-            // Whatever it was, the next look will tell.
+            // Notified or timed out: the next iteration checks either way.
             let _ = tokio::time::timeout_at(wake, rings).await;
         }
     }
 
-    /// After an entry that may have freed a lock.
+    /// Wakes waiters after an entry that may have released a lock.
     pub(super) fn wake_lockers(&self, entry: &Entry) {
         match &entry.command {
             Command::Op { volume, op: Op::Lock { ino, .. } } => {
@@ -293,13 +293,13 @@ mod tests {
         let (mut line, now) = (LockLine::default(), Instant::now());
         let (first, second, reader) = (wait(1, 0, true), wait(2, 5, true), wait(3, 20, false));
         assert_eq!(line.call(&first, now), Ok(()));
-        assert_eq!(line.call(&first, now), Ok(()), "asked again");
+        assert_eq!(line.call(&first, now), Ok(()), "reserving is idempotent");
         assert_eq!(line.call(&second, now), Err((first, now + TURN)));
-        assert_eq!(line.call(&reader, now), Ok(()), "of other bytes");
+        assert_eq!(line.call(&reader, now), Ok(()), "a different byte range");
         assert_eq!(line.kept_from(AT, ClientId(9), &set(&second), now), Some(ClientId(1)));
-        assert_eq!(line.kept_from(AT, ClientId(1), &set(&first), now), None, "it is its own");
-        assert_eq!(line.kept_from(AT, ClientId(9), &set(&reader), now), None, "readers keep nobody from reading");
-        assert_eq!(line.kept_from(AT, ClientId(9), &set(&second), now + TURN), None, "it did not come");
+        assert_eq!(line.kept_from(AT, ClientId(1), &set(&first), now), None, "its own reservation");
+        assert_eq!(line.kept_from(AT, ClientId(9), &set(&reader), now), None, "read locks do not conflict");
+        assert_eq!(line.kept_from(AT, ClientId(9), &set(&second), now + TURN), None, "the reservation expired");
         line.stated(AT, Some(ClientId(1)));
         assert_eq!(line.call(&second, now), Ok(()));
     }

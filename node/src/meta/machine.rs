@@ -1,8 +1,8 @@
-//! A group's state: applies committed entries to the group's records, one atomic write per batch.
+//! The state machine driver: applies committed entries to a group's records, with one atomic write per batch.
 //!
-//! What entries do is decided by `weft_core::machine`; this drives it. How far the records have come is a record among
-//! them, written in the same batch, so that a crash loses a tail of batches and never a part of one. It knows nothing
-//! of openraft: positions are bytes here.
+//! `weft_core::machine` defines what entries do. The applied position is itself a record, written in the same batch, so
+//! a crash loses a suffix of the batches and never part of one. This module does not depend on openraft: positions are
+//! opaque bytes.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -29,18 +29,18 @@ use super::spool::Spool;
 use crate::level::LevelFence;
 use crate::records::{OpenError, RecordStore, RecordStores};
 
-/// The record that says how far the others have come; `weft_core::keys` leaves its first byte to us.
+/// Key of the record that holds the applied position. `weft_core::keys` reserves its first byte for the node.
 pub const POSITION: &[u8] = b"\x00position";
 
-/// Looks at a machine that did nothing between them, after which it is taken to be at rest.
+/// Consecutive checks without an applied entry after which the machine counts as idle.
 const LOOKS_AT_REST: u32 = 5;
-/// Changed records after which a batch is written, so that it stays small in memory.
+/// Changed records after which a batch is written, to bound its memory.
 const BATCH_CHANGES: usize = 16 << 10;
 
-/// What came of an entry; `None` for those that carry no command.
+/// The result of an entry; `None` for an entry without a command.
 pub(crate) type Reply = Option<Result<Outcome, Refusal>>;
 
-/// The records of one group and how entries change them.
+/// The state machine of one group, with its record store.
 pub(crate) struct Machine {
     group: GroupId,
     stores: Arc<dyn RecordStores>,
@@ -52,19 +52,19 @@ pub(crate) struct Machine {
     /// Index of the last entry applied.
     applied: watch::Sender<u64>,
     marks: Marks,
-    /// Whether records were found damaged or lost and were thrown away.
+    /// Whether the records were found corrupt or missing and were discarded.
     lost: AtomicBool,
     /// A group whose records exist only in this database, which must therefore not be emptied.
     sole_copy: Option<GroupId>,
     /// The first failure to write the store.
     failure: watch::Sender<Option<String>>,
-    /// How far it was when it was last looked at, and how often in a row it was no further.
+    /// The applied index at the last idle check, and the number of consecutive checks without progress.
     rest: Mutex<(u64, u32)>,
 }
 
 impl Machine {
-    /// Opens a group's records, and says how far they have come. Corrupt records are set aside, unless the database holds
-    /// the `sole_copy` of a group.
+    /// Opens a group's records and returns their applied position. Corrupt records are quarantined, unless the database
+    /// holds the `sole_copy` of a group.
     ///
     /// # Errors
     /// The records cannot be used, and were left as they are.
@@ -84,7 +84,7 @@ impl Machine {
             Err(OpenError::Unavailable(why)) => return Err(unavailable(&why)),
             Err(OpenError::Corrupt(why)) => {
                 refuse_loss(&folder, &why, sole_copy).map_err(OpenError::Corrupt)?;
-                tracing::error!(%group, why, "the record store is damaged: rebuilding it");
+                tracing::error!(%group, why, "the record store is corrupt; rebuilding it");
                 stores.set_aside(&folder, group).await.map_err(|error| unavailable(&error))?;
                 (stores.try_open(&folder, group).await?, true)
             }
@@ -111,7 +111,7 @@ impl Machine {
         Ok((Arc::new(machine), position))
     }
 
-    /// Throws all records away.
+    /// Deletes all records.
     ///
     /// # Errors
     /// The store failed.
@@ -122,7 +122,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Empties records that are unusable for the reason `why`, to be rebuilt. Their files are kept if `keep` is set.
+    /// Discards records that are unusable for the reason `why`, so that they are rebuilt. Quarantines their files if
+    /// `keep` is set.
     ///
     /// # Errors
     /// The database holds the only copy of a group; the store failed.
@@ -161,17 +162,18 @@ impl Machine {
         failed(error)
     }
 
-    /// Whether records were found damaged or lost, and were thrown away, when this was opened.
+    /// Whether the records were found corrupt or missing at open, and were discarded.
     pub(crate) fn were_lost(&self) -> bool {
         self.lost.load(Ordering::Relaxed)
     }
 
-    /// Applies entries in order, each seeing what those before it changed, and answers each. `position_after(n)` is
-    /// the log index of the n-th of these and the bytes that say "so many are applied"; it is asked with rising numbers,
-    /// the last being all.
+    /// Applies entries in order, each seeing the changes of the earlier ones, and returns their replies.
+    /// `position_after(n)` returns the log index of the n-th entry and the encoded position after it. It is called with
+    /// increasing `n`, and last with the number of entries.
     ///
     /// # Errors
-    /// The store failed, an entry can't be read, or it raises the feature level above this build's: the replica must stop.
+    /// The store failed, an entry does not decode, or it raises the feature level above this build's. The replica must
+    /// stop.
     pub(crate) async fn apply(
         &self,
         entries: Vec<Option<Bytes>>,
@@ -191,7 +193,7 @@ impl Machine {
                 None => None,
                 Some(bytes) => {
                     let entry = codec::decode_entry(&bytes).map_err(|error| {
-                        io::Error::other(format!("group {}: an entry of the log: {error}", self.group))
+                        io::Error::other(format!("group {}: cannot decode a log entry: {error}", self.group))
                     })?;
                     let applied = machine::apply(&overlay, self.group, &entry).map_err(failed)?;
                     overlay.absorb(applied.changes);
@@ -211,11 +213,11 @@ impl Machine {
                     self.store.write().write(&first).map_err(failed)?;
                 }
                 let changes = std::mem::replace(&mut overlay, Overlay::new(base)).into_changes();
-                // Those who read are shut out for the moment of the write, so that they see whole batches.
+                // The write lock excludes readers, so they see only whole batches.
                 self.store.write().write(&changes).map_err(|error| self.write_failed(error))?;
                 self.dirty.store(true, Ordering::Release);
                 if let Some(mark) = marked {
-                    // Before it is told that the entry was applied.
+                    // Keep the snapshot before the new applied index is published.
                     self.marks.keep(mark, self.snapshot()?);
                 }
                 self.applied.send_replace(index);
@@ -224,12 +226,12 @@ impl Machine {
         Ok(replies)
     }
 
-    /// Sees the index of the last entry applied, at every change of it. It may be 0 until the first after a start.
+    /// Subscribes to the index of the last applied entry. After a restart it may be 0 until an entry is applied.
     pub(crate) fn watch_applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
-    /// Reads the records; nothing is written meanwhile.
+    /// Reads the records under a lock that excludes writes.
     pub(crate) fn read<T>(&self, ask: impl FnOnce(&dyn View) -> T) -> T {
         let store = self.store.read();
         ask(&**store)
@@ -240,7 +242,7 @@ impl Machine {
         &self.fence
     }
 
-    /// How the records stood at marks.
+    /// The snapshots taken at marker entries.
     pub(crate) fn marks(&self) -> &Marks {
         &self.marks
     }
@@ -249,7 +251,7 @@ impl Machine {
         self.store.read().clone()
     }
 
-    /// The records as of now. Some stores copy them all.
+    /// A snapshot of the records. Some stores copy them all.
     ///
     /// # Errors
     /// The store failed.
@@ -257,7 +259,7 @@ impl Machine {
         self.store.read().snapshot().map_err(failed)
     }
 
-    /// What is written survives a crash once this returns.
+    /// Makes everything written so far durable.
     ///
     /// # Errors
     /// The store failed.
@@ -275,7 +277,7 @@ impl Machine {
         if self.dirty.load(Ordering::Acquire) { self.persist().await } else { Ok(()) }
     }
 
-    /// Called every now and then: gives back what removed records take on disk, once in each pause.
+    /// Reclaims the disk space of deleted records, once per idle period. Called periodically.
     ///
     /// # Errors
     /// The store failed.
@@ -290,11 +292,11 @@ impl Machine {
         if looks == LOOKS_AT_REST { self.stores.tidy(self.live()).await.map_err(failed) } else { Ok(()) }
     }
 
-    /// Replaces all records by those of a received snapshot. A crash midway leaves records without a position, which
-    /// are thrown away when they are opened.
+    /// Replaces all records with those of a received snapshot. A crash midway leaves records without a position, which
+    /// are discarded at the next open.
     ///
     /// # Errors
-    /// The store or the spool failed; the records are of no use any more.
+    /// The store or the spool failed; the records are then unusable.
     pub(crate) async fn install(&self, spool: Spool, index: u64, position: Bytes) -> io::Result<()> {
         self.wipe().await?;
         let store = self.live();
@@ -326,8 +328,8 @@ fn failed(error: ViewError) -> io::Error {
 fn refuse_loss(folder: &std::path::Path, why: &str, sole_copy: Option<GroupId>) -> Result<(), String> {
     let Some(group) = sole_copy else { return Ok(()) };
     Err(format!(
-        "the records in {} are damaged or incomplete ({why}), and no other node holds metadata group {group}; they were \
-         left as they are: restore the data folder from a copy",
+        "the records in {} are corrupt or incomplete ({why}), and no other node holds metadata group {group}; they were \
+         left as they are: restore the data directory from a backup",
         folder.display()
     ))
 }

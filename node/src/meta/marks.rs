@@ -1,4 +1,5 @@
-//! How the records stood at marks in the log, for comparing replicas. Each is kept for a while, and only the last few.
+//! Snapshots of the records taken at marker entries in the log, so that fsck can compare replicas at the same index.
+//! Only the last few are kept, for a limited time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,9 +9,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::view::View;
 
-/// Marks that are kept.
+/// Maximum number of snapshots kept.
 const KEPT: usize = 2;
-/// How long one is kept.
+/// How long a snapshot is kept.
 const KEEP: Duration = Duration::from_secs(30);
 
 struct Marked {
@@ -19,12 +20,12 @@ struct Marked {
     view: Arc<dyn View + Send + Sync>,
 }
 
-/// The marks of one replica.
+/// The marker snapshots of one replica.
 #[derive(Default)]
 pub(crate) struct Marks(Mutex<VecDeque<Marked>>);
 
 impl Marks {
-    /// The records stand so at this mark.
+    /// Stores the snapshot for a marker.
     pub(crate) fn keep(&self, mark: u64, view: Arc<dyn View + Send + Sync>) {
         let mut marks = self.0.lock();
         marks.push_back(Marked { mark, since: Instant::now(), view });
@@ -33,17 +34,17 @@ impl Marks {
         }
     }
 
-    /// How they stood, if that is still kept.
+    /// The snapshot for a marker, if it is still kept.
     pub(crate) fn view(&self, mark: u64) -> Option<Arc<dyn View + Send + Sync>> {
         self.0.lock().iter().find(|marked| marked.mark == mark).map(|marked| marked.view.clone())
     }
 
-    /// Drops all marks.
+    /// Drops all snapshots.
     pub(crate) fn clear(&self) {
         self.0.lock().clear();
     }
 
-    /// Lets go what was kept long enough. Whoever reads it still goes on.
+    /// Drops expired snapshots. Readers that hold one are unaffected.
     pub(crate) fn forget(&self) {
         self.0.lock().retain(|marked| marked.since.elapsed() < KEEP);
     }

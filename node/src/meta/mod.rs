@@ -1,13 +1,17 @@
-//! The metadata side of a node: groups of records, each replicated with Raft.
+//! The metadata server: groups of records, each replicated with Raft.
 //!
-//! [`Groups`] holds all groups of the node, [`Group`] is one of them. `raft/` is the replica (openraft, and nothing else
-//! knows it), `log/` the segment log that all of them share, `machine` applies what is committed to the records.
-//! [`MetaService`] answers clients, [`RaftService`] the other replicas; `duties` are what a leader does unasked.
+//! [`Groups`] holds all groups of the node, and [`Group`] is one of them. `raft/` is the replica and the only user of
+//! openraft, `log/` is the write-ahead log that all groups share, and `machine` applies committed entries to the
+//! records. [`MetaService`] serves clients, [`RaftService`] serves other replicas, and `maintenance` has the background
+//! tasks.
 //!
-//! What always holds: a reply is sent only after the entry is on a majority's media and applied; the log is given back
-//! only up to what the record store has made durable; a replica that lost records neither answers nor leads; a node whose
-//! log lost something is another member of its groups from then on (`forsake`). Where the majority of a site is lost for
-//! good, one node can be told to go on alone (`alone`).
+//! Invariants:
+//! - A reply is sent only after its entry is durable on a quorum and applied.
+//! - The log is purged only up to what the record store has made durable.
+//! - A replica that lost its records neither serves queries nor leads.
+//! - A node whose log lost data rejoins its groups under a new Raft identity (`log_reset`).
+//!
+//! If a cluster permanently loses its quorum, an operator can make one node continue alone ([`force_recovery`]).
 
 pub mod alone;
 mod claims;

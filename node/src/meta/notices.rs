@@ -1,11 +1,13 @@
-//! Changes that holders of read leases are told of, instead of being asked to give the leases up
-//! ([`weft_core::namespace::lease::Notice`]).
+//! Invalidations (*notices*): holders of read leases are told what a mutation will change and keep their leases,
+//! instead of having them recalled ([`weft_core::namespace::lease::Notice`]).
 //!
-//! # What always holds
-//! - A change is proposed past a lease only after its holder has heeded the notice, and only in the term in which that was given.
-//! - Holders are told all notices that are open, and take the others to be over. So one stays open until its change is applied here
-//!   or never will be; and another leader, which knows none of them, answers only when it has applied all that came before.
-//! - Nothing depends on it: who does not heed a notice soon is asked for the lease like everybody else.
+//! # Invariants
+//! - A mutation bypasses a lease only after the holder has acknowledged the invalidation, and only in the term in which
+//!   it was sent.
+//! - Holders are sent all open invalidations, and treat any other as finished. So an invalidation stays open until its
+//!   mutation is applied here or never will be. A new leader, which knows none of them, replies only after it has
+//!   applied all earlier entries.
+//! - This is only an optimisation: a holder that does not acknowledge promptly has its lease recalled as usual.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,16 +26,16 @@ use weft_core::refusal::Refusal;
 
 use super::group::Group;
 
-/// How long a holder may take to heed a notice.
+/// How long a holder may take to acknowledge an invalidation.
 const PATIENCE: Duration = Duration::from_millis(250);
-/// How often a change is announced where others come between, so that it changes something else than was told.
+/// Maximum attempts to announce a mutation, when concurrent mutations change what it affects.
 const TRIES: usize = 4;
 
-/// The notices that a replica gave while it led, and that are not over. They outlive its lead, as its entries may.
+/// The open invalidations that a replica sent as leader. They outlive its leadership, because its entries may too.
 #[derive(Default)]
 pub(crate) struct Notices {
     table: Mutex<Table>,
-    /// Rung when one was heeded.
+    /// Notified on each acknowledgement.
     heeded: Notify,
 }
 
@@ -47,24 +49,24 @@ struct Open {
     volume: VolumeId,
     notice: Notice,
     told: BTreeMap<ClientId, Told>,
-    /// Its change was proposed, and that failed.
+    /// Its mutation was proposed, and the outcome is unknown.
     failed: bool,
 }
 
 struct Told {
     heeded: bool,
-    /// Wakes whoever listens for that client.
+    /// Wakes that client's long poll.
     bell: Arc<Notify>,
 }
 
-/// An open notice, which is over when this is dropped.
+/// An open invalidation, closed on drop.
 struct Given {
     notices: Arc<Notices>,
     id: NoticeId,
 }
 
 impl Notices {
-    /// Tells clients by their bells; `None`: too many are open.
+    /// Opens an invalidation and wakes its recipients. Returns `None` if too many are open.
     fn give(
         self: &Arc<Self>,
         (term, leader): (u64, NodeId),
@@ -83,14 +85,14 @@ impl Notices {
         Some(Given { notices: self.clone(), id })
     }
 
-    /// What a client is to put aside in a volume, in order.
+    /// The open invalidations for a client in a volume, in order.
     pub(crate) fn open(&self, client: ClientId, volume: VolumeId) -> Vec<(NoticeId, Notice)> {
         let table = self.table.lock();
         let own = table.open.iter().filter(|(_, open)| open.volume == volume && open.told.contains_key(&client));
         own.map(|(id, open)| (*id, open.notice.clone())).collect()
     }
 
-    /// A client has done so.
+    /// Records a client's acknowledgements.
     pub(crate) fn heed(&self, client: ClientId, ids: &[NoticeId]) {
         let mut table = self.table.lock();
         for id in ids {
@@ -101,13 +103,13 @@ impl Notices {
         }
     }
 
-    /// Those of which nobody knows here what became of their changes. Either they never got into the log, or the lead is lost: once
-    /// a read that begins from now on is answered, they are over.
+    /// The invalidations whose mutations have an unknown outcome: either they never entered the log, or leadership was
+    /// lost. They can be closed once a read barrier that starts after this call succeeds.
     pub(crate) fn failed(&self) -> Vec<NoticeId> {
         self.table.lock().open.iter().filter(|(_, open)| open.failed).map(|(id, _)| *id).collect()
     }
 
-    /// A change was made, or never will be.
+    /// Closes an invalidation: its mutation was applied, or never will be.
     pub(crate) fn end(&self, id: NoticeId) {
         if let Some(open) = self.table.lock().open.remove(&id) {
             open.told.values().for_each(|told| told.bell.notify_waiters());
@@ -127,7 +129,7 @@ impl Notices {
 }
 
 impl Given {
-    /// Its change may be made all the same.
+    /// Keeps the invalidation open, because its mutation may still be applied.
     fn fail(self) {
         self.notices.table.lock().open.entry(self.id).and_modify(|open| open.failed = true);
     }
@@ -142,7 +144,7 @@ impl Drop for Given {
 }
 
 impl Group {
-    /// [`Group::propose_once`], past the leases of those who can be told of it.
+    /// [`Group::propose_once`], bypassing the read leases of holders that can be sent an invalidation.
     pub(super) async fn propose_announced(&self, entry: &mut Entry, deadline: Instant) -> Result<Outcome, Refusal> {
         let mut refused = None;
         for _ in 0..TRIES {
@@ -160,20 +162,23 @@ impl Group {
         self.propose_once(entry, deadline).await
     }
 
-    /// Whom to tell of a change, if that will do. It is tried out for that, unless nothing says that a lease is in its way.
+    /// Plans the invalidation for a mutation, if one is sufficient. Planning is a dry run of the mutation, so it is
+    /// skipped unless a lease conflict is likely.
     fn plan(&self, entry: &Entry, was_refused: bool) -> Result<Option<Announcement>, Refusal> {
         let (Command::Op { volume, .. }, Some(caller)) = (&entry.command, &entry.caller) else { return Ok(None) };
         if !was_refused && !self.leases().lock().is_watched(*volume) {
             return Ok(None);
         }
         self.read_local(|view| {
-            // Two who share a directory and change it at once have both locked it, and neither could forget its names.
+            // If two holders of a read lease on a directory mutate it at once, both have it locked, and neither could
+            // invalidate its entries.
             let shares = |lease: &LeaseInfo| lease::has(view, lease.volume, lease.dir, caller.client) == Ok(true);
             lease::announce(view, self.id(), entry, |lease| shares(lease) || self.leases().lock().watches(lease))
         })
     }
 
-    /// Gives notice of a change and makes it; `None`: not everybody has heeded it.
+    /// Sends the invalidation and proposes the mutation. Returns `None` if it could not be sent or some holder did not
+    /// acknowledge it.
     async fn announce(&self, entry: &Entry, plan: Announcement, deadline: Instant) -> Option<Result<Outcome, Refusal>> {
         let Command::Op { volume, ref op } = entry.command else { return None };
         let mut entry = Entry { time: entry.time, caller: entry.caller.clone(), command: plan.command(volume, op) };
@@ -188,7 +193,7 @@ impl Group {
         for lease in &plan.leases {
             let mut leases = self.leases().lock();
             if !leases.watches(lease) {
-                // Nobody waits for that. Whether its holder is silent is asked by who does.
+                // Do not wait for this recall. Expiry is handled by any request that does wait.
                 let _ = leases.recall((lease.client, lease.space), (volume, lease.dir), Instant::now());
             }
         }
@@ -202,7 +207,7 @@ impl Group {
             Err(refusal) => return Some(Err(refusal)),
         };
         let proposed = self.consensus().propose_in(term, bytes);
-        // Whoever asked may be gone before it is applied.
+        // Spawned, because the caller may be cancelled before the entry is applied.
         let decided = tokio::spawn(async move { proposed.await.inspect_err(|_| given.fail()) });
         Some(match tokio::time::timeout_at(deadline, decided).await {
             Ok(Ok(Ok(reply))) => reply,
@@ -230,7 +235,7 @@ mod tests {
     #[test]
     fn a_notice_is_heeded_when_all_who_were_told_say_so() {
         let notices = Arc::default();
-        let given = give(&notices).expect("there is room");
+        let given = give(&notices).expect("below the limit");
         assert_eq!(notices.open(CLIENTS[0], VOLUME).len(), 1);
         assert!(notices.open(ClientId(3), VOLUME).is_empty() && notices.open(CLIENTS[0], VolumeId(2)).is_empty());
         notices.heed(CLIENTS[0], &[given.id]);
@@ -246,7 +251,7 @@ mod tests {
     #[test]
     fn a_notice_stays_open_while_its_change_may_be_made_and_so_many_do() {
         let notices = Arc::default();
-        (0..MAX_NOTICES).for_each(|_| give(&notices).expect("there is room").fail());
+        (0..MAX_NOTICES).for_each(|_| give(&notices).expect("below the limit").fail());
         assert!(give(&notices).is_none());
         assert_eq!(notices.open(CLIENTS[0], VOLUME).len(), MAX_NOTICES);
         notices.failed().into_iter().for_each(|id| notices.end(id));

@@ -1,4 +1,4 @@
-//! Chunk servers ask the group that counts their chunks which of them are garbage.
+//! The metadata side of the orphan scan: tells a chunk server which of its chunks are garbage.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use weft_proto::pb;
 
 use super::group::Group;
 
-/// Chunks in one question at the most.
+/// Maximum chunks per request.
 pub(crate) const MOST: usize = 1024;
-/// How long an answer may take.
+/// Timeout of a request.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Of the chunks asked about those that may be deleted, by records that have in them everything answered before.
+/// Returns those of the given chunks that may be deleted, using a linearizable read.
 pub(super) async fn answer(group: Arc<Group>, wire: pb::GarbageRequest) -> Result<pb::GarbageReply, Refusal> {
     convert::parse_envelope(wire.envelope)?;
     if wire.chunks.len() > MOST {
@@ -28,7 +28,7 @@ pub(super) async fn answer(group: Arc<Group>, wire: pb::GarbageRequest) -> Resul
     let ask = group.read(|view| garbage::garbage(view, SpaceId(wire.space), &chunks));
     let found = match tokio::time::timeout(WITHIN, ask).await {
         Ok(found) => found?,
-        Err(_) => return Err(Refusal::Unknown { why: "the question was not answered in time".into() }),
+        Err(_) => return Err(Refusal::Unknown { why: "the query timed out".into() }),
     };
     let garbage = found.iter().map(|chunk| pb::ChunkRef { client: chunk.client.0, counter: chunk.counter });
     Ok(pb::GarbageReply { garbage: garbage.collect() })

@@ -1,8 +1,7 @@
-//! Linearizable reads: one round of the read index serves all reads that waited for it to begin.
+//! Batches linearizable reads: one ReadIndex round serves all reads that arrived before it began.
 //!
-//! There is no task for it. The first read that finds no round under way runs one itself and answers those that came
-//! before it began; reads that come while it runs wait, and one of them runs the next. A runner that is dropped midway
-//! hands the round on.
+//! There is no background task. A read that finds no round in progress runs one itself. Reads that arrive meanwhile
+//! wait, and one of them runs the next round for all of them. A runner that is cancelled hands the round to a waiter.
 
 use std::future::Future;
 
@@ -11,7 +10,7 @@ use tokio::sync::oneshot;
 use weft_core::refusal::Refusal;
 
 enum Word {
-    /// The round is over.
+    /// The round has finished.
     Done(Result<(), Refusal>),
     /// Run the next round.
     Lead,
@@ -23,14 +22,14 @@ struct Line {
     waiting: Vec<oneshot::Sender<Word>>,
 }
 
-/// Reads that wait for a round.
+/// The queue of reads that wait for a round.
 #[derive(Default)]
 pub(crate) struct Reads {
     line: Mutex<Line>,
 }
 
 impl Reads {
-    /// Returns what a round said that began after this call. `round` runs one.
+    /// Returns the result of a round that began after this call. `round` runs one.
     pub(crate) async fn wait<F>(&self, round: impl FnOnce() -> F) -> Result<(), Refusal>
     where
         F: Future<Output = Result<(), Refusal>>,
@@ -51,20 +50,21 @@ impl Reads {
             match (&mut waiter.word).await {
                 Ok(Word::Done(result)) => return result,
                 Ok(Word::Lead) => {}
-                Err(_) => return Err(Refusal::Unknown { why: "the read was given up".into() }),
+                Err(_) => return Err(Refusal::Unknown { why: "the read was abandoned".into() }),
             }
         }
         let mut runner = Runner { reads: self, served: std::mem::take(&mut self.line.lock().waiting) };
         let result = round().await;
         for word in std::mem::take(&mut runner.served) {
-            // Whoever no longer waits needs no answer.
+            // The waiter may have been cancelled.
             let _ = word.send(Word::Done(result.clone()));
         }
         result
     }
 }
 
-/// Passes the round on if its read is cancelled between being chosen and starting. Otherwise no round would ever run again.
+/// Hands the round on if its read is cancelled between being chosen and starting. Otherwise no round would ever run
+/// again.
 struct Waiter<'a> {
     reads: &'a Reads,
     word: oneshot::Receiver<Word>,
@@ -79,7 +79,7 @@ impl Drop for Waiter<'_> {
     }
 }
 
-/// Passes the round on when it is over, or when its runner was dropped midway.
+/// Chooses the next runner when a round ends or its runner is cancelled.
 struct Runner<'a> {
     reads: &'a Reads,
     served: Vec<oneshot::Sender<Word>>,
@@ -128,7 +128,7 @@ mod tests {
         let (first, second) = tokio::join!(first, second);
         assert!(first.is_err());
         assert!(second.is_ok());
-        assert!(reads.wait(|| async { Ok(()) }).await.is_ok(), "the line is free again");
+        assert!(reads.wait(|| async { Ok(()) }).await.is_ok(), "no round is left running");
     }
 
     #[test]

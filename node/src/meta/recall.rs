@@ -1,5 +1,4 @@
-//! Leases that are in somebody's way: their holders are asked to give them up, and lose them where they were silent for
-//! too long.
+//! Lease recall: asks the holders of conflicting leases to release them, and revokes leases that have expired.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +18,8 @@ use super::group::{Group, RETRY_AFTER_MS};
 use super::sessions::{InodeKey, SessionKey};
 
 impl Group {
-    /// Has the leases given up for the sake of which a command was refused. Nobody gets new ones there as long as
-    /// `claim` lives: until the change is made.
+    /// Recalls the leases that made a command fail with `Leased`. No new leases are granted there while `claim` lives,
+    /// which must be until the command is applied.
     ///
     /// # Errors
     /// As [`Group::take_back`].
@@ -47,10 +46,10 @@ impl Group {
         }
     }
 
-    /// [`Group::take_back`] of many at once.
+    /// [`Group::take_back`] for many leases at once.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Group::take_back`].
     pub(super) async fn take_all_back(
         &self,
         leases: &[LeaseInfo],
@@ -58,17 +57,17 @@ impl Group {
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let key = |lease: &LeaseInfo| (lease.client, lease.space);
-        // All are wanted before the first is waited for: a holder gives them up together.
+        // Recall all before waiting for any, so that a holder can release them in one batch.
         for lease in leases {
-            // Whether its holder is silent is asked again below.
+            // Expiry is checked again below.
             let _ = self.leases().lock().recall(key(lease), (lease.volume, lease.dir), Instant::now());
         }
         let dirs: BTreeSet<InodeKey> = leases.iter().map(|lease| (lease.volume, lease.dir)).collect();
         for (volume, dir) in dirs {
             self.take_back(volume, dir, asker, deadline).await?;
         }
-        // Given up before they were asked for one by one, they would stay wanted. Where the holder has another one by
-        // now, it is somebody else who wants that.
+        // Clear the recalls of leases that were released before the loop above reached them. If the holder has a lease
+        // there again, any recall of it belongs to another request.
         let over = self.read_local(|view| {
             let mut over = Vec::new();
             for lease in leases {
@@ -83,11 +82,10 @@ impl Group {
         Ok(())
     }
 
-    /// Asks those whose leases on a directory are in somebody's way to give them up, and returns when they have, or have
-    /// lost them by their silence.
+    /// Recalls the leases on a directory that conflict with `asker`, and waits until they are released or revoked.
     ///
     /// # Errors
-    /// `Busy`: one is held still. `NotLeader`, `DiskFailed`.
+    /// `Busy`: one is still held at `deadline`. `NotLeader`, `DiskFailed`.
     pub(crate) async fn take_back(
         &self,
         volume: VolumeId,
@@ -109,7 +107,7 @@ impl Group {
             {
                 let (mut leases, now) = (self.leases().lock(), Instant::now());
                 asked.difference(&holders).for_each(|key| leases.gone(*key, (volume, dir)));
-                // All are asked before the first is waited for.
+                // Recall from all holders before waiting for any.
                 for key in &holders {
                     match leases.recall(*key, (volume, dir), now) {
                         Err(silent_at) => next = next.min(silent_at),
@@ -123,7 +121,7 @@ impl Group {
             }
             asked = holders;
             if !silent.is_empty() {
-                // Together: many who are gone cost no more time than one.
+                // Revoke concurrently, so that many dead holders take no longer than one.
                 try_join_all(silent.into_iter().map(|key| self.revoke(key, (volume, dir), deadline))).await?;
                 continue;
             }
@@ -143,8 +141,7 @@ impl Group {
         }
     }
 
-    /// Takes a lease from a session that was found silent for too long when it was wanted back. Repeating it does no
-    /// harm.
+    /// Revokes a recalled lease that has expired. Idempotent.
     ///
     /// # Errors
     /// As [`Group::propose`].
@@ -158,13 +155,13 @@ impl Group {
         let Ok(_turn) = tokio::time::timeout_at(deadline, turn.lock()).await else {
             return Err(Refusal::Busy { retry_after_ms: RETRY_AFTER_MS });
         };
-        // Somebody else may have taken it meanwhile, and the session, heard again, have a new one there.
+        // Another request may have revoked it meanwhile, and the session may have acquired a new lease there since.
         if !self.leases().lock().taken(key).contains(&(volume, dir)) {
             return Ok(());
         }
-        // With one read lease it loses them all.
+        // Revoking one read lease revokes all of the session's read leases.
         if self.read_local(|view| lease::has(view, volume, dir, key.0))? {
-            tracing::warn!(group = %self.id(), client = %key.0, %volume, %dir, "a silent client loses a lease");
+            tracing::warn!(group = %self.id(), client = %key.0, %volume, %dir, "revoking the lease of an unresponsive client");
             let command = Command::Revoke { volume, dir, client: key.0 };
             self.propose_once(&mut Entry { time: Timestamp::default(), caller: None, command }, deadline).await?;
             self.lease_counts().expired();
@@ -173,9 +170,10 @@ impl Group {
         Ok(())
     }
 
-    /// Asked before a session gets leases, and after it was heard. Where it had been silent for too long it loses its
-    /// read leases first: the new ones would go with them, and it would hear of that too late. What it holds back under
-    /// a write lease may still come before that is taken; but nothing more is given there.
+    /// Prepares a lease request, after the session has been renewed. Pending revocations of its read leases are
+    /// completed first: otherwise they would also revoke the new leases, and the client would learn that too late. A
+    /// write-back batch may still arrive under a write lease that is being revoked, but nothing new is granted on that
+    /// directory.
     ///
     /// # Errors
     /// As [`Group::propose`].
@@ -193,7 +191,7 @@ impl Group {
         for at in recalled {
             let held = self.read_local(|view| lease::leases_on(view, at.0, at.1))?;
             match held.iter().find(|lease| lease.client == key.0) {
-                // What was wanted of it and is settled says nothing of a lease that it gets now.
+                // A finished recall must not apply to a lease granted now.
                 None => self.leases().lock().gone(key, at),
                 Some(lease) if lease.shared && taken.contains(&at) => self.revoke(key, at, deadline).await?,
                 Some(_) => {}
@@ -201,7 +199,7 @@ impl Group {
         }
         let taken = self.leases().lock().taken(key);
         match op {
-            // The machine refuses longer lists.
+            // The state machine rejects longer lists.
             Op::Share { dirs } if dirs.len() <= MAX_LEASES_AT_ONCE => {
                 dirs.retain(|dir| !taken.contains(&(volume, *dir)));
                 self.leave_out_claimed(key, volume, dirs)
@@ -211,8 +209,8 @@ impl Group {
         }
     }
 
-    /// Takes the directories that somebody waits to change out of those that a session wants to share. Where it has the
-    /// write lease, it is better for others too that it shares.
+    /// Removes claimed directories from a request for read leases, except those on which the session holds the write
+    /// lease: that downgrade also helps the waiters.
     fn leave_out_claimed(&self, key: SessionKey, volume: VolumeId, dirs: &mut Vec<Ino>) -> Result<(), Refusal> {
         let mut claimed = BTreeSet::new();
         for dir in dirs.iter().filter(|dir| self.claims().keep_readers_out(volume, **dir)) {
@@ -226,15 +224,15 @@ impl Group {
     }
 }
 
-/// Which leases are in the way of a command that was refused for the sake of one on a directory. Where it is about a
-/// whole volume, all in it are wanted together: one after the other they would be taken anew behind it.
+/// The leases to recall for a command that failed because of a lease on `dir`. A volume-wide command recalls all
+/// conflicting leases together; one at a time, they would be reacquired behind it.
 fn in_the_way_of(command: &Command, volume: VolumeId, dir: Ino) -> Claimed {
     match command {
-        // Everybody sees something else there then, or nothing.
+        // These replace or remove the volume's contents for every client.
         Command::Step(Step::DropVolume { .. } | Step::Mirror { .. }) | Command::Op { op: Op::Mirror(_), .. } => {
             Claimed::Volume(volume)
         }
-        // What is held back comes first.
+        // Write-back batches must be applied first.
         Command::Op { op: Op::TakeSnapshot { .. }, .. } | Command::SetQuota { .. } => Claimed::Writers(volume),
         _ => Claimed::Dir(volume, dir),
     }

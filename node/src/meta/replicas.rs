@@ -1,4 +1,4 @@
-//! What the other replicas of a group ask of this one.
+//! The gRPC service that receives Raft messages from other replicas.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use super::groups::Groups;
 use super::raft::codec::{self, SnapshotEnd, SnapshotHead};
 use super::raft::kind;
 
-/// The first message of a stream comes at once.
+/// Timeout for the first message of a stream.
 const FIRST_LIMIT: Duration = Duration::from_secs(5);
-/// The next piece of a snapshot comes within this.
+/// Timeout for each further piece of a snapshot.
 const PIECE_LIMIT: Duration = Duration::from_secs(30);
 
-/// Serves the replicas of this node.
+/// The Raft gRPC service of a node.
 #[derive(Clone)]
 pub struct RaftService {
     groups: Arc<Groups>,
@@ -36,36 +36,37 @@ impl RaftService {
         RaftService { groups }
     }
 
-    /// The gRPC service, with the message limits of the fabric.
+    /// The gRPC server, with Weft's message size limits.
     pub fn server(self) -> RaftServer<RaftService> {
         RaftServer::new(self).max_decoding_message_size(MESSAGE_LIMIT).max_encoding_message_size(MESSAGE_LIMIT)
     }
 
-    /// The sender, if the message is for this life of this node in this site.
+    /// Checks that a message is addressed to this cluster and this incarnation of the node, and returns its sender.
     fn check(&self, message: &RaftMessage) -> Result<ReplicaId, Refusal> {
         if message.protocol != PROTOCOL {
             return Err(Refusal::WrongVersion { theirs: message.protocol, ours: PROTOCOL });
         }
         let identity = self.groups.identity();
         if message.site != identity.site.0 {
-            let why = format!("this is site {}, not {}", identity.site, message.site);
+            let why = format!("this is cluster {}, not {}", identity.site, message.site);
             return Err(Refusal::WrongRecipient { why });
         }
         let replica = |wire: &Option<Replica>| {
             let wire = wire.as_ref()?;
             Some(ReplicaId { node: NodeId(wire.node), incarnation: Incarnation(wire.incarnation) })
         };
-        let to = replica(&message.to).ok_or_else(|| Refusal::Invalid { why: "a message to nobody".into() })?;
+        let to = replica(&message.to).ok_or_else(|| Refusal::Invalid { why: "the message has no recipient".into() })?;
         let me = self.groups.me();
         if to != me {
             let why = format!("this is replica {me}, not {to}");
             return Err(Refusal::WrongRecipient { why });
         }
-        replica(&message.from).ok_or_else(|| Refusal::Invalid { why: "a message from nobody".into() })
+        replica(&message.from).ok_or_else(|| Refusal::Invalid { why: "the message has no sender".into() })
     }
 
-    /// The group a message is about. A leader that sends entries or a snapshot to this very replica means it to be a
-    /// member: then the group is opened. A vote is never given by a replica that knows nothing.
+    /// The group that a message is for. Entries or a snapshot addressed to this replica mean that the leader has made
+    /// it a member, so they create the group if necessary. Other messages never do, so an empty replica grants no
+    /// votes.
     async fn group(&self, message: &RaftMessage) -> Result<Arc<Group>, Refusal> {
         let id = GroupId(message.group);
         match message.kind {
@@ -98,17 +99,19 @@ impl RaftService {
         Ok(self.reply(&message, body))
     }
 
-    /// Sends a member that lost its records a snapshot, in the background.
+    /// Sends a snapshot, in the background, to a member that lost its records.
     fn send_snapshot(&self, group: Arc<Group>, to: ReplicaId) -> Result<(), Refusal> {
         if !group.leading() {
             return Err(Refusal::NotLeader { group: group.id(), leader: group.leader() });
         }
         if !group.consensus().is_member(to) {
-            return Err(Refusal::WrongRecipient { why: format!("replica {to} is no member of group {}", group.id()) });
+            return Err(Refusal::WrongRecipient {
+                why: format!("replica {to} is not a member of group {}", group.id()),
+            });
         }
         self.groups.in_background(async move {
             if let Err(refusal) = group.consensus().send_snapshot(to).await {
-                tracing::warn!(group = %group.id(), %to, %refusal, "send a snapshot that was asked for");
+                tracing::warn!(group = %group.id(), %to, %refusal, "failed to send a requested snapshot");
             }
         });
         Ok(())
@@ -118,12 +121,12 @@ impl RaftService {
         let head = next(&mut pieces, FIRST_LIMIT).await?;
         self.check(&head)?;
         if head.kind != kind::SNAPSHOT_HEAD {
-            return Err(Refusal::Invalid { why: "a snapshot begins with its head".into() });
+            return Err(Refusal::Invalid { why: "a snapshot must begin with its header".into() });
         }
         let group = self.group(&head).await?;
         let said: SnapshotHead = codec::decode(head.body.clone()).map_err(invalid)?;
-        // Whoever lost its records waits for the snapshot that it asked for before it applies, and with it what else there is
-        // to install: another one would wait for that, and keep it out.
+        // A rebuilding replica neither applies nor installs anything until its requested snapshot arrives. An
+        // unrequested one would wait for that while holding the receive permit, and deadlock.
         if !said.asked && group.consensus().is_rebuilding() {
             return Err(Refusal::Busy { retry_after_ms: 1000 });
         }
@@ -152,7 +155,7 @@ async fn next(messages: &mut Streaming<RaftMessage>, limit: Duration) -> Result<
         Ok(Ok(Some(message))) => Ok(message),
         Ok(Ok(None)) => Err(Refusal::Invalid { why: "the stream ended early".into() }),
         Ok(Err(status)) => Err(status::from_status(&status)),
-        Err(_) => Err(Refusal::Unknown { why: "the sender fell silent".into() }),
+        Err(_) => Err(Refusal::Unknown { why: "the sender stopped responding".into() }),
     }
 }
 

@@ -1,10 +1,11 @@
-//! What becomes of metadata when a node's disk is nearly full.
+//! Keeps metadata operable when a node's disk is nearly full.
 //!
-//! Chunks leave a reserve of the disk free, which log and records go on using. Were it used up by what is new, nothing
-//! could be removed any more, since a removal is an entry of the log too. So when half of the reserve is gone the node is
-//! *packed*: it gives back what it can of its log, hands the lead of its groups to nodes that are not, and tells the site.
-//! Where no majority of a group's voters has room, its leader refuses what would make the records grow, and takes back the
-//! leases under which mounts make files on their own. Removals, truncations and the steps behind them go on.
+//! Chunks leave a reserve of the disk free for the log and the records. If new metadata used it up, nothing could be
+//! deleted any more, because a deletion is a log entry too. So when half of the reserve is used, the node is
+//! *critically full* (`Packed`): it purges as much of its log as it can, transfers leadership to nodes with free space,
+//! and reports its state to the cluster. If no quorum of a group's voters has free space, the leader rejects mutations
+//! that would grow the records, and recalls the write leases under which mounts create files locally. Deletions,
+//! truncations and their follow-up steps continue.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,17 +23,18 @@ use weft_core::site::NodeStatus;
 use super::group::Group;
 use super::groups::Groups;
 
-/// How long a look waits for leases that it wants back; the next look asks again.
+/// How long a pass waits for recalled leases. The next pass recalls them again.
 const RECALL: Duration = Duration::from_millis(500);
-/// Leases wanted back at one look.
+/// Maximum leases recalled per pass.
 const RECALLS: usize = 1024;
-/// Entries that each group keeps of its log on a packed disk.
+/// Log entries that each group retains on a critically full disk.
 const SPARED: u64 = 1024;
-/// Groups keep a number of entries, and one may be a batch of a megabyte. Where they fill so many segments, each keeps so few.
+/// Log retention counts entries, but an entry can be a batch of a megabyte. Once the live log fills this many segments,
+/// each group retains only `SPARED_OF_LONG` entries.
 const LONG_LOG: u64 = 8;
 const SPARED_OF_LONG: u64 = 256;
 
-/// Whether the disk under the metadata has room for what is new.
+/// Tracks whether the metadata disk has free space for growth.
 #[derive(Debug)]
 pub(super) struct Room {
     reserve: u64,
@@ -40,7 +42,7 @@ pub(super) struct Room {
 }
 
 impl Room {
-    /// Has some. `reserve` bytes are left free by chunks.
+    /// Starts as not full. `reserve` is the number of bytes that chunks leave free.
     pub(super) fn new(reserve: u64) -> Room {
         Room { reserve, packed: AtomicBool::new(false) }
     }
@@ -49,34 +51,34 @@ impl Room {
         self.packed.load(Ordering::Relaxed)
     }
 
-    /// So much is free now.
+    /// Updates the state from the current free space. Returns whether the disk is critically full.
     fn look(&self, free: u64) -> bool {
-        // A little more than was missing, or it would be packed again at once.
+        // Hysteresis, so that the state does not flap.
         let least = if self.is_packed() { self.reserve / 8 * 5 } else { self.reserve / 2 };
         let packed = free < least;
         if self.packed.swap(packed, Ordering::Relaxed) != packed {
-            tracing::warn!(packed, free, "room for metadata");
+            tracing::warn!(packed, free, "the critically-full state of the metadata disk changed");
         }
         packed
     }
 
-    /// What the log leaves free of the disk: the last of the reserve is for the deletion of chunks.
+    /// The free space that the log must not use: the last part of the reserve is for deleting chunks.
     pub(super) fn floor(&self) -> u64 {
         self.reserve / 8
     }
 
-    /// Whether the log may be begun anew with so much free: that takes a segment.
+    /// Whether `free` bytes are enough to reopen the log, which takes a new segment.
     pub(super) fn fits_log(&self, free: u64, segment_bytes: u64) -> bool {
         self.floor() == 0 || free >= self.floor() + segment_bytes
     }
 }
 
-/// Looks at the disk, and does what a packed one asks for, or a long log.
+/// Checks the free space, and reacts to a critically full disk or an oversized log.
 pub(super) async fn look_after(groups: &Groups) {
     let packed = match groups.disk().space().await {
         Ok(space) => groups.room().look(space.free_bytes),
         Err(error) => {
-            tracing::warn!(%error, "ask the disk for its space");
+            tracing::warn!(%error, "failed to query the free disk space");
             groups.room().is_packed()
         }
     };
@@ -85,19 +87,20 @@ pub(super) async fn look_after(groups: &Groups) {
         if let Some(spared) = spared
             && let Err(refusal) = group.consensus().give_back_log(spared).await
         {
-            tracing::debug!(group = %group.id(), %refusal, "give back what the log can spare");
+            tracing::debug!(group = %group.id(), %refusal, "failed to purge the Raft log");
         }
         if !group.leading() {
             continue;
         }
-        // Where a majority has no room nobody leads better; and whoever hands over in vain is mute for the rest of its term.
+        // If a quorum is full, no other leader would do better. And after a failed transfer a leader accepts nothing
+        // for the rest of its term.
         if packed
             && may_grow(groups, &group)
             && let Some(heir) = heir(groups, &group)
         {
-            tracing::info!(group = %group.id(), to = %heir, "the disk is packed: another one is to lead");
+            tracing::info!(group = %group.id(), to = %heir, "the disk is critically full; transferring leadership");
             if let Err(refusal) = group.transfer_lead(heir).await {
-                tracing::debug!(group = %group.id(), %refusal, "hand over the lead");
+                tracing::debug!(group = %group.id(), %refusal, "leadership transfer failed");
             }
         } else if !may_grow(groups, &group) {
             take_back_leases(&group).await;
@@ -105,7 +108,7 @@ pub(super) async fn look_after(groups: &Groups) {
     }
 }
 
-/// Who votes and has room.
+/// Another voter that has space for metadata.
 fn heir(groups: &Groups, group: &Group) -> Option<NodeId> {
     let map = groups.map().get();
     let voters = group.status().voters.into_iter().filter(|voter| *voter != groups.me());
@@ -119,7 +122,7 @@ fn heir(groups: &Groups, group: &Group) -> Option<NodeId> {
 fn may_grow(groups: &Groups, group: &Group) -> bool {
     let (own, packed) = (groups.identity().node, groups.room().is_packed());
     let map = groups.map().get();
-    // Asked before every change, and hardly ever so.
+    // Fast path: this runs before every growing mutation, and hardly ever is a node critically full.
     if !packed && map.nodes.iter().all(|node| node.status != NodeStatus::Packed) {
         return true;
     }
@@ -129,19 +132,19 @@ fn may_grow(groups: &Groups, group: &Group) -> bool {
 async fn take_back_leases(group: &Group) {
     let leases = match group.read_local(|view| lease::write_leases(view, None)) {
         Ok(leases) => leases,
-        Err(refusal) => return tracing::warn!(group = %group.id(), %refusal, "look for leases"),
+        Err(refusal) => return tracing::warn!(group = %group.id(), %refusal, "failed to read the write leases"),
     };
     let until = Instant::now() + RECALL;
     let take_back = |lease: LeaseInfo| group.take_back(lease.volume, lease.dir, Asker::READER, until);
     let wanted = leases.into_iter().take(RECALLS).map(take_back);
     let held = join_all(wanted).await.into_iter().filter(Result::is_err).count();
     if held > 0 {
-        tracing::debug!(group = %group.id(), held, "leases are wanted back for want of room");
+        tracing::debug!(group = %group.id(), held, "write leases recalled for lack of disk space are still held");
     }
 }
 
-/// What to answer to a request that would make the records grow, if they may not. One that was done before is answered as it
-/// was then.
+/// The reply to a request that would grow the records, if growth is not allowed. A retry of a request that was already
+/// applied gets its original reply.
 pub(super) async fn refused(
     groups: &Groups,
     group: &Group,
@@ -151,7 +154,7 @@ pub(super) async fn refused(
         return Ok(None);
     }
     let before = group.read(|view| machine::answered(view, caller)).await?;
-    let why = "the disks under the metadata are full: only removals are taken".to_string();
+    let why = "the metadata disks are full: only deletions are accepted".to_string();
     Ok(Some(before.unwrap_or(Err(Refusal::NoSpace { why }))))
 }
 
@@ -166,6 +169,6 @@ mod tests {
             [900, 400, 399, 400, 499, 500, 400].map(|free| room.look(free)),
             [false, false, true, true, true, false, false]
         );
-        assert!(!Room::new(0).look(0), "without a reserve nothing is held back");
+        assert!(!Room::new(0).look(0), "without a reserve the disk is never critically full");
     }
 }

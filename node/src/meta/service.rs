@@ -1,4 +1,4 @@
-//! What clients ask of a group's leader.
+//! The gRPC metadata service: client requests to a group's leader.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -36,29 +36,30 @@ use super::sessions::{InodeKey, SessionKey};
 use crate::site::map::MapCell;
 use crate::trust::{Audit, Keeper, gate};
 
-/// How long a request is worked on where its caller does not say, and at the most.
+/// Default and maximum timeout of a request.
 const LIMIT: Duration = Duration::from_secs(10);
 const LIMIT_MAX: Duration = Duration::from_secs(60);
 
-/// How long a new name that leads to a volume waits for the node to hear whose that is. Usually it has long done so.
+/// How long creating a junction waits for the cluster map to list its target, and thus the target's tenant. Usually it
+/// already does.
 const HEARD: Duration = Duration::from_secs(2);
 
-/// A client id that is never given out.
+/// A client id that is never allocated.
 const NOBODY: ClientId = ClientId(u64::MAX);
 
 /// Serves clients of the groups that this node leads.
 #[derive(Clone)]
 pub struct MetaService {
     groups: Arc<Groups>,
-    /// `None` in a site in plain text.
+    /// `None` in a plaintext cluster.
     guard: Option<Guard>,
 }
 
-/// What it takes to tell users apart.
+/// The state needed to authorise users.
 #[derive(Clone)]
 struct Guard {
     keeper: Arc<Keeper>,
-    /// Says whose a volume is.
+    /// Maps volumes to tenants.
     map: MapCell,
     audit: Audit,
 }
@@ -69,24 +70,27 @@ impl MetaService {
         MetaService { groups, guard: None }
     }
 
-    /// In a site with certificates: users see volumes of their tenant alone, and get capabilities for their chunks.
+    /// Enables authorisation in a cluster with TLS: users see only their tenant's volumes, and get capabilities for
+    /// their chunks.
     #[must_use]
     pub fn guarded(self, keeper: Option<Arc<Keeper>>, map: MapCell, audit: Audit) -> MetaService {
         MetaService { guard: keeper.map(|keeper| Guard { keeper, map, audit }), ..self }
     }
 
-    /// Refuses what is of another tenant as if it were not there.
+    /// Rejects access to another tenant's volume as if the volume did not exist.
     fn sees(&self, who: &Who, is_it: impl Fn(&Volume) -> bool, what: impl Display) -> Result<(), Refusal> {
         let (Some(Guard { map, .. }), Some(user)) = (&self.guard, who.user()) else { return Ok(()) };
         match map.get().volumes.iter().find(|volume| is_it(volume)) {
             Some(volume) if !user.principal.sees(volume.tenant) => Err(Refusal::NoVolume { what: what.to_string() }),
-            // What the map does not know yet is the group's to judge, for those who see everything.
+            // For a volume that is not in the map yet, only users without a tenant restriction are passed on to the
+            // group.
             None if user.principal.tenant.0 != 0 => Err(Refusal::NoVolume { what: what.to_string() }),
             _ => Ok(()),
         }
     }
 
-    /// An answer without the names that lead to what is of another tenant. `None`: ask again, the question has changed.
+    /// Filters junctions to other tenants' volumes out of an answer. `None` means that `query` was modified and must be
+    /// run again.
     fn shown(&self, who: &Who, query: &mut Query, answer: Answer) -> Result<Option<Answer>, Refusal> {
         match (&self.guard, who.user()) {
             (Some(Guard { map, .. }), Some(user)) if user.principal.tenant.0 != 0 => {
@@ -96,7 +100,7 @@ impl MetaService {
         }
     }
 
-    /// Writes down what an administrator changed of the rules of a volume.
+    /// Writes a change of a volume's configuration to the audit log.
     fn note(&self, event: &'static str, by: PrincipalId, volume: VolumeId, what: &str) {
         let Some(Guard { map, audit, .. }) = &self.guard else { return };
         let map = map.get();
@@ -113,7 +117,7 @@ impl MetaService {
         }
     }
 
-    /// The gRPC service, with the message limits of the fabric.
+    /// The gRPC server, with Weft's message size limits.
     pub fn server(self) -> MetaServer<MetaService> {
         MetaServer::new(self).max_decoding_message_size(MESSAGE_LIMIT).max_encoding_message_size(MESSAGE_LIMIT)
     }
@@ -131,25 +135,25 @@ impl MetaService {
         if let (Op::Mirror(MirrorOp::Follow { .. }), Some(user)) = (&parsed.op, who.user())
             && !user.principal.rules_site()
         {
-            // That site trusts this one, whoever asks here.
-            let why = "what another site shows to this one is for administrators of the site to mirror";
+            // The source site trusts this site as a whole, regardless of the user who asks here.
+            let why = "only a cluster administrator may mirror a volume from another site";
             return Err(Refusal::NotTrusted { why: why.into() });
         }
         if let Op::TakeSnapshot { also, .. } = &parsed.op {
             also.iter().try_for_each(|id| self.sees(&who, |volume| volume.id == *id, id))?;
         }
         if let (Op::MakeJunction { slot, .. }, Some(Guard { map, .. })) = (&parsed.op, &self.guard) {
-            // Who may see the name is known here before there is one.
+            // This node must know the target's tenant before the junction exists.
             map.watch_until(HEARD, |map| map.volumes.iter().any(|volume| volume.space == slot.space)).await;
         }
         if parsed.envelope.seq.0 == 0 {
-            return Err(Refusal::Invalid { why: "a change needs a sequence number".into() });
+            return Err(Refusal::Invalid { why: "a mutation needs a sequence number".into() });
         }
         let group = self.group(parsed.group)?;
         let limit = limit(&parsed.envelope);
         let caller = parsed.envelope.caller();
         let key = (caller.client, caller.space);
-        // What another user asked in a session does not say that it lives.
+        // A request by another user does not keep the session alive.
         let note = |answer: &Result<Outcome, Refusal>| {
             if !matches!(answer, Err(Refusal::NotTrusted { .. })) {
                 group.sessions().lock().seen(key, Instant::now());
@@ -161,7 +165,7 @@ impl MetaService {
             note(&reply);
             return Ok(convert::apply_reply(&reply?.for_level(client_level)));
         }
-        // Before it is proposed: what is taken must not look as if its holder had been silent for long.
+        // Renew before proposing, so that a new lease or lock does not look expired.
         match parsed.op {
             Op::Lease { .. } | Op::Share { .. } => {
                 hear(&group, group.leases(), key, caller.cred.principal)?;
@@ -189,7 +193,7 @@ impl MetaService {
         let mut parsed = convert::parse_query(wire)?;
         self.sees(&who, |volume| volume.id == parsed.volume, parsed.volume)?;
         let group = self.group(parsed.group)?;
-        // Who asks without a session holds no lease.
+        // A caller without a session holds no leases.
         let client = if parsed.envelope.client.0 == 0 { NOBODY } else { parsed.envelope.client };
         let (volume, cred) = (parsed.volume, parsed.envelope.cred());
         let deadline = Instant::now() + limit(&parsed.envelope);
@@ -199,8 +203,8 @@ impl MetaService {
             let found = group.until_free(Waiting { volume, ino: *ino, client, lock: *lock }, until).await?;
             return Ok(convert::query_reply(&Answer::Obstacle(found)));
         }
-        // What a snapshot saw is the same wherever the snapshot is known: no majority has to say so. One that this replica does not
-        // know may be in the group all the same, and what is refused may be for that reason.
+        // A snapshot is immutable, so any replica that knows it can answer without a read barrier. An error may only
+        // mean that this replica does not know the snapshot yet, so errors fall through to the linearizable path.
         if matches!(parsed.query, Query::At { .. }) && group.leading() {
             let found = group.read_local(|view| machine::query(view, volume, client, cred, &parsed.query));
             if let Ok(Ok(answer)) = found
@@ -231,8 +235,8 @@ impl MetaService {
         }
     }
 
-    /// The session lives, which keeps its leases; answered with those that it does not hold and those wanted back, at
-    /// once or when there are any.
+    /// The long poll that renews a session's leases. Replies with the leases that it has lost and those that are
+    /// recalled, as soon as there are any.
     async fn listen(&self, wire: pb::RecallsRequest) -> Result<pb::RecallsReply, Refusal> {
         let came = Instant::now();
         let envelope = convert::parse_envelope(wire.envelope)?;
@@ -248,7 +252,7 @@ impl MetaService {
         if wire.locks {
             return listen_for_locks(&group, key, envelope.cred.principal, limit).await;
         }
-        // Before the records are read: from here on nothing is taken for its silence, and what was just before is told.
+        // Renew before reading the records: from here on nothing expires, and the reply reports any earlier revocation.
         hear(&group, group.leases(), key, envelope.cred.principal)?;
         let watching = convert::parse_watching(wire.watching.unwrap_or_default())?;
         let heeded: Vec<_> = watching.open.iter().filter(|(_, heeded)| *heeded).map(|(id, _)| *id).collect();
@@ -270,7 +274,7 @@ impl MetaService {
         });
         let (own, times_lost) = in_time(limit, ask).await??;
         failed.into_iter().for_each(|id| group.notices().end(id));
-        // Nothing is kept for sessions or volumes that are not there.
+        // Keep no state for sessions or volumes that do not exist.
         if watching.dirs.is_empty() || group.read_local(|view| lease::may_watch(view, watching.volume, key.1))? {
             group.leases().lock().watch(key, watching.volume, watching.dirs);
         }
@@ -282,15 +286,15 @@ impl MetaService {
             tokio::pin!(rings);
             rings.as_mut().enable();
             let Wanted { recalled, taken, .. } = group.leases().lock().wanted(key);
-            // Read leases are counted as lost: what is being taken is taken before anybody counts.
+            // Lost read leases are reported as a count, so finish their revocation before reading it.
             for dir in &taken {
                 match held.contains(dir) {
                     true => lost.push(*dir),
                     false => group.revoke(key, *dir, came + limit).await?,
                 }
             }
-            // What the client does not name it may not know that it holds: it is told all the same, and gives it up. What
-            // it gave up since somebody wanted it is settled.
+            // Report recalls also for leases that the client did not list: it may not know that it holds them, and will
+            // release them. Skip those that it has released since the recall.
             let (mut recalled, lost_shared) =
                 group.read_local(|view| Ok((still(view, &recalled)?, lease::times_lost(view, key.0, key.1)?)))?;
             recalled.retain(|dir| !lost.contains(dir));
@@ -332,7 +336,7 @@ impl MetaService {
         in_session(&envelope)?;
         let group = self.group(GroupId(wire.group))?;
         if let Some(user) = who.user() {
-            // Nobody ends what is another's, or what is not there.
+            // A user can end only an existing session of their own.
             let (client, space, user) = (envelope.client, envelope.space, user.principal.id);
             let may = group.read(|view| machine::session_of(view, client, space, user));
             in_time(limit(&envelope), may).await??;
@@ -377,7 +381,7 @@ impl MetaService {
     }
 }
 
-/// The same for the locks of files: answered with the files where the session is to give way.
+/// The long poll for file locks. Replies with the files whose cached locks are recalled.
 async fn listen_for_locks(
     group: &Group,
     key: SessionKey,
@@ -395,14 +399,14 @@ async fn listen_for_locks(
         rings.as_mut().enable();
         let Wanted { recalled, taken, .. } = group.lockers().lock().wanted(key);
         if !taken.is_empty() {
-            // It was silent for too long, and is being ended.
+            // The session has expired and is being ended.
             return Err(Refusal::SessionEnded { client: key.0, space: key.1 });
         }
         let mut wanted = Vec::new();
         for (volume, ino) in recalled {
             match group.read_local(|view| lock::yields(view, volume, ino, key.0))? {
                 true => wanted.push(convert::inode_ref(volume, ino)),
-                // Whoever asked for it may be gone as well.
+                // Clear the recall here, because the request that caused it may be gone.
                 false => group.lockers().lock().gone(key, (volume, ino)),
             }
         }
@@ -415,8 +419,8 @@ async fn listen_for_locks(
     }
 }
 
-/// Notes that a session is not silent. A request of another user does not say so, and is refused. Whether the session
-/// is open is asked surely later: this replica may not know of it yet.
+/// Renews a session. A request by another user renews nothing and is rejected. Whether the session is open is checked
+/// later with a linearizable read, because this replica may not know it yet.
 fn hear(group: &Group, table: &Mutex<LeaseTable>, key: SessionKey, user: PrincipalId) -> Result<(), Refusal> {
     let known = group.read_local(|view| machine::session_of(view, key.0, key.1, user))?;
     if let Err(refusal @ Refusal::NotTrusted { .. }) = known {
@@ -426,7 +430,7 @@ fn hear(group: &Group, table: &Mutex<LeaseTable>, key: SessionKey, user: Princip
     Ok(())
 }
 
-/// Does what a request asks, on the credentials that its sender may have.
+/// Checks a request's credentials against its authenticated sender, then runs `work`.
 async fn admitted<Q, A, F: Future<Output = Result<A, Refusal>>>(
     request: Request<Q>,
     envelope: impl Fn(&mut Q) -> &mut Option<pb::Envelope>,
@@ -438,7 +442,7 @@ async fn admitted<Q, A, F: Future<Output = Result<A, Refusal>>>(
     work(who, wire).await
 }
 
-/// Whom a volume follows from now on, if the change is about that.
+/// Describes the source volume, if the operation creates a mirror.
 fn followed(op: &Op) -> Option<String> {
     match op {
         Op::Mirror(MirrorOp::Follow { site_name, volume, .. }) => Some(format!("volume {volume} of site {site_name}")),
@@ -446,15 +450,15 @@ fn followed(op: &Op) -> Option<String> {
     }
 }
 
-/// What was taken out of a batch of held-back changes before it was proposed, and where in it the others were.
+/// The items denied in a write-back batch before it was proposed, and the original indexes of the others.
 #[derive(Default)]
 struct TakenOut {
     denied: Vec<(u32, Refusal)>,
     left: Vec<u32>,
 }
 
-/// Held-back changes carry credentials of their own. Those of whom the user may not speak for are taken out: the others were
-/// acknowledged to whoever made them, and are made.
+/// Removes the items of a write-back batch whose credentials the user may not assert. The others are still applied,
+/// because the client has already acknowledged them to applications.
 fn admit_held(who: &Who, op: &mut Op) -> TakenOut {
     let mut out = TakenOut::default();
     let (Some(user), Op::Held { items, .. }) = (who.user(), op) else { return out };
@@ -470,13 +474,13 @@ fn admit_held(who: &Who, op: &mut Op) -> TakenOut {
         }
     }
     if let Some((_, refusal)) = out.denied.first() {
-        // No client of ours sends such: it asks the same before it answers.
-        tracing::warn!(%refusal, count = out.denied.len(), "held-back changes are refused");
+        // Weft's own client never sends these: it makes the same check before it acknowledges.
+        tracing::warn!(%refusal, count = out.denied.len(), "denied items of a write-back batch");
     }
     out
 }
 
-/// What came of a batch, each by its place in the request.
+/// Merges the denied items into the outcome of a batch, indexed as in the request.
 fn with_denied(outcome: Outcome, out: TakenOut) -> Outcome {
     let Outcome::Held { refused } = outcome else { return outcome };
     if out.denied.is_empty() {
@@ -491,7 +495,7 @@ fn with_denied(outcome: Outcome, out: TakenOut) -> Outcome {
 
 fn in_session(envelope: &Envelope) -> Result<(), Refusal> {
     if envelope.client.0 == 0 || envelope.space.0 == 0 {
-        return Err(Refusal::Invalid { why: "this needs a session: a client id and a space".into() });
+        return Err(Refusal::Invalid { why: "this request needs a session: a client id and a space".into() });
     }
     Ok(())
 }
@@ -503,11 +507,11 @@ fn limit(envelope: &Envelope) -> Duration {
     }
 }
 
-/// A question that takes too long is asked again, perhaps elsewhere.
+/// Applies a timeout to a query. The client then retries, possibly on another node.
 async fn in_time<T>(limit: Duration, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
     match tokio::time::timeout(limit, work).await {
         Ok(result) => result,
-        Err(_) => Err(Refusal::Unknown { why: "the question was not answered in time".into() }),
+        Err(_) => Err(Refusal::Unknown { why: "the query timed out".into() }),
     }
 }
 

@@ -1,7 +1,7 @@
-//! Soft state of a group's leader: which sessions live, and which of them still hold nameless inodes open.
+//! A leader's soft state about sessions: which are alive, and which still hold orphan (unlinked) inodes open.
 //!
-//! Nothing of it survives a change of leader. The new one waits until every session it knows from the records has spoken
-//! again or lapsed, before it lets an inode go. It decides with the time it is given and touches nothing.
+//! None of it survives a leader change. Before it reaps an inode, a new leader waits until every session in the records
+//! has sent a keep-alive or lapsed. The table takes the time as an argument and has no side effects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,33 +9,33 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::ids::{ClientId, Ino, SpaceId, VolumeId};
 
-/// A session of a group.
+/// Identifies a session within a group.
 pub(crate) type SessionKey = (ClientId, SpaceId);
-/// An inode of a group.
+/// Identifies an inode within a group.
 pub(crate) type InodeKey = (VolumeId, Ino);
 
-/// A session that was silent for so long no longer keeps an inode from going.
+/// A session that has been silent for this long no longer keeps orphans alive.
 pub(crate) const LAPSE: Duration = Duration::from_secs(60);
-/// A session that was silent for so long is ended.
+/// A session that has been silent for this long is ended.
 pub(crate) const END: Duration = Duration::from_secs(3600);
-/// For so long the same inodes are looked after where there are more than are looked after together: by then every
-/// session has said what it knows of them, or has lapsed.
+/// When the orphans exceed one page, how long each page is worked on. By then every session has reported on them or has
+/// lapsed.
 const TURN: Duration = LAPSE;
-/// Inodes asked about in one answer to a keep-alive.
+/// Maximum inodes asked about in one keep-alive reply.
 pub(crate) const ASK_AT_ONCE: usize = 8192;
 
-/// What a leader knows of its group's sessions.
+/// A leader's state about its group's sessions.
 #[derive(Default)]
 pub(crate) struct SessionTable {
-    /// Since when this replica leads without a break.
+    /// The start of this replica's current leadership.
     since: Option<Instant>,
     sessions: BTreeMap<SessionKey, Session>,
-    /// The leader's own: they hold nothing open and never fall silent.
+    /// The leader's own sessions. They hold nothing open and never expire.
     own: BTreeSet<SessionKey>,
     orphans: BTreeSet<InodeKey>,
-    /// Those behind this one have their turn.
+    /// The current page of orphans starts after this inode.
     after: Option<InodeKey>,
-    /// Since then.
+    /// When the current page was started.
     turn: Option<Instant>,
 }
 
@@ -44,33 +44,33 @@ struct Session {
     seen: Option<Instant>,
     asked: BTreeSet<InodeKey>,
     not_open: BTreeSet<InodeKey>,
-    /// It said that it names no chunk below this one any more for the first time.
+    /// The session's watermark: it will create no first reference to a chunk with a lower counter.
     named_below: u64,
 }
 
-/// What should be done.
+/// The actions that are due.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Due {
-    /// Nameless inodes that nobody holds.
+    /// Orphan inodes that no session holds open.
     pub(crate) reap: Vec<InodeKey>,
-    /// Sessions that were silent for too long.
+    /// Expired sessions.
     pub(crate) end: Vec<SessionKey>,
 }
 
 impl SessionTable {
-    /// This replica leads from `now`, or, with `None`, no longer.
+    /// Resets the table: this replica is the leader from `now`, or no longer if `None`.
     pub(crate) fn lead(&mut self, now: Option<Instant>) {
         *self = SessionTable { since: now, ..SessionTable::default() };
     }
 
-    /// A session spoke.
+    /// Records activity of a session.
     pub(crate) fn seen(&mut self, key: SessionKey, now: Instant) {
         if self.since.is_some() {
             self.sessions.entry(key).or_default().seen = Some(now);
         }
     }
 
-    /// A session said that it names no chunk below this one for the first time any more.
+    /// Raises a session's watermark: it will create no first reference to a chunk below `counter`.
     pub(crate) fn named_below(&mut self, key: SessionKey, counter: u64) {
         if self.since.is_some() {
             let session = self.sessions.entry(key).or_default();
@@ -78,20 +78,20 @@ impl SessionTable {
         }
     }
 
-    /// What it said of that; 0 if nothing.
+    /// A session's watermark, or 0 if it has reported none.
     pub(crate) fn names_none_below(&self, key: SessionKey) -> u64 {
         self.sessions.get(&key).map_or(0, |session| session.named_below)
     }
 
-    /// A session is this leader's own.
+    /// Marks a session as the leader's own.
     pub(crate) fn own(&mut self, key: SessionKey) {
         if self.since.is_some() {
             self.own.insert(key);
         }
     }
 
-    /// A session spoke, and said which of the inodes it was asked about are not open there. The answer is what to ask
-    /// next.
+    /// Handles a keep-alive, which lists the queried inodes that the client does not have open. Returns the inodes to
+    /// ask about next.
     pub(crate) fn keep_alive(&mut self, key: SessionKey, now: Instant, not_open: &[InodeKey]) -> Vec<InodeKey> {
         if self.since.is_none() {
             return Vec::new();
@@ -99,7 +99,7 @@ impl SessionTable {
         let session = self.sessions.entry(key).or_default();
         session.seen = Some(now);
         for inode in not_open {
-            // What was not asked is no answer: it may be about a time before the inode lost its name.
+            // Ignore unsolicited reports: they may predate the unlink.
             if session.asked.contains(inode) && self.orphans.contains(inode) {
                 session.not_open.insert(*inode);
             }
@@ -108,13 +108,13 @@ impl SessionTable {
         session.asked.iter().copied().collect()
     }
 
-    /// Behind which nameless inode the next look begins.
+    /// The orphan after which the next pass starts.
     pub(crate) fn after(&self) -> Option<InodeKey> {
         self.after
     }
 
-    /// A look found these, and with them `all` there are behind where it began. Where there are more than it may find,
-    /// they take turns: those that are open for long keep no others from going.
+    /// Records the page of orphans that a pass found; `all` means that it is the last page. Pages rotate, so that
+    /// long-open orphans do not starve the others.
     pub(crate) fn take_turns(&mut self, now: Instant, found: &[InodeKey], all: bool) {
         let began = *self.turn.get_or_insert(now);
         let alone = all && self.after.is_none();
@@ -124,7 +124,7 @@ impl SessionTable {
         }
     }
 
-    /// Compares what is known with the sessions and nameless inodes of the records.
+    /// Reconciles the table with the sessions and orphans in the records, and returns what is due.
     pub(crate) fn due(&mut self, now: Instant, sessions: &[SessionKey], orphans: &[InodeKey]) -> Due {
         let Some(since) = self.since else { return Due::default() };
         self.orphans = orphans.iter().copied().collect();
@@ -176,7 +176,7 @@ mod tests {
         table.lead(Some(start));
         assert_eq!(table.keep_alive(A, start, &[]), []);
         assert_eq!(table.due(start, &[A, B], &[FILE]), Due::default());
-        assert_eq!(table.keep_alive(A, after(start, 1), &[FILE]), [FILE], "an answer to what was not asked is none");
+        assert_eq!(table.keep_alive(A, after(start, 1), &[FILE]), [FILE], "an unsolicited report is ignored");
         assert_eq!(table.keep_alive(B, after(start, 1), &[]), [FILE]);
         assert_eq!(table.keep_alive(A, after(start, 2), &[FILE]), []);
         assert_eq!(table.due(after(start, 2), &[A, B], &[FILE]), Due::default(), "B holds it");
@@ -211,7 +211,11 @@ mod tests {
         table.lead(None);
         table.own(A);
         table.lead(Some(after(start, 20_000)));
-        assert_eq!(table.due(after(start, 20_000), &[A], &[FILE]), Due::default(), "said again by who leads again");
+        assert_eq!(
+            table.due(after(start, 20_000), &[A], &[FILE]),
+            Due::default(),
+            "ownership is reset with leadership"
+        );
     }
 
     #[test]
@@ -237,9 +241,9 @@ mod tests {
         assert_eq!(look(100, &pages[0], true), None, "there are no others");
         assert_eq!([101, 159].map(|secs| look(secs, &pages[0], false)), [None; 2]);
         assert_eq!(look(160, &pages[0], false), Some(pages[0][0]));
-        assert_eq!(look(161, &pages[1], false), Some(pages[0][0]), "the next have as long");
+        assert_eq!(look(161, &pages[1], false), Some(pages[0][0]), "the next page gets the same time");
         assert_eq!(look(220, &pages[1], false), Some(pages[1][0]));
-        assert_eq!(look(221, &[], true), None, "behind the last come the first");
+        assert_eq!(look(221, &[], true), None, "the cursor wraps around");
         assert_eq!(look(281, &pages[0], false), Some(pages[0][0]));
         assert_eq!([282, 341].map(|secs| look(secs, &pages[1], true)), [Some(pages[0][0]), None]);
     }

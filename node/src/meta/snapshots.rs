@@ -1,6 +1,6 @@
-//! What a group's leader does for snapshots. Before one is taken, everything comes into the group that mounts have answered
-//! and hold back under write leases; after one was deleted, what only it saw is removed. The leader takes and deletes those
-//! that a volume's schedule asks for, and has clones stand alone that are to.
+//! A leader's work for volume snapshots and clones. Before a snapshot, it recalls write leases so that mounts flush
+//! their write-back batches. After a snapshot is deleted, it frees the versions that only that snapshot referenced. It
+//! also runs snapshot schedules and flattens clones.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -22,23 +22,23 @@ use super::group::Group;
 use super::groups::Groups;
 use crate::parts::Dice;
 
-/// What whoever wants a write lease is told while a snapshot is being taken.
+/// The retry delay for a write lease requested while a snapshot is being taken.
 const RETRY_AFTER_MS: u32 = 20;
-/// How often a leader looks for something to remove.
+/// Interval between passes when there is no work.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long it goes on with one group, before others get their turn.
+/// Time slice for one group.
 const TURN: Duration = Duration::from_secs(1);
-/// How often it looks at schedules. Tests have less time.
+/// Interval between checks of the schedules; shorter in tests.
 const SCHEDULES_EVERY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
-/// Volumes that are looked after in one turn.
+/// Maximum volumes per time slice.
 const VOLUMES: usize = 64;
 
 impl Group {
-    /// Asked before anything is proposed. For a snapshot it returns once the volumes hold still, as they do as long as
-    /// `claim` lives.
+    /// Called before every proposal. For a snapshot, quiesces the volumes: recalls their write leases and blocks new
+    /// ones while `claim` lives.
     ///
     /// # Errors
-    /// `Busy`: a new write lease has to wait, or some are still held. `NotLeader`, `DiskFailed`.
+    /// `Busy`: a new write lease is blocked, or some are still held. `NotLeader`, `DiskFailed`.
     pub(super) async fn hold_still(
         &self,
         claim: &mut Claim<'_>,
@@ -50,20 +50,20 @@ impl Group {
         match op {
             Op::TakeSnapshot { also, .. } => {
                 let volumes: BTreeSet<VolumeId> = also.iter().copied().chain([*volume]).collect();
-                // Whoever may not take one is refused by the machine, and nobody gives up a lease for that.
+                // Recall nothing for a caller without permission; the state machine rejects the request.
                 if let Some(caller) = caller
                     && !self.read_local(|view| snapshot::may_take(view, &caller.cred, &volumes))?
                 {
                     return Ok(());
                 }
                 volumes.iter().for_each(|volume| claim.add(Claimed::Writers(*volume)));
-                // Readers hold nothing back.
+                // Read leases have no write-back state.
                 let mut leases = self.read_local(|view| lease::write_leases(view, None))?;
                 leases.retain(|lease| volumes.contains(&lease.volume));
                 self.take_all_back(&leases, Asker::READER, deadline).await
             }
             Op::Lease { dir, .. } if self.claims().keep_writers_out(*volume) => {
-                // Its holder gets more numbers, or could not end what it began.
+                // The current holder may get more inode numbers, or it could not finish its batch.
                 let held = self.read_local(|view| lease::leases_on(view, *volume, *dir))?;
                 let own = |lease: &LeaseInfo| Some(lease.client) == caller.map(|caller| caller.client);
                 match held.iter().any(|lease| !lease.shared && own(lease)) {
@@ -76,7 +76,7 @@ impl Group {
     }
 }
 
-/// Removes what only deleted snapshots saw, and settles clones, in the groups that this node leads, again and again.
+/// Periodically frees the data of deleted snapshots and flattens clones, in the groups that this node leads.
 pub(super) async fn run(node: Weak<Groups>) {
     let mut more = false;
     loop {
@@ -88,16 +88,17 @@ pub(super) async fn run(node: Weak<Groups>) {
             match work(&group, !groups.is_packed()).await {
                 Ok(unfinished) => more |= unfinished,
                 Err(Refusal::NotLeader { .. } | Refusal::Busy { .. }) => {}
-                Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "look after snapshots and clones"),
+                Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "snapshot and clone maintenance failed"),
             }
         }
     }
 }
 
-/// Takes steps for one turn, and says whether more are to be taken. After each the group is the others' for as long as it took.
+/// Proposes steps for one time slice and returns whether work remains. Sleeps after each step for as long as it took,
+/// leaving half of the group's time to clients.
 async fn work(group: &Group, has_room: bool) -> Result<bool, Refusal> {
     let dying = group.read_local(|view| snapshot::unfinished(view, VOLUMES))?;
-    // A settled clone has more records.
+    // Flattening adds records, so it needs free space.
     let most = if has_room { VOLUMES } else { 0 };
     let settling = group.read_local(|view| clone::settling(view, most))?;
     let free = dying.into_iter().map(|volume| Step::FreePast { volume });
@@ -109,7 +110,7 @@ async fn work(group: &Group, has_room: bool) -> Result<bool, Refusal> {
             let began = Instant::now();
             match group.propose(None, Command::Step(step.clone())).await {
                 Ok(Outcome::Stepped { more: true }) => unfinished.push(step),
-                // What has gone meanwhile goes with its snapshots.
+                // The volume was deleted in the meantime, with its snapshots.
                 Ok(_) | Err(Refusal::NoVolume { .. }) => {}
                 Err(refusal) => return Err(refusal),
             }
@@ -120,7 +121,7 @@ async fn work(group: &Group, has_room: bool) -> Result<bool, Refusal> {
     Ok(!steps.is_empty())
 }
 
-/// Takes and deletes snapshots as schedules ask for it, in the groups that this node leads.
+/// Runs the snapshot schedules of the groups that this node leads.
 pub(super) async fn keep_schedules(node: Weak<Groups>) {
     loop {
         tokio::time::sleep(SCHEDULES_EVERY).await;
@@ -128,14 +129,14 @@ pub(super) async fn keep_schedules(node: Weak<Groups>) {
         for group in groups.all().into_iter().filter(|group| group.leading()) {
             match keep(&group, groups.dice(), !groups.is_packed()).await {
                 Ok(()) | Err(Refusal::NotLeader { .. }) => {}
-                Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "snapshots by schedule"),
+                Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "failed to run snapshot schedules"),
             }
         }
     }
 }
 
-/// What stands in the way of one volume holds up no other. Without room none are taken: what people remove to have some
-/// would stay with them.
+/// Runs one group's schedules. A failure in one volume does not block the others. No snapshots are taken on a
+/// critically full disk, because they would pin the data that users delete to free space.
 async fn keep(group: &Group, dice: &dyn Dice, has_room: bool) -> Result<(), Refusal> {
     let now = group.stamp();
     for (volume, due) in group.read_local(|view| snapshot::due(view, now))? {
@@ -144,7 +145,7 @@ async fn keep(group: &Group, dice: &dyn Dice, has_room: bool) -> Result<(), Refu
         let delete = due.delete.into_iter().map(|name| Op::DropSnapshot { name });
         for op in take.into_iter().chain(delete) {
             match group.propose(None, Command::Op { volume, op }).await {
-                // Somebody else was there first, or the volume has gone meanwhile.
+                // Lost a race with another request, or the volume was deleted in the meantime.
                 Ok(_)
                 | Err(
                     Refusal::SnapshotExists { .. }
@@ -156,7 +157,7 @@ async fn keep(group: &Group, dice: &dyn Dice, has_room: bool) -> Result<(), Refu
                 ) => {}
                 Err(refusal @ Refusal::NotLeader { .. }) => return Err(refusal),
                 Err(refusal) => {
-                    tracing::warn!(group = %group.id(), %volume, %refusal, "snapshots by schedule");
+                    tracing::warn!(group = %group.id(), %volume, %refusal, "a scheduled snapshot operation failed");
                     break;
                 }
             }

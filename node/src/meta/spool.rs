@@ -1,5 +1,5 @@
-//! Where a received snapshot lies until it is whole: small files in a folder of the group. Only a whole one replaces
-//! records, so that a sender that dies midway costs nothing.
+//! Stages an incoming Raft snapshot as small files in a directory of its group. Only a complete snapshot replaces the
+//! records, so a sender that fails midway does no harm.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ pub(crate) struct SpoolWriter {
 }
 
 impl SpoolWriter {
-    /// An empty one in `folder`; what lay there before is removed.
+    /// Starts an empty spool in `folder`, removing any previous contents.
     ///
     /// # Errors
     /// The disk failed.
@@ -30,10 +30,10 @@ impl SpoolWriter {
         Ok(SpoolWriter { disk, folder, pieces: 0, records: 0, sum: crc32fast::Hasher::new() })
     }
 
-    /// Takes the next piece's bytes.
+    /// Stores the next encoded piece.
     ///
     /// # Errors
-    /// They are garbled, or the disk failed.
+    /// It is malformed, or the disk failed.
     pub(crate) async fn add(&mut self, body: Bytes) -> io::Result<()> {
         let piece: SnapshotPiece = codec::decode(body.clone())?;
         self.records += piece.records.len() as u64;
@@ -43,19 +43,22 @@ impl SpoolWriter {
         Ok(())
     }
 
-    /// The snapshot is whole, if it is what the sender says it is.
+    /// Completes the snapshot, verifying it against the sender's record count and checksum.
     ///
     /// # Errors
-    /// It is not.
+    /// They do not match.
     pub(crate) fn finish(self, end: SnapshotEnd) -> io::Result<Spool> {
         if end.records != self.records || end.sum != self.sum.finalize() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot is not what was sent"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the received snapshot does not match its record count or checksum",
+            ));
         }
         Ok(Spool { disk: self.disk, folder: self.folder, pieces: self.pieces })
     }
 }
 
-/// A whole snapshot that was received.
+/// A completely received snapshot.
 pub(crate) struct Spool {
     disk: Arc<dyn Disk>,
     folder: PathBuf,
@@ -63,7 +66,7 @@ pub(crate) struct Spool {
 }
 
 impl Spool {
-    /// How many pieces it has.
+    /// Number of pieces.
     pub(crate) fn pieces(&self) -> u64 {
         self.pieces
     }
@@ -71,22 +74,22 @@ impl Spool {
     /// The records of a piece.
     ///
     /// # Errors
-    /// The disk failed, or damaged it.
+    /// The disk failed, or the piece is corrupt.
     pub(crate) async fn read(&self, at: u64) -> io::Result<Vec<(Bytes, Bytes)>> {
         let body = self.disk.read_small(&piece_path(&self.folder, at)).await?;
         let piece: SnapshotPiece = codec::decode(body)?;
         Ok(piece.records)
     }
 
-    /// Gives its space back.
+    /// Deletes the spool's files.
     pub(crate) async fn remove(self) {
         if let Err(error) = clear(&*self.disk, &self.folder).await {
-            tracing::warn!(%error, folder = %self.folder.display(), "remove an installed snapshot");
+            tracing::warn!(%error, folder = %self.folder.display(), "failed to delete the files of an installed snapshot");
         }
     }
 }
 
-/// Removes what a crash left of a received snapshot.
+/// Deletes the files of a spool, such as those left by a crash.
 ///
 /// # Errors
 /// The disk failed.

@@ -1,4 +1,4 @@
-//! A chunk that the leader of a meta group stores itself.
+//! Chunk uploads by the leader of a metadata group.
 
 use std::time::Duration;
 
@@ -14,23 +14,23 @@ use crate::chunk::service::ChunkService;
 use crate::parts::Dice;
 use crate::site::peers::Peers;
 
-/// How long storing it may take.
+/// Timeout of an upload.
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// What to store.
+/// A chunk to upload.
 pub(crate) struct Upload {
     pub(crate) space: SpaceId,
     pub(crate) chunk: ChunkId,
-    /// Copies.
+    /// The replication factor.
     pub(crate) factor: u8,
     pub(crate) data: Bytes,
 }
 
-/// Stores a chunk in some placement group and says in which. Durable on every live member when it returns. `own`: the
-/// chunk server of this node, to be asked without a connection.
+/// Stores a chunk in a placement group and returns the group's id. The chunk is then durable on every live member.
+/// `own` is this node's chunk server, which is called in-process.
 ///
 /// # Errors
-/// It may or may not be stored: whoever asks again takes another id.
+/// The chunk may or may not be stored. A retry must use a new chunk id.
 pub(crate) async fn upload(
     peers: &Peers,
     own: Option<&ChunkService>,
@@ -41,7 +41,7 @@ pub(crate) async fn upload(
     let groups = healthiest(map, what.factor);
     let Some((pg, to)) = groups.get((dice.roll() % groups.len().max(1) as u64) as usize).copied() else {
         return Err(Refusal::Unknown {
-            why: format!("no placement group with {} copies can take a chunk", what.factor),
+            why: format!("no placement group with replication factor {} is writable", what.factor),
         });
     };
     let request = pb::PutRequest {
@@ -78,7 +78,8 @@ pub(crate) async fn upload(
     }
 }
 
-/// Placement groups of a factor that may take a chunk, those with the most copies only, and to whom to send it.
+/// The writable placement groups of a replication factor that have the most serving members, each with the member to
+/// send to.
 fn healthiest(map: &SiteMap, factor: u8) -> Vec<(&Pg, ReplicaId)> {
     let open = map.pgs.iter().filter(|pg| pg.factor == factor && map.closed_member(pg).is_none());
     let able = open.filter_map(|pg| {
@@ -118,7 +119,7 @@ mod tests {
             healthiest(&map, 3).iter().map(|(pg, to)| (pg.id.0, to.node.0)).collect::<Vec<_>>()
         };
         assert_eq!(found(&[&one, &two, &few, &other]), [(2, 1)]);
-        assert_eq!(found(&[&one, &few, &other]), [(1, 2)], "one copy less is better than none");
-        assert_eq!(found(&[&few, &other]), [], "one copy alone is no promise");
+        assert_eq!(found(&[&one, &few, &other]), [(1, 2)], "a degraded group is used if there is no healthy one");
+        assert_eq!(found(&[&few, &other]), [], "one serving member is below the write minimum");
     }
 }

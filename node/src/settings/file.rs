@@ -1,4 +1,5 @@
-//! Settings as TOML text: reading with errors that name key and line, printing with words about every key.
+//! The TOML form of the settings: parsing, with errors that name the key and line, and printing as a commented
+//! template.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -8,7 +9,7 @@ use toml::de::{DeTable, DeValue};
 use super::values::{self, DEFAULT_PORT};
 use super::{ChunkSettings, LabelSettings, RaftSettings, RecordSettings, Role, Settings, SettingsError};
 
-/// A key and the words about it.
+/// A key and its documentation.
 pub(super) struct Key {
     pub(super) name: &'static str,
     pub(super) about: &'static [&'static str],
@@ -64,12 +65,12 @@ pub(super) fn parse(text: &str, file: &str) -> Result<Settings, SettingsError> {
     }
     let mut settings: Settings = toml::from_str(&numeric).map_err(|error| syntax(&numeric, error))?;
     add_ports(&mut settings);
-    // What the text leaves out was read as for a server.
+    // Omitted keys were parsed with the server role's defaults.
     let role = settings.role;
     Ok(Settings { role: Role::Server, ..settings }.for_role(role))
 }
 
-/// Where values such as `"5min"` are in the text, each as a number in the unit of its key.
+/// Finds values with units, such as `"5min"`, and converts each to a number in the unit of its key.
 fn quantities(table: &DeTable<'_>) -> Vec<(Range<usize>, Result<u64, String>)> {
     let mut found = Vec::new();
     for (key, value) in table {
@@ -94,8 +95,8 @@ fn add_ports(settings: &mut Settings) {
 
 pub(super) fn print(settings: &Settings) -> String {
     let table = toml::Table::try_from(settings).expect("settings are plain values with string keys");
-    let mut out = String::from("# Settings of a Weft node. Every key may be left out; its default holds then.\n");
-    out.push_str("# A key that ends in a unit also takes a quoted value with another one: \"5min\", \"1 GiB\".\n");
+    let mut out = String::from("# Settings of a Weft node. All keys are optional; an omitted key takes its default.\n");
+    out.push_str("# A key whose name ends in a unit also accepts a quoted value with any unit: \"5min\", \"1 GiB\".\n");
     for key in Settings::KEYS {
         if let Some(value) = table.get(key.name).filter(|value| !value.is_table()) {
             print_key(&mut out, key, value);
@@ -104,8 +105,8 @@ pub(super) fn print(settings: &Settings) -> String {
     for (name, keys) in TABLES {
         let about = Settings::KEYS.iter().find(|key| key.name == *name).expect("tables are keys").about;
         out.push('\n');
-        about.iter().for_each(|line| writeln!(out, "#{line}").expect("strings take all"));
-        writeln!(out, "[{name}]").expect("strings take all");
+        about.iter().for_each(|line| writeln!(out, "#{line}").expect("writing to a String cannot fail"));
+        writeln!(out, "[{name}]").expect("writing to a String cannot fail");
         for key in *keys {
             if let Some(value) = table.get(*name).and_then(|table| table.get(key.name)) {
                 print_key(&mut out, key, value);
@@ -117,16 +118,16 @@ pub(super) fn print(settings: &Settings) -> String {
 
 fn print_key(out: &mut String, key: &Key, value: &toml::Value) {
     out.push('\n');
-    key.about.iter().for_each(|line| writeln!(out, "#{line}").expect("strings take all"));
-    writeln!(out, "{} = {value}", key.name).expect("strings take all");
+    key.about.iter().for_each(|line| writeln!(out, "#{line}").expect("writing to a String cannot fail"));
+    writeln!(out, "{} = {value}", key.name).expect("writing to a String cannot fail");
 }
 
 fn line_of(text: &str, at: usize) -> usize {
     text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1
 }
 
-/// The known key that differs least from `key`, if it differs by a third of its letters at the most; also a key of the
-/// same name in another table.
+/// Suggests a known key: one with the same name in another table, or else the closest by edit distance, if that is at
+/// most a third of the key's length.
 fn nearest(key: &str) -> Option<String> {
     let inner = TABLES.iter().flat_map(|(table, keys)| keys.iter().map(move |key| format!("{table}.{}", key.name)));
     let all: Vec<String> = Settings::KEYS.iter().map(|key| key.name.to_string()).chain(inner).collect();
@@ -139,7 +140,7 @@ fn nearest(key: &str) -> Option<String> {
     (distance * 3 <= key.len().max(3)).then_some(known)
 }
 
-/// Letters to insert, remove or replace to make `b` of `a`.
+/// The Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();

@@ -17,7 +17,7 @@ fn a_small_machine_gets_small_sizes_but_where_others_are_said() {
     let edge = Settings::parse("role = \"edge\"\n[records]\nhot_mib = 16\n", "weft.toml").unwrap();
     assert_eq!((edge.role, edge.threads, edge.records.cache_mib, edge.records.hot_mib), (Role::Edge, 2, 8, 16));
     assert_eq!(Settings::parse(&edge.documented_toml(), "printed").unwrap(), edge);
-    // Also where all that holds for a server was written down before.
+    // This also applies to a file that spells out all server defaults.
     let server = Settings { heartbeat_ms: 700, ..Settings::default() };
     let printed = server.documented_toml().replace("role = \"server\"", "role = \"edge\"");
     assert_eq!(
@@ -33,7 +33,7 @@ fn every_setting_is_printed_with_words_about_it() {
     let lines: Vec<&str> = text.lines().collect();
     for (at, line) in lines.iter().enumerate() {
         if line.contains(" = ") && !line.starts_with('#') {
-            assert!(lines[at - 1].starts_with("# "), "{line} has no words before it:\n{text}");
+            assert!(lines[at - 1].starts_with("# "), "{line} has no comment before it:\n{text}");
         }
     }
 }
@@ -68,7 +68,7 @@ fn values_that_make_no_sense_are_refused() {
     );
     assert_eq!(
         error("listen = \"0.0.0.0:7400\""),
-        "setting advertise in weft.toml: needed, since others can't reach 0.0.0.0:7400"
+        "setting advertise in weft.toml: required, because other nodes cannot connect to 0.0.0.0:7400"
     );
     assert_eq!(error("lease_ms = 600"), "setting lease_ms in weft.toml: 600 is less than three heartbeats of 500 ms");
     assert!(error("[raft]\nelection_max_ms = 600").contains("not above election_min_ms"));

@@ -1,11 +1,11 @@
-//! Sizes, durations and addresses as people type them, for the settings file and the command line.
+//! Parsers for human-readable sizes, durations and addresses, for the settings file and the command line.
 
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use bytesize::ByteSize;
 
-/// The port of an address that names none.
+/// The port used when an address has none.
 pub const DEFAULT_PORT: u16 = 7400;
 
 /// Parses a size in bytes. `G`, `Gi` and `GiB` count in powers of 1024, and `GB` in powers of 1000.
@@ -30,7 +30,7 @@ pub fn duration(text: &str, unit: Duration) -> Result<Duration, String> {
     let text = text.trim();
     let parsed = match text.parse::<u32>() {
         Ok(count) => unit.checked_mul(count),
-        // The library reads `5M` as months, where people may mean minutes.
+        // The library reads `5M` as months, but the user may mean minutes.
         Err(_) if text.ends_with('M') => None,
         Err(_) => humantime::parse_duration(&text.to_lowercase()).ok(),
     };
@@ -46,7 +46,7 @@ pub fn with_port(addr: &str, port: u16) -> String {
     }
 }
 
-/// The value of a setting whose name ends in its unit, from a text with a unit of its own. `None` for other settings.
+/// Converts a value with its own unit to the unit that the key's name ends in. `None` for keys without a unit.
 pub(super) fn in_unit_of(key: &str, text: &str) -> Option<Result<u64, String>> {
     let nanos = |unit: Duration| duration(text, unit).map(|value| (value.as_nanos(), unit.as_nanos()));
     let mib = |text: &str| match text.trim().parse::<u32>() {

@@ -1,16 +1,17 @@
-//! Who was heard of lately: the soft state with which the leader of the system group judges nodes. Time is handed in;
-//! nothing here waits or sends.
+//! The failure detector: the soft state that the leader of the cluster group keeps about node heartbeats. It takes the
+//! time as an argument and does no I/O.
 //!
-//! What always holds: a chunk server's lease, counted from the sending of its heartbeat, has run out before the leader
-//! takes the server out of a placement group. Three rules see to it. A node is silent only a lease and 10 % after its
-//! last heartbeat came in. A fresh leader, or one that was itself stopped for a while, waits that long before it calls
-//! anybody silent, since another may have granted leases meanwhile; a leader is fresh in every new term, also where it
-//! was replaced and came back so soon that it saw no break. While an entry that takes a node out is under way, the
-//! node's heartbeats are answered without a lease, for as long as the term lasts or until the entry is known to be
-//! settled.
+//! Invariant: a chunk server's lease, counted from when it sent its heartbeat, has expired before the leader evicts it
+//! from a placement group. Three rules ensure this:
+//! - A node counts as silent only a lease term plus 10% after its last heartbeat arrived.
+//! - A new leader, or one that was paused, waits that long before it declares any node silent, because another leader
+//!   may have granted leases meanwhile. A leader is new in every term, even if it regained leadership without noticing
+//!   the break.
+//! - While an entry that evicts a node is in flight, the node's heartbeats are answered without a lease, until the term
+//!   ends or the entry's outcome is known.
 //!
-//! A member that is there is taken out by another rule: it was called leaving first, at an epoch at which it has no right
-//! to acknowledge, and has said since that it has adopted this epoch.
+//! A live member is removed by a different rule: it was first marked as leaving, at an epoch in which it may not
+//! acknowledge writes, and it has since reported that it adopted that epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,58 +23,57 @@ use weft_core::level::FeatureLevel;
 use weft_core::site::plan::{Presence, Report};
 use weft_core::site::{Labels, MemberState, NodeStatus, PgMember, SiteCommand, SiteMap};
 
-/// What a heartbeat said.
+/// The contents of a node's heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Beat {
-    /// Where the node answers now.
+    /// The node's current address.
     pub addr: String,
-    /// It takes no new chunks: its disk is full or failed.
+    /// It accepts no new chunks, because its disk is full or has failed.
     pub full: bool,
     /// Its disk failed.
     pub failed: bool,
-    /// Not even metadata may grow on its disk.
+    /// Its disk is critically full: not even metadata may grow.
     pub packed: bool,
-    /// Milliseconds for which it has taken none, or since then has hardly had room for any; 0: it has room.
+    /// Milliseconds for which it has been full, or low on space since being full; 0 if it has space.
     pub cramped_ms: u64,
-    /// Milliseconds for which its Raft log has taken nothing, since the disk failed; 0: it does.
+    /// Milliseconds since its Raft log failed; 0 if the log works.
     pub log_failed_ms: u64,
-    /// Placement groups in which it was behind and now has everything, or in which it is leaving, each with the epoch of
-    /// which this is true.
+    /// Placement groups in which it has finished backfilling or is leaving, each with the epoch at which that holds.
     pub complete: Vec<(PgId, PgEpoch)>,
-    /// Volumes whose records it has made, as leader of their groups.
+    /// Volumes whose records it has created, as the leader of their groups.
     pub attached: Vec<VolumeId>,
-    /// Volumes whose records it has removed, as leader of their groups.
+    /// Volumes whose records it has deleted, as the leader of their groups.
     pub dropped: Vec<VolumeId>,
     /// The map version whose placement epochs it has adopted.
     pub adopted: u64,
-    /// Where its machine stands.
+    /// Its failure domains.
     pub labels: Labels,
-    /// Bytes of the disk under its chunks.
+    /// Size of the disk that holds its chunks, in bytes.
     pub total_bytes: u64,
-    /// Bytes free on it.
+    /// Free bytes on that disk.
     pub free_bytes: u64,
-    /// How many damaged logs it gave up.
+    /// Number of Raft logs that it has discarded.
     pub lost_logs: u32,
-    /// SHA-256 of the authority that signed its certificate; empty in a site in plain text.
+    /// SHA-256 of the CA that signed its certificate; empty in a plaintext cluster.
     pub authority: Bytes,
     /// The highest feature level that its binary supports.
     pub max_level: FeatureLevel,
 }
 
-/// How a node stands.
+/// The liveness of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "one at a time, and soon taken apart")]
+#[expect(clippy::large_enum_variant, reason = "a short-lived return value")]
 pub enum Heard {
-    /// It sent this within its lease.
+    /// It sent this heartbeat within its lease term.
     Alive(Beat),
-    /// Its lease has run out. For so long nothing was heard of it.
+    /// Its lease has expired. Holds the time since its last heartbeat.
     Silent(Duration),
     /// Not known yet: it may hold a lease from an earlier leader.
     Unsure,
 }
 
 impl Heard {
-    /// What the planner needs to know of it.
+    /// Converts this to the planner's input.
     pub fn presence(&self) -> Presence {
         match self {
             Heard::Alive(beat) => Presence::Alive(Report {
@@ -92,22 +92,22 @@ impl Heard {
     }
 }
 
-/// The heartbeats a leader of the system group has seen.
+/// The failure detector of the cluster group's leader.
 #[derive(Debug)]
 pub struct Beats {
     patience: Duration,
-    /// The term in which this node led last.
+    /// The last term in which this node led.
     term: Option<u64>,
-    /// Since when it leads without a break; `None` while it does not.
+    /// The start of its uninterrupted leadership; `None` while it is not the leader.
     since: Option<Instant>,
     looked: Instant,
     heard: BTreeMap<ReplicaId, (Instant, Beat)>,
-    /// Nodes that an entry under way takes out.
+    /// Nodes that an in-flight entry evicts. They get no lease.
     condemned: BTreeSet<ReplicaId>,
 }
 
 impl Beats {
-    /// Leads nothing yet.
+    /// Creates the detector of a node that is not the leader yet.
     pub fn new(lease: Duration, now: Instant) -> Beats {
         Beats {
             patience: lease + lease / 10,
@@ -119,8 +119,8 @@ impl Beats {
         }
     }
 
-    /// Called every time the leader looks, at least twice within a lease, with the term in which it leads. A longer gap
-    /// means that the process was stopped, and what it heard counts no more.
+    /// Advances the detector, given the term in which this node leads. Call it at least twice per lease term: a longer
+    /// gap means that the process was paused, which resets the detector.
     pub fn look(&mut self, now: Instant, leads: Option<u64>) {
         let gap = now.duration_since(self.looked) > self.patience / 2;
         self.looked = now;
@@ -129,18 +129,18 @@ impl Beats {
             return;
         };
         if self.term != Some(term) {
-            // What was proposed in an earlier term is in the log of this one, or never will be.
+            // An entry proposed in an earlier term is either in this term's log or never will be.
             self.condemned.clear();
         }
         if self.term != Some(term) || self.since.is_none() || gap {
-            // Within a term what this node has proposed may still be under way: the condemned stay so.
+            // Within the same term, proposed evictions may still be in flight, so they stay pending.
             self.term = Some(term);
             self.since = Some(now);
             self.heard.clear();
         }
     }
 
-    /// A heartbeat came in.
+    /// Records a heartbeat.
     pub fn note(&mut self, now: Instant, from: ReplicaId, beat: Beat) {
         self.heard.insert(from, (now, beat));
     }
@@ -150,7 +150,7 @@ impl Beats {
         !self.condemned.contains(&to)
     }
 
-    /// How a node stands.
+    /// The liveness of a node.
     pub fn heard(&self, now: Instant, of: ReplicaId) -> Heard {
         match (&self.heard.get(&of), self.since) {
             (Some((at, beat)), _) if now.duration_since(*at) <= self.patience => Heard::Alive(beat.clone()),
@@ -161,8 +161,8 @@ impl Beats {
         }
     }
 
-    /// Takes note of an entry about to be proposed; `false` if it would take out a node that may hold a lease, and
-    /// must wait.
+    /// Registers the evictions of a command that is about to be proposed. Returns `false` if it would evict a node that
+    /// may hold a lease, in which case it must wait.
     pub fn condemn(&mut self, now: Instant, map: &SiteMap, command: &SiteCommand) -> bool {
         let mut condemned = BTreeSet::new();
         for (node, left) in taken_out(map, command) {
@@ -176,26 +176,27 @@ impl Beats {
         true
     }
 
-    /// Whether an entry that takes nodes out may still be under way.
+    /// Whether an eviction may still be in flight.
     pub fn is_unsettled(&self) -> bool {
         !self.condemned.is_empty()
     }
 
-    /// An entry proposed after all of those has been applied here: so have they, or they never will be.
+    /// Clears the pending evictions. Call it when a later entry has been applied: they then have been too, or never
+    /// will be.
     pub fn settle(&mut self) {
         self.condemned.clear();
     }
 }
 
-/// Who loses a place that counts, if the command is applied; where it was leaving, with the placement group and the epoch
-/// of which it must have said so.
+/// The replicas that a command evicts. For a leaving member, also the placement group and epoch that it must have
+/// reported.
 fn taken_out(map: &SiteMap, command: &SiteCommand) -> Vec<(ReplicaId, Option<(PgId, PgEpoch)>)> {
     match command {
         SiteCommand::NodeStatus { changes } => {
             let away = |id| changes.contains(&(id, NodeStatus::Away));
             map.nodes.iter().filter(|node| away(node.id)).map(|node| (node.replica(), None)).collect()
         }
-        // Only by force it may be a member still.
+        // Only a forced removal can evict a node that is still a member.
         SiteCommand::RemoveNode { node: id, force: true } => {
             map.nodes.iter().filter(|node| node.id == *id).map(|node| (node.replica(), None)).collect()
         }
@@ -234,7 +235,7 @@ mod tests {
         start + Duration::from_millis(ms)
     }
 
-    /// Looks every 200 ms, as the duties do.
+    /// Advances the detector every 200 ms, like the control loop.
     fn look_until(beats: &mut Beats, start: Instant, from: u64, to: u64) {
         (from..=to).step_by(200).for_each(|ms| beats.look(at(start, ms), Some(1)));
     }
@@ -304,12 +305,12 @@ mod tests {
         assert!(beats.may_grant(replica(2)));
         assert!(beats.condemn(now, &map, &out(1)));
         beats.note(now, replica(1), Beat::default());
-        assert!(!beats.may_grant(replica(1)), "the entry may already be under way");
+        assert!(!beats.may_grant(replica(1)), "the entry may already be in flight");
         assert!(beats.is_unsettled());
         beats.settle();
         assert!(beats.may_grant(replica(1)));
         let away = SiteCommand::NodeStatus { changes: vec![(NodeId(1), NodeStatus::Away)] };
-        assert!(!beats.condemn(now, &map, &away), "it was heard of again");
+        assert!(!beats.condemn(now, &map, &away), "it sent another heartbeat");
     }
 
     #[test]
@@ -326,17 +327,17 @@ mod tests {
         let now = at(start, 4000);
         beats.note(now, replica(2), Beat::default());
         let both = map(pg(1, vec![serving, member(2, MemberState::Serving)]));
-        assert!(!beats.condemn(now, &both, &set(pg(2, vec![serving]))), "it was not told to leave");
-        assert!(beats.condemn(now, &both, &set(leaving.clone())), "to be told so takes nothing away yet");
+        assert!(!beats.condemn(now, &both, &set(pg(2, vec![serving]))), "it is not marked as leaving");
+        assert!(beats.condemn(now, &both, &set(leaving.clone())), "marking it as leaving is not an eviction");
         let (told, gone) = (map(leaving), set(pg(3, vec![serving])));
-        assert!(!beats.condemn(now, &told, &gone), "it has not said that it knows");
+        assert!(!beats.condemn(now, &told, &gone), "it has not reported the epoch");
         let beat = |epoch| Beat { complete: vec![(PgId(1), PgEpoch(epoch))], ..Beat::default() };
         beats.note(now, replica(2), beat(1));
-        assert!(!beats.condemn(now, &told, &gone), "what it knows is older");
+        assert!(!beats.condemn(now, &told, &gone), "it reported an older epoch");
         beats.note(now, replica(2), beat(2));
         assert!(beats.condemn(now, &told, &gone));
-        assert!(beats.may_grant(replica(2)), "it keeps its lease for what else it holds");
-        // Who leaves without a word has lost its lease first.
+        assert!(beats.may_grant(replica(2)), "it keeps its lease for its other placement groups");
+        // A leaving member that reports nothing is removed only after its lease expires.
         look_until(&mut beats, start, 4000, 7400);
         assert!(beats.condemn(at(start, 7400), &told, &gone));
         assert!(!beats.may_grant(replica(2)));
@@ -358,11 +359,11 @@ mod tests {
         let map = SiteMap { nodes: vec![node], ..SiteMap::default() };
         let away = SiteCommand::NodeStatus { changes: vec![(NodeId(1), NodeStatus::Away)] };
         assert!(beats.condemn(at(start, 4000), &map, &away));
-        // The proposal is waited for in vain for so long that the next look finds a gap.
+        // The proposal blocks for so long that the detector sees a gap.
         beats.look(at(start, 7100), Some(1));
         beats.note(at(start, 7200), replica(1), Beat::default());
-        assert!(!beats.may_grant(replica(1)), "the entry may come yet");
-        // In another term it has come before, or never will.
+        assert!(!beats.may_grant(replica(1)), "the entry may still be applied");
+        // In a new term, the entry has been applied or never will be.
         beats.look(at(start, 7300), Some(2));
         assert!(beats.may_grant(replica(1)));
     }

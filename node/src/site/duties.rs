@@ -1,6 +1,6 @@
-//! What leaders do unasked. The leader of the system group calls nodes away and back, and gives groups and placement
-//! groups their members as weft-core's planner says. The leader of any group brings its Raft membership in line with
-//! the site map and makes the records of new volumes.
+//! The control loops of leaders. The leader of the cluster group marks nodes down and up, and assigns members to
+//! metadata groups and placement groups as weft-core's planner decides. The leader of every group reconciles its Raft
+//! membership with the cluster map, and creates and deletes the records of volumes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,16 +24,16 @@ use super::lead::{Lead, PROPOSE};
 use super::route::Route;
 use crate::meta::{Group, Groups};
 
-/// Time between two looks.
+/// Interval between passes.
 const LOOK: Duration = Duration::from_millis(200);
-/// A step of membership may copy a group's state to a new replica first.
+/// Timeout of a membership step, which may have to copy a group's state to a new replica.
 const MEMBERS: Duration = Duration::from_secs(60);
-/// Steps taken in a row to remove a volume's records, before other duties get their turn.
+/// Maximum consecutive steps to delete a volume's records, so that other work is not starved.
 const DROP_STEPS: usize = 64;
-/// Mode of a new volume's root directory: anybody may make things in it, and remove only what is theirs.
+/// Mode of a new volume's root directory: world-writable with the sticky bit.
 const ROOT_MODE: u16 = 0o1777;
 
-/// Looks after the site while this node leads the system group.
+/// The control loop of the cluster group. It acts only while this node is the leader.
 pub async fn run_system(route: Arc<Route>, lead: Arc<Lead>, standing: Arc<Standing>, mut stop: watch::Receiver<bool>) {
     loop {
         let began = Instant::now();
@@ -42,7 +42,7 @@ pub async fn run_system(route: Arc<Route>, lead: Arc<Lead>, standing: Arc<Standi
         if let Some(group) = led
             && let Err(refusal) = look(&lead, &group, &standing).await
         {
-            tracing::debug!(%refusal, "duties of the system group");
+            tracing::debug!(%refusal, "a pass of the cluster control loop failed");
         }
         if !next_look(began, &mut stop).await {
             return;
@@ -54,26 +54,26 @@ async fn look(lead: &Lead, group: &Group, standing: &Standing) -> Result<(), Ref
     super::refresh(group, &standing.map)?;
     let map = standing.map.get();
     if map.version == 0 {
-        // The first entry is on its way.
+        // The cluster's first entry has not been applied yet.
         return Ok(());
     }
     for command in wanted(lead, &map) {
         if !lead.beats.lock().condemn(Instant::now(), &map, &command) {
             continue;
         }
-        tracing::info!(?command, "change the site");
+        tracing::info!(?command, "updating the cluster map");
         lead.propose(group, command).await?;
         lead.beats.lock().settle();
     }
     if lead.beats.lock().is_unsettled() {
-        // An entry that changes nothing: once it is applied, all before it are settled.
+        // A no-op entry as a barrier: once it is applied, the outcome of all earlier entries is known.
         lead.propose(group, SiteCommand::NodeStatus { changes: Vec::new() }).await?;
         lead.beats.lock().settle();
     }
     Ok(())
 }
 
-/// What should change, given who was heard of.
+/// The commands to propose, given the liveness of the nodes.
 fn wanted(lead: &Lead, map: &SiteMap) -> Vec<SiteCommand> {
     let now = Instant::now();
     let heard: BTreeMap<_, Heard> = {
@@ -100,7 +100,7 @@ fn wanted(lead: &Lead, map: &SiteMap) -> Vec<SiteCommand> {
         })
         .collect();
     if !commands.is_empty() {
-        // Where machines stand is known before anything is put on them.
+        // Record failure domains before anything is placed on the nodes.
         return commands;
     }
     commands.extend(lead.attached(map, alive.values().map(|beat| (*beat).clone())));
@@ -109,7 +109,7 @@ fn wanted(lead: &Lead, map: &SiteMap) -> Vec<SiteCommand> {
     commands
 }
 
-/// Looks after the groups that this node leads.
+/// The control loop of the metadata groups that this node leads.
 pub async fn run_groups(groups: Arc<Groups>, standing: Arc<Standing>, mut stop: watch::Receiver<bool>) {
     let mut steps: BTreeMap<GroupId, JoinHandle<()>> = BTreeMap::new();
     loop {
@@ -127,7 +127,7 @@ pub async fn run_groups(groups: Arc<Groups>, standing: Arc<Standing>, mut stop: 
         let goes_on = tokio::select! {
             biased;
             goes_on = next_look(began, &mut stop) => goes_on,
-            // Somebody waits for a new volume.
+            // Wake early, because a client is waiting for the new volume.
             true = standing.map.watch_until(LOOK, is_news) => true,
         };
         if !goes_on {
@@ -138,7 +138,7 @@ pub async fn run_groups(groups: Arc<Groups>, standing: Arc<Standing>, mut stop: 
 
 async fn look_after(group: &Group, map: &SiteMap, standing: &Standing) {
     if let Err(refusal) = super::upgrade::catch_up(group).await {
-        tracing::debug!(group = %group.id(), %refusal, "raise the group's feature level");
+        tracing::debug!(group = %group.id(), %refusal, "failed to raise the group's feature level");
     }
     for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && !volume.ready) {
         if standing.has_attached(volume.id) || standing.has_dropped(volume.id) {
@@ -159,14 +159,14 @@ async fn look_after(group: &Group, map: &SiteMap, standing: &Standing) {
             Ok(Err(refusal @ (Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. } | Refusal::Invalid { .. })))
                 if volume.origin.is_some() =>
             {
-                tracing::info!(volume = %volume.id, %refusal, "a clone can't be made");
-                // From then on not even an entry that is still on its way makes it.
+                tracing::info!(volume = %volume.id, %refusal, "cannot create the clone");
+                // This also stops any entry still in flight from creating it.
                 if drop_records(group, volume.id).await {
                     standing.dropped(volume.id);
                 }
             }
-            Ok(Err(refusal)) => tracing::debug!(volume = %volume.id, %refusal, "make a volume's records"),
-            Err(_) => tracing::debug!(volume = %volume.id, "make a volume's records: no answer in time"),
+            Ok(Err(refusal)) => tracing::debug!(volume = %volume.id, %refusal, "failed to create the volume's records"),
+            Err(_) => tracing::debug!(volume = %volume.id, "timed out creating the volume's records"),
         }
     }
     for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && volume.deleting) {
@@ -177,12 +177,14 @@ async fn look_after(group: &Group, map: &SiteMap, standing: &Standing) {
     let Some(record) = map.groups.iter().find(|record| record.id == group.id()) else { return };
     match tokio::time::timeout(MEMBERS, group.reconcile_members(&record.replicas)).await {
         Ok(Ok(_)) => {}
-        Ok(Err(refusal)) => tracing::debug!(group = %group.id(), %refusal, "bring members in line"),
-        Err(_) => tracing::warn!(group = %group.id(), "bring members in line: no answer in time"),
+        Ok(Err(refusal)) => {
+            tracing::debug!(group = %group.id(), %refusal, "failed to reconcile the group's membership")
+        }
+        Err(_) => tracing::warn!(group = %group.id(), "timed out reconciling the group's membership"),
     }
 }
 
-/// Takes steps towards a volume's end. Says whether it has come.
+/// Proposes steps that delete a volume's records. Returns whether it is finished.
 async fn drop_records(group: &Group, volume: VolumeId) -> bool {
     for _ in 0..DROP_STEPS {
         let command = Command::Step(Step::DropVolume { volume });
@@ -190,11 +192,11 @@ async fn drop_records(group: &Group, volume: VolumeId) -> bool {
             Ok(Ok(Outcome::Stepped { more: true })) => {}
             Ok(Ok(_)) => return true,
             Ok(Err(refusal)) => {
-                tracing::debug!(%volume, %refusal, "remove a volume's records");
+                tracing::debug!(%volume, %refusal, "failed to delete the volume's records");
                 return false;
             }
             Err(_) => {
-                tracing::debug!(%volume, "remove a volume's records: no answer in time");
+                tracing::debug!(%volume, "timed out deleting the volume's records");
                 return false;
             }
         }
@@ -202,7 +204,7 @@ async fn drop_records(group: &Group, volume: VolumeId) -> bool {
     false
 }
 
-/// Waits for the next look; `false` when the node stops.
+/// Waits for the next pass. Returns `false` when the node stops.
 async fn next_look(began: Instant, stop: &mut watch::Receiver<bool>) -> bool {
     tokio::select! {
         biased;
@@ -211,7 +213,7 @@ async fn next_look(began: Instant, stop: &mut watch::Receiver<bool>) -> bool {
     }
 }
 
-/// What the planner needs to know of who was heard of.
+/// The planner's input: the liveness of each node.
 fn seen(heard: &BTreeMap<NodeId, Heard>, repair_after: Duration) -> Seen {
     let nodes = heard.iter().map(|(node, heard)| (*node, heard.presence())).collect();
     Seen { nodes, repair_after_ms: repair_after.as_millis() as u64 }

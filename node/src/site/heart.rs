@@ -1,5 +1,5 @@
-//! Heartbeats: every so often the node tells the leader of the system group that it lives and how its disk is, and
-//! gets a lease and the newest site map.
+//! Node heartbeats and local status. The node periodically reports its liveness and disk state to the leader of the
+//! cluster group, and receives a lease and the latest cluster map.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -28,28 +28,28 @@ use crate::mirror;
 use crate::parts::Disk;
 use crate::trust::desk::Desk;
 
-/// How long one heartbeat may take; also the time after which another leader is looked for.
+/// Timeout of one heartbeat, after which the leader is looked up again.
 const BEAT: Duration = Duration::from_millis(2500);
-/// The site map is written to the folder no more often than this.
+/// Minimum interval between writes of the cluster map to the data directory.
 const REMEMBER: Duration = Duration::from_secs(1);
 
-/// What this node knows of itself.
+/// The state of this node, from which heartbeats, status reports and metrics are built.
 pub struct Standing {
-    /// Who it is.
+    /// The node's identity.
     pub identity: Identity,
-    /// Where it answers.
+    /// Its advertised address.
     pub addr: String,
-    /// Where its machine stands.
+    /// Its failure domains.
     pub labels: Labels,
-    /// Its meta groups.
+    /// Its metadata groups.
     pub groups: Option<Arc<Groups>>,
     /// Its chunk server.
     pub chunk: Option<Arc<ChunkServer>>,
-    /// The map it holds.
+    /// Its copy of the cluster map.
     pub map: MapCell,
     /// Its disk.
     pub disk: Arc<dyn Disk>,
-    /// What it counted.
+    /// Its metrics.
     pub metrics: Metrics,
     lease_until: Mutex<Option<Instant>>,
     attached: Mutex<Vec<VolumeId>>,
@@ -59,7 +59,7 @@ pub struct Standing {
 }
 
 impl Standing {
-    /// No lease yet. It answers at the address, and its machine stands where the labels say.
+    /// Creates the state of a node, without a lease, given its advertised address and failure domains.
     pub fn new(
         identity: Identity,
         (addr, labels): (String, Labels),
@@ -86,18 +86,18 @@ impl Standing {
         }
     }
 
-    /// What is counted about trust is shown from now on.
+    /// Enables the security metrics.
     pub(crate) fn shows_trust(&self, desk: Desk) {
-        // Set once, at the start of the node.
+        // Set once, at startup.
         let _ = self.trust.set(desk);
     }
 
-    /// How long the lease still runs.
+    /// The remaining time of the node's lease.
     pub fn lease_left(&self) -> Duration {
         self.lease_until.lock().map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
-    /// The records of a volume are there: the next heartbeat says so, at once.
+    /// Reports that a volume's records were created, with an immediate heartbeat.
     pub fn attached(&self, volume: VolumeId) {
         let mut attached = self.attached.lock();
         if !attached.contains(&volume) {
@@ -106,12 +106,12 @@ impl Standing {
         }
     }
 
-    /// Whether the records of a volume are known to be there.
+    /// Whether a volume's records are known to have been created.
     pub fn has_attached(&self, volume: VolumeId) -> bool {
         self.attached.lock().contains(&volume)
     }
 
-    /// The records of a volume are gone: the next heartbeat says so, at once.
+    /// Reports that a volume's records were deleted, with an immediate heartbeat.
     pub fn dropped(&self, volume: VolumeId) {
         let mut dropped = self.dropped.lock();
         if !dropped.contains(&volume) {
@@ -120,7 +120,7 @@ impl Standing {
         }
     }
 
-    /// Whether the records of a volume are known to be gone.
+    /// Whether a volume's records are known to have been deleted.
     pub fn has_dropped(&self, volume: VolumeId) -> bool {
         self.dropped.lock().contains(&volume)
     }
@@ -154,14 +154,14 @@ impl Standing {
         }
     }
 
-    /// How the node's disk failed, if it did.
+    /// The error with which the node's disk failed, if any.
     fn disk_failed(&self) -> Option<String> {
         let chunks = self.chunk.as_ref().and_then(|chunk| chunk.store().facts().failed);
         chunks
             .or_else(|| self.groups.as_ref().and_then(|groups| groups.log_failed().or_else(|| groups.records_failed())))
     }
 
-    /// Users whose credential ends soon, as far as this node keeps them.
+    /// Number of users whose credential expires soon; 0 without a replica of the cluster group.
     fn users_expiring(&self, now: i64) -> u64 {
         let system = self.groups.as_ref().and_then(|groups| groups.group(GroupId::SYSTEM));
         let users = system.and_then(|group| group.local_view().ok()).and_then(|view| trust::users(&*view).ok());
@@ -231,7 +231,7 @@ impl Standing {
                 levels.total_bytes = space.total_bytes;
                 levels.free_bytes = space.free_bytes;
             }
-            Err(error) => tracing::warn!(%error, "ask the disk for its space"),
+            Err(error) => tracing::warn!(%error, "failed to query the free disk space"),
         }
         levels
     }
@@ -288,16 +288,16 @@ impl crate::http::Pages for Standing {
             return Err(format!("the metadata records cannot be written: {why}"));
         }
         if self.map.get().version == 0 {
-            return Err("no site map yet: no other node has answered".into());
+            return Err("no cluster map yet: no other node has responded".into());
         }
         if self.chunk.is_some() && self.lease_left().is_zero() {
-            return Err("no lease: the leader of the system group does not answer".into());
+            return Err("no lease: the leader of the cluster group is not responding".into());
         }
         Ok("ok".into())
     }
 }
 
-/// Sends heartbeats until `stop` is true or its sender is gone.
+/// Sends heartbeats until `stop` is true or its sender is dropped.
 pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receiver<bool>) {
     let standing = service.standing.clone();
     let mut remembered = (0, Instant::now() - REMEMBER);
@@ -307,15 +307,15 @@ pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receive
         let sent = Instant::now();
         match tokio::time::timeout(BEAT, beat(&service, sent)).await {
             Ok(Ok(())) => unwelcome = None,
-            // Nothing that this node does can change it: people must hear of it, once.
+            // Retrying cannot fix this, so log it once for the operator.
             Ok(Err(refusal @ (Refusal::WrongRecipient { .. } | Refusal::NotTrusted { .. }))) => {
                 if unwelcome.as_ref() != Some(&refusal) {
-                    tracing::error!(%refusal, "the site does not take this node's heartbeats");
+                    tracing::error!(%refusal, "the cluster rejects this node's heartbeats");
                 }
                 unwelcome = Some(refusal);
             }
             Ok(Err(refusal)) => tracing::debug!(%refusal, "heartbeat"),
-            Err(_) => tracing::debug!("heartbeat: no answer in time"),
+            Err(_) => tracing::debug!("heartbeat timed out"),
         }
         crate::trust::renew::look(&service, &mut renewal).await;
         if remembered.1.elapsed() >= REMEMBER {
@@ -330,13 +330,13 @@ pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receive
     }
 }
 
-/// Writes the site map to the folder if it is newer than the one written last.
+/// Saves the cluster map to the data directory if it is newer than the saved one.
 async fn remember(standing: &Standing, last: &mut (u64, Instant)) {
     let map = standing.map.get();
     if map.version > last.0 {
         match Folder(&*standing.disk).set_last_map(&codec::encode_sitemap(&map)).await {
             Ok(()) => *last = (map.version, Instant::now()),
-            Err(error) => tracing::warn!(%error, "remember the site map"),
+            Err(error) => tracing::warn!(%error, "failed to save the cluster map"),
         }
     }
 }
@@ -384,22 +384,22 @@ async fn beat(service: &SiteService, sent: Instant) -> Result<(), Refusal> {
             request.complete_epochs.push(epoch.0);
         }
     }
-    // The node asks itself as it would ask another: its own service finds the leader.
+    // Call the local service, which forwards the request to the leader.
     let reply = service.heartbeat(tonic::Request::new(request)).await.map_err(|status| status::from_status(&status))?;
     let reply = reply.into_inner();
     if let Err(error) = service.fence.raise(FeatureLevel(reply.level)).await {
-        tracing::error!(%error, "record the cluster's feature level");
+        tracing::error!(%error, "failed to record the cluster's feature level");
     }
     if !reply.map.is_empty() {
         let newest = codec::decode_sitemap(&reply.map)
-            .map_err(|error| Refusal::Invalid { why: format!("site map from the leader: {error}") })?;
+            .map_err(|error| Refusal::Invalid { why: format!("malformed cluster map from the leader: {error}") })?;
         standing.map.offer(newest);
     }
     if let (Some(keeper), false) = (&service.keeper, reply.trust.is_empty()) {
         let news = codec::decode_trust(&reply.trust)
-            .map_err(|error| Refusal::Invalid { why: format!("what the leader says of trust: {error}") })?;
+            .map_err(|error| Refusal::Invalid { why: format!("malformed trust update from the leader: {error}") })?;
         if let Err(error) = keeper.hear(news).await {
-            tracing::error!(%error, "take up whom to trust");
+            tracing::error!(%error, "failed to apply a trust update");
         }
     }
     if reply.lease_ms > 0 {
@@ -412,7 +412,7 @@ async fn beat(service: &SiteService, sent: Instant) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Keeps the map as new as this node's replica of the system group, while it has one.
+/// Keeps the cluster map up to date with this node's replica of the cluster group, while it has one.
 pub async fn follow_group(groups: Arc<Groups>, map: MapCell, mut stop: watch::Receiver<bool>) {
     loop {
         let Some(group) = groups.group(GroupId::SYSTEM) else {
@@ -427,14 +427,14 @@ pub async fn follow_group(groups: Arc<Groups>, map: MapCell, mut stop: watch::Re
         while groups.group(GroupId::SYSTEM).is_some_and(|open| Arc::ptr_eq(&open, &group)) {
             applied.borrow_and_update();
             if let Err(refusal) = super::refresh(&group, &map) {
-                tracing::warn!(%refusal, "read the site map");
+                tracing::warn!(%refusal, "failed to read the cluster map");
             }
             tokio::select! {
                 biased;
                 () = crate::node::stopped(&mut stop) => return,
                 changed = applied.changed() => {
                     if changed.is_err() {
-                        // The group was closed here; it may be opened again.
+                        // The replica was closed; it may be reopened.
                         tokio::time::sleep(Duration::from_millis(100)).await;
                         break;
                     }

@@ -1,4 +1,4 @@
-//! What the leader of the system group answers.
+//! The request handlers of the cluster group's leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,84 +21,85 @@ use super::map::MapCell;
 use crate::meta::Group;
 use crate::trust::desk::Desk;
 
-/// How long a proposal is waited for.
+/// Timeout of a proposal.
 pub(super) const PROPOSE: Duration = Duration::from_secs(3);
-/// How long the asker waits for the records of a new volume before it is told to come again.
+/// How long a request waits for a new volume's records before it is told to retry.
 const READY: Duration = Duration::from_millis(1500);
 
-/// A lease and, where the node's is older, the newest site map.
+/// The reply to a heartbeat: a lease and the latest cluster map.
 pub struct Granted {
-    /// From the sending of the heartbeat; zero: none.
+    /// The lease term, counted from when the heartbeat was sent. Zero means no lease.
     pub lease: Duration,
-    /// The newest map.
+    /// The latest cluster map.
     pub map: Arc<SiteMap>,
 }
 
-/// The leader's side of the site: who was heard of, and what is asked of it.
+/// The state and request handlers of the cluster group's leader.
 pub struct Lead {
     pub(super) map: MapCell,
     lease: Duration,
-    /// Silence after which others take a node's place.
+    /// How long a node must be down before it is replaced.
     pub(super) repair_after: Duration,
     pub(super) beats: Mutex<Beats>,
-    /// For what is asked about trust.
+    /// The context for security administration requests.
     pub(crate) desk: Desk,
 }
 
 impl Lead {
-    /// Knows nobody yet.
+    /// Creates the state, with an empty failure detector.
     pub fn new(map: MapCell, lease: Duration, repair_after: Duration, desk: Desk) -> Lead {
         Lead { map, lease, repair_after, desk, beats: Mutex::new(Beats::new(lease, Instant::now())) }
     }
 
-    /// Writes down what somebody changed.
+    /// Writes an administrative change to the audit log.
     pub(super) fn note(&self, event: &'static str, by: &Envelope, what: String) {
         self.desk.audit.changed(event, by.cred.principal, what);
     }
 
-    /// Proposes a change of what the system group keeps.
+    /// Proposes a command to the cluster group and refreshes the cluster map.
     ///
     /// # Errors
-    /// The machine's refusal; not the leader; unknown when there was no answer in time.
+    /// The state machine's error; `NotLeader`; `Unknown` on timeout.
     pub async fn propose(&self, group: &Group, command: SiteCommand) -> Result<SiteOutcome, Refusal> {
         let outcome = tokio::time::timeout(PROPOSE, group.propose(None, Command::Site(command)))
             .await
-            .unwrap_or_else(|_| Err(Refusal::Unknown { why: "the system group did not answer in time".into() }))?;
+            .unwrap_or_else(|_| Err(Refusal::Unknown { why: "the cluster group did not answer in time".into() }))?;
         super::refresh(group, &self.map)?;
         match outcome {
             Outcome::Site(outcome) => Ok(outcome),
-            _ => Err(Refusal::Unknown { why: "the system group answered something else".into() }),
+            _ => Err(Refusal::Unknown { why: "unexpected reply from the cluster group".into() }),
         }
     }
 
-    /// A heartbeat came in.
+    /// Handles a heartbeat.
     ///
     /// # Errors
-    /// Not the leader, or the site knows the sender's node in another life.
+    /// This node is not the leader, or the cluster map does not list this incarnation of the sender.
     pub async fn heartbeat(&self, group: &Group, from: ReplicaId, beat: Beat) -> Result<Granted, Refusal> {
         self.known(from)?;
         self.beats.lock().note(Instant::now(), from, beat);
-        // A leader that was replaced without knowing may not grant: the one after it counts from its own beginning.
+        // A deposed leader must not grant leases, because its successor waits only from the start of its own
+        // leadership.
         tokio::time::timeout(PROPOSE, group.linear_view())
             .await
-            .unwrap_or_else(|_| Err(Refusal::Unknown { why: "no majority answered in time".into() }))?;
+            .unwrap_or_else(|_| Err(Refusal::Unknown { why: "no quorum answered in time".into() }))?;
         let may = self.beats.lock().may_grant(from);
-        // Only after that question: where the answer is yes again, what took the node out is in this map.
+        // Refresh after that check: if granting is allowed again, the map then includes the node's eviction.
         super::refresh(group, &self.map)?;
         Ok(Granted { lease: if may { self.lease } else { Duration::ZERO }, map: self.map.get() })
     }
 
-    /// The newest site map.
+    /// The latest cluster map.
     pub(crate) fn map(&self) -> Arc<SiteMap> {
         self.map.get()
     }
 
-    /// Which site it is.
+    /// The cluster's id.
     pub(crate) fn site(&self) -> SiteId {
         self.map.get().site
     }
 
-    /// A node that is there, or may be, and could prove to nobody who it is if only this authority were believed.
+    /// A node that is or may be up, and whose certificate would be rejected if only this CA were trusted.
     pub(crate) fn not_signed_by(&self, authority: Fingerprint) -> Option<NodeId> {
         let (now, map, beats) = (Instant::now(), self.map.get(), self.beats.lock());
         let lacks = |node: &&Node| match beats.heard(now, node.replica()) {
@@ -113,18 +114,19 @@ impl Lead {
         match self.map.node(replica.node) {
             Some(node) if node.incarnation == replica.incarnation => Ok(()),
             Some(_) => Err(Refusal::WrongRecipient {
-                why: format!("node {} of this site is another data folder's", replica.node),
+                why: format!("node {} of this cluster belongs to another data directory", replica.node),
             }),
             None => Err(Refusal::WrongRecipient {
                 why: format!(
-                    "node {} was removed from this site: to bring the machine back, empty its data folder and join again",
+                    "node {} was removed from this cluster: to bring the machine back, empty its data \
+                     directory and join again",
                     replica.node
                 ),
             }),
         }
     }
 
-    /// A node is to be emptied, or no longer.
+    /// Starts or stops draining a node.
     ///
     /// # Errors
     /// As [`Lead::propose`]; there is no such node.
@@ -133,27 +135,27 @@ impl Lead {
         Ok(self.map.get())
     }
 
-    /// The site forgets a node. Asked again when it has done so, it is content.
+    /// Removes a node from the cluster. Idempotent.
     ///
     /// # Errors
-    /// As [`Lead::propose`]; the node holds something yet, or may hold a lease.
+    /// As [`Lead::propose`]; the node still holds data, or may hold a lease.
     pub async fn remove_node(&self, group: &Group, node: NodeId, force: bool) -> Result<Arc<SiteMap>, Refusal> {
         super::refresh(group, &self.map)?;
         let command = SiteCommand::RemoveNode { node, force };
         if !self.beats.lock().condemn(Instant::now(), &self.map.get(), &command) {
             return Err(Refusal::Invalid {
-                why: format!("node {node} was heard of lately: stop it first, or drain it"),
+                why: format!("node {node} sent a heartbeat recently: stop it first, or drain it"),
             });
         }
-        // What was condemned for it is settled by the duties.
+        // The control loop clears the pending eviction.
         self.propose(group, command).await?;
         Ok(self.map.get())
     }
 
-    /// A data folder asks in.
+    /// Handles a join request.
     ///
     /// # Errors
-    /// As [`Lead::propose`]; another node is at its address, or may be; the folder's node runs already.
+    /// As [`Lead::propose`]; another node is or may be running at its address; the node is already running.
     pub async fn join(&self, group: &Group, join: NodeJoin) -> Result<(NodeId, SiteId, String), Refusal> {
         self.must_not_run(&join)?;
         self.must_be_free(&join)?;
@@ -163,23 +165,23 @@ impl Lead {
         }
     }
 
-    /// The same folder may ask again until it runs as a node. The life of a node is no secret: whoever names one that runs
-    /// has a token, perhaps, but not its folder.
+    /// A join may be retried only until the node runs. An incarnation is not secret: a caller that names a running one
+    /// may have a join token, but does not have that node's data directory.
     fn must_not_run(&self, join: &NodeJoin) -> Result<(), Refusal> {
         let map = self.map.get();
         let Some(there) = map.nodes.iter().find(|node| node.incarnation == join.incarnation) else { return Ok(()) };
         match self.beats.lock().heard(Instant::now(), there.replica()) {
             Heard::Silent(_) => Ok(()),
-            // Lives that are all the same can't be told apart.
+            // This fault variant makes incarnations equal, so they cannot be told apart.
             _ if broken::is(Variant::WipedVotes) => Ok(()),
             Heard::Unsure => Err(Refusal::Busy { retry_after_ms: 500 }),
             Heard::Alive(_) => Err(Refusal::NotTrusted {
-                why: format!("node {} of site {} runs, and is not asked in", there.id, map.name),
+                why: format!("node {} of cluster {} is already running and cannot join again", there.id, map.name),
             }),
         }
     }
 
-    /// Whoever joins at the address of a node takes that node's place: not while it lives.
+    /// A node that joins at the address of another replaces it, which is not allowed while the other is up.
     fn must_be_free(&self, join: &NodeJoin) -> Result<(), Refusal> {
         let map = self.map.get();
         let Some(there) = map.nodes.iter().find(|node| node.addr == join.addr && node.incarnation != join.incarnation)
@@ -191,17 +193,18 @@ impl Lead {
             Heard::Unsure => Err(Refusal::Busy { retry_after_ms: 500 }),
             Heard::Alive(_) => Err(Refusal::Invalid {
                 why: format!(
-                    "node {} of site {} runs at {}: stop it first, or give the new node another address",
+                    "node {} of cluster {} is running at {}: stop it first, or give the new node another address",
                     there.id, map.name, join.addr
                 ),
             }),
         }
     }
 
-    /// Makes a volume as a command says, or finds it under the same token; answers once it can be used.
+    /// Creates a volume, or finds the one created with the same idempotency token, and returns once it is ready.
     ///
     /// # Errors
-    /// As [`Lead::propose`]; `Busy` while its records are not there; they can't be made of the snapshot named.
+    /// As [`Lead::propose`]; `Busy` while its records do not exist yet; `Invalid` if it cannot be cloned from the given
+    /// snapshot.
     pub async fn create_volume(&self, group: &Group, command: SiteCommand) -> Result<Volume, Refusal> {
         let volume = match self.propose(group, command).await? {
             SiteOutcome::Volume(volume) => volume,
@@ -213,7 +216,8 @@ impl Lead {
         match tokio::time::timeout(READY, ready).await {
             Ok(Ok(map)) if find(&map).is_none() => {
                 let why = format!(
-                    "it can't be made: its snapshot was deleted meanwhile, or is {MAX_CLONED} clones deep (settle one)"
+                    "cannot create the clone: its snapshot was deleted meanwhile, or is {MAX_CLONED} clones \
+                     deep (flatten one)"
                 );
                 Err(Refusal::Invalid { why })
             }
@@ -222,7 +226,7 @@ impl Lead {
         }
     }
 
-    /// Hands out client ids: the site, the first counter and how many.
+    /// Allocates client ids. Returns the cluster's id, the first counter and the count.
     ///
     /// # Errors
     /// As [`Lead::propose`].
@@ -234,8 +238,8 @@ impl Lead {
         }
     }
 
-    /// Volumes that are being deleted, or were to be made of a snapshot that is gone, and whose records were reported not to
-    /// be there any more.
+    /// The commands that remove volumes from the map whose records are reported as deleted: volumes being deleted, and
+    /// clones whose snapshot is gone.
     pub(super) fn dropped(&self, map: &SiteMap, heard: impl Iterator<Item = Beat>) -> Vec<SiteCommand> {
         let said: BTreeSet<_> = heard.flat_map(|beat| beat.dropped).collect();
         map.volumes
@@ -245,7 +249,7 @@ impl Lead {
             .collect()
     }
 
-    /// Volumes that were reported to have their records, and that the map still lists as not ready.
+    /// The commands that mark volumes as ready whose records are reported as created.
     pub(super) fn attached(&self, map: &SiteMap, heard: impl Iterator<Item = Beat>) -> Vec<SiteCommand> {
         let said: BTreeSet<_> = heard.flat_map(|beat| beat.attached).collect();
         map.volumes
@@ -257,5 +261,5 @@ impl Lead {
 }
 
 fn unexpected(outcome: &SiteOutcome) -> Refusal {
-    Refusal::Unknown { why: format!("the system group answered {outcome:?}") }
+    Refusal::Unknown { why: format!("unexpected reply from the cluster group: {outcome:?}") }
 }

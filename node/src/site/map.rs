@@ -1,4 +1,4 @@
-//! The newest site map this node has seen, shared by everything in the process.
+//! The latest cluster map that this node has seen, shared by the whole process.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,11 +9,12 @@ use tokio::sync::watch;
 use weft_core::ids::{NodeId, PgId, ReplicaId};
 use weft_core::site::{Node, Pg, SiteMap};
 
-/// Holds the newest site map. Cloning shares it.
+/// Holds the latest cluster map. Clones share it.
 #[derive(Clone)]
 pub struct MapCell(Arc<watch::Sender<Arc<SiteMap>>>, Arc<Mutex<BTreeMap<NodeId, Moved>>>);
 
-/// A node's own word on its address. The map changes only by a commit, which needs a quorum that can reach each other.
+/// An address change reported by the node itself. The map changes only by a commit, which needs a quorum whose members
+/// can already reach each other.
 struct Moved {
     from: String,
     to: String,
@@ -26,12 +27,12 @@ impl Default for MapCell {
 }
 
 impl MapCell {
-    /// The newest one seen; version 0 before the first.
+    /// The latest map; version 0 until the first is seen.
     pub fn get(&self) -> Arc<SiteMap> {
         self.0.borrow().clone()
     }
 
-    /// Takes a map if it is newer than the one held.
+    /// Stores a map if it is newer than the current one.
     pub fn offer(&self, map: SiteMap) {
         self.0.send_if_modified(|held| {
             let newer = map.version > held.version;
@@ -42,12 +43,12 @@ impl MapCell {
         });
     }
 
-    /// Sees every later map.
+    /// Subscribes to map updates.
     pub fn watch(&self) -> watch::Receiver<Arc<SiteMap>> {
         self.0.subscribe()
     }
 
-    /// Waits until a map is as wanted, but not longer than `within`; whether it came.
+    /// Waits up to `within` for a map that satisfies `wanted`. Returns whether one arrived.
     pub async fn watch_until(&self, within: Duration, wanted: impl FnMut(&SiteMap) -> bool) -> bool {
         let mut wanted = wanted;
         let mut maps = self.watch();
@@ -60,7 +61,8 @@ impl MapCell {
         self.get().nodes.iter().find(|node| node.id == id).cloned()
     }
 
-    /// A node has said that it is at `addr`. That holds until the map changes the node's address.
+    /// Records that a node reported its address as `addr`. This overrides the map until the map changes that node's
+    /// address.
     pub(crate) fn heard_at(&self, replica: ReplicaId, addr: &str) {
         let Some(node) = self.node(replica.node).filter(|node| node.replica() == replica) else { return };
         let mut moved = self.1.lock();
@@ -70,7 +72,7 @@ impl MapCell {
         };
     }
 
-    /// Where to reach a node that is recorded at `addr`.
+    /// The current address of a node that is recorded at `addr`.
     pub(crate) fn locate(&self, id: NodeId, addr: &str) -> String {
         self.1.lock().get(&id).filter(|moved| moved.from == addr).map_or(addr, |moved| &moved.to).to_string()
     }

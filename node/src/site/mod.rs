@@ -1,8 +1,9 @@
-//! The node in its site: the site map it holds, the peers it talks to, heartbeats, and the system group's duties.
+//! Cluster membership: the cluster map, connections to peers, heartbeats, and the work of the cluster group's leader.
 //!
-//! Every node answers questions about the site map and about itself. What needs the leader of the system group is
-//! passed on to it, once ([`route`]). The leader judges who is there by heartbeats alone ([`beats`]), asks weft-core's
-//! planner what should change, and proposes it ([`duties`]). Nothing here decides by itself where data goes.
+//! Every node answers queries about the cluster map and about itself. A request that needs the leader of the cluster
+//! group is forwarded to it, at most once ([`route`]). The leader detects failures from heartbeats alone
+//! ([`failure_detector`]), asks weft-core's planner what should change, and proposes that ([`control`]). This module
+//! makes no placement decisions itself.
 
 pub mod beats;
 pub mod duties;
@@ -20,10 +21,10 @@ use weft_core::refusal::Refusal;
 use self::map::MapCell;
 use crate::meta::Group;
 
-/// Takes the site map from this node's replica of the system group.
+/// Updates the cluster map from this node's replica of the cluster group.
 ///
 /// # Errors
-/// The replica can't be read.
+/// The replica cannot be read.
 pub(crate) fn refresh(group: &Group, map: &MapCell) -> Result<(), Refusal> {
     let failed = |error: weft_core::view::ViewError| Refusal::DiskFailed { why: error.to_string() };
     let view = group.local_view()?;

@@ -1,4 +1,4 @@
-//! Channels to the other nodes of the site, one per address, connected when first used.
+//! A pool of lazily connected channels to the other nodes of the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use weft_proto::trust::Whom;
 
 use super::map::MapCell;
 
-/// By address, and whom it must be.
+/// Keyed by address and expected node.
 type Channels = BTreeMap<(String, Option<NodeId>), Channel>;
 
-/// Channels to other nodes. Cloning shares them.
+/// Channels to other nodes. Clones share them.
 #[derive(Clone)]
 pub struct Peers {
     dial: Arc<dyn Dial>,
@@ -24,34 +24,34 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// None yet.
+    /// Creates an empty pool.
     pub fn new(dial: Arc<dyn Dial>, map: MapCell) -> Peers {
         Peers { dial, map, channels: Arc::default() }
     }
 
-    /// The channel to a node of the site map.
+    /// The channel to a node in the cluster map.
     ///
     /// # Errors
-    /// The map has no such node, or its address is not one.
+    /// The map has no such node, or its address is invalid.
     pub fn node(&self, id: NodeId) -> Result<Channel, Refusal> {
         match self.map.node(id) {
             Some(node) => self.node_at(id, &node.addr),
-            None => Err(Refusal::Unknown { why: format!("node {id} is not in the site map") }),
+            None => Err(Refusal::Unknown { why: format!("node {id} is not in the cluster map") }),
         }
     }
 
-    /// The channel to an address, `host:port`, whichever node of the site answers there.
+    /// The channel to whichever node of the cluster is at `addr` (`host:port`).
     ///
     /// # Errors
-    /// It is not an address.
+    /// The address is invalid.
     pub fn addr(&self, addr: &str) -> Result<Channel, Refusal> {
         self.open(addr, None)
     }
 
-    /// The channel to a node that is said to be at an address; another one there is not taken for it.
+    /// The channel to a specific node at an address. Another node at that address is rejected.
     ///
     /// # Errors
-    /// It is not an address.
+    /// The address is invalid.
     pub fn node_at(&self, id: NodeId, addr: &str) -> Result<Channel, Refusal> {
         self.open(&self.map.locate(id, addr), Some(id))
     }

@@ -1,4 +1,4 @@
-//! The way from any node to the leader of the system group.
+//! Routes requests from any node to the leader of the cluster group.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,62 +22,62 @@ use super::map::MapCell;
 use super::peers::Peers;
 use crate::meta::{Group, Groups};
 
-/// Metadata of a request that one node passed on to another: it is not passed on again.
+/// The gRPC metadata key that marks a forwarded request, which is not forwarded again.
 pub const PASSED: &str = "weft-passed";
 
-/// How long one node is given to answer before the next is asked.
+/// Timeout for one node before the next is tried.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// Wait before all are asked again.
+/// Delay before all candidates are tried again.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How a question is put to a node.
+/// A function that makes one RPC on a client.
 pub type Ask<Q, A> = fn(SiteClient<Channel>, Request<Q>) -> BoxFuture<'static, Result<Response<A>, Status>>;
 
-/// Knows who may lead the system group, and asks until the leader has answered.
+/// Tracks the likely leader of the cluster group, and retries requests until the leader answers.
 pub struct Route {
     own: NodeId,
     groups: Option<Arc<Groups>>,
     map: MapCell,
     peers: Peers,
-    /// Addresses to ask when the map knows none that answers.
+    /// Seed addresses, tried when no node in the map responds.
     known: Vec<String>,
-    /// Who answered last.
+    /// The node that last answered, or that was last named as the leader.
     hint: Mutex<Option<NodeId>>,
     /// Requests to addresses in the map that got no reply since the leader last answered.
     misses: AtomicUsize,
 }
 
 impl Route {
-    /// From node `own`; `groups` if it holds meta replicas.
+    /// Creates the router of node `own`. `groups` is set if it holds metadata replicas.
     pub fn new(own: NodeId, groups: Option<Arc<Groups>>, map: MapCell, peers: Peers, known: Vec<String>) -> Route {
         Route { own, groups, map, peers, known, hint: Mutex::new(None), misses: AtomicUsize::new(0) }
     }
 
-    /// This node's replica of the system group.
+    /// This node's replica of the cluster group.
     pub fn group(&self) -> Option<Arc<Group>> {
         self.groups.as_ref()?.group(GroupId::SYSTEM)
     }
 
-    /// This node's replica of the system group, if it leads.
+    /// This node's replica of the cluster group, if it is the leader.
     pub fn led(&self) -> Option<Arc<Group>> {
         self.group().filter(|group| group.leading())
     }
 
-    /// What to answer to a passed-on request that this node can't serve.
+    /// The error for a forwarded request that this node cannot serve.
     pub fn not_leader(&self) -> Refusal {
         Refusal::NotLeader { group: GroupId::SYSTEM, leader: self.leader() }
     }
 
-    /// Who leads, as far as this node knows.
+    /// The leader, as far as this node knows.
     fn leader(&self) -> Option<NodeId> {
         self.group().and_then(|group| group.leader()).or(*self.hint.lock())
     }
 
-    /// Asks the leader, wherever it is, until the time is up. A question whose answer was lost is asked again: whoever
-    /// answers it sees to it that this does no harm.
+    /// Sends a request to the leader, retrying for up to `time`. A request whose reply was lost is sent again, so its
+    /// handler must be idempotent.
     ///
     /// # Errors
-    /// The leader's refusal; or, when the time is up, what stood in the way last.
+    /// The leader's error, or on timeout the last error seen.
     pub async fn ask<Q: Clone, A>(&self, time: Duration, question: &Q, ask: Ask<Q, A>) -> Result<A, Refusal> {
         let end = Instant::now() + time;
         let mut last = self.not_leader();
@@ -130,18 +130,18 @@ impl Route {
         }
     }
 
-    /// Takes the map of a node that names a leader who joined while this one was away. Maps come from the leader otherwise, and
-    /// without this one it can neither be found nor is it let in.
+    /// Fetches the map from a node that names a leader which joined while this node was down. Maps normally come from
+    /// the leader, but without this one the leader can be neither found nor authorised.
     async fn learn_map(&self, addr: &str, time: Duration) {
         let own = self.map.get();
         let question = MapRequest { envelope: Some(Envelope::default().to_wire()), have_version: own.version };
         let reply =
             self.ask_one(addr, time, &question, |mut to, request| Box::pin(async move { to.map(request).await }));
         match reply.await.map(|reply| codec::decode_sitemap(&reply.map)) {
-            // In plain text anybody may have that address by now.
+            // In a plaintext cluster, a node of any cluster may have that address by now.
             Ok(Ok(map)) if map.site == own.site => self.map.offer(map),
-            Ok(_) => tracing::debug!(addr, "it has no newer map of this site"),
-            Err(refusal) => tracing::debug!(addr, %refusal, "ask for the site map"),
+            Ok(_) => tracing::debug!(addr, "the peer has no newer map of this cluster"),
+            Err(refusal) => tracing::debug!(addr, %refusal, "failed to fetch the cluster map"),
         }
     }
 
@@ -161,7 +161,7 @@ impl Route {
         }
     }
 
-    /// Whom to ask, the likeliest first.
+    /// The nodes to try, most likely leader first.
     fn candidates(&self) -> Vec<(Option<NodeId>, String)> {
         let map = self.map.get();
         let first = [self.group().and_then(|group| group.leader()), *self.hint.lock()];
@@ -174,8 +174,8 @@ impl Route {
             }
         }
         let mut known: Vec<_> = self.known.iter().map(|addr| (None, addr.clone())).collect();
-        // Old addresses that drop packets would use up the time of every question. So after a miss, each of the
-        // configured ones that the map lacks comes first in turn.
+        // Stale addresses that drop packets would use up every request's timeout. So after a miss, the seed addresses
+        // that are not in the map take turns at being tried first.
         known.retain(|(_, addr)| found.iter().all(|(_, mapped)| mapped != addr));
         if let Some(turn) = self.misses.load(Ordering::Relaxed).checked_sub(1)
             && !known.is_empty()
@@ -189,7 +189,7 @@ impl Route {
     }
 }
 
-/// A client of another node's site service.
+/// A client for another node's `Site` service.
 pub fn client(channel: Channel) -> SiteClient<Channel> {
     SiteClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT).max_encoding_message_size(MESSAGE_LIMIT)
 }

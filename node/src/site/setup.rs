@@ -1,4 +1,4 @@
-//! How a data folder comes into a site: as the first node of a new one, or by asking a site in.
+//! Initialises a data directory: as the first node of a new cluster, or by joining an existing one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,46 +25,47 @@ use crate::trust::found::{self, FoundError};
 use crate::trust::token::JoinToken;
 use crate::trust::{Keeper, keeper};
 
-/// Meta groups for volumes at the most.
+/// Maximum number of metadata groups for volumes.
 pub const MAX_GROUPS: u32 = 64;
-/// How long a site is asked before joining is given up.
+/// How long a join is retried.
 const JOIN: Duration = Duration::from_secs(30);
 const ATTEMPT: Duration = Duration::from_secs(8);
 
-/// Why a folder did not come into a site.
+/// An error in creating or joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The folder can't be used.
+    /// The data directory is unusable.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// What was asked for makes no sense.
+    /// An argument or setting is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// No certificates can be made.
+    /// The CA or a certificate cannot be created.
     #[error(transparent)]
     Found(#[from] FoundError),
-    /// The site did not take the node in.
-    #[error("join the site at {peer}: {refusal}")]
+    /// The join request failed.
+    #[error("cannot join the cluster at {peer}: {refusal}")]
     Refused {
-        /// Who was asked.
+        /// The address of the node that was contacted.
         peer: String,
-        /// What it said, or what stood in the way.
+        /// Its error, or the transport error.
         refusal: Refusal,
     },
 }
 
-/// Whether the data folder belongs to a site.
+/// Whether the data directory belongs to a cluster.
 ///
 /// # Errors
-/// The folder can't be used.
+/// The directory is unusable.
 pub async fn is_member(_: &Settings, parts: &Parts) -> Result<bool, SetupError> {
     Ok(Folder(&*parts.disk).identity().await?.is_some())
 }
 
-/// Makes a folder the first node of a new site in plain text, for one machine alone. Nothing is sent; the site begins when the node is first started.
+/// Initialises a data directory as the first node of a new plaintext cluster, which is limited to one machine. Nothing
+/// is sent: the cluster is created when the node first starts.
 ///
 /// # Errors
-/// The folder is not fresh, a name or number makes no sense, the disk failed.
+/// The directory is not empty, an argument is invalid, or the disk failed.
 pub async fn init(
     settings: &Settings,
     name: &str,
@@ -77,7 +78,7 @@ pub async fn init(
     Ok(identity)
 }
 
-/// All but the last step.
+/// Validates the arguments and does everything except writing the identity.
 async fn prepare(
     settings: &Settings,
     name: &str,
@@ -86,16 +87,22 @@ async fn prepare(
     parts: &Parts,
 ) -> Result<Identity, SetupError> {
     if name.is_empty() || name.len() > MAX_SITE_NAME || name.contains(char::is_control) {
-        return Err(SetupError::Invalid(format!("a site's name has 1 to {MAX_SITE_NAME} bytes that print")));
+        return Err(SetupError::Invalid(format!(
+            "a cluster name must have 1 to {MAX_SITE_NAME} bytes and no control characters"
+        )));
     }
     if !(1..=MAX_GROUPS).contains(&groups) {
-        return Err(SetupError::Invalid(format!("{groups} meta groups: at least 1, at most {MAX_GROUPS}")));
+        return Err(SetupError::Invalid(format!(
+            "the number of metadata groups must be between 1 and {MAX_GROUPS}, not {groups}"
+        )));
     }
     if !(1..=MAX_REPLICATION).contains(&replication) {
-        return Err(SetupError::Invalid(format!("{replication} copies: at least 1, at most {MAX_REPLICATION}")));
+        return Err(SetupError::Invalid(format!(
+            "the replication factor must be between 1 and {MAX_REPLICATION}, not {replication}"
+        )));
     }
     if !settings.meta {
-        return Err(SetupError::Invalid("the first node of a site needs the role meta".into()));
+        return Err(SetupError::Invalid("the first node of a cluster must hold metadata: set meta = true".into()));
     }
     let folder = Folder(&*parts.disk);
     folder.must_be_fresh().await?;
@@ -109,8 +116,8 @@ async fn prepare(
     Ok(identity)
 }
 
-/// The same, with an authority: everything between processes of this site is mutual TLS from the first moment on. Returns
-/// the credential of its administrator too, which is kept nowhere else.
+/// Like [`init`], but creates a CA, so that all connections in the cluster use mutual TLS from the start. Also returns
+/// the administrator's credential, which is stored nowhere else.
 ///
 /// # Errors
 /// As [`init`].
@@ -127,7 +134,7 @@ pub async fn found(
     Ok((identity, admin))
 }
 
-/// Tells a folder's life from every other, so that one that was lost is missed.
+/// A new incarnation. It is random, so that a wiped data directory is never mistaken for its predecessor.
 fn new_life(addr: &str, parts: &Parts) -> u64 {
     match broken::is(Variant::WipedVotes) {
         false => parts.dice.roll(),
@@ -144,18 +151,18 @@ fn site_id(dice: &dyn Dice) -> u32 {
     }
 }
 
-/// Asks the site of a running node in, and makes the folder its new node. For sites in plain text.
+/// Joins the plaintext cluster of the node at `peer`, and initialises the data directory as a new node.
 ///
 /// # Errors
-/// The folder is not fresh, the site does not answer or refuses, the disk failed.
+/// The directory is not empty, the cluster is unreachable or rejects the request, or the disk failed.
 pub async fn join(settings: &Settings, peer: &str, parts: &Parts) -> Result<Identity, SetupError> {
     join_with(settings, peer, None, parts).await
 }
 
-/// The same, with the token that a site with an authority wants.
+/// Like [`join`], with the join token that a TLS cluster requires.
 ///
 /// # Errors
-/// As [`join`]; who answers is not of the site that the token names.
+/// As [`join`]; the peer does not belong to the cluster that issued the token.
 pub async fn join_with(
     settings: &Settings,
     peer: &str,
@@ -164,7 +171,9 @@ pub async fn join_with(
 ) -> Result<Identity, SetupError> {
     let addr = settings.advertised(&settings.listen);
     if addr.ends_with(":0") {
-        return Err(SetupError::Invalid(format!("others can't reach {addr}: set a port in listen or advertise")));
+        return Err(SetupError::Invalid(format!(
+            "other nodes cannot connect to {addr}: set a port in listen or advertise"
+        )));
     }
     let folder = Folder(&*parts.disk);
     folder.must_be_fresh().await?;
@@ -176,15 +185,15 @@ pub async fn join_with(
             let clock = parts.clock.clone();
             let now = Arc::new(move || clock.now().secs.max(0).unsigned_abs());
             let trust = Trust::joining(token.authority, now)
-                .map_err(|why| SetupError::Invalid(format!("prepare to join: {why}")))?;
+                .map_err(|why| SetupError::Invalid(format!("cannot set up TLS for joining: {why}")))?;
             let dial = SecureDial::new(parts.dial.clone(), trust);
-            // What is wrong with the one that answers is lost in what gRPC says of it.
+            // Dial once directly, because gRPC hides the reason for a failed certificate verification.
             match tokio::time::timeout(ATTEMPT, dial.dial(peer)).await {
-                Err(_) => return Err(refused(Refusal::Unknown { why: "no answer in time".into() })),
+                Err(_) => return Err(refused(Refusal::Unknown { why: "the connection timed out".into() })),
                 Ok(Err(error)) if error.kind() == std::io::ErrorKind::PermissionDenied => {
                     return Err(refused(Refusal::NotTrusted { why: error.to_string() }));
                 }
-                // gRPC tries again.
+                // gRPC retries other connection errors.
                 Ok(_) => {}
             }
             Arc::new(dial)
@@ -206,12 +215,12 @@ pub async fn join_with(
     };
     let end = Instant::now() + JOIN;
     let reply = loop {
-        // Asking again under the same incarnation gives the same node.
+        // Retries are idempotent: the same incarnation gets the same node id.
         let answer = tokio::time::timeout(ATTEMPT, client(channel.clone()).join(Request::new(question.clone()))).await;
         let refusal = match answer {
             Ok(Ok(reply)) => break reply.into_inner(),
             Ok(Err(status)) => status::from_status(&status),
-            Err(_) => Refusal::Unknown { why: "no answer in time".into() },
+            Err(_) => Refusal::Unknown { why: "the request timed out".into() },
         };
         // `NotServed`: the first node listens a moment before it has created the cluster.
         let passing = matches!(
@@ -230,9 +239,10 @@ pub async fn join_with(
         let credential = Credential::of(certificate.own.to_vec(), key.private, ders, certificate.until);
         keeper::write(&*parts.disk, &credential).await?;
     } else if token.is_some() {
-        return Err(refused(Refusal::Unknown { why: "the answer holds no certificate".into() }));
+        return Err(refused(Refusal::Unknown { why: "the reply contains no certificate".into() }));
     }
-    // Where else to ask, should this peer be gone at the first start. Without it the configured peers must do.
+    // Save the cluster map, in case this peer is gone at the first start. Without it the node relies on its configured
+    // peers.
     let question = pb::MapRequest { envelope: Some(envelope), have_version: 0 };
     let channel = match Keeper::open(parts.disk.clone(), parts.clock.clone()).await {
         Ok(None) => channel,
@@ -244,9 +254,9 @@ pub async fn join_with(
         Ok(Ok(reply)) if codec::decode_sitemap(&reply.get_ref().map).is_ok() => {
             folder.set_last_map(&reply.get_ref().map).await?;
         }
-        Ok(Ok(_)) => tracing::warn!(peer, "the site map from the peer is not readable"),
-        Ok(Err(status)) => tracing::warn!(peer, %status, "ask for the site map"),
-        Err(_) => tracing::warn!(peer, "ask for the site map: no answer in time"),
+        Ok(Ok(_)) => tracing::warn!(peer, "malformed cluster map from the peer"),
+        Ok(Err(status)) => tracing::warn!(peer, %status, "failed to fetch the cluster map"),
+        Err(_) => tracing::warn!(peer, "timed out fetching the cluster map"),
     }
     folder.set_identity_at(&identity, FeatureLevel(reply.level)).await?;
     Ok(identity)

@@ -1,6 +1,6 @@
-//! Raising the cluster's feature level, and keeping out nodes that do not support it.
+//! Raises the cluster's feature level, and keeps out nodes that do not support it.
 //!
-//! The cluster's level is that of the system group. Every node learns it from the log or from a heartbeat reply, and
+//! The cluster's level is that of the cluster group. Every node learns it from the log or from a heartbeat reply, and
 //! each other group's leader then proposes the same level to its own group ([`catch_up`]).
 
 use futures::future::BoxFuture;
@@ -48,7 +48,7 @@ pub(super) fn upgrade<'a>(
     })
 }
 
-/// Refuses a node that supports less than the cluster's level. Every release logs this refusal and stops retrying a join.
+/// Rejects a node that supports less than the cluster's level. Every release logs this error and stops retrying a join.
 pub(super) fn admit_node(cluster: FeatureLevel, max_level: FeatureLevel) -> Result<(), Refusal> {
     if max_level >= cluster {
         return Ok(());

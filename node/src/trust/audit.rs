@@ -1,9 +1,11 @@
-//! What is written down about trust, a line of JSON each, in two books: `log` has who was not let in and what was denied,
-//! `changes` what was changed of users, keys, nodes and volumes. A book is only appended to, and turned over when it is full.
+//! The audit logs, in JSON Lines. `log` records rejected peers and denied calls; `changes` records changes to users,
+//! keys, nodes and volumes. Both are append-only and are rotated when full.
 //!
-//! What always holds: no line holds a secret. No peer can make `log` grow faster than [`LINES_PER_S`] allows, nor fill it with
-//! what files' modes forbid, and what was left out is counted in the next line. Nothing that is denied takes the place of a
-//! line in `changes`.
+//! Invariants:
+//! - No line contains a secret.
+//! - No peer can make `log` grow faster than [`LINES_PER_S`], or flood it with file permission errors. Dropped lines
+//!   are counted in the next line.
+//! - Denials never displace a line in `changes`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -21,22 +23,22 @@ use weft_proto::trust::{Distrust, Doorman, Name, Who};
 use crate::node::stopped;
 use crate::parts::{Clock, Disk, DiskFile, OpenMode, write_durable};
 
-/// Lines waiting for the disk.
+/// Capacity of each log's write queue, in lines.
 const WAITING: usize = 1024;
-/// Lines written to a book in a second at the most.
+/// Maximum lines written to one log per second.
 const LINES_PER_S: u32 = 200;
-/// Of these, lines about what modes and access lists forbid: that is every day's business.
+/// Maximum lines per second about file permission errors, which are routine.
 const FORBIDDEN_PER_S: u32 = 20;
-/// Letters of what was asked, and of why it was denied, in a line of `log`. Callers choose some of them, and with long ones
-/// would soon have turned over everything before.
+/// Maximum characters of the `what` and `why` fields in `log`. Callers control part of them, and could otherwise rotate
+/// earlier lines away quickly.
 const LONGEST: usize = 300;
-/// Bytes of a full file.
+/// Size at which a file is rotated.
 const FILE_BYTES: u64 = 8 << 20;
-/// Full files that are kept.
+/// Number of rotated files kept.
 const KEPT: u32 = 4;
 const FOLDER: &str = "audit";
 
-/// Takes note. Cloning shares it.
+/// A handle for recording audit events. Clones share it.
 #[derive(Clone)]
 pub struct Audit(Arc<Shared>);
 
@@ -44,7 +46,7 @@ struct Shared {
     books: Option<Books>,
     clock: Arc<dyn Clock>,
     forbidden: AtomicU64,
-    /// In which second how many lines were about what is forbidden.
+    /// The current second, and the number of file permission errors in it.
     forbidding: Mutex<(i64, u32)>,
     denied: AtomicU64,
     refused: AtomicU64,
@@ -77,36 +79,36 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// Writes the books.
+/// The task that writes both audit logs.
 pub struct Writer {
     log: Book,
     changes: Book,
 }
 
-/// One file, and the full ones before it.
+/// One audit log: the current file and its rotated predecessors.
 struct Book {
     name: &'static str,
     disk: Arc<dyn Disk>,
     lines: mpsc::Receiver<Line>,
-    /// Bytes after which a file is full.
+    /// Size at which the file is rotated.
     full: u64,
 }
 
-/// What was counted since the start.
+/// Event counts since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Calls that were denied for want of trust.
+    /// Calls denied by authentication or authorisation.
     pub denied: u64,
-    /// Calls that modes, access lists or ownership forbid.
+    /// Calls denied by file permissions, ACLs or ownership.
     pub forbidden: u64,
-    /// Peers that were not believed, or did not finish a handshake.
+    /// Peers that failed certificate verification or the TLS handshake.
     pub refused: u64,
-    /// Connections closed, and requests put off, because there were too many.
+    /// Connections and requests shed because of a concurrency limit.
     pub crowded: u64,
 }
 
 impl Audit {
-    /// Counts, and hands lines to the writer.
+    /// Creates a handle that counts events and queues them for the returned writer.
     pub fn new(clock: Arc<dyn Clock>, disk: Arc<dyn Disk>) -> (Audit, Writer) {
         let ((log, log_lines), (changes, change_lines)) = (mpsc::channel(WAITING), mpsc::channel(WAITING));
         let book = |name, lines| Book { name, disk: disk.clone(), lines, full: FILE_BYTES };
@@ -114,7 +116,7 @@ impl Audit {
         (Audit::with(clock, Some(Books { log, changes })), writer)
     }
 
-    /// Only counts: for sites in plain text.
+    /// Creates a handle that only counts events, for plaintext clusters.
     pub fn silent(clock: Arc<dyn Clock>) -> Audit {
         Audit::with(clock, None)
     }
@@ -132,7 +134,7 @@ impl Audit {
         }))
     }
 
-    /// What was counted.
+    /// The event counts.
     pub fn tally(&self) -> Tally {
         let Shared { forbidden, denied, refused, crowded, .. } = &*self.0;
         Tally {
@@ -143,7 +145,7 @@ impl Audit {
         }
     }
 
-    /// A call was denied, by the door or by the service behind it.
+    /// Records a call that was denied by the auth middleware or by the service.
     pub fn denied(&self, who: &Who, from: Option<SocketAddr>, what: &str, why: &Refusal) {
         let shared = &self.0;
         let (event, count) = match why {
@@ -170,7 +172,7 @@ impl Audit {
         *lines <= FORBIDDEN_PER_S
     }
 
-    /// Something of the site was changed by a user; 0: by a node.
+    /// Records an administrative change by a user, or by a node if `by` is 0.
     pub fn changed(&self, event: &'static str, by: PrincipalId, what: String) {
         let who = if by.0 == 0 { String::new() } else { format!("user number {by}") };
         tracing::info!(event, who, what, "trust");
@@ -185,7 +187,7 @@ impl Audit {
             left_out: 0,
         };
         if let Err(error) = books.changes.try_send(line) {
-            tracing::error!(%error, event, "a change is not written down: the disk does not keep up");
+            tracing::error!(%error, event, "an audit record was dropped: the disk is not keeping up");
         }
     }
 
@@ -204,7 +206,7 @@ impl Audit {
 impl Doorman for Audit {
     fn refused(&self, from: Option<SocketAddr>, why: &Distrust) {
         self.0.refused.fetch_add(1, Ordering::Relaxed);
-        tracing::debug!(?from, %why, "a peer is not let in");
+        tracing::debug!(?from, %why, "rejected a peer");
         self.log("refused", String::new(), from, String::new(), why.to_string());
     }
 
@@ -225,7 +227,7 @@ fn beginning(mut text: String) -> String {
     text
 }
 
-/// What a peer is called in a line.
+/// The name of a peer in an audit record.
 fn called(who: &Who) -> String {
     match who {
         Who::Plain | Who::Nobody(_) => String::new(),
@@ -237,14 +239,14 @@ fn called(who: &Who) -> String {
 }
 
 impl Writer {
-    /// Writes lines until `ended` is true or its sender is gone, and all that were handed over before that. A disk that
-    /// fails is logged, and the lines with it.
+    /// Writes records until `ended` is true or its sender is dropped, then drains the queues. A record that cannot be
+    /// written is logged with the error.
     pub async fn run(self, ended: watch::Receiver<bool>) {
         tokio::join!(self.log.run(ended.clone()), self.changes.run(ended));
     }
 }
 
-/// An open file and where its next line goes.
+/// An open file and its append offset.
 type Open = (Arc<dyn DiskFile>, u64);
 
 impl Book {
@@ -274,7 +276,7 @@ impl Book {
             written += 1;
             let text = json(&line);
             if let Err(error) = self.write(&mut file, text).await {
-                tracing::error!(%error, ?line, "write the audit file");
+                tracing::error!(%error, ?line, "failed to write the audit log");
                 file = None;
             }
         }
@@ -286,7 +288,7 @@ impl Book {
             let opened = self.disk.open(&self.path(0), OpenMode::Create { len: 0 }).await?;
             let end = opened.len();
             if end > 0 && &opened.read(end - 1, 1).await?[..] != b"\n" {
-                // The node died while it wrote: what it left is a line of its own.
+                // A crash left a partial line; terminate it.
                 text.insert(0, '\n');
             }
             *file = Some((opened, end));
@@ -304,7 +306,7 @@ impl Book {
         Ok(())
     }
 
-    /// `log` becomes `log.1` and so on; the oldest goes.
+    /// Rotates the files: `log` becomes `log.1` and so on, and the oldest is dropped.
     async fn turn_over(&self) -> std::io::Result<()> {
         let there = self.disk.list(Path::new(FOLDER)).await?;
         let has = |number: u32| there.iter().any(|file| self.path(number).ends_with(file));
@@ -346,12 +348,12 @@ mod tests {
         lines.iter().map(|line| line["what"].as_str().expect("what").parse().expect("a number")).collect()
     }
 
-    /// Writes changes with these numbers, as a node does between its start and its end.
+    /// Simulates one run of a node that records changes with these numbers.
     async fn life(disk: &MemDisk, full: u64, numbers: std::ops::Range<u64>) {
         let (audit, mut writer) = Audit::new(Arc::new(RealClock), Arc::new(disk.clone()));
         writer.changes.full = full;
         numbers.for_each(|number| audit.changed("test", PrincipalId(1), number.to_string()));
-        // The end comes before anything is written, and others hold on to the book.
+        // Shutdown is signalled before anything is written, while a handle is still alive.
         writer.run(watch::channel(true).1).await;
         drop(audit);
     }
@@ -362,7 +364,7 @@ mod tests {
         life(&disk, 1 << 20, 0..10).await;
         life(&disk, 1 << 20, 10..20).await;
         assert_eq!(numbers(&lines(&disk, "changes").await), (0..20).collect::<Vec<_>>());
-        // Ten lines have some 700 bytes: each file takes ten or eleven.
+        // Ten lines are about 700 bytes, so each file holds ten or eleven.
         life(&disk, 800, 20..100).await;
         let mut kept = Vec::new();
         for file in ["changes.4", "changes.3", "changes.2", "changes.1", "changes"] {
@@ -371,8 +373,8 @@ mod tests {
             kept.extend(there);
         }
         let first = kept[0];
-        assert!(first > 20, "the oldest went");
-        assert_eq!(kept, (first..100).collect::<Vec<_>>(), "and nothing after it");
+        assert!(first > 20, "the oldest lines were dropped");
+        assert_eq!(kept, (first..100).collect::<Vec<_>>(), "no later line is missing");
         assert!(lines(&disk, "changes.5").await.is_empty());
     }
 
@@ -415,12 +417,12 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(60)).await;
         audit.denied(&Who::Plain, None, "Get", &forged);
         drop(audit);
-        written.await.expect("it ends with the last that sends");
+        written.await.expect("the writer ends when the last handle is dropped");
         let told = lines(&disk, "log").await;
         let of = |event: &str| told.iter().filter(|line| line["event"] == event).count() as u64;
         let left_out: u64 = told.iter().filter_map(|line| line["left_out"].as_u64()).sum();
-        // The clock may have gone on by some seconds meanwhile.
+        // The wall clock may have advanced a few seconds meanwhile.
         assert!((1..=200).contains(&of("forbidden")), "{}", of("forbidden"));
-        assert_eq!(of("forbidden") + of("denied") + left_out, 6001, "each is told or counted");
+        assert_eq!(of("forbidden") + of("denied") + left_out, 6001, "each denial is logged or counted");
     }
 }

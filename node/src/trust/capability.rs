@@ -1,4 +1,4 @@
-//! Capabilities with their sums: HMAC-SHA256 under a key that all nodes of the site hold and nobody else.
+//! Issues and verifies capabilities, authenticated with HMAC-SHA256 under a key that only the cluster's nodes hold.
 
 use bytes::Bytes;
 use ring::hmac::{HMAC_SHA256, Key, sign, verify};
@@ -6,7 +6,7 @@ use weft_core::access::capability::{Asked, Capability, GOOD_S};
 use weft_core::refusal::Refusal;
 use weft_core::site::trust::TrustNews;
 
-/// A capability under the key that is in use; `None` while the node has heard of no key.
+/// Issues a capability under the active key; `None` while the node has not received a key.
 pub fn mint(news: &TrustNews, says: Capability, now: i64) -> Option<Bytes> {
     let key = news.key_in_use(now)?;
     let mut bytes = Capability { key: key.version, until: now + GOOD_S, ..says }.encode();
@@ -15,24 +15,24 @@ pub fn mint(news: &TrustNews, says: Capability, now: i64) -> Option<Bytes> {
     Some(bytes.into())
 }
 
-/// Whether bytes that somebody shows give this right now.
+/// Verifies that a presented capability currently allows a request.
 ///
 /// # Errors
-/// [`Refusal::NotTrusted`], with the reason; [`Refusal::Busy`] while the node has heard of no key.
+/// [`Refusal::NotTrusted`], with the reason; [`Refusal::Busy`] while the node has not received a key.
 pub fn check(news: &TrustNews, shown: &[u8], asked: Asked, now: i64) -> Result<(), Refusal> {
     let no = |why: &str| Err(Refusal::NotTrusted { why: why.into() });
     if news.keys.is_empty() {
         return Err(Refusal::Busy { retry_after_ms: 200 });
     }
     if shown.is_empty() {
-        return no("no capability was shown: open a session of the space first");
+        return no("the request has no capability: open a session in the space first");
     }
-    let Some((says, body, sum)) = Capability::decode(shown) else { return no("this is no capability") };
+    let Some((says, body, sum)) = Capability::decode(shown) else { return no("the capability is malformed") };
     let Some(key) = news.keys.iter().find(|key| key.version == says.key) else {
-        return no("the capability was made under a key that is not good any more");
+        return no("the capability was signed with a key that has been retired");
     };
     if verify(&Key::new(HMAC_SHA256, key.secret.bytes()), body, sum).is_err() {
-        return no("the capability is forged or damaged");
+        return no("the capability is forged or corrupt");
     }
     says.allows(asked, now)
 }
@@ -75,7 +75,7 @@ mod tests {
         assert!(check(&news(&[1]), &[], ASKED, 1000).is_err());
         assert!(mint(&news(&[]), Capability::default(), 0).is_none());
         let unheard = check(&news(&[]), &shown, ASKED, 1000);
-        assert!(matches!(unheard, Err(Refusal::Busy { .. })), "a node that was just started has heard of no key");
+        assert!(matches!(unheard, Err(Refusal::Busy { .. })), "a node that just started has no key yet");
     }
 
     #[test]
@@ -93,7 +93,7 @@ mod tests {
         let key_at = |now| Capability::decode(&mint(&news, says(READ), now).unwrap()).unwrap().0.key;
         assert_eq!([1000, 1000 + SETTLED_S - 1, 1000 + SETTLED_S].map(key_at), [1, 1, 2]);
         news.keys.remove(0);
-        assert!(mint(&news, Capability::default(), 1000).is_some(), "the first key of all is used at once");
+        assert!(mint(&news, Capability::default(), 1000).is_some(), "the first key is used immediately");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What the leader of the system group does about trust when it is asked: users, tokens, keys, certificates.
+//! Security administration on the leader of the cluster group: users, join tokens, keys and certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,24 +26,24 @@ use crate::meta::Group;
 use crate::parts::{Clock, Dice};
 use crate::site::lead::Lead;
 
-/// Seconds for which a join token is good at the most.
+/// Maximum lifetime of a join token, in seconds.
 const LONGEST_TOKEN_S: u32 = 30 * 86_400;
-/// Days for which a credential is good at the most.
+/// Maximum lifetime of a user credential, in days.
 const LONGEST_DAYS: u32 = 3650;
-/// How long a majority is waited for.
+/// Timeout of a linearizable read.
 const LINEAR: Duration = Duration::from_secs(3);
 const DAY_S: i64 = 86_400;
 
-/// What it takes to answer.
+/// The context for security administration requests.
 #[derive(Clone)]
 pub struct Desk {
-    /// For how long things are good.
+    /// The clock for validity periods.
     pub clock: Arc<dyn Clock>,
-    /// Secrets.
+    /// The source of secrets.
     pub dice: Arc<dyn Dice>,
-    /// Takes note of what changed.
+    /// The audit log.
     pub audit: Audit,
-    /// What this node holds; `None` in a site in plain text.
+    /// This node's key store; `None` in a plaintext cluster.
     pub keeper: Option<Arc<Keeper>>,
 }
 
@@ -62,7 +62,7 @@ pub(super) fn roll_secret(dice: &dyn Dice) -> Secret {
     Secret::new(&key[..])
 }
 
-/// Users, tokens and keys.
+/// Handles a request about users, join tokens, keys, CAs or trusted sites.
 pub(crate) fn trust<'a>(
     lead: &'a Lead,
     group: &'a Group,
@@ -72,7 +72,7 @@ pub(crate) fn trust<'a>(
     Box::pin(async move {
         use pb::trust_request::Ask;
         let by = envelope.cred.principal;
-        let ask = request.ask.ok_or_else(|| invalid("nothing is asked"))?;
+        let ask = request.ask.ok_or_else(|| invalid("the request is empty"))?;
         let desk = &lead.desk;
         let note = |event, what: String| desk.audit.changed(event, by, what);
         match ask {
@@ -135,8 +135,9 @@ pub(crate) fn trust<'a>(
                 Ok(pb::TrustReply { site, ..pb::TrustReply::default() })
             }
             Ask::TrustSite(peer) => {
-                let peer = codec::decode_peer(&peer).map_err(|error| invalid(&format!("the other site: {error}")))?;
-                // With what this one proves to it who it is.
+                let peer = codec::decode_peer(&peer)
+                    .map_err(|error| invalid(&format!("malformed trust bundle of the other site: {error}")))?;
+                // Make sure that this site has a CA with which to authenticate itself to the other.
                 face(lead, group).await?;
                 let what = format!("site {} ({}) at {}", peer.name, peer.site, peer.addrs.join(", "));
                 lead.propose(group, SiteCommand::Peer(PeerCommand::Trust(peer))).await?;
@@ -153,8 +154,8 @@ pub(crate) fn trust<'a>(
                 let newest = record.authorities.last().ok_or_else(unexpected)?;
                 if let Some(node) = lead.not_signed_by(Fingerprint::of(&newest.certificate)) {
                     return Err(invalid(&format!(
-                        "node {node} has no certificate of the newest authority yet, and nobody would believe it any \
-                         more: it takes one within seconds, or its log says why not"
+                        "node {node} has no certificate from the newest CA yet, and would no longer be trusted: \
+                         it renews within seconds, or its log says why it cannot"
                     )));
                 }
                 change(lead, group, TrustCommand::DropAuthorities).await?;
@@ -165,7 +166,7 @@ pub(crate) fn trust<'a>(
     })
 }
 
-/// A node's new certificate.
+/// Issues a renewed node certificate.
 pub(crate) fn renew<'a>(
     lead: &'a Lead,
     group: &'a Group,
@@ -184,8 +185,8 @@ pub(crate) fn renew<'a>(
     })
 }
 
-/// The authority with which a site in plain text proves to other sites who it is, made when it is needed first. `None`: the
-/// site has one for everything.
+/// The CA with which a plaintext cluster authenticates itself to other sites, created on first use. `None` for a TLS
+/// cluster, which uses its own CA.
 async fn face(lead: &Lead, group: &Group) -> Result<Option<Authority>, Refusal> {
     let view = linear(group).await?;
     if trust::record(&*view).map_err(failed)?.is_some() {
@@ -196,11 +197,11 @@ async fn face(lead: &Lead, group: &Group) -> Result<Option<Authority>, Refusal> 
     }
     let made = authority::make(lead.site(), lead.desk.now(), None).map_err(unsigned)?;
     lead.propose(group, SiteCommand::Peer(PeerCommand::Face(made))).await?;
-    // Somebody else may have been first.
+    // Read it back, because a concurrent request may have created one first.
     peers::face(&*linear(group).await?).map_err(failed)
 }
 
-/// What other sites need to trust this one.
+/// This site's trust bundle, which other sites import to trust it.
 async fn card(lead: &Lead, group: &Group) -> Result<PeerSite, Refusal> {
     let authorities = match face(lead, group).await? {
         Some(face) => vec![face.certificate],
@@ -211,7 +212,7 @@ async fn card(lead: &Lead, group: &Group) -> Result<PeerSite, Refusal> {
     Ok(PeerSite { site: map.site, name: map.name.clone(), authorities, addrs, ..PeerSite::default() })
 }
 
-/// A joining node's token, where the site has an authority. Whether there is one.
+/// Verifies and consumes a joining node's token, if the cluster has a CA. Returns whether it has one.
 pub(crate) async fn check_token(lead: &Lead, group: &Group, request: &pb::JoinRequest) -> Result<bool, Refusal> {
     let view = linear(group).await?;
     if trust::record(&*view).map_err(failed)?.is_none() {
@@ -219,7 +220,7 @@ pub(crate) async fn check_token(lead: &Lead, group: &Group, request: &pb::JoinRe
     }
     let incarnation = Incarnation(request.incarnation);
     if request.token_secret.is_empty() {
-        let why = "this site lets nodes in with a token only: `weft cluster token` prints one for `weft cluster join --token`";
+        let why = "this cluster requires a join token: `weft cluster token` prints one for `weft cluster join --token`";
         return Err(Refusal::NotTrusted { why: why.into() });
     }
     let (id, hash) = (request.token, token::hash(&request.token_secret));
@@ -228,7 +229,7 @@ pub(crate) async fn check_token(lead: &Lead, group: &Group, request: &pb::JoinRe
     Ok(true)
 }
 
-/// The certificate of a node that has joined.
+/// Issues the certificate of a node that has joined.
 pub(crate) async fn certify_joined(
     lead: &Lead,
     group: &Group,
@@ -267,9 +268,9 @@ fn until(now: i64, days: u32) -> i64 {
     }
 }
 
-/// Before anything is remembered: a key that is none must not leave a user behind.
+/// Checked before anything is stored, so that an invalid key does not leave a user behind.
 fn check_key(public_key: &[u8]) -> Result<(), Refusal> {
-    if public_key.len() == 32 { Ok(()) } else { Err(invalid("a public key has 32 bytes")) }
+    if public_key.len() == 32 { Ok(()) } else { Err(invalid("a public key must have 32 bytes")) }
 }
 
 async fn certify_user(
@@ -287,7 +288,7 @@ async fn certify_user(
 
 async fn add_token(lead: &Lead, group: &Group, seconds: u32) -> Result<JoinToken, Refusal> {
     if !(1..=LONGEST_TOKEN_S).contains(&seconds) {
-        return Err(invalid("a join token is good for 1 second to 30 days"));
+        return Err(invalid("the lifetime of a join token must be between 1 second and 30 days"));
     }
     let record = record(group).await?;
     let authority = record.authorities.last().ok_or_else(unexpected)?;
@@ -315,15 +316,15 @@ fn sign(
     })
 }
 
-/// The records as they are, if a majority answers in time.
+/// A linearizable view of the records, with a timeout.
 async fn linear(group: &Group) -> Result<Arc<dyn View + Send + Sync>, Refusal> {
-    let late = || Err(Refusal::Unknown { why: "no majority answered in time".into() });
+    let late = || Err(Refusal::Unknown { why: "no quorum answered in time".into() });
     tokio::time::timeout(LINEAR, group.linear_view()).await.unwrap_or_else(|_| late())
 }
 
 async fn record(group: &Group) -> Result<TrustRecord, Refusal> {
     let view = linear(group).await?;
-    let none = || Refusal::NotServed { what: "credentials: this site is one in plain text".into() };
+    let none = || Refusal::NotServed { what: "credentials: this is a plaintext cluster".into() };
     trust::record(&*view).map_err(failed)?.ok_or_else(none)
 }
 
@@ -349,7 +350,7 @@ fn parse_principal(wire: pb::Principal) -> Result<Principal, Refusal> {
     Ok(principal)
 }
 
-/// A principal as it is sent.
+/// Converts a principal to its protobuf form.
 pub(crate) fn principal_to_wire(principal: &Principal) -> pb::Principal {
     pb::Principal {
         id: principal.id.0,
@@ -372,7 +373,7 @@ fn invalid(why: &str) -> Refusal {
 }
 
 fn unexpected() -> Refusal {
-    Refusal::Unknown { why: "the system group answered something else".into() }
+    Refusal::Unknown { why: "unexpected reply from the cluster group".into() }
 }
 
 fn failed(error: ViewError) -> Refusal {

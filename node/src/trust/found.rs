@@ -1,5 +1,5 @@
-//! How trust begins: the first node of a site makes the authority, its own certificate, and the credential of the
-//! administrator. The authority's key waits in the folder until the system group has it, then it is removed.
+//! Bootstraps a cluster's PKI: the first node creates the CA, its own certificate and the administrator's credential.
+//! The CA's key is kept in the data directory only until the cluster group has stored it.
 
 use std::path::Path;
 
@@ -20,14 +20,14 @@ use super::keeper;
 use crate::identity::{FolderError, Identity, disk_error};
 use crate::parts::{Disk, Parts};
 
-/// What the system group is to be told of trust first.
+/// The file that holds the cluster group's first trust command until it is committed.
 pub const FOUNDING_FILE: &str = "founding";
 
-/// Makes the authority of a new site, and of its first node one that has a certificate. Returns the administrator's
-/// credential, which is kept nowhere else.
+/// Creates the CA of a new cluster and the certificate of its first node. Returns the administrator's credential, which
+/// is stored nowhere else.
 ///
 /// # Errors
-/// The disk failed, or no certificate can be made.
+/// The disk failed, or a certificate cannot be created.
 pub async fn found(identity: &Identity, parts: &Parts) -> Result<Credential, FoundError> {
     let now = parts.clock.now().secs;
     let authority = authority::make(identity.site, now, None)?;
@@ -58,55 +58,55 @@ pub async fn found(identity: &Identity, parts: &Parts) -> Result<Credential, Fou
     let bytes = codec::encode_entry(&entry);
     let written = parts.disk.write_small(Path::new(FOUNDING_FILE), &bytes).await;
     wipe(bytes);
-    written.map_err(|source| disk_error("write founding in the data folder", source))?;
+    written.map_err(|source| disk_error("write founding in the data directory", source))?;
     keeper::write(&*parts.disk, &node).await?;
     Ok(user)
 }
 
-/// Why trust could not begin.
+/// An error in bootstrapping the PKI.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundError {
     /// The disk failed.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// No certificate can be made.
+    /// A certificate cannot be created.
     #[error(transparent)]
     Sign(#[from] SignError),
 }
 
-/// What the system group is yet to be told of trust, if anything.
+/// The pending first trust command, if any.
 ///
 /// # Errors
-/// It is damaged, or the disk failed.
+/// The file is corrupt, or the disk failed.
 pub async fn founding(disk: &dyn Disk) -> Result<Option<SiteCommand>, FolderError> {
     let bytes: Bytes = match disk.read_small(Path::new(FOUNDING_FILE)).await {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(disk_error("read founding in the data folder", source)),
+        Err(source) => return Err(disk_error("read founding in the data directory", source)),
     };
     let entry = codec::decode_entry(&bytes);
     wipe(bytes);
     match entry.map(|entry| entry.command) {
         Ok(Command::Site(command @ SiteCommand::Trust(TrustCommand::Found { .. }))) => Ok(Some(command)),
-        _ => Err(FolderError::Damaged { file: FOUNDING_FILE, why: "it is not what was written".into() }),
+        _ => Err(FolderError::Damaged { file: FOUNDING_FILE, why: "it does not hold the expected command".into() }),
     }
 }
 
-/// Overwrites bytes that hold a key, where nobody else holds them.
+/// Zeroes a buffer that holds a key, unless the buffer is shared.
 fn wipe(bytes: Bytes) {
     if let Ok(mut bytes) = bytes.try_into_mut() {
         bytes[..].zeroize();
     }
 }
 
-/// The system group knows: the authority's key leaves the folder.
+/// Deletes the CA's key from the data directory, once the cluster group has stored it.
 ///
 /// # Errors
 /// The disk failed.
 pub async fn founded(disk: &dyn Disk) -> Result<(), FolderError> {
     match disk.remove(Path::new(FOUNDING_FILE)).await {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(disk_error("remove founding in the data folder", error))
+            Err(disk_error("remove founding in the data directory", error))
         }
         _ => Ok(()),
     }

@@ -1,6 +1,6 @@
-//! The door in front of every call: who may ask it at all, and how much at a time. What a user may do within a call is
-//! decided by the service, on the credentials that [`admit`] leaves it; what the service denied is written down here on the
-//! way out, once, by the node that the user asked.
+//! The auth middleware in front of every RPC: authorises the caller and limits its concurrent requests. The service
+//! then decides what a user may do within a call, based on the credentials that [`admit`] leaves in it. The service's
+//! denials are audited here on the way out, once, on the node that the user called.
 
 use std::future::{Future, ready};
 use std::pin::Pin;
@@ -22,19 +22,19 @@ use weft_proto::{pb, status};
 use super::{Audit, Keeper};
 use crate::site::map::MapCell;
 
-/// Requests of one user that are worked on at a time, over all its connections to this node.
+/// Maximum concurrent requests of one user, over all of its connections to this node.
 const FROM_ONE_USER: usize = 4096;
-/// Requests of peers that are not believed, and the bytes of one: they ask to join and nothing else.
+/// Maximum concurrent requests from unauthenticated peers, and the maximum size of each. They may only join.
 const FROM_STRANGERS: usize = 16;
 const STRANGERS_BYTES: usize = 16 << 10;
-/// When whoever has too many may try again.
+/// The retry delay for a caller that is over its limit.
 const LATER_MS: u32 = 100;
-/// What users are told by a node that was just started, and has yet to hear of the site whom to refuse.
+/// The reply to users while a node that just started has not received the revocation list yet.
 const UNHEARD: Refusal = Refusal::Busy { retry_after_ms: 200 };
-/// What it answers all the same: how things are, and nothing of anybody's.
+/// The RPCs served even then: they report status and expose no user data.
 const ALWAYS: [&str; 3] = ["/weft.v1.Site/Map", "/weft.v1.Site/NodeStatus", "/weft.v1.Site/Whoami"];
 
-/// Puts the door around a gRPC server.
+/// Wraps a gRPC server in the auth middleware.
 #[derive(Clone)]
 pub struct GateLayer(Arc<Door>);
 
@@ -47,7 +47,7 @@ struct Door {
 }
 
 impl GateLayer {
-    /// Without a keeper the site is one in plain text, and everybody may ask everything.
+    /// Without a key store the cluster is plaintext, and every call is allowed.
     pub fn new(keeper: Option<Arc<Keeper>>, map: MapCell, audit: Audit) -> GateLayer {
         let users = Places::new(usize::MAX, FROM_ONE_USER);
         let strangers = Places::new(FROM_STRANGERS, FROM_STRANGERS);
@@ -64,7 +64,7 @@ impl Door {
         let call = path.rsplit('.').next().unwrap_or(path);
         match who {
             _ if needed == Need::Nothing => Ok(()),
-            Who::Plain => no("this site takes no plain text".into()),
+            Who::Plain => no("this cluster does not accept plaintext connections".into()),
             Who::Nobody(why) => Err((&**why).into()),
             Who::Known(name) => match &**name {
                 Name::Node(node) => {
@@ -73,8 +73,10 @@ impl Door {
                     match known {
                         _ if map.version == 0 => Ok(()),
                         Some(known) if known.incarnation == node.replica.incarnation => Ok(()),
-                        Some(_) => no(format!("another life of node {} has taken its place", node.replica.node)),
-                        None => no(format!("node {} is not, or no longer, of this site", node.replica.node)),
+                        Some(_) => no(format!("node {} has been replaced by a newer incarnation", node.replica.node)),
+                        None => {
+                            no(format!("node {} is not, or no longer, a member of this cluster", node.replica.node))
+                        }
                     }
                 }
                 Name::User(user) if keeper.trust.is_revoked(user.principal.id) => {
@@ -87,18 +89,18 @@ impl Door {
                     Need::Admin if user.principal.rules_site() => Ok(()),
                     Need::Admin if user.principal.is_admin() => {
                         let (whom, tenant) = (name.short(), user.principal.tenant);
-                        no(format!("{call} is for administrators of the site, and {whom} is one of tenant {tenant}"))
+                        no(format!("{call} needs a cluster administrator, but {whom} administers only tenant {tenant}"))
                     }
                     Need::TenantAdmin | Need::Admin => {
-                        no(format!("{call} needs the role admin, which {} has not", name.short()))
+                        no(format!("{call} needs the role admin, which {} does not have", name.short()))
                     }
-                    Need::Node => no(format!("{call} is between nodes, and {} is none", name.short())),
+                    Need::Node => no(format!("{call} may be called only by nodes, and {} is not a node", name.short())),
                 },
             },
         }
     }
 
-    /// Counts a request that is let in; nodes have as many as they like.
+    /// Takes a concurrency permit for a request. Nodes are not limited.
     fn place(&self, who: &Who) -> Result<Option<Place<PrincipalId>>, Refusal> {
         let place = match who {
             Who::Plain => return Ok(None),
@@ -111,9 +113,9 @@ impl Door {
         place.map(Some).ok_or(Refusal::Busy { retry_after_ms: LATER_MS })
     }
 
-    /// Writes down what a service denied.
+    /// Audits a denial by the service.
     fn look(&self, peer: &Peer, path: Option<&PathAndQuery>, headers: &http::HeaderMap) {
-        // The codes of what is denied (`weft_proto::status`); nothing else is looked at closely.
+        // Decode only the status codes of denials (`weft_proto::status`).
         let denied = matches!(headers.get("grpc-status").map(http::HeaderValue::as_bytes), Some(b"7" | b"16"));
         if let Some(status) = denied.then(|| Status::from_header_map(headers)).flatten() {
             let path = path.map_or("", PathAndQuery::path);
@@ -129,7 +131,7 @@ impl<S> tower::Layer<S> for GateLayer {
     }
 }
 
-/// Lets through what may pass.
+/// The auth middleware.
 #[derive(Clone)]
 pub struct Gate<S> {
     door: Arc<Door>,
@@ -183,16 +185,16 @@ where
     }
 }
 
-/// Who sent a request.
+/// The authenticated sender of a request.
 pub fn who<T>(request: &Request<T>) -> Who {
     request.extensions().get::<Peer>().map(|peer| peer.who.clone()).unwrap_or_default()
 }
 
-/// Makes the credentials in a user's envelope those that the user's certificate lets it have. A node's own, and those in
-/// plain text, stay as they are.
+/// Restricts the credentials in a user's envelope to those that the user's certificate allows. Envelopes from nodes,
+/// and in a plaintext cluster, are left unchanged.
 ///
 /// # Errors
-/// [`Refusal::NotTrusted`]: the user may not speak for that uid.
+/// [`Refusal::NotTrusted`]: the user may not act as that uid.
 pub fn admit(who: &Who, envelope: &mut Option<pb::Envelope>) -> Result<(), Refusal> {
     let (Some(user), Some(envelope)) = (who.user(), envelope) else { return Ok(()) };
     let said = Cred {
@@ -200,7 +202,7 @@ pub fn admit(who: &Who, envelope: &mut Option<pb::Envelope>) -> Result<(), Refus
         gid: envelope.gid,
         gids: std::mem::take(&mut envelope.gids),
         pid: envelope.pid,
-        // Bits to leave out of what is made: nothing that depends on who asks.
+        // The umask has no bearing on the caller's identity.
         umask: 0,
         principal: PrincipalId(envelope.principal),
         tenant: TenantId(envelope.tenant),
@@ -257,25 +259,25 @@ mod tests {
         let mut gate = layer.layer(busy);
         let mut under_way: Vec<_> = (0..FROM_ONE_USER).map(|_| gate.call(request(user(1)))).collect();
         let refused = gate.call(request(user(1))).await.expect("an answer");
-        assert_eq!(code(&refused), Some(&b"8"[..]), "it is told to come again");
+        assert_eq!(code(&refused), Some(&b"8"[..]), "the caller is told to retry");
         assert_eq!(audit.tally().crowded, 1);
         for other in [user(2), node()] {
-            assert!(gate.call(request(other)).now_or_never().is_none(), "it is worked on");
+            assert!(gate.call(request(other)).now_or_never().is_none(), "the request is admitted");
         }
         under_way.pop();
         assert!(gate.call(request(user(1))).now_or_never().is_none());
     }
 
-    /// What a node holds when it has just been started.
+    /// The key store of a node that just started.
     async fn fresh() -> Arc<Keeper> {
         let now = RealClock.now().secs;
-        let ours = authority::make(SiteId(5), now, None).expect("an authority");
+        let ours = authority::make(SiteId(5), now, None).expect("a CA");
         let key = new_key().expect("a key");
         let certificate = authority::sign(&ours, &node(), &key.public, now, now + 1000).expect("a certificate");
         let credential = Credential::of(certificate, key.private, [ours.certificate.to_vec()], now + 1000);
         let disk = Arc::new(MemDisk::new());
         keeper::write(&*disk, &credential).await.expect("write it");
-        Keeper::open(disk, Arc::new(RealClock)).await.expect("it is good").expect("it is there")
+        Keeper::open(disk, Arc::new(RealClock)).await.expect("the credential is valid").expect("the credential exists")
     }
 
     #[tokio::test]
@@ -288,8 +290,8 @@ mod tests {
             let answer = gate.call(request(name)).await.expect("an answer");
             code(&answer).map(<[u8]>::to_vec)
         };
-        assert_eq!(asks(user(1)).await.as_deref(), Some(&b"8"[..]), "it is told to come again");
-        assert_eq!(asks(node()).await, None, "the other nodes are not");
+        assert_eq!(asks(user(1)).await.as_deref(), Some(&b"8"[..]), "the user is told to retry");
+        assert_eq!(asks(node()).await, None, "nodes are admitted");
         let news = TrustNews { version: 1, revoked: vec![PrincipalId(2)], ..TrustNews::default() };
         keeper.hear(news).await.expect("heard");
         assert_eq!(asks(user(1)).await, None);
@@ -317,11 +319,11 @@ mod tests {
     fn an_envelope_says_what_the_certificate_does() {
         let said = pb::Envelope { uid: 1000, gid: 5, tenant: 9, qos: 9, principal: 9, ..pb::Envelope::default() };
         let mut envelope = Some(said.clone());
-        admit(&Who::Known(Arc::new(user(1))), &mut envelope).expect("it speaks for 1000");
+        admit(&Who::Known(Arc::new(user(1))), &mut envelope).expect("the user may act as uid 1000");
         let made = envelope.expect("it is there");
         assert_eq!((made.uid, made.tenant, made.qos, made.principal), (1000, 0, 3, 1));
         let mut envelope = Some(said.clone());
-        admit(&Who::Known(Arc::new(node())), &mut envelope).expect("nodes pass on what others said");
+        admit(&Who::Known(Arc::new(node())), &mut envelope).expect("nodes forward other callers' credentials");
         assert_eq!(envelope, Some(said));
     }
 }

@@ -1,5 +1,5 @@
-//! What a node holds of trust while it runs: its own certificate, whom it believes, and the keys of capabilities. It is
-//! replaced in place as the site says something new, and what must outlive the process is written to the folder first.
+//! A running node's key store: its certificate, the trusted CAs, the revoked users and the capability keys. Updates
+//! from the cluster are applied in place, and state that must survive a restart is written to the data directory first.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,12 +17,12 @@ use weft_proto::trust::{Credential, Distrust, Fingerprint, Held, Trust, good_unt
 use crate::identity::{FolderError, disk_error};
 use crate::parts::{Clock, Disk};
 
-/// The small file of a data folder that holds the node's certificate, its key, and the authorities.
+/// The file in the data directory that holds the node's certificate, its private key and the trusted CAs.
 pub const TRUST_FILE: &str = "trust";
 
-/// What a node holds of trust. A site in plain text has none.
+/// A node's key store. A plaintext cluster has none.
 pub struct Keeper {
-    /// What its connections use.
+    /// The TLS configuration of the node's connections.
     pub trust: Trust,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
@@ -34,22 +34,22 @@ struct State {
     news: Arc<TrustNews>,
 }
 
-/// Why what a folder says of trust can't be used.
+/// An error in loading or updating the key store.
 #[derive(Debug, thiserror::Error)]
 pub enum KeeperError {
-    /// The file can't be read, or holds something else.
+    /// The file cannot be read or written, or is corrupt.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The certificate is not good.
-    #[error("this node's certificate: {0}; join again with a new token, or set the clock right")]
+    /// The certificate failed verification.
+    #[error("this node's certificate is not valid: {0}; join again with a new token, or correct the clock")]
     Distrust(Distrust),
 }
 
 impl Keeper {
-    /// What a folder has; `None` if its site is one in plain text.
+    /// Loads the key store from a data directory; `None` in a plaintext cluster.
     ///
     /// # Errors
-    /// The file is damaged or can't be read; the certificate is not good now.
+    /// The file is corrupt or unreadable, or the certificate is not currently valid.
     pub async fn open(disk: Arc<dyn Disk>, clock: Arc<dyn Clock>) -> Result<Option<Arc<Keeper>>, KeeperError> {
         let Some(credential) = read(&*disk).await? else { return Ok(None) };
         let timed = clock.clone();
@@ -59,12 +59,12 @@ impl Keeper {
         Ok(Some(Arc::new(Keeper { trust, disk, clock, now })))
     }
 
-    /// What the site said last; version 0 before it said anything.
+    /// The latest trust update from the cluster; version 0 until the first.
     pub fn news(&self) -> Arc<TrustNews> {
         self.now.lock().news.clone()
     }
 
-    /// What lets a client store and read chunks of a space; empty while this node has heard of no key.
+    /// Issues a capability to read and write the chunks of a space; empty while this node has not received a key.
     pub fn capability(&self, user: &Principal, client: ClientId, space: SpaceId) -> Bytes {
         let rights = capability::READ | capability::WRITE;
         let Principal { id, tenant, qos, .. } = *user;
@@ -72,7 +72,7 @@ impl Keeper {
         super::capability::mint(&self.news(), says, self.clock.now().secs).unwrap_or_default()
     }
 
-    /// Whether what a client shows lets it do what it asks now.
+    /// Verifies that a presented capability currently allows a request.
     ///
     /// # Errors
     /// As [`super::capability::check`].
@@ -80,36 +80,36 @@ impl Keeper {
         super::capability::check(&self.news(), shown, asked, self.clock.now().secs)
     }
 
-    /// Until when the node's certificate is good, in seconds since 1970.
+    /// The expiry of the node's certificate, in Unix seconds.
     pub fn until(&self) -> i64 {
         self.now.lock().credential.until
     }
 
-    /// The same of the newest authority that it believes.
+    /// The expiry of the newest trusted CA, in Unix seconds.
     pub fn authority_until(&self) -> i64 {
         self.now.lock().credential.held.authorities.last().and_then(|der| good_until(der)).unwrap_or(0)
     }
 
-    /// The certificate with its key, and whom the node believes.
+    /// The certificate, its private key and the trusted CAs.
     pub fn held(&self) -> Held {
         self.now.lock().credential.held.clone()
     }
 
-    /// The authorities that it believes.
+    /// The trusted CA certificates.
     pub fn authorities(&self) -> Vec<Vec<u8>> {
         self.now.lock().credential.held.authorities.clone()
     }
 
-    /// SHA-256 of the authority that signed the node's certificate.
+    /// SHA-256 of the CA that signed the node's certificate.
     pub fn signed_by(&self) -> Bytes {
         let state = self.now.lock();
         signer(&state.credential.held).map(|der| Fingerprint::of(der).0.to_vec().into()).unwrap_or_default()
     }
 
-    /// Takes up what the site says, if it is newer.
+    /// Applies a trust update, if it is newer than the current one.
     ///
     /// # Errors
-    /// The disk failed; what was held stays.
+    /// The disk failed; the previous certificates stay in use.
     pub async fn hear(&self, news: TrustNews) -> Result<(), KeeperError> {
         if news.version <= self.news().version {
             return Ok(());
@@ -119,7 +119,8 @@ impl Keeper {
         let (mut authorities, crosses) = (ders(&news.authorities), ders(&news.crosses));
         let Credential { held, until } = self.now.lock().credential.clone();
         if !authorities.is_empty() {
-            // Who signed the node's certificate is believed until it has another: else it could not even start again.
+            // Keep trusting the CA that signed this node's certificate until that is renewed, or the node could not
+            // restart.
             if let Some(own) = signer(&held).filter(|own| !authorities.contains(own)) {
                 authorities.insert(0, own.clone());
             }
@@ -131,8 +132,8 @@ impl Keeper {
         Ok(())
     }
 
-    /// Whether it is time for a new certificate: less than `least` seconds are left, or an authority that is not the
-    /// newest signed it.
+    /// Whether the certificate is due for renewal: it expires in less than `least` seconds, or was not signed by the
+    /// newest CA.
     pub fn is_old(&self, now: i64, least: i64) -> bool {
         let state = self.now.lock();
         let newest = state.news.authorities.last();
@@ -140,16 +141,16 @@ impl Keeper {
             || newest.is_some_and(|newest| !issued_by(&state.credential.held.certificate, newest))
     }
 
-    /// Uses another certificate from now on, and believes the authorities that came with it.
+    /// Switches to a new certificate and to the CAs that came with it.
     ///
     /// # Errors
-    /// It is not good, or can't be written; what was held stays.
+    /// It is invalid or cannot be written; the previous one stays in use.
     pub async fn renew(&self, credential: Credential) -> Result<(), KeeperError> {
         self.replace(credential).await
     }
 
     async fn replace(&self, credential: Credential) -> Result<(), KeeperError> {
-        // What can't be used must not be what the next start finds.
+        // Verify first, so that the next start never finds an unusable credential.
         self.trust.check(&credential.held).map_err(KeeperError::Distrust)?;
         write(&*self.disk, &credential).await?;
         self.trust.replace(&credential.held).map_err(KeeperError::Distrust)?;
@@ -158,32 +159,32 @@ impl Keeper {
     }
 }
 
-/// The authority that signed a certificate, among those that its holder believes.
+/// The trusted CA that signed a credential's certificate.
 fn signer(held: &Held) -> Option<&Vec<u8>> {
     held.authorities.iter().rev().find(|der| issued_by(&held.certificate, der))
 }
 
-/// What a folder holds of trust, if anything.
+/// Reads the node's credential from a data directory, if it has one.
 ///
 /// # Errors
-/// It is damaged, or the disk failed.
+/// The file is corrupt, or the disk failed.
 pub async fn read(disk: &dyn Disk) -> Result<Option<Credential>, FolderError> {
     let bytes = match disk.read_small(Path::new(TRUST_FILE)).await {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(disk_error("read trust in the data folder", source)),
+        Err(source) => return Err(disk_error("read trust in the data directory", source)),
     };
-    let damaged = || FolderError::Damaged { file: TRUST_FILE, why: "it is no credential".into() };
+    let damaged = || FolderError::Damaged { file: TRUST_FILE, why: "it is not a credential".into() };
     let text = std::str::from_utf8(&bytes).map_err(|_| damaged())?;
     Credential::parse(text).map(Some).ok_or_else(damaged)
 }
 
-/// Replaces what a folder holds of trust.
+/// Replaces the node's credential in a data directory.
 ///
 /// # Errors
 /// The disk failed.
 pub async fn write(disk: &dyn Disk, credential: &Credential) -> Result<(), FolderError> {
     let text = credential.print();
     let written = disk.write_small(Path::new(TRUST_FILE), text.as_bytes()).await;
-    written.map_err(|source| disk_error("write trust in the data folder", source))
+    written.map_err(|source| disk_error("write trust in the data directory", source))
 }

@@ -1,10 +1,11 @@
-//! Whom a site trusts, and how it comes to: the authority that signs, the tokens with which nodes join, the users, the
-//! door in front of every call.
+//! Authentication and authorisation: the cluster's CA, join tokens, users, and the auth middleware in front of every
+//! RPC.
 //!
-//! What always holds. A site has an authority from its first moment or none for ever. Its key lies in the records of the
-//! system group and nowhere else: any leader can sign, and nobody outside the nodes with metadata can. Private keys of
-//! nodes and users never leave the machine where they were made. A node learns by heartbeats whom to believe and whom
-//! not to, and takes that up without a restart.
+//! Invariants:
+//! - A cluster has a CA from its creation, or never.
+//! - The CA's key is stored only in the records of the cluster group. Any leader can sign, and only metadata nodes can.
+//! - The private keys of nodes and users never leave the machine that generated them.
+//! - A node learns the trusted CAs and revoked users from heartbeat replies, and applies them without a restart.
 
 pub mod audit;
 pub mod authority;

@@ -1,5 +1,5 @@
-//! A node's certificate is replaced long before it expires, and soon after a new authority signs; connections that stand
-//! go on, later ones use the new one. The key is made anew each time and never leaves the node.
+//! Renews a node's certificate well before it expires, and soon after a CA rotation. Existing connections continue; new
+//! ones use the new certificate. Each renewal generates a new private key, which never leaves the node.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use weft_proto::trust::{Credential, new_key};
 use super::authority::NODE_S;
 use crate::site::service::SiteService;
 
-/// After a failure the next try waits so long.
+/// Delay before a failed renewal is retried.
 const PAUSE: Duration = Duration::from_secs(30);
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Renews the certificate if it is time. `last` is when that was tried last.
+/// Renews the certificate if it is due. `last` is the time of the last failed attempt.
 pub(crate) async fn look(service: &SiteService, last: &mut Option<Instant>) {
     let Some(keeper) = &service.keeper else { return };
     let now = service.lead.desk.clock.now().secs;
@@ -30,10 +30,10 @@ pub(crate) async fn look(service: &SiteService, last: &mut Option<Instant>) {
     match tokio::time::timeout(WITHIN, renew(service)).await {
         Ok(Ok(until)) => {
             *last = None;
-            tracing::info!(until, "this node has a new certificate");
+            tracing::info!(until, "renewed this node's certificate");
         }
-        Ok(Err(refusal)) => tracing::warn!(%refusal, "renew this node's certificate"),
-        Err(_) => tracing::warn!("renew this node's certificate: no answer in time"),
+        Ok(Err(refusal)) => tracing::warn!(%refusal, "failed to renew this node's certificate"),
+        Err(_) => tracing::warn!("timed out renewing this node's certificate"),
     }
 }
 
@@ -48,9 +48,9 @@ async fn renew(service: &SiteService) -> Result<i64, Refusal> {
         incarnation: identity.incarnation.0,
         public_key: key.public.into(),
     };
-    // The node asks itself, as with a heartbeat: its own service finds the leader.
+    // As with a heartbeat, call the local service, which forwards the request to the leader.
     let reply = service.renew(Request::new(request)).await.map_err(|status| status::from_status(&status))?;
-    let none = || Refusal::Unknown { why: "the answer holds no certificate".into() };
+    let none = || Refusal::Unknown { why: "the reply contains no certificate".into() };
     let certificate = reply.into_inner().certificate.ok_or_else(none)?;
     let others = certificate.authorities.iter().map(|der| der.to_vec());
     let credential = Credential::of(certificate.own.to_vec(), key.private, others, certificate.until);

@@ -1,4 +1,5 @@
-//! Join tokens: one word that names the token, proves it, and says which authority the joiner is to believe.
+//! Join tokens: a single string with the token's id, its secret, and the fingerprint of the CA that the joining node
+//! must trust.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,19 +13,19 @@ use crate::parts::Dice;
 
 const PREFIX: &str = "weft-join-";
 
-/// A join token as it is handed from one person to another.
+/// A join token, as given to the operator of a new node.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Which.
+    /// The token's id.
     pub id: u64,
-    /// What only its holder and, as a hash, the site know.
+    /// The secret. The cluster stores only its hash.
     pub secret: Zeroizing<[u8; 16]>,
-    /// The authority of the site.
+    /// The fingerprint of the cluster's CA.
     pub authority: Fingerprint,
 }
 
 impl JoinToken {
-    /// A new one.
+    /// Generates a random token.
     pub fn roll(dice: &dyn Dice, authority: Fingerprint) -> JoinToken {
         let mut secret = Zeroizing::new([0; 16]);
         secret[..8].copy_from_slice(&dice.roll().to_be_bytes());
@@ -32,9 +33,9 @@ impl JoinToken {
         JoinToken { id: dice.roll(), secret, authority }
     }
 
-    /// What is handed over. Overwritten when it is dropped.
+    /// The token's text form, zeroed on drop.
     pub fn word(&self) -> Zeroizing<String> {
-        // Of its full length at once, so that growing leaves no copy behind.
+        // Allocate the full length up front, so that no reallocation leaves a copy behind.
         let mut word = Zeroizing::new(String::with_capacity(PREFIX.len() + 2 * (8 + 16 + 32) + 2));
         word.push_str(PREFIX);
         hex(&mut word, &self.id.to_be_bytes());
@@ -51,7 +52,7 @@ fn hex(out: &mut String, bytes: &[u8]) {
     bytes.iter().for_each(|byte| out.extend([digit(byte >> 4), digit(byte & 15)]));
 }
 
-/// What the site remembers of a secret.
+/// The hash of a secret that the cluster stores.
 pub fn hash(secret: &[u8]) -> Bytes {
     Bytes::copy_from_slice(digest(&SHA256, secret).as_ref())
 }
@@ -62,9 +63,9 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// A text that is no join token.
+/// The text is not a join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is no join token: `weft cluster token` prints one, and all of it is needed")]
+#[error("invalid join token: pass the complete token that `weft cluster token` prints")]
 pub struct NoToken;
 
 impl FromStr for JoinToken {

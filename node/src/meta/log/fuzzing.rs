@@ -1,10 +1,10 @@
-//! Doors for tests that feed bytes to the log's format. Not part of the interface; see `weft_core::fuzzing`.
+//! Fuzzing entry points for the log format. Not a stable API; see `weft_core::fuzzing`.
 
 use bytes::{Bytes, BytesMut};
 
 use super::record::{self, Header, Position};
 
-/// The record at the start of the bytes, encoded again, and how many of them it is without its padding.
+/// Decodes the record at the start of `bytes` and re-encodes it. Also returns its length without padding.
 pub fn again(salt: u64, position: u64, bytes: &Bytes) -> Option<(Bytes, usize)> {
     let (head, payload) = record::decode(salt, Position(position), bytes)?;
     let mut out = BytesMut::new();
@@ -12,7 +12,7 @@ pub fn again(salt: u64, position: u64, bytes: &Bytes) -> Option<(Bytes, usize)> 
     Some((out.freeze(), record::HEAD as usize + payload.len()))
 }
 
-/// Makes bytes into a record as far as stamp, length and sum go, so that what is behind these checks is reached.
+/// Fixes up the stamp, length and checksum of a record, so that fuzzed input gets past those checks.
 pub fn seal(salt: u64, position: u64, bytes: &mut [u8]) {
     let head = record::HEAD as usize;
     if bytes.len() < head {
@@ -25,12 +25,12 @@ pub fn seal(salt: u64, position: u64, bytes: &mut [u8]) {
     bytes[4..8].copy_from_slice(&sum.to_be_bytes());
 }
 
-/// The header of a segment, encoded again.
+/// Decodes a segment header and re-encodes it.
 pub fn header_again(bytes: &[u8]) -> Option<Bytes> {
     Header::decode(bytes).map(Header::encode)
 }
 
-/// Makes bytes into a header as far as the sum goes.
+/// Fixes up the checksum of a segment header.
 pub fn seal_header(bytes: &mut [u8]) {
     if bytes.len() >= 28 {
         let sum = crc32fast::hash(&bytes[..24]);

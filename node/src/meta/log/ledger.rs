@@ -1,5 +1,5 @@
-//! What the log knows in memory: each group's part, where every record lies, how much of each segment is still needed,
-//! and what waits to be written. Only values: nothing here touches the disk.
+//! The log's in-memory state: each group's index, the position of every record, the live bytes of each segment, and the
+//! write queue. This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,25 +10,26 @@ use super::segment::{Name, Segment};
 use super::{Failed, LogState};
 use crate::parts::WriteDone;
 
-/// A record that has no place yet.
+/// A record that has not been assigned a position yet.
 pub(super) struct Waiting {
     pub(super) kind: Kind,
     pub(super) group: u32,
     pub(super) index: u64,
     pub(super) payload: Bytes,
-    /// What in memory it stands for: that takes the place of the record when it still carries this number.
+    /// Identifies the in-memory item that this record stores. The item gets the record's position only if it still has
+    /// this ticket.
     pub(super) ticket: u64,
-    /// From this record on the log needs no older segment.
+    /// If set, the log needs no segment older than this one once the record is durable.
     pub(super) tail: Option<u32>,
 }
 
-/// Something of the queue: a record, or only somebody who waits for all before.
+/// An item in the write queue: a record, a callback for when everything up to here is durable, or both.
 pub(super) struct Queued {
     pub(super) record: Option<Waiting>,
     pub(super) done: Option<WriteDone>,
 }
 
-/// Bytes to be written in one go.
+/// Bytes to be written with one write.
 pub(super) struct Frame {
     pub(super) flight: u64,
     pub(super) segment: Segment,
@@ -36,7 +37,7 @@ pub(super) struct Frame {
     pub(super) bytes: Bytes,
 }
 
-/// A frame on its way to the media, and who waits for it.
+/// A frame being written, and its completion callbacks.
 pub(super) struct Flight {
     pub(super) end: Position,
     pub(super) result: Option<Result<(), Failed>>,
@@ -46,32 +47,32 @@ pub(super) struct Flight {
 /// A segment of the log.
 pub(super) struct Link {
     pub(super) segment: Segment,
-    /// Where its records end so far.
+    /// The end of the last record.
     pub(super) end: Position,
-    /// Bytes of records that are still needed.
+    /// Bytes of live records.
     pub(super) live: u64,
 }
 
-/// A vote or a purge mark.
+/// A vote or a purge marker.
 pub(super) struct Kept {
     pub(super) index: u64,
     pub(super) payload: Bytes,
     pub(super) ticket: u64,
-    /// `None` until it has its place.
+    /// `None` until a position is assigned.
     pub(super) at: Option<Position>,
 }
 
-/// An entry.
+/// The index item for one Raft entry.
 pub(super) struct Entry {
     pub(super) ticket: u64,
-    /// `None` until it has its place.
+    /// `None` until a position is assigned.
     pub(super) at: Option<Position>,
     pub(super) len: u32,
-    /// In memory while it is recent.
+    /// The payload, while it is cached.
     pub(super) payload: Option<Bytes>,
 }
 
-/// One group's part.
+/// One group's state in the log.
 #[derive(Default)]
 pub(super) struct Group {
     pub(super) vote: Option<Kept>,
@@ -94,7 +95,7 @@ impl Group {
         (self.first + self.entries.len() as u64).checked_sub(1).filter(|_| !self.entries.is_empty())
     }
 
-    /// The index the next entry must have; `None` if any will do.
+    /// The index that the next entry must have; `None` if any index is allowed.
     pub(super) fn next(&self) -> Option<u64> {
         match (self.last(), &self.purge) {
             (Some(last), _) => Some(last + 1),
@@ -113,43 +114,43 @@ impl Group {
     }
 }
 
-/// Everything under the log's lock.
+/// The state guarded by the log's mutex.
 pub(super) struct Ledger {
     pub(super) segment_bytes: u32,
     pub(super) cache_limit: usize,
     pub(super) groups: BTreeMap<u32, Group>,
-    /// Oldest first; records go to the last.
+    /// The segments, oldest first. Records are appended to the last.
     pub(super) chain: VecDeque<Link>,
-    /// The next segment, ready.
+    /// The preallocated next segment.
     pub(super) spare: Option<Segment>,
     pub(super) free: Vec<Name>,
-    /// Number for the next segment made ready.
+    /// Number of the next segment to prepare.
     pub(super) next_segment: u32,
-    /// The oldest segment needed, as records say it.
+    /// The oldest segment still needed, as written in each record.
     pub(super) tail: u32,
     pub(super) queue: VecDeque<Queued>,
     pub(super) outbox: VecDeque<Frame>,
     pub(super) issuing: bool,
     pub(super) flights: VecDeque<Flight>,
-    /// Number of the first in `flights`.
+    /// Sequence number of the first element of `flights`.
     pub(super) first_flight: u64,
     pub(super) releasing: bool,
-    /// All before it is on media.
+    /// Everything before this position is durable.
     pub(super) durable: Position,
-    /// Something was written that no later record marks as durable.
+    /// Whether some record is not yet covered by the durability mark of a later one.
     pub(super) unmarked: bool,
     pub(super) broken: Option<Failed>,
     pub(super) tickets: u64,
-    /// Entries in memory, oldest first: group, index, ticket, bytes.
+    /// Cached entries, oldest first: group, index, ticket, length.
     pub(super) cached: VecDeque<(u32, u64, u64, u32)>,
     pub(super) cached_bytes: usize,
-    /// Bytes of the frame being put together, and where it begins.
+    /// The frame being assembled; `building_at` is its position.
     building: BytesMut,
     building_at: Position,
     building_dones: Vec<WriteDone>,
 }
 
-/// Bytes in memory for an entry besides its payload.
+/// Memory overhead of a cached entry, in bytes.
 const ENTRY_COST: usize = 64;
 
 impl Ledger {
@@ -186,13 +187,13 @@ impl Ledger {
         self.tickets
     }
 
-    /// Whether a payload fits into a segment at all.
+    /// Whether a payload fits into an empty segment.
     pub(super) fn fits(&self, len: usize) -> bool {
         let room = self.segment_bytes - RECORDS - (HEAD + 8);
         record::size(len).is_some_and(|size| size <= room)
     }
 
-    /// Gives places to what waits, as far as there is room, and frames to the outbox.
+    /// Assigns positions to queued records while there is space, and moves the resulting frames to the outbox.
     pub(super) fn place_queued(&mut self) {
         while let Some(queued) = self.queue.pop_front() {
             if let Some(record) = &queued.record
@@ -211,7 +212,7 @@ impl Ledger {
         self.finish_frame();
     }
 
-    /// Goes on to the next segment if the last one is too full; false if there is no next one yet.
+    /// Rolls over to the spare segment if the record does not fit. Returns false if there is no spare yet.
     fn make_room(&mut self, len: usize) -> bool {
         let Some(size) = record::size(len) else { return false };
         let end = self.chain.back().map(|link| link.end);
@@ -223,7 +224,7 @@ impl Ledger {
         true
     }
 
-    /// Takes a prepared segment as the one that records go to; `origin` is where the log goes on from.
+    /// Makes a prepared segment the active one. `origin` is the end of the previous segment.
     pub(super) fn begin_segment(&mut self, segment: Segment, origin: Position) {
         self.finish_frame();
         if self.tail == 0 {
@@ -234,7 +235,7 @@ impl Ledger {
         self.put(Kind::Start, 0, 0, &origin.0.to_be_bytes());
     }
 
-    /// Appends a record to the last segment, which has room. Says where it is and how long.
+    /// Appends a record to the active segment, which must have space. Returns its position and size.
     fn put(&mut self, kind: Kind, group: u32, index: u64, payload: &[u8]) -> Option<(Position, u32)> {
         let link = self.chain.back_mut()?;
         let size = record::size(payload.len())?;
@@ -245,7 +246,7 @@ impl Ledger {
         }
         let head = Head { kind, group, index, len: payload.len() as u32, mark: self.durable, tail: self.tail };
         record::encode(&mut self.building, link.segment.salt, at, &head, payload);
-        // A mark that says all before it is durable leaves nothing to say.
+        // A mark that covers everything before it needs no further mark.
         self.unmarked = kind != Kind::Mark || self.durable < at;
         Some((at, size))
     }
@@ -269,7 +270,7 @@ impl Ledger {
             }
             Kind::Start | Kind::Mark | Kind::Truncate | Kind::Erase => None,
         };
-        // What it stood for may be gone already; then nobody needs the record.
+        // The item may have been removed or replaced already; then the record is dead.
         if let Some(before) = slot {
             self.live_at(at, i64::from(size));
             if let Some(before) = before {
@@ -278,22 +279,22 @@ impl Ledger {
         }
     }
 
-    /// Counts bytes of the segment at a position as needed or no longer needed.
+    /// Adjusts the live bytes of the segment that contains `at`.
     pub(super) fn live_at(&mut self, at: Position, bytes: i64) {
         let link = self.chain.iter_mut().rev().find(|link| link.segment.number == at.segment());
         if let Some(link) = link {
-            link.live = link.live.checked_add_signed(bytes).expect("each record is counted once and given back once");
+            link.live = link.live.checked_add_signed(bytes).expect("each record is added once and subtracted once");
         }
     }
 
-    /// Closes the frame being put together.
+    /// Completes the frame being assembled.
     fn finish_frame(&mut self) {
         let dones = std::mem::take(&mut self.building_dones);
         if self.building.is_empty() {
             if dones.is_empty() {
                 return;
             }
-            // Nothing to write, only somebody to tell in turn.
+            // Nothing to write, but the callbacks must run in order.
             match self.flights.back_mut() {
                 Some(flight) => flight.dones.extend(dones),
                 None => {
@@ -310,7 +311,7 @@ impl Ledger {
         self.flights.push_back(Flight { end: link.end, result: None, dones });
     }
 
-    /// Remembers an entry's bytes until they are old, and forgets the oldest that are on media.
+    /// Caches an entry's payload, unless the entry has been replaced.
     pub(super) fn cache(&mut self, group: u32, index: u64, ticket: u64, payload: &Bytes) {
         let Some(entry) = self.groups.get_mut(&group).and_then(|group| group.entry_mut(index)) else { return };
         if entry.ticket != ticket {
@@ -321,7 +322,7 @@ impl Ledger {
         self.cached_bytes += payload.len() + ENTRY_COST;
     }
 
-    /// Forgets the oldest cached entries above the limit, as far as they are on media.
+    /// Evicts the oldest cached entries while over the limit. Stops at the first that is not durable.
     pub(super) fn evict(&mut self) {
         while self.cached_bytes > self.cache_limit
             && let Some((group, index, ticket, len)) = self.cached.front().copied()
@@ -340,7 +341,7 @@ impl Ledger {
         }
     }
 
-    /// Takes entries away: those before `first`, and those from `end` on.
+    /// Removes the entries before `first`, and those from `end` on.
     pub(super) fn remove_entries(&mut self, group: u32, first: Option<u64>, end: Option<u64>) {
         let mut gone = Vec::new();
         if let Some(group) = self.groups.get_mut(&group) {
@@ -361,7 +362,7 @@ impl Ledger {
         }
     }
 
-    /// Replaces what is kept of a group besides entries: its vote or its purge mark.
+    /// Replaces a group's vote or purge marker.
     pub(super) fn keep(&mut self, group: u32, kind: Kind, kept: Option<Kept>) {
         let group = self.groups.entry(group).or_default();
         let slot = if kind == Kind::Vote { &mut group.vote } else { &mut group.purge };

@@ -1,22 +1,23 @@
-//! The Raft log of a node: one row of segment files shared by all its groups.
+//! The Raft write-ahead log of a node: one sequence of segment files shared by all its groups.
 //!
-//! Appending takes memory only; the disk seam's writer flushes many appends at once and the answers come in order.
-//! Segments are written to their full length before use and used again when nothing in them is needed, so a durable
-//! append changes no file-system metadata. What is still needed of an old segment (votes, purge marks, the few entries
-//! of a quiet group) is written again at the front before the segment is reused. Truncations need not be: they concern
-//! only what is older than they are, and segments are reused strictly oldest first.
+//! An append only queues records in memory. The disk's writer flushes many appends at once (group commit), and
+//! completions arrive in order. Segments are preallocated by writing their full length and are recycled when nothing in
+//! them is live, so a durable append changes no file-system metadata. Before a segment is recycled, its live records
+//! (votes, purge markers, the few entries of an idle group) are rewritten at the head of the log. Truncation records
+//! need not be: they affect only older records, and segments are recycled strictly oldest first.
 //!
-//! Every record says how far the log was durable when it was written. At a start the log may end early only behind
-//! that mark; a record lost before it is damage, and an error: the replicas of this node have then forgotten something
-//! they promised, and must give up their votes (`meta/forsake.rs`). When appends pause, and at an orderly end, a record
-//! says that all is durable. So rot can be taken for a torn end only where it hits what was written in the last moments
-//! before a crash, or both the last records and the one behind them that vouches for them.
+//! Every record carries a *durability mark*: the position up to which the log was durable when the record was written.
+//! Recovery accepts a torn tail only after the highest mark. A missing record before it is corruption, and an error:
+//! the node's replicas have lost state that they acknowledged, and must discard their votes (`meta/log_reset.rs`). When
+//! appends pause, and at a clean shutdown, an extra record marks the whole log as durable. So corruption can be
+//! mistaken for a torn tail only if it hits data written just before a crash, or both the last records and the mark
+//! that covers them.
 //!
-//! What is read behind the mark may be in the page cache alone: the process before may have been killed, or its disk may
-//! have failed, and then Linux never writes it, whatever a later flush says. So a start writes it again before anybody
-//! hears of it: what one start finds, every later one finds.
+//! Records after the mark may exist only in the page cache: the previous process may have been killed, or its
+//! write-back may have failed, in which case Linux never writes the pages, even if a later flush succeeds. So recovery
+//! rewrites those records before exposing them. Whatever one recovery finds, every later recovery finds too.
 //!
-//! It knows nothing of Raft but entries with an index, a vote, truncation and purge.
+//! The log knows nothing of Raft beyond indexed entries, a vote, truncation and purging.
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -47,14 +48,14 @@ use self::ledger::{Entry, Group, Kept, Ledger, Link, Queued, Waiting};
 use self::record::{Header, Kind, RECORDS};
 use crate::parts::{Dice, Disk, WriteDone};
 
-/// Sizes and times of a log.
+/// Tuning parameters of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogSettings {
-    /// Bytes of one segment file, up to 1 GiB; an entry must fit into one.
+    /// Size of a segment file in bytes, up to 1 GiB. An entry must fit into one segment.
     pub segment_bytes: u32,
-    /// Bytes of recent entries kept in memory, over all groups.
+    /// Size in bytes of the cache of recent entries, shared by all groups.
     pub cache_bytes: usize,
-    /// How long after the last append a record says that it is durable.
+    /// Idle time after which a record is written to mark the last append as durable.
     pub quiet: Duration,
 }
 
@@ -64,27 +65,27 @@ impl Default for LogSettings {
     }
 }
 
-/// Why the log can't be used.
+/// An error in opening or reading the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// The disk failed.
+    /// An I/O error.
     #[error("{doing}: {why}")]
     Disk {
-        /// What was being done.
+        /// The operation that failed.
         doing: String,
-        /// The kind of the disk's error.
+        /// The kind of the I/O error.
         kind: io::ErrorKind,
-        /// Its words.
+        /// Its message.
         why: String,
     },
-    /// Something that was durable is not there any more. All replicas of this node have lost what they promised.
-    #[error("log damaged: {segment} at {offset}: {what}")]
+    /// Durable data is corrupt or missing. All replicas on this node may have lost acknowledged state.
+    #[error("the Raft log is corrupt: {segment} at offset {offset}: {what}")]
     Damaged {
         /// Path of the segment.
         segment: String,
-        /// Offset in it.
+        /// Offset within the segment.
         offset: u64,
-        /// What is wrong there.
+        /// The defect found.
         what: String,
     },
 }
@@ -104,7 +105,7 @@ fn disk_error(doing: impl std::fmt::Display) -> impl FnOnce(io::Error) -> LogErr
     move |error| LogError::Disk { doing, kind: error.kind(), why: error.to_string() }
 }
 
-/// The first failed write: every later one fails like it.
+/// The first write error. Every later write fails with it.
 #[derive(Clone, Debug)]
 struct Failed {
     kind: io::ErrorKind,
@@ -121,33 +122,33 @@ impl Failed {
     }
 }
 
-/// What a group has in the log.
+/// A summary of one group's state in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
     /// Index of the first entry.
     pub first: Option<u64>,
     /// Index of the last entry.
     pub last: Option<u64>,
-    /// What `save_vote` last saved.
+    /// The last vote passed to `save_vote`.
     pub vote: Option<Bytes>,
     /// Index and marker of the last `purge_upto`.
     pub purge: Option<(u64, Bytes)>,
 }
 
-/// What the log takes on disk.
+/// Disk usage and health of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStatus {
-    /// Segments in use, the spare and free ones not counted.
+    /// Segments in use, excluding the spare and free ones.
     pub segments: usize,
-    /// Bytes of one.
+    /// Size of a segment in bytes.
     pub segment_bytes: u64,
-    /// Bytes of records still needed.
+    /// Bytes of live records.
     pub live_bytes: u64,
-    /// Whether a write failed, so that no further one succeeds.
+    /// Whether a write has failed. All further writes then fail.
     pub broken: bool,
 }
 
-/// The log. Dropping it and all its groups' handles closes the files; what was not answered may be lost.
+/// The shared log. Dropping it and all group handles closes the files; unacknowledged writes may be lost.
 pub struct SegmentLog {
     shared: Arc<Shared>,
 }
@@ -158,19 +159,19 @@ struct Shared {
     dice: Arc<dyn Dice>,
     settings: LogSettings,
     ledger: Mutex<Ledger>,
-    /// Wakes the upkeep.
+    /// Wakes the maintenance task.
     work: Arc<Notify>,
-    /// Its other end is the upkeep's as long as that runs.
+    /// Closed when the maintenance task ends.
     tended: watch::Receiver<()>,
-    /// Bytes of the disk that no new segment may take.
+    /// Free disk space, in bytes, that new segments must not use.
     left_free: AtomicU64,
 }
 
 impl SegmentLog {
-    /// Opens the log in `folder` with the default settings; makes it if there is none. Starts its upkeep as a task.
+    /// Opens or creates the log in `folder` with the default settings, and spawns its maintenance task.
     ///
     /// # Errors
-    /// [`LogError::Damaged`] if something durable is lost, else the disk's.
+    /// [`LogError::Damaged`] if durable data is lost, otherwise an I/O error.
     pub async fn open(
         disk: Arc<dyn Disk>,
         folder: &Path,
@@ -179,13 +180,13 @@ impl SegmentLog {
         SegmentLog::open_with(disk, folder, dice, LogSettings::default()).await
     }
 
-    /// [`SegmentLog::open`] with other settings. The size of segments may change from one start to the next.
+    /// [`SegmentLog::open`] with explicit settings. The segment size may change between runs.
     ///
     /// # Errors
-    /// As there.
+    /// As [`SegmentLog::open`].
     ///
     /// # Panics
-    /// If a segment is smaller than 8 KiB or larger than 1 GiB.
+    /// If the segment size is below 8 KiB or above 1 GiB.
     pub async fn open_with(
         disk: Arc<dyn Disk>,
         folder: &Path,
@@ -193,8 +194,11 @@ impl SegmentLog {
         settings: LogSettings,
     ) -> Result<(Arc<SegmentLog>, BTreeMap<GroupId, LogState>), LogError> {
         let len = settings.segment_bytes;
-        assert!((8 << 10..=1 << 30).contains(&len), "a log segment of {len} bytes makes no sense");
-        disk.make_folder(folder).await.map_err(disk_error("make the folder"))?;
+        assert!(
+            (8 << 10..=1 << 30).contains(&len),
+            "the log segment size must be between 8 KiB and 1 GiB, not {len} bytes"
+        );
+        disk.make_folder(folder).await.map_err(disk_error("create the directory"))?;
         let found = recover::recover(&*disk, folder).await?;
         let mut ledger = Ledger::new(len, settings.cache_bytes, found.next, found.end);
         ledger.free = found.free;
@@ -220,29 +224,29 @@ impl SegmentLog {
             left_free: AtomicU64::new(0),
         };
         let shared = Arc::new(shared);
-        // A new segment at each start: what was torn is never written over, and this segment's first record says
-        // for good where the log was taken to end.
-        let segment = shared.prepare_segment().await.map_err(disk_error("make a segment"))?;
+        // Start a new segment on every open. A torn tail is then never overwritten, and the segment's first record
+        // permanently records where recovery ended the log.
+        let segment = shared.prepare_segment().await.map_err(disk_error("create a segment"))?;
         {
             let mut ledger = shared.ledger.lock();
             ledger.begin_segment(segment, found.end);
         }
-        shared.durable(Vec::new()).await.map_err(disk_error("begin a segment"))?;
+        shared.durable(Vec::new()).await.map_err(disk_error("write the first record of a segment"))?;
         upkeep::start(&shared, tending);
         Ok((Arc::new(SegmentLog { shared }), states))
     }
 
-    /// A group's part of the log, empty if it is new.
+    /// A handle to one group's log, which is empty if the group is new.
     pub fn group(&self, group: GroupId) -> GroupLog {
         GroupLog { shared: self.shared.clone(), group: group.0 }
     }
 
-    /// From now on a segment is made only where so much of the disk stays free. Free ones are used again all the same.
+    /// Creates new segments only while `bytes` of disk space stay free. Free segments are recycled regardless.
     pub fn leave_free(&self, bytes: u64) {
         self.shared.left_free.store(bytes, Ordering::Relaxed);
     }
 
-    /// What it takes on disk.
+    /// Disk usage and health of the log.
     pub fn status(&self) -> LogStatus {
         let ledger = self.shared.ledger.lock();
         LogStatus {
@@ -253,13 +257,13 @@ impl SegmentLog {
         }
     }
 
-    /// The write that failed, after which none succeeds; `None` also where there was only no room.
+    /// The write error that made the log fail. `None` also if the cause was a full disk.
     pub fn failed(&self) -> Option<String> {
         let ledger = self.shared.ledger.lock();
         ledger.broken.as_ref().filter(|failed| !crate::disk::is_full(failed.kind)).map(|failed| failed.why.clone())
     }
 
-    /// Waits until everything appended before is durable and marked so. Further appends remain possible.
+    /// Waits until all earlier appends are durable and covered by a durability mark. The log stays open.
     ///
     /// # Errors
     /// A write failed.
@@ -268,13 +272,13 @@ impl SegmentLog {
         self.shared.durable(vec![Waiting::mark(None)]).await
     }
 
-    /// Gives the log up, if it has not failed already, and returns when nothing of it writes to the folder any more. Only then
-    /// may that be opened anew: what is still on its way could hit a segment that has become another one's.
+    /// Fails the log, unless it has failed already, and waits until no write is in flight. Only then may the directory
+    /// be reopened: a late write could hit a segment that has been recycled.
     pub async fn over(&self) {
         const LOOK: Duration = Duration::from_millis(5);
-        self.shared.give_up(&io::Error::other("the log was given up"));
+        self.shared.give_up(&io::Error::other("the log was closed"));
         self.shared.work.notify_one();
-        // It never says anything; its end is dropped with the upkeep.
+        // Nothing is ever sent; the sender is dropped when the maintenance task ends.
         while self.shared.tended.clone().changed().await.is_ok() {}
         while !self.shared.ledger.lock().flights.is_empty() {
             tokio::time::sleep(LOOK).await;
@@ -282,7 +286,7 @@ impl SegmentLog {
     }
 }
 
-/// Puts what recovery found of a group into the ledger.
+/// Loads a group's recovered state into the in-memory index.
 fn restore(ledger: &mut Ledger, group: u32, found: recover::FoundGroup) {
     let mut kept = |index, payload: Bytes, at| {
         let size = record::size(payload.len()).unwrap_or(record::HEAD);
@@ -307,13 +311,13 @@ impl Waiting {
 }
 
 impl Shared {
-    /// A segment with a new number and salt, from a free file if there is one.
+    /// Prepares a segment with a new number and salt, recycling a free file if there is one.
     async fn prepare_segment(&self) -> io::Result<segment::Segment> {
         let left_free = self.left_free.load(Ordering::Relaxed);
         if left_free > 0 && self.ledger.lock().free.is_empty() {
             let free = self.disk.space().await?.free_bytes;
             if free < left_free.saturating_add(self.settings.segment_bytes.into()) {
-                let why = format!("{free} bytes are free, of which {left_free} are kept");
+                let why = format!("{free} bytes are free, of which {left_free} are reserved");
                 return Err(io::Error::new(io::ErrorKind::StorageFull, why));
             }
         }
@@ -333,7 +337,8 @@ impl Shared {
         made
     }
 
-    /// Queues records made under the lock, and whom to tell when they are on media; then sees to their writing.
+    /// Queues the records that `make` builds under the lock, and starts writing them. `done` is called once they are
+    /// durable.
     fn submit(self: &Arc<Shared>, make: impl FnOnce(&mut Ledger) -> io::Result<Vec<Waiting>>, done: WriteDone) {
         let mut ledger = self.ledger.lock();
         let made = match &ledger.broken {
@@ -372,14 +377,15 @@ impl Shared {
         self.submit(
             |_| Ok(records),
             Box::new(move |result| {
-                // Whoever no longer waits no longer needs the answer.
+                // The caller may have stopped waiting.
                 let _ = done.send(result);
             }),
         );
         wait.await.unwrap_or_else(|_| Err(io::Error::other("the disk was shut down")))
     }
 
-    /// Hands the frames of the outbox to their files, in order, outside the lock: the answer may come at once.
+    /// Submits the frames in the outbox, in order. The lock is released around each write, because it may complete
+    /// inline.
     fn issue(self: &Arc<Shared>) {
         let mut ledger = self.ledger.lock();
         if ledger.issuing {
@@ -414,7 +420,7 @@ impl Shared {
         self.release();
     }
 
-    /// Answers those whose records, and all before, are on media: in order, from one thread at a time.
+    /// Runs the callbacks of the durable prefix of the in-flight writes: in order, and from one thread at a time.
     fn release(&self) {
         let mut ledger = self.ledger.lock();
         if ledger.releasing {
@@ -438,7 +444,7 @@ impl Shared {
                 answers.extend(flight.dones.into_iter().map(|done| (done, result.clone())));
             }
             if let Some(broken) = ledger.broken.clone() {
-                // Nothing behind a failed write may count: a log with a hole is no log.
+                // Fail everything after a failed write: the log must not have holes.
                 let waiting = std::mem::take(&mut ledger.queue);
                 answers.extend(waiting.into_iter().filter_map(|queued| Some((queued.done?, Err(broken.clone())))));
             }
@@ -455,7 +461,7 @@ impl Shared {
         ledger.releasing = false;
     }
 
-    /// Gives the log up.
+    /// Puts the log into the failed state.
     fn give_up(&self, error: &io::Error) {
         self.ledger.lock().broken.get_or_insert_with(|| Failed::new(error));
         self.release();
@@ -468,8 +474,8 @@ impl Drop for Shared {
     }
 }
 
-/// One group's part of the log. Clones share it. Calls take effect in the order in which they are made, also for
-/// reads, whether or not they are durable yet; answers come in the same order.
+/// A handle to one group's log; clones share it. Calls take effect in call order and are visible to reads before they
+/// are durable. Callbacks run in the same order.
 #[derive(Clone)]
 pub struct GroupLog {
     shared: Arc<Shared>,
@@ -477,12 +483,12 @@ pub struct GroupLog {
 }
 
 impl GroupLog {
-    /// Appends entries; each index is one above the one before, and the first one above the last in the log, or the
-    /// last purged, if there is any. `done` is called when they are on media.
+    /// Appends entries. Their indexes must be consecutive and must follow the last entry in the log, or the last purged
+    /// one, if there is any. `done` is called when they are durable.
     ///
     /// # Errors
-    /// Through `done`: `InvalidInput` for an index out of turn or an entry larger than a segment, and nothing was
-    /// appended; otherwise the disk's, and the log takes nothing any more.
+    /// Through `done`: `InvalidInput` for an out-of-sequence index or an entry larger than a segment, in which case
+    /// nothing was appended; otherwise an I/O error, after which the log accepts no more writes.
     pub fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteDone) {
         let id = self.group;
         self.shared.submit(
@@ -490,7 +496,7 @@ impl GroupLog {
                 let mut next = ledger.groups.get(&id).and_then(Group::next);
                 for (index, payload) in &entries {
                     if next.is_some_and(|next| next != *index) {
-                        let why = format!("group {id}: entry {index} out of turn, expected {next:?}");
+                        let why = format!("group {id}: entry {index} is out of sequence, expected {next:?}");
                         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
                     }
                     if !ledger.fits(payload.len()) {
@@ -516,7 +522,7 @@ impl GroupLog {
         );
     }
 
-    /// Replaces the vote. Small: at most 4 KiB.
+    /// Replaces the vote, which must not exceed 4 KiB.
     ///
     /// # Errors
     /// Through `done`.
@@ -524,7 +530,7 @@ impl GroupLog {
         self.keep(Kind::Vote, 0, vote, done);
     }
 
-    /// Removes the entries behind `index`, all of them for `None`.
+    /// Removes the entries after `index`, or all of them for `None`.
     ///
     /// # Errors
     /// Through `done`.
@@ -547,8 +553,9 @@ impl GroupLog {
         );
     }
 
-    /// Removes the entries up to and with `index`, and remembers index and marker (at most 4 KiB, the last purged
-    /// log id). The next entry after an empty log must follow `index`. A lower index than before changes nothing.
+    /// Removes the entries up to and including `index`, and stores the index and `marker` (the last purged log id, at
+    /// most 4 KiB). If the log is then empty, the next entry must follow `index`. An index below the previous one is
+    /// ignored.
     ///
     /// # Errors
     /// Through `done`.
@@ -556,7 +563,7 @@ impl GroupLog {
         self.keep(Kind::Purge, index, marker, done);
     }
 
-    /// Removes everything the group has in the log.
+    /// Removes all of the group's state from the log.
     ///
     /// # Errors
     /// Through `done`.
@@ -574,16 +581,16 @@ impl GroupLog {
         );
     }
 
-    /// Entries of the range, in order, from the first that is there; fewer than asked for beyond `max_bytes` of
-    /// payload, but at least one if there is any.
+    /// Reads the entries of the range in order, starting at the first that exists. Stops at `max_bytes` of payload, but
+    /// returns at least one entry if there is any.
     ///
     /// # Errors
-    /// The disk's, or [`LogError::Damaged`] for an entry that does not decode any more.
+    /// An I/O error, or [`LogError::Damaged`] for an entry that no longer decodes.
     pub async fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<(u64, Bytes)>, LogError> {
         self.shared.read(self.group, range, max_bytes).await
     }
 
-    /// What the group has.
+    /// A summary of the group's state.
     pub fn state(&self) -> LogState {
         self.shared.ledger.lock().groups.get(&self.group).map(Group::state).unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! Entries come from memory while they are recent, else from their segments, neighbours in one read.
+//! Reads log entries: from the cache if they are recent, otherwise from their segments, coalescing nearby reads.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,16 +9,16 @@ use super::record::{self, HEAD, Kind, Position};
 use super::segment::{Name, Segment};
 use super::{LogError, Shared, disk_error};
 
-/// Bytes read in one go for several entries.
+/// Maximum size of a coalesced read.
 const MAX_SPAN: u64 = 4 << 20;
-/// Bytes of other groups' records between two entries that are read over rather than skipped.
+/// Maximum gap between two entries of a coalesced read.
 const MAX_GAP: u64 = 64 << 10;
-/// How often entries are looked up again because their segment was reused meanwhile.
+/// Maximum attempts when a segment is recycled during the read.
 const TRIES: usize = 8;
 
-/// An entry to be read from its segment.
+/// An entry that must be read from its segment.
 struct Stored {
-    /// Where in the answer it goes.
+    /// Its position in the result.
     slot: usize,
     index: u64,
     at: Position,
@@ -39,7 +39,7 @@ impl Shared {
             if stored.is_empty() {
                 return Ok(entries);
             }
-            // By place, since entries that were carried forward lie behind later ones.
+            // Sort by position, because relocated entries come after entries with higher indexes.
             stored.sort_by_key(|stored| stored.at);
             match read_stored(group, &stored, &mut entries).await.map_err(disk_error("read entries"))? {
                 None => return Ok(entries),
@@ -52,7 +52,7 @@ impl Shared {
                             offset: u64::from(stored.at.offset()),
                             what: format!("entry {} of group {group} does not decode", stored.index),
                         };
-                        // All replicas stop; whoever opens the log again finds out what else is lost.
+                        // This stops all replicas. Recovery then finds out what else is lost.
                         self.give_up(&damaged.clone().into());
                         return Err(damaged);
                     }
@@ -61,7 +61,7 @@ impl Shared {
         }
     }
 
-    /// What memory has of the range, and where the rest lies.
+    /// Returns the entries of the range, with cached payloads filled in, and the locations of the rest.
     fn look_up(&self, group: u32, range: &Range<u64>, max_bytes: usize) -> (Vec<(u64, Bytes)>, Vec<Stored>) {
         let ledger = self.ledger.lock();
         let (mut entries, mut stored, mut bytes) = (Vec::new(), Vec::new(), 0usize);
@@ -82,7 +82,7 @@ impl Shared {
                     entries.push((index, Bytes::new()));
                     stored.push(Stored { slot, index, at, len: entry.len, segment: link.segment.clone() });
                 }
-                // Without a place it is always in memory.
+                // An entry without a position is always cached.
                 (None, None) => break,
             }
         }
@@ -95,7 +95,7 @@ impl Shared {
     }
 }
 
-/// Fills the slots of stored entries. Answers with the first that is not where it should be.
+/// Reads stored entries into their slots. Returns the index of the first that does not decode at its expected position.
 async fn read_stored(group: u32, stored: &[Stored], entries: &mut [(u64, Bytes)]) -> std::io::Result<Option<usize>> {
     let mut from = 0;
     while from < stored.len() {
@@ -122,7 +122,7 @@ async fn read_stored(group: u32, stored: &[Stored], entries: &mut [(u64, Bytes)]
                         && head.index == stored.index
                         && matches!(head.kind, Kind::Entry | Kind::Carried) =>
                 {
-                    // A slice of a long piece would keep the whole of it in memory.
+                    // A slice would pin the whole read buffer in memory.
                     let small = to - from > 1 && payload.len() < 4096;
                     entries[stored.slot].1 = if small { Bytes::copy_from_slice(&payload) } else { payload };
                 }

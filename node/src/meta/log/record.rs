@@ -1,12 +1,12 @@
-//! The bytes of segments: a header, and records one behind the other.
+//! The on-disk format of a segment: a header followed by records.
 //!
-//! A segment's salt is drawn anew at each reuse and goes into every sum, so that neither the records of a former life
-//! nor zeroes decode. A record's position goes in too: one that got to another place does not decode there.
+//! A segment gets a new random salt each time it is recycled. The salt seeds every checksum, so neither stale records
+//! nor zeroes decode. The record's position is included too, so a misdirected write does not decode either.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use weft_core::broken::{self, Variant};
 
-/// Where a byte of the log is: segment number above, offset in the file below. Later bytes have larger positions.
+/// A position in the log: the segment number in the high 32 bits, the file offset in the low 32. Ordered like the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position(pub(super) u64);
 
@@ -23,30 +23,30 @@ impl Position {
         self.0 as u32
     }
 
-    /// So many bytes further in the same segment.
+    /// Advances by `bytes` within the same segment.
     pub(super) fn plus(self, bytes: u32) -> Position {
         Position(self.0 + u64::from(bytes))
     }
 }
 
-/// What a record says about its group.
+/// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// First of a segment; payload: position where the log went on from, 0 for none.
+    /// The first record of a segment. Payload: the position where the previous segment ends, or 0 if there is none.
     Start,
-    /// Says only what each record says: how far the log is durable and which segment is its oldest.
+    /// Carries only the fields common to all records: the durability mark and the oldest live segment.
     Mark,
-    /// The vote.
+    /// The group's vote.
     Vote,
-    /// An entry; entries of the group with this or a higher index are gone.
+    /// An entry. Replaces the group's entries with this or a higher index.
     Entry,
-    /// An entry written again because its segment is to be reused. Removes nothing.
+    /// An entry relocated so that its segment can be recycled. Removes no other entries.
     Carried,
-    /// Entries with this or a higher index are gone.
+    /// Removes the entries with this or a higher index.
     Truncate,
-    /// Entries up to and with this index are gone; payload: what the group wants to know about the last of them.
+    /// Removes the entries up to and including this index. Payload: the group's opaque marker for the last of them.
     Purge,
-    /// The group has nothing any more.
+    /// Removes all of the group's state.
     Erase,
 }
 
@@ -72,30 +72,30 @@ impl Kind {
     }
 }
 
-/// The fixed part of a record.
+/// The fixed-size header of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) kind: Kind,
     pub(super) group: u32,
     pub(super) index: u64,
-    /// Bytes of the payload.
+    /// Length of the payload in bytes.
     pub(super) len: u32,
     /// Everything before this position was durable when the record was written.
     pub(super) mark: Position,
-    /// The oldest segment that the log still needed when the record was written.
+    /// The oldest live segment when the record was written.
     pub(super) tail: u32,
 }
 
-/// Bytes of a record before its payload.
+/// Size of a record header in bytes.
 pub(super) const HEAD: u32 = 40;
 
-/// Bytes of a record with a payload of `len`, padding included.
+/// Size of a record with a payload of `len` bytes, including padding.
 pub(super) fn size(len: usize) -> Option<u32> {
     let padded = len.checked_next_multiple_of(8)?;
     u32::try_from(padded).ok()?.checked_add(HEAD)
 }
 
-/// The sum over a record's bytes behind the sum itself.
+/// The checksum of the bytes that follow a record's checksum field.
 pub(super) fn sum(salt: u64, position: Position, parts: [&[u8]; 2]) -> u32 {
     let mut seed = [0; 16];
     seed[..8].copy_from_slice(&salt.to_be_bytes());
@@ -108,7 +108,7 @@ pub(super) fn sum(salt: u64, position: Position, parts: [&[u8]; 2]) -> u32 {
     hasher.finalize()
 }
 
-/// What every record of a segment begins with, so that they can be found again behind damage.
+/// The prefix of every record in a segment, used to resynchronise after corruption.
 pub(super) fn stamp(salt: u64) -> [u8; 4] {
     (salt as u32).to_be_bytes()
 }
@@ -139,12 +139,12 @@ fn be64(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_be_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-/// The length that a record's first [`HEAD`] bytes name, if they look like those of this segment at all.
+/// The payload length in a record's first [`HEAD`] bytes, if they carry this segment's stamp.
 pub(super) fn peek_len(salt: u64, head: &[u8]) -> Option<u32> {
     if head.get(..4)? == stamp(salt) { be32(head, 8) } else { None }
 }
 
-/// Reads the record at the start of `bytes`; `None` if there is none whose sum is right.
+/// Decodes the record at the start of `bytes`; `None` if there is none with a valid checksum.
 pub(super) fn decode(salt: u64, position: Position, bytes: &Bytes) -> Option<(Head, Bytes)> {
     let len = peek_len(salt, bytes)?;
     let end = (HEAD as usize).checked_add(len as usize)?;
@@ -164,14 +164,14 @@ pub(super) fn decode(salt: u64, position: Position, bytes: &Bytes) -> Option<(He
     Some((head, bytes.slice(HEAD as usize..end)))
 }
 
-/// Where a segment's records begin.
+/// Offset of the first record in a segment.
 pub(super) const RECORDS: u32 = 4096;
-/// Bytes of a segment's header: one sector, which a crash does not tear.
+/// Size of a segment header: one sector, which a crash does not tear.
 pub(super) const HEADER: usize = 512;
 const MAGIC: [u8; 8] = *b"weft-log";
 const VERSION: u32 = 1;
 
-/// What a segment's first sector says.
+/// The header in a segment's first sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) segment: u32,
@@ -191,7 +191,7 @@ impl Header {
         out.freeze()
     }
 
-    /// `None` if these are not the bytes of a header of this version.
+    /// `None` if the bytes are not a valid header of this version.
     pub(super) fn decode(bytes: &[u8]) -> Option<Header> {
         if bytes.get(..8)? != MAGIC || be32(bytes, 8)? != VERSION || be32(bytes, 24)? != crc32fast::hash(&bytes[..24]) {
             return None;
@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(Header::decode(&[0; HEADER]), None);
     }
 
-    /// Equal but for the sum, which the other test checks.
+    /// Compares everything but the checksum, which the other test covers.
     fn insta_free_eq(found: &str, expected: &str) {
         assert_eq!(found.len(), expected.len());
         assert_eq!((&found[..8], &found[16..]), (&expected[..8], &expected[16..]));

@@ -1,9 +1,9 @@
-//! What the folder holds after a start: which segments form the log, where it ends, and what each group has in it.
+//! Log recovery: determines which segments form the log, where it ends, and the state of each group.
 //!
-//! Each segment names the place where the log went on from, so the newest one leads back through all that still
-//! matter. A place without a record is the end that a crash tore only if no record anywhere says that more was durable;
-//! else it is damage. What lies behind a torn end was never acknowledged and is left out, in the same way at each
-//! start, since the next segment names the end that was taken.
+//! Each segment records where its predecessor ends, so the live segments form a chain back from the newest. A gap is a
+//! torn tail only if no record anywhere has a durability mark beyond it; otherwise it is corruption. Data after a torn
+//! tail was never acknowledged and is dropped. Every later recovery drops the same data, because the next segment
+//! records the chosen end.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,29 +15,29 @@ use super::segment::{Name, Segment, Survey, Window};
 use super::{LogError, disk_error};
 use crate::parts::{Disk, OpenMode};
 
-/// The longest segment file.
+/// Maximum size of a segment file.
 pub(super) const MAX_SEGMENT: u64 = 1 << 30;
 
-/// The log as found.
+/// The result of recovery.
 pub(super) struct Found {
-    /// Segments still needed, oldest first, each with the position where its records end.
+    /// The live segments, oldest first, each with the end of its records.
     pub(super) live: Vec<(Segment, Position)>,
-    /// Files to be used again.
+    /// Files to recycle.
     pub(super) free: Vec<Name>,
-    /// Where the log ends; a new segment goes on from here.
+    /// The end of the log. The next segment continues from here.
     pub(super) end: Position,
     /// Higher than any segment number seen.
     pub(super) next: u32,
-    /// Each group's part.
+    /// The state of each group.
     pub(super) groups: BTreeMap<u32, FoundGroup>,
 }
 
-/// One group's part of the log.
+/// The recovered state of one group.
 #[derive(Default)]
 pub(super) struct FoundGroup {
     pub(super) vote: Option<(Bytes, Position)>,
     pub(super) purge: Option<(u64, Bytes, Position)>,
-    /// Index -> where and how long.
+    /// Position and payload length, by index.
     pub(super) entries: BTreeMap<u64, (Position, u32)>,
 }
 
@@ -49,7 +49,7 @@ fn damaged(folder: &Path, at: Position, what: &str) -> LogError {
     }
 }
 
-/// Reads the folder. Writes the names of files that turn out to be free, and what is not known to be on media where it is.
+/// Recovers the log in `folder`. Renames files that turn out to be free, and rewrites records not known to be durable.
 pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Found, LogError> {
     let mut free = Vec::new();
     let mut surveys = BTreeMap::new();
@@ -57,7 +57,7 @@ pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Found, Log
     let mut next = 1;
     for name in disk.list(folder).await.map_err(disk_error("list the segments"))? {
         let Some(name) = Name::parse(&name) else {
-            tracing::warn!(file = name, "the log's folder holds a file that is not the log's");
+            tracing::warn!(file = name, "ignoring an unknown file in the Raft log directory");
             continue;
         };
         next = next.max(name.number().saturating_add(1));
@@ -96,11 +96,11 @@ pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Found, Log
         live.push((survey.segment, end));
     }
     for (number, survey) in surveys {
-        // The handle must go before the name does.
+        // Close the file before renaming it.
         drop(survey);
         if number >= tail {
             let (from, to) = (Name::Segment(number).path(folder), Name::Free(number).path(folder));
-            disk.rename(&from, &to).await.map_err(disk_error("set a segment free"))?;
+            disk.rename(&from, &to).await.map_err(disk_error("free a segment"))?;
             free.push(Name::Free(number));
         } else {
             free.push(Name::Segment(number));
@@ -117,16 +117,16 @@ pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Found, Log
     Ok(Found { live, free, end, next, groups })
 }
 
-/// Writes the records behind the mark again, each where it is. All before the mark is on media; what lies behind it may be in
-/// the page cache alone, perhaps for good: if it were taken as it is, a later start could miss it. It may be gone already
-/// when it is written, so the segments are read once more: what that finds stays.
+/// Rewrites the records after the durability mark in place. They may exist only in the page cache, possibly forever, so
+/// a later recovery could miss them. They may also be evicted before they are rewritten, so the segments are scanned
+/// again; what that scan finds is durable.
 async fn write_behind(surveys: &mut BTreeMap<u32, Survey>, mark: Position) -> Result<(), LogError> {
     for (number, survey) in surveys.range_mut(mark.segment()..) {
         let from = if *number == mark.segment() { mark.offset().max(RECORDS) } else { RECORDS };
         if survey.end.offset() <= from {
             continue;
         }
-        let doing = || disk_error(format!("write the end of segment {number:08x} again"));
+        let doing = || disk_error(format!("rewrite the tail of segment {number:08x}"));
         let segment = survey.segment.clone();
         segment.write_again(from, survey.end.offset()).await.map_err(doing())?;
         *survey = segment.survey().await.map_err(doing())?;
@@ -134,9 +134,9 @@ async fn write_behind(surveys: &mut BTreeMap<u32, Survey>, mark: Position) -> Re
     Ok(())
 }
 
-/// Segment numbers, oldest first, as the newest begun one leads back through them. Where that leads to a segment whose
-/// beginning a crash took before anything in it was durable, all from there on never counted, and the newest begun one
-/// before it leads back.
+/// The chain of segment numbers, oldest first, traced back from the newest segment that has a start record. If the
+/// chain reaches a segment whose start record a crash lost before anything in it was durable, that segment and all
+/// later ones were never acknowledged, and tracing restarts from an earlier segment.
 fn chain(surveys: &BTreeMap<u32, Survey>, mark: Position) -> Vec<u32> {
     let mut end = u32::MAX;
     loop {
@@ -148,7 +148,7 @@ fn chain(surveys: &BTreeMap<u32, Survey>, mark: Position) -> Vec<u32> {
             chain.push(survey.segment.number);
             tail = survey.tails.iter().map(|(_, tail)| *tail).fold(tail, u32::max);
             at = match survey.origin {
-                // Numbers only rise, so this ends.
+                // Segment numbers decrease along the chain, so this terminates.
                 Some(origin) if origin.segment() < survey.segment.number => {
                     let older = surveys.get(&origin.segment());
                     lost = older.filter(|older| older.origin.is_none()).map(|older| older.segment.number);
@@ -158,7 +158,7 @@ fn chain(surveys: &BTreeMap<u32, Survey>, mark: Position) -> Vec<u32> {
             };
         }
         match lost {
-            // Needed, and nothing behind its beginning is known to be durable.
+            // The segment is live, and nothing from its start onwards is known to be durable.
             Some(lost) if lost >= tail && mark <= Position::new(lost, RECORDS) => end = lost,
             _ => {
                 chain.reverse();
@@ -168,7 +168,7 @@ fn chain(surveys: &BTreeMap<u32, Survey>, mark: Position) -> Vec<u32> {
     }
 }
 
-/// How much of the chain counts: its segments, where the log ends, and the oldest segment still needed.
+/// Finds the valid prefix of the chain. Returns its segments, the end of the log, and the oldest live segment.
 fn cut(
     folder: &Path,
     surveys: &BTreeMap<u32, Survey>,
@@ -204,10 +204,10 @@ fn cut(
         tail = told.fold(tail, u32::max);
     }
     if let Some(hole) = holes.iter().find(|hole| hole.segment() >= tail) {
-        return Err(damaged(folder, *hole, "a record that was durable does not decode"));
+        return Err(damaged(folder, *hole, "a durable record does not decode"));
     }
     let Some(end) = end else {
-        return Err(damaged(folder, Position::new(mark.segment(), 0), "a segment that was durable has no beginning"));
+        return Err(damaged(folder, Position::new(mark.segment(), 0), "a durable segment has no start record"));
     };
     let taken: Vec<u32> = chain[..taken].iter().map(|survey| survey.segment.number).collect();
     if !taken.contains(&tail) {
@@ -216,7 +216,7 @@ fn cut(
     Ok((taken, end, tail))
 }
 
-/// Reads one segment's records into the groups.
+/// Replays one segment's records into the group states.
 async fn replay(
     folder: &Path,
     segment: &Segment,
@@ -228,7 +228,7 @@ async fn replay(
     while at < end {
         let doing = || disk_error(format!("read segment {:08x}", segment.number));
         let Some((head, payload)) = segment.record_at(&mut window, at.offset()).await.map_err(doing())? else {
-            return Err(damaged(folder, at, "a record that was there before does not decode"));
+            return Err(damaged(folder, at, "a record that decoded earlier no longer does"));
         };
         let bytes = size(payload.len()).unwrap_or(HEAD);
         replay_record(&head, payload, at, groups);
@@ -244,7 +244,7 @@ fn replay_record(head: &Head, payload: Bytes, at: Position, groups: &mut BTreeMa
     let group = groups.entry(head.group).or_default();
     match head.kind {
         Kind::Start | Kind::Mark => {}
-        // A slice would keep a whole piece of the file in memory.
+        // A slice would pin the whole read buffer in memory.
         Kind::Vote => group.vote = Some((Bytes::copy_from_slice(&payload), at)),
         Kind::Entry => {
             group.entries.split_off(&head.index);
@@ -269,12 +269,12 @@ fn replay_record(head: &Head, payload: Bytes, at: Position, groups: &mut BTreeMa
     }
 }
 
-/// A group's entries must follow each other and what was purged.
+/// Checks that a group's entries are consecutive and follow its purge marker.
 fn check_gaps(folder: &Path, group: u32, found: &FoundGroup) -> Result<(), LogError> {
     let mut before = found.purge.as_ref().map(|(index, ..)| *index);
     for (index, (at, _)) in &found.entries {
         if before.is_some_and(|before| before.checked_add(1) != Some(*index)) {
-            let what = format!("group {group} lacks entries before {index}");
+            let what = format!("group {group} is missing entries before {index}");
             return Err(damaged(folder, *at, &what));
         }
         before = Some(*index);

@@ -1,4 +1,4 @@
-//! A segment file: its names, its header, and reading through it.
+//! Segment files: naming, preparation and scanning.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,17 +17,17 @@ pub(super) struct Segment {
     pub(super) file: Arc<dyn DiskFile>,
 }
 
-/// What the name of a file in the log's folder says.
+/// The name of a file in the log directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Name {
-    /// Segment of this number; its header was durable before it got the name.
+    /// The segment with this number. Its header was durable before it got this name.
     Segment(u32),
-    /// Free for reuse, whatever it holds.
+    /// A file that can be recycled, whatever it contains.
     Free(u32),
 }
 
 impl Name {
-    /// `None` for a file that is not the log's.
+    /// `None` for a file that does not belong to the log.
     pub(super) fn parse(name: &str) -> Option<Name> {
         let (word, number) = name.split_once('-')?;
         if number.len() != 8 {
@@ -55,8 +55,8 @@ impl Name {
     }
 }
 
-/// Makes a segment ready for records: a free file, or a new one of `len` zeroes, gets the header and only then the
-/// name, both durably. A segment with its name thus always has a header.
+/// Prepares a segment from a free file, or from a new file of `len` zeroes. The header is made durable before the
+/// rename, so a file with a segment's name always has a header.
 pub(super) async fn prepare(
     disk: &dyn Disk,
     folder: &Path,
@@ -64,7 +64,7 @@ pub(super) async fn prepare(
     header: Header,
     len: u32,
 ) -> io::Result<Segment> {
-    // A new file is free until it has its header; a crash before leaves it to the next attempt.
+    // A new file is named as free until it has its header, so a crash leaves it to be recycled.
     let from = free.unwrap_or(Name::Free(header.segment)).path(folder);
     let file = disk.open(&from, OpenMode::Create { len: u64::from(len) }).await?;
     write_durable(&*file, 0, vec![header.encode()]).await?;
@@ -75,7 +75,7 @@ pub(super) async fn prepare(
     Ok(Segment { number: header.segment, salt: header.salt, file })
 }
 
-/// Reads a file front to back in large pieces.
+/// A read-ahead buffer for scanning a file sequentially.
 pub(super) struct Window {
     file: Arc<dyn DiskFile>,
     start: u64,
@@ -89,7 +89,7 @@ impl Window {
         Window { file, start: 0, bytes: Bytes::new() }
     }
 
-    /// Bytes from `offset`, `len` of them or fewer at the file's end.
+    /// Returns `len` bytes from `offset`, or fewer at the end of the file.
     pub(super) async fn get(&mut self, offset: u64, len: u64) -> io::Result<Bytes> {
         let end = (offset + len).min(self.file.len());
         if end <= offset {
@@ -106,7 +106,7 @@ impl Window {
 }
 
 impl Segment {
-    /// The header of a file, `None` if it has none.
+    /// Reads a file's header; `None` if it has no valid one.
     pub(super) async fn read_header(file: &dyn DiskFile) -> io::Result<Option<Header>> {
         if file.len() < HEADER as u64 {
             return Ok(None);
@@ -114,7 +114,7 @@ impl Segment {
         Ok(Header::decode(&file.read(0, HEADER).await?))
     }
 
-    /// The record at `offset`, `None` if there is no whole one.
+    /// The record at `offset`; `None` if there is no intact one.
     pub(super) async fn record_at(&self, window: &mut Window, offset: u32) -> io::Result<Option<(Head, Bytes)>> {
         let head = window.get(u64::from(offset), u64::from(HEAD)).await?;
         let Some(len) = record::peek_len(self.salt, &head) else { return Ok(None) };
@@ -125,7 +125,7 @@ impl Segment {
         Ok(record::decode(self.salt, Position::new(self.number, offset), &bytes))
     }
 
-    /// Writes what is read there to the same place, durably.
+    /// Reads a range and durably writes it back in place.
     pub(super) async fn write_again(&self, from: u32, end: u32) -> io::Result<()> {
         let (mut at, end) = (u64::from(from), u64::from(end));
         while at < end {
@@ -137,7 +137,7 @@ impl Segment {
         Ok(())
     }
 
-    /// The first offset from `offset` on at which a whole record is found, passing over damage.
+    /// The first offset at or after `offset` that holds an intact record, skipping corrupt data.
     pub(super) async fn find_record(&self, window: &mut Window, mut offset: u32) -> io::Result<Option<u32>> {
         let stamp = record::stamp(self.salt);
         loop {
@@ -159,7 +159,7 @@ impl Segment {
         }
     }
 
-    /// What can be said of the segment without knowing the others.
+    /// Scans the segment on its own.
     pub(super) async fn survey(self) -> io::Result<Survey> {
         let mut survey = Survey {
             origin: None,
@@ -183,11 +183,11 @@ impl Segment {
                 survey.tails.push((Position::new(segment.number, offset), head.tail));
             }
             survey.mark = survey.mark.max(head.mark);
-            // A decoded record lies within the file, whose length fits.
+            // A decoded record lies within the file, so its size cannot overflow.
             offset += record::size(payload.len()).unwrap_or(HEAD);
         }
         survey.end = Position::new(segment.number, offset);
-        // Behind the first place without a record there may be others: they tell whether it is damage.
+        // Records after the first gap may carry marks that show the gap to be corruption.
         while let Some(found) = segment.find_record(&mut window, offset).await? {
             offset = found;
             while let Some((head, payload)) = segment.record_at(&mut window, offset).await? {
@@ -199,15 +199,15 @@ impl Segment {
     }
 }
 
-/// What one segment says when read by itself.
+/// The result of scanning one segment.
 pub(super) struct Survey {
     pub(super) segment: Segment,
-    /// Where the log went on from; `None` if the segment was never begun or its first record is lost.
+    /// The end of the previous segment; `None` if the start record was never written or is lost.
     pub(super) origin: Option<Position>,
-    /// Where its unbroken row of records ends.
+    /// The end of the contiguous run of records.
     pub(super) end: Position,
-    /// Where the oldest needed segment changes: position of a record and what it says.
+    /// Each record at which the oldest live segment changes: its position and the new value.
     pub(super) tails: Vec<(Position, u32)>,
-    /// The furthest mark of any record, also of those behind damage.
+    /// The highest durability mark of any record, including those after a gap.
     pub(super) mark: Position,
 }

@@ -15,7 +15,7 @@ use super::{GroupLog, LogError, LogSettings, LogState, SegmentLog};
 use crate::disk::{MemDisk, RealDisk};
 use crate::parts::{Dice, Disk, WriteDone};
 
-/// Different numbers, also over several lives of a log.
+/// A deterministic RNG that does not repeat across restarts of a log.
 #[derive(Default)]
 struct Counting(AtomicU64);
 
@@ -104,7 +104,7 @@ async fn what_was_appended_is_there_after_a_start() {
     assert_eq!(indexes(&log.group(GroupId(1))).await, [4, 5, 6, 7, 8]);
     assert_eq!(log.group(GroupId(1)).read(6..7, 1).await.unwrap(), [(6, payload(6, 100))]);
     let read = log.group(GroupId(2)).read(0..100, 5000).await.unwrap();
-    assert_eq!(read, [(5, payload(5, 3000))], "6000 bytes are too many");
+    assert_eq!(read, [(5, payload(5, 3000))], "6000 bytes exceed the limit");
     append(&log.group(GroupId(1)), 9..10, 1).await;
     let (sent, wait) = done();
     log.group(GroupId(1)).append(vec![(11, Bytes::new())], sent);
@@ -153,7 +153,7 @@ async fn a_torn_end_is_cut_and_stays_cut() {
         append(&group, next..next + 2, 300).await;
         disk.hold(true);
         for index in next + 2..next + 6 {
-            // Never answered: any part of them may be there after the crash.
+            // Never acknowledged, so any part of these may survive the crash.
             group.append(vec![(index, payload(index, 300))], done().0);
         }
         drop((log, group));
@@ -180,11 +180,11 @@ async fn damage_before_the_mark_is_an_error_that_says_where() {
     let path = newest(&disk).await;
     drop((log, group));
     disk.crash(1);
-    // Behind the header, the first record is 48 bytes; the first entry's record 144.
+    // After the segment header, the start record takes 48 bytes and each entry 144.
     for offset in [4096, 4096 + 48, 4096 + 48 + 3 * 144 - 50] {
         disk.rot(&path, offset, 0x10);
         let Err(LogError::Damaged { segment, offset: found, .. }) = open(&disk, &dice).await else {
-            panic!("rot at {offset} goes unnoticed")
+            panic!("corruption at {offset} was not detected")
         };
         assert_eq!(segment, path.display().to_string());
         assert!(found <= offset as u64 && found + 144 > offset as u64 || offset == 4096, "{found} for {offset}");
@@ -206,7 +206,7 @@ async fn a_quiet_log_marks_its_last_records_too() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let before = disk.bytes(&path);
     tokio::time::sleep(Duration::from_secs(9)).await;
-    assert_eq!(before, disk.bytes(&path), "once is enough");
+    assert_eq!(before, disk.bytes(&path), "only one mark is written");
     drop(log);
     disk.crash(1);
     disk.rot(&path, 4096 + 48 + 60, 1);
@@ -256,8 +256,8 @@ async fn after_a_failed_write_nothing_more_is_taken() {
     assert_eq!(indexes(&log.group(GroupId(1))).await, [0]);
 }
 
-/// What a process finds that was killed, or whose disk failed, may be in the page cache alone, and no flush brings it to
-/// media. It was never acknowledged; but who finds it once tells others of it.
+/// After a kill or a failed write-back, recovery may find data that is only in the page cache and that no flush makes
+/// durable. It was never acknowledged, but once recovered it is exposed to other nodes, so it must not disappear.
 #[tokio::test(start_paused = true)]
 async fn what_one_start_finds_the_next_one_finds_too() {
     for seed in 0..20 {
@@ -317,7 +317,7 @@ async fn many_appenders_on_the_real_disk_are_answered_in_order() {
     }
     assert_eq!(indexes(&log.group(GroupId(3))).await, (0..500).collect::<Vec<_>>());
     log.flush().await.unwrap();
-    // Else its upkeep may still be making a segment, in the folder that is opened anew.
+    // Otherwise the maintenance task may still be creating a segment in the directory that is reopened.
     log.over().await;
     let (log, groups) = SegmentLog::open_with(disk(), Path::new("log"), dice, settings).await.unwrap();
     assert_eq!(groups.len(), 4);
@@ -349,7 +349,7 @@ enum Act {
     },
     Hold,
     Release(usize),
-    /// Lets the upkeep work.
+    /// Lets the maintenance task run.
     Rest,
     Flush,
     Crash {
@@ -376,7 +376,7 @@ fn acts() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// What a log should hold: the slow, obvious way.
+/// A simple reference model of the log's contents.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model(BTreeMap<u32, ModelGroup>);
 
@@ -410,10 +410,10 @@ async fn content(log: &SegmentLog) -> Model {
     model
 }
 
-/// One life of the log and what it should hold after each record.
+/// One run of the log between crashes, with its expected contents after each record.
 struct Life {
     log: Arc<SegmentLog>,
-    /// The state after each record; the last one is now.
+    /// The state after each record; the last is the current one.
     history: Vec<Model>,
     /// How much of the history was acknowledged.
     acked: Arc<AtomicU64>,
@@ -436,7 +436,7 @@ impl Life {
         Box::new(move |result| {
             result.unwrap();
             let before = acked.fetch_max(at, Ordering::Relaxed);
-            assert!(before <= at, "answers come in order");
+            assert!(before <= at, "callbacks run in order");
         })
     }
 
@@ -462,7 +462,7 @@ impl Life {
             Act::Truncate { group, back } => {
                 let found = self.group_now(group);
                 let keep = found.next().checked_sub(1 + back);
-                // Raft never removes what is purged.
+                // Raft never truncates purged entries.
                 let floor = found.purge.as_ref().map(|(index, _)| *index);
                 let keep = keep.max(floor);
                 self.change(group, |group| drop(group.entries.split_off(&keep.map_or(0, |keep| keep + 1))));
@@ -513,7 +513,7 @@ fn run(acts: &[Act]) {
     let mut acked = 0;
     let mut written = 0;
     loop {
-        // A runtime per life: with it go the tasks of the life before.
+        // One runtime per run, so that dropping it ends that run's tasks.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let crash = runtime.block_on(async {
             let (log, _) = open(&disk, &dice).await.unwrap();
@@ -544,8 +544,8 @@ fn run(acts: &[Act]) {
     }
 }
 
-/// Bits flip at one place of a log that is closed in order: it is opened with everything in it, or not at all. Two places
-/// can be the last record and the mark behind it, and what is left then is what a crash leaves.
+/// Flips bits in one byte of a cleanly closed log, which must then open with all its contents or fail to open.
+/// Corruption in two places could hit both the last record and its mark, which is indistinguishable from a crash.
 fn rot(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
     let (disk, dice) = (MemDisk::new(), Arc::new(Counting::default()));
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
@@ -561,14 +561,14 @@ fn rot(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
     disk.crash(1);
     runtime().block_on(async {
         let names = disk.list(Path::new("log")).await.unwrap();
-        // Mostly where something was written.
+        // Aim at the written part of a file.
         let path = Path::new("log").join(&names[roll as usize % names.len()]);
         let bytes = disk.bytes(&path);
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1);
         disk.rot(&path, (roll >> 8) as usize % end, mask);
         match open(&disk, &dice).await {
             Ok((log, _)) => {
-                assert_eq!(content(&log).await, expected, "damage went unnoticed");
+                assert_eq!(content(&log).await, expected, "corruption was not detected");
                 false
             }
             Err(LogError::Damaged { .. }) => true,
@@ -581,7 +581,7 @@ fn rot(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
 fn most_flipped_bits_are_noticed() {
     let acts: Vec<Act> = (0..60).map(|n| Act::Append { group: n % 3, count: 3, len: 300 }).collect();
     let noticed = (0..100u64).filter(|n| rot(&acts, (n.wrapping_mul(0x9e37_79b9_7f4a_7c15), 1))).count();
-    // The others hit what nobody needs any more.
+    // The other flips hit dead data.
     assert!(noticed > 30, "{noticed} of 100");
 }
 

@@ -1,5 +1,5 @@
-//! What happens in the background: the next segment is made ready before it is needed, old ones are emptied and set
-//! free, and when the log falls quiet a record says that all of it is durable.
+//! The log's maintenance task: prepares the next segment ahead of time, cleans and frees old segments, and writes a
+//! durability mark when the log goes idle.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,16 +15,16 @@ use super::record::{Kind, Position, RECORDS};
 use super::segment::Name;
 use super::{LogError, Shared};
 
-/// Payload carried forward in one go.
+/// Payload bytes relocated per batch.
 const CARRY_BYTES: usize = 4 << 20;
-/// Free files kept for reuse; more are removed.
+/// Free files kept for recycling; the rest are deleted.
 const MAX_FREE: usize = 2;
-/// Wait before a segment that could not be made is tried again.
+/// Delay before a failed maintenance operation is retried.
 const RETRY: Duration = Duration::from_millis(250);
-/// Appends that wait this long for room because no segment can be made fail, and the log with them.
+/// If no segment can be created for this long while appends are waiting, the log fails.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Starts the task; it ends when the log is dropped or broken, and drops `tending` then.
+/// Spawns the task. It ends, dropping `tending`, when the log is dropped or fails.
 pub(super) fn start(shared: &Arc<Shared>, tending: watch::Sender<()>) {
     let (weak, work, quiet) = (Arc::downgrade(shared), shared.work.clone(), shared.settings.quiet);
     tokio::spawn(async move {
@@ -51,14 +51,14 @@ pub(super) fn start(shared: &Arc<Shared>, tending: watch::Sender<()>) {
 
 struct Upkeep {
     log: Weak<Shared>,
-    /// Since when no segment can be made.
+    /// When segment creation started to fail.
     failing: Option<Instant>,
 }
 
 enum Turn {
-    /// Something was done; there may be more.
+    /// Work was done; there may be more.
     Again,
-    /// Something failed that may work later.
+    /// An operation failed and should be retried later.
     Retry,
     Idle {
         unmarked: bool,
@@ -66,28 +66,28 @@ enum Turn {
     Over,
 }
 
-/// What the oldest segment needs before it is free.
+/// What to do with the oldest segment.
 enum Oldest {
-    /// It stays.
+    /// Keep it.
     Stays,
-    /// Nothing in it is needed.
+    /// It has no live records and can be freed.
     Empty { number: u32, next: u32 },
-    /// A part of what is needed, to be carried forward.
+    /// Relocate this batch of its live records.
     Carry(Vec<Carried>),
 }
 
-/// A record of the oldest segment.
+/// A live record of the oldest segment.
 struct Carried {
     kind: Kind,
     group: u32,
     index: u64,
     at: Position,
-    /// If it is in memory.
+    /// The payload, if it is in memory.
     payload: Option<Bytes>,
 }
 
 impl Upkeep {
-    /// Does the most urgent thing there is to do.
+    /// Performs the most urgent piece of maintenance.
     async fn turn(&mut self) -> Turn {
         let Some(log) = self.log.upgrade() else { return Turn::Over };
         let (need_spare, oldest, surplus) = {
@@ -103,7 +103,7 @@ impl Upkeep {
         }
         if let Some(name) = surplus {
             if let Err(error) = log.disk.remove(&name.path(&log.folder)).await {
-                tracing::warn!(%error, "remove a free log segment");
+                tracing::warn!(%error, "failed to delete a free log segment");
             }
             return Turn::Again;
         }
@@ -115,14 +115,15 @@ impl Upkeep {
         match done {
             Ok(()) => Turn::Again,
             Err(error) => {
-                // Nothing is lost: the segment stays as it is, and appends go on.
-                tracing::error!(%error, "set a log segment free");
+                // Nothing is lost: the segment is kept, and appends continue.
+                tracing::error!(%error, "failed to free a log segment");
                 Turn::Retry
             }
         }
     }
 
-    /// Waits for work that appends to the log. It may come to wait for room itself, which only this task makes.
+    /// Runs `work`, which appends to the log, while still preparing spare segments. Otherwise `work` could deadlock
+    /// waiting for a segment that only this task creates.
     async fn beside_spares(&mut self, log: &Arc<Shared>, work: impl Future<Output = io::Result<()>>) -> io::Result<()> {
         let mut work = std::pin::pin!(work);
         loop {
@@ -158,7 +159,7 @@ impl Upkeep {
             Err(error) => {
                 let since = *self.failing.get_or_insert_with(Instant::now);
                 let waiting = !log.ledger.lock().queue.is_empty();
-                tracing::error!(%error, waiting, "make the next log segment");
+                tracing::error!(%error, waiting, "failed to create the next log segment");
                 if waiting && since.elapsed() >= PATIENCE {
                     log.give_up(&error);
                     return Turn::Over;
@@ -168,7 +169,7 @@ impl Upkeep {
         }
     }
 
-    /// Says that all is durable, if it is and nothing says so yet.
+    /// Writes a durability mark, if everything is durable and not yet marked.
     fn mark(&self) {
         let Some(log) = self.log.upgrade() else { return };
         {
@@ -177,16 +178,16 @@ impl Upkeep {
                 return;
             }
         }
-        // Failing is noticed by the next append.
+        // The next append detects a failure.
         log.submit(|_| Ok(vec![Waiting::mark(None)]), Box::new(|_| ()));
     }
 }
 
-/// What to do with the oldest segment. It goes when nothing in it is needed; what is needed is carried forward when it
-/// is little, or when most of the disk space of the log holds nothing needed.
+/// The cleaning policy. The oldest segment is freed when it has no live records. Its live records are relocated when
+/// they are few, or when most of the log's disk space is dead.
 fn oldest(ledger: &Ledger) -> Oldest {
     let (Some(first), Some(second)) = (ledger.chain.front(), ledger.chain.get(1)) else { return Oldest::Stays };
-    // While records wait for room, carrying would only queue behind them.
+    // While records are waiting for a segment, relocation would only queue behind them.
     if !ledger.queue.is_empty() {
         return Oldest::Stays;
     }
@@ -197,7 +198,7 @@ fn oldest(ledger: &Ledger) -> Oldest {
     let (full, all) = (u64::from(ledger.segment_bytes - RECORDS), ledger.chain.len() as u64);
     let needed: u64 = ledger.chain.iter().map(|link| link.live).sum();
     let little = all > 2 && first.live <= full / 4;
-    // Records packed anew fill segments to a half at the worst, so this comes to an end.
+    // Relocated records fill segments at least half, so cleaning terminates.
     let wasteful = all > 4 && needed * 3 < (all - 1) * full;
     if !little && !wasteful {
         return Oldest::Stays;
@@ -228,12 +229,12 @@ fn oldest(ledger: &Ledger) -> Oldest {
     Oldest::Carry(records)
 }
 
-/// Writes records again at the front of the log and waits until they are on media there.
+/// Rewrites records at the head of the log and waits until they are durable.
 async fn carry(log: &Arc<Shared>, records: Vec<Carried>) -> io::Result<()> {
     let mut payloads = BTreeMap::new();
     for Carried { group, index, at, payload, .. } in &records {
         if payload.is_none() {
-            // One by one: few are needed, else the segment would stay.
+            // Read them one by one: there are few, or the segment would not be cleaned.
             match log.read(*group, *index..*index + 1, usize::MAX).await {
                 Ok(read) => {
                     if let Some((_, payload)) = read.into_iter().next() {
@@ -273,7 +274,7 @@ async fn carry(log: &Arc<Shared>, records: Vec<Carried>) -> io::Result<()> {
     wait.await.unwrap_or_else(|_| Err(io::Error::other("the disk was shut down")))
 }
 
-/// A new ticket for what lies at `at`, if it still does: the record now being written takes its place.
+/// If the item is still at `at`, gives it a new ticket, so that the record about to be written replaces it.
 fn still_needed(ledger: &mut Ledger, kind: Kind, group: u32, index: u64, at: Position) -> Option<u64> {
     let ticket = ledger.ticket();
     let group = ledger.groups.get_mut(&group)?;
@@ -289,12 +290,12 @@ fn still_needed(ledger: &mut Ledger, kind: Kind, group: u32, index: u64, at: Pos
     Some(ticket)
 }
 
-/// Takes the oldest segment out of the log: first a durable record says that it is not needed, then the file is free.
+/// Frees the oldest segment, after a durable record has advanced the log's tail past it.
 async fn set_free(log: &Arc<Shared>, number: u32, next: u32) -> io::Result<()> {
     log.durable(vec![Waiting::mark(Some(next))]).await?;
     let mut ledger = log.ledger.lock();
     let first = ledger.chain.front().map(|link| (link.segment.number, link.live));
-    assert_eq!(first, Some((number, 0)), "the oldest segment changes only here, and nothing comes to need it again");
+    assert_eq!(first, Some((number, 0)), "only this task removes the oldest segment, and a dead segment stays dead");
     ledger.chain.pop_front();
     ledger.free.push(Name::Segment(number));
     Ok(())

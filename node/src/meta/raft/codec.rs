@@ -1,5 +1,6 @@
-//! Bytes of what openraft keeps in the log and sends between replicas. Each top-level value begins with a version;
-//! whatever comes from a disk or a peer is parsed with every length checked, and garbage is an error.
+//! The encoding of the values that openraft stores in the log and sends between replicas. Each top-level value starts
+//! with a version byte. Input from a disk or a peer is untrusted: every length is checked, and malformed input is an
+//! error.
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -21,16 +22,16 @@ use super::types::{
 
 /// The version written before every top-level value.
 const VERSION: u8 = 1;
-/// Bytes of an address at the most.
+/// Maximum length of an address, in bytes.
 const MAX_ADDR: usize = 1024;
-/// Members of a group, or entries of a message, at the most: far beyond any real one.
+/// Maximum members of a group, or entries of a message. Far above any real count.
 const MAX_COUNT: usize = 1 << 16;
 
-/// The bytes are not what they should be.
+/// The input is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("garbled {what}")]
+#[error("malformed {what}")]
 pub(crate) struct Garbled {
-    /// What was being read.
+    /// The type being decoded.
     pub(crate) what: &'static str,
 }
 
@@ -40,17 +41,17 @@ impl From<Garbled> for std::io::Error {
     }
 }
 
-/// A value with a byte form of its own.
+/// A value with a binary encoding.
 pub(crate) trait Wire: Sized {
-    /// What it is called in errors.
+    /// The type's name in error messages.
     const WHAT: &'static str;
-    /// Appends its bytes.
+    /// Appends the encoding.
     fn write(&self, out: &mut BytesMut);
-    /// Takes its bytes from the front.
+    /// Decodes a value from the front of the input.
     fn read(from: &mut Bytes) -> Result<Self, Garbled>;
 }
 
-/// The bytes of a value, with the version before it.
+/// Encodes a value, prefixed with the version.
 pub(crate) fn encode<T: Wire>(value: &T) -> Bytes {
     let mut out = BytesMut::with_capacity(128);
     out.put_u8(VERSION);
@@ -58,10 +59,10 @@ pub(crate) fn encode<T: Wire>(value: &T) -> Bytes {
     out.freeze()
 }
 
-/// The value of whole bytes. What they hold is shared, not copied.
+/// Decodes a value that spans the whole input. Payloads are shared, not copied.
 ///
 /// # Errors
-/// They are of another version, cut short, too long, or say what can't be.
+/// The input has another version, is truncated, has trailing bytes, or is invalid.
 pub(crate) fn decode<T: Wire>(bytes: Bytes) -> Result<T, Garbled> {
     let mut bytes = bytes;
     if take_u8(&mut bytes, T::WHAT)? != VERSION {
@@ -151,7 +152,7 @@ impl Wire for LogId {
     }
     fn read(from: &mut Bytes) -> Result<LogId, Garbled> {
         let leader = LeaderId::read(from)?;
-        // One below the end, so that "the next index" always exists.
+        // Reject the maximum, so that `index + 1` never overflows.
         match take_u64(from, Self::WHAT)? {
             u64::MAX => Err(Garbled { what: Self::WHAT }),
             index => Ok(LogId::new(leader, index)),
@@ -265,10 +266,10 @@ impl Wire for Entry {
     }
 }
 
-/// Bytes of an entry besides its payload.
+/// Upper bound on the encoded size of an entry, excluding its payload.
 pub(crate) const ENTRY_HEAD: usize = 64;
 
-/// [`encode`] of an entry into a buffer of the right size.
+/// [`encode`] for an entry, with a presized buffer.
 pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
     let payload = match &entry.payload {
         EntryPayload::Normal(Payload(bytes)) => bytes.len(),
@@ -303,7 +304,7 @@ impl Wire for AppendEntriesRequest<TypeConfig> {
         let mut next = prev_log_id.map_or(0, |prev| prev.index + 1);
         for at in 0..count {
             let entry = Entry::read(from)?;
-            // openraft takes it for granted that entries follow each other.
+            // openraft assumes that entries are consecutive.
             if entry.log_id.index != next && (at > 0 || prev_log_id.is_some()) {
                 return Err(Garbled { what: Self::WHAT });
             }
@@ -314,7 +315,7 @@ impl Wire for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-/// About how many bytes an entry takes.
+/// The approximate encoded size of an entry.
 pub(crate) fn entry_len(entry: &Entry) -> usize {
     ENTRY_HEAD
         + match &entry.payload {
@@ -464,13 +465,13 @@ impl Wire for SnapshotResponse<TypeConfig> {
     }
 }
 
-/// Where a log begins: the last entry given back, and who was a member then. With it a replica that lost its records
-/// still knows its group.
+/// The start of a log: the last purged entry and the membership at that time. It lets a replica that lost its records
+/// still find its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PurgeMark {
-    /// The last entry given back.
+    /// The last purged entry.
     pub(crate) log_id: LogId,
-    /// The members as of some entry at or after it.
+    /// The membership as of that entry or a later one.
     pub(crate) membership: StoredMembership,
 }
 
@@ -486,12 +487,12 @@ impl Wire for PurgeMark {
     }
 }
 
-/// How far the records of a store have come: kept among them, written in one batch with what the entries changed.
+/// The applied position of a record store. It is stored as a record, in the same batch as the entries' changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Position {
     /// The last entry applied.
     pub(crate) applied: Option<LogId>,
-    /// The members as of it.
+    /// The membership as of that entry.
     pub(crate) membership: StoredMembership,
 }
 
@@ -507,14 +508,14 @@ impl Wire for Position {
     }
 }
 
-/// What goes before a snapshot's records.
+/// The header that precedes a snapshot's records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SnapshotHead {
     /// The sender's vote.
     pub(crate) vote: Vote,
-    /// What the snapshot covers.
+    /// The snapshot's last log id and membership.
     pub(crate) meta: SnapshotMeta,
-    /// Whether the receiver asked for it, since it lost its records.
+    /// Whether the receiver requested the snapshot because it lost its records.
     pub(crate) asked: bool,
 }
 
@@ -532,7 +533,7 @@ impl Wire for SnapshotHead {
     }
 }
 
-/// Some records of a snapshot, in key order.
+/// A batch of a snapshot's records, in key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SnapshotPiece {
     /// Keys and values.
@@ -565,10 +566,10 @@ impl Wire for SnapshotPiece {
     }
 }
 
-/// What goes behind a snapshot's records.
+/// The trailer that follows a snapshot's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SnapshotEnd {
-    /// How many records were sent.
+    /// Number of records sent.
     pub(crate) records: u64,
     /// CRC-32 over the bytes of all pieces.
     pub(crate) sum: u32,

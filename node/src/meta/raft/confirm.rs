@@ -1,14 +1,13 @@
-//! Whether this replica still leads, asked for a read.
+//! Leadership confirmation for linearizable reads.
 //!
-//! The read index of the Raft paper (section 6.4 of Ongaro's thesis), with two things left out that cost more than the
-//! question: a round of appends through openraft's core, and every member that a majority does not need. A member
-//! answers from the vote that it has saved.
+//! This is Raft's ReadIndex (section 6.4 of Ongaro's thesis) with two costs removed: the round of appends through
+//! openraft's core, and the messages to members beyond a quorum. A member answers from its saved vote.
 //!
-//! Why it is enough: a member saves its vote before it gives it. If, after the read began, a majority (this replica
-//! counts) had given none for a newer leader, no newer leader was elected when the read began, since its majority would
-//! have had a member in common with this one. Everything answered until then was answered by this leader, which applies
-//! an entry before it answers, or by earlier ones, whose committed entries lie before the first of this leader's term;
-//! so that one must be applied here.
+//! Safety: a member saves its vote before it grants it. If, after the read began, a quorum (including this replica) had
+//! not voted for a newer leader, then no newer leader had been elected when the read began, because quorums intersect.
+//! Every reply sent until then came either from this leader, which applies an entry before it replies, or from earlier
+//! leaders, whose committed entries precede the first entry of this leader's term. So that entry must have been applied
+//! here.
 
 use std::time::Duration;
 
@@ -23,23 +22,23 @@ use weft_core::ids::ReplicaId;
 use super::types::LeaderId;
 use super::{Consensus, codec, kind};
 
-/// After so long without an answer the other members are asked too.
+/// Hedging delay: without a reply by then, the remaining members are asked too.
 const HEDGE: Duration = Duration::from_millis(10);
-/// How long an answer may take.
+/// Timeout of one confirmation request.
 const LIMIT: Duration = Duration::from_millis(500);
 
-/// Whom to ask what.
+/// The parameters of a confirmation round.
 struct Question {
     leader: LeaderId,
-    /// The other voters and where they answer.
+    /// The other voters and their addresses.
     others: Vec<(ReplicaId, String)>,
-    /// How many of them make a majority with this replica.
+    /// How many of them form a quorum with this replica.
     needed: usize,
 }
 
 impl Consensus {
-    /// Whether a majority said, after this call began, that it knows of no newer leader. False where that is not
-    /// known: then openraft must be asked.
+    /// Whether a quorum confirmed, after this call began, that it knows of no newer leader. False means unconfirmed:
+    /// the caller must fall back to openraft.
     pub(super) async fn confirm(&self) -> bool {
         let Some(question) = self.question() else { return false };
         if broken::is(Variant::ReadAlone) {
@@ -52,7 +51,7 @@ impl Consensus {
             let (link, body) = (self.network.link(*to, addr), body.clone());
             async move { link.call(kind::CONFIRM, body, LIMIT).await.map(codec::decode::<bool>) }
         };
-        // Whoever gets entries at once is awake.
+        // Ask first the followers that get entries without delay: they are already awake.
         let pace = &self.network.pace;
         let first = pace.first();
         let mut answers: FuturesUnordered<_> = (first..first + question.needed).map(ask).collect();
@@ -64,7 +63,7 @@ impl Consensus {
                 () = tokio::time::sleep_until(due), if asked < count => {
                     answers.extend((first + asked..first + count).map(ask));
                     asked = count;
-                    // The next read begins with another one.
+                    // The next read starts with a different follower.
                     pace.pass_over(first);
                     continue;
                 }
@@ -73,7 +72,7 @@ impl Consensus {
                 Some(Ok(Ok(true))) => confirmed += 1,
                 Some(Ok(_)) => return false,
                 Some(Err(refusal)) => {
-                    tracing::debug!(group = %self.group, %refusal, "confirm leadership");
+                    tracing::debug!(group = %self.group, %refusal, "leadership confirmation failed");
                     pace.pass_over(first);
                     if asked < count {
                         answers.push(ask(first + asked));
@@ -86,7 +85,7 @@ impl Consensus {
         true
     }
 
-    /// `None` if this replica does not lead, has not applied an entry of its own term, or the voters are changing.
+    /// `None` if this replica is not the leader, has not applied an entry of its own term, or the voters are changing.
     fn question(&self) -> Option<Question> {
         let leader = self.log.vote()?.leader_id;
         let metrics = self.raft.metrics();
@@ -105,7 +104,7 @@ impl Consensus {
         Some(Question { leader, needed: voters.len() / 2, others })
     }
 
-    /// Answers such a question: whether this replica gave its vote to nobody newer.
+    /// Answers a confirmation request: whether this replica's saved vote is still for that leader.
     pub(super) fn confirms(&self, body: Bytes) -> Result<Bytes, codec::Garbled> {
         let leader: LeaderId = codec::decode(body)?;
         Ok(codec::encode(&self.log.vote().is_some_and(|vote| vote.leader_id == leader)))

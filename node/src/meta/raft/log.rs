@@ -1,4 +1,4 @@
-//! openraft's log storage over the node's segment log.
+//! Implements openraft's log storage on the node's segment log.
 
 use std::fmt::Debug;
 use std::io;
@@ -17,7 +17,7 @@ use super::types::{Entry, EntryPayload, LogId, Payload, StoredMembership, TypeCo
 use crate::meta::log::GroupLog;
 use crate::parts::WriteDone;
 
-/// Bytes of entries read at a time, unless a single entry has more: in one message to a follower, and for applying.
+/// Bytes of entries read at a time, for a message to a follower or for applying. A single entry may exceed it.
 const READ_BYTES: usize = 2 << 20;
 
 /// The log of one group. Cloning shares it.
@@ -26,18 +26,18 @@ pub(crate) struct LogStore(Arc<Inner>);
 
 struct Inner {
     log: GroupLog,
-    /// The last vote saved, so that reading it costs nothing.
+    /// The last saved vote, cached.
     vote: Mutex<Option<Vote>>,
-    /// The members as of the last applied entry, for purge marks.
+    /// The membership as of the last applied entry, for purge markers.
     members: Mutex<StoredMembership>,
     purged: Mutex<Option<PurgeMark>>,
 }
 
 impl LogStore {
-    /// The log of a group as it was recovered.
+    /// Wraps a group's recovered log.
     ///
     /// # Errors
-    /// Its vote or purge mark are garbled.
+    /// Its vote or purge marker is malformed.
     pub(crate) fn new(log: GroupLog) -> io::Result<LogStore> {
         let state = log.state();
         let vote = state.vote.map(codec::decode::<Vote>).transpose()?;
@@ -51,23 +51,23 @@ impl LogStore {
         })))
     }
 
-    /// The last vote saved. Given to nobody before it is here.
+    /// The last saved vote. A vote is never granted before it is visible here.
     pub(crate) fn vote(&self) -> Option<Vote> {
         *self.0.vote.lock()
     }
 
-    /// Whether the group has nothing in the log: not even a vote.
+    /// Whether the group has no state in the log, not even a vote.
     pub(crate) fn is_empty(&self) -> bool {
         let state = self.0.log.state();
         state.last.is_none() && state.vote.is_none() && state.purge.is_none()
     }
 
-    /// Where the log begins.
+    /// The purge marker: where the log starts.
     pub(crate) fn purged(&self) -> Option<PurgeMark> {
         self.0.purged.lock().clone()
     }
 
-    /// Takes note of the members as of the last applied entry.
+    /// Records the membership as of the last applied entry.
     pub(crate) fn note_members(&self, members: &StoredMembership) {
         self.0.members.lock().clone_from(members);
     }
@@ -75,12 +75,12 @@ impl LogStore {
     /// The id of the entry at an index, if the log holds it.
     ///
     /// # Errors
-    /// It can't be read.
+    /// The entry cannot be read.
     pub(crate) async fn id_at(&self, index: u64) -> io::Result<Option<LogId>> {
         Ok(self.read(index, index + 1, 1).await?.pop().map(|entry| entry.log_id))
     }
 
-    /// Cuts off the entries from an index on.
+    /// Truncates the log, removing the entries from `index` on.
     ///
     /// # Errors
     /// The disk failed.
@@ -88,10 +88,10 @@ impl LogStore {
         durably(|done| self.0.log.truncate_after(index.checked_sub(1), done)).await
     }
 
-    /// The next entries from an index on.
+    /// Reads one batch of entries, starting at `from`.
     ///
     /// # Errors
-    /// They can't be read.
+    /// They cannot be read.
     pub(crate) async fn read_some(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         self.read(from, to, READ_BYTES).await
     }
@@ -105,14 +105,14 @@ impl LogStore {
         durably(|done| self.0.log.append(entries, done)).await
     }
 
-    /// Entries from an index on; fewer than asked for beyond `max_bytes`, but at least one if there is any.
+    /// Reads entries starting at `from`. Stops at `max_bytes`, but returns at least one entry if there is any.
     async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let found = self.0.log.read(from..to, max_bytes).await.map_err(io::Error::other)?;
         let mut entries = Vec::with_capacity(found.len());
         for (index, bytes) in found {
             let entry: Entry = codec::decode(bytes)?;
             if entry.log_id.index != index {
-                let why = "a log entry lies at another index than its own";
+                let why = "a log entry is stored under the wrong index";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, why));
             }
             entries.push(entry);
@@ -124,7 +124,7 @@ impl LogStore {
 async fn durably(write: impl FnOnce(WriteDone)) -> io::Result<()> {
     let (done, wait) = oneshot::channel();
     write(Box::new(move |result| {
-        // Whoever no longer waits no longer needs the answer.
+        // The caller may have stopped waiting.
         let _ = done.send(result);
     }));
     wait.await.unwrap_or_else(|_| Err(io::Error::other("the log was shut down")))
@@ -159,8 +159,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = self.read(start, end, READ_BYTES).await?;
-        // Asked for by the stream to a member that was removed while it stood still: the log is no longer kept for it, and
-        // what is left of it must not be sent as if it followed.
+        // The replication stream of a member that was removed while stalled can ask for purged entries. The remaining
+        // entries must not be sent as if they followed on.
         match entries.first() {
             Some(first) if first.log_id.index != start => Ok(Vec::new()),
             _ => Ok(entries),
@@ -183,7 +183,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
                         (entries.into_iter().map(Ok).collect(), next)
                     }
                     None if to == u64::MAX => return None,
-                    // Its write failed, and the replica is about to hear: what is applied must not jump over it.
+                    // The entry's write failed, and the replica is about to learn that. Applying must not skip the
+                    // entry.
                     None => (vec![Err(io::Error::other(format!("entry {at} is not in the log")))], to),
                 },
                 Err(error) => (vec![Err(error)], to),
@@ -241,10 +242,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// The command in the bytes of a log entry; `None` for what openraft adds itself.
+/// The command in an encoded log entry; `None` for openraft's own entries.
 ///
 /// # Errors
-/// They are no log entry.
+/// The bytes are not a log entry.
 pub(crate) fn logged_command(bytes: Bytes) -> io::Result<Option<Bytes>> {
     let entry: Entry = codec::decode(bytes)?;
     Ok(match entry.payload {

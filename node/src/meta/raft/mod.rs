@@ -1,8 +1,9 @@
-//! Raft: one group's replica, and everything that knows openraft.
+//! One group's Raft replica, and all code that uses openraft.
 //!
-//! [`Consensus`] is what the rest of the node sees of it. `types` tells openraft our types, `codec` gives its values
-//! bytes, `log` is its log storage over the node's segment log, `states` its state machine over the group's records,
-//! `network` its messages over gRPC, `pace` how many of them. openraft is an alpha release, pinned exactly: nothing outside this folder names it.
+//! The rest of the node sees only [`Consensus`]. `types` configures openraft's types, `codec` encodes its values, `log`
+//! implements its log storage on the node's segment log, `state_machine` its state machine on the group's records, and
+//! `network` its transport on gRPC; `pace` batches replication. openraft is an alpha release, so it is pinned to an
+//! exact version and not used outside this directory.
 
 pub(crate) mod codec;
 mod confirm;
@@ -46,54 +47,54 @@ use super::machine::Machine;
 use super::spool::Spool;
 use crate::settings::RaftSettings;
 
-/// Entries by which a learner may lag and still be made a voter.
+/// Maximum lag, in entries, at which a learner is promoted to voter.
 const CAUGHT_UP: u64 = 256;
-/// How long a snapshot waits for what the log holds to be applied.
+/// How long a received snapshot waits for the local log to be applied first.
 const APPLY_FIRST: Duration = Duration::from_secs(1);
 
-/// What a replica knows of its group.
+/// A replica's view of its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// Whether this replica leads.
+    /// Whether this replica is the leader.
     pub leading: bool,
-    /// Who leads, as far as it knows.
+    /// The leader, if known.
     pub leader: Option<ReplicaId>,
     /// The current term.
     pub term: u64,
     /// Index of the last log entry.
     pub last_log: u64,
-    /// Index of the last entry known to be on a majority.
+    /// Index of the last entry known to be committed.
     pub committed: u64,
     /// Index of the last entry applied.
     pub applied: u64,
-    /// Index of the last entry of the newest snapshot point.
+    /// Index of the last entry covered by the newest Raft snapshot.
     pub snapshot: u64,
-    /// Index of the last entry given back.
+    /// Index of the last purged entry.
     pub purged: u64,
-    /// Members that vote.
+    /// The voting members.
     pub voters: Vec<ReplicaId>,
-    /// Members that don't.
+    /// The non-voting members.
     pub learners: Vec<ReplicaId>,
-    /// Whether members come or go: until the last step of that is on a majority, more than a majority of `voters` may be
-    /// needed to elect a leader.
+    /// Whether a membership change is in progress. Until its last step is committed, an election may need more than a
+    /// majority of `voters`.
     pub changing: bool,
     /// Whether its records were lost and are being rebuilt.
     pub rebuilding: bool,
 }
 
-/// Who votes in a group, as of the position that its records are at.
+/// The voters of a group as of the applied position of its records.
 ///
 /// # Errors
-/// These are not the bytes of a position.
+/// The position is malformed.
 pub(crate) fn voters_at(position: Bytes) -> io::Result<Vec<ReplicaId>> {
     let position: Position = codec::decode(position)?;
     Ok(position.membership.membership().voter_ids().collect())
 }
 
-/// The voters of a group as of the beginning of its log; `None` if the log still begins with the first entry.
+/// The voters of a group as of the start of its log; `None` if the log has never been purged.
 ///
 /// # Errors
-/// The purge mark is corrupt.
+/// The purge marker is corrupt.
 pub(crate) fn voters_at_purge(log: &GroupLog) -> io::Result<Option<Vec<ReplicaId>>> {
     let mark = log.state().purge.map(|(_, mark)| codec::decode::<codec::PurgeMark>(mark)).transpose()?;
     Ok(mark.map(|mark| mark.membership.membership().voter_ids().collect()))
@@ -107,25 +108,25 @@ pub(crate) struct Consensus {
     log: LogStore,
     network: Network,
     machine: Arc<Machine>,
-    /// While the store is being rebuilt: where the log begins, and whom to tell that it is done.
+    /// Set while the record store is being rebuilt.
     rebuild: parking_lot::Mutex<Option<Rebuild>>,
-    /// Set when the replica is stopped, so that streams of others end even when nothing moves on them.
+    /// Set when the replica stops, so that incoming streams end even if they are idle.
     closed: watch::Sender<bool>,
 }
 
 struct Rebuild {
-    /// The records must come at least so far for the log to go on from them.
+    /// The snapshot must reach at least this entry, so that the log continues from it.
     from: LogId,
     done: oneshot::Sender<Position>,
 }
 
 impl Consensus {
-    /// Starts the replica from what its log and its store hold. If the store has lost what the log no longer holds, the
-    /// replica votes and takes entries, but neither applies them nor stands for election until
+    /// Starts the replica from its log and its store. If the store has lost entries that are already purged from the
+    /// log, the replica votes and accepts entries, but neither applies them nor stands for election until
     /// [`Consensus::finish_rebuild`].
     ///
     /// # Errors
-    /// Log or store failed, or don't belong together.
+    /// The log or the store failed, or they do not match.
     pub(crate) async fn start(
         settings: &RaftSettings,
         network: Network,
@@ -139,13 +140,13 @@ impl Consensus {
             Ok(position) => position.unwrap_or_default(),
             Err(error) => {
                 machine.throw_away(&error.to_string(), true).await?;
-                tracing::error!(%group, %error, "the record store is damaged: rebuilding it");
+                tracing::error!(%group, %error, "the record store is corrupt; rebuilding it");
                 Position::default()
             }
         };
         if position.applied.is_some() && log.is_empty() {
-            // The log was given up. A replica that has promised nothing begins with nothing.
-            tracing::warn!(%group, "the records are of a log that is gone: throwing them away");
+            // The log was discarded. The node is a new member, and must start with empty state.
+            tracing::warn!(%group, "discarding records that belong to a discarded Raft log");
             position = Position::default();
         }
         let mut rebuild = None;
@@ -153,21 +154,22 @@ impl Consensus {
         if let Some(mark) = log.purged()
             && position.applied.is_none_or(|applied| applied < mark.log_id)
         {
-            // Without a position there is at most a part of a snapshot, which is not worth keeping.
+            // Records without a position are at most a partial snapshot, which is not worth keeping.
             machine.throw_away("they end before the Raft log begins", position.applied.is_some()).await?;
-            tracing::error!(%group, from = %mark.log_id, "records are lost that the log no longer holds: waiting for a snapshot");
+            tracing::error!(%group, from = %mark.log_id, "the records are missing entries that are purged from the log; waiting for a snapshot");
             let (done, wait) = oneshot::channel();
             rebuild = Some(Rebuild { from: mark.log_id, done });
             rebuilt = Some(wait);
             position = Position { applied: Some(mark.log_id), membership: mark.membership };
         } else if position.applied.is_none() {
-            // A crash may have left a part of a snapshot.
+            // A crash may have left a partial snapshot.
             machine.wipe().await?;
         } else if let Some(applied) = position.applied
             && log.id_at(applied.index).await?.is_some_and(|at| at != applied)
         {
-            // Applied entries are committed: what contradicts them is a tail whose replacement was not on media yet.
-            tracing::warn!(%group, from = applied.index, "cutting off log entries that were replaced");
+            // Applied entries are committed, so a conflicting entry belongs to a stale tail whose replacement was not
+            // durable yet.
+            tracing::warn!(%group, from = applied.index, "truncating superseded log entries");
             log.cut_from(applied.index).await?;
         }
         let lost = rebuild.is_some();
@@ -182,7 +184,8 @@ impl Consensus {
             max_in_snapshot_log_to_keep: settings.keep_logs,
             purge_batch_size: (settings.snapshot_every / 8).clamp(1, 1024),
             enable_pre_vote: Some(true),
-            // A restarted leader's store may be behind what it answered: it learns how far in an election.
+            // A restarted leader's store may lag behind what it acknowledged. It must win an election to learn the
+            // commit index.
             enable_leader_restore: Some(false),
             enable_elect: !lost,
             ..Config::default()
@@ -204,15 +207,15 @@ impl Consensus {
         self.raft.initialize(members).await.map_err(|error| Refusal::Invalid { why: error.to_string() })
     }
 
-    /// Whether the group was ever given members.
+    /// Whether the group has ever had a membership.
     pub(crate) async fn initialized(&self) -> bool {
         self.raft.is_initialized().await.unwrap_or(false)
     }
 
-    /// Puts an entry into the log and answers once it is applied.
+    /// Proposes an entry and returns once it is applied.
     ///
     /// # Errors
-    /// The machine's refusal; `NotLeader` if the entry was not taken; `Unknown` if it may or may not be.
+    /// The state machine's error; `NotLeader` if the entry was not accepted; `Unknown` if it may or may not be applied.
     pub(crate) async fn propose(&self, entry: Bytes) -> Result<Outcome, Refusal> {
         match self.raft.client_write(Payload(entry)).await {
             Ok(written) => match written.data {
@@ -224,8 +227,8 @@ impl Consensus {
         }
     }
 
-    /// The same, only while this replica leads in that term: what came of the entry, or why that is not known. Then it either never
-    /// got into the log, or the term is over.
+    /// Like `propose`, but only while this replica is the leader in `term`. The outer error means that the outcome is
+    /// unknown: either the entry never entered the log, or the term is over.
     pub(crate) fn propose_in(
         &self,
         term: u64,
@@ -243,16 +246,16 @@ impl Consensus {
         }
     }
 
-    /// Which replica this is.
+    /// This replica's id.
     pub(crate) fn me(&self) -> ReplicaId {
         self.me
     }
 
-    /// Returns once everything that was answered before the call is applied here, and nobody else can have answered
-    /// more.
+    /// Waits until every mutation acknowledged before the call is applied here, and confirms that no other leader can
+    /// have acknowledged more.
     ///
     /// # Errors
-    /// `NotLeader`, also when no majority can be reached.
+    /// `NotLeader`, also if no quorum is reachable.
     pub(crate) async fn read_barrier(&self) -> Result<(), Refusal> {
         if self.confirm().await {
             return Ok(());
@@ -261,7 +264,7 @@ impl Consensus {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(self.not_leader(&forward)),
             Err(error) => {
-                tracing::debug!(group = %self.group, %error, "read index");
+                tracing::debug!(group = %self.group, %error, "ReadIndex failed");
                 Err(Refusal::NotLeader { group: self.group, leader: None })
             }
         }
@@ -272,7 +275,7 @@ impl Consensus {
         Refusal::NotLeader { group: self.group, leader }
     }
 
-    /// What the replica knows now.
+    /// The replica's current view of its group.
     pub(crate) fn status(&self) -> GroupStatus {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -295,7 +298,7 @@ impl Consensus {
         }
     }
 
-    /// Who leads, as far as this replica knows.
+    /// The leader, as far as this replica knows.
     pub(crate) fn leader(&self) -> Option<ReplicaId> {
         self.raft.server_metrics().borrow_watched().current_leader
     }
@@ -307,8 +310,8 @@ impl Consensus {
         (metrics.state == ServerState::Leader).then_some(metrics.vote.leader_id.term)
     }
 
-    /// Calls `see` with whether this replica leads, now and at every change, until the replica stops; then returns why. A new lead
-    /// is a change, also where it is not seen that another replica led in between.
+    /// Calls `see` with whether this replica is the leader, now and on every change, until the replica stops; then
+    /// returns the reason. Leading in a new term counts as a change, even if no other leader was observed in between.
     pub(crate) async fn watch_leading(&self, mut see: impl FnMut(bool)) -> String {
         let mut metrics = self.raft.server_metrics();
         let mut state = self.raft.metrics();
@@ -325,7 +328,7 @@ impl Consensus {
                 see(false);
                 return error.to_string();
             }
-            // The metrics channel moves with everything; it is also what says that the replica stopped.
+            // The metrics channel closes when the replica stops.
             if metrics.changed().await.is_err() {
                 see(false);
                 let why = state.borrow_and_update().running_state.clone();
@@ -334,7 +337,7 @@ impl Consensus {
         }
     }
 
-    /// Asks for an election at once, if nobody else could win it.
+    /// Triggers an immediate election if this replica is the only voter.
     pub(crate) async fn elect_if_alone(&self) {
         let alone = {
             let metrics = self.raft.metrics();
@@ -345,15 +348,14 @@ impl Consensus {
             && self.rebuild.lock().is_none()
             && let Err(error) = self.raft.trigger().elect(false).await
         {
-            tracing::debug!(group = %self.group, %error, "elect at once");
+            tracing::debug!(group = %self.group, %error, "failed to trigger an election");
         }
     }
 
-    /// Asks a member that votes to take over the lead. Answered once it is asked; whether it leads then, only its
-    /// election shows.
+    /// Starts a leadership transfer to a voter. Returns once it is requested; the voter may still lose the election.
     ///
     /// # Errors
-    /// `NotLeader`; it does not vote here; the replica was stopped.
+    /// `NotLeader`; the node is not a voter; the replica was stopped.
     pub(crate) async fn transfer_lead(&self, to: NodeId) -> Result<(), Refusal> {
         let successor = {
             let metrics = self.raft.metrics();
@@ -365,16 +367,17 @@ impl Consensus {
             metrics.membership_config.voter_ids().find(|voter| voter.node == to)
         };
         let Some(successor) = successor else {
-            return Err(Refusal::Invalid { why: format!("node {to} does not vote in group {}", self.group) });
+            return Err(Refusal::Invalid { why: format!("node {to} is not a voter in group {}", self.group) });
         };
-        // A leader that is told to hand over to itself would wait for its own election and take no entries meanwhile.
+        // A transfer to itself would make the leader wait for its own election, accepting no entries meanwhile.
         if successor == self.me {
             return Ok(());
         }
         self.raft.trigger().transfer_leader(successor).await.map_err(stopped)
     }
 
-    /// Makes a snapshot point if there is much behind the last one, and lets go of the log before it but for so many entries.
+    /// Takes a Raft snapshot if more than `spared` entries were applied since the last one, and purges the log up to
+    /// `spared` entries before the snapshot.
     ///
     /// # Errors
     /// The replica was stopped.
@@ -389,10 +392,10 @@ impl Consensus {
         Ok(())
     }
 
-    /// Takes one step from the members the group has towards those it should have. Says whether there is nothing to do.
+    /// Moves the membership one step towards `wanted`. Returns true if it has converged.
     ///
-    /// A new member first learns, then votes. The former life of a member's node leaves in the same change in which the
-    /// new one gets its vote; others leave once all that should vote do.
+    /// A new member joins as a learner and is then promoted. A previous incarnation of the same node is removed in the
+    /// change that promotes the new one. Other members are removed once all wanted members are voters.
     ///
     /// # Errors
     /// `NotLeader`; the change failed.
@@ -418,7 +421,7 @@ impl Consensus {
             let caught_up: BTreeSet<ReplicaId> =
                 learners.iter().copied().filter(|id| lag(id).is_some_and(|lag| lag <= CAUGHT_UP)).collect();
             let voters: BTreeSet<ReplicaId> = membership.voter_ids().collect();
-            // Of those that stay, the one that has most of the log.
+            // The most up-to-date of the voters that stay.
             let heirs = voters.intersection(wanted).filter_map(|id| Some((lag(id)?, *id)));
             let heir = heirs.filter(|(_, id)| *id != self.me).min().map(|(_, id)| id);
             (membership.get_joint_config().len() > 1, voters, learners, caught_up, heir)
@@ -435,7 +438,7 @@ impl Consensus {
         let promoted: BTreeSet<ReplicaId> =
             wanted.iter().copied().filter(|id| caught_up.contains(id) && !voters.contains(id)).collect();
         if !promoted.is_empty() {
-            // The other life of a node that comes back empty is gone for good.
+            // The previous incarnation of a node that came back empty never returns.
             let former = |id: &ReplicaId| !wanted.contains(id) && promoted.iter().any(|new| new.node == id.node);
             let next: BTreeSet<ReplicaId> =
                 voters.iter().copied().filter(|id| !former(id)).chain(promoted.iter().copied()).collect();
@@ -444,8 +447,7 @@ impl Consensus {
         let leaving: BTreeSet<ReplicaId> = voters.difference(wanted).copied().collect();
         if !leaving.is_empty() && !wanted.is_empty() && wanted.is_subset(&voters) {
             if let Some(heir) = heir.filter(|_| leaving.contains(&self.me)) {
-                // Whoever stays takes the lead first: a leader that is no member any more would leave the group without
-                // one.
+                // Transfer leadership first: removing the leader would leave the group without one.
                 self.raft.trigger().transfer_leader(heir).await.map_err(stopped)?;
                 return Ok(false);
             }
@@ -474,10 +476,10 @@ impl Consensus {
         }
     }
 
-    /// Answers one request of another replica.
+    /// Handles one request from another replica.
     ///
     /// # Errors
-    /// It is garbled, of a kind that is not known, or the replica was stopped.
+    /// It is malformed or of an unknown kind, or the replica was stopped.
     pub(crate) async fn answer(&self, kind: u32, body: Bytes) -> Result<Bytes, Refusal> {
         match kind {
             kind::VOTE => {
@@ -504,7 +506,7 @@ impl Consensus {
         }
     }
 
-    /// Answers a stream of append requests, in order. Ends at the first that can't be.
+    /// Handles a stream of append requests, in order. Ends at the first that cannot be handled.
     pub(crate) fn answer_stream(
         &self,
         bodies: impl Stream<Item = Bytes> + Send + 'static,
@@ -513,7 +515,7 @@ impl Consensus {
         let until = || {
             let mut closed = self.closed.subscribe();
             Box::pin(async move {
-                // That the sender is gone means the same.
+                // A dropped sender also means closed.
                 let _ = closed.wait_for(|closed| *closed).await;
             })
         };
@@ -522,7 +524,7 @@ impl Consensus {
             .map(codec::decode::<AppendEntriesRequest<TypeConfig>>)
             .take_while(move |request| {
                 if let Err(error) = request {
-                    tracing::warn!(%group, %error, "a stream of another replica");
+                    tracing::warn!(%group, %error, "malformed request in an append stream");
                 }
                 futures::future::ready(request.is_ok())
             })
@@ -534,10 +536,10 @@ impl Consensus {
         answers.take_until(until())
     }
 
-    /// Takes a received snapshot, if it brings this replica forward.
+    /// Installs a received snapshot, if it is ahead of this replica.
     ///
     /// # Errors
-    /// The replica was stopped, or did not ask for a snapshot that says it did.
+    /// The replica was stopped, or the snapshot is marked as requested but was not.
     pub(crate) async fn install(&self, head: SnapshotHead, spool: Spool) -> Result<Bytes, Refusal> {
         if head.asked {
             self.finish_rebuild(head.meta, spool).await?;
@@ -550,9 +552,9 @@ impl Consensus {
         Ok(codec::encode(&response))
     }
 
-    /// Where the log holds all that a snapshot covers, lets the replica apply it first, so that the snapshot is nothing new.
-    /// openraft would take it, and what it counts as written would go back to the snapshot's end, which its own
-    /// assertions forbid (found by seed 70980). Who can't learn in time how far it is committed takes the snapshot.
+    /// If the local log already covers a snapshot, waits for it to be applied, so that openraft ignores the snapshot.
+    /// Installing it would move openraft's written position back to the snapshot's end, which violates its own
+    /// assertions. A replica that does not learn the commit index in time installs the snapshot.
     async fn apply_first(&self, end: Option<LogId>) {
         let Some(end) = end else { return };
         let (last, applied) = {
@@ -563,16 +565,16 @@ impl Consensus {
         if applied < Some(end.index) && last >= Some(end.index) {
             let wait = self.raft.wait(Some(APPLY_FIRST));
             if let Err(error) = wait.applied_index_at_least(Some(end.index), "before a snapshot").await {
-                tracing::debug!(group = %self.group, %error, "a snapshot comes before what the log holds is applied");
+                tracing::debug!(group = %self.group, %error, "installing a snapshot before the local log was applied");
             }
         }
     }
 
-    /// Rebuilds lost records from a snapshot that was asked for. From then on the replica is one like the others.
+    /// Rebuilds lost records from a requested snapshot, and returns the replica to normal operation.
     async fn finish_rebuild(&self, meta: SnapshotMeta, spool: Spool) -> Result<(), Refusal> {
         let rebuild = self.rebuild.lock().take();
         let Some(rebuild) = rebuild else {
-            return Err(Refusal::Invalid { why: "no snapshot was asked for".into() });
+            return Err(Refusal::Invalid { why: "no snapshot was requested".into() });
         };
         if meta.last_log_id.is_none_or(|last| last < rebuild.from) {
             *self.rebuild.lock() = Some(rebuild);
@@ -592,12 +594,12 @@ impl Consensus {
         Ok(())
     }
 
-    /// Whether the records were lost, and the snapshot that was asked for is not there yet.
+    /// Whether the records were lost and the requested snapshot has not arrived yet.
     pub(crate) fn is_rebuilding(&self) -> bool {
         self.rebuild.lock().is_some()
     }
 
-    /// While the records are lost: asks the leader for a snapshot. Says whether there is still one to wait for.
+    /// Requests a snapshot from the leader if the records are lost. Returns whether they are.
     pub(crate) async fn ask_for_snapshot(&self, limit: Duration) -> bool {
         if !self.is_rebuilding() {
             return false;
@@ -612,15 +614,15 @@ impl Consensus {
         if let Some(leader) = leader
             && let Err(error) = self.network.link(leader, &addr).call(kind::ASK_SNAPSHOT, Bytes::new(), limit).await
         {
-            tracing::warn!(group = %self.group, %error, %leader, "ask for a snapshot");
+            tracing::warn!(group = %self.group, %error, %leader, "failed to request a snapshot");
         }
         true
     }
 
-    /// Sends a replica that lost its records a snapshot.
+    /// Sends a snapshot to a replica that lost its records.
     ///
     /// # Errors
-    /// This replica does not lead; the snapshot can't be read or sent.
+    /// This replica is not the leader; the snapshot cannot be read or sent.
     pub(crate) async fn send_snapshot(&self, to: ReplicaId) -> Result<(), Refusal> {
         let (vote, addr) = {
             let metrics = self.raft.metrics();
@@ -639,7 +641,7 @@ impl Consensus {
         Ok(())
     }
 
-    /// Who is a member, as of the last entry applied here.
+    /// Whether a replica is in the group's current membership, as known here.
     pub(crate) fn is_member(&self, id: ReplicaId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -651,13 +653,13 @@ impl Consensus {
     pub(crate) async fn shutdown(&self) {
         self.closed.send_replace(true);
         if let Err(error) = self.raft.shutdown().await {
-            tracing::error!(group = %self.group, %error, "stop the replica");
+            tracing::error!(group = %self.group, %error, "failed to stop the replica");
         }
     }
 }
 
-/// Whether a replica leads, if that is news after what was `seen` of it, by the term in which it does. Whoever leads in another term
-/// begins anew: those who were heard by the leader in between were not heard here.
+/// Returns whether the replica leads, if the term in which it leads differs from the one last `seen`. Leading in a new
+/// term must reset the soft state, because renewals that reached an intervening leader were not seen here.
 fn news_of_lead(seen: &mut Option<Option<u64>>, led: Option<u64>) -> Option<bool> {
     (seen.replace(led) != Some(led)).then_some(led.is_some())
 }

@@ -1,4 +1,4 @@
-//! What replicas send each other: gRPC messages whose bodies are openraft's requests in our own encoding.
+//! The Raft transport: gRPC messages that carry openraft's requests in Weft's own encoding.
 
 use std::future::Future;
 use std::io;
@@ -33,40 +33,40 @@ use super::types::{Address, Snapshot, TypeConfig, Vote};
 use crate::site::map::MapCell;
 use crate::site::peers::Peers;
 
-/// What the body of a message is.
+/// The message types.
 pub(crate) mod kind {
     /// A vote request; answered with a vote response.
     pub(crate) const VOTE: u32 = 1;
-    /// The same before standing for election.
+    /// A pre-vote request; answered with a vote response.
     pub(crate) const PRE_VOTE: u32 = 2;
-    /// An append request; answered with an append response, in a stream with an append answer.
+    /// An append request; answered with an append response, or in a stream with a stream result.
     pub(crate) const APPEND: u32 = 3;
-    /// A leader asks its successor to stand; answered with a transfer response.
+    /// A leadership transfer request; answered with a transfer response.
     pub(crate) const TRANSFER: u32 = 4;
-    /// A replica that lost its records asks the leader for them; answered with nothing, the snapshot comes by itself.
+    /// A replica that lost its records requests a snapshot. The reply is empty; the snapshot is sent separately.
     pub(crate) const ASK_SNAPSHOT: u32 = 5;
-    /// A snapshot's head, pieces and end; the whole is answered with a snapshot response.
+    /// A snapshot's header, pieces and trailer; the whole stream is answered with a snapshot response.
     pub(crate) const SNAPSHOT_HEAD: u32 = 6;
     pub(crate) const SNAPSHOT_PIECE: u32 = 7;
     pub(crate) const SNAPSHOT_END: u32 = 8;
-    /// A leader asks for a read whether it still leads, by its leader id; answered with a flag.
+    /// A leadership confirmation for a read, carrying the leader id; answered with a flag.
     pub(crate) const CONFIRM: u32 = 9;
 }
 
-/// Waited before an error is given to openraft, which else opens the next stream at once, for ever.
+/// Delay before an error is returned to openraft, which would otherwise reopen the stream in a busy loop.
 const ERROR_PAUSE: Duration = Duration::from_millis(50);
-/// A stream with requests out that brings no answer for so long is given up.
+/// A stream with outstanding requests fails after this long without a reply.
 const STALL: Duration = Duration::from_secs(2);
-/// The slowest link on which a probe with entries still succeeds: 2 Mbit/s.
+/// The lowest bandwidth at which a probe with entries does not time out: 2 Mbit/s.
 const SLOWEST_BYTES_PER_MS: u64 = 250;
 /// Bytes of records in one piece of a snapshot.
 const PIECE_BYTES: usize = 512 << 10;
-/// A snapshot of which the receiver takes nothing for so long is given up.
+/// Interval at which a snapshot transfer is checked for progress.
 const SNAPSHOT_STALL: Duration = Duration::from_secs(30);
-/// Time the receiver may take to install a snapshot it has.
+/// A transfer fails after this long without progress, which includes the time to install the snapshot.
 const SNAPSHOT_INSTALL: Duration = Duration::from_secs(600);
 
-/// Who sends, and how members are found.
+/// The sender's identity, and the means to reach other members.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) site: SiteId,
@@ -78,7 +78,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// The way to a member. `fallback` is used while the site map does not know it.
+    /// A link to a member. `fallback` is its address while the cluster map does not list it.
     pub(crate) fn link(&self, to: ReplicaId, fallback: &str) -> Link {
         Link { network: self.clone(), to, fallback: fallback.to_string() }
     }
@@ -92,7 +92,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// The way to one member of the group.
+/// A link to one member of the group.
 #[derive(Clone)]
 pub(crate) struct Link {
     network: Network,
@@ -122,7 +122,7 @@ impl Link {
         }
     }
 
-    /// One request, one answer, within `limit`.
+    /// A unary call with a timeout of `limit`.
     pub(crate) async fn call(&self, kind: u32, body: Bytes, limit: Duration) -> Result<Bytes, Refusal> {
         let mut client = self.client()?;
         match tokio::time::timeout(limit, client.call(self.message(kind, body))).await {
@@ -152,8 +152,8 @@ impl Link {
         let mut client = self.client()?;
         let sent = Arc::new(AtomicU64::new(0));
         let (link, count) = (self.clone(), sent.clone());
-        // The connection may hold on to the requests after the answers were dropped; but openraft locks what they are
-        // made from while one is awaited, so the next stream could not begin.
+        // The connection may keep the request stream after the replies are dropped. openraft holds a lock while a
+        // request is awaited, so the next stream could not start unless this one is ended explicitly.
         let (answered, dropped) = oneshot::channel::<()>();
         let fed = pace::feed(input.take_until(dropped), self.to, self.network.pace.clone());
         let out = fed.map(move |request| {
@@ -182,10 +182,10 @@ impl Link {
         })))
     }
 
-    /// Sends the records of `view` behind `head`, and waits until the receiver has installed them.
+    /// Sends `head` and the records of `view`, and waits until the receiver has installed them.
     ///
     /// # Errors
-    /// The receiver refused, fell silent, or could not be reached; the store failed.
+    /// The receiver rejected the snapshot, stalled or is unreachable; the store failed.
     pub(crate) async fn send_snapshot(
         &self,
         head: SnapshotHead,
@@ -225,9 +225,11 @@ impl Link {
                     let now = moved.load(Ordering::Relaxed);
                     still = if now == last { still + SNAPSHOT_STALL } else { Duration::ZERO };
                     last = now;
-                    // The receiver is silent while it installs.
+                    // The transfer makes no progress while the receiver installs.
                     if still >= SNAPSHOT_INSTALL {
-                        return Err(Refusal::Unknown { why: format!("replica {} takes no snapshot", self.to) });
+                        return Err(Refusal::Unknown {
+                            why: format!("the snapshot transfer to replica {} stalled", self.to),
+                        });
                     }
                 }
             }
@@ -246,13 +248,13 @@ fn unreachable(error: impl ToString) -> RPCError<TypeConfig> {
 
 type AnswerStream = BoxStream<'static, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
-/// The answers of a stream, with the count of requests that wait for one.
+/// The replies of an append stream, with the counts needed to tell whether any is outstanding.
 struct Answers {
     answers: tonic::Streaming<RaftMessage>,
     from: (ReplicaId, Arc<Pace>),
     sent: Arc<AtomicU64>,
     received: u64,
-    /// Dropped with this, which ends the requests.
+    /// Dropping this ends the request stream.
     _answered: oneshot::Sender<()>,
 }
 
@@ -270,15 +272,15 @@ impl Answers {
                 }
                 Ok(Ok(None)) => return Ok(None),
                 Ok(Err(status)) => return Err(status::from_status(&status)),
-                Err(_) if waiting => return Err(Refusal::Unknown { why: "the follower fell silent".into() }),
-                // An idle group sends nothing here; heartbeats go their own way.
+                Err(_) if waiting => return Err(Refusal::Unknown { why: "the follower stopped responding".into() }),
+                // An idle group sends nothing on this stream; heartbeats are separate calls.
                 Err(_) => {}
             }
         }
     }
 }
 
-/// Walks over the records of a view, a piece at a time.
+/// Iterates over the records of a view, one piece at a time.
 struct Cursor {
     view: Arc<dyn View + Send + Sync>,
     from: Vec<u8>,
@@ -293,7 +295,7 @@ impl Cursor {
         Cursor { view, from: Vec::new(), records: 0, sum: crc32fast::Hasher::new(), last: false, done: false }
     }
 
-    /// The next piece, or the end behind the last.
+    /// The next piece, or the trailer after the last one.
     fn next(&mut self) -> io::Result<(u32, Bytes)> {
         if self.last {
             self.done = true;
@@ -348,7 +350,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(futures::stream::empty()) as AnswerStream);
             };
-            // A heartbeat or a probe is a single request: a call costs less than a stream.
+            // A heartbeat or a probe is a single request, and a unary call is cheaper than a stream.
             let second = match input.next().now_or_never() {
                 Some(None) => {
                     let last = first.entries.last().map(|entry| entry.log_id).or(first.prev_log_id);
@@ -357,7 +359,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
                         self.ask(kind::APPEND, &first, &option).await;
                     return match answer {
                         Ok(AppendEntriesResponse::Conflict) if previous.is_none() => {
-                            Err(unreachable("a follower sees a conflict before the first entry"))
+                            Err(unreachable("a follower reported a conflict before the first entry"))
                         }
                         Ok(answer) => {
                             let answer = answer.into_stream_result(previous, last);

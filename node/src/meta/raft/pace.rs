@@ -1,12 +1,12 @@
-//! How fast the leader feeds each follower.
+//! Paces replication to each follower.
 //!
-//! A majority decides an entry. As many followers as that takes get every entry at once; the others get what came
-//! together within [`REST`], in one message: a third copy costs a fraction of the second in processor time and flushes.
-//! No entry waits longer than that for anybody, so nothing but speed depends on who is needed. Where one of them falls
-//! silent, the next one takes its place.
+//! An entry commits on a quorum. As many followers as a quorum needs get every entry immediately. The others get one
+//! batch per [`REST`], so the third copy costs a fraction of the CPU time and flushes of the second. No entry is
+//! delayed longer than that for any follower, so the choice affects only performance. If a needed follower stops
+//! responding, the next one replaces it.
 //!
-//! How far the log is committed is told with entries, every [`NEWS`] at the most often: followers answer nobody, so they
-//! may know it a little later, and then apply several entries together.
+//! The commit index is piggybacked on entries, at most once per [`NEWS`]. Followers serve no clients, so they can learn
+//! it slightly later and apply several entries at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,38 +23,38 @@ use super::types::{LogId, Membership, TypeConfig};
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// A follower that is not needed gets entries so often at the most.
+/// Minimum interval between batches to a follower that is not needed for the quorum.
 const REST: Duration = Duration::from_millis(10);
-/// A follower hears so often at the most how far the log is committed.
+/// Minimum interval between commit index updates to a follower.
 const NEWS: Duration = Duration::from_millis(10);
-/// A follower that owes an answer for so long is not the one to wait for.
+/// A needed follower with a reply outstanding for this long is replaced.
 const SILENT: Duration = Duration::from_millis(25);
-/// More entries than this in one message: the follower is catching up, and does not rest.
+/// A message with more entries than this means that the follower is catching up, so the next one is not delayed.
 const MANY: usize = 64;
 
-/// Who is needed, shared by everything that a replica sends as the leader.
+/// Tracks which followers are needed for the quorum. Shared by all of a leader's senders.
 pub(crate) struct Pace {
     me: ReplicaId,
     ranks: Mutex<Ranks>,
 }
 
 impl Pace {
-    /// For a replica whose group's members are not known yet.
+    /// Creates the state for a replica whose membership is not known yet.
     pub(crate) fn new(me: ReplicaId) -> Arc<Pace> {
         Arc::new(Pace { me, ranks: Mutex::default() })
     }
 
-    /// Takes note of the group's members.
+    /// Records the group's membership.
     pub(super) fn note_members(&self, members: &Membership) {
         self.ranks.lock().note_members(self.me, members.get_joint_config());
     }
 
-    /// Where among the other voters, in their order, those begin that are asked first.
+    /// The index, among the other voters, of the first needed follower.
     pub(super) fn first(&self) -> usize {
         self.ranks.lock().first
     }
 
-    /// Begins with the next one, unless somebody else has seen to it since `first` was the first.
+    /// Rotates to the next follower, unless another task has done so since `first` was read.
     pub(super) fn pass_over(&self, first: usize) {
         self.ranks.lock().pass_over(first);
     }
@@ -63,12 +63,12 @@ impl Pace {
         self.ranks.lock().needs(follower)
     }
 
-    /// A request went out.
+    /// Records that a request was sent.
     pub(super) fn asked(&self, follower: ReplicaId) {
         self.ranks.lock().owing.entry(follower).or_insert_with(Instant::now);
     }
 
-    /// An answer came; whether others are still to come.
+    /// Records a reply, and whether more are outstanding.
     pub(super) fn answered(&self, follower: ReplicaId, owes_more: bool) {
         let mut ranks = self.ranks.lock();
         match owes_more {
@@ -78,16 +78,16 @@ impl Pace {
     }
 }
 
-/// The voters besides the leader, and which of them are needed now.
+/// The voters other than the leader, and which of them are currently needed.
 #[derive(Default)]
 struct Ranks {
-    /// Empty while members change: then all are needed.
+    /// Empty during a membership change, when all followers are needed.
     others: Vec<ReplicaId>,
-    /// How many of them make a majority with the leader.
+    /// How many of them form a quorum with the leader.
     needed: usize,
-    /// Where among them the needed ones begin.
+    /// Index of the first needed follower.
     first: usize,
-    /// Since when followers owe an answer.
+    /// Since when each follower has had a reply outstanding.
     owing: BTreeMap<ReplicaId, Instant>,
 }
 
@@ -96,7 +96,7 @@ impl Ranks {
         self.others.clear();
         if let [voters] = config {
             self.others.extend(voters.iter().filter(|id| **id != me));
-            // A leader that has no vote needs a majority of the others.
+            // A leader that is not a voter needs a majority of the others.
             self.needed = (voters.len() / 2 + 1).saturating_sub(usize::from(voters.contains(&me)));
         }
         self.first = self.first.checked_rem(self.others.len()).unwrap_or(0);
@@ -116,7 +116,7 @@ impl Ranks {
         }
     }
 
-    /// Passes over the first one if somebody who is needed is silent.
+    /// Rotates if a needed follower is unresponsive.
     fn relieve(&mut self, now: Instant) {
         let is_silent = |id: &ReplicaId| self.owing.get(id).is_some_and(|since| now >= *since + SILENT);
         if self.others.iter().any(|id| self.needs(*id) && is_silent(id)) {
@@ -125,8 +125,8 @@ impl Ranks {
     }
 }
 
-/// What openraft has for one follower, at that follower's pace. It makes each request when it is asked for one, of all
-/// that is in the log by then.
+/// Paces openraft's requests to one follower. openraft builds each request on demand from all entries then in the log,
+/// so delaying the poll batches them.
 pub(super) fn feed<S>(input: S, to: ReplicaId, pace: Arc<Pace>) -> impl Stream<Item = Request> + Send
 where
     S: Stream<Item = Request> + Send + Unpin + 'static,
@@ -139,9 +139,9 @@ struct Feed<S> {
     input: Fuse<S>,
     to: ReplicaId,
     pace: Arc<Pace>,
-    /// When the last request left; `None` if there is more behind it.
+    /// When the last request was sent; `None` while the follower is catching up.
     rests_from: Option<Instant>,
-    /// When the follower was told how far the log is committed, and how far.
+    /// When the commit index was last sent, and its value.
     told: Option<(Instant, Option<LogId>)>,
 }
 
@@ -154,8 +154,8 @@ impl<S: Stream<Item = Request> + Unpin> Feed<S> {
             self.pace.ranks.lock().relieve(Instant::now());
         }
         let mut request = self.input.next().await?;
-        // openraft sends one without entries after each commit. The next entry says the same. The first of a stream may be
-        // there to find out what the follower has.
+        // openraft sends an empty request after each commit. Wait for the next entry, which carries the same
+        // information. The first request of a stream is not delayed, because it may be a probe.
         let due = Instant::now() + NEWS;
         while request.entries.is_empty() && self.told.is_some() {
             match tokio::time::timeout_at(due, self.input.next()).await {
@@ -164,7 +164,7 @@ impl<S: Stream<Item = Request> + Unpin> Feed<S> {
             }
         }
         let now = Instant::now();
-        // Once the last of these entries is committed, openraft has a request to say so: nothing remains untold.
+        // openraft sends another request when the last of these entries commits, so the update is only deferred.
         let more_to_tell = request.entries.last().is_some_and(|last| request.leader_commit < Some(last.log_id));
         match self.told {
             Some((at, commit)) if more_to_tell && now < at + NEWS => request.leader_commit = commit,

@@ -1,4 +1,5 @@
-//! openraft's state machine over the group's [`Machine`]: batches of entries in, replies out, snapshots of the records.
+//! Implements openraft's state machine on the group's [`Machine`]: applies batches of entries, and builds and installs
+//! snapshots.
 
 use std::io;
 use std::sync::Arc;
@@ -19,29 +20,29 @@ use crate::meta::spool::Spool;
 /// Entries applied in one write to the store.
 const BATCH: usize = 256;
 
-/// Records of a snapshot.
+/// The data of a snapshot.
 pub(crate) enum Image {
     /// A view of the store, to be sent.
     View(Arc<dyn View + Send + Sync>),
-    /// What was received, to be installed.
+    /// A received snapshot, to be installed.
     Spooled(Spool),
-    /// Nothing: the store was lost and is being rebuilt. Never sent, since such a replica does not lead.
+    /// No data: the store was lost and is being rebuilt. Never sent, because such a replica does not lead.
     Missing,
 }
 
-/// The state machine of a group as openraft drives it: one call at a time.
+/// A group's state machine, which openraft calls serially.
 pub(crate) struct States {
     machine: Arc<Machine>,
     log: LogStore,
     pace: Arc<Pace>,
     position: Position,
-    /// Set while the store is being rebuilt: says how far the records have come once it is done.
+    /// Set while the store is being rebuilt. Yields the applied position when the rebuild is done.
     rebuilt: Option<oneshot::Receiver<Position>>,
 }
 
 impl States {
-    /// The state of a store that is as far as `position`. While `rebuilt` is unanswered the store is not touched, and
-    /// `position` says where the log begins.
+    /// Wraps a store that has applied up to `position`. While `rebuilt` is pending, the store is not touched and
+    /// `position` is the start of the log.
     pub(crate) fn new(
         machine: Arc<Machine>,
         log: LogStore,
@@ -54,7 +55,7 @@ impl States {
         states
     }
 
-    /// Tells those who need to know it who is a member.
+    /// Passes the current membership to the log store and the pacer.
     fn note_members(&self) {
         self.log.note_members(&self.position.membership);
         self.pace.note_members(self.position.membership.membership());
@@ -69,7 +70,7 @@ impl States {
         let mut positions = Vec::with_capacity(batch.len());
         let mut responders: Vec<Option<ApplyResponder<TypeConfig>>> = Vec::with_capacity(batch.len());
         for (entry, responder) in batch {
-            // After a rebuild the store may be ahead of what openraft knows.
+            // After a rebuild the store may be ahead of openraft's applied index.
             if self.position.applied.is_some_and(|applied| entry.log_id.index <= applied.index) {
                 if let Some(responder) = responder {
                     responder.send(None);
@@ -105,7 +106,7 @@ impl States {
             (position.applied.map_or(0, |applied| applied.index), codec::encode(&position))
         });
         let replies = replies.await?;
-        assert!(position.applied == Some(last), "the machine asks for the position behind its last entry");
+        assert!(position.applied == Some(last), "the machine requests the position after its last entry");
         let members_changed = position.membership != self.position.membership;
         self.position = position;
         if members_changed {
@@ -120,12 +121,12 @@ impl States {
     }
 }
 
-/// Makes durable what was applied when it was made. That is all a snapshot is, the store being the state; its records
-/// are read only when they are sent.
+/// Builds a snapshot by making the applied entries durable. The store is the state, so nothing is copied; records are
+/// read only when a snapshot is sent.
 pub(crate) struct Builder {
     machine: Arc<Machine>,
     meta: SnapshotMeta,
-    /// Whether the store is whole.
+    /// False while the store is being rebuilt.
     whole: bool,
 }
 
@@ -134,7 +135,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         if self.whole {
-            // The log is given back up to here once this returns.
+            // openraft may purge the log up to here once this returns.
             self.machine.persist().await?;
         }
         Ok(Snapshot { meta: self.meta.clone(), snapshot: Image::Missing })
@@ -154,7 +155,7 @@ impl RaftStateMachine<TypeConfig> for States {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         if let Some(rebuilt) = self.rebuilt.take() {
-            let position = rebuilt.await.map_err(|_| io::Error::other("the rebuild was given up"))?;
+            let position = rebuilt.await.map_err(|_| io::Error::other("the rebuild was abandoned"))?;
             self.position = position;
             self.note_members();
         }
@@ -177,7 +178,9 @@ impl RaftStateMachine<TypeConfig> for States {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, image: Image) -> io::Result<()> {
         let spool = match image {
             Image::Spooled(spool) => spool,
-            Image::View(_) | Image::Missing => return Err(io::Error::other("a snapshot that was not received")),
+            Image::View(_) | Image::Missing => {
+                return Err(io::Error::other("only a received snapshot can be installed"));
+            }
         };
         let position = Position { applied: meta.last_log_id, membership: meta.last_membership.clone() };
         let index = meta.last_log_id.map_or(0, |last| last.index);

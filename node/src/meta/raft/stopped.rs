@@ -1,7 +1,7 @@
-//! A replica that does not run: what it has, and how it is made the only voter of its group.
+//! Offline access to a stopped replica: inspects its log, and makes it the only voter of its group.
 //!
-//! openraft goes by the last membership in the log, whether or not that was committed. So an entry at the log's end suffices:
-//! at its next start the replica elects itself, and everything in its log is committed.
+//! openraft uses the last membership in the log, whether or not it is committed. So appending one entry is enough: at
+//! its next start the replica elects itself and commits its whole log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,10 +16,10 @@ use super::log::LogStore;
 use super::types::{Address, Entry, EntryPayload, LeaderId, LogId, Membership, Payload, Vote};
 use crate::meta::log::GroupLog;
 
-/// Applied entries that are looked through for the last command.
+/// How many applied entries are searched for the last command.
 const STEP: u64 = 256;
 
-/// What a stopped replica has.
+/// The state of a stopped replica.
 pub(crate) struct Stopped {
     log: LogStore,
     last: LogId,
@@ -28,10 +28,10 @@ pub(crate) struct Stopped {
 }
 
 impl Stopped {
-    /// Looks through a group's log, given the position that its records are at. `None` if there is nothing.
+    /// Inspects a group's log, given the applied position of its records. Returns `None` if the log is empty.
     ///
     /// # Errors
-    /// It can't be read; log and records can't go on without another replica.
+    /// The log cannot be read, or the log and records are unusable without another replica.
     pub(crate) async fn look(log: GroupLog, position: Option<Bytes>) -> io::Result<Option<Stopped>> {
         let mut log = LogStore::new(log)?;
         let position = position.map(codec::decode::<Position>).transpose()?.unwrap_or_default();
@@ -39,18 +39,18 @@ impl Stopped {
         let Some(last) = state.last_log_id else { return Ok(None) };
         if state.last_purged_log_id > position.applied {
             return Err(io::Error::other(
-                "its records lack what its log no longer holds: only another replica has that",
+                "its records are missing entries that are purged from its log; only another replica has them",
             ));
         }
         if let Some(applied) = position.applied
             && (applied > last || log.id_at(applied.index).await?.is_some_and(|at| at != applied))
         {
-            return Err(io::Error::other("its log and its records are not in line: start the node once, and stop it"));
+            return Err(io::Error::other("its log and its records do not match: start the node once, then stop it"));
         }
         let mut voters: BTreeSet<ReplicaId> = position.membership.membership().voter_ids().collect();
         let mut newest = None;
         let first = state.last_purged_log_id.map_or(0, |purged| purged.index + 1);
-        // Behind what is applied for the members, and some before it for a command.
+        // Scan the unapplied entries for a membership, and some applied ones for the last command.
         let mut from = position.applied.map_or(0, |applied| applied.index.saturating_sub(STEP)).max(first);
         while from <= last.index {
             let entries = log.read_some(from, last.index + 1).await?;
@@ -74,18 +74,18 @@ impl Stopped {
         self.last.index
     }
 
-    /// Who votes, by the last word in its log.
+    /// The voters, according to the last membership in the log.
     pub(crate) fn voters(&self) -> &BTreeSet<ReplicaId> {
         &self.voters
     }
 
-    /// The last command in its log, if it is near the end.
+    /// The last command in the log, if it is near the end.
     pub(crate) fn newest(&self) -> Option<&Bytes> {
         self.newest.as_ref()
     }
 
-    /// Makes `me`, which answers at `addr`, the only voter, and puts a command behind that. Durable when it returns. While
-    /// the node is not yet who `me` says, nothing of it counts: if the others come back after all, they replace it.
+    /// Durably appends a membership with `me`, at `addr`, as the only voter, followed by `command`. This has no effect
+    /// until the node takes the identity `me`: if the other nodes return before that, they overwrite these entries.
     ///
     /// # Errors
     /// The disk failed.

@@ -1,4 +1,4 @@
-//! The types that openraft is told to work with.
+//! The type configuration for openraft.
 
 use std::fmt;
 
@@ -9,14 +9,14 @@ use weft_core::refusal::Refusal;
 
 use super::states::States;
 
-/// Where a member answers, `host:port`, as it was when the member was added. The site map, where newer, goes before it.
+/// A member's address at the time it was added. The cluster map takes precedence if it lists the member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Address {
     /// `host:port`.
     pub(crate) addr: String,
 }
 
-/// What one log entry says: an encoded [`weft_core::entry::Entry`].
+/// The payload of a log entry: an encoded [`weft_core::entry::Entry`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Payload(pub(crate) Bytes);
 
@@ -26,11 +26,11 @@ impl fmt::Display for Payload {
     }
 }
 
-/// What came of an entry; `None` for those that openraft adds itself. Never leaves the process.
+/// The result of an entry; `None` for openraft's own entries. Never leaves the process.
 pub(crate) type Reply = Option<Result<Outcome, Refusal>>;
 
 openraft::declare_raft_types!(
-    /// Members are replicas: a node and the life of its data folder.
+    /// Members are replicas: a node id and an incarnation.
     pub(crate) TypeConfig:
         D = Payload,
         R = Reply,

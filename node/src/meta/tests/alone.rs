@@ -1,4 +1,4 @@
-//! The majority is lost for good, and one node goes on.
+//! Forced recovery after the permanent loss of a quorum.
 
 use weft_core::entry::Command;
 use weft_core::site::{self, NodeJoin, SiteCommand};
@@ -10,7 +10,7 @@ use crate::settings::{RaftSettings, Settings};
 
 async fn look(cluster: &Cluster, at: usize) -> Result<Alone, AloneError> {
     let node = &cluster.nodes[at];
-    // The nodes of these tests are told who they are.
+    // The test cluster passes identities in memory and does not store them.
     Folder(&node.disk).set_identity(&node.identity).await.expect("written");
     Alone::look(&Settings { listen: cluster.addr(at), ..Settings::default() }, &node.parts()).await
 }
@@ -43,17 +43,18 @@ async fn the_one_that_is_left_goes_on_and_whoever_comes_back_begins_anew() {
     alone.go_on().await.expect("written");
     assert!(matches!(look(&cluster, 0).await, Err(AloneError::Needless)));
     cluster.start(0).await;
-    assert!(cluster.take(1).await > last, "everything is there");
+    assert!(cluster.take(1).await > last, "no entry is lost");
     let me = cluster.replica(0);
-    assert_ne!(me, before, "nobody who comes back takes it for the one that voted with them");
+    assert_ne!(me, before, "the survivor has a new Raft identity");
     assert_eq!(cluster.group(0).status().voters, [me]);
     let map = cluster.group(0).read_local(site::map).expect("a map");
     assert!(map.version > version && map.nodes.iter().all(|node| node.lost_logs >= 1), "{map:?}");
 
-    // One of the lost comes back with its folder. What it promised the others counts no more, and it is told so.
+    // A lost node returns with its data directory, and learns from the map that its log is void.
     cluster.start(1).await;
     cluster.tell(map);
-    eventually("it to give its log up", || async { (cluster.groups(1).lost_logs() > 1).then_some(()) }).await;
+    eventually("the returning node to discard its log", || async { (cluster.groups(1).lost_logs() > 1).then_some(()) })
+        .await;
     cluster.tell_map();
     cluster.members(&[0, 1]).await;
     cluster.take(1).await;

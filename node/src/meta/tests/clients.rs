@@ -1,4 +1,4 @@
-//! Clients over gRPC: each change once, over changes of leader; sessions; files that nobody holds any more.
+//! Clients over gRPC: exactly-once mutations across leader changes, sessions, orphans, locks and leases.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,7 +29,7 @@ use super::cluster::{Cluster, GROUP, LONG, eventually, quick};
 pub(super) const VOLUME: VolumeId = VolumeId(1);
 pub(super) const SPACE: SpaceId = SpaceId(1);
 
-/// A client that asks every node in turn until it knows, under the same number.
+/// A client that retries on each node in turn, with the same sequence number, until it gets a definite reply.
 pub(super) struct TestClient {
     addrs: Vec<String>,
     dial: Arc<Tcp>,
@@ -131,7 +131,7 @@ impl TestClient {
         Ok(reply.asked)
     }
 
-    /// States what is held of a file; says whether this client decides alone.
+    /// Sets this client's locks on a file. Returns whether it may manage them locally.
     async fn lock(&self, ino: Ino, held: &[Lock], alone: bool) -> Result<bool, Refusal> {
         let held = LockSet::parse(held.to_vec()).expect("in order");
         match self.apply(Op::Lock { ino, held, alone }).await? {
@@ -140,7 +140,7 @@ impl TestClient {
         }
     }
 
-    /// Waits a moment for a lock; says whether it is free.
+    /// Waits briefly for a lock. Returns whether it is free.
     async fn waits(&self, ino: Ino, lock: Lock) -> Result<bool, Refusal> {
         match self.query(Query::Obstacle { ino, lock, wait: true }).await? {
             Answer::Obstacle(found) => Ok(found.is_none()),
@@ -148,31 +148,32 @@ impl TestClient {
         }
     }
 
-    /// The files where this client is to give way with its locks.
+    /// The files whose cached locks are recalled from this client.
     async fn lock_recalls(&self) -> Result<Vec<pb::InodeRef>, Refusal> {
         self.recalls(true).await
     }
 
-    /// The same, or the directories on which it is to give up its leases.
+    /// The recalled locks or, if `locks` is false, the recalled leases.
     pub(super) async fn recalls(&self, locks: bool) -> Result<Vec<pb::InodeRef>, Refusal> {
         Ok(self.listen(locks).await?.recalled)
     }
 
-    /// All that it is told of its leases, or of its locks.
+    /// The full reply to a long poll for leases or locks.
     pub(super) async fn listen(&self, locks: bool) -> Result<pb::RecallsReply, Refusal> {
         let envelope = || Some(self.envelope(0));
         let wire = || pb::RecallsRequest { envelope: envelope(), group: GROUP.0, locks, ..Default::default() };
         self.until_known(|mut at| async move { at.recalls(wire()).await }).await
     }
 
-    /// The notices that are open once they are others than it knows, or after a while, and what is wanted back.
+    /// Polls until the open invalidations differ from `open`, or the poll times out. Returns them and the recalled
+    /// leases.
     pub(super) async fn watch(&self, dir: Ino, open: &[(NoticeId, bool)]) -> (Vec<NoticeId>, Vec<pb::InodeRef>) {
         let watching = || Some(convert::watching(&Watching { volume: VOLUME, dirs: vec![dir], open: open.into() }));
         let envelope = || Some(self.envelope(0));
         let wire =
             || pb::RecallsRequest { envelope: envelope(), group: GROUP.0, watching: watching(), ..Default::default() };
         let reply =
-            self.until_known(|mut at| async move { at.recalls(wire()).await }).await.expect("the session lives");
+            self.until_known(|mut at| async move { at.recalls(wire()).await }).await.expect("the session is open");
         let ids = reply.notices.into_iter().map(|notice| convert::parse_notice(notice).expect("a notice").0);
         (ids.collect(), reply.recalled)
     }
@@ -213,11 +214,11 @@ async fn with_volume() -> Cluster {
     cluster
 }
 
-/// Makes the records of a volume.
+/// Creates the records of a volume.
 pub(super) async fn attach(cluster: &Cluster) {
     let attach = AttachVolume { volume: VOLUME, space: SPACE, mode: 0o755, uid: 0, gid: 0 };
     let leader = cluster.group(cluster.leader().await);
-    leader.propose(None, Command::AttachVolume(attach)).await.expect("the volume's records are made");
+    leader.propose(None, Command::AttachVolume(attach)).await.expect("the volume is attached");
 }
 
 async fn names(client: &TestClient) -> Vec<String> {
@@ -249,8 +250,8 @@ async fn each_change_is_made_once_over_changes_of_leader() {
             let clients = clients.clone();
             tokio::spawn(async move {
                 for file in 0..40 {
-                    // An exclusive create that were made twice would refuse the second time.
-                    clients[at].create(&format!("{at}-{file:03}")).await.expect("nobody else makes this name");
+                    // An exclusive create would fail if it were applied twice.
+                    clients[at].create(&format!("{at}-{file:03}")).await.expect("the name is unique");
                 }
             })
         })
@@ -289,17 +290,17 @@ async fn a_nameless_file_goes_once_nobody_holds_it() {
     let holder = TestClient::open(&cluster, 1).await;
     let other = TestClient::open(&cluster, 2).await;
     let file = holder.create("held").await.expect("a new file");
-    holder.apply(Op::Unlink { parent: Ino::ROOT, name: this("held") }).await.expect("its name goes");
+    holder.apply(Op::Unlink { parent: Ino::ROOT, name: this("held") }).await.expect("the file is unlinked");
     let asked = pb::InodeRef { volume: VOLUME.0, ino: file.ino.0 };
     for round in 0..30 {
-        let questions = other.keep_alive(&[asked]).await.expect("the session lives");
-        let held = holder.keep_alive(&[]).await.expect("the session lives");
+        let questions = other.keep_alive(&[asked]).await.expect("the session is open");
+        let held = holder.keep_alive(&[]).await.expect("the session is open");
         assert!(round < 20 || held == [asked], "{questions:?} {held:?}");
         holder.query(Query::Getattr { ino: file.ino }).await.expect("it is still open there");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    eventually("the file to go", || async {
-        holder.keep_alive(&[asked]).await.expect("the session lives");
+    eventually("the file to be reaped", || async {
+        holder.keep_alive(&[asked]).await.expect("the session is open");
         let gone = holder.query(Query::Getattr { ino: file.ino }).await;
         matches!(gone, Err(Refusal::NoInode { .. })).then_some(())
     })
@@ -363,14 +364,14 @@ async fn nobody_gives_up_a_lease_for_a_snapshot_that_is_refused() {
     let holder = TestClient::open(&cluster, 1).await;
     let mkdir = Op::Mkdir { parent: Ino::ROOT, name: this("dir"), mode: 0o755 };
     let Ok(Outcome::Created { attr: dir, .. }) = holder.apply(mkdir).await else { panic!("no directory") };
-    holder.apply(Op::Lease { dir: dir.ino, numbers: 1 }).await.expect("nobody has it");
+    holder.apply(Op::Lease { dir: dir.ino, numbers: 1 }).await.expect("the directory is not leased");
     let cred = Cred { uid: 1000, gid: 1000, ..Cred::default() };
     let stranger = TestClient { cred, ..TestClient::open(&cluster, 2).await };
     let take = Op::TakeSnapshot { name: this("a"), id: 1, also: Vec::new() };
     assert_eq!(stranger.apply(take).await, Err(Refusal::NotPermitted));
     eventually("the lease to be found", || async {
         let group = cluster.group(cluster.leader().await);
-        let held = group.read_local(|view| lease::leases_on(view, VOLUME, dir.ino)).expect("the records are whole");
+        let held = group.read_local(|view| lease::leases_on(view, VOLUME, dir.ino)).expect("the records are readable");
         (!held.is_empty()).then_some(())
     })
     .await;
@@ -387,7 +388,7 @@ async fn locks_outlive_a_leader_and_not_a_silent_client() {
     let ino = holder.create("locked").await.expect("a new file").ino;
     assert_eq!(holder.lock(ino, &[byte(0)], true).await, Ok(true));
     let gives_way = async {
-        while holder.lock_recalls().await.expect("the session lives").is_empty() {}
+        while holder.lock_recalls().await.expect("the session is open").is_empty() {}
         holder.lock(ino, &[byte(0)], false).await
     };
     let wanted = [byte(0)];
@@ -397,9 +398,9 @@ async fn locks_outlive_a_leader_and_not_a_silent_client() {
 
     let leader = cluster.leader().await;
     cluster.stop(leader).await;
-    holder.lock_recalls().await.expect("the session lives");
-    assert!(other.lock(ino, &[byte(0)], true).await.is_err(), "a new leader knows it");
-    // From now on the holder says nothing.
+    holder.lock_recalls().await.expect("the session is open");
+    assert!(other.lock(ino, &[byte(0)], true).await.is_err(), "the new leader knows the lock");
+    // From here on the holder stops responding.
     while !other.waits(ino, byte(0)).await.expect("it will be free") {}
     assert_eq!(other.lock(ino, &[byte(0)], true).await, Ok(true));
     assert!(matches!(holder.lock(ino, &[byte(0)], true).await, Err(Refusal::SessionEnded { .. })));
@@ -415,14 +416,14 @@ async fn of_two_who_wait_for_each_other_one_is_told() {
     }
     let told = loop {
         let (one, other) = tokio::join!(one.waits(ino, byte(1)), other.waits(ino, byte(0)));
-        // Unless they have missed each other.
+        // Retry if the two waits did not overlap.
         if one != other {
             break [one, other];
         }
-        assert_eq!(one, Ok(false), "both can't go on");
+        assert_eq!(one, Ok(false), "neither lock is free");
     };
     assert!(told.contains(&Err(Refusal::Deadlock)) && told.contains(&Ok(false)), "{told:?}");
-    // Whoever waits hears at once when it can go on.
+    // A waiter is woken as soon as its lock is free.
     let let_go = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         other.lock(ino, &[], false).await
@@ -438,7 +439,7 @@ async fn whoever_wants_a_lease_does_not_take_it_from_its_holder() {
     let dir = holder.lease("dir").await;
     let refused = other.apply(Op::Lease { dir, numbers: 8 }).await;
     assert!(matches!(refused, Err(Refusal::Leased { .. })), "{refused:?}");
-    assert_eq!(holder.recalls(false).await, Ok(Vec::new()), "nobody wants it back");
+    assert_eq!(holder.recalls(false).await, Ok(Vec::new()), "the lease is not recalled");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -456,7 +457,7 @@ async fn nobody_speaks_for_the_silent_session_of_another_user() {
     let own = Command::OwnSession { client: holder.client, space: SPACE, owner: holder.cred.principal };
     cluster.group(cluster.leader().await).propose(None, own).await.expect("a session opens");
     let dir = holder.lease("dir").await;
-    // From now on the holder says nothing.
+    // From here on the holder stops responding.
     let pretend = async {
         for _ in 0..400 {
             assert!(matches!(stranger.recalls(false).await, Err(Refusal::NotTrusted { .. })));
@@ -469,7 +470,7 @@ async fn nobody_speaks_for_the_silent_session_of_another_user() {
         made = other.apply(Op::Mkdir { parent: dir, name: this("below"), mode: 0o755 }) => {
             assert!(matches!(made, Ok(Outcome::Created { .. })), "{made:?}");
         }
-        () = pretend => panic!("a silent client keeps what others want"),
+        () = pretend => panic!("the lease of an unresponsive client did not expire"),
     }
 }
 
@@ -485,12 +486,12 @@ async fn a_change_waits_for_all_readers_but_no_longer_than_for_a_silent_one() {
         assert_eq!(client.apply(Op::Share { dirs: vec![dir.ino] }).await, Ok(shared.clone()));
     }
     assert!(reader.query(Query::Getattr { ino: dir.ino }).await.is_ok());
-    assert_eq!(reader.recalls(false).await, Ok(Vec::new()), "who only looks wants nothing back");
+    assert_eq!(reader.recalls(false).await, Ok(Vec::new()), "a query recalls no read leases");
     let gives_up = async {
-        while reader.recalls(false).await.expect("the session lives").is_empty() {}
+        while reader.recalls(false).await.expect("the session is open").is_empty() {}
         reader.apply(Op::Held { items: Vec::new(), give_up: vec![dir.ino] }).await
     };
-    // The other one says nothing any more.
+    // The other reader stops responding.
     let create = Op::Create { parent: dir.ino, name: this("file"), mode: 0o644, exclusive: true };
     let (made, given_up) = tokio::join!(writer.apply(create), gives_up);
     assert!(matches!(made, Ok(Outcome::Created { .. })), "{made:?}");

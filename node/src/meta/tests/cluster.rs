@@ -1,4 +1,4 @@
-//! Some nodes in one process, each with a disk and records that survive its restarts.
+//! An in-process test cluster. Each node's disk and records survive its restarts.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -32,12 +32,12 @@ use crate::settings::{RaftSettings, Settings};
 use crate::site::map::MapCell;
 use crate::site::peers::Peers;
 
-/// The group the tests are about.
+/// The group under test.
 pub(super) const GROUP: GroupId = GroupId(0);
-/// Nothing here takes longer, even on a busy machine.
+/// A timeout that is generous even on a loaded machine.
 pub(super) const LONG: Duration = Duration::from_secs(30);
 
-/// The clock of all nodes: it stands still but for the seconds that a test lets pass.
+/// The wall clock of all nodes. It advances only when a test moves it.
 #[derive(Clone, Default)]
 struct TestClock(Arc<AtomicU64>);
 
@@ -55,7 +55,7 @@ impl Dice for TestDice {
     }
 }
 
-/// Records in memory that outlive the node, like those on a disk.
+/// In-memory record stores that survive a restart of the node.
 #[derive(Clone, Default)]
 pub(super) struct TestStores {
     stores: Arc<Mutex<BTreeMap<GroupId, Arc<TestStore>>>>,
@@ -70,20 +70,20 @@ struct TestStore {
 impl TestStore {
     fn works(&self) -> Result<(), ViewError> {
         match self.rotten.load(Ordering::Relaxed) {
-            true => Err(ViewError("a record is damaged".into())),
+            true => Err(ViewError("a record is corrupt".into())),
             false => Ok(()),
         }
     }
 }
 
 impl TestStores {
-    /// Lets the records of a group rot: they can't be read any more.
+    /// Corrupts a group's records, so that reads fail.
     pub(super) fn garble(&self, group: GroupId) {
         let stores = self.stores.lock();
-        stores.get(&group).expect("the test names a group that is there").rotten.store(true, Ordering::Relaxed);
+        stores.get(&group).expect("the group exists").rotten.store(true, Ordering::Relaxed);
     }
 
-    /// Loses a group's records.
+    /// Deletes a group's records.
     pub(super) fn lose(&self, group: GroupId) {
         self.stores.lock().remove(&group);
     }
@@ -146,7 +146,7 @@ impl RecordStores for TestStores {
     }
 }
 
-/// One node.
+/// A test node.
 pub(super) struct TestNode {
     pub(super) identity: Identity,
     pub(super) stores: TestStores,
@@ -157,7 +157,7 @@ pub(super) struct TestNode {
 }
 
 impl TestNode {
-    /// Its parts, over what its disk and stores hold.
+    /// The node's environment, backed by its disk and stores.
     pub(super) fn parts(&self) -> Parts {
         Parts {
             clock: Arc::new(self.clock.clone()),
@@ -178,7 +178,7 @@ struct Running {
     server: JoinHandle<()>,
 }
 
-/// Some nodes that know of each other.
+/// A set of nodes that share a cluster map.
 pub(super) struct Cluster {
     pub(super) nodes: Vec<TestNode>,
     clock: TestClock,
@@ -187,7 +187,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// So many nodes, none of which holds a group.
+    /// Starts `count` nodes without any group.
     pub(super) async fn new(count: u32, raft: RaftSettings) -> Cluster {
         capture_logs();
         let clock = TestClock::default();
@@ -216,18 +216,18 @@ impl Cluster {
         cluster
     }
 
-    /// Puts the clock of all nodes forward.
+    /// Advances the clock of all nodes.
     pub(super) fn pass(&self, secs: u64) {
         self.clock.0.fetch_add(secs, Ordering::Relaxed);
     }
 
-    /// Makes the first node the only member of the group, and the group's records those of a new site.
+    /// Bootstraps the group on the first node and initialises it as the cluster group.
     pub(super) async fn begin(&self) {
-        self.groups(0).bootstrap(GROUP).await.expect("one node alone leads at once");
+        self.groups(0).bootstrap(GROUP).await.expect("a single node elects itself");
         let first =
             NodeJoin { incarnation: self.nodes[0].identity.incarnation, addr: self.addr(0), meta: true, chunk: true };
         let command = SiteCommand::Init { site: SiteId(1), name: "test".into(), groups: 1, replication: 1, first };
-        self.group(0).propose(None, Command::Site(command)).await.expect("a new site is begun");
+        self.group(0).propose(None, Command::Site(command)).await.expect("the cluster is initialised");
     }
 
     /// Three nodes that are all members of the group.
@@ -261,7 +261,7 @@ impl Cluster {
         self.tell_map();
     }
 
-    /// Lets all nodes know how the others are.
+    /// Publishes a cluster map with the current state of all nodes.
     pub(super) fn tell_map(&self) {
         let nodes = self.nodes.iter().map(|node| Node {
             id: node.identity.node,
@@ -276,7 +276,7 @@ impl Cluster {
         self.map.offer(SiteMap { version, site: SiteId(1), nodes: nodes.collect(), ..SiteMap::default() });
     }
 
-    /// Lets all nodes know what a group's records say of the site.
+    /// Publishes the given cluster map.
     pub(super) fn tell(&self, map: SiteMap) {
         let version = map.version.max(self.map.get().version + 1);
         self.map.offer(SiteMap { version, ..map });
@@ -288,10 +288,10 @@ impl Cluster {
         drop(running.stop);
         running.groups.shutdown().await;
         let closed = tokio::time::timeout(Duration::from_secs(5), running.server).await;
-        closed.expect("no stream goes on without its group").expect("serves until the end");
+        closed.expect("all streams end with their group").expect("serves until the end");
     }
 
-    /// Stops a node and makes its folder afresh: another life.
+    /// Stops a node and wipes its data directory, giving it a new incarnation.
     pub(super) async fn wipe(&mut self, at: usize) {
         self.stop(at).await;
         let node = &mut self.nodes[at];
@@ -320,7 +320,7 @@ impl Cluster {
         (0..self.nodes.len()).filter(|at| self.nodes[*at].running.is_some())
     }
 
-    /// Which node leads the group.
+    /// Waits for a leader and returns its index.
     pub(super) async fn leader(&self) -> usize {
         eventually("a leader", || async {
             self.running().find(|at| self.groups(*at).group(GROUP).is_some_and(|group| group.leading()))
@@ -328,10 +328,10 @@ impl Cluster {
         .await
     }
 
-    /// Changes the group's members until they are these.
+    /// Reconciles the group's membership until it is `wanted`.
     pub(super) async fn members(&self, wanted: &[usize]) {
         let wanted: Vec<ReplicaId> = wanted.iter().map(|at| self.replica(*at)).collect();
-        eventually("the members to be in line", || async {
+        eventually("the membership to converge", || async {
             let leader = self.leader().await;
             let settled = self.group(leader).reconcile_members(&wanted).await;
             settled.is_ok_and(|settled| settled).then_some(())
@@ -339,7 +339,7 @@ impl Cluster {
         .await;
     }
 
-    /// Takes `count` numbers from the group's counter, from whoever leads, until the answer is known.
+    /// Allocates `count` client ids from the group's counter, retrying on the current leader until it succeeds.
     pub(super) async fn take(&self, count: u32) -> u64 {
         eventually("a proposal to be answered", || async {
             let group = self.group(self.leader().await);
@@ -348,10 +348,10 @@ impl Cluster {
         .await
     }
 
-    /// Makes a volume's record, from whoever leads, until the answer is known.
+    /// Creates a volume record, retrying on the current leader until it succeeds.
     pub(super) async fn create_volume(&self, name: &str, token: u64) {
         let command = SiteCommand::CreateVolume { name: name.into(), replication: 1, token, tenant: TenantId(0) };
-        eventually("a volume to be made", || async {
+        eventually("a volume to be created", || async {
             let group = self.group(self.leader().await);
             group.propose(None, Command::Site(command.clone())).await.ok()
         })
@@ -385,15 +385,15 @@ impl Drop for Cluster {
     }
 }
 
-/// Takes numbers from a group's counter.
+/// Allocates client ids from a group's counter.
 pub(super) async fn take(group: &Group, count: u32) -> Result<u64, Refusal> {
     match group.propose(None, Command::Site(SiteCommand::ClientIds { count })).await? {
         Outcome::Site(SiteOutcome::ClientIds { first, .. }) => Ok(first),
-        other => panic!("not what was asked: {other:?}"),
+        other => panic!("unexpected outcome: {other:?}"),
     }
 }
 
-/// Tries again and again until there is an answer.
+/// Polls `attempt` until it returns a value.
 pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl FnMut() -> F) -> T {
     let work = async {
         loop {
@@ -405,11 +405,11 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut
     };
     match tokio::time::timeout(LONG, work).await {
         Ok(found) => found,
-        Err(_) => panic!("waited too long for {what}"),
+        Err(_) => panic!("timed out waiting for {what}"),
     }
 }
 
-/// Settings with which elections are quick.
+/// Settings with short election timeouts.
 pub(super) fn quick() -> RaftSettings {
     RaftSettings { heartbeat_ms: 60, election_min_ms: 300, election_max_ms: 600, ..RaftSettings::default() }
 }

@@ -1,4 +1,4 @@
-//! Leases at the leader of their group: who hears what, and who has to wait for whom.
+//! Leases on a group's leader: recalls, revocation, claims and invalidations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use super::clients::{SPACE, TestClient, VOLUME, attach, this};
 use super::cluster::{Cluster, LONG, eventually, quick};
 use crate::meta::Group;
 
-/// One node, which leads for good, with a volume.
+/// A single-node cluster with one volume.
 async fn alone() -> (Cluster, Arc<Group>) {
     let cluster = Cluster::new(1, quick()).await;
     cluster.begin().await;
@@ -43,7 +43,7 @@ fn shared(dirs: &[Ino], lost: u64) -> Result<Outcome, Refusal> {
 
 /// The directories with leases.
 fn leased(group: &Group) -> Vec<Ino> {
-    let all = group.read_local(lease::lease_list).expect("the records are whole");
+    let all = group.read_local(lease::lease_list).expect("the records are readable");
     all.into_iter().map(|lease| lease.dir).collect()
 }
 
@@ -53,15 +53,15 @@ async fn who_was_silent_loses_what_it_had_before_it_gets_more() {
     let reader = TestClient::open(&cluster, 1).await;
     let [old, new] = [reader.mkdir("old").await, reader.mkdir("new").await];
     assert_eq!(reader.apply(share(&[old])).await, shared(&[old], 0));
-    // Somebody wants it back so late that its holder counts as gone, and is about to take it.
+    // Recall at a time when the lease has expired, so that its revocation is pending.
     let (key, late) = ((reader.client, SPACE), Instant::now() + LONG);
     assert_eq!(group.leases().lock().recall(key, (VOLUME, old), late), Ok(()));
     assert_eq!(reader.apply(share(&[new])).await, shared(&[new], 1));
-    group.revoke(key, (VOLUME, old), late).await.expect("there is nothing left to take");
+    group.revoke(key, (VOLUME, old), late).await.expect("there is nothing left to revoke");
     assert_eq!(leased(&group), [new]);
 
     assert_eq!(group.leases().lock().recall(key, (VOLUME, new), late), Ok(()));
-    assert_eq!(reader.listen(false).await.expect("the session lives").lost_shared, 2);
+    assert_eq!(reader.listen(false).await.expect("the session is open").lost_shared, 2);
     assert!(leased(&group).is_empty());
 }
 
@@ -75,8 +75,8 @@ async fn a_write_lease_that_is_being_taken_takes_no_read_leases_with_it() {
     let more = holder.apply(Op::Lease { dir, numbers: 8 }).await;
     assert_eq!(more, Err(Refusal::Leased { volume: VOLUME, dir }));
     assert_eq!(holder.apply(share(&[dir, read])).await, shared(&[read], 0));
-    assert_eq!(leased(&group), [dir, read], "what it holds back may still come");
-    group.revoke(key, (VOLUME, dir), late).await.expect("it is taken");
+    assert_eq!(leased(&group), [dir, read], "its write-back batch may still arrive");
+    group.revoke(key, (VOLUME, dir), late).await.expect("the lease is revoked");
     assert_eq!(leased(&group), [read]);
     assert_eq!(holder.apply(share(&[dir, read])).await, shared(&[dir, read], 0));
 }
@@ -87,7 +87,7 @@ async fn what_was_wanted_once_is_not_wanted_of_later_leases() {
     let holder = TestClient::open(&cluster, 1).await;
     let dirs = [holder.lease("a").await, holder.lease("b").await];
     let gives_up = async {
-        while holder.recalls(false).await.expect("the session lives").len() < dirs.len() {}
+        while holder.recalls(false).await.expect("the session is open").len() < dirs.len() {}
         holder.apply(Op::Held { items: Vec::new(), give_up: dirs.into() }).await
     };
     let op = Op::TakeSnapshot { name: this("now"), id: 1, also: Vec::new() };
@@ -100,7 +100,7 @@ async fn what_was_wanted_once_is_not_wanted_of_later_leases() {
     }
     assert_eq!(holder.recalls(false).await, Ok(Vec::new()), "the snapshot is taken");
 
-    // Nor what somebody wanted who did not wait for it.
+    // Nor does a recall whose requester timed out.
     let wanted = group.take_back(VOLUME, dirs[0], Asker::READER, Instant::now()).await;
     assert!(matches!(wanted, Err(Refusal::Busy { .. })), "{wanted:?}");
     let given_up = holder.apply(Op::Held { items: Vec::new(), give_up: dirs.into() }).await;
@@ -114,13 +114,13 @@ async fn what_somebody_else_wants_stays_wanted_once_a_volume_held_still() {
     let (cluster, group) = alone().await;
     let holder = TestClient::open(&cluster, 1).await;
     let dir = holder.lease("dir").await;
-    let writers = group.read_local(|view| lease::write_leases(view, Some(VOLUME))).expect("the records are whole");
-    // Its holder only reads there by now, which is in the way of a change.
+    let writers = group.read_local(|view| lease::write_leases(view, Some(VOLUME))).expect("the records are readable");
+    // The holder downgrades to a read lease, which conflicts with a mutation.
     assert_eq!(holder.apply(share(&[dir])).await, shared(&[dir], 0));
     let wanted = group.take_back(VOLUME, dir, Asker::GROUP, Instant::now()).await;
     assert!(matches!(wanted, Err(Refusal::Busy { .. })), "{wanted:?}");
     let still = group.take_all_back(&writers, Asker::READER, Instant::now() + LONG).await;
-    assert_eq!(still, Ok(()), "nobody writes there");
+    assert_eq!(still, Ok(()), "no write lease is left");
     assert_eq!(group.leases().lock().recalled((holder.client, SPACE)), [(VOLUME, dir)]);
 }
 
@@ -132,7 +132,7 @@ async fn nobody_begins_to_read_where_somebody_waits_to_change() {
     let dir = writer.mkdir("dir").await;
     assert_eq!(reader.apply(share(&[dir])).await, shared(&[dir], 0));
     let meanwhile = async {
-        while reader.recalls(false).await.expect("the session lives").is_empty() {}
+        while reader.recalls(false).await.expect("the session is open").is_empty() {}
         let late = other.apply(share(&[dir])).await;
         (late, reader.apply(Op::Held { items: Vec::new(), give_up: vec![dir] }).await)
     };
@@ -140,7 +140,7 @@ async fn nobody_begins_to_read_where_somebody_waits_to_change() {
     let (made, (late, given_up)) = tokio::join!(writer.apply(create), meanwhile);
     assert_eq!((late, given_up), (shared(&[], 0), Ok(Outcome::Held { refused: Vec::new() })));
     assert!(matches!(made, Ok(Outcome::Created { .. })), "{made:?}");
-    assert_eq!(other.apply(share(&[dir])).await, shared(&[dir], 0), "now it may");
+    assert_eq!(other.apply(share(&[dir])).await, shared(&[dir], 0), "granted after the mutation");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -154,7 +154,7 @@ async fn who_watches_keeps_the_lease_over_a_change_unless_it_does_not_heed_the_n
         Ok(Ok(Answer::Attr(attr))) => attr.size,
         other => panic!("{other:?}"),
     };
-    // Whether the lease is kept over a new name.
+    // Whether the lease survives the creation of a file.
     let is_kept = async |name: &str, heeds: bool| {
         assert_eq!(reader.apply(share(&[dir])).await, shared(&[dir], 0));
         assert_eq!(reader.watch(dir, &[]).await, (Vec::new(), Vec::new()));
@@ -164,11 +164,14 @@ async fn who_watches_keeps_the_lease_over_a_change_unless_it_does_not_heed_the_n
                 let (notices, recalled) = reader.watch(dir, &open).await;
                 if !recalled.is_empty() {
                     assert_eq!(names(), before);
-                    reader.apply(Op::Held { items: Vec::new(), give_up: vec![dir] }).await.expect("given up");
+                    reader
+                        .apply(Op::Held { items: Vec::new(), give_up: vec![dir] })
+                        .await
+                        .expect("the lease is released");
                     return;
                 }
                 match (notices.is_empty(), open.is_empty()) {
-                    (false, true) => assert_eq!(names(), before, "it is not heeded yet"),
+                    (false, true) => assert_eq!(names(), before, "the invalidation is not acknowledged yet"),
                     (true, _) if names() > before => return,
                     _ => {}
                 }
@@ -181,7 +184,7 @@ async fn who_watches_keeps_the_lease_over_a_change_unless_it_does_not_heed_the_n
         leased(&group) == [dir]
     };
     assert!(!is_kept("unheeded", false).await);
-    // On a busy machine it may be heeded too late.
+    // On a loaded machine the acknowledgement may come too late.
     let mut tries = 0;
     while !is_kept(&tries.to_string(), true).await {
         tries += 1;
@@ -192,7 +195,7 @@ async fn who_watches_keeps_the_lease_over_a_change_unless_it_does_not_heed_the_n
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_heeded_in_one_term_is_proposed_in_no_other() {
     let (_cluster, group) = alone().await;
-    let term = eventually("the lead", || async { group.led_term() }).await;
+    let term = eventually("leadership", || async { group.led_term() }).await;
     let entry = codec::encode_entry(&Entry { time: Timestamp::default(), caller: None, command: Command::Mark(1) });
     let refused = group.consensus().propose_in(term - 1, entry.clone()).await;
     assert!(matches!(refused, Err(Refusal::Unknown { .. })), "{refused:?}");
@@ -210,16 +213,16 @@ async fn a_volume_goes_though_somebody_reads_in_it_all_the_time() {
     assert_eq!(reader.apply(share(&dirs)).await, shared(&dirs, 0));
     let reads = async {
         loop {
-            let wanted = reader.recalls(false).await.expect("the session lives");
+            let wanted = reader.recalls(false).await.expect("the session is open");
             let give_up = wanted.iter().map(|at| Ino(at.ino)).collect();
-            // Both are refused once there is no volume.
+            // Both fail once the volume is deleted.
             let _ = reader.apply(Op::Held { items: Vec::new(), give_up }).await;
             let _ = reader.apply(share(&dirs)).await;
         }
     };
     let gone = tokio::select! {
         gone = group.propose(None, Command::Step(Step::DropVolume { volume: VOLUME })) => gone,
-        () = reads => panic!("it reads on"),
+        () = reads => panic!("the reader loop never ends"),
     };
     assert!(matches!(gone, Ok(Outcome::Stepped { .. })), "{gone:?}");
 }
@@ -231,7 +234,7 @@ async fn who_does_not_let_go_keeps_no_other_work_waiting() {
     let dir = holder.mkdir("dir").await;
     let create = Op::Create { parent: dir, name: this("long"), mode: 0o644, exclusive: true };
     let Ok(Outcome::Created { attr: long, .. }) = holder.apply(create).await else { panic!("a new file") };
-    // More is cut off than one entry does.
+    // More extents than one entry can truncate.
     for part in 0..3 {
         let extents = (0..MAX_CUT_NOW as u64).map(|at| Extent {
             offset: (part * MAX_CUT_NOW as u64 + at) * 10,
@@ -244,31 +247,31 @@ async fn who_does_not_let_go_keeps_no_other_work_waiting() {
     }
     assert_eq!(holder.apply(share(&[dir])).await, shared(&[dir], 0));
     let cut = Op::Truncate { ino: long.ino, size: 5, set: SetAttr::default(), opened: true };
-    holder.apply(cut).await.expect("it is in nobody's way but its own");
-    let pending = || group.read_local(|view| machine::pending(view, 10)).expect("the records are whole");
+    holder.apply(cut).await.expect("only the caller's own lease conflicts");
+    let pending = || group.read_local(|view| machine::pending(view, 10)).expect("the records are readable");
 
     let nameless = other.create("nameless").await.expect("a new file").ino;
-    other.apply(Op::Unlink { parent: Ino::ROOT, name: this("nameless") }).await.expect("its name goes");
+    other.apply(Op::Unlink { parent: Ino::ROOT, name: this("nameless") }).await.expect("the file is unlinked");
     let not_open = [pb::InodeRef { volume: VOLUME.0, ino: nameless.0 }];
     let keeps = async {
         loop {
-            holder.recalls(false).await.expect("the session lives");
+            holder.recalls(false).await.expect("the session is open");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let goes = eventually("the nameless file to go", || async {
+    let goes = eventually("the orphan to be reaped", || async {
         for client in [&holder, &other] {
-            client.keep_alive(&not_open).await.expect("the session lives");
+            client.keep_alive(&not_open).await.expect("the session is open");
         }
         pending().orphans.is_empty().then_some(())
     });
     tokio::select! {
         () = goes => {}
-        () = keeps => panic!("it lets go"),
+        () = keeps => panic!("the renewal loop never ends"),
     }
     assert_eq!(pending().cuts, [(VOLUME, long.ino)]);
 
     let given_up = holder.apply(Op::Held { items: Vec::new(), give_up: vec![dir] }).await;
     assert_eq!(given_up, Ok(Outcome::Held { refused: Vec::new() }));
-    eventually("the cut to be finished", || async { pending().cuts.is_empty().then_some(()) }).await;
+    eventually("the truncation to finish", || async { pending().cuts.is_empty().then_some(()) }).await;
 }

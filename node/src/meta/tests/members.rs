@@ -1,4 +1,4 @@
-//! Members come, go, and come back as another life.
+//! Membership changes and leadership transfer.
 
 use weft_core::ids::NodeId;
 use weft_core::refusal::Refusal;
@@ -14,7 +14,7 @@ async fn members_come_and_go() {
     cluster.members(&[0, 1, 2]).await;
     cluster.take(1).await;
     cluster.members(&[1, 2, 3]).await;
-    let leader = eventually("who was removed to lead no more", || async {
+    let leader = eventually("the removed node to step down", || async {
         let leader = cluster.leader().await;
         (leader != 0).then_some(leader)
     })
@@ -37,7 +37,7 @@ async fn a_wiped_node_comes_back_as_another_member() {
         cluster.wipe(wiped).await;
         cluster.start(wiped).await;
         cluster.take(1).await;
-        assert!(cluster.groups(wiped).group(GROUP).is_none(), "nobody takes it for its former life");
+        assert!(cluster.groups(wiped).group(GROUP).is_none(), "messages for the previous incarnation are rejected");
         cluster.members(&[0, 1, 2]).await;
         cluster.take(1).await;
         cluster.settle().await;
@@ -82,13 +82,13 @@ async fn the_lead_is_handed_over_to_who_votes_and_to_nobody_else() {
     assert!(matches!(elsewhere, Err(Refusal::NotLeader { .. })), "{elsewhere:?}");
     let nobody = cluster.group(leader).transfer_lead(NodeId(77)).await;
     assert!(matches!(nobody, Err(Refusal::Invalid { .. })), "{nobody:?}");
-    // To itself is to nobody: it goes on.
+    // A transfer to itself is a no-op.
     let itself = cluster.replica(leader).node;
     let asked = cluster.group(leader).transfer_lead(itself).await;
     assert!(matches!(asked, Ok(()) | Err(Refusal::NotLeader { .. })), "{asked:?}");
     cluster.take(1).await;
-    eventually("the other one to lead", || async {
-        // An election at the same time may bring back the first.
+    eventually("the other node to lead", || async {
+        // A concurrent election may re-elect the first node.
         if let Some(leading) = (0..3).find(|at| *at != next && cluster.group(*at).leading()) {
             let asked = cluster.group(leading).transfer_lead(to).await;
             assert!(matches!(asked, Ok(()) | Err(Refusal::NotLeader { .. })), "{asked:?}");

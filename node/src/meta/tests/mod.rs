@@ -1,4 +1,4 @@
-//! Groups of real replicas: real loopback connections, real logs on disks in memory, records in memory.
+//! Tests with real replicas, loopback connections and logs, on in-memory disks and record stores.
 
 mod alone;
 mod clients;

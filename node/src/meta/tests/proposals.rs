@@ -1,4 +1,4 @@
-//! Entries go in, each once, and reads see them.
+//! Proposals apply exactly once, and reads are linearizable.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::settings::RaftSettings;
 async fn a_lone_node_leads_and_goes_on_after_a_restart() {
     let mut cluster = Cluster::new(1, quick()).await;
     cluster.begin().await;
-    cluster.groups(0).bootstrap(GROUP).await.expect("repeating it changes nothing");
+    cluster.groups(0).bootstrap(GROUP).await.expect("bootstrap is idempotent");
     let first = cluster.take(10).await;
     cluster.stop(0).await;
     cluster.start(0).await;
@@ -29,7 +29,7 @@ async fn thousands_of_proposals_at_once_are_each_applied_once() {
     let cluster = Cluster::three(quick()).await;
     let group = cluster.group(cluster.leader().await);
     let taken = futures::future::join_all((0..3000).map(|_| take(&group, 1))).await;
-    let taken: BTreeSet<u64> = taken.into_iter().map(|taken| taken.expect("nothing is in the way")).collect();
+    let taken: BTreeSet<u64> = taken.into_iter().map(|taken| taken.expect("the proposal succeeds")).collect();
     assert_eq!(taken.len(), 3000);
     assert_eq!(taken.last().expect("there are some") - taken.first().expect("there are some"), 2999);
     cluster.settle().await;
@@ -42,8 +42,10 @@ async fn who_does_not_lead_says_who_does() {
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;
     let expected = Some(cluster.replica(leader).node);
-    eventually("the other to know the leader", || async { (cluster.group(other).leader() == expected).then_some(()) })
-        .await;
+    eventually("the follower to know the leader", || async {
+        (cluster.group(other).leader() == expected).then_some(())
+    })
+    .await;
     let refused = take(&cluster.group(other), 1).await;
     assert_eq!(refused, Err(Refusal::NotLeader { group: GROUP, leader: expected }));
     let refused = cluster.group(other).linear_view().await.map(|_| ());
@@ -57,9 +59,9 @@ async fn writes_go_on_without_any_one_node_and_it_catches_up() {
     for down in 0..3 {
         cluster.stop(down).await;
         for _ in 0..20 {
-            // A lost answer may cost numbers, never give one twice.
+            // A lost reply may skip ids, but no id is allocated twice.
             let first = cluster.take(5).await;
-            assert!(first >= next, "{first} was given before");
+            assert!(first >= next, "{first} was already allocated");
             next = first + 5;
         }
         cluster.start(down).await;
@@ -77,10 +79,10 @@ async fn a_new_leader_reads_what_the_old_one_answered() {
         cluster.stop(leader).await;
         let map = eventually("a linearizable read", || async {
             let view = cluster.group(cluster.leader().await).linear_view().await.ok()?;
-            Some(weft_core::site::map(&*view).expect("the records are whole"))
+            Some(weft_core::site::map(&*view).expect("the records are readable"))
         })
         .await;
-        assert!(map.volumes.iter().any(|volume| volume.name == name), "{name} is missing after it was answered");
+        assert!(map.volumes.iter().any(|volume| volume.name == name), "{name} is missing after it was acknowledged");
         cluster.start(leader).await;
     }
 }
@@ -96,7 +98,7 @@ async fn a_cut_off_leader_answers_no_reads() {
     let group = cluster.group(leader);
     assert!(group.linear_view().await.is_err());
     let late = tokio::time::timeout(Duration::from_secs(1), take(&group, 1)).await;
-    assert!(!matches!(late, Ok(Ok(_))), "no majority can have it");
+    assert!(!matches!(late, Ok(Ok(_))), "no write commits without a quorum");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -111,7 +113,7 @@ async fn who_voted_for_another_confirms_the_old_leader_no_longer() {
         [&[1][..], &term.to_be_bytes(), &replica.node.0.to_be_bytes(), &replica.incarnation.0.to_be_bytes()].concat();
     let confirm = async |cluster: &Cluster, at: usize| {
         let answer = cluster.group(at).consensus().answer(kind::CONFIRM, question.clone().into()).await;
-        answer.expect("the question is whole")[..] == [1, 1]
+        answer.expect("the request is well formed")[..] == [1, 1]
     };
     for other in &others {
         assert!(confirm(&cluster, *other).await, "its leader is this one");
@@ -132,9 +134,9 @@ async fn a_log_of_few_large_entries_is_given_back() {
     let (name, value) = (XattrName::parse("user.large").expect("a name"), vec![7; 64 << 10].into());
     let op = Op::SetXattr { ino: Ino::ROOT, name, value, mode: XattrMode::Set };
     for _ in 0..1100 {
-        // It is in the log all the same.
+        // The entry is logged although it fails.
         group.propose(None, Command::Op { volume: VolumeId(9), op: op.clone() }).await.expect_err("no such volume");
     }
-    eventually("the log to be given back", || async { (group.status().purged > 700).then_some(()) }).await;
+    eventually("the log to be purged", || async { (group.status().purged > 700).then_some(()) }).await;
     cluster.take(1).await;
 }

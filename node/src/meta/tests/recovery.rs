@@ -1,4 +1,4 @@
-//! What is lost comes back: from the log, from a snapshot, or not at all with the reason said.
+//! Recovery of lost state from the log or from a snapshot, and the errors when neither is possible.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::meta::forsake;
 use crate::parts::Disk;
 use crate::settings::RaftSettings;
 
-/// Snapshot points every few entries, almost no log kept.
+/// Frequent Raft snapshots and almost no log retention.
 fn short_log() -> RaftSettings {
     RaftSettings { snapshot_every: 50, keep_logs: 5, ..quick() }
 }
@@ -55,13 +55,13 @@ async fn the_log_is_given_back_and_who_lags_gets_a_snapshot() {
         cluster.take(1).await;
     }
     let leader = cluster.leader().await;
-    let purged = eventually("the log to be given back", || async {
+    let purged = eventually("the log to be purged", || async {
         Some(cluster.group(leader).status().purged).filter(|purged| *purged > 100)
     })
     .await;
     cluster.start(behind).await;
     cluster.settle().await;
-    assert!(cluster.group(behind).status().purged >= purged, "it came by a snapshot");
+    assert!(cluster.group(behind).status().purged >= purged, "it caught up from a snapshot");
     cluster.stop(behind).await;
     cluster.start(behind).await;
     cluster.take(1).await;
@@ -83,7 +83,7 @@ async fn records_lost_beyond_the_log_are_asked_for() {
     cluster.take(1).await;
     cluster.settle().await;
     assert!(!cluster.group(lost).status().rebuilding);
-    // It is a member like the others again: with one of them it makes a majority.
+    // It is a full member again: it forms a quorum with one other.
     let other = (0..3).find(|at| *at != lost).expect("there are three");
     cluster.stop(other).await;
     cluster.take(1).await;
@@ -103,7 +103,7 @@ async fn who_lost_its_records_and_lags_behind_the_log_too_comes_back() {
         cluster.take(1).await;
     }
     cluster.nodes[lost].stores.lose(GROUP);
-    // Of the two snapshots that are on their way to it now, the one that it did not ask for must not keep the other out.
+    // Two snapshots are now sent to it. The unrequested one must not block the requested one.
     cluster.start(lost).await;
     cluster.take(1).await;
     cluster.settle().await;
@@ -148,15 +148,15 @@ async fn messages_for_others_are_refused_with_the_reason() {
     let mut client = RaftClient::new(channel);
     let cases = [
         (RaftMessage { protocol: 99, ..good.clone() }, "protocol version 99"),
-        (RaftMessage { site: 7, ..good.clone() }, "this is site 1, not 7"),
+        (RaftMessage { site: 7, ..good.clone() }, "this is cluster 1, not 7"),
         (RaftMessage { to: Some(Replica { incarnation: 3, ..wire }), ..good.clone() }, "this is replica"),
-        (RaftMessage { to: None, ..good.clone() }, "a message to nobody"),
+        (RaftMessage { to: None, ..good.clone() }, "has no recipient"),
         (RaftMessage { group: 9, ..good.clone() }, "does not serve group 9"),
         (RaftMessage { kind: 77, ..good.clone() }, "raft message kind 77"),
-        (good, "garbled vote request"),
+        (good, "malformed vote request"),
     ];
     for (message, expected) in cases {
-        let status = client.call(message).await.expect_err("it is refused");
+        let status = client.call(message).await.expect_err("the message is rejected");
         assert!(status.message().contains(expected), "{status}");
         assert_ne!(status.code(), Code::Ok);
     }
@@ -187,13 +187,13 @@ async fn no_replica_starts_on_a_log_that_failed() {
     let sick = (cluster.leader().await + 1) % 3;
     cluster.nodes[sick].disk.fail_writes(Some(std::io::ErrorKind::StorageFull));
     cluster.take(1).await;
-    // What the log has taken meanwhile is in memory alone.
-    eventually("the replica to be taken away", || async { cluster.groups(sick).group(GROUP).is_none().then_some(()) })
+    // The entries appended meanwhile exist only in memory.
+    eventually("the replica to be closed", || async { cluster.groups(sick).group(GROUP).is_none().then_some(()) })
         .await;
     let opened = cluster.groups(sick).ensure(GROUP).await;
     assert!(opened.is_err(), "a message from the leader must not open it");
     cluster.nodes[sick].disk.fail_writes(None);
-    cluster.groups(sick).ensure(GROUP).await.expect("on the log as it is on media");
+    cluster.groups(sick).ensure(GROUP).await.expect("the log is reopened from disk");
     cluster.take(1).await;
     cluster.settle().await;
 }
@@ -221,30 +221,29 @@ async fn for_how_long_a_log_takes_nothing_is_told_until_it_does() {
     assert_eq!(cluster.groups(sick).log_failed_ms(), 0);
     cluster.nodes[sick].disk.fail_writes(Some(std::io::ErrorKind::Other));
     for least in [1, 500] {
-        eventually("the log to be known as failed", || async {
+        eventually("the log to be reported as failed", || async {
             cluster.take(1).await;
             (cluster.groups(sick).log_failed_ms() >= least).then_some(())
         })
         .await;
     }
     cluster.nodes[sick].disk.fail_writes(None);
-    eventually("the log to take something", || async { (cluster.groups(sick).log_failed_ms() == 0).then_some(()) })
-        .await;
+    eventually("the log to recover", || async { (cluster.groups(sick).log_failed_ms() == 0).then_some(()) }).await;
     cluster.take(1).await;
     cluster.settle().await;
 }
 
-/// Flips bits of the log, so many bytes before the end of what is written in its last segment.
+/// Flips bits at the given distances before the end of the data in the log's last segment.
 async fn flip_in_log(node: &TestNode, before_end: &[usize]) {
     let folder = Path::new(forsake::LOG_FOLDER);
-    let names = node.disk.list(folder).await.expect("the log's folder");
+    let names = node.disk.list(folder).await.expect("the log directory");
     let ends = names.iter().filter_map(|name| {
         let path = folder.join(name);
         let end = node.disk.bytes(&path)[4096..].iter().rposition(|byte| *byte != 0)?;
         Some((path, 4096 + end))
     });
     let (path, end) = ends.max().expect("a segment with records");
-    // One of the two may be in the padding of a record, which nobody reads.
+    // Flip two bytes, because one may be in a record's padding, which is not checked.
     before_end.iter().flat_map(|before| [end - before, end - before - 8]).for_each(|at| node.disk.rot(&path, at, 4));
 }
 
@@ -262,16 +261,17 @@ async fn a_damaged_log_is_given_up_with_its_votes_and_the_node_learns_and_votes_
     cluster.start(hurt).await;
     assert_eq!(cluster.groups(hurt).lost_logs(), 1);
     let after = cluster.replica(hurt);
-    assert_ne!(before, after, "nobody takes it for the one that voted");
+    assert_ne!(before, after, "the node has a new Raft identity");
     cluster.members(&[0, 1, 2]).await;
     cluster.take(1).await;
     cluster.settle().await;
     let status = cluster.group(cluster.leader().await).status();
     assert!(status.voters.contains(&after) && !status.voters.contains(&before), "{status:?}");
-    // What is left of it is there to be looked at.
-    let kept = cluster.nodes[hurt].disk.list(Path::new(forsake::DAMAGED_FOLDER)).await.expect("a folder");
+    // The old log is kept for inspection.
+    let kept =
+        cluster.nodes[hurt].disk.list(Path::new(forsake::DAMAGED_FOLDER)).await.expect("the quarantine directory");
     assert!(kept.iter().any(|name| name.starts_with("1-segment-")), "{kept:?}");
-    // With one of the others it makes a majority; and it stays who it is.
+    // It keeps its new identity across a restart, and forms a quorum with one other node.
     cluster.stop(hurt).await;
     cluster.start(hurt).await;
     assert_eq!((cluster.replica(hurt), cluster.groups(hurt).lost_logs()), (after, 1));
@@ -288,11 +288,11 @@ async fn a_log_that_rots_under_a_running_leader_is_given_up() {
             return;
         }
     }
-    panic!("none of ten leaders gave up its log");
+    panic!("none of ten leaders discarded its log");
 }
 
-/// `false`: somebody else took the lead before the log was needed, as happens on a busy machine, and answers from one that is
-/// whole.
+/// Returns `false` if another node, with an intact log, took over before the corrupt one was read, as can happen on a
+/// loaded machine.
 async fn rot_under_a_leader() -> bool {
     let patient = RaftSettings { cache_mib: 0, election_min_ms: 4000, election_max_ms: 8000, ..quick() };
     let mut cluster = Cluster::three(patient).await;
@@ -305,13 +305,14 @@ async fn rot_under_a_leader() -> bool {
     for _ in 0..20 {
         cluster.take(1).await;
     }
-    // At once: a running node gives the log up as soon as it meets one of them.
+    // Flip them all at once: a running node discards the log at the first corrupt record that it reads.
     flip_in_log(&cluster.nodes[leader], &[250, 400, 550, 700]).await;
-    // The leader reads them for each try to reach the one who is behind. That one stays away: it might get what was read before.
+    // The leader reads these entries on each attempt to reach the lagging node. That node stays down, because it might
+    // be sent entries that were read before the corruption.
     let lost = || cluster.groups(leader).lost_logs() == 1;
-    let is_lost = eventually("the log to be given up", || async {
+    let is_lost = eventually("the log to be discarded", || async {
         let another = cluster.group((leader + 2) % 3).leading();
-        // It may have lost the lead with the log.
+        // It may have lost leadership along with the log.
         if lost() { Some(true) } else { another.then_some(false) }
     })
     .await;
@@ -320,7 +321,7 @@ async fn rot_under_a_leader() -> bool {
     }
     cluster.start(behind).await;
     cluster.members(&[0, 1, 2]).await;
-    assert_eq!(cluster.take(1).await, first + 21, "nothing that was answered is lost");
+    assert_eq!(cluster.take(1).await, first + 21, "no acknowledged entry is lost");
     cluster.settle().await;
     true
 }
@@ -340,17 +341,17 @@ async fn a_damaged_log_is_not_given_up_by_the_only_one_who_holds_a_group() {
         |replicas: Vec<_>| SiteMap { version: 9, groups: vec![Group { id: GROUP, replicas }], ..SiteMap::default() };
     let other = ReplicaId { node: NodeId(2), ..me };
     for (map, why) in [
-        (SiteMap::default(), "does not know who else holds"),
+        (SiteMap::default(), "does not know which other nodes hold"),
         (map(vec![me]), "no other node holds metadata group 0"),
-        // It is to become a member, and is not yet.
+        // The map lists another replica, which is not a member yet.
         (map(vec![me, other]), "no other node holds metadata group 0"),
     ] {
         let opened = forsake::open(&node.parts(), &quick(), Path::new("records"), me, &map).await;
-        let error = opened.err().expect("the log is damaged").to_string();
-        assert!(error.contains("log damaged") && error.contains(why), "{error}");
+        let error = opened.err().expect("the log is corrupt").to_string();
+        assert!(error.contains("log is corrupt") && error.contains(why), "{error}");
     }
-    let damaged = node.disk.list(Path::new(forsake::DAMAGED_FOLDER)).await.expect("a folder");
-    assert_eq!(damaged, Vec::<String>::new(), "it is left as it is");
+    let damaged = node.disk.list(Path::new(forsake::DAMAGED_FOLDER)).await.expect("the quarantine directory");
+    assert_eq!(damaged, Vec::<String>::new(), "the log is left in place");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -363,8 +364,8 @@ async fn records_that_rot_under_a_running_replica_are_rebuilt() {
     let leader = cluster.leader().await;
     assert_eq!(cluster.groups(leader).records_thrown_away(), 0);
     cluster.nodes[leader].stores.garble(GROUP);
-    eventually("the records to be thrown away", || async {
-        // Whoever asks may be refused, and never gets a wrong answer.
+    eventually("the records to be discarded", || async {
+        // A read may fail, but never returns a wrong answer.
         if let Some(group) = cluster.groups(leader).group(GROUP)
             && let Ok(map) = group.read(weft_core::site::map).await
         {

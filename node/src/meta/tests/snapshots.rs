@@ -1,5 +1,4 @@
-//! What leaders do for snapshots unasked: they take and delete those that schedules ask for, and remove what only
-//! deleted ones saw, whoever leads.
+//! Background snapshot work across leader changes: schedules, and freeing the data of deleted snapshots.
 
 use weft_core::ids::Ino;
 use weft_core::limits::COUNTED_AT_ONCE;
@@ -32,9 +31,11 @@ async fn snapshots_come_and_go_as_a_schedule_says() {
     let hours = ["14T2213", "14T2313", "15T0013", "15T0113"].map(|when| format!("auto-2023-11-{when}Z"));
     for nth in 0..hours.len() {
         let last_two = &hours[nth.saturating_sub(1)..=nth];
-        eventually("those of the last two hours", || async { (snapshots(&client).await == last_two).then_some(()) })
-            .await;
-        // Each of them sees another state, and something that is gone then.
+        eventually("the snapshots of the last two hours", || async {
+            (snapshots(&client).await == last_two).then_some(())
+        })
+        .await;
+        // Give each snapshot a different state, so that deleting it has something to free.
         client.create(&format!("file {nth}")).await.expect("a new file");
         if nth == 1 {
             let leader = cluster.leader().await;
@@ -42,9 +43,9 @@ async fn snapshots_come_and_go_as_a_schedule_says() {
         }
         cluster.pass(HOUR);
     }
-    eventually("what only deleted ones saw to go", || async {
+    eventually("the data of deleted snapshots to be freed", || async {
         let group = cluster.group(cluster.leader().await);
-        let unfinished = group.read_local(|view| snapshot::unfinished(view, 10)).expect("the records are whole");
+        let unfinished = group.read_local(|view| snapshot::unfinished(view, 10)).expect("the records are readable");
         unfinished.is_empty().then_some(())
     })
     .await;
@@ -55,7 +56,7 @@ async fn a_snapshot_is_taken_though_more_is_to_be_counted_first_than_one_entry_m
     let cluster = Cluster::three(quick()).await;
     attach(&cluster).await;
     let client = TestClient::open(&cluster, 1).await;
-    // Files without a name, which its client has open as far as anybody knows.
+    // Unlinked files that the client is presumed to have open.
     for _ in 0..=COUNTED_AT_ONCE {
         client.apply(Op::Tmpfile { parent: Ino::ROOT, mode: 0o600 }).await.expect("a new file");
     }

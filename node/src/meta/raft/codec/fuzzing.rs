@@ -1,8 +1,8 @@
-//! Doors for tests that feed bytes to the codec. Not part of the interface; see `weft_core::fuzzing`.
+//! Fuzzing entry points for the codec. Not a stable API; see `weft_core::fuzzing`.
 
 use super::*;
 
-/// Everything that the bytes decode as, with the bytes that it encodes to.
+/// Decodes the bytes as every type, and re-encodes each value that decodes.
 pub fn again(bytes: &Bytes) -> Vec<(&'static str, Bytes)> {
     let found = [
         one::<Vote>(bytes),
@@ -33,7 +33,7 @@ fn one<T: Wire>(bytes: &Bytes) -> Option<(&'static str, Bytes)> {
     Some((T::WHAT, encode(&value)))
 }
 
-/// The bytes of some values, to begin with.
+/// Encoded sample values: the seed corpus.
 pub fn samples() -> Vec<Bytes> {
     let id = |node| ReplicaId { node: NodeId(node), incarnation: Incarnation(0x0102_0304_0506_0708) };
     let log_id = |index| LogId::new(LeaderId::new(3, id(2)), index);

@@ -56,7 +56,7 @@ fn append() -> impl Strategy<Value = AppendEntriesRequest<TypeConfig>> {
 fn there_and_back<T: Wire + PartialEq + std::fmt::Debug>(value: &T) {
     let bytes = encode(value);
     assert_eq!(decode::<T>(bytes.clone()).as_ref(), Ok(value));
-    // Cut short, every value is garbage: nothing is optional at the end.
+    // Every truncation is an error, because no trailing field is optional.
     for len in 0..bytes.len().min(300) {
         assert!(decode::<T>(bytes.slice(..len)).is_err(), "{len} of {} bytes", bytes.len());
     }
@@ -101,7 +101,7 @@ proptest! {
 
     #[test]
     fn append_requests_come_back(request in append()) {
-        let back: AppendEntriesRequest<TypeConfig> = decode(encode(&request)).expect("what was encoded");
+        let back: AppendEntriesRequest<TypeConfig> = decode(encode(&request)).expect("an encoded request decodes");
         assert_eq!(format!("{request:?}"), format!("{back:?}"));
     }
 
@@ -112,7 +112,7 @@ proptest! {
             bytes.insert(0, VERSION);
         }
         let bytes = Bytes::from(bytes);
-        // Whether it decodes is chance; that it neither panics nor takes much memory is not.
+        // The input may happen to decode. It must not cause a panic or a large allocation.
         let _ = decode::<AppendEntriesRequest<TypeConfig>>(bytes.clone());
         let _ = decode::<Entry>(bytes.clone());
         let _ = decode::<SnapshotPiece>(bytes.clone());
@@ -152,7 +152,7 @@ fn entries_that_do_not_follow_each_other_are_refused() {
     }
 }
 
-/// Bytes as the first version wrote them: they must stay readable.
+/// The encoding of version 1 must stay readable.
 #[test]
 fn the_first_version_stays_readable() {
     let id = ReplicaId { node: NodeId(2), incarnation: Incarnation(0x0102_0304_0506_0708) };

@@ -23,15 +23,15 @@ fn needed(ranks: &Ranks, nodes: impl IntoIterator<Item = u32>) -> Vec<u32> {
 #[test]
 fn as_many_are_needed_as_make_a_majority_with_the_leader() {
     let mut ranks = Ranks::default();
-    assert_eq!(needed(&ranks, 2..=4), [2, 3, 4], "nobody knows yet");
+    assert_eq!(needed(&ranks, 2..=4), [2, 3, 4], "the membership is unknown");
     ranks.note_members(replica(1), &[voters(1..=3)]);
     assert_eq!(needed(&ranks, 2..=4), [2], "4 is a learner");
     ranks.note_members(replica(1), &[voters(1..=5)]);
     assert_eq!(needed(&ranks, 2..=6), [2, 3]);
     ranks.note_members(replica(1), &[voters(2..=4)]);
-    assert_eq!(needed(&ranks, 2..=4), [2, 3], "the leader has no vote itself");
+    assert_eq!(needed(&ranks, 2..=4), [2, 3], "the leader is not a voter");
     ranks.note_members(replica(1), &[voters(1..=3), voters(1..=4)]);
-    assert_eq!(needed(&ranks, 2..=4), [2, 3, 4], "members change");
+    assert_eq!(needed(&ranks, 2..=4), [2, 3, 4], "joint consensus");
 }
 
 #[tokio::test(start_paused = true)]
@@ -40,21 +40,21 @@ async fn who_falls_silent_is_relieved() {
     ranks.note_members(replica(1), &[voters(1..=3)]);
     ranks.owing.insert(replica(3), now);
     ranks.relieve(now + SILENT);
-    assert_eq!(needed(&ranks, 2..=3), [2], "nobody waits for 3");
+    assert_eq!(needed(&ranks, 2..=3), [2], "3 is not needed");
     ranks.owing.insert(replica(2), now + SILENT);
     ranks.relieve(now + SILENT);
     assert_eq!(needed(&ranks, 2..=3), [2], "2 was just asked");
     ranks.relieve(now + SILENT * 2);
     assert_eq!(needed(&ranks, 2..=3), [3]);
     ranks.pass_over(0);
-    assert_eq!(needed(&ranks, 2..=3), [3], "that 2 was the first is old news");
+    assert_eq!(needed(&ranks, 2..=3), [3], "a stale rotation is ignored");
 }
 
 fn id(index: u64) -> LogId {
     LogId::new(LeaderId::new(1, replica(1)), index)
 }
 
-/// A log that grows and is committed; with the rules by which openraft makes requests of it.
+/// A model of a growing log, and of how openraft builds requests from it.
 #[derive(Default)]
 struct Log {
     last: u64,
@@ -95,10 +95,10 @@ impl Stream for Requests {
     }
 }
 
-/// What a follower got: when, the last entry, how many entries, how far the log is said to be committed.
+/// A received message: arrival time, last index, number of entries, commit index.
 type Got = (Duration, u64, usize, u64);
 
-/// Plays steps of (time until it, entries added, whether all is committed then) to a follower.
+/// Replays steps of (delay, entries added, whether to commit everything) to a follower.
 async fn play(follower: u32, steps: Vec<(Duration, u64, bool)>) -> Vec<Got> {
     let pace = Pace::new(replica(1));
     pace.ranks.lock().note_members(replica(1), &[voters(1..=3)]);
@@ -136,7 +136,7 @@ async fn one_follower_gets_each_entry_and_the_other_gets_them_together() {
     assert_eq!(with_entries.count(), 100);
     assert!(prompt.len() <= 101, "{} messages", prompt.len());
     let news: BTreeSet<u64> = prompt.iter().map(|(.., commit)| *commit).collect();
-    assert!(news.len() <= 22, "told of {} places in 200 ms", news.len());
+    assert!(news.len() <= 22, "{} commit index updates in 200 ms", news.len());
     let other = play(3, steps()).await;
     assert!(other.len() <= 22, "{} messages in 200 ms", other.len());
     assert_eq!((prompt.last().unwrap().1, prompt.last().unwrap().3), (100, 100));
@@ -146,7 +146,7 @@ async fn one_follower_gets_each_entry_and_the_other_gets_them_together() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// Whatever comes when: every entry arrives soon, and so does what is committed once all is.
+    /// For any schedule, every entry arrives promptly, and so does the final commit index.
     #[test]
     fn nothing_is_withheld_for_long(
         follower in 2u32..=4,
@@ -157,7 +157,7 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let got = runtime.block_on(play(follower, steps.clone()));
         let (mut at, mut last) = (Duration::ZERO, 0);
-        // Timers have whole milliseconds.
+        // Timers have a resolution of one millisecond.
         let late = if follower == 2 { MS } else { REST + MS };
         for (after, entries, _) in steps {
             at += after;
@@ -167,6 +167,6 @@ proptest! {
         }
         let told = got.iter().find(|(.., upto)| *upto == last);
         prop_assert!(told.is_some_and(|(when, ..)| *when <= at + REST + NEWS + MS * 2), "{last} at {at:?}: {got:?}");
-        prop_assert!(got.is_sorted_by_key(|(.., commit)| *commit), "what is committed stays so: {got:?}");
+        prop_assert!(got.is_sorted_by_key(|(.., commit)| *commit), "the commit index is monotonic: {got:?}");
     }
 }
