@@ -12,9 +12,9 @@ use crate::request::Process;
 
 /// How long a thread's groups are cached. Within this time its id may be reused by another process with the same uid
 /// and gid, but one user's groups rarely differ.
-const BELIEVED: Duration = Duration::from_secs(1);
+const GROUPS_TTL: Duration = Duration::from_secs(1);
 /// Limit on cached threads. When it is reached, the cache is cleared.
-const REMEMBERED: usize = 4096;
+const MAX_CACHED_THREADS: usize = 4096;
 
 /// A cache of the supplementary groups of recent callers.
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl Creds {
     pub(crate) fn assume(&self, process: Process, gids: impl Iterator<Item = u32>) {
         let (mut known, now) = (self.known.lock(), Instant::now());
         let groups = known.entry((0, process.uid, process.gid)).or_insert(Groups { read: now, gids: Vec::new() });
-        if now.duration_since(groups.read) >= BELIEVED {
+        if now.duration_since(groups.read) >= GROUPS_TTL {
             groups.gids.clear();
         }
         groups.read = now;
@@ -71,7 +71,7 @@ impl Creds {
         let key = (process.pid, process.uid, process.gid);
         let now = Instant::now();
         if let Some(groups) = self.known.lock().get(&key)
-            && (process.is_hidden() || now.duration_since(groups.read) < BELIEVED)
+            && (process.is_hidden() || now.duration_since(groups.read) < GROUPS_TTL)
         {
             return groups.gids.clone();
         }
@@ -83,7 +83,7 @@ impl Creds {
             }
         };
         let mut known = self.known.lock();
-        if known.len() >= REMEMBERED {
+        if known.len() >= MAX_CACHED_THREADS {
             known.clear();
         }
         known.insert(key, Groups { read: now, gids: gids.clone() });
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_superuser_and_the_kernel_have_none() {
+    async fn root_and_the_kernel_have_no_supplementary_groups() {
         let creds = Creds::default();
         assert_eq!(creds.of(Process { uid: 0, gid: 5, pid: 1 }).gids, [0u32; 0]);
         let cred = creds.of(Process { uid: 7, gid: 5, pid: 0 });

@@ -11,14 +11,14 @@ use weft_core::name::Name;
 /// Offset of the start: `.` comes next.
 pub(crate) const START: u64 = 0;
 /// The offset after `.`.
-pub(crate) const BEHIND_SELF: u64 = 1;
+pub(crate) const AFTER_DOT: u64 = 1;
 /// The offset after `..`: the first entry comes next.
-pub(crate) const BEHIND_PARENT: u64 = 2;
+pub(crate) const AFTER_DOT_DOT: u64 = 2;
 
 /// Separators in one prefix-compressed block.
 const BLOCK: u64 = 128;
 /// Memory limit for one open directory, enough for a few million entries. Beyond it the oldest positions are evicted.
-const MOST_BYTES: usize = 16 << 20;
+const MAX_BYTES: usize = 16 << 20;
 
 /// The positions of one open directory, by offset.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct Cursor {
     /// The last separator in `blocks`.
     tail: Vec<u8>,
     bytes: usize,
-    most_bytes: usize,
+    max_bytes: usize,
 }
 
 /// The separators of consecutive offsets. Each is encoded as the length of the prefix shared with its predecessor, the
@@ -43,19 +43,19 @@ pub(crate) struct Cursor {
 struct Block {
     first: u64,
     count: u64,
-    cuts: Vec<u8>,
+    separators: Vec<u8>,
 }
 
 impl Default for Cursor {
     fn default() -> Cursor {
         Cursor {
-            last: BEHIND_PARENT,
+            last: AFTER_DOT_DOT,
             newest: None,
-            base: BEHIND_PARENT,
+            base: AFTER_DOT_DOT,
             blocks: VecDeque::new(),
             tail: Vec::new(),
             bytes: 0,
-            most_bytes: MOST_BYTES,
+            max_bytes: MAX_BYTES,
         }
     }
 }
@@ -71,7 +71,7 @@ impl Cursor {
             self.keep(newest.as_bytes());
         }
         while self.blocks.front().is_some_and(|block| block.first <= self.base) {
-            self.forget_oldest();
+            self.evict_oldest();
         }
         self.base = self.last;
         self.begin(self.last + 1);
@@ -86,7 +86,7 @@ impl Cursor {
     /// backwards.
     pub(crate) fn issue(&mut self, name: &Name) -> u64 {
         if let Some(before) = self.newest.replace(name.clone()) {
-            self.keep(cut(&before, name).as_bytes());
+            self.keep(separator(&before, name).as_bytes());
         }
         self.last += 1;
         self.last
@@ -95,7 +95,7 @@ impl Cursor {
     /// The name after which to resume at `offset`. `None` means from the first entry; that is also returned for an
     /// evicted position, so that entries are repeated rather than missed.
     pub(crate) fn find(&self, offset: u64) -> Option<Name> {
-        if offset <= BEHIND_PARENT {
+        if offset <= AFTER_DOT_DOT {
             return None;
         }
         if self.newest.is_some() && offset >= self.last {
@@ -105,61 +105,61 @@ impl Cursor {
         let behind = self.blocks.partition_point(|block| block.first <= offset.min(self.last));
         let block = self.blocks.get(behind.checked_sub(1)?)?;
         // Only valid names are stored.
-        Name::parse(block.cut(offset.min(self.last) - block.first)).ok()
+        Name::parse(block.separator(offset.min(self.last) - block.first)).ok()
     }
 
     /// Stores the separator of the last offset.
-    fn keep(&mut self, cut: &[u8]) {
+    fn keep(&mut self, separator: &[u8]) {
         if self.blocks.back().is_none_or(|block| block.count == BLOCK) {
             self.begin(self.last);
         }
         let Some(block) = self.blocks.back_mut() else { return };
-        let common = common(&self.tail, cut);
+        let common = common(&self.tail, separator);
         // Names are at most 255 bytes long.
-        block.cuts.extend([common as u8, (cut.len() - common) as u8]);
-        block.cuts.extend_from_slice(&cut[common..]);
+        block.separators.extend([common as u8, (separator.len() - common) as u8]);
+        block.separators.extend_from_slice(&separator[common..]);
         block.count += 1;
-        self.bytes += 2 + cut.len() - common;
+        self.bytes += 2 + separator.len() - common;
         self.tail.truncate(common);
-        self.tail.extend_from_slice(&cut[common..]);
-        while self.bytes > self.most_bytes && self.blocks.len() > 1 {
-            self.forget_oldest();
+        self.tail.extend_from_slice(&separator[common..]);
+        while self.bytes > self.max_bytes && self.blocks.len() > 1 {
+            self.evict_oldest();
         }
     }
 
     fn begin(&mut self, first: u64) {
         if let Some(full) = self.blocks.back_mut() {
-            full.cuts.shrink_to_fit();
+            full.separators.shrink_to_fit();
         }
-        self.blocks.push_back(Block { first, count: 0, cuts: Vec::new() });
+        self.blocks.push_back(Block { first, count: 0, separators: Vec::new() });
         self.bytes += size_of::<Block>();
         self.tail.clear();
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         if let Some(block) = self.blocks.pop_front() {
-            self.bytes -= size_of::<Block>() + block.cuts.len();
+            self.bytes -= size_of::<Block>() + block.separators.len();
         }
     }
 }
 
 impl Block {
-    fn cut(&self, nth: u64) -> Vec<u8> {
-        let (mut cut, mut rest) = (Vec::new(), &self.cuts[..]);
+    fn separator(&self, nth: u64) -> Vec<u8> {
+        let (mut separator, mut rest) = (Vec::new(), &self.separators[..]);
         for _ in 0..=nth {
             let [common, more, ..] = *rest else { break };
             let end = 2 + usize::from(more);
-            cut.truncate(common.into());
-            cut.extend_from_slice(&rest[2..end]);
+            separator.truncate(common.into());
+            separator.extend_from_slice(&rest[2..end]);
             rest = &rest[end..];
         }
-        cut
+        separator
     }
 }
 
 /// The shortest name that sorts at or after `name` and before `next`. Returns `name` itself if `next` does not sort
 /// after it.
-fn cut(name: &Name, next: &Name) -> Name {
+fn separator(name: &Name, next: &Name) -> Name {
     let (bytes, next) = (name.as_bytes(), next.as_bytes());
     if bytes < next {
         for (at, byte) in bytes.iter().enumerate().skip(common(bytes, next)) {
@@ -196,15 +196,15 @@ mod tests {
     }
 
     #[test]
-    fn the_start_has_no_name() {
+    fn start_offsets_have_no_name() {
         let cursor = Cursor::default();
-        for offset in [START, BEHIND_SELF, BEHIND_PARENT, 77] {
+        for offset in [START, AFTER_DOT, AFTER_DOT_DOT, 77] {
             assert_eq!(cursor.find(offset), None);
         }
     }
 
     #[test]
-    fn every_place_lies_between_its_neighbours_whatever_their_names() {
+    fn separator_sorts_between_its_neighbours() {
         let bytes = [1, b'-', b'.', b'0', b'a', 254, 255];
         let mut names: Vec<Name> = Vec::new();
         for len in 1..=4u32 {
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn places_of_the_last_two_passes_are_kept() {
+    fn offsets_of_the_last_two_passes_stay_valid() {
         let names: Vec<Name> = (0..1000).map(name).collect();
         let mut cursor = Cursor::default();
         let mut pass = || {
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn who_went_back_gets_places_of_their_own() {
+    fn seeking_back_issues_new_offsets() {
         let names: Vec<Name> = (0..1000).map(name).collect();
         let mut cursor = Cursor::default();
         let first: Vec<u64> = names.iter().map(|name| cursor.issue(name)).collect();
@@ -257,14 +257,14 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_costs_some_bytes_and_the_oldest_places_go_first() {
+    fn memory_is_bounded_and_the_oldest_offsets_are_evicted() {
         let names: Vec<Name> = (0..100_000).map(name).collect();
         let mut cursor = Cursor::default();
         for name in &names {
             cursor.issue(name);
         }
         assert!(cursor.bytes < 500_000, "{} bytes", cursor.bytes);
-        let mut small = Cursor { most_bytes: 10_000, ..Cursor::default() };
+        let mut small = Cursor { max_bytes: 10_000, ..Cursor::default() };
         let offsets: Vec<u64> = names.iter().map(|name| small.issue(name)).collect();
         assert!(small.bytes <= 10_000);
         assert_eq!(small.find(offsets[0]), None);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offset_never_given_goes_on_behind_the_last() {
+    fn unknown_offset_resumes_after_the_last_entry() {
         let mut cursor = Cursor::default();
         cursor.issue(&name(5));
         assert_eq!(cursor.find(1 << 60), Some(name(5)));

@@ -24,14 +24,14 @@ pub(crate) struct Tick(u64);
 
 /// An inode of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Place<V> {
+pub(crate) struct InodeRef<V> {
     pub(crate) volume: V,
     pub(crate) ino: Ino,
 }
 
 /// Which of the kernel's caches match a given content version of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct CacheValidity {
     /// The cached attributes are of this version.
     pub(crate) attributes: bool,
     /// The cached pages, if any, are of this version.
@@ -49,12 +49,12 @@ struct Inner<V> {
     now: u64,
     /// The newest stamp of any node that is not in the table.
     forgotten: u64,
-    /// See [`InodeTable::distrust`].
+    /// See [`InodeTable::invalidate_after_losses`].
     losses: u64,
 }
 
 struct Node<V> {
-    place: Place<V>,
+    place: InodeRef<V>,
     lookups: u64,
     /// For a volume's root: the directory whose junction led to it.
     above: Option<NodeId>,
@@ -63,7 +63,7 @@ struct Node<V> {
     /// The tick of the last mutation of its entries through this mount.
     renamed: u64,
     /// The content version of the attributes last sent to the kernel.
-    told: Option<u64>,
+    attr_version: Option<u64>,
     /// For a directory: its number of entries at that time.
     names: u64,
     /// The content version of the pages that the kernel may hold; `None` if it holds none.
@@ -77,7 +77,7 @@ struct Node<V> {
     /// Requests in flight whose reply may change the size: the offset of a read, or `None` for a GETATTR.
     refreshes: Vec<Option<u64>>,
     /// The owner, group and mode last sent to the kernel.
-    rights: (u32, u32, u16),
+    permissions: (u32, u32, u16),
     /// Whether it was looked up under a name that ends in `-shm`.
     shm: bool,
     /// The kernel has no cached page from this offset on.
@@ -91,21 +91,21 @@ struct Node<V> {
 }
 
 impl<V> Node<V> {
-    fn new(place: Place<V>) -> Node<V> {
+    fn new(place: InodeRef<V>) -> Node<V> {
         Node {
             place,
             lookups: 0,
             above: None,
             changed: 0,
             renamed: 0,
-            told: None,
+            attr_version: None,
             names: 0,
             cached: None,
             size: None,
             resized: None,
             size_sent: None,
             refreshes: Vec::new(),
-            rights: (0, 0, 0),
+            permissions: (0, 0, 0),
             shm: false,
             pages_end: 0,
             paged: false,
@@ -118,7 +118,7 @@ impl<V> Node<V> {
 impl<V: Clone> InodeTable<V> {
     /// Creates a table with the mount's root, which is never removed.
     pub(crate) fn new(volume: V, view: ViewId, ino: Ino) -> InodeTable<V> {
-        let nodes = HashMap::from([(NodeId::ROOT.0, Node::new(Place { volume, ino }))]);
+        let nodes = HashMap::from([(NodeId::ROOT.0, Node::new(InodeRef { volume, ino }))]);
         InodeTable { root: (view, ino), inner: Mutex::new(Inner { nodes, now: 0, forgotten: 0, losses: 0 }) }
     }
 
@@ -133,12 +133,12 @@ impl<V: Clone> InodeTable<V> {
     }
 
     /// The volume and inode of a node; `None` if the kernel holds no reference to it.
-    pub(crate) fn place(&self, node: NodeId) -> Option<Place<V>> {
+    pub(crate) fn inode_ref(&self, node: NodeId) -> Option<InodeRef<V>> {
         self.inner.lock().nodes.get(&node.0).map(|found| found.place.clone())
     }
 
     /// Counts a lookup of an inode that is about to be sent to the kernel.
-    pub(crate) fn looked_up(&self, node: NodeId, place: &Place<V>, above: Option<NodeId>) {
+    pub(crate) fn looked_up(&self, node: NodeId, place: &InodeRef<V>, above: Option<NodeId>) {
         if node == NodeId::ROOT {
             return;
         }
@@ -213,31 +213,34 @@ impl<V: Clone> InodeTable<V> {
 
     /// Marks all of the kernel's caches as stale after a write-back failure, because the lost version numbers may now
     /// denote other contents. `losses` counts the failures; the call does nothing if it is unchanged.
-    pub(crate) fn distrust(&self, losses: u64) {
+    pub(crate) fn invalidate_after_losses(&self, losses: u64) {
         let mut inner = self.inner.lock();
         if inner.losses == losses {
             return;
         }
         inner.losses = losses;
         for node in inner.nodes.values_mut() {
-            (node.told, node.resized) = (None, None);
+            (node.attr_version, node.resized) = (None, None);
             // This matches no version, so the pages are dropped before the next attributes are sent.
             node.cached = node.cached.map(|_| u64::MAX);
         }
     }
 
     /// Compares a file's content version with what the kernel has.
-    pub(crate) fn known(&self, node: NodeId, version: u64) -> Known {
+    pub(crate) fn cache_validity(&self, node: NodeId, version: u64) -> CacheValidity {
         let inner = self.inner.lock();
-        let Some(found) = inner.nodes.get(&node.0) else { return Known { attributes: false, pages: true } };
-        Known { attributes: found.told == Some(version), pages: found.cached.is_none_or(|cached| cached == version) }
+        let Some(found) = inner.nodes.get(&node.0) else { return CacheValidity { attributes: false, pages: true } };
+        CacheValidity {
+            attributes: found.attr_version == Some(version),
+            pages: found.cached.is_none_or(|cached| cached == version),
+        }
     }
 
     /// Records the attributes that are being sent to the kernel.
-    pub(crate) fn told(&self, node: NodeId, attr: &Attr) {
+    pub(crate) fn sent_attributes(&self, node: NodeId, attr: &Attr) {
         self.with(node, |found| {
-            (found.told, found.size) = (Some(attr.version), Some(attr.size));
-            found.rights = (attr.uid, attr.gid, attr.mode);
+            (found.attr_version, found.size) = (Some(attr.version), Some(attr.size));
+            found.permissions = (attr.uid, attr.gid, attr.mode);
         });
     }
 
@@ -298,14 +301,14 @@ impl<V: Clone> InodeTable<V> {
 
     /// The inode's group, if its members have more rights than others.
     pub(crate) fn privileged_group(&self, node: NodeId) -> Option<u32> {
-        let (_, gid, mode) = self.with(node, |found| found.rights);
+        let (_, gid, mode) = self.with(node, |found| found.permissions);
         let (group, others) = (mode >> 3 & 0o7, mode & 0o7);
         (group != others && group & others == others).then_some(gid)
     }
 
     /// Whether `mode` differs from the inode's only by cleared set-id bits, and `uid` has no right to a chmod.
     pub(crate) fn only_clears_set_id(&self, node: NodeId, uid: u32, mode: u16) -> bool {
-        let (owner, _, old) = self.with(node, |found| found.rights);
+        let (owner, _, old) = self.with(node, |found| found.permissions);
         uid != 0 && uid != owner && mode != old && mode & !old == 0 && (old ^ mode) & !0o6000 == 0
     }
 
@@ -378,7 +381,7 @@ impl<V: Clone> InodeTable<V> {
     /// this mount. The kernel saw those mutations, so caches of any version in that range are current.
     pub(crate) fn own_changes(&self, node: NodeId, ours_since: u64, version: u64) {
         if let Some(found) = self.inner.lock().nodes.get_mut(&node.0) {
-            for known in [&mut found.told, &mut found.cached].into_iter().flatten() {
+            for known in [&mut found.attr_version, &mut found.cached].into_iter().flatten() {
                 if (ours_since..version).contains(known) {
                     *known = version;
                 }
@@ -419,12 +422,12 @@ mod tests {
         (table, node)
     }
 
-    fn place(ino: u64) -> Place<&'static str> {
-        Place { volume: "root", ino: Ino(ino) }
+    fn place(ino: u64) -> InodeRef<&'static str> {
+        InodeRef { volume: "root", ino: Ino(ino) }
     }
 
     #[test]
-    fn numbers_are_joined_from_view_and_inode() {
+    fn node_id_combines_view_and_inode() {
         let table = table();
         assert_eq!(table.node(ViewId(1), Ino::ROOT), NodeId::ROOT);
         assert_eq!(table.node(ViewId(1), Ino(2)), NodeId((1 << 40) | 2));
@@ -439,26 +442,26 @@ mod tests {
         table.looked_up(node, &place(7), None);
         table.looked_up(node, &place(7), None);
         table.forget(node, 1);
-        assert_eq!(table.place(node), Some(place(7)));
+        assert_eq!(table.inode_ref(node), Some(place(7)));
         table.forget(node, 1);
-        assert_eq!(table.place(node), None);
+        assert_eq!(table.inode_ref(node), None);
         assert_eq!(table.len(), 1);
     }
 
     #[test]
-    fn the_root_is_never_forgotten_and_odd_counts_do_no_harm() {
+    fn root_stays_and_excess_forgets_are_ignored() {
         let table = table();
         table.forget(NodeId::ROOT, 5);
         table.forget(NodeId(99), 5);
         let node = table.node(ViewId(1), Ino(7));
         table.looked_up(node, &place(7), None);
         table.forget(node, 9);
-        assert_eq!(table.place(NodeId::ROOT), Some(place(1)));
+        assert_eq!(table.inode_ref(NodeId::ROOT), Some(place(1)));
         assert_eq!(table.len(), 1);
     }
 
     #[test]
-    fn an_answer_asked_for_before_a_change_is_not_believed() {
+    fn query_begun_before_a_mutation_is_stale() {
         let table = table();
         let node = table.node(ViewId(1), Ino(7));
         table.looked_up(node, &place(7), None);
@@ -471,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_remembered_after_its_node_is_forgotten() {
+    fn mutation_stamp_outlives_its_node() {
         let table = table();
         let node = table.node(ViewId(1), Ino(7));
         table.looked_up(node, &place(7), None);
@@ -485,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_attributes_are_told_apart() {
+    fn entry_and_attribute_mutations_are_tracked_separately() {
         let table = table();
         let before = table.now();
         table.changed(NodeId::ROOT);
@@ -495,30 +498,30 @@ mod tests {
     }
 
     #[test]
-    fn what_the_kernel_has_is_right_only_for_its_version() {
+    fn kernel_caches_are_valid_only_for_their_version() {
         let table = table();
         let node = table.node(ViewId(1), Ino(7));
         table.looked_up(node, &place(7), None);
-        assert_eq!(table.known(node, 3), Known { attributes: false, pages: true });
-        table.with(node, |found| found.told = Some(3));
+        assert_eq!(table.cache_validity(node, 3), CacheValidity { attributes: false, pages: true });
+        table.with(node, |found| found.attr_version = Some(3));
         table.cached(node, 3);
-        assert_eq!(table.known(node, 3), Known { attributes: true, pages: true });
-        assert_eq!(table.known(node, 4), Known { attributes: false, pages: false });
+        assert_eq!(table.cache_validity(node, 3), CacheValidity { attributes: true, pages: true });
+        assert_eq!(table.cache_validity(node, 4), CacheValidity { attributes: false, pages: false });
     }
 
     #[test]
-    fn own_changes_keep_the_kernels_caches_and_others_do_not() {
+    fn only_local_mutations_keep_the_kernel_caches_valid() {
         let table = table();
         let node = table.node(ViewId(1), Ino(7));
         table.looked_up(node, &place(7), None);
-        table.with(node, |found| found.told = Some(3));
+        table.with(node, |found| found.attr_version = Some(3));
         table.cached(node, 2);
         table.own_changes(node, 3, 5);
-        assert_eq!(table.known(node, 5), Known { attributes: true, pages: false });
+        assert_eq!(table.cache_validity(node, 5), CacheValidity { attributes: true, pages: false });
         table.cached(node, 5);
         // Another client wrote version 6.
         table.own_changes(node, 6, 7);
-        assert_eq!(table.known(node, 7), Known { attributes: false, pages: false });
+        assert_eq!(table.cache_validity(node, 7), CacheValidity { attributes: false, pages: false });
     }
 
     #[test]
@@ -531,18 +534,18 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_inferred_only_where_it_adds_rights() {
+    fn group_is_inferred_only_if_it_adds_permissions() {
         let (table, node) = with_file();
         for (mode, inferred) in [(0o770, true), (0o775, true), (0o755, false), (0o707, false), (0o734, false)] {
-            table.with(node, |found| found.rights = (0, 500, mode));
+            table.with(node, |found| found.permissions = (0, 500, mode));
             assert_eq!(table.privileged_group(node), inferred.then_some(500), "{mode:o}");
         }
     }
 
     #[test]
-    fn an_old_kernels_clearing_of_set_id_bits_is_told_from_a_chmod() {
+    fn set_id_clearing_by_an_old_kernel_is_distinguished_from_chmod() {
         let (table, node) = with_file();
-        table.with(node, |found| found.rights = (10, 10, 0o6777));
+        table.with(node, |found| found.permissions = (10, 10, 0o6777));
         assert!(table.only_clears_set_id(node, 11, 0o777) && table.only_clears_set_id(node, 11, 0o2777));
         for (uid, mode) in [(10, 0o777), (0, 0o777), (11, 0o6777), (11, 0o755), (11, 0o1777)] {
             assert!(!table.only_clears_set_id(node, uid, mode), "uid {uid}, mode {mode:o}");
@@ -554,8 +557,8 @@ mod tests {
         let table = table();
         let dir = table.node(ViewId(1), Ino(7));
         let other = table.node(ViewId(2), Ino::ROOT);
-        table.looked_up(other, &Place { volume: "other", ino: Ino::ROOT }, Some(dir));
-        table.looked_up(other, &Place { volume: "other", ino: Ino::ROOT }, None);
+        table.looked_up(other, &InodeRef { volume: "other", ino: Ino::ROOT }, Some(dir));
+        table.looked_up(other, &InodeRef { volume: "other", ino: Ino::ROOT }, None);
         assert_eq!(table.above(other), Some(dir));
         assert_eq!(table.above(NodeId::ROOT), None);
     }

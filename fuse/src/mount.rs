@@ -11,9 +11,9 @@ use weft_client::{Client, Ino, Volume};
 
 use crate::detach::{Detach, detach};
 use crate::fs::FileSystem;
+use crate::invalidator::{InvalidationQueue, Invalidator};
 use crate::mountinfo;
 use crate::mountpoint::{self, NAME};
-use crate::notices::{Notices, Waiting};
 use crate::request::{Handler, Invalidate};
 use crate::transport::{Session, SessionOptions};
 
@@ -174,11 +174,11 @@ pub fn mount_source(
     options: MountOptions,
     runtime: Handle,
 ) -> Result<Mounted, MountError> {
-    let (notices, waiting) = Notices::new();
-    let fs = Arc::new(FileSystem::new(volume, source.root, &options, notices, runtime.clone()));
+    let (invalidator, waiting) = Invalidator::new();
+    let fs = Arc::new(FileSystem::new(volume, source.root, &options, invalidator, runtime.clone()));
     let forgets = client.forgets();
     let attached = Attached::new(fs.clone(), path, (&options, source), waiting, Box::new(client), runtime.clone())?;
-    fs.forget(forgets, attached.kernel.clone(), &runtime);
+    fs.forward_invalidations(forgets, attached.kernel.clone(), &runtime);
     tracing::debug!(path = %attached.path.display(), ?options, "mounted");
     Ok(Mounted { attached, fs })
 }
@@ -229,7 +229,7 @@ impl Attached {
         handler: Arc<dyn Handler>,
         path: &Path,
         (options, source): (&MountOptions, &MountSource),
-        waiting: Waiting,
+        waiting: InvalidationQueue,
         kept: Box<dyn Send>,
         runtime: Handle,
     ) -> Result<Attached, MountError> {
@@ -432,7 +432,7 @@ mod tests {
     }
 
     fn attach(path: &Path) -> Result<Attached, MountError> {
-        let (_, waiting) = Notices::new();
+        let (_, waiting) = Invalidator::new();
         let options = (&MountOptions::default(), &MountSource::default());
         Attached::new(Arc::new(Empty), path, options, waiting, Box::new(()), Handle::current())
     }
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_kernel_is_served_and_lets_go() {
+    async fn mount_serves_requests_and_detaches_while_in_use() {
         if !mountable() {
             return;
         }
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_unmount_by_somebody_else_is_noticed() {
+    async fn external_unmount_is_detected() {
         if !mountable() {
             return;
         }
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn other_users_are_let_in_by_root_alone_unless_said() {
+    fn allow_other_is_the_default_only_for_root() {
         let (options, source) = (MountOptions::default(), MountSource::default());
         assert!(config(&options, &source, true).allow_other);
         assert!(!config(&options, &source, false).allow_other);

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_that_cannot_be_mounted_on_says_what_to_do() {
+    fn unusable_mount_point_gives_an_actionable_error() {
         let dir = tempfile::tempdir().unwrap();
         let told = prepare(&dir.path().join("missing")).unwrap_err().to_string();
         assert!(told.contains("mkdir -p"), "{told}");

@@ -13,18 +13,18 @@ use tokio::sync::Notify;
 /// Runs work inline if it completes without waiting, and on the runtime otherwise.
 pub(crate) struct Tasks {
     runtime: Handle,
-    counted: Arc<Counted>,
+    in_flight: Arc<InFlight>,
     /// Permits to block on disk I/O inline: one fewer than the threads that receive requests.
-    patient: AtomicUsize,
+    blocking_permits: AtomicUsize,
 }
 
 #[derive(Default)]
-struct Counted {
+struct InFlight {
     running: AtomicUsize,
     idle: Notify,
 }
 
-struct Running(Arc<Counted>);
+struct Running(Arc<InFlight>);
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -39,7 +39,7 @@ type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 impl Tasks {
     /// `threads` is the number of threads that call [`Self::run`].
     pub(crate) fn new(runtime: Handle, threads: usize) -> Tasks {
-        Tasks { runtime, counted: Arc::default(), patient: AtomicUsize::new(threads.saturating_sub(1)) }
+        Tasks { runtime, in_flight: Arc::default(), blocking_permits: AtomicUsize::new(threads.saturating_sub(1)) }
     }
 
     /// Polls `work` once on the calling thread, so that cache hits and buffered writes wake no other thread. If it is
@@ -47,30 +47,30 @@ impl Tasks {
     pub(crate) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
         let _context = self.runtime.enter();
         let mut work: Work = Box::pin(work);
-        let parked = Arc::new(Parked { runtime: self.runtime.clone(), place: Mutex::new(Place::Elsewhere) });
+        let parked = Arc::new(Parked { runtime: self.runtime.clone(), state: Mutex::new(ParkState::Polling) });
         let waker = Waker::from(parked.clone());
         let mut poll = || work.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         let less = |free: usize| free.checked_sub(1);
-        let done = match self.patient.fetch_update(Ordering::AcqRel, Ordering::Relaxed, less) {
+        let done = match self.blocking_permits.fetch_update(Ordering::AcqRel, Ordering::Relaxed, less) {
             Ok(_) => {
                 let done = weft_client::may_wait(poll);
-                self.patient.fetch_add(1, Ordering::AcqRel);
+                self.blocking_permits.fetch_add(1, Ordering::AcqRel);
                 done
             }
             Err(_) => poll(),
         };
         if !done {
-            self.counted.running.fetch_add(1, Ordering::AcqRel);
-            parked.park(work, Running(self.counted.clone()));
+            self.in_flight.running.fetch_add(1, Ordering::AcqRel);
+            parked.park(work, Running(self.in_flight.clone()));
         }
     }
 
     /// Waits until no work is in flight, including work that starts meanwhile.
     pub(crate) async fn idle(&self) {
         loop {
-            let mut idle = std::pin::pin!(self.counted.idle.notified());
+            let mut idle = std::pin::pin!(self.in_flight.idle.notified());
             idle.as_mut().enable();
-            if self.counted.running.load(Ordering::Acquire) == 0 {
+            if self.in_flight.running.load(Ordering::Acquire) == 0 {
                 return;
             }
             idle.await;
@@ -81,29 +81,29 @@ impl Tasks {
 /// Holds pending work until its first wake-up, which saves the runtime a poll.
 struct Parked {
     runtime: Handle,
-    place: Mutex<Place>,
+    state: Mutex<ParkState>,
 }
 
-enum Place {
+enum ParkState {
     /// The work is still being polled by the thread that started it.
-    Elsewhere,
+    Polling,
     /// The wake-up has arrived.
-    Called,
-    Here(Work, Running),
+    Woken,
+    Waiting(Work, Running),
 }
 
 impl Parked {
     fn park(&self, work: Work, running: Running) {
-        let mut place = self.place.lock();
-        if matches!(*place, Place::Called) {
-            drop(place);
-            return self.go_on(work, running);
+        let mut state = self.state.lock();
+        if matches!(*state, ParkState::Woken) {
+            drop(state);
+            return self.spawn(work, running);
         }
-        *place = Place::Here(work, running);
+        *state = ParkState::Waiting(work, running);
     }
 
     /// Moves the work to the runtime, where its next poll registers a new waker.
-    fn go_on(&self, work: Work, running: Running) {
+    fn spawn(&self, work: Work, running: Running) {
         self.runtime.spawn(async move {
             work.await;
             drop(running);
@@ -113,9 +113,9 @@ impl Parked {
 
 impl Wake for Parked {
     fn wake(self: Arc<Self>) {
-        let before = std::mem::replace(&mut *self.place.lock(), Place::Called);
-        if let Place::Here(work, running) = before {
-            self.go_on(work, running);
+        let before = std::mem::replace(&mut *self.state.lock(), ParkState::Woken);
+        if let ParkState::Waiting(work, running) = before {
+            self.spawn(work, running);
         }
     }
 }
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_without_waiting_is_done_at_once() {
+    async fn ready_work_completes_inline() {
         let tasks = Tasks::new(Handle::current(), 1);
         let done = Arc::new(AtomicBool::new(false));
         let set = done.clone();
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_work_is_waited_for() {
+    async fn idle_waits_for_pending_work() {
         let tasks = Tasks::new(Handle::current(), 2);
         let done = Arc::new(AtomicBool::new(false));
         let set = done.clone();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn work_that_is_called_at_any_moment_goes_on() {
+    async fn no_wake_up_is_lost() {
         let tasks = Arc::new(Tasks::new(Handle::current(), 2));
         let finished = Arc::new(AtomicUsize::new(0));
         let threads: Vec<_> = (0..2)

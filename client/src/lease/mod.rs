@@ -1,33 +1,33 @@
 //! Directory leases: the client's metadata cache and write-back queue.
 //!
-//! Under a read lease the client caches query results ([`look`]), and can keep them across other clients' mutations if
+//! Under a read lease the client caches query results ([`read_cache`]), and can keep them across other clients' mutations if
 //! it receives an invalidation for each ([`watch`]). Under a write lease it executes mutations locally, with
-//! [`weft_core::namespace::lease::Local`], and queues them. One task sends the queue in batches ([`push`]); another
-//! renews the leases and receives recalls ([`listen`]).
+//! [`weft_core::namespace::lease::Local`], and queues them. One task sends the queue in batches ([`write_back`]); another
+//! renews the leases and receives recalls ([`renew`]).
 //!
 //! A write lease is acquired with the first create in a directory that this client made. In an existing directory that
-//! has only files it is acquired after a few mutations ([`stirred`]), or at once if the client has the read lease and a
+//! has only files it is acquired after a few mutations ([`contention`]), or at once if the client has the read lease and a
 //! full listing.
 //!
 //! Invariants:
 //! - No request is served locally after the lease has expired by the client's clock, or once its release has begun.
-//! - Downstream caches ([`forget`]) are invalidated before the lease is released ([`end`]).
+//! - Downstream caches ([`invalidate`]) are invalidated before the lease is released ([`release`]).
 //! - Queued mutations reach the metadata group in the order in which they were acknowledged, and before any later
 //!   mutation that is sent directly.
 //! - A queued mutation is older than a second only while the group is unreachable; new mutations then block.
 
-mod end;
-mod forget;
-mod listen;
-mod look;
-mod push;
+mod acquire;
+mod contention;
+mod invalidate;
+mod read_cache;
+mod release;
 mod remove;
+mod renew;
 mod request;
-mod stirred;
-mod take;
 #[cfg(test)]
 mod tests;
 mod watch;
+mod write_back;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -46,12 +46,12 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::time::Timestamp;
 
-pub use self::forget::Forget;
-pub(crate) use self::forget::{BELIEVED, Listeners};
-use self::look::Reads;
-use self::push::Verdict;
-use self::stirred::Stirred;
+use self::contention::Contention;
+pub use self::invalidate::Forget;
+pub(crate) use self::invalidate::{BELIEVED, Listeners};
+use self::read_cache::Reads;
 use self::watch::Watches;
+use self::write_back::MutationResult;
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::meta::Failed;
@@ -59,10 +59,10 @@ use crate::session::Session;
 use crate::trial::Trial;
 
 /// Limit on the files for which a write-back error is recorded. Beyond it only the volume's last error is kept.
-const MOST_LOST: usize = 64 << 10;
+const MAX_LOST_FILES: usize = 64 << 10;
 /// Memory budget for metadata cached under leases, in bytes. Above it, extent maps are evicted; above twice as much,
 /// the leases are released.
-const MOST_KNOWN: usize = 64 << 20;
+const CACHE_BUDGET_BYTES: usize = 64 << 20;
 
 /// A client's lease counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub(crate) struct Leases {
 /// A volume's write-back errors: acknowledged mutations that were lost. They outlive the session, and the next sync
 /// reports them.
 #[derive(Default)]
-struct Lost {
+struct WriteBackErrors {
     files: BTreeMap<Ino, Error>,
     /// The most recent error, for any file.
     last: Option<Error>,
@@ -107,19 +107,19 @@ struct Lost {
 pub(crate) struct VolumeLeases {
     session: Arc<Session>,
     volume: VolumeId,
-    lost: Arc<Mutex<Lost>>,
+    lost: Arc<Mutex<WriteBackErrors>>,
     listeners: Arc<Listeners>,
     inner: Mutex<Inner>,
     /// Serialises the acquisition of write leases.
-    taking: tokio::sync::Mutex<()>,
+    acquiring: tokio::sync::Mutex<()>,
     /// Held shared by mutations sent directly to the server, and exclusively while a newly leased directory is listed.
     direct: tokio::sync::RwLock<()>,
     /// Notified on every state change that a request may be waiting for.
     changed: Notify,
     /// Wakes the write-back task.
-    work: Notify,
+    wake_write_back: Notify,
     /// Wakes the renewal task, to report a new watch or acknowledge an invalidation.
-    news: Notify,
+    wake_renewal: Notify,
 }
 
 struct Inner {
@@ -133,13 +133,13 @@ struct Inner {
     queued_bytes: usize,
     /// The sequence numbers of the next mutation, and of the first one that the group has not applied.
     next: u64,
-    made_below: u64,
+    applied_below: u64,
     /// A caller is waiting for all mutations below this sequence number.
     wanted_below: u64,
     /// Leases that will be released once downstream caches are invalidated.
     ending: BTreeSet<Ino>,
     /// Directories for which that invalidation has yet to be requested.
-    to_tell: Vec<Ino>,
+    to_invalidate: Vec<Ino>,
     /// Leases that are being released: no request under them is served locally.
     closing: BTreeSet<Ino>,
     /// The closing leases that will be downgraded to read leases.
@@ -156,10 +156,10 @@ struct Inner {
     /// Removed directories whose write lease has yet to be released, with the time of removal.
     gone: BTreeMap<Ino, Instant>,
     /// The directory whose write lease is being acquired.
-    taking: Option<Ino>,
+    acquiring: Option<Ino>,
     /// Directories that this session created and that are still empty as far as it knows, with the time of creation.
     fresh: VecDeque<(Ino, Instant)>,
-    stirred: Stirred,
+    contention: Contention,
     watches: Watches,
     /// The group's time at a local instant, and the last timestamp given to a mutation.
     clock: Option<(Timestamp, Instant)>,
@@ -168,7 +168,7 @@ struct Inner {
     clock_error: Duration,
     /// When each write lease expires unless it is renewed.
     held_until: BTreeMap<Ino, Instant>,
-    listening: bool,
+    renewing: bool,
     /// The files that the batch in flight modifies.
     in_flight: Vec<Ino>,
     /// The lowest counter among this session's chunks that the batch in flight references.
@@ -182,7 +182,7 @@ struct Queued {
     bytes: usize,
     since: Instant,
     /// Set if a caller is waiting for the result. All other mutations have already been acknowledged.
-    tell: Option<oneshot::Sender<Verdict>>,
+    waiter: Option<oneshot::Sender<MutationResult>>,
 }
 
 impl Leases {
@@ -198,7 +198,7 @@ impl Leases {
             Some(_) if session.ended() => return Err(session.end_error()),
             // The earlier session's queued mutations are lost; the new session reports the errors.
             Some(before) => {
-                before.lose_all();
+                before.abandon_all();
                 before.lost.clone()
             }
             None => Arc::default(),
@@ -214,15 +214,15 @@ impl Leases {
                 session.client,
                 session.space,
             )),
-            taking: tokio::sync::Mutex::new(()),
+            acquiring: tokio::sync::Mutex::new(()),
             direct: tokio::sync::RwLock::new(()),
             changed: Notify::new(),
-            work: Notify::new(),
-            news: Notify::new(),
+            wake_write_back: Notify::new(),
+            wake_renewal: Notify::new(),
         });
         volumes.insert(volume, made.clone());
         drop(volumes);
-        tokio::spawn(push::run(Arc::downgrade(shared), made.clone()));
+        tokio::spawn(write_back::run(Arc::downgrade(shared), made.clone()));
         Ok(made)
     }
 
@@ -303,7 +303,7 @@ impl Shared {
     /// An acknowledged mutation was lost (reported once), or the group is unreachable until the deadline.
     pub(crate) async fn settle_leases(&self, volume: VolumeId) -> Result<()> {
         match self.leases.find(volume) {
-            Some(leases) => leases.settle(self).await,
+            Some(leases) => leases.sync(self).await,
             None => Ok(()),
         }
     }
@@ -312,7 +312,7 @@ impl Shared {
     pub(crate) async fn settle_file(&self, volume: VolumeId, ino: Ino) -> Result<()> {
         let Some(leases) = self.leases.find(volume) else { return Ok(()) };
         if self.is_leased(volume, ino) {
-            leases.pushed(self).await?;
+            leases.flush(self).await?;
         }
         self.tell_lost(volume, ino)
     }
@@ -343,8 +343,8 @@ impl Shared {
     pub(crate) async fn end_leases(&self) -> Result<()> {
         let mut result = Ok(());
         for leases in self.leases.all() {
-            let ended = match leases.end_all(self).await {
-                Ok(()) => leases.settle(self).await,
+            let ended = match leases.release_all(self).await {
+                Ok(()) => leases.sync(self).await,
                 Err(error) => Err(error),
             };
             result = result.and(ended);
@@ -378,7 +378,7 @@ impl Shared {
     pub(crate) async fn settle_all_leases(&self) -> Result<()> {
         let mut result = Ok(());
         for leases in self.leases.all() {
-            result = result.and(leases.settle(self).await);
+            result = result.and(leases.sync(self).await);
         }
         result
     }
@@ -424,7 +424,7 @@ impl Shared {
     /// Flushes a volume's write-back queue, before a request in another volume that depends on it.
     pub(crate) async fn push_leases(&self, volume: VolumeId) -> Result<()> {
         match self.leases.find(volume) {
-            Some(leases) => leases.pushed(self).await,
+            Some(leases) => leases.flush(self).await,
             None => Ok(()),
         }
     }
@@ -459,39 +459,39 @@ impl Drop for Uploading {
         drop(inner);
         self.leases.changed.notify_waiters();
         if awaited {
-            self.leases.work.notify_one();
+            self.leases.wake_write_back.notify_one();
         }
     }
 }
 
 impl VolumeLeases {
     /// Waits until every mutation queued so far is applied or lost.
-    async fn pushed(&self, shared: &Shared) -> Result<()> {
+    async fn flush(&self, shared: &Shared) -> Result<()> {
         let below = {
             let mut inner = self.inner.lock();
-            if inner.made_below == inner.next {
+            if inner.applied_below == inner.next {
                 return Ok(());
             }
             inner.wanted_below = inner.next;
             inner.next
         };
-        self.work.notify_one();
-        self.until(shared, |inner| inner.made_below >= below).await
+        self.wake_write_back.notify_one();
+        self.until(shared, |inner| inner.applied_below >= below).await
     }
 
     /// Flushes the queue, then returns and clears the volume's last write-back error.
-    async fn settle(&self, shared: &Shared) -> Result<()> {
-        self.pushed(shared).await?;
+    async fn sync(&self, shared: &Shared) -> Result<()> {
+        self.flush(shared).await?;
         self.lost.lock().last.take().map_or(Ok(()), Err)
     }
 
     /// Flushes the queue and releases all write leases, at shutdown. Read leases end with the session.
-    async fn end_all(&self, shared: &Shared) -> Result<()> {
+    async fn release_all(&self, shared: &Shared) -> Result<()> {
         {
             let mut inner = self.inner.lock();
             inner.local.roots().into_iter().for_each(|root| inner.close(root));
         }
-        self.work.notify_one();
+        self.wake_write_back.notify_one();
         self.until(shared, |inner| inner.local.roots().is_empty()).await
     }
 
@@ -510,10 +510,10 @@ impl VolumeLeases {
     }
 }
 
-impl Lost {
+impl WriteBackErrors {
     fn note(&mut self, files: impl IntoIterator<Item = Ino>, error: &Error) {
         for file in files {
-            if self.files.len() < MOST_LOST {
+            if self.files.len() < MAX_LOST_FILES {
                 self.files.insert(file, error.clone());
             }
         }
@@ -532,10 +532,10 @@ impl Inner {
             queue: VecDeque::new(),
             queued_bytes: 0,
             next: 0,
-            made_below: 0,
+            applied_below: 0,
             wanted_below: 0,
             ending: BTreeSet::new(),
-            to_tell: Vec::new(),
+            to_invalidate: Vec::new(),
             closing: BTreeSet::new(),
             lowering: BTreeSet::new(),
             busy: BTreeSet::new(),
@@ -544,15 +544,15 @@ impl Inner {
             next_upload: 0,
             leaving: BTreeSet::new(),
             gone: BTreeMap::new(),
-            taking: None,
+            acquiring: None,
             fresh: VecDeque::new(),
-            stirred: Stirred::default(),
+            contention: Contention::default(),
             watches: Watches::default(),
             clock: None,
             last: Timestamp::default(),
             clock_error: Duration::ZERO,
             held_until: BTreeMap::new(),
-            listening: false,
+            renewing: false,
             in_flight: Vec::new(),
             in_flight_chunk: None,
             stats: LeaseStats::default(),

@@ -38,7 +38,7 @@ impl VolumeLeases {
         let trial = Trial::new(&shared.options);
         let (leases, cred, op) = (self.clone(), cred.clone(), op.clone());
         // Spawned so that it cannot be cancelled: requests under the lease must wait until it finishes.
-        let removed = tokio::spawn(async move { leases.remove_alone(cred, op, dir).await });
+        let removed = tokio::spawn(async move { leases.remove_under_lease(cred, op, dir).await });
         match tokio::time::timeout(trial.left(), removed).await {
             Ok(Ok(removed)) => removed,
             // The runtime is shutting down.
@@ -47,9 +47,9 @@ impl VolumeLeases {
         }
     }
 
-    async fn remove_alone(self: Arc<Self>, cred: Cred, op: Op, dir: Ino) -> Result<Option<Outcome>, Failed> {
+    async fn remove_under_lease(self: Arc<Self>, cred: Cred, op: Op, dir: Ino) -> Result<Option<Outcome>, Failed> {
         let _direct = self.direct.read().await;
-        let Some(_busy) = self.begin(&[dir]) else { return Ok(None) };
+        let Some(_busy) = self.mark_busy(&[dir]) else { return Ok(None) };
         let (attr, change, told) = {
             let (mut inner, now) = (self.inner.lock(), Instant::now());
             let Some(attr) = inner.local.empty(dir) else { return Ok(None) };
@@ -57,12 +57,12 @@ impl VolumeLeases {
             inner.hold(Held { root: dir, new_ino: None, time, cred, op: op.clone() }, WEIGHT, now);
             let (tell, told) = oneshot::channel();
             if let Some(removal) = inner.queue.back_mut() {
-                removal.tell = Some(tell);
+                removal.waiter = Some(tell);
             }
             inner.wanted_below = inner.next;
             (Attr { nlink: 0, ctime: time, ..attr }, change, told)
         };
-        self.work.notify_one();
+        self.wake_write_back.notify_one();
         let verdict = told.await.unwrap_or_else(|_| Err(self.session.end_error()));
         let mut inner = self.inner.lock();
         match verdict {

@@ -23,29 +23,29 @@ use crate::meta::Failed;
 use crate::trial::Trial;
 
 /// Removing this many files and then their directory costs no more without a write lease than with one.
-const FEW: u64 = 2;
+const MAX_UNLINKS_WITHOUT_LEASE: u64 = 2;
 /// How many times a query waits for other callers' requests: for a release, an acquisition and a listing. The limit is
 /// needed because their results may be incomplete, or not usable with this caller's credentials.
-const MOST_JOINED: usize = 3;
+const MAX_JOINS: usize = 3;
 /// Limit on queued mutations; beyond it new ones block (backpressure).
-const MOST_HELD: usize = 4096;
+const MAX_QUEUED: usize = 4096;
 /// The same limit in bytes.
-const MOST_HELD_BYTES: usize = 16 << 20;
+const MAX_QUEUED_BYTES: usize = 16 << 20;
 /// New mutations block while the oldest queued one is older than this.
-const OLDEST: Duration = Duration::from_secs(1);
+const MAX_QUEUE_AGE: Duration = Duration::from_secs(1);
 
 /// The next step for a request.
 pub(super) enum Step<T> {
     Answer(Result<T, Refusal>),
     /// Send it to the server; a mutation flushes the queue first.
-    Away,
+    Server,
     /// Flush the queue and send it to the server, blocking other requests under these write leases meanwhile.
-    Through(Vec<Ino>),
+    PassThrough(Vec<Ino>),
     Break(Vec<Ino>),
     /// Acquire a write lease on the directory, or reserve more inode numbers under one.
-    Take(Ino),
+    AcquireWrite(Ino),
     /// Acquire read leases on these directories first.
-    Share(Vec<Ino>),
+    AcquireRead(Vec<Ino>),
     /// Wait for another caller's request on this directory.
     Join(Ino),
     /// Remove this write-leased directory, after the mutations queued under it.
@@ -58,7 +58,7 @@ impl VolumeLeases {
         let sure = |error| Failed { error, ambiguous: false };
         if matches!(op, Op::Accessed { .. }) {
             // Leases do not cover atime, but the inodes must exist at the server.
-            self.pushed(shared).await.map_err(sure)?;
+            self.flush(shared).await.map_err(sure)?;
             return shared.apply_at_server(&self.session, cred, self.volume, op).await;
         }
         let trial = Trial::new(&shared.options);
@@ -70,29 +70,29 @@ impl VolumeLeases {
             self.session.check().map_err(sure)?;
             let (step, sooner) = {
                 let mut inner = self.inner.lock();
-                (inner.change(cred, op, Instant::now()), inner.is_sooner_due())
+                (inner.route_mutation(cred, op, Instant::now()), inner.is_sooner_due())
             };
             match step {
                 Step::Answer(answer) => {
                     if sooner {
-                        self.work.notify_one();
+                        self.wake_write_back.notify_one();
                     }
                     if parent_of_new(op).is_some() {
-                        self.stock_up(shared, cred);
+                        self.refill_inodes(shared, cred);
                     }
                     return answer.map_err(|refusal| sure(Error::Refused(refusal)));
                 }
-                Step::Away => {
+                Step::Server => {
                     let _direct = self.direct.read().await;
                     if self.inner.lock().local.way(op) != Way::Away {
                         continue;
                     }
-                    self.pushed(shared).await.map_err(sure)?;
-                    let outcome = self.change_there(shared, cred, op).await?;
-                    self.inner.lock().note(op, &outcome, Instant::now());
+                    self.flush(shared).await.map_err(sure)?;
+                    let outcome = self.write_through(shared, cred, op).await?;
+                    self.inner.lock().observe_mutation(op, &outcome, Instant::now());
                     return Ok(outcome);
                 }
-                Step::Through(roots) => {
+                Step::PassThrough(roots) => {
                     // Only a copy reaches outside these leases, possibly into a directory that is being leased, and
                     // must then break that lease. Other operations must not wait for the lock, because a recall waits
                     // for them.
@@ -103,9 +103,9 @@ impl VolumeLeases {
                     if matches!(self.inner.lock().local.way(op), Way::Break(_)) {
                         continue;
                     }
-                    let Some(_busy) = self.begin(&roots) else { continue };
-                    self.pushed(shared).await.map_err(sure)?;
-                    let outcome = self.change_there(shared, cred, op).await?;
+                    let Some(_busy) = self.mark_busy(&roots) else { continue };
+                    self.flush(shared).await.map_err(sure)?;
+                    let outcome = self.write_through(shared, cred, op).await?;
                     if let Outcome::Attr(attr) | Outcome::Copied { attr, .. } = &outcome {
                         self.inner.lock().local.learn(attr);
                     }
@@ -115,10 +115,10 @@ impl VolumeLeases {
                     Some(outcome) => return Ok(outcome),
                     None => refused = true,
                 },
-                Step::Remove(dir) => self.step_aside(shared, vec![dir]).await.map_err(sure)?,
-                Step::Break(roots) => self.step_aside(shared, roots).await.map_err(sure)?,
-                Step::Take(dir) => self.take(shared, cred, dir).await,
-                Step::Share(dirs) => self.share(shared, cred, dirs).await,
+                Step::Remove(dir) => self.downgrade_or_release(shared, vec![dir]).await.map_err(sure)?,
+                Step::Break(roots) => self.downgrade_or_release(shared, roots).await.map_err(sure)?,
+                Step::AcquireWrite(dir) => self.acquire_write(shared, cred, dir).await,
+                Step::AcquireRead(dirs) => self.acquire_reads(shared, cred, dirs).await,
                 Step::Join(dir) => self.join(shared, dir).await,
                 Step::Wait => self.wait(&trial, changed).await.map_err(sure)?,
             }
@@ -139,30 +139,37 @@ impl VolumeLeases {
             tokio::pin!(changed);
             changed.as_mut().enable();
             *asked = Instant::now();
-            let step = self.inner.lock().question(cred, query, *asked);
+            let step = self.inner.lock().route_query(cred, query, *asked);
             match step {
                 Step::Answer(answer) => {
                     if matches!(query, Query::Readdir { .. }) {
-                        self.look_ahead(shared);
+                        self.start_prefetch(shared);
                     }
                     return answer.map_err(Error::Refused);
                 }
-                Step::Through(roots) => {
-                    let Some(_busy) = self.begin(&roots) else { continue };
-                    self.pushed(shared).await?;
-                    return self.ask(shared, cred, query).await;
+                Step::PassThrough(roots) => {
+                    let Some(_busy) = self.mark_busy(&roots) else { continue };
+                    self.flush(shared).await?;
+                    return self.query_server(shared, cred, query).await;
                 }
                 Step::Wait => self.wait(&trial, changed).await?,
                 // Only once per query: the next query acquires further leases.
-                Step::Share(dirs) if !std::mem::replace(&mut shared_some, true) => self.share(shared, cred, dirs).await,
-                Step::Join(dir) if joined < MOST_JOINED => {
+                Step::AcquireRead(dirs) if !std::mem::replace(&mut shared_some, true) => {
+                    self.acquire_reads(shared, cred, dirs).await
+                }
+                Step::Join(dir) if joined < MAX_JOINS => {
                     joined += 1;
                     self.join(shared, dir).await;
                 }
-                Step::Away | Step::Break(_) | Step::Take(_) | Step::Share(_) | Step::Join(_) | Step::Remove(_) => {
-                    let answer = self.ask(shared, cred, query).await;
+                Step::Server
+                | Step::Break(_)
+                | Step::AcquireWrite(_)
+                | Step::AcquireRead(_)
+                | Step::Join(_)
+                | Step::Remove(_) => {
+                    let answer = self.query_server(shared, cred, query).await;
                     // Prefetch only after the foreground query.
-                    self.look_ahead(shared);
+                    self.start_prefetch(shared);
                     return answer;
                 }
             }
@@ -175,13 +182,13 @@ impl VolumeLeases {
         if left.is_zero() {
             return Err(trial.over("could not send the mutations queued under a write lease"));
         }
-        let _ = tokio::time::timeout(left.min(OLDEST), changed).await;
+        let _ = tokio::time::timeout(left.min(MAX_QUEUE_AGE), changed).await;
         Ok(())
     }
 
     /// Marks write leases as busy with a request at the server. Returns `None` if one is already busy or is being
     /// released.
-    pub(super) fn begin(self: &Arc<Self>, roots: &[Ino]) -> Option<Busy> {
+    pub(super) fn mark_busy(self: &Arc<Self>, roots: &[Ino]) -> Option<BusyGuard> {
         let mut inner = self.inner.lock();
         let shut = |root: &Ino| {
             let closing = inner.closing.contains(root) && !inner.uploading.contains_key(root);
@@ -191,39 +198,41 @@ impl VolumeLeases {
             return None;
         }
         inner.busy.extend(roots);
-        Some(Busy { leases: self.clone(), roots: roots.to_vec() })
+        Some(BusyGuard { leases: self.clone(), roots: roots.to_vec() })
     }
 }
 
-/// Guard returned by [`VolumeLeases::begin`].
-pub(super) struct Busy {
+/// Guard returned by [`VolumeLeases::mark_busy`].
+pub(super) struct BusyGuard {
     leases: Arc<VolumeLeases>,
     roots: Vec<Ino>,
 }
 
-impl Drop for Busy {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.leases.inner.lock().busy.retain(|root| !self.roots.contains(root));
         self.leases.changed.notify_waiters();
         // A lease that was recalled meanwhile can be released now.
-        self.leases.work.notify_one();
+        self.leases.wake_write_back.notify_one();
     }
 }
 
 impl Inner {
-    fn change(&mut self, cred: &Cred, op: &Op, now: Instant) -> Step<Outcome> {
+    fn route_mutation(&mut self, cred: &Cred, op: &Op, now: Instant) -> Step<Outcome> {
         match self.local.way(op) {
-            Way::Away => self.away(op, now),
+            Way::Away => self.route_unleased(op, now),
             Way::Through(roots)
                 if roots.iter().any(|root| !self.is_open(*root, now) && !self.may_join(*root, op, now)) =>
             {
                 Step::Wait
             }
-            Way::Through(roots) => Step::Through(roots),
+            Way::Through(roots) => Step::PassThrough(roots),
             Way::Break(roots) => Step::Break(roots),
             Way::Here(root) if !self.is_open(root, now) && !self.may_join(root, op, now) => Step::Wait,
             Way::Here(_) if self.is_full(now) => Step::Wait,
-            Way::Here(root) if parent_of_new(op).is_some() && self.local.numbers_left() == 0 => Step::Take(root),
+            Way::Here(root) if parent_of_new(op).is_some() && self.local.numbers_left() == 0 => {
+                Step::AcquireWrite(root)
+            }
             Way::Here(root) => {
                 let time = self.time(now);
                 match self.local.apply(root, time, cred, op) {
@@ -234,7 +243,9 @@ impl Inner {
                     }
                     Tried::Refused(refusal) => Step::Answer(Err(refusal)),
                     // Only for files: the server accepts mutations of a leased directory only in a write-back batch.
-                    Tried::Elsewhere if matches!(op, Op::Commit(_) | Op::Truncate { .. }) => Step::Through(vec![root]),
+                    Tried::Elsewhere if matches!(op, Op::Commit(_) | Op::Truncate { .. }) => {
+                        Step::PassThrough(vec![root])
+                    }
                     Tried::Elsewhere => Step::Break(vec![root]),
                 }
             }
@@ -242,36 +253,36 @@ impl Inner {
     }
 
     /// Routes a mutation that is not under a write lease, and decides whether to acquire one.
-    fn away(&self, op: &Op, now: Instant) -> Step<Outcome> {
+    fn route_unleased(&self, op: &Op, now: Instant) -> Step<Outcome> {
         if let Op::Rmdir { parent, name } = op {
             let (meant, empty) = (self.directory(*parent, name, now), self.local.empty_in(*parent));
             return match meant {
-                Some(dir) if !empty.contains(&dir) => Step::Away,
+                Some(dir) if !empty.contains(&dir) => Step::Server,
                 Some(dir) if self.is_open(dir, now) && !self.is_full(now) => Step::Remove(dir),
-                _ if empty.is_empty() => Step::Away,
+                _ if empty.is_empty() => Step::Server,
                 // The target may be one of them, and the server would have to recall it.
                 _ => Step::Break(empty),
             };
         }
         if !self.writes {
-            return Step::Away;
+            return Step::Server;
         }
         if let Op::Unlink { parent, .. } = op
             && self.reads.are_held(now)
-            && self.reads.seen.names(*parent).is_some_and(|names| names <= FEW)
+            && self.reads.seen.names(*parent).is_some_and(|names| names <= MAX_UNLINKS_WITHOUT_LEASE)
         {
-            return Step::Away;
+            return Step::Server;
         }
         let roots = self.local.roots();
         let full = roots.len() + self.gone.len() >= MAX_LEASES;
         let is_fresh = |dir: &Ino| self.is_fresh(*dir) && parent_of_new(op).is_some();
-        let is_free = |dir: &Ino| !self.reads.taking.contains(dir) && !self.is_ending(*dir);
-        match changed_in(op).filter(|dir| is_free(dir) && (is_fresh(dir) || self.is_worth(*dir, full, now))) {
+        let is_free = |dir: &Ino| !self.reads.acquiring.contains(dir) && !self.is_ending(*dir);
+        match changed_in(op).filter(|dir| is_free(dir) && (is_fresh(dir) || self.is_worth_leasing(*dir, full, now))) {
             // Inode numbers increase, so the first lease is the oldest. If there is none, removed directories hold all
             // the leases.
-            Some(_) if full => roots.first().map_or(Step::Away, |oldest| Step::Break(vec![*oldest])),
-            Some(dir) => Step::Take(dir),
-            None => Step::Away,
+            Some(_) if full => roots.first().map_or(Step::Server, |oldest| Step::Break(vec![*oldest])),
+            Some(dir) => Step::AcquireWrite(dir),
+            None => Step::Server,
         }
     }
 
@@ -283,9 +294,9 @@ impl Inner {
         }
     }
 
-    fn question(&mut self, cred: &Cred, query: &Query, now: Instant) -> Step<Answer> {
+    fn route_query(&mut self, cred: &Cred, query: &Query, now: Instant) -> Step<Answer> {
         match self.local.way_to_ask(query) {
-            Way::Away => self.look(cred, query, now),
+            Way::Away => self.query_cache(cred, query, now),
             Way::Here(root) if !self.is_open(root, now) => Step::Wait,
             Way::Through(roots) if roots.iter().any(|root| !self.is_open(*root, now)) => Step::Wait,
             Way::Here(root) => match self.local.ask(cred, query) {
@@ -295,10 +306,10 @@ impl Inner {
                 }
                 Err(error) => {
                     tracing::warn!(%error, "the local state under a write lease is incomplete; querying the server");
-                    Step::Through(vec![root])
+                    Step::PassThrough(vec![root])
                 }
             },
-            Way::Through(roots) | Way::Break(roots) => Step::Through(roots),
+            Way::Through(roots) | Way::Break(roots) => Step::PassThrough(roots),
         }
     }
 
@@ -321,9 +332,9 @@ impl Inner {
     }
 
     fn is_full(&self, now: Instant) -> bool {
-        self.queue.len() >= MOST_HELD
-            || self.queued_bytes >= MOST_HELD_BYTES
-            || self.queue.front().is_some_and(|oldest| now.saturating_duration_since(oldest.since) >= OLDEST)
+        self.queue.len() >= MAX_QUEUED
+            || self.queued_bytes >= MAX_QUEUED_BYTES
+            || self.queue.front().is_some_and(|oldest| now.saturating_duration_since(oldest.since) >= MAX_QUEUE_AGE)
     }
 
     /// The estimate of the group's time. It is monotonic.
@@ -359,7 +370,7 @@ impl Inner {
     pub(super) fn hold(&mut self, item: Held, weight: usize, now: Instant) {
         let bytes = 256 + bytes_of(&item.op);
         self.queued_bytes += bytes;
-        self.queue.push_back(Queued { item, weight, bytes, since: now, tell: None });
+        self.queue.push_back(Queued { item, weight, bytes, since: now, waiter: None });
         self.next += 1;
     }
 }
@@ -406,13 +417,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_wants_a_lease_goes_on_without_where_removed_directories_have_them_all() {
+    fn mutation_goes_to_the_server_when_removed_directories_hold_all_leases() {
         let (mut inner, cred, now) = (inner(), Cred::root(), Instant::now());
         inner.fresh.push_back((DIR, now));
         let op = Op::Mkdir { parent: DIR, name: Name::parse("new").expect("a name"), mode: 0o755 };
-        assert!(matches!(inner.change(&cred, &op, now), Step::Take(dir) if dir == DIR));
+        assert!(matches!(inner.route_mutation(&cred, &op, now), Step::AcquireWrite(dir) if dir == DIR));
         (0..MAX_LEASES as u64).for_each(|nth| inner.removed(Ino(100 + nth), now));
         // There is no live lease to break, and trying to would loop forever.
-        assert!(matches!(inner.change(&cred, &op, now), Step::Away));
+        assert!(matches!(inner.route_mutation(&cred, &op, now), Step::Server));
     }
 }

@@ -19,14 +19,14 @@ pub(super) fn inner() -> Inner {
 }
 
 #[test]
-fn a_lease_is_lost_once_with_all_that_came_under_it() {
+fn lease_of_many_failed_mutations_is_invalidated_once() {
     let mut inner = inner();
-    inner.lose_each(&[DIR, Ino(8), DIR, DIR, Ino(8)]);
-    assert_eq!(inner.to_tell, [DIR, Ino(8)]);
+    inner.abandon_each(&[DIR, Ino(8), DIR, DIR, Ino(8)]);
+    assert_eq!(inner.to_invalidate, [DIR, Ino(8)]);
 }
 
 #[test]
-fn what_is_held_back_is_not_older_than_what_was_done_at_the_group_before() {
+fn queued_mutation_is_not_stamped_before_an_earlier_direct_one() {
     let (mut inner, now) = (inner(), Instant::now());
     let time = |secs| Timestamp { secs, nanos: 0 };
     // The reply took a second, which the client does not know.
@@ -56,7 +56,7 @@ fn what_is_held_back_is_not_older_than_what_was_done_at_the_group_before() {
     };
     let op = Op::Unlink { parent: DIR, name: Name::parse("file").expect("a name") };
     let later = now + Duration::from_secs(1);
-    inner.note(&op, &Outcome::Removed { attr }, later);
+    inner.observe_mutation(&op, &Outcome::Removed { attr }, later);
     assert_eq!(inner.time(later), time(102));
     assert_eq!(inner.time(now + Duration::from_secs(5)), time(105));
 
@@ -66,7 +66,7 @@ fn what_is_held_back_is_not_older_than_what_was_done_at_the_group_before() {
 }
 
 #[test]
-fn a_write_is_stamped_with_a_time_that_its_commit_can_keep() {
+fn write_gets_a_timestamp_that_its_commit_can_keep() {
     let at = |millis| Timestamp { secs: 100, nanos: 0 }.after(Duration::from_millis(millis));
     let sent = Instant::now();
     let now = sent + Duration::from_millis(20);

@@ -18,18 +18,18 @@ use weft_core::namespace::lease::{Change, Notice, NoticeId, Seen};
 /// A watch ends after this many invalidations without a query.
 const CREDIT: u32 = 64;
 /// A watch ends after this long without an invalidation. One that did not pay off is not restarted for as long.
-const QUIET: Duration = Duration::from_secs(8);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Finished invalidations that are remembered. A result older than the last one evicted gets no TTL.
-const REMEMBERED: usize = 64;
+const MAX_FINISHED: usize = 64;
 
 /// The watched directories and their invalidations.
 #[derive(Default)]
 pub(super) struct Watches {
     dirs: BTreeMap<Ino, Watch>,
-    open: BTreeMap<NoticeId, Open>,
+    open: BTreeMap<NoticeId, OpenNotice>,
     /// The most recently finished invalidations, each with the time at which the client learnt that.
-    over: VecDeque<(Instant, Notice)>,
-    forgotten: Option<Instant>,
+    finished: VecDeque<(Instant, Notice)>,
+    evicted_at: Option<Instant>,
 }
 
 struct Watch {
@@ -38,11 +38,11 @@ struct Watch {
     last: Instant,
 }
 
-struct Open {
+struct OpenNotice {
     notice: Notice,
     change: Change,
     /// Whether all downstream caches have acknowledged it.
-    heeded: bool,
+    acknowledged: bool,
     /// The watched directories that it affects.
     watched: Vec<Ino>,
 }
@@ -72,36 +72,36 @@ impl Watches {
 
     /// Expires idle watches and returns the active ones.
     pub(super) fn dirs(&mut self, now: Instant) -> Vec<Ino> {
-        self.dirs.retain(|_, watch| now.saturating_duration_since(watch.last) < QUIET);
+        self.dirs.retain(|_, watch| now.saturating_duration_since(watch.last) < IDLE_TIMEOUT);
         self.dirs.keys().copied().filter(|dir| self.has(*dir)).collect()
     }
 
     /// The invalidations not known to be finished, in order, and whether each is acknowledged.
     pub(super) fn open(&self) -> Vec<(NoticeId, bool)> {
-        self.open.iter().map(|(id, open)| (*id, open.heeded)).collect()
+        self.open.iter().map(|(id, open)| (*id, open.acknowledged)).collect()
     }
 
     /// Applies the leader's list of open invalidations; all others have finished. Returns the new ones, and the watched
     /// directories that they affect.
-    pub(super) fn hear(
+    pub(super) fn apply_notices(
         &mut self,
         seen: &mut Seen,
         notices: Vec<(NoticeId, Notice)>,
         now: Instant,
     ) -> (Vec<(NoticeId, Notice)>, Vec<Ino>) {
         for (_, open) in self.open.extract_if(.., |id, _| !notices.iter().any(|(still, _)| still == id)) {
-            if !open.heeded {
+            if !open.acknowledged {
                 // The acknowledgement was too slow, and later ones would be too.
                 self.dirs.extend(open.watched.iter().map(|dir| (*dir, Watch { credit: 0, last: now })));
             }
             seen.made(open.change);
-            self.over.push_back((now, open.notice));
+            self.finished.push_back((now, open.notice));
         }
-        while self.over.len() > REMEMBERED {
-            self.forgotten = self.over.pop_front().map(|(at, _)| at);
+        while self.finished.len() > MAX_FINISHED {
+            self.evicted_at = self.finished.pop_front().map(|(at, _)| at);
         }
         let new: Vec<_> = notices.into_iter().filter(|(id, _)| !self.open.contains_key(id)).collect();
-        let mut stirred = Vec::new();
+        let mut affected = Vec::new();
         for (id, notice) in &new {
             let homes: Vec<Ino> = notice.files.iter().filter_map(|file| seen.home(*file)).collect();
             // If the file's directory is unknown, charge every watch.
@@ -113,28 +113,31 @@ impl Watches {
                     watched.push(*dir);
                 }
             }
-            stirred.extend(&watched);
-            self.open.insert(*id, Open { notice: notice.clone(), change: seen.heed(notice), heeded: false, watched });
+            affected.extend(&watched);
+            self.open.insert(
+                *id,
+                OpenNotice { notice: notice.clone(), change: seen.heed(notice), acknowledged: false, watched },
+            );
         }
-        (new, stirred)
+        (new, affected)
     }
 
     /// Records that all downstream caches have acknowledged an invalidation.
-    pub(super) fn heeded(&mut self, id: NoticeId) {
-        self.open.entry(id).and_modify(|open| open.heeded = true);
+    pub(super) fn acknowledge(&mut self, id: NoticeId) {
+        self.open.entry(id).and_modify(|open| open.acknowledged = true);
     }
 
     /// Whether another client is mutating an inode and no longer waits for this client's acknowledgement.
     pub(super) fn is_changing(&self, ino: Ino) -> bool {
         let about = || self.open.values().filter(|open| open.notice.is_about(ino));
-        about().next().is_some() && about().all(|open| open.heeded)
+        about().next().is_some() && about().all(|open| open.acknowledged)
     }
 
     /// Whether another client may have mutated a leased inode since `asked`, or may be doing so now.
     pub(super) fn may_change(&self, ino: Ino, asked: Instant) -> bool {
-        let since = self.over.iter().rev().take_while(|(at, _)| *at >= asked).map(|(_, notice)| notice);
+        let since = self.finished.iter().rev().take_while(|(at, _)| *at >= asked).map(|(_, notice)| notice);
         let mut notices = self.open.values().map(|open| &open.notice).chain(since);
-        self.forgotten >= Some(asked) || notices.any(|notice| notice.is_about(ino))
+        self.evicted_at >= Some(asked) || notices.any(|notice| notice.is_about(ino))
     }
 }
 
@@ -152,9 +155,9 @@ mod tests {
         vec![(NoticeId { term: 1, leader: NodeId(1), number }, Notice { dirs: vec![DIR], files: files.into() })]
     }
 
-    fn heed(watches: &mut Watches, seen: &mut Seen, number: u64, now: Instant) {
-        let (new, _) = watches.hear(seen, notice(number, &[]), now);
-        new.into_iter().for_each(|(id, _)| watches.heeded(id));
+    fn receive_and_ack(watches: &mut Watches, seen: &mut Seen, number: u64, now: Instant) {
+        let (new, _) = watches.apply_notices(seen, notice(number, &[]), now);
+        new.into_iter().for_each(|(id, _)| watches.acknowledge(id));
     }
 
     fn watching() -> (Watches, Seen, Instant) {
@@ -164,43 +167,43 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_before_a_notice_was_over_is_not_sure_of_what_that_is_about() {
+    fn result_from_before_an_invalidation_finished_gets_no_ttl() {
         let (mut watches, mut seen, start) = watching();
-        assert_eq!(watches.hear(&mut seen, notice(1, &[FILE]), start).0.len(), 1);
-        assert!(watches.hear(&mut seen, notice(1, &[FILE]), start).0.is_empty(), "it is not new");
+        assert_eq!(watches.apply_notices(&mut seen, notice(1, &[FILE]), start).0.len(), 1);
+        assert!(watches.apply_notices(&mut seen, notice(1, &[FILE]), start).0.is_empty(), "it is not new");
         assert!(watches.may_change(FILE, start + MS) && !watches.may_change(Ino(9), start));
-        watches.hear(&mut seen, Vec::new(), start + 2 * MS);
+        watches.apply_notices(&mut seen, Vec::new(), start + 2 * MS);
         assert!(watches.may_change(FILE, start + MS) && !watches.may_change(FILE, start + 3 * MS));
-        for number in 0..=REMEMBERED as u64 {
-            watches.hear(&mut seen, notice(2 + number, &[]), start + 4 * MS);
+        for number in 0..=MAX_FINISHED as u64 {
+            watches.apply_notices(&mut seen, notice(2 + number, &[]), start + 4 * MS);
         }
         assert!(watches.may_change(FILE, start + MS), "also after the invalidation is evicted");
         assert!(!watches.may_change(FILE, start + 3 * MS));
     }
 
     #[test]
-    fn a_directory_is_watched_while_somebody_asks_about_it() {
+    fn watch_lasts_while_the_directory_is_queried() {
         let (mut watches, mut seen, now) = watching();
         for number in 0..1000 {
             watches.used(DIR);
-            heed(&mut watches, &mut seen, number, now);
+            receive_and_ack(&mut watches, &mut seen, number, now);
         }
         assert_eq!(watches.dirs(now), [DIR]);
         for number in 1..CREDIT {
             assert!(watches.has(DIR));
-            heed(&mut watches, &mut seen, number.into(), now);
+            receive_and_ack(&mut watches, &mut seen, number.into(), now);
         }
         assert!(watches.dirs(now).is_empty() && !watches.begin(DIR, now));
-        assert!(watches.dirs(now + QUIET).is_empty() && watches.begin(DIR, now + QUIET));
+        assert!(watches.dirs(now + IDLE_TIMEOUT).is_empty() && watches.begin(DIR, now + IDLE_TIMEOUT));
     }
 
     #[test]
-    fn a_watch_ends_when_a_notice_is_over_before_it_was_heeded() {
+    fn watch_ends_when_an_invalidation_finishes_unacknowledged() {
         let (mut watches, mut seen, now) = watching();
-        heed(&mut watches, &mut seen, 1, now);
-        watches.hear(&mut seen, notice(2, &[]), now);
+        receive_and_ack(&mut watches, &mut seen, 1, now);
+        watches.apply_notices(&mut seen, notice(2, &[]), now);
         assert!(watches.has(DIR));
-        watches.hear(&mut seen, Vec::new(), now);
+        watches.apply_notices(&mut seen, Vec::new(), now);
         assert!(!watches.has(DIR) && !watches.begin(DIR, now));
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Answer, State};
+use super::{FsResult, State};
 use crate::handles::OpenFile;
 use crate::request::{Invalidate, NodeId};
 use crate::transport::MAX_REQUEST;
@@ -20,7 +20,7 @@ const MAX_INVALIDATION: Duration = Duration::from_millis(100);
 
 impl State {
     /// Appends `data`, which the kernel assumes to go to `offset`.
-    pub(super) async fn append(&self, node: NodeId, open: &OpenFile, offset: u64, data: Bytes) -> Answer<()> {
+    pub(super) async fn append(&self, node: NodeId, open: &OpenFile, offset: u64, data: Bytes) -> FsResult<()> {
         let (len, page) = (data.len() as u64, page_size());
         self.inodes.appends(node, open.direct.then_some(offset));
         let unlocked = unlocked_end(offset, len, page);
@@ -31,7 +31,7 @@ impl State {
         if open.direct {
             // A cached last page has zeroes in the place of these bytes.
             if self.inodes.take_pages_after(node, 0) {
-                self.notices.drop_pages(node).await;
+                self.invalidator.drop_pages(node).await;
             }
         } else if at != offset {
             // The misplaced bytes become readable with the reply. A partly written last page is either cached from an earlier

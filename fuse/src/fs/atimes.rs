@@ -15,14 +15,14 @@ use weft_client::{Access, Attr, Cred, Ino, Refusal, Timestamp, ViewId, Volume};
 use weft_core::limits::MAX_ACCESSES;
 
 /// How long updates are coalesced.
-const GATHERED: Duration = Duration::from_secs(5);
+const COALESCE_DELAY: Duration = Duration::from_secs(5);
 /// This many updates from one reader are sent without further delay.
-const ENOUGH: usize = 16 << 10;
+const FLUSH_THRESHOLD: usize = 16 << 10;
 /// How long an unmount waits for pending updates.
-const AT_END: Duration = Duration::from_secs(3);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The overlay holds between this many reads and twice as many. It is also the limit on unsent updates; further reads
 /// are not recorded.
-const MOST: usize = 64 << 10;
+const MAX_TRACKED: usize = 64 << 10;
 
 /// A mount's pending atime updates, and their overlay.
 #[derive(Default)]
@@ -34,7 +34,7 @@ pub(super) struct Atimes {
 
 #[derive(Default)]
 struct Inner {
-    shown: Shown,
+    overlay: Overlay,
     /// Each reader has its own sending task, so that an unresponsive volume does not delay the others.
     unsent: BTreeMap<Reader, Unsent>,
     ending: bool,
@@ -45,7 +45,7 @@ type Reader = (ViewId, u32, u32, Vec<u32>);
 
 /// The most recently recorded reads, in two generations.
 #[derive(Default)]
-struct Shown {
+struct Overlay {
     newer: HashMap<(ViewId, Ino), Access>,
     older: HashMap<(ViewId, Ino), Access>,
 }
@@ -54,7 +54,7 @@ struct Shown {
 struct Unsent {
     waiting: BTreeMap<Ino, Access>,
     /// The updates in the request in flight.
-    on_way: Vec<Access>,
+    in_flight: Vec<Access>,
 }
 
 impl Atimes {
@@ -66,19 +66,19 @@ impl Atimes {
             return false;
         }
         let (view, mut inner) = (volume.view(), self.inner.lock());
-        let atime = inner.shown.time(view, attr);
+        let atime = inner.overlay.time(view, attr);
         if !(Access { was: atime, ..read }).moves(&Attr { atime, ..attr.clone() })
-            || inner.unsent.values().map(|unsent| unsent.waiting.len()).sum::<usize>() >= MOST
+            || inner.unsent.values().map(|unsent| unsent.waiting.len()).sum::<usize>() >= MAX_TRACKED
         {
             return false;
         }
-        inner.shown.insert(view, read);
+        inner.overlay.insert(view, read);
         let unsent = inner.unsent.entry((view, cred.uid, cred.gid, cred.gids.clone())).or_insert_with_key(|reader| {
             tokio::spawn(self.clone().send(reader.clone(), volume.clone(), cred.clone()));
             Unsent::default()
         });
         unsent.waiting.insert(attr.ino, read);
-        if unsent.waiting.len() == ENOUGH {
+        if unsent.waiting.len() == FLUSH_THRESHOLD {
             self.changed.notify_waiters();
         }
         true
@@ -86,20 +86,20 @@ impl Atimes {
 
     /// Overlays the time of the last read on this mount on the client's attributes.
     pub(super) fn show(&self, view: ViewId, attr: Attr) -> Attr {
-        Attr { atime: self.inner.lock().shown.time(view, &attr), ..attr }
+        Attr { atime: self.inner.lock().overlay.time(view, &attr), ..attr }
     }
 
     /// Cancels an inode's updates before its atime is set explicitly. No earlier read may override that, even if the
     /// atime is set to its old value.
     pub(super) async fn forget(&self, view: ViewId, ino: Ino) {
         self.until(|inner| {
-            inner.shown.remove(view, ino);
-            let mut on_way = false;
+            inner.overlay.remove(view, ino);
+            let mut in_flight = false;
             for (_, unsent) in inner.unsent.iter_mut().filter(|(reader, _)| reader.0 == view) {
                 unsent.waiting.remove(&ino);
-                on_way |= unsent.on_way.iter().any(|read| read.ino == ino);
+                in_flight |= unsent.in_flight.iter().any(|read| read.ino == ino);
             }
-            !on_way
+            !in_flight
         })
         .await;
     }
@@ -108,7 +108,7 @@ impl Atimes {
     pub(super) async fn finish(&self) {
         self.inner.lock().ending = true;
         self.changed.notify_waiters();
-        if timeout(AT_END, self.until(|inner| inner.unsent.is_empty())).await.is_err() {
+        if timeout(UNMOUNT_TIMEOUT, self.until(|inner| inner.unsent.is_empty())).await.is_err() {
             tracing::debug!("timed out sending atime updates");
         }
     }
@@ -116,15 +116,15 @@ impl Atimes {
     /// Sends a reader's updates until none is left.
     async fn send(self: Arc<Self>, reader: Reader, volume: Volume, cred: Cred) {
         loop {
-            let is_urgent = |inner: &mut Inner| inner.ending || inner.of(&reader).waiting.len() >= ENOUGH;
+            let is_urgent = |inner: &mut Inner| inner.ending || inner.of(&reader).waiting.len() >= FLUSH_THRESHOLD;
             // Send on timeout as well.
-            let _ = timeout(GATHERED, self.until(is_urgent)).await;
+            let _ = timeout(COALESCE_DELAY, self.until(is_urgent)).await;
             // Send only the current backlog, so that a continuous reader does not cause one request per file.
             let waiting = self.inner.lock().of(&reader).waiting.len();
             for _ in 0..waiting.div_ceil(MAX_ACCESSES) {
                 let reads = self.inner.lock().of(&reader).take();
                 let sent = volume.accessed(&cred, reads).await;
-                self.inner.lock().over(&reader, sent);
+                self.inner.lock().complete(&reader, sent);
                 self.changed.notify_waiters();
             }
             let mut inner = self.inner.lock();
@@ -154,12 +154,12 @@ impl Inner {
 
     /// Completes a request. Failed updates leave the overlay so that the next read retries, except on a mirror, which
     /// would reject that too.
-    fn over(&mut self, reader: &Reader, sent: weft_client::Result<()>) {
-        let reads = std::mem::take(&mut self.of(reader).on_way);
+    fn complete(&mut self, reader: &Reader, sent: weft_client::Result<()>) {
+        let reads = std::mem::take(&mut self.of(reader).in_flight);
         if let Some(error) = sent.err().filter(|error| error.refusal() != Some(&Refusal::Mirrored)) {
             tracing::debug!(%error, "could not send atime updates");
             for read in reads {
-                self.shown.remove(reader.0, read.ino);
+                self.overlay.remove(reader.0, read.ino);
             }
         }
     }
@@ -169,12 +169,12 @@ impl Unsent {
     /// Moves as many updates as fit in one request to the in-flight list.
     fn take(&mut self) -> Vec<Access> {
         let first = std::iter::from_fn(|| self.waiting.pop_first()).take(MAX_ACCESSES);
-        self.on_way = first.map(|(_, read)| read).collect();
-        self.on_way.clone()
+        self.in_flight = first.map(|(_, read)| read).collect();
+        self.in_flight.clone()
     }
 }
 
-impl Shown {
+impl Overlay {
     /// The atime to show for an inode with these attributes.
     fn time(&self, view: ViewId, attr: &Attr) -> Timestamp {
         let noted = self.newer.get(&(view, attr.ino)).or_else(|| self.older.get(&(view, attr.ino)));
@@ -182,7 +182,7 @@ impl Shown {
     }
 
     fn insert(&mut self, view: ViewId, read: Access) {
-        if self.newer.len() >= MOST {
+        if self.newer.len() >= MAX_TRACKED {
             self.older = std::mem::take(&mut self.newer);
         }
         self.newer.insert((view, read.ino), read);
@@ -199,13 +199,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_reads_are_kept_and_no_more() {
-        let (mut shown, view, all) = (Shown::default(), ViewId(1), 3 * MOST as u64 + 1);
+    fn overlay_keeps_only_the_most_recent_reads() {
+        let (mut overlay, view, all) = (Overlay::default(), ViewId(1), 3 * MAX_TRACKED as u64 + 1);
         for ino in (0..all).map(Ino) {
-            shown.insert(view, Access { ino, was: Timestamp::default(), time: Timestamp::default() });
+            overlay.insert(view, Access { ino, was: Timestamp::default(), time: Timestamp::default() });
         }
-        let mut kept: Vec<u64> = shown.older.values().chain(shown.newer.values()).map(|read| read.ino.0).collect();
+        let mut kept: Vec<u64> = overlay.older.values().chain(overlay.newer.values()).map(|read| read.ino.0).collect();
         kept.sort_unstable();
-        assert_eq!(kept, (2 * MOST as u64..all).collect::<Vec<_>>());
+        assert_eq!(kept, (2 * MAX_TRACKED as u64..all).collect::<Vec<_>>());
     }
 }

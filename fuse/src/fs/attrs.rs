@@ -5,22 +5,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_client::{Attr, SetAttr};
 
-use super::{Answer, State, TRIES};
+use super::{FsResult, MAX_ATTEMPTS, State};
 use crate::request::{Attributes, HandleId, NodeId, Process, SetAttributes};
 
 impl State {
-    pub(super) async fn getattr(&self, process: Process, node: NodeId) -> Answer<Attributes> {
-        let place = self.place(node)?;
+    pub(super) async fn getattr(&self, process: Process, node: NodeId) -> FsResult<Attributes> {
+        let place = self.inode_ref(node)?;
         let cred = self.cred(process);
         let _refresh = self.begin_refresh(node, None);
-        let mut left = TRIES;
+        let mut left = MAX_ATTEMPTS;
         loop {
             left -= 1;
             let (asked, at) = (self.inodes.now(), Instant::now());
             let attr = place.volume.getattr(&cred, place.ino).await?;
             let unchanged = self.inodes.unchanged_since(node, asked);
             if unchanged || left == 0 {
-                self.settle(node, &attr).await;
+                self.reconcile(node, &attr).await;
                 let ttl = if unchanged { self.attr_ttl(node, &place.volume, &attr, at) } else { Duration::ZERO };
                 return Ok(self.attributes(&place, attr, ttl));
             }
@@ -33,8 +33,8 @@ impl State {
         node: NodeId,
         set: SetAttributes,
         handle: Option<HandleId>,
-    ) -> Answer<Attributes> {
-        let place = self.place(node)?;
+    ) -> FsResult<Attributes> {
+        let place = self.inode_ref(node)?;
         let cred = self.cred(process);
         let SetAttributes { mode, uid, gid, size, atime, mtime, ctime } = set;
         let mut set = SetAttr { mode, uid, gid, atime, mtime, ctime };
@@ -59,7 +59,7 @@ impl State {
             self.inodes.changed(node);
             self.claim_own_changes(node);
         }
-        self.settle_own_change(node, &attr).await;
+        self.reconcile_own_change(node, &attr).await;
         let ttl = self.attr_ttl(node, &place.volume, &attr, asked);
         Ok(self.attributes(&place, attr, ttl))
     }
@@ -73,8 +73,8 @@ impl State {
 
     /// Marks the versions written through open handles, including background flushes, as already known to the kernel.
     pub(super) fn claim_own_changes(&self, node: NodeId) {
-        if let Some(place) = self.inodes.place(node) {
-            self.inodes.distrust(place.volume.client().losses());
+        if let Some(place) = self.inodes.inode_ref(node) {
+            self.inodes.invalidate_after_losses(place.volume.client().losses());
         }
         if let Some(open) = self.handles.of_node(node) {
             let (version, ours_since) = open.file.versions();

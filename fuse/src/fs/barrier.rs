@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Answer, State};
+use super::{FsResult, State};
 use crate::request::{Errno, NodeId, Process};
 
 /// A virtual extended attribute, which is never listed.
@@ -23,7 +23,7 @@ const SYNCING: Duration = Duration::from_secs(86_400);
 pub(super) struct Barrier(Mutex<Option<Instant>>);
 
 impl State {
-    pub(super) async fn sync_for_unmount(&self, process: Process) -> Answer<()> {
+    pub(super) async fn sync_for_unmount(&self, process: Process) -> FsResult<()> {
         if process.uid != 0 && process.uid != rustix::process::geteuid().as_raw() {
             return Err(Errno(libc::EPERM));
         }
@@ -34,7 +34,7 @@ impl State {
     }
 
     /// Must be awaited between a mutation and its reply.
-    pub(super) async fn pass_barrier(&self) -> Answer<()> {
+    pub(super) async fn pass_barrier(&self) -> FsResult<()> {
         let until = *self.barrier.0.lock();
         match until {
             Some(until) if Instant::now() < until => Box::pin(self.sync_client()).await,
@@ -42,7 +42,7 @@ impl State {
         }
     }
 
-    async fn sync_client(&self) -> Answer<()> {
-        Ok(self.place(NodeId::ROOT)?.volume.client().sync().await?)
+    async fn sync_client(&self) -> FsResult<()> {
+        Ok(self.inode_ref(NodeId::ROOT)?.volume.client().sync().await?)
     }
 }

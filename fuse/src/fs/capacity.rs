@@ -7,24 +7,24 @@ use tokio::time::{Instant, timeout};
 use weft_client::Volume;
 use weft_client::site::NodeStatus;
 
-use super::{Answer, State};
+use super::{FsResult, State};
 use crate::request::{NodeId, Process, Statfs};
 
 /// The size shown for a volume without a quota when no node reports free space.
 const UNLIMITED_BYTES: u64 = 1 << 50;
 const UNLIMITED_INODES: u64 = 1 << 40;
 /// How long the nodes' free space is cached. It is never exact anyway, because other volumes share it.
-const BELIEVED: Duration = Duration::from_secs(5);
+const FREE_SPACE_TTL: Duration = Duration::from_secs(5);
 /// The timeout for a node's reply.
-const PATIENCE: Duration = Duration::from_millis(500);
+const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The cached total of free bytes on all chunk servers.
 #[derive(Default)]
 pub(super) struct Capacity(tokio::sync::Mutex<Option<(Instant, u64)>>);
 
 impl State {
-    pub(super) async fn statfs(&self, process: Process, node: NodeId) -> Answer<Statfs> {
-        let place = self.place(node)?;
+    pub(super) async fn statfs(&self, process: Process, node: NodeId) -> FsResult<Statfs> {
+        let place = self.inode_ref(node)?;
         let used = place.volume.statfs(&self.cred(process)).await?;
         let copies = u64::from(place.volume.info().replication.max(1));
         let free_disks = match self.capacity.free(&place.volume).await {
@@ -50,7 +50,7 @@ impl Capacity {
     async fn free(&self, volume: &Volume) -> u64 {
         let mut known = self.0.lock().await;
         if let Some((asked, free)) = *known
-            && asked.elapsed() < BELIEVED
+            && asked.elapsed() < FREE_SPACE_TTL
         {
             return free;
         }
@@ -58,7 +58,7 @@ impl Capacity {
         let mut asked = JoinSet::new();
         for node in map.nodes.iter().filter(|node| node.chunk && node.status != NodeStatus::Away) {
             let (client, id) = (volume.client().clone(), node.id);
-            asked.spawn(async move { timeout(PATIENCE, client.node_status(id)).await });
+            asked.spawn(async move { timeout(NODE_TIMEOUT, client.node_status(id)).await });
         }
         let mut free = 0u64;
         while let Some(answer) = asked.join_next().await {

@@ -70,7 +70,7 @@ impl State {
         let deadline = Instant::now() + MAX_DEFERRAL;
         loop {
             let (fs, overdue) = (self.clone(), Instant::now() >= deadline);
-            let dropped = self.notices.drop_pages_if(node, move |kernel| {
+            let dropped = self.invalidator.drop_pages_if(node, move |kernel| {
                 let now = overdue || !kernel.has_requests() && !fs.inodes.is_refreshing(node, MAX_DEFERRAL);
                 now.then(|| before(&fs, node)).is_some()
             });
@@ -83,28 +83,28 @@ impl State {
 
     /// Must be awaited before the kernel is given attributes, so that it never combines them with pages of another
     /// version.
-    pub(super) async fn settle(&self, node: NodeId, attr: &Attr) {
+    pub(super) async fn reconcile(&self, node: NodeId, attr: &Attr) {
         self.claim_own_changes(node);
         // After a resize the pages stay marked as stale, in case the kernel had that size already and keeps them.
         let invalidate = !self.inodes.resize(node, attr) && self.inodes.needs_invalidation(node, attr.version);
-        self.tell(node, attr, invalidate).await;
+        self.record_attributes(node, attr, invalidate).await;
     }
 
     /// The same before the reply to a SETATTR. The kernel never discards that, but keeps its pages below the new size.
-    pub(super) async fn settle_own_change(&self, node: NodeId, attr: &Attr) {
-        self.tell(node, attr, !self.inodes.known(node, attr.version).pages).await;
+    pub(super) async fn reconcile_own_change(&self, node: NodeId, attr: &Attr) {
+        self.record_attributes(node, attr, !self.inodes.cache_validity(node, attr.version).pages).await;
     }
 
-    async fn tell(&self, node: NodeId, attr: &Attr, invalidate: bool) {
+    async fn record_attributes(&self, node: NodeId, attr: &Attr, invalidate: bool) {
         if invalidate {
-            self.notices.drop_pages(node).await;
+            self.invalidator.drop_pages(node).await;
             self.inodes.cached(node, attr.version);
         }
         if let Some(from) = self.inodes.appending(node) {
             // The size may count those bytes already, while a page has zeroes in their place.
-            self.notices.drop_tail(node, from).await;
+            self.invalidator.drop_tail(node, from).await;
         }
-        self.inodes.told(node, attr);
+        self.inodes.sent_attributes(node, attr);
         if attr.kind == Kind::Directory {
             self.inodes.has_names(node, attr.size);
         }

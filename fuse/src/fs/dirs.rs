@@ -13,10 +13,10 @@ use weft_client::{Dirent, Ino, Kind, ListedEntry, Name, Refusal, Volume};
 
 use super::names::cross;
 use super::shm::is_shm;
-use super::{Answer, State, TRIES};
-use crate::cursor::{BEHIND_PARENT, BEHIND_SELF, Cursor, START};
+use super::{FsResult, MAX_ATTEMPTS, State};
+use crate::cursor::{AFTER_DOT, AFTER_DOT_DOT, Cursor, START};
 use crate::handles::OpenDir;
-use crate::inodes::{Place, Tick, broken_junction, st_ino};
+use crate::inodes::{InodeRef, Tick, broken_junction, st_ino};
 use crate::request::{DirItem, Errno, HandleId, Listing, NodeId, Opened, Process, Ttl};
 
 /// Entries fetched in one query.
@@ -32,7 +32,7 @@ pub(crate) struct DirState {
     after: Option<Name>,
     fetched: VecDeque<ListedEntry>,
     /// When and how `fetched` was requested.
-    asked: Option<Asked>,
+    asked: Option<FetchInfo>,
     /// Whether `fetched` reaches the end of the directory.
     end: bool,
     /// The directory's parent, known after the first query.
@@ -40,7 +40,7 @@ pub(crate) struct DirState {
 }
 
 #[derive(Clone, Copy)]
-struct Asked {
+struct FetchInfo {
     at: Instant,
     tick: Tick,
     plus: bool,
@@ -68,8 +68,8 @@ impl DirState {
 }
 
 impl State {
-    pub(super) fn opendir(&self, process: Process, node: NodeId, flags: i32) -> Answer<Opened> {
-        let noted = self.notes_reads(&self.place(node)?.volume, flags);
+    pub(super) fn opendir(&self, process: Process, node: NodeId, flags: i32) -> FsResult<Opened> {
+        let noted = self.notes_reads(&self.inode_ref(node)?.volume, flags);
         let dir = OpenDir { node, cred: self.cred(process), noted, state: tokio::sync::Mutex::default() };
         let handle = self.handles.open_dir(dir);
         Ok(Opened { handle, keep_cache: false, no_flush: false, direct: false })
@@ -81,27 +81,29 @@ impl State {
         offset: u64,
         plus: bool,
         listing: &mut dyn Listing,
-    ) -> Answer<()> {
+    ) -> FsResult<()> {
         let dir = self.handles.dir(handle).ok_or(Errno(libc::EBADF))?;
-        let place = self.place(dir.node)?;
+        let place = self.inode_ref(dir.node)?;
         let mut state = dir.state.lock().await;
         let state = &mut *state;
         state.seek(offset);
-        let bare = plus && offset == START && self.bare.will_do(dir.node, self.inodes.names(dir.node), Instant::now());
+        let bare = plus
+            && offset == START
+            && self.readdirplus.omit_attributes(dir.node, self.inodes.names(dir.node), Instant::now());
         let plus = plus && !bare;
         if state.at == START {
-            let item = dot(b".", BEHIND_SELF, self.shown_ino(dir.node));
+            let item = dot(b".", AFTER_DOT, self.shown_ino(dir.node));
             if !listing.add(&item) {
                 return Ok(());
             }
-            state.at = BEHIND_SELF;
+            state.at = AFTER_DOT;
         }
-        if state.at == BEHIND_SELF {
-            let item = dot(b"..", BEHIND_PARENT, self.parent_ino(&dir, &place, state, plus).await?);
+        if state.at == AFTER_DOT {
+            let item = dot(b"..", AFTER_DOT_DOT, self.parent_ino(&dir, &place, state, plus).await?);
             if !listing.add(&item) {
                 return Ok(());
             }
-            state.at = BEHIND_PARENT;
+            state.at = AFTER_DOT_DOT;
         }
         if bare {
             // The kernel asks for the rest with a plain READDIR, unless the names are looked up meanwhile.
@@ -118,18 +120,18 @@ impl State {
                 self.fetch(&dir, &place, state, plus).await?;
             }
             let Some(entry) = state.fetched.front() else { continue };
-            let next = if state.at < BEHIND_PARENT { BEHIND_PARENT } else { state.cursor.next() };
+            let next = if state.at < AFTER_DOT_DOT { AFTER_DOT_DOT } else { state.cursor.next() };
             // An inode that changes faster than it can be fetched is listed without attributes; a lookup will supply
             // them.
-            let with_attributes = plus && refetched < TRIES;
+            let with_attributes = plus && refetched < MAX_ATTEMPTS;
             let shown = match self.item(&dir, &place, state, entry, next, with_attributes).await? {
-                Shown::Item(shown) => shown,
-                Shown::Old => {
+                Converted::Item(shown) => shown,
+                Converted::Stale => {
                     refetched += 1;
                     state.asked = None;
                     continue;
                 }
-                Shown::Gone => {
+                Converted::Gone => {
                     state.pass();
                     continue;
                 }
@@ -140,7 +142,7 @@ impl State {
             (added, refetched) = (true, 0);
             if let (Some(LookedUp { node, place, above }), Some((attr, _))) = (shown.looked_up, &shown.item.attr) {
                 self.inodes.looked_up(node, &place, above);
-                self.inodes.told(node, attr);
+                self.inodes.sent_attributes(node, attr);
                 if is_shm(&shown.item.name) {
                     self.inodes.mark_shm(node);
                 }
@@ -163,8 +165,8 @@ impl State {
             && self.inodes.names_unchanged_since(dir.node, asked.tick)
     }
 
-    async fn fetch(&self, dir: &OpenDir, place: &Place<Volume>, state: &mut DirState, plus: bool) -> Answer<()> {
-        let mut asked = Asked { at: Instant::now(), tick: self.inodes.now(), plus };
+    async fn fetch(&self, dir: &OpenDir, place: &InodeRef<Volume>, state: &mut DirState, plus: bool) -> FsResult<()> {
+        let mut asked = FetchInfo { at: Instant::now(), tick: self.inodes.now(), plus };
         let left: Option<BTreeSet<Name>> = state.end.then(|| state.fetched.drain(..).map(|entry| entry.name).collect());
         state.drop_fetched();
         match place.volume.readdir(&dir.cred, place.ino, state.after.clone(), FETCH, plus).await {
@@ -186,7 +188,13 @@ impl State {
         Ok(())
     }
 
-    async fn parent_ino(&self, dir: &OpenDir, place: &Place<Volume>, state: &mut DirState, plus: bool) -> Answer<u64> {
+    async fn parent_ino(
+        &self,
+        dir: &OpenDir,
+        place: &InodeRef<Volume>,
+        state: &mut DirState,
+        plus: bool,
+    ) -> FsResult<u64> {
         if place.ino == Ino::ROOT || dir.node == NodeId::ROOT {
             return Ok(self.shown_ino(self.inodes.above(dir.node).unwrap_or(dir.node)));
         }
@@ -200,27 +208,29 @@ impl State {
     async fn item(
         &self,
         dir: &OpenDir,
-        place: &Place<Volume>,
+        place: &InodeRef<Volume>,
         state: &DirState,
         entry: &ListedEntry,
         next: u64,
         plus: bool,
-    ) -> Answer<Shown> {
+    ) -> FsResult<Converted> {
         let name = entry.name.to_bytes();
         if let Some(st_ino) = self.snapshot_ino(&place.volume, entry)? {
-            return Ok(Shown::plain(DirItem { name, next, st_ino, kind: Kind::Directory, attr: None }));
+            return Ok(Converted::plain(DirItem { name, next, st_ino, kind: Kind::Directory, attr: None }));
         }
         let asked_now = Instant::now();
         let (volume, attr, above) = match entry.dirent {
             Dirent::Inode { ino, kind } if !plus => {
                 let st_ino = st_ino(place.volume.view(), ino);
-                return Ok(Shown::plain(DirItem { name, next, st_ino, kind, attr: None }));
+                return Ok(Converted::plain(DirItem { name, next, st_ino, kind, attr: None }));
             }
             Dirent::Inode { ino, .. } => match &entry.attr {
                 Some(attr) => (place.volume.clone(), attr.clone(), None),
                 None => match place.volume.getattr(&dir.cred, ino).await {
                     Ok(attr) => (place.volume.clone(), attr, None),
-                    Err(error) if matches!(error.refusal(), Some(Refusal::NoInode { .. })) => return Ok(Shown::Gone),
+                    Err(error) if matches!(error.refusal(), Some(Refusal::NoInode { .. })) => {
+                        return Ok(Converted::Gone);
+                    }
                     Err(error) => return Err(error.into()),
                 },
             },
@@ -231,7 +241,7 @@ impl State {
                         // An unreachable volume must not make the parent directory unreadable.
                         tracing::debug!(?slot, ?errno, "could not follow a junction");
                         let (st_ino, kind) = (broken_junction(slot.slot.0), Kind::Directory);
-                        return Ok(Shown::plain(DirItem { name, next, st_ino, kind, attr: None }));
+                        return Ok(Converted::plain(DirItem { name, next, st_ino, kind, attr: None }));
                     }
                 }
             }
@@ -240,13 +250,13 @@ impl State {
         let st_ino = st_ino(volume.view(), attr.ino);
         let kind = attr.kind;
         if !plus || child == NodeId::ROOT {
-            return Ok(Shown::plain(DirItem { name, next, st_ino, kind, attr: None }));
+            return Ok(Converted::plain(DirItem { name, next, st_ino, kind, attr: None }));
         }
-        let Some(asked) = state.asked else { return Ok(Shown::Old) };
+        let Some(asked) = state.asked else { return Ok(Converted::Stale) };
         if above.is_none() && !self.inodes.unchanged_since(child, asked.tick) {
-            return Ok(Shown::Old);
+            return Ok(Converted::Stale);
         }
-        self.settle(child, &attr).await;
+        self.reconcile(child, &attr).await;
         let ttl = match above {
             None => Ttl {
                 name: self.name_ttl((dir.node, &name), place, &attr, asked.at),
@@ -255,9 +265,9 @@ impl State {
             Some(_) => Ttl { name: Duration::ZERO, attr: self.attr_ttl(child, &volume, &attr, asked_now) },
         };
         let attr = self.atimes.show(volume.view(), attr);
-        let place = Place { volume, ino: attr.ino };
+        let place = InodeRef { volume, ino: attr.ino };
         let looked_up = Some(LookedUp { node: child, place, above });
-        Ok(Shown::Item(Box::new(ShownItem {
+        Ok(Converted::Item(Box::new(ConvertedItem {
             item: DirItem { name, next, st_ino, kind, attr: Some((attr, ttl)) },
             looked_up,
         })))
@@ -273,15 +283,15 @@ impl DirState {
     }
 }
 
-enum Shown {
-    Item(Box<ShownItem>),
+enum Converted {
+    Item(Box<ConvertedItem>),
     /// Its attributes predate a mutation through this mount.
-    Old,
+    Stale,
     /// It was removed.
     Gone,
 }
 
-struct ShownItem {
+struct ConvertedItem {
     item: DirItem,
     looked_up: Option<LookedUp>,
 }
@@ -289,13 +299,13 @@ struct ShownItem {
 /// The lookup to count once the entry has been added to the reply.
 struct LookedUp {
     node: NodeId,
-    place: Place<Volume>,
+    place: InodeRef<Volume>,
     above: Option<NodeId>,
 }
 
-impl Shown {
-    fn plain(item: DirItem) -> Shown {
-        Shown::Item(Box::new(ShownItem { item, looked_up: None }))
+impl Converted {
+    fn plain(item: DirItem) -> Converted {
+        Converted::Item(Box::new(ConvertedItem { item, looked_up: None }))
     }
 }
 

@@ -8,9 +8,9 @@ use weft_client::{AllocateMode, Attr, Cred, File, LockKind, Refusal};
 
 use super::append::{page_size, unlocked_end};
 use super::names::permissions;
-use super::{Answer, State, parse_name};
+use super::{FsResult, State, parse_name};
 use crate::handles::OpenFile;
-use crate::inodes::Place;
+use crate::inodes::InodeRef;
 use crate::request::{Created, Errno, HandleId, NodeId, Opened, Process};
 
 /// The kernel adds this flag to `O_RDONLY` when it opens a program to run it. That needs execute permission, not read
@@ -21,13 +21,13 @@ const MAX_COPY: u64 = 1 << 30;
 
 /// A position in an open file.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Spot {
+pub(super) struct FilePosition {
     pub(super) handle: HandleId,
     pub(super) offset: u64,
 }
 
 impl State {
-    pub(super) async fn open(&self, process: Process, node: NodeId, flags: i32) -> Answer<Opened> {
+    pub(super) async fn open(&self, process: Process, node: NodeId, flags: i32) -> FsResult<Opened> {
         let looked_again = self.stale.looked_again(process.pid, node);
         let opened = self.open_node(process, node, flags, looked_again).await;
         if matches!(opened, Err(Errno(libc::ESTALE))) {
@@ -36,10 +36,10 @@ impl State {
         opened
     }
 
-    async fn open_node(&self, process: Process, node: NodeId, flags: i32, looked_again: bool) -> Answer<Opened> {
-        let place = self.place(node)?;
+    async fn open_node(&self, process: Process, node: NodeId, flags: i32, looked_again: bool) -> FsResult<Opened> {
+        let place = self.inode_ref(node)?;
         let (cred, asked) = (self.cred(process), Instant::now());
-        let (read, write) = rights(flags);
+        let (read, write) = access_mode(flags);
         let file = match place.volume.open(&cred, place.ino, read, write).await {
             Err(error) if error.refusal() == Some(&Refusal::Denied) && flags & FMODE_EXEC != 0 => {
                 place.volume.access(&cred, place.ino, 1).await?;
@@ -69,12 +69,12 @@ impl State {
         (cred, flags): (Cred, i32),
         asked: Instant,
     ) -> Opened {
-        let (_, writable) = rights(flags);
+        let (_, writable) = access_mode(flags);
         let held = !file.volume().sure_of(attr, asked).is_zero();
         self.claim_own_changes(node);
-        let known = self.inodes.known(node, attr.version);
+        let known = self.inodes.cache_validity(node, attr.version);
         if !known.attributes {
-            self.notices.drop_attributes(node).await;
+            self.invalidator.drop_attributes(node).await;
         }
         let (keep_cache, reader) = (known.pages && held, self.notes_reads(file.volume(), flags).then_some(cred));
         // The kernel does not report reads served from the page cache, so the open counts as one.
@@ -122,8 +122,8 @@ impl State {
         name: Bytes,
         (mode, umask): (u32, u16),
         flags: i32,
-    ) -> Answer<Created> {
-        let place = self.place(parent)?;
+    ) -> FsResult<Created> {
+        let place = self.inode_ref(parent)?;
         let (cred, asked) = (Cred { umask, ..self.cred(process) }, Instant::now());
         let (new, exclusive) = (parse_name(name.clone())?, flags & libc::O_EXCL != 0);
         let made = place.volume.create_file(&cred, place.ino, new.clone(), permissions(mode), exclusive).await;
@@ -158,8 +158,8 @@ impl State {
         parent: NodeId,
         (mode, umask): (u32, u16),
         flags: i32,
-    ) -> Answer<Created> {
-        let place = self.place(parent)?;
+    ) -> FsResult<Created> {
+        let place = self.inode_ref(parent)?;
         let (cred, asked) = (Cred { umask, ..self.cred(process) }, Instant::now());
         let (file, attr) = place.volume.create_nameless(&cred, place.ino, permissions(mode)).await?;
         let entry = self.entry(&place.volume, attr.clone(), None, asked).await?;
@@ -170,11 +170,11 @@ impl State {
     async fn open_found(
         &self,
         cred: &Cred,
-        place: &Place<weft_client::Volume>,
+        place: &InodeRef<weft_client::Volume>,
         found: Attr,
         flags: i32,
-    ) -> Answer<(File, Attr)> {
-        let (read, write) = rights(flags);
+    ) -> FsResult<(File, Attr)> {
+        let (read, write) = access_mode(flags);
         // The kernel has not checked this open, so inferred groups must not count.
         let cred = &Cred { gids: if cred.pid == 0 { Vec::new() } else { cred.gids.clone() }, ..cred.clone() };
         let file = place.volume.open(cred, found.ino, read, write).await?;
@@ -195,7 +195,7 @@ impl State {
         handle: HandleId,
         offset: u64,
         len: u32,
-    ) -> Answer<Vec<Bytes>> {
+    ) -> FsResult<Vec<Bytes>> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let end = offset + u64::from(len);
         let expected = self.inodes.begin_read(node, end);
@@ -205,7 +205,7 @@ impl State {
         let leased = tokio::select! {
             biased;
             leased = open.file.hold() => leased,
-            () = self.told.pages.let_through(node) => false,
+            () = self.kernel_cache.pages.bypass_lease(node) => false,
         };
         let bytes = open.file.read_parts(offset, len as usize).await?;
         let read_end = offset + bytes.iter().map(|part| part.len() as u64).sum::<u64>();
@@ -228,7 +228,7 @@ impl State {
         offset: u64,
         data: Bytes,
         (flags, kill_suid): (i32, bool),
-    ) -> Answer<u32> {
+    ) -> FsResult<u32> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let len = data.len() as u32;
         if kill_suid {
@@ -256,14 +256,14 @@ impl State {
 
     /// Makes all writes to the file durable, through whichever handle they came. It must work on a read-only descriptor
     /// too, because `sync FILE` opens one.
-    pub(super) async fn sync(&self, node: NodeId, handle: HandleId) -> Answer<()> {
+    pub(super) async fn sync(&self, node: NodeId, handle: HandleId) -> FsResult<()> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         // Snapshots are already durable.
         if open.file.volume().is_live() { self.commit(node, &open).await } else { Ok(()) }
     }
 
     /// Handles the close of a descriptor. Its writes are durable on return, or within a second under a write lease.
-    pub(super) async fn closed(&self, node: NodeId, handle: HandleId, owner: u64) -> Answer<()> {
+    pub(super) async fn closed(&self, node: NodeId, handle: HandleId, owner: u64) -> FsResult<()> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let mut result = Ok(());
         if open.writable {
@@ -272,11 +272,11 @@ impl State {
             self.claim_own_changes(node);
         }
         self.handles.closed_by(node, owner);
-        self.let_go(&open.file, LockKind::Range, owner).await;
+        self.release_locks(&open.file, LockKind::Range, owner).await;
         Ok(result?)
     }
 
-    async fn commit(&self, node: NodeId, open: &OpenFile) -> Answer<()> {
+    async fn commit(&self, node: NodeId, open: &OpenFile) -> FsResult<()> {
         let result = open.file.sync().await;
         self.inodes.changed(node);
         self.claim_own_changes(node);
@@ -286,10 +286,10 @@ impl State {
     pub(super) async fn release(&self, node: NodeId, handle: HandleId, flock: Option<u64>) {
         let Some(open) = self.handles.close_file(handle) else { return };
         if let Some(owner) = flock {
-            self.let_go(&open.file, LockKind::Whole, owner).await;
+            self.release_locks(&open.file, LockKind::Whole, owner).await;
         }
         for owner in self.handles.gone_with(&open) {
-            self.let_go(&open.file, LockKind::Range, owner).await;
+            self.release_locks(&open.file, LockKind::Range, owner).await;
         }
         // Data may have been written through a mapping after the last close.
         open.file.leave().await;
@@ -309,7 +309,7 @@ impl State {
         offset: u64,
         len: u64,
         mode: i32,
-    ) -> Answer<()> {
+    ) -> FsResult<()> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let mode = allocate_mode(mode).ok_or(Errno(libc::EOPNOTSUPP))?;
         let attr = open.file.volume().allocate(&self.cred(process), open.file.ino(), mode, offset, len).await?;
@@ -320,7 +320,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) async fn lseek(&self, handle: HandleId, offset: i64, whence: i32) -> Answer<u64> {
+    pub(super) async fn lseek(&self, handle: HandleId, offset: i64, whence: i32) -> FsResult<u64> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let offset = u64::try_from(offset).map_err(|_| Errno(libc::ENXIO))?;
         let found = match whence {
@@ -334,10 +334,10 @@ impl State {
     pub(super) async fn copy_range(
         &self,
         process: Process,
-        source: Spot,
-        (target_node, target): (NodeId, Spot),
+        source: FilePosition,
+        (target_node, target): (NodeId, FilePosition),
         len: u64,
-    ) -> Answer<u64> {
+    ) -> FsResult<u64> {
         let from = self.handles.file(source.handle).ok_or(Errno(libc::EBADF))?;
         let to = self.handles.file(target.handle).ok_or(Errno(libc::EBADF))?;
         let cred = self.cred(process);
@@ -357,7 +357,7 @@ impl State {
 }
 
 /// Whether these open flags permit reading and writing.
-fn rights(flags: i32) -> (bool, bool) {
+fn access_mode(flags: i32) -> (bool, bool) {
     match flags & libc::O_ACCMODE {
         libc::O_RDONLY => (true, false),
         libc::O_WRONLY => (false, true),
@@ -385,14 +385,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rights_follow_the_open_flags() {
-        assert_eq!(rights(libc::O_RDONLY | libc::O_NONBLOCK), (true, false));
-        assert_eq!(rights(libc::O_WRONLY | libc::O_APPEND), (false, true));
-        assert_eq!(rights(libc::O_RDWR), (true, true));
+    fn access_mode_follows_the_open_flags() {
+        assert_eq!(access_mode(libc::O_RDONLY | libc::O_NONBLOCK), (true, false));
+        assert_eq!(access_mode(libc::O_WRONLY | libc::O_APPEND), (false, true));
+        assert_eq!(access_mode(libc::O_RDWR), (true, true));
     }
 
     #[test]
-    fn fallocate_modes_that_are_not_kept_are_refused() {
+    fn unsupported_fallocate_modes_are_rejected() {
         assert_eq!(allocate_mode(0), Some(AllocateMode::Reserve));
         assert_eq!(
             allocate_mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE),

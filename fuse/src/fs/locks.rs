@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use weft_client::{File, Lock, LockKind, Span};
 
-use super::{Answer, State};
+use super::{FsResult, State};
 use crate::handles::OpenFile;
 use crate::request::{Errno, FileLock, HandleId, Interrupted, NodeId};
 
 /// The delay before a conflicting non-blocking `flock` is retried once. The kernel reports the last close
 /// asynchronously, so the conflicting lock may be about to be released.
-const CLOSING: Duration = Duration::from_millis(10);
+const FLOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 const ALL: Span = Span { start: 0, end: u64::MAX };
 
 impl State {
-    pub(super) async fn test_lock(&self, handle: HandleId, wanted: FileLock) -> Answer<Option<FileLock>> {
+    pub(super) async fn test_lock(&self, handle: HandleId, wanted: FileLock) -> FsResult<Option<FileLock>> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let Some(lock) = wanted_lock(&wanted) else { return Ok(None) };
         self.claim_shm(open.node, &open.file).await?;
@@ -38,7 +38,7 @@ impl State {
         wanted: FileLock,
         wait: bool,
         interrupted: Interrupted,
-    ) -> Answer<()> {
+    ) -> FsResult<()> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let lock = wanted_lock(&wanted);
         let signal = async {
@@ -48,7 +48,7 @@ impl State {
             }
         };
         let Some(lock) = lock else {
-            let (kind, span) = place(&wanted);
+            let (kind, span) = kind_and_span(&wanted);
             return tokio::select! {
                 biased;
                 gone = open.file.unlock(kind, wanted.owner, span) => Ok(gone?),
@@ -66,33 +66,33 @@ impl State {
             () = signal => return Err(Errno(libc::EINTR)),
         };
         if asked {
-            self.see_others(node, &open).await;
+            self.revalidate_after_lock(node, &open).await;
         }
         Ok(())
     }
 
     /// Invalidates the kernel's cache of a newly locked file, if a previous holder changed the file.
-    async fn see_others(&self, node: NodeId, open: &OpenFile) {
+    async fn revalidate_after_lock(&self, node: NodeId, open: &OpenFile) {
         let version = match open.file.attr().await {
             Ok(attr) => attr.version,
             Err(error) => {
                 // The lock was acquired; a later read will report the error.
                 tracing::debug!(node = node.0, %error, "could not revalidate a locked file");
-                return self.notices.drop_pages(node).await;
+                return self.invalidator.drop_pages(node).await;
             }
         };
         self.claim_own_changes(node);
-        let known = self.inodes.known(node, version);
+        let known = self.inodes.cache_validity(node, version);
         if !known.pages {
-            self.notices.drop_pages(node).await;
+            self.invalidator.drop_pages(node).await;
         } else if !known.attributes {
-            self.notices.drop_attributes(node).await;
+            self.invalidator.drop_attributes(node).await;
         }
         self.inodes.cached(node, version);
     }
 
     /// Releases all locks of an owner that has closed the file.
-    pub(super) async fn let_go(&self, file: &File, kind: LockKind, owner: u64) {
+    pub(super) async fn release_locks(&self, file: &File, kind: LockKind, owner: u64) {
         if file.holds_locks(kind, owner)
             && let Err(error) = file.unlock(kind, owner, ALL).await
         {
@@ -104,14 +104,14 @@ impl State {
 async fn take(file: &File, lock: Lock, wait: bool) -> weft_client::Result<bool> {
     match file.lock(lock, wait).await {
         Err(error) if !wait && lock.kind == LockKind::Whole && error.errno() == libc::EAGAIN => {
-            tokio::time::sleep(CLOSING).await;
+            tokio::time::sleep(FLOCK_RETRY_DELAY).await;
             file.lock(lock, wait).await
         }
         taken => taken,
     }
 }
 
-fn place(lock: &FileLock) -> (LockKind, Span) {
+fn kind_and_span(lock: &FileLock) -> (LockKind, Span) {
     match lock.flock {
         true => (LockKind::Whole, ALL),
         false => (LockKind::Range, Span { start: lock.first, end: lock.last.max(lock.first).saturating_add(1) }),
@@ -120,7 +120,7 @@ fn place(lock: &FileLock) -> (LockKind, Span) {
 
 /// Returns `None` for an unlock request.
 fn wanted_lock(wanted: &FileLock) -> Option<Lock> {
-    let (kind, span) = place(wanted);
+    let (kind, span) = kind_and_span(wanted);
     let FileLock { owner, pid, .. } = *wanted;
     wanted.write.map(|write| Lock { kind, owner, span, write, pid })
 }

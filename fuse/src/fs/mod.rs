@@ -2,24 +2,24 @@
 //!
 //! There is one file for each kind of request. The kernel checks permissions from mode bits and ACLs
 //! (`default_permissions`), and the servers check them again. This layer only tracks what the kernel holds: looked-up
-//! inodes, open handles, and cached entries and attributes ([`told`]).
+//! inodes, open handles, and cached entries and attributes ([`invalidate`]).
 
 mod append;
 mod atimes;
 mod attrs;
-mod bare;
 mod barrier;
 mod capacity;
 mod coherence;
 mod dirs;
 mod files;
+mod invalidate;
 mod locks;
 mod names;
 mod pages;
+mod readdirplus;
 mod shm;
 mod snapshots;
 mod stale;
-mod told;
 mod xattrs;
 
 pub(crate) use barrier::SYNC_XATTR;
@@ -39,30 +39,30 @@ use weft_client::{Cred, Forget, Ino, Name, Volume};
 use weft_core::namespace::inode::Attr;
 
 use self::atimes::Atimes;
-use self::bare::Bare;
 use self::barrier::Barrier;
 use self::capacity::Capacity;
+use self::invalidate::{Cacheable, KernelCache};
+use self::readdirplus::ReaddirplusPolicy;
 use self::snapshots::SnapshotViews;
 use self::stale::StaleOpens;
-use self::told::{Believed, Told};
 use crate::cred::Creds;
 use crate::handles::Handles;
-use crate::inodes::{InodeTable, Place, st_ino};
+use crate::inodes::{InodeRef, InodeTable, st_ino};
+use crate::invalidator::Invalidator;
 use crate::mount::{MAX_TTL, MountOptions};
-use crate::notices::Notices;
 use crate::request::{Attributes, Entry, Errno, Handler, Invalidate, NodeId, Operation, Process, Reply, Request, Ttl};
 use crate::tasks::Tasks;
 
 /// Attempts at a query whose inode keeps changing concurrently. The last result is returned with a TTL of zero.
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
-type Answer<T> = Result<T, Errno>;
+type FsResult<T> = Result<T, Errno>;
 
 /// The file system of one mount.
 pub(crate) struct FileSystem {
     state: Arc<State>,
     /// The task that forwards the client's invalidations to the kernel.
-    forgetting: Mutex<Option<AbortHandle>>,
+    invalidation_task: Mutex<Option<AbortHandle>>,
 }
 
 /// The state shared by all requests.
@@ -71,11 +71,11 @@ struct State {
     handles: Handles,
     creds: Creds,
     capacity: Capacity,
-    notices: Notices,
+    invalidator: Invalidator,
     snapshots: SnapshotViews,
     stale: StaleOpens,
-    told: Told,
-    bare: Bare,
+    kernel_cache: KernelCache,
+    readdirplus: ReaddirplusPolicy,
     barrier: Barrier,
     atimes: Arc<Atimes>,
     /// Whether reads update atime.
@@ -92,7 +92,7 @@ impl FileSystem {
         volume: Volume,
         root: Ino,
         options: &MountOptions,
-        notices: Notices,
+        invalidator: Invalidator,
         runtime: Handle,
     ) -> FileSystem {
         let view = volume.view();
@@ -102,11 +102,11 @@ impl FileSystem {
                 handles: Handles::default(),
                 creds: Creds::default(),
                 capacity: Capacity::default(),
-                notices,
+                invalidator,
                 snapshots: SnapshotViews::default(),
                 stale: StaleOpens::default(),
-                told: Told::default(),
-                bare: Bare::default(),
+                kernel_cache: KernelCache::default(),
+                readdirplus: ReaddirplusPolicy::default(),
                 barrier: Barrier::default(),
                 atimes: Arc::default(),
                 relatime: !options.no_atime && !options.read_only,
@@ -114,22 +114,27 @@ impl FileSystem {
                 ttl: options.ttl.min(MAX_TTL),
                 tasks: Tasks::new(runtime, options.loops),
             }),
-            forgetting: Mutex::default(),
+            invalidation_task: Mutex::default(),
         }
     }
 
     /// Starts forwarding the client's invalidations to the kernel.
-    pub(crate) fn forget(&self, mut forgets: UnboundedReceiver<Forget>, kernel: Arc<dyn Invalidate>, runtime: &Handle) {
+    pub(crate) fn forward_invalidations(
+        &self,
+        mut forgets: UnboundedReceiver<Forget>,
+        kernel: Arc<dyn Invalidate>,
+        runtime: &Handle,
+    ) {
         self.state.kernel.get_or_init(|| Arc::downgrade(&kernel));
         let state = Arc::downgrade(&self.state);
         let task = runtime.spawn(async move {
             while let Some(forget) = forgets.recv().await {
                 let (Some(state), kernel) = (state.upgrade(), kernel.clone()) else { return };
                 // Run them concurrently: in sequence, one could wait for a kernel lock that depends on a later one.
-                tokio::spawn(async move { state.forget(forget, kernel).await });
+                tokio::spawn(async move { state.invalidate(forget, kernel).await });
             }
         });
-        *self.forgetting.lock() = Some(task.abort_handle());
+        *self.invalidation_task.lock() = Some(task.abort_handle());
     }
 
     /// Makes what was written through open files durable. Returns the first error.
@@ -154,9 +159,9 @@ impl FileSystem {
 
     /// Shuts down after the last request: stops invalidations and closes the files that the kernel left open.
     pub(crate) async fn finish(&self) -> Result<(), weft_client::Error> {
-        self.state.notices.close();
-        if let Some(forgetting) = self.forgetting.lock().take() {
-            forgetting.abort();
+        self.state.invalidator.close();
+        if let Some(invalidation_task) = self.invalidation_task.lock().take() {
+            invalidation_task.abort();
         }
         self.idle().await;
         let result = self.sync_all().await;
@@ -168,7 +173,7 @@ impl FileSystem {
     fn run<T, F>(&self, reply: Reply<T>, work: F)
     where
         T: Send + 'static,
-        F: Future<Output = Answer<T>> + Send + 'static,
+        F: Future<Output = FsResult<T>> + Send + 'static,
     {
         // The future takes kilobytes; boxing avoids copying it into each enclosing future.
         let (fs, work) = (self.state.clone(), Box::pin(work));
@@ -179,21 +184,21 @@ impl FileSystem {
     }
 
     /// Like [`Self::run`], for a reply that the kernel may cache.
-    fn run_believed<T, F>(&self, reply: Reply<T>, work: F)
+    fn run_cacheable<T, F>(&self, reply: Reply<T>, work: F)
     where
-        T: Believed + Send + 'static,
-        F: Future<Output = Answer<T>> + Send + 'static,
+        T: Cacheable + Send + 'static,
+        F: Future<Output = FsResult<T>> + Send + 'static,
     {
         let (fs, work) = (self.state.clone(), Box::pin(work));
         self.state.tasks.run(async move {
-            let begun = fs.told.begin();
+            let begun = fs.kernel_cache.begin();
             let mut answer = work.await;
             if let Err(errno) = fs.pass_barrier().await {
                 answer = Err(errno);
             }
-            fs.told.send(begun, |sure| {
+            fs.kernel_cache.send(begun, |sure| {
                 if !sure && let Ok(answer) = &mut answer {
-                    answer.doubt();
+                    answer.clear_ttl();
                 }
                 reply.send(answer);
             });
@@ -212,28 +217,28 @@ impl Handler for FileSystem {
         match operation {
             Operation::Forget { lookups } => fs.inodes.forget(node, lookups),
             Operation::Lookup { name, reply } => {
-                self.run_believed(reply, async move { fs.look(process, node, name).await });
+                self.run_cacheable(reply, async move { fs.handle_lookup(process, node, name).await });
             }
             Operation::Getattr { reply, .. } => {
-                self.run_believed(reply, async move { fs.getattr(process, node).await });
+                self.run_cacheable(reply, async move { fs.getattr(process, node).await });
             }
             Operation::Setattr { set, handle, reply } => {
-                self.run_believed(reply, async move { fs.setattr(process, node, set, handle).await });
+                self.run_cacheable(reply, async move { fs.setattr(process, node, set, handle).await });
             }
             Operation::Readlink { reply } => {
                 self.run(reply, async move { fs.readlink(process, node).await });
             }
             Operation::Mknod { name, mode, umask, rdev, reply } => {
-                self.run_believed(reply, async move { fs.mknod(process, node, name, (mode, umask), rdev).await });
+                self.run_cacheable(reply, async move { fs.mknod(process, node, name, (mode, umask), rdev).await });
             }
             Operation::Mkdir { name, mode, umask, reply } => {
-                self.run_believed(reply, async move { fs.mkdir(process, node, name, (mode, umask)).await });
+                self.run_cacheable(reply, async move { fs.mkdir(process, node, name, (mode, umask)).await });
             }
             Operation::Symlink { name, target, reply } => {
-                self.run_believed(reply, async move { fs.symlink(process, node, name, target).await });
+                self.run_cacheable(reply, async move { fs.symlink(process, node, name, target).await });
             }
             Operation::Link { parent, name, reply } => {
-                self.run_believed(reply, async move { fs.link(process, node, parent, name).await });
+                self.run_cacheable(reply, async move { fs.link(process, node, parent, name).await });
             }
             Operation::Unlink { name, reply } => {
                 self.run(reply, async move { fs.unlink(process, node, name).await });
@@ -246,13 +251,13 @@ impl Handler for FileSystem {
             }
             Operation::Open { flags, reply } => {
                 // Invalidations reach only the files that are already open, so this reply needs the same check.
-                self.run_believed(reply, async move { fs.open(process, node, flags).await });
+                self.run_cacheable(reply, async move { fs.open(process, node, flags).await });
             }
             Operation::Create { name, mode, umask, flags, reply } => {
-                self.run_believed(reply, async move { fs.create(process, node, name, (mode, umask), flags).await });
+                self.run_cacheable(reply, async move { fs.create(process, node, name, (mode, umask), flags).await });
             }
             Operation::Tmpfile { mode, umask, flags, reply } => {
-                self.run_believed(reply, async move { fs.tmpfile(process, node, (mode, umask), flags).await });
+                self.run_cacheable(reply, async move { fs.tmpfile(process, node, (mode, umask), flags).await });
             }
             Operation::Read { handle, offset, len, reply } => {
                 self.run(reply, async move { fs.read(node, handle, offset, len).await });
@@ -284,16 +289,16 @@ impl Handler for FileSystem {
                 self.run(reply, async move { fs.lseek(handle, offset, whence).await });
             }
             Operation::CopyRange { handle, offset, target, target_handle, target_offset, len, reply } => {
-                let source = files::Spot { handle, offset };
-                let target = (target, files::Spot { handle: target_handle, offset: target_offset });
+                let source = files::FilePosition { handle, offset };
+                let target = (target, files::FilePosition { handle: target_handle, offset: target_offset });
                 self.run(reply, async move { fs.copy_range(process, source, target, len).await });
             }
             Operation::Opendir { flags, reply } => reply.send(fs.opendir(process, node, flags)),
             Operation::Readdir { handle, offset, plus, mut listing } => {
                 self.state.tasks.run(async move {
-                    let begun = fs.told.begin();
+                    let begun = fs.kernel_cache.begin();
                     let result = fs.readdir(handle, offset, plus, &mut *listing).await;
-                    fs.told.send(begun, |sure| {
+                    fs.kernel_cache.send(begun, |sure| {
                         if !sure {
                             listing.doubt();
                         }
@@ -302,7 +307,7 @@ impl Handler for FileSystem {
                 });
             }
             Operation::Fsyncdir { reply } => {
-                self.run(reply, async move { Ok(fs.place(node)?.volume.sync().await?) });
+                self.run(reply, async move { Ok(fs.inode_ref(node)?.volume.sync().await?) });
             }
             Operation::Releasedir { handle, reply } => {
                 fs.handles.close_dir(handle);
@@ -344,18 +349,18 @@ impl State {
         self.creds.assume(process, owning.chain(new_group));
     }
 
-    fn place(&self, node: NodeId) -> Answer<Place<Volume>> {
-        self.inodes.place(node).ok_or(Errno(libc::ESTALE))
+    fn inode_ref(&self, node: NodeId) -> FsResult<InodeRef<Volume>> {
+        self.inodes.inode_ref(node).ok_or(Errno(libc::ESTALE))
     }
 
     /// The node of an inode in the same volume as `place`.
-    fn sibling(&self, place: &Place<Volume>, ino: weft_client::Ino) -> NodeId {
+    fn sibling(&self, place: &InodeRef<Volume>, ino: weft_client::Ino) -> NodeId {
         self.inodes.node(place.volume.view(), ino)
     }
 
     /// The `st_ino` of a node.
     fn shown_ino(&self, node: NodeId) -> u64 {
-        match self.inodes.place(node) {
+        match self.inodes.inode_ref(node) {
             Some(place) => st_ino(place.volume.view(), place.ino),
             None => node.0,
         }
@@ -363,15 +368,15 @@ impl State {
 
     /// Builds the entry reply for attributes fetched at `asked`, and counts the lookup. The name gets no TTL unless the
     /// caller sets one ([`State::name_ttl`]).
-    async fn entry(&self, volume: &Volume, attr: Attr, above: Option<NodeId>, asked: Instant) -> Answer<Entry> {
+    async fn entry(&self, volume: &Volume, attr: Attr, above: Option<NodeId>, asked: Instant) -> FsResult<Entry> {
         let node = self.inodes.node(volume.view(), attr.ino);
         if node == NodeId::ROOT {
             // A junction leads to the mount's own root, but a directory cannot appear in two places.
             return Err(Errno(libc::ELOOP));
         }
-        let place = Place { volume: volume.clone(), ino: attr.ino };
+        let place = InodeRef { volume: volume.clone(), ino: attr.ino };
         self.inodes.looked_up(node, &place, above);
-        self.settle(node, &attr).await;
+        self.reconcile(node, &attr).await;
         let ttl = Ttl { name: Duration::ZERO, attr: self.attr_ttl(node, volume, &attr, asked) };
         Ok(Entry { node, attr: self.atimes.show(volume.view(), attr), ttl })
     }
@@ -380,10 +385,10 @@ impl State {
     async fn named(
         &self,
         (dir, name): (NodeId, &Bytes),
-        place: &Place<Volume>,
+        place: &InodeRef<Volume>,
         attr: Attr,
         asked: Instant,
-    ) -> Answer<Entry> {
+    ) -> FsResult<Entry> {
         let mut entry = self.entry(&place.volume, attr, None, asked).await?;
         if shm::is_shm(name) {
             self.inodes.mark_shm(entry.node);
@@ -392,7 +397,7 @@ impl State {
         Ok(entry)
     }
 
-    fn attributes(&self, place: &Place<Volume>, attr: Attr, ttl: Duration) -> Attributes {
+    fn attributes(&self, place: &InodeRef<Volume>, attr: Attr, ttl: Duration) -> Attributes {
         let view = place.volume.view();
         Attributes { st_ino: st_ino(view, place.ino), attr: self.atimes.show(view, attr), ttl }
     }
@@ -415,6 +420,6 @@ impl From<weft_client::Error> for Errno {
     }
 }
 
-fn parse_name(name: Bytes) -> Answer<Name> {
+fn parse_name(name: Bytes) -> FsResult<Name> {
     Name::parse(name).map_err(|refusal| Errno(refusal.errno()))
 }

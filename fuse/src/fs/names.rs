@@ -4,26 +4,26 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weft_client::{Attr, Cred, Found, Ino, Kind, Refusal, RenameMode, SlotRef, Volume};
 
-use super::{Answer, State, TRIES, parse_name};
+use super::{FsResult, MAX_ATTEMPTS, State, parse_name};
 use crate::request::{Entry, Errno, NodeId, Process, Ttl};
 
 const WHITEOUT_NO_REPLACE: u32 = libc::RENAME_WHITEOUT | libc::RENAME_NOREPLACE;
 
 impl State {
-    pub(super) async fn lookup(&self, cred: &Cred, parent: NodeId, name: Bytes) -> Answer<Entry> {
-        let place = self.place(parent)?;
+    pub(super) async fn lookup(&self, cred: &Cred, parent: NodeId, name: Bytes) -> FsResult<Entry> {
+        let place = self.inode_ref(parent)?;
         let parsed = parse_name(name.clone())?;
         if let Some(entry) = self.lookup_snapshot(cred, parent, &place, &parsed).await? {
             return Ok(entry);
         }
-        let mut left = TRIES;
+        let mut left = MAX_ATTEMPTS;
         loop {
             left -= 1;
             let (asked, at) = (self.inodes.now(), Instant::now());
             match place.volume.lookup(cred, place.ino, parsed.clone()).await? {
                 Found::Inode(attr) => {
                     if attr.kind != Kind::Directory {
-                        self.bare.file_looked_up(parent, at);
+                        self.readdirplus.file_looked_up(parent, at);
                     }
                     let node = self.sibling(&place, attr.ino);
                     let unchanged = self.inodes.unchanged_since(node, asked);
@@ -43,8 +43,8 @@ impl State {
         }
     }
 
-    pub(super) async fn readlink(&self, process: Process, node: NodeId) -> Answer<Bytes> {
-        let place = self.place(node)?;
+    pub(super) async fn readlink(&self, process: Process, node: NodeId) -> FsResult<Bytes> {
+        let place = self.inode_ref(node)?;
         Ok(place.volume.readlink(&self.cred(process), place.ino).await?)
     }
 
@@ -55,8 +55,8 @@ impl State {
         name: Bytes,
         (mode, umask): (u32, u16),
         rdev: u32,
-    ) -> Answer<Entry> {
-        let place = self.place(parent)?;
+    ) -> FsResult<Entry> {
+        let place = self.inode_ref(parent)?;
         let kind = match mode & libc::S_IFMT {
             // A file type of zero means a regular file; see mknod(2).
             0 | libc::S_IFREG => Kind::File,
@@ -79,24 +79,30 @@ impl State {
         parent: NodeId,
         name: Bytes,
         (mode, umask): (u32, u16),
-    ) -> Answer<Entry> {
-        let place = self.place(parent)?;
+    ) -> FsResult<Entry> {
+        let place = self.inode_ref(parent)?;
         let (cred, asked) = (Cred { umask, ..self.cred(process) }, Instant::now());
         let attr = place.volume.mkdir(&cred, place.ino, parse_name(name.clone())?, permissions(mode)).await?;
         self.inodes.renamed(parent);
         self.named((parent, &name), &place, attr, asked).await
     }
 
-    pub(super) async fn symlink(&self, process: Process, parent: NodeId, name: Bytes, target: Bytes) -> Answer<Entry> {
-        let place = self.place(parent)?;
+    pub(super) async fn symlink(
+        &self,
+        process: Process,
+        parent: NodeId,
+        name: Bytes,
+        target: Bytes,
+    ) -> FsResult<Entry> {
+        let place = self.inode_ref(parent)?;
         let asked = Instant::now();
         let attr = place.volume.symlink(&self.cred(process), place.ino, parse_name(name.clone())?, target).await?;
         self.inodes.renamed(parent);
         self.named((parent, &name), &place, attr, asked).await
     }
 
-    pub(super) async fn link(&self, process: Process, node: NodeId, parent: NodeId, name: Bytes) -> Answer<Entry> {
-        let (source, place) = (self.place(node)?, self.place(parent)?);
+    pub(super) async fn link(&self, process: Process, node: NodeId, parent: NodeId, name: Bytes) -> FsResult<Entry> {
+        let (source, place) = (self.inode_ref(node)?, self.inode_ref(parent)?);
         if !source.volume.is_same(&place.volume) {
             return Err(Errno(libc::EXDEV));
         }
@@ -107,16 +113,16 @@ impl State {
         self.named((parent, &name), &place, attr, asked).await
     }
 
-    pub(super) async fn unlink(&self, process: Process, parent: NodeId, name: Bytes) -> Answer<()> {
-        let place = self.place(parent)?;
+    pub(super) async fn unlink(&self, process: Process, parent: NodeId, name: Bytes) -> FsResult<()> {
+        let place = self.inode_ref(parent)?;
         let attr = place.volume.unlink(&self.cred(process), place.ino, parse_name(name)?).await?;
         self.inodes.changed(self.sibling(&place, attr.ino));
         self.inodes.renamed(parent);
         Ok(())
     }
 
-    pub(super) async fn rmdir(&self, process: Process, parent: NodeId, name: Bytes) -> Answer<()> {
-        let place = self.place(parent)?;
+    pub(super) async fn rmdir(&self, process: Process, parent: NodeId, name: Bytes) -> FsResult<()> {
+        let place = self.inode_ref(parent)?;
         let attr = place.volume.rmdir(&self.cred(process), place.ino, parse_name(name)?).await?;
         self.inodes.renamed(self.sibling(&place, attr.ino));
         self.inodes.renamed(parent);
@@ -129,7 +135,7 @@ impl State {
         (parent, name): (NodeId, Bytes),
         (new_parent, new_name): (NodeId, Bytes),
         flags: u32,
-    ) -> Answer<()> {
+    ) -> FsResult<()> {
         let mode = match flags {
             0 => RenameMode::Replace,
             libc::RENAME_NOREPLACE => RenameMode::NoReplace,
@@ -138,7 +144,7 @@ impl State {
             WHITEOUT_NO_REPLACE => RenameMode::WhiteoutNoReplace,
             _ => return Err(Errno(libc::EINVAL)),
         };
-        let (source, target) = (self.place(parent)?, self.place(new_parent)?);
+        let (source, target) = (self.inode_ref(parent)?, self.inode_ref(new_parent)?);
         if !source.volume.is_same(&target.volume) {
             return Err(Errno(libc::EXDEV));
         }
@@ -148,7 +154,7 @@ impl State {
         // Do this first, so that a concurrent lookup of the old name gets no TTL.
         self.inodes.renamed(parent);
         self.inodes.renamed(new_parent);
-        self.moved_to((new_parent, new_name.to_bytes()), &target, &renamed.attr, asked);
+        self.track_renamed((new_parent, new_name.to_bytes()), &target, &renamed.attr, asked);
         let mut moved = vec![self.sibling(&source, renamed.attr.ino)];
         if let Some(replaced) = &renamed.replaced {
             self.inodes.renamed(self.sibling(&source, replaced.ino));
@@ -156,7 +162,7 @@ impl State {
         if mode == RenameMode::Exchange
             && let Ok(Found::Inode(other)) = source.volume.lookup(&cred, source.ino, name.clone()).await
         {
-            self.moved_to((parent, name.to_bytes()), &source, &other, asked);
+            self.track_renamed((parent, name.to_bytes()), &source, &other, asked);
             moved.push(self.sibling(&source, other.ino));
         }
         for node in moved {
@@ -164,7 +170,7 @@ impl State {
             if parent != new_parent {
                 // The file is now covered by another directory's lease, if any. Its attributes and pages were cached
                 // under the old one.
-                self.notices.drop_pages(node).await;
+                self.invalidator.drop_pages(node).await;
             }
         }
         Ok(())
@@ -172,7 +178,7 @@ impl State {
 }
 
 /// Follows a junction. Returns the target volume, the attributes of its root, and when they were requested.
-pub(super) async fn cross(cred: &Cred, from: &Volume, slot: SlotRef) -> Answer<(Volume, Attr, Instant)> {
+pub(super) async fn cross(cred: &Cred, from: &Volume, slot: SlotRef) -> FsResult<(Volume, Attr, Instant)> {
     let follow = async || -> weft_client::Result<_> {
         let (volume, asked) = (from.follow(slot).await?, Instant::now());
         let attr = volume.getattr(cred, Ino::ROOT).await?;

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use crate::request::NodeId;
 
 /// Rounds in which reads may proceed. After that they wait, or a continuous reader would block the release forever.
-const TURNS: usize = 3;
+const MAX_ROUNDS: usize = 3;
 
 /// The page invalidations in progress.
 #[derive(Default)]
@@ -33,7 +33,7 @@ impl Pages {
     /// Invalidates a file's pages with the blocking call `kernel`. The last call follows every read that was allowed to
     /// proceed.
     pub(super) fn drop_all(&self, node: NodeId, kernel: impl Fn() -> io::Result<()>) -> io::Result<()> {
-        for _ in 0..TURNS {
+        for _ in 0..MAX_ROUNDS {
             let before = {
                 let mut dropping = self.dropping.lock();
                 dropping.files.push(node);
@@ -53,7 +53,7 @@ impl Pages {
     }
 
     /// Completes when a read of the file must proceed without a lease.
-    pub(super) async fn let_through(&self, node: NodeId) {
+    pub(super) async fn bypass_lease(&self, node: NodeId) {
         loop {
             let begun = self.begun.notified();
             {
@@ -81,7 +81,7 @@ mod tests {
     /// Simulates `reads` successive reads, and returns for each invalidation round whether one was allowed to proceed.
     fn turns(read: NodeId, reads: usize) -> Vec<bool> {
         let (pages, turns) = (Pages::default(), RefCell::new(Vec::new()));
-        let passes = || pin!(pages.let_through(read)).poll(&mut Context::from_waker(Waker::noop())).is_ready();
+        let passes = || pin!(pages.bypass_lease(read)).poll(&mut Context::from_waker(Waker::noop())).is_ready();
         let kernel = || {
             let mut turns = turns.borrow_mut();
             let comes = turns.len() < reads;
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_is_in_the_way_is_answered_and_its_pages_go_too() {
+    fn read_that_blocks_an_invalidation_proceeds_and_is_invalidated_too() {
         assert_eq!(turns(FILE, 0), [false]);
         assert_eq!(turns(NodeId(9), 1), [false]);
         assert_eq!(turns(FILE, 1), [true, false]);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use weft_client::{File, Lock, LockKind, Span};
 
-use super::{Answer, State};
+use super::{FsResult, State};
 use crate::request::{Errno, NodeId};
 
 /// Lock owners are distinct between mounts, and the kernel's offsets end at `i64::MAX`.
@@ -19,7 +19,7 @@ const CLAIM: Lock = Lock {
     pid: 0,
 };
 /// The kernel reports the last close asynchronously, so the other mount's claim may be about to end.
-const TRIES: usize = 10;
+const MAX_ATTEMPTS: usize = 10;
 const PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) fn is_shm(name: &[u8]) -> bool {
@@ -28,17 +28,17 @@ pub(super) fn is_shm(name: &[u8]) -> bool {
 
 impl State {
     /// Fails with `ENOLCK` if this is a shared-memory file that another mount uses.
-    pub(super) async fn claim_shm(&self, node: NodeId, file: &File) -> Answer<()> {
+    pub(super) async fn claim_shm(&self, node: NodeId, file: &File) -> FsResult<()> {
         if !self.inodes.is_shm(node) || !file.volume().is_live() || file.holds_locks(CLAIM.kind, CLAIM.owner) {
             return Ok(());
         }
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             match file.lock(CLAIM, false).await {
                 Err(error) if error.errno() == libc::EAGAIN => tokio::time::sleep(PAUSE).await,
                 taken => {
                     // The previous holder may have changed the file.
                     if taken? {
-                        self.notices.drop_pages(node).await;
+                        self.invalidator.drop_pages(node).await;
                     }
                     return Ok(());
                 }
@@ -54,7 +54,7 @@ impl State {
 
     pub(super) async fn release_shm(&self, node: NodeId, file: &File) {
         if self.handles.of_node(node).is_none() {
-            self.let_go(file, CLAIM.kind, CLAIM.owner).await;
+            self.release_locks(file, CLAIM.kind, CLAIM.owner).await;
         }
     }
 }

@@ -10,27 +10,27 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_client::{Cred, Dirent, Epoch, Ino, ListedEntry, Name, ViewId, Volume, VolumeId};
 
-use super::{Answer, State};
-use crate::inodes::{Place, st_ino};
+use super::{FsResult, State};
+use crate::inodes::{InodeRef, st_ino};
 use crate::request::{Entry, Errno, NodeId};
 
 /// The first view id that the mount assigns.
-const FIRST: u32 = 1 << 23;
+const FIRST_VIEW: u32 = 1 << 23;
 /// The last one. The id above it is reserved for broken junctions.
-const LAST: u32 = (1 << 24) - 2;
+const LAST_VIEW: u32 = (1 << 24) - 2;
 
 /// The views assigned so far, by snapshot. Epoch 0 stands for the `.snapshot` directory itself.
 #[derive(Default)]
 pub(super) struct SnapshotViews(Mutex<BTreeMap<(VolumeId, Epoch), ViewId>>);
 
 impl SnapshotViews {
-    fn of(&self, volume: VolumeId, epoch: Epoch) -> Answer<ViewId> {
+    fn of(&self, volume: VolumeId, epoch: Epoch) -> FsResult<ViewId> {
         let mut views = self.0.lock();
-        let next = FIRST + views.len() as u32;
+        let next = FIRST_VIEW + views.len() as u32;
         if let Some(view) = views.get(&(volume, epoch)) {
             return Ok(*view);
         }
-        if next > LAST {
+        if next > LAST_VIEW {
             tracing::error!("this mount has run out of view ids for snapshots; remount to access more");
             return Err(Errno(libc::ENOSPC));
         }
@@ -45,9 +45,9 @@ impl State {
         &self,
         cred: &Cred,
         parent: NodeId,
-        place: &Place<Volume>,
+        place: &InodeRef<Volume>,
         name: &Name,
-    ) -> Answer<Option<Entry>> {
+    ) -> FsResult<Option<Entry>> {
         let Some(volume) = place.volume.behind(cred, place.ino, name).await? else { return Ok(None) };
         let volume = volume.shown_as(self.snapshots.of(volume.id(), volume.epoch())?);
         let asked = Instant::now();
@@ -59,7 +59,7 @@ impl State {
     }
 
     /// The `st_ino` of an entry in a `.snapshot` directory; `None` in any other directory.
-    pub(super) fn snapshot_ino(&self, volume: &Volume, entry: &ListedEntry) -> Answer<Option<u64>> {
+    pub(super) fn snapshot_ino(&self, volume: &Volume, entry: &ListedEntry) -> FsResult<Option<u64>> {
         match entry.dirent {
             Dirent::Inode { ino, .. } if volume.is_snapshot_list() => {
                 let view = self.snapshots.of(volume.id(), Epoch(ino.0))?;
@@ -75,13 +75,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_snapshot_has_a_view_of_its_own_above_those_of_volumes() {
+    fn each_snapshot_gets_a_distinct_view_above_those_of_volumes() {
         let views = SnapshotViews::default();
         let all: Vec<ViewId> = (0..3)
             .flat_map(|volume| (0..100).map(move |epoch| (VolumeId(volume), Epoch(epoch))))
             .map(|(volume, epoch)| views.of(volume, epoch).expect("a free view id"))
             .collect();
-        assert!(all.windows(2).all(|pair| pair[0] < pair[1]) && all[0] == ViewId(FIRST));
+        assert!(all.windows(2).all(|pair| pair[0] < pair[1]) && all[0] == ViewId(FIRST_VIEW));
         assert_eq!(views.of(VolumeId(1), Epoch(5)), Ok(all[105]), "the view is stable");
     }
 }

@@ -11,14 +11,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use weft_client::{Cred, Kind};
 
-use super::{Answer, State, TRIES};
+use super::{FsResult, MAX_ATTEMPTS, State};
 use crate::request::{Entry, NodeId, Process};
 
 /// Limit on tracked threads. An evicted thread may get `ESTALE` twice.
-const MOST: usize = 1024;
+const MAX_THREADS: usize = 1024;
 /// How long the file found by the repeated lookup is kept open, so that it still exists for the second open. That can
 /// take seconds on a loaded machine, and there is no third attempt.
-const HELD: Duration = Duration::from_secs(10);
+const PIN_DURATION: Duration = Duration::from_secs(10);
 
 /// The threads whose last open got `ESTALE`, and the node that each has looked up since.
 #[derive(Default)]
@@ -30,7 +30,7 @@ impl StaleOpens {
     /// Records that a thread's open got `ESTALE`.
     pub(super) fn refused(&self, thread: u32) {
         let mut threads = self.threads.lock();
-        if threads.len() >= MOST {
+        if threads.len() >= MAX_THREADS {
             threads.clear();
         }
         threads.insert(thread, None);
@@ -58,8 +58,8 @@ impl StaleOpens {
 
 impl State {
     /// Handles a LOOKUP request.
-    pub(super) async fn look(&self, process: Process, parent: NodeId, name: Bytes) -> Answer<Entry> {
-        let mut left = TRIES;
+    pub(super) async fn handle_lookup(&self, process: Process, parent: NodeId, name: Bytes) -> FsResult<Entry> {
+        let mut left = MAX_ATTEMPTS;
         loop {
             left -= 1;
             let found = self.lookup(&self.cred(process), parent, name.clone()).await;
@@ -67,10 +67,10 @@ impl State {
                 && let Ok(Entry { node, attr, .. }) = &found
                 && attr.kind == Kind::File
             {
-                let place = self.place(*node)?;
+                let place = self.inode_ref(*node)?;
                 match place.volume.open(&Cred::root(), place.ino, true, false).await {
                     Ok(file) => drop(tokio::spawn(async move {
-                        tokio::time::sleep(HELD).await;
+                        tokio::time::sleep(PIN_DURATION).await;
                         drop(file);
                     })),
                     // The file was already replaced and deleted, so do not return it to the kernel.
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_looked_up_after_a_refusal_is_opened_without_a_name() {
+    fn only_the_retry_after_estale_may_open_an_unlinked_file() {
         let (stale, file, other) = (StaleOpens::default(), NodeId(7), NodeId(8));
         stale.looked_up(1, Some(file));
         assert!(!stale.looked_again(1, file), "there was no ESTALE");

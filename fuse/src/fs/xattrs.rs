@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use weft_client::{SetAttr, XattrMode, XattrName};
 
-use super::{Answer, SYNC_XATTR, State};
+use super::{FsResult, SYNC_XATTR, State};
 use crate::request::{Errno, NodeId, Process, Xattr};
 
 const ACCESS_LIST: &[u8] = b"system.posix_acl_access";
@@ -17,8 +17,8 @@ impl State {
         name: Bytes,
         value: Bytes,
         (flags, kill_sgid): (i32, bool),
-    ) -> Answer<()> {
-        let place = self.place(node)?;
+    ) -> FsResult<()> {
+        let place = self.inode_ref(node)?;
         let mode = match flags {
             0 => XattrMode::Set,
             libc::XATTR_CREATE => XattrMode::Create,
@@ -40,19 +40,19 @@ impl State {
         Ok(())
     }
 
-    pub(super) async fn get_xattr(&self, process: Process, node: NodeId, name: Bytes, size: u32) -> Answer<Xattr> {
+    pub(super) async fn get_xattr(&self, process: Process, node: NodeId, name: Bytes, size: u32) -> FsResult<Xattr> {
         if node == NodeId::ROOT && name == SYNC_XATTR {
             self.sync_for_unmount(process).await?;
             return sized(Bytes::new(), size);
         }
-        let place = self.place(node)?;
+        let place = self.inode_ref(node)?;
         let name = parse(name)?;
         let value = place.volume.get_xattr(&self.cred(process), place.ino, name).await?;
         sized(value, size)
     }
 
-    pub(super) async fn list_xattr(&self, process: Process, node: NodeId, size: u32) -> Answer<Xattr> {
-        let place = self.place(node)?;
+    pub(super) async fn list_xattr(&self, process: Process, node: NodeId, size: u32) -> FsResult<Xattr> {
+        let place = self.inode_ref(node)?;
         let names = place.volume.list_xattr(&self.cred(process), place.ino).await?;
         let mut list = BytesMut::with_capacity(names.iter().map(|name| name.len() + 1).sum());
         for name in names {
@@ -62,8 +62,8 @@ impl State {
         sized(list.freeze(), size)
     }
 
-    pub(super) async fn remove_xattr(&self, process: Process, node: NodeId, name: Bytes) -> Answer<()> {
-        let place = self.place(node)?;
+    pub(super) async fn remove_xattr(&self, process: Process, node: NodeId, name: Bytes) -> FsResult<()> {
+        let place = self.inode_ref(node)?;
         let name = parse(name)?;
         place.volume.remove_xattr(&self.cred(process), place.ino, name).await?;
         self.inodes.changed(node);
@@ -71,12 +71,12 @@ impl State {
     }
 }
 
-fn parse(name: Bytes) -> Answer<XattrName> {
+fn parse(name: Bytes) -> FsResult<XattrName> {
     XattrName::parse(name).map_err(|refusal| Errno(refusal.errno()))
 }
 
 /// The reply for a buffer of `size` bytes: the length if `size` is zero, otherwise the value or `ERANGE`.
-fn sized(bytes: Bytes, size: u32) -> Answer<Xattr> {
+fn sized(bytes: Bytes, size: u32) -> FsResult<Xattr> {
     let len = bytes.len() as u32;
     match size {
         0 => Ok(Xattr::Len(len)),
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_given_when_there_is_room_for_it() {
+    fn value_is_returned_only_if_it_fits() {
         let value = Bytes::from_static(b"four");
         assert_eq!(sized(value.clone(), 0), Ok(Xattr::Len(4)));
         assert_eq!(sized(value.clone(), 4), Ok(Xattr::Bytes(value.clone())));

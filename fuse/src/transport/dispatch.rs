@@ -21,8 +21,8 @@ use fuser::{
 use tokio::runtime::Handle;
 use weft_core::namespace::op::SetTime;
 
+use super::busy_poll::BusyPoll;
 use super::calls::{Call, Calls, Fail};
-use super::linger::Linger;
 use super::listing::{DirReply, Items, Placeholders};
 use super::replies::{Respond, timestamp};
 use super::session::negotiate;
@@ -36,22 +36,22 @@ const NOBODY: u32 = 65_534;
 pub(super) struct Dispatcher {
     handler: Arc<dyn Handler>,
     calls: Arc<Calls>,
-    linger: Arc<Linger>,
+    busy_poll: Arc<BusyPoll>,
     placeholders: Arc<Placeholders>,
 }
 
 impl Dispatcher {
-    pub(super) fn new(handler: Arc<dyn Handler>, linger: Arc<Linger>, runtime: Handle) -> Dispatcher {
-        Dispatcher { handler, calls: Calls::new(runtime), linger, placeholders: Arc::default() }
+    pub(super) fn new(handler: Arc<dyn Handler>, busy_poll: Arc<BusyPoll>, runtime: Handle) -> Dispatcher {
+        Dispatcher { handler, calls: Calls::new(runtime), busy_poll, placeholders: Arc::default() }
     }
 
     fn dispatch<R: Fail>(&self, req: &Header, node: INodeNo, reply: R, make: impl FnOnce(Arc<Call<R>>) -> Operation) {
-        self.linger.received();
+        self.busy_poll.received();
         let process = Process { uid: req.uid().unwrap_or(NOBODY), gid: req.gid().unwrap_or(NOBODY), pid: req.pid() };
         let call = self.calls.begin(req.request_id().0, process.pid, reply);
         self.handler.handle(Request { process, node: NodeId(node.0), operation: make(call.clone()) });
         call.register();
-        self.linger.poll();
+        self.busy_poll.poll();
     }
 
     /// Dispatches a request whose result holds no resource.
@@ -88,11 +88,11 @@ impl Dispatcher {
 
     /// Busy-polls like any request: a FORGET follows each unlink, and the caller's next request follows that.
     fn forget_all(&self, nodes: impl IntoIterator<Item = (INodeNo, u64)>) {
-        self.linger.received();
+        self.busy_poll.received();
         for (INodeNo(node), lookups) in nodes {
             forget(&*self.handler, NodeId(node), self.placeholders.subtract(NodeId(node), lookups));
         }
-        self.linger.poll();
+        self.busy_poll.poll();
     }
 
     fn lock(&self, req: &Header, node: INodeNo, fh: FileHandle, lock: FileLock, wait: bool, reply: ReplyEmpty) {

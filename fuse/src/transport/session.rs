@@ -10,8 +10,8 @@ use std::sync::Arc;
 use fuser::{Config, INodeNo, InitFlags, KernelConfig, MountOption, SessionACL, Version};
 use tokio::runtime::Handle;
 
+use super::busy_poll::BusyPoll;
 use super::dispatch::Dispatcher;
-use super::linger::Linger;
 use crate::request::{Handler, Invalidate, NodeId};
 
 /// Bytes in one read or write request: the kernel's default limit of 256 pages.
@@ -56,7 +56,7 @@ pub(crate) struct SessionOptions {
 }
 
 /// A mounted file system whose requests are not being served yet.
-pub(crate) struct Session(fuser::Session<Dispatcher>, Arc<Linger>);
+pub(crate) struct Session(fuser::Session<Dispatcher>, Arc<BusyPoll>);
 
 impl Session {
     /// Mounts with `nosuid` and `nodev`: by the system call if that is permitted, otherwise through `fusermount3`.
@@ -79,10 +79,10 @@ impl Session {
         config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
         config.n_threads = Some(options.threads);
         config.clone_fd = true;
-        let linger = Arc::new(Linger::default());
-        let session = fuser::Session::new(Dispatcher::new(handler, linger.clone(), runtime), path, &config)?;
-        linger.watch(session.as_fd().try_clone_to_owned()?);
-        Ok(Session(session, linger))
+        let busy_poll = Arc::new(BusyPoll::default());
+        let session = fuser::Session::new(Dispatcher::new(handler, busy_poll.clone(), runtime), path, &config)?;
+        busy_poll.watch(session.as_fd().try_clone_to_owned()?);
+        Ok(Session(session, busy_poll))
     }
 
     pub(crate) fn notifier(&self) -> Arc<dyn Invalidate> {
@@ -116,7 +116,7 @@ pub(super) fn negotiate(config: &mut KernelConfig) -> io::Result<()> {
     Ok(())
 }
 
-struct Notifier(fuser::Notifier, Arc<Linger>);
+struct Notifier(fuser::Notifier, Arc<BusyPoll>);
 
 /// A length of 0 reaches to the end of the file. No file is so long that an offset overflows.
 impl Invalidate for Notifier {

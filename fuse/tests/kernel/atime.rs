@@ -45,7 +45,7 @@ async fn stored(rig: &Rig, path: &str) -> SystemTime {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_read_after_a_change_moves_the_time_of_access() {
+async fn first_read_after_a_modification_updates_atime() {
     let Some(rig) = Rig::start(2).await else { return };
     let (root, path) = (rig.path(0), rig.path(0).join("file"));
     fs::write(rig.path(1).join("file"), [1; 8192]).unwrap();
@@ -72,7 +72,7 @@ async fn the_first_read_after_a_change_moves_the_time_of_access() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_time_that_is_set_after_a_read_stays_and_the_end_of_a_mount_tells_of_the_others() {
+async fn explicit_atime_overrides_pending_reads_and_unmount_flushes_the_rest() {
     let Some(rig) = Rig::start(2).await else { return };
     let names = ["read", "put-back", "set-elsewhere"];
     let [read, put_back, elsewhere] = names.map(|name| rig.path(0).join(name));
@@ -96,7 +96,7 @@ async fn a_time_that_is_set_after_a_read_stays_and_the_end_of_a_mount_tells_of_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mounts_that_are_told_so_and_those_that_change_nothing_leave_it() {
+async fn noatime_and_read_only_mounts_do_not_update_atime() {
     let Some(mut rig) = Rig::start(1).await else { return };
     fs::write(rig.path(0).join("file"), b"x").unwrap();
     let plain = MountOptions::default();

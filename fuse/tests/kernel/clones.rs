@@ -15,7 +15,7 @@ fn name(text: &str) -> Name {
 }
 
 /// Waits until a file has the expected contents. Other mounts re-resolve junctions once a second.
-async fn comes_to_read(path: &Path, text: &str) {
+async fn wait_for_contents(path: &Path, text: &str) {
     let since = Instant::now();
     while fs::read_to_string(path).ok().as_deref() != Some(text) {
         assert!(since.elapsed() < Duration::from_secs(60), "{} never reads {text:?}", path.display());
@@ -24,7 +24,7 @@ async fn comes_to_read(path: &Path, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clone_is_written_apart_and_takes_the_place_of_its_origin() {
+async fn clone_diverges_and_replaces_its_origin_on_promotion() {
     let Some(rig) = Rig::start(2).await else { return };
     let (here, there, cred) = (rig.path(0), rig.path(1), Cred::root());
     let (root, other) = (rig.clients[0].volume("root").await.unwrap(), rig.clients[0].volume("other").await.unwrap());
@@ -57,8 +57,8 @@ async fn a_clone_is_written_apart_and_takes_the_place_of_its_origin() {
     let mut open = fs::File::open(there.join("other/dir/a")).unwrap();
     rig.clients[0].promote(&fork, "other").await.unwrap();
     for mount in [&here, &there] {
-        comes_to_read(&mount.join("other/dir/a"), "fork").await;
-        comes_to_read(&mount.join("fork/dir/a"), "origin").await;
+        wait_for_contents(&mount.join("other/dir/a"), "fork").await;
+        wait_for_contents(&mount.join("fork/dir/a"), "origin").await;
         assert!(!mount.join("other/dir/b").exists());
     }
     let mut text = String::new();
@@ -70,12 +70,12 @@ async fn a_clone_is_written_apart_and_takes_the_place_of_its_origin() {
     let former = rig.clients[0].volume("fork").await.unwrap();
     assert_eq!(former.id(), other.id());
     rig.clients[0].promote(&former, "other").await.unwrap();
-    comes_to_read(&there.join("other/dir/b"), "origin").await;
+    wait_for_contents(&there.join("other/dir/b"), "origin").await;
     rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_path_leads_somewhere_though_the_volume_that_was_there_is_deleted_at_once() {
+async fn junction_resolves_after_promotion_and_immediate_deletion_of_the_old_volume() {
     let Some(rig) = Rig::start(2).await else { return };
     let (client, cred) = (&rig.clients[0], Cred::root());
     let other = client.volume("other").await.unwrap();

@@ -27,7 +27,7 @@ fn shown(at: &Path) -> Vec<(String, u32, u64, Vec<u8>)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_known_here_is_forgotten_before_a_change_there_returns() {
+async fn cache_is_invalidated_before_a_remote_mutation_returns() {
     let Some(rig) = Rig::start(2).await else { return };
     for name in ["a", "b", "c"] {
         fs::write(rig.path(0).join(name), name).unwrap();
@@ -50,7 +50,7 @@ async fn what_was_known_here_is_forgotten_before_a_change_there_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_a_file_mapped_sees_what_others_wrote() {
+async fn mapping_sees_remote_writes() {
     let Some(rig) = Rig::start(2).await else { return };
     fs::write(rig.path(0).join("file"), vec![0; 10_000]).unwrap();
     let open = OpenOptions::new().read(true).write(true).open(rig.path(1).join("file")).unwrap();
@@ -65,7 +65,7 @@ async fn who_has_a_file_mapped_sees_what_others_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_opens_after_a_close_sees_what_was_written() {
+async fn open_after_remote_close_sees_the_writes() {
     let Some(rig) = Rig::start(2).await else { return };
     for round in 0..60usize {
         let (here, there) = (rig.path(round % 2), rig.path((round + 1) % 2));
@@ -86,7 +86,7 @@ fn read(file: &File, len: usize) -> Vec<u8> {
 
 /// Creates a file from outside the mounts. That recalls all leases on the directory, and their holders back off for a
 /// second.
-fn disturb(rig: &Rig, dir: &Path) {
+fn recall_leases(rig: &Rig, dir: &Path) {
     let ino = match dir == rig.path(0) {
         true => Ino::ROOT,
         false => Ino(fs::metadata(dir).unwrap().ino() & Ino::MAX.0),
@@ -95,12 +95,12 @@ fn disturb(rig: &Rig, dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_from_before_are_not_kept_by_an_open_without_a_lease() {
+async fn open_without_a_lease_drops_cached_pages() {
     let Some(rig) = Rig::start(2).await else { return };
     let (here, there) = (rig.path(0).join("file"), rig.path(1).join("file"));
     fs::write(&here, b"before").unwrap();
     assert_eq!(fs::read(&there).unwrap(), b"before");
-    disturb(&rig, &rig.path(0));
+    recall_leases(&rig, &rig.path(0));
     let open = File::open(&there).unwrap();
     fs::write(&here, b"after!").unwrap();
     assert_eq!(read(&open, 6), b"after!");
@@ -109,7 +109,7 @@ async fn pages_from_before_are_not_kept_by_an_open_without_a_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_open_file_that_was_moved_shows_what_others_write_to_it() {
+async fn renamed_open_file_sees_remote_writes() {
     let Some(rig) = Rig::start(2).await else { return };
     let (here, there) = (rig.path(0), rig.path(1));
     ["old", "new"].iter().for_each(|dir| fs::create_dir(here.join(dir)).unwrap());
@@ -118,7 +118,7 @@ async fn an_open_file_that_was_moved_shows_what_others_write_to_it() {
     assert_eq!(read(&open, 6), b"before");
     // Make sure that the target directory is not leased.
     assert_eq!(fs::read_dir(there.join("new")).unwrap().count(), 0);
-    disturb(&rig, &here.join("new"));
+    recall_leases(&rig, &here.join("new"));
     fs::rename(there.join("old/file"), there.join("new/file")).unwrap();
     fs::write(here.join("new/file"), b"after!").unwrap();
     assert_eq!(read(&open, 6), b"after!");
@@ -127,7 +127,7 @@ async fn an_open_file_that_was_moved_shows_what_others_write_to_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_of_a_growing_file_never_sees_bytes_that_were_not_written() {
+async fn tailing_a_file_never_returns_unwritten_bytes() {
     let Some(rig) = Rig::start(2).await else { return };
     let path = rig.path(0).join("log");
     fs::write(&path, b"").unwrap();
@@ -149,7 +149,7 @@ async fn a_follower_of_a_growing_file_never_sees_bytes_that_were_not_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn appends_of_two_mounts_come_one_behind_the_other() {
+async fn alternating_appends_from_two_mounts_stay_in_order() {
     let Some(rig) = Rig::start(2).await else { return };
     let mut wanted = String::new();
     for number in 0..40 {
@@ -165,7 +165,7 @@ async fn appends_of_two_mounts_come_one_behind_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn appends_of_two_mounts_at_the_same_time_stay_whole() {
+async fn concurrent_appends_from_two_mounts_are_atomic() {
     const EACH: usize = 12;
     let Some(rig) = Rig::start(2).await else { return };
     File::create(rig.path(0).join("log")).unwrap();
@@ -202,7 +202,7 @@ async fn appends_of_two_mounts_at_the_same_time_stay_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_are_there_for_everyone_at_once() {
+async fn new_entries_are_immediately_visible_on_other_mounts() {
     let Some(rig) = Rig::start(2).await else { return };
     let (here, there) = (rig.path(0), rig.path(1));
     for number in 0..20 {
@@ -229,7 +229,7 @@ for n in range(int(sys.argv[2])):
 
 /// Opening a file that another mount creates concurrently needs only the permissions that the open requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_made_by_two_at_once_are_opened_by_both() {
+async fn concurrently_created_files_open_on_both_mounts() {
     const FILES: usize = 300;
     let Some(rig) = Rig::start(2).await else { return };
     let [here, there] = [0, 1].map(|mount| rig.path(mount).join("dir"));
@@ -248,7 +248,7 @@ async fn files_made_by_two_at_once_are_opened_by_both() {
 
 /// A name that always refers to some file can always be opened, however fast the file is replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_live_is_stale_where_files_are_replaced_from_elsewhere() {
+async fn open_never_fails_while_another_mount_replaces_the_file() {
     let Some(rig) = Rig::start(2).await else { return };
     let here = rig.path(0);
     let replace = move |round: usize| {
@@ -279,7 +279,7 @@ async fn nothing_live_is_stale_where_files_are_replaced_from_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_open_here_outlives_its_removal_there() {
+async fn open_file_survives_a_remote_unlink() {
     let Some(rig) = Rig::start(2).await else { return };
     fs::write(rig.path(0).join("file"), b"still here").unwrap();
     let open = File::open(rig.path(1).join("file")).unwrap();

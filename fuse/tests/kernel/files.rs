@@ -15,7 +15,7 @@ fn both(path: &Path) -> File {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_lives_as_long_as_it_is_open() {
+async fn unlinked_file_stays_usable_while_open() {
     let Some(rig) = Rig::start(1).await else { return };
     let path = rig.path(0).join("file");
     let mut open = both(&path);
@@ -37,7 +37,7 @@ async fn a_file_lives_as_long_as_it_is_open() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rename_over_an_open_file_leaves_its_bytes_to_who_has_it_open() {
+async fn open_file_keeps_its_contents_when_replaced_by_rename() {
     let Some(rig) = Rig::start(1).await else { return };
     let (old, new) = (rig.path(0).join("old"), rig.path(0).join("new"));
     fs::write(&old, b"old").unwrap();
@@ -53,7 +53,7 @@ async fn a_rename_over_an_open_file_leaves_its_bytes_to_who_has_it_open() {
 
 /// Like `tail -f` on a log that is being written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_follows_a_file_reads_what_is_appended_to_it_and_nothing_else() {
+async fn tailing_a_file_returns_exactly_the_appended_bytes() {
     const LINES: usize = 5000;
     let Some(rig) = Rig::start(1).await else { return };
     let path = rig.path(0).join("log");
@@ -100,7 +100,7 @@ async fn mapped_pages_are_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn holes_are_found_made_and_skipped() {
+async fn holes_can_be_punched_and_found_with_lseek() {
     let Some(rig) = Rig::start(1).await else { return };
     let path = rig.path(0).join("file");
     let file = both(&path);
@@ -126,7 +126,7 @@ async fn holes_are_found_made_and_skipped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_inside_the_mount_moves_no_bytes() {
+async fn copy_within_the_mount_shares_chunks() {
     let Some(rig) = Rig::start(1).await else { return };
     let bytes: Vec<u8> = (0..9_000_000u32).map(|n| (n / 7) as u8).collect();
     let (source, target) = (rig.path(0).join("source"), rig.path(0).join("target"));
@@ -143,7 +143,7 @@ async fn a_copy_inside_the_mount_moves_no_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_open_at_an_unmount_is_written() {
+async fn unmount_flushes_open_files() {
     let Some(mut rig) = Rig::start(1).await else { return };
     let mut open = both(&rig.path(0).join("file"));
     open.write_all(b"not closed").unwrap();
@@ -162,7 +162,7 @@ async fn what_is_open_at_an_unmount_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_synchronous_write_is_stored_when_it_returns() {
+async fn synchronous_write_is_durable_on_return() {
     let Some(rig) = Rig::start(1).await else { return };
     for flags in [libc::O_SYNC, libc::O_DSYNC, libc::O_SYNC | libc::O_DIRECT] {
         let path = rig.path(0).join("file");
@@ -182,7 +182,7 @@ async fn a_synchronous_write_is_stored_when_it_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_is_synced_through_a_descriptor_for_reading_too() {
+async fn fsync_works_on_a_read_only_descriptor() {
     let Some(rig) = Rig::start(1).await else { return };
     let path = rig.path(0).join("file");
     let mut writer = both(&path);

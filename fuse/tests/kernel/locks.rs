@@ -45,7 +45,7 @@ fn taken<T: std::fmt::Debug>(result: io::Result<T>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_hold_over_two_mounts_and_whoever_gets_one_sees_what_was_written() {
+async fn locks_are_exclusive_across_mounts_and_the_next_holder_sees_the_writes() {
     let Some(rig) = Rig::start(2).await else { return };
     fs::write(rig.path(0).join("file"), b"0").unwrap();
     let (a, b) = (open(&rig.path(0).join("file")), open(&rig.path(1).join("file")));
@@ -83,7 +83,7 @@ async fn locks_hold_over_two_mounts_and_whoever_gets_one_sees_what_was_written()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_taken_through_a_descriptor_for_reading_goes_with_it() {
+async fn closing_a_read_only_descriptor_releases_its_lock() {
     let Some(rig) = Rig::start(2).await else { return };
     fs::write(rig.path(0).join("file"), b"0").unwrap();
     for _ in 0..2 {
@@ -98,7 +98,7 @@ async fn a_lock_taken_through_a_descriptor_for_reading_goes_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signal_ends_a_wait_and_nothing_is_left_of_it() {
+async fn signal_cancels_a_lock_wait_without_leaving_a_lock() {
     let Some(rig) = Rig::start(2).await else { return };
     fs::write(rig.path(0).join("file"), b"0").unwrap();
     // The lock is held on the same mount, then on another.
@@ -155,7 +155,7 @@ sys.stdin.read()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_never_leads_to_what_was_replaced() {
+async fn name_never_resolves_to_a_replaced_file() {
     let Some(rig) = Rig::start(2).await else { return };
     let (here, there) = (rig.path(0), rig.path(1));
     fs::write(here.join("state"), b"0").unwrap();

@@ -9,12 +9,12 @@ mod locks;
 mod mapped;
 mod model;
 mod names;
+mod overlayfs;
+mod permissions;
 mod posix;
 mod quota;
-mod rights;
 mod site;
 mod snapshots;
-mod union;
 
 use std::path::{Path, PathBuf};
 
@@ -27,7 +27,7 @@ struct Rig {
     site: site::Site,
     clients: Vec<Client>,
     mounted: Vec<Mounted>,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Rig {
@@ -39,9 +39,9 @@ impl Rig {
             assert!(std::env::var_os("CI").is_none(), "cannot mount: these tests need root and /dev/fuse");
             return None;
         }
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        allow_all(folder.path());
-        let mut rig = Rig { site: site::Site::start().await, clients: Vec::new(), mounted: Vec::new(), folder };
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        allow_all(dir.path());
+        let mut rig = Rig { site: site::Site::start().await, clients: Vec::new(), mounted: Vec::new(), dir };
         for number in 0..mounts {
             let path = rig.path(number);
             std::fs::create_dir(&path).expect("a mount point");
@@ -53,7 +53,7 @@ impl Rig {
     }
 
     fn path(&self, mount: usize) -> PathBuf {
-        self.folder.path().join(format!("mount{mount}"))
+        self.dir.path().join(format!("mount{mount}"))
     }
 
     /// Unmounts everything, and asserts that all writes were stored.

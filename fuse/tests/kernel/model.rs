@@ -9,9 +9,9 @@ use crate::Rig;
 use crate::mapped::Mapped;
 
 /// SplitMix64.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn roll(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -60,25 +60,25 @@ fn check(file: &File, model: &[u8], after: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_is_an_array_of_bytes() {
+async fn random_file_operations_match_a_byte_array() {
     let Some(rig) = Rig::start(1).await else { return };
     let path = rig.path(0).join("file");
     let open = || OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).unwrap();
     for seed in 0..12 {
-        let mut dice = Dice(seed);
+        let mut rng = Rng(seed);
         let most = [20_000, 300_000, 9 << 20][seed as usize % 3];
         let mut file = open();
         file.set_len(0).unwrap();
         let mut model: Vec<u8> = Vec::new();
         for step in 0..120 {
-            let at = dice.below(most);
-            let largest = [100, 5000, 70_000, 2 << 20][dice.below(4)].min(most / 4);
-            let len = 1 + dice.below(largest);
-            let kind = dice.below(14);
+            let at = rng.below(most);
+            let largest = [100, 5000, 70_000, 2 << 20][rng.below(4)].min(most / 4);
+            let len = 1 + rng.below(largest);
+            let kind = rng.below(14);
             let after = format!("seed {seed} step {step} kind {kind} at {at} len {len}");
             match kind {
                 0..=2 => {
-                    let bytes = dice.bytes(len);
+                    let bytes = rng.bytes(len);
                     grow(&mut model, at + len);
                     model[at..at + len].copy_from_slice(&bytes);
                     file.write_all_at(&bytes, at as u64).unwrap();
@@ -96,12 +96,12 @@ async fn a_file_is_an_array_of_bytes() {
                 6 if !model.is_empty() => {
                     let at = at % model.len();
                     let end = (at + len).min(model.len());
-                    let bytes = dice.bytes(end - at);
+                    let bytes = rng.bytes(end - at);
                     let mut mapped = Mapped::new(&file, model.len());
                     assert!(mapped.read(at..end) == model[at..end], "{after}");
                     mapped.write(at, &bytes);
                     model[at..end].copy_from_slice(&bytes);
-                    if dice.below(2) == 0 {
+                    if rng.below(2) == 0 {
                         mapped.sync();
                     }
                 }
@@ -127,7 +127,7 @@ async fn a_file_is_an_array_of_bytes() {
                     file = open();
                 }
                 12 => {
-                    let bytes = dice.bytes(len.min(1000));
+                    let bytes = rng.bytes(len.min(1000));
                     let mut appending = OpenOptions::new().append(true).open(&path).unwrap();
                     appending.write_all(&bytes).unwrap();
                     model.extend_from_slice(&bytes);

@@ -32,7 +32,7 @@ fn rename2(from: &Path, to: &Path, flags: u32) -> std::io::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listing_is_whole_while_what_it_lists_is_removed() {
+async fn listing_is_complete_while_its_entries_are_removed() {
     let Some(rig) = Rig::start(1).await else { return };
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
@@ -58,7 +58,7 @@ async fn a_listing_is_whole_while_what_it_lists_is_removed() {
 
 /// Like a Delta table's log: each entry is written under a temporary name that sorts after its final one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listing_has_no_later_name_without_an_earlier_one() {
+async fn listing_has_no_gaps_in_sequentially_created_names() {
     let Some(rig) = Rig::start(1).await else { return };
     // With 900 more entries, the kernel has not received the whole listing when the new names appear.
     for behind in [0, 900] {
@@ -78,7 +78,7 @@ async fn a_listing_has_no_later_name_without_an_earlier_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_place_in_a_listing_can_be_returned_to() {
+async fn seekdir_returns_to_an_earlier_position() {
     let Some(rig) = Rig::start(1).await else { return };
     for number in 0..1500 {
         File::create(rig.path(0).join(format!("file{number:05}"))).unwrap();
@@ -113,7 +113,7 @@ async fn a_place_in_a_listing_can_be_returned_to() {
 /// Offsets stay valid however old they are, despite creates and removals. Set `WEFT_ENTRIES=1000000` for a million
 /// entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn places_in_a_large_directory_outlive_its_changes() {
+async fn offsets_in_a_large_directory_survive_mutations() {
     let Some(rig) = Rig::start(1).await else { return };
     let entries = std::env::var("WEFT_ENTRIES").map_or(30_000, |text| text.parse::<usize>().expect("a number"));
     let dir = rig.path(0).join("dir");
@@ -160,7 +160,7 @@ async fn places_in_a_large_directory_outlive_its_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_busy_file_is_never_missing_from_a_listing() {
+async fn constantly_modified_file_is_always_listed() {
     let Some(rig) = Rig::start(1).await else { return };
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
@@ -174,18 +174,18 @@ async fn a_busy_file_is_never_missing_from_a_listing() {
         }
     });
     // Slow queries down, so that the file changes many times during each.
-    rig.site.think(20);
+    rig.site.delay_queries(20);
     for _ in 0..10 {
         assert_eq!(listed(&dir), ["busy"]);
     }
-    rig.site.think(0);
+    rig.site.delay_queries(0);
     drop(stop);
     writer.join().unwrap();
     rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn links_and_renames_do_as_posix_says() {
+async fn links_and_renames_follow_posix() {
     let Some(rig) = Rig::start(1).await else { return };
     let at = |name: &str| rig.path(0).join(name);
     fs::write(at("a"), b"a").unwrap();

@@ -47,7 +47,7 @@ fn ends(child: &mut Child) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signal_frees_a_call_that_hangs_and_others_go_on() {
+async fn signal_interrupts_a_hung_call_and_leaves_others_waiting() {
     let Some(rig) = Rig::start(1).await else { return };
     let dir = rig.path(0);
     fs::write(dir.join("file"), b"there").unwrap();
@@ -76,7 +76,7 @@ async fn a_signal_frees_a_call_that_hangs_and_others_go_on() {
 
 /// Each process opens its file before the cluster hangs, because the open would hang too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signal_frees_who_reads_syncs_or_closes() {
+async fn signal_interrupts_a_hung_read_fsync_or_close() {
     let Some(rig) = Rig::start(1).await else { return };
     let file = rig.path(0).join("read");
     fs::write(&file, vec![7; 1 << 20]).unwrap();
@@ -119,7 +119,7 @@ async fn a_signal_frees_who_reads_syncs_or_closes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_without_a_name_is_written_and_then_named() {
+async fn tmpfile_can_be_written_and_linked() {
     let Some(rig) = Rig::start(1).await else { return };
     let dir = rig.path(0);
     let mut open = OpenOptions::new();
@@ -146,7 +146,7 @@ fn umask() -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_time_of_birth_is_told_and_stays() {
+async fn birth_time_is_reported_and_constant() {
     let Some(rig) = Rig::start(1).await else { return };
     let path = rig.path(0).join("file");
     fs::write(&path, b"x").unwrap();
@@ -184,7 +184,7 @@ fn get_xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
 const ANY: u32 = u32::MAX;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn access_lists_are_honoured_and_inherited() {
+async fn acls_are_enforced_and_inherited() {
     let Some(rig) = Rig::start(1).await else { return };
     let file = rig.path(0).join("file");
     fs::write(&file, b"secret").unwrap();
@@ -227,7 +227,7 @@ async fn access_lists_are_honoured_and_inherited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attributes_keep_the_limits_of_linux() {
+async fn xattrs_have_the_linux_limits() {
     let Some(rig) = Rig::start(1).await else { return };
     let file = rig.path(0).join("file");
     fs::write(&file, b"x").unwrap();
@@ -248,7 +248,7 @@ async fn attributes_keep_the_limits_of_linux() {
 const CAPABILITY: [u8; 20] = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn capabilities_are_kept_until_content_or_owner_change() {
+async fn file_capabilities_are_cleared_by_write_and_chown() {
     let Some(rig) = Rig::start(1).await else { return };
     let (file, name) = (rig.path(0).join("file"), "security.capability");
     let open = |how: &mut OpenOptions| how.open(&file).unwrap();
@@ -302,7 +302,7 @@ async fn large_offsets_long_names_and_deep_paths_work() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn allocation_keeps_its_modes_apart() {
+async fn fallocate_honours_its_modes() {
     let Some(rig) = Rig::start(1).await else { return };
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(rig.path(0).join("file")).unwrap();
     let allocate = |mode, offset, len| {
@@ -329,7 +329,7 @@ async fn allocation_keeps_its_modes_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn renames_keep_their_flags_apart() {
+async fn rename_honours_its_flags() {
     let Some(rig) = Rig::start(1).await else { return };
     let (a, b) = (rig.path(0).join("a"), rig.path(0).join("b"));
     fs::write(&a, b"a").unwrap();
@@ -362,7 +362,7 @@ async fn renames_keep_their_flags_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pipes_and_sockets_lead_somewhere_and_devices_do_not() {
+async fn fifos_and_sockets_work_and_devices_cannot_be_opened() {
     let Some(rig) = Rig::start(1).await else { return };
     let at = |name: &str| rig.path(0).join(name);
     assert_eq!(sh(&format!("mkfifo {0}; echo through > {0} & cat {0}", at("pipe").display())), "through\n");
@@ -382,7 +382,7 @@ async fn pipes_and_sockets_lead_somewhere_and_devices_do_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listing_stays_in_step_while_others_change_the_directory() {
+async fn listing_returns_each_stable_entry_once_during_mutations() {
     let Some(rig) = Rig::start(1).await else { return };
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
@@ -404,7 +404,7 @@ async fn a_listing_stays_in_step_while_others_change_the_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_of_both_kinds_keep_others_out_and_are_freed_with_their_holder() {
+async fn flock_and_fcntl_locks_exclude_others_and_are_released_on_close() {
     let Some(rig) = Rig::start(1).await else { return };
     let path = rig.path(0).join("file");
     fs::write(&path, b"x").unwrap();
@@ -440,7 +440,7 @@ async fn locks_of_both_kinds_keep_others_out_and_are_freed_with_their_holder() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn statfs_shows_limits_and_use() {
+async fn statfs_reports_limits_and_usage() {
     let Some(rig) = Rig::start(1).await else { return };
     let shown = || sh(&format!("stat -f -c '%T %l %s %S' {}", rig.path(0).display()));
     assert_eq!(shown().split_once(' ').unwrap().1, "255 4096 4096\n");

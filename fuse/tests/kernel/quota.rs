@@ -30,7 +30,7 @@ fn df(path: &Path) -> [u64; 4] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_are_shown_and_refuse_what_is_too_much() {
+async fn quotas_are_reported_and_enforced() {
     let Some(rig) = Rig::start(1).await else { return };
     let at = |name: &str| rig.path(0).join(name);
     rig.site.limit(8 << 20, 5);

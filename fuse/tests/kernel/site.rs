@@ -39,9 +39,9 @@ const GROUP: GroupId = GroupId(1);
 const SITE: SiteId = SiteId(77);
 
 /// The timeout of a long poll.
-const LISTEN: Duration = Duration::from_millis(300);
+const POLL_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a mutation waits for conflicting leases to be released.
-const GIVING_UP: Duration = Duration::from_secs(2);
+const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running in-memory cluster.
 pub(crate) struct Site {
@@ -60,7 +60,7 @@ struct Shared {
     sessions: Mutex<BTreeSet<u64>>,
     not_open: Mutex<BTreeMap<(VolumeId, Ino), BTreeSet<u64>>>,
     /// Recalled locks, by client and file.
-    in_the_way: Mutex<BTreeSet<(ClientId, VolumeId, Ino)>>,
+    recalled_locks: Mutex<BTreeSet<(ClientId, VolumeId, Ino)>>,
     /// Recalled leases, by client and directory.
     recalled: Mutex<BTreeSet<(ClientId, VolumeId, Ino)>>,
     /// Notified after each log entry.
@@ -69,7 +69,7 @@ struct Shared {
     hung: tokio::sync::RwLock<()>,
     waiting: AtomicUsize,
     /// The added latency of queries.
-    thinks_ms: AtomicU64,
+    query_delay_ms: AtomicU64,
 }
 
 #[derive(Clone)]
@@ -88,12 +88,12 @@ impl Site {
             clients: Mutex::new(1),
             sessions: Mutex::default(),
             not_open: Mutex::default(),
-            in_the_way: Mutex::default(),
+            recalled_locks: Mutex::default(),
             recalled: Mutex::default(),
             applied: Notify::new(),
             hung: tokio::sync::RwLock::default(),
             waiting: AtomicUsize::new(0),
-            thinks_ms: AtomicU64::new(0),
+            query_delay_ms: AtomicU64::new(0),
         });
         for volume in volumes() {
             let attach = AttachVolume { volume: volume.id, space: volume.space, mode: 0o755, uid: 0, gid: 0 };
@@ -125,8 +125,8 @@ impl Site {
     }
 
     /// Delays all further queries by `ms`.
-    pub(crate) fn think(&self, ms: u64) {
-        self.shared.thinks_ms.store(ms, Ordering::Relaxed);
+    pub(crate) fn delay_queries(&self, ms: u64) {
+        self.shared.query_delay_ms.store(ms, Ordering::Relaxed);
     }
 
     /// The number of requests blocked by [`Self::hang`].
@@ -154,7 +154,7 @@ impl Site {
 
     fn change(&self, dir: Ino, op: Op) {
         // A mutation without a session does not check for leases, so recall them first.
-        while self.shared.want_back(VolumeId(1), dir, Asker::GROUP) {
+        while self.shared.recall_leases(VolumeId(1), dir, Asker::GROUP) {
             std::thread::sleep(Duration::from_millis(2));
         }
         self.shared.apply(None, Command::Op { volume: VolumeId(1), op }).expect("a mutation of the root volume");
@@ -164,7 +164,7 @@ impl Site {
     pub(crate) fn delete(&self, volume: VolumeId) {
         while let Err(refusal) = self.shared.apply(None, Command::Step(Step::DropVolume { volume })) {
             let Refusal::Leased { dir, .. } = refusal else { panic!("{refusal}") };
-            self.shared.want_back(volume, dir, Asker::GROUP);
+            self.shared.recall_leases(volume, dir, Asker::GROUP);
             std::thread::sleep(Duration::from_millis(2));
         }
     }
@@ -206,15 +206,15 @@ impl Shared {
 
     /// Applies a mutation as a leader does: as soon as the conflicting leases are released.
     async fn change(&self, asker: Asker, caller: &Caller, command: &Command) -> Result<Outcome, Refusal> {
-        let until = Instant::now() + GIVING_UP;
+        let until = Instant::now() + RECALL_TIMEOUT;
         loop {
             let applied = self.applied.notified();
             tokio::pin!(applied);
             applied.as_mut().enable();
             match self.apply(Some(caller.clone()), command.clone()) {
                 Err(Refusal::Leased { volume, dir }) if Instant::now() < until => {
-                    self.want_back(volume, dir, asker);
-                    let _ = tokio::time::timeout(LISTEN, applied).await;
+                    self.recall_leases(volume, dir, asker);
+                    let _ = tokio::time::timeout(POLL_TIMEOUT, applied).await;
                 }
                 outcome => return outcome,
             }
@@ -241,7 +241,7 @@ impl Shared {
                     let step = write(&mut records, &Entry { time: now, caller: None, command: step });
                     if let Err(Refusal::Leased { volume, dir }) = step {
                         drop(records);
-                        self.want_back(volume, dir, Asker::GROUP);
+                        self.recall_leases(volume, dir, Asker::GROUP);
                         return Err(Refusal::Busy { retry_after_ms: 5 });
                     }
                 }
@@ -277,7 +277,7 @@ impl Shared {
     }
 
     /// Recalls the conflicting leases on a directory, and returns whether there are any.
-    fn want_back(&self, volume: VolumeId, dir: Ino, asker: Asker) -> bool {
+    fn recall_leases(&self, volume: VolumeId, dir: Ino, asker: Asker) -> bool {
         let found = lease::in_the_way(&*self.records.lock(), volume, dir, asker).expect("a map does not fail");
         self.recalled.lock().extend(found.iter().map(|lease| (lease.client, volume, dir)));
         !found.is_empty()
@@ -287,20 +287,20 @@ impl Shared {
     fn recall<T>(&self, volume: VolumeId, asker: Asker, answer: Result<T, Refusal>) -> Result<T, Refusal> {
         match answer {
             Err(Refusal::Leased { volume, dir }) => {
-                self.want_back(volume, dir, asker);
+                self.recall_leases(volume, dir, asker);
                 Err(Refusal::Busy { retry_after_ms: 5 })
             }
             Err(Refusal::Locked { ino, client, yields: true, .. }) => {
-                self.in_the_way.lock().insert((client, volume, ino));
+                self.recalled_locks.lock().insert((client, volume, ino));
                 Err(Refusal::Busy { retry_after_ms: 5 })
             }
             answer => answer,
         }
     }
 
-    fn in_the_way(&self, client: ClientId) -> Vec<pb::InodeRef> {
+    fn recalled_locks(&self, client: ClientId) -> Vec<pb::InodeRef> {
         let records = self.records.lock();
-        let mut in_the_way = self.in_the_way.lock();
+        let mut in_the_way = self.recalled_locks.lock();
         in_the_way.retain(|(client, volume, ino)| lock::yields(&*records, *volume, *ino, *client).expect("a map"));
         let own = in_the_way.iter().filter(|(other, ..)| *other == client);
         own.map(|(_, volume, ino)| convert::inode_ref(*volume, *ino)).collect()
@@ -374,11 +374,11 @@ impl meta_server::Meta for Node {
     async fn query(&self, request: Request<pb::QueryRequest>) -> Result<Response<pb::QueryReply>, Status> {
         self.0.awake().await;
         let parsed = convert::parse_query(request.into_inner()).map_err(refuse)?;
-        let thinks_ms = self.0.thinks_ms.load(Ordering::Relaxed);
-        if thinks_ms > 0 {
-            tokio::time::sleep(Duration::from_millis(thinks_ms)).await;
+        let query_delay_ms = self.0.query_delay_ms.load(Ordering::Relaxed);
+        if query_delay_ms > 0 {
+            tokio::time::sleep(Duration::from_millis(query_delay_ms)).await;
         }
-        let until = Instant::now() + LISTEN;
+        let until = Instant::now() + POLL_TIMEOUT;
         loop {
             let answer = self.0.query(parsed.volume, &parsed.envelope, &parsed.query).map_err(refuse)?;
             let waits = matches!(parsed.query, Query::Obstacle { wait: true, .. });
@@ -447,10 +447,10 @@ impl meta_server::Meta for Node {
     async fn recalls(&self, request: Request<pb::RecallsRequest>) -> Result<Response<pb::RecallsReply>, Status> {
         let wire = request.into_inner();
         let envelope = convert::parse_envelope(wire.envelope).map_err(refuse)?;
-        let until = Instant::now() + LISTEN;
+        let until = Instant::now() + POLL_TIMEOUT;
         loop {
             let recalled = match wire.locks {
-                true => self.0.in_the_way(envelope.client),
+                true => self.0.recalled_locks(envelope.client),
                 false => {
                     drop(self.0.hung.read().await);
                     self.0.recalled(envelope.client)

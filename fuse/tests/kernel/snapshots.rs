@@ -26,7 +26,7 @@ async fn take(rig: &Rig, volume: &str, called: &str) -> Snapshot {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_lies_beside_what_is() {
+async fn snapshots_show_old_contents_beside_the_live_volume() {
     let Some(rig) = Rig::start(1).await else { return };
     let root = rig.path(0);
     let (dir, file) = (root.join("dir"), root.join("dir/file"));
@@ -72,7 +72,7 @@ async fn what_was_lies_beside_what_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_can_be_changed_there() {
+async fn snapshots_are_read_only() {
     let Some(rig) = Rig::start(1).await else { return };
     let root = rig.path(0);
     fs::write(root.join("file"), "text").unwrap();
@@ -108,7 +108,7 @@ async fn nothing_can_be_changed_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_volume_has_its_own() {
+async fn each_volume_has_its_own_snapshot_directory() {
     let Some(rig) = Rig::start(1).await else { return };
     let root = rig.path(0);
     let volumes = (rig.clients[0].volume("root").await.unwrap(), rig.clients[0].volume("other").await.unwrap());

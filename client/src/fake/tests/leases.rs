@@ -232,7 +232,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn leases_change_no_answer(
+    fn leases_do_not_change_results(
         seed in any::<u64>(),
         calls in prop::collection::vec((prop::bool::weighted(0.15), call()), 1..60),
     ) {
@@ -240,7 +240,7 @@ proptest! {
     }
 
     #[test]
-    fn nor_with_trouble_on_the_way(
+    fn leases_do_not_change_results_under_faults(
         seed in any::<u64>(),
         calls in prop::collection::vec((prop::bool::weighted(0.15), call()), 1..60),
     ) {
@@ -260,7 +260,7 @@ pub(super) async fn put(volume: &Volume, dir: Ino, called: &str, len: usize) -> 
 }
 
 #[test]
-fn many_small_files_go_out_in_few_requests() {
+fn many_small_files_are_sent_in_few_requests() {
     run(async {
         let fake = Fake::new(50);
         let client = leasing(&fake).await;
@@ -284,7 +284,7 @@ fn many_small_files_go_out_in_few_requests() {
 }
 
 #[test]
-fn a_directory_that_was_there_is_leased_once_it_is_changed_again_and_again() {
+fn existing_directory_is_leased_after_repeated_mutations() {
     run(async {
         let fake = Fake::new(62);
         let (maker, client) = (fake.client().await, leasing(&fake).await);
@@ -317,7 +317,7 @@ fn a_directory_that_was_there_is_leased_once_it_is_changed_again_and_again() {
 }
 
 #[test]
-fn a_directory_that_its_user_may_not_list_is_left_to_the_server() {
+fn directory_is_not_leased_if_the_user_may_not_list_it() {
     run(async {
         let fake = Fake::new(63);
         let (maker, client) = (fake.client().await, leasing(&fake).await);
@@ -345,7 +345,7 @@ fn a_directory_that_its_user_may_not_list_is_left_to_the_server() {
 }
 
 #[test]
-fn a_directory_is_not_leased_while_a_copy_into_it_is_on_its_way() {
+fn directory_is_not_leased_while_a_copy_into_it_is_in_flight() {
     run(async {
         let fake = Fake::new(64);
         let (maker, client) = (fake.client().await, leasing(&fake).await);
@@ -379,7 +379,7 @@ fn a_directory_is_not_leased_while_a_copy_into_it_is_on_its_way() {
 }
 
 #[test]
-fn what_is_held_back_is_there_within_a_second_without_being_asked_for() {
+fn queued_mutations_are_sent_within_a_second() {
     run(async {
         let fake = Fake::new(51);
         let client = leasing(&fake).await;
@@ -393,7 +393,7 @@ fn what_is_held_back_is_there_within_a_second_without_being_asked_for() {
 }
 
 #[test]
-fn while_the_group_can_not_be_reached_so_much_is_held_back_and_for_so_long() {
+fn write_back_queue_is_bounded_while_the_group_is_unreachable() {
     run(async {
         let fake = Fake::new(66);
         let client = leasing(&fake).await;
@@ -437,7 +437,7 @@ fn while_the_group_can_not_be_reached_so_much_is_held_back_and_for_so_long() {
 }
 
 #[test]
-fn a_lost_lease_is_an_error_for_whoever_asks_for_durability_once() {
+fn revoked_write_lease_fails_the_next_sync_once() {
     run(async {
         let fake = Fake::new(52);
         let client = leasing(&fake).await;
@@ -455,7 +455,7 @@ fn a_lost_lease_is_an_error_for_whoever_asks_for_durability_once() {
 }
 
 #[test]
-fn what_a_flush_has_told_the_next_one_does_not_tell_again() {
+fn flush_reports_a_write_back_error_once() {
     run(async {
         let fake = Fake::new(65);
         let client = leasing(&fake).await;
@@ -477,7 +477,7 @@ fn what_a_flush_has_told_the_next_one_does_not_tell_again() {
 }
 
 #[test]
-fn whose_file_is_lost_is_told_and_nobody_else() {
+fn write_back_error_is_reported_only_for_the_affected_file() {
     run(async {
         let fake = Fake::new(55);
         let client = leasing(&fake).await;
@@ -506,7 +506,7 @@ fn whose_file_is_lost_is_told_and_nobody_else() {
 }
 
 #[test]
-fn what_is_asked_of_a_leased_directory_as_of_a_file_is_refused_at_once() {
+fn file_operations_on_a_leased_directory_fail_with_eisdir() {
     run(async {
         let fake = Fake::new(58);
         let client = leasing(&fake).await;
@@ -528,7 +528,7 @@ fn what_is_asked_of_a_leased_directory_as_of_a_file_is_refused_at_once() {
 }
 
 #[test]
-fn who_opens_a_file_that_was_closed_waits_for_its_bytes() {
+fn remote_open_waits_for_the_upload_of_a_closed_file() {
     run(async {
         let fake = Fake::new(56);
         let client = leasing(&fake).await;
@@ -547,7 +547,7 @@ fn who_opens_a_file_that_was_closed_waits_for_its_bytes() {
 
 /// Applications publish by writing files and then renaming a manifest, or their directory, into place.
 #[test]
-fn a_new_name_comes_after_the_bytes_of_all_that_was_closed_before() {
+fn rename_and_link_wait_for_uploads_of_closed_files() {
     run(async {
         let fake = Fake::new(74);
         let client = leasing(&fake).await;
@@ -586,7 +586,7 @@ fn a_new_name_comes_after_the_bytes_of_all_that_was_closed_before() {
 
 /// `tar` fails with "file changed as we read it" if the timestamps change.
 #[test]
-fn storing_a_file_that_was_closed_does_not_change_its_times() {
+fn background_upload_does_not_change_timestamps() {
     run(async {
         let fake = Fake::new(73);
         let client = leasing(&fake).await;
@@ -613,7 +613,7 @@ fn storing_a_file_that_was_closed_does_not_change_its_times() {
 }
 
 #[test]
-fn versions_that_were_lost_are_not_taken_for_those_of_others() {
+fn lost_versions_are_not_confused_with_another_clients() {
     run(async {
         let fake = Fake::new(57);
         let client = leasing(&fake).await;
@@ -646,7 +646,7 @@ fn versions_that_were_lost_are_not_taken_for_those_of_others() {
 }
 
 #[test]
-fn an_ended_session_loses_what_it_held_back_and_says_so() {
+fn session_end_loses_queued_mutations_and_fails_the_next_sync() {
     run(async {
         let fake = Fake::new(53);
         let client = leasing(&fake).await;
@@ -662,7 +662,7 @@ fn an_ended_session_loses_what_it_held_back_and_says_so() {
 }
 
 #[test]
-fn a_directory_given_up_is_left_to_the_server_and_a_new_one_below_is_not() {
+fn recalled_directory_stays_unleased_but_a_new_subdirectory_is_leased() {
     run(async {
         let fake = Fake::new(54);
         let client = leasing(&fake).await;
@@ -681,7 +681,7 @@ fn a_directory_given_up_is_left_to_the_server_and_a_new_one_below_is_not() {
 }
 
 #[test]
-fn no_name_comes_over_bytes_that_found_no_disk() {
+fn rename_fails_if_the_upload_of_the_source_failed() {
     run(async {
         let fake = Fake::new(61);
         let client = leasing(&fake).await;

@@ -51,7 +51,7 @@ async fn at_name(volume: &Volume, dir: Ino, name: crate::Name) -> Ino {
 }
 
 #[test]
-fn a_warm_tree_takes_no_request() {
+fn cached_tree_needs_no_requests() {
     run(async {
         let fake = Fake::new(70);
         let maker = fake.client().await.volume("root").await.expect("there");
@@ -83,7 +83,7 @@ fn a_warm_tree_takes_no_request() {
 }
 
 #[test]
-fn the_first_way_through_a_directory_takes_few_questions() {
+fn first_pass_through_a_directory_is_prefetched() {
     run(async {
         const FILES: usize = 100;
         let fake = Fake::new(86);
@@ -109,7 +109,7 @@ fn the_first_way_through_a_directory_takes_few_questions() {
 }
 
 #[test]
-fn where_others_change_names_a_lease_is_taken_again_and_kept_by_who_looks_often_and_by_nobody_else() {
+fn only_frequent_readers_reacquire_the_lease_on_a_changing_directory() {
     run(async {
         const ROUNDS: u64 = 10;
         let fake = Fake::new(88);
@@ -145,7 +145,7 @@ fn where_others_change_names_a_lease_is_taken_again_and_kept_by_who_looks_often_
 }
 
 #[test]
-fn who_watches_forgets_what_a_change_is_about_before_it_is_made_and_nothing_else() {
+fn watcher_invalidates_only_the_affected_inodes_before_the_mutation() {
     run(async {
         let (fake, root) = (Fake::new(90), Cred::root());
         let other = fake.client().await.volume("root").await.expect("there");
@@ -182,7 +182,7 @@ fn who_watches_forgets_what_a_change_is_about_before_it_is_made_and_nothing_else
 }
 
 #[test]
-fn paths_go_on_through_a_directory_in_which_a_name_was_moved_until_its_rights_change() {
+fn lookups_stay_cached_after_a_rename_until_permissions_change() {
     run(async {
         let (fake, root, user) = (Fake::new(89), Cred::root(), Cred { uid: 7, gid: 7, ..Cred::default() });
         let maker = fake.client().await.volume("root").await.expect("there");
@@ -209,7 +209,7 @@ fn paths_go_on_through_a_directory_in_which_a_name_was_moved_until_its_rights_ch
 }
 
 #[test]
-fn a_question_waits_for_one_entry_of_leases_and_the_next_one_for_the_next() {
+fn query_waits_for_at_most_one_lease_request() {
     run(async {
         const DIRS: usize = 2 * MAX_LEASES_AT_ONCE + 50;
         let fake = Fake::new(74);
@@ -237,7 +237,7 @@ fn a_question_waits_for_one_entry_of_leases_and_the_next_one_for_the_next() {
 }
 
 #[test]
-fn who_lists_one_directory_after_the_other_waits_for_none_and_each_is_asked_for_once() {
+fn traversal_prefetches_each_directory_once() {
     run(async {
         const DIRS: u64 = 3 * MAX_LEASES_AT_ONCE as u64;
         let (fake, cred) = (Fake::new(87), Cred::root());
@@ -271,7 +271,7 @@ fn who_lists_one_directory_after_the_other_waits_for_none_and_each_is_asked_for_
 }
 
 #[test]
-fn names_without_attributes_are_kept_too_and_who_misses_those_gets_them_all_at_once() {
+fn plain_listing_is_cached_and_attribute_misses_fetch_a_full_one() {
     run(async {
         let (fake, cred) = (Fake::new(88), Cred::root());
         let (maker, made) = reading(&fake, false).await;
@@ -307,7 +307,7 @@ fn names_without_attributes_are_kept_too_and_who_misses_those_gets_them_all_at_o
 }
 
 #[test]
-fn a_directory_that_is_being_filled_gets_no_read_lease_before() {
+fn new_directory_gets_no_read_lease_before_its_write_lease() {
     run(async {
         let (fake, cred) = (Fake::new(77), Cred::root());
         let maker = fake.client().await.volume("root").await.expect("there");
@@ -331,7 +331,7 @@ fn a_directory_that_is_being_filled_gets_no_read_lease_before() {
 }
 
 #[test]
-fn reads_ask_for_a_lease_that_can_not_be_had_once_a_second() {
+fn denied_read_lease_is_requested_once_a_second() {
     run(async {
         let fake = Fake::new(76);
         let maker = fake.client().await.volume("root").await.expect("there");
@@ -361,7 +361,7 @@ fn reads_ask_for_a_lease_that_can_not_be_had_once_a_second() {
 }
 
 #[test]
-fn the_only_user_of_a_file_writes_and_appends_durably_by_one_request() {
+fn durable_write_by_the_sole_user_takes_one_request() {
     run(async {
         let (fake, cred) = (Fake::new(79), Cred::root());
         let maker = fake.client().await.volume("root").await.expect("there");
@@ -398,7 +398,7 @@ fn the_only_user_of_a_file_writes_and_appends_durably_by_one_request() {
 }
 
 #[test]
-fn who_goes_on_believing_an_answer_forgets_it_before_others_change_it() {
+fn downstream_cache_is_invalidated_before_a_remote_mutation() {
     run(async {
         let fake = Fake::new(71);
         let other = fake.client().await.volume("root").await.expect("there");
@@ -434,7 +434,7 @@ fn who_goes_on_believing_an_answer_forgets_it_before_others_change_it() {
 }
 
 #[test]
-fn the_only_reader_goes_on_alone_with_what_it_knows() {
+fn sole_reader_upgrades_to_a_write_lease_and_keeps_its_cache() {
     run(async {
         let fake = Fake::new(72);
         let maker = fake.client().await.volume("root").await.expect("there");
@@ -470,7 +470,7 @@ fn the_only_reader_goes_on_alone_with_what_it_knows() {
 }
 
 #[test]
-fn so_does_who_made_a_large_tree_and_moves_something_out_of_it() {
+fn downgrade_of_a_large_tree_keeps_the_cache() {
     run(async {
         let fake = Fake::new(78);
         let (client, volume) = reading(&fake, true).await;
@@ -505,7 +505,7 @@ async fn remove(volume: &Volume, top: Ino, called: &str, files: usize) {
 }
 
 #[test]
-fn a_tree_is_removed_by_two_entries_for_most_directories() {
+fn removing_a_tree_takes_two_log_entries_per_directory() {
     run(async {
         let (fake, cred) = (Fake::new(84), Cred::root());
         let maker = fake.client().await.volume("root").await.expect("there");
@@ -542,7 +542,7 @@ fn a_tree_is_removed_by_two_entries_for_most_directories() {
 }
 
 #[test]
-fn a_directory_is_removed_under_the_eyes_of_others() {
+fn rmdir_under_a_write_lease_is_visible_to_readers_of_the_parent() {
     run(async {
         let (fake, cred) = (Fake::new(85), Cred::root());
         let maker = fake.client().await.volume("root").await.expect("there");
@@ -567,7 +567,7 @@ fn a_directory_is_removed_under_the_eyes_of_others() {
 }
 
 #[test]
-fn a_reader_who_lost_its_leases_keeps_nothing() {
+fn reader_drops_its_cache_when_its_leases_are_revoked() {
     run(async {
         let fake = Fake::new(73);
         let other = fake.client().await.volume("root").await.expect("there");
@@ -603,7 +603,7 @@ async fn cut_off(fake: &Fake, volume: &Volume, dir: Ino, ms: u64) {
 }
 
 #[test]
-fn who_was_silent_while_it_took_a_lease_begins_anew() {
+fn partition_during_lease_upgrade_drops_the_cache() {
     run(async {
         for ms in (5_500..8_000).step_by(50) {
             let fake = Fake::new(ms);
@@ -630,7 +630,7 @@ fn who_was_silent_while_it_took_a_lease_begins_anew() {
 }
 
 #[test]
-fn nor_is_anything_sure_of_a_lease_that_was_gone_when_it_was_to_be_shared() {
+fn partition_during_lease_downgrade_drops_the_cache() {
     run(async {
         for ms in (5_500..8_000).step_by(50) {
             let fake = Fake::new(ms);
@@ -650,7 +650,7 @@ fn nor_is_anything_sure_of_a_lease_that_was_gone_when_it_was_to_be_shared() {
 }
 
 #[test]
-fn what_was_told_is_forgotten_when_a_term_runs_out() {
+fn downstream_cache_is_invalidated_when_the_lease_expires() {
     run(async {
         for (writes, ms) in (0..2_000).step_by(90).flat_map(|ms| [(false, ms), (true, ms)]) {
             let fake = Fake::new(ms);
@@ -676,7 +676,7 @@ fn what_was_told_is_forgotten_when_a_term_runs_out() {
 }
 
 #[test]
-fn nothing_is_sure_from_before_a_lease_that_others_had_in_between() {
+fn results_from_before_a_gap_in_the_lease_get_no_ttl() {
     run(async {
         for seed in 0..60 {
             let fake = Fake::new(seed);

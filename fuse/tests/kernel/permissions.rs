@@ -26,7 +26,7 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mode_bits_and_supplementary_groups_decide() {
+async fn mode_bits_and_supplementary_groups_control_access() {
     let Some(rig) = Rig::start(1).await else { return };
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
@@ -44,7 +44,7 @@ async fn mode_bits_and_supplementary_groups_decide() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_makes_a_read_only_file_may_write_what_it_has_open() {
+async fn creator_of_a_read_only_file_can_write_through_its_descriptor() {
     let Some(rig) = Rig::start(1).await else { return };
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
@@ -61,7 +61,7 @@ async fn who_makes_a_read_only_file_may_write_what_it_has_open() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn set_id_bits_end_with_a_write_of_somebody_else() {
+async fn unprivileged_write_clears_set_id_bits() {
     let Some(rig) = Rig::start(1).await else { return };
     let file = rig.path(0).join("file");
     for (change, left) in [("echo x >>", 0o777), ("truncate -s 3", 0o777)] {
@@ -85,7 +85,7 @@ async fn set_id_bits_end_with_a_write_of_somebody_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_runs_that_may_not_be_read() {
+async fn execute_only_program_runs() {
     let Some(rig) = Rig::start(1).await else { return };
     let program = rig.path(0).join("id");
     fs::copy("/usr/bin/id", &program).unwrap();
@@ -99,7 +99,7 @@ async fn a_program_runs_that_may_not_be_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_program_is_neither_written_nor_cut() {
+async fn running_program_cannot_be_written_or_truncated() {
     let Some(rig) = Rig::start(1).await else { return };
     let program = rig.path(0).join("sleep");
     fs::copy("/bin/sleep", &program).unwrap();
@@ -119,7 +119,7 @@ async fn a_running_program_is_neither_written_nor_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_access_list_set_from_outside_the_group_ends_set_group_id() {
+async fn acl_set_by_a_non_member_clears_setgid() {
     let Some(rig) = Rig::start(1).await else { return };
     let file = rig.path(0).join("file");
     fs::write(&file, b"x").unwrap();
@@ -134,7 +134,7 @@ async fn an_access_list_set_from_outside_the_group_ends_set_group_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_access_list_by_root_ends_set_group_id_where_it_lacks_the_capability() {
+async fn acl_set_by_root_without_cap_fsetid_clears_setgid() {
     let Some(rig) = Rig::start(1).await else { return };
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();

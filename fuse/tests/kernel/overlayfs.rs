@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::Rig;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_union_keeps_its_changes_on_the_mount() {
+async fn overlayfs_upper_layer_works_on_the_mount() {
     if !fs::read_to_string("/proc/filesystems").unwrap().contains("overlay") {
         // This kernel has no overlayfs.
         return;

@@ -25,8 +25,8 @@ use crate::error::Result;
 use crate::trial::Trial;
 
 /// Leases on removed directories are released together: when there are this many, or the oldest has waited this long.
-const MOST_GONE: usize = 16;
-const GONE: Duration = Duration::from_secs(1);
+const REMOVED_BATCH: usize = 16;
+const REMOVED_DELAY: Duration = Duration::from_secs(1);
 
 impl Inner {
     /// Whether the release of a lease has begun.
@@ -35,37 +35,37 @@ impl Inner {
     }
 
     /// Begins an orderly release.
-    pub(super) fn end(&mut self, dir: Ino) {
+    pub(super) fn begin_release(&mut self, dir: Ino) {
         if !self.closing.contains(&dir) && self.ending.insert(dir) {
-            self.to_tell.push(dir);
+            self.to_invalidate.push(dir);
         }
     }
 
     /// Handles a recall.
-    pub(super) fn wanted_back(&mut self, dir: Ino, now: Instant) {
+    pub(super) fn recall(&mut self, dir: Ino, now: Instant) {
         if self.is_ending(dir) {
             return;
         }
         self.stats.recalled += 1;
         if self.local.root_of(dir).is_none() {
-            self.stirred.wanted(dir, now);
+            self.contention.remote_mutation(dir, now);
         }
-        self.end(dir);
+        self.begin_release(dir);
     }
 
     /// Stops serving under a lease at once, because its cached state is wrong or about to be.
-    pub(super) fn lose(&mut self, dir: Ino) {
+    pub(super) fn abandon(&mut self, dir: Ino) {
         let below = self.local.dirs_under(dir);
-        self.to_tell.extend(below);
-        self.to_tell.push(dir);
+        self.to_invalidate.extend(below);
+        self.to_invalidate.push(dir);
         self.lowering.remove(&dir);
         self.close(dir);
     }
 
     /// Abandons the leases of many mutations, visiting each lease only once.
-    pub(super) fn lose_each(&mut self, roots: &[Ino]) {
+    pub(super) fn abandon_each(&mut self, roots: &[Ino]) {
         let roots: BTreeSet<Ino> = roots.iter().copied().collect();
-        roots.into_iter().for_each(|root| self.lose(root));
+        roots.into_iter().for_each(|root| self.abandon(root));
     }
 
     /// Stops serving under a lease. It is released after its queued mutations.
@@ -79,7 +79,7 @@ impl Inner {
 
     /// Begins to downgrade a write lease that conflicts with this client's own request, or to release it if there is no
     /// room for read leases.
-    pub(super) fn lower(&mut self, root: Ino) {
+    pub(super) fn begin_downgrade(&mut self, root: Ino) {
         if self.local.root_of(root) != Some(root) || self.is_ending(root) {
             return;
         }
@@ -87,25 +87,25 @@ impl Inner {
             self.lowering.insert(root);
             self.closing.insert(root);
         } else {
-            self.end(root);
+            self.begin_release(root);
         }
     }
 
     /// Completes a downgrade: `taken` are the directories in `dirs` that now have a read lease. If the write lease
     /// `was_held` without a gap, cached data stays valid.
-    fn lowered(&mut self, root: Ino, dirs: Vec<Ino>, taken: &BTreeSet<Ino>, was_held: bool, now: Instant) {
+    fn finish_downgrade(&mut self, root: Ino, dirs: Vec<Ino>, taken: &BTreeSet<Ino>, was_held: bool, now: Instant) {
         let since = self.since.get(&root).copied().filter(|_| was_held).unwrap_or(now);
-        self.ended(root);
+        self.finish_release(root);
         for dir in dirs {
             self.reads.give_up(dir);
             self.since.remove(&dir);
             let goes_on = taken.contains(&dir);
             // If the new lease is already recalled, the cache would outlive it.
             if goes_on && !self.is_ending(dir) {
-                self.keep(dir, since);
+                self.start_caching(dir, since);
             }
             if !goes_on || !was_held {
-                self.to_tell.push(dir);
+                self.to_invalidate.push(dir);
             }
         }
     }
@@ -122,28 +122,28 @@ impl Inner {
     }
 
     /// The time until the leases on removed directories are due for release, or `None` if none is waiting.
-    pub(super) fn gone_for(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn removed_due_in(&self, now: Instant) -> Option<Duration> {
         let waiting = self.gone.iter().filter(|(dir, _)| !self.is_ending(**dir));
         let (count, oldest) = waiting.fold((0, now), |(count, oldest), (_, since)| (count + 1, oldest.min(*since)));
         match count {
             0 => None,
-            MOST_GONE.. => Some(Duration::ZERO),
-            _ => Some(GONE.saturating_sub(now.saturating_duration_since(oldest))),
+            REMOVED_BATCH.. => Some(Duration::ZERO),
+            _ => Some(REMOVED_DELAY.saturating_sub(now.saturating_duration_since(oldest))),
         }
     }
 
     /// Begins to release the leases on removed directories, if they are due.
-    pub(super) fn let_go(&mut self, now: Instant) {
-        if self.gone_for(now) == Some(Duration::ZERO) {
+    pub(super) fn release_removed(&mut self, now: Instant) {
+        if self.removed_due_in(now) == Some(Duration::ZERO) {
             let gone: Vec<Ino> = self.gone.keys().copied().collect();
-            gone.into_iter().for_each(|dir| self.end(dir));
+            gone.into_iter().for_each(|dir| self.begin_release(dir));
         }
     }
 
     /// Completes the release of a lease.
-    pub(super) fn ended(&mut self, dir: Ino) {
+    pub(super) fn finish_release(&mut self, dir: Ino) {
         if self.local.is_adopted(dir) {
-            self.stirred.rest(dir, Instant::now());
+            self.contention.back_off(dir, Instant::now());
         }
         if self.local.root_of(dir) == Some(dir) {
             self.local.give_up(dir);
@@ -159,10 +159,10 @@ impl Inner {
 
 impl VolumeLeases {
     /// Sends the pending invalidations to downstream caches, and closes the affected leases once they are acknowledged.
-    pub(super) fn tell(self: &Arc<Self>) {
+    pub(super) fn send_invalidations(self: &Arc<Self>) {
         let (dirs, told, removed) = {
             let mut inner = self.inner.lock();
-            let dirs = std::mem::take(&mut inner.to_tell);
+            let dirs = std::mem::take(&mut inner.to_invalidate);
             if dirs.is_empty() {
                 return;
             }
@@ -171,19 +171,19 @@ impl VolumeLeases {
             let removed: Vec<Ino> = told.iter().copied().filter(|dir| inner.gone.contains_key(dir)).collect();
             (dirs, told.into_iter().collect::<Vec<Ino>>(), removed)
         };
-        match self.listeners.tell(self.volume, &told, &removed) {
+        match self.listeners.invalidate_dirs(self.volume, &told, &removed) {
             Some(forgotten) => {
                 let leases = self.clone();
                 tokio::spawn(async move {
                     forgotten.await;
-                    leases.forgotten(&dirs);
+                    leases.on_invalidated(&dirs);
                 });
             }
-            None => self.forgotten(&dirs),
+            None => self.on_invalidated(&dirs),
         }
     }
 
-    fn forgotten(&self, dirs: &[Ino]) {
+    fn on_invalidated(&self, dirs: &[Ino]) {
         let mut inner = self.inner.lock();
         for dir in dirs {
             if inner.ending.remove(dir) {
@@ -192,22 +192,22 @@ impl VolumeLeases {
         }
         drop(inner);
         self.changed.notify_waiters();
-        self.work.notify_one();
+        self.wake_write_back.notify_one();
     }
 
     /// Downgrades or releases write leases that conflict with this client's own request, and waits for that.
-    pub(super) async fn step_aside(&self, shared: &Shared, roots: Vec<Ino>) -> Result<()> {
+    pub(super) async fn downgrade_or_release(&self, shared: &Shared, roots: Vec<Ino>) -> Result<()> {
         {
             let mut inner = self.inner.lock();
-            roots.iter().for_each(|root| inner.lower(*root));
+            roots.iter().for_each(|root| inner.begin_downgrade(*root));
         }
-        self.work.notify_one();
+        self.wake_write_back.notify_one();
         self.until(shared, |inner| !roots.iter().any(|root| inner.is_ending(*root))).await
     }
 
     /// Converts a write lease with no queued mutations into read leases on its directory and all subdirectories, as
     /// many per log entry as fit.
-    pub(super) async fn share_own(&self, shared: &Shared, root: Ino, trial: &mut Trial) {
+    pub(super) async fn downgrade(&self, shared: &Shared, root: Ino, trial: &mut Trial) {
         let (mut dirs, held_until) = {
             let inner = self.inner.lock();
             (inner.local.dirs_under(root), inner.held_until.get(&root).copied())
@@ -228,19 +228,19 @@ impl VolumeLeases {
             }
         }
         let mut inner = self.inner.lock();
-        let is_shared = taken.contains(&root) && answered.is_some_and(|(lost, until)| inner.heard(lost, until));
+        let is_shared = taken.contains(&root) && answered.is_some_and(|(lost, until)| inner.renew_reads(lost, until));
         if is_shared {
             // Use the expiry from before the request: a renewal since then may have been for the new lease.
             let now = Instant::now();
-            inner.lowered(root, dirs, &taken, held_until.is_some_and(|until| now < until), now);
+            inner.finish_downgrade(root, dirs, &taken, held_until.is_some_and(|until| now < until), now);
         } else {
             tracing::debug!(volume = %self.volume, %root, "could not downgrade a write lease");
             inner.leaving.remove(&root);
             // The downgrade may have been applied. Stop serving, invalidate, then release the lease together with the
             // read leases acquired on its subdirectories.
-            inner.lose(root);
+            inner.abandon(root);
             inner.ending.insert(root);
-            taken.into_iter().for_each(|dir| inner.end(dir));
+            taken.into_iter().for_each(|dir| inner.begin_release(dir));
         }
         drop(inner);
         self.changed.notify_waiters();
@@ -253,13 +253,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wanted_back_before_it_is_known_to_be_shared_is_not_kept() {
+    fn read_lease_recalled_before_downgrade_completes_is_not_cached() {
         let (mut inner, now) = (inner(), Instant::now());
         let (kept, wanted) = (Ino(8), Ino(9));
         // The recall of the new read lease overtook the reply that granted it.
         inner.close(wanted);
-        inner.lowered(DIR, vec![kept, wanted, DIR], &BTreeSet::from([kept, wanted, DIR]), true, now);
+        inner.finish_downgrade(DIR, vec![kept, wanted, DIR], &BTreeSet::from([kept, wanted, DIR]), true, now);
         assert_eq!([kept, wanted, DIR].map(|dir| inner.reads.seen.has(dir)), [true, false, true]);
-        assert!(inner.is_ending(wanted) && inner.to_tell.is_empty());
+        assert!(inner.is_ending(wanted) && inner.to_invalidate.is_empty());
     }
 }

@@ -18,22 +18,22 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// How long a thread polls. A caller that has to be woken itself returns in half of this time.
-const MOMENT: Duration = Duration::from_micros(100);
+const POLL_WINDOW: Duration = Duration::from_micros(100);
 /// This many longer gaps in a row disable polling, until there is a short one.
-const IN_VAIN: u32 = 4;
+const MAX_EMPTY_POLLS: u32 = 4;
 /// A poll that took this long means that the CPU is busy with other work. Polling is then suspended for the following
 /// multiple of that time.
-const BUSY: Duration = Duration::from_millis(1);
-const LEFT_OFF: u32 = 32;
+const BUSY_THRESHOLD: Duration = Duration::from_millis(1);
+const BACKOFF_FACTOR: u32 = 32;
 
 /// The polling state shared by a mount's request threads.
 #[derive(Default)]
-pub(super) struct Linger {
+pub(super) struct BusyPoll {
     device: OnceLock<OwnedFd>,
-    pauses: Mutex<Pauses>,
+    policy: Mutex<PollPolicy>,
 }
 
-impl Linger {
+impl BusyPoll {
     /// Sets the descriptor to poll. All clones of a FUSE device share one request queue.
     pub(super) fn watch(&self, device: OwnedFd) {
         self.device.get_or_init(|| device);
@@ -46,17 +46,17 @@ impl Linger {
 
     /// A thread has received a request.
     pub(super) fn received(&self) {
-        self.pauses.lock().asked(Instant::now());
+        self.policy.lock().received(Instant::now());
     }
 
     /// Polls briefly for the next request, before the thread returns to fuser's blocking read.
     pub(super) fn poll(&self) {
         let (Some(device), since) = (self.device.get(), Instant::now()) else { return };
-        if self.pauses.lock().begin(since) {
-            while !is_readable(device) && since.elapsed() < MOMENT {
+        if self.policy.lock().begin(since) {
+            while !is_readable(device) && since.elapsed() < POLL_WINDOW {
                 std::thread::yield_now();
             }
-            self.pauses.lock().end(since, Instant::now());
+            self.policy.lock().end(since, Instant::now());
         }
     }
 }
@@ -67,35 +67,35 @@ fn is_readable(device: &OwnedFd) -> bool {
 }
 
 #[derive(Default)]
-struct Pauses {
+struct PollPolicy {
     /// When any thread last finished a request. It is shared because the kernel wakes blocked threads in turn.
     since: Option<Instant>,
     /// Unsuccessful polls left before polling is disabled.
     tries: u32,
     not_before: Option<Instant>,
-    is_taken: bool,
+    is_polling: bool,
 }
 
-impl Pauses {
+impl PollPolicy {
     /// Records that a thread has finished a request, and returns whether it should poll.
     fn begin(&mut self, now: Instant) -> bool {
         self.since = Some(now);
-        self.tries > 0 && self.not_before <= Some(now) && !std::mem::replace(&mut self.is_taken, true)
+        self.tries > 0 && self.not_before <= Some(now) && !std::mem::replace(&mut self.is_polling, true)
     }
 
     fn end(&mut self, begun: Instant, now: Instant) {
         let after = now.saturating_duration_since(begun);
-        if after >= BUSY {
-            self.not_before = Some(now + after.min(BUSY * LEFT_OFF) * LEFT_OFF);
+        if after >= BUSY_THRESHOLD {
+            self.not_before = Some(now + after.min(BUSY_THRESHOLD * BACKOFF_FACTOR) * BACKOFF_FACTOR);
         }
-        self.tries = self.tries.saturating_sub(u32::from(after >= MOMENT));
-        self.is_taken = false;
+        self.tries = self.tries.saturating_sub(u32::from(after >= POLL_WINDOW));
+        self.is_polling = false;
     }
 
     /// Records that a thread has received a request.
-    fn asked(&mut self, now: Instant) {
-        if self.since.is_some_and(|since| now.saturating_duration_since(since) < MOMENT) {
-            self.tries = IN_VAIN;
+    fn received(&mut self, now: Instant) {
+        if self.since.is_some_and(|since| now.saturating_duration_since(since) < POLL_WINDOW) {
+            self.tries = MAX_EMPTY_POLLS;
         }
     }
 }
@@ -105,27 +105,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_loop_lingers_and_only_while_pauses_are_short() {
-        let (mut pauses, mut now) = (Pauses::default(), Instant::now());
-        for pause in [10 * MOMENT, MOMENT, MOMENT / 2] {
-            assert!(!pauses.begin(now), "a lightly used mount does not poll");
+    fn one_thread_polls_and_only_while_gaps_are_short() {
+        let (mut policy, mut now) = (PollPolicy::default(), Instant::now());
+        for pause in [10 * POLL_WINDOW, POLL_WINDOW, POLL_WINDOW / 2] {
+            assert!(!policy.begin(now), "a lightly used mount does not poll");
             now += pause;
-            pauses.asked(now);
+            policy.received(now);
         }
-        for _ in 0..IN_VAIN {
-            assert!(pauses.begin(now));
-            assert!(!pauses.begin(now), "the other threads block");
-            pauses.end(now, now + MOMENT);
+        for _ in 0..MAX_EMPTY_POLLS {
+            assert!(policy.begin(now));
+            assert!(!policy.begin(now), "the other threads block");
+            policy.end(now, now + POLL_WINDOW);
         }
-        assert!(!pauses.begin(now));
+        assert!(!policy.begin(now));
     }
 
     #[test]
-    fn nobody_lingers_for_a_while_where_others_keep_the_processor() {
-        let (mut pauses, begun) = (Pauses { tries: IN_VAIN, ..Pauses::default() }, Instant::now());
-        assert!(pauses.begin(begun));
-        let now = begun + 3 * BUSY;
-        pauses.end(begun, now);
-        assert!(!pauses.begin(now + 2 * LEFT_OFF * BUSY) && pauses.begin(now + 3 * LEFT_OFF * BUSY));
+    fn polling_is_suspended_while_the_cpu_is_busy() {
+        let (mut policy, begun) = (PollPolicy { tries: MAX_EMPTY_POLLS, ..PollPolicy::default() }, Instant::now());
+        assert!(policy.begin(begun));
+        let now = begun + 3 * BUSY_THRESHOLD;
+        policy.end(begun, now);
+        assert!(
+            !policy.begin(now + 2 * BACKOFF_FACTOR * BUSY_THRESHOLD)
+                && policy.begin(now + 3 * BACKOFF_FACTOR * BUSY_THRESHOLD)
+        );
     }
 }

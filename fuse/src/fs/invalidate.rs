@@ -18,45 +18,45 @@ use weft_client::{Attr, Forget, Ino, Kind, Volume, VolumeId};
 
 use super::State;
 use super::pages::Pages;
-use crate::inodes::Place;
+use crate::inodes::InodeRef;
 use crate::request::{Attributes, Created, Entry, Invalidate, NodeId, Opened, Ttl};
 
 /// Limit on tracked cache entries. Further replies get a TTL of zero.
-const MOST: usize = 256 << 10;
+const MAX_TRACKED: usize = 256 << 10;
 /// How long an entry is tracked. Its TTL is at most a second, counted from when the kernel receives the reply.
-const REMEMBERED: Duration = Duration::from_millis(1500);
+const TRACKING_PERIOD: Duration = Duration::from_millis(1500);
 /// A reply that took longer gets no TTL: its entries may have been tracked for that long already.
-const PROMPT: Duration = Duration::from_millis(400);
+const MAX_REPLY_LATENCY: Duration = Duration::from_millis(400);
 /// How long the kernel may take to apply a reply. A dentry sent within this time is invalidated a second time.
-const TAKEN_IN: Duration = Duration::from_millis(10);
+const APPLY_DELAY: Duration = Duration::from_millis(10);
 /// How long the kernel keeps the pages of a file that is not under a lease.
-const UNLEASED: Duration = Duration::from_millis(10);
+const UNLEASED_PAGE_TTL: Duration = Duration::from_millis(10);
 
 /// The entries that the kernel may have cached.
 #[derive(Default)]
-pub(super) struct Told {
+pub(super) struct KernelCache {
     /// Held shared while a reply is sent, so that each reply either precedes an invalidation or observes it.
     sending: RwLock<()>,
     /// The invalidation generation: the number of invalidations begun so far.
-    forgets: AtomicU64,
-    recent: Mutex<VecDeque<Belief>>,
-    named: Mutex<Named>,
+    generation: AtomicU64,
+    recent: Mutex<VecDeque<CacheRecord>>,
+    named: Mutex<DentryOwners>,
     /// Unleased files whose pages are scheduled for invalidation.
     unleased: Mutex<BTreeSet<NodeId>>,
     pub(super) pages: Pages,
 }
 
-struct Belief {
+struct CacheRecord {
     at: Instant,
     /// The invalidation generation when the entry was recorded.
-    forgets: u64,
-    of: Of,
-    what: What,
+    generation: u64,
+    subject: Subject,
+    what: CacheItem,
 }
 
 /// The inode that a cache entry describes.
 #[derive(Clone, Copy)]
-struct Of {
+struct Subject {
     volume: VolumeId,
     /// The directory whose lease covers the entry.
     home: Ino,
@@ -65,7 +65,7 @@ struct Of {
 
 /// The scope of an invalidation in a volume: the lists of a [`Forget`].
 #[derive(Default)]
-struct Wanted {
+struct Scope {
     dirs: BTreeSet<Ino>,
     removed: Vec<Ino>,
     changed: Vec<Ino>,
@@ -74,17 +74,17 @@ struct Wanted {
 
 /// The inodes for which the kernel may have a valid dentry, in two generations: since `since`, and the period before.
 #[derive(Default)]
-struct Named {
+struct DentryOwners {
     since: Option<Instant>,
     lately: [HashSet<(VolumeId, Ino)>; 2],
 }
 
-impl Named {
+impl DentryOwners {
     fn at(&mut self, now: Instant) -> &mut [HashSet<(VolumeId, Ino)>; 2] {
         let age = now.saturating_duration_since(*self.since.get_or_insert(now));
-        if age > REMEMBERED {
+        if age > TRACKING_PERIOD {
             let last = std::mem::take(&mut self.lately[0]);
-            self.lately[1] = if age > 2 * REMEMBERED { HashSet::new() } else { last };
+            self.lately[1] = if age > 2 * TRACKING_PERIOD { HashSet::new() } else { last };
             self.since = Some(now);
         }
         &mut self.lately
@@ -93,7 +93,7 @@ impl Named {
 
 /// An item in the kernel's cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum What {
+pub(super) enum CacheItem {
     /// A dentry: a directory and a name.
     Name(NodeId, Bytes),
     /// The attributes of an inode.
@@ -101,71 +101,71 @@ pub(super) enum What {
 }
 
 /// A reply that the kernel may cache.
-pub(super) trait Believed {
+pub(super) trait Cacheable {
     /// Prevents the kernel from caching the reply.
-    fn doubt(&mut self);
+    fn clear_ttl(&mut self);
 }
 
-impl Believed for Entry {
-    fn doubt(&mut self) {
+impl Cacheable for Entry {
+    fn clear_ttl(&mut self) {
         self.ttl = Ttl::default();
     }
 }
 
-impl Believed for Attributes {
-    fn doubt(&mut self) {
+impl Cacheable for Attributes {
+    fn clear_ttl(&mut self) {
         self.ttl = Duration::ZERO;
     }
 }
 
-impl Believed for Created {
-    fn doubt(&mut self) {
-        self.entry.doubt();
-        self.opened.doubt();
+impl Cacheable for Created {
+    fn clear_ttl(&mut self) {
+        self.entry.clear_ttl();
+        self.opened.clear_ttl();
     }
 }
 
-impl Believed for Opened {
-    fn doubt(&mut self) {
+impl Cacheable for Opened {
+    fn clear_ttl(&mut self) {
         self.keep_cache = false;
     }
 }
 
 /// The invalidation generation and the time at which a request began.
 #[derive(Clone, Copy)]
-pub(super) struct Begun {
-    forgets: u64,
+pub(super) struct RequestStart {
+    generation: u64,
     at: Instant,
 }
 
-impl Told {
+impl KernelCache {
     /// Must be called before a reply is computed.
-    pub(super) fn begin(&self) -> Begun {
-        Begun { forgets: self.forgets.load(Ordering::Acquire), at: Instant::now() }
+    pub(super) fn begin(&self) -> RequestStart {
+        RequestStart { generation: self.generation.load(Ordering::Acquire), at: Instant::now() }
     }
 
     /// Calls `send` with whether the reply may be cached: it was prompt, and no invalidation has begun since `begun`.
-    pub(super) fn send(&self, begun: Begun, send: impl FnOnce(bool)) {
+    pub(super) fn send(&self, begun: RequestStart, send: impl FnOnce(bool)) {
         let _sending = self.sending.read();
-        send(self.forgets.load(Ordering::Acquire) == begun.forgets && begun.at.elapsed() <= PROMPT);
+        send(self.generation.load(Ordering::Acquire) == begun.generation && begun.at.elapsed() <= MAX_REPLY_LATENCY);
     }
 
     /// Records an item that is about to be sent to the kernel, and returns the TTL to give it.
-    fn believe(&self, of: Of, what: What, ttl: Duration) -> Duration {
+    fn track(&self, subject: Subject, what: CacheItem, ttl: Duration) -> Duration {
         if ttl.is_zero() {
             return ttl;
         }
         let (mut recent, now) = (self.recent.lock(), Instant::now());
-        while recent.front().is_some_and(|oldest| now.saturating_duration_since(oldest.at) > REMEMBERED) {
+        while recent.front().is_some_and(|oldest| now.saturating_duration_since(oldest.at) > TRACKING_PERIOD) {
             recent.pop_front();
         }
-        if recent.len() >= MOST {
+        if recent.len() >= MAX_TRACKED {
             return Duration::ZERO;
         }
-        if matches!(what, What::Name(..)) {
-            self.named.lock().at(now)[0].insert((of.volume, of.ino));
+        if matches!(what, CacheItem::Name(..)) {
+            self.named.lock().at(now)[0].insert((subject.volume, subject.ino));
         }
-        recent.push_back(Belief { at: now, forgets: self.forgets.load(Ordering::Acquire), of, what });
+        recent.push_back(CacheRecord { at: now, generation: self.generation.load(Ordering::Acquire), subject, what });
         ttl
     }
 
@@ -175,31 +175,33 @@ impl Told {
     }
 
     /// Begins an invalidation. Returns the matching items with their times, and the generation to pass to
-    /// [`Told::forgotten`].
+    /// [`KernelCache::finish_invalidation`].
     ///
     /// The items stay tracked until then, so that a concurrent invalidation of them waits too. Replies in flight lose
     /// their TTL. Dentries in removed directories are skipped, because the kernel has dropped them.
-    fn forget(&self, volume: VolumeId, wanted: &Wanted) -> (Vec<(Instant, What)>, u64) {
+    fn begin_invalidation(&self, volume: VolumeId, wanted: &Scope) -> (Vec<(Instant, CacheItem)>, u64) {
         let sending = self.sending.write();
-        let forgets = self.forgets.fetch_add(1, Ordering::AcqRel);
+        let generation = self.generation.fetch_add(1, Ordering::AcqRel);
         drop(sending);
-        let is_gone =
-            |belief: &Belief| matches!(belief.what, What::Name(..)) && wanted.removed.contains(&belief.of.home);
+        let is_gone = |record: &CacheRecord| {
+            matches!(record.what, CacheItem::Name(..)) && wanted.removed.contains(&record.subject.home)
+        };
         let recent = self.recent.lock();
-        let found = recent.iter().filter(|belief| belief.is_wanted(volume, wanted) && !is_gone(belief));
-        (found.map(|belief| (belief.at, belief.what.clone())).collect(), forgets)
+        let found = recent.iter().filter(|record| record.is_in_scope(volume, wanted) && !is_gone(record));
+        (found.map(|record| (record.at, record.what.clone())).collect(), generation)
     }
 
     /// Completes an invalidation, and stops tracking its items.
-    fn forgotten(&self, volume: VolumeId, wanted: &Wanted, forgets: u64) {
-        self.recent.lock().retain(|belief| belief.forgets > forgets || !belief.is_wanted(volume, wanted));
+    fn finish_invalidation(&self, volume: VolumeId, wanted: &Scope, generation: u64) {
+        self.recent.lock().retain(|record| record.generation > generation || !record.is_in_scope(volume, wanted));
     }
 }
 
-impl Belief {
-    fn is_wanted(&self, volume: VolumeId, wanted: &Wanted) -> bool {
-        let inodes = if matches!(self.what, What::Name(..)) { &wanted.unnamed } else { &wanted.changed };
-        self.of.volume == volume && (wanted.dirs.contains(&self.of.home) || inodes.contains(&self.of.ino))
+impl CacheRecord {
+    fn is_in_scope(&self, volume: VolumeId, wanted: &Scope) -> bool {
+        let inodes = if matches!(self.what, CacheItem::Name(..)) { &wanted.unnamed } else { &wanted.changed };
+        self.subject.volume == volume
+            && (wanted.dirs.contains(&self.subject.home) || inodes.contains(&self.subject.ino))
     }
 }
 
@@ -208,32 +210,38 @@ impl State {
     pub(super) fn name_ttl(
         &self,
         (dir, name): (NodeId, &Bytes),
-        place: &Place<Volume>,
+        place: &InodeRef<Volume>,
         attr: &Attr,
         asked: Instant,
     ) -> Duration {
         let ttl = place.volume.sure_of_name(place.ino, attr, asked).min(self.ttl);
-        let of = Of { volume: place.volume.id(), home: place.ino, ino: attr.ino };
-        self.told.believe(of, What::Name(dir, name.clone()), ttl)
+        let subject = Subject { volume: place.volume.id(), home: place.ino, ino: attr.ino };
+        self.kernel_cache.track(subject, CacheItem::Name(dir, name.clone()), ttl)
     }
 
     /// The same for attributes.
     pub(super) fn attr_ttl(&self, node: NodeId, volume: &Volume, attr: &Attr, asked: Instant) -> Duration {
         let home = if attr.kind == Kind::Directory { attr.ino } else { attr.parent };
         let ttl = volume.sure_of(attr, asked).min(self.ttl);
-        self.told.believe(Of { volume: volume.id(), home, ino: attr.ino }, What::Attributes(node), ttl)
+        self.kernel_cache.track(Subject { volume: volume.id(), home, ino: attr.ino }, CacheItem::Attributes(node), ttl)
     }
 
     /// Tracks or invalidates the new name from a rename that began at `asked`. The kernel carries the old dentry's TTL
     /// over to it.
-    pub(super) fn moved_to(&self, (dir, name): (NodeId, Bytes), place: &Place<Volume>, attr: &Attr, asked: Instant) {
-        let of = Of { volume: place.volume.id(), home: place.ino, ino: attr.ino };
-        if !self.told.is_named(of.volume, of.ino) {
+    pub(super) fn track_renamed(
+        &self,
+        (dir, name): (NodeId, Bytes),
+        place: &InodeRef<Volume>,
+        attr: &Attr,
+        asked: Instant,
+    ) {
+        let subject = Subject { volume: place.volume.id(), home: place.ino, ino: attr.ino };
+        if !self.kernel_cache.is_named(subject.volume, subject.ino) {
             return;
         }
         // Track first, then check: either a concurrent invalidation finds the dentry, or the check finds the lease
         // gone.
-        let is_kept = !self.told.believe(of, What::Name(dir, name.clone()), self.ttl).is_zero();
+        let is_kept = !self.kernel_cache.track(subject, CacheItem::Name(dir, name.clone()), self.ttl).is_zero();
         if is_kept && !place.volume.sure_of_name(place.ino, attr, asked).is_zero() {
             return;
         }
@@ -245,13 +253,13 @@ impl State {
 
     /// Schedules the invalidation of an unleased file's pages after a read or write, because no recall will do it.
     pub(super) fn drop_pages_later(self: &Arc<Self>, node: NodeId) {
-        if self.told.unleased.lock().insert(node) {
+        if self.kernel_cache.unleased.lock().insert(node) {
             let fs = self.clone();
             tokio::spawn(async move {
                 // Give the reader time to consume the pages.
-                tokio::time::sleep(UNLEASED).await;
+                tokio::time::sleep(UNLEASED_PAGE_TTL).await;
                 fs.drop_pages_between_refreshes(node, |fs, node| {
-                    fs.told.unleased.lock().remove(&node);
+                    fs.kernel_cache.unleased.lock().remove(&node);
                     fs.inodes.take_pages_after(node, 0);
                 })
                 .await;
@@ -260,14 +268,14 @@ impl State {
     }
 
     /// Invalidates the kernel's cache of the inodes that another client is about to change.
-    pub(super) async fn forget(self: Arc<Self>, forget: Forget, kernel: Arc<dyn Invalidate>) {
-        let wanted = Wanted {
+    pub(super) async fn invalidate(self: Arc<Self>, forget: Forget, kernel: Arc<dyn Invalidate>) {
+        let wanted = Scope {
             dirs: forget.dirs.iter().copied().collect(),
             removed: forget.removed.clone(),
             changed: forget.changed.clone(),
             unnamed: forget.unnamed.clone(),
         };
-        let (told, forgets) = self.told.forget(forget.volume, &wanted);
+        let (told, generation) = self.kernel_cache.begin_invalidation(forget.volume, &wanted);
         let open = self.handles.all_files().into_iter().filter(|open| {
             let of_volume = open.file.volume().is_live() && open.file.volume().id() == forget.volume;
             let is_in_dirs = || open.file.home().is_some_and(|home| wanted.dirs.contains(&home));
@@ -291,10 +299,10 @@ impl State {
         let done = tokio::task::spawn_blocking(move || {
             for (node, page) in locked {
                 let drop_below = || if page == 0 { kernel.attributes(node) } else { kernel.range(node, 0, page) };
-                warn(self.told.pages.drop_all(node, drop_below), &node);
+                warn(self.kernel_cache.pages.drop_all(node, drop_below), &node);
             }
-            take_back(&*kernel, &self.told.pages, &told, &open);
-            self.told.forgotten(forget.volume, &wanted, forgets);
+            send_invalidations(&*kernel, &self.kernel_cache.pages, &told, &open);
+            self.kernel_cache.finish_invalidation(forget.volume, &wanted, generation);
             drop(forget);
         });
         let _ = done.await;
@@ -309,12 +317,12 @@ fn warn(result: std::io::Result<()>, what: &dyn std::fmt::Debug) {
 
 /// Sends the invalidations. Dentries come last: the kernel may block them on a request that is itself waiting for
 /// another client.
-fn take_back(kernel: &dyn Invalidate, pages: &Pages, told: &[(Instant, What)], open: &BTreeSet<NodeId>) {
+fn send_invalidations(kernel: &dyn Invalidate, pages: &Pages, told: &[(Instant, CacheItem)], open: &BTreeSet<NodeId>) {
     let started = Instant::now();
     let mut done = BTreeSet::new();
     for (_, what) in told {
         // Deduplicate: where dentries get no TTL, every path lookup has recorded the attributes again.
-        if let What::Attributes(node) = what
+        if let CacheItem::Attributes(node) = what
             && done.insert(*node)
         {
             warn(kernel.attributes(*node), what);
@@ -326,22 +334,22 @@ fn take_back(kernel: &dyn Invalidate, pages: &Pages, told: &[(Instant, What)], o
     let names = |since: Option<Instant>| {
         let some = told.iter().filter(move |(at, _)| since.is_none_or(|since| *at >= since));
         some.filter_map(|(_, what)| match what {
-            What::Name(dir, name) => Some((*dir, name)),
-            What::Attributes(_) => None,
+            CacheItem::Name(dir, name) => Some((*dir, name)),
+            CacheItem::Attributes(_) => None,
         })
     };
     for (dir, name) in names(None) {
         match kernel.name(dir, name) {
             Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {
                 // An older kernel cannot expire dentries, so wait out their TTL.
-                return std::thread::sleep(REMEMBERED);
+                return std::thread::sleep(TRACKING_PERIOD);
             }
             result => warn(result, name),
         }
     }
-    let Some(late) = started.checked_sub(TAKEN_IN) else { return };
+    let Some(late) = started.checked_sub(APPLY_DELAY) else { return };
     if names(Some(late)).next().is_some() {
-        std::thread::sleep(TAKEN_IN);
+        std::thread::sleep(APPLY_DELAY);
         names(Some(late)).for_each(|(dir, name)| warn(kernel.name(dir, name), name));
     }
 }
@@ -352,90 +360,90 @@ mod tests {
 
     use super::*;
 
-    const HOME: Of = Of { volume: VolumeId(1), home: Ino(5), ino: Ino(7) };
+    const HOME: Subject = Subject { volume: VolumeId(1), home: Ino(5), ino: Ino(7) };
     const TTL: Duration = Duration::from_secs(1);
 
-    fn name(text: &'static str) -> What {
-        What::Name(NodeId(5), Bytes::from_static(text.as_bytes()))
+    fn name(text: &'static str) -> CacheItem {
+        CacheItem::Name(NodeId(5), Bytes::from_static(text.as_bytes()))
     }
 
     /// Begins and completes an invalidation.
-    fn forget(told: &Told, volume: VolumeId, wanted: &Wanted) -> Vec<(Instant, What)> {
-        let (found, forgets) = told.forget(volume, wanted);
-        told.forgotten(volume, wanted, forgets);
+    fn forget(told: &KernelCache, volume: VolumeId, wanted: &Scope) -> Vec<(Instant, CacheItem)> {
+        let (found, generation) = told.begin_invalidation(volume, wanted);
+        told.finish_invalidation(volume, wanted, generation);
         found
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_being_taken_back_is_waited_for_by_whoever_wants_it_too() {
-        let (told, now) = (Told::default(), Instant::now());
-        let (name_of, all) = (Wanted { unnamed: vec![HOME.ino], ..Wanted::default() }, [HOME.home].into());
-        let all = Wanted { dirs: all, ..Wanted::default() };
-        told.believe(HOME, name("old"), TTL);
-        let (_, forgets) = told.forget(HOME.volume, &name_of);
-        assert_eq!(told.forget(HOME.volume, &all).0, [(now, name("old"))]);
-        told.believe(HOME, name("new"), TTL);
-        told.forgotten(HOME.volume, &name_of, forgets);
-        assert_eq!(told.forget(HOME.volume, &all).0, [(now, name("new"))]);
+    async fn concurrent_invalidations_of_an_entry_both_wait_for_it() {
+        let (told, now) = (KernelCache::default(), Instant::now());
+        let (name_of, all) = (Scope { unnamed: vec![HOME.ino], ..Scope::default() }, [HOME.home].into());
+        let all = Scope { dirs: all, ..Scope::default() };
+        told.track(HOME, name("old"), TTL);
+        let (_, generation) = told.begin_invalidation(HOME.volume, &name_of);
+        assert_eq!(told.begin_invalidation(HOME.volume, &all).0, [(now, name("old"))]);
+        told.track(HOME, name("new"), TTL);
+        told.finish_invalidation(HOME.volume, &name_of, generation);
+        assert_eq!(told.begin_invalidation(HOME.volume, &all).0, [(now, name("new"))]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_told_of_a_directory_lately_is_known_and_what_is_on_its_way_is_not_believed() {
-        let told = Told::default();
-        assert_eq!(told.believe(HOME, name("old"), TTL), TTL);
-        tokio::time::sleep(REMEMBERED * 2).await;
-        assert_eq!(told.believe(HOME, name("new"), TTL), TTL);
-        assert_eq!(told.believe(HOME, name("unsure"), Duration::ZERO), Duration::ZERO);
-        assert_eq!(told.believe(Of { home: Ino(6), ..HOME }, What::Attributes(NodeId(6)), TTL), TTL);
-        let (early, dirs) = (told.begin(), Wanted { dirs: [Ino(5)].into(), ..Wanted::default() });
+    async fn invalidation_finds_recent_entries_and_clears_the_ttl_of_replies_in_flight() {
+        let told = KernelCache::default();
+        assert_eq!(told.track(HOME, name("old"), TTL), TTL);
+        tokio::time::sleep(TRACKING_PERIOD * 2).await;
+        assert_eq!(told.track(HOME, name("new"), TTL), TTL);
+        assert_eq!(told.track(HOME, name("unsure"), Duration::ZERO), Duration::ZERO);
+        assert_eq!(told.track(Subject { home: Ino(6), ..HOME }, CacheItem::Attributes(NodeId(6)), TTL), TTL);
+        let (early, dirs) = (told.begin(), Scope { dirs: [Ino(5)].into(), ..Scope::default() });
         assert!(forget(&told, VolumeId(2), &dirs).is_empty());
         assert_eq!(forget(&told, VolumeId(1), &dirs), [(Instant::now(), name("new"))]);
         assert!(forget(&told, VolumeId(1), &dirs).is_empty(), "once");
         told.send(early, |sure| assert!(!sure));
         told.send(told.begin(), |sure| assert!(sure));
         let long = told.begin();
-        tokio::time::sleep(REMEMBERED - TTL).await;
+        tokio::time::sleep(TRACKING_PERIOD - TTL).await;
         told.send(long, |sure| assert!(!sure, "the TTL would outlast the tracking"));
         assert_eq!(told.recent.lock().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn of_a_removed_directory_no_names_are_taken_back() {
+    async fn dentries_of_a_removed_directory_are_not_invalidated() {
         let (told, dirs) =
-            (Told::default(), Wanted { dirs: [Ino(5)].into(), removed: vec![Ino(5)], ..Wanted::default() });
-        let attributes = What::Attributes(NodeId(6));
+            (KernelCache::default(), Scope { dirs: [Ino(5)].into(), removed: vec![Ino(5)], ..Scope::default() });
+        let attributes = CacheItem::Attributes(NodeId(6));
         for what in [name("a"), attributes.clone(), name("b")] {
-            told.believe(HOME, what, TTL);
+            told.track(HOME, what, TTL);
         }
         assert_eq!(forget(&told, VolumeId(1), &dirs), [(Instant::now(), attributes)]);
         assert!(told.recent.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn for_a_notice_nothing_is_taken_back_but_what_it_is_about() {
-        let (told, attributes, now) = (Told::default(), What::Attributes(NodeId(7)), Instant::now());
-        told.believe(HOME, name("file"), TTL);
-        told.believe(HOME, attributes.clone(), TTL);
-        told.believe(Of { ino: Ino(8), ..HOME }, name("other"), TTL);
-        let changed = Wanted { changed: vec![HOME.home, HOME.ino], ..Wanted::default() };
+    async fn inode_invalidation_affects_only_the_listed_inodes() {
+        let (told, attributes, now) = (KernelCache::default(), CacheItem::Attributes(NodeId(7)), Instant::now());
+        told.track(HOME, name("file"), TTL);
+        told.track(HOME, attributes.clone(), TTL);
+        told.track(Subject { ino: Ino(8), ..HOME }, name("other"), TTL);
+        let changed = Scope { changed: vec![HOME.home, HOME.ino], ..Scope::default() };
         assert_eq!(forget(&told, HOME.volume, &changed), [(now, attributes)]);
-        let unnamed = Wanted { unnamed: vec![HOME.ino], ..changed };
+        let unnamed = Scope { unnamed: vec![HOME.ino], ..changed };
         assert_eq!(forget(&told, HOME.volume, &unnamed), [(now, name("file"))]);
         assert_eq!(told.recent.lock().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_is_known_of_which_inodes_a_name_may_be_believed() {
-        let told = Told::default();
-        told.believe(HOME, What::Attributes(NodeId(7)), TTL);
+    async fn inodes_with_cached_dentries_are_tracked() {
+        let told = KernelCache::default();
+        told.track(HOME, CacheItem::Attributes(NodeId(7)), TTL);
         assert!(!told.is_named(HOME.volume, HOME.ino));
-        for before in [Duration::ZERO, TTL, REMEMBERED] {
+        for before in [Duration::ZERO, TTL, TRACKING_PERIOD] {
             tokio::time::sleep(before).await;
-            told.believe(HOME, name("file"), TTL);
-            tokio::time::sleep(REMEMBERED).await;
+            told.track(HOME, name("file"), TTL);
+            tokio::time::sleep(TRACKING_PERIOD).await;
             assert!(told.is_named(HOME.volume, HOME.ino));
         }
-        tokio::time::sleep(2 * REMEMBERED).await;
+        tokio::time::sleep(2 * TRACKING_PERIOD).await;
         assert!(!told.is_named(HOME.volume, HOME.ino));
     }
 
@@ -461,12 +469,12 @@ mod tests {
     }
 
     #[test]
-    fn names_are_taken_back_last_and_late_ones_twice() {
+    fn dentries_are_invalidated_last_and_recent_ones_twice() {
         let (kernel, now) = (Kernel::default(), Instant::now());
         let before = now.checked_sub(Duration::from_millis(500)).expect("the uptime exceeds 500 ms");
-        let attributes = (now, What::Attributes(NodeId(7)));
+        let attributes = (now, CacheItem::Attributes(NodeId(7)));
         let told = [(before, name("old")), (now, name("new")), attributes.clone(), attributes];
-        take_back(&kernel, &Pages::default(), &told, &BTreeSet::from([NodeId(8)]));
+        send_invalidations(&kernel, &Pages::default(), &told, &BTreeSet::from([NodeId(8)]));
         assert_eq!(*kernel.0.lock(), ["attributes 7", "pages 8", "old in 5", "new in 5", "new in 5"]);
     }
 }

@@ -39,14 +39,14 @@ pub(crate) struct Listeners(Mutex<Vec<mpsc::UnboundedSender<Forget>>>);
 impl Listeners {
     /// Adds a subscriber.
     pub(crate) fn listen(&self) -> mpsc::UnboundedReceiver<Forget> {
-        let (send, hear) = mpsc::unbounded_channel();
+        let (send, receive) = mpsc::unbounded_channel();
         self.0.lock().push(send);
-        hear
+        receive
     }
 
     /// Invalidates whole directories. The future completes when all subscribers have acknowledged; `None` if there are
     /// no subscribers.
-    pub(super) fn tell(
+    pub(super) fn invalidate_dirs(
         &self,
         volume: VolumeId,
         dirs: &[Ino],
@@ -55,8 +55,12 @@ impl Listeners {
         self.send(volume, [dirs, removed, &[], &[]])
     }
 
-    /// Like [`Self::tell`], for the inodes that another client's mutation affects.
-    pub(super) fn tell_of(&self, volume: VolumeId, notice: &Notice) -> Option<impl Future<Output = ()> + Send + use<>> {
+    /// Like [`Self::invalidate_dirs`], for the inodes that another client's mutation affects.
+    pub(super) fn invalidate_inodes(
+        &self,
+        volume: VolumeId,
+        notice: &Notice,
+    ) -> Option<impl Future<Output = ()> + Send + use<>> {
         self.send(volume, [&[], &[], &[&notice.dirs[..], &notice.files].concat(), notice.unnamed()])
     }
 
@@ -87,12 +91,12 @@ mod tests {
     const DIRS: [Ino; 2] = [Ino(5), Ino(6)];
 
     #[tokio::test(start_paused = true)]
-    async fn all_have_forgotten_before_a_lease_ends_or_believe_nothing_any_more() {
+    async fn invalidation_completes_on_acknowledgement_or_ttl_expiry() {
         let listeners = Listeners::default();
-        assert!(listeners.tell(VolumeId(1), &DIRS, &[]).is_none());
+        assert!(listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).is_none());
         let (mut quick, mut slow) = (listeners.listen(), listeners.listen());
         let start = Instant::now();
-        let told = listeners.tell(VolumeId(1), &DIRS, &[]).expect("two subscribers");
+        let told = listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).expect("two subscribers");
         let (first, second) =
             (quick.recv().await.expect("an invalidation"), slow.recv().await.expect("an invalidation"));
         assert_eq!((first.volume, &first.dirs[..]), (VolumeId(1), &DIRS[..]));
@@ -104,13 +108,13 @@ mod tests {
         told.await;
         assert_eq!(start.elapsed(), Duration::from_millis(300));
 
-        let told = listeners.tell(VolumeId(1), &DIRS, &[]).expect("two subscribers");
+        let told = listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).expect("two subscribers");
         told.await;
         assert!(
             start.elapsed() >= Duration::from_millis(300) + BELIEVED,
             "without acknowledgements it waits for the TTL"
         );
         drop((quick, slow));
-        assert!(listeners.tell(VolumeId(1), &DIRS, &[]).is_none(), "the subscribers are gone");
+        assert!(listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).is_none(), "the subscribers are gone");
     }
 }

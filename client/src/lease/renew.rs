@@ -15,53 +15,53 @@ use crate::meta::Failed;
 use crate::trial::Trial;
 
 /// The minimum interval between polls that return immediately.
-const PAUSE: Duration = Duration::from_millis(20);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The same after a release: the client that caused the recall may need another lease next.
-const BRIEF: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_AFTER_RELEASE: Duration = Duration::from_millis(1);
 /// How long to wait for a release before polling for further recalls.
-const GIVING_UP: Duration = Duration::from_millis(100);
+const RELEASE_WAIT: Duration = Duration::from_millis(100);
 /// How long to wait for an invalidation to be acknowledged before polling again.
-const HEEDING: Duration = Duration::from_millis(5);
+const ACK_WAIT: Duration = Duration::from_millis(5);
 /// The retry deadline of one poll, unless a lease expires sooner.
-const TRY: Duration = Duration::from_secs(2);
+const POLL_DEADLINE: Duration = Duration::from_secs(2);
 
 impl VolumeLeases {
     /// Begins to release a recalled lease, without waiting.
-    fn want_back(self: &Arc<Self>, dir: Ino) {
-        self.inner.lock().wanted_back(dir, Instant::now());
-        self.tell();
+    fn handle_recall(self: &Arc<Self>, dir: Ino) {
+        self.inner.lock().recall(dir, Instant::now());
+        self.send_invalidations();
     }
 
     /// Applies the leader's list of open invalidations: suspends caching for the new ones and resumes it for the
     /// finished ones. Returns whether the list has changed.
-    fn hear(self: &Arc<Self>, notices: Vec<(NoticeId, Notice)>) -> bool {
+    fn apply_notices(self: &Arc<Self>, notices: Vec<(NoticeId, Notice)>) -> bool {
         let (new, differ) = {
             let (inner, now) = (&mut *self.inner.lock(), Instant::now());
             let differ = !inner.watches.open().iter().map(|(id, _)| id).eq(notices.iter().map(|(id, _)| id));
-            let (new, stirred) = inner.watches.hear(&mut inner.reads.seen, notices, now);
-            stirred.into_iter().for_each(|dir| inner.stirred.wanted(dir, now));
+            let (new, affected) = inner.watches.apply_notices(&mut inner.reads.seen, notices, now);
+            affected.into_iter().for_each(|dir| inner.contention.remote_mutation(dir, now));
             inner.stats.noticed += new.len() as u64;
             (new, differ)
         };
         for (id, notice) in new {
-            let (leases, forgotten) = (self.clone(), self.listeners.tell_of(self.volume, &notice));
+            let (leases, forgotten) = (self.clone(), self.listeners.invalidate_inodes(self.volume, &notice));
             tokio::spawn(async move {
                 if let Some(forgotten) = forgotten {
                     forgotten.await;
                 }
-                leases.inner.lock().watches.heeded(id);
-                leases.news.notify_one();
+                leases.inner.lock().watches.acknowledge(id);
+                leases.wake_renewal.notify_one();
             });
         }
         differ
     }
 
     /// Starts the renewal task, if it is needed and not running.
-    pub(super) fn listen(self: &Arc<Self>, shared: &Arc<Shared>) {
+    pub(super) fn start_renewal(self: &Arc<Self>, shared: &Arc<Shared>) {
         let listens = {
             let mut inner = self.inner.lock();
             let needed = inner.reads.any() || !inner.local.roots().is_empty();
-            !needed || std::mem::replace(&mut inner.listening, true)
+            !needed || std::mem::replace(&mut inner.renewing, true)
         };
         if !listens {
             tokio::spawn(run(Arc::downgrade(shared), self.clone()));
@@ -76,11 +76,11 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
     loop {
         let Some(shared) = shared.upgrade() else { return };
         if shared.open().is_err() || leases.session.ended() {
-            leases.inner.lock().listening = false;
+            leases.inner.lock().renewing = false;
             return;
         }
         // Consume a pending wake-up: this poll carries its update.
-        let _ = leases.news.notified().now_or_never();
+        let _ = leases.wake_renewal.notified().now_or_never();
         let (roots, watching, end) = {
             let (mut inner, now) = (leases.inner.lock(), Instant::now());
             let roots = inner.local.roots();
@@ -88,14 +88,15 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                 Watching { volume: leases.volume, dirs: inner.watches.dirs(now), open: inner.watches.open() };
             let has_any = !watching.dirs.is_empty();
             let watches = std::mem::replace(&mut watched, has_any) || has_any || !watching.open.is_empty();
-            if roots.is_empty() && inner.taking.is_none() && !inner.reads.any() && inner.gone.is_empty() && !watches {
-                inner.listening = false;
+            if roots.is_empty() && inner.acquiring.is_none() && !inner.reads.any() && inner.gone.is_empty() && !watches
+            {
+                inner.renewing = false;
                 return;
             }
-            (roots, watching, inner.next_end(now).unwrap_or(now + 2 * TRY))
+            (roots, watching, inner.next_expiry(now).unwrap_or(now + 2 * POLL_DEADLINE))
         };
         let held: Vec<_> = roots.iter().map(|root| (leases.volume, *root)).collect();
-        let mut trial = Trial::within(&shared.options, TRY);
+        let mut trial = Trial::within(&shared.options, POLL_DEADLINE);
         let sent = parking_lot::Mutex::new(Instant::now());
         let answered = shared.at_leader(leases.session.group, &mut trial, |addr, wait| {
             let (call, held) = (shared.session_call(&leases.session, wait), held.clone());
@@ -107,7 +108,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
         let answered = tokio::select! {
             biased;
             answered = tokio::time::timeout_at(end, answered) => answered,
-            () = leases.news.notified() => continue,
+            () = leases.wake_renewal.notified() => continue,
         };
         let answered = answered.unwrap_or_else(|_| {
             Err(Failed { error: trial.over("a lease expired before it could be renewed"), ambiguous: true })
@@ -122,18 +123,18 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                     } else {
                         // That volume may have no renewal task of its own.
                         match shared.leases.of(&shared, &leases.session, *volume) {
-                            Ok(other) => other.want_back(*dir),
+                            Ok(other) => other.handle_recall(*dir),
                             Err(error) => tracing::debug!(%volume, %error, "could not handle a lease recall"),
                         }
                     }
                 }
                 {
                     let (mut inner, now) = (leases.inner.lock(), Instant::now());
-                    giving_up.iter().for_each(|dir| inner.wanted_back(*dir, now));
+                    giving_up.iter().for_each(|dir| inner.recall(*dir, now));
                     for (_, dir) in &recalls.lost {
                         let was_held = inner.held_until.remove(dir).is_some();
                         inner.stats.lost += u64::from(was_held);
-                        inner.lose(*dir);
+                        inner.abandon(*dir);
                         giving_up.push(*dir);
                     }
                     for root in roots.iter().filter(|root| !recalls.lost.contains(&(leases.volume, **root))) {
@@ -143,17 +144,17 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                             inner.since.entry(*root).or_insert(now);
                         }
                     }
-                    inner.heard(recalls.lost_shared, sent + recalls.lease);
+                    inner.renew_reads(recalls.lost_shared, sent + recalls.lease);
                 }
-                let has_notices = leases.hear(recalls.notices);
+                let has_notices = leases.apply_notices(recalls.notices);
                 leases.changed.notify_waiters();
                 // Invalidate from here too: the write-back task may be busy with a batch.
-                leases.tell();
-                leases.work.notify_one();
+                leases.send_invalidations();
+                leases.wake_write_back.notify_one();
                 if has_notices && giving_up.is_empty() {
                     // Another client is waiting for the acknowledgement in the next poll.
-                    if leases.inner.lock().watches.open().iter().any(|(_, heeded)| !heeded) {
-                        let _ = tokio::time::timeout(HEEDING, leases.news.notified()).await;
+                    if leases.inner.lock().watches.open().iter().any(|(_, acknowledged)| !acknowledged) {
+                        let _ = tokio::time::timeout(ACK_WAIT, leases.wake_renewal.notified()).await;
                     }
                     continue;
                 }
@@ -161,20 +162,20 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                     let given_up = leases.until(&shared, |inner| !giving_up.iter().any(|dir| inner.is_ending(*dir)));
                     tokio::select! {
                         biased;
-                        _ = tokio::time::timeout(GIVING_UP, given_up) => {}
-                        () = leases.news.notified() => continue,
+                        _ = tokio::time::timeout(RELEASE_WAIT, given_up) => {}
+                        () = leases.wake_renewal.notified() => continue,
                     }
                 }
-                let pause = if giving_up.is_empty() { PAUSE } else { BRIEF };
-                let _ = tokio::time::timeout_at(sent + pause, leases.news.notified()).await;
+                let pause = if giving_up.is_empty() { MIN_POLL_INTERVAL } else { POLL_INTERVAL_AFTER_RELEASE };
+                let _ = tokio::time::timeout_at(sent + pause, leases.wake_renewal.notified()).await;
             }
             Err(Failed { error, .. }) => {
                 crate::session::note_end(&leases.session, &error);
                 tracing::debug!(volume = %leases.volume, %error, "could not renew leases");
                 leases.inner.lock().expire(Instant::now());
-                leases.tell();
-                leases.work.notify_one();
-                tokio::time::sleep(PAUSE).await;
+                leases.send_invalidations();
+                leases.wake_write_back.notify_one();
+                tokio::time::sleep(MIN_POLL_INTERVAL).await;
             }
         }
     }

@@ -11,16 +11,16 @@ use tokio::sync::oneshot;
 use crate::request::{Invalidate, NodeId};
 
 /// The sending side of the queue.
-pub(crate) struct Notices {
-    queue: Mutex<Option<Sender<Notice>>>,
+pub(crate) struct Invalidator {
+    queue: Mutex<Option<Sender<Invalidation>>>,
 }
 
 /// The receiving side, for the invalidation thread.
-pub(crate) struct Waiting(Receiver<Notice>);
+pub(crate) struct InvalidationQueue(Receiver<Invalidation>);
 
-struct Notice {
+struct Invalidation {
     node: NodeId,
-    what: What,
+    what: Extent,
     condition: Option<Condition>,
     /// Gets whether the condition held.
     done: oneshot::Sender<bool>,
@@ -29,34 +29,34 @@ struct Notice {
 type Condition = Box<dyn FnOnce(&dyn Invalidate) -> bool + Send>;
 
 #[derive(Clone, Copy, Debug)]
-enum What {
+enum Extent {
     Attributes,
     /// Attributes, and the pages from this offset on.
     Tail(u64),
     Everything,
 }
 
-impl Notices {
-    pub(crate) fn new() -> (Notices, Waiting) {
+impl Invalidator {
+    pub(crate) fn new() -> (Invalidator, InvalidationQueue) {
         let (send, wait) = channel();
-        (Notices { queue: Mutex::new(Some(send)) }, Waiting(wait))
+        (Invalidator { queue: Mutex::new(Some(send)) }, InvalidationQueue(wait))
     }
 
     /// Invalidates an inode's attributes, and waits for that.
     pub(crate) async fn drop_attributes(&self, node: NodeId) {
-        self.send(node, What::Attributes).await;
+        self.send(node, Extent::Attributes).await;
     }
 
     /// Invalidates attributes and pages, and waits for that. The reply to a read or write of the inode must not await
     /// this, because the pages are locked until that reply.
     pub(crate) async fn drop_pages(&self, node: NodeId) {
-        self.send(node, What::Everything).await;
+        self.send(node, Extent::Everything).await;
     }
 
     /// The same for the pages from offset `from` on. The reply to a direct write may await this, because it has no page
     /// locked.
     pub(crate) async fn drop_tail(&self, node: NodeId, from: u64) {
-        self.send(node, What::Tail(from)).await;
+        self.send(node, Extent::Tail(from)).await;
     }
 
     /// As `drop_pages`, if `now` agrees at the last moment. Returns false if it did not.
@@ -65,7 +65,7 @@ impl Notices {
         node: NodeId,
         now: impl FnOnce(&dyn Invalidate) -> bool + Send + 'static,
     ) -> bool {
-        self.send_if(node, What::Everything, Some(Box::new(now))).await
+        self.send_if(node, Extent::Everything, Some(Box::new(now))).await
     }
 
     /// Stops the thread once the queue is empty.
@@ -73,34 +73,34 @@ impl Notices {
         self.queue.lock().take();
     }
 
-    async fn send(&self, node: NodeId, what: What) {
+    async fn send(&self, node: NodeId, what: Extent) {
         self.send_if(node, what, None).await;
     }
 
-    async fn send_if(&self, node: NodeId, what: What, condition: Option<Condition>) -> bool {
+    async fn send_if(&self, node: NodeId, what: Extent, condition: Option<Condition>) -> bool {
         // After an unmount there are no caches to invalidate.
         let Some(queue) = self.queue.lock().clone() else { return true };
         let (done, wait) = oneshot::channel();
-        queue.send(Notice { node, what, condition, done }).is_err() || wait.await.unwrap_or(true)
+        queue.send(Invalidation { node, what, condition, done }).is_err() || wait.await.unwrap_or(true)
     }
 }
 
-impl Waiting {
+impl InvalidationQueue {
     /// Starts the thread.
     pub(crate) fn start(self, kernel: Arc<dyn Invalidate>) -> io::Result<()> {
         std::thread::Builder::new().name("weft-notices".into()).spawn(move || self.send(&*kernel)).map(drop)
     }
 
     fn send(self, kernel: &dyn Invalidate) {
-        for Notice { node, what, condition, done } in self.0 {
+        for Invalidation { node, what, condition, done } in self.0 {
             if condition.is_some_and(|holds| !holds(kernel)) {
                 let _ = done.send(false);
                 continue;
             }
             let result = match what {
-                What::Attributes => kernel.attributes(node),
-                What::Tail(from) => kernel.tail(node, from),
-                What::Everything => kernel.inode(node),
+                Extent::Attributes => kernel.attributes(node),
+                Extent::Tail(from) => kernel.tail(node, from),
+                Extent::Everything => kernel.inode(node),
             };
             if let Err(error) = result {
                 tracing::debug!(node = node.0, ?what, %error, "could not invalidate the kernel's cache");
@@ -116,9 +116,9 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct Told(Mutex<Vec<(u64, bool)>>);
+    struct Recorder(Mutex<Vec<(u64, bool)>>);
 
-    impl Invalidate for Told {
+    impl Invalidate for Recorder {
         fn inode(&self, node: NodeId) -> io::Result<()> {
             self.0.lock().push((node.0, true));
             Ok(())
@@ -136,22 +136,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn notices_are_sent_before_they_are_waited_out() {
-        let (notices, waiting) = Notices::new();
-        let told = Arc::new(Told::default());
+    async fn invalidation_is_sent_before_the_call_returns() {
+        let (invalidator, waiting) = Invalidator::new();
+        let told = Arc::new(Recorder::default());
         waiting.start(told.clone()).unwrap();
-        notices.drop_attributes(NodeId(5)).await;
-        assert!(!notices.drop_pages_if(NodeId(7), |_| false).await);
-        notices.drop_pages(NodeId(6)).await;
+        invalidator.drop_attributes(NodeId(5)).await;
+        assert!(!invalidator.drop_pages_if(NodeId(7), |_| false).await);
+        invalidator.drop_pages(NodeId(6)).await;
         assert_eq!(*told.0.lock(), [(5, false), (6, true)]);
     }
 
     #[tokio::test]
-    async fn after_the_end_nobody_waits() {
-        let (notices, waiting) = Notices::new();
-        notices.close();
-        notices.drop_pages(NodeId(6)).await;
-        let (open, gone) = Notices::new();
+    async fn invalidation_returns_immediately_after_shutdown() {
+        let (invalidator, waiting) = Invalidator::new();
+        invalidator.close();
+        invalidator.drop_pages(NodeId(6)).await;
+        let (open, gone) = Invalidator::new();
         drop(gone);
         open.drop_pages(NodeId(6)).await;
         drop(waiting);

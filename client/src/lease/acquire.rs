@@ -18,39 +18,39 @@ use crate::client::Shared;
 use crate::meta::Failed;
 
 /// Limit on the newly created directories remembered as candidates for a lease.
-const MOST_FRESH: usize = 256;
+const MAX_FRESH_DIRS: usize = 256;
 /// How long after creating a directory the client is expected to create entries in it.
-const NEW: Duration = Duration::from_secs(1);
+const NEW_DIR_AGE: Duration = Duration::from_secs(1);
 /// Inode numbers reserved with a lease, and in a refill when few are left.
-const FIRST_NUMBERS: u32 = 256;
-const MORE_NUMBERS: u32 = 8192;
+const INITIAL_INODES: u32 = 256;
+const REFILL_INODES: u32 = 8192;
 /// How long leasing an existing directory waits for the direct mutations in flight to finish.
-const STILL: Duration = Duration::from_millis(50);
+const QUIESCE_WAIT: Duration = Duration::from_millis(50);
 
 impl VolumeLeases {
     /// Reserves more inode numbers in the background before they run out.
-    pub(super) fn stock_up(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred) {
+    pub(super) fn refill_inodes(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred) {
         let root = {
             let inner = self.inner.lock();
-            let wanted = inner.few_numbers() && inner.taking.is_none();
+            let wanted = inner.few_numbers() && inner.acquiring.is_none();
             wanted.then(|| inner.local.roots().into_iter().find(|root| !inner.is_ending(*root))).flatten()
         };
         if let Some(root) = root {
             let (leases, shared, cred) = (self.clone(), shared.clone(), cred.clone());
-            tokio::spawn(async move { leases.take(&shared, &cred, root).await });
+            tokio::spawn(async move { leases.acquire_write(&shared, &cred, root).await });
         }
     }
 
     /// Acquires a write lease, or more inode numbers, for a caller that mutates `dir`. If the lease is denied, or
     /// `cred` may not list the directory, its mutations keep going to the server.
-    pub(super) async fn take(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino) {
-        let _alone = self.taking.lock().await;
+    pub(super) async fn acquire_write(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino) {
+        let _alone = self.acquiring.lock().await;
         let adopts = {
             let inner = self.inner.lock();
             inner.local.root_of(dir) != Some(dir) && !inner.is_fresh(dir)
         };
         let still = match adopts {
-            true => tokio::time::timeout(STILL, self.direct.write()).await.map(Some),
+            true => tokio::time::timeout(QUIESCE_WAIT, self.direct.write()).await.map(Some),
             false => Ok(None),
         };
         let (sent, op) = {
@@ -58,25 +58,25 @@ impl VolumeLeases {
             let more = inner.local.root_of(dir) == Some(dir);
             let needed = match adopts {
                 _ if more => inner.few_numbers(),
-                true => inner.is_worth(dir, false, Instant::now()),
+                true => inner.is_worth_leasing(dir, false, Instant::now()),
                 false => inner.is_fresh(dir),
             };
             let ends = match more {
                 true => inner.closing.contains(&dir),
                 // A read lease in flight would replace this one.
-                false => inner.is_ending(dir) || inner.reads.taking.contains(&dir),
+                false => inner.is_ending(dir) || inner.reads.acquiring.contains(&dir),
             };
             if !needed || ends {
                 return;
             }
             if still.is_err() {
-                inner.stirred.rest(dir, Instant::now());
+                inner.contention.back_off(dir, Instant::now());
                 return;
             }
-            inner.taking = Some(dir);
+            inner.acquiring = Some(dir);
             let numbers = match (more, inner.few_numbers()) {
-                (true, _) => MORE_NUMBERS,
-                (false, true) => FIRST_NUMBERS,
+                (true, _) => REFILL_INODES,
+                (false, true) => INITIAL_INODES,
                 (false, false) => 1,
             };
             (Instant::now(), Op::Lease { dir, numbers })
@@ -85,7 +85,7 @@ impl VolumeLeases {
         // The size of a directory may not have been known before.
         let premature = match &taken {
             Ok(Outcome::Leased { dir: attr, .. }) if adopts => {
-                !self.inner.lock().stirred.repays_listing(dir, attr.size, Instant::now())
+                !self.inner.lock().contention.repays_listing(dir, attr.size, Instant::now())
             }
             _ => false,
         };
@@ -96,7 +96,7 @@ impl VolumeLeases {
         };
         {
             let mut inner = self.inner.lock();
-            inner.taking = None;
+            inner.acquiring = None;
             inner.fresh.retain(|(fresh, _)| *fresh != dir);
             match (taken, op) {
                 (Ok(Outcome::Leased { first, dir: attr, now }), Op::Lease { numbers, .. }) => {
@@ -109,9 +109,9 @@ impl VolumeLeases {
                         if inner.reads.seen.has(dir) && !inner.reads.are_held(now_here) {
                             inner.reads.give_up(dir);
                             inner.since.remove(&dir);
-                            inner.to_tell.push(dir);
+                            inner.to_invalidate.push(dir);
                         }
-                        inner.keep(dir, now_here);
+                        inner.start_caching(dir, now_here);
                     }
                     inner.local.lease(&attr, first, numbers);
                     let all = |entries: &Vec<ListedEntry>| entries.len() as u64 == attr.size;
@@ -122,9 +122,9 @@ impl VolumeLeases {
                     };
                     if !adopted {
                         if !premature {
-                            inner.stirred.rest(dir, now_here);
+                            inner.contention.back_off(dir, now_here);
                         }
-                        inner.lower(dir);
+                        inner.begin_downgrade(dir);
                         // The local listing is incomplete, so stop serving even if the lease cannot be downgraded.
                         inner.closing.insert(dir);
                     }
@@ -136,16 +136,16 @@ impl VolumeLeases {
                 (Ok(_), _) => {}
                 (Err(Failed { error, .. }), _) => {
                     tracing::debug!(volume = %self.volume, %dir, %error, "could not acquire a write lease");
-                    inner.stirred.rest(dir, Instant::now());
+                    inner.contention.back_off(dir, Instant::now());
                     // Nothing can be created locally without more inode numbers, so fall back to the server.
-                    inner.lower(dir);
+                    inner.begin_downgrade(dir);
                 }
             }
         }
-        self.listen(shared);
+        self.start_renewal(shared);
         self.changed.notify_waiters();
         // The lease may already be recalled.
-        self.work.notify_one();
+        self.wake_write_back.notify_one();
     }
 
     /// Lists a directory that was just leased, from the cache if it had a read lease. Returns `None` on failure.
@@ -183,25 +183,26 @@ impl Inner {
     /// Whether this client has just created the directory. A create in it, and with that a write lease, is likely to
     /// follow.
     pub(super) fn is_new(&self, dir: Ino, now: Instant) -> bool {
-        let is_it = |(fresh, made): &(Ino, Instant)| *fresh == dir && now.saturating_duration_since(*made) < NEW;
+        let is_it =
+            |(fresh, made): &(Ino, Instant)| *fresh == dir && now.saturating_duration_since(*made) < NEW_DIR_AGE;
         self.fresh.iter().any(is_it)
     }
 
     /// Whether an existing directory is worth a write lease. It is at once if the cache has its listing and shows that
     /// it is eligible.
-    pub(super) fn is_worth(&self, dir: Ino, full: bool, now: Instant) -> bool {
+    pub(super) fn is_worth_leasing(&self, dir: Ino, full: bool, now: Instant) -> bool {
         let known = !full && self.reads.are_held(now) && self.reads.seen.is_of_files(dir);
-        known && !self.stirred.rests(dir, now) || self.stirred.is_worth(dir, full, now)
+        known && !self.contention.is_backing_off(dir, now) || self.contention.is_worth_leasing(dir, full, now)
     }
 
     fn few_numbers(&self) -> bool {
-        self.local.numbers_left() < u64::from(FIRST_NUMBERS) / 2
+        self.local.numbers_left() < u64::from(INITIAL_INODES) / 2
     }
 
     /// Updates the lease heuristics and the clock after a mutation at the server.
-    pub(super) fn note(&mut self, op: &Op, outcome: &Outcome, now: Instant) {
+    pub(super) fn observe_mutation(&mut self, op: &Op, outcome: &Outcome, now: Instant) {
         if let Some(dir) = changed_in(op) {
-            self.stirred.changed(dir, now);
+            self.contention.local_mutation(dir, now);
         }
         if let Outcome::Created { attr, fresh: true } | Outcome::Removed { attr } = outcome {
             // This is the timestamp of its log entry. Mutations queued later must not be stamped earlier: they may
@@ -210,7 +211,7 @@ impl Inner {
         }
         match (op, outcome) {
             (Op::Mkdir { .. }, Outcome::Created { attr: Attr { ino, kind: Kind::Directory, .. }, .. }) => {
-                if self.fresh.len() == MOST_FRESH {
+                if self.fresh.len() == MAX_FRESH_DIRS {
                     self.fresh.pop_front();
                 }
                 self.fresh.push_back((*ino, now));

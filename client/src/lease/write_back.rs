@@ -16,27 +16,27 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
 
-use super::{Inner, MOST_KNOWN, Queued, VolumeLeases, file_of, lowest_chunk};
+use super::{CACHE_BUDGET_BYTES, Inner, Queued, VolumeLeases, file_of, lowest_chunk};
 use crate::client::Shared;
 use crate::error::Error;
 use crate::meta::Failed;
 use crate::trial::Trial;
 
 /// How long mutations are coalesced when no caller is waiting for them.
-const GATHER: Duration = Duration::from_millis(100);
+const COALESCE_DELAY: Duration = Duration::from_millis(100);
 /// Limits on one batch: mutations and bytes.
-const BATCH: usize = 512;
+const BATCH_MUTATIONS: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
 /// The retry deadline of a batch: as long as a session survives without heartbeats.
-const TRY: Duration = Duration::from_secs(3600);
+const BATCH_DEADLINE: Duration = Duration::from_secs(3600);
 /// How often the idle task checks whether the client still exists.
-const LOOK: Duration = Duration::from_secs(5);
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until the session or the client ends.
 pub(super) async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
     loop {
-        leases.inner.lock().let_go(Instant::now());
-        leases.tell();
+        leases.inner.lock().release_removed(Instant::now());
+        leases.send_invalidations();
         let due = leases.inner.lock().due(Instant::now());
         match due {
             Due::Now => {
@@ -44,13 +44,13 @@ pub(super) async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                 leases.send(&shared).await;
             }
             Due::In(wait) => {
-                let _ = tokio::time::timeout(wait, leases.work.notified()).await;
+                let _ = tokio::time::timeout(wait, leases.wake_write_back.notified()).await;
             }
         }
         match shared.upgrade() {
             Some(shared) if shared.open().is_ok() && !leases.session.ended() => {}
             _ => {
-                leases.lose_all();
+                leases.abandon_all();
                 return;
             }
         }
@@ -63,13 +63,13 @@ enum Due {
 }
 
 /// The result of a queued mutation: `Ok(None)` if applied, `Ok(Some(_))` if rejected, `Err` if the outcome is unknown.
-pub(super) type Verdict = Result<Option<Refusal>, Error>;
+pub(super) type MutationResult = Result<Option<Refusal>, Error>;
 
 /// Mutations that are sent in one log entry, in order.
 struct Batch {
     items: Vec<Held>,
     /// The callers waiting for a result, by index in `items`.
-    awaited: BTreeMap<u32, oneshot::Sender<Verdict>>,
+    awaited: BTreeMap<u32, oneshot::Sender<MutationResult>>,
     /// The leases to release after the mutations.
     give_up: Vec<Ino>,
 }
@@ -88,7 +88,7 @@ impl VolumeLeases {
         if count > 0 || !give_up.is_empty() {
             tracing::trace!(volume = %self.volume, count, ?give_up, "sending a write-back batch");
             let op = Op::Held { items, give_up: give_up.clone() };
-            let mut trial = Trial::within(&shared.options, TRY);
+            let mut trial = Trial::within(&shared.options, BATCH_DEADLINE);
             made = shared.apply_in_trial(&self.session, &Cred::root(), self.volume, &op, &mut trial).await;
         }
         let (own, distrusted) = {
@@ -118,12 +118,12 @@ impl VolumeLeases {
                             }
                         }
                     }
-                    inner.lose_each(&wrong);
+                    inner.abandon_each(&wrong);
                 }
                 Err(error) => {
                     let answered = files.iter().zip(0u32..).filter(|(_, at)| !awaited.contains_key(at));
                     lost.extend(answered.map(|(file, _)| (*file, error.clone())));
-                    inner.lose_each(&roots);
+                    inner.abandon_each(&roots);
                 }
             }
             for tell in awaited.into_values() {
@@ -138,9 +138,9 @@ impl VolumeLeases {
             // Only after the errors are recorded: a woken caller checks them next.
             inner.in_flight.clear();
             inner.in_flight_chunk = None;
-            inner.made_below += count as u64;
-            give_up.into_iter().for_each(|root| inner.ended(root));
-            inner.shed();
+            inner.applied_below += count as u64;
+            give_up.into_iter().for_each(|root| inner.finish_release(root));
+            inner.enforce_budget();
             let own: Vec<Ino> = own.into_iter().filter(|root| inner.lowering.contains(root)).collect();
             (own, (!lost.is_empty()).then_some(files))
         };
@@ -149,12 +149,12 @@ impl VolumeLeases {
         }
         self.changed.notify_waiters();
         for root in own {
-            self.share_own(shared, root, &mut Trial::within(&shared.options, TRY)).await;
+            self.downgrade(shared, root, &mut Trial::within(&shared.options, BATCH_DEADLINE)).await;
         }
     }
 
     /// Drops all leases and records unconfirmed mutations as lost, because the session or the client has ended.
-    pub(super) fn lose_all(&self) {
+    pub(super) fn abandon_all(&self) {
         let mut inner = self.inner.lock();
         if !inner.queue.is_empty() || !inner.in_flight.is_empty() {
             let count = inner.queue.len();
@@ -163,21 +163,21 @@ impl VolumeLeases {
             let queued = inner.queue.iter().filter_map(|queued| file_of(&queued.item));
             self.lost.lock().note(queued.chain(inner.in_flight.iter().copied()), &error);
         }
-        inner.made_below += inner.queue.len() as u64;
+        inner.applied_below += inner.queue.len() as u64;
         inner.queue.clear();
         inner.queued_bytes = 0;
         for root in inner.local.roots() {
-            inner.lose(root);
-            inner.ended(root);
+            inner.abandon(root);
+            inner.finish_release(root);
         }
-        inner.lose_reads();
-        let told = std::mem::take(&mut inner.to_tell);
+        inner.abandon_reads();
+        let told = std::mem::take(&mut inner.to_invalidate);
         inner.ending.clear();
         inner.closing.clear();
         inner.gone.clear();
         drop(inner);
         // Do not wait for the acknowledgements.
-        drop(self.listeners.tell(self.volume, &told, &[]));
+        drop(self.listeners.invalidate_dirs(self.volume, &told, &[]));
         self.changed.notify_waiters();
     }
 }
@@ -185,12 +185,16 @@ impl VolumeLeases {
 impl Inner {
     fn due(&self, now: Instant) -> Due {
         let Some(oldest) = self.queue.front() else {
-            let wait = self.gone_for(now).unwrap_or(LOOK);
-            return if self.to_give_up().is_empty() { Due::In(wait) } else { Due::Now };
+            let wait = self.removed_due_in(now).unwrap_or(IDLE_INTERVAL);
+            return if self.releasable().is_empty() { Due::In(wait) } else { Due::Now };
         };
         let gathered = now.saturating_duration_since(oldest.since);
-        let urgent = self.wanted_below > self.made_below || !self.closing.is_empty();
-        if urgent || self.has_batch() || gathered >= GATHER { Due::Now } else { Due::In(GATHER - gathered) }
+        let urgent = self.wanted_below > self.applied_below || !self.closing.is_empty();
+        if urgent || self.has_batch() || gathered >= COALESCE_DELAY {
+            Due::Now
+        } else {
+            Due::In(COALESCE_DELAY - gathered)
+        }
     }
 
     /// Whether the mutation just queued moves the next batch forward. Only then is the write-back task woken.
@@ -199,7 +203,7 @@ impl Inner {
     }
 
     fn has_batch(&self) -> bool {
-        self.queue.len() >= BATCH || self.queued_bytes >= BATCH_BYTES
+        self.queue.len() >= BATCH_MUTATIONS || self.queued_bytes >= BATCH_BYTES
     }
 
     /// Takes the next batch from the queue, with the leases to release after it.
@@ -207,16 +211,17 @@ impl Inner {
         let (mut items, mut weight, mut size): (Vec<Held>, usize, usize) = (Vec::new(), 0, 0);
         let mut awaited = BTreeMap::new();
         while let Some(next) = self.queue.front() {
-            let full =
-                items.len() >= BATCH || weight + next.weight > MAX_HELD_WEIGHT || size + next.bytes > BATCH_BYTES;
+            let full = items.len() >= BATCH_MUTATIONS
+                || weight + next.weight > MAX_HELD_WEIGHT
+                || size + next.bytes > BATCH_BYTES;
             if full && !items.is_empty() {
                 break;
             }
-            let Some(Queued { item, weight: more, bytes, tell, .. }) = self.queue.pop_front() else { break };
+            let Some(Queued { item, weight: more, bytes, waiter, .. }) = self.queue.pop_front() else { break };
             weight += more;
             size += bytes;
             self.queued_bytes -= bytes;
-            awaited.extend(tell.map(|tell| (items.len() as u32, tell)));
+            awaited.extend(waiter.map(|tell| (items.len() as u32, tell)));
             items.push(item);
         }
         if broken::is(Variant::HeldReordered)
@@ -227,20 +232,20 @@ impl Inner {
         }
         self.in_flight = items.iter().filter_map(file_of).collect();
         self.in_flight_chunk = items.iter().filter_map(|item| lowest_chunk(item, client)).min();
-        let give_up = self.to_give_up();
+        let give_up = self.releasable();
         self.leaving.extend(&give_up);
         Batch { items, awaited, give_up }
     }
 
     /// The closing leases that no queued or running work depends on, as many as one log entry can release.
-    fn to_give_up(&self) -> Vec<Ino> {
+    fn releasable(&self) -> Vec<Ino> {
         let waiting: BTreeSet<Ino> = self.queue.iter().map(|queued| queued.item.root).collect();
         let waits = |root: &Ino| {
             waiting.contains(root)
                 || self.ending.contains(root)
                 || self.busy.contains(root)
-                || self.taking == Some(*root)
-                || self.reads.taking.contains(root)
+                || self.acquiring == Some(*root)
+                || self.reads.acquiring.contains(root)
                 // Once the lease has expired, an upload would commit too late anyway.
                 || self.uploading.contains_key(root) && self.is_held(*root, Instant::now())
         };
@@ -248,13 +253,13 @@ impl Inner {
     }
 
     /// Enforces the memory budget.
-    fn shed(&mut self) {
-        if self.local.bytes() > MOST_KNOWN {
+    fn enforce_budget(&mut self) {
+        if self.local.bytes() > CACHE_BUDGET_BYTES {
             let held: BTreeSet<Ino> = self.queue.iter().filter_map(|queued| file_of(&queued.item)).collect();
             self.local.forget_maps(&held);
         }
-        if self.local.bytes() > 2 * MOST_KNOWN {
-            self.local.roots().into_iter().for_each(|root| self.end(root));
+        if self.local.bytes() > 2 * CACHE_BUDGET_BYTES {
+            self.local.roots().into_iter().for_each(|root| self.begin_release(root));
         }
     }
 }
