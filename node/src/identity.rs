@@ -10,8 +10,8 @@ use weft_core::ids::{Incarnation, NodeId, ReplicaId, SiteId};
 use weft_core::level::FeatureLevel;
 
 use crate::parts::Disk;
-use crate::trust::found::FOUNDING_FILE;
-use crate::trust::keeper::TRUST_FILE;
+use crate::trust::bootstrap::FOUNDING_FILE;
+use crate::trust::key_store::TRUST_FILE;
 
 /// The newest format of a data directory that this version reads. Each feature level has one.
 pub const FORMAT: u32 = OLDEST_FORMAT + FeatureLevel::MAX.0;
@@ -51,7 +51,7 @@ impl Identity {
 
 /// The generation of the Raft log in the data directory. It advances each time the log is discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogLife {
+pub struct LogGeneration {
     /// Number of logs discarded before this one.
     pub lost: u32,
     /// Whether this log was created. Until then, any files in the log directory belong to the previous generation.
@@ -69,7 +69,7 @@ pub struct Bootstrap {
 
 /// An error in opening or using a data directory.
 #[derive(Debug, thiserror::Error)]
-pub enum FolderError {
+pub enum DataDirError {
     /// Another process holds the lock.
     #[error("data directory {folder} is in use by another process: stop that process, or use another directory")]
     InUse {
@@ -148,30 +148,30 @@ pub enum FolderError {
 
 /// An exclusive lock on a data directory, released on drop.
 #[derive(Debug)]
-pub struct FolderLock(File);
+pub struct DataDirLock(File);
 
-impl FolderLock {
+impl DataDirLock {
     /// Creates the directory if it is missing, sets its mode to 0700 and locks it. Works only on the real file system.
     ///
     /// # Errors
     /// Another process holds the lock, or the directory cannot be created or written.
     #[allow(clippy::disallowed_methods, reason = "locks a real directory against other processes")]
-    pub fn take(folder: &Path) -> Result<FolderLock, FolderError> {
-        let disk = |source| FolderError::Disk { doing: format!("lock data directory {}", folder.display()), source };
+    pub fn take(folder: &Path) -> Result<DataDirLock, DataDirError> {
+        let disk = |source| DataDirError::Disk { doing: format!("lock data directory {}", folder.display()), source };
         std::fs::create_dir_all(folder).map_err(disk)?;
         // The directory holds private keys and the data of all users.
         std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o700)).map_err(disk)?;
         let path = folder.join(LOCK_FILE);
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(path).map_err(disk)?;
         match file.try_lock() {
-            Ok(()) => Ok(FolderLock(file)),
-            Err(std::fs::TryLockError::WouldBlock) => Err(FolderError::InUse { folder: folder.display().to_string() }),
+            Ok(()) => Ok(DataDirLock(file)),
+            Err(std::fs::TryLockError::WouldBlock) => Err(DataDirError::InUse { folder: folder.display().to_string() }),
             Err(std::fs::TryLockError::Error(error)) => Err(disk(error)),
         }
     }
 }
 
-impl Drop for FolderLock {
+impl Drop for DataDirLock {
     fn drop(&mut self) {
         // Closing the file also releases the lock, so a failure here is harmless.
         let _ = self.0.unlock();
@@ -179,27 +179,27 @@ impl Drop for FolderLock {
 }
 
 /// Reads and writes the identity, format and marker files of a data directory.
-pub struct Folder<'a>(pub &'a dyn Disk);
+pub struct DataDir<'a>(pub &'a dyn Disk);
 
-impl Folder<'_> {
+impl DataDir<'_> {
     /// The feature level that the directory's format corresponds to; `None` if it is not initialised.
     ///
     /// # Errors
     /// This version does not read the format, the file is corrupt, or the disk failed.
-    pub async fn level(&self) -> Result<Option<FeatureLevel>, FolderError> {
+    pub async fn level(&self) -> Result<Option<FeatureLevel>, DataDirError> {
         let Some(format) = self.read(FORMAT_FILE).await? else { return Ok(None) };
         let found = format.number("format")?;
         match u32::try_from(found).unwrap_or(u32::MAX) {
-            ..OLDEST_FORMAT => Err(FolderError::Past { found }),
+            ..OLDEST_FORMAT => Err(DataDirError::Past { found }),
             found @ OLDEST_FORMAT..=FORMAT => Ok(Some(FeatureLevel(found - OLDEST_FORMAT))),
-            found => Err(FolderError::Future { found }),
+            found => Err(DataDirError::Future { found }),
         }
     }
 
     /// Writes the format of a feature level, durably.
-    pub(crate) async fn set_level(&self, level: FeatureLevel) -> Result<(), FolderError> {
+    pub(crate) async fn set_level(&self, level: FeatureLevel) -> Result<(), DataDirError> {
         if level > FeatureLevel::MAX {
-            return Err(FolderError::UnsupportedLevel { level });
+            return Err(DataDirError::UnsupportedLevel { level });
         }
         self.write(FORMAT_FILE, &[("format", (OLDEST_FORMAT + level.0).to_string())]).await
     }
@@ -208,7 +208,7 @@ impl Folder<'_> {
     ///
     /// # Errors
     /// The format is unsupported, a file is corrupt, or the disk failed.
-    pub async fn identity(&self) -> Result<Option<Identity>, FolderError> {
+    pub async fn identity(&self) -> Result<Option<Identity>, DataDirError> {
         if self.level().await?.is_none() {
             return Ok(None);
         }
@@ -229,15 +229,15 @@ impl Folder<'_> {
     ///
     /// # Errors
     /// The check failed, or the directory cannot be read.
-    pub async fn must_be_fresh(&self) -> Result<(), FolderError> {
+    pub async fn must_be_fresh(&self) -> Result<(), DataDirError> {
         if let Some(identity) = self.identity().await? {
-            return Err(FolderError::Taken { site: identity.site_name, node: identity.node });
+            return Err(DataDirError::Taken { site: identity.site_name, node: identity.node });
         }
         let ours =
             [FORMAT_FILE, BOOTSTRAP_FILE, JOINING_FILE, MAP_FILE, LOCK_FILE, TRUST_FILE, FOUNDING_FILE, "lost+found"];
         let names = self.0.list(Path::new("")).await.map_err(|source| disk_error("list the data directory", source))?;
         match names.into_iter().find(|name| !ours.iter().any(|known| name.starts_with(known))) {
-            Some(found) => Err(FolderError::Foreign { found }),
+            Some(found) => Err(DataDirError::Foreign { found }),
             None => Ok(()),
         }
     }
@@ -246,7 +246,7 @@ impl Folder<'_> {
     ///
     /// # Errors
     /// The disk failed.
-    pub async fn set_identity(&self, identity: &Identity) -> Result<(), FolderError> {
+    pub async fn set_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
         self.set_identity_at(identity, FeatureLevel::MAX).await
     }
 
@@ -254,7 +254,7 @@ impl Folder<'_> {
     ///
     /// # Errors
     /// This version does not support the level, or the disk failed.
-    pub async fn set_identity_at(&self, identity: &Identity, level: FeatureLevel) -> Result<(), FolderError> {
+    pub async fn set_identity_at(&self, identity: &Identity, level: FeatureLevel) -> Result<(), DataDirError> {
         self.set_level(level).await?;
         let fields = [
             ("site", identity.site.0.to_string()),
@@ -269,7 +269,7 @@ impl Folder<'_> {
     ///
     /// # Errors
     /// The marker is corrupt, or the disk failed.
-    pub async fn bootstrap(&self) -> Result<Option<Bootstrap>, FolderError> {
+    pub async fn bootstrap(&self) -> Result<Option<Bootstrap>, DataDirError> {
         let Some(fields) = self.read(BOOTSTRAP_FILE).await? else { return Ok(None) };
         let out_of_range = |_| fields.damaged("a number is out of range".to_string());
         Ok(Some(Bootstrap {
@@ -282,7 +282,7 @@ impl Folder<'_> {
     ///
     /// # Errors
     /// The disk failed.
-    pub async fn set_bootstrap(&self, mark: Option<Bootstrap>) -> Result<(), FolderError> {
+    pub async fn set_bootstrap(&self, mark: Option<Bootstrap>) -> Result<(), DataDirError> {
         let Some(mark) = mark else { return self.remove(BOOTSTRAP_FILE).await };
         let fields = [("groups", mark.groups.to_string()), ("replication", mark.replication.to_string())];
         self.write(BOOTSTRAP_FILE, &fields).await
@@ -292,18 +292,18 @@ impl Folder<'_> {
     ///
     /// # Errors
     /// The file is corrupt, or the disk failed.
-    pub async fn log_life(&self) -> Result<Option<LogLife>, FolderError> {
+    pub async fn log_life(&self) -> Result<Option<LogGeneration>, DataDirError> {
         let Some(fields) = self.read(LOG_FILE).await? else { return Ok(None) };
         let out_of_range = |_| fields.damaged("a number is out of range".to_string());
         let lost = u32::try_from(fields.number("lost")?).map_err(out_of_range)?;
-        Ok(Some(LogLife { lost, begun: fields.number("begun")? != 0 }))
+        Ok(Some(LogGeneration { lost, begun: fields.number("begun")? != 0 }))
     }
 
     /// Records the generation of the Raft log.
     ///
     /// # Errors
     /// The disk failed.
-    pub async fn set_log_life(&self, life: LogLife) -> Result<(), FolderError> {
+    pub async fn set_log_life(&self, life: LogGeneration) -> Result<(), DataDirError> {
         let fields = [("lost", life.lost.to_string()), ("begun", u8::from(life.begun).to_string())];
         self.write(LOG_FILE, &fields).await
     }
@@ -313,7 +313,7 @@ impl Folder<'_> {
     ///
     /// # Errors
     /// The file is corrupt, or the disk failed.
-    pub async fn joining(&self, roll: u64) -> Result<Incarnation, FolderError> {
+    pub async fn joining(&self, roll: u64) -> Result<Incarnation, DataDirError> {
         if let Some(fields) = self.read(JOINING_FILE).await? {
             return Ok(Incarnation(fields.number("incarnation")?));
         }
@@ -333,7 +333,7 @@ impl Folder<'_> {
     ///
     /// # Errors
     /// The disk failed.
-    pub async fn set_last_map(&self, map: &[u8]) -> Result<(), FolderError> {
+    pub async fn set_last_map(&self, map: &[u8]) -> Result<(), DataDirError> {
         let mut bytes = map.to_vec();
         bytes.extend_from_slice(&crc32fast::hash(map).to_be_bytes());
         self.0
@@ -342,7 +342,7 @@ impl Folder<'_> {
             .map_err(|source| disk_error("write map in the data directory", source))
     }
 
-    async fn read(&self, file: &'static str) -> Result<Option<Fields>, FolderError> {
+    async fn read(&self, file: &'static str) -> Result<Option<Fields>, DataDirError> {
         match self.0.read_small(Path::new(file)).await {
             Ok(bytes) => Fields::parse(file, &bytes).map(Some),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -350,7 +350,7 @@ impl Folder<'_> {
         }
     }
 
-    async fn write(&self, file: &'static str, fields: &[(&str, String)]) -> Result<(), FolderError> {
+    async fn write(&self, file: &'static str, fields: &[(&str, String)]) -> Result<(), DataDirError> {
         let bytes = Fields::print(fields);
         self.0
             .write_small(Path::new(file), bytes.as_bytes())
@@ -358,7 +358,7 @@ impl Folder<'_> {
             .map_err(|source| disk_error(&format!("write {file} in the data directory"), source))
     }
 
-    async fn remove(&self, file: &'static str) -> Result<(), FolderError> {
+    async fn remove(&self, file: &'static str) -> Result<(), DataDirError> {
         match self.0.remove(Path::new(file)).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(disk_error(&format!("remove {file} in the data directory"), error))
@@ -368,8 +368,8 @@ impl Folder<'_> {
     }
 }
 
-pub(crate) fn disk_error(doing: &str, source: io::Error) -> FolderError {
-    FolderError::Disk { doing: doing.to_string(), source }
+pub(crate) fn disk_error(doing: &str, source: io::Error) -> DataDirError {
+    DataDirError::Disk { doing: doing.to_string(), source }
 }
 
 /// A human-readable file of `key value` lines, followed by a `crc32` line that covers them.
@@ -385,8 +385,8 @@ impl Fields {
         text
     }
 
-    fn parse(file: &'static str, bytes: &[u8]) -> Result<Fields, FolderError> {
-        let damaged = |why: &str| FolderError::Damaged { file, why: why.to_string() };
+    fn parse(file: &'static str, bytes: &[u8]) -> Result<Fields, DataDirError> {
+        let damaged = |why: &str| DataDirError::Damaged { file, why: why.to_string() };
         let text = std::str::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
         let (body, sum) = text.rsplit_once("crc32 ").ok_or_else(|| damaged("its checksum is missing"))?;
         if sum.trim_end_matches('\n') != format!("{:08x}", crc32fast::hash(body.as_bytes())) {
@@ -400,21 +400,31 @@ impl Fields {
         Ok(Fields { file, pairs })
     }
 
-    fn text(&self, key: &str) -> Result<&str, FolderError> {
+    fn text(&self, key: &str) -> Result<&str, DataDirError> {
         match self.pairs.iter().find(|(known, _)| known == key) {
             Some((_, value)) => Ok(value),
             None => Err(self.damaged(format!("{key} is missing"))),
         }
     }
 
-    fn number(&self, key: &str) -> Result<u64, FolderError> {
+    fn number(&self, key: &str) -> Result<u64, DataDirError> {
         self.text(key)?.parse().map_err(|_| self.damaged(format!("{key} is not a number")))
     }
 
-    fn damaged(&self, why: String) -> FolderError {
-        FolderError::Damaged { file: self.file, why }
+    fn damaged(&self, why: String) -> DataDirError {
+        DataDirError::Damaged { file: self.file, why }
     }
 }
+
+#[deprecated(note = "use `DataDirError`")]
+pub type FolderError = DataDirError;
+#[deprecated(note = "use `DataDirLock`")]
+pub type FolderLock = DataDirLock;
+#[deprecated(note = "use `LogGeneration`")]
+pub type LogLife = LogGeneration;
+
+#[doc(hidden)]
+pub use DataDir as Folder;
 
 #[cfg(test)]
 mod tests;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use weft_core::level::FeatureLevel;
 
-use crate::identity::{Folder, FolderError};
+use crate::identity::{DataDir, DataDirError};
 use crate::parts::Disk;
 
 /// The highest level that this node knows its cluster to have reached, durable in the `format` file. Shared by all
@@ -21,8 +21,8 @@ pub(crate) struct LevelFence {
 
 impl LevelFence {
     /// Reads the level of a data directory.
-    pub(crate) async fn open(disk: Arc<dyn Disk>) -> Result<Arc<LevelFence>, FolderError> {
-        let level = Folder(&*disk).level().await?.unwrap_or(FeatureLevel::BASE);
+    pub(crate) async fn open(disk: Arc<dyn Disk>) -> Result<Arc<LevelFence>, DataDirError> {
+        let level = DataDir(&*disk).level().await?.unwrap_or(FeatureLevel::BASE);
         Ok(Arc::new(LevelFence { disk, level: AtomicU32::new(level.0), writing: tokio::sync::Mutex::default() }))
     }
 
@@ -34,13 +34,13 @@ impl LevelFence {
     ///
     /// # Errors
     /// This build does not support the level, or the disk failed.
-    pub(crate) async fn raise(&self, level: FeatureLevel) -> Result<(), FolderError> {
+    pub(crate) async fn raise(&self, level: FeatureLevel) -> Result<(), DataDirError> {
         if level <= self.level() {
             return Ok(());
         }
         let _writing = self.writing.lock().await;
         if level > self.level() {
-            Folder(&*self.disk).set_level(level).await?;
+            DataDir(&*self.disk).set_level(level).await?;
             self.level.store(level.0, Ordering::Release);
             tracing::info!(%level, "raised the feature level of the data directory");
         }
@@ -61,7 +61,7 @@ mod tests {
         fence.raise(FeatureLevel::MAX).await.unwrap();
         fence.raise(FeatureLevel::BASE).await.unwrap();
         let refused = fence.raise(FeatureLevel(FeatureLevel::MAX.0 + 1)).await;
-        assert!(matches!(refused, Err(FolderError::UnsupportedLevel { .. })), "{refused:?}");
+        assert!(matches!(refused, Err(DataDirError::UnsupportedLevel { .. })), "{refused:?}");
         assert_eq!(fence.level(), FeatureLevel::MAX);
         assert_eq!(LevelFence::open(disk).await.unwrap().level(), FeatureLevel::MAX);
     }

@@ -19,33 +19,33 @@ use crate::chunk::ChunkHealth;
 
 /// Labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Ended {
+struct RequestLabels {
     rpc: String,
     outcome: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Rpc {
+struct RpcLabels {
     rpc: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfGroup {
+struct GroupLabels {
     group: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfVolume {
+struct VolumeLabels {
     volume: String,
 }
 
-type MirrorGauges = Family<OfVolume, Gauge<i64, AtomicI64>>;
-type Levels = Family<OfGroup, Gauge<i64, AtomicI64>>;
-type Level = Gauge<i64, AtomicI64>;
+type MirrorGauges = Family<VolumeLabels, Gauge<i64, AtomicI64>>;
+type GroupGauges = Family<GroupLabels, Gauge<i64, AtomicI64>>;
+type IntGauge = Gauge<i64, AtomicI64>;
 
 /// The metric values of one metadata group.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct GroupLevels {
+pub struct GroupMetrics {
     /// The group's id.
     pub group: u32,
     /// Whether this node is the leader.
@@ -66,7 +66,7 @@ pub struct GroupLevels {
 
 /// The metric values of a mirror whose group this node leads.
 #[derive(Clone, Debug, Default)]
-pub struct MirrorLevels {
+pub struct MirrorMetrics {
     /// The name of the destination volume.
     pub volume: String,
     /// Upper bound on the replication lag, in seconds.
@@ -81,7 +81,7 @@ pub struct MirrorLevels {
 
 /// Directory lease counts, over the groups that the node has led since it started.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LeaseLevels {
+pub struct LeaseMetrics {
     /// Leases granted.
     pub given: u64,
     /// Leases recalled.
@@ -98,7 +98,7 @@ pub struct LeaseLevels {
 
 /// The node-wide metric values.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct NodeLevels {
+pub struct NodeMetrics {
     /// Size of the data directory's file system, in bytes.
     pub total_bytes: u64,
     /// Its free bytes.
@@ -134,7 +134,7 @@ pub struct NodeLevels {
     /// Bytes in those extents.
     pub bytes_compacted: u64,
     /// Directory lease counts.
-    pub leases: LeaseLevels,
+    pub leases: LeaseMetrics,
     /// Bytes of chunk segments reclaimed by the file system.
     pub chunk_bytes_given_back: u64,
     /// Blocks that failed checksum verification on disk.
@@ -173,33 +173,33 @@ pub struct NodeLevels {
 
 /// A node's metrics. Clones share them and are cheap, because each request makes one.
 #[derive(Clone)]
-pub struct Metrics(Arc<Counted>);
+pub struct Metrics(Arc<Inner>);
 
-struct Counted {
+struct Inner {
     registry: Registry,
-    requests: Family<Ended, Counter>,
-    seconds: Family<Rpc, Histogram>,
-    leads: Levels,
-    term: Levels,
-    last_log: Levels,
-    committed: Levels,
-    applied: Levels,
-    purged: Levels,
-    rebuilding: Levels,
+    requests: Family<RequestLabels, Counter>,
+    seconds: Family<RpcLabels, Histogram>,
+    leads: GroupGauges,
+    term: GroupGauges,
+    last_log: GroupGauges,
+    committed: GroupGauges,
+    applied: GroupGauges,
+    purged: GroupGauges,
+    rebuilding: GroupGauges,
     mirror_lag_s: MirrorGauges,
     mirror_lag_snapshots: MirrorGauges,
     mirror_waiting: MirrorGauges,
     mirror_sent_bytes: MirrorGauges,
     mirror_given_bytes: Counter,
     mirror_link_bytes: Counter,
-    total_bytes: Level,
-    free_bytes: Level,
-    chunk_bytes: Level,
-    chunks: Level,
-    full: Level,
-    disk_failed: Level,
-    rebuilt_index: Level,
-    set_aside: Level,
+    total_bytes: IntGauge,
+    free_bytes: IntGauge,
+    chunk_bytes: IntGauge,
+    chunks: IntGauge,
+    full: IntGauge,
+    disk_failed: IntGauge,
+    rebuilt_index: IntGauge,
+    set_aside: IntGauge,
     chunk_puts: Counter,
     chunk_put_bytes: Counter,
     chunk_gets: Counter,
@@ -225,22 +225,22 @@ struct Counted {
     chunks_damaged: Counter,
     chunks_missing: Counter,
     chunks_healed: Counter,
-    chunks_ill: Level,
-    chunks_unhealed: Level,
-    catch_up_chunks: Level,
-    catch_up_bytes: Level,
-    lease_left_ms: Level,
-    map_version: Level,
-    nodes_up: Level,
-    pgs_degraded: Level,
+    chunks_ill: IntGauge,
+    chunks_unhealed: IntGauge,
+    catch_up_chunks: IntGauge,
+    catch_up_bytes: IntGauge,
+    lease_left_ms: IntGauge,
+    map_version: IntGauge,
+    nodes_up: IntGauge,
+    pgs_degraded: IntGauge,
     trust_denied: Counter,
     trust_refused: Counter,
     trust_forbidden: Counter,
     trust_crowded: Counter,
     chunks_not_trusted: Counter,
-    certificate_left_s: Level,
-    authority_left_s: Level,
-    users_expiring: Level,
+    certificate_left_s: IntGauge,
+    authority_left_s: IntGauge,
+    users_expiring: IntGauge,
     uptime_s: Gauge<f64, AtomicU64>,
     started: Instant,
 }
@@ -271,7 +271,7 @@ impl Metrics {
             lease_waited_s.clone(),
         );
         let mut of_group = |name: &str, help: &str| {
-            let family = Levels::default();
+            let family = GroupGauges::default();
             registry.register(name, help, family.clone());
             family
         };
@@ -295,7 +295,7 @@ impl Metrics {
         let mirror_sent_bytes =
             of_mirror("mirror_sent_bytes", "File data sent to a mirror in its current or last transfer");
         let mut level = |name: &str, help: &str| {
-            let level = Level::default();
+            let level = IntGauge::default();
             registry.register(name, help, level.clone());
             level
         };
@@ -375,7 +375,7 @@ impl Metrics {
         let chunks_healed = counter("chunks_healed", "Corrupt or missing chunks repaired from other members");
         let uptime_s = Gauge::<f64, AtomicU64>::default();
         registry.register("uptime_seconds", "Time since the node started", uptime_s.clone());
-        Metrics(Arc::new(Counted {
+        Metrics(Arc::new(Inner {
             registry,
             requests,
             seconds,
@@ -452,10 +452,10 @@ impl Metrics {
     }
 
     /// Updates the sampled metrics with these values and encodes all metrics as OpenMetrics text.
-    pub fn page(&self, node: NodeLevels, groups: &[GroupLevels], mirrors: &[MirrorLevels]) -> String {
+    pub fn page(&self, node: NodeMetrics, groups: &[GroupMetrics], mirrors: &[MirrorMetrics]) -> String {
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         for level in groups {
-            let of = OfGroup { group: level.group };
+            let of = GroupLabels { group: level.group };
             self.0.leads.get_or_create(&of).set(i64::from(level.leader));
             self.0.term.get_or_create(&of).set(number(level.term));
             self.0.last_log.get_or_create(&of).set(number(level.last_log));
@@ -465,11 +465,11 @@ impl Metrics {
             self.0.rebuilding.get_or_create(&of).set(i64::from(level.rebuilding));
         }
         // Drop the mirrors of groups that another node now leads and reports.
-        let Counted { mirror_lag_s, mirror_lag_snapshots, mirror_waiting, mirror_sent_bytes, .. } = &*self.0;
+        let Inner { mirror_lag_s, mirror_lag_snapshots, mirror_waiting, mirror_sent_bytes, .. } = &*self.0;
         let of_mirrors = [mirror_lag_s, mirror_lag_snapshots, mirror_waiting, mirror_sent_bytes];
         of_mirrors.iter().for_each(|family| family.clear());
         for mirror in mirrors {
-            let of = OfVolume { volume: escape_label(&mirror.volume) };
+            let of = VolumeLabels { volume: escape_label(&mirror.volume) };
             mirror_lag_s.get_or_create(&of).set(number(mirror.lag_s));
             mirror_lag_snapshots.get_or_create(&of).set(number(mirror.lag_snapshots));
             mirror_waiting.get_or_create(&of).set(i64::from(mirror.waiting));
@@ -540,10 +540,10 @@ impl Metrics {
         self.0.mirror_link_bytes.inc_by(sent as u64);
     }
 
-    fn ended(&self, rpc: &str, outcome: &str, took: std::time::Duration) {
+    fn record_request(&self, rpc: &str, outcome: &str, took: std::time::Duration) {
         let rpc = rpc.to_string();
-        self.0.seconds.get_or_create(&Rpc { rpc: rpc.clone() }).observe(took.as_secs_f64());
-        self.0.requests.get_or_create(&Ended { rpc, outcome: outcome.to_string() }).inc();
+        self.0.seconds.get_or_create(&RpcLabels { rpc: rpc.clone() }).observe(took.as_secs_f64());
+        self.0.requests.get_or_create(&RequestLabels { rpc, outcome: outcome.to_string() }).inc();
     }
 
     /// A tower layer that counts the requests of a gRPC server.
@@ -599,7 +599,7 @@ where
                 Ok(answer) => outcome(answer.headers()),
                 Err(_) => "broken",
             };
-            metrics.ended(rpc, outcome, began.elapsed());
+            metrics.record_request(rpc, outcome, began.elapsed());
             answer
         })
     }
@@ -611,7 +611,7 @@ fn escape_label(value: &str) -> String {
 }
 
 /// The RPCs that get their own label value.
-const CALLS: &[&str] = &[
+const RPCS: &[&str] = &[
     "Chunk/Delete",
     "Chunk/Digest",
     "Chunk/Get",
@@ -658,7 +658,7 @@ const CALLS: &[&str] = &[
 /// value takes memory for the life of the process, and unauthenticated peers can request any path.
 fn rpc_name(path: &str) -> &'static str {
     let asked = path.strip_prefix("/weft.v1.").unwrap_or_default();
-    CALLS.iter().find(|call| **call == asked).copied().unwrap_or("other")
+    RPCS.iter().find(|call| **call == asked).copied().unwrap_or("other")
 }
 
 /// An error response is trailers-only, so its status is in the headers.
@@ -686,18 +686,28 @@ fn outcome(headers: &http::HeaderMap) -> &'static str {
     }
 }
 
+#[deprecated(note = "use `GroupMetrics`")]
+pub type GroupLevels = GroupMetrics;
+#[deprecated(note = "use `MirrorMetrics`")]
+pub type MirrorLevels = MirrorMetrics;
+#[deprecated(note = "use `LeaseMetrics`")]
+pub type LeaseLevels = LeaseMetrics;
+#[deprecated(note = "use `NodeMetrics`")]
+pub type NodeLevels = NodeMetrics;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_page_names_groups_requests_and_levels() {
+    fn the_page_has_request_group_mirror_and_node_metrics() {
         let metrics = Metrics::new();
-        metrics.ended(rpc_name("/weft.v1.Meta/Apply"), "ok", std::time::Duration::from_millis(3));
-        metrics.ended(rpc_name("/weft.v1.Nonsense/Apply"), "unimplemented", std::time::Duration::ZERO);
-        let groups = [GroupLevels { group: 1, leader: true, term: 7, applied: 42, ..GroupLevels::default() }];
-        let mirrors = [MirrorLevels { volume: "photos".into(), lag_s: 9, lag_snapshots: 1, ..MirrorLevels::default() }];
-        let page = metrics.page(NodeLevels { chunks: 5, ..NodeLevels::default() }, &groups, &mirrors);
+        metrics.record_request(rpc_name("/weft.v1.Meta/Apply"), "ok", std::time::Duration::from_millis(3));
+        metrics.record_request(rpc_name("/weft.v1.Nonsense/Apply"), "unimplemented", std::time::Duration::ZERO);
+        let groups = [GroupMetrics { group: 1, leader: true, term: 7, applied: 42, ..GroupMetrics::default() }];
+        let mirrors =
+            [MirrorMetrics { volume: "photos".into(), lag_s: 9, lag_snapshots: 1, ..MirrorMetrics::default() }];
+        let page = metrics.page(NodeMetrics { chunks: 5, ..NodeMetrics::default() }, &groups, &mirrors);
         for line in [
             "weft_requests_total{rpc=\"Meta/Apply\",outcome=\"ok\"} 1",
             "weft_requests_total{rpc=\"other\",outcome=\"unimplemented\"} 1",
@@ -714,14 +724,14 @@ mod tests {
 
     #[tokio::test]
     async fn label_values_are_escaped() {
-        let mirror = MirrorLevels { volume: "a\"b\\c\nd".into(), lag_s: 9, ..MirrorLevels::default() };
-        let page = Metrics::new().page(NodeLevels::default(), &[], &[mirror]);
+        let mirror = MirrorMetrics { volume: "a\"b\\c\nd".into(), lag_s: 9, ..MirrorMetrics::default() };
+        let page = Metrics::new().page(NodeMetrics::default(), &[], &[mirror]);
         assert!(page.contains(r#"weft_mirror_lag_seconds{volume="a\"b\\c\nd"} 9"#), "{page}");
         assert!(page.contains("weft_build_info{version="), "{page}");
     }
 
     #[test]
-    fn calls_have_names_of_their_own_and_strangers_make_none() {
+    fn every_rpc_has_a_label_and_unknown_paths_share_one() {
         for schema in
             [include_str!("../../proto/wire/schema/weft.proto"), include_str!("../../proto/wire/schema/meta.proto")]
         {

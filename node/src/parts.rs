@@ -26,7 +26,7 @@ pub struct Parts {
     /// Wall clock.
     pub clock: Arc<dyn Clock>,
     /// Random number generator.
-    pub dice: Arc<dyn Dice>,
+    pub dice: Arc<dyn RandomSource>,
     /// File storage.
     pub disk: Arc<dyn Disk>,
     /// Outgoing connections.
@@ -48,7 +48,7 @@ pub trait Clock: Send + Sync + 'static {
 }
 
 /// A random number generator.
-pub trait Dice: Send + Sync + 'static {
+pub trait RandomSource: Send + Sync + 'static {
     /// 64 random bits.
     fn roll(&self) -> u64;
 }
@@ -184,7 +184,7 @@ pub trait DiskFile: Send + Sync + 'static {
     /// A read-ahead hint for a range. Never blocks and never fails.
     fn will_read(&self, _offset: u64, _len: u64) {}
     /// How other processes on this machine can open the file; `None` if they cannot.
-    fn outside(&self) -> Option<Outside> {
+    fn outside(&self) -> Option<FileLocation> {
         None
     }
     /// Queues a vectored write at `offset`, and calls `done` once it and all earlier writes to this file are durable.
@@ -201,7 +201,7 @@ pub trait DiskFile: Send + Sync + 'static {
 
 /// Identifies a file to other processes on the same machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outside {
+pub struct FileLocation {
     /// The kernel's boot id.
     pub machine: String,
     /// The absolute path.
@@ -214,15 +214,15 @@ pub struct Outside {
 
 /// [`DiskFile::write_durable`] as a future.
 pub async fn write_durable(file: &dyn DiskFile, offset: u64, parts: Vec<Bytes>) -> io::Result<()> {
-    answered(|done| file.write_durable(offset, parts, done)).await
+    completion(|done| file.write_durable(offset, parts, done)).await
 }
 
 /// [`DiskFile::write`] as a future.
 pub async fn write(file: &dyn DiskFile, offset: u64, parts: Vec<Bytes>) -> io::Result<()> {
-    answered(|done| file.write(offset, parts, done)).await
+    completion(|done| file.write(offset, parts, done)).await
 }
 
-async fn answered(ask: impl FnOnce(WriteDone)) -> io::Result<()> {
+async fn completion(ask: impl FnOnce(WriteDone)) -> io::Result<()> {
     let (done, wait) = tokio::sync::oneshot::channel();
     ask(Box::new(move |result| {
         // The caller may have stopped waiting.
@@ -230,3 +230,9 @@ async fn answered(ask: impl FnOnce(WriteDone)) -> io::Result<()> {
     }));
     wait.await.unwrap_or_else(|_| Err(io::Error::other("the disk was shut down")))
 }
+
+#[deprecated(note = "use `FileLocation`")]
+pub type Outside = FileLocation;
+
+#[doc(hidden)]
+pub use RandomSource as Dice;

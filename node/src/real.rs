@@ -19,8 +19,8 @@ use weft_proto::link::Tcp;
 
 use crate::chunk::index::SledIndexes;
 use crate::disk::RealDisk;
-use crate::identity::{FolderError, FolderLock};
-use crate::parts::{Clock, DatagramSocket, Datagrams, Dice, Parts, Received};
+use crate::identity::{DataDirError, DataDirLock};
+use crate::parts::{Clock, DatagramSocket, Datagrams, Parts, RandomSource, Received};
 use crate::records::RecordStores;
 use crate::records::fjall::FjallRecords;
 use crate::records::memory::MemoryRecords;
@@ -32,9 +32,9 @@ use crate::settings::{RecordStoreKind, Settings};
 ///
 /// # Errors
 /// Another process holds the lock, or the directory cannot be created.
-pub fn open(settings: &Settings) -> Result<(Parts, FolderLock), FolderError> {
-    let lock = FolderLock::take(&settings.data)?;
-    let disk = RealDisk::open(&settings.data).map_err(|source| FolderError::Disk {
+pub fn open(settings: &Settings) -> Result<(Parts, DataDirLock), DataDirError> {
+    let lock = DataDirLock::take(&settings.data)?;
+    let disk = RealDisk::open(&settings.data).map_err(|source| DataDirError::Disk {
         doing: format!("open data directory {}", settings.data.display()),
         source,
     })?;
@@ -49,7 +49,7 @@ pub fn open(settings: &Settings) -> Result<(Parts, FolderLock), FolderError> {
     let indexes = Arc::new(SledIndexes::new(disk.root(), settings.chunks.index_cache_mib << 20));
     let parts = Parts {
         clock: Arc::new(RealClock),
-        dice: Arc::new(OsDice),
+        dice: Arc::new(OsRandom),
         disk: Arc::new(disk),
         dial: Arc::new(Tcp),
         listen: Arc::new(Tcp),
@@ -78,9 +78,9 @@ impl Clock for RealClock {
 }
 
 /// The operating system's random number generator.
-pub struct OsDice;
+pub struct OsRandom;
 
-impl Dice for OsDice {
+impl RandomSource for OsRandom {
     fn roll(&self) -> u64 {
         // Without randomness, ids may collide and record stamps may be forged, so the node cannot continue.
         OsRng.try_next_u64().expect("the operating system provides random bytes")
@@ -177,6 +177,9 @@ impl DatagramSocket for UdpDatagrams {
     }
 }
 
+#[doc(hidden)]
+pub use OsRandom as OsDice;
+
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
@@ -184,7 +187,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn datagrams_arrive_whole_with_their_sender_and_are_cut_to_the_buffer() {
+    async fn datagrams_arrive_with_their_sender_and_are_truncated_to_the_buffer() {
         let a = Udp.bind("127.0.0.1:0").await.unwrap();
         let b = Udp.bind("127.0.0.1:0").await.unwrap();
         let (from, to) = (a.local_addr().unwrap(), b.local_addr().unwrap());
@@ -199,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn datagrams_that_are_sent_at_once_can_be_told_apart() {
+    async fn batched_datagrams_keep_their_boundaries() {
         let a = Udp.bind("127.0.0.1:0").await.unwrap();
         let b = Udp.bind("127.0.0.1:0").await.unwrap();
         let sent = &[vec![1; 1200], vec![2; 1200], vec![3; 70]][..a.at_once().0.min(3)];
@@ -214,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_in_numbers_is_where_datagrams_go() {
+    async fn a_numeric_address_resolves_to_itself() {
         assert_eq!(Udp.find("127.0.0.1:7400").await.unwrap(), SocketAddr::from(([127, 0, 0, 1], 7400)));
         assert!(Udp.find("no port").await.is_err());
     }

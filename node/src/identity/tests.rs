@@ -41,21 +41,21 @@ impl Disk for SmallFiles {
     }
 }
 
-fn somebody() -> Identity {
+fn test_identity() -> Identity {
     Identity { site: SiteId(77), site_name: "north west".into(), node: NodeId(3), incarnation: Incarnation(u64::MAX) }
 }
 
 #[tokio::test]
-async fn what_a_folder_was_told_it_says_again() {
+async fn identity_and_markers_round_trip() {
     let disk = SmallFiles::default();
-    let folder = Folder(&disk);
+    let folder = DataDir(&disk);
     folder.must_be_fresh().await.unwrap();
     assert_eq!(folder.identity().await.unwrap(), None);
     assert_eq!(folder.joining(5).await.unwrap(), folder.joining(6).await.unwrap());
     folder.must_be_fresh().await.unwrap();
-    folder.set_identity(&somebody()).await.unwrap();
-    assert_eq!(folder.identity().await.unwrap(), Some(somebody()));
-    assert!(matches!(folder.must_be_fresh().await, Err(FolderError::Taken { node: NodeId(3), .. })));
+    folder.set_identity(&test_identity()).await.unwrap();
+    assert_eq!(folder.identity().await.unwrap(), Some(test_identity()));
+    assert!(matches!(folder.must_be_fresh().await, Err(DataDirError::Taken { node: NodeId(3), .. })));
     let mark = Bootstrap { groups: 2, replication: 3 };
     folder.set_bootstrap(Some(mark)).await.unwrap();
     assert_eq!(folder.bootstrap().await.unwrap(), Some(mark));
@@ -67,10 +67,10 @@ async fn what_a_folder_was_told_it_says_again() {
 }
 
 #[tokio::test]
-async fn a_folder_of_another_format_is_refused_with_what_to_do() {
+async fn an_unsupported_format_is_rejected_with_a_remedy() {
     let disk = SmallFiles::default();
-    let folder = Folder(&disk);
-    folder.set_identity(&somebody()).await.unwrap();
+    let folder = DataDir(&disk);
+    folder.set_identity(&test_identity()).await.unwrap();
     for other in [OLDEST_FORMAT - 1, FORMAT + 1] {
         folder.write(FORMAT_FILE, &[("format", other.to_string())]).await.unwrap();
         let error = folder.identity().await.unwrap_err().to_string();
@@ -80,10 +80,10 @@ async fn a_folder_of_another_format_is_refused_with_what_to_do() {
 }
 
 #[tokio::test]
-async fn damage_at_any_byte_is_noticed() {
+async fn corruption_of_any_byte_is_detected() {
     let disk = SmallFiles::default();
-    let folder = Folder(&disk);
-    folder.set_identity(&somebody()).await.unwrap();
+    let folder = DataDir(&disk);
+    folder.set_identity(&test_identity()).await.unwrap();
     folder.set_last_map(b"map").await.unwrap();
     for file in [IDENTITY_FILE, FORMAT_FILE] {
         let good = disk.read_small(Path::new(file)).await.unwrap();
@@ -91,9 +91,9 @@ async fn damage_at_any_byte_is_noticed() {
             let mut bad = good.to_vec();
             bad[at] ^= 0x15;
             disk.write_small(Path::new(file), &bad).await.unwrap();
-            assert!(matches!(folder.identity().await, Err(FolderError::Damaged { .. })), "{file} byte {at}");
+            assert!(matches!(folder.identity().await, Err(DataDirError::Damaged { .. })), "{file} byte {at}");
             disk.write_small(Path::new(file), &good[..at]).await.unwrap();
-            assert!(matches!(folder.identity().await, Err(FolderError::Damaged { .. })), "{file} truncated at {at}");
+            assert!(matches!(folder.identity().await, Err(DataDirError::Damaged { .. })), "{file} truncated at {at}");
         }
         disk.write_small(Path::new(file), &good).await.unwrap();
     }
@@ -102,17 +102,17 @@ async fn damage_at_any_byte_is_noticed() {
 }
 
 #[tokio::test]
-async fn a_folder_with_other_things_in_it_is_refused() {
+async fn a_directory_with_unrelated_files_is_rejected() {
     let disk = SmallFiles::default();
     disk.write_small(Path::new("holiday.jpg"), b"x").await.unwrap();
-    assert!(matches!(Folder(&disk).must_be_fresh().await, Err(FolderError::Foreign { .. })));
+    assert!(matches!(DataDir(&disk).must_be_fresh().await, Err(DataDirError::Foreign { .. })));
 }
 
 #[test]
-fn two_holders_of_one_folder_are_refused() {
+fn the_directory_lock_is_exclusive() {
     let folder = tempfile::tempdir().unwrap();
-    let first = FolderLock::take(folder.path()).unwrap();
-    assert!(matches!(FolderLock::take(folder.path()), Err(FolderError::InUse { .. })));
+    let first = DataDirLock::take(folder.path()).unwrap();
+    assert!(matches!(DataDirLock::take(folder.path()), Err(DataDirError::InUse { .. })));
     drop(first);
-    FolderLock::take(folder.path()).unwrap();
+    DataDirLock::take(folder.path()).unwrap();
 }

@@ -11,7 +11,7 @@ use weft_core::ids::{Ino, VolumeId};
 
 /// The leases that a claim covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Claimed {
+pub(crate) enum ClaimScope {
     /// The leases on a directory.
     Dir(VolumeId, Ino),
     /// All leases in a volume.
@@ -22,7 +22,7 @@ pub(crate) enum Claimed {
 
 /// The active claims, reference-counted.
 #[derive(Default)]
-pub(crate) struct Claims(Mutex<BTreeMap<Claimed, usize>>);
+pub(crate) struct Claims(Mutex<BTreeMap<ClaimScope, usize>>);
 
 impl Claims {
     /// Starts an empty claim for one request.
@@ -31,27 +31,27 @@ impl Claims {
     }
 
     /// Whether new read leases on a directory are blocked.
-    pub(crate) fn keep_readers_out(&self, volume: VolumeId, dir: Ino) -> bool {
+    pub(crate) fn blocks_read_leases(&self, volume: VolumeId, dir: Ino) -> bool {
         let all = self.0.lock();
-        all.contains_key(&Claimed::Dir(volume, dir)) || all.contains_key(&Claimed::Volume(volume))
+        all.contains_key(&ClaimScope::Dir(volume, dir)) || all.contains_key(&ClaimScope::Volume(volume))
     }
 
     /// Whether new write leases in a volume are blocked.
-    pub(crate) fn keep_writers_out(&self, volume: VolumeId) -> bool {
+    pub(crate) fn blocks_write_leases(&self, volume: VolumeId) -> bool {
         let all = self.0.lock();
-        all.contains_key(&Claimed::Writers(volume)) || all.contains_key(&Claimed::Volume(volume))
+        all.contains_key(&ClaimScope::Writers(volume)) || all.contains_key(&ClaimScope::Volume(volume))
     }
 }
 
 /// The claims of one request, released on drop.
 pub(crate) struct Claim<'a> {
     of: &'a Claims,
-    all: BTreeSet<Claimed>,
+    all: BTreeSet<ClaimScope>,
 }
 
 impl Claim<'_> {
     /// Extends the claim. Idempotent.
-    pub(crate) fn add(&mut self, wanted: Claimed) {
+    pub(crate) fn add(&mut self, wanted: ClaimScope) {
         if self.all.insert(wanted) {
             *self.of.0.lock().entry(wanted).or_default() += 1;
         }
@@ -83,26 +83,26 @@ mod tests {
     const DIR: Ino = Ino(7);
 
     #[test]
-    fn nothing_is_given_until_the_last_who_wants_it_has_it() {
+    fn grants_are_blocked_until_the_last_claim_is_dropped() {
         let claims = Claims::default();
         let (mut first, mut second) = (claims.begin(), claims.begin());
-        VOLUMES.iter().for_each(|volume| first.add(Claimed::Writers(*volume)));
-        [(); 2].iter().for_each(|()| second.add(Claimed::Writers(VOLUMES[1])));
+        VOLUMES.iter().for_each(|volume| first.add(ClaimScope::Writers(*volume)));
+        [(); 2].iter().for_each(|()| second.add(ClaimScope::Writers(VOLUMES[1])));
         drop(first);
-        assert_eq!(VOLUMES.map(|volume| claims.keep_writers_out(volume)), [false, true]);
-        assert!(!claims.keep_readers_out(VOLUMES[1], DIR), "a claim on write leases does not block read leases");
+        assert_eq!(VOLUMES.map(|volume| claims.blocks_write_leases(volume)), [false, true]);
+        assert!(!claims.blocks_read_leases(VOLUMES[1], DIR), "a claim on write leases does not block read leases");
         drop(second);
-        assert!(!claims.keep_writers_out(VOLUMES[1]) && claims.0.lock().is_empty());
+        assert!(!claims.blocks_write_leases(VOLUMES[1]) && claims.0.lock().is_empty());
     }
 
     #[test]
-    fn a_volume_is_wanted_with_all_that_is_in_it() {
+    fn a_volume_claim_covers_all_its_directories() {
         let claims = Claims::default();
         let mut claim = claims.begin();
-        claim.add(Claimed::Dir(VOLUMES[0], DIR));
-        let out = |volume, dir| (claims.keep_readers_out(volume, dir), claims.keep_writers_out(volume));
+        claim.add(ClaimScope::Dir(VOLUMES[0], DIR));
+        let out = |volume, dir| (claims.blocks_read_leases(volume, dir), claims.blocks_write_leases(volume));
         assert_eq!((out(VOLUMES[0], DIR), out(VOLUMES[0], Ino(8))), ((true, false), (false, false)));
-        claim.add(Claimed::Volume(VOLUMES[0]));
+        claim.add(ClaimScope::Volume(VOLUMES[0]));
         assert_eq!((out(VOLUMES[0], Ino(8)), out(VOLUMES[1], DIR)), ((true, true), (false, false)));
     }
 }

@@ -31,18 +31,18 @@ use crate::node::stopped;
 use crate::site::peers::Peers;
 
 /// Interval between passes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum files per pass. The next pass resumes after the last one.
-const FILES: usize = 64;
+const MAX_FILES_PER_PASS: usize = 64;
 /// Maximum consecutive steps for one file, for fairness.
-const STEPS: usize = 8;
+const MAX_STEPS_PER_FILE: usize = 8;
 /// A file's tail with fewer extents than this is deferred, because a rescan from the start may find more to combine it
 /// with.
-const FEWEST: usize = 16;
+const MIN_TAIL_EXTENTS: usize = 16;
 /// Maximum number of per-file cursors. Beyond it all are dropped, which costs a rescan.
-const MOST: usize = 4096;
+const MAX_CURSORS: usize = 4096;
 /// An upload session that is idle for this long is ended.
-const IDLE: Duration = Duration::from_secs(600);
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Allocates a client id from the cluster group.
 pub(crate) type NewClient = Box<dyn Fn() -> BoxFuture<'static, Result<ClientId, Refusal>> + Send + Sync>;
@@ -58,12 +58,12 @@ pub(crate) struct Compacted {
 
 /// A leader's compaction state for one group.
 #[derive(Default)]
-struct Table {
+struct CompactionState {
     uploaders: BTreeMap<SpaceId, Uploader>,
     /// The next pass resumes after this file.
     after: Option<(VolumeId, Ino)>,
     /// The offset up to which each file has been scanned.
-    places: BTreeMap<(VolumeId, Ino), u64>,
+    cursors: BTreeMap<(VolumeId, Ino), u64>,
 }
 
 struct Uploader {
@@ -74,26 +74,26 @@ struct Uploader {
 
 /// The action to take on a batch of gathered extents.
 #[derive(Debug, PartialEq, Eq)]
-enum Todo {
+enum Action {
     /// Move them into a chunk.
     Swap,
     /// The whole file has too few inline extents: mark it as done.
-    Settle,
+    Finish,
     /// Continue scanning from this offset.
-    GoOn(u64),
+    Skip(u64),
 }
 
 /// Compacts the groups that this node leads, until the node stops.
 pub(crate) async fn run(groups: Arc<Groups>, peers: Peers, client: NewClient, mut stop: watch::Receiver<bool>) {
-    let mut tables: BTreeMap<GroupId, Table> = BTreeMap::new();
+    let mut tables: BTreeMap<GroupId, CompactionState> = BTreeMap::new();
     let work = async {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(PASS_INTERVAL).await;
             let led: Vec<_> = groups.all().into_iter().filter(|group| group.leading()).collect();
             for group in &led {
                 let table = tables.entry(group.id()).or_default();
-                let mut leader = Leader { groups: &groups, peers: &peers, client: &client, group, table };
-                match leader.look().await {
+                let mut leader = Compactor { groups: &groups, peers: &peers, client: &client, group, table };
+                match leader.run_pass().await {
                     Ok(()) | Err(Refusal::NotLeader { .. } | Refusal::Busy { .. }) => {}
                     Err(refusal) => tracing::info!(group = %group.id(), %refusal, "compaction failed; will retry"),
                 }
@@ -107,16 +107,16 @@ pub(crate) async fn run(groups: Arc<Groups>, peers: Peers, client: NewClient, mu
     }
 }
 
-struct Leader<'a> {
+struct Compactor<'a> {
     groups: &'a Groups,
     peers: &'a Peers,
     client: &'a NewClient,
     group: &'a Group,
-    table: &'a mut Table,
+    table: &'a mut CompactionState,
 }
 
-impl Leader<'_> {
-    async fn look(&mut self) -> Result<(), Refusal> {
+impl Compactor<'_> {
+    async fn run_pass(&mut self) -> Result<(), Refusal> {
         // Repeated on every pass, because the session table is reset when leadership changes.
         for (space, uploader) in &self.table.uploaders {
             let mut sessions = self.group.sessions().lock();
@@ -124,13 +124,13 @@ impl Leader<'_> {
             // No upload is in flight at this point.
             sessions.named_below((uploader.client, *space), uploader.counter + 1);
         }
-        let files = self.group.read_local(|view| compact::waiting(view, self.table.after, FILES))?;
-        self.table.after = files.last().filter(|_| files.len() == FILES).copied();
+        let files = self.group.read_local(|view| compact::waiting(view, self.table.after, MAX_FILES_PER_PASS))?;
+        self.table.after = files.last().filter(|_| files.len() == MAX_FILES_PER_PASS).copied();
         if files.is_empty() {
             return self.end_idle().await;
         }
-        if self.table.places.len() > MOST {
-            self.table.places.clear();
+        if self.table.cursors.len() > MAX_CURSORS {
+            self.table.cursors.clear();
         }
         for (volume, ino) in files {
             match self.compact(volume, ino).await {
@@ -144,27 +144,27 @@ impl Leader<'_> {
 
     /// Runs a bounded number of compaction steps on one file.
     async fn compact(&mut self, volume: VolumeId, ino: Ino) -> Result<(), Refusal> {
-        let mut from = self.table.places.remove(&(volume, ino)).unwrap_or(0);
-        for _ in 0..STEPS {
+        let mut from = self.table.cursors.remove(&(volume, ino)).unwrap_or(0);
+        for _ in 0..MAX_STEPS_PER_FILE {
             let gathered = self.group.read_local(|view| compact::gather(view, volume, ino, from))?.unwrap_or_default();
-            let more = match todo(&gathered, from) {
-                Todo::GoOn(to) => {
+            let more = match next_action(&gathered, from) {
+                Action::Skip(to) => {
                     from = to;
                     continue;
                 }
-                Todo::Settle => {
+                Action::Finish => {
                     let none = ChunkId { client: ClientId(0), counter: 0 };
                     self.step(volume, ino, none, 0, Vec::new()).await?;
                     return Ok(());
                 }
-                Todo::Swap => self.swap(volume, ino, &gathered).await?,
+                Action::Swap => self.swap(volume, ino, &gathered).await?,
             };
             if !more {
                 return Ok(());
             }
             from = gathered.more_from.unwrap_or(0);
         }
-        self.table.places.insert((volume, ino), from);
+        self.table.cursors.insert((volume, ino), from);
         Ok(())
     }
 
@@ -223,7 +223,7 @@ impl Leader<'_> {
     }
 
     async fn end_idle(&mut self) -> Result<(), Refusal> {
-        let idle = |(_, uploader): &(&SpaceId, &Uploader)| uploader.used.elapsed() >= IDLE;
+        let idle = |(_, uploader): &(&SpaceId, &Uploader)| uploader.used.elapsed() >= SESSION_IDLE_TIMEOUT;
         let Some(space) = self.table.uploaders.iter().find(idle).map(|(space, _)| *space) else { return Ok(()) };
         if let Some(Uploader { client, .. }) = self.table.uploaders.remove(&space) {
             self.group.propose(None, Command::EndSession { client, space }).await?;
@@ -232,12 +232,12 @@ impl Leader<'_> {
     }
 }
 
-fn todo(gathered: &Gathered, from: u64) -> Todo {
+fn next_action(gathered: &Gathered, from: u64) -> Action {
     match gathered {
-        Gathered { extents: 0, more_from: Some(to), .. } => Todo::GoOn(*to),
-        Gathered { extents, more_from: None, .. } if from == 0 && *extents < COMPACT_FROM as usize => Todo::Settle,
-        Gathered { extents, more_from: None, .. } if from > 0 && *extents < FEWEST => Todo::GoOn(0),
-        _ => Todo::Swap,
+        Gathered { extents: 0, more_from: Some(to), .. } => Action::Skip(*to),
+        Gathered { extents, more_from: None, .. } if from == 0 && *extents < COMPACT_FROM as usize => Action::Finish,
+        Gathered { extents, more_from: None, .. } if from > 0 && *extents < MIN_TAIL_EXTENTS => Action::Skip(0),
+        _ => Action::Swap,
     }
 }
 
@@ -250,15 +250,15 @@ mod tests {
     }
 
     #[test]
-    fn little_is_left_where_it_is_and_much_moves() {
-        assert_eq!(todo(&gathered(64, None), 0), Todo::Swap);
-        assert_eq!(todo(&gathered(63, None), 0), Todo::Settle, "below the compaction threshold");
-        assert_eq!(todo(&gathered(0, None), 0), Todo::Settle, "the file was deleted or overwritten");
+    fn only_large_enough_batches_are_compacted() {
+        assert_eq!(next_action(&gathered(64, None), 0), Action::Swap);
+        assert_eq!(next_action(&gathered(63, None), 0), Action::Finish, "below the compaction threshold");
+        assert_eq!(next_action(&gathered(0, None), 0), Action::Finish, "the file was deleted or overwritten");
         // The tail may be small while new inline extents have accumulated before the cursor.
-        assert_eq!(todo(&gathered(15, None), 500), Todo::GoOn(0));
-        assert_eq!(todo(&gathered(16, None), 500), Todo::Swap);
+        assert_eq!(next_action(&gathered(15, None), 500), Action::Skip(0));
+        assert_eq!(next_action(&gathered(16, None), 500), Action::Swap);
         // Inline extents are sparse among many chunk extents.
-        assert_eq!(todo(&gathered(0, Some(900)), 500), Todo::GoOn(900));
-        assert_eq!(todo(&gathered(1, Some(900)), 0), Todo::Swap);
+        assert_eq!(next_action(&gathered(0, Some(900)), 500), Action::Skip(900));
+        assert_eq!(next_action(&gathered(1, Some(900)), 0), Action::Swap);
     }
 }

@@ -38,21 +38,21 @@ use super::groups::Groups;
 use crate::chunk::delete;
 
 /// Interval between passes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a deletion that some member did not confirm.
-const TRY_AGAIN: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Freed chunks per read, and per delete request.
 const PAGE: usize = 512;
 /// Maximum pages per pass. The next pass resumes after the last one.
-const PAGES: usize = 16;
+const MAX_PAGES_PER_PASS: usize = 16;
 /// Maximum concurrent deletions, each sent to all members of a placement group.
-const ABREAST: usize = 4;
+const CONCURRENCY: usize = 4;
 /// Maximum entries in each of the in-memory tables. Beyond it, newly freed chunks wait for a free entry, and completed
 /// deletions are forgotten and repeated.
-const MOST: usize = 200_000;
+const MAX_TRACKED: usize = 200_000;
 
 /// Minimum interval between log entries that record a client's watermark.
-const SAY_EVERY: Duration = Duration::from_secs(5);
+const WATERMARK_INTERVAL: Duration = Duration::from_secs(5);
 
 type Key = (SpaceId, ChunkId);
 
@@ -63,11 +63,11 @@ pub(crate) struct GarbageTable {
     waits: BTreeMap<Key, (Instant, Duration)>,
     /// Chunks deleted on all members, by uploader, as inclusive ranges of counters.
     deleted: BTreeMap<(SpaceId, ClientId), BTreeMap<u64, u64>>,
-    stretches: usize,
+    ranges: usize,
     /// The last tombstone read.
     cursor: Option<Key>,
     /// When each client's watermark was last proposed.
-    said: BTreeMap<(SpaceId, ClientId), Instant>,
+    watermark_proposed: BTreeMap<(SpaceId, ClientId), Instant>,
 }
 
 /// The actions due for a page of freed chunks.
@@ -99,7 +99,7 @@ impl GarbageTable {
             let key = (freed.space, freed.chunk);
             let (since, wait) = match self.waits.get(&key) {
                 Some(waits) => *waits,
-                None if self.waits.len() >= MOST => continue,
+                None if self.waits.len() >= MAX_TRACKED => continue,
                 None => *self.waits.entry(key).or_insert((now, keep)),
             };
             if now.saturating_duration_since(since) >= wait {
@@ -112,12 +112,12 @@ impl GarbageTable {
     /// Records that some member did not confirm a deletion. If the table is more than half full, the chunk gives up its
     /// entry and is picked up again later. Otherwise a long outage of one member would stop the others from deleting
     /// newly freed chunks.
-    pub(crate) fn not_everywhere(&mut self, freed: &Freed, now: Instant) {
+    pub(crate) fn unconfirmed(&mut self, freed: &Freed, now: Instant) {
         let key = (freed.space, freed.chunk);
-        if self.waits.len() > MOST / 2 {
+        if self.waits.len() > MAX_TRACKED / 2 {
             self.waits.remove(&key);
         } else {
-            self.waits.insert(key, (now, TRY_AGAIN));
+            self.waits.insert(key, (now, RETRY_DELAY));
         }
     }
 
@@ -127,53 +127,64 @@ impl GarbageTable {
         if self.is_deleted(freed) {
             return;
         }
-        if self.stretches >= MOST {
+        if self.ranges >= MAX_TRACKED {
             self.deleted.clear();
-            self.stretches = 0;
+            self.ranges = 0;
         }
         let counter = freed.chunk.counter;
-        let stretches = self.deleted.entry((freed.space, freed.chunk.client)).or_default();
+        let ranges = self.deleted.entry((freed.space, freed.chunk.client)).or_default();
         let (mut first, mut last) = (counter, counter);
-        let before = stretches.range(..counter).next_back().map(|(first, last)| (*first, *last));
+        let before = ranges.range(..counter).next_back().map(|(first, last)| (*first, *last));
         if let Some((its_first, _)) = before.filter(|(_, its_last)| its_last.checked_add(1) == Some(counter)) {
             first = its_first;
         }
         if let Some(after) = counter.checked_add(1)
-            && let Some(its_last) = stretches.remove(&after)
+            && let Some(its_last) = ranges.remove(&after)
         {
             last = its_last;
-            self.stretches -= 1;
+            self.ranges -= 1;
         }
-        if stretches.insert(first, last).is_none() {
-            self.stretches += 1;
+        if ranges.insert(first, last).is_none() {
+            self.ranges += 1;
         }
     }
 
     /// Drops the deleted ranges of a client whose tombstones were removed.
-    fn forgotten(&mut self, space: SpaceId, client: ClientId) {
+    fn drop_ranges(&mut self, space: SpaceId, client: ClientId) {
         // Dropping all ranges is safe: any chunk that still has a tombstone is just deleted again.
-        if let Some(stretches) = self.deleted.remove(&(space, client)) {
-            self.stretches -= stretches.len();
+        if let Some(ranges) = self.deleted.remove(&(space, client)) {
+            self.ranges -= ranges.len();
         }
     }
 
     /// Whether to propose a client's watermark: only if it makes some tombstone unnecessary, and subject to a rate
     /// limit.
-    pub(crate) fn should_say(&mut self, of: (SpaceId, ClientId), kept: u64, named_below: u64, now: Instant) -> bool {
-        if named_below <= kept || self.said.get(&of).is_some_and(|at| now.saturating_duration_since(*at) < SAY_EVERY) {
+    pub(crate) fn should_propose_watermark(
+        &mut self,
+        of: (SpaceId, ClientId),
+        kept: u64,
+        named_below: u64,
+        now: Instant,
+    ) -> bool {
+        if named_below <= kept
+            || self
+                .watermark_proposed
+                .get(&of)
+                .is_some_and(|at| now.saturating_duration_since(*at) < WATERMARK_INTERVAL)
+        {
             return false;
         }
-        if self.said.len() >= MOST {
-            self.said.clear();
+        if self.watermark_proposed.len() >= MAX_TRACKED {
+            self.watermark_proposed.clear();
         }
-        self.said.insert(of, now);
+        self.watermark_proposed.insert(of, now);
         true
     }
 
     fn is_deleted(&self, freed: &Freed) -> bool {
         let counter = freed.chunk.counter;
-        let stretches = self.deleted.get(&(freed.space, freed.chunk.client));
-        let stretch = stretches.and_then(|stretches| stretches.range(..=counter).next_back());
+        let ranges = self.deleted.get(&(freed.space, freed.chunk.client));
+        let stretch = ranges.and_then(|ranges| ranges.range(..=counter).next_back());
         stretch.is_some_and(|(_, last)| *last >= counter)
     }
 }
@@ -182,13 +193,13 @@ impl GarbageTable {
 pub(super) async fn run(node: Weak<Groups>) {
     let mut tables: BTreeMap<GroupId, GarbageTable> = BTreeMap::new();
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(PASS_INTERVAL).await;
         let Some(groups) = node.upgrade() else { return };
         let led: Vec<_> = groups.all().into_iter().filter(|group| group.leading()).collect();
         tables.retain(|id, _| led.iter().any(|group| group.id() == *id));
         for group in led {
             let table = tables.entry(group.id()).or_default();
-            match look(&groups, &group, table).await {
+            match run_pass(&groups, &group, table).await {
                 Ok(()) | Err(Refusal::NotLeader { .. } | Refusal::Busy { .. }) => {}
                 Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "chunk garbage collection failed"),
             }
@@ -196,9 +207,9 @@ pub(super) async fn run(node: Weak<Groups>) {
     }
 }
 
-async fn look(groups: &Groups, group: &Group, table: &mut GarbageTable) -> Result<(), Refusal> {
+async fn run_pass(groups: &Groups, group: &Group, table: &mut GarbageTable) -> Result<(), Refusal> {
     let mut all = Due::default();
-    for _ in 0..PAGES {
+    for _ in 0..MAX_PAGES_PER_PASS {
         let page = group.read_local(|view| garbage::freed(view, table.cursor, PAGE))?;
         table.cursor = page.last().filter(|_| page.len() == PAGE).map(|last| (last.space, last.chunk));
         let due = table.due(&page, Instant::now(), groups.keep_freed());
@@ -212,8 +223,8 @@ async fn look(groups: &Groups, group: &Group, table: &mut GarbageTable) -> Resul
         }
     }
     for ((space, client), lowest) in std::mem::take(&mut all.kept) {
-        let counter = group.sessions().lock().names_none_below((client, space));
-        if table.should_say((space, client), lowest, counter, Instant::now()) {
+        let counter = group.sessions().lock().watermark((client, space));
+        if table.should_propose_watermark((space, client), lowest, counter, Instant::now()) {
             // The next pass removes the tombstones that this makes unnecessary.
             group.propose(None, Command::NameNoneBelow { client, space, counter }).await?;
         }
@@ -223,11 +234,11 @@ async fn look(groups: &Groups, group: &Group, table: &mut GarbageTable) -> Resul
         batches.extend(chunks.chunks(PAGE).map(|part| (pg, part.to_vec())));
     }
     let batches = batches.into_iter().map(|(pg, chunks)| delete_all(groups, pg, chunks));
-    let mut batches = futures::stream::iter(batches).buffer_unordered(ABREAST);
+    let mut batches = futures::stream::iter(batches).buffer_unordered(CONCURRENCY);
     while let Some((pg, part, result)) = batches.next().await {
         if let Err(why) = result {
             tracing::debug!(group = %group.id(), %pg, %why, "deletion of unreferenced chunks is incomplete; will retry");
-            part.iter().for_each(|freed| table.not_everywhere(freed, Instant::now()));
+            part.iter().for_each(|freed| table.unconfirmed(freed, Instant::now()));
             continue;
         }
         tracing::debug!(group = %group.id(), %pg, chunks = part.len(), "deleted unreferenced chunks");
@@ -245,7 +256,7 @@ async fn look(groups: &Groups, group: &Group, table: &mut GarbageTable) -> Resul
         }
         if table.cursor.is_none() {
             let clients: BTreeSet<ClientId> = chunks.iter().map(|chunk| chunk.client).collect();
-            clients.into_iter().for_each(|client| table.forgotten(space, client));
+            clients.into_iter().for_each(|client| table.drop_ranges(space, client));
         }
     }
     Ok(())
@@ -288,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_freed_chunk_waits_is_deleted_once_and_forgotten_when_its_session_has_ended() {
+    fn a_freed_chunk_is_deleted_after_the_grace_period_and_its_tombstone_after_the_session() {
         let start = Instant::now();
         let mut table = GarbageTable::default();
         let page: Vec<Freed> = (0..10).map(|counter| freed(counter, false)).collect();
@@ -297,8 +308,8 @@ mod tests {
         let due = table.due(&page, start + KEEP, KEEP);
         assert_eq!((due.delete[&PgId(0)].len(), due.delete[&PgId(1)].len(), due.forget.len()), (5, 5, 0));
         assert!(due.kept.is_empty(), "not deleted yet");
-        table.not_everywhere(&page[4], start + KEEP);
-        let due = table.due(&page, start + KEEP + TRY_AGAIN / 2, KEEP);
+        table.unconfirmed(&page[4], start + KEEP);
+        let due = table.due(&page, start + KEEP + RETRY_DELAY / 2, KEEP);
         assert_eq!(due.delete[&PgId(0)].len(), 4, "an unconfirmed deletion waits for the retry delay");
         page.iter().filter(|freed| freed.chunk.counter != 4).for_each(|freed| table.deleted(freed));
         let due = table.due(&page, start + 2 * KEEP, KEEP);
@@ -311,52 +322,52 @@ mod tests {
     }
 
     #[test]
-    fn however_much_a_member_has_to_delete_the_others_go_on() {
+    fn a_backlog_for_one_member_does_not_block_new_deletions() {
         let start = Instant::now();
         let mut table = GarbageTable::default();
-        let all: Vec<Freed> = (0..=MOST as u64).map(|counter| freed(counter, false)).collect();
-        let last = all[MOST];
+        let all: Vec<Freed> = (0..=MAX_TRACKED as u64).map(|counter| freed(counter, false)).collect();
+        let last = all[MAX_TRACKED];
         let has_last = |due: &Due| due.delete.get(&last.pg).is_some_and(|chunks| chunks.contains(&last));
         table.due(&all, start, KEEP);
         let due = table.due(&all, start + KEEP, KEEP);
-        assert_eq!(due.delete.values().map(Vec::len).sum::<usize>(), MOST);
+        assert_eq!(due.delete.values().map(Vec::len).sum::<usize>(), MAX_TRACKED);
         assert!(!has_last(&due), "the table is full");
-        due.delete.values().flatten().for_each(|freed| table.not_everywhere(freed, start + KEEP));
+        due.delete.values().flatten().for_each(|freed| table.unconfirmed(freed, start + KEEP));
         // The new chunk takes an entry before the evicted ones are seen again.
-        table.due(&all[MOST..], start + KEEP, KEEP);
+        table.due(&all[MAX_TRACKED..], start + KEEP, KEEP);
         assert!(has_last(&table.due(&all, start + 2 * KEEP, KEEP)));
     }
 
     #[test]
-    fn what_a_client_says_is_kept_where_it_helps_and_not_too_often() {
+    fn watermarks_are_proposed_only_when_useful_and_are_rate_limited() {
         let start = Instant::now();
         let mut table = GarbageTable::default();
         let page: Vec<Freed> = (5..10).map(|counter| freed(counter, false)).collect();
         page.iter().for_each(|freed| table.deleted(freed));
         let of = (SpaceId(1), ClientId(7));
         assert_eq!(table.due(&page, start, KEEP).kept, BTreeMap::from([(of, 5)]));
-        assert!(!table.should_say(of, 5, 0, start), "the client reported no watermark");
-        assert!(!table.should_say(of, 5, 5, start), "the client may still reference the first chunk");
-        assert!(table.should_say(of, 5, 6, start));
-        assert!(!table.should_say(of, 6, 10, start + SAY_EVERY / 2));
-        assert!(table.should_say(of, 6, 10, start + SAY_EVERY));
+        assert!(!table.should_propose_watermark(of, 5, 0, start), "the client reported no watermark");
+        assert!(!table.should_propose_watermark(of, 5, 5, start), "the client may still reference the first chunk");
+        assert!(table.should_propose_watermark(of, 5, 6, start));
+        assert!(!table.should_propose_watermark(of, 6, 10, start + WATERMARK_INTERVAL / 2));
+        assert!(table.should_propose_watermark(of, 6, 10, start + WATERMARK_INTERVAL));
     }
 
     #[test]
-    fn what_was_deleted_is_remembered_in_stretches() {
+    fn deleted_chunks_are_merged_into_ranges() {
         let mut table = GarbageTable::default();
         let mut plain = BTreeSet::new();
         for n in 0..3000u64 {
             let counter = n.wrapping_mul(7919) % 1000;
             table.deleted(&freed(counter, false));
             plain.insert(counter);
-            let stretches = plain.iter().filter(|counter| !plain.contains(&(**counter + 1))).count();
-            assert_eq!(table.stretches, stretches);
-            assert_eq!(table.deleted.values().map(BTreeMap::len).sum::<usize>(), stretches);
+            let ranges = plain.iter().filter(|counter| !plain.contains(&(**counter + 1))).count();
+            assert_eq!(table.ranges, ranges);
+            assert_eq!(table.deleted.values().map(BTreeMap::len).sum::<usize>(), ranges);
             for probe in [counter, counter + 1, counter.wrapping_sub(1)] {
                 assert_eq!(table.is_deleted(&freed(probe, false)), plain.contains(&probe));
             }
         }
-        assert_eq!(table.stretches, 1);
+        assert_eq!(table.ranges, 1);
     }
 }

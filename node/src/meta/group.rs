@@ -24,10 +24,10 @@ use weft_core::time::Timestamp;
 use weft_core::view::{View, ViewError};
 
 use super::claims::{Claim, Claims};
+use super::invalidation::Invalidations;
 use super::leases::{LeaseCounts, LeaseTable};
-use super::locks::LockLine;
+use super::locks::LockQueue;
 use super::machine::Machine;
-use super::notices::Notices;
 use super::raft::{Consensus, GroupStatus};
 use super::reads::Reads;
 use super::sessions::{InodeKey, SessionTable};
@@ -35,19 +35,19 @@ use crate::parts::Clock;
 use crate::site::map::MapCell;
 
 /// Maximum proposals in flight. Beyond it callers get `Busy` (backpressure).
-const IN_FLIGHT: usize = 8192;
+const MAX_IN_FLIGHT: usize = 8192;
 /// The retry delay sent with `Busy`.
 pub(super) const RETRY_AFTER_MS: u32 = 20;
 /// Default timeout of a proposal.
-const PROPOSE_LIMIT: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a background step waits for read leases to be released. A mount needs at most a second.
-const PATIENCE: Duration = Duration::from_secs(2);
+const BACKGROUND_RECALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a read barrier.
-const READ_LIMIT: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Opening a replica verifies all its records. For this long afterwards, a read error does not trigger another reopen.
-const TRUSTED: Duration = Duration::from_secs(3);
+const REOPEN_HOLDOFF: Duration = Duration::from_secs(3);
 /// Maximum steps taken on behalf of one caller to finish a pending truncation.
-const CUT_STEPS: usize = 4096;
+const MAX_TRUNCATION_STEPS: usize = 4096;
 
 /// This node's replica of a metadata group.
 pub struct Group {
@@ -57,7 +57,7 @@ pub struct Group {
     clock: Arc<dyn Clock>,
     map: MapCell,
     /// The latest timestamp assigned to an entry.
-    stamped: Mutex<Timestamp>,
+    last_timestamp: Mutex<Timestamp>,
     slots: Semaphore,
     reads: Reads,
     leading: watch::Sender<bool>,
@@ -65,15 +65,15 @@ pub struct Group {
     leases: Mutex<LeaseTable>,
     lease_counts: LeaseCounts,
     claims: Claims,
-    notices: Arc<Notices>,
+    notices: Arc<Invalidations>,
     /// Liveness of the sessions that hold file locks, and the lock recalls pending for them.
     lockers: Mutex<LeaseTable>,
-    locks: Mutex<LockLine>,
+    locks: Mutex<LockQueue>,
     opened: Instant,
     /// Signalled when a record cannot be read.
-    doubt: Notify,
+    read_failed: Notify,
     /// Signalled when a user's mirror operation has been applied.
-    ordered: Arc<Notify>,
+    mirror_changed: Arc<Notify>,
 }
 
 impl Group {
@@ -90,8 +90,8 @@ impl Group {
             machine,
             clock,
             map,
-            stamped: Mutex::default(),
-            slots: Semaphore::new(IN_FLIGHT),
+            last_timestamp: Mutex::default(),
+            slots: Semaphore::new(MAX_IN_FLIGHT),
             reads: Reads::default(),
             leading: watch::Sender::new(false),
             sessions: Mutex::default(),
@@ -102,8 +102,8 @@ impl Group {
             lockers: Mutex::default(),
             locks: Mutex::default(),
             opened: Instant::now(),
-            doubt: Notify::new(),
-            ordered: Arc::default(),
+            read_failed: Notify::new(),
+            mirror_changed: Arc::default(),
         }
     }
 
@@ -140,7 +140,7 @@ impl Group {
 
     /// Completes at the first mirror operation applied through this replica after this call.
     pub(crate) fn mirror_ordered(&self) -> impl Future<Output = ()> + use<> {
-        self.ordered.clone().notified_owned()
+        self.mirror_changed.clone().notified_owned()
     }
 
     /// This replica's view of the group.
@@ -154,7 +154,7 @@ impl Group {
     /// The state machine's error. `NotLeader`, `Busy`, `TooLarge`: the command was not accepted. `Unknown`: it may or
     /// may not have been applied; retrying with the same sequence number is safe.
     pub async fn propose(&self, caller: Option<Caller>, command: Command) -> Result<Outcome, Refusal> {
-        self.propose_within(caller, command, PROPOSE_LIMIT).await
+        self.propose_within(caller, command, PROPOSE_TIMEOUT).await
     }
 
     /// [`Group::propose`] with a timeout of `limit`. Conflicting leases and cached locks are recalled, and a pending
@@ -181,19 +181,19 @@ impl Group {
             _ => Asker::GROUP,
         };
         let mut claim = self.claims.begin();
-        self.hold_still(&mut claim, caller.as_ref(), &command, deadline).await?;
+        self.quiesce(&mut claim, caller.as_ref(), &command, deadline).await?;
         let mut entry = Entry { time: Timestamp::default(), caller, command };
         let mut steps = 0;
         loop {
-            let result = match self.foresee(&entry).await? {
+            let result = match self.precheck_lock(&entry).await? {
                 Some(refusal) => Err(refusal),
-                None => self.propose_announced(&mut entry, deadline).await,
+                None => self.propose_with_invalidation(&mut entry, deadline).await,
             };
             if result.is_ok() && matches!(entry.command, Command::Op { op: Op::Mirror(_), .. }) {
-                self.ordered.notify_waiters();
+                self.mirror_changed.notify_waiters();
             }
             if let (Err(Refusal::Locked { ino, client, space, yields }), Some(volume)) = (&result, volume) {
-                match self.make_way((volume, *ino), (*client, *space), *yields, deadline).await? {
+                match self.resolve_lock_conflict((volume, *ino), (*client, *space), *yields, deadline).await? {
                     true => continue,
                     false => return result,
                 }
@@ -202,7 +202,7 @@ impl Group {
             if let Err(Refusal::Leased { volume, dir }) = result
                 && !matches!(entry.command, Command::Op { op: Op::Lease { .. }, .. })
             {
-                self.get_back(&mut claim, &entry.command, (volume, dir), asker, deadline).await?;
+                self.recall_for(&mut claim, &entry.command, (volume, dir), asker, deadline).await?;
                 continue;
             }
             if let Err(Refusal::Undoing { volume }) = result {
@@ -211,7 +211,7 @@ impl Group {
             }
             let (Err(Refusal::CutPending { ino }), Some(volume)) = (&result, volume) else { return result };
             let ino = *ino;
-            if !self.finish_cut(&mut claim, (volume, ino), deadline, &mut steps).await? {
+            if !self.finish_truncation(&mut claim, (volume, ino), deadline, &mut steps).await? {
                 return result;
             }
         }
@@ -221,24 +221,24 @@ impl Group {
     ///
     /// # Errors
     /// `Busy`: conflicting read leases have not been released yet; retry later. Otherwise as [`Group::propose`].
-    pub(super) async fn step_unasked(&self, claim: &mut Claim<'_>, step: Step) -> Result<Outcome, Refusal> {
+    pub(super) async fn background_step(&self, claim: &mut Claim<'_>, step: Step) -> Result<Outcome, Refusal> {
         let now = Instant::now();
-        self.step(claim, step, now + PROPOSE_LIMIT, now + PATIENCE).await
+        self.step(claim, step, now + PROPOSE_TIMEOUT, now + BACKGROUND_RECALL_TIMEOUT).await
     }
 
-    /// Proposes a step, recalling conflicting read leases first. Waits for the recalls until `patient`.
+    /// Proposes a step, recalling conflicting read leases first. Waits for the recalls until `recall_deadline`.
     async fn step(
         &self,
         claim: &mut Claim<'_>,
         step: Step,
         deadline: Instant,
-        patient: Instant,
+        recall_deadline: Instant,
     ) -> Result<Outcome, Refusal> {
         let mut entry = Entry { time: Timestamp::default(), caller: None, command: Command::Step(step) };
         loop {
             match self.propose_once(&mut entry, deadline).await {
                 Err(Refusal::Leased { volume, dir }) => {
-                    self.get_back(claim, &entry.command, (volume, dir), Asker::GROUP, patient).await?;
+                    self.recall_for(claim, &entry.command, (volume, dir), Asker::GROUP, recall_deadline).await?;
                 }
                 reply => return reply,
             }
@@ -262,14 +262,14 @@ impl Group {
     }
 
     /// Proposes steps to finish a file's pending truncation. Returns whether it is finished.
-    async fn finish_cut(
+    async fn finish_truncation(
         &self,
         claim: &mut Claim<'_>,
         (volume, ino): InodeKey,
         deadline: Instant,
         steps: &mut usize,
     ) -> Result<bool, Refusal> {
-        while *steps < CUT_STEPS {
+        while *steps < MAX_TRUNCATION_STEPS {
             *steps += 1;
             match self.step(claim, Step::FinishCut { volume, ino }, deadline, deadline).await? {
                 Outcome::Stepped { more: true } => {}
@@ -340,9 +340,9 @@ impl Group {
 
     /// The wall-clock time, made monotonic.
     pub(super) fn stamp(&self) -> Timestamp {
-        let mut stamped = self.stamped.lock();
-        *stamped = (*stamped).max(self.clock.now());
-        *stamped
+        let mut last_timestamp = self.last_timestamp.lock();
+        *last_timestamp = (*last_timestamp).max(self.clock.now());
+        *last_timestamp
     }
 
     /// A linearizable snapshot of the group's records: it includes every mutation acknowledged before this call. Some
@@ -372,8 +372,8 @@ impl Group {
     pub fn read_local<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
         self.machine.read(ask).map_err(|error| {
             tracing::error!(group = %self.id, %error, "failed to read a record");
-            if self.opened.elapsed() >= TRUSTED {
-                self.doubt.notify_one();
+            if self.opened.elapsed() >= REOPEN_HOLDOFF {
+                self.read_failed.notify_one();
             }
             Refusal::DiskFailed { why: error.to_string() }
         })
@@ -399,7 +399,7 @@ impl Group {
         if !self.leading() {
             return Err(Refusal::NotLeader { group: self.id, leader: self.leader() });
         }
-        match tokio::time::timeout(READ_LIMIT, self.reads.wait(|| self.consensus.read_barrier())).await {
+        match tokio::time::timeout(READ_TIMEOUT, self.reads.wait(|| self.consensus.read_barrier())).await {
             Ok(result) => result,
             Err(_) => Err(Refusal::NotLeader { group: self.id, leader: None }),
         }
@@ -460,7 +460,7 @@ impl Group {
         &self.lockers
     }
 
-    pub(super) fn locks(&self) -> &Mutex<LockLine> {
+    pub(super) fn locks(&self) -> &Mutex<LockQueue> {
         &self.locks
     }
 
@@ -468,7 +468,7 @@ impl Group {
         &self.claims
     }
 
-    pub(super) fn notices(&self) -> &Arc<Notices> {
+    pub(super) fn notices(&self) -> &Arc<Invalidations> {
         &self.notices
     }
 
@@ -492,7 +492,7 @@ impl Group {
             biased;
             why = ended => why,
             why = self.machine.until_failed() => why,
-            () = self.doubt.notified() => "a record cannot be read".to_string(),
+            () = self.read_failed.notified() => "a record cannot be read".to_string(),
         }
     }
 }

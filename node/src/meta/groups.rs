@@ -17,39 +17,39 @@ use weft_core::refusal::Refusal;
 use weft_proto::pb;
 
 use super::compact::Compacted;
-use super::duties;
-use super::forsake::{self, Opened};
+use super::disk_space::DiskSpace;
 use super::garbage;
 use super::group::Group;
 use super::log::SegmentLog;
+use super::log_reset::{self, Opened};
 use super::machine::Machine;
-use super::raft::{self, Consensus, Network, Pace};
-use super::room::Room;
+use super::maintenance;
+use super::raft::{self, Consensus, Network, Pacer};
 use super::{snapshots, spool};
 use crate::identity::Identity;
 use crate::level::LevelFence;
-use crate::parts::{Dice, Disk, Parts};
+use crate::parts::{Disk, Parts, RandomSource};
 use crate::records::OpenError;
 use crate::settings::{RaftSettings, Settings};
 use crate::site::map::MapCell;
 use crate::site::peers::Peers;
 
 /// Directory of the record stores, relative to the data directory.
-pub(super) const RECORDS_FOLDER: &str = "records";
+pub(super) const RECORDS_DIR: &str = "records";
 /// Directory of incoming Raft snapshots, relative to the data directory.
-const SPOOL_FOLDER: &str = "incoming";
+const SPOOL_DIR: &str = "incoming";
 /// How long one attempt to reopen a failed log waits for its outstanding writes.
-const LOG_OVER: Duration = Duration::from_secs(10);
+const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum backoff before a failed replica is reopened.
-const REOPEN_AFTER: Duration = Duration::from_secs(1);
-const REOPEN_AFTER_MAX: Duration = Duration::from_secs(8);
+const MIN_REOPEN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_REOPEN_BACKOFF: Duration = Duration::from_secs(8);
 
 /// All metadata groups of a node.
 pub struct Groups {
     parts: Parts,
     settings: RaftSettings,
     keep_freed: Duration,
-    room: Room,
+    disk_space: DiskSpace,
     compacted: Compacted,
     identity: Identity,
     fence: Arc<LevelFence>,
@@ -88,17 +88,17 @@ impl Groups {
         _peers: Peers,
     ) -> io::Result<Arc<Groups>> {
         let fence = LevelFence::open(parts.disk.clone()).await.map_err(io::Error::other)?;
-        let records = settings.data.join(RECORDS_FOLDER);
-        let opened = forsake::open(parts, &settings.raft, &records, identity.replica(), &map.get()).await?;
+        let records = settings.data.join(RECORDS_DIR);
+        let opened = log_reset::open(parts, &settings.raft, &records, identity.replica(), &map.get()).await?;
         let Opened { log, groups: recovered, lost } = opened;
-        let room = Room::new(settings.chunks.reserve_mib << 20);
-        log.leave_free(room.floor());
+        let disk_space = DiskSpace::new(settings.chunks.reserve_mib << 20);
+        log.leave_free(disk_space.floor());
         let addr = if settings.advertise.is_empty() { &settings.listen } else { &settings.advertise };
         let groups = Arc::new(Groups {
             parts: parts.clone(),
             settings: settings.raft.clone(),
             keep_freed: Duration::from_secs(settings.chunks.keep_freed_s),
-            room,
+            disk_space,
             compacted: Compacted::default(),
             identity: identity.clone(),
             fence,
@@ -120,12 +120,12 @@ impl Groups {
             groups.clone().open_group(id).await?;
         }
         let weak = Arc::downgrade(&groups);
-        groups.in_background(duties::persist(weak.clone()));
-        groups.in_background(duties::tidy(weak.clone()));
-        groups.in_background(duties::lead(weak.clone()));
+        groups.in_background(maintenance::persist(weak.clone()));
+        groups.in_background(maintenance::reclaim_space(weak.clone()));
+        groups.in_background(maintenance::run(weak.clone()));
         groups.in_background(garbage::run(weak.clone()));
         groups.in_background(snapshots::run(weak.clone()));
-        groups.in_background(snapshots::keep_schedules(weak));
+        groups.in_background(snapshots::run_schedules(weak));
         Ok(groups)
     }
 
@@ -280,24 +280,24 @@ impl Groups {
 
     /// Whether the disk is critically full, so that metadata must not grow.
     pub fn is_packed(&self) -> bool {
-        self.room.is_packed()
+        self.disk_space.is_packed()
     }
 
     /// The live log data of all groups, in whole segments.
-    pub(super) fn log_fills(&self) -> u64 {
+    pub(super) fn live_log_segments(&self) -> u64 {
         let status = self.log.read().status();
         status.live_bytes / status.segment_bytes
     }
 
-    pub(super) fn room(&self) -> &Room {
-        &self.room
+    pub(super) fn disk_space(&self) -> &DiskSpace {
+        &self.disk_space
     }
 
     pub(super) fn disk(&self) -> &dyn Disk {
         &*self.parts.disk
     }
 
-    pub(crate) fn dice(&self) -> &dyn Dice {
+    pub(crate) fn dice(&self) -> &dyn RandomSource {
         &*self.parts.dice
     }
 
@@ -314,8 +314,8 @@ impl Groups {
     }
 
     /// Takes the permit to receive a snapshot of a group; `None` if one is being received already.
-    pub(crate) fn receive(self: &Arc<Self>, id: GroupId) -> Option<Receiving> {
-        self.receiving.lock().insert(id).then(|| Receiving { groups: self.clone(), id })
+    pub(crate) fn receive(self: &Arc<Self>, id: GroupId) -> Option<SnapshotPermit> {
+        self.receiving.lock().insert(id).then(|| SnapshotPermit { groups: self.clone(), id })
     }
 
     /// Spawns a task that is aborted at shutdown.
@@ -330,7 +330,7 @@ impl Groups {
         if !*opening {
             return Err(io::Error::other("the node is shutting down"));
         }
-        self.mend_log().await?;
+        self.reopen_log().await?;
         match self.group(id) {
             Some(group) => Ok(group),
             None => self.open_locked(id).await,
@@ -339,16 +339,16 @@ impl Groups {
 
     /// Whether the cluster map records this node's log as lost.
     fn is_log_lost(&self) -> bool {
-        forsake::lost_by(&self.map.get(), self.identity.replica()) > self.lost_logs()
+        log_reset::lost_by(&self.map.get(), self.identity.replica()) > self.lost_logs()
     }
 
     /// Discards the log if the cluster map records it as lost.
-    pub(crate) async fn heed_loss(self: &Arc<Self>) {
+    pub(crate) async fn discard_log_if_lost(self: &Arc<Self>) {
         if !self.is_log_lost() {
             return;
         }
         let opening = self.opening.lock().await;
-        if *opening && let Err(error) = self.mend_log().await {
+        if *opening && let Err(error) = self.reopen_log().await {
             tracing::error!(%error, "failed to discard the Raft log that the cluster has recorded as lost");
         }
     }
@@ -356,23 +356,26 @@ impl Groups {
     /// Reopens the log and all groups from disk, if the log has failed or is recorded as lost. No replica may start on
     /// such a log: a failed log accepts no writes, and its in-memory state may not be durable. The caller holds
     /// `opening`.
-    async fn mend_log(self: &Arc<Self>) -> io::Result<()> {
+    async fn reopen_log(self: &Arc<Self>) -> io::Result<()> {
         if !self.log.read().status().broken && !self.is_log_lost() {
             return Ok(());
         }
-        if !self.room.fits_log(self.parts.disk.space().await?.free_bytes, u64::from(self.settings.segment_mib) << 20) {
+        if !self
+            .disk_space
+            .fits_log(self.parts.disk.space().await?.free_bytes, u64::from(self.settings.segment_mib) << 20)
+        {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "not enough free disk space for the Raft log"));
         }
         self.close_all().await;
         let failed = self.log.read().clone();
-        if tokio::time::timeout(LOG_OVER, failed.over()).await.is_err() {
+        if tokio::time::timeout(LOG_CLOSE_TIMEOUT, failed.close()).await.is_err() {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "writes to the failed Raft log are still in flight"));
         }
         drop(failed);
         let map = self.map.get();
-        let opened = forsake::open(&self.parts, &self.settings, &self.records, self.identity.replica(), &map).await?;
+        let opened = log_reset::open(&self.parts, &self.settings, &self.records, self.identity.replica(), &map).await?;
         let Opened { log, groups: recovered, lost } = opened;
-        log.leave_free(self.room.floor());
+        log.leave_free(self.disk_space.floor());
         *self.log.write() = log;
         self.lost_logs.store(lost, Ordering::Release);
         for id in recovered.into_keys() {
@@ -381,7 +384,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Stops all replicas and drops their stores. Each one's `watch_over` task reopens it.
+    /// Stops all replicas and drops their stores. Each one's `supervise` task reopens it.
     async fn close_all(&self) {
         let all = std::mem::take(&mut *self.open.lock());
         for group in all.values() {
@@ -426,7 +429,7 @@ impl Groups {
             me: self.me(),
             map: self.map.clone(),
             peers: self.peers.clone(),
-            pace: Pace::new(self.me()),
+            pace: Pacer::new(self.me()),
         };
         let log = self.log.read().group(id);
         let consensus = Consensus::start(&self.settings, network, log, machine.clone(), position).await?;
@@ -435,7 +438,7 @@ impl Groups {
         }
         let group = Arc::new(Group::new(id, consensus, machine, self.parts.clock.clone(), self.map.clone()));
         self.open.lock().insert(id, group.clone());
-        self.in_background(watch_over(Arc::downgrade(self), group.clone()));
+        self.in_background(supervise(Arc::downgrade(self), group.clone()));
         group.consensus().elect_if_alone().await;
         Ok(group)
     }
@@ -451,7 +454,7 @@ impl Groups {
         self.open.lock().remove(&id);
         stopped.close().await;
         stopped.machine().release();
-        self.mend_log().await?;
+        self.reopen_log().await?;
         match self.group(id) {
             Some(_) => Ok(()),
             None => self.open_locked(id).await.map(drop),
@@ -461,13 +464,13 @@ impl Groups {
 
 /// Supervises a replica: if it stops (after a disk failure, for example), reopens it from disk with exponential
 /// backoff.
-fn watch_over(node: Weak<Groups>, group: Arc<Group>) -> BoxFuture<'static, ()> {
+fn supervise(node: Weak<Groups>, group: Arc<Group>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let why = group.follow().await;
         if let (Some(groups), Some(failure)) = (node.upgrade(), group.machine().failure()) {
             groups.note_records_failed(group.id(), failure);
         }
-        let mut pause = REOPEN_AFTER;
+        let mut pause = MIN_REOPEN_BACKOFF;
         loop {
             tracing::error!(group = %group.id(), why, ?pause, "the replica stopped; reopening it");
             tokio::time::sleep(pause).await;
@@ -476,18 +479,18 @@ fn watch_over(node: Weak<Groups>, group: Arc<Group>) -> BoxFuture<'static, ()> {
                 Ok(()) => return,
                 Err(error) => tracing::error!(group = %group.id(), %error, "failed to reopen the replica"),
             }
-            pause = (pause * 2).min(REOPEN_AFTER_MAX);
+            pause = (pause * 2).min(MAX_REOPEN_BACKOFF);
         }
     })
 }
 
 /// The exclusive permit to receive a snapshot of a group.
-pub(crate) struct Receiving {
+pub(crate) struct SnapshotPermit {
     groups: Arc<Groups>,
     id: GroupId,
 }
 
-impl Receiving {
+impl SnapshotPermit {
     /// Creates an empty spool.
     ///
     /// # Errors
@@ -497,12 +500,12 @@ impl Receiving {
     }
 }
 
-impl Drop for Receiving {
+impl Drop for SnapshotPermit {
     fn drop(&mut self) {
         self.groups.receiving.lock().remove(&self.id);
     }
 }
 
 fn spool_folder(id: GroupId) -> PathBuf {
-    Path::new(SPOOL_FOLDER).join(format!("group-{id}"))
+    Path::new(SPOOL_DIR).join(format!("group-{id}"))
 }

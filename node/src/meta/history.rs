@@ -8,27 +8,31 @@ use weft_core::codec::decode_entry;
 use weft_core::entry::Entry;
 use weft_core::ids::GroupId;
 
-use super::forsake::LOG_FOLDER;
 use super::log::SegmentLog;
+use super::log_reset::LOG_DIR;
 use super::raft::logged_command;
-use crate::parts::{Dice, Disk};
+use crate::parts::{Disk, RandomSource};
 
 /// Bytes per read.
-const PIECE: usize = 4 << 20;
+const READ_BYTES: usize = 4 << 20;
 
 /// The commands in a group's log that have not been purged, in order, with their indexes. The newest may be
 /// uncommitted. The node must be stopped.
 ///
 /// # Errors
 /// The log cannot be opened or read.
-pub async fn read_log(disk: Arc<dyn Disk>, dice: Arc<dyn Dice>, group: GroupId) -> io::Result<Vec<(u64, Entry)>> {
-    let (log, states) = SegmentLog::open(disk, Path::new(LOG_FOLDER), dice).await.map_err(io::Error::other)?;
+pub async fn read_log(
+    disk: Arc<dyn Disk>,
+    dice: Arc<dyn RandomSource>,
+    group: GroupId,
+) -> io::Result<Vec<(u64, Entry)>> {
+    let (log, states) = SegmentLog::open(disk, Path::new(LOG_DIR), dice).await.map_err(io::Error::other)?;
     let Some(last) = states.get(&group).and_then(|state| state.last) else { return Ok(Vec::new()) };
     let mut next = states.get(&group).and_then(|state| state.first).unwrap_or(0);
     let part = log.group(group);
     let mut entries = Vec::new();
     while next <= last {
-        let piece = part.read(next..last + 1, PIECE).await.map_err(io::Error::other)?;
+        let piece = part.read(next..last + 1, READ_BYTES).await.map_err(io::Error::other)?;
         if piece.is_empty() {
             return Err(io::Error::other(format!("entry {next} of group {group} is missing")));
         }

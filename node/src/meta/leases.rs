@@ -17,13 +17,13 @@ use weft_core::limits::LEASE_MS;
 use weft_core::namespace::lease::LeaseInfo;
 
 use super::sessions::{InodeKey, SessionKey};
-use crate::metrics::LeaseLevels;
+use crate::metrics::LeaseMetrics;
 
 /// A recalled lease can be revoked after its holder has been silent for this long: the lease term plus 10% for clock
 /// drift.
-const SILENT: Duration = Duration::from_millis(LEASE_MS as u64 / 10 * 11);
+const EXPIRY: Duration = Duration::from_millis(LEASE_MS as u64 / 10 * 11);
 /// How long a long poll waits for a recall before it returns empty.
-pub(crate) const LISTEN: Duration = Duration::from_secs(1);
+pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A leader's state about lease holders.
 #[derive(Default)]
@@ -47,12 +47,12 @@ pub(crate) struct LeaseCounts {
 }
 
 /// Times a request's wait for leases to be released, until dropped.
-pub(crate) struct Wait<'a> {
+pub(crate) struct WaitTimer<'a> {
     counts: &'a LeaseCounts,
     began: Instant,
 }
 
-impl Drop for Wait<'_> {
+impl Drop for WaitTimer<'_> {
     fn drop(&mut self) {
         let waited_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.counts.waited_us.fetch_add(waited_us, Ordering::Relaxed);
@@ -81,13 +81,13 @@ impl LeaseCounts {
     }
 
     /// Counts a waiting request and starts timing it.
-    pub(crate) fn wait(&self) -> Wait<'_> {
+    pub(crate) fn wait(&self) -> WaitTimer<'_> {
         self.waits.fetch_add(1, Ordering::Relaxed);
-        Wait { counts: self, began: Instant::now() }
+        WaitTimer { counts: self, began: Instant::now() }
     }
 
     /// Adds the counts to the node's totals.
-    pub(crate) fn add_to(&self, levels: &mut LeaseLevels) {
+    pub(crate) fn add_to(&self, levels: &mut LeaseMetrics) {
         let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
         levels.given += of(&self.given);
         levels.recalled += of(&self.recalled);
@@ -103,26 +103,26 @@ struct Holder {
     heard: Option<Instant>,
     recalled: BTreeSet<InodeKey>,
     /// The leases that are being revoked.
-    taken: BTreeSet<InodeKey>,
-    bell: Arc<Notify>,
-    turn: Arc<Mutex<()>>,
+    revoking: BTreeSet<InodeKey>,
+    notify: Arc<Notify>,
+    revoke_lock: Arc<Mutex<()>>,
 }
 
 /// The pending recalls of a session.
-pub(crate) struct Wanted {
+pub(crate) struct PendingRecalls {
     /// All recalled leases.
     pub(crate) recalled: Vec<InodeKey>,
     /// The leases that are being revoked.
-    pub(crate) taken: Vec<InodeKey>,
+    pub(crate) revoking: Vec<InodeKey>,
     /// Notified on a new recall, and when leadership ends.
-    pub(crate) bell: Arc<Notify>,
+    pub(crate) notify: Arc<Notify>,
 }
 
 impl LeaseTable {
     /// Resets the table: this replica is the leader from `now`, or no longer if `None`.
     pub fn lead(&mut self, now: Option<Instant>) {
         for holder in self.holders.values() {
-            holder.bell.notify_waiters();
+            holder.notify.notify_waiters();
         }
         *self = LeaseTable { since: now, ..LeaseTable::default() };
     }
@@ -140,7 +140,7 @@ impl LeaseTable {
     pub fn recall(&mut self, key: SessionKey, dir: InodeKey, now: Instant) -> Result<(), Instant> {
         let holder = self.holders.entry(key).or_default();
         if holder.recalled.insert(dir) {
-            holder.bell.notify_waiters();
+            holder.notify.notify_waiters();
         }
         self.silent(key, dir, now)
     }
@@ -149,15 +149,15 @@ impl LeaseTable {
     pub(crate) fn silent(&mut self, key: SessionKey, dir: InodeKey, now: Instant) -> Result<(), Instant> {
         let since = self.since.unwrap_or(now);
         let holder = self.holders.entry(key).or_default();
-        let mut silent_at = holder.heard.unwrap_or(since).max(since) + SILENT;
-        let is_new = now < since + SILENT;
+        let mut silent_at = holder.heard.unwrap_or(since).max(since) + EXPIRY;
+        let is_new = now < since + EXPIRY;
         if broken::is(Variant::TermCutShort) || is_new && broken::is(Variant::GraceSkipped) {
             silent_at = now;
         }
-        if now < silent_at && !holder.taken.contains(&dir) {
+        if now < silent_at && !holder.revoking.contains(&dir) {
             return Err(silent_at);
         }
-        holder.taken.insert(dir);
+        holder.revoking.insert(dir);
         Ok(())
     }
 
@@ -167,28 +167,32 @@ impl LeaseTable {
     }
 
     /// The leases of a session that are being revoked.
-    pub(crate) fn taken(&self, key: SessionKey) -> Vec<InodeKey> {
-        self.holders.get(&key).map(|holder| holder.taken.iter().copied().collect()).unwrap_or_default()
+    pub(crate) fn revoking(&self, key: SessionKey) -> Vec<InodeKey> {
+        self.holders.get(&key).map(|holder| holder.revoking.iter().copied().collect()).unwrap_or_default()
     }
 
     /// The mutex that serialises revocations of a session's leases.
-    pub(crate) fn turn(&mut self, key: SessionKey) -> Arc<Mutex<()>> {
-        self.holders.entry(key).or_default().turn.clone()
+    pub(crate) fn revoke_lock(&mut self, key: SessionKey) -> Arc<Mutex<()>> {
+        self.holders.entry(key).or_default().revoke_lock.clone()
     }
 
     /// Records that a lease has ended.
     pub fn gone(&mut self, key: SessionKey, dir: InodeKey) {
         if let Some(holder) = self.holders.get_mut(&key) {
             holder.recalled.remove(&dir);
-            holder.taken.remove(&dir);
+            holder.revoking.remove(&dir);
         }
     }
 
     /// The pending recalls of a session.
-    pub(crate) fn wanted(&mut self, key: SessionKey) -> Wanted {
+    pub(crate) fn wanted(&mut self, key: SessionKey) -> PendingRecalls {
         let holder = self.holders.entry(key).or_default();
         let list = |set: &BTreeSet<InodeKey>| set.iter().copied().collect();
-        Wanted { recalled: list(&holder.recalled), taken: list(&holder.taken), bell: holder.bell.clone() }
+        PendingRecalls {
+            recalled: list(&holder.recalled),
+            revoking: list(&holder.revoking),
+            notify: holder.notify.clone(),
+        }
     }
 
     /// Sets the directories that a session watches in a volume.
@@ -230,26 +234,26 @@ mod tests {
     const DIR: InodeKey = (VolumeId(1), Ino(7));
 
     #[test]
-    fn a_lease_may_be_taken_when_its_holder_was_silent_for_its_term_and_a_tenth() {
+    fn a_lease_expires_after_its_term_plus_the_drift_margin() {
         let start = Instant::now();
         let mut table = LeaseTable::default();
         table.lead(Some(start));
         table.heard(A, start + Duration::from_secs(2));
         let heard_late = start + Duration::from_secs(1);
         table.heard(A, heard_late);
-        let silent_at = start + Duration::from_secs(2) + SILENT;
+        let silent_at = start + Duration::from_secs(2) + EXPIRY;
         assert_eq!(table.recall(A, DIR, start + Duration::from_secs(3)), Err(silent_at));
-        assert_eq!((table.wanted(A).recalled, table.wanted(A).taken), (vec![DIR], vec![]));
+        assert_eq!((table.wanted(A).recalled, table.wanted(A).revoking), (vec![DIR], vec![]));
         assert_eq!(table.recall(A, DIR, silent_at), Ok(()));
-        assert_eq!(table.wanted(A).taken, [DIR], "the holder's next poll reports the revocation");
+        assert_eq!(table.wanted(A).revoking, [DIR], "the holder's next poll reports the revocation");
         table.heard(A, silent_at);
         assert_eq!(table.recall(A, DIR, silent_at), Ok(()), "a renewal does not cancel a revocation");
         table.gone(A, DIR);
-        assert!(table.wanted(A).recalled.is_empty() && table.wanted(A).taken.is_empty());
+        assert!(table.wanted(A).recalled.is_empty() && table.wanted(A).revoking.is_empty());
     }
 
     #[test]
-    fn a_new_leader_counts_from_its_first_moment() {
+    fn a_new_leader_waits_a_full_lease_term() {
         let start = Instant::now();
         let mut table = LeaseTable::default();
         table.lead(Some(start));
@@ -258,24 +262,24 @@ mod tests {
         table.lead(Some(later));
         assert_eq!(
             table.recall(A, DIR, later),
-            Err(later + SILENT),
+            Err(later + EXPIRY),
             "it does not know when the previous leader renewed the lease"
         );
     }
 
     #[tokio::test]
-    async fn whoever_listens_hears_a_recall_once_and_the_end_of_the_lead() {
+    async fn a_poll_is_woken_once_per_recall_and_on_leadership_loss() {
         let start = Instant::now();
         let mut table = LeaseTable::default();
         table.lead(Some(start));
-        let Wanted { recalled, bell, .. } = table.wanted(A);
+        let PendingRecalls { recalled, notify, .. } = table.wanted(A);
         assert!(recalled.is_empty());
-        let rings = bell.notified();
+        let rings = notify.notified();
         tokio::pin!(rings);
         rings.as_mut().enable();
         assert!(table.recall(A, DIR, start).is_err());
         rings.await;
-        let again = bell.notified();
+        let again = notify.notified();
         tokio::pin!(again);
         again.as_mut().enable();
         assert!(table.recall(A, DIR, start).is_err());

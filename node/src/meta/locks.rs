@@ -23,28 +23,28 @@ use super::group::{Group, RETRY_AFTER_MS};
 use super::sessions::{InodeKey, SessionKey};
 
 /// How long a lock that became free is reserved for its waiter.
-const TURN: Duration = Duration::from_secs(1);
+const RESERVATION: Duration = Duration::from_secs(1);
 
 /// The queue of lock waiters.
 #[derive(Default)]
-pub(crate) struct LockLine {
+pub(crate) struct LockQueue {
     next: u64,
     waiting: BTreeMap<u64, Waiting>,
     /// Reservations: waiters that were told their lock is free, each with its expiry.
-    called: Vec<(Waiting, Instant)>,
+    reservations: Vec<(Waiting, Instant)>,
     /// For each file with waiters, notified whenever its locks change.
-    bells: BTreeMap<InodeKey, Arc<Notify>>,
+    notifiers: BTreeMap<InodeKey, Arc<Notify>>,
 }
 
 fn file(wait: &Waiting) -> InodeKey {
     (wait.volume, wait.ino)
 }
 
-impl LockLine {
+impl LockQueue {
     /// Drops all reservations and wakes all waiters, as on a leadership change.
     pub(super) fn lead(&mut self) {
-        self.called.clear();
-        self.bells.values().for_each(|bell| bell.notify_waiters());
+        self.reservations.clear();
+        self.notifiers.values().for_each(|notify| notify.notify_waiters());
     }
 
     fn enter(&mut self, wait: Waiting) -> u64 {
@@ -56,7 +56,7 @@ impl LockLine {
     fn leave(&mut self, ticket: u64) {
         let Some(left) = self.waiting.remove(&ticket) else { return };
         if !self.waiting.values().any(|wait| file(wait) == file(&left)) {
-            self.bells.remove(&file(&left));
+            self.notifiers.remove(&file(&left));
         }
     }
 
@@ -64,47 +64,48 @@ impl LockLine {
     /// so of two that block each other only the later one fails.
     fn look(&mut self, ticket: u64, wait: &Waiting) -> (Vec<Waiting>, Arc<Notify>) {
         let before = self.waiting.range(..ticket).map(|(_, wait)| *wait).collect();
-        (before, self.bells.entry(file(wait)).or_default().clone())
+        (before, self.notifiers.entry(file(wait)).or_default().clone())
     }
 
     /// Reserves a free lock for a waiter. Fails with the conflicting reservation if there is one.
-    fn call(&mut self, wait: &Waiting, now: Instant) -> Result<(), (Waiting, Instant)> {
+    fn reserve(&mut self, wait: &Waiting, now: Instant) -> Result<(), (Waiting, Instant)> {
         let who = |wait: &Waiting| (wait.client, wait.lock.owner);
-        self.called.retain(|(other, until)| now < *until && (file(other) != file(wait) || who(other) != who(wait)));
-        match self.called.iter().find(|(other, _)| file(other) == file(wait) && other.lock.collides(&wait.lock)) {
+        self.reservations
+            .retain(|(other, until)| now < *until && (file(other) != file(wait) || who(other) != who(wait)));
+        match self.reservations.iter().find(|(other, _)| file(other) == file(wait) && other.lock.collides(&wait.lock)) {
             Some(first) => Err(*first),
             None => {
-                self.called.push((*wait, now + TURN));
+                self.reservations.push((*wait, now + RESERVATION));
                 Ok(())
             }
         }
     }
 
     /// The client, if any, that has a reservation conflicting with the locks that `client` wants.
-    fn kept_from(&self, at: InodeKey, client: ClientId, wanted: &LockSet, now: Instant) -> Option<ClientId> {
+    fn reserved_by(&self, at: InodeKey, client: ClientId, wanted: &LockSet, now: Instant) -> Option<ClientId> {
         let kept = |(wait, until): &&(Waiting, Instant)| {
             let theirs = file(wait) == at && wait.client != client && now < *until;
             theirs && wanted.iter().any(|lock| lock.collides(&wait.lock))
         };
-        self.called.iter().find(kept).map(|(wait, _)| wait.client)
+        self.reservations.iter().find(kept).map(|(wait, _)| wait.client)
     }
 
     /// A session has updated its locks on a file: drops its reservations and wakes the waiters.
-    fn stated(&mut self, at: InodeKey, client: Option<ClientId>) {
-        self.called.retain(|(wait, _)| file(wait) != at || Some(wait.client) != client);
-        if let Some(bell) = self.bells.get(&at) {
-            bell.notify_waiters();
+    fn locks_changed(&mut self, at: InodeKey, client: Option<ClientId>) {
+        self.reservations.retain(|(wait, _)| file(wait) != at || Some(wait.client) != client);
+        if let Some(notify) = self.notifiers.get(&at) {
+            notify.notify_waiters();
         }
     }
 }
 
 /// An entry in the wait queue, removed on drop.
-struct Place<'a> {
+struct QueueEntry<'a> {
     group: &'a Group,
     ticket: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
         self.group.locks().lock().leave(self.ticket);
     }
@@ -116,12 +117,12 @@ impl Group {
     ///
     /// # Errors
     /// `NotLeader`, `DiskFailed`.
-    pub(super) async fn foresee(&self, entry: &Entry) -> Result<Option<Refusal>, Refusal> {
+    pub(super) async fn precheck_lock(&self, entry: &Entry) -> Result<Option<Refusal>, Refusal> {
         let Entry { caller: Some(caller), command: Command::Op { volume, op: Op::Lock { ino, held, .. } }, .. } = entry
         else {
             return Ok(None);
         };
-        let kept = self.locks().lock().kept_from((*volume, *ino), caller.client, held, Instant::now());
+        let kept = self.locks().lock().reserved_by((*volume, *ino), caller.client, held, Instant::now());
         if let Some(client) = kept
             // A client that manages the file's locks locally only reports locks that it has already granted.
             && !self.read_local(|view| lock::yields(view, *volume, *ino, caller.client))?
@@ -140,7 +141,7 @@ impl Group {
     ///
     /// # Errors
     /// `Busy`: the recall was not answered by `deadline`. `NotLeader`, `DiskFailed`.
-    pub(super) async fn make_way(
+    pub(super) async fn resolve_lock_conflict(
         &self,
         at: InodeKey,
         key: SessionKey,
@@ -157,8 +158,8 @@ impl Group {
                 self.lockers().lock().gone(key, at);
                 return Ok(true);
             }
-            let Err(silent_at) = self.is_silent(key, at, yields) else {
-                self.end_silent(key, at, deadline).await?;
+            let Err(silent_at) = self.check_expired(key, at, yields) else {
+                self.end_expired(key, at, deadline).await?;
                 return Ok(true);
             };
             if !yields {
@@ -182,15 +183,15 @@ impl Group {
 
     /// `Ok` if a conflicting session has expired, otherwise the time at which it will. If it `yields`, also sends it a
     /// recall.
-    fn is_silent(&self, key: SessionKey, at: InodeKey, yields: bool) -> Result<(), Instant> {
+    fn check_expired(&self, key: SessionKey, at: InodeKey, yields: bool) -> Result<(), Instant> {
         let (mut lockers, now) = (self.lockers().lock(), Instant::now());
         let silent = if yields { lockers.recall(key, at, now) } else { lockers.silent(key, at, now) };
-        if broken::is(Variant::LocksKept) { Err(now + TURN) } else { silent }
+        if broken::is(Variant::LocksKept) { Err(now + RESERVATION) } else { silent }
     }
 
     /// Ends an expired session that holds contended locks. Ending the whole session fences it: writes that it made
     /// under its locks, to any file, can no longer be committed.
-    async fn end_silent(&self, key: SessionKey, at: InodeKey, deadline: Instant) -> Result<(), Refusal> {
+    async fn end_expired(&self, key: SessionKey, at: InodeKey, deadline: Instant) -> Result<(), Refusal> {
         let (client, space) = key;
         tracing::warn!(group = %self.id(), %client, %space, volume = %at.0, ino = %at.1, "revoking the locks of an unresponsive client");
         let command = Command::EndSession { client, space };
@@ -205,10 +206,10 @@ impl Group {
     /// # Errors
     /// `Deadlock`; `NotLeader`, `Busy`, `DiskFailed`.
     pub(super) async fn until_free(&self, wait: Waiting, until: Instant) -> Result<Option<Obstacle>, Refusal> {
-        let place = Place { group: self, ticket: self.locks().lock().enter(wait) };
+        let place = QueueEntry { group: self, ticket: self.locks().lock().enter(wait) };
         loop {
-            let (before, bell) = self.locks().lock().look(place.ticket, &wait);
-            let rings = bell.notified();
+            let (before, notify) = self.locks().lock().look(place.ticket, &wait);
+            let rings = notify.notified();
             tokio::pin!(rings);
             rings.as_mut().enable();
             let look = |view: &dyn View| {
@@ -219,7 +220,7 @@ impl Group {
             let mut in_the_way = match found {
                 Ok(found) => found,
                 Err(Refusal::Locked { client, space, yields: true, .. }) => {
-                    self.make_way(file(&wait), (client, space), true, until).await?;
+                    self.resolve_lock_conflict(file(&wait), (client, space), true, until).await?;
                     continue;
                 }
                 Err(refusal) => return Err(refusal),
@@ -229,17 +230,17 @@ impl Group {
             }
             let (now, mut wake) = (Instant::now(), until);
             if in_the_way.is_empty() {
-                let called = self.locks().lock().call(&wait, now);
-                let Err((first, kept_until)) = called else { return Ok(None) };
+                let reservations = self.locks().lock().reserve(&wait, now);
+                let Err((first, kept_until)) = reservations else { return Ok(None) };
                 in_the_way.push(Obstacle { client: first.client, lock: first.lock });
                 wake = wake.min(kept_until);
             } else if let Some(space) = space {
                 let mut ended = false;
                 for Obstacle { client, .. } in in_the_way.iter().filter(|other| other.client != wait.client) {
-                    match self.is_silent((*client, space), file(&wait), false) {
+                    match self.check_expired((*client, space), file(&wait), false) {
                         Err(silent_at) => wake = wake.min(silent_at),
                         Ok(()) => {
-                            self.end_silent((*client, space), file(&wait), until + TURN).await?;
+                            self.end_expired((*client, space), file(&wait), until + RESERVATION).await?;
                             ended = true;
                         }
                     }
@@ -261,7 +262,7 @@ impl Group {
         match &entry.command {
             Command::Op { volume, op: Op::Lock { ino, .. } } => {
                 let client = entry.caller.as_ref().map(|caller| caller.client);
-                self.locks().lock().stated((*volume, *ino), client);
+                self.locks().lock().locks_changed((*volume, *ino), client);
             }
             Command::EndSession { .. } | Command::Step(Step::DropVolume { .. }) => self.locks().lock().lead(),
             _ => {}
@@ -289,39 +290,43 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_was_found_free_is_kept_for_who_waited() {
-        let (mut line, now) = (LockLine::default(), Instant::now());
+    fn a_free_lock_is_reserved_for_its_waiter() {
+        let (mut line, now) = (LockQueue::default(), Instant::now());
         let (first, second, reader) = (wait(1, 0, true), wait(2, 5, true), wait(3, 20, false));
-        assert_eq!(line.call(&first, now), Ok(()));
-        assert_eq!(line.call(&first, now), Ok(()), "reserving is idempotent");
-        assert_eq!(line.call(&second, now), Err((first, now + TURN)));
-        assert_eq!(line.call(&reader, now), Ok(()), "a different byte range");
-        assert_eq!(line.kept_from(AT, ClientId(9), &set(&second), now), Some(ClientId(1)));
-        assert_eq!(line.kept_from(AT, ClientId(1), &set(&first), now), None, "its own reservation");
-        assert_eq!(line.kept_from(AT, ClientId(9), &set(&reader), now), None, "read locks do not conflict");
-        assert_eq!(line.kept_from(AT, ClientId(9), &set(&second), now + TURN), None, "the reservation expired");
-        line.stated(AT, Some(ClientId(1)));
-        assert_eq!(line.call(&second, now), Ok(()));
+        assert_eq!(line.reserve(&first, now), Ok(()));
+        assert_eq!(line.reserve(&first, now), Ok(()), "reserving is idempotent");
+        assert_eq!(line.reserve(&second, now), Err((first, now + RESERVATION)));
+        assert_eq!(line.reserve(&reader, now), Ok(()), "a different byte range");
+        assert_eq!(line.reserved_by(AT, ClientId(9), &set(&second), now), Some(ClientId(1)));
+        assert_eq!(line.reserved_by(AT, ClientId(1), &set(&first), now), None, "its own reservation");
+        assert_eq!(line.reserved_by(AT, ClientId(9), &set(&reader), now), None, "read locks do not conflict");
+        assert_eq!(
+            line.reserved_by(AT, ClientId(9), &set(&second), now + RESERVATION),
+            None,
+            "the reservation expired"
+        );
+        line.locks_changed(AT, Some(ClientId(1)));
+        assert_eq!(line.reserve(&second, now), Ok(()));
     }
 
     #[tokio::test]
-    async fn whoever_waits_hears_of_every_change_of_the_file() {
-        let mut line = LockLine::default();
+    async fn waiters_are_woken_by_lock_changes_on_their_file() {
+        let mut line = LockQueue::default();
         let (one, other) = (wait(1, 0, true), wait(2, 5, true));
         let (ticket, second) = (line.enter(one), line.enter(other));
-        let (before, bell) = line.look(ticket, &one);
+        let (before, notify) = line.look(ticket, &one);
         assert!(before.is_empty());
         assert_eq!(line.look(second, &other).0, [one]);
-        let rings = bell.notified();
+        let rings = notify.notified();
         tokio::pin!(rings);
         rings.as_mut().enable();
-        line.stated((VolumeId(1), Ino(8)), None);
+        line.locks_changed((VolumeId(1), Ino(8)), None);
         assert!(futures::FutureExt::now_or_never(rings.as_mut()).is_none());
-        line.stated(AT, None);
+        line.locks_changed(AT, None);
         rings.await;
         line.leave(ticket);
-        assert_eq!(line.bells.len(), 1);
+        assert_eq!(line.notifiers.len(), 1);
         line.leave(second);
-        assert!(line.bells.is_empty() && line.waiting.is_empty());
+        assert!(line.notifiers.is_empty() && line.waiting.is_empty());
     }
 }

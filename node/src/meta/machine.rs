@@ -33,7 +33,7 @@ use crate::records::{OpenError, RecordStore, RecordStores};
 pub const POSITION: &[u8] = b"\x00position";
 
 /// Consecutive checks without an applied entry after which the machine counts as idle.
-const LOOKS_AT_REST: u32 = 5;
+const IDLE_CHECKS: u32 = 5;
 /// Changed records after which a batch is written, to bound its memory.
 const BATCH_CHANGES: usize = 16 << 10;
 
@@ -59,7 +59,7 @@ pub(crate) struct Machine {
     /// The first failure to write the store.
     failure: watch::Sender<Option<String>>,
     /// The applied index at the last idle check, and the number of consecutive checks without progress.
-    rest: Mutex<(u64, u32)>,
+    idle: Mutex<(u64, u32)>,
 }
 
 impl Machine {
@@ -106,7 +106,7 @@ impl Machine {
             lost: AtomicBool::new(lost),
             sole_copy,
             failure: watch::Sender::new(None),
-            rest: Mutex::default(),
+            idle: Mutex::default(),
         };
         Ok((Arc::new(machine), position))
     }
@@ -127,7 +127,7 @@ impl Machine {
     ///
     /// # Errors
     /// The database holds the only copy of a group; the store failed.
-    pub(crate) async fn throw_away(&self, why: &str, keep: bool) -> io::Result<()> {
+    pub(crate) async fn discard(&self, why: &str, keep: bool) -> io::Result<()> {
         refuse_loss(&self.folder, why, self.sole_copy).map_err(io::Error::other)?;
         self.lost.store(true, Ordering::Relaxed);
         if keep {
@@ -281,15 +281,15 @@ impl Machine {
     ///
     /// # Errors
     /// The store failed.
-    pub(crate) async fn tidy_at_rest(&self) -> io::Result<()> {
+    pub(crate) async fn compact_if_idle(&self) -> io::Result<()> {
         let applied = *self.applied.borrow();
         let looks = {
-            let (last, looks) = &mut *self.rest.lock();
+            let (last, looks) = &mut *self.idle.lock();
             *looks = if *last == applied { looks.saturating_add(1) } else { 0 };
             *last = applied;
             *looks
         };
-        if looks == LOOKS_AT_REST { self.stores.tidy(self.live()).await.map_err(failed) } else { Ok(()) }
+        if looks == IDLE_CHECKS { self.stores.tidy(self.live()).await.map_err(failed) } else { Ok(()) }
     }
 
     /// Replaces all records with those of a received snapshot. A crash midway leaves records without a position, which

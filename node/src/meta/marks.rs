@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use weft_core::view::View;
 
 /// Maximum number of snapshots kept.
-const KEPT: usize = 2;
+const MAX_MARKS: usize = 2;
 /// How long a snapshot is kept.
-const KEEP: Duration = Duration::from_secs(30);
+const RETENTION: Duration = Duration::from_secs(30);
 
 struct Marked {
     mark: u64,
@@ -29,7 +29,7 @@ impl Marks {
     pub(crate) fn keep(&self, mark: u64, view: Arc<dyn View + Send + Sync>) {
         let mut marks = self.0.lock();
         marks.push_back(Marked { mark, since: Instant::now(), view });
-        if marks.len() > KEPT {
+        if marks.len() > MAX_MARKS {
             marks.pop_front();
         }
     }
@@ -46,7 +46,7 @@ impl Marks {
 
     /// Drops expired snapshots. Readers that hold one are unaffected.
     pub(crate) fn forget(&self) {
-        self.0.lock().retain(|marked| marked.since.elapsed() < KEEP);
+        self.0.lock().retain(|marked| marked.since.elapsed() < RETENTION);
     }
 }
 
@@ -59,13 +59,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_last_marks_are_kept_and_not_for_ever() {
+    async fn only_the_latest_marks_are_kept_and_they_expire() {
         let marks = Marks::default();
         for mark in 1..=3 {
             marks.keep(mark, Arc::new(BTreeMap::<Bytes, Bytes>::new()));
         }
         assert_eq!([1, 2, 3].map(|mark| marks.view(mark).is_some()), [false, true, true]);
-        tokio::time::advance(KEEP).await;
+        tokio::time::advance(RETENTION).await;
         marks.forget();
         assert!(marks.view(3).is_none());
     }

@@ -13,27 +13,27 @@
 //!
 //! If a cluster permanently loses its quorum, an operator can make one node continue alone ([`force_recovery`]).
 
-pub mod alone;
 mod claims;
 pub(crate) mod compact;
-mod duties;
-mod forsake;
+mod disk_space;
+pub mod force_recovery;
 mod garbage;
 mod group;
 mod groups;
 mod history;
+mod invalidation;
 mod leases;
 mod locks;
 pub mod log;
+mod log_reset;
 mod machine;
+mod maintenance;
 mod marks;
-mod notices;
 mod orphans;
 mod raft;
+mod raft_service;
 mod reads;
 mod recall;
-mod replicas;
-mod room;
 mod service;
 mod sessions;
 mod snapshots;
@@ -49,8 +49,13 @@ pub use machine::POSITION;
 pub use raft::GroupStatus;
 #[doc(hidden)]
 pub use raft::codec::fuzzing as raft_fuzzing;
-pub use replicas::RaftService;
+pub use raft_service::RaftService;
 pub use service::MetaService;
+
+#[deprecated(note = "use `force_recovery`")]
+pub mod alone {
+    pub use super::force_recovery::*;
+}
 
 #[cfg(test)]
 mod tests;

@@ -12,21 +12,21 @@ use weft_proto::pb;
 use super::group::Group;
 
 /// Maximum chunks per request.
-pub(crate) const MOST: usize = 1024;
+const MAX_CHUNKS: usize = 1024;
 /// Timeout of a request.
-const WITHIN: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns those of the given chunks that may be deleted, using a linearizable read.
 pub(super) async fn answer(group: Arc<Group>, wire: pb::GarbageRequest) -> Result<pb::GarbageReply, Refusal> {
     convert::parse_envelope(wire.envelope)?;
-    if wire.chunks.len() > MOST {
-        let (size, limit) = (wire.chunks.len() as u64, MOST as u64);
+    if wire.chunks.len() > MAX_CHUNKS {
+        let (size, limit) = (wire.chunks.len() as u64, MAX_CHUNKS as u64);
         return Err(Refusal::TooLarge { what: "the list of chunks".into(), size, limit });
     }
     let chunks: Vec<ChunkId> =
         wire.chunks.into_iter().map(|chunk| convert::parse_chunk_ref(Some(chunk))).collect::<Result<_, _>>()?;
     let ask = group.read(|view| garbage::garbage(view, SpaceId(wire.space), &chunks));
-    let found = match tokio::time::timeout(WITHIN, ask).await {
+    let found = match tokio::time::timeout(TIMEOUT, ask).await {
         Ok(found) => found?,
         Err(_) => return Err(Refusal::Unknown { why: "the query timed out".into() }),
     };

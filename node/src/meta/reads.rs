@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use weft_core::refusal::Refusal;
 
-enum Word {
+enum Signal {
     /// The round has finished.
     Done(Result<(), Refusal>),
     /// Run the next round.
@@ -17,15 +17,15 @@ enum Word {
 }
 
 #[derive(Default)]
-struct Line {
+struct Queue {
     running: bool,
-    waiting: Vec<oneshot::Sender<Word>>,
+    waiting: Vec<oneshot::Sender<Signal>>,
 }
 
 /// The queue of reads that wait for a round.
 #[derive(Default)]
 pub(crate) struct Reads {
-    line: Mutex<Line>,
+    queue: Mutex<Queue>,
 }
 
 impl Reads {
@@ -35,29 +35,29 @@ impl Reads {
         F: Future<Output = Result<(), Refusal>>,
     {
         let waiting = {
-            let mut line = self.line.lock();
-            if line.running {
-                let (word, wait) = oneshot::channel();
-                line.waiting.push(word);
+            let mut queue = self.queue.lock();
+            if queue.running {
+                let (signal, wait) = oneshot::channel();
+                queue.waiting.push(signal);
                 Some(wait)
             } else {
-                line.running = true;
+                queue.running = true;
                 None
             }
         };
         if let Some(wait) = waiting {
-            let mut waiter = Waiter { reads: self, word: wait };
-            match (&mut waiter.word).await {
-                Ok(Word::Done(result)) => return result,
-                Ok(Word::Lead) => {}
+            let mut waiter = Waiter { reads: self, signal: wait };
+            match (&mut waiter.signal).await {
+                Ok(Signal::Done(result)) => return result,
+                Ok(Signal::Lead) => {}
                 Err(_) => return Err(Refusal::Unknown { why: "the read was abandoned".into() }),
             }
         }
-        let mut runner = Runner { reads: self, served: std::mem::take(&mut self.line.lock().waiting) };
+        let mut runner = Runner { reads: self, served: std::mem::take(&mut self.queue.lock().waiting) };
         let result = round().await;
-        for word in std::mem::take(&mut runner.served) {
+        for signal in std::mem::take(&mut runner.served) {
             // The waiter may have been cancelled.
-            let _ = word.send(Word::Done(result.clone()));
+            let _ = signal.send(Signal::Done(result.clone()));
         }
         result
     }
@@ -67,13 +67,13 @@ impl Reads {
 /// again.
 struct Waiter<'a> {
     reads: &'a Reads,
-    word: oneshot::Receiver<Word>,
+    signal: oneshot::Receiver<Signal>,
 }
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.word.close();
-        if matches!(self.word.try_recv(), Ok(Word::Lead)) {
+        self.signal.close();
+        if matches!(self.signal.try_recv(), Ok(Signal::Lead)) {
             drop(Runner { reads: self.reads, served: Vec::new() });
         }
     }
@@ -82,17 +82,17 @@ impl Drop for Waiter<'_> {
 /// Chooses the next runner when a round ends or its runner is cancelled.
 struct Runner<'a> {
     reads: &'a Reads,
-    served: Vec<oneshot::Sender<Word>>,
+    served: Vec<oneshot::Sender<Signal>>,
 }
 
 impl Drop for Runner<'_> {
     fn drop(&mut self) {
-        let mut line = self.reads.line.lock();
+        let mut queue = self.reads.queue.lock();
         let mut waiting = std::mem::take(&mut self.served);
-        waiting.append(&mut line.waiting);
+        waiting.append(&mut queue.waiting);
         let mut waiting = waiting.into_iter();
-        line.running = waiting.by_ref().any(|word| word.send(Word::Lead).is_ok());
-        line.waiting = waiting.collect();
+        queue.running = waiting.by_ref().any(|signal| signal.send(Signal::Lead).is_ok());
+        queue.waiting = waiting.collect();
     }
 }
 
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn reads_that_wait_share_a_round() {
+    async fn concurrent_reads_share_a_round() {
         let (reads, rounds) = (Reads::default(), Cell::new(0));
         let one = || async {
             rounds.set(rounds.get() + 1);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_dropped_runner_hands_the_round_on() {
+    async fn a_cancelled_runner_hands_the_round_on() {
         let reads = Reads::default();
         let never = reads.wait(|| async {
             tokio::time::sleep(Duration::from_secs(3600)).await;
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_that_is_cancelled_after_its_turn_came_passes_it_on() {
+    fn a_waiter_cancelled_after_being_chosen_hands_the_round_on() {
         let reads = Reads::default();
         let (finish, finished) = oneshot::channel();
         let mut first = Box::pin(reads.wait(|| async { finished.await.unwrap() }));

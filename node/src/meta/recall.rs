@@ -13,7 +13,7 @@ use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use super::claims::{Claim, Claimed};
+use super::claims::{Claim, ClaimScope};
 use super::group::{Group, RETRY_AFTER_MS};
 use super::sessions::{InodeKey, SessionKey};
 
@@ -22,8 +22,8 @@ impl Group {
     /// which must be until the command is applied.
     ///
     /// # Errors
-    /// As [`Group::take_back`].
-    pub(super) async fn get_back(
+    /// As [`Group::recall_dir`].
+    pub(super) async fn recall_for(
         &self,
         claim: &mut Claim<'_>,
         command: &Command,
@@ -31,26 +31,26 @@ impl Group {
         asker: Asker,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let wanted = in_the_way_of(command, volume, dir);
+        let wanted = recall_scope(command, volume, dir);
         claim.add(wanted);
         match wanted {
-            Claimed::Dir(..) => self.take_back(volume, dir, asker, deadline).await,
-            Claimed::Volume(volume) => {
+            ClaimScope::Dir(..) => self.recall_dir(volume, dir, asker, deadline).await,
+            ClaimScope::Volume(volume) => {
                 let leases = self.read_local(|view| lease::leases_in(view, volume))?;
-                self.take_all_back(&leases, Asker::GROUP, deadline).await
+                self.recall_all(&leases, Asker::GROUP, deadline).await
             }
-            Claimed::Writers(volume) => {
+            ClaimScope::Writers(volume) => {
                 let leases = self.read_local(|view| lease::write_leases(view, Some(volume)))?;
-                self.take_all_back(&leases, Asker::READER, deadline).await
+                self.recall_all(&leases, Asker::READER, deadline).await
             }
         }
     }
 
-    /// [`Group::take_back`] for many leases at once.
+    /// [`Group::recall_dir`] for many leases at once.
     ///
     /// # Errors
-    /// As [`Group::take_back`].
-    pub(super) async fn take_all_back(
+    /// As [`Group::recall_dir`].
+    pub(super) async fn recall_all(
         &self,
         leases: &[LeaseInfo],
         asker: Asker,
@@ -64,7 +64,7 @@ impl Group {
         }
         let dirs: BTreeSet<InodeKey> = leases.iter().map(|lease| (lease.volume, lease.dir)).collect();
         for (volume, dir) in dirs {
-            self.take_back(volume, dir, asker, deadline).await?;
+            self.recall_dir(volume, dir, asker, deadline).await?;
         }
         // Clear the recalls of leases that were released before the loop above reached them. If the holder has a lease
         // there again, any recall of it belongs to another request.
@@ -86,7 +86,7 @@ impl Group {
     ///
     /// # Errors
     /// `Busy`: one is still held at `deadline`. `NotLeader`, `DiskFailed`.
-    pub(crate) async fn take_back(
+    pub(crate) async fn recall_dir(
         &self,
         volume: VolumeId,
         dir: Ino,
@@ -151,12 +151,12 @@ impl Group {
         (volume, dir): InodeKey,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let turn = self.leases().lock().turn(key);
-        let Ok(_turn) = tokio::time::timeout_at(deadline, turn.lock()).await else {
+        let revoke_lock = self.leases().lock().revoke_lock(key);
+        let Ok(_turn) = tokio::time::timeout_at(deadline, revoke_lock.lock()).await else {
             return Err(Refusal::Busy { retry_after_ms: RETRY_AFTER_MS });
         };
         // Another request may have revoked it meanwhile, and the session may have acquired a new lease there since.
-        if !self.leases().lock().taken(key).contains(&(volume, dir)) {
+        if !self.leases().lock().revoking(key).contains(&(volume, dir)) {
             return Ok(());
         }
         // Revoking one read lease revokes all of the session's read leases.
@@ -184,36 +184,36 @@ impl Group {
         op: &mut Op,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let (recalled, taken) = {
+        let (recalled, revoking) = {
             let leases = self.leases().lock();
-            (leases.recalled(key), leases.taken(key))
+            (leases.recalled(key), leases.revoking(key))
         };
         for at in recalled {
             let held = self.read_local(|view| lease::leases_on(view, at.0, at.1))?;
             match held.iter().find(|lease| lease.client == key.0) {
                 // A finished recall must not apply to a lease granted now.
                 None => self.leases().lock().gone(key, at),
-                Some(lease) if lease.shared && taken.contains(&at) => self.revoke(key, at, deadline).await?,
+                Some(lease) if lease.shared && revoking.contains(&at) => self.revoke(key, at, deadline).await?,
                 Some(_) => {}
             }
         }
-        let taken = self.leases().lock().taken(key);
+        let revoking = self.leases().lock().revoking(key);
         match op {
             // The state machine rejects longer lists.
             Op::Share { dirs } if dirs.len() <= MAX_LEASES_AT_ONCE => {
-                dirs.retain(|dir| !taken.contains(&(volume, *dir)));
-                self.leave_out_claimed(key, volume, dirs)
+                dirs.retain(|dir| !revoking.contains(&(volume, *dir)));
+                self.remove_claimed(key, volume, dirs)
             }
-            Op::Lease { dir, .. } if taken.contains(&(volume, *dir)) => Err(Refusal::Leased { volume, dir: *dir }),
+            Op::Lease { dir, .. } if revoking.contains(&(volume, *dir)) => Err(Refusal::Leased { volume, dir: *dir }),
             _ => Ok(()),
         }
     }
 
     /// Removes claimed directories from a request for read leases, except those on which the session holds the write
     /// lease: that downgrade also helps the waiters.
-    fn leave_out_claimed(&self, key: SessionKey, volume: VolumeId, dirs: &mut Vec<Ino>) -> Result<(), Refusal> {
+    fn remove_claimed(&self, key: SessionKey, volume: VolumeId, dirs: &mut Vec<Ino>) -> Result<(), Refusal> {
         let mut claimed = BTreeSet::new();
-        for dir in dirs.iter().filter(|dir| self.claims().keep_readers_out(volume, **dir)) {
+        for dir in dirs.iter().filter(|dir| self.claims().blocks_read_leases(volume, **dir)) {
             let held = self.read_local(|view| lease::leases_on(view, volume, *dir))?;
             if !held.iter().any(|lease| !lease.shared && lease.client == key.0) {
                 claimed.insert(*dir);
@@ -226,14 +226,14 @@ impl Group {
 
 /// The leases to recall for a command that failed because of a lease on `dir`. A volume-wide command recalls all
 /// conflicting leases together; one at a time, they would be reacquired behind it.
-fn in_the_way_of(command: &Command, volume: VolumeId, dir: Ino) -> Claimed {
+fn recall_scope(command: &Command, volume: VolumeId, dir: Ino) -> ClaimScope {
     match command {
         // These replace or remove the volume's contents for every client.
         Command::Step(Step::DropVolume { .. } | Step::Mirror { .. }) | Command::Op { op: Op::Mirror(_), .. } => {
-            Claimed::Volume(volume)
+            ClaimScope::Volume(volume)
         }
         // Write-back batches must be applied first.
-        Command::Op { op: Op::TakeSnapshot { .. }, .. } | Command::SetQuota { .. } => Claimed::Writers(volume),
-        _ => Claimed::Dir(volume, dir),
+        Command::Op { op: Op::TakeSnapshot { .. }, .. } | Command::SetQuota { .. } => ClaimScope::Writers(volume),
+        _ => ClaimScope::Dir(volume, dir),
     }
 }

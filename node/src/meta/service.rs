@@ -27,25 +27,25 @@ use weft_proto::pb::meta_server::{Meta, MetaServer};
 use weft_proto::trust::Who;
 use weft_proto::{pb, status};
 
+use super::disk_space;
 use super::group::Group;
 use super::groups::Groups;
-use super::leases::{LISTEN, LeaseTable, Wanted};
+use super::leases::{LeaseTable, POLL_TIMEOUT, PendingRecalls};
 use super::orphans;
-use super::room;
 use super::sessions::{InodeKey, SessionKey};
 use crate::site::map::MapCell;
-use crate::trust::{Audit, Keeper, gate};
+use crate::trust::{Audit, KeyStore, auth};
 
 /// Default and maximum timeout of a request.
-const LIMIT: Duration = Duration::from_secs(10);
-const LIMIT_MAX: Duration = Duration::from_secs(60);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long creating a junction waits for the cluster map to list its target, and thus the target's tenant. Usually it
 /// already does.
-const HEARD: Duration = Duration::from_secs(2);
+const MAP_WAIT: Duration = Duration::from_secs(2);
 
 /// A client id that is never allocated.
-const NOBODY: ClientId = ClientId(u64::MAX);
+const NO_CLIENT: ClientId = ClientId(u64::MAX);
 
 /// Serves clients of the groups that this node leads.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ pub struct MetaService {
 /// The state needed to authorise users.
 #[derive(Clone)]
 struct Guard {
-    keeper: Arc<Keeper>,
+    keeper: Arc<KeyStore>,
     /// Maps volumes to tenants.
     map: MapCell,
     audit: Audit,
@@ -73,12 +73,12 @@ impl MetaService {
     /// Enables authorisation in a cluster with TLS: users see only their tenant's volumes, and get capabilities for
     /// their chunks.
     #[must_use]
-    pub fn guarded(self, keeper: Option<Arc<Keeper>>, map: MapCell, audit: Audit) -> MetaService {
+    pub fn guarded(self, keeper: Option<Arc<KeyStore>>, map: MapCell, audit: Audit) -> MetaService {
         MetaService { guard: keeper.map(|keeper| Guard { keeper, map, audit }), ..self }
     }
 
     /// Rejects access to another tenant's volume as if the volume did not exist.
-    fn sees(&self, who: &Who, is_it: impl Fn(&Volume) -> bool, what: impl Display) -> Result<(), Refusal> {
+    fn check_visible(&self, who: &Who, is_it: impl Fn(&Volume) -> bool, what: impl Display) -> Result<(), Refusal> {
         let (Some(Guard { map, .. }), Some(user)) = (&self.guard, who.user()) else { return Ok(()) };
         match map.get().volumes.iter().find(|volume| is_it(volume)) {
             Some(volume) if !user.principal.sees(volume.tenant) => Err(Refusal::NoVolume { what: what.to_string() }),
@@ -129,9 +129,9 @@ impl MetaService {
     async fn change(&self, who: Who, wire: pb::ApplyRequest) -> Result<pb::ApplyReply, Refusal> {
         let client_level = convert::sender_level(wire.envelope.as_ref());
         let mut parsed = convert::parse_apply(wire)?;
-        in_session(&parsed.envelope)?;
+        require_session(&parsed.envelope)?;
         let taken_out = admit_held(&who, &mut parsed.op);
-        self.sees(&who, |volume| volume.id == parsed.volume, parsed.volume)?;
+        self.check_visible(&who, |volume| volume.id == parsed.volume, parsed.volume)?;
         if let (Op::Mirror(MirrorOp::Follow { .. }), Some(user)) = (&parsed.op, who.user())
             && !user.principal.rules_site()
         {
@@ -140,11 +140,11 @@ impl MetaService {
             return Err(Refusal::NotTrusted { why: why.into() });
         }
         if let Op::TakeSnapshot { also, .. } = &parsed.op {
-            also.iter().try_for_each(|id| self.sees(&who, |volume| volume.id == *id, id))?;
+            also.iter().try_for_each(|id| self.check_visible(&who, |volume| volume.id == *id, id))?;
         }
         if let (Op::MakeJunction { slot, .. }, Some(Guard { map, .. })) = (&parsed.op, &self.guard) {
             // This node must know the target's tenant before the junction exists.
-            map.watch_until(HEARD, |map| map.volumes.iter().any(|volume| volume.space == slot.space)).await;
+            map.watch_until(MAP_WAIT, |map| map.volumes.iter().any(|volume| volume.space == slot.space)).await;
         }
         if parsed.envelope.seq.0 == 0 {
             return Err(Refusal::Invalid { why: "a mutation needs a sequence number".into() });
@@ -160,7 +160,7 @@ impl MetaService {
             }
         };
         if parsed.op.grows()
-            && let Some(reply) = in_time(limit, room::refused(&self.groups, &group, &caller)).await?
+            && let Some(reply) = with_timeout(limit, disk_space::refused(&self.groups, &group, &caller)).await?
         {
             note(&reply);
             return Ok(convert::apply_reply(&reply?.for_level(client_level)));
@@ -168,10 +168,10 @@ impl MetaService {
         // Renew before proposing, so that a new lease or lock does not look expired.
         match parsed.op {
             Op::Lease { .. } | Op::Share { .. } => {
-                hear(&group, group.leases(), key, caller.cred.principal)?;
+                renew_session(&group, group.leases(), key, caller.cred.principal)?;
                 group.before_leases(key, parsed.volume, &mut parsed.op, Instant::now() + limit).await?;
             }
-            Op::Lock { .. } => hear(&group, group.lockers(), key, caller.cred.principal)?,
+            Op::Lock { .. } => renew_session(&group, group.lockers(), key, caller.cred.principal)?,
             _ => {}
         }
         let (by, follows) = (caller.cred.principal, followed(&parsed.op));
@@ -191,15 +191,15 @@ impl MetaService {
 
     async fn ask(&self, who: Who, wire: pb::QueryRequest) -> Result<pb::QueryReply, Refusal> {
         let mut parsed = convert::parse_query(wire)?;
-        self.sees(&who, |volume| volume.id == parsed.volume, parsed.volume)?;
+        self.check_visible(&who, |volume| volume.id == parsed.volume, parsed.volume)?;
         let group = self.group(parsed.group)?;
         // A caller without a session holds no leases.
-        let client = if parsed.envelope.client.0 == 0 { NOBODY } else { parsed.envelope.client };
+        let client = if parsed.envelope.client.0 == 0 { NO_CLIENT } else { parsed.envelope.client };
         let (volume, cred) = (parsed.volume, parsed.envelope.cred());
         let deadline = Instant::now() + limit(&parsed.envelope);
         if let Query::Obstacle { ino, lock, wait: true } = &parsed.query {
-            in_session(&parsed.envelope)?;
-            let until = Instant::now() + LISTEN.min(limit(&parsed.envelope) / 2);
+            require_session(&parsed.envelope)?;
+            let until = Instant::now() + POLL_TIMEOUT.min(limit(&parsed.envelope) / 2);
             let found = group.until_free(Waiting { volume, ino: *ino, client, lock: *lock }, until).await?;
             return Ok(convert::query_reply(&Answer::Obstacle(found)));
         }
@@ -216,7 +216,7 @@ impl MetaService {
         loop {
             let ask = group.read(|view| machine::query(view, volume, client, cred, &parsed.query));
             let left = deadline.saturating_duration_since(Instant::now());
-            let found = in_time(left, ask).await?;
+            let found = with_timeout(left, ask).await?;
             match found {
                 Ok(answer) => {
                     if let Some(answer) = self.shown(&who, &mut parsed.query, answer)? {
@@ -225,10 +225,10 @@ impl MetaService {
                 }
                 Err(Refusal::Leased { volume, dir }) => {
                     let asker = Asker { client: Some(client), changes: false };
-                    group.take_back(volume, dir, asker, deadline).await?;
+                    group.recall_dir(volume, dir, asker, deadline).await?;
                 }
                 Err(Refusal::Locked { ino, client, space, yields: true }) => {
-                    group.make_way((volume, ino), (client, space), true, deadline).await?;
+                    group.resolve_lock_conflict((volume, ino), (client, space), true, deadline).await?;
                 }
                 Err(refusal) => return Err(refusal),
             }
@@ -240,7 +240,7 @@ impl MetaService {
     async fn listen(&self, wire: pb::RecallsRequest) -> Result<pb::RecallsReply, Refusal> {
         let came = Instant::now();
         let envelope = convert::parse_envelope(wire.envelope)?;
-        in_session(&envelope)?;
+        require_session(&envelope)?;
         let group = self.group(GroupId(wire.group))?;
         let key = (envelope.client, envelope.space);
         let held: Vec<_> = wire.held.into_iter().map(convert::parse_inode_ref).collect::<Result<_, _>>()?;
@@ -253,10 +253,10 @@ impl MetaService {
             return listen_for_locks(&group, key, envelope.cred.principal, limit).await;
         }
         // Renew before reading the records: from here on nothing expires, and the reply reports any earlier revocation.
-        hear(&group, group.leases(), key, envelope.cred.principal)?;
+        renew_session(&group, group.leases(), key, envelope.cred.principal)?;
         let watching = convert::parse_watching(wire.watching.unwrap_or_default())?;
         let heeded: Vec<_> = watching.open.iter().filter(|(_, heeded)| *heeded).map(|(id, _)| *id).collect();
-        group.notices().heed(key.0, &heeded);
+        group.notices().acknowledge(key.0, &heeded);
         let failed = group.notices().failed();
         let still = |view: &dyn View, list: &[InodeKey]| -> Result<Vec<InodeKey>, ViewError> {
             let mut own = Vec::new();
@@ -272,22 +272,22 @@ impl MetaService {
             let (own, times_lost) = (still(view, &held)?, lease::times_lost(view, key.0, key.1)?);
             Ok(open.map(|()| (own, times_lost)))
         });
-        let (own, times_lost) = in_time(limit, ask).await??;
+        let (own, times_lost) = with_timeout(limit, ask).await??;
         failed.into_iter().for_each(|id| group.notices().end(id));
         // Keep no state for sessions or volumes that do not exist.
         if watching.dirs.is_empty() || group.read_local(|view| lease::may_watch(view, watching.volume, key.1))? {
             group.leases().lock().watch(key, watching.volume, watching.dirs);
         }
         let mut lost: Vec<_> = held.iter().filter(|dir| !own.contains(dir)).copied().collect();
-        let until = came + LISTEN.min(limit / 2);
+        let until = came + POLL_TIMEOUT.min(limit / 2);
         loop {
-            let bell = group.leases().lock().wanted(key).bell;
-            let rings = bell.notified();
+            let notify = group.leases().lock().wanted(key).notify;
+            let rings = notify.notified();
             tokio::pin!(rings);
             rings.as_mut().enable();
-            let Wanted { recalled, taken, .. } = group.leases().lock().wanted(key);
+            let PendingRecalls { recalled, revoking, .. } = group.leases().lock().wanted(key);
             // Lost read leases are reported as a count, so finish their revocation before reading it.
-            for dir in &taken {
+            for dir in &revoking {
                 match held.contains(dir) {
                     true => lost.push(*dir),
                     false => group.revoke(key, *dir, came + limit).await?,
@@ -316,10 +316,10 @@ impl MetaService {
 
     async fn open(&self, who: Who, wire: pb::OpenSessionRequest) -> Result<pb::OpenSessionReply, Refusal> {
         let envelope = convert::parse_envelope(wire.envelope)?;
-        in_session(&envelope)?;
+        require_session(&envelope)?;
         let group = self.group(GroupId(wire.group))?;
         let (client, space) = (envelope.client, envelope.space);
-        self.sees(&who, |volume| volume.space == space, format!("of space {space}"))?;
+        self.check_visible(&who, |volume| volume.space == space, format!("of space {space}"))?;
         let command = match who.user() {
             Some(user) => Command::OwnSession { client, space, owner: user.principal.id },
             None => Command::OpenSession { client, space },
@@ -333,23 +333,23 @@ impl MetaService {
 
     async fn end(&self, who: Who, wire: pb::EndSessionRequest) -> Result<pb::EndSessionReply, Refusal> {
         let envelope = convert::parse_envelope(wire.envelope)?;
-        in_session(&envelope)?;
+        require_session(&envelope)?;
         let group = self.group(GroupId(wire.group))?;
         if let Some(user) = who.user() {
             // A user can end only an existing session of their own.
             let (client, space, user) = (envelope.client, envelope.space, user.principal.id);
             let may = group.read(|view| machine::session_of(view, client, space, user));
-            in_time(limit(&envelope), may).await??;
+            with_timeout(limit(&envelope), may).await??;
         }
         let command = Command::EndSession { client: envelope.client, space: envelope.space };
         group.propose_within(None, command, limit(&envelope)).await?;
         Ok(pb::EndSessionReply {})
     }
 
-    async fn bound(&self, who: Who, wire: pb::LimitRequest) -> Result<pb::LimitReply, Refusal> {
+    async fn set_quota(&self, who: Who, wire: pb::LimitRequest) -> Result<pb::LimitReply, Refusal> {
         let envelope = convert::parse_envelope(wire.envelope)?;
         let volume = VolumeId(wire.volume);
-        self.sees(&who, |known| known.id == volume, volume)?;
+        self.check_visible(&who, |known| known.id == volume, volume)?;
         let (max_bytes, max_inodes) = (wire.max_bytes, wire.max_inodes);
         let command = match wire.soft {
             true => Command::SetSoftLimits { volume, bytes: max_bytes, inodes: max_inodes },
@@ -362,13 +362,16 @@ impl MetaService {
         Ok(pb::LimitReply {})
     }
 
-    async fn live(&self, who: Who, wire: pb::KeepAliveRequest) -> Result<pb::KeepAliveReply, Refusal> {
+    async fn handle_keep_alive(&self, who: Who, wire: pb::KeepAliveRequest) -> Result<pb::KeepAliveReply, Refusal> {
         let envelope = convert::parse_envelope(wire.envelope)?;
-        in_session(&envelope)?;
+        require_session(&envelope)?;
         let group = self.group(GroupId(wire.group))?;
         let key = (envelope.client, envelope.space);
-        in_time(limit(&envelope), group.read(|view| machine::session_of(view, key.0, key.1, envelope.cred.principal)))
-            .await??;
+        with_timeout(
+            limit(&envelope),
+            group.read(|view| machine::session_of(view, key.0, key.1, envelope.cred.principal)),
+        )
+        .await??;
         let not_open: Vec<_> = wire.not_open.iter().map(|at| (VolumeId(at.volume), Ino(at.ino))).collect();
         let asked = {
             let mut sessions = group.sessions().lock();
@@ -389,16 +392,16 @@ async fn listen_for_locks(
     limit: Duration,
 ) -> Result<pb::RecallsReply, Refusal> {
     let came = Instant::now();
-    hear(group, group.lockers(), key, user)?;
-    in_time(limit, group.read(|view| machine::session_of(view, key.0, key.1, user))).await??;
-    let until = came + LISTEN.min(limit / 2);
-    let bell = group.lockers().lock().wanted(key).bell;
+    renew_session(group, group.lockers(), key, user)?;
+    with_timeout(limit, group.read(|view| machine::session_of(view, key.0, key.1, user))).await??;
+    let until = came + POLL_TIMEOUT.min(limit / 2);
+    let notify = group.lockers().lock().wanted(key).notify;
     loop {
-        let rings = bell.notified();
+        let rings = notify.notified();
         tokio::pin!(rings);
         rings.as_mut().enable();
-        let Wanted { recalled, taken, .. } = group.lockers().lock().wanted(key);
-        if !taken.is_empty() {
+        let PendingRecalls { recalled, revoking, .. } = group.lockers().lock().wanted(key);
+        if !revoking.is_empty() {
             // The session has expired and is being ended.
             return Err(Refusal::SessionEnded { client: key.0, space: key.1 });
         }
@@ -421,7 +424,7 @@ async fn listen_for_locks(
 
 /// Renews a session. A request by another user renews nothing and is rejected. Whether the session is open is checked
 /// later with a linearizable read, because this replica may not know it yet.
-fn hear(group: &Group, table: &Mutex<LeaseTable>, key: SessionKey, user: PrincipalId) -> Result<(), Refusal> {
+fn renew_session(group: &Group, table: &Mutex<LeaseTable>, key: SessionKey, user: PrincipalId) -> Result<(), Refusal> {
     let known = group.read_local(|view| machine::session_of(view, key.0, key.1, user))?;
     if let Err(refusal @ Refusal::NotTrusted { .. }) = known {
         return Err(refusal);
@@ -436,9 +439,9 @@ async fn admitted<Q, A, F: Future<Output = Result<A, Refusal>>>(
     envelope: impl Fn(&mut Q) -> &mut Option<pb::Envelope>,
     work: impl FnOnce(Who, Q) -> F,
 ) -> Result<A, Refusal> {
-    let who = gate::who(&request);
+    let who = auth::who(&request);
     let mut wire = request.into_inner();
-    gate::admit(&who, envelope(&mut wire))?;
+    auth::admit(&who, envelope(&mut wire))?;
     work(who, wire).await
 }
 
@@ -452,15 +455,15 @@ fn followed(op: &Op) -> Option<String> {
 
 /// The items denied in a write-back batch before it was proposed, and the original indexes of the others.
 #[derive(Default)]
-struct TakenOut {
+struct DeniedItems {
     denied: Vec<(u32, Refusal)>,
     left: Vec<u32>,
 }
 
 /// Removes the items of a write-back batch whose credentials the user may not assert. The others are still applied,
 /// because the client has already acknowledged them to applications.
-fn admit_held(who: &Who, op: &mut Op) -> TakenOut {
-    let mut out = TakenOut::default();
+fn admit_held(who: &Who, op: &mut Op) -> DeniedItems {
+    let mut out = DeniedItems::default();
     let (Some(user), Op::Held { items, .. }) = (who.user(), op) else { return out };
     let all = std::mem::take(items);
     for (place, mut item) in (0..).zip(all) {
@@ -481,7 +484,7 @@ fn admit_held(who: &Who, op: &mut Op) -> TakenOut {
 }
 
 /// Merges the denied items into the outcome of a batch, indexed as in the request.
-fn with_denied(outcome: Outcome, out: TakenOut) -> Outcome {
+fn with_denied(outcome: Outcome, out: DeniedItems) -> Outcome {
     let Outcome::Held { refused } = outcome else { return outcome };
     if out.denied.is_empty() {
         return Outcome::Held { refused };
@@ -493,7 +496,7 @@ fn with_denied(outcome: Outcome, out: TakenOut) -> Outcome {
     Outcome::Held { refused: all }
 }
 
-fn in_session(envelope: &Envelope) -> Result<(), Refusal> {
+fn require_session(envelope: &Envelope) -> Result<(), Refusal> {
     if envelope.client.0 == 0 || envelope.space.0 == 0 {
         return Err(Refusal::Invalid { why: "this request needs a session: a client id and a space".into() });
     }
@@ -502,13 +505,13 @@ fn in_session(envelope: &Envelope) -> Result<(), Refusal> {
 
 fn limit(envelope: &Envelope) -> Duration {
     match envelope.deadline_ms {
-        0 => LIMIT,
-        ms => Duration::from_millis(u64::from(ms)).min(LIMIT_MAX),
+        0 => DEFAULT_TIMEOUT,
+        ms => Duration::from_millis(u64::from(ms)).min(MAX_TIMEOUT),
     }
 }
 
 /// Applies a timeout to a query. The client then retries, possibly on another node.
-async fn in_time<T>(limit: Duration, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+async fn with_timeout<T>(limit: Duration, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
     match tokio::time::timeout(limit, work).await {
         Ok(result) => result,
         Err(_) => Err(Refusal::Unknown { why: "the query timed out".into() }),
@@ -547,7 +550,7 @@ impl Meta for MetaService {
     }
 
     async fn keep_alive(&self, request: Request<pb::KeepAliveRequest>) -> Result<Response<pb::KeepAliveReply>, Status> {
-        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.live(who, wire)).await)
+        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.handle_keep_alive(who, wire)).await)
     }
 
     async fn recalls(&self, request: Request<pb::RecallsRequest>) -> Result<Response<pb::RecallsReply>, Status> {
@@ -555,7 +558,7 @@ impl Meta for MetaService {
     }
 
     async fn limit(&self, request: Request<pb::LimitRequest>) -> Result<Response<pb::LimitReply>, Status> {
-        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.bound(who, wire)).await)
+        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.set_quota(who, wire)).await)
     }
 
     async fn garbage(&self, request: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {

@@ -17,12 +17,12 @@ pub(crate) type InodeKey = (VolumeId, Ino);
 /// A session that has been silent for this long no longer keeps orphans alive.
 pub(crate) const LAPSE: Duration = Duration::from_secs(60);
 /// A session that has been silent for this long is ended.
-pub(crate) const END: Duration = Duration::from_secs(3600);
+pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(3600);
 /// When the orphans exceed one page, how long each page is worked on. By then every session has reported on them or has
 /// lapsed.
-const TURN: Duration = LAPSE;
+const PAGE_DURATION: Duration = LAPSE;
 /// Maximum inodes asked about in one keep-alive reply.
-pub(crate) const ASK_AT_ONCE: usize = 8192;
+pub(crate) const MAX_ASKED: usize = 8192;
 
 /// A leader's state about its group's sessions.
 #[derive(Default)]
@@ -79,7 +79,7 @@ impl SessionTable {
     }
 
     /// A session's watermark, or 0 if it has reported none.
-    pub(crate) fn names_none_below(&self, key: SessionKey) -> u64 {
+    pub(crate) fn watermark(&self, key: SessionKey) -> u64 {
         self.sessions.get(&key).map_or(0, |session| session.named_below)
     }
 
@@ -104,7 +104,7 @@ impl SessionTable {
                 session.not_open.insert(*inode);
             }
         }
-        session.asked = self.orphans.difference(&session.not_open).take(ASK_AT_ONCE).copied().collect();
+        session.asked = self.orphans.difference(&session.not_open).take(MAX_ASKED).copied().collect();
         session.asked.iter().copied().collect()
     }
 
@@ -115,10 +115,10 @@ impl SessionTable {
 
     /// Records the page of orphans that a pass found; `all` means that it is the last page. Pages rotate, so that
     /// long-open orphans do not starve the others.
-    pub(crate) fn take_turns(&mut self, now: Instant, found: &[InodeKey], all: bool) {
+    pub(crate) fn rotate_pages(&mut self, now: Instant, found: &[InodeKey], all: bool) {
         let began = *self.turn.get_or_insert(now);
         let alone = all && self.after.is_none();
-        if alone || found.is_empty() || now.saturating_duration_since(began) >= TURN {
+        if alone || found.is_empty() || now.saturating_duration_since(began) >= PAGE_DURATION {
             self.after = found.last().copied().filter(|_| !all);
             self.turn = Some(now);
         }
@@ -140,7 +140,7 @@ impl SessionTable {
         for key in &open {
             let session = self.sessions.get(key);
             let silent = now.saturating_duration_since(session.and_then(|session| session.seen).unwrap_or(since));
-            if silent >= END {
+            if silent >= SESSION_TIMEOUT {
                 due.end.push(*key);
             }
             if silent < LAPSE {
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inode_goes_when_every_session_says_it_is_not_open() {
+    fn an_orphan_is_reaped_when_every_session_reports_it_closed() {
         let start = Instant::now();
         let mut table = SessionTable::default();
         table.lead(Some(start));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_waits_for_sessions_it_has_not_heard() {
+    fn a_new_leader_waits_for_unheard_sessions_to_lapse() {
         let start = Instant::now();
         let mut table = SessionTable::default();
         table.lead(Some(start));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaders_own_session_keeps_nothing_from_going_and_does_not_lapse() {
+    fn the_leaders_own_session_holds_no_orphans_and_never_expires() {
         let start = Instant::now();
         let mut table = SessionTable::default();
         table.lead(Some(start));
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_lead_decides_nothing() {
+    fn a_follower_takes_no_action() {
         let start = Instant::now();
         let mut table = SessionTable::default();
         table.lead(Some(start));
@@ -229,13 +229,13 @@ mod tests {
     }
 
     #[test]
-    fn inodes_that_are_open_for_long_keep_no_others_from_going() {
+    fn long_open_orphans_do_not_starve_the_others() {
         let start = Instant::now();
         let mut table = SessionTable::default();
         table.lead(Some(start));
         let pages = [1, 2].map(|volume| [(VolumeId(volume), Ino(7))]);
         let mut look = |secs, found: &[InodeKey], all| {
-            table.take_turns(after(start, secs), found, all);
+            table.rotate_pages(after(start, secs), found, all);
             table.after()
         };
         assert_eq!(look(100, &pages[0], true), None, "there are no others");
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn without_sessions_an_inode_goes_at_once() {
+    fn without_sessions_an_orphan_is_reaped_at_once() {
         let start = Instant::now();
         let mut table = SessionTable::default();
         table.lead(Some(start));

@@ -17,21 +17,21 @@ use weft_core::namespace::snapshot;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
-use super::claims::{Claim, Claimed};
+use super::claims::{Claim, ClaimScope};
 use super::group::Group;
 use super::groups::Groups;
-use crate::parts::Dice;
+use crate::parts::RandomSource;
 
 /// The retry delay for a write lease requested while a snapshot is being taken.
 const RETRY_AFTER_MS: u32 = 20;
 /// Interval between passes when there is no work.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time slice for one group.
-const TURN: Duration = Duration::from_secs(1);
+const TIME_SLICE: Duration = Duration::from_secs(1);
 /// Interval between checks of the schedules; shorter in tests.
-const SCHEDULES_EVERY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
+const SCHEDULE_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 /// Maximum volumes per time slice.
-const VOLUMES: usize = 64;
+const MAX_VOLUMES: usize = 64;
 
 impl Group {
     /// Called before every proposal. For a snapshot, quiesces the volumes: recalls their write leases and blocks new
@@ -39,7 +39,7 @@ impl Group {
     ///
     /// # Errors
     /// `Busy`: a new write lease is blocked, or some are still held. `NotLeader`, `DiskFailed`.
-    pub(super) async fn hold_still(
+    pub(super) async fn quiesce(
         &self,
         claim: &mut Claim<'_>,
         caller: Option<&Caller>,
@@ -56,13 +56,13 @@ impl Group {
                 {
                     return Ok(());
                 }
-                volumes.iter().for_each(|volume| claim.add(Claimed::Writers(*volume)));
+                volumes.iter().for_each(|volume| claim.add(ClaimScope::Writers(*volume)));
                 // Read leases have no write-back state.
                 let mut leases = self.read_local(|view| lease::write_leases(view, None))?;
                 leases.retain(|lease| volumes.contains(&lease.volume));
-                self.take_all_back(&leases, Asker::READER, deadline).await
+                self.recall_all(&leases, Asker::READER, deadline).await
             }
-            Op::Lease { dir, .. } if self.claims().keep_writers_out(*volume) => {
+            Op::Lease { dir, .. } if self.claims().blocks_write_leases(*volume) => {
                 // The current holder may get more inode numbers, or it could not finish its batch.
                 let held = self.read_local(|view| lease::leases_on(view, *volume, *dir))?;
                 let own = |lease: &LeaseInfo| Some(lease.client) == caller.map(|caller| caller.client);
@@ -81,7 +81,7 @@ pub(super) async fn run(node: Weak<Groups>) {
     let mut more = false;
     loop {
         if !std::mem::take(&mut more) {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(PASS_INTERVAL).await;
         }
         let Some(groups) = node.upgrade() else { return };
         for group in groups.all().into_iter().filter(|group| group.leading()) {
@@ -97,13 +97,13 @@ pub(super) async fn run(node: Weak<Groups>) {
 /// Proposes steps for one time slice and returns whether work remains. Sleeps after each step for as long as it took,
 /// leaving half of the group's time to clients.
 async fn work(group: &Group, has_room: bool) -> Result<bool, Refusal> {
-    let dying = group.read_local(|view| snapshot::unfinished(view, VOLUMES))?;
+    let dying = group.read_local(|view| snapshot::unfinished(view, MAX_VOLUMES))?;
     // Flattening adds records, so it needs free space.
-    let most = if has_room { VOLUMES } else { 0 };
+    let most = if has_room { MAX_VOLUMES } else { 0 };
     let settling = group.read_local(|view| clone::settling(view, most))?;
     let free = dying.into_iter().map(|volume| Step::FreePast { volume });
     let mut steps: Vec<Step> = free.chain(settling.into_iter().map(|volume| Step::Settle { volume })).collect();
-    let until = Instant::now() + TURN;
+    let until = Instant::now() + TIME_SLICE;
     while !steps.is_empty() && Instant::now() < until {
         let mut unfinished = Vec::new();
         for step in steps {
@@ -122,12 +122,12 @@ async fn work(group: &Group, has_room: bool) -> Result<bool, Refusal> {
 }
 
 /// Runs the snapshot schedules of the groups that this node leads.
-pub(super) async fn keep_schedules(node: Weak<Groups>) {
+pub(super) async fn run_schedules(node: Weak<Groups>) {
     loop {
-        tokio::time::sleep(SCHEDULES_EVERY).await;
+        tokio::time::sleep(SCHEDULE_INTERVAL).await;
         let Some(groups) = node.upgrade() else { return };
         for group in groups.all().into_iter().filter(|group| group.leading()) {
-            match keep(&group, groups.dice(), !groups.is_packed()).await {
+            match run_due(&group, groups.dice(), !groups.is_packed()).await {
                 Ok(()) | Err(Refusal::NotLeader { .. }) => {}
                 Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "failed to run snapshot schedules"),
             }
@@ -137,7 +137,7 @@ pub(super) async fn keep_schedules(node: Weak<Groups>) {
 
 /// Runs one group's schedules. A failure in one volume does not block the others. No snapshots are taken on a
 /// critically full disk, because they would pin the data that users delete to free space.
-async fn keep(group: &Group, dice: &dyn Dice, has_room: bool) -> Result<(), Refusal> {
+async fn run_due(group: &Group, dice: &dyn RandomSource, has_room: bool) -> Result<(), Refusal> {
     let now = group.stamp();
     for (volume, due) in group.read_local(|view| snapshot::due(view, now))? {
         let take = due.take.filter(|_| has_room);

@@ -11,11 +11,11 @@ use weft_proto::status::from_status;
 use weft_proto::{PROTOCOL, pb};
 
 use crate::chunk::service::ChunkService;
-use crate::parts::Dice;
+use crate::parts::RandomSource;
 use crate::site::peers::Peers;
 
 /// Timeout of an upload.
-const WITHIN: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A chunk to upload.
 pub(crate) struct Upload {
@@ -35,7 +35,7 @@ pub(crate) async fn upload(
     peers: &Peers,
     own: Option<&ChunkService>,
     map: &SiteMap,
-    dice: &dyn Dice,
+    dice: &dyn RandomSource,
     what: Upload,
 ) -> Result<u32, Refusal> {
     let groups = healthiest(map, what.factor);
@@ -49,7 +49,7 @@ pub(crate) async fn upload(
             protocol: PROTOCOL,
             client: what.chunk.client.0,
             space: what.space.0,
-            deadline_ms: WITHIN.as_millis() as u32,
+            deadline_ms: TIMEOUT.as_millis() as u32,
             map_version: map.version,
             ..pb::Envelope::default()
         }),
@@ -72,7 +72,7 @@ pub(crate) async fn upload(
             .map(drop)
             .map_err(|status| from_status(&status))
     };
-    match tokio::time::timeout(WITHIN, stored).await {
+    match tokio::time::timeout(TIMEOUT, stored).await {
         Ok(stored) => stored.map(|()| pg.id.0),
         Err(_) => Err(Refusal::Unknown { why: format!("node {} did not store a chunk in time", to.node) }),
     }
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_goes_where_all_its_copies_can_be_had() {
+    fn the_healthiest_placement_groups_are_preferred() {
         use MemberState::{Away, Serving};
         let one = pg(1, 3, &[Away, Serving, Serving]);
         let two = pg(2, 3, &[Serving, Serving, Serving]);

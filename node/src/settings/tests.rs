@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn the_printed_settings_read_back_as_the_same() {
+fn printed_settings_round_trip() {
     let mut settings = Settings { data: "/srv/weft \"x\"".into(), meta: false, ..Settings::default() };
     settings.peers = vec!["a:1".into(), "[::1]:2".into()];
     settings.record_store = RecordStoreKind::Sled;
@@ -13,7 +13,7 @@ fn the_printed_settings_read_back_as_the_same() {
 }
 
 #[test]
-fn a_small_machine_gets_small_sizes_but_where_others_are_said() {
+fn the_edge_role_lowers_only_default_values() {
     let edge = Settings::parse("role = \"edge\"\n[records]\nhot_mib = 16\n", "weft.toml").unwrap();
     assert_eq!((edge.role, edge.threads, edge.records.cache_mib, edge.records.hot_mib), (Role::Edge, 2, 8, 16));
     assert_eq!(Settings::parse(&edge.documented_toml(), "printed").unwrap(), edge);
@@ -28,7 +28,7 @@ fn a_small_machine_gets_small_sizes_but_where_others_are_said() {
 }
 
 #[test]
-fn every_setting_is_printed_with_words_about_it() {
+fn every_setting_is_printed_with_a_comment() {
     let text = Settings::default().documented_toml();
     let lines: Vec<&str> = text.lines().collect();
     for (at, line) in lines.iter().enumerate() {
@@ -39,7 +39,7 @@ fn every_setting_is_printed_with_words_about_it() {
 }
 
 #[test]
-fn an_unknown_key_is_refused_with_its_line_and_what_was_meant() {
+fn an_unknown_key_is_rejected_with_its_line_and_a_suggestion() {
     let error = |text: &str| Settings::parse(text, "weft.toml").unwrap_err().to_string();
     assert_eq!(
         error("meta = true\nlissten = \"a:1\"\n"),
@@ -57,7 +57,7 @@ fn an_unknown_key_is_refused_with_its_line_and_what_was_meant() {
 }
 
 #[test]
-fn values_that_make_no_sense_are_refused() {
+fn invalid_values_are_rejected() {
     let error = |text: &str| Settings::parse(text, "weft.toml").unwrap_err().to_string();
     assert!(error("meta = 3").starts_with("weft.toml line 1: "), "{}", error("meta = 3"));
     assert!(error("a =").starts_with("weft.toml line 1: "));
@@ -76,7 +76,7 @@ fn values_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn what_other_machines_would_reach_is_told() {
+fn non_loopback_addresses_are_reported() {
     let at = |listen: &str, advertise: &str| {
         let settings = Settings { listen: listen.into(), advertise: advertise.into(), ..Settings::default() };
         settings.beyond_loopback().map(str::to_string)

@@ -16,15 +16,15 @@ use weft_core::site::{Node, NodeJoin, SiteCommand, SiteMap, SiteOutcome, Volume}
 use weft_proto::convert::Envelope;
 use weft_proto::trust::Fingerprint;
 
-use super::beats::{Beat, Beats, Heard};
+use super::failure_detector::{FailureDetector, Heartbeat, Liveness};
 use super::map::MapCell;
 use crate::meta::Group;
-use crate::trust::desk::Desk;
+use crate::trust::admin::TrustAdmin;
 
 /// Timeout of a proposal.
-pub(super) const PROPOSE: Duration = Duration::from_secs(3);
+pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request waits for a new volume's records before it is told to retry.
-const READY: Duration = Duration::from_millis(1500);
+const VOLUME_READY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The reply to a heartbeat: a lease and the latest cluster map.
 pub struct Granted {
@@ -35,20 +35,20 @@ pub struct Granted {
 }
 
 /// The state and request handlers of the cluster group's leader.
-pub struct Lead {
+pub struct ClusterLeader {
     pub(super) map: MapCell,
     lease: Duration,
     /// How long a node must be down before it is replaced.
     pub(super) repair_after: Duration,
-    pub(super) beats: Mutex<Beats>,
+    pub(super) beats: Mutex<FailureDetector>,
     /// The context for security administration requests.
-    pub(crate) desk: Desk,
+    pub(crate) desk: TrustAdmin,
 }
 
-impl Lead {
+impl ClusterLeader {
     /// Creates the state, with an empty failure detector.
-    pub fn new(map: MapCell, lease: Duration, repair_after: Duration, desk: Desk) -> Lead {
-        Lead { map, lease, repair_after, desk, beats: Mutex::new(Beats::new(lease, Instant::now())) }
+    pub fn new(map: MapCell, lease: Duration, repair_after: Duration, desk: TrustAdmin) -> ClusterLeader {
+        ClusterLeader { map, lease, repair_after, desk, beats: Mutex::new(FailureDetector::new(lease, Instant::now())) }
     }
 
     /// Writes an administrative change to the audit log.
@@ -61,7 +61,7 @@ impl Lead {
     /// # Errors
     /// The state machine's error; `NotLeader`; `Unknown` on timeout.
     pub async fn propose(&self, group: &Group, command: SiteCommand) -> Result<SiteOutcome, Refusal> {
-        let outcome = tokio::time::timeout(PROPOSE, group.propose(None, Command::Site(command)))
+        let outcome = tokio::time::timeout(PROPOSE_TIMEOUT, group.propose(None, Command::Site(command)))
             .await
             .unwrap_or_else(|_| Err(Refusal::Unknown { why: "the cluster group did not answer in time".into() }))?;
         super::refresh(group, &self.map)?;
@@ -75,12 +75,12 @@ impl Lead {
     ///
     /// # Errors
     /// This node is not the leader, or the cluster map does not list this incarnation of the sender.
-    pub async fn heartbeat(&self, group: &Group, from: ReplicaId, beat: Beat) -> Result<Granted, Refusal> {
+    pub async fn heartbeat(&self, group: &Group, from: ReplicaId, beat: Heartbeat) -> Result<Granted, Refusal> {
         self.known(from)?;
         self.beats.lock().note(Instant::now(), from, beat);
         // A deposed leader must not grant leases, because its successor waits only from the start of its own
         // leadership.
-        tokio::time::timeout(PROPOSE, group.linear_view())
+        tokio::time::timeout(PROPOSE_TIMEOUT, group.linear_view())
             .await
             .unwrap_or_else(|_| Err(Refusal::Unknown { why: "no quorum answered in time".into() }))?;
         let may = self.beats.lock().may_grant(from);
@@ -103,9 +103,9 @@ impl Lead {
     pub(crate) fn not_signed_by(&self, authority: Fingerprint) -> Option<NodeId> {
         let (now, map, beats) = (Instant::now(), self.map.get(), self.beats.lock());
         let lacks = |node: &&Node| match beats.heard(now, node.replica()) {
-            Heard::Alive(beat) => beat.authority[..] != authority.0[..],
-            Heard::Unsure => true,
-            Heard::Silent(_) => false,
+            Liveness::Alive(beat) => beat.authority[..] != authority.0[..],
+            Liveness::Unsure => true,
+            Liveness::Silent(_) => false,
         };
         map.nodes.iter().find(lacks).map(|node| node.id)
     }
@@ -129,7 +129,7 @@ impl Lead {
     /// Starts or stops draining a node.
     ///
     /// # Errors
-    /// As [`Lead::propose`]; there is no such node.
+    /// As [`ClusterLeader::propose`]; there is no such node.
     pub async fn drain_node(&self, group: &Group, node: NodeId, on: bool) -> Result<Arc<SiteMap>, Refusal> {
         self.propose(group, SiteCommand::DrainNode { node, on }).await?;
         Ok(self.map.get())
@@ -138,11 +138,11 @@ impl Lead {
     /// Removes a node from the cluster. Idempotent.
     ///
     /// # Errors
-    /// As [`Lead::propose`]; the node still holds data, or may hold a lease.
+    /// As [`ClusterLeader::propose`]; the node still holds data, or may hold a lease.
     pub async fn remove_node(&self, group: &Group, node: NodeId, force: bool) -> Result<Arc<SiteMap>, Refusal> {
         super::refresh(group, &self.map)?;
         let command = SiteCommand::RemoveNode { node, force };
-        if !self.beats.lock().condemn(Instant::now(), &self.map.get(), &command) {
+        if !self.beats.lock().try_evict(Instant::now(), &self.map.get(), &command) {
             return Err(Refusal::Invalid {
                 why: format!("node {node} sent a heartbeat recently: stop it first, or drain it"),
             });
@@ -155,7 +155,7 @@ impl Lead {
     /// Handles a join request.
     ///
     /// # Errors
-    /// As [`Lead::propose`]; another node is or may be running at its address; the node is already running.
+    /// As [`ClusterLeader::propose`]; another node is or may be running at its address; the node is already running.
     pub async fn join(&self, group: &Group, join: NodeJoin) -> Result<(NodeId, SiteId, String), Refusal> {
         self.must_not_run(&join)?;
         self.must_be_free(&join)?;
@@ -171,11 +171,11 @@ impl Lead {
         let map = self.map.get();
         let Some(there) = map.nodes.iter().find(|node| node.incarnation == join.incarnation) else { return Ok(()) };
         match self.beats.lock().heard(Instant::now(), there.replica()) {
-            Heard::Silent(_) => Ok(()),
+            Liveness::Silent(_) => Ok(()),
             // This fault variant makes incarnations equal, so they cannot be told apart.
             _ if broken::is(Variant::WipedVotes) => Ok(()),
-            Heard::Unsure => Err(Refusal::Busy { retry_after_ms: 500 }),
-            Heard::Alive(_) => Err(Refusal::NotTrusted {
+            Liveness::Unsure => Err(Refusal::Busy { retry_after_ms: 500 }),
+            Liveness::Alive(_) => Err(Refusal::NotTrusted {
                 why: format!("node {} of cluster {} is already running and cannot join again", there.id, map.name),
             }),
         }
@@ -189,9 +189,9 @@ impl Lead {
             return Ok(());
         };
         match self.beats.lock().heard(Instant::now(), there.replica()) {
-            Heard::Silent(_) => Ok(()),
-            Heard::Unsure => Err(Refusal::Busy { retry_after_ms: 500 }),
-            Heard::Alive(_) => Err(Refusal::Invalid {
+            Liveness::Silent(_) => Ok(()),
+            Liveness::Unsure => Err(Refusal::Busy { retry_after_ms: 500 }),
+            Liveness::Alive(_) => Err(Refusal::Invalid {
                 why: format!(
                     "node {} of cluster {} is running at {}: stop it first, or give the new node another address",
                     there.id, map.name, join.addr
@@ -203,7 +203,7 @@ impl Lead {
     /// Creates a volume, or finds the one created with the same idempotency token, and returns once it is ready.
     ///
     /// # Errors
-    /// As [`Lead::propose`]; `Busy` while its records do not exist yet; `Invalid` if it cannot be cloned from the given
+    /// As [`ClusterLeader::propose`]; `Busy` while its records do not exist yet; `Invalid` if it cannot be cloned from the given
     /// snapshot.
     pub async fn create_volume(&self, group: &Group, command: SiteCommand) -> Result<Volume, Refusal> {
         let volume = match self.propose(group, command).await? {
@@ -213,7 +213,7 @@ impl Lead {
         let mut maps = self.map.watch();
         let find = |map: &SiteMap| map.volumes.iter().find(|known| known.id == volume.id).map(|known| known.ready);
         let ready = maps.wait_for(|map| find(map) != Some(false));
-        match tokio::time::timeout(READY, ready).await {
+        match tokio::time::timeout(VOLUME_READY_TIMEOUT, ready).await {
             Ok(Ok(map)) if find(&map).is_none() => {
                 let why = format!(
                     "cannot create the clone: its snapshot was deleted meanwhile, or is {MAX_CLONED} clones \
@@ -229,7 +229,7 @@ impl Lead {
     /// Allocates client ids. Returns the cluster's id, the first counter and the count.
     ///
     /// # Errors
-    /// As [`Lead::propose`].
+    /// As [`ClusterLeader::propose`].
     pub async fn client_ids(&self, group: &Group, count: u32) -> Result<(SiteId, u64, u32), Refusal> {
         let count = count.clamp(1, MAX_CLIENT_IDS);
         match self.propose(group, SiteCommand::ClientIds { count }).await? {
@@ -240,7 +240,7 @@ impl Lead {
 
     /// The commands that remove volumes from the map whose records are reported as deleted: volumes being deleted, and
     /// clones whose snapshot is gone.
-    pub(super) fn dropped(&self, map: &SiteMap, heard: impl Iterator<Item = Beat>) -> Vec<SiteCommand> {
+    pub(super) fn dropped(&self, map: &SiteMap, heard: impl Iterator<Item = Heartbeat>) -> Vec<SiteCommand> {
         let said: BTreeSet<_> = heard.flat_map(|beat| beat.dropped).collect();
         map.volumes
             .iter()
@@ -250,7 +250,7 @@ impl Lead {
     }
 
     /// The commands that mark volumes as ready whose records are reported as created.
-    pub(super) fn attached(&self, map: &SiteMap, heard: impl Iterator<Item = Beat>) -> Vec<SiteCommand> {
+    pub(super) fn attached(&self, map: &SiteMap, heard: impl Iterator<Item = Heartbeat>) -> Vec<SiteCommand> {
         let said: BTreeSet<_> = heard.flat_map(|beat| beat.attached).collect();
         map.volumes
             .iter()
@@ -263,3 +263,6 @@ impl Lead {
 fn unexpected(outcome: &SiteOutcome) -> Refusal {
     Refusal::Unknown { why: format!("unexpected reply from the cluster group: {outcome:?}") }
 }
+
+#[deprecated(note = "use `ClusterLeader`")]
+pub type Lead = ClusterLeader;

@@ -5,9 +5,9 @@
 //! ([`failure_detector`]), asks weft-core's planner what should change, and proposes that ([`control`]). This module
 //! makes no placement decisions itself.
 
-pub mod beats;
-pub mod duties;
-pub mod heart;
+pub mod control;
+pub mod failure_detector;
+pub mod heartbeat;
 pub mod lead;
 pub mod map;
 pub mod peers;
@@ -31,4 +31,19 @@ pub(crate) fn refresh(group: &Group, map: &MapCell) -> Result<(), Refusal> {
     let newest = weft_core::site::map(&*view).map_err(failed)?;
     map.offer(newest);
     Ok(())
+}
+
+#[deprecated(note = "use `failure_detector`")]
+pub mod beats {
+    pub use super::failure_detector::*;
+}
+
+#[deprecated(note = "use `control`")]
+pub mod duties {
+    pub use super::control::*;
+}
+
+#[deprecated(note = "use `heartbeat`")]
+pub mod heart {
+    pub use super::heartbeat::*;
 }

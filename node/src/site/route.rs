@@ -26,9 +26,9 @@ use crate::meta::{Group, Groups};
 pub const PASSED: &str = "weft-passed";
 
 /// Timeout for one node before the next is tried.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before all candidates are tried again.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A function that makes one RPC on a client.
 pub type Ask<Q, A> = fn(SiteClient<Channel>, Request<Q>) -> BoxFuture<'static, Result<Response<A>, Status>>;
@@ -87,7 +87,7 @@ impl Route {
                 if left.is_zero() {
                     return Err(last);
                 }
-                match self.ask_one(&addr, left.min(ATTEMPT), question, ask).await {
+                match self.ask_one(&addr, left.min(ATTEMPT_TIMEOUT), question, ask).await {
                     Ok(answer) => {
                         *self.hint.lock() = node;
                         self.misses.store(0, Ordering::Relaxed);
@@ -96,7 +96,8 @@ impl Route {
                     Err(Refusal::NotLeader { group, leader }) => {
                         // A node at an address that the map lacks may know where the leader has moved.
                         if leader.is_some_and(|leader| node.is_none() || self.map.node(leader).is_none()) {
-                            self.learn_map(&addr, end.saturating_duration_since(Instant::now()).min(ATTEMPT)).await;
+                            self.learn_map(&addr, end.saturating_duration_since(Instant::now()).min(ATTEMPT_TIMEOUT))
+                                .await;
                         }
                         let fresh = leader.is_some() && leader != node && leader != *self.hint.lock();
                         *self.hint.lock() = leader;
@@ -123,10 +124,10 @@ impl Route {
             if self.led().is_some() {
                 return Err(Refusal::Busy { retry_after_ms: 10 });
             }
-            if Instant::now() + PAUSE >= end {
+            if Instant::now() + RETRY_DELAY >= end {
                 return Err(last);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 

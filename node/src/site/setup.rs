@@ -17,32 +17,32 @@ use weft_proto::trust::{Credential, SecureDial, Trust, new_key};
 use weft_proto::{link, pb, status};
 
 use super::route::client;
-use crate::identity::{Bootstrap, Folder, FolderError, Identity, MAX_SITE_NAME};
-use crate::parts::{Dice, Parts};
+use crate::identity::{Bootstrap, DataDir, DataDirError, Identity, MAX_SITE_NAME};
+use crate::parts::{Parts, RandomSource};
 use crate::settings::Settings;
 use crate::trust::authority::SignError;
-use crate::trust::found::{self, FoundError};
+use crate::trust::bootstrap::{self, BootstrapError};
 use crate::trust::token::JoinToken;
-use crate::trust::{Keeper, keeper};
+use crate::trust::{KeyStore, key_store};
 
 /// Maximum number of metadata groups for volumes.
 pub const MAX_GROUPS: u32 = 64;
 /// How long a join is retried.
-const JOIN: Duration = Duration::from_secs(30);
-const ATTEMPT: Duration = Duration::from_secs(8);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// An error in creating or joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     /// The data directory is unusable.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     /// An argument or setting is invalid.
     #[error("{0}")]
     Invalid(String),
     /// The CA or a certificate cannot be created.
     #[error(transparent)]
-    Found(#[from] FoundError),
+    Found(#[from] BootstrapError),
     /// The join request failed.
     #[error("cannot join the cluster at {peer}: {refusal}")]
     Refused {
@@ -58,7 +58,7 @@ pub enum SetupError {
 /// # Errors
 /// The directory is unusable.
 pub async fn is_member(_: &Settings, parts: &Parts) -> Result<bool, SetupError> {
-    Ok(Folder(&*parts.disk).identity().await?.is_some())
+    Ok(DataDir(&*parts.disk).identity().await?.is_some())
 }
 
 /// Initialises a data directory as the first node of a new plaintext cluster, which is limited to one machine. Nothing
@@ -74,7 +74,7 @@ pub async fn init(
     parts: &Parts,
 ) -> Result<Identity, SetupError> {
     let identity = prepare(settings, name, groups, replication, parts).await?;
-    Folder(&*parts.disk).set_identity(&identity).await?;
+    DataDir(&*parts.disk).set_identity(&identity).await?;
     Ok(identity)
 }
 
@@ -104,13 +104,13 @@ async fn prepare(
     if !settings.meta {
         return Err(SetupError::Invalid("the first node of a cluster must hold metadata: set meta = true".into()));
     }
-    let folder = Folder(&*parts.disk);
+    let folder = DataDir(&*parts.disk);
     folder.must_be_fresh().await?;
     let identity = Identity {
         site: SiteId(site_id(&*parts.dice)),
         site_name: name.to_string(),
         node: NodeId(1),
-        incarnation: Incarnation(new_life(&settings.advertise, parts)),
+        incarnation: Incarnation(new_incarnation(&settings.advertise, parts)),
     };
     folder.set_bootstrap(Some(Bootstrap { groups, replication })).await?;
     Ok(identity)
@@ -121,7 +121,7 @@ async fn prepare(
 ///
 /// # Errors
 /// As [`init`].
-pub async fn found(
+pub async fn init_with_tls(
     settings: &Settings,
     name: &str,
     groups: u32,
@@ -129,20 +129,20 @@ pub async fn found(
     parts: &Parts,
 ) -> Result<(Identity, Credential), SetupError> {
     let identity = prepare(settings, name, groups, replication, parts).await?;
-    let admin = found::found(&identity, parts).await?;
-    Folder(&*parts.disk).set_identity(&identity).await?;
+    let admin = bootstrap::create_ca(&identity, parts).await?;
+    DataDir(&*parts.disk).set_identity(&identity).await?;
     Ok((identity, admin))
 }
 
 /// A new incarnation. It is random, so that a wiped data directory is never mistaken for its predecessor.
-fn new_life(addr: &str, parts: &Parts) -> u64 {
+fn new_incarnation(addr: &str, parts: &Parts) -> u64 {
     match broken::is(Variant::WipedVotes) {
         false => parts.dice.roll(),
         true => u64::from(crc32fast::hash(addr.as_bytes())),
     }
 }
 
-fn site_id(dice: &dyn Dice) -> u32 {
+fn site_id(dice: &dyn RandomSource) -> u32 {
     loop {
         let id = (dice.roll() & 0xff_ffff) as u32;
         if id != 0 {
@@ -175,11 +175,11 @@ pub async fn join_with(
             "other nodes cannot connect to {addr}: set a port in listen or advertise"
         )));
     }
-    let folder = Folder(&*parts.disk);
+    let folder = DataDir(&*parts.disk);
     folder.must_be_fresh().await?;
-    let incarnation = folder.joining(new_life(&addr, parts)).await?;
+    let incarnation = folder.joining(new_incarnation(&addr, parts)).await?;
     let refused = |refusal| SetupError::Refused { peer: peer.to_string(), refusal };
-    let key = new_key().map_err(|error| FoundError::Sign(SignError::of(&error)))?;
+    let key = new_key().map_err(|error| BootstrapError::Sign(SignError::of(&error)))?;
     let dial: Arc<dyn Dial> = match token {
         Some(token) => {
             let clock = parts.clock.clone();
@@ -188,7 +188,7 @@ pub async fn join_with(
                 .map_err(|why| SetupError::Invalid(format!("cannot set up TLS for joining: {why}")))?;
             let dial = SecureDial::new(parts.dial.clone(), trust);
             // Dial once directly, because gRPC hides the reason for a failed certificate verification.
-            match tokio::time::timeout(ATTEMPT, dial.dial(peer)).await {
+            match tokio::time::timeout(ATTEMPT_TIMEOUT, dial.dial(peer)).await {
                 Err(_) => return Err(refused(Refusal::Unknown { why: "the connection timed out".into() })),
                 Ok(Err(error)) if error.kind() == std::io::ErrorKind::PermissionDenied => {
                     return Err(refused(Refusal::NotTrusted { why: error.to_string() }));
@@ -201,7 +201,7 @@ pub async fn join_with(
         None => parts.dial.clone(),
     };
     let channel = link::channel(dial, peer).map_err(|error| SetupError::Invalid(format!("address {peer}: {error}")))?;
-    let envelope = Envelope { deadline_ms: ATTEMPT.as_millis() as u32, ..Envelope::default() }.to_wire();
+    let envelope = Envelope { deadline_ms: ATTEMPT_TIMEOUT.as_millis() as u32, ..Envelope::default() }.to_wire();
     let question = pb::JoinRequest {
         envelope: Some(envelope.clone()),
         incarnation: incarnation.0,
@@ -213,10 +213,11 @@ pub async fn join_with(
         public_key: key.public.into(),
         max_level: FeatureLevel::MAX.0,
     };
-    let end = Instant::now() + JOIN;
+    let end = Instant::now() + JOIN_TIMEOUT;
     let reply = loop {
         // Retries are idempotent: the same incarnation gets the same node id.
-        let answer = tokio::time::timeout(ATTEMPT, client(channel.clone()).join(Request::new(question.clone()))).await;
+        let answer =
+            tokio::time::timeout(ATTEMPT_TIMEOUT, client(channel.clone()).join(Request::new(question.clone()))).await;
         let refusal = match answer {
             Ok(Ok(reply)) => break reply.into_inner(),
             Ok(Err(status)) => status::from_status(&status),
@@ -227,7 +228,7 @@ pub async fn join_with(
             refusal,
             Refusal::Busy { .. } | Refusal::Unknown { .. } | Refusal::NotLeader { .. } | Refusal::NotServed { .. }
         );
-        if !passing || Instant::now() + ATTEMPT / 4 >= end {
+        if !passing || Instant::now() + ATTEMPT_TIMEOUT / 4 >= end {
             return Err(refused(refusal));
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -237,20 +238,20 @@ pub async fn join_with(
     if let Some(certificate) = reply.certificate {
         let ders = certificate.authorities.iter().map(|der| der.to_vec());
         let credential = Credential::of(certificate.own.to_vec(), key.private, ders, certificate.until);
-        keeper::write(&*parts.disk, &credential).await?;
+        key_store::write(&*parts.disk, &credential).await?;
     } else if token.is_some() {
         return Err(refused(Refusal::Unknown { why: "the reply contains no certificate".into() }));
     }
     // Save the cluster map, in case this peer is gone at the first start. Without it the node relies on its configured
     // peers.
     let question = pb::MapRequest { envelope: Some(envelope), have_version: 0 };
-    let channel = match Keeper::open(parts.disk.clone(), parts.clock.clone()).await {
+    let channel = match KeyStore::open(parts.disk.clone(), parts.clock.clone()).await {
         Ok(None) => channel,
         Ok(Some(keeper)) => link::channel(Arc::new(SecureDial::new(parts.dial.clone(), keeper.trust.clone())), peer)
             .map_err(|error| SetupError::Invalid(format!("address {peer}: {error}")))?,
         Err(error) => return Err(SetupError::Invalid(error.to_string())),
     };
-    match tokio::time::timeout(ATTEMPT, client(channel).map(Request::new(question))).await {
+    match tokio::time::timeout(ATTEMPT_TIMEOUT, client(channel).map(Request::new(question))).await {
         Ok(Ok(reply)) if codec::decode_sitemap(&reply.get_ref().map).is_ok() => {
             folder.set_last_map(&reply.get_ref().map).await?;
         }
@@ -260,4 +261,15 @@ pub async fn join_with(
     }
     folder.set_identity_at(&identity, FeatureLevel(reply.level)).await?;
     Ok(identity)
+}
+
+#[deprecated(note = "use `init_with_tls`")]
+pub async fn found(
+    settings: &Settings,
+    name: &str,
+    groups: u32,
+    replication: u8,
+    parts: &Parts,
+) -> Result<(Identity, Credential), SetupError> {
+    init_with_tls(settings, name, groups, replication, parts).await
 }

@@ -11,13 +11,13 @@ use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
 
-use super::beats::Heard;
-use super::lead::{Lead, PROPOSE};
+use super::failure_detector::Liveness;
+use super::lead::{ClusterLeader, PROPOSE_TIMEOUT};
 use crate::meta::Group;
 
 /// Raises the level if every node of the map supports it, chunk-only nodes included. Otherwise names those that do not.
 pub(super) fn upgrade<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::UpgradeRequest,
@@ -32,17 +32,17 @@ pub(super) fn upgrade<'a>(
         let mut reported = Vec::new();
         for node in &lead.map().nodes {
             reported.push(match lead.beats.lock().heard(Instant::now(), node.replica()) {
-                Heard::Alive(beat) => (node.id, Some(beat.max_level)),
-                Heard::Silent(_) => (node.id, None),
+                Liveness::Alive(beat) => (node.id, Some(beat.max_level)),
+                Liveness::Silent(_) => (node.id, None),
                 // A new leader has not had a heartbeat from every node yet.
-                Heard::Unsure => return Err(Refusal::Busy { retry_after_ms: 500 }),
+                Liveness::Unsure => return Err(Refusal::Busy { retry_after_ms: 500 }),
             });
         }
         let blockers = blockers(target, reported);
         if !blockers.is_empty() {
             return Ok(pb::UpgradeReply { level: current.0, blockers: blockers.into_iter().map(Into::into).collect() });
         }
-        group.propose_within(None, Command::RaiseFeatureLevel(target.0), PROPOSE).await?;
+        group.propose_within(None, Command::RaiseFeatureLevel(target.0), PROPOSE_TIMEOUT).await?;
         lead.note("cluster upgraded", &envelope, format!("feature level {current} to {target}"));
         Ok(pb::UpgradeReply { level: target.0, blockers: Vec::new() })
     })
@@ -64,7 +64,7 @@ pub(super) fn admit_node(cluster: FeatureLevel, max_level: FeatureLevel) -> Resu
 pub(super) async fn catch_up(group: &Group) -> Result<(), Refusal> {
     let level = group.cluster_level();
     if group.level()? < level {
-        group.propose_within(None, Command::RaiseFeatureLevel(level.0), PROPOSE).await?;
+        group.propose_within(None, Command::RaiseFeatureLevel(level.0), PROPOSE_TIMEOUT).await?;
     }
     Ok(())
 }

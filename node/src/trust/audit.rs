@@ -24,37 +24,37 @@ use crate::node::stopped;
 use crate::parts::{Clock, Disk, DiskFile, OpenMode, write_durable};
 
 /// Capacity of each log's write queue, in lines.
-const WAITING: usize = 1024;
+const QUEUE_LINES: usize = 1024;
 /// Maximum lines written to one log per second.
 const LINES_PER_S: u32 = 200;
 /// Maximum lines per second about file permission errors, which are routine.
 const FORBIDDEN_PER_S: u32 = 20;
 /// Maximum characters of the `what` and `why` fields in `log`. Callers control part of them, and could otherwise rotate
 /// earlier lines away quickly.
-const LONGEST: usize = 300;
+const MAX_FIELD_CHARS: usize = 300;
 /// Size at which a file is rotated.
 const FILE_BYTES: u64 = 8 << 20;
 /// Number of rotated files kept.
-const KEPT: u32 = 4;
-const FOLDER: &str = "audit";
+const ROTATED_FILES: u32 = 4;
+const AUDIT_DIR: &str = "audit";
 
 /// A handle for recording audit events. Clones share it.
 #[derive(Clone)]
 pub struct Audit(Arc<Shared>);
 
 struct Shared {
-    books: Option<Books>,
+    queues: Option<Queues>,
     clock: Arc<dyn Clock>,
     forbidden: AtomicU64,
     /// The current second, and the number of file permission errors in it.
-    forbidding: Mutex<(i64, u32)>,
+    forbidden_rate: Mutex<(i64, u32)>,
     denied: AtomicU64,
     refused: AtomicU64,
     crowded: AtomicU64,
     left_out: AtomicU64,
 }
 
-struct Books {
+struct Queues {
     log: mpsc::Sender<Line>,
     changes: mpsc::Sender<Line>,
 }
@@ -81,12 +81,12 @@ fn is_zero(number: &u64) -> bool {
 
 /// The task that writes both audit logs.
 pub struct Writer {
-    log: Book,
-    changes: Book,
+    log: AuditFile,
+    changes: AuditFile,
 }
 
 /// One audit log: the current file and its rotated predecessors.
-struct Book {
+struct AuditFile {
     name: &'static str,
     disk: Arc<dyn Disk>,
     lines: mpsc::Receiver<Line>,
@@ -110,10 +110,10 @@ pub struct Tally {
 impl Audit {
     /// Creates a handle that counts events and queues them for the returned writer.
     pub fn new(clock: Arc<dyn Clock>, disk: Arc<dyn Disk>) -> (Audit, Writer) {
-        let ((log, log_lines), (changes, change_lines)) = (mpsc::channel(WAITING), mpsc::channel(WAITING));
-        let book = |name, lines| Book { name, disk: disk.clone(), lines, full: FILE_BYTES };
+        let ((log, log_lines), (changes, change_lines)) = (mpsc::channel(QUEUE_LINES), mpsc::channel(QUEUE_LINES));
+        let book = |name, lines| AuditFile { name, disk: disk.clone(), lines, full: FILE_BYTES };
         let writer = Writer { log: book("log", log_lines), changes: book("changes", change_lines) };
-        (Audit::with(clock, Some(Books { log, changes })), writer)
+        (Audit::with(clock, Some(Queues { log, changes })), writer)
     }
 
     /// Creates a handle that only counts events, for plaintext clusters.
@@ -121,12 +121,12 @@ impl Audit {
         Audit::with(clock, None)
     }
 
-    fn with(clock: Arc<dyn Clock>, books: Option<Books>) -> Audit {
+    fn with(clock: Arc<dyn Clock>, queues: Option<Queues>) -> Audit {
         Audit(Arc::new(Shared {
-            books,
+            queues,
             clock,
             forbidden: AtomicU64::new(0),
-            forbidding: Mutex::default(),
+            forbidden_rate: Mutex::default(),
             denied: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             crowded: AtomicU64::new(0),
@@ -154,17 +154,17 @@ impl Audit {
             _ => ("denied", &shared.denied),
         };
         count.fetch_add(1, Ordering::Relaxed);
-        if event == "forbidden" && !self.may_tell_forbidden() {
+        if event == "forbidden" && !self.may_log_forbidden() {
             shared.left_out.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        self.log(event, called(who), from, what.to_string(), why.to_string());
+        self.log(event, peer_name(who), from, what.to_string(), why.to_string());
     }
 
-    fn may_tell_forbidden(&self) -> bool {
+    fn may_log_forbidden(&self) -> bool {
         let now = self.0.clock.now().secs;
-        let mut forbidding = self.0.forbidding.lock();
-        let (second, lines) = &mut *forbidding;
+        let mut forbidden_rate = self.0.forbidden_rate.lock();
+        let (second, lines) = &mut *forbidden_rate;
         if *second != now {
             (*second, *lines) = (now, 0);
         }
@@ -176,7 +176,7 @@ impl Audit {
     pub fn changed(&self, event: &'static str, by: PrincipalId, what: String) {
         let who = if by.0 == 0 { String::new() } else { format!("user number {by}") };
         tracing::info!(event, who, what, "trust");
-        let Some(books) = &self.0.books else { return };
+        let Some(queues) = &self.0.queues else { return };
         let line = Line {
             time_s: self.0.clock.now().secs,
             event,
@@ -186,18 +186,18 @@ impl Audit {
             why: String::new(),
             left_out: 0,
         };
-        if let Err(error) = books.changes.try_send(line) {
+        if let Err(error) = queues.changes.try_send(line) {
             tracing::error!(%error, event, "an audit record was dropped: the disk is not keeping up");
         }
     }
 
     fn log(&self, event: &'static str, who: String, from: Option<SocketAddr>, what: String, why: String) {
-        let Some(books) = &self.0.books else { return };
+        let Some(queues) = &self.0.queues else { return };
         let time_s = self.0.clock.now().secs;
         let from = from.map(|from| from.to_string()).unwrap_or_default();
-        let (what, why) = (beginning(what), beginning(why));
+        let (what, why) = (truncated(what), truncated(why));
         let left_out = self.0.left_out.swap(0, Ordering::Relaxed);
-        if books.log.try_send(Line { time_s, event, who, from, what, why, left_out }).is_err() {
+        if queues.log.try_send(Line { time_s, event, who, from, what, why, left_out }).is_err() {
             self.0.left_out.fetch_add(left_out + 1, Ordering::Relaxed);
         }
     }
@@ -221,14 +221,14 @@ impl Doorman for Audit {
     }
 }
 
-fn beginning(mut text: String) -> String {
-    let end = text.char_indices().nth(LONGEST).map_or(text.len(), |(at, _)| at);
+fn truncated(mut text: String) -> String {
+    let end = text.char_indices().nth(MAX_FIELD_CHARS).map_or(text.len(), |(at, _)| at);
     text.truncate(end);
     text
 }
 
 /// The name of a peer in an audit record.
-fn called(who: &Who) -> String {
+fn peer_name(who: &Who) -> String {
     match who {
         Who::Plain | Who::Nobody(_) => String::new(),
         Who::Known(name) => match &**name {
@@ -249,7 +249,7 @@ impl Writer {
 /// An open file and its append offset.
 type Open = (Arc<dyn DiskFile>, u64);
 
-impl Book {
+impl AuditFile {
     async fn run(mut self, mut ended: watch::Receiver<bool>) {
         let ended = stopped(&mut ended);
         tokio::pin!(ended);
@@ -284,7 +284,7 @@ impl Book {
 
     async fn write(&self, file: &mut Option<Open>, mut text: String) -> std::io::Result<()> {
         if file.is_none() {
-            self.disk.make_folder(Path::new(FOLDER)).await?;
+            self.disk.make_folder(Path::new(AUDIT_DIR)).await?;
             let opened = self.disk.open(&self.path(0), OpenMode::Create { len: 0 }).await?;
             let end = opened.len();
             if end > 0 && &opened.read(end - 1, 1).await?[..] != b"\n" {
@@ -295,7 +295,7 @@ impl Book {
         }
         if file.as_ref().is_some_and(|(_, end)| *end > 0 && end + text.len() as u64 > self.full) {
             *file = None;
-            self.turn_over().await?;
+            self.rotate().await?;
             let opened = self.disk.open(&self.path(0), OpenMode::Create { len: 0 }).await?;
             *file = Some((opened, 0));
         }
@@ -307,10 +307,10 @@ impl Book {
     }
 
     /// Rotates the files: `log` becomes `log.1` and so on, and the oldest is dropped.
-    async fn turn_over(&self) -> std::io::Result<()> {
-        let there = self.disk.list(Path::new(FOLDER)).await?;
+    async fn rotate(&self) -> std::io::Result<()> {
+        let there = self.disk.list(Path::new(AUDIT_DIR)).await?;
         let has = |number: u32| there.iter().any(|file| self.path(number).ends_with(file));
-        for number in (0..KEPT).rev().filter(|number| has(*number)) {
+        for number in (0..ROTATED_FILES).rev().filter(|number| has(*number)) {
             self.disk.rename(&self.path(number), &self.path(number + 1)).await?;
         }
         Ok(())
@@ -318,8 +318,8 @@ impl Book {
 
     fn path(&self, number: u32) -> PathBuf {
         match number {
-            0 => Path::new(FOLDER).join(self.name),
-            number => Path::new(FOLDER).join(format!("{}.{number}", self.name)),
+            0 => Path::new(AUDIT_DIR).join(self.name),
+            number => Path::new(AUDIT_DIR).join(format!("{}.{number}", self.name)),
         }
     }
 }
@@ -339,7 +339,7 @@ mod tests {
     use crate::real::RealClock;
 
     async fn lines(disk: &MemDisk, file: &str) -> Vec<serde_json::Value> {
-        let bytes = disk.read_small(&Path::new(FOLDER).join(file)).await.unwrap_or_default();
+        let bytes = disk.read_small(&Path::new(AUDIT_DIR).join(file)).await.unwrap_or_default();
         let text = String::from_utf8(bytes.to_vec()).expect("text");
         text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
@@ -349,7 +349,7 @@ mod tests {
     }
 
     /// Simulates one run of a node that records changes with these numbers.
-    async fn life(disk: &MemDisk, full: u64, numbers: std::ops::Range<u64>) {
+    async fn run_node(disk: &MemDisk, full: u64, numbers: std::ops::Range<u64>) {
         let (audit, mut writer) = Audit::new(Arc::new(RealClock), Arc::new(disk.clone()));
         writer.changes.full = full;
         numbers.for_each(|number| audit.changed("test", PrincipalId(1), number.to_string()));
@@ -359,13 +359,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_book_is_turned_over_and_a_started_one_is_gone_on_with() {
+    async fn logs_are_appended_across_restarts_and_rotated_when_full() {
         let disk = MemDisk::new();
-        life(&disk, 1 << 20, 0..10).await;
-        life(&disk, 1 << 20, 10..20).await;
+        run_node(&disk, 1 << 20, 0..10).await;
+        run_node(&disk, 1 << 20, 10..20).await;
         assert_eq!(numbers(&lines(&disk, "changes").await), (0..20).collect::<Vec<_>>());
         // Ten lines are about 700 bytes, so each file holds ten or eleven.
-        life(&disk, 800, 20..100).await;
+        run_node(&disk, 800, 20..100).await;
         let mut kept = Vec::new();
         for file in ["changes.4", "changes.3", "changes.2", "changes.1", "changes"] {
             let there = numbers(&lines(&disk, file).await);
@@ -379,28 +379,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_fills_the_log_with_a_few_calls() {
+    async fn long_fields_are_truncated() {
         let disk = MemDisk::new();
         let (audit, writer) = Audit::new(Arc::new(RealClock), Arc::new(disk.clone()));
         audit.denied(&Who::Plain, None, &"é".repeat(16 << 10), &Refusal::NotTrusted { why: "forged".into() });
         writer.run(watch::channel(true).1).await;
         let told = lines(&disk, "log").await;
-        assert_eq!(told[0]["what"].as_str().map(|what| what.chars().count()), Some(LONGEST));
+        assert_eq!(told[0]["what"].as_str().map(|what| what.chars().count()), Some(MAX_FIELD_CHARS));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn half_a_line_spoils_no_other() {
+    async fn a_torn_line_does_not_corrupt_the_next() {
         let disk = MemDisk::new();
-        life(&disk, 1 << 20, 0..2).await;
-        let path = Path::new(FOLDER).join("changes");
+        run_node(&disk, 1 << 20, 0..2).await;
+        let path = Path::new(AUDIT_DIR).join("changes");
         let there = disk.read_small(&path).await.unwrap();
         disk.write_small(&path, &there[..there.len() - 9]).await.unwrap();
-        life(&disk, 1 << 20, 2..4).await;
+        run_node(&disk, 1 << 20, 2..4).await;
         assert_eq!(numbers(&lines(&disk, "changes").await), [0, 2, 3]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_of_denials_hides_neither_changes_nor_itself() {
+    async fn a_flood_of_denials_is_counted_and_does_not_displace_changes() {
         let disk = MemDisk::new();
         let (audit, writer) = Audit::new(Arc::new(RealClock), Arc::new(disk.clone()));
         let forged = Refusal::NotTrusted { why: "forged".into() };

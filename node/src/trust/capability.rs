@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_knows_the_key_believes_it_until_it_expires() {
+    fn a_capability_is_valid_under_its_key_until_it_expires() {
         let shown = minted(&news(&[1]), READ | WRITE);
         assert_eq!(check(&news(&[1]), &shown, Asked { right: WRITE, ..ASKED }, 1000 + GOOD_S - 1), Ok(()));
         assert!(check(&news(&[1]), &shown, ASKED, 1000 + GOOD_S).is_err());
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_follows_ends_the_one_before_the_last() {
+    fn a_key_stays_valid_for_one_rotation() {
         let shown = minted(&news(&[1]), READ);
         assert_eq!(check(&news(&[1, 2]), &shown, ASKED, 1000), Ok(()));
         assert!(check(&news(&[2, 3]), &shown, ASKED, 1000).is_err());
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_key_is_used_once_everybody_has_heard_of_it() {
+    fn a_new_key_is_used_only_after_it_has_propagated() {
         let mut news = news(&[1, 2]);
         news.keys[1].made = Timestamp { secs: 1000, nanos: 0 };
         let key_at = |now| Capability::decode(&mint(&news, says(READ), now).unwrap()).unwrap().0.key;
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn no_byte_of_it_can_be_changed() {
+    fn tampering_with_any_byte_is_detected() {
         let shown = minted(&news(&[1]), READ);
         for at in 0..shown.len() {
             let mut forged = shown.to_vec();

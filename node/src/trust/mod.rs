@@ -7,15 +7,38 @@
 //! - The private keys of nodes and users never leave the machine that generated them.
 //! - A node learns the trusted CAs and revoked users from heartbeat replies, and applies them without a restart.
 
+pub mod admin;
 pub mod audit;
+pub mod auth;
 pub mod authority;
+pub mod bootstrap;
 pub mod capability;
-pub mod desk;
-pub mod found;
-pub mod gate;
-pub mod keeper;
+pub mod key_store;
 pub mod renew;
 pub mod token;
 
 pub use audit::Audit;
-pub use keeper::Keeper;
+pub use key_store::KeyStore;
+
+#[deprecated(note = "use `KeyStore`")]
+pub type Keeper = KeyStore;
+
+#[deprecated(note = "use `admin`")]
+pub mod desk {
+    pub use super::admin::*;
+}
+
+#[deprecated(note = "use `bootstrap`")]
+pub mod found {
+    pub use super::bootstrap::*;
+}
+
+#[deprecated(note = "use `auth`")]
+pub mod gate {
+    pub use super::auth::*;
+}
+
+#[deprecated(note = "use `key_store`")]
+pub mod keeper {
+    pub use super::key_store::*;
+}

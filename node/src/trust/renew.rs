@@ -16,18 +16,18 @@ use super::authority::NODE_S;
 use crate::site::service::SiteService;
 
 /// Delay before a failed renewal is retried.
-const PAUSE: Duration = Duration::from_secs(30);
-const WITHIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Renews the certificate if it is due. `last` is the time of the last failed attempt.
-pub(crate) async fn look(service: &SiteService, last: &mut Option<Instant>) {
+pub(crate) async fn renew_if_due(service: &SiteService, last: &mut Option<Instant>) {
     let Some(keeper) = &service.keeper else { return };
     let now = service.lead.desk.clock.now().secs;
-    if !keeper.is_old(now, NODE_S / 3) || last.is_some_and(|last| last.elapsed() < PAUSE) {
+    if !keeper.is_old(now, NODE_S / 3) || last.is_some_and(|last| last.elapsed() < RETRY_DELAY) {
         return;
     }
     *last = Some(Instant::now());
-    match tokio::time::timeout(WITHIN, renew(service)).await {
+    match tokio::time::timeout(TIMEOUT, renew(service)).await {
         Ok(Ok(until)) => {
             *last = None;
             tracing::info!(until, "renewed this node's certificate");
@@ -43,7 +43,7 @@ async fn renew(service: &SiteService) -> Result<i64, Refusal> {
     let key = new_key().map_err(|error| failed(&error))?;
     let identity = &service.standing.identity;
     let request = pb::RenewRequest {
-        envelope: Some(Envelope { deadline_ms: WITHIN.as_millis() as u32, ..Envelope::default() }.to_wire()),
+        envelope: Some(Envelope { deadline_ms: TIMEOUT.as_millis() as u32, ..Envelope::default() }.to_wire()),
         node: identity.node.0,
         incarnation: identity.incarnation.0,
         public_key: key.public.into(),

@@ -9,7 +9,7 @@ use ring::digest::{SHA256, digest};
 use weft_proto::trust::Fingerprint;
 use zeroize::Zeroizing;
 
-use crate::parts::Dice;
+use crate::parts::RandomSource;
 
 const PREFIX: &str = "weft-join-";
 
@@ -26,7 +26,7 @@ pub struct JoinToken {
 
 impl JoinToken {
     /// Generates a random token.
-    pub fn roll(dice: &dyn Dice, authority: Fingerprint) -> JoinToken {
+    pub fn roll(dice: &dyn RandomSource, authority: Fingerprint) -> JoinToken {
         let mut secret = Zeroizing::new([0; 16]);
         secret[..8].copy_from_slice(&dice.roll().to_be_bytes());
         secret[8..].copy_from_slice(&dice.roll().to_be_bytes());
@@ -34,16 +34,21 @@ impl JoinToken {
     }
 
     /// The token's text form, zeroed on drop.
-    pub fn word(&self) -> Zeroizing<String> {
+    pub fn encode(&self) -> Zeroizing<String> {
         // Allocate the full length up front, so that no reallocation leaves a copy behind.
-        let mut word = Zeroizing::new(String::with_capacity(PREFIX.len() + 2 * (8 + 16 + 32) + 2));
-        word.push_str(PREFIX);
-        hex(&mut word, &self.id.to_be_bytes());
-        word.push('-');
-        hex(&mut word, &self.secret[..]);
-        word.push('-');
-        hex(&mut word, &self.authority.0);
-        word
+        let mut text = Zeroizing::new(String::with_capacity(PREFIX.len() + 2 * (8 + 16 + 32) + 2));
+        text.push_str(PREFIX);
+        hex(&mut text, &self.id.to_be_bytes());
+        text.push('-');
+        hex(&mut text, &self.secret[..]);
+        text.push('-');
+        hex(&mut text, &self.authority.0);
+        text
+    }
+
+    #[deprecated(note = "use `encode`")]
+    pub fn word(&self) -> Zeroizing<String> {
+        self.encode()
     }
 }
 
@@ -100,21 +105,21 @@ fn unhex<const N: usize>(text: &str) -> Result<[u8; N], NoToken> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::real::OsDice;
+    use crate::real::OsRandom;
 
     #[test]
-    fn a_token_comes_back_from_its_word_and_half_of_it_does_not() {
-        let token = JoinToken::roll(&OsDice, Fingerprint([7; 32]));
-        let word = token.word();
-        let word = word.as_str();
-        assert_eq!(word.parse::<JoinToken>(), Ok(token.clone()));
-        assert_eq!(format!(" {word}\n").parse::<JoinToken>(), Ok(token.clone()));
-        for cut in 0..word.len() {
-            assert_eq!(word[..cut].parse::<JoinToken>(), Err(NoToken), "{cut}");
+    fn a_token_round_trips_and_a_truncated_one_is_rejected() {
+        let token = JoinToken::roll(&OsRandom, Fingerprint([7; 32]));
+        let text = token.encode();
+        let text = text.as_str();
+        assert_eq!(text.parse::<JoinToken>(), Ok(token.clone()));
+        assert_eq!(format!(" {text}\n").parse::<JoinToken>(), Ok(token.clone()));
+        for cut in 0..text.len() {
+            assert_eq!(text[..cut].parse::<JoinToken>(), Err(NoToken), "{cut}");
         }
-        assert_eq!(format!("{word}-1").parse::<JoinToken>(), Err(NoToken));
-        assert_eq!(word.replace("weft-join", "other").parse::<JoinToken>(), Err(NoToken));
+        assert_eq!(format!("{text}-1").parse::<JoinToken>(), Err(NoToken));
+        assert_eq!(text.replace("weft-join", "other").parse::<JoinToken>(), Err(NoToken));
         let shown = format!("{token:?}");
-        assert!(!shown.contains(&word[27..40]), "{shown}");
+        assert!(!shown.contains(&text[27..40]), "{shown}");
     }
 }

@@ -9,20 +9,20 @@ pub fn again(salt: u64, position: u64, bytes: &Bytes) -> Option<(Bytes, usize)> 
     let (head, payload) = record::decode(salt, Position(position), bytes)?;
     let mut out = BytesMut::new();
     record::encode(&mut out, salt, Position(position), &head, &payload);
-    Some((out.freeze(), record::HEAD as usize + payload.len()))
+    Some((out.freeze(), record::HEAD_BYTES as usize + payload.len()))
 }
 
 /// Fixes up the stamp, length and checksum of a record, so that fuzzed input gets past those checks.
 pub fn seal(salt: u64, position: u64, bytes: &mut [u8]) {
-    let head = record::HEAD as usize;
+    let head = record::HEAD_BYTES as usize;
     if bytes.len() < head {
         return;
     }
     let len = (bytes.len() - head) as u32;
     bytes[..4].copy_from_slice(&record::stamp(salt));
     bytes[8..12].copy_from_slice(&len.to_be_bytes());
-    let sum = record::sum(salt, Position(position), [&bytes[8..head], &bytes[head..]]);
-    bytes[4..8].copy_from_slice(&sum.to_be_bytes());
+    let checksum = record::checksum(salt, Position(position), [&bytes[8..head], &bytes[head..]]);
+    bytes[4..8].copy_from_slice(&checksum.to_be_bytes());
 }
 
 /// Decodes a segment header and re-encodes it.
@@ -33,7 +33,7 @@ pub fn header_again(bytes: &[u8]) -> Option<Bytes> {
 /// Fixes up the checksum of a segment header.
 pub fn seal_header(bytes: &mut [u8]) {
     if bytes.len() >= 28 {
-        let sum = crc32fast::hash(&bytes[..24]);
-        bytes[24..28].copy_from_slice(&sum.to_be_bytes());
+        let checksum = crc32fast::hash(&bytes[..24]);
+        bytes[24..28].copy_from_slice(&checksum.to_be_bytes());
     }
 }

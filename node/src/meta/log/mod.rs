@@ -21,14 +21,14 @@
 
 #[doc(hidden)]
 pub mod fuzzing;
-mod ledger;
+mod maintenance;
 mod read;
 mod record;
 mod recover;
 mod segment;
+mod state;
 #[cfg(test)]
 mod tests;
-mod upkeep;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -44,9 +44,9 @@ use tokio::sync::{Notify, oneshot, watch};
 use weft_core::broken::{self, Variant};
 use weft_core::ids::GroupId;
 
-use self::ledger::{Entry, Group, Kept, Ledger, Link, Queued, Waiting};
-use self::record::{Header, Kind, RECORDS};
-use crate::parts::{Dice, Disk, WriteDone};
+use self::record::{FIRST_RECORD, Header, Kind};
+use self::state::{ChainLink, Entry, Group, PendingRecord, Queued, SharedState, SingletonRecord};
+use crate::parts::{Disk, RandomSource, WriteDone};
 
 /// Tuning parameters of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,13 +156,13 @@ pub struct SegmentLog {
 struct Shared {
     disk: Arc<dyn Disk>,
     folder: PathBuf,
-    dice: Arc<dyn Dice>,
+    dice: Arc<dyn RandomSource>,
     settings: LogSettings,
-    ledger: Mutex<Ledger>,
+    state: Mutex<SharedState>,
     /// Wakes the maintenance task.
     work: Arc<Notify>,
     /// Closed when the maintenance task ends.
-    tended: watch::Receiver<()>,
+    maintenance_done: watch::Receiver<()>,
     /// Free disk space, in bytes, that new segments must not use.
     left_free: AtomicU64,
 }
@@ -175,7 +175,7 @@ impl SegmentLog {
     pub async fn open(
         disk: Arc<dyn Disk>,
         folder: &Path,
-        dice: Arc<dyn Dice>,
+        dice: Arc<dyn RandomSource>,
     ) -> Result<(Arc<SegmentLog>, BTreeMap<GroupId, LogState>), LogError> {
         SegmentLog::open_with(disk, folder, dice, LogSettings::default()).await
     }
@@ -190,7 +190,7 @@ impl SegmentLog {
     pub async fn open_with(
         disk: Arc<dyn Disk>,
         folder: &Path,
-        dice: Arc<dyn Dice>,
+        dice: Arc<dyn RandomSource>,
         settings: LogSettings,
     ) -> Result<(Arc<SegmentLog>, BTreeMap<GroupId, LogState>), LogError> {
         let len = settings.segment_bytes;
@@ -200,27 +200,27 @@ impl SegmentLog {
         );
         disk.make_folder(folder).await.map_err(disk_error("create the directory"))?;
         let found = recover::recover(&*disk, folder).await?;
-        let mut ledger = Ledger::new(len, settings.cache_bytes, found.next, found.end);
-        ledger.free = found.free;
+        let mut state = SharedState::new(len, settings.cache_bytes, found.next, found.end);
+        state.free = found.free;
         for (segment, end) in found.live {
-            if ledger.tail == 0 {
-                ledger.tail = segment.number;
+            if state.tail == 0 {
+                state.tail = segment.number;
             }
-            ledger.chain.push_back(Link { segment, end, live: 0 });
+            state.chain.push_back(ChainLink { segment, end, live: 0 });
         }
         for (group, found) in found.groups {
-            restore(&mut ledger, group, found);
+            restore(&mut state, group, found);
         }
-        let states = ledger.groups.iter().map(|(group, found)| (GroupId(*group), found.state())).collect();
-        let (tending, tended) = watch::channel(());
+        let states = state.groups.iter().map(|(group, found)| (GroupId(*group), found.state())).collect();
+        let (tending, maintenance_done) = watch::channel(());
         let shared = Shared {
             disk,
             folder: folder.to_path_buf(),
             dice,
             settings,
-            ledger: Mutex::new(ledger),
+            state: Mutex::new(state),
             work: Arc::new(Notify::new()),
-            tended,
+            maintenance_done,
             left_free: AtomicU64::new(0),
         };
         let shared = Arc::new(shared);
@@ -228,11 +228,11 @@ impl SegmentLog {
         // permanently records where recovery ended the log.
         let segment = shared.prepare_segment().await.map_err(disk_error("create a segment"))?;
         {
-            let mut ledger = shared.ledger.lock();
-            ledger.begin_segment(segment, found.end);
+            let mut state = shared.state.lock();
+            state.begin_segment(segment, found.end);
         }
         shared.durable(Vec::new()).await.map_err(disk_error("write the first record of a segment"))?;
-        upkeep::start(&shared, tending);
+        maintenance::start(&shared, tending);
         Ok((Arc::new(SegmentLog { shared }), states))
     }
 
@@ -248,19 +248,19 @@ impl SegmentLog {
 
     /// Disk usage and health of the log.
     pub fn status(&self) -> LogStatus {
-        let ledger = self.shared.ledger.lock();
+        let state = self.shared.state.lock();
         LogStatus {
-            segments: ledger.chain.len(),
-            segment_bytes: u64::from(ledger.segment_bytes),
-            live_bytes: ledger.chain.iter().map(|link| link.live).sum(),
-            broken: ledger.broken.is_some(),
+            segments: state.chain.len(),
+            segment_bytes: u64::from(state.segment_bytes),
+            live_bytes: state.chain.iter().map(|link| link.live).sum(),
+            broken: state.broken.is_some(),
         }
     }
 
     /// The write error that made the log fail. `None` also if the cause was a full disk.
     pub fn failed(&self) -> Option<String> {
-        let ledger = self.shared.ledger.lock();
-        ledger.broken.as_ref().filter(|failed| !crate::disk::is_full(failed.kind)).map(|failed| failed.why.clone())
+        let state = self.shared.state.lock();
+        state.broken.as_ref().filter(|failed| !crate::disk::is_full(failed.kind)).map(|failed| failed.why.clone())
     }
 
     /// Waits until all earlier appends are durable and covered by a durability mark. The log stays open.
@@ -269,44 +269,49 @@ impl SegmentLog {
     /// A write failed.
     pub async fn flush(&self) -> io::Result<()> {
         self.shared.durable(Vec::new()).await?;
-        self.shared.durable(vec![Waiting::mark(None)]).await
+        self.shared.durable(vec![PendingRecord::mark(None)]).await
     }
 
     /// Fails the log, unless it has failed already, and waits until no write is in flight. Only then may the directory
     /// be reopened: a late write could hit a segment that has been recycled.
-    pub async fn over(&self) {
-        const LOOK: Duration = Duration::from_millis(5);
-        self.shared.give_up(&io::Error::other("the log was closed"));
+    pub async fn close(&self) {
+        const POLL_INTERVAL: Duration = Duration::from_millis(5);
+        self.shared.fail(&io::Error::other("the log was closed"));
         self.shared.work.notify_one();
         // Nothing is ever sent; the sender is dropped when the maintenance task ends.
-        while self.shared.tended.clone().changed().await.is_ok() {}
-        while !self.shared.ledger.lock().flights.is_empty() {
-            tokio::time::sleep(LOOK).await;
+        while self.shared.maintenance_done.clone().changed().await.is_ok() {}
+        while !self.shared.state.lock().flights.is_empty() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    #[deprecated(note = "use `close`")]
+    pub async fn over(&self) {
+        self.close().await;
     }
 }
 
 /// Loads a group's recovered state into the in-memory index.
-fn restore(ledger: &mut Ledger, group: u32, found: recover::FoundGroup) {
+fn restore(state: &mut SharedState, group: u32, found: recover::RecoveredGroup) {
     let mut kept = |index, payload: Bytes, at| {
-        let size = record::size(payload.len()).unwrap_or(record::HEAD);
-        ledger.live_at(at, i64::from(size));
-        Kept { index, payload, ticket: ledger.ticket(), at: Some(at) }
+        let size = record::size(payload.len()).unwrap_or(record::HEAD_BYTES);
+        state.live_at(at, i64::from(size));
+        SingletonRecord { index, payload, ticket: state.ticket(), at: Some(at) }
     };
     let vote = found.vote.map(|(payload, at)| kept(0, payload, at));
     let purge = found.purge.map(|(index, payload, at)| kept(index, payload, at));
     let first = found.entries.first_key_value().map_or(0, |(index, _)| *index);
     let mut entries = VecDeque::with_capacity(found.entries.len());
     for (at, len) in found.entries.into_values() {
-        ledger.live_at(at, i64::from(record::size(len as usize).unwrap_or(record::HEAD)));
-        entries.push_back(Entry { ticket: ledger.ticket(), at: Some(at), len, payload: None });
+        state.live_at(at, i64::from(record::size(len as usize).unwrap_or(record::HEAD_BYTES)));
+        entries.push_back(Entry { ticket: state.ticket(), at: Some(at), len, payload: None });
     }
-    ledger.groups.insert(group, Group { vote, purge, first, entries });
+    state.groups.insert(group, Group { vote, purge, first, entries });
 }
 
-impl Waiting {
-    fn mark(tail: Option<u32>) -> Waiting {
-        Waiting { kind: Kind::Mark, group: 0, index: 0, payload: Bytes::new(), ticket: 0, tail }
+impl PendingRecord {
+    fn mark(tail: Option<u32>) -> PendingRecord {
+        PendingRecord { kind: Kind::Mark, group: 0, index: 0, payload: Bytes::new(), ticket: 0, tail }
     }
 }
 
@@ -314,7 +319,7 @@ impl Shared {
     /// Prepares a segment with a new number and salt, recycling a free file if there is one.
     async fn prepare_segment(&self) -> io::Result<segment::Segment> {
         let left_free = self.left_free.load(Ordering::Relaxed);
-        if left_free > 0 && self.ledger.lock().free.is_empty() {
+        if left_free > 0 && self.state.lock().free.is_empty() {
             let free = self.disk.space().await?.free_bytes;
             if free < left_free.saturating_add(self.settings.segment_bytes.into()) {
                 let why = format!("{free} bytes are free, of which {left_free} are reserved");
@@ -322,49 +327,53 @@ impl Shared {
             }
         }
         let (free, header) = {
-            let mut ledger = self.ledger.lock();
-            let number = ledger.next_segment;
+            let mut state = self.state.lock();
+            let number = state.next_segment;
             // 2^32 segments of 64 MiB outlast every disk.
-            ledger.next_segment = number.checked_add(1).expect("segment numbers do not run out");
+            state.next_segment = number.checked_add(1).expect("segment numbers do not run out");
             // Odd, so that no stamp is zero.
             let salt = if broken::is(Variant::SegmentUnsalted) { 1 } else { self.dice.roll() | 1 };
-            (ledger.free.pop(), Header { segment: number, salt })
+            (state.free.pop(), Header { segment: number, salt })
         };
         let made = segment::prepare(&*self.disk, &self.folder, free, header, self.settings.segment_bytes).await;
         if let (Err(_), Some(free)) = (&made, free) {
-            self.ledger.lock().free.push(free);
+            self.state.lock().free.push(free);
         }
         made
     }
 
     /// Queues the records that `make` builds under the lock, and starts writing them. `done` is called once they are
     /// durable.
-    fn submit(self: &Arc<Shared>, make: impl FnOnce(&mut Ledger) -> io::Result<Vec<Waiting>>, done: WriteDone) {
-        let mut ledger = self.ledger.lock();
-        let made = match &ledger.broken {
+    fn submit(
+        self: &Arc<Shared>,
+        make: impl FnOnce(&mut SharedState) -> io::Result<Vec<PendingRecord>>,
+        done: WriteDone,
+    ) {
+        let mut state = self.state.lock();
+        let made = match &state.broken {
             Some(broken) => Err(broken.error()),
-            None => make(&mut ledger),
+            None => make(&mut state),
         };
         let records = match made {
             Ok(records) => records,
             Err(error) => {
-                drop(ledger);
+                drop(state);
                 return done(Err(error));
             }
         };
-        let was_unmarked = ledger.unmarked;
+        let was_unmarked = state.unmarked;
         let mut done = Some(done);
         let mut records = records.into_iter().peekable();
         while let Some(record) = records.next() {
             let done = if records.peek().is_none() { done.take() } else { None };
-            ledger.queue.push_back(Queued { record: Some(record), done });
+            state.queue.push_back(Queued { record: Some(record), done });
         }
         if let Some(done) = done {
-            ledger.queue.push_back(Queued { record: None, done: Some(done) });
+            state.queue.push_back(Queued { record: None, done: Some(done) });
         }
-        ledger.place_queued();
-        let wake = ledger.spare.is_none() || !was_unmarked;
-        drop(ledger);
+        state.place_queued();
+        let wake = state.spare.is_none() || !was_unmarked;
+        drop(state);
         self.issue();
         if wake {
             self.work.notify_one();
@@ -372,7 +381,7 @@ impl Shared {
     }
 
     /// [`Shared::submit`] as a future.
-    async fn durable(self: &Arc<Shared>, records: Vec<Waiting>) -> io::Result<()> {
+    async fn durable(self: &Arc<Shared>, records: Vec<PendingRecord>) -> io::Result<()> {
         let (done, wait) = oneshot::channel();
         self.submit(
             |_| Ok(records),
@@ -387,32 +396,32 @@ impl Shared {
     /// Submits the frames in the outbox, in order. The lock is released around each write, because it may complete
     /// inline.
     fn issue(self: &Arc<Shared>) {
-        let mut ledger = self.ledger.lock();
-        if ledger.issuing {
+        let mut state = self.state.lock();
+        if state.issuing {
             return;
         }
-        ledger.issuing = true;
-        while let Some(frame) = ledger.outbox.pop_front() {
-            drop(ledger);
+        state.issuing = true;
+        while let Some(frame) = state.outbox.pop_front() {
+            drop(state);
             let shared = self.clone();
-            let done = Box::new(move |result| shared.landed(frame.flight, result));
+            let done = Box::new(move |result| shared.write_completed(frame.flight, result));
             let (file, offset) = (&frame.segment.file, u64::from(frame.at.offset()));
             match broken::is(Variant::LogUnflushed) {
                 false => file.write_durable(offset, vec![frame.bytes], done),
                 true => file.write(offset, vec![frame.bytes], done),
             }
-            ledger = self.ledger.lock();
+            state = self.state.lock();
         }
-        ledger.issuing = false;
-        drop(ledger);
+        state.issuing = false;
+        drop(state);
         self.release();
     }
 
-    fn landed(&self, flight: u64, result: io::Result<()>) {
+    fn write_completed(&self, flight: u64, result: io::Result<()>) {
         {
-            let mut ledger = self.ledger.lock();
-            let at = flight.checked_sub(ledger.first_flight).and_then(|at| usize::try_from(at).ok());
-            let flight = at.and_then(|at| ledger.flights.get_mut(at));
+            let mut state = self.state.lock();
+            let at = flight.checked_sub(state.first_flight).and_then(|at| usize::try_from(at).ok());
+            let flight = at.and_then(|at| state.flights.get_mut(at));
             if let Some(flight) = flight {
                 flight.result = Some(result.map_err(|error| Failed::new(&error)));
             }
@@ -422,48 +431,48 @@ impl Shared {
 
     /// Runs the callbacks of the durable prefix of the in-flight writes: in order, and from one thread at a time.
     fn release(&self) {
-        let mut ledger = self.ledger.lock();
-        if ledger.releasing {
+        let mut state = self.state.lock();
+        if state.releasing {
             return;
         }
-        ledger.releasing = true;
+        state.releasing = true;
         loop {
             let mut answers = Vec::new();
-            while ledger.flights.front().is_some_and(|flight| flight.result.is_some()) {
-                let Some(flight) = ledger.flights.pop_front() else { break };
-                ledger.first_flight += 1;
-                let result = match (&ledger.broken, flight.result) {
+            while state.flights.front().is_some_and(|flight| flight.result.is_some()) {
+                let Some(flight) = state.flights.pop_front() else { break };
+                state.first_flight += 1;
+                let result = match (&state.broken, flight.result) {
                     (Some(broken), _) => Err(broken.clone()),
                     (None, Some(result)) => result,
                     (None, None) => Ok(()),
                 };
                 match &result {
-                    Ok(()) => ledger.durable = ledger.durable.max(flight.end),
-                    Err(failed) => ledger.broken = Some(failed.clone()),
+                    Ok(()) => state.durable = state.durable.max(flight.end),
+                    Err(failed) => state.broken = Some(failed.clone()),
                 }
-                answers.extend(flight.dones.into_iter().map(|done| (done, result.clone())));
+                answers.extend(flight.callbacks.into_iter().map(|done| (done, result.clone())));
             }
-            if let Some(broken) = ledger.broken.clone() {
+            if let Some(broken) = state.broken.clone() {
                 // Fail everything after a failed write: the log must not have holes.
-                let waiting = std::mem::take(&mut ledger.queue);
+                let waiting = std::mem::take(&mut state.queue);
                 answers.extend(waiting.into_iter().filter_map(|queued| Some((queued.done?, Err(broken.clone())))));
             }
-            ledger.evict();
+            state.evict();
             if answers.is_empty() {
                 break;
             }
-            drop(ledger);
+            drop(state);
             for (done, result) in answers {
                 done(result.map_err(|failed| failed.error()));
             }
-            ledger = self.ledger.lock();
+            state = self.state.lock();
         }
-        ledger.releasing = false;
+        state.releasing = false;
     }
 
     /// Puts the log into the failed state.
-    fn give_up(&self, error: &io::Error) {
-        self.ledger.lock().broken.get_or_insert_with(|| Failed::new(error));
+    fn fail(&self, error: &io::Error) {
+        self.state.lock().broken.get_or_insert_with(|| Failed::new(error));
         self.release();
     }
 }
@@ -492,14 +501,14 @@ impl GroupLog {
     pub fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteDone) {
         let id = self.group;
         self.shared.submit(
-            |ledger| {
-                let mut next = ledger.groups.get(&id).and_then(Group::next);
+            |state| {
+                let mut next = state.groups.get(&id).and_then(Group::next);
                 for (index, payload) in &entries {
                     if next.is_some_and(|next| next != *index) {
                         let why = format!("group {id}: entry {index} is out of sequence, expected {next:?}");
                         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
                     }
-                    if !ledger.fits(payload.len()) {
+                    if !state.fits(payload.len()) {
                         let why = format!("group {id}: entry {index} of {} bytes is too large", payload.len());
                         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
                     }
@@ -507,14 +516,14 @@ impl GroupLog {
                 }
                 let mut records = Vec::with_capacity(entries.len());
                 for (index, payload) in entries {
-                    let ticket = ledger.ticket();
-                    let group = ledger.groups.entry(id).or_default();
+                    let ticket = state.ticket();
+                    let group = state.groups.entry(id).or_default();
                     if group.entries.is_empty() {
                         group.first = index;
                     }
                     group.entries.push_back(Entry { ticket, at: None, len: payload.len() as u32, payload: None });
-                    ledger.cache(id, index, ticket, &payload);
-                    records.push(Waiting { kind: Kind::Entry, group: id, index, payload, ticket, tail: None });
+                    state.cache(id, index, ticket, &payload);
+                    records.push(PendingRecord { kind: Kind::Entry, group: id, index, payload, ticket, tail: None });
                 }
                 Ok(records)
             },
@@ -538,9 +547,9 @@ impl GroupLog {
         let group = self.group;
         let end = index.map_or(0, |index| index.saturating_add(1));
         self.shared.submit(
-            |ledger| {
-                ledger.remove_entries(group, None, Some(end));
-                Ok(vec![Waiting {
+            |state| {
+                state.remove_entries(group, None, Some(end));
+                Ok(vec![PendingRecord {
                     kind: Kind::Truncate,
                     group,
                     index: end,
@@ -570,12 +579,19 @@ impl GroupLog {
     pub fn erase(&self, done: WriteDone) {
         let group = self.group;
         self.shared.submit(
-            |ledger| {
-                ledger.remove_entries(group, None, Some(0));
-                ledger.keep(group, Kind::Vote, None);
-                ledger.keep(group, Kind::Purge, None);
-                ledger.groups.remove(&group);
-                Ok(vec![Waiting { kind: Kind::Erase, group, index: 0, payload: Bytes::new(), ticket: 0, tail: None }])
+            |state| {
+                state.remove_entries(group, None, Some(0));
+                state.keep(group, Kind::Vote, None);
+                state.keep(group, Kind::Purge, None);
+                state.groups.remove(&group);
+                Ok(vec![PendingRecord {
+                    kind: Kind::Erase,
+                    group,
+                    index: 0,
+                    payload: Bytes::new(),
+                    ticket: 0,
+                    tail: None,
+                }])
             },
             done,
         );
@@ -592,19 +608,19 @@ impl GroupLog {
 
     /// A summary of the group's state.
     pub fn state(&self) -> LogState {
-        self.shared.ledger.lock().groups.get(&self.group).map(Group::state).unwrap_or_default()
+        self.shared.state.lock().groups.get(&self.group).map(Group::state).unwrap_or_default()
     }
 
     fn keep(&self, kind: Kind, index: u64, payload: Bytes, done: WriteDone) {
         let group = self.group;
         self.shared.submit(
-            |ledger| {
-                if payload.len() > RECORDS as usize {
+            |state| {
+                if payload.len() > FIRST_RECORD as usize {
                     let why = format!("group {group}: a vote or marker of {} bytes is too large", payload.len());
                     return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
                 }
                 if kind == Kind::Purge
-                    && let Some(found) = ledger.groups.get(&group)
+                    && let Some(found) = state.groups.get(&group)
                 {
                     if found.purge.as_ref().is_some_and(|purge| purge.index > index) {
                         return Ok(Vec::new());
@@ -614,12 +630,12 @@ impl GroupLog {
                         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
                     }
                 }
-                let ticket = ledger.ticket();
-                ledger.keep(group, kind, Some(Kept { index, payload: payload.clone(), ticket, at: None }));
+                let ticket = state.ticket();
+                state.keep(group, kind, Some(SingletonRecord { index, payload: payload.clone(), ticket, at: None }));
                 if kind == Kind::Purge {
-                    ledger.remove_entries(group, index.checked_add(1), None);
+                    state.remove_entries(group, index.checked_add(1), None);
                 }
-                Ok(vec![Waiting { kind, group, index, payload, ticket, tail: None }])
+                Ok(vec![PendingRecord { kind, group, index, payload, ticket, tail: None }])
             },
             done,
         );

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::record::{self, HEAD, Kind, Position};
+use super::record::{self, HEAD_BYTES, Kind, Position};
 use super::segment::{Name, Segment};
 use super::{LogError, Shared, disk_error};
 
@@ -14,7 +14,7 @@ const MAX_SPAN: u64 = 4 << 20;
 /// Maximum gap between two entries of a coalesced read.
 const MAX_GAP: u64 = 64 << 10;
 /// Maximum attempts when a segment is recycled during the read.
-const TRIES: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 
 /// An entry that must be read from its segment.
 struct Stored {
@@ -46,14 +46,14 @@ impl Shared {
                 Some(bad) => {
                     tries += 1;
                     let stored = &stored[bad];
-                    if tries == TRIES || self.still_at(group, stored.index, stored.at) {
+                    if tries == MAX_ATTEMPTS || self.still_at(group, stored.index, stored.at) {
                         let damaged = LogError::Damaged {
                             segment: Name::Segment(stored.at.segment()).path(&self.folder).display().to_string(),
                             offset: u64::from(stored.at.offset()),
                             what: format!("entry {} of group {group} does not decode", stored.index),
                         };
                         // This stops all replicas. Recovery then finds out what else is lost.
-                        self.give_up(&damaged.clone().into());
+                        self.fail(&damaged.clone().into());
                         return Err(damaged);
                     }
                 }
@@ -63,9 +63,9 @@ impl Shared {
 
     /// Returns the entries of the range, with cached payloads filled in, and the locations of the rest.
     fn look_up(&self, group: u32, range: &Range<u64>, max_bytes: usize) -> (Vec<(u64, Bytes)>, Vec<Stored>) {
-        let ledger = self.ledger.lock();
+        let state = self.state.lock();
         let (mut entries, mut stored, mut bytes) = (Vec::new(), Vec::new(), 0usize);
-        let Some(found) = ledger.groups.get(&group) else { return (entries, stored) };
+        let Some(found) = state.groups.get(&group) else { return (entries, stored) };
         let Some(last) = found.last() else { return (entries, stored) };
         for index in range.start.max(found.first)..range.end.min(last.saturating_add(1)) {
             let Some(entry) = found.entry(index) else { break };
@@ -77,7 +77,7 @@ impl Shared {
             match (&entry.payload, entry.at) {
                 (Some(payload), _) => entries.push((index, payload.clone())),
                 (None, Some(at)) => {
-                    let link = ledger.chain.iter().find(|link| link.segment.number == at.segment());
+                    let link = state.chain.iter().find(|link| link.segment.number == at.segment());
                     let Some(link) = link else { break };
                     entries.push((index, Bytes::new()));
                     stored.push(Stored { slot, index, at, len: entry.len, segment: link.segment.clone() });
@@ -90,8 +90,8 @@ impl Shared {
     }
 
     fn still_at(&self, group: u32, index: u64, at: Position) -> bool {
-        let ledger = self.ledger.lock();
-        ledger.groups.get(&group).and_then(|group| group.entry(index)).is_some_and(|entry| entry.at == Some(at))
+        let state = self.state.lock();
+        state.groups.get(&group).and_then(|group| group.entry(index)).is_some_and(|entry| entry.at == Some(at))
     }
 }
 
@@ -103,7 +103,7 @@ async fn read_stored(group: u32, stored: &[Stored], entries: &mut [(u64, Bytes)]
         let mut to = from;
         let mut end = start;
         while let Some(next) = stored.get(to) {
-            let next_end = next.at.plus(record::size(next.len as usize).unwrap_or(HEAD));
+            let next_end = next.at.plus(record::size(next.len as usize).unwrap_or(HEAD_BYTES));
             let near = next.at.segment() == start.segment()
                 && next.at.0.saturating_sub(end.0) <= MAX_GAP
                 && next_end.0 - start.0 <= MAX_SPAN;
@@ -120,7 +120,7 @@ async fn read_stored(group: u32, stored: &[Stored], entries: &mut [(u64, Bytes)]
                 Some((head, payload))
                     if head.group == group
                         && head.index == stored.index
-                        && matches!(head.kind, Kind::Entry | Kind::Carried) =>
+                        && matches!(head.kind, Kind::Entry | Kind::Relocated) =>
                 {
                     // A slice would pin the whole read buffer in memory.
                     let small = to - from > 1 && payload.len() < 4096;

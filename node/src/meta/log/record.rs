@@ -41,7 +41,7 @@ pub(super) enum Kind {
     /// An entry. Replaces the group's entries with this or a higher index.
     Entry,
     /// An entry relocated so that its segment can be recycled. Removes no other entries.
-    Carried,
+    Relocated,
     /// Removes the entries with this or a higher index.
     Truncate,
     /// Removes the entries up to and including this index. Payload: the group's opaque marker for the last of them.
@@ -52,7 +52,7 @@ pub(super) enum Kind {
 
 impl Kind {
     const ALL: [Kind; 8] =
-        [Kind::Start, Kind::Mark, Kind::Vote, Kind::Entry, Kind::Carried, Kind::Truncate, Kind::Purge, Kind::Erase];
+        [Kind::Start, Kind::Mark, Kind::Vote, Kind::Entry, Kind::Relocated, Kind::Truncate, Kind::Purge, Kind::Erase];
 
     fn code(self) -> u8 {
         match self {
@@ -60,7 +60,7 @@ impl Kind {
             Kind::Mark => 2,
             Kind::Vote => 3,
             Kind::Entry => 4,
-            Kind::Carried => 5,
+            Kind::Relocated => 5,
             Kind::Truncate => 6,
             Kind::Purge => 7,
             Kind::Erase => 8,
@@ -87,16 +87,16 @@ pub(super) struct Head {
 }
 
 /// Size of a record header in bytes.
-pub(super) const HEAD: u32 = 40;
+pub(super) const HEAD_BYTES: u32 = 40;
 
 /// Size of a record with a payload of `len` bytes, including padding.
 pub(super) fn size(len: usize) -> Option<u32> {
     let padded = len.checked_next_multiple_of(8)?;
-    u32::try_from(padded).ok()?.checked_add(HEAD)
+    u32::try_from(padded).ok()?.checked_add(HEAD_BYTES)
 }
 
 /// The checksum of the bytes that follow a record's checksum field.
-pub(super) fn sum(salt: u64, position: Position, parts: [&[u8]; 2]) -> u32 {
+pub(super) fn checksum(salt: u64, position: Position, parts: [&[u8]; 2]) -> u32 {
     let mut seed = [0; 16];
     seed[..8].copy_from_slice(&salt.to_be_bytes());
     let place = if broken::is(Variant::SegmentUnsalted) { u64::from(position.offset()) } else { position.0 };
@@ -125,8 +125,8 @@ pub(super) fn encode(out: &mut BytesMut, salt: u64, position: Position, head: &H
     out.put_u32(head.tail);
     out.put_u64(head.index);
     out.put_u64(head.mark.0);
-    let sum = sum(salt, position, [&out[start + 8..], payload]);
-    out[start + 4..start + 8].copy_from_slice(&sum.to_be_bytes());
+    let checksum = checksum(salt, position, [&out[start + 8..], payload]);
+    out[start + 4..start + 8].copy_from_slice(&checksum.to_be_bytes());
     out.put_slice(payload);
     out.put_bytes(0, payload.len().next_multiple_of(8) - payload.len());
 }
@@ -139,7 +139,7 @@ fn be64(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_be_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-/// The payload length in a record's first [`HEAD`] bytes, if they carry this segment's stamp.
+/// The payload length in a record's first [`HEAD_BYTES`] bytes, if they carry this segment's stamp.
 pub(super) fn peek_len(salt: u64, head: &[u8]) -> Option<u32> {
     if head.get(..4)? == stamp(salt) { be32(head, 8) } else { None }
 }
@@ -147,9 +147,9 @@ pub(super) fn peek_len(salt: u64, head: &[u8]) -> Option<u32> {
 /// Decodes the record at the start of `bytes`; `None` if there is none with a valid checksum.
 pub(super) fn decode(salt: u64, position: Position, bytes: &Bytes) -> Option<(Head, Bytes)> {
     let len = peek_len(salt, bytes)?;
-    let end = (HEAD as usize).checked_add(len as usize)?;
-    let payload = bytes.get(HEAD as usize..end)?;
-    let whole = be32(bytes, 4)? == sum(salt, position, [&bytes[8..HEAD as usize], payload]);
+    let end = (HEAD_BYTES as usize).checked_add(len as usize)?;
+    let payload = bytes.get(HEAD_BYTES as usize..end)?;
+    let whole = be32(bytes, 4)? == checksum(salt, position, [&bytes[8..HEAD_BYTES as usize], payload]);
     if !whole && !broken::is(Variant::TornTail) {
         return None;
     }
@@ -161,13 +161,13 @@ pub(super) fn decode(salt: u64, position: Position, bytes: &Bytes) -> Option<(He
         mark: Position(be64(bytes, 32)?),
         tail: be32(bytes, 20)?,
     };
-    Some((head, bytes.slice(HEAD as usize..end)))
+    Some((head, bytes.slice(HEAD_BYTES as usize..end)))
 }
 
 /// Offset of the first record in a segment.
-pub(super) const RECORDS: u32 = 4096;
+pub(super) const FIRST_RECORD: u32 = 4096;
 /// Size of a segment header: one sector, which a crash does not tear.
-pub(super) const HEADER: usize = 512;
+pub(super) const HEADER_BYTES: usize = 512;
 const MAGIC: [u8; 8] = *b"weft-log";
 const VERSION: u32 = 1;
 
@@ -180,14 +180,14 @@ pub(super) struct Header {
 
 impl Header {
     pub(super) fn encode(self) -> Bytes {
-        let mut out = BytesMut::with_capacity(HEADER);
+        let mut out = BytesMut::with_capacity(HEADER_BYTES);
         out.put_slice(&MAGIC);
         out.put_u32(VERSION);
         out.put_u32(self.segment);
         out.put_u64(self.salt);
-        let sum = crc32fast::hash(&out);
-        out.put_u32(sum);
-        out.resize(HEADER, 0);
+        let checksum = crc32fast::hash(&out);
+        out.put_u32(checksum);
+        out.resize(HEADER_BYTES, 0);
         out.freeze()
     }
 
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_decodes_only_where_and_when_it_was_written() {
+    fn a_record_decodes_only_with_its_salt_and_position() {
         let head = Head { kind: Kind::Entry, group: 7, index: 9, len: 5, mark: Position::new(3, 4096), tail: 2 };
         let mut out = BytesMut::new();
         encode(&mut out, 0xabcd_1234_5678, Position::new(3, 8192), &head, b"hello");
@@ -225,23 +225,23 @@ mod tests {
     }
 
     #[test]
-    fn the_format_stays_as_it_is() {
+    fn the_record_format_is_stable() {
         let head = Head { kind: Kind::Purge, group: 1, index: 2, len: 1, mark: Position(3), tail: 4 };
         let mut out = BytesMut::new();
         encode(&mut out, 5, Position::new(6, 4096), &head, &[0xaa]);
         let hex: String = out.iter().map(|byte| format!("{byte:02x}")).collect();
-        insta_free_eq(
+        assert_eq_except_checksum(
             &hex,
             "00000005SUM_____00000001070000000000000100000004000000000000000200000000000000\
              03aa00000000000000",
         );
         let header = Header { segment: 7, salt: 8 };
         assert_eq!(Header::decode(&header.encode()), Some(header));
-        assert_eq!(Header::decode(&[0; HEADER]), None);
+        assert_eq!(Header::decode(&[0; HEADER_BYTES]), None);
     }
 
     /// Compares everything but the checksum, which the other test covers.
-    fn insta_free_eq(found: &str, expected: &str) {
+    fn assert_eq_except_checksum(found: &str, expected: &str) {
         assert_eq!(found.len(), expected.len());
         assert_eq!((&found[..8], &found[16..]), (&expected[..8], &expected[16..]));
     }

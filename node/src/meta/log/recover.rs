@@ -10,8 +10,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::record::{HEAD, Head, Kind, Position, RECORDS, size};
-use super::segment::{Name, Segment, Survey, Window};
+use super::record::{FIRST_RECORD, HEAD_BYTES, Head, Kind, Position, size};
+use super::segment::{Name, ReadAhead, Scan, Segment};
 use super::{LogError, disk_error};
 use crate::parts::{Disk, OpenMode};
 
@@ -19,7 +19,7 @@ use crate::parts::{Disk, OpenMode};
 pub(super) const MAX_SEGMENT: u64 = 1 << 30;
 
 /// The result of recovery.
-pub(super) struct Found {
+pub(super) struct Recovered {
     /// The live segments, oldest first, each with the end of its records.
     pub(super) live: Vec<(Segment, Position)>,
     /// Files to recycle.
@@ -29,12 +29,12 @@ pub(super) struct Found {
     /// Higher than any segment number seen.
     pub(super) next: u32,
     /// The state of each group.
-    pub(super) groups: BTreeMap<u32, FoundGroup>,
+    pub(super) groups: BTreeMap<u32, RecoveredGroup>,
 }
 
 /// The recovered state of one group.
 #[derive(Default)]
-pub(super) struct FoundGroup {
+pub(super) struct RecoveredGroup {
     pub(super) vote: Option<(Bytes, Position)>,
     pub(super) purge: Option<(u64, Bytes, Position)>,
     /// Position and payload length, by index.
@@ -50,9 +50,9 @@ fn damaged(folder: &Path, at: Position, what: &str) -> LogError {
 }
 
 /// Recovers the log in `folder`. Renames files that turn out to be free, and rewrites records not known to be durable.
-pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Found, LogError> {
+pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Recovered, LogError> {
     let mut free = Vec::new();
-    let mut surveys = BTreeMap::new();
+    let mut scans = BTreeMap::new();
     let mut headless = Vec::new();
     let mut next = 1;
     for name in disk.list(folder).await.map_err(disk_error("list the segments"))? {
@@ -70,7 +70,7 @@ pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Found, Log
         match Segment::read_header(&*file).await.map_err(doing())? {
             Some(header) if header.segment == number && file.len() <= MAX_SEGMENT => {
                 let segment = Segment { number, salt: header.salt, file };
-                surveys.insert(number, segment.survey().await.map_err(doing())?);
+                scans.insert(number, segment.scan().await.map_err(doing())?);
             }
             header => {
                 next = next.max(header.map_or(0, |header| header.segment).saturating_add(1));
@@ -78,26 +78,26 @@ pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Found, Log
             }
         }
     }
-    let mark = surveys.values().map(|survey| survey.mark).max().unwrap_or_default();
-    write_behind(&mut surveys, mark).await?;
-    let chain = chain(&surveys, mark);
-    let (taken, end, tail) = cut(folder, &surveys, &chain, mark)?;
+    let mark = scans.values().map(|scan| scan.mark).max().unwrap_or_default();
+    rewrite_tail(&mut scans, mark).await?;
+    let chain = chain(&scans, mark);
+    let (taken, end, tail) = valid_prefix(folder, &scans, &chain, mark)?;
     if let Some(number) = headless.iter().find(|number| **number >= tail) {
         return Err(damaged(folder, Position::new(*number, 0), "the segment has no header"));
     }
 
     let mut live = Vec::new();
     for (n, number) in taken.iter().enumerate().filter(|(_, number)| **number >= tail) {
-        let Some(survey) = surveys.remove(number) else { continue };
-        let end = match taken.get(n + 1).and_then(|next| surveys.get(next)?.origin) {
+        let Some(scan) = scans.remove(number) else { continue };
+        let end = match taken.get(n + 1).and_then(|next| scans.get(next)?.origin) {
             Some(origin) => origin,
             None => end,
         };
-        live.push((survey.segment, end));
+        live.push((scan.segment, end));
     }
-    for (number, survey) in surveys {
+    for (number, scan) in scans {
         // Close the file before renaming it.
-        drop(survey);
+        drop(scan);
         if number >= tail {
             let (from, to) = (Name::Segment(number).path(folder), Name::Free(number).path(folder));
             disk.rename(&from, &to).await.map_err(disk_error("free a segment"))?;
@@ -114,22 +114,22 @@ pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Found, Log
     for (group, found) in &groups {
         check_gaps(folder, *group, found)?;
     }
-    Ok(Found { live, free, end, next, groups })
+    Ok(Recovered { live, free, end, next, groups })
 }
 
 /// Rewrites the records after the durability mark in place. They may exist only in the page cache, possibly forever, so
 /// a later recovery could miss them. They may also be evicted before they are rewritten, so the segments are scanned
 /// again; what that scan finds is durable.
-async fn write_behind(surveys: &mut BTreeMap<u32, Survey>, mark: Position) -> Result<(), LogError> {
-    for (number, survey) in surveys.range_mut(mark.segment()..) {
-        let from = if *number == mark.segment() { mark.offset().max(RECORDS) } else { RECORDS };
-        if survey.end.offset() <= from {
+async fn rewrite_tail(scans: &mut BTreeMap<u32, Scan>, mark: Position) -> Result<(), LogError> {
+    for (number, scan) in scans.range_mut(mark.segment()..) {
+        let from = if *number == mark.segment() { mark.offset().max(FIRST_RECORD) } else { FIRST_RECORD };
+        if scan.end.offset() <= from {
             continue;
         }
         let doing = || disk_error(format!("rewrite the tail of segment {number:08x}"));
-        let segment = survey.segment.clone();
-        segment.write_again(from, survey.end.offset()).await.map_err(doing())?;
-        *survey = segment.survey().await.map_err(doing())?;
+        let segment = scan.segment.clone();
+        segment.rewrite(from, scan.end.offset()).await.map_err(doing())?;
+        *scan = segment.scan().await.map_err(doing())?;
     }
     Ok(())
 }
@@ -137,20 +137,20 @@ async fn write_behind(surveys: &mut BTreeMap<u32, Survey>, mark: Position) -> Re
 /// The chain of segment numbers, oldest first, traced back from the newest segment that has a start record. If the
 /// chain reaches a segment whose start record a crash lost before anything in it was durable, that segment and all
 /// later ones were never acknowledged, and tracing restarts from an earlier segment.
-fn chain(surveys: &BTreeMap<u32, Survey>, mark: Position) -> Vec<u32> {
+fn chain(scans: &BTreeMap<u32, Scan>, mark: Position) -> Vec<u32> {
     let mut end = u32::MAX;
     loop {
         let mut chain = Vec::new();
         let mut tail = 0;
         let mut lost = None;
-        let mut at = surveys.range(..end).rev().map(|(_, survey)| survey).find(|survey| survey.origin.is_some());
-        while let Some(survey) = at {
-            chain.push(survey.segment.number);
-            tail = survey.tails.iter().map(|(_, tail)| *tail).fold(tail, u32::max);
-            at = match survey.origin {
+        let mut at = scans.range(..end).rev().map(|(_, scan)| scan).find(|scan| scan.origin.is_some());
+        while let Some(scan) = at {
+            chain.push(scan.segment.number);
+            tail = scan.tails.iter().map(|(_, tail)| *tail).fold(tail, u32::max);
+            at = match scan.origin {
                 // Segment numbers decrease along the chain, so this terminates.
-                Some(origin) if origin.segment() < survey.segment.number => {
-                    let older = surveys.get(&origin.segment());
+                Some(origin) if origin.segment() < scan.segment.number => {
+                    let older = scans.get(&origin.segment());
                     lost = older.filter(|older| older.origin.is_none()).map(|older| older.segment.number);
                     older.filter(|older| older.origin.is_some())
                 }
@@ -159,7 +159,7 @@ fn chain(surveys: &BTreeMap<u32, Survey>, mark: Position) -> Vec<u32> {
         }
         match lost {
             // The segment is live, and nothing from its start onwards is known to be durable.
-            Some(lost) if lost >= tail && mark <= Position::new(lost, RECORDS) => end = lost,
+            Some(lost) if lost >= tail && mark <= Position::new(lost, FIRST_RECORD) => end = lost,
             _ => {
                 chain.reverse();
                 return chain;
@@ -169,38 +169,38 @@ fn chain(surveys: &BTreeMap<u32, Survey>, mark: Position) -> Vec<u32> {
 }
 
 /// Finds the valid prefix of the chain. Returns its segments, the end of the log, and the oldest live segment.
-fn cut(
+fn valid_prefix(
     folder: &Path,
-    surveys: &BTreeMap<u32, Survey>,
+    scans: &BTreeMap<u32, Scan>,
     chain: &[u32],
     mark: Position,
 ) -> Result<(Vec<u32>, Position, u32), LogError> {
     if chain.is_empty() && mark == Position::default() {
         return Ok((Vec::new(), Position::default(), 0));
     }
-    let chain: Vec<&Survey> = chain.iter().filter_map(|number| surveys.get(number)).collect();
+    let chain: Vec<&Scan> = chain.iter().filter_map(|number| scans.get(number)).collect();
     let mut holes = Vec::new();
     let mut taken = 0;
     let mut end = None;
-    for (n, survey) in chain.iter().enumerate() {
+    for (n, scan) in chain.iter().enumerate() {
         let wanted = chain.get(n + 1).and_then(|next| next.origin);
         taken = n + 1;
         match wanted {
-            Some(wanted) if survey.end >= wanted => {}
-            _ if survey.end >= mark => {
-                end = Some(survey.end);
+            Some(wanted) if scan.end >= wanted => {}
+            _ if scan.end >= mark => {
+                end = Some(scan.end);
                 break;
             }
-            _ => holes.push(survey.end),
+            _ => holes.push(scan.end),
         }
     }
     let mut tail = 0;
-    for (n, survey) in chain[..taken].iter().enumerate() {
+    for (n, scan) in chain[..taken].iter().enumerate() {
         let limit = match chain[..taken].get(n + 1).and_then(|next| next.origin) {
             Some(origin) => origin,
             None => end.unwrap_or(Position(u64::MAX)),
         };
-        let told = survey.tails.iter().filter(|(at, _)| *at < limit).map(|(_, tail)| *tail);
+        let told = scan.tails.iter().filter(|(at, _)| *at < limit).map(|(_, tail)| *tail);
         tail = told.fold(tail, u32::max);
     }
     if let Some(hole) = holes.iter().find(|hole| hole.segment() >= tail) {
@@ -209,7 +209,7 @@ fn cut(
     let Some(end) = end else {
         return Err(damaged(folder, Position::new(mark.segment(), 0), "a durable segment has no start record"));
     };
-    let taken: Vec<u32> = chain[..taken].iter().map(|survey| survey.segment.number).collect();
+    let taken: Vec<u32> = chain[..taken].iter().map(|scan| scan.segment.number).collect();
     if !taken.contains(&tail) {
         return Err(damaged(folder, Position::new(tail, 0), "the segment is missing"));
     }
@@ -221,23 +221,23 @@ async fn replay(
     folder: &Path,
     segment: &Segment,
     end: Position,
-    groups: &mut BTreeMap<u32, FoundGroup>,
+    groups: &mut BTreeMap<u32, RecoveredGroup>,
 ) -> Result<(), LogError> {
-    let mut window = Window::new(segment.file.clone());
-    let mut at = Position::new(segment.number, RECORDS);
+    let mut window = ReadAhead::new(segment.file.clone());
+    let mut at = Position::new(segment.number, FIRST_RECORD);
     while at < end {
         let doing = || disk_error(format!("read segment {:08x}", segment.number));
         let Some((head, payload)) = segment.record_at(&mut window, at.offset()).await.map_err(doing())? else {
             return Err(damaged(folder, at, "a record that decoded earlier no longer does"));
         };
-        let bytes = size(payload.len()).unwrap_or(HEAD);
+        let bytes = size(payload.len()).unwrap_or(HEAD_BYTES);
         replay_record(&head, payload, at, groups);
         at = at.plus(bytes);
     }
     Ok(())
 }
 
-fn replay_record(head: &Head, payload: Bytes, at: Position, groups: &mut BTreeMap<u32, FoundGroup>) {
+fn replay_record(head: &Head, payload: Bytes, at: Position, groups: &mut BTreeMap<u32, RecoveredGroup>) {
     if matches!(head.kind, Kind::Start | Kind::Mark) {
         return;
     }
@@ -250,7 +250,7 @@ fn replay_record(head: &Head, payload: Bytes, at: Position, groups: &mut BTreeMa
             group.entries.split_off(&head.index);
             group.entries.insert(head.index, (at, head.len));
         }
-        Kind::Carried => {
+        Kind::Relocated => {
             group.entries.insert(head.index, (at, head.len));
         }
         Kind::Truncate => {
@@ -270,7 +270,7 @@ fn replay_record(head: &Head, payload: Bytes, at: Position, groups: &mut BTreeMa
 }
 
 /// Checks that a group's entries are consecutive and follow its purge marker.
-fn check_gaps(folder: &Path, group: u32, found: &FoundGroup) -> Result<(), LogError> {
+fn check_gaps(folder: &Path, group: u32, found: &RecoveredGroup) -> Result<(), LogError> {
     let mut before = found.purge.as_ref().map(|(index, ..)| *index);
     for (index, (at, _)) in &found.entries {
         if before.is_some_and(|before| before.checked_add(1) != Some(*index)) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::record::{self, HEAD, HEADER, Head, Header, Position, RECORDS};
+use super::record::{self, FIRST_RECORD, HEAD_BYTES, HEADER_BYTES, Head, Header, Position};
 use crate::parts::{Disk, DiskFile, OpenMode, write_durable};
 
 /// A segment in use.
@@ -76,17 +76,17 @@ pub(super) async fn prepare(
 }
 
 /// A read-ahead buffer for scanning a file sequentially.
-pub(super) struct Window {
+pub(super) struct ReadAhead {
     file: Arc<dyn DiskFile>,
     start: u64,
     bytes: Bytes,
 }
 
-const PIECE: u64 = 1 << 20;
+const IO_BYTES: u64 = 1 << 20;
 
-impl Window {
-    pub(super) fn new(file: Arc<dyn DiskFile>) -> Window {
-        Window { file, start: 0, bytes: Bytes::new() }
+impl ReadAhead {
+    pub(super) fn new(file: Arc<dyn DiskFile>) -> ReadAhead {
+        ReadAhead { file, start: 0, bytes: Bytes::new() }
     }
 
     /// Returns `len` bytes from `offset`, or fewer at the end of the file.
@@ -96,7 +96,7 @@ impl Window {
             return Ok(Bytes::new());
         }
         if offset < self.start || end > self.start + self.bytes.len() as u64 {
-            let wanted = (end - offset).max(PIECE).min(self.file.len() - offset);
+            let wanted = (end - offset).max(IO_BYTES).min(self.file.len() - offset);
             self.bytes = self.file.read(offset, wanted as usize).await?;
             self.start = offset;
         }
@@ -108,28 +108,28 @@ impl Window {
 impl Segment {
     /// Reads a file's header; `None` if it has no valid one.
     pub(super) async fn read_header(file: &dyn DiskFile) -> io::Result<Option<Header>> {
-        if file.len() < HEADER as u64 {
+        if file.len() < HEADER_BYTES as u64 {
             return Ok(None);
         }
-        Ok(Header::decode(&file.read(0, HEADER).await?))
+        Ok(Header::decode(&file.read(0, HEADER_BYTES).await?))
     }
 
     /// The record at `offset`; `None` if there is no intact one.
-    pub(super) async fn record_at(&self, window: &mut Window, offset: u32) -> io::Result<Option<(Head, Bytes)>> {
-        let head = window.get(u64::from(offset), u64::from(HEAD)).await?;
+    pub(super) async fn record_at(&self, window: &mut ReadAhead, offset: u32) -> io::Result<Option<(Head, Bytes)>> {
+        let head = window.get(u64::from(offset), u64::from(HEAD_BYTES)).await?;
         let Some(len) = record::peek_len(self.salt, &head) else { return Ok(None) };
-        if u64::from(offset) + u64::from(HEAD) + u64::from(len) > self.file.len() {
+        if u64::from(offset) + u64::from(HEAD_BYTES) + u64::from(len) > self.file.len() {
             return Ok(None);
         }
-        let bytes = window.get(u64::from(offset), u64::from(HEAD) + u64::from(len)).await?;
+        let bytes = window.get(u64::from(offset), u64::from(HEAD_BYTES) + u64::from(len)).await?;
         Ok(record::decode(self.salt, Position::new(self.number, offset), &bytes))
     }
 
     /// Reads a range and durably writes it back in place.
-    pub(super) async fn write_again(&self, from: u32, end: u32) -> io::Result<()> {
+    pub(super) async fn rewrite(&self, from: u32, end: u32) -> io::Result<()> {
         let (mut at, end) = (u64::from(from), u64::from(end));
         while at < end {
-            let len = PIECE.min(end - at);
+            let len = IO_BYTES.min(end - at);
             let bytes = self.file.read(at, len as usize).await?;
             write_durable(&*self.file, at, vec![bytes]).await?;
             at += len;
@@ -138,10 +138,10 @@ impl Segment {
     }
 
     /// The first offset at or after `offset` that holds an intact record, skipping corrupt data.
-    pub(super) async fn find_record(&self, window: &mut Window, mut offset: u32) -> io::Result<Option<u32>> {
+    pub(super) async fn find_record(&self, window: &mut ReadAhead, mut offset: u32) -> io::Result<Option<u32>> {
         let stamp = record::stamp(self.salt);
         loop {
-            let piece = window.get(u64::from(offset), PIECE).await?;
+            let piece = window.get(u64::from(offset), IO_BYTES).await?;
             if piece.is_empty() {
                 return Ok(None);
             }
@@ -160,47 +160,47 @@ impl Segment {
     }
 
     /// Scans the segment on its own.
-    pub(super) async fn survey(self) -> io::Result<Survey> {
-        let mut survey = Survey {
+    pub(super) async fn scan(self) -> io::Result<Scan> {
+        let mut scan = Scan {
             origin: None,
-            end: Position::new(self.number, RECORDS),
+            end: Position::new(self.number, FIRST_RECORD),
             tails: Vec::new(),
             mark: Position::default(),
             segment: self,
         };
-        let segment = survey.segment.clone();
-        let mut window = Window::new(segment.file.clone());
-        let mut offset = RECORDS;
+        let segment = scan.segment.clone();
+        let mut window = ReadAhead::new(segment.file.clone());
+        let mut offset = FIRST_RECORD;
         while let Some((head, payload)) = segment.record_at(&mut window, offset).await? {
-            if offset == RECORDS {
+            if offset == FIRST_RECORD {
                 if head.kind != record::Kind::Start {
                     break;
                 }
                 let Ok(origin) = <[u8; 8]>::try_from(&payload[..]) else { break };
-                survey.origin = Some(Position(u64::from_be_bytes(origin)));
+                scan.origin = Some(Position(u64::from_be_bytes(origin)));
             }
-            if survey.tails.last().is_none_or(|(_, tail)| *tail != head.tail) {
-                survey.tails.push((Position::new(segment.number, offset), head.tail));
+            if scan.tails.last().is_none_or(|(_, tail)| *tail != head.tail) {
+                scan.tails.push((Position::new(segment.number, offset), head.tail));
             }
-            survey.mark = survey.mark.max(head.mark);
+            scan.mark = scan.mark.max(head.mark);
             // A decoded record lies within the file, so its size cannot overflow.
-            offset += record::size(payload.len()).unwrap_or(HEAD);
+            offset += record::size(payload.len()).unwrap_or(HEAD_BYTES);
         }
-        survey.end = Position::new(segment.number, offset);
+        scan.end = Position::new(segment.number, offset);
         // Records after the first gap may carry marks that show the gap to be corruption.
         while let Some(found) = segment.find_record(&mut window, offset).await? {
             offset = found;
             while let Some((head, payload)) = segment.record_at(&mut window, offset).await? {
-                survey.mark = survey.mark.max(head.mark);
-                offset += record::size(payload.len()).unwrap_or(HEAD);
+                scan.mark = scan.mark.max(head.mark);
+                offset += record::size(payload.len()).unwrap_or(HEAD_BYTES);
             }
         }
-        Ok(survey)
+        Ok(scan)
     }
 }
 
 /// The result of scanning one segment.
-pub(super) struct Survey {
+pub(super) struct Scan {
     pub(super) segment: Segment,
     /// The end of the previous segment; `None` if the start record was never written or is lost.
     pub(super) origin: Option<Position>,

@@ -13,13 +13,13 @@ use weft_core::ids::GroupId;
 use super::record::Header;
 use super::{GroupLog, LogError, LogSettings, LogState, SegmentLog};
 use crate::disk::{MemDisk, RealDisk};
-use crate::parts::{Dice, Disk, WriteDone};
+use crate::parts::{Disk, RandomSource, WriteDone};
 
 /// A deterministic RNG that does not repeat across restarts of a log.
 #[derive(Default)]
 struct Counting(AtomicU64);
 
-impl Dice for Counting {
+impl RandomSource for Counting {
     fn roll(&self) -> u64 {
         self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }
@@ -78,7 +78,7 @@ async fn newest(disk: &MemDisk) -> PathBuf {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_appended_is_there_after_a_start() {
+async fn appended_entries_survive_a_restart() {
     let (disk, dice) = (MemDisk::new(), Arc::default());
     let (log, groups) = open(&disk, &dice).await.unwrap();
     assert!(groups.is_empty());
@@ -116,7 +116,7 @@ async fn what_was_appended_is_there_after_a_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn segments_are_used_again_and_a_quiet_group_is_carried_along() {
+async fn segments_are_recycled_and_an_idle_groups_records_are_relocated() {
     let (disk, dice) = (MemDisk::new(), Arc::default());
     let (log, _) = open(&disk, &dice).await.unwrap();
     let (busy, quiet) = (log.group(GroupId(1)), log.group(GroupId(9)));
@@ -144,7 +144,7 @@ async fn segments_are_used_again_and_a_quiet_group_is_carried_along() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_torn_end_is_cut_and_stays_cut() {
+async fn a_torn_tail_is_truncated_identically_on_every_recovery() {
     let (disk, dice) = (MemDisk::new(), Arc::default());
     for seed in 0..40 {
         let (log, _) = open(&disk, &dice).await.unwrap();
@@ -171,7 +171,7 @@ async fn a_torn_end_is_cut_and_stays_cut() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damage_before_the_mark_is_an_error_that_says_where() {
+async fn corruption_before_the_durability_mark_is_reported_with_its_position() {
     let (disk, dice) = (MemDisk::new(), Arc::default());
     let (log, _) = open(&disk, &dice).await.unwrap();
     let group = log.group(GroupId(1));
@@ -198,7 +198,7 @@ async fn damage_before_the_mark_is_an_error_that_says_where() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quiet_log_marks_its_last_records_too() {
+async fn an_idle_log_marks_its_last_records_durable() {
     let (disk, dice) = (MemDisk::new(), Arc::default());
     let (log, _) = open(&disk, &dice).await.unwrap();
     append(&log.group(GroupId(1)), 0..1, 100).await;
@@ -214,7 +214,7 @@ async fn a_quiet_log_marks_its_last_records_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_missing_segment_is_damage() {
+async fn a_missing_segment_is_corruption() {
     let (disk, dice) = (MemDisk::new(), Arc::default());
     let (log, _) = open(&disk, &dice).await.unwrap();
     append(&log.group(GroupId(1)), 0..80, 300).await;
@@ -226,7 +226,7 @@ async fn a_missing_segment_is_damage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rot_under_an_open_log_is_found_when_read() {
+async fn corruption_of_an_open_log_is_detected_on_read() {
     let (disk, dice) = (MemDisk::new(), Arc::default());
     let (log, _) = open(&disk, &dice).await.unwrap();
     let path = newest(&disk).await;
@@ -237,7 +237,7 @@ async fn rot_under_an_open_log_is_found_when_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_failed_write_nothing_more_is_taken() {
+async fn all_writes_fail_after_a_write_error() {
     let (disk, dice) = (MemDisk::new(), Arc::default());
     let (log, _) = open(&disk, &dice).await.unwrap();
     let group = log.group(GroupId(1));
@@ -259,7 +259,7 @@ async fn after_a_failed_write_nothing_more_is_taken() {
 /// After a kill or a failed write-back, recovery may find data that is only in the page cache and that no flush makes
 /// durable. It was never acknowledged, but once recovered it is exposed to other nodes, so it must not disappear.
 #[tokio::test(start_paused = true)]
-async fn what_one_start_finds_the_next_one_finds_too() {
+async fn recovered_data_survives_the_next_crash() {
     for seed in 0..20 {
         let (disk, dice) = (MemDisk::new(), Arc::default());
         let (log, _) = open(&disk, &dice).await.unwrap();
@@ -274,7 +274,7 @@ async fn what_one_start_finds_the_next_one_finds_too() {
         disk.fail_flushes(true);
         disk.hold(false);
         wait.await.unwrap().unwrap_err();
-        log.over().await;
+        log.close().await;
         drop((log, group));
         disk.fail_flushes(false);
         let (log, groups) = open(&disk, &dice).await.unwrap();
@@ -288,7 +288,7 @@ async fn what_one_start_finds_the_next_one_finds_too() {
 }
 
 #[tokio::test]
-async fn many_appenders_on_the_real_disk_are_answered_in_order() {
+async fn concurrent_appends_on_a_real_disk_complete_in_order() {
     let folder = tempfile::tempdir().unwrap();
     let disk = || Arc::new(RealDisk::open(folder.path()).unwrap());
     let settings = LogSettings { segment_bytes: 64 << 10, cache_bytes: 16 << 10, ..LogSettings::default() };
@@ -318,7 +318,7 @@ async fn many_appenders_on_the_real_disk_are_answered_in_order() {
     assert_eq!(indexes(&log.group(GroupId(3))).await, (0..500).collect::<Vec<_>>());
     log.flush().await.unwrap();
     // Otherwise the maintenance task may still be creating a segment in the directory that is reopened.
-    log.over().await;
+    log.close().await;
     let (log, groups) = SegmentLog::open_with(disk(), Path::new("log"), dice, settings).await.unwrap();
     assert_eq!(groups.len(), 4);
     let entries = log.group(GroupId(2)).read(0..500, usize::MAX).await.unwrap();
@@ -411,7 +411,7 @@ async fn content(log: &SegmentLog) -> Model {
 }
 
 /// One run of the log between crashes, with its expected contents after each record.
-struct Life {
+struct Run {
     log: Arc<SegmentLog>,
     /// The state after each record; the last is the current one.
     history: Vec<Model>,
@@ -420,7 +420,7 @@ struct Life {
     content: u64,
 }
 
-impl Life {
+impl Run {
     fn change(&mut self, group: u32, change: impl FnOnce(&mut ModelGroup)) {
         let mut now = self.history.last().unwrap().clone();
         let found = now.0.entry(group).or_default();
@@ -525,7 +525,7 @@ fn run(acts: &[Act]) {
                 history.len(),
                 possible[0]
             );
-            let mut life = Life { log, history: vec![found], acked: Arc::default(), content: written };
+            let mut life = Run { log, history: vec![found], acked: Arc::default(), content: written };
             for act in acts.by_ref() {
                 if let Act::Crash { seed } = act {
                     acked = life.acked.load(Ordering::Relaxed) as usize;
@@ -551,7 +551,7 @@ fn rot(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let expected = runtime().block_on(async {
         let (log, _) = open(&disk, &dice).await.unwrap();
-        let mut life = Life { log, history: vec![Model::default()], acked: Arc::default(), content: 0 };
+        let mut life = Run { log, history: vec![Model::default()], acked: Arc::default(), content: 0 };
         for act in acts.iter().filter(|act| !matches!(act, Act::Crash { .. })).chain([&Act::Flush]) {
             life.act(act, &disk).await;
             tokio::task::yield_now().await;
@@ -578,7 +578,7 @@ fn rot(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
 }
 
 #[test]
-fn most_flipped_bits_are_noticed() {
+fn most_flipped_bits_are_detected() {
     let acts: Vec<Act> = (0..60).map(|n| Act::Append { group: n % 3, count: 3, len: 300 }).collect();
     let noticed = (0..100u64).filter(|n| rot(&acts, (n.wrapping_mul(0x9e37_79b9_7f4a_7c15), 1))).count();
     // The other flips hit dead data.
@@ -589,12 +589,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_log_holds_what_was_acknowledged_over_any_crashes(acts in prop::collection::vec(acts(), 1..120)) {
+    fn acknowledged_writes_survive_any_sequence_of_crashes(acts in prop::collection::vec(acts(), 1..120)) {
         run(&acts);
     }
 
     #[test]
-    fn no_flipped_bit_takes_anything_from_a_log_unnoticed(
+    fn a_flipped_bit_never_loses_data_silently(
         acts in prop::collection::vec(acts(), 1..60),
         flip in (any::<u64>(), 1..=255u8),
     ) {

@@ -30,13 +30,13 @@ const MAX_COUNT: usize = 1 << 16;
 /// The input is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed {what}")]
-pub(crate) struct Garbled {
+pub(crate) struct Malformed {
     /// The type being decoded.
     pub(crate) what: &'static str,
 }
 
-impl From<Garbled> for std::io::Error {
-    fn from(garbled: Garbled) -> std::io::Error {
+impl From<Malformed> for std::io::Error {
+    fn from(garbled: Malformed) -> std::io::Error {
         std::io::Error::new(std::io::ErrorKind::InvalidData, garbled)
     }
 }
@@ -48,7 +48,7 @@ pub(crate) trait Wire: Sized {
     /// Appends the encoding.
     fn write(&self, out: &mut BytesMut);
     /// Decodes a value from the front of the input.
-    fn read(from: &mut Bytes) -> Result<Self, Garbled>;
+    fn read(from: &mut Bytes) -> Result<Self, Malformed>;
 }
 
 /// Encodes a value, prefixed with the version.
@@ -63,35 +63,35 @@ pub(crate) fn encode<T: Wire>(value: &T) -> Bytes {
 ///
 /// # Errors
 /// The input has another version, is truncated, has trailing bytes, or is invalid.
-pub(crate) fn decode<T: Wire>(bytes: Bytes) -> Result<T, Garbled> {
+pub(crate) fn decode<T: Wire>(bytes: Bytes) -> Result<T, Malformed> {
     let mut bytes = bytes;
     if take_u8(&mut bytes, T::WHAT)? != VERSION {
-        return Err(Garbled { what: T::WHAT });
+        return Err(Malformed { what: T::WHAT });
     }
     let value = T::read(&mut bytes)?;
-    if bytes.has_remaining() { Err(Garbled { what: T::WHAT }) } else { Ok(value) }
+    if bytes.has_remaining() { Err(Malformed { what: T::WHAT }) } else { Ok(value) }
 }
 
-fn take_u8(from: &mut Bytes, what: &'static str) -> Result<u8, Garbled> {
-    if from.remaining() < 1 { Err(Garbled { what }) } else { Ok(from.get_u8()) }
+fn take_u8(from: &mut Bytes, what: &'static str) -> Result<u8, Malformed> {
+    if from.remaining() < 1 { Err(Malformed { what }) } else { Ok(from.get_u8()) }
 }
 
-fn take_u32(from: &mut Bytes, what: &'static str) -> Result<u32, Garbled> {
-    if from.remaining() < 4 { Err(Garbled { what }) } else { Ok(from.get_u32()) }
+fn take_u32(from: &mut Bytes, what: &'static str) -> Result<u32, Malformed> {
+    if from.remaining() < 4 { Err(Malformed { what }) } else { Ok(from.get_u32()) }
 }
 
-fn take_u64(from: &mut Bytes, what: &'static str) -> Result<u64, Garbled> {
-    if from.remaining() < 8 { Err(Garbled { what }) } else { Ok(from.get_u64()) }
+fn take_u64(from: &mut Bytes, what: &'static str) -> Result<u64, Malformed> {
+    if from.remaining() < 8 { Err(Malformed { what }) } else { Ok(from.get_u64()) }
 }
 
-fn take_count(from: &mut Bytes, what: &'static str) -> Result<usize, Garbled> {
+fn take_count(from: &mut Bytes, what: &'static str) -> Result<usize, Malformed> {
     let count = take_u32(from, what)? as usize;
-    if count > MAX_COUNT || count > from.remaining() { Err(Garbled { what }) } else { Ok(count) }
+    if count > MAX_COUNT || count > from.remaining() { Err(Malformed { what }) } else { Ok(count) }
 }
 
-fn take_bytes(from: &mut Bytes, what: &'static str) -> Result<Bytes, Garbled> {
+fn take_bytes(from: &mut Bytes, what: &'static str) -> Result<Bytes, Malformed> {
     let len = take_u32(from, what)? as usize;
-    if len > from.remaining() { Err(Garbled { what }) } else { Ok(from.split_to(len)) }
+    if len > from.remaining() { Err(Malformed { what }) } else { Ok(from.split_to(len)) }
 }
 
 impl Wire for bool {
@@ -99,11 +99,11 @@ impl Wire for bool {
     fn write(&self, out: &mut BytesMut) {
         out.put_u8(u8::from(*self));
     }
-    fn read(from: &mut Bytes) -> Result<bool, Garbled> {
+    fn read(from: &mut Bytes) -> Result<bool, Malformed> {
         match take_u8(from, Self::WHAT)? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Garbled { what: Self::WHAT }),
+            _ => Err(Malformed { what: Self::WHAT }),
         }
     }
 }
@@ -116,7 +116,7 @@ impl<T: Wire> Wire for Option<T> {
             value.write(out);
         }
     }
-    fn read(from: &mut Bytes) -> Result<Option<T>, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Option<T>, Malformed> {
         Ok(if bool::read(from)? { Some(T::read(from)?) } else { None })
     }
 }
@@ -127,7 +127,7 @@ impl Wire for ReplicaId {
         out.put_u32(self.node.0);
         out.put_u64(self.incarnation.0);
     }
-    fn read(from: &mut Bytes) -> Result<ReplicaId, Garbled> {
+    fn read(from: &mut Bytes) -> Result<ReplicaId, Malformed> {
         let node = NodeId(take_u32(from, Self::WHAT)?);
         Ok(ReplicaId { node, incarnation: Incarnation(take_u64(from, Self::WHAT)?) })
     }
@@ -139,7 +139,7 @@ impl Wire for Vote {
         self.leader_id.write(out);
         self.committed.write(out);
     }
-    fn read(from: &mut Bytes) -> Result<Vote, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Vote, Malformed> {
         Ok(Vote { leader_id: LeaderId::read(from)?, committed: bool::read(from)? })
     }
 }
@@ -150,11 +150,11 @@ impl Wire for LogId {
         self.leader_id.write(out);
         out.put_u64(self.index);
     }
-    fn read(from: &mut Bytes) -> Result<LogId, Garbled> {
+    fn read(from: &mut Bytes) -> Result<LogId, Malformed> {
         let leader = LeaderId::read(from)?;
         // Reject the maximum, so that `index + 1` never overflows.
         match take_u64(from, Self::WHAT)? {
-            u64::MAX => Err(Garbled { what: Self::WHAT }),
+            u64::MAX => Err(Malformed { what: Self::WHAT }),
             index => Ok(LogId::new(leader, index)),
         }
     }
@@ -166,7 +166,7 @@ impl Wire for LeaderId {
         out.put_u64(self.term);
         self.node_id.write(out);
     }
-    fn read(from: &mut Bytes) -> Result<LeaderId, Garbled> {
+    fn read(from: &mut Bytes) -> Result<LeaderId, Malformed> {
         Ok(LeaderId::new(take_u64(from, Self::WHAT)?, ReplicaId::read(from)?))
     }
 }
@@ -188,7 +188,7 @@ impl Wire for Membership {
             out.put_slice(node.addr.as_bytes());
         }
     }
-    fn read(from: &mut Bytes) -> Result<Membership, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Membership, Malformed> {
         let mut configs = Vec::new();
         for _ in 0..take_count(from, Self::WHAT)? {
             let mut voters = BTreeSet::new();
@@ -202,10 +202,10 @@ impl Wire for Membership {
             let id = ReplicaId::read(from)?;
             let addr = take_bytes(from, Self::WHAT)?;
             let addr = std::str::from_utf8(&addr).ok().filter(|addr| addr.len() <= MAX_ADDR);
-            let addr = addr.ok_or(Garbled { what: Self::WHAT })?.to_string();
+            let addr = addr.ok_or(Malformed { what: Self::WHAT })?.to_string();
             nodes.insert(id, Address { addr });
         }
-        Membership::new(configs, nodes).map_err(|_| Garbled { what: Self::WHAT })
+        Membership::new(configs, nodes).map_err(|_| Malformed { what: Self::WHAT })
     }
 }
 
@@ -215,7 +215,7 @@ impl Wire for StoredMembership {
         self.log_id().write(out);
         self.membership().write(out);
     }
-    fn read(from: &mut Bytes) -> Result<StoredMembership, Garbled> {
+    fn read(from: &mut Bytes) -> Result<StoredMembership, Malformed> {
         let log_id = Option::read(from)?;
         Ok(StoredMembership::new(log_id, Membership::read(from)?))
     }
@@ -227,7 +227,7 @@ impl Wire for SnapshotMeta {
         self.last_log_id.write(out);
         self.last_membership.write(out);
     }
-    fn read(from: &mut Bytes) -> Result<SnapshotMeta, Garbled> {
+    fn read(from: &mut Bytes) -> Result<SnapshotMeta, Malformed> {
         let last_log_id = Option::read(from)?;
         Ok(SnapshotMeta { last_log_id, last_membership: StoredMembership::read(from)? })
     }
@@ -254,20 +254,20 @@ impl Wire for Entry {
             }
         }
     }
-    fn read(from: &mut Bytes) -> Result<Entry, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Entry, Malformed> {
         let log_id = LogId::read(from)?;
         let payload = match take_u8(from, Self::WHAT)? {
             BLANK => EntryPayload::Blank,
             NORMAL => EntryPayload::Normal(Payload(take_bytes(from, Self::WHAT)?)),
             MEMBERSHIP => EntryPayload::Membership(Membership::read(from)?),
-            _ => return Err(Garbled { what: Self::WHAT }),
+            _ => return Err(Malformed { what: Self::WHAT }),
         };
         Ok(Entry { log_id, payload })
     }
 }
 
 /// Upper bound on the encoded size of an entry, excluding its payload.
-pub(crate) const ENTRY_HEAD: usize = 64;
+pub(crate) const ENTRY_OVERHEAD: usize = 64;
 
 /// [`encode`] for an entry, with a presized buffer.
 pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
@@ -276,7 +276,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
         EntryPayload::Blank => 0,
         EntryPayload::Membership(_) => 256,
     };
-    let mut out = BytesMut::with_capacity(ENTRY_HEAD + payload);
+    let mut out = BytesMut::with_capacity(ENTRY_OVERHEAD + payload);
     out.put_u8(VERSION);
     entry.write(&mut out);
     out.freeze()
@@ -295,7 +295,7 @@ impl Wire for AppendEntriesRequest<TypeConfig> {
             entry.write(out);
         }
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         let vote = Vote::read(from)?;
         let prev_log_id: Option<LogId> = Option::read(from)?;
         let leader_commit = Option::read(from)?;
@@ -306,7 +306,7 @@ impl Wire for AppendEntriesRequest<TypeConfig> {
             let entry = Entry::read(from)?;
             // openraft assumes that entries are consecutive.
             if entry.log_id.index != next && (at > 0 || prev_log_id.is_some()) {
-                return Err(Garbled { what: Self::WHAT });
+                return Err(Malformed { what: Self::WHAT });
             }
             next = entry.log_id.index + 1;
             entries.push(entry);
@@ -317,7 +317,7 @@ impl Wire for AppendEntriesRequest<TypeConfig> {
 
 /// The approximate encoded size of an entry.
 pub(crate) fn entry_len(entry: &Entry) -> usize {
-    ENTRY_HEAD
+    ENTRY_OVERHEAD
         + match &entry.payload {
             EntryPayload::Normal(Payload(bytes)) => bytes.len(),
             EntryPayload::Blank => 0,
@@ -341,13 +341,13 @@ impl Wire for AppendEntriesResponse<TypeConfig> {
             }
         }
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         Ok(match take_u8(from, Self::WHAT)? {
             0 => AppendEntriesResponse::Success,
             1 => AppendEntriesResponse::PartialSuccess(Option::read(from)?),
             2 => AppendEntriesResponse::Conflict,
             3 => AppendEntriesResponse::HigherVote(Vote::read(from)?),
-            _ => return Err(Garbled { what: Self::WHAT }),
+            _ => return Err(Malformed { what: Self::WHAT }),
         })
     }
 }
@@ -370,12 +370,12 @@ impl Wire for StreamAppendResult<TypeConfig> {
             }
         }
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         Ok(match take_u8(from, Self::WHAT)? {
             0 => Ok(Option::read(from)?),
             1 => Err(StreamAppendError::Conflict(LogId::read(from)?)),
             2 => Err(StreamAppendError::HigherVote(Vote::read(from)?)),
-            _ => return Err(Garbled { what: Self::WHAT }),
+            _ => return Err(Malformed { what: Self::WHAT }),
         })
     }
 }
@@ -387,7 +387,7 @@ impl Wire for VoteRequest<TypeConfig> {
         self.last_log_id.write(out);
         self.leadership_transfer.write(out);
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         let vote = Vote::read(from)?;
         let last_log_id = Option::read(from)?;
         Ok(VoteRequest { vote, last_log_id, leadership_transfer: bool::read(from)? })
@@ -401,7 +401,7 @@ impl Wire for VoteResponse<TypeConfig> {
         self.vote_granted.write(out);
         self.last_log_id.write(out);
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         let vote = Vote::read(from)?;
         let vote_granted = bool::read(from)?;
         Ok(VoteResponse { vote, vote_granted, last_log_id: Option::read(from)? })
@@ -415,7 +415,7 @@ impl Wire for TransferLeaderRequest<TypeConfig> {
         self.to_node_id().write(out);
         self.last_log_id().copied().write(out);
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         let leader = Vote::read(from)?;
         let to = ReplicaId::read(from)?;
         Ok(TransferLeaderRequest::new(leader, to, Option::read(from)?))
@@ -439,7 +439,7 @@ impl Wire for TransferLeaderResponse<TypeConfig> {
             }
         }
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         Ok(match take_u8(from, Self::WHAT)? {
             0 => Ok(()),
             1 => {
@@ -450,7 +450,7 @@ impl Wire for TransferLeaderResponse<TypeConfig> {
                 let expected = Option::read(from)?;
                 Err(TransferLeaderError::LogNotFlushed { expected, actual: Option::read(from)? })
             }
-            _ => return Err(Garbled { what: Self::WHAT }),
+            _ => return Err(Malformed { what: Self::WHAT }),
         })
     }
 }
@@ -460,7 +460,7 @@ impl Wire for SnapshotResponse<TypeConfig> {
     fn write(&self, out: &mut BytesMut) {
         self.vote.write(out);
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         Ok(SnapshotResponse::new(Vote::read(from)?))
     }
 }
@@ -481,7 +481,7 @@ impl Wire for PurgeMark {
         self.log_id.write(out);
         self.membership.write(out);
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         let log_id = LogId::read(from)?;
         Ok(PurgeMark { log_id, membership: StoredMembership::read(from)? })
     }
@@ -502,7 +502,7 @@ impl Wire for Position {
         self.applied.write(out);
         self.membership.write(out);
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         let applied = Option::read(from)?;
         Ok(Position { applied, membership: StoredMembership::read(from)? })
     }
@@ -526,7 +526,7 @@ impl Wire for SnapshotHead {
         self.meta.write(out);
         self.asked.write(out);
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         let vote = Vote::read(from)?;
         let meta = SnapshotMeta::read(from)?;
         Ok(SnapshotHead { vote, meta, asked: bool::read(from)? })
@@ -552,10 +552,10 @@ impl Wire for SnapshotPiece {
             out.put_slice(value);
         }
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         let count = take_u32(from, Self::WHAT)? as usize;
         if count > from.remaining() {
-            return Err(Garbled { what: Self::WHAT });
+            return Err(Malformed { what: Self::WHAT });
         }
         let mut records = Vec::with_capacity(count.min(4096));
         for _ in 0..count {
@@ -581,7 +581,7 @@ impl Wire for SnapshotEnd {
         out.put_u64(self.records);
         out.put_u32(self.sum);
     }
-    fn read(from: &mut Bytes) -> Result<Self, Garbled> {
+    fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         let records = take_u64(from, Self::WHAT)?;
         Ok(SnapshotEnd { records, sum: take_u32(from, Self::WHAT)? })
     }

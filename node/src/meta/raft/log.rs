@@ -84,7 +84,7 @@ impl LogStore {
     ///
     /// # Errors
     /// The disk failed.
-    pub(crate) async fn cut_from(&self, index: u64) -> io::Result<()> {
+    pub(crate) async fn truncate_from(&self, index: u64) -> io::Result<()> {
         durably(|done| self.0.log.truncate_after(index.checked_sub(1), done)).await
     }
 
@@ -230,7 +230,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
-        self.cut_from(last_log_id.map_or(0, |last| last.index + 1)).await
+        self.truncate_from(last_log_id.map_or(0, |last| last.index + 1)).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
@@ -265,12 +265,12 @@ mod tests {
     use crate::disk::MemDisk;
     use crate::meta::log::SegmentLog;
     use crate::meta::raft::types::LeaderId;
-    use crate::real::OsDice;
+    use crate::real::OsRandom;
 
     #[tokio::test]
-    async fn what_is_left_behind_a_purge_is_not_given_for_what_was_purged() {
+    async fn reading_from_a_purged_index_returns_no_entries() {
         let disk = Arc::new(MemDisk::new());
-        let (log, _) = SegmentLog::open(disk, Path::new("raft"), Arc::new(OsDice)).await.expect("a log");
+        let (log, _) = SegmentLog::open(disk, Path::new("raft"), Arc::new(OsRandom)).await.expect("a log");
         let log = log.group(GroupId(1));
         let me = ReplicaId { node: NodeId(1), incarnation: Incarnation(1) };
         let id = |index| LogId::new(LeaderId::new(1, me), index);

@@ -6,16 +6,16 @@
 //! exact version and not used outside this directory.
 
 pub(crate) mod codec;
-mod confirm;
 mod log;
 mod network;
+mod offline;
 mod pace;
-mod states;
-mod stopped;
+mod read_index;
+mod state_machine;
 mod types;
 
 pub(crate) use log::logged_command;
-pub(crate) use stopped::Stopped;
+pub(crate) use offline::OfflineReplica;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -38,8 +38,8 @@ use weft_core::refusal::Refusal;
 use codec::{Position, SnapshotHead};
 use log::LogStore;
 pub(crate) use network::{Network, kind};
-pub(crate) use pace::Pace;
-use states::{Image, States};
+pub(crate) use pace::Pacer;
+use state_machine::{Image, StateMachine};
 use types::{Address, LeaderId, LogId, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 use super::log::GroupLog;
@@ -48,9 +48,9 @@ use super::spool::Spool;
 use crate::settings::RaftSettings;
 
 /// Maximum lag, in entries, at which a learner is promoted to voter.
-const CAUGHT_UP: u64 = 256;
+const MAX_PROMOTION_LAG: u64 = 256;
 /// How long a received snapshot waits for the local log to be applied first.
-const APPLY_FIRST: Duration = Duration::from_secs(1);
+const APPLY_FIRST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A replica's view of its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -139,7 +139,7 @@ impl Consensus {
         let mut position = match position.map(codec::decode::<Position>).transpose() {
             Ok(position) => position.unwrap_or_default(),
             Err(error) => {
-                machine.throw_away(&error.to_string(), true).await?;
+                machine.discard(&error.to_string(), true).await?;
                 tracing::error!(%group, %error, "the record store is corrupt; rebuilding it");
                 Position::default()
             }
@@ -155,7 +155,7 @@ impl Consensus {
             && position.applied.is_none_or(|applied| applied < mark.log_id)
         {
             // Records without a position are at most a partial snapshot, which is not worth keeping.
-            machine.throw_away("they end before the Raft log begins", position.applied.is_some()).await?;
+            machine.discard("they end before the Raft log begins", position.applied.is_some()).await?;
             tracing::error!(%group, from = %mark.log_id, "the records are missing entries that are purged from the log; waiting for a snapshot");
             let (done, wait) = oneshot::channel();
             rebuild = Some(Rebuild { from: mark.log_id, done });
@@ -170,7 +170,7 @@ impl Consensus {
             // Applied entries are committed, so a conflicting entry belongs to a stale tail whose replacement was not
             // durable yet.
             tracing::warn!(%group, from = applied.index, "truncating superseded log entries");
-            log.cut_from(applied.index).await?;
+            log.truncate_from(applied.index).await?;
         }
         let lost = rebuild.is_some();
         let config = Config {
@@ -191,7 +191,7 @@ impl Consensus {
             ..Config::default()
         };
         let config = config.validate().map_err(io::Error::other)?;
-        let states = States::new(machine.clone(), log.clone(), network.pace.clone(), position, rebuilt);
+        let states = StateMachine::new(machine.clone(), log.clone(), network.pace.clone(), position, rebuilt);
         let raft =
             Raft::new(me, Arc::new(config), network.clone(), log.clone(), states).await.map_err(io::Error::other)?;
         let (rebuild, closed) = (parking_lot::Mutex::new(rebuild), watch::Sender::new(false));
@@ -321,7 +321,7 @@ impl Consensus {
                 let metrics = metrics.borrow_and_update();
                 (metrics.state == ServerState::Leader).then_some(metrics.vote.leader_id.term)
             };
-            if let Some(leading) = news_of_lead(&mut seen, led) {
+            if let Some(leading) = leadership_change(&mut seen, led) {
                 see(leading);
             }
             if let Err(error) = &state.borrow_and_update().running_state {
@@ -381,7 +381,7 @@ impl Consensus {
     ///
     /// # Errors
     /// The replica was stopped.
-    pub(crate) async fn give_back_log(&self, spared: u64) -> Result<(), Refusal> {
+    pub(crate) async fn purge_log(&self, spared: u64) -> Result<(), Refusal> {
         let GroupStatus { applied, snapshot, purged, .. } = self.status();
         if applied.saturating_sub(snapshot) > spared {
             self.raft.trigger().snapshot().await.map_err(stopped)?;
@@ -419,7 +419,7 @@ impl Consensus {
             };
             let learners: BTreeSet<ReplicaId> = membership.learner_ids().collect();
             let caught_up: BTreeSet<ReplicaId> =
-                learners.iter().copied().filter(|id| lag(id).is_some_and(|lag| lag <= CAUGHT_UP)).collect();
+                learners.iter().copied().filter(|id| lag(id).is_some_and(|lag| lag <= MAX_PROMOTION_LAG)).collect();
             let voters: BTreeSet<ReplicaId> = membership.voter_ids().collect();
             // The most up-to-date of the voters that stay.
             let heirs = voters.intersection(wanted).filter_map(|id| Some((lag(id)?, *id)));
@@ -483,25 +483,25 @@ impl Consensus {
     pub(crate) async fn answer(&self, kind: u32, body: Bytes) -> Result<Bytes, Refusal> {
         match kind {
             kind::VOTE => {
-                let request: VoteRequest<TypeConfig> = codec::decode(body).map_err(garbled)?;
+                let request: VoteRequest<TypeConfig> = codec::decode(body).map_err(malformed)?;
                 Ok(codec::encode(&self.raft.vote(request).await.map_err(stopped)?))
             }
             kind::PRE_VOTE => {
-                let request: VoteRequest<TypeConfig> = codec::decode(body).map_err(garbled)?;
+                let request: VoteRequest<TypeConfig> = codec::decode(body).map_err(malformed)?;
                 Ok(codec::encode(&self.raft.pre_vote(request).await.map_err(stopped)?))
             }
             kind::APPEND => {
-                let request: AppendEntriesRequest<TypeConfig> = codec::decode(body).map_err(garbled)?;
+                let request: AppendEntriesRequest<TypeConfig> = codec::decode(body).map_err(malformed)?;
                 Ok(codec::encode(&self.raft.append_entries(request).await.map_err(stopped)?))
             }
             kind::TRANSFER => {
-                let request: TransferLeaderRequest<TypeConfig> = codec::decode(body).map_err(garbled)?;
+                let request: TransferLeaderRequest<TypeConfig> = codec::decode(body).map_err(malformed)?;
                 if self.rebuild.lock().is_some() {
                     return Err(Refusal::NotServed { what: "a group whose records are being rebuilt".into() });
                 }
                 Ok(codec::encode(&self.raft.handle_transfer_leader(request).await.map_err(stopped)?))
             }
-            kind::CONFIRM => self.confirms(body).map_err(garbled),
+            kind::CONFIRM => self.confirms(body).map_err(malformed),
             _ => Err(Refusal::Unsupported { what: format!("raft message kind {kind}") }),
         }
     }
@@ -563,7 +563,7 @@ impl Consensus {
             (metrics.last_log_index, metrics.last_applied.map(|applied| applied.index))
         };
         if applied < Some(end.index) && last >= Some(end.index) {
-            let wait = self.raft.wait(Some(APPLY_FIRST));
+            let wait = self.raft.wait(Some(APPLY_FIRST_TIMEOUT));
             if let Err(error) = wait.applied_index_at_least(Some(end.index), "before a snapshot").await {
                 tracing::debug!(group = %self.group, %error, "installing a snapshot before the local log was applied");
             }
@@ -660,11 +660,11 @@ impl Consensus {
 
 /// Returns whether the replica leads, if the term in which it leads differs from the one last `seen`. Leading in a new
 /// term must reset the soft state, because renewals that reached an intervening leader were not seen here.
-fn news_of_lead(seen: &mut Option<Option<u64>>, led: Option<u64>) -> Option<bool> {
+fn leadership_change(seen: &mut Option<Option<u64>>, led: Option<u64>) -> Option<bool> {
     (seen.replace(led) != Some(led)).then_some(led.is_some())
 }
 
-fn garbled(error: codec::Garbled) -> Refusal {
+fn malformed(error: codec::Malformed) -> Refusal {
     Refusal::Invalid { why: error.to_string() }
 }
 
@@ -677,10 +677,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lead_that_was_lost_and_won_between_two_looks_is_another_one() {
+    fn regaining_leadership_between_observations_is_a_change() {
         let mut seen = None;
         let looks = [None, Some(3), Some(3), Some(5), None, None, Some(6)];
-        let told: Vec<bool> = looks.into_iter().filter_map(|led| news_of_lead(&mut seen, led)).collect();
+        let told: Vec<bool> = looks.into_iter().filter_map(|led| leadership_change(&mut seen, led)).collect();
         assert_eq!(told, [false, true, true, false, true]);
     }
 }

@@ -27,8 +27,8 @@ use weft_proto::pb::{RaftMessage, Replica, raft_client::RaftClient};
 use weft_proto::{PROTOCOL, status};
 
 use super::codec::{self, SnapshotEnd, SnapshotHead, SnapshotPiece, Wire};
-use super::pace::{self, Pace};
-use super::states::Image;
+use super::pace::{self, Pacer};
+use super::state_machine::Image;
 use super::types::{Address, Snapshot, TypeConfig, Vote};
 use crate::site::map::MapCell;
 use crate::site::peers::Peers;
@@ -56,15 +56,15 @@ pub(crate) mod kind {
 /// Delay before an error is returned to openraft, which would otherwise reopen the stream in a busy loop.
 const ERROR_PAUSE: Duration = Duration::from_millis(50);
 /// A stream with outstanding requests fails after this long without a reply.
-const STALL: Duration = Duration::from_secs(2);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The lowest bandwidth at which a probe with entries does not time out: 2 Mbit/s.
 const SLOWEST_BYTES_PER_MS: u64 = 250;
 /// Bytes of records in one piece of a snapshot.
 const PIECE_BYTES: usize = 512 << 10;
 /// Interval at which a snapshot transfer is checked for progress.
-const SNAPSHOT_STALL: Duration = Duration::from_secs(30);
+const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A transfer fails after this long without progress, which includes the time to install the snapshot.
-const SNAPSHOT_INSTALL: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The sender's identity, and the means to reach other members.
 #[derive(Clone)]
@@ -74,7 +74,7 @@ pub(crate) struct Network {
     pub(crate) me: ReplicaId,
     pub(crate) map: MapCell,
     pub(crate) peers: Peers,
-    pub(crate) pace: Arc<Pace>,
+    pub(crate) pace: Arc<Pacer>,
 }
 
 impl Network {
@@ -213,7 +213,7 @@ impl Link {
         let mut call = std::pin::pin!(call);
         let (mut last, mut still) = (0, Duration::ZERO);
         let reply = loop {
-            match tokio::time::timeout(SNAPSHOT_STALL, &mut call).await {
+            match tokio::time::timeout(SNAPSHOT_CHECK_INTERVAL, &mut call).await {
                 Ok(Ok(reply)) => break reply.into_inner().body,
                 Ok(Err(status)) => {
                     return Err(match failed.lock().take() {
@@ -223,10 +223,10 @@ impl Link {
                 }
                 Err(_) => {
                     let now = moved.load(Ordering::Relaxed);
-                    still = if now == last { still + SNAPSHOT_STALL } else { Duration::ZERO };
+                    still = if now == last { still + SNAPSHOT_CHECK_INTERVAL } else { Duration::ZERO };
                     last = now;
                     // The transfer makes no progress while the receiver installs.
-                    if still >= SNAPSHOT_INSTALL {
+                    if still >= SNAPSHOT_TIMEOUT {
                         return Err(Refusal::Unknown {
                             why: format!("the snapshot transfer to replica {} stalled", self.to),
                         });
@@ -251,7 +251,7 @@ type AnswerStream = BoxStream<'static, Result<StreamAppendResult<TypeConfig>, RP
 /// The replies of an append stream, with the counts needed to tell whether any is outstanding.
 struct Answers {
     answers: tonic::Streaming<RaftMessage>,
-    from: (ReplicaId, Arc<Pace>),
+    from: (ReplicaId, Arc<Pacer>),
     sent: Arc<AtomicU64>,
     received: u64,
     /// Dropping this ends the request stream.
@@ -262,7 +262,7 @@ impl Answers {
     async fn next(&mut self) -> Result<Option<StreamAppendResult<TypeConfig>>, Refusal> {
         loop {
             let waiting = self.sent.load(Ordering::Relaxed) > self.received;
-            match tokio::time::timeout(STALL, self.answers.message()).await {
+            match tokio::time::timeout(STREAM_TIMEOUT, self.answers.message()).await {
                 Ok(Ok(Some(message))) => {
                     self.received += 1;
                     let (from, pace) = &self.from;

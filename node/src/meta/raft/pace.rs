@@ -1,11 +1,11 @@
 //! Paces replication to each follower.
 //!
 //! An entry commits on a quorum. As many followers as a quorum needs get every entry immediately. The others get one
-//! batch per [`REST`], so the third copy costs a fraction of the CPU time and flushes of the second. No entry is
+//! batch per [`BATCH_INTERVAL`], so the third copy costs a fraction of the CPU time and flushes of the second. No entry is
 //! delayed longer than that for any follower, so the choice affects only performance. If a needed follower stops
 //! responding, the next one replaces it.
 //!
-//! The commit index is piggybacked on entries, at most once per [`NEWS`]. Followers serve no clients, so they can learn
+//! The commit index is piggybacked on entries, at most once per [`COMMIT_INTERVAL`]. Followers serve no clients, so they can learn
 //! it slightly later and apply several entries at once.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,63 +24,63 @@ use super::types::{LogId, Membership, TypeConfig};
 type Request = AppendEntriesRequest<TypeConfig>;
 
 /// Minimum interval between batches to a follower that is not needed for the quorum.
-const REST: Duration = Duration::from_millis(10);
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum interval between commit index updates to a follower.
-const NEWS: Duration = Duration::from_millis(10);
+const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
 /// A needed follower with a reply outstanding for this long is replaced.
-const SILENT: Duration = Duration::from_millis(25);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(25);
 /// A message with more entries than this means that the follower is catching up, so the next one is not delayed.
-const MANY: usize = 64;
+const CATCH_UP_ENTRIES: usize = 64;
 
 /// Tracks which followers are needed for the quorum. Shared by all of a leader's senders.
-pub(crate) struct Pace {
+pub(crate) struct Pacer {
     me: ReplicaId,
-    ranks: Mutex<Ranks>,
+    followers: Mutex<Followers>,
 }
 
-impl Pace {
+impl Pacer {
     /// Creates the state for a replica whose membership is not known yet.
-    pub(crate) fn new(me: ReplicaId) -> Arc<Pace> {
-        Arc::new(Pace { me, ranks: Mutex::default() })
+    pub(crate) fn new(me: ReplicaId) -> Arc<Pacer> {
+        Arc::new(Pacer { me, followers: Mutex::default() })
     }
 
     /// Records the group's membership.
     pub(super) fn note_members(&self, members: &Membership) {
-        self.ranks.lock().note_members(self.me, members.get_joint_config());
+        self.followers.lock().note_members(self.me, members.get_joint_config());
     }
 
     /// The index, among the other voters, of the first needed follower.
     pub(super) fn first(&self) -> usize {
-        self.ranks.lock().first
+        self.followers.lock().first
     }
 
     /// Rotates to the next follower, unless another task has done so since `first` was read.
-    pub(super) fn pass_over(&self, first: usize) {
-        self.ranks.lock().pass_over(first);
+    pub(super) fn rotate(&self, first: usize) {
+        self.followers.lock().rotate(first);
     }
 
     fn needs(&self, follower: ReplicaId) -> bool {
-        self.ranks.lock().needs(follower)
+        self.followers.lock().needs(follower)
     }
 
     /// Records that a request was sent.
     pub(super) fn asked(&self, follower: ReplicaId) {
-        self.ranks.lock().owing.entry(follower).or_insert_with(Instant::now);
+        self.followers.lock().outstanding.entry(follower).or_insert_with(Instant::now);
     }
 
     /// Records a reply, and whether more are outstanding.
     pub(super) fn answered(&self, follower: ReplicaId, owes_more: bool) {
-        let mut ranks = self.ranks.lock();
+        let mut followers = self.followers.lock();
         match owes_more {
-            true => ranks.owing.insert(follower, Instant::now()),
-            false => ranks.owing.remove(&follower),
+            true => followers.outstanding.insert(follower, Instant::now()),
+            false => followers.outstanding.remove(&follower),
         };
     }
 }
 
 /// The voters other than the leader, and which of them are currently needed.
 #[derive(Default)]
-struct Ranks {
+struct Followers {
     /// Empty during a membership change, when all followers are needed.
     others: Vec<ReplicaId>,
     /// How many of them form a quorum with the leader.
@@ -88,10 +88,10 @@ struct Ranks {
     /// Index of the first needed follower.
     first: usize,
     /// Since when each follower has had a reply outstanding.
-    owing: BTreeMap<ReplicaId, Instant>,
+    outstanding: BTreeMap<ReplicaId, Instant>,
 }
 
-impl Ranks {
+impl Followers {
     fn note_members(&mut self, me: ReplicaId, config: &[BTreeSet<ReplicaId>]) {
         self.others.clear();
         if let [voters] = config {
@@ -110,53 +110,54 @@ impl Ranks {
         }
     }
 
-    fn pass_over(&mut self, first: usize) {
+    fn rotate(&mut self, first: usize) {
         if self.first == first && !self.others.is_empty() {
             self.first = (first + 1) % self.others.len();
         }
     }
 
     /// Rotates if a needed follower is unresponsive.
-    fn relieve(&mut self, now: Instant) {
-        let is_silent = |id: &ReplicaId| self.owing.get(id).is_some_and(|since| now >= *since + SILENT);
-        if self.others.iter().any(|id| self.needs(*id) && is_silent(id)) {
-            self.pass_over(self.first);
+    fn rotate_if_unresponsive(&mut self, now: Instant) {
+        let check_expired =
+            |id: &ReplicaId| self.outstanding.get(id).is_some_and(|since| now >= *since + REPLY_TIMEOUT);
+        if self.others.iter().any(|id| self.needs(*id) && check_expired(id)) {
+            self.rotate(self.first);
         }
     }
 }
 
 /// Paces openraft's requests to one follower. openraft builds each request on demand from all entries then in the log,
 /// so delaying the poll batches them.
-pub(super) fn feed<S>(input: S, to: ReplicaId, pace: Arc<Pace>) -> impl Stream<Item = Request> + Send
+pub(super) fn feed<S>(input: S, to: ReplicaId, pace: Arc<Pacer>) -> impl Stream<Item = Request> + Send
 where
     S: Stream<Item = Request> + Send + Unpin + 'static,
 {
-    let feed = Feed { input: input.fuse(), to, pace, rests_from: None, told: None };
+    let feed = Feed { input: input.fuse(), to, pace, last_sent: None, told: None };
     futures::stream::unfold(feed, |mut feed| async move { Some((feed.next().await?, feed)) })
 }
 
 struct Feed<S> {
     input: Fuse<S>,
     to: ReplicaId,
-    pace: Arc<Pace>,
+    pace: Arc<Pacer>,
     /// When the last request was sent; `None` while the follower is catching up.
-    rests_from: Option<Instant>,
+    last_sent: Option<Instant>,
     /// When the commit index was last sent, and its value.
     told: Option<(Instant, Option<LogId>)>,
 }
 
 impl<S: Stream<Item = Request> + Unpin> Feed<S> {
     async fn next(&mut self) -> Option<Request> {
-        if let Some(from) = self.rests_from
+        if let Some(from) = self.last_sent
             && !self.pace.needs(self.to)
         {
-            tokio::time::sleep_until(from + REST).await;
-            self.pace.ranks.lock().relieve(Instant::now());
+            tokio::time::sleep_until(from + BATCH_INTERVAL).await;
+            self.pace.followers.lock().rotate_if_unresponsive(Instant::now());
         }
         let mut request = self.input.next().await?;
         // openraft sends an empty request after each commit. Wait for the next entry, which carries the same
         // information. The first request of a stream is not delayed, because it may be a probe.
-        let due = Instant::now() + NEWS;
+        let due = Instant::now() + COMMIT_INTERVAL;
         while request.entries.is_empty() && self.told.is_some() {
             match tokio::time::timeout_at(due, self.input.next()).await {
                 Ok(Some(next)) => request = next,
@@ -167,10 +168,10 @@ impl<S: Stream<Item = Request> + Unpin> Feed<S> {
         // openraft sends another request when the last of these entries commits, so the update is only deferred.
         let more_to_tell = request.entries.last().is_some_and(|last| request.leader_commit < Some(last.log_id));
         match self.told {
-            Some((at, commit)) if more_to_tell && now < at + NEWS => request.leader_commit = commit,
+            Some((at, commit)) if more_to_tell && now < at + COMMIT_INTERVAL => request.leader_commit = commit,
             _ => self.told = Some((now, request.leader_commit)),
         }
-        self.rests_from = (request.entries.len() <= MANY).then_some(now);
+        self.last_sent = (request.entries.len() <= CATCH_UP_ENTRIES).then_some(now);
         Some(request)
     }
 }

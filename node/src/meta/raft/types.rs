@@ -7,7 +7,7 @@ use weft_core::ids::ReplicaId;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
 
-use super::states::States;
+use super::state_machine::StateMachine;
 
 /// A member's address at the time it was added. The cluster map takes precedence if it lists the member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ openraft::declare_raft_types!(
         Node = Address,
 );
 
-pub(crate) type Raft = openraft::Raft<TypeConfig, States>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
 pub(crate) type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
 pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
@@ -47,4 +47,4 @@ pub(crate) type EntryPayload = openraft::alias::EntryPayloadOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<ReplicaId, Address>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
-pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, super::states::Image>;
+pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, super::state_machine::Image>;

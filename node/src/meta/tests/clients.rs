@@ -24,7 +24,7 @@ use weft_proto::link::{self, Tcp};
 use weft_proto::pb::meta_client::MetaClient;
 use weft_proto::{pb, status};
 
-use super::cluster::{Cluster, GROUP, LONG, eventually, quick};
+use super::cluster::{Cluster, GROUP, TIMEOUT, eventually, quick};
 
 pub(super) const VOLUME: VolumeId = VolumeId(1);
 pub(super) const SPACE: SpaceId = SpaceId(1);
@@ -84,7 +84,7 @@ impl TestClient {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(LONG, work).await.expect("an answer comes")
+        tokio::time::timeout(TIMEOUT, work).await.expect("an answer comes")
     }
 
     pub(super) async fn apply(&self, op: Op) -> Result<Outcome, Refusal> {
@@ -179,7 +179,7 @@ impl TestClient {
     }
 
     pub(super) async fn mkdir(&self, name: &str) -> Ino {
-        let made = self.apply(Op::Mkdir { parent: Ino::ROOT, name: this(name), mode: 0o755 }).await;
+        let made = self.apply(Op::Mkdir { parent: Ino::ROOT, name: name_of(name), mode: 0o755 }).await;
         let Ok(Outcome::Created { attr: dir, .. }) = made else { panic!("not a new directory: {made:?}") };
         dir.ino
     }
@@ -201,10 +201,10 @@ impl TestClient {
 }
 
 fn create(name: &str) -> Op {
-    Op::Create { parent: Ino::ROOT, name: this(name), mode: 0o644, exclusive: true }
+    Op::Create { parent: Ino::ROOT, name: name_of(name), mode: 0o644, exclusive: true }
 }
 
-pub(super) fn this(name: &str) -> Name {
+pub(super) fn name_of(name: &str) -> Name {
     Name::parse(name.as_bytes().to_vec()).expect("a name")
 }
 
@@ -238,7 +238,7 @@ async fn names(client: &TestClient) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_change_is_made_once_over_changes_of_leader() {
+async fn mutations_apply_exactly_once_across_leader_changes() {
     let mut cluster = with_volume().await;
     let mut clients = Vec::new();
     for counter in 1..=6 {
@@ -273,7 +273,7 @@ async fn each_change_is_made_once_over_changes_of_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeated_request_gets_the_first_answer_from_a_new_leader() {
+async fn a_retry_gets_the_original_reply_from_a_new_leader() {
     let mut cluster = with_volume().await;
     let client = TestClient::open(&cluster, 1).await;
     let first = client.apply_as(1, create("a")).await.expect("a new file");
@@ -285,12 +285,12 @@ async fn a_repeated_request_gets_the_first_answer_from_a_new_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_nameless_file_goes_once_nobody_holds_it() {
+async fn an_unlinked_file_is_reaped_after_its_last_close() {
     let cluster = with_volume().await;
     let holder = TestClient::open(&cluster, 1).await;
     let other = TestClient::open(&cluster, 2).await;
     let file = holder.create("held").await.expect("a new file");
-    holder.apply(Op::Unlink { parent: Ino::ROOT, name: this("held") }).await.expect("the file is unlinked");
+    holder.apply(Op::Unlink { parent: Ino::ROOT, name: name_of("held") }).await.expect("the file is unlinked");
     let asked = pb::InodeRef { volume: VOLUME.0, ino: file.ino.0 };
     for round in 0..30 {
         let questions = other.keep_alive(&[asked]).await.expect("the session is open");
@@ -308,7 +308,7 @@ async fn a_nameless_file_goes_once_nobody_holds_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_ended_session_is_refused() {
+async fn an_ended_session_is_rejected() {
     let cluster = with_volume().await;
     let client = TestClient::open(&cluster, 1).await;
     client.create("a").await.expect("a new file");
@@ -322,7 +322,7 @@ async fn an_ended_session_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_cut_is_finished_for_whoever_waits() {
+async fn a_pending_truncation_is_finished_before_the_next_mutation() {
     let cluster = with_volume().await;
     let client = TestClient::open(&cluster, 1).await;
     let file = client.create("long").await.expect("a new file");
@@ -359,15 +359,15 @@ async fn a_long_cut_is_finished_for_whoever_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_gives_up_a_lease_for_a_snapshot_that_is_refused() {
+async fn a_denied_snapshot_recalls_no_leases() {
     let cluster = with_volume().await;
     let holder = TestClient::open(&cluster, 1).await;
-    let mkdir = Op::Mkdir { parent: Ino::ROOT, name: this("dir"), mode: 0o755 };
+    let mkdir = Op::Mkdir { parent: Ino::ROOT, name: name_of("dir"), mode: 0o755 };
     let Ok(Outcome::Created { attr: dir, .. }) = holder.apply(mkdir).await else { panic!("no directory") };
     holder.apply(Op::Lease { dir: dir.ino, numbers: 1 }).await.expect("the directory is not leased");
     let cred = Cred { uid: 1000, gid: 1000, ..Cred::default() };
     let stranger = TestClient { cred, ..TestClient::open(&cluster, 2).await };
-    let take = Op::TakeSnapshot { name: this("a"), id: 1, also: Vec::new() };
+    let take = Op::TakeSnapshot { name: name_of("a"), id: 1, also: Vec::new() };
     assert_eq!(stranger.apply(take).await, Err(Refusal::NotPermitted));
     eventually("the lease to be found", || async {
         let group = cluster.group(cluster.leader().await);
@@ -382,7 +382,7 @@ fn byte(at: u64) -> Lock {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_outlive_a_leader_and_not_a_silent_client() {
+async fn locks_survive_a_leader_change_and_expire_with_an_unresponsive_client() {
     let mut cluster = with_volume().await;
     let (holder, other) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
     let ino = holder.create("locked").await.expect("a new file").ino;
@@ -407,7 +407,7 @@ async fn locks_outlive_a_leader_and_not_a_silent_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_who_wait_for_each_other_one_is_told() {
+async fn one_of_two_deadlocked_waiters_gets_an_error() {
     let cluster = with_volume().await;
     let (one, other) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
     let ino = one.create("locked").await.expect("a new file").ino;
@@ -433,7 +433,7 @@ async fn of_two_who_wait_for_each_other_one_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_wants_a_lease_does_not_take_it_from_its_holder() {
+async fn a_lease_request_does_not_recall_another_clients_lease() {
     let cluster = with_volume().await;
     let (holder, other) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
     let dir = holder.lease("dir").await;
@@ -443,7 +443,7 @@ async fn whoever_wants_a_lease_does_not_take_it_from_its_holder() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_speaks_for_the_silent_session_of_another_user() {
+async fn another_user_cannot_renew_a_session() {
     let cluster = with_volume().await;
     let other = TestClient::open(&cluster, 1).await;
     let of_user = |user| TestClient {
@@ -467,7 +467,7 @@ async fn nobody_speaks_for_the_silent_session_of_another_user() {
         }
     };
     tokio::select! {
-        made = other.apply(Op::Mkdir { parent: dir, name: this("below"), mode: 0o755 }) => {
+        made = other.apply(Op::Mkdir { parent: dir, name: name_of("below"), mode: 0o755 }) => {
             assert!(matches!(made, Ok(Outcome::Created { .. })), "{made:?}");
         }
         () = pretend => panic!("the lease of an unresponsive client did not expire"),
@@ -475,11 +475,11 @@ async fn nobody_speaks_for_the_silent_session_of_another_user() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_waits_for_all_readers_but_no_longer_than_for_a_silent_one() {
+async fn a_mutation_waits_for_read_leases_to_be_released_or_to_expire() {
     let cluster = with_volume().await;
     let [reader, silent, writer] = [1, 2, 3].map(|id| TestClient::open(&cluster, id));
     let (reader, silent, writer) = (reader.await, silent.await, writer.await);
-    let mkdir = Op::Mkdir { parent: Ino::ROOT, name: this("dir"), mode: 0o755 };
+    let mkdir = Op::Mkdir { parent: Ino::ROOT, name: name_of("dir"), mode: 0o755 };
     let Ok(Outcome::Created { attr: dir, .. }) = writer.apply(mkdir).await else { panic!("no directory") };
     let shared = Outcome::Shared { dirs: vec![dir.ino], lost: 0 };
     for client in [&reader, &silent, &writer] {
@@ -492,7 +492,7 @@ async fn a_change_waits_for_all_readers_but_no_longer_than_for_a_silent_one() {
         reader.apply(Op::Held { items: Vec::new(), give_up: vec![dir.ino] }).await
     };
     // The other reader stops responding.
-    let create = Op::Create { parent: dir.ino, name: this("file"), mode: 0o644, exclusive: true };
+    let create = Op::Create { parent: dir.ino, name: name_of("file"), mode: 0o644, exclusive: true };
     let (made, given_up) = tokio::join!(writer.apply(create), gives_up);
     assert!(matches!(made, Ok(Outcome::Created { .. })), "{made:?}");
     assert_eq!(given_up, Ok(Outcome::Held { refused: Vec::new() }));

@@ -25,7 +25,7 @@ use crate::chunk::index::MemoryIndexes;
 use crate::disk::MemDisk;
 use crate::identity::Identity;
 use crate::meta::{Group, Groups, MetaService, RaftService};
-use crate::parts::{Clock, Dice, Parts};
+use crate::parts::{Clock, Parts, RandomSource};
 use crate::real::Udp;
 use crate::records::{RecordStore, RecordStores};
 use crate::settings::{RaftSettings, Settings};
@@ -35,7 +35,7 @@ use crate::site::peers::Peers;
 /// The group under test.
 pub(super) const GROUP: GroupId = GroupId(0);
 /// A timeout that is generous even on a loaded machine.
-pub(super) const LONG: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The wall clock of all nodes. It advances only when a test moves it.
 #[derive(Clone, Default)]
@@ -47,9 +47,9 @@ impl Clock for TestClock {
     }
 }
 
-struct TestDice(AtomicU64);
+struct TestRandom(AtomicU64);
 
-impl Dice for TestDice {
+impl RandomSource for TestRandom {
     fn roll(&self) -> u64 {
         self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }
@@ -64,12 +64,12 @@ pub(super) struct TestStores {
 #[derive(Default)]
 struct TestStore {
     records: RwLock<BTreeMap<Bytes, Bytes>>,
-    rotten: AtomicBool,
+    corrupt: AtomicBool,
 }
 
 impl TestStore {
     fn works(&self) -> Result<(), ViewError> {
-        match self.rotten.load(Ordering::Relaxed) {
+        match self.corrupt.load(Ordering::Relaxed) {
             true => Err(ViewError("a record is corrupt".into())),
             false => Ok(()),
         }
@@ -78,9 +78,9 @@ impl TestStore {
 
 impl TestStores {
     /// Corrupts a group's records, so that reads fail.
-    pub(super) fn garble(&self, group: GroupId) {
+    pub(super) fn corrupt(&self, group: GroupId) {
         let stores = self.stores.lock();
-        stores.get(&group).expect("the group exists").rotten.store(true, Ordering::Relaxed);
+        stores.get(&group).expect("the group exists").corrupt.store(true, Ordering::Relaxed);
     }
 
     /// Deletes a group's records.
@@ -161,7 +161,7 @@ impl TestNode {
     pub(super) fn parts(&self) -> Parts {
         Parts {
             clock: Arc::new(self.clock.clone()),
-            dice: Arc::new(TestDice(AtomicU64::new(u64::from(self.identity.node.0)))),
+            dice: Arc::new(TestRandom(AtomicU64::new(u64::from(self.identity.node.0)))),
             disk: Arc::new(self.disk.clone()),
             dial: Arc::new(Tcp),
             listen: Arc::new(Tcp),
@@ -403,7 +403,7 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    match tokio::time::timeout(LONG, work).await {
+    match tokio::time::timeout(TIMEOUT, work).await {
         Ok(found) => found,
         Err(_) => panic!("timed out waiting for {what}"),
     }

@@ -20,8 +20,8 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 use weft_proto::pb;
 
-use super::clients::{SPACE, TestClient, VOLUME, attach, this};
-use super::cluster::{Cluster, LONG, eventually, quick};
+use super::clients::{SPACE, TestClient, VOLUME, attach, name_of};
+use super::cluster::{Cluster, TIMEOUT, eventually, quick};
 use crate::meta::Group;
 
 /// A single-node cluster with one volume.
@@ -48,13 +48,13 @@ fn leased(group: &Group) -> Vec<Ino> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_silent_loses_what_it_had_before_it_gets_more() {
+async fn expired_read_leases_are_revoked_before_new_ones_are_granted() {
     let (cluster, group) = alone().await;
     let reader = TestClient::open(&cluster, 1).await;
     let [old, new] = [reader.mkdir("old").await, reader.mkdir("new").await];
     assert_eq!(reader.apply(share(&[old])).await, shared(&[old], 0));
     // Recall at a time when the lease has expired, so that its revocation is pending.
-    let (key, late) = ((reader.client, SPACE), Instant::now() + LONG);
+    let (key, late) = ((reader.client, SPACE), Instant::now() + TIMEOUT);
     assert_eq!(group.leases().lock().recall(key, (VOLUME, old), late), Ok(()));
     assert_eq!(reader.apply(share(&[new])).await, shared(&[new], 1));
     group.revoke(key, (VOLUME, old), late).await.expect("there is nothing left to revoke");
@@ -66,11 +66,11 @@ async fn who_was_silent_loses_what_it_had_before_it_gets_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_lease_that_is_being_taken_takes_no_read_leases_with_it() {
+async fn revoking_a_write_lease_keeps_the_sessions_read_leases() {
     let (cluster, group) = alone().await;
     let holder = TestClient::open(&cluster, 1).await;
     let (dir, read) = (holder.lease("dir").await, holder.mkdir("read").await);
-    let (key, late) = ((holder.client, SPACE), Instant::now() + LONG);
+    let (key, late) = ((holder.client, SPACE), Instant::now() + TIMEOUT);
     assert_eq!(group.leases().lock().recall(key, (VOLUME, dir), late), Ok(()));
     let more = holder.apply(Op::Lease { dir, numbers: 8 }).await;
     assert_eq!(more, Err(Refusal::Leased { volume: VOLUME, dir }));
@@ -82,7 +82,7 @@ async fn a_write_lease_that_is_being_taken_takes_no_read_leases_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_wanted_once_is_not_wanted_of_later_leases() {
+async fn a_finished_recall_does_not_apply_to_later_leases() {
     let (cluster, group) = alone().await;
     let holder = TestClient::open(&cluster, 1).await;
     let dirs = [holder.lease("a").await, holder.lease("b").await];
@@ -90,7 +90,7 @@ async fn what_was_wanted_once_is_not_wanted_of_later_leases() {
         while holder.recalls(false).await.expect("the session is open").len() < dirs.len() {}
         holder.apply(Op::Held { items: Vec::new(), give_up: dirs.into() }).await
     };
-    let op = Op::TakeSnapshot { name: this("now"), id: 1, also: Vec::new() };
+    let op = Op::TakeSnapshot { name: name_of("now"), id: 1, also: Vec::new() };
     let (taken, given_up) = tokio::join!(group.propose(None, Command::Op { volume: VOLUME, op }), gives_up);
     assert!(matches!(taken, Ok(Outcome::Snapshot(_))), "{taken:?}");
     assert_eq!(given_up, Ok(Outcome::Held { refused: Vec::new() }));
@@ -101,7 +101,7 @@ async fn what_was_wanted_once_is_not_wanted_of_later_leases() {
     assert_eq!(holder.recalls(false).await, Ok(Vec::new()), "the snapshot is taken");
 
     // Nor does a recall whose requester timed out.
-    let wanted = group.take_back(VOLUME, dirs[0], Asker::READER, Instant::now()).await;
+    let wanted = group.recall_dir(VOLUME, dirs[0], Asker::READER, Instant::now()).await;
     assert!(matches!(wanted, Err(Refusal::Busy { .. })), "{wanted:?}");
     let given_up = holder.apply(Op::Held { items: Vec::new(), give_up: dirs.into() }).await;
     assert_eq!(given_up, Ok(Outcome::Held { refused: Vec::new() }));
@@ -110,22 +110,22 @@ async fn what_was_wanted_once_is_not_wanted_of_later_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_somebody_else_wants_stays_wanted_once_a_volume_held_still() {
+async fn quiescing_a_volume_keeps_the_recalls_of_other_requests() {
     let (cluster, group) = alone().await;
     let holder = TestClient::open(&cluster, 1).await;
     let dir = holder.lease("dir").await;
     let writers = group.read_local(|view| lease::write_leases(view, Some(VOLUME))).expect("the records are readable");
     // The holder downgrades to a read lease, which conflicts with a mutation.
     assert_eq!(holder.apply(share(&[dir])).await, shared(&[dir], 0));
-    let wanted = group.take_back(VOLUME, dir, Asker::GROUP, Instant::now()).await;
+    let wanted = group.recall_dir(VOLUME, dir, Asker::GROUP, Instant::now()).await;
     assert!(matches!(wanted, Err(Refusal::Busy { .. })), "{wanted:?}");
-    let still = group.take_all_back(&writers, Asker::READER, Instant::now() + LONG).await;
+    let still = group.recall_all(&writers, Asker::READER, Instant::now() + TIMEOUT).await;
     assert_eq!(still, Ok(()), "no write lease is left");
     assert_eq!(group.leases().lock().recalled((holder.client, SPACE)), [(VOLUME, dir)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_begins_to_read_where_somebody_waits_to_change() {
+async fn no_read_lease_is_granted_while_a_mutation_waits() {
     let (cluster, _group) = alone().await;
     let [reader, other, writer] = [1, 2, 3].map(|id| TestClient::open(&cluster, id));
     let (reader, other, writer) = (reader.await, other.await, writer.await);
@@ -136,7 +136,7 @@ async fn nobody_begins_to_read_where_somebody_waits_to_change() {
         let late = other.apply(share(&[dir])).await;
         (late, reader.apply(Op::Held { items: Vec::new(), give_up: vec![dir] }).await)
     };
-    let create = Op::Create { parent: dir, name: this("file"), mode: 0o644, exclusive: true };
+    let create = Op::Create { parent: dir, name: name_of("file"), mode: 0o644, exclusive: true };
     let (made, (late, given_up)) = tokio::join!(writer.apply(create), meanwhile);
     assert_eq!((late, given_up), (shared(&[], 0), Ok(Outcome::Held { refused: Vec::new() })));
     assert!(matches!(made, Ok(Outcome::Created { .. })), "{made:?}");
@@ -144,7 +144,7 @@ async fn nobody_begins_to_read_where_somebody_waits_to_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_watches_keeps_the_lease_over_a_change_unless_it_does_not_heed_the_notice() {
+async fn a_watcher_keeps_its_lease_only_if_it_acknowledges_the_invalidation() {
     let (cluster, group) = alone().await;
     let (reader, writer) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
     let dir = writer.mkdir("dir").await;
@@ -178,7 +178,7 @@ async fn who_watches_keeps_the_lease_over_a_change_unless_it_does_not_heed_the_n
                 open = notices.into_iter().map(|id| (id, heeds)).collect();
             }
         };
-        let create = Op::Create { parent: dir, name: this(name), mode: 0o644, exclusive: true };
+        let create = Op::Create { parent: dir, name: name_of(name), mode: 0o644, exclusive: true };
         let (made, ()) = tokio::join!(writer.apply(create), watches);
         assert!(matches!(made, Ok(Outcome::Created { fresh: true, .. })), "{made:?}");
         leased(&group) == [dir]
@@ -193,7 +193,7 @@ async fn who_watches_keeps_the_lease_over_a_change_unless_it_does_not_heed_the_n
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_heeded_in_one_term_is_proposed_in_no_other() {
+async fn a_proposal_bound_to_a_term_fails_in_any_other() {
     let (_cluster, group) = alone().await;
     let term = eventually("leadership", || async { group.led_term() }).await;
     let entry = codec::encode_entry(&Entry { time: Timestamp::default(), caller: None, command: Command::Mark(1) });
@@ -203,7 +203,7 @@ async fn what_was_heeded_in_one_term_is_proposed_in_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_goes_though_somebody_reads_in_it_all_the_time() {
+async fn a_busy_reader_cannot_starve_a_volume_deletion() {
     let (cluster, group) = alone().await;
     let reader = TestClient::open(&cluster, 1).await;
     let mut dirs = Vec::new();
@@ -228,11 +228,11 @@ async fn a_volume_goes_though_somebody_reads_in_it_all_the_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_let_go_keeps_no_other_work_waiting() {
+async fn an_unreleased_lease_does_not_block_other_background_work() {
     let (cluster, group) = alone().await;
     let (holder, other) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
     let dir = holder.mkdir("dir").await;
-    let create = Op::Create { parent: dir, name: this("long"), mode: 0o644, exclusive: true };
+    let create = Op::Create { parent: dir, name: name_of("long"), mode: 0o644, exclusive: true };
     let Ok(Outcome::Created { attr: long, .. }) = holder.apply(create).await else { panic!("a new file") };
     // More extents than one entry can truncate.
     for part in 0..3 {
@@ -251,7 +251,7 @@ async fn who_does_not_let_go_keeps_no_other_work_waiting() {
     let pending = || group.read_local(|view| machine::pending(view, 10)).expect("the records are readable");
 
     let nameless = other.create("nameless").await.expect("a new file").ino;
-    other.apply(Op::Unlink { parent: Ino::ROOT, name: this("nameless") }).await.expect("the file is unlinked");
+    other.apply(Op::Unlink { parent: Ino::ROOT, name: name_of("nameless") }).await.expect("the file is unlinked");
     let not_open = [pb::InodeRef { volume: VOLUME.0, ino: nameless.0 }];
     let keeps = async {
         loop {

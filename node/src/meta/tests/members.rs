@@ -7,7 +7,7 @@ use super::cluster::{Cluster, GROUP, eventually, quick};
 use crate::settings::RaftSettings;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_come_and_go() {
+async fn members_are_added_and_removed() {
     let cluster = Cluster::new(4, quick()).await;
     cluster.begin().await;
     cluster.take(1).await;
@@ -26,7 +26,7 @@ async fn members_come_and_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_node_comes_back_as_another_member() {
+async fn a_wiped_node_rejoins_as_a_new_member() {
     for raft in [quick(), RaftSettings { snapshot_every: 20, keep_logs: 2, ..quick() }] {
         let mut cluster = Cluster::three(raft).await;
         for _ in 0..60 {
@@ -52,7 +52,7 @@ async fn a_wiped_node_comes_back_as_another_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_seen_when_it_changes() {
+async fn leadership_changes_are_observed() {
     let mut cluster = Cluster::three(quick()).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
@@ -73,7 +73,7 @@ async fn leadership_is_seen_when_it_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_lead_is_handed_over_to_who_votes_and_to_nobody_else() {
+async fn leadership_transfers_only_to_a_voter() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
     let (leader, next) = (cluster.leader().await, (cluster.leader().await + 1) % 3);

@@ -1,8 +1,8 @@
 //! Tests with real replicas, loopback connections and logs, on in-memory disks and record stores.
 
-mod alone;
 mod clients;
 mod cluster;
+mod force_recovery;
 mod leases;
 mod members;
 mod proposals;

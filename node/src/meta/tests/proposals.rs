@@ -14,7 +14,7 @@ use crate::meta::raft::kind;
 use crate::settings::RaftSettings;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_node_leads_and_goes_on_after_a_restart() {
+async fn a_single_node_leads_and_continues_after_a_restart() {
     let mut cluster = Cluster::new(1, quick()).await;
     cluster.begin().await;
     cluster.groups(0).bootstrap(GROUP).await.expect("bootstrap is idempotent");
@@ -25,7 +25,7 @@ async fn a_lone_node_leads_and_goes_on_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_proposals_at_once_are_each_applied_once() {
+async fn concurrent_proposals_each_apply_once() {
     let cluster = Cluster::three(quick()).await;
     let group = cluster.group(cluster.leader().await);
     let taken = futures::future::join_all((0..3000).map(|_| take(&group, 1))).await;
@@ -36,7 +36,7 @@ async fn thousands_of_proposals_at_once_are_each_applied_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_lead_says_who_does() {
+async fn a_follower_redirects_to_the_leader() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
     let leader = cluster.leader().await;
@@ -53,7 +53,7 @@ async fn who_does_not_lead_says_who_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_without_any_one_node_and_it_catches_up() {
+async fn writes_continue_with_one_node_down_and_it_catches_up() {
     let mut cluster = Cluster::three(quick()).await;
     let mut next = cluster.take(1).await + 1;
     for down in 0..3 {
@@ -70,7 +70,7 @@ async fn writes_go_on_without_any_one_node_and_it_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leader_reads_what_the_old_one_answered() {
+async fn a_new_leader_sees_all_acknowledged_writes() {
     let mut cluster = Cluster::three(quick()).await;
     for token in 0..3 {
         let name = format!("volume-{token}");
@@ -88,7 +88,7 @@ async fn a_new_leader_reads_what_the_old_one_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_off_leader_answers_no_reads() {
+async fn a_leader_without_a_quorum_serves_no_reads() {
     let mut cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
     let leader = cluster.leader().await;
@@ -102,7 +102,7 @@ async fn a_cut_off_leader_answers_no_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_voted_for_another_confirms_the_old_leader_no_longer() {
+async fn a_replica_that_voted_for_a_new_leader_does_not_confirm_the_old_one() {
     let mut cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
     let leader = cluster.leader().await;
@@ -127,7 +127,7 @@ async fn who_voted_for_another_confirms_the_old_leader_no_longer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_of_few_large_entries_is_given_back() {
+async fn a_log_with_few_large_entries_is_purged() {
     let cluster = Cluster::new(1, RaftSettings { segment_mib: 8, ..RaftSettings::default() }).await;
     cluster.begin().await;
     let group = cluster.group(cluster.leader().await);

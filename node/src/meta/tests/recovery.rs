@@ -11,7 +11,7 @@ use weft_proto::pb::{RaftMessage, Replica};
 use weft_proto::{PROTOCOL, link};
 
 use super::cluster::{Cluster, GROUP, TestNode, eventually, quick};
-use crate::meta::forsake;
+use crate::meta::log_reset;
 use crate::parts::Disk;
 use crate::settings::RaftSettings;
 
@@ -21,7 +21,7 @@ fn short_log() -> RaftSettings {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_stopped_at_once_is_there_again() {
+async fn state_survives_a_restart_of_all_nodes() {
     let mut cluster = Cluster::three(quick()).await;
     let first = cluster.take(10).await;
     for at in 0..3 {
@@ -47,7 +47,7 @@ async fn lost_records_are_replayed_from_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_is_given_back_and_who_lags_gets_a_snapshot() {
+async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
     let mut cluster = Cluster::three(short_log()).await;
     let behind = (cluster.leader().await + 1) % 3;
     cluster.stop(behind).await;
@@ -69,7 +69,7 @@ async fn the_log_is_given_back_and_who_lags_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records_lost_beyond_the_log_are_asked_for() {
+async fn a_replica_requests_a_snapshot_for_records_lost_beyond_the_log() {
     let mut cluster = Cluster::three(short_log()).await;
     for _ in 0..200 {
         cluster.take(1).await;
@@ -91,7 +91,7 @@ async fn records_lost_beyond_the_log_are_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_lost_its_records_and_lags_behind_the_log_too_comes_back() {
+async fn a_replica_that_lost_its_records_and_lags_behind_the_log_recovers() {
     let mut cluster = Cluster::three(short_log()).await;
     for _ in 0..200 {
         cluster.take(1).await;
@@ -130,7 +130,7 @@ async fn a_replica_without_records_does_not_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_for_others_are_refused_with_the_reason() {
+async fn misaddressed_messages_are_rejected_with_the_reason() {
     let cluster = Cluster::three(quick()).await;
     let replica = cluster.replica(0);
     let wire = Replica { node: replica.node.0, incarnation: replica.incarnation.0 };
@@ -164,7 +164,7 @@ async fn messages_for_others_are_refused_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_whose_disk_failed_for_a_while_comes_back() {
+async fn a_replica_recovers_from_a_transient_disk_failure() {
     for leads in [false, true] {
         let cluster = Cluster::three(quick()).await;
         cluster.take(1).await;
@@ -181,7 +181,7 @@ async fn a_replica_whose_disk_failed_for_a_while_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_replica_starts_on_a_log_that_failed() {
+async fn no_replica_starts_on_a_failed_log() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
     let sick = (cluster.leader().await + 1) % 3;
@@ -214,7 +214,7 @@ async fn an_exceeded_disk_quota_is_not_a_failed_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn for_how_long_a_log_takes_nothing_is_told_until_it_does() {
+async fn the_duration_of_a_log_failure_is_reported_until_it_ends() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
     let sick = (cluster.leader().await + 1) % 3;
@@ -235,7 +235,7 @@ async fn for_how_long_a_log_takes_nothing_is_told_until_it_does() {
 
 /// Flips bits at the given distances before the end of the data in the log's last segment.
 async fn flip_in_log(node: &TestNode, before_end: &[usize]) {
-    let folder = Path::new(forsake::LOG_FOLDER);
+    let folder = Path::new(log_reset::LOG_DIR);
     let names = node.disk.list(folder).await.expect("the log directory");
     let ends = names.iter().filter_map(|name| {
         let path = folder.join(name);
@@ -248,7 +248,7 @@ async fn flip_in_log(node: &TestNode, before_end: &[usize]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_log_is_given_up_with_its_votes_and_the_node_learns_and_votes_again() {
+async fn a_node_with_a_corrupt_log_discards_it_and_rejoins_as_a_new_member() {
     let mut cluster = Cluster::three(quick()).await;
     for _ in 0..20 {
         cluster.take(1).await;
@@ -269,7 +269,7 @@ async fn a_damaged_log_is_given_up_with_its_votes_and_the_node_learns_and_votes_
     assert!(status.voters.contains(&after) && !status.voters.contains(&before), "{status:?}");
     // The old log is kept for inspection.
     let kept =
-        cluster.nodes[hurt].disk.list(Path::new(forsake::DAMAGED_FOLDER)).await.expect("the quarantine directory");
+        cluster.nodes[hurt].disk.list(Path::new(log_reset::QUARANTINE_DIR)).await.expect("the quarantine directory");
     assert!(kept.iter().any(|name| name.starts_with("1-segment-")), "{kept:?}");
     // It keeps its new identity across a restart, and forms a quorum with one other node.
     cluster.stop(hurt).await;
@@ -282,9 +282,9 @@ async fn a_damaged_log_is_given_up_with_its_votes_and_the_node_learns_and_votes_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_that_rots_under_a_running_leader_is_given_up() {
+async fn a_running_leader_discards_a_log_that_becomes_corrupt() {
     for _ in 0..10 {
-        if rot_under_a_leader().await {
+        if corrupt_a_leaders_log().await {
             return;
         }
     }
@@ -293,7 +293,7 @@ async fn a_log_that_rots_under_a_running_leader_is_given_up() {
 
 /// Returns `false` if another node, with an intact log, took over before the corrupt one was read, as can happen on a
 /// loaded machine.
-async fn rot_under_a_leader() -> bool {
+async fn corrupt_a_leaders_log() -> bool {
     let patient = RaftSettings { cache_mib: 0, election_min_ms: 4000, election_max_ms: 8000, ..quick() };
     let mut cluster = Cluster::three(patient).await;
     cluster.take(1).await;
@@ -327,7 +327,7 @@ async fn rot_under_a_leader() -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_log_is_not_given_up_by_the_only_one_who_holds_a_group() {
+async fn a_corrupt_log_is_kept_if_it_is_the_only_copy_of_a_group() {
     let mut cluster = Cluster::new(1, quick()).await;
     cluster.begin().await;
     for _ in 0..10 {
@@ -346,16 +346,16 @@ async fn a_damaged_log_is_not_given_up_by_the_only_one_who_holds_a_group() {
         // The map lists another replica, which is not a member yet.
         (map(vec![me, other]), "no other node holds metadata group 0"),
     ] {
-        let opened = forsake::open(&node.parts(), &quick(), Path::new("records"), me, &map).await;
+        let opened = log_reset::open(&node.parts(), &quick(), Path::new("records"), me, &map).await;
         let error = opened.err().expect("the log is corrupt").to_string();
         assert!(error.contains("log is corrupt") && error.contains(why), "{error}");
     }
-    let damaged = node.disk.list(Path::new(forsake::DAMAGED_FOLDER)).await.expect("the quarantine directory");
+    let damaged = node.disk.list(Path::new(log_reset::QUARANTINE_DIR)).await.expect("the quarantine directory");
     assert_eq!(damaged, Vec::<String>::new(), "the log is left in place");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records_that_rot_under_a_running_replica_are_rebuilt() {
+async fn records_that_become_corrupt_under_a_running_replica_are_rebuilt() {
     let cluster = Cluster::three(short_log()).await;
     for _ in 0..200 {
         cluster.take(1).await;
@@ -363,7 +363,7 @@ async fn records_that_rot_under_a_running_replica_are_rebuilt() {
     cluster.settle().await;
     let leader = cluster.leader().await;
     assert_eq!(cluster.groups(leader).records_thrown_away(), 0);
-    cluster.nodes[leader].stores.garble(GROUP);
+    cluster.nodes[leader].stores.corrupt(GROUP);
     eventually("the records to be discarded", || async {
         // A read may fail, but never returns a wrong answer.
         if let Some(group) = cluster.groups(leader).group(GROUP)

@@ -7,7 +7,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::snapshot::{self, Schedule};
 
-use super::clients::{TestClient, attach, this};
+use super::clients::{TestClient, attach, name_of};
 use super::cluster::{Cluster, eventually, quick};
 
 const HOUR: u64 = 3600;
@@ -22,7 +22,7 @@ async fn snapshots(client: &TestClient) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshots_come_and_go_as_a_schedule_says() {
+async fn scheduled_snapshots_are_taken_and_expired() {
     let mut cluster = Cluster::three(quick()).await;
     attach(&cluster).await;
     let client = TestClient::open(&cluster, 1).await;
@@ -52,7 +52,7 @@ async fn snapshots_come_and_go_as_a_schedule_says() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_is_taken_though_more_is_to_be_counted_first_than_one_entry_may() {
+async fn a_snapshot_succeeds_with_more_orphans_than_one_entry_can_count() {
     let cluster = Cluster::three(quick()).await;
     attach(&cluster).await;
     let client = TestClient::open(&cluster, 1).await;
@@ -60,7 +60,7 @@ async fn a_snapshot_is_taken_though_more_is_to_be_counted_first_than_one_entry_m
     for _ in 0..=COUNTED_AT_ONCE {
         client.apply(Op::Tmpfile { parent: Ino::ROOT, mode: 0o600 }).await.expect("a new file");
     }
-    let taken = client.apply(Op::TakeSnapshot { name: this("now"), id: 1, also: Vec::new() }).await;
+    let taken = client.apply(Op::TakeSnapshot { name: name_of("now"), id: 1, also: Vec::new() }).await;
     assert!(matches!(&taken, Ok(Outcome::Snapshot(taken)) if taken.inodes == 1), "{taken:?}");
     cluster.settle().await;
 }

@@ -53,7 +53,7 @@ fn append() -> impl Strategy<Value = AppendEntriesRequest<TypeConfig>> {
     )
 }
 
-fn there_and_back<T: Wire + PartialEq + std::fmt::Debug>(value: &T) {
+fn assert_round_trips<T: Wire + PartialEq + std::fmt::Debug>(value: &T) {
     let bytes = encode(value);
     assert_eq!(decode::<T>(bytes.clone()).as_ref(), Ok(value));
     // Every truncation is an error, because no trailing field is optional.
@@ -72,41 +72,41 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn values_come_back(vote in vote(), id in prop::option::of(log_id()), stored in stored(), entry in entry()) {
-        there_and_back(&vote);
-        there_and_back(&id);
-        there_and_back(&entry);
+    fn values_round_trip(vote in vote(), id in prop::option::of(log_id()), stored in stored(), entry in entry()) {
+        assert_round_trips(&vote);
+        assert_round_trips(&id);
+        assert_round_trips(&entry);
         assert_eq!(encode_entry(&entry), encode(&entry));
-        there_and_back(&SnapshotMeta { last_log_id: id, last_membership: stored.clone() });
-        there_and_back(&Position { applied: id, membership: stored.clone() });
+        assert_round_trips(&SnapshotMeta { last_log_id: id, last_membership: stored.clone() });
+        assert_round_trips(&Position { applied: id, membership: stored.clone() });
         if let Some(log_id) = id {
-            there_and_back(&PurgeMark { log_id, membership: stored.clone() });
+            assert_round_trips(&PurgeMark { log_id, membership: stored.clone() });
         }
         let meta = SnapshotMeta { last_log_id: id, last_membership: stored };
-        there_and_back(&SnapshotHead { vote, meta, asked: true });
-        there_and_back(&VoteRequest::<TypeConfig> { vote, last_log_id: id, leadership_transfer: true });
-        there_and_back(&VoteResponse::<TypeConfig> { vote, vote_granted: true, last_log_id: id });
-        there_and_back(&TransferLeaderRequest::<TypeConfig>::new(vote, ReplicaId::default(), id));
-        there_and_back::<TransferLeaderResponse<TypeConfig>>(&Ok(()));
-        there_and_back::<TransferLeaderResponse<TypeConfig>>(&Err(TransferLeaderError::LogNotFlushed { expected: id, actual: None }));
-        there_and_back::<TransferLeaderResponse<TypeConfig>>(&Err(TransferLeaderError::VoteChanged { expected: vote, actual: vote }));
-        there_and_back::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::PartialSuccess(id));
-        there_and_back::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::HigherVote(vote));
-        there_and_back::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::Conflict);
-        there_and_back::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::Success);
-        there_and_back::<StreamAppendResult<TypeConfig>>(&Ok(id));
-        there_and_back::<StreamAppendResult<TypeConfig>>(&Err(StreamAppendError::HigherVote(vote)));
-        there_and_back(&SnapshotResponse::<TypeConfig>::new(vote));
+        assert_round_trips(&SnapshotHead { vote, meta, asked: true });
+        assert_round_trips(&VoteRequest::<TypeConfig> { vote, last_log_id: id, leadership_transfer: true });
+        assert_round_trips(&VoteResponse::<TypeConfig> { vote, vote_granted: true, last_log_id: id });
+        assert_round_trips(&TransferLeaderRequest::<TypeConfig>::new(vote, ReplicaId::default(), id));
+        assert_round_trips::<TransferLeaderResponse<TypeConfig>>(&Ok(()));
+        assert_round_trips::<TransferLeaderResponse<TypeConfig>>(&Err(TransferLeaderError::LogNotFlushed { expected: id, actual: None }));
+        assert_round_trips::<TransferLeaderResponse<TypeConfig>>(&Err(TransferLeaderError::VoteChanged { expected: vote, actual: vote }));
+        assert_round_trips::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::PartialSuccess(id));
+        assert_round_trips::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::HigherVote(vote));
+        assert_round_trips::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::Conflict);
+        assert_round_trips::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::Success);
+        assert_round_trips::<StreamAppendResult<TypeConfig>>(&Ok(id));
+        assert_round_trips::<StreamAppendResult<TypeConfig>>(&Err(StreamAppendError::HigherVote(vote)));
+        assert_round_trips(&SnapshotResponse::<TypeConfig>::new(vote));
     }
 
     #[test]
-    fn append_requests_come_back(request in append()) {
+    fn append_requests_round_trip(request in append()) {
         let back: AppendEntriesRequest<TypeConfig> = decode(encode(&request)).expect("an encoded request decodes");
         assert_eq!(format!("{request:?}"), format!("{back:?}"));
     }
 
     #[test]
-    fn garbage_is_refused(bytes in prop::collection::vec(any::<u8>(), 0..300), head in any::<bool>()) {
+    fn random_input_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), head in any::<bool>()) {
         let mut bytes = bytes;
         if head {
             bytes.insert(0, VERSION);
@@ -122,7 +122,7 @@ proptest! {
     }
 
     #[test]
-    fn flipped_bytes_do_no_harm(request in append(), at in any::<prop::sample::Index>(), flip in 1u8..) {
+    fn flipped_bytes_do_not_panic(request in append(), at in any::<prop::sample::Index>(), flip in 1u8..) {
         let mut bytes = encode(&request).to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= flip;
@@ -131,15 +131,15 @@ proptest! {
 }
 
 #[test]
-fn pieces_come_back() {
+fn snapshot_pieces_round_trip() {
     let record = |key: &'static str, value: &'static str| (Bytes::from(key), Bytes::from(value));
-    there_and_back(&SnapshotPiece { records: vec![record("a", "1"), record("", "")] });
-    there_and_back(&SnapshotPiece::default());
-    there_and_back(&SnapshotEnd { records: 7, sum: 9 });
+    assert_round_trips(&SnapshotPiece { records: vec![record("a", "1"), record("", "")] });
+    assert_round_trips(&SnapshotPiece::default());
+    assert_round_trips(&SnapshotEnd { records: 7, sum: 9 });
 }
 
 #[test]
-fn entries_that_do_not_follow_each_other_are_refused() {
+fn non_consecutive_entries_are_rejected() {
     let at = |index| Entry {
         log_id: LogId::new(LeaderId::new(1, ReplicaId::default()), index),
         payload: EntryPayload::Blank,

@@ -16,38 +16,38 @@ fn voters(nodes: impl IntoIterator<Item = u32>) -> BTreeSet<ReplicaId> {
     nodes.into_iter().map(replica).collect()
 }
 
-fn needed(ranks: &Ranks, nodes: impl IntoIterator<Item = u32>) -> Vec<u32> {
-    nodes.into_iter().filter(|node| ranks.needs(replica(*node))).collect()
+fn needed(followers: &Followers, nodes: impl IntoIterator<Item = u32>) -> Vec<u32> {
+    nodes.into_iter().filter(|node| followers.needs(replica(*node))).collect()
 }
 
 #[test]
-fn as_many_are_needed_as_make_a_majority_with_the_leader() {
-    let mut ranks = Ranks::default();
-    assert_eq!(needed(&ranks, 2..=4), [2, 3, 4], "the membership is unknown");
-    ranks.note_members(replica(1), &[voters(1..=3)]);
-    assert_eq!(needed(&ranks, 2..=4), [2], "4 is a learner");
-    ranks.note_members(replica(1), &[voters(1..=5)]);
-    assert_eq!(needed(&ranks, 2..=6), [2, 3]);
-    ranks.note_members(replica(1), &[voters(2..=4)]);
-    assert_eq!(needed(&ranks, 2..=4), [2, 3], "the leader is not a voter");
-    ranks.note_members(replica(1), &[voters(1..=3), voters(1..=4)]);
-    assert_eq!(needed(&ranks, 2..=4), [2, 3, 4], "joint consensus");
+fn only_a_quorum_of_followers_is_needed() {
+    let mut followers = Followers::default();
+    assert_eq!(needed(&followers, 2..=4), [2, 3, 4], "the membership is unknown");
+    followers.note_members(replica(1), &[voters(1..=3)]);
+    assert_eq!(needed(&followers, 2..=4), [2], "4 is a learner");
+    followers.note_members(replica(1), &[voters(1..=5)]);
+    assert_eq!(needed(&followers, 2..=6), [2, 3]);
+    followers.note_members(replica(1), &[voters(2..=4)]);
+    assert_eq!(needed(&followers, 2..=4), [2, 3], "the leader is not a voter");
+    followers.note_members(replica(1), &[voters(1..=3), voters(1..=4)]);
+    assert_eq!(needed(&followers, 2..=4), [2, 3, 4], "joint consensus");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_falls_silent_is_relieved() {
-    let (mut ranks, now) = (Ranks::default(), Instant::now());
-    ranks.note_members(replica(1), &[voters(1..=3)]);
-    ranks.owing.insert(replica(3), now);
-    ranks.relieve(now + SILENT);
-    assert_eq!(needed(&ranks, 2..=3), [2], "3 is not needed");
-    ranks.owing.insert(replica(2), now + SILENT);
-    ranks.relieve(now + SILENT);
-    assert_eq!(needed(&ranks, 2..=3), [2], "2 was just asked");
-    ranks.relieve(now + SILENT * 2);
-    assert_eq!(needed(&ranks, 2..=3), [3]);
-    ranks.pass_over(0);
-    assert_eq!(needed(&ranks, 2..=3), [3], "a stale rotation is ignored");
+async fn an_unresponsive_follower_is_replaced() {
+    let (mut followers, now) = (Followers::default(), Instant::now());
+    followers.note_members(replica(1), &[voters(1..=3)]);
+    followers.outstanding.insert(replica(3), now);
+    followers.rotate_if_unresponsive(now + REPLY_TIMEOUT);
+    assert_eq!(needed(&followers, 2..=3), [2], "3 is not needed");
+    followers.outstanding.insert(replica(2), now + REPLY_TIMEOUT);
+    followers.rotate_if_unresponsive(now + REPLY_TIMEOUT);
+    assert_eq!(needed(&followers, 2..=3), [2], "2 was just asked");
+    followers.rotate_if_unresponsive(now + REPLY_TIMEOUT * 2);
+    assert_eq!(needed(&followers, 2..=3), [3]);
+    followers.rotate(0);
+    assert_eq!(needed(&followers, 2..=3), [3], "a stale rotation is ignored");
 }
 
 fn id(index: u64) -> LogId {
@@ -100,8 +100,8 @@ type Got = (Duration, u64, usize, u64);
 
 /// Replays steps of (delay, entries added, whether to commit everything) to a follower.
 async fn play(follower: u32, steps: Vec<(Duration, u64, bool)>) -> Vec<Got> {
-    let pace = Pace::new(replica(1));
-    pace.ranks.lock().note_members(replica(1), &[voters(1..=3)]);
+    let pace = Pacer::new(replica(1));
+    pace.followers.lock().note_members(replica(1), &[voters(1..=3)]);
     let (log, start) = (Arc::new(Mutex::new(Log::default())), Instant::now());
     let grower = log.clone();
     let growing = async move {
@@ -129,7 +129,7 @@ async fn play(follower: u32, steps: Vec<(Duration, u64, bool)>) -> Vec<Got> {
 const MS: Duration = Duration::from_millis(1);
 
 #[tokio::test(start_paused = true)]
-async fn one_follower_gets_each_entry_and_the_other_gets_them_together() {
+async fn needed_followers_get_each_entry_and_the_others_get_batches() {
     let steps = || (0..100).flat_map(|_| [(MS, 1, false), (MS, 0, true)]).collect();
     let prompt = play(2, steps()).await;
     let with_entries = prompt.iter().filter(|(_, _, entries, _)| *entries > 0);
@@ -148,7 +148,7 @@ proptest! {
 
     /// For any schedule, every entry arrives promptly, and so does the final commit index.
     #[test]
-    fn nothing_is_withheld_for_long(
+    fn entries_and_commits_have_bounded_delay(
         follower in 2u32..=4,
         steps in prop::collection::vec((0u64..30, 0u64..100, any::<bool>()), 1..40),
     ) {
@@ -158,7 +158,7 @@ proptest! {
         let got = runtime.block_on(play(follower, steps.clone()));
         let (mut at, mut last) = (Duration::ZERO, 0);
         // Timers have a resolution of one millisecond.
-        let late = if follower == 2 { MS } else { REST + MS };
+        let late = if follower == 2 { MS } else { BATCH_INTERVAL + MS };
         for (after, entries, _) in steps {
             at += after;
             last += entries;
@@ -166,7 +166,7 @@ proptest! {
             prop_assert!(last == 0 || arrived.is_some_and(|(when, ..)| *when <= at + late), "{last} at {at:?}: {got:?}");
         }
         let told = got.iter().find(|(.., upto)| *upto == last);
-        prop_assert!(told.is_some_and(|(when, ..)| *when <= at + REST + NEWS + MS * 2), "{last} at {at:?}: {got:?}");
+        prop_assert!(told.is_some_and(|(when, ..)| *when <= at + BATCH_INTERVAL + COMMIT_INTERVAL + MS * 2), "{last} at {at:?}: {got:?}");
         prop_assert!(got.is_sorted_by_key(|(.., commit)| *commit), "the commit index is monotonic: {got:?}");
     }
 }

@@ -4,19 +4,19 @@ use weft_core::entry::Command;
 use weft_core::site::{self, NodeJoin, SiteCommand};
 
 use super::cluster::{Cluster, GROUP, eventually, quick};
-use crate::identity::Folder;
-use crate::meta::alone::{Alone, AloneError};
+use crate::identity::DataDir;
+use crate::meta::force_recovery::{ForcedRecovery, RecoveryError};
 use crate::settings::{RaftSettings, Settings};
 
-async fn look(cluster: &Cluster, at: usize) -> Result<Alone, AloneError> {
+async fn inspect(cluster: &Cluster, at: usize) -> Result<ForcedRecovery, RecoveryError> {
     let node = &cluster.nodes[at];
     // The test cluster passes identities in memory and does not store them.
-    Folder(&node.disk).set_identity(&node.identity).await.expect("written");
-    Alone::look(&Settings { listen: cluster.addr(at), ..Settings::default() }, &node.parts()).await
+    DataDir(&node.disk).set_identity(&node.identity).await.expect("written");
+    ForcedRecovery::inspect(&Settings { listen: cluster.addr(at), ..Settings::default() }, &node.parts()).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_one_that_is_left_goes_on_and_whoever_comes_back_begins_anew() {
+async fn the_survivor_continues_alone_and_returning_nodes_rejoin_as_new_members() {
     let mut cluster = Cluster::three(RaftSettings { snapshot_every: 50, keep_logs: 5, ..quick() }).await;
     for at in [1, 2] {
         let incarnation = cluster.nodes[at].identity.incarnation;
@@ -31,17 +31,18 @@ async fn the_one_that_is_left_goes_on_and_whoever_comes_back_begins_anew() {
     cluster.settle().await;
     let (before, version) = (cluster.replica(0), cluster.group(0).read_local(site::map).expect("a map").version);
     cluster.stop(0).await;
-    let answered = look(&cluster, 0).await.expect("a node").nobody_answers(&cluster.nodes[0].parts()).await;
-    assert!(matches!(answered, Err(AloneError::Answered { .. })), "{answered:?}");
+    let answered =
+        inspect(&cluster, 0).await.expect("a node").check_others_unreachable(&cluster.nodes[0].parts()).await;
+    assert!(matches!(answered, Err(RecoveryError::Answered { .. })), "{answered:?}");
     cluster.stop(1).await;
     cluster.stop(2).await;
 
-    let alone = look(&cluster, 0).await.expect("a node");
-    alone.nobody_answers(&cluster.nodes[0].parts()).await.expect("they are gone");
+    let alone = inspect(&cluster, 0).await.expect("a node");
+    alone.check_others_unreachable(&cluster.nodes[0].parts()).await.expect("they are gone");
     let left = alone.left();
     assert!(left.len() == 1 && left[0].group == GROUP && left[0].last > 100 && left[0].until.is_some(), "{left:?}");
-    alone.go_on().await.expect("written");
-    assert!(matches!(look(&cluster, 0).await, Err(AloneError::Needless)));
+    alone.execute().await.expect("written");
+    assert!(matches!(inspect(&cluster, 0).await, Err(RecoveryError::Needless)));
     cluster.start(0).await;
     assert!(cluster.take(1).await > last, "no entry is lost");
     let me = cluster.replica(0);

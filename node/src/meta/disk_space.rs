@@ -24,27 +24,27 @@ use super::group::Group;
 use super::groups::Groups;
 
 /// How long a pass waits for recalled leases. The next pass recalls them again.
-const RECALL: Duration = Duration::from_millis(500);
+const RECALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum leases recalled per pass.
-const RECALLS: usize = 1024;
+const MAX_RECALLS_PER_PASS: usize = 1024;
 /// Log entries that each group retains on a critically full disk.
-const SPARED: u64 = 1024;
+const RETAINED_WHEN_FULL: u64 = 1024;
 /// Log retention counts entries, but an entry can be a batch of a megabyte. Once the live log fills this many segments,
-/// each group retains only `SPARED_OF_LONG` entries.
-const LONG_LOG: u64 = 8;
-const SPARED_OF_LONG: u64 = 256;
+/// each group retains only `RETAINED_WHEN_OVERSIZED` entries.
+const OVERSIZED_LOG_SEGMENTS: u64 = 8;
+const RETAINED_WHEN_OVERSIZED: u64 = 256;
 
 /// Tracks whether the metadata disk has free space for growth.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct DiskSpace {
     reserve: u64,
     packed: AtomicBool,
 }
 
-impl Room {
+impl DiskSpace {
     /// Starts as not full. `reserve` is the number of bytes that chunks leave free.
-    pub(super) fn new(reserve: u64) -> Room {
-        Room { reserve, packed: AtomicBool::new(false) }
+    pub(super) fn new(reserve: u64) -> DiskSpace {
+        DiskSpace { reserve, packed: AtomicBool::new(false) }
     }
 
     pub(super) fn is_packed(&self) -> bool {
@@ -52,7 +52,7 @@ impl Room {
     }
 
     /// Updates the state from the current free space. Returns whether the disk is critically full.
-    fn look(&self, free: u64) -> bool {
+    fn update(&self, free: u64) -> bool {
         // Hysteresis, so that the state does not flap.
         let least = if self.is_packed() { self.reserve / 8 * 5 } else { self.reserve / 2 };
         let packed = free < least;
@@ -74,18 +74,22 @@ impl Room {
 }
 
 /// Checks the free space, and reacts to a critically full disk or an oversized log.
-pub(super) async fn look_after(groups: &Groups) {
+pub(super) async fn run_pass(groups: &Groups) {
     let packed = match groups.disk().space().await {
-        Ok(space) => groups.room().look(space.free_bytes),
+        Ok(space) => groups.disk_space().update(space.free_bytes),
         Err(error) => {
             tracing::warn!(%error, "failed to query the free disk space");
-            groups.room().is_packed()
+            groups.disk_space().is_packed()
         }
     };
-    let spared = if groups.log_fills() >= LONG_LOG { Some(SPARED_OF_LONG) } else { packed.then_some(SPARED) };
+    let spared = if groups.live_log_segments() >= OVERSIZED_LOG_SEGMENTS {
+        Some(RETAINED_WHEN_OVERSIZED)
+    } else {
+        packed.then_some(RETAINED_WHEN_FULL)
+    };
     for group in groups.all() {
         if let Some(spared) = spared
-            && let Err(refusal) = group.consensus().give_back_log(spared).await
+            && let Err(refusal) = group.consensus().purge_log(spared).await
         {
             tracing::debug!(group = %group.id(), %refusal, "failed to purge the Raft log");
         }
@@ -96,20 +100,20 @@ pub(super) async fn look_after(groups: &Groups) {
         // for the rest of its term.
         if packed
             && may_grow(groups, &group)
-            && let Some(heir) = heir(groups, &group)
+            && let Some(successor) = successor(groups, &group)
         {
-            tracing::info!(group = %group.id(), to = %heir, "the disk is critically full; transferring leadership");
-            if let Err(refusal) = group.transfer_lead(heir).await {
+            tracing::info!(group = %group.id(), to = %successor, "the disk is critically full; transferring leadership");
+            if let Err(refusal) = group.transfer_lead(successor).await {
                 tracing::debug!(group = %group.id(), %refusal, "leadership transfer failed");
             }
         } else if !may_grow(groups, &group) {
-            take_back_leases(&group).await;
+            recall_write_leases(&group).await;
         }
     }
 }
 
 /// Another voter that has space for metadata.
-fn heir(groups: &Groups, group: &Group) -> Option<NodeId> {
+fn successor(groups: &Groups, group: &Group) -> Option<NodeId> {
     let map = groups.map().get();
     let voters = group.status().voters.into_iter().filter(|voter| *voter != groups.me());
     let able = |voter: &ReplicaId| {
@@ -120,7 +124,7 @@ fn heir(groups: &Groups, group: &Group) -> Option<NodeId> {
 }
 
 fn may_grow(groups: &Groups, group: &Group) -> bool {
-    let (own, packed) = (groups.identity().node, groups.room().is_packed());
+    let (own, packed) = (groups.identity().node, groups.disk_space().is_packed());
     let map = groups.map().get();
     // Fast path: this runs before every growing mutation, and hardly ever is a node critically full.
     if !packed && map.nodes.iter().all(|node| node.status != NodeStatus::Packed) {
@@ -129,14 +133,14 @@ fn may_grow(groups: &Groups, group: &Group) -> bool {
     map.may_grow(&group.status().voters, |node| (node == own).then_some(packed))
 }
 
-async fn take_back_leases(group: &Group) {
+async fn recall_write_leases(group: &Group) {
     let leases = match group.read_local(|view| lease::write_leases(view, None)) {
         Ok(leases) => leases,
         Err(refusal) => return tracing::warn!(group = %group.id(), %refusal, "failed to read the write leases"),
     };
-    let until = Instant::now() + RECALL;
-    let take_back = |lease: LeaseInfo| group.take_back(lease.volume, lease.dir, Asker::READER, until);
-    let wanted = leases.into_iter().take(RECALLS).map(take_back);
+    let until = Instant::now() + RECALL_TIMEOUT;
+    let recall_dir = |lease: LeaseInfo| group.recall_dir(lease.volume, lease.dir, Asker::READER, until);
+    let wanted = leases.into_iter().take(MAX_RECALLS_PER_PASS).map(recall_dir);
     let held = join_all(wanted).await.into_iter().filter(Result::is_err).count();
     if held > 0 {
         tracing::debug!(group = %group.id(), held, "write leases recalled for lack of disk space are still held");
@@ -163,12 +167,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_of_the_reserve_is_for_what_is_new() {
-        let room = Room::new(800);
+    fn the_disk_is_critically_full_below_half_the_reserve_with_hysteresis() {
+        let disk_space = DiskSpace::new(800);
         assert_eq!(
-            [900, 400, 399, 400, 499, 500, 400].map(|free| room.look(free)),
+            [900, 400, 399, 400, 499, 500, 400].map(|free| disk_space.update(free)),
             [false, false, true, true, true, false, false]
         );
-        assert!(!Room::new(0).look(0), "without a reserve the disk is never critically full");
+        assert!(!DiskSpace::new(0).update(0), "without a reserve the disk is never critically full");
     }
 }

@@ -25,7 +25,7 @@ use weft_core::site::{Labels, MemberState, NodeStatus, PgMember, SiteCommand, Si
 
 /// The contents of a node's heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Beat {
+pub struct Heartbeat {
     /// The node's current address.
     pub addr: String,
     /// It accepts no new chunks, because its disk is full or has failed.
@@ -63,20 +63,20 @@ pub struct Beat {
 /// The liveness of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "a short-lived return value")]
-pub enum Heard {
+pub enum Liveness {
     /// It sent this heartbeat within its lease term.
-    Alive(Beat),
+    Alive(Heartbeat),
     /// Its lease has expired. Holds the time since its last heartbeat.
     Silent(Duration),
     /// Not known yet: it may hold a lease from an earlier leader.
     Unsure,
 }
 
-impl Heard {
+impl Liveness {
     /// Converts this to the planner's input.
     pub fn presence(&self) -> Presence {
         match self {
-            Heard::Alive(beat) => Presence::Alive(Report {
+            Liveness::Alive(beat) => Presence::Alive(Report {
                 full: beat.full,
                 failed: beat.failed,
                 packed: beat.packed,
@@ -86,51 +86,51 @@ impl Heard {
                 total_bytes: beat.total_bytes,
                 free_bytes: beat.free_bytes,
             }),
-            Heard::Silent(time) => Presence::Silent { for_ms: time.as_millis() as u64 },
-            Heard::Unsure => Presence::Unsure,
+            Liveness::Silent(time) => Presence::Silent { for_ms: time.as_millis() as u64 },
+            Liveness::Unsure => Presence::Unsure,
         }
     }
 }
 
 /// The failure detector of the cluster group's leader.
 #[derive(Debug)]
-pub struct Beats {
-    patience: Duration,
+pub struct FailureDetector {
+    timeout: Duration,
     /// The last term in which this node led.
     term: Option<u64>,
     /// The start of its uninterrupted leadership; `None` while it is not the leader.
     since: Option<Instant>,
-    looked: Instant,
-    heard: BTreeMap<ReplicaId, (Instant, Beat)>,
+    last_tick: Instant,
+    heard: BTreeMap<ReplicaId, (Instant, Heartbeat)>,
     /// Nodes that an in-flight entry evicts. They get no lease.
-    condemned: BTreeSet<ReplicaId>,
+    evicting: BTreeSet<ReplicaId>,
 }
 
-impl Beats {
+impl FailureDetector {
     /// Creates the detector of a node that is not the leader yet.
-    pub fn new(lease: Duration, now: Instant) -> Beats {
-        Beats {
-            patience: lease + lease / 10,
+    pub fn new(lease: Duration, now: Instant) -> FailureDetector {
+        FailureDetector {
+            timeout: lease + lease / 10,
             term: None,
             since: None,
-            looked: now,
+            last_tick: now,
             heard: BTreeMap::new(),
-            condemned: BTreeSet::new(),
+            evicting: BTreeSet::new(),
         }
     }
 
     /// Advances the detector, given the term in which this node leads. Call it at least twice per lease term: a longer
     /// gap means that the process was paused, which resets the detector.
-    pub fn look(&mut self, now: Instant, leads: Option<u64>) {
-        let gap = now.duration_since(self.looked) > self.patience / 2;
-        self.looked = now;
+    pub fn tick(&mut self, now: Instant, leads: Option<u64>) {
+        let gap = now.duration_since(self.last_tick) > self.timeout / 2;
+        self.last_tick = now;
         let Some(term) = leads else {
             self.since = None;
             return;
         };
         if self.term != Some(term) {
             // An entry proposed in an earlier term is either in this term's log or never will be.
-            self.condemned.clear();
+            self.evicting.clear();
         }
         if self.term != Some(term) || self.since.is_none() || gap {
             // Within the same term, proposed evictions may still be in flight, so they stay pending.
@@ -141,56 +141,56 @@ impl Beats {
     }
 
     /// Records a heartbeat.
-    pub fn note(&mut self, now: Instant, from: ReplicaId, beat: Beat) {
+    pub fn note(&mut self, now: Instant, from: ReplicaId, beat: Heartbeat) {
         self.heard.insert(from, (now, beat));
     }
 
     /// Whether the heartbeat may be answered with a lease.
     pub fn may_grant(&self, to: ReplicaId) -> bool {
-        !self.condemned.contains(&to)
+        !self.evicting.contains(&to)
     }
 
     /// The liveness of a node.
-    pub fn heard(&self, now: Instant, of: ReplicaId) -> Heard {
+    pub fn heard(&self, now: Instant, of: ReplicaId) -> Liveness {
         match (&self.heard.get(&of), self.since) {
-            (Some((at, beat)), _) if now.duration_since(*at) <= self.patience => Heard::Alive(beat.clone()),
-            (last, Some(since)) if now.duration_since(since) > self.patience => {
-                Heard::Silent(now.duration_since(last.map_or(since, |(at, _)| *at)))
+            (Some((at, beat)), _) if now.duration_since(*at) <= self.timeout => Liveness::Alive(beat.clone()),
+            (last, Some(since)) if now.duration_since(since) > self.timeout => {
+                Liveness::Silent(now.duration_since(last.map_or(since, |(at, _)| *at)))
             }
-            _ => Heard::Unsure,
+            _ => Liveness::Unsure,
         }
     }
 
     /// Registers the evictions of a command that is about to be proposed. Returns `false` if it would evict a node that
     /// may hold a lease, in which case it must wait.
-    pub fn condemn(&mut self, now: Instant, map: &SiteMap, command: &SiteCommand) -> bool {
-        let mut condemned = BTreeSet::new();
-        for (node, left) in taken_out(map, command) {
+    pub fn try_evict(&mut self, now: Instant, map: &SiteMap, command: &SiteCommand) -> bool {
+        let mut evicting = BTreeSet::new();
+        for (node, left) in evicted_by(map, command) {
             match (self.heard(now, node), left) {
-                (Heard::Silent(_), _) => drop(condemned.insert(node)),
-                (Heard::Alive(beat), Some(left)) if beat.complete.contains(&left) => {}
+                (Liveness::Silent(_), _) => drop(evicting.insert(node)),
+                (Liveness::Alive(beat), Some(left)) if beat.complete.contains(&left) => {}
                 _ => return false,
             }
         }
-        self.condemned.extend(condemned);
+        self.evicting.extend(evicting);
         true
     }
 
     /// Whether an eviction may still be in flight.
     pub fn is_unsettled(&self) -> bool {
-        !self.condemned.is_empty()
+        !self.evicting.is_empty()
     }
 
     /// Clears the pending evictions. Call it when a later entry has been applied: they then have been too, or never
     /// will be.
     pub fn settle(&mut self) {
-        self.condemned.clear();
+        self.evicting.clear();
     }
 }
 
 /// The replicas that a command evicts. For a leaving member, also the placement group and epoch that it must have
 /// reported.
-fn taken_out(map: &SiteMap, command: &SiteCommand) -> Vec<(ReplicaId, Option<(PgId, PgEpoch)>)> {
+fn evicted_by(map: &SiteMap, command: &SiteCommand) -> Vec<(ReplicaId, Option<(PgId, PgEpoch)>)> {
     match command {
         SiteCommand::NodeStatus { changes } => {
             let away = |id| changes.contains(&(id, NodeStatus::Away));
@@ -218,6 +218,25 @@ fn taken_out(map: &SiteMap, command: &SiteCommand) -> Vec<(ReplicaId, Option<(Pg
     }
 }
 
+impl FailureDetector {
+    #[deprecated(note = "use `tick`")]
+    pub fn look(&mut self, now: Instant, leads: Option<u64>) {
+        self.tick(now, leads);
+    }
+
+    #[deprecated(note = "use `try_evict`")]
+    pub fn condemn(&mut self, now: Instant, map: &SiteMap, command: &SiteCommand) -> bool {
+        self.try_evict(now, map, command)
+    }
+}
+
+#[deprecated(note = "use `Heartbeat`")]
+pub type Beat = Heartbeat;
+#[deprecated(note = "use `FailureDetector`")]
+pub type Beats = FailureDetector;
+#[deprecated(note = "use `Liveness`")]
+pub type Heard = Liveness;
+
 #[cfg(test)]
 mod tests {
     use weft_core::ids::{Incarnation, NodeId};
@@ -236,53 +255,53 @@ mod tests {
     }
 
     /// Advances the detector every 200 ms, like the control loop.
-    fn look_until(beats: &mut Beats, start: Instant, from: u64, to: u64) {
-        (from..=to).step_by(200).for_each(|ms| beats.look(at(start, ms), Some(1)));
+    fn tick_until(beats: &mut FailureDetector, start: Instant, from: u64, to: u64) {
+        (from..=to).step_by(200).for_each(|ms| beats.tick(at(start, ms), Some(1)));
     }
 
     #[test]
-    fn a_fresh_leader_calls_nobody_silent_before_a_lease_and_a_tenth() {
+    fn a_new_leader_waits_a_lease_term_plus_margin_before_declaring_silence() {
         let start = Instant::now();
-        let mut beats = Beats::new(LEASE, start);
-        look_until(&mut beats, start, 0, 3200);
-        assert_eq!(beats.heard(at(start, 3300), replica(1)), Heard::Unsure);
-        assert_eq!(beats.heard(at(start, 3301), replica(1)), Heard::Silent(Duration::from_millis(3301)));
-        beats.note(at(start, 3400), replica(1), Beat::default());
-        look_until(&mut beats, start, 3400, 6600);
-        assert_eq!(beats.heard(at(start, 6700), replica(1)), Heard::Alive(Beat::default()));
-        assert_eq!(beats.heard(at(start, 6701), replica(1)), Heard::Silent(Duration::from_millis(3301)));
+        let mut beats = FailureDetector::new(LEASE, start);
+        tick_until(&mut beats, start, 0, 3200);
+        assert_eq!(beats.heard(at(start, 3300), replica(1)), Liveness::Unsure);
+        assert_eq!(beats.heard(at(start, 3301), replica(1)), Liveness::Silent(Duration::from_millis(3301)));
+        beats.note(at(start, 3400), replica(1), Heartbeat::default());
+        tick_until(&mut beats, start, 3400, 6600);
+        assert_eq!(beats.heard(at(start, 6700), replica(1)), Liveness::Alive(Heartbeat::default()));
+        assert_eq!(beats.heard(at(start, 6701), replica(1)), Liveness::Silent(Duration::from_millis(3301)));
     }
 
     #[test]
-    fn a_leader_that_was_stopped_or_replaced_begins_anew() {
+    fn a_pause_or_leadership_change_resets_the_detector() {
         let start = Instant::now();
         for interrupt in [
-            |beats: &mut Beats, start| beats.look(at(start, 9000), Some(1)),
-            |beats: &mut Beats, start| {
-                look_until(beats, start, 4200, 9000);
-                beats.look(at(start, 9001), Some(3));
+            |beats: &mut FailureDetector, start| beats.tick(at(start, 9000), Some(1)),
+            |beats: &mut FailureDetector, start| {
+                tick_until(beats, start, 4200, 9000);
+                beats.tick(at(start, 9001), Some(3));
             },
-            |beats: &mut Beats, start| {
-                beats.look(at(start, 4100), None);
-                look_until(beats, start, 4200, 9000);
-                beats.look(at(start, 9000), None);
-                beats.look(at(start, 9001), Some(1));
+            |beats: &mut FailureDetector, start| {
+                beats.tick(at(start, 4100), None);
+                tick_until(beats, start, 4200, 9000);
+                beats.tick(at(start, 9000), None);
+                beats.tick(at(start, 9001), Some(1));
             },
         ] {
-            let mut beats = Beats::new(LEASE, start);
-            look_until(&mut beats, start, 0, 4000);
-            assert_eq!(beats.heard(at(start, 4000), replica(1)), Heard::Silent(Duration::from_secs(4)));
+            let mut beats = FailureDetector::new(LEASE, start);
+            tick_until(&mut beats, start, 0, 4000);
+            assert_eq!(beats.heard(at(start, 4000), replica(1)), Liveness::Silent(Duration::from_secs(4)));
             interrupt(&mut beats, start);
-            assert_eq!(beats.heard(at(start, 9002), replica(1)), Heard::Unsure);
+            assert_eq!(beats.heard(at(start, 9002), replica(1)), Liveness::Unsure);
         }
     }
 
     #[test]
-    fn nobody_gets_a_lease_while_being_taken_out_and_nobody_with_a_lease_is_taken_out() {
+    fn eviction_and_holding_a_lease_are_mutually_exclusive() {
         let start = Instant::now();
-        let mut beats = Beats::new(LEASE, start);
-        look_until(&mut beats, start, 0, 4000);
-        beats.note(at(start, 3900), replica(2), Beat::default());
+        let mut beats = FailureDetector::new(LEASE, start);
+        tick_until(&mut beats, start, 0, 4000);
+        beats.note(at(start, 3900), replica(2), Heartbeat::default());
         let member = |node, state| PgMember { replica: replica(node), state };
         let pg = |members| Pg { id: PgId(1), factor: 2, epoch: PgEpoch(1), members };
         let serving = vec![member(1, MemberState::Serving), member(2, MemberState::Serving)];
@@ -301,23 +320,23 @@ mod tests {
                 .collect())],
         };
         let now = at(start, 4000);
-        assert!(!beats.condemn(now, &map, &out(2)), "node 2 holds a lease");
+        assert!(!beats.try_evict(now, &map, &out(2)), "node 2 holds a lease");
         assert!(beats.may_grant(replica(2)));
-        assert!(beats.condemn(now, &map, &out(1)));
-        beats.note(now, replica(1), Beat::default());
+        assert!(beats.try_evict(now, &map, &out(1)));
+        beats.note(now, replica(1), Heartbeat::default());
         assert!(!beats.may_grant(replica(1)), "the entry may already be in flight");
         assert!(beats.is_unsettled());
         beats.settle();
         assert!(beats.may_grant(replica(1)));
         let away = SiteCommand::NodeStatus { changes: vec![(NodeId(1), NodeStatus::Away)] };
-        assert!(!beats.condemn(now, &map, &away), "it sent another heartbeat");
+        assert!(!beats.try_evict(now, &map, &away), "it sent another heartbeat");
     }
 
     #[test]
-    fn who_is_there_is_taken_out_once_it_has_adopted_that_it_leaves() {
+    fn a_live_member_is_removed_after_it_adopts_the_leaving_epoch() {
         let start = Instant::now();
-        let mut beats = Beats::new(LEASE, start);
-        look_until(&mut beats, start, 0, 4000);
+        let mut beats = FailureDetector::new(LEASE, start);
+        tick_until(&mut beats, start, 0, 4000);
         let member = |node, state| PgMember { replica: replica(node), state };
         let pg = |epoch, members| Pg { id: PgId(1), factor: 1, epoch: PgEpoch(epoch), members };
         let serving = member(1, MemberState::Serving);
@@ -325,29 +344,29 @@ mod tests {
         let set = |pg| SiteCommand::SetPgs { pgs: vec![pg] };
         let leaving = pg(2, vec![serving, member(2, MemberState::Leaving)]);
         let now = at(start, 4000);
-        beats.note(now, replica(2), Beat::default());
+        beats.note(now, replica(2), Heartbeat::default());
         let both = map(pg(1, vec![serving, member(2, MemberState::Serving)]));
-        assert!(!beats.condemn(now, &both, &set(pg(2, vec![serving]))), "it is not marked as leaving");
-        assert!(beats.condemn(now, &both, &set(leaving.clone())), "marking it as leaving is not an eviction");
+        assert!(!beats.try_evict(now, &both, &set(pg(2, vec![serving]))), "it is not marked as leaving");
+        assert!(beats.try_evict(now, &both, &set(leaving.clone())), "marking it as leaving is not an eviction");
         let (told, gone) = (map(leaving), set(pg(3, vec![serving])));
-        assert!(!beats.condemn(now, &told, &gone), "it has not reported the epoch");
-        let beat = |epoch| Beat { complete: vec![(PgId(1), PgEpoch(epoch))], ..Beat::default() };
+        assert!(!beats.try_evict(now, &told, &gone), "it has not reported the epoch");
+        let beat = |epoch| Heartbeat { complete: vec![(PgId(1), PgEpoch(epoch))], ..Heartbeat::default() };
         beats.note(now, replica(2), beat(1));
-        assert!(!beats.condemn(now, &told, &gone), "it reported an older epoch");
+        assert!(!beats.try_evict(now, &told, &gone), "it reported an older epoch");
         beats.note(now, replica(2), beat(2));
-        assert!(beats.condemn(now, &told, &gone));
+        assert!(beats.try_evict(now, &told, &gone));
         assert!(beats.may_grant(replica(2)), "it keeps its lease for its other placement groups");
         // A leaving member that reports nothing is removed only after its lease expires.
-        look_until(&mut beats, start, 4000, 7400);
-        assert!(beats.condemn(at(start, 7400), &told, &gone));
+        tick_until(&mut beats, start, 4000, 7400);
+        assert!(beats.try_evict(at(start, 7400), &told, &gone));
         assert!(!beats.may_grant(replica(2)));
     }
 
     #[test]
-    fn the_condemned_stay_so_after_a_pause_while_the_entry_may_still_come() {
+    fn pending_evictions_survive_a_pause_within_a_term() {
         let start = Instant::now();
-        let mut beats = Beats::new(LEASE, start);
-        look_until(&mut beats, start, 0, 4000);
+        let mut beats = FailureDetector::new(LEASE, start);
+        tick_until(&mut beats, start, 0, 4000);
         let node = Node {
             id: NodeId(1),
             incarnation: Incarnation(7),
@@ -358,13 +377,13 @@ mod tests {
         };
         let map = SiteMap { nodes: vec![node], ..SiteMap::default() };
         let away = SiteCommand::NodeStatus { changes: vec![(NodeId(1), NodeStatus::Away)] };
-        assert!(beats.condemn(at(start, 4000), &map, &away));
+        assert!(beats.try_evict(at(start, 4000), &map, &away));
         // The proposal blocks for so long that the detector sees a gap.
-        beats.look(at(start, 7100), Some(1));
-        beats.note(at(start, 7200), replica(1), Beat::default());
+        beats.tick(at(start, 7100), Some(1));
+        beats.note(at(start, 7200), replica(1), Heartbeat::default());
         assert!(!beats.may_grant(replica(1)), "the entry may still be applied");
         // In a new term, the entry has been applied or never will be.
-        beats.look(at(start, 7300), Some(2));
+        beats.tick(at(start, 7300), Some(2));
         assert!(beats.may_grant(replica(1)));
     }
 }

@@ -14,10 +14,10 @@ use weft_core::time::Timestamp;
 use weft_proto::trust::{Credential, Held, Name, NodeName, UserName, new_key};
 use zeroize::Zeroize;
 
+use super::admin::random_secret;
 use super::authority::{self, NODE_S, SignError, USER_S};
-use super::desk::roll_secret;
-use super::keeper;
-use crate::identity::{FolderError, Identity, disk_error};
+use super::key_store;
+use crate::identity::{DataDirError, Identity, disk_error};
 use crate::parts::{Disk, Parts};
 
 /// The file that holds the cluster group's first trust command until it is committed.
@@ -28,7 +28,7 @@ pub const FOUNDING_FILE: &str = "founding";
 ///
 /// # Errors
 /// The disk failed, or a certificate cannot be created.
-pub async fn found(identity: &Identity, parts: &Parts) -> Result<Credential, FoundError> {
+pub async fn create_ca(identity: &Identity, parts: &Parts) -> Result<Credential, BootstrapError> {
     let now = parts.clock.now().secs;
     let authority = authority::make(identity.site, now, None)?;
     let authorities = vec![authority.certificate.to_vec()];
@@ -53,22 +53,22 @@ pub async fn found(identity: &Identity, parts: &Parts) -> Result<Credential, Fou
     let (node_until, user_until) = (now + NODE_S, now + USER_S);
     let node = signed(&Name::Node(NodeName { site: identity.site, replica: identity.replica() }), node_until)?;
     let user = signed(&Name::User(UserName { site: identity.site, principal: admin.clone() }), user_until)?;
-    let command = TrustCommand::Found { authority, key: roll_secret(&*parts.dice), admin, until: user_until };
+    let command = TrustCommand::Found { authority, key: random_secret(&*parts.dice), admin, until: user_until };
     let entry = Entry { time: Timestamp::default(), caller: None, command: Command::Site(SiteCommand::Trust(command)) };
     let bytes = codec::encode_entry(&entry);
     let written = parts.disk.write_small(Path::new(FOUNDING_FILE), &bytes).await;
     wipe(bytes);
     written.map_err(|source| disk_error("write founding in the data directory", source))?;
-    keeper::write(&*parts.disk, &node).await?;
+    key_store::write(&*parts.disk, &node).await?;
     Ok(user)
 }
 
 /// An error in bootstrapping the PKI.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundError {
+pub enum BootstrapError {
     /// The disk failed.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     /// A certificate cannot be created.
     #[error(transparent)]
     Sign(#[from] SignError),
@@ -78,7 +78,7 @@ pub enum FoundError {
 ///
 /// # Errors
 /// The file is corrupt, or the disk failed.
-pub async fn founding(disk: &dyn Disk) -> Result<Option<SiteCommand>, FolderError> {
+pub async fn pending_command(disk: &dyn Disk) -> Result<Option<SiteCommand>, DataDirError> {
     let bytes: Bytes = match disk.read_small(Path::new(FOUNDING_FILE)).await {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -88,7 +88,7 @@ pub async fn founding(disk: &dyn Disk) -> Result<Option<SiteCommand>, FolderErro
     wipe(bytes);
     match entry.map(|entry| entry.command) {
         Ok(Command::Site(command @ SiteCommand::Trust(TrustCommand::Found { .. }))) => Ok(Some(command)),
-        _ => Err(FolderError::Damaged { file: FOUNDING_FILE, why: "it does not hold the expected command".into() }),
+        _ => Err(DataDirError::Damaged { file: FOUNDING_FILE, why: "it does not hold the expected command".into() }),
     }
 }
 
@@ -103,7 +103,7 @@ fn wipe(bytes: Bytes) {
 ///
 /// # Errors
 /// The disk failed.
-pub async fn founded(disk: &dyn Disk) -> Result<(), FolderError> {
+pub async fn finish(disk: &dyn Disk) -> Result<(), DataDirError> {
     match disk.remove(Path::new(FOUNDING_FILE)).await {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(disk_error("remove founding in the data directory", error))
@@ -111,3 +111,21 @@ pub async fn founded(disk: &dyn Disk) -> Result<(), FolderError> {
         _ => Ok(()),
     }
 }
+
+#[deprecated(note = "use `create_ca`")]
+pub async fn found(identity: &Identity, parts: &Parts) -> Result<Credential, BootstrapError> {
+    create_ca(identity, parts).await
+}
+
+#[deprecated(note = "use `pending_command`")]
+pub async fn founding(disk: &dyn Disk) -> Result<Option<SiteCommand>, DataDirError> {
+    pending_command(disk).await
+}
+
+#[deprecated(note = "use `finish`")]
+pub async fn founded(disk: &dyn Disk) -> Result<(), DataDirError> {
+    finish(disk).await
+}
+
+#[deprecated(note = "use `BootstrapError`")]
+pub type FoundError = BootstrapError;

@@ -17,22 +17,22 @@ use super::types::{Address, Entry, EntryPayload, LeaderId, LogId, Membership, Pa
 use crate::meta::log::GroupLog;
 
 /// How many applied entries are searched for the last command.
-const STEP: u64 = 256;
+const LOOKBACK_ENTRIES: u64 = 256;
 
 /// The state of a stopped replica.
-pub(crate) struct Stopped {
+pub(crate) struct OfflineReplica {
     log: LogStore,
     last: LogId,
     voters: BTreeSet<ReplicaId>,
     newest: Option<Bytes>,
 }
 
-impl Stopped {
+impl OfflineReplica {
     /// Inspects a group's log, given the applied position of its records. Returns `None` if the log is empty.
     ///
     /// # Errors
     /// The log cannot be read, or the log and records are unusable without another replica.
-    pub(crate) async fn look(log: GroupLog, position: Option<Bytes>) -> io::Result<Option<Stopped>> {
+    pub(crate) async fn inspect(log: GroupLog, position: Option<Bytes>) -> io::Result<Option<OfflineReplica>> {
         let mut log = LogStore::new(log)?;
         let position = position.map(codec::decode::<Position>).transpose()?.unwrap_or_default();
         let state = log.get_log_state().await?;
@@ -51,7 +51,7 @@ impl Stopped {
         let mut newest = None;
         let first = state.last_purged_log_id.map_or(0, |purged| purged.index + 1);
         // Scan the unapplied entries for a membership, and some applied ones for the last command.
-        let mut from = position.applied.map_or(0, |applied| applied.index.saturating_sub(STEP)).max(first);
+        let mut from = position.applied.map_or(0, |applied| applied.index.saturating_sub(LOOKBACK_ENTRIES)).max(first);
         while from <= last.index {
             let entries = log.read_some(from, last.index + 1).await?;
             let Some(end) = entries.last().map(|entry| entry.log_id.index) else { break };
@@ -66,7 +66,7 @@ impl Stopped {
             }
             from = end + 1;
         }
-        Ok(Some(Stopped { log, last, voters, newest }))
+        Ok(Some(OfflineReplica { log, last, voters, newest }))
     }
 
     /// Index of its last entry.
@@ -89,7 +89,7 @@ impl Stopped {
     ///
     /// # Errors
     /// The disk failed.
-    pub(crate) async fn vote_alone(mut self, me: ReplicaId, addr: &str, command: Option<Bytes>) -> io::Result<()> {
+    pub(crate) async fn make_sole_voter(mut self, me: ReplicaId, addr: &str, command: Option<Bytes>) -> io::Result<()> {
         let voted = self.log.vote().map_or(0, |vote| vote.leader_id.term);
         let leader = LeaderId::new(voted.max(self.last.leader_id.term) + 1, me);
         self.log.save_vote(&Vote { leader_id: leader, committed: false }).await?;

@@ -18,39 +18,44 @@ use weft_core::refusal::Refusal;
 use weft_core::site::plan::{Seen, plan};
 use weft_core::site::{SiteCommand, SiteMap};
 
-use super::beats::{Beat, Heard};
-use super::heart::Standing;
-use super::lead::{Lead, PROPOSE};
+use super::failure_detector::{Heartbeat, Liveness};
+use super::heartbeat::NodeState;
+use super::lead::{ClusterLeader, PROPOSE_TIMEOUT};
 use super::route::Route;
 use crate::meta::{Group, Groups};
 
 /// Interval between passes.
-const LOOK: Duration = Duration::from_millis(200);
+const PASS_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout of a membership step, which may have to copy a group's state to a new replica.
-const MEMBERS: Duration = Duration::from_secs(60);
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum consecutive steps to delete a volume's records, so that other work is not starved.
-const DROP_STEPS: usize = 64;
+const MAX_DROP_STEPS: usize = 64;
 /// Mode of a new volume's root directory: world-writable with the sticky bit.
 const ROOT_MODE: u16 = 0o1777;
 
 /// The control loop of the cluster group. It acts only while this node is the leader.
-pub async fn run_system(route: Arc<Route>, lead: Arc<Lead>, standing: Arc<Standing>, mut stop: watch::Receiver<bool>) {
+pub async fn run_system(
+    route: Arc<Route>,
+    lead: Arc<ClusterLeader>,
+    standing: Arc<NodeState>,
+    mut stop: watch::Receiver<bool>,
+) {
     loop {
         let began = Instant::now();
         let led = route.led();
-        lead.beats.lock().look(began, led.as_ref().and_then(|group| group.led_term()));
+        lead.beats.lock().tick(began, led.as_ref().and_then(|group| group.led_term()));
         if let Some(group) = led
-            && let Err(refusal) = look(&lead, &group, &standing).await
+            && let Err(refusal) = run_system_pass(&lead, &group, &standing).await
         {
             tracing::debug!(%refusal, "a pass of the cluster control loop failed");
         }
-        if !next_look(began, &mut stop).await {
+        if !next_pass(began, &mut stop).await {
             return;
         }
     }
 }
 
-async fn look(lead: &Lead, group: &Group, standing: &Standing) -> Result<(), Refusal> {
+async fn run_system_pass(lead: &ClusterLeader, group: &Group, standing: &NodeState) -> Result<(), Refusal> {
     super::refresh(group, &standing.map)?;
     let map = standing.map.get();
     if map.version == 0 {
@@ -58,7 +63,7 @@ async fn look(lead: &Lead, group: &Group, standing: &Standing) -> Result<(), Ref
         return Ok(());
     }
     for command in wanted(lead, &map) {
-        if !lead.beats.lock().condemn(Instant::now(), &map, &command) {
+        if !lead.beats.lock().try_evict(Instant::now(), &map, &command) {
             continue;
         }
         tracing::info!(?command, "updating the cluster map");
@@ -74,17 +79,17 @@ async fn look(lead: &Lead, group: &Group, standing: &Standing) -> Result<(), Ref
 }
 
 /// The commands to propose, given the liveness of the nodes.
-fn wanted(lead: &Lead, map: &SiteMap) -> Vec<SiteCommand> {
+fn wanted(lead: &ClusterLeader, map: &SiteMap) -> Vec<SiteCommand> {
     let now = Instant::now();
-    let heard: BTreeMap<_, Heard> = {
+    let heard: BTreeMap<_, Liveness> = {
         let beats = lead.beats.lock();
         map.nodes.iter().map(|node| (node.id, beats.heard(now, node.replica()))).collect()
     };
-    let alive: BTreeMap<_, &Beat> = heard
+    let alive: BTreeMap<_, &Heartbeat> = heard
         .iter()
         .filter_map(|(node, heard)| match heard {
-            Heard::Alive(beat) => Some((*node, beat)),
-            Heard::Silent(_) | Heard::Unsure => None,
+            Liveness::Alive(beat) => Some((*node, beat)),
+            Liveness::Silent(_) | Liveness::Unsure => None,
         })
         .collect();
     let mut commands: Vec<SiteCommand> = map
@@ -110,7 +115,7 @@ fn wanted(lead: &Lead, map: &SiteMap) -> Vec<SiteCommand> {
 }
 
 /// The control loop of the metadata groups that this node leads.
-pub async fn run_groups(groups: Arc<Groups>, standing: Arc<Standing>, mut stop: watch::Receiver<bool>) {
+pub async fn run_groups(groups: Arc<Groups>, standing: Arc<NodeState>, mut stop: watch::Receiver<bool>) {
     let mut steps: BTreeMap<GroupId, JoinHandle<()>> = BTreeMap::new();
     loop {
         let began = Instant::now();
@@ -121,14 +126,14 @@ pub async fn run_groups(groups: Arc<Groups>, standing: Arc<Standing>, mut stop: 
             }
             let Some(group) = groups.group(record.id).filter(|group| group.leading()) else { continue };
             let (map, standing) = (map.clone(), standing.clone());
-            steps.insert(record.id, tokio::spawn(async move { look_after(&group, &map, &standing).await }));
+            steps.insert(record.id, tokio::spawn(async move { run_group_pass(&group, &map, &standing).await }));
         }
         let is_news = |new: &SiteMap| new.version > map.version && new.volumes.iter().any(|volume| !volume.ready);
         let goes_on = tokio::select! {
             biased;
-            goes_on = next_look(began, &mut stop) => goes_on,
+            goes_on = next_pass(began, &mut stop) => goes_on,
             // Wake early, because a client is waiting for the new volume.
-            true = standing.map.watch_until(LOOK, is_news) => true,
+            true = standing.map.watch_until(PASS_INTERVAL, is_news) => true,
         };
         if !goes_on {
             return steps.values().for_each(JoinHandle::abort);
@@ -136,7 +141,7 @@ pub async fn run_groups(groups: Arc<Groups>, standing: Arc<Standing>, mut stop: 
     }
 }
 
-async fn look_after(group: &Group, map: &SiteMap, standing: &Standing) {
+async fn run_group_pass(group: &Group, map: &SiteMap, standing: &NodeState) {
     if let Err(refusal) = super::upgrade::catch_up(group).await {
         tracing::debug!(group = %group.id(), %refusal, "failed to raise the group's feature level");
     }
@@ -154,7 +159,7 @@ async fn look_after(group: &Group, map: &SiteMap, standing: &Standing) {
                 gid: 0,
             }),
         };
-        match tokio::time::timeout(PROPOSE, group.propose(None, command)).await {
+        match tokio::time::timeout(PROPOSE_TIMEOUT, group.propose(None, command)).await {
             Ok(Ok(_)) => standing.attached(volume.id),
             Ok(Err(refusal @ (Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. } | Refusal::Invalid { .. })))
                 if volume.origin.is_some() =>
@@ -175,7 +180,7 @@ async fn look_after(group: &Group, map: &SiteMap, standing: &Standing) {
         }
     }
     let Some(record) = map.groups.iter().find(|record| record.id == group.id()) else { return };
-    match tokio::time::timeout(MEMBERS, group.reconcile_members(&record.replicas)).await {
+    match tokio::time::timeout(MEMBERSHIP_TIMEOUT, group.reconcile_members(&record.replicas)).await {
         Ok(Ok(_)) => {}
         Ok(Err(refusal)) => {
             tracing::debug!(group = %group.id(), %refusal, "failed to reconcile the group's membership")
@@ -186,9 +191,9 @@ async fn look_after(group: &Group, map: &SiteMap, standing: &Standing) {
 
 /// Proposes steps that delete a volume's records. Returns whether it is finished.
 async fn drop_records(group: &Group, volume: VolumeId) -> bool {
-    for _ in 0..DROP_STEPS {
+    for _ in 0..MAX_DROP_STEPS {
         let command = Command::Step(Step::DropVolume { volume });
-        match tokio::time::timeout(PROPOSE, group.propose(None, command)).await {
+        match tokio::time::timeout(PROPOSE_TIMEOUT, group.propose(None, command)).await {
             Ok(Ok(Outcome::Stepped { more: true })) => {}
             Ok(Ok(_)) => return true,
             Ok(Err(refusal)) => {
@@ -205,16 +210,16 @@ async fn drop_records(group: &Group, volume: VolumeId) -> bool {
 }
 
 /// Waits for the next pass. Returns `false` when the node stops.
-async fn next_look(began: Instant, stop: &mut watch::Receiver<bool>) -> bool {
+async fn next_pass(began: Instant, stop: &mut watch::Receiver<bool>) -> bool {
     tokio::select! {
         biased;
         () = crate::node::stopped(stop) => false,
-        () = tokio::time::sleep_until(began + LOOK) => true,
+        () = tokio::time::sleep_until(began + PASS_INTERVAL) => true,
     }
 }
 
 /// The planner's input: the liveness of each node.
-fn seen(heard: &BTreeMap<NodeId, Heard>, repair_after: Duration) -> Seen {
+fn seen(heard: &BTreeMap<NodeId, Liveness>, repair_after: Duration) -> Seen {
     let nodes = heard.iter().map(|(node, heard)| (*node, heard.presence())).collect();
     Seen { nodes, repair_after_ms: repair_after.as_millis() as u64 }
 }

@@ -15,29 +15,29 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
+use super::disk_space;
 use super::group::Group;
 use super::groups::Groups;
-use super::room;
 
 /// Interval at which records are made durable. It bounds log replay after a crash.
-const PERSIST_EVERY: Duration = Duration::from_secs(2);
+const PERSIST_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between a leader's maintenance passes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum consecutive steps for one inode, for fairness.
-const STEPS: usize = 16;
+const MAX_STEPS_PER_INODE: usize = 16;
 /// Maximum inodes handled per pass.
-const AT_ONCE: usize = 8192;
+const MAX_INODES_PER_PASS: usize = 8192;
 /// Inodes processed concurrently, so that their steps share log writes.
-const ABREAST: usize = 64;
+const CONCURRENCY: usize = 64;
 /// Maximum sessions ended per pass.
-const END_AT_ONCE: usize = 64;
+const MAX_SESSIONS_PER_PASS: usize = 64;
 /// Timeout of a replica's request for a snapshot.
-const ASK_LIMIT: Duration = Duration::from_secs(2);
+const SNAPSHOT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Periodically makes records durable.
 pub(super) async fn persist(node: Weak<Groups>) {
     loop {
-        tokio::time::sleep(PERSIST_EVERY).await;
+        tokio::time::sleep(PERSIST_INTERVAL).await;
         let Some(groups) = node.upgrade() else { return };
         for group in groups.all() {
             group.machine().marks().forget();
@@ -51,14 +51,14 @@ pub(super) async fn persist(node: Weak<Groups>) {
 }
 
 /// Periodically reclaims the disk space of deleted records. This can be slow, so it has its own task.
-pub(super) async fn tidy(node: Weak<Groups>) {
+pub(super) async fn reclaim_space(node: Weak<Groups>) {
     loop {
-        tokio::time::sleep(PERSIST_EVERY).await;
+        tokio::time::sleep(PERSIST_INTERVAL).await;
         let Some(groups) = node.upgrade() else { return };
         for group in groups.all() {
             // Compaction rewrites live data before it frees anything, so skip it on a critically full disk.
-            if !groups.room().is_packed()
-                && let Err(error) = group.machine().tidy_at_rest().await
+            if !groups.disk_space().is_packed()
+                && let Err(error) = group.machine().compact_if_idle().await
             {
                 tracing::warn!(group = %group.id(), %error, "failed to reclaim the space of deleted records");
             }
@@ -67,17 +67,17 @@ pub(super) async fn tidy(node: Weak<Groups>) {
 }
 
 /// Periodically runs group maintenance.
-pub(super) async fn lead(node: Weak<Groups>) {
+pub(super) async fn run(node: Weak<Groups>) {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(PASS_INTERVAL).await;
         let Some(groups) = node.upgrade() else { return };
-        groups.heed_loss().await;
-        room::look_after(&groups).await;
+        groups.discard_log_if_lost().await;
+        disk_space::run_pass(&groups).await;
         for group in groups.all() {
-            if group.consensus().ask_for_snapshot(ASK_LIMIT).await || !group.leading() {
+            if group.consensus().ask_for_snapshot(SNAPSHOT_REQUEST_TIMEOUT).await || !group.leading() {
                 continue;
             }
-            match look_after(&group).await {
+            match run_pass(&group).await {
                 Ok(()) | Err(Refusal::NotLeader { .. }) => {}
                 Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "group maintenance failed"),
             }
@@ -85,27 +85,28 @@ pub(super) async fn lead(node: Weak<Groups>) {
     }
 }
 
-async fn look_after(group: &Arc<Group>) -> Result<(), Refusal> {
+async fn run_pass(group: &Arc<Group>) -> Result<(), Refusal> {
     let after = group.sessions().lock().after();
-    let (pending, sessions) =
-        group.read_local(|view| Ok((machine::pending_behind(view, after, AT_ONCE)?, machine::sessions(view)?)))?;
+    let (pending, sessions) = group.read_local(|view| {
+        Ok((machine::pending_behind(view, after, MAX_INODES_PER_PASS)?, machine::sessions(view)?))
+    })?;
     let due = {
         let (mut table, now) = (group.sessions().lock(), Instant::now());
-        table.take_turns(now, &pending.orphans, pending.orphans.len() < AT_ONCE);
+        table.rotate_pages(now, &pending.orphans, pending.orphans.len() < MAX_INODES_PER_PASS);
         table.due(now, &sessions, &pending.orphans)
     };
     group.leases().lock().retain(&sessions);
     group.lockers().lock().retain(&sessions);
-    for (client, space) in due.end.into_iter().take(END_AT_ONCE) {
+    for (client, space) in due.end.into_iter().take(MAX_SESSIONS_PER_PASS) {
         tracing::info!(group = %group.id(), %client, %space, "ending an expired session");
         group.propose(None, Command::EndSession { client, space }).await?;
     }
     let cuts = pending.cuts.into_iter().map(|(volume, ino)| Step::FinishCut { volume, ino });
-    abreast(group, cuts, ABREAST).await?;
-    abreast(group, together(due.reap), ABREAST / STEP_ORPHANS).await
+    run_concurrently(group, cuts, CONCURRENCY).await?;
+    run_concurrently(group, batch_orphans(due.reap), CONCURRENCY / STEP_ORPHANS).await
 }
 
-async fn abreast(group: &Group, steps: impl Iterator<Item = Step>, most: usize) -> Result<(), Refusal> {
+async fn run_concurrently(group: &Group, steps: impl Iterator<Item = Step>, most: usize) -> Result<(), Refusal> {
     let mut steps = futures::stream::iter(steps.map(|step| take(group, step))).buffer_unordered(most);
     while let Some(taken) = steps.next().await {
         taken?;
@@ -114,7 +115,7 @@ async fn abreast(group: &Group, steps: impl Iterator<Item = Step>, most: usize) 
 }
 
 /// Batches orphans into steps. Reaping each one separately would cost as much as the unlink that orphaned it.
-fn together(orphans: Vec<(VolumeId, Ino)>) -> impl Iterator<Item = Step> {
+fn batch_orphans(orphans: Vec<(VolumeId, Ino)>) -> impl Iterator<Item = Step> {
     let mut by_volume: BTreeMap<VolumeId, Vec<Ino>> = BTreeMap::new();
     for (volume, ino) in orphans {
         by_volume.entry(volume).or_default().push(ino);
@@ -128,12 +129,12 @@ fn together(orphans: Vec<(VolumeId, Ino)>) -> impl Iterator<Item = Step> {
 
 async fn take(group: &Group, step: Step) -> Result<(), Refusal> {
     let most = match &step {
-        Step::ReapOrphans { inos, .. } => STEPS * inos.len(),
-        _ => STEPS,
+        Step::ReapOrphans { inos, .. } => MAX_STEPS_PER_INODE * inos.len(),
+        _ => MAX_STEPS_PER_INODE,
     };
     let mut claim = group.claims().begin();
     for _ in 0..most {
-        match group.step_unasked(&mut claim, step.clone()).await {
+        match group.background_step(&mut claim, step.clone()).await {
             Ok(Outcome::Stepped { more: true }) => {}
             Ok(_) => return Ok(()),
             // The inode or volume was deleted in the meantime.

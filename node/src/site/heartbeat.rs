@@ -21,20 +21,20 @@ use weft_proto::status;
 use super::map::MapCell;
 use super::service::SiteService;
 use crate::chunk::{ChunkHealth, ChunkServer};
-use crate::identity::{Folder, Identity};
+use crate::identity::{DataDir, Identity};
 use crate::meta::Groups;
-use crate::metrics::{GroupLevels, Metrics, NodeLevels};
+use crate::metrics::{GroupMetrics, Metrics, NodeMetrics};
 use crate::mirror;
 use crate::parts::Disk;
-use crate::trust::desk::Desk;
+use crate::trust::admin::TrustAdmin;
 
 /// Timeout of one heartbeat, after which the leader is looked up again.
-const BEAT: Duration = Duration::from_millis(2500);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Minimum interval between writes of the cluster map to the data directory.
-const REMEMBER: Duration = Duration::from_secs(1);
+const MAP_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of this node, from which heartbeats, status reports and metrics are built.
-pub struct Standing {
+pub struct NodeState {
     /// The node's identity.
     pub identity: Identity,
     /// Its advertised address.
@@ -54,11 +54,11 @@ pub struct Standing {
     lease_until: Mutex<Option<Instant>>,
     attached: Mutex<Vec<VolumeId>>,
     dropped: Mutex<Vec<VolumeId>>,
-    hurry: Notify,
-    trust: OnceLock<Desk>,
+    send_now: Notify,
+    trust: OnceLock<TrustAdmin>,
 }
 
-impl Standing {
+impl NodeState {
     /// Creates the state of a node, without a lease, given its advertised address and failure domains.
     pub fn new(
         identity: Identity,
@@ -68,8 +68,8 @@ impl Standing {
         map: MapCell,
         disk: Arc<dyn Disk>,
         metrics: Metrics,
-    ) -> Standing {
-        Standing {
+    ) -> NodeState {
+        NodeState {
             identity,
             addr,
             labels,
@@ -81,13 +81,13 @@ impl Standing {
             lease_until: Mutex::new(None),
             attached: Mutex::default(),
             dropped: Mutex::default(),
-            hurry: Notify::new(),
+            send_now: Notify::new(),
             trust: OnceLock::new(),
         }
     }
 
     /// Enables the security metrics.
-    pub(crate) fn shows_trust(&self, desk: Desk) {
+    pub(crate) fn shows_trust(&self, desk: TrustAdmin) {
         // Set once, at startup.
         let _ = self.trust.set(desk);
     }
@@ -102,7 +102,7 @@ impl Standing {
         let mut attached = self.attached.lock();
         if !attached.contains(&volume) {
             attached.push(volume);
-            self.hurry.notify_one();
+            self.send_now.notify_one();
         }
     }
 
@@ -116,7 +116,7 @@ impl Standing {
         let mut dropped = self.dropped.lock();
         if !dropped.contains(&volume) {
             dropped.push(volume);
-            self.hurry.notify_one();
+            self.send_now.notify_one();
         }
     }
 
@@ -169,9 +169,9 @@ impl Standing {
         users.map_or(0, |users| users.iter().filter(ends).count() as u64)
     }
 
-    async fn levels(&self) -> NodeLevels {
+    async fn levels(&self) -> NodeMetrics {
         let map = self.map.get();
-        let mut levels = NodeLevels {
+        let mut levels = NodeMetrics {
             lease_left_ms: self.lease_left().as_millis() as u64,
             map_version: map.version,
             nodes_up: map.nodes.iter().filter(|node| node.status != NodeStatus::Away).count() as u64,
@@ -183,7 +183,7 @@ impl Standing {
                     serving.count() < usize::from(pg.factor)
                 })
                 .count() as u64,
-            ..NodeLevels::default()
+            ..NodeMetrics::default()
         };
         if let Some(groups) = &self.groups {
             levels.lost_logs = groups.lost_logs();
@@ -257,14 +257,14 @@ fn wire_health(health: &ChunkHealth) -> pb::ChunkHealth {
     }
 }
 
-impl crate::http::Pages for Standing {
+impl crate::http::Pages for NodeState {
     fn metrics(&self) -> futures::future::BoxFuture<'_, String> {
         Box::pin(async {
             let levels = self.levels().await;
             let groups = self.groups.as_ref().map(|groups| groups.status()).unwrap_or_default();
-            let groups: Vec<GroupLevels> = groups
+            let groups: Vec<GroupMetrics> = groups
                 .iter()
-                .map(|group| GroupLevels {
+                .map(|group| GroupMetrics {
                     group: group.group,
                     leader: group.leader,
                     term: group.term,
@@ -300,12 +300,12 @@ impl crate::http::Pages for Standing {
 /// Sends heartbeats until `stop` is true or its sender is dropped.
 pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receiver<bool>) {
     let standing = service.standing.clone();
-    let mut remembered = (0, Instant::now() - REMEMBER);
+    let mut remembered = (0, Instant::now() - MAP_SAVE_INTERVAL);
     let mut unwelcome = None;
     let mut renewal = None;
     loop {
         let sent = Instant::now();
-        match tokio::time::timeout(BEAT, beat(&service, sent)).await {
+        match tokio::time::timeout(HEARTBEAT_TIMEOUT, send_heartbeat(&service, sent)).await {
             Ok(Ok(())) => unwelcome = None,
             // Retrying cannot fix this, so log it once for the operator.
             Ok(Err(refusal @ (Refusal::WrongRecipient { .. } | Refusal::NotTrusted { .. }))) => {
@@ -317,31 +317,31 @@ pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receive
             Ok(Err(refusal)) => tracing::debug!(%refusal, "heartbeat"),
             Err(_) => tracing::debug!("heartbeat timed out"),
         }
-        crate::trust::renew::look(&service, &mut renewal).await;
-        if remembered.1.elapsed() >= REMEMBER {
-            remember(&standing, &mut remembered).await;
+        crate::trust::renew::renew_if_due(&service, &mut renewal).await;
+        if remembered.1.elapsed() >= MAP_SAVE_INTERVAL {
+            save_map(&standing, &mut remembered).await;
         }
         tokio::select! {
             biased;
-            () = crate::node::stopped(&mut stop) => return remember(&standing, &mut remembered).await,
-            () = standing.hurry.notified() => {}
+            () = crate::node::stopped(&mut stop) => return save_map(&standing, &mut remembered).await,
+            () = standing.send_now.notified() => {}
             () = tokio::time::sleep_until(sent + every) => {}
         }
     }
 }
 
 /// Saves the cluster map to the data directory if it is newer than the saved one.
-async fn remember(standing: &Standing, last: &mut (u64, Instant)) {
+async fn save_map(standing: &NodeState, last: &mut (u64, Instant)) {
     let map = standing.map.get();
     if map.version > last.0 {
-        match Folder(&*standing.disk).set_last_map(&codec::encode_sitemap(&map)).await {
+        match DataDir(&*standing.disk).set_last_map(&codec::encode_sitemap(&map)).await {
             Ok(()) => *last = (map.version, Instant::now()),
             Err(error) => tracing::warn!(%error, "failed to save the cluster map"),
         }
     }
 }
 
-async fn beat(service: &SiteService, sent: Instant) -> Result<(), Refusal> {
+async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refusal> {
     let standing = &service.standing;
     let map = standing.map.get();
     standing
@@ -350,7 +350,7 @@ async fn beat(service: &SiteService, sent: Instant) -> Result<(), Refusal> {
         .retain(|volume| map.volumes.iter().any(|known| known.id == *volume && !known.ready) || map.version == 0);
     standing.dropped.lock().retain(|volume| map.volumes.iter().any(|known| known.id == *volume));
     let mut request = pb::HeartbeatRequest {
-        envelope: Some(Envelope { deadline_ms: BEAT.as_millis() as u32, ..Envelope::default() }.to_wire()),
+        envelope: Some(Envelope { deadline_ms: HEARTBEAT_TIMEOUT.as_millis() as u32, ..Envelope::default() }.to_wire()),
         node: standing.identity.node.0,
         incarnation: standing.identity.incarnation.0,
         addr: standing.addr.clone(),
@@ -398,7 +398,7 @@ async fn beat(service: &SiteService, sent: Instant) -> Result<(), Refusal> {
     if let (Some(keeper), false) = (&service.keeper, reply.trust.is_empty()) {
         let news = codec::decode_trust(&reply.trust)
             .map_err(|error| Refusal::Invalid { why: format!("malformed trust update from the leader: {error}") })?;
-        if let Err(error) = keeper.hear(news).await {
+        if let Err(error) = keeper.apply_update(news).await {
             tracing::error!(%error, "failed to apply a trust update");
         }
     }
@@ -443,3 +443,6 @@ pub async fn follow_group(groups: Arc<Groups>, map: MapCell, mut stop: watch::Re
         }
     }
 }
+
+#[deprecated(note = "use `NodeState`")]
+pub type Standing = NodeState;

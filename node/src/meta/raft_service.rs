@@ -20,9 +20,9 @@ use super::raft::codec::{self, SnapshotEnd, SnapshotHead};
 use super::raft::kind;
 
 /// Timeout for the first message of a stream.
-const FIRST_LIMIT: Duration = Duration::from_secs(5);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for each further piece of a snapshot.
-const PIECE_LIMIT: Duration = Duration::from_secs(30);
+const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The Raft gRPC service of a node.
 #[derive(Clone)]
@@ -118,7 +118,7 @@ impl RaftService {
     }
 
     async fn take_snapshot(&self, mut pieces: Streaming<RaftMessage>) -> Result<RaftMessage, Refusal> {
-        let head = next(&mut pieces, FIRST_LIMIT).await?;
+        let head = next(&mut pieces, FIRST_MESSAGE_TIMEOUT).await?;
         self.check(&head)?;
         if head.kind != kind::SNAPSHOT_HEAD {
             return Err(Refusal::Invalid { why: "a snapshot must begin with its header".into() });
@@ -135,7 +135,7 @@ impl RaftService {
         };
         let mut spool = receiving.begin().await.map_err(disk_failed)?;
         loop {
-            let piece = next(&mut pieces, PIECE_LIMIT).await?;
+            let piece = next(&mut pieces, PIECE_TIMEOUT).await?;
             match piece.kind {
                 kind::SNAPSHOT_PIECE => spool.add(piece.body).await.map_err(disk_failed)?,
                 kind::SNAPSHOT_END => {
@@ -159,7 +159,7 @@ async fn next(messages: &mut Streaming<RaftMessage>, limit: Duration) -> Result<
     }
 }
 
-fn invalid(error: codec::Garbled) -> Refusal {
+fn invalid(error: codec::Malformed) -> Refusal {
     Refusal::Invalid { why: error.to_string() }
 }
 
@@ -177,7 +177,7 @@ impl Raft for RaftService {
 
     async fn append(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<Self::AppendStream>, Status> {
         let mut messages = request.into_inner();
-        let mut first = next(&mut messages, FIRST_LIMIT).await.map_err(refused)?;
+        let mut first = next(&mut messages, FIRST_MESSAGE_TIMEOUT).await.map_err(refused)?;
         self.check(&first).map_err(refused)?;
         if first.kind != kind::APPEND {
             return Err(refused(Refusal::Unsupported {

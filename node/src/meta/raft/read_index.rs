@@ -23,12 +23,12 @@ use super::types::LeaderId;
 use super::{Consensus, codec, kind};
 
 /// Hedging delay: without a reply by then, the remaining members are asked too.
-const HEDGE: Duration = Duration::from_millis(10);
+const HEDGE_DELAY: Duration = Duration::from_millis(10);
 /// Timeout of one confirmation request.
-const LIMIT: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The parameters of a confirmation round.
-struct Question {
+struct Round {
     leader: LeaderId,
     /// The other voters and their addresses.
     others: Vec<(ReplicaId, String)>,
@@ -40,31 +40,31 @@ impl Consensus {
     /// Whether a quorum confirmed, after this call began, that it knows of no newer leader. False means unconfirmed:
     /// the caller must fall back to openraft.
     pub(super) async fn confirm(&self) -> bool {
-        let Some(question) = self.question() else { return false };
+        let Some(round) = self.round() else { return false };
         if broken::is(Variant::ReadAlone) {
             return true;
         }
-        let count = question.others.len();
-        let body = codec::encode(&question.leader);
+        let count = round.others.len();
+        let body = codec::encode(&round.leader);
         let ask = |nth: usize| {
-            let (to, addr) = &question.others[nth % count];
+            let (to, addr) = &round.others[nth % count];
             let (link, body) = (self.network.link(*to, addr), body.clone());
-            async move { link.call(kind::CONFIRM, body, LIMIT).await.map(codec::decode::<bool>) }
+            async move { link.call(kind::CONFIRM, body, TIMEOUT).await.map(codec::decode::<bool>) }
         };
         // Ask first the followers that get entries without delay: they are already awake.
         let pace = &self.network.pace;
         let first = pace.first();
-        let mut answers: FuturesUnordered<_> = (first..first + question.needed).map(ask).collect();
-        let (mut asked, mut confirmed) = (question.needed, 0);
-        let due = Instant::now() + HEDGE;
-        while confirmed < question.needed {
+        let mut answers: FuturesUnordered<_> = (first..first + round.needed).map(ask).collect();
+        let (mut asked, mut confirmed) = (round.needed, 0);
+        let due = Instant::now() + HEDGE_DELAY;
+        while confirmed < round.needed {
             let answer = tokio::select! { biased;
                 answer = answers.next() => answer,
                 () = tokio::time::sleep_until(due), if asked < count => {
                     answers.extend((first + asked..first + count).map(ask));
                     asked = count;
                     // The next read starts with a different follower.
-                    pace.pass_over(first);
+                    pace.rotate(first);
                     continue;
                 }
             };
@@ -73,7 +73,7 @@ impl Consensus {
                 Some(Ok(_)) => return false,
                 Some(Err(refusal)) => {
                     tracing::debug!(group = %self.group, %refusal, "leadership confirmation failed");
-                    pace.pass_over(first);
+                    pace.rotate(first);
                     if asked < count {
                         answers.push(ask(first + asked));
                         asked += 1;
@@ -86,7 +86,7 @@ impl Consensus {
     }
 
     /// `None` if this replica is not the leader, has not applied an entry of its own term, or the voters are changing.
-    fn question(&self) -> Option<Question> {
+    fn round(&self) -> Option<Round> {
         let leader = self.log.vote()?.leader_id;
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -101,11 +101,11 @@ impl Consensus {
         }
         let addr = |id: &ReplicaId| membership.get_node(id).map(|node| node.addr.clone()).unwrap_or_default();
         let others: Vec<_> = voters.iter().filter(|id| **id != self.me).map(|id| (*id, addr(id))).collect();
-        Some(Question { leader, needed: voters.len() / 2, others })
+        Some(Round { leader, needed: voters.len() / 2, others })
     }
 
     /// Answers a confirmation request: whether this replica's saved vote is still for that leader.
-    pub(super) fn confirms(&self, body: Bytes) -> Result<Bytes, codec::Garbled> {
+    pub(super) fn confirms(&self, body: Bytes) -> Result<Bytes, codec::Malformed> {
         let leader: LeaderId = codec::decode(body)?;
         Ok(codec::encode(&self.log.vote().is_some_and(|vote| vote.leader_id == leader)))
     }

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 
-use super::record::{self, HEAD, Head, Kind, Position, RECORDS};
+use super::record::{self, FIRST_RECORD, HEAD_BYTES, Head, Kind, Position};
 use super::segment::{Name, Segment};
 use super::{Failed, LogState};
 use crate::parts::WriteDone;
 
 /// A record that has not been assigned a position yet.
-pub(super) struct Waiting {
+pub(super) struct PendingRecord {
     pub(super) kind: Kind,
     pub(super) group: u32,
     pub(super) index: u64,
@@ -25,7 +25,7 @@ pub(super) struct Waiting {
 
 /// An item in the write queue: a record, a callback for when everything up to here is durable, or both.
 pub(super) struct Queued {
-    pub(super) record: Option<Waiting>,
+    pub(super) record: Option<PendingRecord>,
     pub(super) done: Option<WriteDone>,
 }
 
@@ -38,14 +38,14 @@ pub(super) struct Frame {
 }
 
 /// A frame being written, and its completion callbacks.
-pub(super) struct Flight {
+pub(super) struct InFlight {
     pub(super) end: Position,
     pub(super) result: Option<Result<(), Failed>>,
-    pub(super) dones: Vec<WriteDone>,
+    pub(super) callbacks: Vec<WriteDone>,
 }
 
 /// A segment of the log.
-pub(super) struct Link {
+pub(super) struct ChainLink {
     pub(super) segment: Segment,
     /// The end of the last record.
     pub(super) end: Position,
@@ -54,7 +54,7 @@ pub(super) struct Link {
 }
 
 /// A vote or a purge marker.
-pub(super) struct Kept {
+pub(super) struct SingletonRecord {
     pub(super) index: u64,
     pub(super) payload: Bytes,
     pub(super) ticket: u64,
@@ -75,8 +75,8 @@ pub(super) struct Entry {
 /// One group's state in the log.
 #[derive(Default)]
 pub(super) struct Group {
-    pub(super) vote: Option<Kept>,
-    pub(super) purge: Option<Kept>,
+    pub(super) vote: Option<SingletonRecord>,
+    pub(super) purge: Option<SingletonRecord>,
     /// Index of the first entry, if there are any.
     pub(super) first: u64,
     pub(super) entries: VecDeque<Entry>,
@@ -115,12 +115,12 @@ impl Group {
 }
 
 /// The state guarded by the log's mutex.
-pub(super) struct Ledger {
+pub(super) struct SharedState {
     pub(super) segment_bytes: u32,
     pub(super) cache_limit: usize,
     pub(super) groups: BTreeMap<u32, Group>,
     /// The segments, oldest first. Records are appended to the last.
-    pub(super) chain: VecDeque<Link>,
+    pub(super) chain: VecDeque<ChainLink>,
     /// The preallocated next segment.
     pub(super) spare: Option<Segment>,
     pub(super) free: Vec<Name>,
@@ -131,7 +131,7 @@ pub(super) struct Ledger {
     pub(super) queue: VecDeque<Queued>,
     pub(super) outbox: VecDeque<Frame>,
     pub(super) issuing: bool,
-    pub(super) flights: VecDeque<Flight>,
+    pub(super) flights: VecDeque<InFlight>,
     /// Sequence number of the first element of `flights`.
     pub(super) first_flight: u64,
     pub(super) releasing: bool,
@@ -147,15 +147,15 @@ pub(super) struct Ledger {
     /// The frame being assembled; `building_at` is its position.
     building: BytesMut,
     building_at: Position,
-    building_dones: Vec<WriteDone>,
+    building_callbacks: Vec<WriteDone>,
 }
 
 /// Memory overhead of a cached entry, in bytes.
 const ENTRY_COST: usize = 64;
 
-impl Ledger {
-    pub(super) fn new(segment_bytes: u32, cache_limit: usize, next_segment: u32, durable: Position) -> Ledger {
-        Ledger {
+impl SharedState {
+    pub(super) fn new(segment_bytes: u32, cache_limit: usize, next_segment: u32, durable: Position) -> SharedState {
+        SharedState {
             segment_bytes,
             cache_limit,
             groups: BTreeMap::new(),
@@ -178,7 +178,7 @@ impl Ledger {
             cached_bytes: 0,
             building: BytesMut::new(),
             building_at: Position::default(),
-            building_dones: Vec::new(),
+            building_callbacks: Vec::new(),
         }
     }
 
@@ -189,7 +189,7 @@ impl Ledger {
 
     /// Whether a payload fits into an empty segment.
     pub(super) fn fits(&self, len: usize) -> bool {
-        let room = self.segment_bytes - RECORDS - (HEAD + 8);
+        let room = self.segment_bytes - FIRST_RECORD - (HEAD_BYTES + 8);
         record::size(len).is_some_and(|size| size <= room)
     }
 
@@ -206,7 +206,7 @@ impl Ledger {
                 self.place(record);
             }
             if let Some(done) = queued.done {
-                self.building_dones.push(done);
+                self.building_callbacks.push(done);
             }
         }
         self.finish_frame();
@@ -230,8 +230,8 @@ impl Ledger {
         if self.tail == 0 {
             self.tail = segment.number;
         }
-        let end = Position::new(segment.number, RECORDS);
-        self.chain.push_back(Link { segment, end, live: 0 });
+        let end = Position::new(segment.number, FIRST_RECORD);
+        self.chain.push_back(ChainLink { segment, end, live: 0 });
         self.put(Kind::Start, 0, 0, &origin.0.to_be_bytes());
     }
 
@@ -251,14 +251,14 @@ impl Ledger {
         Some((at, size))
     }
 
-    fn place(&mut self, record: Waiting) {
+    fn place(&mut self, record: PendingRecord) {
         if let Some(tail) = record.tail {
             self.tail = tail;
         }
         let Some((at, size)) = self.put(record.kind, record.group, record.index, &record.payload) else { return };
         let Some(group) = self.groups.get_mut(&record.group) else { return };
         let slot = match record.kind {
-            Kind::Entry | Kind::Carried => group
+            Kind::Entry | Kind::Relocated => group
                 .entry_mut(record.index)
                 .filter(|entry| entry.ticket == record.ticket)
                 .map(|entry| entry.at.replace(at)),
@@ -289,17 +289,17 @@ impl Ledger {
 
     /// Completes the frame being assembled.
     fn finish_frame(&mut self) {
-        let dones = std::mem::take(&mut self.building_dones);
+        let callbacks = std::mem::take(&mut self.building_callbacks);
         if self.building.is_empty() {
-            if dones.is_empty() {
+            if callbacks.is_empty() {
                 return;
             }
             // Nothing to write, but the callbacks must run in order.
             match self.flights.back_mut() {
-                Some(flight) => flight.dones.extend(dones),
+                Some(flight) => flight.callbacks.extend(callbacks),
                 None => {
                     let end = self.durable;
-                    self.flights.push_back(Flight { end, result: Some(Ok(())), dones });
+                    self.flights.push_back(InFlight { end, result: Some(Ok(())), callbacks });
                 }
             }
             return;
@@ -308,7 +308,7 @@ impl Ledger {
         let flight = self.first_flight + self.flights.len() as u64;
         let bytes = self.building.split().freeze();
         self.outbox.push_back(Frame { flight, segment: link.segment.clone(), at: self.building_at, bytes });
-        self.flights.push_back(Flight { end: link.end, result: None, dones });
+        self.flights.push_back(InFlight { end: link.end, result: None, callbacks });
     }
 
     /// Caches an entry's payload, unless the entry has been replaced.
@@ -330,7 +330,7 @@ impl Ledger {
             if let Some(entry) = self.groups.get_mut(&group).and_then(|group| group.entry_mut(index))
                 && entry.ticket == ticket
             {
-                let size = record::size(entry.len as usize).unwrap_or(HEAD);
+                let size = record::size(entry.len as usize).unwrap_or(HEAD_BYTES);
                 if entry.at.is_none_or(|at| at.plus(size) > self.durable) {
                     return;
                 }
@@ -357,17 +357,17 @@ impl Ledger {
         }
         for entry in gone {
             if let Some(at) = entry.at {
-                self.live_at(at, -i64::from(record::size(entry.len as usize).unwrap_or(HEAD)));
+                self.live_at(at, -i64::from(record::size(entry.len as usize).unwrap_or(HEAD_BYTES)));
             }
         }
     }
 
     /// Replaces a group's vote or purge marker.
-    pub(super) fn keep(&mut self, group: u32, kind: Kind, kept: Option<Kept>) {
+    pub(super) fn keep(&mut self, group: u32, kind: Kind, kept: Option<SingletonRecord>) {
         let group = self.groups.entry(group).or_default();
         let slot = if kind == Kind::Vote { &mut group.vote } else { &mut group.purge };
-        if let Some(Kept { at: Some(at), payload, .. }) = std::mem::replace(slot, kept) {
-            let size = record::size(payload.len()).unwrap_or(HEAD);
+        if let Some(SingletonRecord { at: Some(at), payload, .. }) = std::mem::replace(slot, kept) {
+            let size = record::size(payload.len()).unwrap_or(HEAD_BYTES);
             self.live_at(at, -i64::from(size));
         }
     }

@@ -10,32 +10,32 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::ledger::{Entry, Kept, Ledger, Waiting};
-use super::record::{Kind, Position, RECORDS};
+use super::record::{FIRST_RECORD, Kind, Position};
 use super::segment::Name;
+use super::state::{Entry, PendingRecord, SharedState, SingletonRecord};
 use super::{LogError, Shared};
 
 /// Payload bytes relocated per batch.
-const CARRY_BYTES: usize = 4 << 20;
+const RELOCATE_BYTES: usize = 4 << 20;
 /// Free files kept for recycling; the rest are deleted.
 const MAX_FREE: usize = 2;
 /// Delay before a failed maintenance operation is retried.
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// If no segment can be created for this long while appends are waiting, the log fails.
-const PATIENCE: Duration = Duration::from_secs(5);
+const NO_SEGMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Spawns the task. It ends, dropping `tending`, when the log is dropped or fails.
 pub(super) fn start(shared: &Arc<Shared>, tending: watch::Sender<()>) {
     let (weak, work, quiet) = (Arc::downgrade(shared), shared.work.clone(), shared.settings.quiet);
     tokio::spawn(async move {
         let _tending = tending;
-        let mut upkeep = Upkeep { log: weak, failing: None };
+        let mut upkeep = Maintainer { log: weak, failing: None };
         loop {
             match upkeep.turn().await {
-                Turn::Over => return,
-                Turn::Again => {}
-                Turn::Retry => sleep(RETRY).await,
-                Turn::Idle { unmarked: true } => {
+                Progress::Over => return,
+                Progress::Again => {}
+                Progress::Retry => sleep(RETRY_DELAY).await,
+                Progress::Idle { unmarked: true } => {
                     let until = Instant::now() + quiet;
                     tokio::select! {
                         biased;
@@ -43,19 +43,19 @@ pub(super) fn start(shared: &Arc<Shared>, tending: watch::Sender<()>) {
                         () = sleep_until(until) => upkeep.mark(),
                     }
                 }
-                Turn::Idle { unmarked: false } => work.notified().await,
+                Progress::Idle { unmarked: false } => work.notified().await,
             }
         }
     });
 }
 
-struct Upkeep {
+struct Maintainer {
     log: Weak<Shared>,
     /// When segment creation started to fail.
     failing: Option<Instant>,
 }
 
-enum Turn {
+enum Progress {
     /// Work was done; there may be more.
     Again,
     /// An operation failed and should be retried later.
@@ -67,17 +67,17 @@ enum Turn {
 }
 
 /// What to do with the oldest segment.
-enum Oldest {
+enum Cleaning {
     /// Keep it.
     Stays,
     /// It has no live records and can be freed.
     Empty { number: u32, next: u32 },
     /// Relocate this batch of its live records.
-    Carry(Vec<Carried>),
+    Relocate(Vec<Relocated>),
 }
 
 /// A live record of the oldest segment.
-struct Carried {
+struct Relocated {
     kind: Kind,
     group: u32,
     index: u64,
@@ -86,17 +86,17 @@ struct Carried {
     payload: Option<Bytes>,
 }
 
-impl Upkeep {
+impl Maintainer {
     /// Performs the most urgent piece of maintenance.
-    async fn turn(&mut self) -> Turn {
-        let Some(log) = self.log.upgrade() else { return Turn::Over };
+    async fn turn(&mut self) -> Progress {
+        let Some(log) = self.log.upgrade() else { return Progress::Over };
         let (need_spare, oldest, surplus) = {
-            let mut ledger = log.ledger.lock();
-            if ledger.broken.is_some() {
-                return Turn::Over;
+            let mut state = log.state.lock();
+            if state.broken.is_some() {
+                return Progress::Over;
             }
-            let surplus = if ledger.free.len() > MAX_FREE { ledger.free.pop() } else { None };
-            (ledger.spare.is_none(), oldest(&ledger), surplus)
+            let surplus = if state.free.len() > MAX_FREE { state.free.pop() } else { None };
+            (state.spare.is_none(), oldest(&state), surplus)
         };
         if need_spare {
             return self.make_spare(&log).await;
@@ -105,26 +105,30 @@ impl Upkeep {
             if let Err(error) = log.disk.remove(&name.path(&log.folder)).await {
                 tracing::warn!(%error, "failed to delete a free log segment");
             }
-            return Turn::Again;
+            return Progress::Again;
         }
         let done = match oldest {
-            Oldest::Stays => return Turn::Idle { unmarked: log.ledger.lock().unmarked },
-            Oldest::Empty { number, next } => self.beside_spares(&log, set_free(&log, number, next)).await,
-            Oldest::Carry(records) => self.beside_spares(&log, carry(&log, records)).await,
+            Cleaning::Stays => return Progress::Idle { unmarked: log.state.lock().unmarked },
+            Cleaning::Empty { number, next } => self.while_making_spares(&log, set_free(&log, number, next)).await,
+            Cleaning::Relocate(records) => self.while_making_spares(&log, relocate(&log, records)).await,
         };
         match done {
-            Ok(()) => Turn::Again,
+            Ok(()) => Progress::Again,
             Err(error) => {
                 // Nothing is lost: the segment is kept, and appends continue.
                 tracing::error!(%error, "failed to free a log segment");
-                Turn::Retry
+                Progress::Retry
             }
         }
     }
 
     /// Runs `work`, which appends to the log, while still preparing spare segments. Otherwise `work` could deadlock
     /// waiting for a segment that only this task creates.
-    async fn beside_spares(&mut self, log: &Arc<Shared>, work: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+    async fn while_making_spares(
+        &mut self,
+        log: &Arc<Shared>,
+        work: impl Future<Output = io::Result<()>>,
+    ) -> io::Result<()> {
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
@@ -132,39 +136,39 @@ impl Upkeep {
                 done = &mut work => return done,
                 () = log.work.notified() => {}
             }
-            while log.ledger.lock().spare.is_none() {
+            while log.state.lock().spare.is_none() {
                 match self.make_spare(log).await {
-                    Turn::Over => break,
-                    Turn::Retry => sleep(RETRY).await,
+                    Progress::Over => break,
+                    Progress::Retry => sleep(RETRY_DELAY).await,
                     _ => {}
                 }
             }
         }
     }
 
-    async fn make_spare(&mut self, log: &Arc<Shared>) -> Turn {
-        if log.ledger.lock().broken.is_some() {
-            return Turn::Over;
+    async fn make_spare(&mut self, log: &Arc<Shared>) -> Progress {
+        if log.state.lock().broken.is_some() {
+            return Progress::Over;
         }
         match log.prepare_segment().await {
             Ok(segment) => {
                 self.failing = None;
-                let mut ledger = log.ledger.lock();
-                ledger.spare = Some(segment);
-                ledger.place_queued();
-                drop(ledger);
+                let mut state = log.state.lock();
+                state.spare = Some(segment);
+                state.place_queued();
+                drop(state);
                 log.issue();
-                Turn::Again
+                Progress::Again
             }
             Err(error) => {
                 let since = *self.failing.get_or_insert_with(Instant::now);
-                let waiting = !log.ledger.lock().queue.is_empty();
+                let waiting = !log.state.lock().queue.is_empty();
                 tracing::error!(%error, waiting, "failed to create the next log segment");
-                if waiting && since.elapsed() >= PATIENCE {
-                    log.give_up(&error);
-                    return Turn::Over;
+                if waiting && since.elapsed() >= NO_SEGMENT_TIMEOUT {
+                    log.fail(&error);
+                    return Progress::Over;
                 }
-                Turn::Retry
+                Progress::Retry
             }
         }
     }
@@ -173,66 +177,66 @@ impl Upkeep {
     fn mark(&self) {
         let Some(log) = self.log.upgrade() else { return };
         {
-            let ledger = log.ledger.lock();
-            if !ledger.unmarked || !ledger.flights.is_empty() || !ledger.queue.is_empty() {
+            let state = log.state.lock();
+            if !state.unmarked || !state.flights.is_empty() || !state.queue.is_empty() {
                 return;
             }
         }
         // The next append detects a failure.
-        log.submit(|_| Ok(vec![Waiting::mark(None)]), Box::new(|_| ()));
+        log.submit(|_| Ok(vec![PendingRecord::mark(None)]), Box::new(|_| ()));
     }
 }
 
 /// The cleaning policy. The oldest segment is freed when it has no live records. Its live records are relocated when
 /// they are few, or when most of the log's disk space is dead.
-fn oldest(ledger: &Ledger) -> Oldest {
-    let (Some(first), Some(second)) = (ledger.chain.front(), ledger.chain.get(1)) else { return Oldest::Stays };
+fn oldest(state: &SharedState) -> Cleaning {
+    let (Some(first), Some(second)) = (state.chain.front(), state.chain.get(1)) else { return Cleaning::Stays };
     // While records are waiting for a segment, relocation would only queue behind them.
-    if !ledger.queue.is_empty() {
-        return Oldest::Stays;
+    if !state.queue.is_empty() {
+        return Cleaning::Stays;
     }
     let number = first.segment.number;
     if first.live == 0 {
-        return Oldest::Empty { number, next: second.segment.number };
+        return Cleaning::Empty { number, next: second.segment.number };
     }
-    let (full, all) = (u64::from(ledger.segment_bytes - RECORDS), ledger.chain.len() as u64);
-    let needed: u64 = ledger.chain.iter().map(|link| link.live).sum();
+    let (full, all) = (u64::from(state.segment_bytes - FIRST_RECORD), state.chain.len() as u64);
+    let needed: u64 = state.chain.iter().map(|link| link.live).sum();
     let little = all > 2 && first.live <= full / 4;
     // Relocated records fill segments at least half, so cleaning terminates.
     let wasteful = all > 4 && needed * 3 < (all - 1) * full;
     if !little && !wasteful {
-        return Oldest::Stays;
+        return Cleaning::Stays;
     }
     let mut records = Vec::new();
     let mut bytes = 0;
-    for (id, group) in &ledger.groups {
+    for (id, group) in &state.groups {
         for (kind, kept) in [(Kind::Vote, &group.vote), (Kind::Purge, &group.purge)] {
-            if let Some(Kept { index, payload, at: Some(at), .. }) = kept
+            if let Some(SingletonRecord { index, payload, at: Some(at), .. }) = kept
                 && at.segment() == number
             {
                 bytes += payload.len();
                 let payload = Some(payload.clone());
-                records.push(Carried { kind, group: *id, index: *index, at: *at, payload });
+                records.push(Relocated { kind, group: *id, index: *index, at: *at, payload });
             }
         }
         for (index, entry) in (group.first..).zip(&group.entries) {
             let Entry { at: Some(at), len, payload, .. } = entry else { continue };
             if at.segment() == number {
                 bytes += *len as usize;
-                records.push(Carried { kind: Kind::Carried, group: *id, index, at: *at, payload: payload.clone() });
+                records.push(Relocated { kind: Kind::Relocated, group: *id, index, at: *at, payload: payload.clone() });
             }
-            if bytes > CARRY_BYTES {
-                return Oldest::Carry(records);
+            if bytes > RELOCATE_BYTES {
+                return Cleaning::Relocate(records);
             }
         }
     }
-    Oldest::Carry(records)
+    Cleaning::Relocate(records)
 }
 
 /// Rewrites records at the head of the log and waits until they are durable.
-async fn carry(log: &Arc<Shared>, records: Vec<Carried>) -> io::Result<()> {
+async fn relocate(log: &Arc<Shared>, records: Vec<Relocated>) -> io::Result<()> {
     let mut payloads = BTreeMap::new();
-    for Carried { group, index, at, payload, .. } in &records {
+    for Relocated { group, index, at, payload, .. } in &records {
         if payload.is_none() {
             // Read them one by one: there are few, or the segment would not be cleaned.
             match log.read(*group, *index..*index + 1, usize::MAX).await {
@@ -243,7 +247,7 @@ async fn carry(log: &Arc<Shared>, records: Vec<Carried>) -> io::Result<()> {
                 }
                 Err(error @ LogError::Damaged { .. }) => {
                     let error = io::Error::from(error);
-                    log.give_up(&error);
+                    log.fail(&error);
                     return Err(error);
                 }
                 Err(error) => return Err(error.into()),
@@ -252,16 +256,16 @@ async fn carry(log: &Arc<Shared>, records: Vec<Carried>) -> io::Result<()> {
     }
     let (done, wait) = tokio::sync::oneshot::channel();
     log.submit(
-        |ledger| {
+        |state| {
             let mut again = Vec::new();
-            for Carried { kind, group, index, at, payload } in records {
+            for Relocated { kind, group, index, at, payload } in records {
                 if let Some(payload) = payload.or_else(|| payloads.remove(&at))
-                    && let Some(ticket) = still_needed(ledger, kind, group, index, at)
+                    && let Some(ticket) = still_needed(state, kind, group, index, at)
                 {
-                    if kind == Kind::Carried {
-                        ledger.cache(group, index, ticket, &payload);
+                    if kind == Kind::Relocated {
+                        state.cache(group, index, ticket, &payload);
                     }
-                    again.push(Waiting { kind, group, index, payload, ticket, tail: None });
+                    again.push(PendingRecord { kind, group, index, payload, ticket, tail: None });
                 }
             }
             Ok(again)
@@ -275,9 +279,9 @@ async fn carry(log: &Arc<Shared>, records: Vec<Carried>) -> io::Result<()> {
 }
 
 /// If the item is still at `at`, gives it a new ticket, so that the record about to be written replaces it.
-fn still_needed(ledger: &mut Ledger, kind: Kind, group: u32, index: u64, at: Position) -> Option<u64> {
-    let ticket = ledger.ticket();
-    let group = ledger.groups.get_mut(&group)?;
+fn still_needed(state: &mut SharedState, kind: Kind, group: u32, index: u64, at: Position) -> Option<u64> {
+    let ticket = state.ticket();
+    let group = state.groups.get_mut(&group)?;
     let (held_at, held_ticket) = match kind {
         Kind::Vote => group.vote.as_mut().map(|kept| (kept.at, &mut kept.ticket))?,
         Kind::Purge => group.purge.as_mut().map(|kept| (kept.at, &mut kept.ticket))?,
@@ -292,11 +296,11 @@ fn still_needed(ledger: &mut Ledger, kind: Kind, group: u32, index: u64, at: Pos
 
 /// Frees the oldest segment, after a durable record has advanced the log's tail past it.
 async fn set_free(log: &Arc<Shared>, number: u32, next: u32) -> io::Result<()> {
-    log.durable(vec![Waiting::mark(Some(next))]).await?;
-    let mut ledger = log.ledger.lock();
-    let first = ledger.chain.front().map(|link| (link.segment.number, link.live));
+    log.durable(vec![PendingRecord::mark(Some(next))]).await?;
+    let mut state = log.state.lock();
+    let first = state.chain.front().map(|link| (link.segment.number, link.live));
     assert_eq!(first, Some((number, 0)), "only this task removes the oldest segment, and a dead segment stays dead");
-    ledger.chain.pop_front();
-    ledger.free.push(Name::Segment(number));
+    state.chain.pop_front();
+    state.free.push(Name::Segment(number));
     Ok(())
 }

@@ -19,45 +19,45 @@ use weft_core::refusal::Refusal;
 use weft_proto::trust::{Name, Peer, Place, Places, Who};
 use weft_proto::{pb, status};
 
-use super::{Audit, Keeper};
+use super::{Audit, KeyStore};
 use crate::site::map::MapCell;
 
 /// Maximum concurrent requests of one user, over all of its connections to this node.
-const FROM_ONE_USER: usize = 4096;
+const MAX_USER_REQUESTS: usize = 4096;
 /// Maximum concurrent requests from unauthenticated peers, and the maximum size of each. They may only join.
-const FROM_STRANGERS: usize = 16;
-const STRANGERS_BYTES: usize = 16 << 10;
+const MAX_UNAUTHENTICATED_REQUESTS: usize = 16;
+const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 /// The retry delay for a caller that is over its limit.
-const LATER_MS: u32 = 100;
+const RETRY_AFTER_MS: u32 = 100;
 /// The reply to users while a node that just started has not received the revocation list yet.
-const UNHEARD: Refusal = Refusal::Busy { retry_after_ms: 200 };
+const NOT_READY: Refusal = Refusal::Busy { retry_after_ms: 200 };
 /// The RPCs served even then: they report status and expose no user data.
-const ALWAYS: [&str; 3] = ["/weft.v1.Site/Map", "/weft.v1.Site/NodeStatus", "/weft.v1.Site/Whoami"];
+const STATUS_RPCS: [&str; 3] = ["/weft.v1.Site/Map", "/weft.v1.Site/NodeStatus", "/weft.v1.Site/Whoami"];
 
 /// Wraps a gRPC server in the auth middleware.
 #[derive(Clone)]
-pub struct GateLayer(Arc<Door>);
+pub struct AuthLayer(Arc<Authorizer>);
 
-struct Door {
-    keeper: Option<Arc<Keeper>>,
+struct Authorizer {
+    keeper: Option<Arc<KeyStore>>,
     map: MapCell,
     audit: Audit,
     users: Places<PrincipalId>,
-    strangers: Places<PrincipalId>,
+    unauthenticated: Places<PrincipalId>,
 }
 
-impl GateLayer {
+impl AuthLayer {
     /// Without a key store the cluster is plaintext, and every call is allowed.
-    pub fn new(keeper: Option<Arc<Keeper>>, map: MapCell, audit: Audit) -> GateLayer {
-        let users = Places::new(usize::MAX, FROM_ONE_USER);
-        let strangers = Places::new(FROM_STRANGERS, FROM_STRANGERS);
-        GateLayer(Arc::new(Door { keeper, map, audit, users, strangers }))
+    pub fn new(keeper: Option<Arc<KeyStore>>, map: MapCell, audit: Audit) -> AuthLayer {
+        let users = Places::new(usize::MAX, MAX_USER_REQUESTS);
+        let unauthenticated = Places::new(MAX_UNAUTHENTICATED_REQUESTS, MAX_UNAUTHENTICATED_REQUESTS);
+        AuthLayer(Arc::new(Authorizer { keeper, map, audit, users, unauthenticated }))
     }
 }
 
-impl Door {
+impl Authorizer {
     /// Whether the peer may make this call.
-    fn decide(&self, who: &Who, path: &str) -> Result<(), Refusal> {
+    fn authorize(&self, who: &Who, path: &str) -> Result<(), Refusal> {
         let Some(keeper) = &self.keeper else { return Ok(()) };
         let needed = need(path);
         let no = |why: String| Err(Refusal::NotTrusted { why });
@@ -82,7 +82,7 @@ impl Door {
                 Name::User(user) if keeper.trust.is_revoked(user.principal.id) => {
                     no(format!("the credential of user {} was revoked", user.principal.name))
                 }
-                Name::User(_) if !ALWAYS.contains(&path) && keeper.news().version == 0 => Err(UNHEARD),
+                Name::User(_) if !STATUS_RPCS.contains(&path) && keeper.news().version == 0 => Err(NOT_READY),
                 Name::User(user) => match needed {
                     Need::Nothing | Need::User => Ok(()),
                     Need::TenantAdmin if user.principal.is_admin() => Ok(()),
@@ -104,17 +104,17 @@ impl Door {
     fn place(&self, who: &Who) -> Result<Option<Place<PrincipalId>>, Refusal> {
         let place = match who {
             Who::Plain => return Ok(None),
-            Who::Nobody(_) => self.strangers.take(PrincipalId(0)),
+            Who::Nobody(_) => self.unauthenticated.take(PrincipalId(0)),
             Who::Known(name) => match &**name {
                 Name::Node(_) => return Ok(None),
                 Name::User(user) => self.users.take(user.principal.id),
             },
         };
-        place.map(Some).ok_or(Refusal::Busy { retry_after_ms: LATER_MS })
+        place.map(Some).ok_or(Refusal::Busy { retry_after_ms: RETRY_AFTER_MS })
     }
 
     /// Audits a denial by the service.
-    fn look(&self, peer: &Peer, path: Option<&PathAndQuery>, headers: &http::HeaderMap) {
+    fn audit_denial(&self, peer: &Peer, path: Option<&PathAndQuery>, headers: &http::HeaderMap) {
         // Decode only the status codes of denials (`weft_proto::status`).
         let denied = matches!(headers.get("grpc-status").map(http::HeaderValue::as_bytes), Some(b"7" | b"16"));
         if let Some(status) = denied.then(|| Status::from_header_map(headers)).flatten() {
@@ -124,23 +124,23 @@ impl Door {
     }
 }
 
-impl<S> tower::Layer<S> for GateLayer {
-    type Service = Gate<S>;
-    fn layer(&self, inner: S) -> Gate<S> {
-        Gate { door: self.0.clone(), inner }
+impl<S> tower::Layer<S> for AuthLayer {
+    type Service = AuthService<S>;
+    fn layer(&self, inner: S) -> AuthService<S> {
+        AuthService { authorizer: self.0.clone(), inner }
     }
 }
 
 /// The auth middleware.
 #[derive(Clone)]
-pub struct Gate<S> {
-    door: Arc<Door>,
+pub struct AuthService<S> {
+    authorizer: Arc<Authorizer>,
     inner: S,
 }
 
 type Watched<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 
-impl<S, Out> tower::Service<http::Request<Body>> for Gate<S>
+impl<S, Out> tower::Service<http::Request<Body>> for AuthService<S>
 where
     S: tower::Service<http::Request<Body>, Response = http::Response<Out>>,
     S::Future: Send + 'static,
@@ -157,28 +157,28 @@ where
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
-        let let_in = self.door.decide(&peer.who, request.uri().path());
-        let let_in = let_in.and_then(|()| self.door.place(&peer.who));
+        let let_in = self.authorizer.authorize(&peer.who, request.uri().path());
+        let let_in = let_in.and_then(|()| self.authorizer.place(&peer.who));
         let place = match let_in {
             Ok(None) => return Either::Left(self.inner.call(request)),
             Ok(Some(place)) => place,
             Err(refusal) => {
-                if refusal != UNHEARD {
-                    self.door.audit.denied(&peer.who, peer.from, request.uri().path(), &refusal);
+                if refusal != NOT_READY {
+                    self.authorizer.audit.denied(&peer.who, peer.from, request.uri().path(), &refusal);
                 }
                 return Either::Right(Box::pin(ready(Ok(status::to_status(&refusal).into_http()))));
             }
         };
         if matches!(peer.who, Who::Nobody(_)) {
-            request = request.map(|body| Body::new(Limited::new(body, STRANGERS_BYTES)));
+            request = request.map(|body| Body::new(Limited::new(body, MAX_UNAUTHENTICATED_BYTES)));
         }
-        let (door, path) = (self.door.clone(), request.uri().path_and_query().cloned());
+        let (authorizer, path) = (self.authorizer.clone(), request.uri().path_and_query().cloned());
         let answer = self.inner.call(request);
         Either::Right(Box::pin(async move {
             let _place = place;
             let answer = answer.await;
             if let Ok(answer) = &answer {
-                door.look(&peer, path.as_ref(), answer.headers());
+                authorizer.audit_denial(&peer, path.as_ref(), answer.headers());
             }
             answer
         }))
@@ -214,6 +214,12 @@ pub fn admit(who: &Who, envelope: &mut Option<pb::Envelope>) -> Result<(), Refus
     Ok(())
 }
 
+#[deprecated(note = "use `AuthLayer`")]
+pub type GateLayer = AuthLayer;
+
+#[deprecated(note = "use `AuthService`")]
+pub type Gate<S> = AuthService<S>;
+
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
@@ -227,7 +233,7 @@ mod tests {
     use crate::disk::MemDisk;
     use crate::parts::Clock;
     use crate::real::RealClock;
-    use crate::trust::{authority, keeper};
+    use crate::trust::{authority, key_store};
 
     fn user(number: u64) -> Name {
         let uids = "1000".parse().expect("ids");
@@ -252,12 +258,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_user_has_so_many_requests_in_progress_and_others_are_let_in() {
+    async fn concurrent_requests_are_limited_per_user() {
         let audit = Audit::silent(Arc::new(RealClock));
-        let layer = GateLayer::new(None, MapCell::default(), audit.clone());
+        let layer = AuthLayer::new(None, MapCell::default(), audit.clone());
         let busy = tower::service_fn(|_| std::future::pending::<Result<http::Response<Body>, ()>>());
         let mut gate = layer.layer(busy);
-        let mut under_way: Vec<_> = (0..FROM_ONE_USER).map(|_| gate.call(request(user(1)))).collect();
+        let mut under_way: Vec<_> = (0..MAX_USER_REQUESTS).map(|_| gate.call(request(user(1)))).collect();
         let refused = gate.call(request(user(1))).await.expect("an answer");
         assert_eq!(code(&refused), Some(&b"8"[..]), "the caller is told to retry");
         assert_eq!(audit.tally().crowded, 1);
@@ -269,21 +275,24 @@ mod tests {
     }
 
     /// The key store of a node that just started.
-    async fn fresh() -> Arc<Keeper> {
+    async fn fresh() -> Arc<KeyStore> {
         let now = RealClock.now().secs;
         let ours = authority::make(SiteId(5), now, None).expect("a CA");
         let key = new_key().expect("a key");
         let certificate = authority::sign(&ours, &node(), &key.public, now, now + 1000).expect("a certificate");
         let credential = Credential::of(certificate, key.private, [ours.certificate.to_vec()], now + 1000);
         let disk = Arc::new(MemDisk::new());
-        keeper::write(&*disk, &credential).await.expect("write it");
-        Keeper::open(disk, Arc::new(RealClock)).await.expect("the credential is valid").expect("the credential exists")
+        key_store::write(&*disk, &credential).await.expect("write it");
+        KeyStore::open(disk, Arc::new(RealClock))
+            .await
+            .expect("the credential is valid")
+            .expect("the credential exists")
     }
 
     #[tokio::test]
-    async fn users_wait_until_a_node_has_heard_whom_to_refuse() {
+    async fn users_are_deferred_until_the_revocation_list_arrives() {
         let (keeper, audit) = (fresh().await, Audit::silent(Arc::new(RealClock)));
-        let layer = GateLayer::new(Some(keeper.clone()), MapCell::default(), audit.clone());
+        let layer = AuthLayer::new(Some(keeper.clone()), MapCell::default(), audit.clone());
         let work = tower::service_fn(|_| ready(Ok::<_, ()>(http::Response::new(Body::empty()))));
         let mut gate = layer.layer(work);
         let mut asks = async |name: Name| {
@@ -293,16 +302,16 @@ mod tests {
         assert_eq!(asks(user(1)).await.as_deref(), Some(&b"8"[..]), "the user is told to retry");
         assert_eq!(asks(node()).await, None, "nodes are admitted");
         let news = TrustNews { version: 1, revoked: vec![PrincipalId(2)], ..TrustNews::default() };
-        keeper.hear(news).await.expect("heard");
+        keeper.apply_update(news).await.expect("heard");
         assert_eq!(asks(user(1)).await, None);
         assert!(asks(user(2)).await.is_some());
         assert_eq!((audit.tally().crowded, audit.tally().denied), (0, 1));
     }
 
     #[tokio::test]
-    async fn what_a_service_denies_a_user_is_counted_and_what_it_denies_a_node_was_before() {
+    async fn service_denials_are_audited_for_users_but_not_for_nodes() {
         let audit = Audit::silent(Arc::new(RealClock));
-        let layer = GateLayer::new(None, MapCell::default(), audit.clone());
+        let layer = AuthLayer::new(None, MapCell::default(), audit.clone());
         let answer = |refusal: Refusal| {
             tower::service_fn(move |_| ready(Ok::<_, ()>(status::to_status(&refusal).into_http::<Body>())))
         };
@@ -316,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn an_envelope_says_what_the_certificate_does() {
+    fn the_certificate_overrides_the_envelope() {
         let said = pb::Envelope { uid: 1000, gid: 5, tenant: 9, qos: 9, principal: 9, ..pb::Envelope::default() };
         let mut envelope = Some(said.clone());
         admit(&Who::Known(Arc::new(user(1))), &mut envelope).expect("the user may act as uid 1000");

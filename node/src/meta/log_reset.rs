@@ -29,18 +29,18 @@ use weft_proto::{link, pb};
 use super::log::{LogError, LogSettings, LogState, SegmentLog};
 use super::machine::POSITION;
 use super::raft;
-use crate::identity::{Folder, FolderError, LogLife};
+use crate::identity::{DataDir, DataDirError, LogGeneration};
 use crate::parts::{Disk, Parts};
 use crate::records::OpenError;
 use crate::settings::RaftSettings;
 use crate::site::route::client;
 
 /// Directory of the shared log, relative to the data directory.
-pub(super) const LOG_FOLDER: &str = "raft";
+pub(super) const LOG_DIR: &str = "raft";
 /// Directory that keeps the last discarded log for inspection.
-pub(super) const DAMAGED_FOLDER: &str = "raft-damaged";
+pub(super) const QUARANTINE_DIR: &str = "raft-damaged";
 /// Timeout for asking another node which groups it leads.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The node's log after recovery.
 pub(super) struct Opened {
@@ -68,11 +68,11 @@ pub(super) async fn open(
     me: ReplicaId,
     map: &SiteMap,
 ) -> io::Result<Opened> {
-    let folder = Folder(&*parts.disk);
-    let there = parts.disk.list(Path::new(LOG_FOLDER)).await?.iter().any(|name| name.starts_with("segment-"));
+    let folder = DataDir(&*parts.disk);
+    let there = parts.disk.list(Path::new(LOG_DIR)).await?.iter().any(|name| name.starts_with("segment-"));
     let mut life = match folder.log_life().await.map_err(unusable)? {
         Some(life) => life,
-        None => LogLife { lost: 0, begun: there },
+        None => LogGeneration { lost: 0, begun: there },
     };
     let lost = lost_by(map, me);
     if life.begun && lost > life.lost {
@@ -80,16 +80,14 @@ pub(super) async fn open(
             "the cluster has recorded this node's Raft log as lost: discarding the log and its votes; the \
              node will rejoin its groups as a new member"
         );
-        life = LogLife { lost: lost.saturating_add(1), begun: false };
+        life = LogGeneration { lost: lost.saturating_add(1), begun: false };
     }
     if life.begun {
         let opened = match there {
             true => open_log(parts, settings).await,
-            false => Err(LogError::Damaged {
-                segment: LOG_FOLDER.into(),
-                offset: 0,
-                what: "all segments are missing".into(),
-            }),
+            false => {
+                Err(LogError::Damaged { segment: LOG_DIR.into(), offset: 0, what: "all segments are missing".into() })
+            }
         };
         match opened {
             Ok((log, groups)) => return Ok(Opened { log, groups, lost: life.lost }),
@@ -104,12 +102,12 @@ pub(super) async fn open(
             }
             Err(error) => return Err(error.into()),
         }
-        life = LogLife { lost: life.lost.saturating_add(1), begun: false };
+        life = LogGeneration { lost: life.lost.saturating_add(1), begun: false };
     }
     folder.set_log_life(life).await.map_err(unusable)?;
-    set_aside(&*parts.disk, life.lost).await?;
+    quarantine(&*parts.disk, life.lost).await?;
     let (log, groups) = open_log(parts, settings).await?;
-    folder.set_log_life(LogLife { begun: true, ..life }).await.map_err(unusable)?;
+    folder.set_log_life(LogGeneration { begun: true, ..life }).await.map_err(unusable)?;
     Ok(Opened { log, groups, lost: life.lost })
 }
 
@@ -143,7 +141,7 @@ async fn is_led_elsewhere(parts: &Parts, me: NodeId, map: &SiteMap, group: Group
     let asked = map.nodes.iter().filter(|node| node.meta && node.id != me).map(|node| async move {
         let mut site = client(link::channel_to(parts.dial.clone(), &node.addr, Whom::Node(node.id)).ok()?);
         let question = pb::NodeStatusRequest { envelope: Some(Envelope::default().to_wire()) };
-        let status = tokio::time::timeout(ANSWER_WITHIN, site.node_status(question)).await.ok()?.ok()?.into_inner();
+        let status = tokio::time::timeout(STATUS_TIMEOUT, site.node_status(question)).await.ok()?.ok()?.into_inner();
         let leads = status.groups.iter().any(|held| held.group == group.0 && held.leader);
         Some(leads && status.incarnation == node.incarnation.0)
     });
@@ -151,8 +149,8 @@ async fn is_led_elsewhere(parts: &Parts, me: NodeId, map: &SiteMap, group: Group
 }
 
 /// Empties the log directory by moving its files to quarantine, where they replace those of earlier generations.
-async fn set_aside(disk: &dyn Disk, lost: u32) -> io::Result<()> {
-    let (from, to) = (Path::new(LOG_FOLDER), Path::new(DAMAGED_FOLDER));
+async fn quarantine(disk: &dyn Disk, lost: u32) -> io::Result<()> {
+    let (from, to) = (Path::new(LOG_DIR), Path::new(QUARANTINE_DIR));
     let names = disk.list(from).await?;
     if names.is_empty() {
         return Ok(());
@@ -178,9 +176,9 @@ pub(super) async fn open_log(
 ) -> Result<(Arc<SegmentLog>, BTreeMap<GroupId, LogState>), LogError> {
     let cache_bytes = usize::try_from(settings.cache_mib << 20).unwrap_or(usize::MAX);
     let settings = LogSettings { cache_bytes, segment_bytes: settings.segment_mib << 20, ..LogSettings::default() };
-    SegmentLog::open_with(parts.disk.clone(), Path::new(LOG_FOLDER), parts.dice.clone(), settings).await
+    SegmentLog::open_with(parts.disk.clone(), Path::new(LOG_DIR), parts.dice.clone(), settings).await
 }
 
-fn unusable(error: FolderError) -> io::Error {
+fn unusable(error: DataDirError) -> io::Error {
     io::Error::other(error)
 }

@@ -27,78 +27,79 @@ use weft_core::refusal::Refusal;
 use super::group::Group;
 
 /// How long a holder may take to acknowledge an invalidation.
-const PATIENCE: Duration = Duration::from_millis(250);
+const ACK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum attempts to announce a mutation, when concurrent mutations change what it affects.
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 /// The open invalidations that a replica sent as leader. They outlive its leadership, because its entries may too.
 #[derive(Default)]
-pub(crate) struct Notices {
+pub(crate) struct Invalidations {
     table: Mutex<Table>,
     /// Notified on each acknowledgement.
-    heeded: Notify,
+    acknowledged: Notify,
 }
 
 #[derive(Default)]
 struct Table {
     given: u64,
-    open: BTreeMap<NoticeId, Open>,
+    open: BTreeMap<NoticeId, OpenInvalidation>,
 }
 
-struct Open {
+struct OpenInvalidation {
     volume: VolumeId,
     notice: Notice,
-    told: BTreeMap<ClientId, Told>,
+    recipients: BTreeMap<ClientId, Recipient>,
     /// Its mutation was proposed, and the outcome is unknown.
     failed: bool,
 }
 
-struct Told {
-    heeded: bool,
+struct Recipient {
+    acknowledged: bool,
     /// Wakes that client's long poll.
-    bell: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
 /// An open invalidation, closed on drop.
-struct Given {
-    notices: Arc<Notices>,
+struct InvalidationGuard {
+    notices: Arc<Invalidations>,
     id: NoticeId,
 }
 
-impl Notices {
+impl Invalidations {
     /// Opens an invalidation and wakes its recipients. Returns `None` if too many are open.
-    fn give(
+    fn send(
         self: &Arc<Self>,
         (term, leader): (u64, NodeId),
         (volume, notice): (VolumeId, Notice),
-        bells: BTreeMap<ClientId, Arc<Notify>>,
-    ) -> Option<Given> {
+        notifiers: BTreeMap<ClientId, Arc<Notify>>,
+    ) -> Option<InvalidationGuard> {
         let mut table = self.table.lock();
         if table.open.len() >= MAX_NOTICES {
             return None;
         }
         table.given += 1;
         let id = NoticeId { term, leader, number: table.given };
-        bells.values().for_each(|bell| bell.notify_waiters());
-        let told = bells.into_iter().map(|(client, bell)| (client, Told { heeded: false, bell })).collect();
-        table.open.insert(id, Open { volume, notice, told, failed: false });
-        Some(Given { notices: self.clone(), id })
+        notifiers.values().for_each(|notify| notify.notify_waiters());
+        let recipients =
+            notifiers.into_iter().map(|(client, notify)| (client, Recipient { acknowledged: false, notify })).collect();
+        table.open.insert(id, OpenInvalidation { volume, notice, recipients, failed: false });
+        Some(InvalidationGuard { notices: self.clone(), id })
     }
 
     /// The open invalidations for a client in a volume, in order.
     pub(crate) fn open(&self, client: ClientId, volume: VolumeId) -> Vec<(NoticeId, Notice)> {
         let table = self.table.lock();
-        let own = table.open.iter().filter(|(_, open)| open.volume == volume && open.told.contains_key(&client));
+        let own = table.open.iter().filter(|(_, open)| open.volume == volume && open.recipients.contains_key(&client));
         own.map(|(id, open)| (*id, open.notice.clone())).collect()
     }
 
     /// Records a client's acknowledgements.
-    pub(crate) fn heed(&self, client: ClientId, ids: &[NoticeId]) {
+    pub(crate) fn acknowledge(&self, client: ClientId, ids: &[NoticeId]) {
         let mut table = self.table.lock();
         for id in ids {
-            if let Some(told) = table.open.get_mut(id).and_then(|open| open.told.get_mut(&client)) {
-                told.heeded = true;
-                self.heeded.notify_waiters();
+            if let Some(recipients) = table.open.get_mut(id).and_then(|open| open.recipients.get_mut(&client)) {
+                recipients.acknowledged = true;
+                self.acknowledged.notify_waiters();
             }
         }
     }
@@ -112,30 +113,36 @@ impl Notices {
     /// Closes an invalidation: its mutation was applied, or never will be.
     pub(crate) fn end(&self, id: NoticeId) {
         if let Some(open) = self.table.lock().open.remove(&id) {
-            open.told.values().for_each(|told| told.bell.notify_waiters());
+            open.recipients.values().for_each(|recipients| recipients.notify.notify_waiters());
         }
     }
 
-    async fn until_heeded(&self, id: NoticeId) {
+    async fn until_acknowledged(&self, id: NoticeId) {
         loop {
-            let mut heeded = std::pin::pin!(self.heeded.notified());
-            heeded.as_mut().enable();
-            if self.table.lock().open.get(&id).is_some_and(|open| open.told.values().all(|told| told.heeded)) {
+            let mut acknowledged = std::pin::pin!(self.acknowledged.notified());
+            acknowledged.as_mut().enable();
+            if self
+                .table
+                .lock()
+                .open
+                .get(&id)
+                .is_some_and(|open| open.recipients.values().all(|recipients| recipients.acknowledged))
+            {
                 return;
             }
-            heeded.await;
+            acknowledged.await;
         }
     }
 }
 
-impl Given {
+impl InvalidationGuard {
     /// Keeps the invalidation open, because its mutation may still be applied.
     fn fail(self) {
         self.notices.table.lock().open.entry(self.id).and_modify(|open| open.failed = true);
     }
 }
 
-impl Drop for Given {
+impl Drop for InvalidationGuard {
     fn drop(&mut self) {
         if self.notices.table.lock().open.get(&self.id).is_some_and(|open| !open.failed) {
             self.notices.end(self.id);
@@ -145,9 +152,13 @@ impl Drop for Given {
 
 impl Group {
     /// [`Group::propose_once`], bypassing the read leases of holders that can be sent an invalidation.
-    pub(super) async fn propose_announced(&self, entry: &mut Entry, deadline: Instant) -> Result<Outcome, Refusal> {
+    pub(super) async fn propose_with_invalidation(
+        &self,
+        entry: &mut Entry,
+        deadline: Instant,
+    ) -> Result<Outcome, Refusal> {
         let mut refused = None;
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             let reply = match (self.plan(entry, refused.is_some())?, refused) {
                 (None, None) => self.propose_once(entry, deadline).await,
                 (None, Some(refusal)) => return Err(refusal),
@@ -187,8 +198,9 @@ impl Group {
         }
         let term = self.led_term()?;
         let sessions = || plan.leases.iter().map(|lease| (lease.client, lease.space));
-        let bells = sessions().map(|key| (key.0, self.leases().lock().wanted(key).bell)).collect();
-        let given = self.notices().give((term, self.consensus().me().node), (volume, plan.notice.clone()), bells)?;
+        let notifiers = sessions().map(|key| (key.0, self.leases().lock().wanted(key).notify)).collect();
+        let given =
+            self.notices().send((term, self.consensus().me().node), (volume, plan.notice.clone()), notifiers)?;
         self.lease_counts().noticed();
         for lease in &plan.leases {
             let mut leases = self.leases().lock();
@@ -197,8 +209,8 @@ impl Group {
                 let _ = leases.recall((lease.client, lease.space), (volume, lease.dir), Instant::now());
             }
         }
-        let heeded = tokio::time::timeout(PATIENCE, self.notices().until_heeded(given.id));
-        if !broken::is(Variant::NoticeUnheeded) && heeded.await.is_err() {
+        let acknowledged = tokio::time::timeout(ACK_TIMEOUT, self.notices().until_acknowledged(given.id));
+        if !broken::is(Variant::NoticeUnheeded) && acknowledged.await.is_err() {
             sessions().for_each(|key| self.leases().lock().watch(key, volume, Vec::new()));
             return None;
         }
@@ -227,32 +239,32 @@ mod tests {
     const VOLUME: VolumeId = VolumeId(1);
     const CLIENTS: [ClientId; 2] = [ClientId(1), ClientId(2)];
 
-    fn give(notices: &Arc<Notices>) -> Option<Given> {
+    fn send(notices: &Arc<Invalidations>) -> Option<InvalidationGuard> {
         let notice = Notice { dirs: vec![Ino(7)], files: Vec::new() };
-        notices.give((1, NodeId(1)), (VOLUME, notice), CLIENTS.map(|client| (client, Arc::default())).into())
+        notices.send((1, NodeId(1)), (VOLUME, notice), CLIENTS.map(|client| (client, Arc::default())).into())
     }
 
     #[test]
-    fn a_notice_is_heeded_when_all_who_were_told_say_so() {
+    fn an_invalidation_needs_an_acknowledgement_from_every_recipient() {
         let notices = Arc::default();
-        let given = give(&notices).expect("below the limit");
+        let given = send(&notices).expect("below the limit");
         assert_eq!(notices.open(CLIENTS[0], VOLUME).len(), 1);
         assert!(notices.open(ClientId(3), VOLUME).is_empty() && notices.open(CLIENTS[0], VolumeId(2)).is_empty());
-        notices.heed(CLIENTS[0], &[given.id]);
-        notices.heed(ClientId(3), &[given.id]);
-        notices.heed(CLIENTS[1], &[NoticeId { leader: NodeId(2), ..given.id }]);
-        assert!(notices.until_heeded(given.id).now_or_never().is_none());
-        notices.heed(CLIENTS[1], &[given.id]);
-        assert!(notices.until_heeded(given.id).now_or_never().is_some());
+        notices.acknowledge(CLIENTS[0], &[given.id]);
+        notices.acknowledge(ClientId(3), &[given.id]);
+        notices.acknowledge(CLIENTS[1], &[NoticeId { leader: NodeId(2), ..given.id }]);
+        assert!(notices.until_acknowledged(given.id).now_or_never().is_none());
+        notices.acknowledge(CLIENTS[1], &[given.id]);
+        assert!(notices.until_acknowledged(given.id).now_or_never().is_some());
         drop(given);
         assert!(notices.open(CLIENTS[0], VOLUME).is_empty());
     }
 
     #[test]
-    fn a_notice_stays_open_while_its_change_may_be_made_and_so_many_do() {
+    fn invalidations_with_unknown_outcome_stay_open_up_to_the_limit() {
         let notices = Arc::default();
-        (0..MAX_NOTICES).for_each(|_| give(&notices).expect("below the limit").fail());
-        assert!(give(&notices).is_none());
+        (0..MAX_NOTICES).for_each(|_| send(&notices).expect("below the limit").fail());
+        assert!(send(&notices).is_none());
         assert_eq!(notices.open(CLIENTS[0], VOLUME).len(), MAX_NOTICES);
         notices.failed().into_iter().for_each(|id| notices.end(id));
         assert!(notices.open(CLIENTS[0], VOLUME).is_empty());

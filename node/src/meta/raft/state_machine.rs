@@ -12,7 +12,7 @@ use weft_core::view::View;
 
 use super::codec::{self, Position};
 use super::log::LogStore;
-use super::pace::Pace;
+use super::pace::Pacer;
 use super::types::{EntryPayload, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::meta::machine::Machine;
 use crate::meta::spool::Spool;
@@ -31,26 +31,26 @@ pub(crate) enum Image {
 }
 
 /// A group's state machine, which openraft calls serially.
-pub(crate) struct States {
+pub(crate) struct StateMachine {
     machine: Arc<Machine>,
     log: LogStore,
-    pace: Arc<Pace>,
+    pace: Arc<Pacer>,
     position: Position,
     /// Set while the store is being rebuilt. Yields the applied position when the rebuild is done.
     rebuilt: Option<oneshot::Receiver<Position>>,
 }
 
-impl States {
+impl StateMachine {
     /// Wraps a store that has applied up to `position`. While `rebuilt` is pending, the store is not touched and
     /// `position` is the start of the log.
     pub(crate) fn new(
         machine: Arc<Machine>,
         log: LogStore,
-        pace: Arc<Pace>,
+        pace: Arc<Pacer>,
         position: Position,
         rebuilt: Option<oneshot::Receiver<Position>>,
-    ) -> States {
-        let states = States { machine, log, pace, position, rebuilt };
+    ) -> StateMachine {
+        let states = StateMachine { machine, log, pace, position, rebuilt };
         states.note_members();
         states
     }
@@ -142,7 +142,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for States {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = Image;
     type SnapshotBuilder = Builder;
 

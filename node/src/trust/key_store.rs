@@ -14,14 +14,14 @@ use weft_core::refusal::Refusal;
 use weft_core::site::trust::TrustNews;
 use weft_proto::trust::{Credential, Distrust, Fingerprint, Held, Trust, good_until, issued_by};
 
-use crate::identity::{FolderError, disk_error};
+use crate::identity::{DataDirError, disk_error};
 use crate::parts::{Clock, Disk};
 
 /// The file in the data directory that holds the node's certificate, its private key and the trusted CAs.
 pub const TRUST_FILE: &str = "trust";
 
 /// A node's key store. A plaintext cluster has none.
-pub struct Keeper {
+pub struct KeyStore {
     /// The TLS configuration of the node's connections.
     pub trust: Trust,
     disk: Arc<dyn Disk>,
@@ -36,27 +36,27 @@ struct State {
 
 /// An error in loading or updating the key store.
 #[derive(Debug, thiserror::Error)]
-pub enum KeeperError {
+pub enum KeyStoreError {
     /// The file cannot be read or written, or is corrupt.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     /// The certificate failed verification.
     #[error("this node's certificate is not valid: {0}; join again with a new token, or correct the clock")]
     Distrust(Distrust),
 }
 
-impl Keeper {
+impl KeyStore {
     /// Loads the key store from a data directory; `None` in a plaintext cluster.
     ///
     /// # Errors
     /// The file is corrupt or unreadable, or the certificate is not currently valid.
-    pub async fn open(disk: Arc<dyn Disk>, clock: Arc<dyn Clock>) -> Result<Option<Arc<Keeper>>, KeeperError> {
+    pub async fn open(disk: Arc<dyn Disk>, clock: Arc<dyn Clock>) -> Result<Option<Arc<KeyStore>>, KeyStoreError> {
         let Some(credential) = read(&*disk).await? else { return Ok(None) };
         let timed = clock.clone();
         let now = Arc::new(move || timed.now().secs.max(0).unsigned_abs());
-        let trust = Trust::new(&credential.held, now).map_err(KeeperError::Distrust)?;
+        let trust = Trust::new(&credential.held, now).map_err(KeyStoreError::Distrust)?;
         let now = Mutex::new(State { credential, news: Arc::default() });
-        Ok(Some(Arc::new(Keeper { trust, disk, clock, now })))
+        Ok(Some(Arc::new(KeyStore { trust, disk, clock, now })))
     }
 
     /// The latest trust update from the cluster; version 0 until the first.
@@ -110,7 +110,7 @@ impl Keeper {
     ///
     /// # Errors
     /// The disk failed; the previous certificates stay in use.
-    pub async fn hear(&self, news: TrustNews) -> Result<(), KeeperError> {
+    pub async fn apply_update(&self, news: TrustNews) -> Result<(), KeyStoreError> {
         if news.version <= self.news().version {
             return Ok(());
         }
@@ -145,15 +145,15 @@ impl Keeper {
     ///
     /// # Errors
     /// It is invalid or cannot be written; the previous one stays in use.
-    pub async fn renew(&self, credential: Credential) -> Result<(), KeeperError> {
+    pub async fn renew(&self, credential: Credential) -> Result<(), KeyStoreError> {
         self.replace(credential).await
     }
 
-    async fn replace(&self, credential: Credential) -> Result<(), KeeperError> {
+    async fn replace(&self, credential: Credential) -> Result<(), KeyStoreError> {
         // Verify first, so that the next start never finds an unusable credential.
-        self.trust.check(&credential.held).map_err(KeeperError::Distrust)?;
+        self.trust.check(&credential.held).map_err(KeyStoreError::Distrust)?;
         write(&*self.disk, &credential).await?;
-        self.trust.replace(&credential.held).map_err(KeeperError::Distrust)?;
+        self.trust.replace(&credential.held).map_err(KeyStoreError::Distrust)?;
         self.now.lock().credential = credential;
         Ok(())
     }
@@ -168,13 +168,13 @@ fn signer(held: &Held) -> Option<&Vec<u8>> {
 ///
 /// # Errors
 /// The file is corrupt, or the disk failed.
-pub async fn read(disk: &dyn Disk) -> Result<Option<Credential>, FolderError> {
+pub async fn read(disk: &dyn Disk) -> Result<Option<Credential>, DataDirError> {
     let bytes = match disk.read_small(Path::new(TRUST_FILE)).await {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(disk_error("read trust in the data directory", source)),
     };
-    let damaged = || FolderError::Damaged { file: TRUST_FILE, why: "it is not a credential".into() };
+    let damaged = || DataDirError::Damaged { file: TRUST_FILE, why: "it is not a credential".into() };
     let text = std::str::from_utf8(&bytes).map_err(|_| damaged())?;
     Credential::parse(text).map(Some).ok_or_else(damaged)
 }
@@ -183,8 +183,20 @@ pub async fn read(disk: &dyn Disk) -> Result<Option<Credential>, FolderError> {
 ///
 /// # Errors
 /// The disk failed.
-pub async fn write(disk: &dyn Disk, credential: &Credential) -> Result<(), FolderError> {
+pub async fn write(disk: &dyn Disk, credential: &Credential) -> Result<(), DataDirError> {
     let text = credential.print();
     let written = disk.write_small(Path::new(TRUST_FILE), text.as_bytes()).await;
     written.map_err(|source| disk_error("write trust in the data directory", source))
 }
+
+impl KeyStore {
+    #[deprecated(note = "use `apply_update`")]
+    pub async fn hear(&self, news: TrustNews) -> Result<(), KeyStoreError> {
+        self.apply_update(news).await
+    }
+}
+
+#[deprecated(note = "use `KeyStore`")]
+pub type Keeper = KeyStore;
+#[deprecated(note = "use `KeyStoreError`")]
+pub type KeeperError = KeyStoreError;

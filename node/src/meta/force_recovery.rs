@@ -21,24 +21,24 @@ use weft_core::ids::{GroupId, NodeId, ReplicaId};
 use weft_core::site::{self, SiteCommand, SiteMap};
 use weft_core::time::Timestamp;
 
-use super::forsake;
-use super::groups::RECORDS_FOLDER;
+use super::groups::RECORDS_DIR;
 use super::log::SegmentLog;
+use super::log_reset;
 use super::machine::POSITION;
-use super::raft::Stopped;
-use crate::identity::{Folder, FolderError, Identity, LogLife};
+use super::raft::OfflineReplica;
+use crate::identity::{DataDir, DataDirError, Identity, LogGeneration};
 use crate::parts::{Disk, Parts};
 use crate::settings::Settings;
 
 /// A node that does not accept a connection within this time counts as unreachable.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An error in forced recovery.
 #[derive(Debug, thiserror::Error)]
-pub enum AloneError {
+pub enum RecoveryError {
     /// The data directory is unusable.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     /// The node has no replica of the cluster group.
     #[error(
         "this node has no replica of the cluster group (metadata group 0): run the recovery on a node that \
@@ -74,7 +74,7 @@ pub enum AloneError {
 
 /// How much of a group survives on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Left {
+pub struct SurvivingGroup {
     /// The group's id.
     pub group: GroupId,
     /// Index of the last local log entry.
@@ -84,38 +84,38 @@ pub struct Left {
 }
 
 /// A stopped node that is eligible for forced recovery.
-pub struct Alone {
+pub struct ForcedRecovery {
     disk: Arc<dyn Disk>,
     identity: Identity,
     addr: String,
     clock: Timestamp,
     map: SiteMap,
-    life: LogLife,
-    groups: Vec<(GroupId, Stopped)>,
+    life: LogGeneration,
+    groups: Vec<(GroupId, OfflineReplica)>,
     log: Arc<SegmentLog>,
 }
 
-impl Alone {
+impl ForcedRecovery {
     /// Inspects a stopped node without modifying it.
     ///
     /// # Errors
     /// Recovery is not possible, or not needed.
-    pub async fn look(settings: &Settings, parts: &Parts) -> Result<Alone, AloneError> {
-        let folder = Folder(&*parts.disk);
-        let identity = folder.identity().await?.ok_or(FolderError::Fresh)?;
-        let life = folder.log_life().await?.filter(|life| life.begun).ok_or(AloneError::NoSite)?;
-        let opened = forsake::open_log(parts, &settings.raft).await;
-        let (log, states) = opened.map_err(|error| AloneError::Log(error.to_string()))?;
-        let records = settings.data.join(RECORDS_FOLDER);
+    pub async fn inspect(settings: &Settings, parts: &Parts) -> Result<ForcedRecovery, RecoveryError> {
+        let folder = DataDir(&*parts.disk);
+        let identity = folder.identity().await?.ok_or(DataDirError::Fresh)?;
+        let life = folder.log_life().await?.filter(|life| life.begun).ok_or(RecoveryError::NoSite)?;
+        let opened = log_reset::open_log(parts, &settings.raft).await;
+        let (log, states) = opened.map_err(|error| RecoveryError::Log(error.to_string()))?;
+        let records = settings.data.join(RECORDS_DIR);
         let (mut groups, mut map) = (Vec::new(), SiteMap::default());
         for group in states.into_keys() {
-            let failed = |why| AloneError::Group { group, why };
+            let failed = |why| RecoveryError::Group { group, why };
             let store = parts.records.open(&records, group).await.map_err(|error| failed(io::Error::other(error)))?;
             if group == GroupId::SYSTEM {
                 map = site::map(&*store).map_err(|error| failed(io::Error::other(error)))?;
             }
             let position = store.get(POSITION).map_err(|error| failed(io::Error::other(error)))?;
-            if let Some(stopped) = Stopped::look(log.group(group), position).await.map_err(failed)? {
+            if let Some(stopped) = OfflineReplica::inspect(log.group(group), position).await.map_err(failed)? {
                 groups.push((group, stopped));
             }
         }
@@ -124,14 +124,14 @@ impl Alone {
         // `next` is a voter if an earlier recovery was interrupted.
         groups.retain(|(_, stopped)| stopped.voters().contains(&now) || stopped.voters().contains(&next));
         if map.version == 0 || !groups.iter().any(|(group, _)| *group == GroupId::SYSTEM) {
-            return Err(AloneError::NoSite);
+            return Err(RecoveryError::NoSite);
         }
         if groups.iter().all(|(_, stopped)| stopped.voters().iter().eq([&now])) {
-            return Err(AloneError::Needless);
+            return Err(RecoveryError::Needless);
         }
         let addr = settings.advertised(&settings.listen);
         let clock = parts.clock.now();
-        Ok(Alone { disk: parts.disk.clone(), identity, addr, clock, map, life, groups, log })
+        Ok(ForcedRecovery { disk: parts.disk.clone(), identity, addr, clock, map, life, groups, log })
     }
 
     /// The identity of the node.
@@ -145,9 +145,9 @@ impl Alone {
     }
 
     /// The surviving state of each local group. Groups without a local replica are lost.
-    pub fn left(&self) -> Vec<Left> {
+    pub fn left(&self) -> Vec<SurvivingGroup> {
         let time = |command: &Bytes| codec::decode_entry(command).ok().map(|entry| entry.time);
-        let left = |(group, stopped): &(GroupId, Stopped)| Left {
+        let left = |(group, stopped): &(GroupId, OfflineReplica)| SurvivingGroup {
             group: *group,
             last: stopped.last(),
             until: stopped.newest().and_then(time),
@@ -159,11 +159,11 @@ impl Alone {
     ///
     /// # Errors
     /// One of them accepts a connection.
-    pub async fn nobody_answers(&self, parts: &Parts) -> Result<(), AloneError> {
+    pub async fn check_others_unreachable(&self, parts: &Parts) -> Result<(), RecoveryError> {
         let others = self.map.nodes.iter().filter(|node| node.meta && node.id != self.identity.node);
         let asked = others.map(|node| async move {
-            let answer = tokio::time::timeout(ANSWER_WITHIN, parts.dial.dial(&node.addr)).await;
-            matches!(answer, Ok(Ok(_))).then(|| AloneError::Answered { node: node.id, addr: node.addr.clone() })
+            let answer = tokio::time::timeout(CONNECT_TIMEOUT, parts.dial.dial(&node.addr)).await;
+            matches!(answer, Ok(Ok(_))).then(|| RecoveryError::Answered { node: node.id, addr: node.addr.clone() })
         });
         join_all(asked).await.into_iter().flatten().next().map_or(Ok(()), Err)
     }
@@ -172,7 +172,7 @@ impl Alone {
     ///
     /// # Errors
     /// The disk failed.
-    pub async fn go_on(self) -> Result<(), AloneError> {
+    pub async fn execute(self) -> Result<(), RecoveryError> {
         let lost_logs = self.life.lost + 1;
         let survivor = self.identity.replica();
         let me: ReplicaId = survivor.after_lost_logs(lost_logs);
@@ -187,12 +187,36 @@ impl Alone {
             }
             let entry = Entry { time: self.clock, caller: None, command: accept.clone() };
             let command = (!is_said).then(|| codec::encode_entry(&entry));
-            let voted = stopped.vote_alone(me, &self.addr, command).await;
-            voted.map_err(|why| AloneError::Group { group, why })?;
+            let voted = stopped.make_sole_voter(me, &self.addr, command).await;
+            voted.map_err(|why| RecoveryError::Group { group, why })?;
         }
-        self.log.flush().await.map_err(|error| AloneError::Log(error.to_string()))?;
+        self.log.flush().await.map_err(|error| RecoveryError::Log(error.to_string()))?;
         // Last, because this switches the node to its new Raft identity.
-        Folder(&*self.disk).set_log_life(LogLife { lost: lost_logs, begun: true }).await?;
+        DataDir(&*self.disk).set_log_life(LogGeneration { lost: lost_logs, begun: true }).await?;
         Ok(())
     }
 }
+
+impl ForcedRecovery {
+    #[deprecated(note = "use `inspect`")]
+    pub async fn look(settings: &Settings, parts: &Parts) -> Result<ForcedRecovery, RecoveryError> {
+        ForcedRecovery::inspect(settings, parts).await
+    }
+
+    #[deprecated(note = "use `check_others_unreachable`")]
+    pub async fn nobody_answers(&self, parts: &Parts) -> Result<(), RecoveryError> {
+        self.check_others_unreachable(parts).await
+    }
+
+    #[deprecated(note = "use `execute`")]
+    pub async fn go_on(self) -> Result<(), RecoveryError> {
+        self.execute().await
+    }
+}
+
+#[deprecated(note = "use `ForcedRecovery`")]
+pub type Alone = ForcedRecovery;
+#[deprecated(note = "use `RecoveryError`")]
+pub type AloneError = RecoveryError;
+#[deprecated(note = "use `SurvivingGroup`")]
+pub type Left = SurvivingGroup;

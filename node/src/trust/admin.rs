@@ -21,40 +21,40 @@ use zeroize::Zeroizing;
 
 use super::authority::{self, NODE_S, USER_S};
 use super::token::{self, JoinToken};
-use super::{Audit, Keeper};
+use super::{Audit, KeyStore};
 use crate::meta::Group;
-use crate::parts::{Clock, Dice};
-use crate::site::lead::Lead;
+use crate::parts::{Clock, RandomSource};
+use crate::site::lead::ClusterLeader;
 
 /// Maximum lifetime of a join token, in seconds.
-const LONGEST_TOKEN_S: u32 = 30 * 86_400;
+const MAX_TOKEN_LIFETIME_S: u32 = 30 * 86_400;
 /// Maximum lifetime of a user credential, in days.
-const LONGEST_DAYS: u32 = 3650;
+const MAX_CREDENTIAL_DAYS: u32 = 3650;
 /// Timeout of a linearizable read.
-const LINEAR: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const DAY_S: i64 = 86_400;
 
 /// The context for security administration requests.
 #[derive(Clone)]
-pub struct Desk {
+pub struct TrustAdmin {
     /// The clock for validity periods.
     pub clock: Arc<dyn Clock>,
     /// The source of secrets.
-    pub dice: Arc<dyn Dice>,
+    pub dice: Arc<dyn RandomSource>,
     /// The audit log.
     pub audit: Audit,
     /// This node's key store; `None` in a plaintext cluster.
-    pub keeper: Option<Arc<Keeper>>,
+    pub keeper: Option<Arc<KeyStore>>,
 }
 
-impl Desk {
+impl TrustAdmin {
     fn now(&self) -> i64 {
         self.clock.now().secs
     }
 }
 
 /// 32 random bytes.
-pub(super) fn roll_secret(dice: &dyn Dice) -> Secret {
+pub(super) fn random_secret(dice: &dyn RandomSource) -> Secret {
     let mut key = Zeroizing::new([0; 32]);
     for part in key.chunks_exact_mut(8) {
         part.copy_from_slice(&dice.roll().to_be_bytes());
@@ -64,7 +64,7 @@ pub(super) fn roll_secret(dice: &dyn Dice) -> Secret {
 
 /// Handles a request about users, join tokens, keys, CAs or trusted sites.
 pub(crate) fn trust<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::TrustRequest,
@@ -107,17 +107,17 @@ pub(crate) fn trust<'a>(
             Ask::AddTokenS(seconds) => {
                 let token = add_token(lead, group, seconds).await?;
                 note("join token made", format!("{token:?}"));
-                Ok(pb::TrustReply { token: token.word().to_string(), ..pb::TrustReply::default() })
+                Ok(pb::TrustReply { token: token.encode().to_string(), ..pb::TrustReply::default() })
             }
             Ask::RotateKeys(_) => {
                 record(group).await?.may_add_key(desk.now())?;
-                change(lead, group, TrustCommand::AddKey { secret: roll_secret(&*desk.dice) }).await?;
+                change(lead, group, TrustCommand::AddKey { secret: random_secret(&*desk.dice) }).await?;
                 note("key of capabilities made", String::new());
                 Ok(pb::TrustReply::default())
             }
             Ask::ReplaceKeys(_) => {
                 for _ in 0..trust::LIVE_KEYS {
-                    change(lead, group, TrustCommand::AddKey { secret: roll_secret(&*desk.dice) }).await?;
+                    change(lead, group, TrustCommand::AddKey { secret: random_secret(&*desk.dice) }).await?;
                 }
                 note("keys of capabilities replaced", String::new());
                 Ok(pb::TrustReply::default())
@@ -131,14 +131,14 @@ pub(crate) fn trust<'a>(
                 Ok(pb::TrustReply::default())
             }
             Ask::ShowSite(_) => {
-                let site = codec::encode_peer(&card(lead, group).await?);
+                let site = codec::encode_peer(&trust_bundle(lead, group).await?);
                 Ok(pb::TrustReply { site, ..pb::TrustReply::default() })
             }
             Ask::TrustSite(peer) => {
                 let peer = codec::decode_peer(&peer)
                     .map_err(|error| invalid(&format!("malformed trust bundle of the other site: {error}")))?;
                 // Make sure that this site has a CA with which to authenticate itself to the other.
-                face(lead, group).await?;
+                peer_ca(lead, group).await?;
                 let what = format!("site {} ({}) at {}", peer.name, peer.site, peer.addrs.join(", "));
                 lead.propose(group, SiteCommand::Peer(PeerCommand::Trust(peer))).await?;
                 note("site trusted", what);
@@ -168,7 +168,7 @@ pub(crate) fn trust<'a>(
 
 /// Issues a renewed node certificate.
 pub(crate) fn renew<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     _: Envelope,
     request: pb::RenewRequest,
@@ -176,7 +176,7 @@ pub(crate) fn renew<'a>(
     Box::pin(async move {
         let replica = ReplicaId { node: NodeId(request.node), incarnation: Incarnation(request.incarnation) };
         lead.known(replica)?;
-        let record = match face(lead, group).await? {
+        let record = match peer_ca(lead, group).await? {
             Some(face) => TrustRecord { authorities: vec![face], ..TrustRecord::default() },
             None => record(group).await?,
         };
@@ -187,7 +187,7 @@ pub(crate) fn renew<'a>(
 
 /// The CA with which a plaintext cluster authenticates itself to other sites, created on first use. `None` for a TLS
 /// cluster, which uses its own CA.
-async fn face(lead: &Lead, group: &Group) -> Result<Option<Authority>, Refusal> {
+async fn peer_ca(lead: &ClusterLeader, group: &Group) -> Result<Option<Authority>, Refusal> {
     let view = linear(group).await?;
     if trust::record(&*view).map_err(failed)?.is_some() {
         return Ok(None);
@@ -202,8 +202,8 @@ async fn face(lead: &Lead, group: &Group) -> Result<Option<Authority>, Refusal> 
 }
 
 /// This site's trust bundle, which other sites import to trust it.
-async fn card(lead: &Lead, group: &Group) -> Result<PeerSite, Refusal> {
-    let authorities = match face(lead, group).await? {
+async fn trust_bundle(lead: &ClusterLeader, group: &Group) -> Result<PeerSite, Refusal> {
+    let authorities = match peer_ca(lead, group).await? {
         Some(face) => vec![face.certificate],
         None => record(group).await?.news().authorities,
     };
@@ -213,7 +213,11 @@ async fn card(lead: &Lead, group: &Group) -> Result<PeerSite, Refusal> {
 }
 
 /// Verifies and consumes a joining node's token, if the cluster has a CA. Returns whether it has one.
-pub(crate) async fn check_token(lead: &Lead, group: &Group, request: &pb::JoinRequest) -> Result<bool, Refusal> {
+pub(crate) async fn check_token(
+    lead: &ClusterLeader,
+    group: &Group,
+    request: &pb::JoinRequest,
+) -> Result<bool, Refusal> {
     let view = linear(group).await?;
     if trust::record(&*view).map_err(failed)?.is_none() {
         return Ok(false);
@@ -231,7 +235,7 @@ pub(crate) async fn check_token(lead: &Lead, group: &Group, request: &pb::JoinRe
 
 /// Issues the certificate of a node that has joined.
 pub(crate) async fn certify_joined(
-    lead: &Lead,
+    lead: &ClusterLeader,
     group: &Group,
     node: NodeId,
     site: SiteId,
@@ -244,7 +248,7 @@ pub(crate) async fn certify_joined(
 }
 
 fn certify(
-    lead: &Lead,
+    lead: &ClusterLeader,
     record: &TrustRecord,
     replica: ReplicaId,
     site: SiteId,
@@ -254,7 +258,7 @@ fn certify(
     sign(lead, record, &Name::Node(NodeName { site, replica }), public_key, until)
 }
 
-async fn add_user(lead: &Lead, group: &Group, add: pb::AddUser) -> Result<pb::TrustReply, Refusal> {
+async fn add_user(lead: &ClusterLeader, group: &Group, add: pb::AddUser) -> Result<pb::TrustReply, Refusal> {
     let principal = parse_principal(add.principal.unwrap_or_default())?;
     let until = until(lead.desk.now(), add.days);
     check_key(&add.public_key)?;
@@ -264,7 +268,7 @@ async fn add_user(lead: &Lead, group: &Group, add: pb::AddUser) -> Result<pb::Tr
 fn until(now: i64, days: u32) -> i64 {
     match days {
         0 => now + USER_S,
-        days => now + i64::from(days.min(LONGEST_DAYS)) * DAY_S,
+        days => now + i64::from(days.min(MAX_CREDENTIAL_DAYS)) * DAY_S,
     }
 }
 
@@ -274,7 +278,7 @@ fn check_key(public_key: &[u8]) -> Result<(), Refusal> {
 }
 
 async fn certify_user(
-    lead: &Lead,
+    lead: &ClusterLeader,
     group: &Group,
     command: TrustCommand,
     public_key: &[u8],
@@ -286,8 +290,8 @@ async fn certify_user(
     Ok(pb::TrustReply { certificate: Some(certificate), users: vec![user_to_wire(&user)], ..pb::TrustReply::default() })
 }
 
-async fn add_token(lead: &Lead, group: &Group, seconds: u32) -> Result<JoinToken, Refusal> {
-    if !(1..=LONGEST_TOKEN_S).contains(&seconds) {
+async fn add_token(lead: &ClusterLeader, group: &Group, seconds: u32) -> Result<JoinToken, Refusal> {
+    if !(1..=MAX_TOKEN_LIFETIME_S).contains(&seconds) {
         return Err(invalid("the lifetime of a join token must be between 1 second and 30 days"));
     }
     let record = record(group).await?;
@@ -300,7 +304,7 @@ async fn add_token(lead: &Lead, group: &Group, seconds: u32) -> Result<JoinToken
 }
 
 fn sign(
-    lead: &Lead,
+    lead: &ClusterLeader,
     record: &TrustRecord,
     name: &Name,
     public_key: &[u8],
@@ -319,7 +323,7 @@ fn sign(
 /// A linearizable view of the records, with a timeout.
 async fn linear(group: &Group) -> Result<Arc<dyn View + Send + Sync>, Refusal> {
     let late = || Err(Refusal::Unknown { why: "no quorum answered in time".into() });
-    tokio::time::timeout(LINEAR, group.linear_view()).await.unwrap_or_else(|_| late())
+    tokio::time::timeout(READ_TIMEOUT, group.linear_view()).await.unwrap_or_else(|_| late())
 }
 
 async fn record(group: &Group) -> Result<TrustRecord, Refusal> {
@@ -328,7 +332,7 @@ async fn record(group: &Group) -> Result<TrustRecord, Refusal> {
     trust::record(&*view).map_err(failed)?.ok_or_else(none)
 }
 
-async fn change(lead: &Lead, group: &Group, command: TrustCommand) -> Result<TrustOutcome, Refusal> {
+async fn change(lead: &ClusterLeader, group: &Group, command: TrustCommand) -> Result<TrustOutcome, Refusal> {
     match lead.propose(group, SiteCommand::Trust(command)).await? {
         SiteOutcome::Trust(outcome) => Ok(outcome),
         _ => Err(unexpected()),
@@ -383,3 +387,6 @@ fn failed(error: ViewError) -> Refusal {
 fn unsigned(error: authority::SignError) -> Refusal {
     Refusal::Unknown { why: error.to_string() }
 }
+
+#[deprecated(note = "use `TrustAdmin`")]
+pub type Desk = TrustAdmin;
