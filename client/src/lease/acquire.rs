@@ -13,6 +13,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, ListedEntry, Query};
 
 use super::request::{changed_in, parent_of_new};
+use super::state::LeaseState;
 use super::{Inner, VolumeLeases};
 use crate::client::Shared;
 use crate::meta::Failed;
@@ -32,7 +33,7 @@ impl VolumeLeases {
     pub(super) fn refill_inodes(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred) {
         let root = {
             let inner = self.inner.lock();
-            let wanted = inner.few_numbers() && inner.acquiring.is_none();
+            let wanted = inner.few_numbers() && inner.writes.acquiring.is_none();
             wanted.then(|| inner.local.roots().into_iter().find(|root| !inner.is_ending(*root))).flatten()
         };
         if let Some(root) = root {
@@ -62,7 +63,7 @@ impl VolumeLeases {
                 false => inner.is_fresh(dir),
             };
             let ends = match more {
-                true => inner.closing.contains(&dir),
+                true => inner.states.get(dir).is_closed(),
                 // A read lease in flight would replace this one.
                 false => inner.is_ending(dir) || inner.reads.acquiring.contains(&dir),
             };
@@ -73,7 +74,7 @@ impl VolumeLeases {
                 inner.contention.back_off(dir, Instant::now());
                 return;
             }
-            inner.acquiring = Some(dir);
+            inner.writes.acquiring = Some(dir);
             let numbers = match (more, inner.few_numbers()) {
                 (true, _) => REFILL_INODES,
                 (false, true) => INITIAL_INODES,
@@ -96,19 +97,19 @@ impl VolumeLeases {
         };
         {
             let mut inner = self.inner.lock();
-            inner.acquiring = None;
-            inner.fresh.retain(|(fresh, _)| *fresh != dir);
+            inner.writes.acquiring = None;
+            inner.writes.fresh.retain(|(fresh, _)| *fresh != dir);
             match (taken, op) {
                 (Ok(Outcome::Leased { first, dir: attr, now }), Op::Lease { numbers, .. }) => {
                     let now_here = Instant::now();
-                    inner.held_until.entry(dir).or_insert(sent + Duration::from_millis(LEASE_MS.into()));
+                    inner.writes.expiry.entry(dir).or_insert(sent + Duration::from_millis(LEASE_MS.into()));
                     let known = inner.local.root_of(dir) == Some(dir);
                     // If the lease is already recalled, the cache would outlive it.
-                    if !known && !inner.closing.contains(&dir) {
+                    if !known && !inner.states.get(dir).is_closed() {
                         // Data cached under a read lease is valid only if that lease has not expired.
                         if inner.reads.seen.has(dir) && !inner.reads.are_held(now_here) {
                             inner.reads.give_up(dir);
-                            inner.since.remove(&dir);
+                            inner.unchanged_since.remove(&dir);
                             inner.to_invalidate.push(dir);
                         }
                         inner.start_caching(dir, now_here);
@@ -126,11 +127,11 @@ impl VolumeLeases {
                         }
                         inner.begin_downgrade(dir);
                         // The local listing is incomplete, so stop serving even if the lease cannot be downgraded.
-                        inner.closing.insert(dir);
+                        inner.states.apply(dir, LeaseState::close);
                     }
                     // The estimate lags the group's time by the reply's latency, and never precedes a timestamp already
                     // issued.
-                    inner.set_clock(now, sent, now_here);
+                    inner.clock.set(now, sent, now_here);
                     inner.stats.taken += 1;
                 }
                 (Ok(_), _) => {}
@@ -177,7 +178,7 @@ impl VolumeLeases {
 
 impl Inner {
     pub(super) fn is_fresh(&self, dir: Ino) -> bool {
-        self.fresh.iter().any(|(fresh, _)| *fresh == dir)
+        self.writes.fresh.iter().any(|(fresh, _)| *fresh == dir)
     }
 
     /// Whether this client has just created the directory. A create in it, and with that a write lease, is likely to
@@ -185,7 +186,7 @@ impl Inner {
     pub(super) fn is_new(&self, dir: Ino, now: Instant) -> bool {
         let is_it =
             |(fresh, made): &(Ino, Instant)| *fresh == dir && now.saturating_duration_since(*made) < NEW_DIR_AGE;
-        self.fresh.iter().any(is_it)
+        self.writes.fresh.iter().any(is_it)
     }
 
     /// Whether an existing directory is worth a write lease. It is at once if the cache has its listing and shows that
@@ -207,18 +208,18 @@ impl Inner {
         if let Outcome::Created { attr, fresh: true } | Outcome::Removed { attr } = outcome {
             // This is the timestamp of its log entry. Mutations queued later must not be stamped earlier: they may
             // modify the same directory.
-            self.last = self.last.max(attr.ctime);
+            self.clock.observe(attr.ctime);
         }
         match (op, outcome) {
             (Op::Mkdir { .. }, Outcome::Created { attr: Attr { ino, kind: Kind::Directory, .. }, .. }) => {
-                if self.fresh.len() == MAX_FRESH_DIRS {
-                    self.fresh.pop_front();
+                if self.writes.fresh.len() == MAX_FRESH_DIRS {
+                    self.writes.fresh.pop_front();
                 }
-                self.fresh.push_back((*ino, now));
+                self.writes.fresh.push_back((*ino, now));
             }
             _ => {
                 if let Some(parent) = parent_of_new(op) {
-                    self.fresh.retain(|(fresh, _)| *fresh != parent);
+                    self.writes.fresh.retain(|(fresh, _)| *fresh != parent);
                 }
             }
         }

@@ -1,57 +1,62 @@
 //! Directory leases: the client's metadata cache and write-back queue.
 //!
-//! Under a read lease the client caches query results ([`read_cache`]), and can keep them across other clients' mutations if
-//! it receives an invalidation for each ([`watch`]). Under a write lease it executes mutations locally, with
-//! [`weft_core::namespace::lease::Local`], and queues them. One task sends the queue in batches ([`write_back`]); another
-//! renews the leases and receives recalls ([`renew`]).
+//! Under a read lease the client caches query results ([`read_cache`]), and can keep them across other clients'
+//! mutations if it receives an invalidation for each ([`watch`]). Under a write lease it executes mutations locally,
+//! with [`Local`], and queues them ([`queue`]). One task sends the queue in batches ([`write_back`]); another renews
+//! the leases and receives recalls ([`renew`]).
 //!
 //! A write lease is acquired with the first create in a directory that this client made. In an existing directory that
-//! has only files it is acquired after a few mutations ([`contention`]), or at once if the client has the read lease and a
-//! full listing.
+//! has only files it is acquired after a few mutations ([`contention`]), or at once if the client has the read lease
+//! and a full listing.
 //!
 //! Invariants:
-//! - No request is served locally after the lease has expired by the client's clock, or once its release has begun.
-//! - Downstream caches ([`invalidate`]) are invalidated before the lease is released ([`release`]).
+//! - No request is served locally after the lease has expired by the client's clock, or once it is closed ([`state`]).
+//! - Downstream caches ([`invalidate`]) are invalidated before a recalled lease is released ([`release`]).
 //! - Queued mutations reach the metadata group in the order in which they were acknowledged, and before any later
 //!   mutation that is sent directly.
 //! - A queued mutation is older than a second only while the group is unreachable; new mutations then block.
 
 mod acquire;
+mod clock;
 mod contention;
 mod invalidate;
+mod queue;
 mod read_cache;
 mod release;
 mod remove;
 mod renew;
 mod request;
+mod state;
 #[cfg(test)]
 mod tests;
+mod uploads;
 mod watch;
 mod write_back;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{ClientId, Ino, SpaceId, VolumeId};
-use weft_core::namespace::inode::ExtentBody;
-use weft_core::namespace::lease::{Held, Local};
+use weft_core::namespace::lease::Local;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::time::Timestamp;
 
+use self::clock::GroupClock;
 use self::contention::Contention;
 pub use self::invalidate::Forget;
 pub(crate) use self::invalidate::{BELIEVED, Listeners};
+use self::queue::WriteBackQueue;
 use self::read_cache::Reads;
+use self::state::LeaseStates;
+use self::uploads::Uploads;
 use self::watch::Watches;
-use self::write_back::MutationResult;
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::meta::Failed;
@@ -122,67 +127,42 @@ pub(crate) struct VolumeLeases {
     wake_renewal: Notify,
 }
 
+/// The lease state that one mutex guards.
 struct Inner {
-    reads: Reads,
-    /// For each lease, read or write: since when no other client can have changed what it covers.
-    since: BTreeMap<Ino, Instant>,
-    /// Whether write leases are enabled.
-    writes: bool,
-    local: Local,
-    queue: VecDeque<Queued>,
-    queued_bytes: usize,
-    /// The sequence numbers of the next mutation, and of the first one that the group has not applied.
-    next: u64,
-    applied_below: u64,
-    /// A caller is waiting for all mutations below this sequence number.
-    wanted_below: u64,
-    /// Leases that will be released once downstream caches are invalidated.
-    ending: BTreeSet<Ino>,
-    /// Directories for which that invalidation has yet to be requested.
+    states: LeaseStates,
+    /// Directories whose invalidation has yet to be sent to downstream caches.
     to_invalidate: Vec<Ino>,
-    /// Leases that are being released: no request under them is served locally.
-    closing: BTreeSet<Ino>,
-    /// The closing leases that will be downgraded to read leases.
-    lowering: BTreeSet<Ino>,
-    /// Leases under which a request is at the server, so that the local state may be out of date.
-    busy: BTreeSet<Ino>,
-    /// For each lease, the number of closed files that are still uploading.
-    uploading: BTreeMap<Ino, usize>,
-    /// The sequence numbers of those uploads, in the order of closing, and the next number.
-    uploads: BTreeSet<u64>,
-    next_upload: u64,
-    /// Leases whose release is in flight.
-    leaving: BTreeSet<Ino>,
-    /// Removed directories whose write lease has yet to be released, with the time of removal.
-    gone: BTreeMap<Ino, Instant>,
-    /// The directory whose write lease is being acquired.
-    acquiring: Option<Ino>,
-    /// Directories that this session created and that are still empty as far as it knows, with the time of creation.
-    fresh: VecDeque<(Ino, Instant)>,
+    /// For each lease, read or write: since when no other client can have changed what it covers.
+    unchanged_since: BTreeMap<Ino, Instant>,
+    reads: Reads,
+    writes: Writes,
+    /// The metadata under the write leases, with all queued mutations applied.
+    local: Local,
+    queue: WriteBackQueue,
+    uploads: Uploads,
+    clock: GroupClock,
     contention: Contention,
     watches: Watches,
-    /// The group's time at a local instant, and the last timestamp given to a mutation.
-    clock: Option<(Timestamp, Instant)>,
-    last: Timestamp,
-    /// How far the group's time may be ahead of `clock`: the round trip of the request that set it.
-    clock_error: Duration,
-    /// When each write lease expires unless it is renewed.
-    held_until: BTreeMap<Ino, Instant>,
+    /// Whether the renewal task is running.
     renewing: bool,
-    /// The files that the batch in flight modifies.
-    in_flight: Vec<Ino>,
-    /// The lowest counter among this session's chunks that the batch in flight references.
-    in_flight_chunk: Option<u64>,
     stats: LeaseStats,
 }
 
-struct Queued {
-    item: Held,
-    weight: usize,
-    bytes: usize,
-    since: Instant,
-    /// Set if a caller is waiting for the result. All other mutations have already been acknowledged.
-    waiter: Option<oneshot::Sender<MutationResult>>,
+/// The facts about write leases that are independent of their [`state::LeaseState`].
+#[derive(Default)]
+struct Writes {
+    enabled: bool,
+    /// When each lease expires unless it is renewed.
+    expiry: BTreeMap<Ino, Instant>,
+    /// The directory for which a lease, or more inode numbers, are being acquired.
+    acquiring: Option<Ino>,
+    /// Leases under which a request is at the server, so that the local state may be out of date.
+    busy: BTreeSet<Ino>,
+    /// Removed directories whose lease has yet to be released, with the time of removal.
+    removed: BTreeMap<Ino, Instant>,
+    /// Candidates for a lease: directories that this session created and that are still empty as far as it knows, with
+    /// the time of creation.
+    fresh: VecDeque<(Ino, Instant)>,
 }
 
 impl Leases {
@@ -371,7 +351,7 @@ impl Shared {
         let local = self.parts.clock.now();
         let Some(leases) = self.options.write_leases.then(|| self.leases.find(volume)).flatten() else { return local };
         let mut inner = leases.inner.lock();
-        if inner.local.is_new(ino) { inner.reconcile_time(local, Instant::now()) } else { local }
+        if inner.local.is_new(ino) { inner.clock.reconcile(local, Instant::now()) } else { local }
     }
 
     /// Makes the queued mutations of every volume durable.
@@ -384,15 +364,13 @@ impl Shared {
     }
 
     /// Registers a closed file whose data goes on uploading in the background. A recall of its write lease waits for
-    /// the upload. Returns `None` if the file was not created under a write lease, or the lease is being released.
+    /// the upload. Returns `None` if the file was not created under a write lease, or the lease is closed.
     pub(crate) fn begin_upload(&self, volume: VolumeId, ino: Ino) -> Option<Uploading> {
         let leases = self.options.write_leases.then(|| self.leases.find(volume)).flatten()?;
         let mut inner = leases.inner.lock();
-        let root = inner.local.root_of(ino).filter(|root| !inner.closing.contains(root) && inner.local.is_new(ino))?;
-        *inner.uploading.entry(root).or_default() += 1;
-        let number = inner.next_upload;
-        inner.next_upload += 1;
-        inner.uploads.insert(number);
+        let root =
+            inner.local.root_of(ino).filter(|root| !inner.states.get(*root).is_closed() && inner.local.is_new(ino))?;
+        let number = inner.uploads.begin(root);
         drop(inner);
         Some(Uploading { leases, root, number })
     }
@@ -401,18 +379,12 @@ impl Shared {
     /// through which other clients may find them, is then ordered after their data.
     pub(crate) async fn settle_closed(&self, volume: VolumeId) -> Result<()> {
         let Some(leases) = self.leases.find(volume) else { return Ok(()) };
-        let below = {
-            let inner = leases.inner.lock();
-            if inner.uploads.is_empty() {
-                return Ok(());
-            }
-            inner.next_upload
-        };
+        let Some(barrier) = leases.inner.lock().uploads.barrier() else { return Ok(()) };
         loop {
             let changed = leases.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if leases.inner.lock().uploads.first().is_none_or(|first| *first >= below) {
+            if leases.inner.lock().uploads.has_passed(barrier) {
                 return Ok(());
             }
             leases.session.check()?;
@@ -448,14 +420,8 @@ pub(crate) struct Uploading {
 impl Drop for Uploading {
     fn drop(&mut self) {
         let mut inner = self.leases.inner.lock();
-        inner.uploads.remove(&self.number);
-        if let Some(count) = inner.uploading.get_mut(&self.root) {
-            *count -= 1;
-            if *count == 0 {
-                inner.uploading.remove(&self.root);
-            }
-        }
-        let awaited = inner.closing.contains(&self.root);
+        inner.uploads.finish(self.root, self.number);
+        let awaited = inner.states.get(self.root).is_closed();
         drop(inner);
         self.leases.changed.notify_waiters();
         if awaited {
@@ -467,16 +433,9 @@ impl Drop for Uploading {
 impl VolumeLeases {
     /// Waits until every mutation queued so far is applied or lost.
     async fn flush(&self, shared: &Shared) -> Result<()> {
-        let below = {
-            let mut inner = self.inner.lock();
-            if inner.applied_below == inner.next {
-                return Ok(());
-            }
-            inner.wanted_below = inner.next;
-            inner.next
-        };
+        let Some(barrier) = self.inner.lock().queue.request_flush() else { return Ok(()) };
         self.wake_write_back.notify_one();
-        self.until(shared, |inner| inner.applied_below >= below).await
+        self.until(shared, |inner| inner.queue.has_passed(barrier)).await
     }
 
     /// Flushes the queue, then returns and clears the volume's last write-back error.
@@ -525,36 +484,18 @@ impl Inner {
     /// `writes` and `reads` enable the two kinds of lease.
     fn new((writes, reads): (bool, bool), volume: VolumeId, client: ClientId, space: SpaceId) -> Inner {
         Inner {
-            reads: Reads::new(reads, volume, space),
-            since: BTreeMap::new(),
-            writes,
-            local: Local::new(volume, client, space),
-            queue: VecDeque::new(),
-            queued_bytes: 0,
-            next: 0,
-            applied_below: 0,
-            wanted_below: 0,
-            ending: BTreeSet::new(),
+            states: LeaseStates::default(),
             to_invalidate: Vec::new(),
-            closing: BTreeSet::new(),
-            lowering: BTreeSet::new(),
-            busy: BTreeSet::new(),
-            uploading: BTreeMap::new(),
-            uploads: BTreeSet::new(),
-            next_upload: 0,
-            leaving: BTreeSet::new(),
-            gone: BTreeMap::new(),
-            acquiring: None,
-            fresh: VecDeque::new(),
+            unchanged_since: BTreeMap::new(),
+            reads: Reads::new(reads, volume, space),
+            writes: Writes { enabled: writes, ..Writes::default() },
+            local: Local::new(volume, client, space),
+            queue: WriteBackQueue::default(),
+            uploads: Uploads::default(),
+            clock: GroupClock::default(),
             contention: Contention::default(),
             watches: Watches::default(),
-            clock: None,
-            last: Timestamp::default(),
-            clock_error: Duration::ZERO,
-            held_until: BTreeMap::new(),
             renewing: false,
-            in_flight: Vec::new(),
-            in_flight_chunk: None,
             stats: LeaseStats::default(),
         }
     }
@@ -567,32 +508,8 @@ impl Shared {
     pub(crate) fn named_below(&self, session: &Session) -> u64 {
         let below = self.naming.below();
         let volumes = self.leases.volumes.lock();
-        let held = volumes.values().filter(|leases| leases.session.client == session.client).filter_map(|leases| {
-            let inner = leases.inner.lock();
-            let queued = inner.queue.iter().filter_map(|queued| lowest_chunk(&queued.item, session.client));
-            queued.chain(inner.in_flight_chunk).min()
-        });
+        let own = volumes.values().filter(|leases| leases.session.client == session.client);
+        let held = own.filter_map(|leases| leases.inner.lock().queue.lowest_chunk(session.client));
         held.min().unwrap_or(below).min(below)
     }
-}
-
-/// The file that a mutation creates or modifies.
-fn file_of(item: &Held) -> Option<Ino> {
-    item.new_ino.or(match &item.op {
-        Op::Commit(commit) => Some(commit.ino),
-        Op::Truncate { ino, .. } | Op::Setattr { ino, .. } | Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => {
-            Some(*ino)
-        }
-        _ => None,
-    })
-}
-
-/// The lowest counter among the chunks of `client` that a mutation references.
-fn lowest_chunk(item: &Held, client: ClientId) -> Option<u64> {
-    let Op::Commit(commit) = &item.op else { return None };
-    let own = commit.extents.iter().filter_map(|extent| match extent.body {
-        ExtentBody::Chunk { chunk, .. } => (chunk.client == client).then_some(chunk.counter),
-        _ => None,
-    });
-    own.min()
 }

@@ -296,7 +296,7 @@ impl Inner {
     /// Whether something is in flight that may let queries on the directory be served from the cache.
     fn is_pending(&self, dir: Ino, now: Instant) -> bool {
         // A lease that is being released can be reacquired afterwards.
-        let lease = self.reads.acquiring.contains(&dir) || self.closing.contains(&dir);
+        let lease = self.reads.acquiring.contains(&dir) || self.states.get(dir).is_closed();
         self.reads.in_flight.contains(&dir)
             || lease && self.contention.changed_recently(dir, now)
             || self.watches.is_changing(dir)
@@ -412,7 +412,7 @@ impl Inner {
     /// Whether a read lease can be requested: the directory has no lease, and none is being acquired or released.
     fn can_acquire_read(&self, dir: Ino) -> bool {
         let has = self.reads.seen.has(dir) || self.local.root_of(dir).is_some();
-        let comes = self.reads.acquiring.contains(&dir) || self.acquiring == Some(dir);
+        let comes = self.reads.acquiring.contains(&dir) || self.writes.acquiring == Some(dir);
         self.reads.enabled && !has && !comes && !self.is_ending(dir)
     }
 
@@ -434,7 +434,7 @@ impl Inner {
         if self.reads.enabled {
             self.reads.seen.lease(dir);
         }
-        self.since.entry(dir).or_insert(since);
+        self.unchanged_since.entry(dir).or_insert(since);
     }
 
     /// Applies a renewal: the number of times the group has revoked all of this session's read leases, and the new
@@ -452,7 +452,7 @@ impl Inner {
 
     /// The next time that a lease expires unless it is renewed.
     pub(super) fn next_expiry(&self, now: Instant) -> Option<Instant> {
-        self.held_until.values().copied().chain(self.reads.until).filter(|until| *until > now).min()
+        self.writes.expiry.values().copied().chain(self.reads.until).filter(|until| *until > now).min()
     }
 
     /// Handles a failed renewal. Expired read leases are abandoned, and downstream caches are invalidated for expired
@@ -462,8 +462,8 @@ impl Inner {
             self.abandon_reads();
         }
         for root in self.local.roots() {
-            let is_over = self.held_until.get(&root).is_none_or(|until| *until <= now);
-            if is_over && self.since.remove(&root).is_some() {
+            let is_over = self.writes.expiry.get(&root).is_none_or(|until| *until <= now);
+            if is_over && self.unchanged_since.remove(&root).is_some() {
                 self.to_invalidate.push(root);
             }
         }
@@ -490,10 +490,10 @@ impl Inner {
     /// `asked`.
     fn leased_for(&self, dir: Ino, asked: Instant, now: Instant) -> Duration {
         let (lease, until) = match self.local.root_of(dir) {
-            Some(root) => (root, self.held_until.get(&root).copied()),
+            Some(root) => (root, self.writes.expiry.get(&root).copied()),
             None => (dir, self.reads.until.filter(|_| self.reads.seen.has(dir))),
         };
-        let unchanged = self.since.get(&lease).is_some_and(|since| *since <= asked);
+        let unchanged = self.unchanged_since.get(&lease).is_some_and(|since| *since <= asked);
         match until {
             Some(until) if unchanged && !self.is_ending(lease) => until.saturating_duration_since(now).min(BELIEVED),
             _ => Duration::ZERO,

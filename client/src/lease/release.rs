@@ -1,4 +1,4 @@
-//! Releasing and downgrading leases.
+//! Releasing and downgrading leases: the side effects of the transitions in [`super::state`].
 //!
 //! Downstream caches are invalidated first, while the lease still serves requests. Otherwise the invalidation could
 //! deadlock with a request that waits for the release. Then local serving stops, the queue is flushed, and the lease is
@@ -19,6 +19,7 @@ use weft_core::limits::{LEASE_MS, MAX_LEASES_AT_ONCE};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 
+use super::state::LeaseState;
 use super::{Inner, VolumeLeases};
 use crate::client::Shared;
 use crate::error::Result;
@@ -29,14 +30,14 @@ const REMOVED_BATCH: usize = 16;
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
 
 impl Inner {
-    /// Whether the release of a lease has begun.
+    /// Whether the release or downgrade of a lease has begun.
     pub(super) fn is_ending(&self, dir: Ino) -> bool {
-        self.ending.contains(&dir) || self.closing.contains(&dir)
+        self.states.get(dir).is_ending()
     }
 
     /// Begins an orderly release.
     pub(super) fn begin_release(&mut self, dir: Ino) {
-        if !self.closing.contains(&dir) && self.ending.insert(dir) {
+        if self.states.apply(dir, LeaseState::begin_release) {
             self.to_invalidate.push(dir);
         }
     }
@@ -58,7 +59,7 @@ impl Inner {
         let below = self.local.dirs_under(dir);
         self.to_invalidate.extend(below);
         self.to_invalidate.push(dir);
-        self.lowering.remove(&dir);
+        self.states.apply(dir, LeaseState::cancel_downgrade);
         self.close(dir);
     }
 
@@ -72,9 +73,9 @@ impl Inner {
     pub(super) fn close(&mut self, dir: Ino) {
         if !broken::is(Variant::LeaseRemembered) {
             self.reads.give_up(dir);
-            self.since.remove(&dir);
+            self.unchanged_since.remove(&dir);
         }
-        self.closing.insert(dir);
+        self.states.apply(dir, LeaseState::close);
     }
 
     /// Begins to downgrade a write lease that conflicts with this client's own request, or to release it if there is no
@@ -84,8 +85,7 @@ impl Inner {
             return;
         }
         if self.reads.has_room(self.local.dirs_under(root).len()) {
-            self.lowering.insert(root);
-            self.closing.insert(root);
+            self.states.apply(root, LeaseState::begin_downgrade);
         } else {
             self.begin_release(root);
         }
@@ -94,11 +94,11 @@ impl Inner {
     /// Completes a downgrade: `taken` are the directories in `dirs` that now have a read lease. If the write lease
     /// `was_held` without a gap, cached data stays valid.
     fn finish_downgrade(&mut self, root: Ino, dirs: Vec<Ino>, taken: &BTreeSet<Ino>, was_held: bool, now: Instant) {
-        let since = self.since.get(&root).copied().filter(|_| was_held).unwrap_or(now);
+        let since = self.unchanged_since.get(&root).copied().filter(|_| was_held).unwrap_or(now);
         self.finish_release(root);
         for dir in dirs {
             self.reads.give_up(dir);
-            self.since.remove(&dir);
+            self.unchanged_since.remove(&dir);
             let goes_on = taken.contains(&dir);
             // If the new lease is already recalled, the cache would outlive it.
             if goes_on && !self.is_ending(dir) {
@@ -115,15 +115,15 @@ impl Inner {
     pub(super) fn removed(&mut self, dir: Ino, now: Instant) {
         self.local.give_up(dir);
         self.reads.give_up(dir);
-        self.since.remove(&dir);
-        self.held_until.remove(&dir);
-        self.lowering.remove(&dir);
-        self.gone.insert(dir, now);
+        self.unchanged_since.remove(&dir);
+        self.writes.expiry.remove(&dir);
+        self.states.apply(dir, LeaseState::cancel_downgrade);
+        self.writes.removed.insert(dir, now);
     }
 
     /// The time until the leases on removed directories are due for release, or `None` if none is waiting.
     pub(super) fn removed_due_in(&self, now: Instant) -> Option<Duration> {
-        let waiting = self.gone.iter().filter(|(dir, _)| !self.is_ending(**dir));
+        let waiting = self.writes.removed.iter().filter(|(dir, _)| !self.is_ending(**dir));
         let (count, oldest) = waiting.fold((0, now), |(count, oldest), (_, since)| (count + 1, oldest.min(*since)));
         match count {
             0 => None,
@@ -135,7 +135,7 @@ impl Inner {
     /// Begins to release the leases on removed directories, if they are due.
     pub(super) fn release_removed(&mut self, now: Instant) {
         if self.removed_due_in(now) == Some(Duration::ZERO) {
-            let gone: Vec<Ino> = self.gone.keys().copied().collect();
+            let gone: Vec<Ino> = self.writes.removed.keys().copied().collect();
             gone.into_iter().for_each(|dir| self.begin_release(dir));
         }
     }
@@ -148,12 +148,10 @@ impl Inner {
         if self.local.root_of(dir) == Some(dir) {
             self.local.give_up(dir);
         }
-        self.held_until.remove(&dir);
-        self.since.remove(&dir);
-        self.closing.remove(&dir);
-        self.lowering.remove(&dir);
-        self.leaving.remove(&dir);
-        self.gone.remove(&dir);
+        self.writes.expiry.remove(&dir);
+        self.unchanged_since.remove(&dir);
+        self.writes.removed.remove(&dir);
+        self.states.apply(dir, LeaseState::finish_release);
     }
 }
 
@@ -168,7 +166,7 @@ impl VolumeLeases {
             }
             let below = dirs.iter().flat_map(|dir| inner.local.dirs_under(*dir));
             let told: BTreeSet<Ino> = below.chain(dirs.iter().copied()).collect();
-            let removed: Vec<Ino> = told.iter().copied().filter(|dir| inner.gone.contains_key(dir)).collect();
+            let removed: Vec<Ino> = told.iter().copied().filter(|dir| inner.writes.removed.contains_key(dir)).collect();
             (dirs, told.into_iter().collect::<Vec<Ino>>(), removed)
         };
         match self.listeners.invalidate_dirs(self.volume, &told, &removed) {
@@ -186,7 +184,7 @@ impl VolumeLeases {
     fn on_invalidated(&self, dirs: &[Ino]) {
         let mut inner = self.inner.lock();
         for dir in dirs {
-            if inner.ending.remove(dir) {
+            if inner.states.apply(*dir, LeaseState::finish_invalidation) {
                 inner.close(*dir);
             }
         }
@@ -210,7 +208,7 @@ impl VolumeLeases {
     pub(super) async fn downgrade(&self, shared: &Shared, root: Ino, trial: &mut Trial) {
         let (mut dirs, held_until) = {
             let inner = self.inner.lock();
-            (inner.local.dirs_under(root), inner.held_until.get(&root).copied())
+            (inner.local.dirs_under(root), inner.writes.expiry.get(&root).copied())
         };
         // The root comes last: until then its write lease keeps other clients out of the subdirectories.
         dirs.retain(|dir| *dir != root);
@@ -235,11 +233,10 @@ impl VolumeLeases {
             inner.finish_downgrade(root, dirs, &taken, held_until.is_some_and(|until| now < until), now);
         } else {
             tracing::debug!(volume = %self.volume, %root, "could not downgrade a write lease");
-            inner.leaving.remove(&root);
             // The downgrade may have been applied. Stop serving, invalidate, then release the lease together with the
             // read leases acquired on its subdirectories.
             inner.abandon(root);
-            inner.ending.insert(root);
+            inner.states.apply(root, LeaseState::fail_downgrade);
             taken.into_iter().for_each(|dir| inner.begin_release(dir));
         }
         drop(inner);

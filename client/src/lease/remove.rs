@@ -53,13 +53,10 @@ impl VolumeLeases {
         let (attr, change, told) = {
             let (mut inner, now) = (self.inner.lock(), Instant::now());
             let Some(attr) = inner.local.empty(dir) else { return Ok(None) };
-            let (change, time) = (inner.reads.seen.begin(&op), inner.time(now));
-            inner.hold(Held { root: dir, new_ino: None, time, cred, op: op.clone() }, WEIGHT, now);
-            let (tell, told) = oneshot::channel();
-            if let Some(removal) = inner.queue.back_mut() {
-                removal.waiter = Some(tell);
-            }
-            inner.wanted_below = inner.next;
+            let (change, time) = (inner.reads.seen.begin(&op), inner.clock.time(now));
+            let (waiter, told) = oneshot::channel();
+            inner.queue.push(Held { root: dir, new_ino: None, time, cred, op: op.clone() }, WEIGHT, Some(waiter), now);
+            inner.queue.request_flush();
             (Attr { nlink: 0, ctime: time, ..attr }, change, told)
         };
         self.wake_write_back.notify_one();

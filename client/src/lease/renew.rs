@@ -88,7 +88,11 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                 Watching { volume: leases.volume, dirs: inner.watches.dirs(now), open: inner.watches.open() };
             let has_any = !watching.dirs.is_empty();
             let watches = std::mem::replace(&mut watched, has_any) || has_any || !watching.open.is_empty();
-            if roots.is_empty() && inner.acquiring.is_none() && !inner.reads.any() && inner.gone.is_empty() && !watches
+            if roots.is_empty()
+                && inner.writes.acquiring.is_none()
+                && !inner.reads.any()
+                && inner.writes.removed.is_empty()
+                && !watches
             {
                 inner.renewing = false;
                 return;
@@ -132,7 +136,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                     let (mut inner, now) = (leases.inner.lock(), Instant::now());
                     giving_up.iter().for_each(|dir| inner.recall(*dir, now));
                     for (_, dir) in &recalls.lost {
-                        let was_held = inner.held_until.remove(dir).is_some();
+                        let was_held = inner.writes.expiry.remove(dir).is_some();
                         inner.stats.lost += u64::from(was_held);
                         inner.abandon(*dir);
                         giving_up.push(*dir);
@@ -140,8 +144,8 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                     for root in roots.iter().filter(|root| !recalls.lost.contains(&(leases.volume, **root))) {
                         // Unless it was released during the poll.
                         if inner.local.root_of(*root) == Some(*root) {
-                            inner.held_until.insert(*root, sent + recalls.lease);
-                            inner.since.entry(*root).or_insert(now);
+                            inner.writes.expiry.insert(*root, sent + recalls.lease);
+                            inner.unchanged_since.entry(*root).or_insert(now);
                         }
                     }
                     inner.renew_reads(recalls.lost_shared, sent + recalls.lease);

@@ -1,22 +1,21 @@
 //! Request routing: a request is served locally, or sent to the server after the work that must precede it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::limits::MAX_LEASES;
 use weft_core::name::Name;
-use weft_core::namespace::inode::{Dirent, ExtentBody, Kind};
-use weft_core::namespace::lease::{Held, Tried, Way};
+use weft_core::namespace::inode::{Dirent, Kind};
+use weft_core::namespace::lease::{Tried, Way};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
-use weft_core::time::Timestamp;
 
-use super::{Inner, Queued, VolumeLeases};
+use super::queue::MAX_QUEUE_AGE;
+use super::{Inner, VolumeLeases};
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::meta::Failed;
@@ -27,12 +26,6 @@ const MAX_UNLINKS_WITHOUT_LEASE: u64 = 2;
 /// How many times a query waits for other callers' requests: for a release, an acquisition and a listing. The limit is
 /// needed because their results may be incomplete, or not usable with this caller's credentials.
 const MAX_JOINS: usize = 3;
-/// Limit on queued mutations; beyond it new ones block (backpressure).
-const MAX_QUEUED: usize = 4096;
-/// The same limit in bytes.
-const MAX_QUEUED_BYTES: usize = 16 << 20;
-/// New mutations block while the oldest queued one is older than this.
-const MAX_QUEUE_AGE: Duration = Duration::from_secs(1);
 
 /// The next step for a request.
 pub(super) enum Step<T> {
@@ -41,6 +34,7 @@ pub(super) enum Step<T> {
     Server,
     /// Flush the queue and send it to the server, blocking other requests under these write leases meanwhile.
     PassThrough(Vec<Ino>),
+    /// Downgrade or release these write leases first.
     Break(Vec<Ino>),
     /// Acquire a write lease on the directory, or reserve more inode numbers under one.
     AcquireWrite(Ino),
@@ -70,7 +64,7 @@ impl VolumeLeases {
             self.session.check().map_err(sure)?;
             let (step, sooner) = {
                 let mut inner = self.inner.lock();
-                (inner.route_mutation(cred, op, Instant::now()), inner.is_sooner_due())
+                (inner.route_mutation(cred, op, Instant::now()), inner.queue.is_sooner_due())
             };
             match step {
                 Step::Answer(answer) => {
@@ -191,13 +185,13 @@ impl VolumeLeases {
     pub(super) fn mark_busy(self: &Arc<Self>, roots: &[Ino]) -> Option<BusyGuard> {
         let mut inner = self.inner.lock();
         let shut = |root: &Ino| {
-            let closing = inner.closing.contains(root) && !inner.uploading.contains_key(root);
-            closing || inner.busy.contains(root) || inner.leaving.contains(root)
+            let state = inner.states.get(*root);
+            state.is_closed() && !inner.uploads.any_under(*root) || state.is_sent() || inner.writes.busy.contains(root)
         };
         if roots.iter().any(shut) {
             return None;
         }
-        inner.busy.extend(roots);
+        inner.writes.busy.extend(roots);
         Some(BusyGuard { leases: self.clone(), roots: roots.to_vec() })
     }
 }
@@ -210,7 +204,7 @@ pub(super) struct BusyGuard {
 
 impl Drop for BusyGuard {
     fn drop(&mut self) {
-        self.leases.inner.lock().busy.retain(|root| !self.roots.contains(root));
+        self.leases.inner.lock().writes.busy.retain(|root| !self.roots.contains(root));
         self.leases.changed.notify_waiters();
         // A lease that was recalled meanwhile can be released now.
         self.leases.wake_write_back.notify_one();
@@ -229,16 +223,16 @@ impl Inner {
             Way::Through(roots) => Step::PassThrough(roots),
             Way::Break(roots) => Step::Break(roots),
             Way::Here(root) if !self.is_open(root, now) && !self.may_join(root, op, now) => Step::Wait,
-            Way::Here(_) if self.is_full(now) => Step::Wait,
+            Way::Here(_) if self.queue.is_full(now) => Step::Wait,
             Way::Here(root) if parent_of_new(op).is_some() && self.local.numbers_left() == 0 => {
                 Step::AcquireWrite(root)
             }
             Way::Here(root) => {
-                let time = self.time(now);
+                let time = self.clock.time(now);
                 match self.local.apply(root, time, cred, op) {
                     Tried::Done(outcome, item, weight) => {
                         self.stats.held += 1;
-                        self.hold(*item, weight, now);
+                        self.queue.push(*item, weight, None, now);
                         Step::Answer(Ok(outcome))
                     }
                     Tried::Refused(refusal) => Step::Answer(Err(refusal)),
@@ -258,13 +252,13 @@ impl Inner {
             let (meant, empty) = (self.directory(*parent, name, now), self.local.empty_in(*parent));
             return match meant {
                 Some(dir) if !empty.contains(&dir) => Step::Server,
-                Some(dir) if self.is_open(dir, now) && !self.is_full(now) => Step::Remove(dir),
+                Some(dir) if self.is_open(dir, now) && !self.queue.is_full(now) => Step::Remove(dir),
                 _ if empty.is_empty() => Step::Server,
                 // The target may be one of them, and the server would have to recall it.
                 _ => Step::Break(empty),
             };
         }
-        if !self.writes {
+        if !self.writes.enabled {
             return Step::Server;
         }
         if let Op::Unlink { parent, .. } = op
@@ -274,7 +268,7 @@ impl Inner {
             return Step::Server;
         }
         let roots = self.local.roots();
-        let full = roots.len() + self.gone.len() >= MAX_LEASES;
+        let full = roots.len() + self.writes.removed.len() >= MAX_LEASES;
         let is_fresh = |dir: &Ino| self.is_fresh(*dir) && parent_of_new(op).is_some();
         let is_free = |dir: &Ino| !self.reads.acquiring.contains(dir) && !self.is_ending(*dir);
         match changed_in(op).filter(|dir| is_free(dir) && (is_fresh(dir) || self.is_worth_leasing(*dir, full, now))) {
@@ -315,63 +309,21 @@ impl Inner {
 
     /// Whether requests under a write lease may be served locally now.
     fn is_open(&self, root: Ino, now: Instant) -> bool {
-        self.is_held(root, now) && !self.closing.contains(&root)
+        self.is_held(root, now) && !self.states.get(root).is_closed()
     }
 
+    /// Whether a write lease has not expired and is not busy with a request at the server.
     pub(super) fn is_held(&self, root: Ino, now: Instant) -> bool {
-        self.held_until.get(&root).is_some_and(|until| now < *until) && !self.busy.contains(&root)
+        self.writes.expiry.get(&root).is_some_and(|until| now < *until) && !self.writes.busy.contains(&root)
     }
 
-    /// Whether a mutation may still be queued under a closing lease. That is so for the commit of an already closed
+    /// Whether a mutation may still be queued under a closed lease. That is so for the commit of an already closed
     /// file, for which the release waits.
     fn may_join(&self, root: Ino, op: &Op, now: Instant) -> bool {
         matches!(op, Op::Commit(_))
             && self.is_held(root, now)
-            && self.uploading.contains_key(&root)
-            && !self.leaving.contains(&root)
-    }
-
-    fn is_full(&self, now: Instant) -> bool {
-        self.queue.len() >= MAX_QUEUED
-            || self.queued_bytes >= MAX_QUEUED_BYTES
-            || self.queue.front().is_some_and(|oldest| now.saturating_duration_since(oldest.since) >= MAX_QUEUE_AGE)
-    }
-
-    /// The estimate of the group's time. It is monotonic.
-    pub(super) fn time(&mut self, now: Instant) -> Timestamp {
-        if let Some((time, at)) = self.clock {
-            self.last = self.last.max(time.after(now.saturating_duration_since(at)));
-        }
-        self.last
-    }
-
-    /// The time closest to `local` that the group's clock may show `now`. The clock runs on from there: later changes must
-    /// not get this same time until it has caught up.
-    pub(super) fn reconcile_time(&mut self, local: Timestamp, now: Instant) -> Timestamp {
-        let Some((time, at)) = self.clock else { return local };
-        let running = time.after(now.saturating_duration_since(at));
-        let latest = running.after(self.clock_error);
-        if local > running {
-            let lead = Duration::from_nanos(u64::try_from(nanos(local.min(latest)) - nanos(running)).unwrap_or(0));
-            self.clock = Some((running.after(lead), now));
-            self.clock_error -= lead;
-        }
-        self.time(now)
-    }
-
-    /// Takes the group's `time` from a reply to a request that was `sent` and came back `now`. A late reply must not set
-    /// the clock back: changes would all get the same timestamp until it had caught up.
-    pub(super) fn set_clock(&mut self, time: Timestamp, sent: Instant, now: Instant) {
-        let running = self.clock.map_or(time, |(earlier, at)| earlier.after(now.saturating_duration_since(at)));
-        self.clock = Some((running.min(time.after(now.saturating_duration_since(sent))).max(time), now));
-        self.clock_error = now.saturating_duration_since(sent);
-    }
-
-    pub(super) fn hold(&mut self, item: Held, weight: usize, now: Instant) {
-        let bytes = 256 + bytes_of(&item.op);
-        self.queued_bytes += bytes;
-        self.queue.push_back(Queued { item, weight, bytes, since: now, waiter: None });
-        self.next += 1;
+            && self.uploads.any_under(root)
+            && !self.states.get(root).is_sent()
     }
 }
 
@@ -390,27 +342,6 @@ pub(super) fn changed_in(op: &Op) -> Option<Ino> {
     }
 }
 
-/// The approximate size of an operation's payload.
-fn bytes_of(op: &Op) -> usize {
-    match op {
-        Op::Commit(commit) => commit
-            .extents
-            .iter()
-            .map(|extent| match &extent.body {
-                ExtentBody::Inline(bytes) => 32 + bytes.len(),
-                _ => 64,
-            })
-            .sum(),
-        Op::SetXattr { value, .. } => value.len(),
-        Op::Symlink { target, .. } => target.len(),
-        _ => 0,
-    }
-}
-
-fn nanos(time: Timestamp) -> i128 {
-    i128::from(time.secs) * 1_000_000_000 + i128::from(time.nanos)
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::tests::{DIR, inner};
@@ -419,7 +350,7 @@ mod tests {
     #[test]
     fn mutation_goes_to_the_server_when_removed_directories_hold_all_leases() {
         let (mut inner, cred, now) = (inner(), Cred::root(), Instant::now());
-        inner.fresh.push_back((DIR, now));
+        inner.writes.fresh.push_back((DIR, now));
         let op = Op::Mkdir { parent: DIR, name: Name::parse("new").expect("a name"), mode: 0o755 };
         assert!(matches!(inner.route_mutation(&cred, &op, now), Step::AcquireWrite(dir) if dir == DIR));
         (0..MAX_LEASES as u64).for_each(|nth| inner.removed(Ino(100 + nth), now));

@@ -30,7 +30,7 @@ fn queued_mutation_is_not_stamped_before_an_earlier_direct_one() {
     let (mut inner, now) = (inner(), Instant::now());
     let time = |secs| Timestamp { secs, nanos: 0 };
     // The reply took a second, which the client does not know.
-    inner.clock = Some((time(100), now));
+    inner.clock.set(time(100), now, now);
     let attr = Attr {
         volume: VolumeId(1),
         ino: Ino(9),
@@ -57,12 +57,12 @@ fn queued_mutation_is_not_stamped_before_an_earlier_direct_one() {
     let op = Op::Unlink { parent: DIR, name: Name::parse("file").expect("a name") };
     let later = now + Duration::from_secs(1);
     inner.observe_mutation(&op, &Outcome::Removed { attr }, later);
-    assert_eq!(inner.time(later), time(102));
-    assert_eq!(inner.time(now + Duration::from_secs(5)), time(105));
+    assert_eq!(inner.clock.time(later), time(102));
+    assert_eq!(inner.clock.time(now + Duration::from_secs(5)), time(105));
 
     // A reply that took three seconds does not stop the clock.
-    inner.set_clock(time(102), now + Duration::from_secs(2), now + Duration::from_secs(5));
-    assert_eq!(inner.time(now + Duration::from_secs(6)), time(106));
+    inner.clock.set(time(102), now + Duration::from_secs(2), now + Duration::from_secs(5));
+    assert_eq!(inner.clock.time(now + Duration::from_secs(6)), time(106));
 }
 
 #[test]
@@ -73,10 +73,10 @@ fn write_gets_a_timestamp_that_its_commit_can_keep() {
     // The local clock is behind the group's, within the round trip of it, or ahead.
     for (local, stamp) in [(0, 500), (510, 510), (9000, 520)] {
         let mut inner = inner();
-        inner.set_clock(at(500), sent, now);
-        assert_eq!(inner.reconcile_time(at(local), now), at(stamp));
-        assert_eq!(inner.time(now), at(stamp));
-        assert_eq!(inner.time(now + Duration::from_millis(1)), at(stamp + 1), "the clock keeps running");
-        assert_eq!(inner.reconcile_time(at(9000), now + Duration::from_millis(2)), at(522));
+        inner.clock.set(at(500), sent, now);
+        assert_eq!(inner.clock.reconcile(at(local), now), at(stamp));
+        assert_eq!(inner.clock.time(now), at(stamp));
+        assert_eq!(inner.clock.time(now + Duration::from_millis(1)), at(stamp + 1), "the clock keeps running");
+        assert_eq!(inner.clock.reconcile(at(9000), now + Duration::from_millis(2)), at(522));
     }
 }
