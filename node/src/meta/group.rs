@@ -76,6 +76,16 @@ pub struct Group {
     mirror_changed: Arc<Notify>,
 }
 
+/// The state that [`Group::propose_within`] keeps across its attempts.
+struct Proposal<'a> {
+    entry: Entry,
+    deadline: Instant,
+    /// Blocks new grants of the recalled leases until the proposal ends.
+    claim: Claim<'a>,
+    /// Steps spent so far on pending truncations.
+    truncation_steps: usize,
+}
+
 impl Group {
     pub(crate) fn new(
         id: GroupId,
@@ -169,52 +179,62 @@ impl Group {
         limit: Duration,
     ) -> Result<Outcome, Refusal> {
         let deadline = Instant::now() + limit;
-        let volume = match &command {
-            Command::Op { volume, .. } => Some(*volume),
-            _ => None,
-        };
-        let asker = match &command {
-            // A mirror operation affects every client, including the caller.
-            Command::Op { op, .. } if !matches!(op, Op::Mirror(_)) => {
-                Asker { client: caller.as_ref().map(|caller| caller.client), changes: true }
-            }
-            _ => Asker::GROUP,
-        };
         let mut claim = self.claims.begin();
         self.quiesce(&mut claim, caller.as_ref(), &command, deadline).await?;
-        let mut entry = Entry { time: Timestamp::default(), caller, command };
-        let mut steps = 0;
+        let entry = Entry { time: Timestamp::default(), caller, command };
+        let mut proposal = Proposal { entry, deadline, claim, truncation_steps: 0 };
         loop {
-            let result = match self.precheck_lock(&entry).await? {
-                Some(refusal) => Err(refusal),
-                None => self.propose_with_invalidation(&mut entry, deadline).await,
+            let refusal = match self.attempt(&mut proposal.entry, deadline).await {
+                Ok(outcome) => return Ok(outcome),
+                Err(refusal) => refusal,
             };
-            if result.is_ok() && matches!(entry.command, Command::Op { op: Op::Mirror(_), .. }) {
-                self.mirror_changed.notify_waiters();
-            }
-            if let (Err(Refusal::Locked { ino, client, space, yields }), Some(volume)) = (&result, volume) {
-                match self.resolve_lock_conflict((volume, *ino), (*client, *space), *yields, deadline).await? {
-                    true => continue,
-                    false => return result,
-                }
-            }
-            // A request for a lease never recalls another client's lease: the caller continues without one.
-            if let Err(Refusal::Leased { volume, dir }) = result
-                && !matches!(entry.command, Command::Op { op: Op::Lease { .. }, .. })
-            {
-                self.recall_for(&mut claim, &entry.command, (volume, dir), asker, deadline).await?;
-                continue;
-            }
-            if let Err(Refusal::Undoing { volume }) = result {
-                self.undo(volume, deadline).await?;
-                continue;
-            }
-            let (Err(Refusal::CutPending { ino }), Some(volume)) = (&result, volume) else { return result };
-            let ino = *ino;
-            if !self.finish_truncation(&mut claim, (volume, ino), deadline, &mut steps).await? {
-                return result;
+            if !self.resolve_conflict(&mut proposal, &refusal).await? {
+                return Err(refusal);
             }
         }
+    }
+
+    /// Proposes an entry once, unless it requests a lock that is known to conflict.
+    async fn attempt(&self, entry: &mut Entry, deadline: Instant) -> Result<Outcome, Refusal> {
+        if let Some(refusal) = self.precheck_lock(entry).await? {
+            return Err(refusal);
+        }
+        let outcome = self.propose_with_invalidation(entry, deadline).await?;
+        if matches!(entry.command, Command::Op { op: Op::Mirror(_), .. }) {
+            self.mirror_changed.notify_waiters();
+        }
+        Ok(outcome)
+    }
+
+    /// Removes the cause of a failed attempt, if the leader can. Returns whether to retry.
+    async fn resolve_conflict(&self, proposal: &mut Proposal<'_>, refusal: &Refusal) -> Result<bool, Refusal> {
+        let deadline = proposal.deadline;
+        match (refusal, &proposal.entry.command) {
+            (&Refusal::Locked { ino, client, space, yields }, &Command::Op { volume, .. }) => {
+                self.resolve_lock_conflict((volume, ino), (client, space), yields, deadline).await
+            }
+            (&Refusal::Leased { volume, dir }, _) => self.resolve_lease_conflict(proposal, (volume, dir)).await,
+            (&Refusal::Undoing { volume }, _) => self.undo(volume, deadline).await.map(|()| true),
+            (&Refusal::CutPending { ino }, &Command::Op { volume, .. }) => {
+                self.finish_truncation(proposal, (volume, ino)).await
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Recalls the leases that conflict with a proposal. Returns whether to retry.
+    async fn resolve_lease_conflict(&self, proposal: &mut Proposal<'_>, dir: InodeKey) -> Result<bool, Refusal> {
+        let Entry { caller, command, .. } = &proposal.entry;
+        let asker = match command {
+            // A request for a lease never recalls another client's lease: the caller continues without one.
+            Command::Op { op: Op::Lease { .. }, .. } => return Ok(false),
+            // A mirror operation affects every client, including the caller.
+            Command::Op { op: Op::Mirror(_), .. } => Asker::GROUP,
+            Command::Op { .. } => Asker { client: caller.as_ref().map(|caller| caller.client), changes: true },
+            _ => Asker::GROUP,
+        };
+        self.recall_for(&mut proposal.claim, command, dir, asker, proposal.deadline).await?;
+        Ok(true)
     }
 
     /// Proposes a background step. Keep `claim` across consecutive steps, or readers reacquire their leases in between.
@@ -262,16 +282,11 @@ impl Group {
     }
 
     /// Proposes steps to finish a file's pending truncation. Returns whether it is finished.
-    async fn finish_truncation(
-        &self,
-        claim: &mut Claim<'_>,
-        (volume, ino): InodeKey,
-        deadline: Instant,
-        steps: &mut usize,
-    ) -> Result<bool, Refusal> {
-        while *steps < MAX_TRUNCATION_STEPS {
-            *steps += 1;
-            match self.step(claim, Step::FinishCut { volume, ino }, deadline, deadline).await? {
+    async fn finish_truncation(&self, proposal: &mut Proposal<'_>, (volume, ino): InodeKey) -> Result<bool, Refusal> {
+        let deadline = proposal.deadline;
+        while proposal.truncation_steps < MAX_TRUNCATION_STEPS {
+            proposal.truncation_steps += 1;
+            match self.step(&mut proposal.claim, Step::FinishCut { volume, ino }, deadline, deadline).await? {
                 Outcome::Stepped { more: true } => {}
                 _ => return Ok(true),
             }
