@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use prometheus_client::encoding::{EncodeLabelSet, text};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::Registry;
+use prometheus_client::registry::{Metric, Registry};
 use tokio::time::Instant;
 
 use crate::chunk::ChunkHealth;
@@ -250,6 +251,37 @@ fn latency() -> Histogram {
     Histogram::new(exponential_buckets(50e-6, 2.0, 19))
 }
 
+/// Released metric names that have a standard replacement, as (old, new). Both are exported.
+const RENAMED: &[(&str, &str)] = &[
+    ("authority_left_seconds", "ca_certificate_left_seconds"),
+    ("chunk_bad_sums", "chunk_checksum_errors"),
+    ("chunk_bytes_given_back", "chunk_reclaimed_bytes"),
+    ("chunk_segments_set_aside", "chunk_segments_quarantined"),
+    ("chunks_ill", "chunks_awaiting_repair"),
+    ("chunks_not_trusted", "chunk_capability_errors"),
+    ("chunks_reread", "chunks_scrubbed"),
+    ("lease_notices", "lease_invalidations"),
+    ("leases_given", "leases_granted"),
+    ("mirror_given_bytes", "mirror_served_bytes"),
+    ("site_map_version", "cluster_map_version"),
+    ("site_nodes_up", "cluster_nodes_up"),
+    ("site_pgs_degraded", "cluster_pgs_degraded"),
+    ("trust_crowded", "auth_throttled"),
+    ("trust_denied", "auth_denied"),
+    ("trust_forbidden", "auth_permission_errors"),
+    ("trust_refused", "auth_handshake_errors"),
+];
+
+/// Registers a metric, and also under its deprecated name if it has one. Clones of a metric share its value.
+fn register(registry: &mut Registry, name: &str, help: &str, metric: &(impl Metric + Clone)) {
+    registry.register(name, help, metric.clone());
+    if let Some((old, _)) = RENAMED.iter().find(|(_, new)| *new == name) {
+        let suffix = if matches!(metric.metric_type(), MetricType::Counter) { "_total" } else { "" };
+        // The registry adds the full stop.
+        registry.register(*old, format!("Deprecated: use weft_{name}{suffix}"), metric.clone());
+    }
+}
+
 impl Metrics {
     /// Registers all metrics, at zero.
     pub fn new() -> Metrics {
@@ -272,7 +304,7 @@ impl Metrics {
         );
         let mut of_group = |name: &str, help: &str| {
             let family = GroupGauges::default();
-            registry.register(name, help, family.clone());
+            register(&mut registry, name, help, &family);
             family
         };
         let leads = of_group("raft_leader", "1 if this node is the leader of the metadata group");
@@ -285,7 +317,7 @@ impl Metrics {
             of_group("raft_rebuilding", "1 while the replica rebuilds its lost records from a Raft snapshot");
         let mut of_mirror = |name: &str, help: &str| {
             let family = MirrorGauges::default();
-            registry.register(name, help, family.clone());
+            register(&mut registry, name, help, &family);
             family
         };
         let mirror_lag_s = of_mirror("mirror_lag_seconds", "Upper bound on a mirror's replication lag");
@@ -296,7 +328,7 @@ impl Metrics {
             of_mirror("mirror_sent_bytes", "File data sent to a mirror in its current or last transfer");
         let mut level = |name: &str, help: &str| {
             let level = IntGauge::default();
-            registry.register(name, help, level.clone());
+            register(&mut registry, name, help, &level);
             level
         };
         let total_bytes = level("disk_total_bytes", "Size of the file system that holds the data directory");
@@ -307,19 +339,21 @@ impl Metrics {
         let disk_failed = level("disk_failed", "1 while chunks, the Raft log or the records cannot be written");
         let rebuilt_index = level("chunk_index_rebuilt", "1 if the chunk index was rebuilt at startup");
         let set_aside =
-            level("chunk_segments_set_aside", "Chunk segments quarantined at startup because of corrupt headers");
+            level("chunk_segments_quarantined", "Chunk segments quarantined at startup because of corrupt headers");
         let lease_left_ms = level("lease_left_ms", "Remaining time of the chunk server's lease, in milliseconds");
-        let map_version = level("site_map_version", "Version of this node's cluster map");
-        let nodes_up = level("site_nodes_up", "Nodes that are up in this node's cluster map");
+        let map_version = level("cluster_map_version", "Version of this node's cluster map");
+        let nodes_up = level("cluster_nodes_up", "Nodes that are up in this node's cluster map");
         let pgs_degraded =
-            level("site_pgs_degraded", "Placement groups with fewer serving members than their replication factor");
+            level("cluster_pgs_degraded", "Placement groups with fewer serving members than their replication factor");
         let certificate_left_s =
             level("certificate_left_seconds", "Time until this node's certificate expires; 0 in a plaintext cluster");
-        let authority_left_s =
-            level("authority_left_seconds", "Time until the newest CA certificate expires; 0 in a plaintext cluster");
+        let authority_left_s = level(
+            "ca_certificate_left_seconds",
+            "Time until the newest CA certificate expires; 0 in a plaintext cluster",
+        );
         let users_expiring =
             level("users_expiring", "Users whose credential expires within two weeks or expired recently");
-        let chunks_ill = level("chunks_ill", "Corrupt or missing chunks that await repair");
+        let chunks_ill = level("chunks_awaiting_repair", "Corrupt or missing chunks that await repair");
         let chunks_unhealed =
             level("chunks_unhealed", "Corrupt or missing chunks for which no other member has an intact copy");
         let catch_up_chunks =
@@ -327,17 +361,18 @@ impl Metrics {
         let catch_up_bytes = level("catch_up_bytes", "Size of the chunks still to be backfilled");
         let mut counter = |name: &str, help: &str| {
             let counter = Counter::default();
-            registry.register(name, help, counter.clone());
+            register(&mut registry, name, help, &counter);
             counter
         };
-        let trust_denied = counter("trust_denied", "Calls denied by authentication or authorisation");
-        let trust_refused = counter("trust_refused", "Peers that failed certificate verification or the TLS handshake");
-        let trust_forbidden = counter("trust_forbidden", "Calls denied by file permissions, ACLs or ownership");
-        let trust_crowded = counter("trust_crowded", "Connections and requests shed because of a concurrency limit");
+        let trust_denied = counter("auth_denied", "Calls denied by authentication or authorisation");
+        let trust_refused =
+            counter("auth_handshake_errors", "Peers that failed certificate verification or the TLS handshake");
+        let trust_forbidden = counter("auth_permission_errors", "Calls denied by file permissions, ACLs or ownership");
+        let trust_crowded = counter("auth_throttled", "Connections and requests shed because of a concurrency limit");
         let chunks_not_trusted =
-            counter("chunks_not_trusted", "Chunk requests rejected for lack of a valid capability");
+            counter("chunk_capability_errors", "Chunk requests rejected for lack of a valid capability");
         let mirror_given_bytes =
-            counter("mirror_given_bytes", "Chunk data sent to mirrors on other sites, before compression");
+            counter("mirror_served_bytes", "Chunk data sent to mirrors on other sites, before compression");
         let mirror_link_bytes =
             counter("mirror_link_bytes", "Chunk data sent to mirrors on other sites, after compression");
         let chunk_puts = counter("chunk_puts", "Chunks stored by put requests");
@@ -352,24 +387,24 @@ impl Metrics {
         );
         let extents_compacted = counter("extents_compacted", "Inline extents compacted into chunks");
         let bytes_compacted = counter("bytes_compacted", "Bytes of inline extents compacted into chunks");
-        let leases_given = counter("leases_given", "Directory leases granted to clients");
+        let leases_given = counter("leases_granted", "Directory leases granted to clients");
         let leases_recalled = counter("leases_recalled", "Directory leases recalled from clients");
         let lease_notices =
-            counter("lease_notices", "Mutations that sent invalidations instead of recalling read leases");
+            counter("lease_invalidations", "Mutations that sent invalidations instead of recalling read leases");
         let leases_expired = counter("leases_expired", "Directory leases revoked from unresponsive clients");
         let lease_waits = counter("lease_waits", "Requests that waited for other clients' directory leases");
         let lease_waited_ms =
             counter("lease_waited_ms", "Time that requests spent waiting for leases, in milliseconds");
         let chunk_bytes_given_back =
-            counter("chunk_bytes_given_back", "Space of chunk segments returned to the file system");
-        let bad_sums = counter("chunk_bad_sums", "Chunk blocks that failed checksum verification on disk");
+            counter("chunk_reclaimed_bytes", "Space of chunk segments returned to the file system");
+        let bad_sums = counter("chunk_checksum_errors", "Chunk blocks that failed checksum verification on disk");
         let lost_logs =
             counter("raft_lost_logs", "Raft logs that this data directory has discarded as corrupt or lost");
         let lost_records = counter(
             "meta_lost_records",
             "Times that a group's records were found corrupt or missing and were discarded",
         );
-        let chunks_reread = counter("chunks_reread", "Chunks verified by the scrub");
+        let chunks_reread = counter("chunks_scrubbed", "Chunks verified by the scrub");
         let chunks_damaged = counter("chunks_damaged", "Chunks found corrupt on disk");
         let chunks_missing = counter("chunks_missing", "Chunks found missing here that other members have");
         let chunks_healed = counter("chunks_healed", "Corrupt or missing chunks repaired from other members");
@@ -748,6 +783,74 @@ mod tests {
         }
         for made_up in ["/weft.v1.Meta/Apply7", "/weft.v1.Meta/", "/weft.v2.Meta/Apply", "/weft.v1.other", ""] {
             assert_eq!(rpc_name(made_up), "other", "{made_up}");
+        }
+    }
+
+    /// The name to query and the type of each metric on a page.
+    fn exported(page: &str) -> Vec<(String, &str)> {
+        let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+        let suffix = |kind: &str| match kind {
+            "counter" => "_total",
+            "info" => "_info",
+            _ => "",
+        };
+        types.map(|(name, kind)| (format!("{name}{}", suffix(kind)), kind)).collect()
+    }
+
+    /// A page on which every metric has a sample, and every renamed one a value of its own.
+    fn full_page() -> String {
+        let metrics = Metrics::new();
+        metrics.record_request("Meta/Apply", "ok", std::time::Duration::ZERO);
+        metrics.gave(1, 0);
+        let node = NodeMetrics {
+            authority_left_s: 2,
+            bad_sums: 3,
+            chunk_bytes_given_back: 4,
+            set_aside: 5,
+            chunks_not_trusted: 6,
+            chunk_health: ChunkHealth { waiting: 7, reread: 8, ..ChunkHealth::default() },
+            leases: LeaseMetrics { noticed: 9, given: 10, ..LeaseMetrics::default() },
+            map_version: 11,
+            nodes_up: 12,
+            pgs_degraded: 13,
+            trust_crowded: 14,
+            trust_denied: 15,
+            trust_forbidden: 16,
+            trust_refused: 17,
+            ..NodeMetrics::default()
+        };
+        metrics.page(node, &[GroupMetrics::default()], &[MirrorMetrics::default()])
+    }
+
+    #[test]
+    fn renamed_metrics_are_exported_under_both_names_with_equal_values() {
+        let page = full_page();
+        let value = |name: &str| page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        for (old, new) in RENAMED {
+            let suffix = if page.contains(&format!("# TYPE weft_{new} counter\n")) { "_total" } else { "" };
+            let current = value(&format!("weft_{new}{suffix}"));
+            assert!(current.is_some_and(|value| value != "0"), "{new} has no value in\n{page}");
+            assert_eq!(value(&format!("weft_{old}{suffix}")), current, "{old}");
+            assert!(page.contains(&format!("# HELP weft_{old} Deprecated: use weft_{new}{suffix}.\n")), "{page}");
+        }
+    }
+
+    #[test]
+    fn the_reference_lists_exactly_the_exported_metrics() {
+        let mut listed = Vec::new();
+        for row in include_str!("../../docs/reference/metrics.md").lines().filter(|row| row.starts_with("| `weft_")) {
+            let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
+            let ["", name, kind, _labels, _meaning, deprecated, ""] = cells[..] else { panic!("malformed row: {row}") };
+            listed
+                .extend([name, deprecated].iter().filter(|name| !name.is_empty()).map(|name| (name.to_string(), kind)));
+        }
+        let page = full_page();
+        let exported = exported(&page);
+        for metric in &exported {
+            assert!(listed.contains(metric), "{metric:?} is missing from docs/reference/metrics.md");
+        }
+        for metric in &listed {
+            assert!(exported.contains(metric), "{metric:?} is documented but not exported");
         }
     }
 }
