@@ -59,13 +59,20 @@ fn did_you_mean(nearest: &Option<String>) -> String {
 }
 
 /// Defines a settings struct with its defaults, and reuses its doc comments as the template's comments.
+///
+/// A released key is renamed with `#[serde(rename = "new", alias = "old")]`: the template prints the new key, and both
+/// are accepted.
 macro_rules! settings {
-    ($(#[doc = $about:literal])* $name:ident { $($(#[doc = $doc:literal])* $field:ident: $type:ty = $default:expr,)* }) => {
+    ($(#[doc = $about:literal])* $name:ident {$(
+        $(#[doc = $doc:literal])*
+        $(#[serde(rename = $key:literal, alias = $old:literal)])?
+        $field:ident: $type:ty = $default:expr,
+    )*}) => {
         $(#[doc = $about])*
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default, deny_unknown_fields)]
         pub struct $name {
-            $($(#[doc = $doc])* pub $field: $type,)*
+            $($(#[doc = $doc])* $(#[serde(rename = $key, alias = $old)])? pub $field: $type,)*
         }
 
         impl Default for $name {
@@ -75,7 +82,7 @@ macro_rules! settings {
         }
 
         impl $name {
-            const KEYS: &[file::Key] = &[$(file::Key { name: stringify!($field), about: &[$($doc),*] },)*];
+            const KEYS: &[file::Key] = &[$(file::Key::new(stringify!($field), &[$($doc),*])$(.renamed($key, $old))?,)*];
         }
     };
 }
@@ -191,6 +198,7 @@ settings! {
         hot_mib: u64 = 32,
         /// Size of each metadata group's write buffer (memtable), in MiB. Default: 8. A smaller buffer uses less
         /// memory; a larger one reduces write amplification. Applies only to replicas created on this node afterwards.
+        #[serde(rename = "write_buffer_mib", alias = "gather_mib")]
         gather_mib: u64 = 8,
     }
 }
@@ -216,10 +224,12 @@ settings! {
         catch_up_mib_s: u64 = 200,
         /// Grace period before an unreferenced chunk is deleted, in seconds. It protects readers that have cached an
         /// old extent map. Default: 60. A shorter period reclaims space sooner; a longer one makes fewer readers retry.
+        #[serde(rename = "gc_grace_s", alias = "keep_freed_s")]
         keep_freed_s: u64 = 60,
         /// Minimum duration of one orphan scan, in seconds. The scan deletes chunks that were uploaded but never
         /// referenced, and chunks of placement groups that this node has left. Default: 14400. A shorter scan reclaims
         /// them sooner but sends more queries to the metadata groups.
+        #[serde(rename = "orphan_scan_s", alias = "walk_s")]
         walk_s: u64 = 14_400,
         /// Rate limit of the scrub, which verifies the checksums of all chunks in the background, in MiB/s. Default: 8.
         /// 0 disables scrubbing. Lower it if the disk is busy. One pass takes the stored bytes divided by this rate.
@@ -381,7 +391,7 @@ impl Settings {
         for (key, value) in [
             ("repair_after_s", self.repair_after_s),
             ("requests_per_connection", self.requests_per_connection as u64),
-            ("records.gather_mib", self.records.gather_mib),
+            ("records.write_buffer_mib", self.records.gather_mib),
             ("raft.snapshot_every", raft.snapshot_every),
             ("raft.max_batch", raft.max_batch),
             ("raft.keepalive_ms", raft.keepalive_ms),

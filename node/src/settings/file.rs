@@ -11,8 +11,24 @@ use super::{ChunkSettings, LabelSettings, RaftSettings, RecordSettings, Role, Se
 
 /// A key and its documentation.
 pub(super) struct Key {
-    pub(super) name: &'static str,
-    pub(super) about: &'static [&'static str],
+    name: &'static str,
+    /// A released name that is still accepted.
+    former: Option<&'static str>,
+    about: &'static [&'static str],
+}
+
+impl Key {
+    pub(super) const fn new(name: &'static str, about: &'static [&'static str]) -> Key {
+        Key { name, former: None, about }
+    }
+
+    pub(super) const fn renamed(self, name: &'static str, former: &'static str) -> Key {
+        Key { name, former: Some(former), about: self.about }
+    }
+
+    fn accepts(&self, name: &str) -> bool {
+        self.name == name || self.former == Some(name)
+    }
 }
 
 /// The tables within the settings.
@@ -38,14 +54,14 @@ pub(super) fn parse(text: &str, file: &str) -> Result<Settings, SettingsError> {
             nearest,
         };
         let name: &str = key.get_ref();
-        if !Settings::KEYS.iter().any(|known| known.name == name) {
+        if !Settings::KEYS.iter().any(|known| known.accepts(name)) {
             return Err(unknown(name.to_string(), key.span().start, nearest(name)));
         }
         let known = TABLES.iter().find(|(table, _)| *table == name);
         if let (Some((_, keys)), DeValue::Table(inner)) = (known, value.get_ref()) {
             for key in inner.keys() {
                 let inner: &str = key.get_ref();
-                if !keys.iter().any(|known| known.name == inner) {
+                if !keys.iter().any(|known| known.accepts(inner)) {
                     return Err(unknown(
                         format!("{name}.{inner}"),
                         key.span().start,
@@ -119,6 +135,9 @@ pub(super) fn print(settings: &Settings) -> String {
 fn print_key(out: &mut String, key: &Key, value: &toml::Value) {
     out.push('\n');
     key.about.iter().for_each(|line| writeln!(out, "#{line}").expect("writing to a String cannot fail"));
+    if let Some(former) = key.former {
+        writeln!(out, "# The former name, `{former}`, is also accepted.").expect("writing to a String cannot fail");
+    }
     writeln!(out, "{} = {value}", key.name).expect("writing to a String cannot fail");
 }
 

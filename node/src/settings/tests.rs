@@ -108,3 +108,25 @@ fn a_dns_name_is_advertised_as_a_name() {
     assert_eq!(advertised("node1.example:0"), "node1.example:7500");
     assert_eq!(advertised("10.0.0.1:0"), "10.0.0.1:7500");
 }
+
+#[test]
+fn renamed_keys_are_printed_under_the_new_name_and_accepted_under_both() {
+    let mut expected = Settings::default();
+    (expected.records.gather_mib, expected.chunks.keep_freed_s, expected.chunks.walk_s) = (3, 120, 7);
+    let new = "[records]\nwrite_buffer_mib = 3\n[chunks]\ngc_grace_s = '2min'\norphan_scan_s = 7\n";
+    let old = "[records]\ngather_mib = 3\n[chunks]\nkeep_freed_s = '2min'\nwalk_s = 7\n";
+    for text in [new, old] {
+        assert_eq!(Settings::parse(text, "weft.toml").unwrap(), expected, "{text}");
+    }
+
+    let printed = expected.documented_toml();
+    for line in ["\nwrite_buffer_mib = 3\n", "\ngc_grace_s = 120\n", "\norphan_scan_s = 7\n"] {
+        assert!(printed.contains(line), "{line} is not in\n{printed}");
+    }
+    for former in ["gather_mib", "keep_freed_s", "walk_s"] {
+        assert!(!printed.contains(&format!("\n{former} =")) && printed.contains(&format!("`{former}`")), "{printed}");
+    }
+
+    let both = Settings::parse("[chunks]\nwalk_s = 1\norphan_scan_s = 2\n", "weft.toml").unwrap_err().to_string();
+    assert!(both.contains("duplicate") && both.contains("orphan_scan_s"), "{both}");
+}
