@@ -26,7 +26,7 @@ pub struct Parts {
     /// Wall clock.
     pub clock: Arc<dyn Clock>,
     /// Random number generator.
-    pub dice: Arc<dyn RandomSource>,
+    pub dice: Arc<dyn Rng>,
     /// File storage.
     pub disk: Arc<dyn Disk>,
     /// Outgoing connections.
@@ -48,7 +48,7 @@ pub trait Clock: Send + Sync + 'static {
 }
 
 /// A random number generator.
-pub trait RandomSource: Send + Sync + 'static {
+pub trait Rng: Send + Sync + 'static {
     /// 64 random bits.
     fn roll(&self) -> u64;
 }
@@ -235,4 +235,4 @@ async fn completion(ask: impl FnOnce(WriteDone)) -> io::Result<()> {
 pub type Outside = FileLocation;
 
 #[doc(hidden)]
-pub use RandomSource as Dice;
+pub use Rng as Dice;

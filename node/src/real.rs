@@ -20,7 +20,7 @@ use weft_proto::link::Tcp;
 use crate::chunk::index::SledIndexes;
 use crate::disk::RealDisk;
 use crate::identity::{DataDirError, DataDirLock};
-use crate::parts::{Clock, DatagramSocket, Datagrams, Parts, RandomSource, Received};
+use crate::parts::{Clock, DatagramSocket, Datagrams, Parts, Received, Rng};
 use crate::records::RecordStores;
 use crate::records::fjall::FjallRecords;
 use crate::records::memory::MemoryRecords;
@@ -49,7 +49,7 @@ pub fn open(settings: &Settings) -> Result<(Parts, DataDirLock), DataDirError> {
     let indexes = Arc::new(SledIndexes::new(disk.root(), settings.chunks.index_cache_mib << 20));
     let parts = Parts {
         clock: Arc::new(RealClock),
-        dice: Arc::new(OsRandom),
+        dice: Arc::new(SystemRng),
         disk: Arc::new(disk),
         dial: Arc::new(Tcp),
         listen: Arc::new(Tcp),
@@ -78,9 +78,9 @@ impl Clock for RealClock {
 }
 
 /// The operating system's random number generator.
-pub struct OsRandom;
+pub struct SystemRng;
 
-impl RandomSource for OsRandom {
+impl Rng for SystemRng {
     fn roll(&self) -> u64 {
         // Without randomness, ids may collide and record stamps may be forged, so the node cannot continue.
         OsRng.try_next_u64().expect("the operating system provides random bytes")
@@ -178,7 +178,7 @@ impl DatagramSocket for UdpDatagrams {
 }
 
 #[doc(hidden)]
-pub use OsRandom as OsDice;
+pub use SystemRng as OsDice;
 
 #[cfg(test)]
 mod tests {

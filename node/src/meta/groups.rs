@@ -28,7 +28,7 @@ use super::raft::{self, Consensus, Network, Pacer};
 use super::{snapshots, spool};
 use crate::identity::Identity;
 use crate::level::LevelFence;
-use crate::parts::{Disk, Parts, RandomSource};
+use crate::parts::{Disk, Parts, Rng};
 use crate::records::OpenError;
 use crate::settings::{RaftSettings, Settings};
 use crate::site::map::MapCell;
@@ -297,7 +297,7 @@ impl Groups {
         &*self.parts.disk
     }
 
-    pub(crate) fn dice(&self) -> &dyn RandomSource {
+    pub(crate) fn dice(&self) -> &dyn Rng {
         &*self.parts.dice
     }
 

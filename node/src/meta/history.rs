@@ -11,7 +11,7 @@ use weft_core::ids::GroupId;
 use super::log::SegmentLog;
 use super::log_reset::LOG_DIR;
 use super::raft::logged_command;
-use crate::parts::{Disk, RandomSource};
+use crate::parts::{Disk, Rng};
 
 /// Bytes per read.
 const READ_BYTES: usize = 4 << 20;
@@ -21,11 +21,7 @@ const READ_BYTES: usize = 4 << 20;
 ///
 /// # Errors
 /// The log cannot be opened or read.
-pub async fn read_log(
-    disk: Arc<dyn Disk>,
-    dice: Arc<dyn RandomSource>,
-    group: GroupId,
-) -> io::Result<Vec<(u64, Entry)>> {
+pub async fn read_log(disk: Arc<dyn Disk>, dice: Arc<dyn Rng>, group: GroupId) -> io::Result<Vec<(u64, Entry)>> {
     let (log, states) = SegmentLog::open(disk, Path::new(LOG_DIR), dice).await.map_err(io::Error::other)?;
     let Some(last) = states.get(&group).and_then(|state| state.last) else { return Ok(Vec::new()) };
     let mut next = states.get(&group).and_then(|state| state.first).unwrap_or(0);

@@ -20,7 +20,7 @@ use weft_core::refusal::Refusal;
 use super::claims::{Claim, ClaimScope};
 use super::group::Group;
 use super::groups::Groups;
-use crate::parts::RandomSource;
+use crate::parts::Rng;
 
 /// The retry delay for a write lease requested while a snapshot is being taken.
 const RETRY_AFTER_MS: u32 = 20;
@@ -137,7 +137,7 @@ pub(super) async fn run_schedules(node: Weak<Groups>) {
 
 /// Runs one group's schedules. A failure in one volume does not block the others. No snapshots are taken on a
 /// critically full disk, because they would pin the data that users delete to free space.
-async fn run_due(group: &Group, dice: &dyn RandomSource, has_room: bool) -> Result<(), Refusal> {
+async fn run_due(group: &Group, dice: &dyn Rng, has_room: bool) -> Result<(), Refusal> {
     let now = group.stamp();
     for (volume, due) in group.read_local(|view| snapshot::due(view, now))? {
         let take = due.take.filter(|_| has_room);

@@ -11,7 +11,7 @@ use weft_proto::status::from_status;
 use weft_proto::{PROTOCOL, pb};
 
 use crate::chunk::service::ChunkService;
-use crate::parts::RandomSource;
+use crate::parts::Rng;
 use crate::site::peers::Peers;
 
 /// Timeout of an upload.
@@ -35,7 +35,7 @@ pub(crate) async fn upload(
     peers: &Peers,
     own: Option<&ChunkService>,
     map: &SiteMap,
-    dice: &dyn RandomSource,
+    dice: &dyn Rng,
     what: Upload,
 ) -> Result<u32, Refusal> {
     let groups = healthiest(map, what.factor);

@@ -18,7 +18,7 @@ use weft_proto::{link, pb, status};
 
 use super::route::client;
 use crate::identity::{Bootstrap, DataDir, DataDirError, Identity, MAX_SITE_NAME};
-use crate::parts::{Parts, RandomSource};
+use crate::parts::{Parts, Rng};
 use crate::settings::Settings;
 use crate::trust::authority::SignError;
 use crate::trust::bootstrap::{self, BootstrapError};
@@ -142,7 +142,7 @@ fn new_incarnation(addr: &str, parts: &Parts) -> u64 {
     }
 }
 
-fn site_id(dice: &dyn RandomSource) -> u32 {
+fn site_id(dice: &dyn Rng) -> u32 {
     loop {
         let id = (dice.roll() & 0xff_ffff) as u32;
         if id != 0 {

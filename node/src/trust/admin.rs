@@ -23,7 +23,7 @@ use super::authority::{self, NODE_S, USER_S};
 use super::token::{self, JoinToken};
 use super::{Audit, KeyStore};
 use crate::meta::Group;
-use crate::parts::{Clock, RandomSource};
+use crate::parts::{Clock, Rng};
 use crate::site::lead::ClusterLeader;
 
 /// Maximum lifetime of a join token, in seconds.
@@ -40,7 +40,7 @@ pub struct TrustAdmin {
     /// The clock for validity periods.
     pub clock: Arc<dyn Clock>,
     /// The source of secrets.
-    pub dice: Arc<dyn RandomSource>,
+    pub dice: Arc<dyn Rng>,
     /// The audit log.
     pub audit: Audit,
     /// This node's key store; `None` in a plaintext cluster.
@@ -54,7 +54,7 @@ impl TrustAdmin {
 }
 
 /// 32 random bytes.
-pub(super) fn random_secret(dice: &dyn RandomSource) -> Secret {
+pub(super) fn random_secret(dice: &dyn Rng) -> Secret {
     let mut key = Zeroizing::new([0; 32]);
     for part in key.chunks_exact_mut(8) {
         part.copy_from_slice(&dice.roll().to_be_bytes());

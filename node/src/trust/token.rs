@@ -9,7 +9,7 @@ use ring::digest::{SHA256, digest};
 use weft_proto::trust::Fingerprint;
 use zeroize::Zeroizing;
 
-use crate::parts::RandomSource;
+use crate::parts::Rng;
 
 const PREFIX: &str = "weft-join-";
 
@@ -26,7 +26,7 @@ pub struct JoinToken {
 
 impl JoinToken {
     /// Generates a random token.
-    pub fn roll(dice: &dyn RandomSource, authority: Fingerprint) -> JoinToken {
+    pub fn roll(dice: &dyn Rng, authority: Fingerprint) -> JoinToken {
         let mut secret = Zeroizing::new([0; 16]);
         secret[..8].copy_from_slice(&dice.roll().to_be_bytes());
         secret[8..].copy_from_slice(&dice.roll().to_be_bytes());
@@ -105,11 +105,11 @@ fn unhex<const N: usize>(text: &str) -> Result<[u8; N], NoToken> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::real::OsRandom;
+    use crate::real::SystemRng;
 
     #[test]
     fn a_token_round_trips_and_a_truncated_one_is_rejected() {
-        let token = JoinToken::roll(&OsRandom, Fingerprint([7; 32]));
+        let token = JoinToken::roll(&SystemRng, Fingerprint([7; 32]));
         let text = token.encode();
         let text = text.as_str();
         assert_eq!(text.parse::<JoinToken>(), Ok(token.clone()));

@@ -46,7 +46,7 @@ use weft_core::ids::GroupId;
 
 use self::record::{FIRST_RECORD, Header, Kind};
 use self::state::{ChainLink, Entry, Group, PendingRecord, Queued, SharedState, SingletonRecord};
-use crate::parts::{Disk, RandomSource, WriteDone};
+use crate::parts::{Disk, Rng, WriteDone};
 
 /// Tuning parameters of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,7 +156,7 @@ pub struct SegmentLog {
 struct Shared {
     disk: Arc<dyn Disk>,
     folder: PathBuf,
-    dice: Arc<dyn RandomSource>,
+    dice: Arc<dyn Rng>,
     settings: LogSettings,
     state: Mutex<SharedState>,
     /// Wakes the maintenance task.
@@ -175,7 +175,7 @@ impl SegmentLog {
     pub async fn open(
         disk: Arc<dyn Disk>,
         folder: &Path,
-        dice: Arc<dyn RandomSource>,
+        dice: Arc<dyn Rng>,
     ) -> Result<(Arc<SegmentLog>, BTreeMap<GroupId, LogState>), LogError> {
         SegmentLog::open_with(disk, folder, dice, LogSettings::default()).await
     }
@@ -190,7 +190,7 @@ impl SegmentLog {
     pub async fn open_with(
         disk: Arc<dyn Disk>,
         folder: &Path,
-        dice: Arc<dyn RandomSource>,
+        dice: Arc<dyn Rng>,
         settings: LogSettings,
     ) -> Result<(Arc<SegmentLog>, BTreeMap<GroupId, LogState>), LogError> {
         let len = settings.segment_bytes;

@@ -13,13 +13,13 @@ use weft_core::ids::GroupId;
 use super::record::Header;
 use super::{GroupLog, LogError, LogSettings, LogState, SegmentLog};
 use crate::disk::{MemDisk, RealDisk};
-use crate::parts::{Disk, RandomSource, WriteDone};
+use crate::parts::{Disk, Rng, WriteDone};
 
 /// A deterministic RNG that does not repeat across restarts of a log.
 #[derive(Default)]
 struct Counting(AtomicU64);
 
-impl RandomSource for Counting {
+impl Rng for Counting {
     fn roll(&self) -> u64 {
         self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }

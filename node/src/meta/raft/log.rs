@@ -265,12 +265,12 @@ mod tests {
     use crate::disk::MemDisk;
     use crate::meta::log::SegmentLog;
     use crate::meta::raft::types::LeaderId;
-    use crate::real::OsRandom;
+    use crate::real::SystemRng;
 
     #[tokio::test]
     async fn reading_from_a_purged_index_returns_no_entries() {
         let disk = Arc::new(MemDisk::new());
-        let (log, _) = SegmentLog::open(disk, Path::new("raft"), Arc::new(OsRandom)).await.expect("a log");
+        let (log, _) = SegmentLog::open(disk, Path::new("raft"), Arc::new(SystemRng)).await.expect("a log");
         let log = log.group(GroupId(1));
         let me = ReplicaId { node: NodeId(1), incarnation: Incarnation(1) };
         let id = |index| LogId::new(LeaderId::new(1, me), index);

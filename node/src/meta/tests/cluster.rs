@@ -25,7 +25,7 @@ use crate::chunk::index::MemoryIndexes;
 use crate::disk::MemDisk;
 use crate::identity::Identity;
 use crate::meta::{Group, Groups, MetaService, RaftService};
-use crate::parts::{Clock, Parts, RandomSource};
+use crate::parts::{Clock, Parts, Rng};
 use crate::real::Udp;
 use crate::records::{RecordStore, RecordStores};
 use crate::settings::{RaftSettings, Settings};
@@ -47,9 +47,9 @@ impl Clock for TestClock {
     }
 }
 
-struct TestRandom(AtomicU64);
+struct TestRng(AtomicU64);
 
-impl RandomSource for TestRandom {
+impl Rng for TestRng {
     fn roll(&self) -> u64 {
         self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }
@@ -161,7 +161,7 @@ impl TestNode {
     pub(super) fn parts(&self) -> Parts {
         Parts {
             clock: Arc::new(self.clock.clone()),
-            dice: Arc::new(TestRandom(AtomicU64::new(u64::from(self.identity.node.0)))),
+            dice: Arc::new(TestRng(AtomicU64::new(u64::from(self.identity.node.0)))),
             disk: Arc::new(self.disk.clone()),
             dial: Arc::new(Tcp),
             listen: Arc::new(Tcp),
