@@ -11,7 +11,7 @@ use weft_core::ids::{ClientId, GroupId, Ino, Seq, SpaceId, VolumeId};
 use weft_core::machine;
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Extent, ExtentBody};
-use weft_core::namespace::lease::{Held, Local, Tried};
+use weft_core::namespace::lease::{Held, LocalResult, WriteBackCache};
 use weft_core::namespace::op::{Commit, Op, SetAttr};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::volume::AttachVolume;
@@ -62,7 +62,7 @@ fn write(ino: Ino) -> Op {
 }
 
 /// A metadata group with a leased directory, and the lease holder's local state.
-fn leased() -> (Group, Local, Ino) {
+fn leased() -> (Group, WriteBackCache, Ino) {
     let mut group = Group { records: BTreeMap::new(), seq: 0 };
     let attach = AttachVolume { volume: VOLUME, space: SPACE, mode: 0o755, uid: 0, gid: 0 };
     group.apply(None, Command::AttachVolume(attach));
@@ -71,20 +71,20 @@ fn leased() -> (Group, Local, Ino) {
     let Outcome::Created { attr, .. } = group.ask(mkdir) else { panic!("a directory") };
     let numbers = 2 * FILES as u32;
     let Outcome::Leased { first, dir, .. } = group.ask(Op::Lease { dir: attr.ino, numbers }) else { panic!("a lease") };
-    let mut local = Local::new(VOLUME, CLIENT, SPACE);
+    let mut local = WriteBackCache::new(VOLUME, CLIENT, SPACE);
     local.lease(&dir, first, numbers);
     (group, local, dir.ino)
 }
 
 /// Creates and writes files in the lease holder. Returns its write-back batch.
-fn hold(local: &mut Local, dir: Ino) -> Vec<Held> {
+fn hold(local: &mut WriteBackCache, dir: Ino) -> Vec<Held> {
     let mut items = Vec::new();
     for nth in 0..FILES {
         let mut ino = None;
         for op in [Some(create(dir, nth)), None] {
             let op = op.or_else(|| ino.map(write)).expect("created before it is written");
             match local.apply(dir, Timestamp::from_nanos(1_000), &Cred::root(), &op) {
-                Tried::Done(outcome, item, _) => {
+                LocalResult::Done(outcome, item, _) => {
                     if let Outcome::Created { attr, .. } = outcome {
                         ino = Some(attr.ino);
                     }

@@ -28,7 +28,7 @@ use weft_node::chunk::store::{NewChunk, Store, StoreSettings};
 use weft_node::disk::RealDisk;
 use weft_node::meta::log::{GroupLog, SegmentLog};
 use weft_node::node::Node;
-use weft_node::real::{self, OsDice};
+use weft_node::real::{self, SystemRng};
 use weft_node::records::{FjallRecords, RecordStore, RecordStores};
 use weft_node::settings::Settings;
 use weft_node::site::setup;
@@ -133,7 +133,7 @@ async fn append(log: &GroupLog, index: u64) {
 fn log(bench: &mut Criterion) {
     let (runtime, directory) = (runtime(), directory());
     let disk = Arc::new(RealDisk::open(directory.path()).expect("a disk"));
-    let opened = runtime.block_on(SegmentLog::open(disk, Path::new("raft"), Arc::new(OsDice)));
+    let opened = runtime.block_on(SegmentLog::open(disk, Path::new("raft"), Arc::new(SystemRng)));
     let (log, _) = opened.expect("a log");
     let mut group = bench.benchmark_group("append 256 bytes to the log");
     for appenders in [1u32, 64] {
@@ -171,7 +171,7 @@ fn chunks(bench: &mut Criterion) {
     let disk = Arc::new(RealDisk::open(directory.path()).expect("a disk"));
     let indexes = SledIndexes::new(disk.root(), 64 << 20);
     let settings = StoreSettings { reserve_bytes: 0, ..StoreSettings::default() };
-    let store = runtime.block_on(Store::open(disk, &indexes, Arc::new(OsDice), settings)).expect("a store");
+    let store = runtime.block_on(Store::open(disk, &indexes, Arc::new(SystemRng), settings)).expect("a store");
     let mut counter = 0;
     let mut group = bench.benchmark_group("chunk store");
     for (len, at_once) in [(4 << 10, 16), (64 << 10, 16), (4 << 20, 2)] {

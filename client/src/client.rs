@@ -23,13 +23,13 @@ use crate::grpc::Grpc;
 use crate::lease::Leases;
 use crate::locks::Locks;
 use crate::options::ConnectOptions;
+use crate::retry::Retry;
 use crate::servers::{Call, NewVolume, Servers};
 use crate::session::Sessions;
 use crate::snapshot::VolumeState;
 use crate::snapshot_cache::SnapshotCache;
 use crate::status::NodeReport;
 use crate::topology::Topology;
-use crate::trial::Trial;
 use crate::volume::Volume;
 
 /// Interval between scans for files that are due for a background flush.
@@ -62,7 +62,7 @@ pub(crate) struct Shared {
     pub(crate) budget: Budget,
     /// The client id assigned on connecting; 0 until then.
     pub(crate) client_id: AtomicU64,
-    pub(crate) naming: UncommittedChunks,
+    pub(crate) uncommitted: UncommittedChunks,
     /// `None` unless short-circuit local reads are enabled and available.
     pub(crate) local: Option<LocalReads>,
     closed: AtomicBool,
@@ -104,7 +104,7 @@ impl Client {
             cache: ReadCache::new(options.read_cache_bytes),
             budget: Budget::default(),
             client_id: AtomicU64::new(0),
-            naming: UncommittedChunks::default(),
+            uncommitted: UncommittedChunks::default(),
             local: if options.read_near { LocalReads::new() } else { None },
             closed: AtomicBool::new(false),
             options,
@@ -203,11 +203,11 @@ impl Client {
         }
         let id = volume.id();
         self.shared.at_any_node(async |addr, call| self.shared.servers.delete_volume(addr, call, id).await).await?;
-        let mut trial = Trial::new(&self.shared.options);
+        let mut retry = Retry::new(&self.shared.options);
         while self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && !volume.deleting) {
             // The node that served the map has not seen the deletion yet.
             let why = format!("volume {name} is still in the cluster map");
-            trial.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
+            retry.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
         }
         Ok(())
     }
@@ -268,7 +268,7 @@ impl Client {
         for file in self.shared.files.all() {
             result = result.and(file.settle().await);
         }
-        result.and(self.shared.settle_all_leases().await)
+        result.and(self.shared.sync_all_leases().await)
     }
 
     /// Flushes every file, ends the client's sessions, and stops its tasks. Later calls fail with [`Error::Closed`].
@@ -282,7 +282,7 @@ impl Client {
                 result = result.and(Err(error));
             }
         }
-        result = result.and(self.shared.end_leases().await);
+        result = result.and(self.shared.release_leases().await);
         self.shared.end_sessions().await;
         self.shared.closed.store(true, Ordering::Release);
         self.shared.cache.clear();
@@ -304,14 +304,14 @@ impl Client {
 
     /// Polls the cluster map until a volume appears and is ready.
     async fn ready_volume(&self, is_it: impl Fn(&site::Volume) -> bool, what: &str) -> Result<Volume> {
-        let mut trial = Trial::new(&self.shared.options);
+        let mut retry = Retry::new(&self.shared.options);
         loop {
             let map = self.refresh_map().await?;
             if let Some(found) = map.volumes.iter().find(|volume| is_it(volume) && volume.ready) {
                 return Ok(self.make_volume(found));
             }
             let why = format!("volume {what} is not ready");
-            trial.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
+            retry.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
         }
     }
 
@@ -328,12 +328,12 @@ impl Shared {
 
     /// Sends a cluster-level request to each node in turn until the outcome is known. The request must be idempotent.
     pub(crate) async fn at_any_node<T>(&self, ask: impl AsyncFn(&str, Call) -> Result<T, Refusal>) -> Result<T> {
-        let mut trial = Trial::new(&self.options);
+        let mut retry = Retry::new(&self.options);
         loop {
             self.open()?;
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
-                match ask(&addr, self.plain_call(trial.wait())).await {
+                match ask(&addr, self.plain_call(retry.wait())).await {
                     Ok(answer) => return Ok(answer),
                     Err(
                         refusal @ (Refusal::NotLeader { .. }
@@ -346,7 +346,7 @@ impl Shared {
                     Err(refusal) => return Err(Error::Refused(refusal)),
                 }
             }
-            trial.pause(&*self.parts.dice, Duration::ZERO, &last.to_string()).await?;
+            retry.pause(&*self.parts.dice, Duration::ZERO, &last.to_string()).await?;
         }
     }
 }

@@ -15,8 +15,8 @@ use weft_core::site;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::retry::Retry;
 use crate::servers::NewVolume;
-use crate::trial::Trial;
 use crate::volume::Volume;
 
 impl Client {
@@ -53,11 +53,11 @@ impl Client {
         let promoted =
             self.shared.at_any_node(async |addr, call| self.shared.servers.promote_volume(addr, call, id, name).await);
         promoted.await?;
-        let mut trial = Trial::new(&self.shared.options);
+        let mut retry = Retry::new(&self.shared.options);
         while !self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && volume.name == name) {
             // The node that served the map has not seen the promotion yet.
             let why = format!("the cluster map does not show the promotion of volume {name} yet");
-            trial.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
+            retry.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
         }
         Ok(())
     }

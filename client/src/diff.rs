@@ -149,7 +149,7 @@ impl Differences {
         let (was, is) = (&self.was.volume, &self.is.volume);
         let (shared, info) = (&is.client.shared, &is.info);
         if is.is_live() && start.is_empty() {
-            shared.push_leases(info.id).await?;
+            shared.flush_leases(info.id).await?;
         }
         let query = Query::Changes { from: was.epoch(), to: is.epoch(), start };
         let Answer::Changes { changes, next } = shared.query(info.space, &self.cred, info.id, &query).await? else {

@@ -17,7 +17,7 @@ use weft_proto::trust::{SecureDial, Trust};
 pub use crate::deprecated::{ClientParts, Dice, Distrust, SystemDice};
 
 /// The reason a certificate failed verification.
-pub type VerifyError = weft_proto::trust::Distrust;
+pub type VerifyError = weft_proto::trust::VerifyError;
 
 /// The injected environment of one client.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use weft_core::refusal::Refusal;
 
 use crate::client::Shared;
 use crate::error::{Error, Result};
-use crate::trial::Trial;
+use crate::retry::Retry;
 
 /// Maximum number of leader redirects followed without backing off.
 const MAX_REDIRECTS: u32 = 4;
@@ -60,7 +60,7 @@ impl Shared {
     pub(crate) async fn at_leader<T, F, Fut>(
         &self,
         group: GroupId,
-        trial: &mut Trial,
+        retry: &mut Retry,
         mut attempt: F,
     ) -> Result<T, Failed>
     where
@@ -82,7 +82,7 @@ impl Shared {
                     tried.insert(unknown);
                 }
                 // Every replica has been tried. The map may be stale, or an election may be in progress.
-                trial
+                retry
                     .pause(&*self.parts.dice, Duration::ZERO, &last)
                     .await
                     .map_err(|error| Failed { error, ambiguous })?;
@@ -93,7 +93,7 @@ impl Shared {
                 hops = 0;
                 continue;
             };
-            let refusal = match tokio::time::timeout(trial.wait() + TIMEOUT_SLACK, attempt(addr, trial.wait())).await {
+            let refusal = match tokio::time::timeout(retry.wait() + TIMEOUT_SLACK, attempt(addr, retry.wait())).await {
                 Ok(Ok(answer)) => {
                     self.topology.set_leader(group, node);
                     self.topology.clear_failed(node);
@@ -118,7 +118,7 @@ impl Shared {
                 }
                 Next::Later(least) => {
                     self.topology.set_leader(group, node);
-                    trial
+                    retry
                         .pause(&*self.parts.dice, least, &refusal.to_string())
                         .await
                         .map_err(|error| Failed { error, ambiguous })?;

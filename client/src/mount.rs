@@ -45,9 +45,9 @@ pub use crate::chunks::allow_blocking;
 use crate::client::{Client, Shared};
 use crate::error::Result;
 use crate::file::File;
-use crate::lease::BELIEVED;
 #[doc(hidden)]
 pub use crate::lease::Forget;
+use crate::lease::MAX_TTL;
 pub use crate::lease::{Forget as Invalidation, LeaseStats};
 use crate::snapshot::VolumeState;
 use crate::volume::Volume;
@@ -93,7 +93,7 @@ impl Volume {
         match self.state {
             VolumeState::Live => self.client.shared.sure_of_name(self.info.id, dir, attr, asked),
             // A deleted snapshot may stay visible for this long.
-            VolumeState::List | VolumeState::At(_) => BELIEVED,
+            VolumeState::List | VolumeState::At(_) => MAX_TTL,
         }
     }
 
@@ -102,7 +102,7 @@ impl Volume {
             VolumeState::Live => self.client.shared.sure(self.info.id, leased, asked),
             // The snapshot directory's attributes derive from those of the root directory.
             VolumeState::List => self.client.shared.sure(self.info.id, (Ino::ROOT, Ino::ROOT), asked),
-            VolumeState::At(_) => BELIEVED,
+            VolumeState::At(_) => MAX_TTL,
         }
     }
 

@@ -9,8 +9,8 @@ use weft_core::refusal::Refusal;
 use crate::ClusterMap;
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::retry::Retry;
 use crate::servers::NodeCommand;
-use crate::trial::Trial;
 
 impl Client {
     /// Starts or cancels draining a node. Returns once the cluster has recorded it; the data moves in the background.
@@ -43,12 +43,12 @@ impl Client {
     /// idempotent.
     async fn command_node(&self, node: NodeId, order: NodeCommand) -> Result<Arc<ClusterMap>> {
         let shared = &self.shared;
-        let mut trial = Trial::new(&shared.options);
+        let mut retry = Retry::new(&shared.options);
         loop {
             shared.open()?;
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in shared.topology.addrs(&shared.options.addrs) {
-                match shared.servers.command_node(&addr, shared.plain_call(trial.wait()), node, order).await {
+                match shared.servers.command_node(&addr, shared.plain_call(retry.wait()), node, order).await {
                     Ok(map) => {
                         shared.topology.offer(map);
                         return Ok(self.cluster_map());
@@ -64,7 +64,7 @@ impl Client {
                     Err(refusal) => return Err(Error::Refused(refusal)),
                 }
             }
-            trial.pause(&*shared.parts.dice, Duration::ZERO, &last.to_string()).await?;
+            retry.pause(&*shared.parts.dice, Duration::ZERO, &last.to_string()).await?;
         }
     }
 }

@@ -22,8 +22,8 @@ use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::locks::LockLease;
 use crate::meta::Failed;
+use crate::retry::Retry;
 use crate::servers::Call;
-use crate::trial::Trial;
 
 /// This client's session in one space. An ended session is never resumed; its successor gets a new client id.
 pub(crate) struct Session {
@@ -101,7 +101,7 @@ impl Session {
     }
 
     /// Allocates the next sequence number, waiting while the window is full.
-    async fn begin(&self, trial: &Trial) -> Result<SeqGuard<'_>> {
+    async fn begin(&self, retry: &Retry) -> Result<SeqGuard<'_>> {
         loop {
             let moved = self.moved.notified();
             tokio::pin!(moved);
@@ -116,8 +116,8 @@ impl Session {
                     return Ok(SeqGuard { session: self, seq });
                 }
             }
-            if tokio::time::timeout(trial.left(), moved).await.is_err() {
-                return Err(trial.over("the request window is full: earlier requests have no reply"));
+            if tokio::time::timeout(retry.left(), moved).await.is_err() {
+                return Err(retry.over("the request window is full: earlier requests have no reply"));
             }
         }
     }
@@ -208,9 +208,9 @@ impl Shared {
             return Err(Error::Refused(Refusal::NoVolume { what: format!("of space {space}") }));
         };
         let session = Arc::new(Session::new(client, space, group));
-        let mut trial = Trial::new(&self.options);
+        let mut retry = Retry::new(&self.options);
         let (every, capability) = self
-            .at_leader(group, &mut trial, |addr, wait| {
+            .at_leader(group, &mut retry, |addr, wait| {
                 let call = self.session_call(&session, wait);
                 async move { self.servers.open_session(&addr, call, group).await }
             })
@@ -223,12 +223,12 @@ impl Shared {
 
     /// Obtains a client id, with retries. An id whose reply was lost is never used.
     pub(crate) async fn new_client_id(&self) -> Result<ClientId> {
-        let mut trial = Trial::new(&self.options);
+        let mut retry = Retry::new(&self.options);
         loop {
             self.open()?;
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
-                match self.servers.client_id(&addr, self.plain_call(trial.wait())).await {
+                match self.servers.client_id(&addr, self.plain_call(retry.wait())).await {
                     Ok(id) => return Ok(id),
                     Err(refusal @ (Refusal::WrongVersion { .. } | Refusal::NotTrusted { .. })) => {
                         return Err(Error::Refused(refusal));
@@ -236,7 +236,7 @@ impl Shared {
                     Err(refusal) => last = refusal,
                 }
             }
-            trial.pause(&*self.parts.dice, Duration::ZERO, &last.to_string()).await?;
+            retry.pause(&*self.parts.dice, Duration::ZERO, &last.to_string()).await?;
         }
     }
 
@@ -265,9 +265,9 @@ impl Shared {
         if session.capability() != *refused {
             return Ok(());
         }
-        let mut trial = Trial::new(&self.options);
+        let mut retry = Retry::new(&self.options);
         // An empty keep-alive. The next periodic one carries the session's actual state.
-        let fresh = self.at_leader(session.group, &mut trial, |addr, wait| {
+        let fresh = self.at_leader(session.group, &mut retry, |addr, wait| {
             let call = self.session_call(session, wait);
             async move { self.servers.keep_alive(&addr, call, session.group, Vec::new(), 0).await }
         });
@@ -277,7 +277,7 @@ impl Shared {
                 Ok(())
             }
             Err(Failed { error, .. }) => {
-                note_end(session, &error);
+                note_session_end(session, &error);
                 Err(error)
             }
         }
@@ -291,21 +291,21 @@ impl Shared {
         volume: VolumeId,
         op: &Op,
     ) -> Result<Outcome, Failed> {
-        self.apply_in_trial(session, cred, volume, op, &mut Trial::new(&self.options)).await
+        self.apply_with_retry(session, cred, volume, op, &mut Retry::new(&self.options)).await
     }
 
     /// Like `apply_at_server`, with the caller's retry state and deadline.
-    pub(crate) async fn apply_in_trial(
+    pub(crate) async fn apply_with_retry(
         &self,
         session: &Session,
         cred: &Cred,
         volume: VolumeId,
         op: &Op,
-        trial: &mut Trial,
+        retry: &mut Retry,
     ) -> Result<Outcome, Failed> {
-        let numbered = session.begin(trial).await.map_err(|error| Failed { error, ambiguous: false })?;
+        let numbered = session.begin(retry).await.map_err(|error| Failed { error, ambiguous: false })?;
         let result = self
-            .at_leader(session.group, trial, |addr, wait| {
+            .at_leader(session.group, retry, |addr, wait| {
                 let call = Call {
                     seq: Seq(numbered.seq),
                     acked_below: Seq(session.window.lock().acked_below()),
@@ -322,7 +322,7 @@ impl Shared {
             .await;
         drop(numbered);
         if let Err(failed) = &result {
-            note_end(session, &failed.error);
+            note_session_end(session, &failed.error);
         }
         result
     }
@@ -335,16 +335,16 @@ impl Shared {
         volume: VolumeId,
         query: &Query,
     ) -> Result<Answer> {
-        let mut trial = Trial::new(&self.options);
+        let mut retry = Retry::new(&self.options);
         let result = self
-            .at_leader(session.group, &mut trial, |addr, wait| {
+            .at_leader(session.group, &mut retry, |addr, wait| {
                 let call = Call { cred: cred.clone(), ..self.session_call(session, wait) };
                 async move { self.servers.query(&addr, call, session.group, volume, query).await }
             })
             .await
             .map_err(Error::from);
         if let Err(error) = &result {
-            note_end(session, error);
+            note_session_end(session, error);
         }
         result
     }
@@ -404,9 +404,9 @@ impl Shared {
             if session.ended() {
                 continue;
             }
-            let mut trial = Trial::within(&self.options, self.options.attempt.min(self.options.deadline));
+            let mut retry = Retry::within(&self.options, self.options.attempt.min(self.options.deadline));
             let ended = self
-                .at_leader(session.group, &mut trial, |addr, wait| {
+                .at_leader(session.group, &mut retry, |addr, wait| {
                     let call = self.session_call(session, wait);
                     async move { self.servers.end_session(&addr, call, session.group).await }
                 })
@@ -424,7 +424,7 @@ pub(crate) fn is_session_end(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::SessionEnded { .. } | Refusal::NoSession { .. }))
 }
 
-pub(crate) fn note_end(session: &Session, error: &Error) {
+pub(crate) fn note_session_end(session: &Session, error: &Error) {
     if is_session_end(error) && !session.ended() {
         tracing::warn!(client = %session.client, space = %session.space, "the session has ended");
         session.end();
@@ -451,9 +451,9 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
             false => Vec::new(),
         };
         let named_below = shared.named_below(&session);
-        let mut trial = Trial::within(&shared.options, every.max(shared.options.attempt));
+        let mut retry = Retry::within(&shared.options, every.max(shared.options.attempt));
         let answered = shared
-            .at_leader(session.group, &mut trial, |addr, wait| {
+            .at_leader(session.group, &mut retry, |addr, wait| {
                 let (call, not_open) = (shared.session_call(&session, wait), not_open.clone());
                 let servers = shared.servers.clone();
                 let group = session.group;
@@ -470,7 +470,7 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
             }
             Err(Failed { error, .. }) => {
                 soon = false;
-                note_end(&session, &error);
+                note_session_end(&session, &error);
                 tracing::debug!(space = %session.space, %error, "session keep-alive failed");
             }
         }

@@ -64,7 +64,7 @@ impl Volume {
             return Err(Error::Refused(Refusal::Invalid { why }));
         }
         for volume in also {
-            self.client.shared.push_leases(volume.info.id).await?;
+            self.client.shared.flush_leases(volume.info.id).await?;
         }
         let also = also.iter().map(|volume| volume.info.id).collect();
         let op = Op::TakeSnapshot { name, id: self.client.shared.parts.dice.roll(), also };
@@ -234,7 +234,7 @@ impl Volume {
         let shared = &self.client.shared;
         let (session, spoken) = (shared.session(self.info.space).await?, shared.speak(cred)?);
         // Every path into a snapshot passes through here, so cache the root under a read lease.
-        shared.share_again(&session, &spoken, self.info.id, Ino::ROOT).await;
+        shared.lease_on_revalidation(&session, &spoken, self.info.id, Ino::ROOT).await;
         let query = Query::Getattr { ino: Ino::ROOT };
         match shared.query(self.info.space, cred, self.info.id, &query).await? {
             Answer::Attr(root) => Ok(Attr {

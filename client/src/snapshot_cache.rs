@@ -16,7 +16,7 @@ use weft_core::ids::{Epoch, Ino, SpaceId, VolumeId};
 use weft_core::limits::MAX_READDIR;
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Attr, Kind};
-use weft_core::namespace::lease::Seen;
+use weft_core::namespace::lease::ReadCache;
 use weft_core::namespace::query::{Answer, Found, Query};
 use weft_core::refusal::Refusal;
 
@@ -44,7 +44,7 @@ pub(crate) struct SnapshotCache(Mutex<BTreeMap<Key, CachedSnapshot>>);
 
 /// The cache of one snapshot.
 struct CachedSnapshot {
-    seen: Seen,
+    seen: ReadCache,
     /// When the last request that confirmed the snapshot's existence was sent.
     confirmed: Instant,
     /// Entry prefetch state of directories that had a lookup miss.
@@ -100,7 +100,7 @@ impl CachedSnapshot {
                 Some(Query::Readdir { dir: *parent, after, limit: MAX_READDIR, with_attrs: true })
             }
             Query::Open { ino, .. } => {
-                let dir = self.seen.home(*ino).filter(|dir| dir != ino)?;
+                let dir = self.seen.covering_dir(*ino).filter(|dir| dir != ino)?;
                 let after = Prefetch::take(&mut self.files, dir)?;
                 Some(Query::Contents { dir, after })
             }
@@ -113,7 +113,7 @@ impl CachedSnapshot {
         for dir in dirs(query, answer) {
             self.seen.lease(dir);
         }
-        let asked = self.seen.ask();
+        let asked = self.seen.begin_query();
         self.seen.learn(asked, query, answer);
         match (query, answer) {
             (Query::Readdir { dir, .. }, Answer::Entries { entries, end, dir: attr }) => {
@@ -128,7 +128,7 @@ impl CachedSnapshot {
         }
         while self.bytes() > MAX_CACHE_BYTES && !self.seen.is_empty() {
             for dir in self.seen.oldest(self.seen.len().div_ceil(4)) {
-                self.seen.give_up(dir);
+                self.seen.release(dir);
             }
             // Reset the cursors, so that evicted directories can be prefetched again.
             self.names.clear();
@@ -183,7 +183,7 @@ impl SnapshotCache {
             }
         }
         let past = snapshot_cache.entry(key).or_insert_with(|| CachedSnapshot {
-            seen: Seen::new(key.0, space),
+            seen: ReadCache::new(key.0, space),
             confirmed: asked,
             names: BTreeMap::new(),
             files: BTreeMap::new(),
@@ -200,7 +200,7 @@ impl SnapshotCache {
 
 impl Shared {
     /// Queries the snapshot of an epoch, from the cache if possible.
-    pub(crate) async fn query_past(
+    pub(crate) async fn query_snapshot(
         &self,
         session: &Arc<Session>,
         cred: &Cred,

@@ -14,8 +14,8 @@ use weft_core::site::{Node, NodeStatus, Pg, SiteMap};
 
 use crate::client::Shared;
 use crate::error::{Error, Result};
+use crate::retry::Retry;
 use crate::servers::Call;
-use crate::trial::Trial;
 
 /// How long a node that failed is tried last.
 const FAILURE_PENALTY: Duration = Duration::from_secs(5);
@@ -166,7 +166,7 @@ impl Shared {
 
     /// Like `refresh`, retrying until the deadline.
     pub(crate) async fn refresh_with_retry(&self) -> Result<()> {
-        let mut trial = Trial::new(&self.options);
+        let mut retry = Retry::new(&self.options);
         loop {
             self.open()?;
             match self.refresh().await {
@@ -174,7 +174,7 @@ impl Shared {
                 Err(refusal @ (Refusal::WrongVersion { .. } | Refusal::NotTrusted { .. })) => {
                     return Err(Error::Refused(refusal));
                 }
-                Err(refusal) => trial.pause(&*self.parts.dice, Duration::ZERO, &refusal.to_string()).await?,
+                Err(refusal) => retry.pause(&*self.parts.dice, Duration::ZERO, &refusal.to_string()).await?,
             }
         }
     }

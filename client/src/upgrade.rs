@@ -11,8 +11,8 @@ use weft_proto::pb;
 use crate::ClusterMap;
 use crate::client::Client;
 use crate::error::Result;
+use crate::retry::Retry;
 use crate::status::NodeReport;
-use crate::trial::Trial;
 use crate::trust::envelope;
 
 /// A node that takes longer to report counts as unreachable.
@@ -67,9 +67,9 @@ impl Client {
         });
         upgrade.blockers = reply.await?.blockers.into_iter().map(Blocker::from).collect();
         if upgrade.blockers.is_empty() {
-            let mut trial = Trial::new(&self.shared.options);
+            let mut retry = Retry::new(&self.shared.options);
             while let Some(lagging) = lagging(&map, &self.node_reports(&map).await, upgrade.target) {
-                trial.pause(&*self.shared.parts.dice, Duration::from_millis(100), &lagging).await?;
+                retry.pause(&*self.shared.parts.dice, Duration::from_millis(100), &lagging).await?;
             }
         }
         Ok(upgrade)

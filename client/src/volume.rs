@@ -18,9 +18,9 @@ use weft_core::site;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::{File, FileState};
+use crate::retry::Retry;
 use crate::servers::Quota;
 use crate::snapshot::VolumeState;
-use crate::trial::Trial;
 
 /// Maximum number of files flushed concurrently.
 const MAX_CONCURRENT_FLUSHES: usize = 32;
@@ -184,8 +184,8 @@ impl Volume {
 
     async fn send_quota(&self, limits: Quota) -> Result<()> {
         let (shared, id, group) = (&self.client.shared, self.info.id, self.info.group);
-        let mut trial = Trial::new(&shared.options);
-        let set = shared.at_leader(group, &mut trial, |addr, wait| {
+        let mut retry = Retry::new(&shared.options);
+        let set = shared.at_leader(group, &mut retry, |addr, wait| {
             let (servers, call) = (shared.servers.clone(), shared.plain_call(wait));
             async move { servers.set_volume_quota(&addr, call, group, id, limits).await }
         });
@@ -207,7 +207,7 @@ impl Volume {
             .buffer_unordered(MAX_CONCURRENT_FLUSHES)
             .fold(Ok(()), |first, result| async { first.and(result) })
             .await;
-        first.and(self.client.shared.settle_leases(self.info.id).await)
+        first.and(self.client.shared.sync_leases(self.info.id).await)
     }
 
     // -- namespace mutations --
@@ -244,7 +244,7 @@ impl Volume {
     /// name appears.
     pub async fn link(&self, cred: &Cred, ino: Ino, parent: Ino, name: Name) -> Result<Attr> {
         self.settle(ino).await?;
-        self.client.shared.settle_closed(self.info.id).await?;
+        self.client.shared.wait_for_closed_files(self.info.id).await?;
         self.attr(cred, Op::Link { ino, parent, name }).await
     }
 
@@ -273,7 +273,7 @@ impl Volume {
         mode: RenameMode,
     ) -> Result<Renamed> {
         let shared = &self.client.shared;
-        if !shared.files.dirty(self.info.id).is_empty() || shared.has_lost(self.info.id) {
+        if !shared.files.dirty(self.info.id).is_empty() || shared.has_write_back_errors(self.info.id) {
             let other = (mode == RenameMode::Exchange).then_some((new_parent, &new_name));
             for (dir, named) in std::iter::once((parent, &name)).chain(other) {
                 if let Found::Inode(attr) = self.lookup(cred, dir, named.clone()).await? {
@@ -281,7 +281,7 @@ impl Volume {
                 }
             }
         }
-        shared.settle_closed(self.info.id).await?;
+        shared.wait_for_closed_files(self.info.id).await?;
         match self.apply(cred, Op::Rename { parent, name, new_parent, new_name, mode }).await? {
             Outcome::Renamed { attr, replaced } => {
                 Ok(Renamed { attr: self.merged(attr), replaced: replaced.map(|attr| self.merged(*attr)) })
@@ -325,7 +325,7 @@ impl Volume {
         }
         let attr = self.attr(cred, Op::Truncate { ino, size, set, opened: false }).await?;
         if size == 0 {
-            self.client.shared.take_lost(self.info.id, ino);
+            self.client.shared.take_write_back_error(self.info.id, ino);
         }
         Ok(attr)
     }
@@ -358,7 +358,7 @@ impl Volume {
         target_volume.settle(target).await?;
         if self.info.id != target_volume.info.id {
             // The metadata group reads the source from its own records, so send the buffered changes first.
-            self.client.shared.push_leases(self.info.id).await?;
+            self.client.shared.flush_leases(self.info.id).await?;
         }
         let op = Op::CopyRange { source_volume: self.info.id, source, source_offset, target, target_offset, len };
         match target_volume.apply(cred, op).await? {
@@ -448,7 +448,7 @@ impl Volume {
         if let Some(state) = self.open_state(ino) {
             state.settle().await?;
         }
-        self.client.shared.tell_lost(self.info.id, ino)
+        self.client.shared.check_write_back_error(self.info.id, ino)
     }
 
     /// Commits this client's pending changes to an inode's mode or owner.

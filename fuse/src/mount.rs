@@ -176,7 +176,7 @@ pub fn mount_source(
 ) -> Result<Mounted, MountError> {
     let (invalidator, waiting) = Invalidator::new();
     let fs = Arc::new(FileSystem::new(volume, source.root, &options, invalidator, runtime.clone()));
-    let forgets = client.forgets();
+    let forgets = client.invalidations();
     let attached = Attached::new(fs.clone(), path, (&options, source), waiting, Box::new(client), runtime.clone())?;
     fs.forward_invalidations(forgets, attached.kernel.clone(), &runtime);
     tracing::debug!(path = %attached.path.display(), ?options, "mounted");

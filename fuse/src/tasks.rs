@@ -53,7 +53,7 @@ impl Tasks {
         let less = |free: usize| free.checked_sub(1);
         let done = match self.blocking_permits.fetch_update(Ordering::AcqRel, Ordering::Relaxed, less) {
             Ok(_) => {
-                let done = weft_client::may_wait(poll);
+                let done = weft_client::allow_blocking(poll);
                 self.blocking_permits.fetch_add(1, Ordering::AcqRel);
                 done
             }

@@ -58,7 +58,7 @@ pub struct LogGeneration {
     pub begun: bool,
 }
 
-/// Parameters that the first node of a new cluster has yet to write to the cluster group.
+/// Parameters that the first node of a new cluster has yet to write to the system group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bootstrap {
     /// Number of metadata groups for volumes.

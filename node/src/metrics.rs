@@ -168,7 +168,7 @@ pub struct NodeMetrics {
     pub certificate_left_s: u64,
     /// Seconds until the newest CA certificate expires; 0 in a plaintext cluster.
     pub authority_left_s: u64,
-    /// Users whose credential expires soon; 0 on a node without a replica of the cluster group.
+    /// Users whose credential expires soon; 0 on a node without a replica of the system group.
     pub users_expiring: u64,
 }
 

@@ -19,7 +19,7 @@ use weft_proto::trust::{self, SecureDial};
 use crate::chunk::ChunkServer;
 use crate::fsck::FsckService;
 use crate::http;
-use crate::identity::{Bootstrap, Folder, FolderError, Identity};
+use crate::identity::{Bootstrap, DataDir, DataDirError, Identity};
 use crate::level::LevelFence;
 use crate::meta::compact::{self, NewClient};
 use crate::meta::{Groups, MetaService, RaftService};
@@ -27,17 +27,17 @@ use crate::metrics::Metrics;
 use crate::mirror::{self, Mirrors};
 use crate::parts::Parts;
 use crate::settings::{Settings, SettingsError};
-use crate::site::duties;
-use crate::site::heart::{self, Standing};
-use crate::site::lead::Lead;
+use crate::site::control;
+use crate::site::heartbeat::{self, NodeState};
+use crate::site::lead::ClusterLeader;
 use crate::site::map::MapCell;
 use crate::site::peers::Peers;
 use crate::site::route::Route;
 use crate::site::service::SiteService;
-use crate::trust::desk::Desk;
-use crate::trust::gate::GateLayer;
-use crate::trust::keeper::KeeperError;
-use crate::trust::{Audit, Keeper, found};
+use crate::trust::admin::TrustAdmin;
+use crate::trust::auth::AuthLayer;
+use crate::trust::key_store::KeyStoreError;
+use crate::trust::{Audit, KeyStore, bootstrap};
 
 /// How long the first node of a cluster waits to become leader of its groups.
 const BOOTSTRAP: Duration = Duration::from_secs(30);
@@ -54,7 +54,7 @@ pub enum StartError {
     Settings(#[from] SettingsError),
     /// The data directory is unusable.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     /// Binding a port failed.
     #[error("listen on {addr}: {source}")]
     Listen { addr: String, source: io::Error },
@@ -68,7 +68,7 @@ pub enum StartError {
     },
     /// The node's credential is unusable.
     #[error(transparent)]
-    Trust(#[from] KeeperError),
+    Trust(#[from] KeyStoreError),
     /// Opening a component failed.
     #[error("open {what}: {why}")]
     Open {
@@ -87,7 +87,7 @@ pub struct Node {
     addr: String,
     http_addr: Option<String>,
     map: MapCell,
-    standing: Arc<Standing>,
+    standing: Arc<NodeState>,
     stop: watch::Sender<bool>,
     server: JoinHandle<()>,
     ended: watch::Receiver<bool>,
@@ -107,8 +107,8 @@ impl Node {
 
     async fn start_unboxed(mut settings: Settings, mut parts: Parts) -> Result<Node, StartError> {
         settings.check("settings")?;
-        let folder = Folder(&*parts.disk);
-        let identity = folder.identity().await?.ok_or(FolderError::Fresh)?;
+        let folder = DataDir(&*parts.disk);
+        let identity = folder.identity().await?.ok_or(DataDirError::Fresh)?;
         let bootstrap = folder.bootstrap().await?;
         let map = MapCell::default();
         if let Some(last) = folder.last_map().await.and_then(|bytes| codec::decode_sitemap(&bytes).ok()) {
@@ -119,12 +119,12 @@ impl Node {
         {
             return Err(StartError::Roles { meta: record.meta, chunk: record.chunk });
         }
-        let keeper = Keeper::open(parts.disk.clone(), parts.clock.clone()).await?;
+        let keeper = KeyStore::open(parts.disk.clone(), parts.clock.clone()).await?;
         let (audit, audit_writer) = match &keeper {
             Some(keeper) => {
                 let (audit, writer) = Audit::new(parts.clock.clone(), parts.disk.clone());
                 let dial = SecureDial::new(parts.dial.clone(), keeper.trust.clone());
-                parts.dial = Arc::new(dial.telling(Arc::new(audit.clone())));
+                parts.dial = Arc::new(dial.with_observer(Arc::new(audit.clone())));
                 (audit, Some(writer))
             }
             None => (Audit::silent(parts.clock.clone()), None),
@@ -165,10 +165,19 @@ impl Node {
         let lease = Duration::from_millis(settings.lease_ms);
         let known = settings.peers.iter().filter(|peer| **peer != addr).cloned().collect();
         let route = Arc::new(Route::new(identity.node, groups.clone(), map.clone(), peers.clone(), known));
-        let desk =
-            Desk { clock: parts.clock.clone(), dice: parts.dice.clone(), audit: audit.clone(), keeper: keeper.clone() };
-        let lead = Arc::new(Lead::new(map.clone(), lease, Duration::from_secs(settings.repair_after_s), desk.clone()));
-        let standing = Arc::new(Standing::new(
+        let desk = TrustAdmin {
+            clock: parts.clock.clone(),
+            dice: parts.dice.clone(),
+            audit: audit.clone(),
+            keeper: keeper.clone(),
+        };
+        let lead = Arc::new(ClusterLeader::new(
+            map.clone(),
+            lease,
+            Duration::from_secs(settings.repair_after_s),
+            desk.clone(),
+        ));
+        let standing = Arc::new(NodeState::new(
             identity.clone(),
             (addr.clone(), settings.labels_at(&addr)),
             groups.clone(),
@@ -192,7 +201,7 @@ impl Node {
             .max_concurrent_streams(MAX_STREAMS)
             .concurrency_limit_per_connection(settings.requests_per_connection)
             .layer(metrics.layer())
-            .layer(GateLayer::new(keeper.clone(), map.clone(), audit.clone()))
+            .layer(AuthLayer::new(keeper.clone(), map.clone(), audit.clone()))
             .add_service(site.clone().server())
             .add_service(FsckService::new(identity.replica(), groups.clone(), chunk.clone()).server());
         if let Some(groups) = &groups {
@@ -235,8 +244,8 @@ impl Node {
             bound
         });
         if let Some(groups) = &groups {
-            tasks.spawn(heart::follow_group(groups.clone(), map.clone(), stop_seen.clone()));
-            tasks.spawn(duties::run_groups(groups.clone(), standing.clone(), stop_seen.clone()));
+            tasks.spawn(heartbeat::follow_group(groups.clone(), map.clone(), stop_seen.clone()));
+            tasks.spawn(control::run_groups(groups.clone(), standing.clone(), stop_seen.clone()));
             let asked = site.clone();
             let client: NewClient = Box::new(move || {
                 let asked = asked.clone();
@@ -259,7 +268,7 @@ impl Node {
                 callers: Mutex::default(),
             };
             tasks.spawn(mirror::run(Arc::new(mirrors), stop_seen.clone()));
-            tasks.spawn(duties::run_system(route, lead.clone(), standing.clone(), stop_seen.clone()));
+            tasks.spawn(control::run_system(route, lead.clone(), standing.clone(), stop_seen.clone()));
         }
         let node = Node { identity, addr, http_addr, map, standing, stop, server, ended, tasks };
         if let Some(mark) = bootstrap {
@@ -273,7 +282,7 @@ impl Node {
             }
         }
         let mut node = node;
-        node.tasks.spawn(heart::run(site, Duration::from_millis(settings.heartbeat_ms), stop_seen));
+        node.tasks.spawn(heartbeat::run(site, Duration::from_millis(settings.heartbeat_ms), stop_seen));
         tracing::info!(node = %node.identity.node, site = node.identity.site_name, addr = node.addr, "started");
         Ok(node)
     }
@@ -328,7 +337,7 @@ impl Node {
     }
 
     /// Writes the first log entries of a new cluster. Idempotent, so it can be repeated after a crash at any point.
-    async fn begin_site(&self, settings: &Settings, lead: &Lead, mark: Bootstrap) -> Result<(), Refusal> {
+    async fn begin_site(&self, settings: &Settings, lead: &ClusterLeader, mark: Bootstrap) -> Result<(), Refusal> {
         let groups = self.standing.groups.as_ref().ok_or_else(|| Refusal::NotServed { what: "metadata".into() })?;
         groups.bootstrap(GroupId::SYSTEM).await?;
         let system =
@@ -358,10 +367,10 @@ impl Node {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let disk = &*self.standing.disk;
-        let folder = |error: FolderError| Refusal::DiskFailed { why: error.to_string() };
-        if let Some(founding) = found::founding(disk).await.map_err(folder)? {
+        let folder = |error: DataDirError| Refusal::DiskFailed { why: error.to_string() };
+        if let Some(founding) = bootstrap::pending_command(disk).await.map_err(folder)? {
             lead.propose(&system, founding).await?;
-            found::founded(disk).await.map_err(folder)?;
+            bootstrap::finish(disk).await.map_err(folder)?;
         }
         for group in 1..=mark.groups {
             groups.bootstrap(GroupId(group)).await?;

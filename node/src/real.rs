@@ -38,11 +38,13 @@ pub fn open(settings: &Settings) -> Result<(Parts, DataDirLock), DataDirError> {
         doing: format!("open data directory {}", settings.data.display()),
         source,
     })?;
-    // The hot-record cache is split four ways: the cluster group, the two volume groups of a small cluster, and a
+    // The hot-record cache is split four ways: the system group, the two volume groups of a small cluster, and a
     // spare.
     let (cache, hot) = (settings.records.cache_mib << 20, ((settings.records.hot_mib as usize) << 20) / 4);
     let records: Arc<dyn RecordStores> = match settings.record_store {
-        RecordStoreKind::Fjall => Arc::new(FjallRecords::new(cache, hot).gathering(settings.records.gather_mib << 20)),
+        RecordStoreKind::Fjall => {
+            Arc::new(FjallRecords::new(cache, hot).with_memtable_bytes(settings.records.gather_mib << 20))
+        }
         RecordStoreKind::Sled => Arc::new(SledRecords::new(cache, hot)),
         RecordStoreKind::Memory => Arc::new(MemoryRecords::new()),
     };

@@ -8,7 +8,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use weft_core::ids::{ChunkId, PgId, SpaceId};
 use weft_node::chunk::index::memory::MemoryIndex;
-use weft_node::chunk::index::{ChunkIndex, ChunkIndexes, ChunkKey, Covered, IndexError, Place};
+use weft_node::chunk::index::{ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError, SegmentCheckpoint};
 
 /// Maximum batches kept in the undo log since the last persist; older ones count as durable.
 const MAX_BATCHES: usize = 10_000;
@@ -91,8 +91,8 @@ struct SimIndex {
 
 /// The values that a batch replaced.
 struct Undo {
-    places: Vec<(ChunkKey, Option<Place>)>,
-    covered: Vec<Covered>,
+    places: Vec<(ChunkKey, Option<ChunkLocation>)>,
+    covered: Vec<SegmentCheckpoint>,
     uncovered: Vec<u64>,
 }
 
@@ -127,11 +127,15 @@ impl SimIndex {
 }
 
 impl ChunkIndex for SimIndex {
-    fn get(&self, key: ChunkKey) -> Result<Option<Place>, IndexError> {
+    fn get(&self, key: ChunkKey) -> Result<Option<ChunkLocation>, IndexError> {
         self.now.get(key)
     }
 
-    fn write(&self, changes: &[(ChunkKey, Option<Place>)], covered: &[Covered]) -> Result<(), IndexError> {
+    fn write(
+        &self,
+        changes: &[(ChunkKey, Option<ChunkLocation>)],
+        covered: &[SegmentCheckpoint],
+    ) -> Result<(), IndexError> {
         let mut undo = Undo { places: Vec::new(), covered: Vec::new(), uncovered: Vec::new() };
         for (key, _) in changes {
             undo.places.push((*key, self.now.get(*key)?));
@@ -148,7 +152,7 @@ impl ChunkIndex for SimIndex {
         self.now.forget(segment)
     }
 
-    fn covered(&self) -> Result<Vec<Covered>, IndexError> {
+    fn covered(&self) -> Result<Vec<SegmentCheckpoint>, IndexError> {
         self.now.covered()
     }
 
@@ -157,11 +161,11 @@ impl ChunkIndex for SimIndex {
         pg: PgId,
         after: Option<(SpaceId, ChunkId)>,
         limit: usize,
-    ) -> Result<Vec<(ChunkKey, Place)>, IndexError> {
+    ) -> Result<Vec<(ChunkKey, ChunkLocation)>, IndexError> {
         self.now.list(pg, after, limit)
     }
 
-    fn scan(&self, each: &mut dyn FnMut(ChunkKey, Place)) -> Result<(), IndexError> {
+    fn scan(&self, each: &mut dyn FnMut(ChunkKey, ChunkLocation)) -> Result<(), IndexError> {
         self.now.scan(each)
     }
 
@@ -188,12 +192,12 @@ mod tests {
         for seed in 0..64 {
             let indexes = SimIndexes::default();
             let index = indexes.open(Path::new("")).await.unwrap();
-            let place = |offset| Place { segment: 1, offset, len: 9 };
+            let place = |offset| ChunkLocation { segment: 1, offset, len: 9 };
             for batch in 0..100 {
                 if batch == 50 {
                     index.persist().unwrap();
                 }
-                let covered = Covered { segment: 1, generation: 1, offset: batch + 1 };
+                let covered = SegmentCheckpoint { segment: 1, generation: 1, offset: batch + 1 };
                 index.write(&[(key(batch), Some(place(batch))), (key(1000), Some(place(batch)))], &[covered]).unwrap();
             }
             let damage = indexes.crash(&mut SmallRng::seed_from_u64(seed));

@@ -42,7 +42,7 @@ pub struct NodeState {
     pub restarts: Arc<AtomicU64>,
     /// Leadership transfers that it made.
     pub handed_over: Arc<AtomicU64>,
-    /// Drain orders that it committed as leader of the cluster group.
+    /// Drain orders that it committed as leader of the system group.
     pub drains: Arc<AtomicU64>,
     running: Arc<Mutex<Option<Running>>>,
 }
@@ -64,7 +64,7 @@ pub enum Order {
         /// The new leader.
         to: NodeId,
     },
-    /// Start or cancel a drain, if the node leads the cluster group.
+    /// Start or cancel a drain, if the node leads the system group.
     Drain {
         /// The node to drain.
         node: NodeId,
@@ -183,7 +183,7 @@ impl Clock for SimClock {
     }
 }
 
-impl weft_client::parts::Clock for SimClock {
+impl weft_client::env::Clock for SimClock {
     fn now(&self) -> Timestamp {
         Clock::now(self)
     }

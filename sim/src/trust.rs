@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weft_client::{Client, ClientParts, ConnectOptions, Credential, Error, NewUser};
+use weft_client::{Client, ClientEnv, ConnectOptions, Credential, Error, NewUser};
 use weft_core::access::principal::IdRanges;
 use weft_node::parts::Clock;
 use weft_node::trust::token::JoinToken;
@@ -44,7 +44,7 @@ pub fn founded(admin: Credential) {
 }
 
 /// The environment of an administrator's client.
-pub fn admin() -> ClientParts {
+pub fn admin() -> ClientEnv {
     match SITE.with_borrow(Site::clone) {
         Site::Plain | Site::Secure(None) => parts(Arc::new(net())),
         Site::Secure(Some(admin)) => holding(&admin),
@@ -52,12 +52,12 @@ pub fn admin() -> ClientParts {
 }
 
 /// The environment of a client of a remote site; those use plain text.
-pub fn elsewhere() -> ClientParts {
+pub fn elsewhere() -> ClientEnv {
     parts(Arc::new(net()))
 }
 
 /// The environment of a client of user `name`, which is created if necessary. Waits for the cluster.
-pub async fn user(name: &str) -> ClientParts {
+pub async fn user(name: &str) -> ClientEnv {
     if matches!(SITE.with_borrow(Site::clone), Site::Plain) {
         return admin();
     }
@@ -106,11 +106,11 @@ async fn ask<T>(question: impl AsyncFnOnce(&Client) -> Result<T, Error>) -> Resu
     answer
 }
 
-fn parts(dial: Arc<dyn Dial>) -> ClientParts {
-    ClientParts { dial, clock: Arc::new(SimClock::default()), dice: Arc::new(SimRng) }
+fn parts(dial: Arc<dyn Dial>) -> ClientEnv {
+    ClientEnv { dial, clock: Arc::new(SimClock::default()), dice: Arc::new(SimRng) }
 }
 
-fn holding(credential: &Credential) -> ClientParts {
+fn holding(credential: &Credential) -> ClientEnv {
     let now = Arc::new(|| Clock::now(&SimClock::default()).secs.max(0).unsigned_abs());
     let trust = Trust::new(&credential.held, now).expect("clock skew is within the certificates' tolerance");
     parts(Arc::new(SecureDial::new(Arc::new(net()), trust)))

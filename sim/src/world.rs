@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use weft_client::ClientParts;
+use weft_client::ClientEnv;
 use weft_core::entry::Command;
 use weft_core::ids::GroupId;
 use weft_core::site::SiteCommand;
 use weft_node::node::Node;
-use weft_node::parts::{Dice, Parts};
+use weft_node::parts::{self, Parts};
 use weft_node::settings::Settings;
 use weft_node::site::setup;
 
@@ -58,7 +58,7 @@ pub fn sum(bytes: &[u8]) -> u32 {
 /// An RNG backed by the thread's seeded generator, so that its sequence continues across node restarts.
 pub struct SimRng;
 
-impl Dice for SimRng {
+impl parts::Rng for SimRng {
     fn roll(&self) -> u64 {
         let mut bytes = [0; 8];
         // SAFETY: the buffer has eight bytes. The interposed call never fails.
@@ -67,9 +67,9 @@ impl Dice for SimRng {
     }
 }
 
-impl weft_client::parts::Dice for SimRng {
+impl weft_client::env::Rng for SimRng {
     fn roll(&self) -> u64 {
-        Dice::roll(self)
+        parts::Rng::roll(self)
     }
 }
 
@@ -79,7 +79,7 @@ pub fn net() -> SimNet {
 }
 
 /// The environment of an administrator's client.
-pub fn client_parts() -> ClientParts {
+pub fn client_parts() -> ClientEnv {
     trust::admin()
 }
 
@@ -109,7 +109,7 @@ async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDa
 async fn found(site: &Site, settings: &Settings, parts: &Parts) -> Outcome {
     let Site { secure, replication, .. } = *site;
     if secure {
-        let (_, admin) = setup::found(settings, "sim", site::GROUPS, replication, parts).await?;
+        let (_, admin) = setup::init_with_tls(settings, "sim", site::GROUPS, replication, parts).await?;
         trust::founded(admin);
     } else {
         setup::init(settings, "sim", site::GROUPS, replication, parts).await?;

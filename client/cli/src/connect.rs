@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weft_client::{Client, ClientParts, ConnectOptions, Credential, CredentialError, LoadCredential};
+use weft_client::{Client, ClientEnv, ConnectOptions, Credential, CredentialError, LoadCredential};
 use weft_core::site::trust::expires_soon;
 use weft_proto::trust::issued_by;
 
@@ -63,10 +63,10 @@ impl CredentialFile {
         }
     }
 
-    fn parts(&self) -> Result<ClientParts, Failure> {
+    fn parts(&self) -> Result<ClientEnv, Failure> {
         let parts = match self.reloading {
-            true => ClientParts::following_with(&self.credential, &self.path, self.load),
-            false => ClientParts::with_credential(&self.credential),
+            true => ClientEnv::with_credential_loader(&self.credential, &self.path, self.load),
+            false => ClientEnv::with_credential(&self.credential),
         };
         parts.map_err(|why| {
             Failure::new(format!("credential {}: {why}", self.path.display()))
@@ -119,7 +119,7 @@ pub(crate) async fn connect_with(
     let addrs = options.addrs.join(", ");
     let mut parts = match credential_file {
         Some(file) => file.parts()?,
-        None => ClientParts::real(),
+        None => ClientEnv::real(),
     };
     let mut answers = probe_any(&options.addrs, &parts).await;
     // A credential at the default path must not prevent access to a local plaintext `weft dev`.
@@ -127,7 +127,7 @@ pub(crate) async fn connect_with(
         && answers.is_err()
         && options.addrs.iter().all(|addr| is_local(addr))
     {
-        let plain = ClientParts::real();
+        let plain = ClientEnv::real();
         if accepts_plaintext(&options, &plain).await {
             (parts, answers) = (plain, Ok(()));
         }
@@ -154,7 +154,7 @@ fn is_local(addr: &str) -> bool {
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-async fn accepts_plaintext(options: &ConnectOptions, plain: &ClientParts) -> bool {
+async fn accepts_plaintext(options: &ConnectOptions, plain: &ClientEnv) -> bool {
     let mut short = options.clone();
     short.deadline = PROBE_TIMEOUT;
     match tokio::time::timeout(PROBE_TIMEOUT, Client::connect(short, plain.clone())).await {
@@ -164,7 +164,7 @@ async fn accepts_plaintext(options: &ConnectOptions, plain: &ClientParts) -> boo
 }
 
 /// Succeeds if any address accepts a connection, including the TLS handshake if there is one.
-async fn probe_any(addrs: &[String], parts: &ClientParts) -> io::Result<()> {
+async fn probe_any(addrs: &[String], parts: &ClientEnv) -> io::Result<()> {
     let probe = |addr: &String| {
         let (addr, dial) = (addr.clone(), parts.dial.clone());
         Box::pin(async move {

@@ -4,14 +4,14 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
-use weft_node::identity::{FolderLock, Identity};
-use weft_node::meta::alone::{Alone, AloneError};
+use weft_node::identity::{DataDirLock, Identity};
+use weft_node::meta::force_recovery::{ForcedRecovery, RecoveryError};
 use weft_node::node::Node;
 use weft_node::parts::Parts;
 use weft_node::real;
 use weft_node::settings::Settings;
 use weft_node::site::setup;
-use weft_node::trust::keeper;
+use weft_node::trust::key_store;
 use weft_node::trust::token::JoinToken;
 use weft_proto::link::{Dial, Loopback};
 
@@ -20,7 +20,7 @@ use crate::failure::Failure;
 /// A running node and the lock on its data directory.
 pub(crate) struct Running {
     node: Node,
-    _lock: FolderLock,
+    _lock: DataDirLock,
 }
 
 impl Running {
@@ -47,7 +47,7 @@ pub(crate) fn load(config: &Path) -> Result<Settings, Failure> {
 pub(crate) async fn start(settings: Settings) -> Result<Running, Failure> {
     let folder = settings.data.display().to_string();
     let (mut parts, lock) = parts(&settings)?;
-    let secure = keeper::read(&*parts.disk).await.map_err(|error| Failure::new(error.to_string()))?.is_some();
+    let secure = key_store::read(&*parts.disk).await.map_err(|error| Failure::new(error.to_string()))?.is_some();
     if !secure {
         require_loopback(&settings)?;
         parts.dial = Arc::new(Loopback);
@@ -93,7 +93,7 @@ pub(crate) async fn init_tls(
             .hint("choose another file for the administrator's credential with --credential FILE"));
     }
     let (parts, _lock) = parts(settings)?;
-    let made = setup::found(settings, name, groups, replication, &parts).await;
+    let made = setup::init_with_tls(settings, name, groups, replication, &parts).await;
     let (identity, admin) =
         made.map_err(|error| Failure::new(format!("create a cluster in {}: {error}", settings.data.display())))?;
     admin.store(credential).map_err(|error| {
@@ -148,22 +148,23 @@ pub(crate) async fn is_member(settings: &Settings) -> Result<bool, Failure> {
 /// Makes a stopped node the only voter after quorum loss, once `agreed` has confirmed its state.
 pub(crate) async fn force_recovery(
     settings: &Settings,
-    agreed: impl AsyncFnOnce(&Alone) -> Result<(), Failure>,
+    agreed: impl AsyncFnOnce(&ForcedRecovery) -> Result<(), Failure>,
 ) -> Result<Identity, Failure> {
     let (parts, _lock) = parts(settings)?;
-    let failed =
-        |error: AloneError| Failure::new(format!("recover from quorum loss with {}: {error}", settings.data.display()));
-    let alone = Alone::look(settings, &parts).await.map_err(failed)?;
-    alone.nobody_answers(&parts).await.map_err(failed)?;
+    let failed = |error: RecoveryError| {
+        Failure::new(format!("recover from quorum loss with {}: {error}", settings.data.display()))
+    };
+    let alone = ForcedRecovery::inspect(settings, &parts).await.map_err(failed)?;
+    alone.check_others_unreachable(&parts).await.map_err(failed)?;
     agreed(&alone).await?;
     // Check again: another node may have started during the prompt.
-    alone.nobody_answers(&parts).await.map_err(failed)?;
+    alone.check_others_unreachable(&parts).await.map_err(failed)?;
     let identity = alone.identity().clone();
-    alone.go_on().await.map_err(failed)?;
+    alone.execute().await.map_err(failed)?;
     Ok(identity)
 }
 
-fn parts(settings: &Settings) -> Result<(Parts, FolderLock), Failure> {
+fn parts(settings: &Settings) -> Result<(Parts, DataDirLock), Failure> {
     real::open(settings).map_err(|error| Failure::new(error.to_string()))
 }
 

@@ -227,7 +227,7 @@ fn a_dangling_junction_is_listed_and_can_be_removed() {
         let root = client.volume("root").await.unwrap();
         for (name, number) in [("gone", 99), ("there", 2)] {
             let slot = SlotRef { space: SpaceId(number), slot: SlotId(number) };
-            root.make_junction(&Cred::root(), Ino::ROOT, Name::parse(name).unwrap(), slot).await.unwrap();
+            root.create_junction(&Cred::root(), Ino::ROOT, Name::parse(name).unwrap(), slot).await.unwrap();
         }
         client.close().await.unwrap();
     });

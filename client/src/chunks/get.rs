@@ -15,8 +15,8 @@ use super::{ChunkLocation, MAX_RENEWALS, RENEWAL_DELAY};
 use crate::buffers;
 use crate::client::Shared;
 use crate::error::{Error, Result};
+use crate::retry::Retry;
 use crate::servers::{GetChunk, Piece};
-use crate::trial::Trial;
 
 /// The read fails after this many rounds over all replicas have ended in a checksum mismatch.
 const MAX_CORRUPT_ROUNDS: u32 = 3;
@@ -51,12 +51,12 @@ impl Shared {
         {
             return Ok(vec![bytes.slice(wanted)]);
         }
-        let mut trial = Trial::new(&self.options);
+        let mut retry = Retry::new(&self.options);
         let (mut bad_rounds, mut renewals) = (0, 0);
         loop {
             self.open()?;
             let capability = self.sessions.of(space).map(|session| session.capability()).unwrap_or_default();
-            let (refusal, all_answered) = match self.get_round(space, get, &trial).await {
+            let (refusal, all_answered) = match self.get_round(space, get, &retry).await {
                 Ok(parts) => return Ok(buffers::slice(&parts, wanted.start, wanted.len())),
                 Err(failed) => failed,
             };
@@ -71,7 +71,7 @@ impl Shared {
                 Refusal::NotTrusted { .. } if renewals < MAX_RENEWALS => {
                     renewals += 1;
                     if renewals > 1 {
-                        trial.pause(&*self.parts.dice, RENEWAL_DELAY, &refusal.to_string()).await?;
+                        retry.pause(&*self.parts.dice, RENEWAL_DELAY, &refusal.to_string()).await?;
                     }
                     if let Some(session) = self.sessions.of(space) {
                         self.renew_capability(&session, &capability).await?;
@@ -87,10 +87,10 @@ impl Shared {
             }
             let mut least = Duration::ZERO;
             if let Refusal::Busy { retry_after_ms } = &refusal {
-                trial.extend_for_busy();
+                retry.extend_for_busy();
                 least = Duration::from_millis(u64::from(*retry_after_ms));
             }
-            trial.pause(&*self.parts.dice, least, &refusal.to_string()).await?;
+            retry.pause(&*self.parts.dice, least, &refusal.to_string()).await?;
             if let Err(refusal) = self.refresh().await {
                 tracing::debug!(%refusal, "failed to refresh the cluster map");
             }
@@ -99,13 +99,13 @@ impl Shared {
 
     /// Tries the replicas in order until one returns intact data. Otherwise returns the most informative error, and
     /// whether every replica replied.
-    async fn get_round(&self, space: SpaceId, get: GetChunk, trial: &Trial) -> Result<Vec<Bytes>, (Refusal, bool)> {
+    async fn get_round(&self, space: SpaceId, get: GetChunk, retry: &Retry) -> Result<Vec<Bytes>, (Refusal, bool)> {
         let mut replicas = self.replicas_to_read(&get).into_iter();
         let mut asked = FuturesUnordered::new();
         let mut worst = Refusal::Unknown { why: format!("no known chunk server for placement group {}", get.pg) };
         let mut all_answered = true;
         let Some(first) = replicas.next() else { return Err((worst, false)) };
-        asked.push(self.get_once(space, get, first, trial));
+        asked.push(self.get_once(space, get, first, retry));
         loop {
             let hedge = tokio::time::sleep(self.options.hedge_after);
             tokio::select! {
@@ -116,7 +116,7 @@ impl Shared {
                         all_answered &= !matches!(refusal, Refusal::Unknown { .. });
                         worst = more_informative(worst, refusal);
                         match replicas.next() {
-                            Some(next) => asked.push(self.get_once(space, get, next, trial)),
+                            Some(next) => asked.push(self.get_once(space, get, next, retry)),
                             None if asked.is_empty() => return Err((worst, all_answered)),
                             None => {}
                         }
@@ -125,7 +125,7 @@ impl Shared {
                 },
                 () = hedge, if replicas.len() > 0 => {
                     if let Some(next) = replicas.next() {
-                        asked.push(self.get_once(space, get, next, trial));
+                        asked.push(self.get_once(space, get, next, retry));
                     }
                 }
             }
@@ -137,9 +137,9 @@ impl Shared {
         space: SpaceId,
         get: GetChunk,
         (node, addr): (NodeId, String),
-        trial: &Trial,
+        retry: &Retry,
     ) -> Result<Vec<Bytes>, Refusal> {
-        let wait = trial.transfer_timeout();
+        let wait = retry.transfer_timeout();
         let call = self.chunk_call(space, wait);
         let answer = match tokio::time::timeout(wait, self.servers.get(&addr, call, get)).await {
             Ok(answer) => answer,

@@ -14,15 +14,15 @@ use weft_core::site::{MemberState, Pg};
 use super::{ChunkLocation, MAX_RENEWALS, RENEWAL_DELAY, StoredChunk};
 use crate::client::Shared;
 use crate::error::{Error, Result};
+use crate::retry::Retry;
 use crate::servers::{Call, PutChunk};
 use crate::session::Session;
-use crate::trial::Trial;
 
 impl Shared {
     /// Stores a chunk on every live member of a placement group with this replication factor. Durable on return.
     pub(crate) async fn put_chunk(&self, session: &Session, factor: u8, data: Bytes) -> Result<StoredChunk> {
         assert!(!data.is_empty(), "the flush planner never produces empty chunks");
-        let mut trial = Trial::new(&self.options);
+        let mut retry = Retry::new(&self.options);
         let mut avoid = BTreeSet::new();
         let mut last = Refusal::Unknown { why: format!("no usable placement group with replication factor {factor}") };
         let mut renewals = 0;
@@ -30,13 +30,13 @@ impl Shared {
             self.open()?;
             session.check()?;
             let Some((pg, to, addr)) = self.choose_pg(factor, &avoid) else {
-                self.back_off(&mut trial, Duration::ZERO, &last).await?;
+                self.back_off(&mut retry, Duration::ZERO, &last).await?;
                 self.try_refresh().await;
                 avoid.clear();
                 continue;
             };
             // Each attempt gets a new id, because the outcome of the previous one is unknown.
-            let ticket = self.naming.begin();
+            let ticket = self.uncommitted.begin();
             let chunk = ChunkId { client: session.client, counter: ticket.counter() };
             let stored = |len: usize| {
                 let place = ChunkLocation { chunk, pg: pg.id, len: len as u32 };
@@ -50,7 +50,7 @@ impl Shared {
                 data: data.clone(),
                 sums: block_sums(chunk, 0, &data),
             };
-            let (node, wait) = (to.node, trial.transfer_timeout());
+            let (node, wait) = (to.node, retry.transfer_timeout());
             let capability = session.capability();
             let call = Call {
                 client: session.client,
@@ -76,7 +76,7 @@ impl Shared {
             tracing::debug!(%chunk, pg = %pg.id, %node, %refusal, "chunk upload attempt failed");
             match &refusal {
                 Refusal::StalePlacement { .. } => {
-                    self.back_off(&mut trial, Duration::ZERO, &refusal).await?;
+                    self.back_off(&mut retry, Duration::ZERO, &refusal).await?;
                     self.try_refresh().await;
                 }
                 Refusal::MayNotAcknowledge { .. } | Refusal::NoSpace { .. } | Refusal::DiskFailed { .. } => {
@@ -91,14 +91,14 @@ impl Shared {
                         return Err(Error::Refused(refusal));
                     }
                     if map.version == before {
-                        self.back_off(&mut trial, STALE_MAP_DELAY, &refusal).await?;
+                        self.back_off(&mut retry, STALE_MAP_DELAY, &refusal).await?;
                     }
                 }
                 Refusal::Busy { retry_after_ms } => {
                     // The other placement groups are probably as loaded. Back off instead of adding to it.
                     avoid.insert(pg.id);
-                    trial.extend_for_busy();
-                    self.back_off(&mut trial, Duration::from_millis(u64::from(*retry_after_ms)), &refusal).await?;
+                    retry.extend_for_busy();
+                    self.back_off(&mut retry, Duration::from_millis(u64::from(*retry_after_ms)), &refusal).await?;
                 }
                 Refusal::NotServed { .. } | Refusal::WrongRecipient { .. } => {
                     avoid.insert(pg.id);
@@ -117,22 +117,22 @@ impl Shared {
                     if renewals > 1 {
                         // The server's clock may be skewed.
                         avoid.insert(pg.id);
-                        trial.pause(&*self.parts.dice, RENEWAL_DELAY, &refusal.to_string()).await?;
+                        retry.pause(&*self.parts.dice, RENEWAL_DELAY, &refusal.to_string()).await?;
                     }
                     self.renew_capability(session, &capability).await?;
                 }
                 _ => return Err(Error::Refused(refusal)),
             }
             last = refusal;
-            if trial.left().is_zero() {
-                return Err(deadline_error(trial.over(&last.to_string()), &last));
+            if retry.left().is_zero() {
+                return Err(deadline_error(retry.over(&last.to_string()), &last));
             }
         }
     }
 
     /// Backs off before the next attempt. Fails once the deadline has passed.
-    async fn back_off(&self, trial: &mut Trial, least: Duration, why: &Refusal) -> Result<()> {
-        trial.pause(&*self.parts.dice, least, &why.to_string()).await.map_err(|over| deadline_error(over, why))
+    async fn back_off(&self, retry: &mut Retry, least: Duration, why: &Refusal) -> Result<()> {
+        retry.pause(&*self.parts.dice, least, &why.to_string()).await.map_err(|over| deadline_error(over, why))
     }
 
     async fn try_refresh(&self) {

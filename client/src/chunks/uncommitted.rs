@@ -68,17 +68,17 @@ mod tests {
 
     #[test]
     fn watermark_is_the_lowest_live_ticket() {
-        let naming = UncommittedChunks::default();
-        assert_eq!(naming.below(), 1);
-        let [one, two, three] = [naming.begin(), naming.begin(), naming.begin()];
-        assert_eq!(([one.counter(), two.counter(), three.counter()], naming.below()), ([1, 2, 3], 1));
+        let uncommitted = UncommittedChunks::default();
+        assert_eq!(uncommitted.below(), 1);
+        let [one, two, three] = [uncommitted.begin(), uncommitted.begin(), uncommitted.begin()];
+        assert_eq!(([one.counter(), two.counter(), three.counter()], uncommitted.below()), ([1, 2, 3], 1));
         drop(two);
-        assert_eq!(naming.below(), 1);
+        assert_eq!(uncommitted.below(), 1);
         drop(one);
-        assert_eq!(naming.below(), 3, "2 was dropped, but 3 may still be referenced");
+        assert_eq!(uncommitted.below(), 3, "2 was dropped, but 3 may still be referenced");
         drop(three);
-        assert_eq!(naming.below(), 4);
-        let four = naming.begin();
-        assert_eq!((four.counter(), naming.below()), (4, 4));
+        assert_eq!(uncommitted.below(), 4);
+        let four = uncommitted.begin();
+        assert_eq!((four.counter(), uncommitted.below()), (4, 4));
     }
 }

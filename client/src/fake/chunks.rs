@@ -58,7 +58,7 @@ impl State {
 impl Servers for Fake {
     async fn map(&self, _addr: &str, _call: Call, have: u64) -> Result<Option<SiteMap>, Refusal> {
         let mut state = self.state.lock();
-        if state.happens(|trouble| trouble.lost_requests) {
+        if state.happens(|faults| faults.lost_requests) {
             return Err(Refusal::Unknown { why: "the request was lost".into() });
         }
         Ok((state.map.version > have).then(|| state.map.clone()))
@@ -221,7 +221,7 @@ impl Servers for Fake {
         state.counts.puts += 1;
         assert_eq!(first_bad_block(put.chunk, 0, &put.data, &put.sums), None, "the client's checksums are correct");
         let at = state.map.pgs.iter().position(|pg| pg.id == put.pg).expect("a known placement group");
-        if state.happens(|trouble| trouble.stale_placement) {
+        if state.happens(|faults| faults.stale_placement) {
             state.map.pgs[at].epoch.0 += 1;
             state.map.version += 1;
         }
@@ -234,10 +234,10 @@ impl Servers for Fake {
         if pg.members.iter().any(|member| member.state.is_live() && state.full.contains(&member.replica.node.0)) {
             return Err(Refusal::NoSpace { why: "the disk is full".into() });
         }
-        if state.happens(|trouble| trouble.busy_puts) {
+        if state.happens(|faults| faults.busy_puts) {
             return Err(Refusal::Busy { retry_after_ms: 50 });
         }
-        if state.happens(|trouble| trouble.failed_puts) {
+        if state.happens(|faults| faults.failed_puts) {
             return match state.roll() % 4 {
                 0 => Err(Refusal::NoSpace { why: "the disk is full".into() }),
                 1 => Err(Refusal::MayNotAcknowledge { why: "no lease".into() }),
@@ -257,7 +257,7 @@ impl Servers for Fake {
         let (slow, bad) = {
             let mut state = self.state.lock();
             let bad = state.bad_node == Some(node_of(addr));
-            (state.happens(|trouble| trouble.slow_gets) || bad, bad)
+            (state.happens(|faults| faults.slow_gets) || bad, bad)
         };
         tokio::time::sleep(Duration::from_millis(if slow { 1500 } else { 1 })).await;
         let mut state = self.state.lock();
@@ -273,7 +273,7 @@ impl Servers for Fake {
             pieces.push(Piece { offset: at, sums: block_sums(get.chunk, at / BLOCK, &bytes), data: bytes });
             at = to;
         }
-        if state.happens(|trouble| trouble.corrupt_gets) || bad {
+        if state.happens(|faults| faults.corrupt_gets) || bad {
             let broken = (state.roll() % pieces.len() as u64) as usize;
             let mut bytes = pieces[broken].data.to_vec();
             bytes[0] ^= 1;

@@ -2,7 +2,7 @@
 
 /// The probability of each fault, in thousandths.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Trouble {
+pub(crate) struct Faults {
     /// A request is lost before it is applied.
     pub(crate) lost_requests: u32,
     /// A reply is lost after the request was applied.
@@ -23,10 +23,10 @@ pub(crate) struct Trouble {
     pub(crate) slow_gets: u32,
 }
 
-impl Trouble {
+impl Faults {
     /// A low rate of every fault.
-    pub(crate) fn everywhere() -> Trouble {
-        Trouble {
+    pub(crate) fn everywhere() -> Faults {
+        Faults {
             lost_requests: 60,
             lost_answers: 100,
             busy: 40,

@@ -10,7 +10,7 @@ use weft_core::limits::LEASE_MS;
 use weft_core::machine;
 use weft_core::namespace::clone::{self, Origin};
 use weft_core::namespace::inode::Attr;
-use weft_core::namespace::lease::{self, Announcement, Asker, LeaseInfo, NoticeId};
+use weft_core::namespace::lease::{self, Announcement, LeaseInfo, NoticeId, Requester};
 use weft_core::namespace::lock;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -96,18 +96,19 @@ impl State {
     fn step(&mut self, step: Step) {
         match self.log(None, Command::Step(step)) {
             Ok(_) => {}
-            Err(Refusal::Leased { volume, dir }) => self.recall_leases(volume, dir, Asker::GROUP),
+            Err(Refusal::Leased { volume, dir }) => self.recall_leases(volume, dir, Requester::GROUP),
             Err(refusal) => panic!("background step rejected: {refusal}"),
         }
     }
 
-    fn recall_leases(&mut self, volume: VolumeId, dir: Ino, asker: Asker) {
-        let found = lease::in_the_way(&self.records, volume, dir, asker).expect("the in-memory store cannot fail");
+    fn recall_leases(&mut self, volume: VolumeId, dir: Ino, asker: Requester) {
+        let found =
+            lease::conflicting_leases(&self.records, volume, dir, asker).expect("the in-memory store cannot fail");
         self.recalled.extend(found.into_iter().map(|lease| (lease.client, volume, dir, asker.changes)));
     }
 
     /// Turns a lease or lock delegation conflict into a recall, and a `Busy` reply so that the caller retries.
-    fn recall<T>(&mut self, volume: VolumeId, asker: Asker, answer: Result<T, Refusal>) -> Result<T, Refusal> {
+    fn recall<T>(&mut self, volume: VolumeId, asker: Requester, answer: Result<T, Refusal>) -> Result<T, Refusal> {
         match answer {
             Err(Refusal::Locked { ino, client, yields: true, .. }) => {
                 self.lock_recalls.insert((client, volume, ino));
@@ -123,17 +124,17 @@ impl State {
 
     /// Injects the faults that can hit a metadata request before it is applied.
     pub(super) fn arrive(&mut self, addr: &str, group: GroupId) -> Result<(), Refusal> {
-        if self.happens(|trouble| trouble.elections) {
+        if self.happens(|faults| faults.elections) {
             self.leader = (self.roll() % u64::from(NODES)) as u32 + 1;
         }
-        if self.happens(|trouble| trouble.lost_requests) {
+        if self.happens(|faults| faults.lost_requests) {
             return Err(Refusal::Unknown { why: "the request was lost".into() });
         }
         if addr != format!("node{}:1", self.leader) {
             let leader = (!self.roll().is_multiple_of(4)).then_some(NodeId(self.leader));
             return Err(Refusal::NotLeader { group, leader });
         }
-        if self.happens(|trouble| trouble.busy) {
+        if self.happens(|faults| faults.busy) {
             return Err(Refusal::Busy { retry_after_ms: 3 });
         }
         Ok(())
@@ -141,7 +142,7 @@ impl State {
 
     /// Injects the loss of a reply.
     pub(super) fn answer<T>(&mut self, answer: Result<T, Refusal>) -> Result<T, Refusal> {
-        match self.happens(|trouble| trouble.lost_answers) {
+        match self.happens(|faults| faults.lost_answers) {
             true => Err(Refusal::Unknown { why: "the reply was lost".into() }),
             false => answer,
         }
@@ -200,7 +201,7 @@ impl Fake {
                 state.check_chunks(&commit.extents);
             }
         }
-        let asker = Asker { client: Some(call.client), changes: true };
+        let asker = Requester { client: Some(call.client), changes: true };
         let caller = Caller {
             client: call.client,
             space: call.space,
@@ -230,7 +231,7 @@ impl Fake {
         state.counts.queries += 1;
         let answer = machine::query(&state.records, volume, call.client, &call.cred, query)
             .expect("the in-memory store cannot fail");
-        let answer = state.recall(volume, Asker { client: Some(call.client), changes: false }, answer);
+        let answer = state.recall(volume, Requester { client: Some(call.client), changes: false }, answer);
         state.answer(answer)
     }
 
@@ -245,7 +246,7 @@ impl Fake {
         state.arrive(addr, GROUP)?;
         let leases = lease::lease_list(&state.records).expect("the in-memory store cannot fail");
         let lost_shared =
-            lease::times_lost(&state.records, call.client, call.space).expect("the in-memory store cannot fail");
+            lease::revocation_count(&state.records, call.client, call.space).expect("the in-memory store cannot fail");
         let held_by = |client: ClientId, volume: VolumeId, dir: Ino| {
             leases.iter().find(|lease| (lease.client, lease.volume, lease.dir) == (client, volume, dir))
         };

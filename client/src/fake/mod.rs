@@ -27,7 +27,7 @@ use weft_proto::convert::Watching;
 use crate::env::{ClientEnv, Clock, Rng, Tcp};
 use crate::servers::Located;
 use crate::{Client, ConnectOptions};
-pub(crate) use faults::Trouble;
+pub(crate) use faults::Faults;
 
 pub(crate) const GROUP: GroupId = GroupId(1);
 const NODES: u32 = 3;
@@ -39,7 +39,7 @@ pub(crate) struct Fake {
 }
 
 struct State {
-    trouble: Trouble,
+    faults: Faults,
     dice: u64,
     map: SiteMap,
     leader: u32,
@@ -114,8 +114,8 @@ impl State {
     }
 
     /// Returns true with the configured probability, in thousandths.
-    fn happens(&mut self, per_mille: impl Fn(&Trouble) -> u32) -> bool {
-        self.roll() % 1000 < u64::from(per_mille(&self.trouble))
+    fn happens(&mut self, per_mille: impl Fn(&Faults) -> u32) -> bool {
+        self.roll() % 1000 < u64::from(per_mille(&self.faults))
     }
 }
 
@@ -153,7 +153,7 @@ impl Fake {
         };
         let fake = Fake {
             state: Arc::new(Mutex::new(State {
-                trouble: Trouble::default(),
+                faults: Faults::default(),
                 dice: seed.wrapping_mul(1_000_003),
                 map,
                 leader: 1,
@@ -214,8 +214,8 @@ impl Fake {
         }
     }
 
-    pub(crate) fn trouble(&self, trouble: Trouble) {
-        self.state.lock().trouble = trouble;
+    pub(crate) fn faults(&self, faults: Faults) {
+        self.state.lock().faults = faults;
     }
 
     pub(crate) fn counts(&self) -> Counts {
@@ -239,7 +239,7 @@ impl Fake {
 
     /// Updates the cluster map with the disk states. Full members start leaving a placement group if two other members
     /// have free space.
-    pub(crate) fn hear_of_disks(&self) {
+    pub(crate) fn publish_disk_states(&self) {
         let state = &mut *self.state.lock();
         let full = |node: NodeId| state.full.contains(&node.0);
         for node in &mut state.map.nodes {

@@ -65,7 +65,7 @@ impl FileState {
                     tracing::warn!(volume = %state.volume.id, ino = %state.ino, %error, "background flush failed");
                     // Data that is still dirty is retried. It counts as lost only when the last handle is dropped.
                     if !state.is_dirty() {
-                        state.shared.note_lost(state.volume.id, state.ino, &error);
+                        state.shared.record_write_back_error(state.volume.id, state.ino, &error);
                     }
                     state.change(|inner| inner.fail(error));
                 }
@@ -92,7 +92,7 @@ impl FileState {
                 && is_attr_change_denied(error)
             {
                 // The piggybacked attribute change was denied. Retry the data without it.
-                state.shared.note_lost(state.volume.id, state.ino, error);
+                state.shared.record_write_back_error(state.volume.id, state.ino, error);
                 state.change(|inner| inner.fail(error.clone()));
                 flushed = state.flush_locked(plan::at_flush).await;
             }
@@ -109,7 +109,7 @@ impl FileState {
         });
         let Err(error) = flushed.await else { return true };
         tracing::warn!(volume = %self.volume.id, ino = %self.ino, %error, "flush before a lock handover failed");
-        self.shared.note_lost(self.volume.id, self.ino, &error);
+        self.shared.record_write_back_error(self.volume.id, self.ino, &error);
         error.refusal().is_some()
     }
 
@@ -229,7 +229,7 @@ impl FileState {
     /// this client already reports, so that a reader such as `tar` does not see the file change. Otherwise it is
     /// `None`, meaning the commit time, because other clients use ctime to detect changes.
     fn change_time(&self, writer: &Cred, pending: &Pending) -> Option<SetTime> {
-        if !self.shared.is_own(self.volume.id, self.ino) {
+        if !self.shared.is_new_under_lease(self.volume.id, self.ino) {
             return None;
         }
         let inner = self.lock();
@@ -269,7 +269,7 @@ impl FileState {
             let applied = state.apply(&cred, &op).await;
             if size == 0 && applied.is_ok() {
                 // Any data lost earlier would have been truncated anyway.
-                state.shared.take_lost(state.volume.id, state.ino);
+                state.shared.take_write_back_error(state.volume.id, state.ino);
                 state.change(|inner| inner.errors.last = None);
             }
             match applied {

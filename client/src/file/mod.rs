@@ -312,10 +312,10 @@ impl File {
         let shared = &self.handle.volume.client.shared;
         if let Err(error) = self.flush_buffer(planning).await {
             // This error also covers any loss recorded for the next caller.
-            shared.take_lost(volume, ino);
+            shared.take_write_back_error(volume, ino);
             return Err(error);
         }
-        shared.settle_file(volume, ino).await
+        shared.sync_leased_file(volume, ino).await
     }
 
     /// Flushes the write buffer. Under a write lease, the commit only reaches the write-back batch.
@@ -374,7 +374,7 @@ impl File {
             return self.flush().await;
         };
         self.report_failures()?;
-        let lost = self.handle.volume.client.shared.tell_lost(volume, ino);
+        let lost = self.handle.volume.client.shared.check_write_back_error(volume, ino);
         match self.handle.state.flushes_without_waiting() {
             true => self.flush_buffer(plan::at_flush).await.and(lost),
             false => {

@@ -360,7 +360,7 @@ impl FileState {
             return Ok(());
         }
         if let Some(parent) = self.parent() {
-            self.shared.share_again(&self.session, cred, self.volume.id, parent).await;
+            self.shared.lease_on_revalidation(&self.session, cred, self.volume.id, parent).await;
         }
         let asked = Instant::now();
         match self.query(cred, &Query::Getattr { ino: self.ino }).await? {
@@ -489,7 +489,7 @@ impl Drop for FileState {
             tracing::warn!(volume = %self.volume.id, ino = %self.ino, "discarding unflushed data of a closed file");
             if inner.errors.reported_until < inner.last_write {
                 let error = inner.errors.last.clone().unwrap_or(Error::Closed);
-                self.shared.note_lost(self.volume.id, self.ino, &error);
+                self.shared.record_write_back_error(self.volume.id, self.ino, &error);
             }
         }
         self.shared.budget.changed(inner.accounted, 0);

@@ -15,7 +15,7 @@ use super::dirty::Upload;
 use super::plan;
 use super::state::{FileState, Inner, without_suid};
 use crate::error::{Error, Result};
-use crate::trial::Trial;
+use crate::retry::Retry;
 
 /// Under memory pressure, runs shorter than this share a chunk.
 const MIN_OWN_CHUNK: u64 = 64 << 10;
@@ -91,7 +91,7 @@ impl FileState {
     async fn wait_for_space(self: &Arc<Self>, len: u64) -> Result<()> {
         let options = &self.shared.options;
         let budget = &self.shared.budget;
-        let mut entered: Option<(Trial, u64)> = None;
+        let mut entered: Option<(Retry, u64)> = None;
         loop {
             let shrunk = budget.shrunk().notified();
             tokio::pin!(shrunk);
@@ -106,7 +106,7 @@ impl FileState {
             if fits(mine, options.file_dirty_bytes) && fits(all, options.client_dirty_bytes) {
                 return Ok(());
             }
-            let (trial, failures_then) = entered.get_or_insert_with(|| (Trial::new(options), failures));
+            let (retry, failures_then) = entered.get_or_insert_with(|| (Retry::new(options), failures));
             if failures > *failures_then
                 && let Some(error) = last
             {
@@ -118,8 +118,8 @@ impl FileState {
                     other.relieve_pressure();
                 }
             }
-            if tokio::time::timeout(trial.left(), shrunk).await.is_err() {
-                return Err(trial.over("the write buffer is full and earlier data is still not uploaded"));
+            if tokio::time::timeout(retry.left(), shrunk).await.is_err() {
+                return Err(retry.over("the write buffer is full and earlier data is still not uploaded"));
             }
         }
     }

@@ -22,7 +22,7 @@ use weft_proto::status::from_status;
 use super::cursor::{Key, Pages};
 use crate::client::Shared;
 use crate::error::{Error, Result};
-use crate::trial::Trial;
+use crate::retry::Retry;
 
 /// Attempts before a chunk server counts as unreachable.
 const MAX_ATTEMPTS: u32 = 4;
@@ -99,12 +99,12 @@ impl Rpc {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = self.shared.options.deadline.min(LEADER_TIMEOUT);
-        let mut trial = Trial::within(&self.shared.options, deadline);
+        let mut retry = Retry::within(&self.shared.options, deadline);
         let attempt = |addr: String, wait: Duration| {
             let call = self.fsck(&addr).map(|client| ask(client, self.envelope(wait)));
             async move { reply_within(wait, call?).await }
         };
-        self.shared.at_leader(group, &mut trial, attempt).await.map_err(Error::from)
+        self.shared.at_leader(group, &mut retry, attempt).await.map_err(Error::from)
     }
 
     /// Sends a request to a chunk server, retrying transient errors.

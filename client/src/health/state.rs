@@ -29,7 +29,7 @@ pub async fn gather(client: &Client) -> Result<ClusterState> {
     let reports = client.node_reports(&map).await;
     // Users only give rise to warnings, so a failure to list them must not hide the rest.
     let users = match client.whoami().await {
-        Ok(Whoami::User(own)) if own.rules_site() => client.users().await.unwrap_or_default(),
+        Ok(Whoami::User(own)) if own.is_cluster_admin() => client.users().await.unwrap_or_default(),
         _ => Vec::new(),
     };
     Ok(ClusterState { map: SiteMap::clone(&map), reports, users, now_s: client.shared.parts.clock.now().secs })

@@ -192,7 +192,7 @@ impl Inner {
     /// Whether an existing directory is worth a write lease. It is at once if the cache has its listing and shows that
     /// it is eligible.
     pub(super) fn is_worth_leasing(&self, dir: Ino, full: bool, now: Instant) -> bool {
-        let known = !full && self.reads.are_held(now) && self.reads.seen.is_of_files(dir);
+        let known = !full && self.reads.are_held(now) && self.reads.seen.qualifies_for_write_lease(dir);
         known && !self.contention.is_backing_off(dir, now) || self.contention.is_worth_leasing(dir, full, now)
     }
 

@@ -10,7 +10,7 @@ use weft_core::ids::{Ino, VolumeId};
 use weft_core::namespace::lease::Notice;
 
 /// The longest TTL given to a downstream cache.
-pub(crate) const BELIEVED: Duration = Duration::from_secs(1);
+pub(crate) const MAX_TTL: Duration = Duration::from_secs(1);
 /// Allowance for the delay between granting a TTL and the cache starting to count it.
 const SLACK: Duration = Duration::from_millis(20);
 
@@ -77,7 +77,7 @@ impl Listeners {
             listens
         });
         (!told.is_empty()).then_some(async move {
-            let _ = tokio::time::timeout(BELIEVED + SLACK, join_all(told)).await;
+            let _ = tokio::time::timeout(MAX_TTL + SLACK, join_all(told)).await;
         })
     }
 }
@@ -111,7 +111,7 @@ mod tests {
         let told = listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).expect("two subscribers");
         told.await;
         assert!(
-            start.elapsed() >= Duration::from_millis(300) + BELIEVED,
+            start.elapsed() >= Duration::from_millis(300) + MAX_TTL,
             "without acknowledgements it waits for the TTL"
         );
         drop((quick, slow));

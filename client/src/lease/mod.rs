@@ -42,7 +42,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{ClientId, Ino, SpaceId, VolumeId};
-use weft_core::namespace::lease::Local;
+use weft_core::namespace::lease::WriteBackCache;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
@@ -51,7 +51,7 @@ use weft_core::time::Timestamp;
 use self::clock::GroupClock;
 use self::contention::Contention;
 pub use self::invalidate::Forget;
-pub(crate) use self::invalidate::{BELIEVED, Listeners};
+pub(crate) use self::invalidate::{Listeners, MAX_TTL};
 use self::queue::WriteBackQueue;
 use self::read_cache::Reads;
 use self::state::LeaseStates;
@@ -60,8 +60,8 @@ use self::watch::Watches;
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::meta::Failed;
+use crate::retry::Retry;
 use crate::session::Session;
-use crate::trial::Trial;
 
 /// Limit on the files for which a write-back error is recorded. Beyond it only the volume's last error is kept.
 const MAX_LOST_FILES: usize = 64 << 10;
@@ -137,7 +137,7 @@ struct Inner {
     reads: Reads,
     writes: Writes,
     /// The metadata under the write leases, with all queued mutations applied.
-    local: Local,
+    local: WriteBackCache,
     queue: WriteBackQueue,
     uploads: Uploads,
     clock: GroupClock,
@@ -269,7 +269,7 @@ impl Shared {
         match query {
             // Snapshots are immutable, so they are cached without a lease.
             Query::At { epoch, query } if self.options.read_leases => {
-                self.query_past(session, cred, (volume, *epoch), query).await
+                self.query_snapshot(session, cred, (volume, *epoch), query).await
             }
             Query::At { .. } => self.query_at_server(session, cred, volume, query).await,
             _ if leases => self.leases.of(self, session, volume)?.query(self, cred, query, asked).await,
@@ -281,7 +281,7 @@ impl Shared {
     ///
     /// # Errors
     /// An acknowledged mutation was lost (reported once), or the group is unreachable until the deadline.
-    pub(crate) async fn settle_leases(&self, volume: VolumeId) -> Result<()> {
+    pub(crate) async fn sync_leases(&self, volume: VolumeId) -> Result<()> {
         match self.leases.find(volume) {
             Some(leases) => leases.sync(self).await,
             None => Ok(()),
@@ -289,38 +289,38 @@ impl Shared {
     }
 
     /// Makes a file's queued mutations durable, and all that precede them.
-    pub(crate) async fn settle_file(&self, volume: VolumeId, ino: Ino) -> Result<()> {
+    pub(crate) async fn sync_leased_file(&self, volume: VolumeId, ino: Ino) -> Result<()> {
         let Some(leases) = self.leases.find(volume) else { return Ok(()) };
         if self.is_leased(volume, ino) {
             leases.flush(self).await?;
         }
-        self.tell_lost(volume, ino)
+        self.check_write_back_error(volume, ino)
     }
 
     /// Whether any file in the volume has an unreported write-back error.
-    pub(crate) fn has_lost(&self, volume: VolumeId) -> bool {
+    pub(crate) fn has_write_back_errors(&self, volume: VolumeId) -> bool {
         self.leases.find(volume).is_some_and(|leases| !leases.lost.lock().files.is_empty())
     }
 
     /// Returns and clears a file's write-back error, for a caller that depends on the lost mutations.
-    pub(crate) fn tell_lost(&self, volume: VolumeId, ino: Ino) -> Result<()> {
-        self.take_lost(volume, ino).map_or(Ok(()), Err)
+    pub(crate) fn check_write_back_error(&self, volume: VolumeId, ino: Ino) -> Result<()> {
+        self.take_write_back_error(volume, ino).map_or(Ok(()), Err)
     }
 
     /// Takes a file's write-back error, for a caller that overwrites the lost data.
-    pub(crate) fn take_lost(&self, volume: VolumeId, ino: Ino) -> Option<Error> {
+    pub(crate) fn take_write_back_error(&self, volume: VolumeId, ino: Ino) -> Option<Error> {
         self.leases.find(volume)?.lost.lock().files.remove(&ino)
     }
 
     /// Records that an acknowledged operation on a file failed later. The next sync reports it.
-    pub(crate) fn note_lost(&self, volume: VolumeId, ino: Ino, error: &Error) {
+    pub(crate) fn record_write_back_error(&self, volume: VolumeId, ino: Ino, error: &Error) {
         if let Some(leases) = self.leases.find(volume) {
             leases.lost.lock().note([ino], error);
         }
     }
 
     /// Flushes the write-back queues and releases all write leases.
-    pub(crate) async fn end_leases(&self) -> Result<()> {
+    pub(crate) async fn release_leases(&self) -> Result<()> {
         let mut result = Ok(());
         for leases in self.leases.all() {
             let ended = match leases.release_all(self).await {
@@ -340,7 +340,7 @@ impl Shared {
 
     /// Whether a file was created under a write lease that is still held, so that no other client has seen it partly
     /// written.
-    pub(crate) fn is_own(&self, volume: VolumeId, ino: Ino) -> bool {
+    pub(crate) fn is_new_under_lease(&self, volume: VolumeId, ino: Ino) -> bool {
         let leases = self.options.write_leases.then(|| self.leases.find(volume)).flatten();
         leases.is_some_and(|leases| leases.inner.lock().local.is_new(ino))
     }
@@ -355,7 +355,7 @@ impl Shared {
     }
 
     /// Makes the queued mutations of every volume durable.
-    pub(crate) async fn settle_all_leases(&self) -> Result<()> {
+    pub(crate) async fn sync_all_leases(&self) -> Result<()> {
         let mut result = Ok(());
         for leases in self.leases.all() {
             result = result.and(leases.sync(self).await);
@@ -377,7 +377,7 @@ impl Shared {
 
     /// Waits until all files closed so far in a volume are uploaded and their commits queued. A later rename or link,
     /// through which other clients may find them, is then ordered after their data.
-    pub(crate) async fn settle_closed(&self, volume: VolumeId) -> Result<()> {
+    pub(crate) async fn wait_for_closed_files(&self, volume: VolumeId) -> Result<()> {
         let Some(leases) = self.leases.find(volume) else { return Ok(()) };
         let Some(barrier) = leases.inner.lock().uploads.barrier() else { return Ok(()) };
         loop {
@@ -394,7 +394,7 @@ impl Shared {
     }
 
     /// Flushes a volume's write-back queue, before a request in another volume that depends on it.
-    pub(crate) async fn push_leases(&self, volume: VolumeId) -> Result<()> {
+    pub(crate) async fn flush_leases(&self, volume: VolumeId) -> Result<()> {
         match self.leases.find(volume) {
             Some(leases) => leases.flush(self).await,
             None => Ok(()),
@@ -455,7 +455,7 @@ impl VolumeLeases {
     }
 
     async fn until(&self, shared: &Shared, is_so: impl Fn(&Inner) -> bool) -> Result<()> {
-        let trial = Trial::new(&shared.options);
+        let retry = Retry::new(&shared.options);
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -464,7 +464,7 @@ impl VolumeLeases {
                 return Ok(());
             }
             self.session.check()?;
-            self.wait(&trial, changed).await?;
+            self.wait(&retry, changed).await?;
         }
     }
 }
@@ -489,7 +489,7 @@ impl Inner {
             unchanged_since: BTreeMap::new(),
             reads: Reads::new(reads, volume, space),
             writes: Writes { enabled: writes, ..Writes::default() },
-            local: Local::new(volume, client, space),
+            local: WriteBackCache::new(volume, client, space),
             queue: WriteBackQueue::default(),
             uploads: Uploads::default(),
             clock: GroupClock::default(),
@@ -506,7 +506,7 @@ impl Shared {
     /// of open files and of queued commits. A chunk moves from its file to the queue, so the files must be checked
     /// first.
     pub(crate) fn named_below(&self, session: &Session) -> u64 {
-        let below = self.naming.below();
+        let below = self.uncommitted.below();
         let volumes = self.leases.volumes.lock();
         let own = volumes.values().filter(|leases| leases.session.client == session.client);
         let held = own.filter_map(|leases| leases.inner.lock().queue.lowest_chunk(session.client));

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::ids::{ClientId, Ino};
-use weft_core::limits::MAX_HELD_WEIGHT;
+use weft_core::limits::MAX_WRITE_BACK_RECORDS;
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::namespace::lease::Held;
 use weft_core::namespace::op::Op;
@@ -120,7 +120,7 @@ impl WriteBackQueue {
         let mut awaited = BTreeMap::new();
         while let Some(next) = self.queued.front() {
             let full = items.len() >= BATCH_MUTATIONS
-                || weight + next.weight > MAX_HELD_WEIGHT
+                || weight + next.weight > MAX_WRITE_BACK_RECORDS
                 || size + next.bytes > BATCH_BYTES;
             if full && !items.is_empty() {
                 break;

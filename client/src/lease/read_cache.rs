@@ -12,15 +12,15 @@ use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::entry::Cred;
 use weft_core::ids::{Ino, SpaceId, VolumeId};
-use weft_core::limits::{LEASE_MS, MAX_LEASES_AT_ONCE, MAX_READDIR, MAX_SHARED};
+use weft_core::limits::{LEASE_MS, MAX_LEASES_AT_ONCE, MAX_READ_LEASES, MAX_READDIR};
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Attr, Dirent, Kind};
-use weft_core::namespace::lease::{Asked, Change, Seen};
+use weft_core::namespace::lease::{PendingMutation, PendingQuery, ReadCache};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 
-use super::invalidate::BELIEVED;
+use super::invalidate::MAX_TTL;
 use super::request::Step;
 use super::{CACHE_BUDGET_BYTES, Inner, VolumeLeases};
 use crate::client::Shared;
@@ -61,7 +61,7 @@ const STABLE_AGE: Duration = Duration::from_millis(250);
 pub(super) struct Reads {
     /// Whether read leases are enabled.
     enabled: bool,
-    pub(super) seen: Seen,
+    pub(super) seen: ReadCache,
     /// When all of them expire unless they are renewed.
     until: Option<Instant>,
     /// How many times the group is known to have revoked all of them.
@@ -123,7 +123,7 @@ impl Reads {
     pub(super) fn new(enabled: bool, volume: VolumeId, space: SpaceId) -> Reads {
         Reads {
             enabled,
-            seen: Seen::new(volume, space),
+            seen: ReadCache::new(volume, space),
             until: None,
             lost: 0,
             acquiring: BTreeSet::new(),
@@ -150,11 +150,11 @@ impl Reads {
 
     /// Whether `more` leases fit within the limit.
     pub(super) fn has_room(&self, more: usize) -> bool {
-        self.enabled && self.seen.len() + more <= MAX_SHARED as usize
+        self.enabled && self.seen.len() + more <= MAX_READ_LEASES as usize
     }
 
     pub(super) fn give_up(&mut self, dir: Ino) {
-        self.seen.give_up(dir);
+        self.seen.release(dir);
         self.next.remove(&dir);
         self.listing.remove(&dir);
         self.files.remove(&dir);
@@ -201,7 +201,7 @@ impl Reads {
 
     /// Prefetches the siblings of a file that was opened in a leased directory without a cached extent map.
     fn queue_sibling_files(&mut self, cred: &Cred, ino: Ino) {
-        let Some(dir) = self.seen.home(ino).filter(|dir| *dir != ino) else { return };
+        let Some(dir) = self.seen.covering_dir(ino).filter(|dir| *dir != ino) else { return };
         if !self.is_repeat_miss(dir, MissKind::Contents) || self.prefetch.len() >= MAX_PREFETCH_QUEUE {
             return;
         }
@@ -222,7 +222,7 @@ impl Inner {
             Query::Lookup { parent: dir, .. }
             | Query::Getattr { ino: dir }
             | Query::Readdir { dir, after: None, .. } => Some(*dir),
-            Query::Open { ino, .. } => self.reads.seen.home(*ino),
+            Query::Open { ino, .. } => self.reads.seen.covering_dir(*ino),
             _ => None,
         };
         within.into_iter().for_each(|dir| self.watches.used(dir));
@@ -495,7 +495,7 @@ impl Inner {
         };
         let unchanged = self.unchanged_since.get(&lease).is_some_and(|since| *since <= asked);
         match until {
-            Some(until) if unchanged && !self.is_ending(lease) => until.saturating_duration_since(now).min(BELIEVED),
+            Some(until) if unchanged && !self.is_ending(lease) => until.saturating_duration_since(now).min(MAX_TTL),
             _ => Duration::ZERO,
         }
     }
@@ -521,7 +521,7 @@ impl Inner {
 /// Guard for a query in flight. If it is dropped without a reply, nothing is cached.
 struct QueryGuard<'a> {
     leases: &'a VolumeLeases,
-    asked: Option<Asked>,
+    asked: Option<PendingQuery>,
     /// The directory on which other queries wait for this one.
     coalesces_on: Option<Ino>,
 }
@@ -529,7 +529,7 @@ struct QueryGuard<'a> {
 impl Drop for QueryGuard<'_> {
     fn drop(&mut self) {
         if let Some(asked) = self.asked.take() {
-            self.leases.inner.lock().reads.seen.drop_question(asked);
+            self.leases.inner.lock().reads.seen.cancel_query(asked);
         }
         if let Some(dir) = self.coalesces_on {
             self.leases.inner.lock().reads.in_flight.remove(&dir);
@@ -541,13 +541,13 @@ impl Drop for QueryGuard<'_> {
 /// Guard for a mutation in flight. If it is dropped, the outcome is treated as unknown.
 struct MutationGuard<'a> {
     leases: &'a VolumeLeases,
-    change: Option<Change>,
+    change: Option<PendingMutation>,
 }
 
 impl Drop for MutationGuard<'_> {
     fn drop(&mut self) {
         if let Some(change) = self.change.take() {
-            self.leases.inner.lock().reads.seen.leave(change);
+            self.leases.inner.lock().reads.seen.abandon(change);
         }
     }
 }
@@ -561,7 +561,7 @@ impl VolumeLeases {
             // Far above the memory budget, the result would only be evicted again.
             let keeps = !reads.seen.is_empty() && reads.seen.bytes() <= 2 * CACHE_BUDGET_BYTES;
             let coalesces_on = coalesces_on.filter(|dir| keeps && reads.in_flight.insert(*dir));
-            QueryGuard { leases: self, asked: keeps.then(|| reads.seen.ask()), coalesces_on }
+            QueryGuard { leases: self, asked: keeps.then(|| reads.seen.begin_query()), coalesces_on }
         };
         let answer = shared.query_at_server(&self.session, cred, self.volume, query).await?;
         let mut inner = self.inner.lock();
@@ -806,7 +806,13 @@ impl Shared {
 
     /// Called when an open file is revalidated. The second time it acquires the lease on the directory, which makes
     /// further revalidation free. Unlike [`Shared::hold`] it respects the backoff after a recall.
-    pub(crate) async fn share_again(self: &Arc<Self>, session: &Arc<Session>, cred: &Cred, volume: VolumeId, dir: Ino) {
+    pub(crate) async fn lease_on_revalidation(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        cred: &Cred,
+        volume: VolumeId,
+        dir: Ino,
+    ) {
         if !self.options.read_leases {
             return;
         }

@@ -23,7 +23,7 @@ use super::state::LeaseState;
 use super::{Inner, VolumeLeases};
 use crate::client::Shared;
 use crate::error::Result;
-use crate::trial::Trial;
+use crate::retry::Retry;
 
 /// Leases on removed directories are released together: when there are this many, or the oldest has waited this long.
 const REMOVED_BATCH: usize = 16;
@@ -113,7 +113,7 @@ impl Inner {
     /// Records the removal of a write-leased directory. Only a client with a file from it still open can need the
     /// lease, so its release is deferred and batched.
     pub(super) fn removed(&mut self, dir: Ino, now: Instant) {
-        self.local.give_up(dir);
+        self.local.release(dir);
         self.reads.give_up(dir);
         self.unchanged_since.remove(&dir);
         self.writes.expiry.remove(&dir);
@@ -146,7 +146,7 @@ impl Inner {
             self.contention.back_off(dir, Instant::now());
         }
         if self.local.root_of(dir) == Some(dir) {
-            self.local.give_up(dir);
+            self.local.release(dir);
         }
         self.writes.expiry.remove(&dir);
         self.unchanged_since.remove(&dir);
@@ -205,7 +205,7 @@ impl VolumeLeases {
 
     /// Converts a write lease with no queued mutations into read leases on its directory and all subdirectories, as
     /// many per log entry as fit.
-    pub(super) async fn downgrade(&self, shared: &Shared, root: Ino, trial: &mut Trial) {
+    pub(super) async fn downgrade(&self, shared: &Shared, root: Ino, retry: &mut Retry) {
         let (mut dirs, held_until) = {
             let inner = self.inner.lock();
             (inner.local.dirs_under(root), inner.writes.expiry.get(&root).copied())
@@ -216,7 +216,7 @@ impl VolumeLeases {
         let (mut taken, mut answered): (BTreeSet<Ino>, Option<(u64, Instant)>) = (BTreeSet::new(), None);
         for some in dirs.chunks(MAX_LEASES_AT_ONCE) {
             let (sent, op) = (Instant::now(), Op::Share { dirs: some.to_vec() });
-            match shared.apply_in_trial(&self.session, &Cred::root(), self.volume, &op, trial).await {
+            match shared.apply_with_retry(&self.session, &Cred::root(), self.volume, &op, retry).await {
                 // If the session's read leases were revoked between two requests, the earlier grants are void.
                 Ok(Outcome::Shared { dirs, lost }) if answered.is_none_or(|(before, _)| before == lost) => {
                     taken.extend(dirs);

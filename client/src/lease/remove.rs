@@ -19,7 +19,7 @@ use super::VolumeLeases;
 use crate::client::Shared;
 use crate::error::Error;
 use crate::meta::Failed;
-use crate::trial::Trial;
+use crate::retry::Retry;
 
 /// The records that a removal changes: the entry, both directories, and the cleanup records.
 const WEIGHT: usize = 8;
@@ -35,15 +35,15 @@ impl VolumeLeases {
         dir: Ino,
     ) -> Result<Option<Outcome>, Failed> {
         let unknown = |error| Failed { error, ambiguous: true };
-        let trial = Trial::new(&shared.options);
+        let retry = Retry::new(&shared.options);
         let (leases, cred, op) = (self.clone(), cred.clone(), op.clone());
         // Spawned so that it cannot be cancelled: requests under the lease must wait until it finishes.
         let removed = tokio::spawn(async move { leases.remove_under_lease(cred, op, dir).await });
-        match tokio::time::timeout(trial.left(), removed).await {
+        match tokio::time::timeout(retry.left(), removed).await {
             Ok(Ok(removed)) => removed,
             // The runtime is shutting down.
             Ok(Err(_)) => Err(unknown(Error::Closed)),
-            Err(_) => Err(unknown(trial.over("could not send the mutations queued under a write lease"))),
+            Err(_) => Err(unknown(retry.over("could not send the mutations queued under a write lease"))),
         }
     }
 
@@ -74,7 +74,7 @@ impl VolumeLeases {
                 Ok(None)
             }
             Err(error) => {
-                inner.reads.seen.leave(change);
+                inner.reads.seen.abandon(change);
                 Err(Failed { error, ambiguous: true })
             }
         }

@@ -12,7 +12,7 @@ use weft_proto::convert::Watching;
 use super::VolumeLeases;
 use crate::client::Shared;
 use crate::meta::Failed;
-use crate::trial::Trial;
+use crate::retry::Retry;
 
 /// The minimum interval between polls that return immediately.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -100,9 +100,9 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             (roots, watching, inner.next_expiry(now).unwrap_or(now + 2 * POLL_DEADLINE))
         };
         let held: Vec<_> = roots.iter().map(|root| (leases.volume, *root)).collect();
-        let mut trial = Trial::within(&shared.options, POLL_DEADLINE);
+        let mut retry = Retry::within(&shared.options, POLL_DEADLINE);
         let sent = parking_lot::Mutex::new(Instant::now());
-        let answered = shared.at_leader(leases.session.group, &mut trial, |addr, wait| {
+        let answered = shared.at_leader(leases.session.group, &mut retry, |addr, wait| {
             let (call, held) = (shared.session_call(&leases.session, wait), held.clone());
             let (servers, group, watching) = (shared.servers.clone(), leases.session.group, &watching);
             // The lease term counts from the last attempt, which is the one that gets the reply.
@@ -115,7 +115,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             () = leases.wake_renewal.notified() => continue,
         };
         let answered = answered.unwrap_or_else(|_| {
-            Err(Failed { error: trial.over("a lease expired before it could be renewed"), ambiguous: true })
+            Err(Failed { error: retry.over("a lease expired before it could be renewed"), ambiguous: true })
         });
         let sent = sent.into_inner();
         match answered {
@@ -174,7 +174,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                 let _ = tokio::time::timeout_at(sent + pause, leases.wake_renewal.notified()).await;
             }
             Err(Failed { error, .. }) => {
-                crate::session::note_end(&leases.session, &error);
+                crate::session::note_session_end(&leases.session, &error);
                 tracing::debug!(volume = %leases.volume, %error, "could not renew leases");
                 leases.inner.lock().expire(Instant::now());
                 leases.send_invalidations();

@@ -8,7 +8,7 @@ use weft_core::ids::Ino;
 use weft_core::limits::MAX_LEASES;
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Dirent, Kind};
-use weft_core::namespace::lease::{Tried, Way};
+use weft_core::namespace::lease::{LocalResult, Route};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
@@ -19,7 +19,7 @@ use super::{Inner, VolumeLeases};
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::meta::Failed;
-use crate::trial::Trial;
+use crate::retry::Retry;
 
 /// Removing this many files and then their directory costs no more without a write lease than with one.
 const MAX_UNLINKS_WITHOUT_LEASE: u64 = 2;
@@ -55,7 +55,7 @@ impl VolumeLeases {
             self.flush(shared).await.map_err(sure)?;
             return shared.apply_at_server(&self.session, cred, self.volume, op).await;
         }
-        let trial = Trial::new(&shared.options);
+        let retry = Retry::new(&shared.options);
         let mut refused = false;
         loop {
             let changed = self.changed.notified();
@@ -78,7 +78,7 @@ impl VolumeLeases {
                 }
                 Step::Server => {
                     let _direct = self.direct.read().await;
-                    if self.inner.lock().local.way(op) != Way::Away {
+                    if self.inner.lock().local.route(op) != Route::Away {
                         continue;
                     }
                     self.flush(shared).await.map_err(sure)?;
@@ -94,7 +94,7 @@ impl VolumeLeases {
                         Op::CopyRange { .. } => Some(self.direct.read().await),
                         _ => None,
                     };
-                    if matches!(self.inner.lock().local.way(op), Way::Break(_)) {
+                    if matches!(self.inner.lock().local.route(op), Route::Break(_)) {
                         continue;
                     }
                     let Some(_busy) = self.mark_busy(&roots) else { continue };
@@ -114,7 +114,7 @@ impl VolumeLeases {
                 Step::AcquireWrite(dir) => self.acquire_write(shared, cred, dir).await,
                 Step::AcquireRead(dirs) => self.acquire_reads(shared, cred, dirs).await,
                 Step::Join(dir) => self.join(shared, dir).await,
-                Step::Wait => self.wait(&trial, changed).await.map_err(sure)?,
+                Step::Wait => self.wait(&retry, changed).await.map_err(sure)?,
             }
         }
     }
@@ -126,7 +126,7 @@ impl VolumeLeases {
         query: &Query,
         asked: &mut Instant,
     ) -> Result<Answer> {
-        let trial = Trial::new(&shared.options);
+        let retry = Retry::new(&shared.options);
         let (mut shared_some, mut joined) = (false, 0);
         loop {
             let changed = self.changed.notified();
@@ -146,7 +146,7 @@ impl VolumeLeases {
                     self.flush(shared).await?;
                     return self.query_server(shared, cred, query).await;
                 }
-                Step::Wait => self.wait(&trial, changed).await?,
+                Step::Wait => self.wait(&retry, changed).await?,
                 // Only once per query: the next query acquires further leases.
                 Step::AcquireRead(dirs) if !std::mem::replace(&mut shared_some, true) => {
                     self.acquire_reads(shared, cred, dirs).await
@@ -170,11 +170,11 @@ impl VolumeLeases {
         }
     }
 
-    pub(super) async fn wait(&self, trial: &Trial, changed: impl Future<Output = ()>) -> Result<()> {
+    pub(super) async fn wait(&self, retry: &Retry, changed: impl Future<Output = ()>) -> Result<()> {
         // The timeout also lets the caller notice that a lease has expired.
-        let left = trial.left();
+        let left = retry.left();
         if left.is_zero() {
-            return Err(trial.over("could not send the mutations queued under a write lease"));
+            return Err(retry.over("could not send the mutations queued under a write lease"));
         }
         let _ = tokio::time::timeout(left.min(MAX_QUEUE_AGE), changed).await;
         Ok(())
@@ -213,34 +213,34 @@ impl Drop for BusyGuard {
 
 impl Inner {
     fn route_mutation(&mut self, cred: &Cred, op: &Op, now: Instant) -> Step<Outcome> {
-        match self.local.way(op) {
-            Way::Away => self.route_unleased(op, now),
-            Way::Through(roots)
+        match self.local.route(op) {
+            Route::Away => self.route_unleased(op, now),
+            Route::Through(roots)
                 if roots.iter().any(|root| !self.is_open(*root, now) && !self.may_join(*root, op, now)) =>
             {
                 Step::Wait
             }
-            Way::Through(roots) => Step::PassThrough(roots),
-            Way::Break(roots) => Step::Break(roots),
-            Way::Here(root) if !self.is_open(root, now) && !self.may_join(root, op, now) => Step::Wait,
-            Way::Here(_) if self.queue.is_full(now) => Step::Wait,
-            Way::Here(root) if parent_of_new(op).is_some() && self.local.numbers_left() == 0 => {
+            Route::Through(roots) => Step::PassThrough(roots),
+            Route::Break(roots) => Step::Break(roots),
+            Route::Here(root) if !self.is_open(root, now) && !self.may_join(root, op, now) => Step::Wait,
+            Route::Here(_) if self.queue.is_full(now) => Step::Wait,
+            Route::Here(root) if parent_of_new(op).is_some() && self.local.numbers_left() == 0 => {
                 Step::AcquireWrite(root)
             }
-            Way::Here(root) => {
+            Route::Here(root) => {
                 let time = self.clock.time(now);
                 match self.local.apply(root, time, cred, op) {
-                    Tried::Done(outcome, item, weight) => {
+                    LocalResult::Done(outcome, item, weight) => {
                         self.stats.held += 1;
                         self.queue.push(*item, weight, None, now);
                         Step::Answer(Ok(outcome))
                     }
-                    Tried::Refused(refusal) => Step::Answer(Err(refusal)),
+                    LocalResult::Refused(refusal) => Step::Answer(Err(refusal)),
                     // Only for files: the server accepts mutations of a leased directory only in a write-back batch.
-                    Tried::Elsewhere if matches!(op, Op::Commit(_) | Op::Truncate { .. }) => {
+                    LocalResult::Elsewhere if matches!(op, Op::Commit(_) | Op::Truncate { .. }) => {
                         Step::PassThrough(vec![root])
                     }
-                    Tried::Elsewhere => Step::Break(vec![root]),
+                    LocalResult::Elsewhere => Step::Break(vec![root]),
                 }
             }
         }
@@ -289,11 +289,11 @@ impl Inner {
     }
 
     fn route_query(&mut self, cred: &Cred, query: &Query, now: Instant) -> Step<Answer> {
-        match self.local.way_to_ask(query) {
-            Way::Away => self.query_cache(cred, query, now),
-            Way::Here(root) if !self.is_open(root, now) => Step::Wait,
-            Way::Through(roots) if roots.iter().any(|root| !self.is_open(*root, now)) => Step::Wait,
-            Way::Here(root) => match self.local.ask(cred, query) {
+        match self.local.route_query(query) {
+            Route::Away => self.query_cache(cred, query, now),
+            Route::Here(root) if !self.is_open(root, now) => Step::Wait,
+            Route::Through(roots) if roots.iter().any(|root| !self.is_open(*root, now)) => Step::Wait,
+            Route::Here(root) => match self.local.query(cred, query) {
                 Ok(answer) => {
                     self.stats.answered += 1;
                     Step::Answer(answer)
@@ -303,7 +303,7 @@ impl Inner {
                     Step::PassThrough(vec![root])
                 }
             },
-            Way::Through(roots) | Way::Break(roots) => Step::PassThrough(roots),
+            Route::Through(roots) | Route::Break(roots) => Step::PassThrough(roots),
         }
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::ids::Ino;
 use weft_core::limits::MAX_WATCHED;
-use weft_core::namespace::lease::{Change, Notice, NoticeId, Seen};
+use weft_core::namespace::lease::{Notice, NoticeId, PendingMutation, ReadCache};
 
 /// A watch ends after this many invalidations without a query.
 const CREDIT: u32 = 64;
@@ -40,7 +40,7 @@ struct Watch {
 
 struct OpenNotice {
     notice: Notice,
-    change: Change,
+    change: PendingMutation,
     /// Whether all downstream caches have acknowledged it.
     acknowledged: bool,
     /// The watched directories that it affects.
@@ -85,7 +85,7 @@ impl Watches {
     /// directories that they affect.
     pub(super) fn apply_notices(
         &mut self,
-        seen: &mut Seen,
+        seen: &mut ReadCache,
         notices: Vec<(NoticeId, Notice)>,
         now: Instant,
     ) -> (Vec<(NoticeId, Notice)>, Vec<Ino>) {
@@ -94,7 +94,7 @@ impl Watches {
                 // The acknowledgement was too slow, and later ones would be too.
                 self.dirs.extend(open.watched.iter().map(|dir| (*dir, Watch { credit: 0, last: now })));
             }
-            seen.made(open.change);
+            seen.end_invalidation(open.change);
             self.finished.push_back((now, open.notice));
         }
         while self.finished.len() > MAX_FINISHED {
@@ -103,7 +103,7 @@ impl Watches {
         let new: Vec<_> = notices.into_iter().filter(|(id, _)| !self.open.contains_key(id)).collect();
         let mut affected = Vec::new();
         for (id, notice) in &new {
-            let homes: Vec<Ino> = notice.files.iter().filter_map(|file| seen.home(*file)).collect();
+            let homes: Vec<Ino> = notice.files.iter().filter_map(|file| seen.covering_dir(*file)).collect();
             // If the file's directory is unknown, charge every watch.
             let unknown = notice.dirs.is_empty() && homes.is_empty();
             let mut watched = Vec::new();
@@ -116,7 +116,7 @@ impl Watches {
             affected.extend(&watched);
             self.open.insert(
                 *id,
-                OpenNotice { notice: notice.clone(), change: seen.heed(notice), acknowledged: false, watched },
+                OpenNotice { notice: notice.clone(), change: seen.invalidate(notice), acknowledged: false, watched },
             );
         }
         (new, affected)
@@ -155,15 +155,15 @@ mod tests {
         vec![(NoticeId { term: 1, leader: NodeId(1), number }, Notice { dirs: vec![DIR], files: files.into() })]
     }
 
-    fn receive_and_ack(watches: &mut Watches, seen: &mut Seen, number: u64, now: Instant) {
+    fn receive_and_ack(watches: &mut Watches, seen: &mut ReadCache, number: u64, now: Instant) {
         let (new, _) = watches.apply_notices(seen, notice(number, &[]), now);
         new.into_iter().for_each(|(id, _)| watches.acknowledge(id));
     }
 
-    fn watching() -> (Watches, Seen, Instant) {
+    fn watching() -> (Watches, ReadCache, Instant) {
         let (mut watches, now) = (Watches::default(), Instant::now());
         assert!(watches.begin(DIR, now));
-        (watches, Seen::new(VolumeId(1), SpaceId(1)), now)
+        (watches, ReadCache::new(VolumeId(1), SpaceId(1)), now)
     }
 
     #[test]

@@ -19,7 +19,7 @@ use super::{CACHE_BUDGET_BYTES, Inner, VolumeLeases};
 use crate::client::Shared;
 use crate::error::Error;
 use crate::meta::Failed;
-use crate::trial::Trial;
+use crate::retry::Retry;
 
 /// How long mutations are coalesced when no caller is waiting for them.
 const COALESCE_DELAY: Duration = Duration::from_millis(100);
@@ -72,8 +72,8 @@ impl VolumeLeases {
         if count > 0 || !give_up.is_empty() {
             tracing::trace!(volume = %self.volume, count, ?give_up, "sending a write-back batch");
             let op = Op::Held { items, give_up: give_up.clone() };
-            let mut trial = Trial::within(&shared.options, BATCH_DEADLINE);
-            made = shared.apply_in_trial(&self.session, &Cred::root(), self.volume, &op, &mut trial).await;
+            let mut retry = Retry::within(&shared.options, BATCH_DEADLINE);
+            made = shared.apply_with_retry(&self.session, &Cred::root(), self.volume, &op, &mut retry).await;
         }
         let (own, distrusted) = {
             let mut inner = self.inner.lock();
@@ -131,7 +131,7 @@ impl VolumeLeases {
         }
         self.changed.notify_waiters();
         for root in own {
-            self.downgrade(shared, root, &mut Trial::within(&shared.options, BATCH_DEADLINE)).await;
+            self.downgrade(shared, root, &mut Retry::within(&shared.options, BATCH_DEADLINE)).await;
         }
     }
 

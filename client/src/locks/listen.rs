@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::{CONTENTION_COOLDOWN, FileLocks, Locks};
 use crate::client::Shared;
 use crate::meta::Failed;
-use crate::session::{Session, note_end};
-use crate::trial::Trial;
+use crate::retry::Retry;
+use crate::session::{Session, note_session_end};
 
 /// Minimum interval between requests, in case the server replies immediately.
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(20);
@@ -76,10 +76,10 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
             .filter(|file| file.needs_reconciling(&shared))
             .take(MAX_FILES_PER_ROUND);
         return_delegation(&shared, wrong, false).await;
-        let mut trial = Trial::new(&shared.options);
+        let mut retry = Retry::new(&shared.options);
         let sent = parking_lot::Mutex::new(Instant::now());
         let answered = shared
-            .at_leader(session.group, &mut trial, |addr, wait| {
+            .at_leader(session.group, &mut retry, |addr, wait| {
                 let (call, group) = (shared.session_call(&session, wait), session.group);
                 let servers = shared.servers.clone();
                 // The lease runs from the last attempt, which is the one that gets the reply.
@@ -99,7 +99,7 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
                 tokio::time::sleep_until(sent + MIN_REQUEST_INTERVAL).await;
             }
             Err(Failed { error, .. }) => {
-                note_end(&session, &error);
+                note_session_end(&session, &error);
                 tracing::debug!(space = %session.space, %error, "failed to renew the lock lease");
                 tokio::time::sleep(MIN_REQUEST_INTERVAL).await;
             }

@@ -28,7 +28,7 @@ use weft_core::entry::Cred;
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::limits::{LEASE_MS, MAX_LOCKS};
 use weft_core::namespace::inode::Attr;
-use weft_core::namespace::lock::{Lock, LockKind, LockSet, Obstacle};
+use weft_core::namespace::lock::{Lock, LockConflict, LockKind, LockSet};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
@@ -38,8 +38,8 @@ use weft_core::span::Span;
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::meta::Failed;
+use crate::retry::Retry;
 use crate::session::Session;
-use crate::trial::Trial;
 
 /// How long an owner waits for another owner in this client before waiting at the group. Only the group can detect
 /// deadlocks that span clients.
@@ -173,7 +173,7 @@ impl Locks {
 impl Inner {
     fn try_lock(&mut self, lock: &Lock, now: Instant, until: Option<Instant>) -> LocalGrant {
         self.used = now;
-        if self.held.obstacle(lock).is_some() {
+        if self.held.first_conflict(lock).is_some() {
             return LocalGrant::Conflict;
         }
         if self.recalling || self.delegated && until.is_none_or(|until| now >= until) {
@@ -262,13 +262,13 @@ impl Shared {
         session: &Arc<Session>,
         (volume, ino): (VolumeId, Ino),
         lock: Lock,
-    ) -> Result<Option<Obstacle>> {
+    ) -> Result<Option<LockConflict>> {
         let file = self.locks.of(session, volume, ino)?;
         let until = session.locks.lock().until;
         {
             let inner = file.inner.lock();
-            if let Some(held) = inner.held.obstacle(&lock) {
-                return Ok(Some(Obstacle { client: session.client, lock: *held }));
+            if let Some(held) = inner.held.first_conflict(&lock) {
+                return Ok(Some(LockConflict { client: session.client, lock: *held }));
             }
             if inner.delegated && !inner.recalling && until.is_some_and(|until| Instant::now() < until) {
                 return Ok(None);
@@ -333,10 +333,10 @@ impl FileLocks {
                     }
                 }
                 LocalGrant::Later => {
-                    let trial = unsure.get_or_insert_with(|| Trial::new(&shared.options));
-                    let left = trial.left();
+                    let retry = unsure.get_or_insert_with(|| Retry::new(&shared.options));
+                    let left = retry.left();
                     if left.is_zero() {
-                        return Err(trial.over("cannot confirm the file's lock delegation with the metadata group"));
+                        return Err(retry.over("cannot confirm the file's lock delegation with the metadata group"));
                     }
                     let _ = tokio::time::timeout(left.min(POLL_INTERVAL), changed).await;
                     continue;
@@ -392,7 +392,7 @@ impl FileLocks {
     }
 
     /// Asks the group for a conflicting lock. With `wait`, the query is a long poll.
-    async fn query_conflict(&self, shared: &Arc<Shared>, lock: Lock, wait: bool) -> Result<Option<Obstacle>> {
+    async fn query_conflict(&self, shared: &Arc<Shared>, lock: Lock, wait: bool) -> Result<Option<LockConflict>> {
         let query = Query::Obstacle { ino: self.ino, lock, wait };
         match shared.query_in(&self.session, &Cred::root(), self.volume, &query, &mut Instant::now()).await? {
             Answer::Obstacle(found) => Ok(found),
@@ -429,7 +429,7 @@ impl FileLocks {
         let (next, alone) = {
             let inner = self.inner.lock();
             let mut next = inner.held.clone();
-            let free = wanted.is_none_or(|lock| next.obstacle(&lock).is_none());
+            let free = wanted.is_none_or(|lock| next.first_conflict(&lock).is_none());
             if inner.delegated || !free || wanted.is_none() && inner.is_in_sync() {
                 let _ = tell.send(Ok(None));
                 return;
@@ -619,7 +619,7 @@ mod tests {
 
     use super::*;
     use crate::Name;
-    use crate::fake::{Fake, Trouble};
+    use crate::fake::{Fake, Faults};
 
     #[tokio::test(start_paused = true)]
     async fn no_local_grant_during_the_second_of_two_concurrent_recalls() {
@@ -634,7 +634,7 @@ mod tests {
         };
         file.lock(byte(0), false).await.expect("free");
         file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
-        fake.trouble(Trouble { busy_puts: 1000, ..Trouble::default() });
+        fake.faults(Faults { busy_puts: 1000, ..Faults::default() });
 
         let session = shared.session(volume.info().space).await.expect("open");
         let locks = shared.locks.of(&session, volume.id(), file.ino()).expect("open");
@@ -645,7 +645,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(33)).await;
             let granted = tokio::time::timeout(Duration::from_secs(1), file.lock(byte(5), false)).await;
             assert!(granted.is_err(), "the group would not learn of this lock: {granted:?}");
-            fake.trouble(Trouble::default());
+            fake.faults(Faults::default());
         };
         tokio::join!(return_delegation, try_lock);
         assert!(!fake.has_delegation(session.client, volume.id(), file.ino()));

@@ -123,7 +123,7 @@ impl Atimes {
             let waiting = self.inner.lock().of(&reader).waiting.len();
             for _ in 0..waiting.div_ceil(MAX_ACCESSES) {
                 let reads = self.inner.lock().of(&reader).take();
-                let sent = volume.accessed(&cred, reads).await;
+                let sent = volume.update_atimes(&cred, reads).await;
                 self.inner.lock().complete(&reader, sent);
                 self.changed.notify_waiters();
             }

@@ -74,7 +74,7 @@ impl State {
     /// Marks the versions written through open handles, including background flushes, as already known to the kernel.
     pub(super) fn claim_own_changes(&self, node: NodeId) {
         if let Some(place) = self.inodes.inode_ref(node) {
-            self.inodes.invalidate_after_losses(place.volume.client().losses());
+            self.inodes.invalidate_after_losses(place.volume.client().write_loss_count());
         }
         if let Some(open) = self.handles.of_node(node) {
             let (version, ours_since) = open.file.versions();

@@ -54,7 +54,7 @@ impl Capacity {
         {
             return free;
         }
-        let map = volume.client().site_map();
+        let map = volume.client().cluster_map();
         let mut asked = JoinSet::new();
         for node in map.nodes.iter().filter(|node| node.chunk && node.status != NodeStatus::Away) {
             let (client, id) = (volume.client().clone(), node.id);

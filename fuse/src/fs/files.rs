@@ -47,7 +47,7 @@ impl State {
             }
             opened => opened?,
         };
-        let attr = file.last_attr().ok_or(Errno(libc::EIO))?;
+        let attr = file.cached_attr().ok_or(Errno(libc::EIO))?;
         if attr.nlink == 0 && !looked_again && self.handles.of_node(node).is_none() {
             // The kernel used a stale dentry; `ESTALE` makes it repeat the lookup. A process that holds a lock must not
             // open a file that the previous holder replaced or removed.
@@ -70,7 +70,7 @@ impl State {
         asked: Instant,
     ) -> Opened {
         let (_, writable) = access_mode(flags);
-        let held = !file.volume().sure_of(attr, asked).is_zero();
+        let held = !file.volume().attr_cache_ttl(attr, asked).is_zero();
         self.claim_own_changes(node);
         let known = self.inodes.cache_validity(node, attr.version);
         if !known.attributes {
@@ -112,7 +112,7 @@ impl State {
     /// Records a read of an open file, and returns whether its atime changes.
     fn note_read(&self, open: &OpenFile) -> bool {
         let Some(cred) = &open.reader else { return false };
-        open.file.last_attr().is_some_and(|attr| self.atimes.note(open.file.volume(), cred, &attr))
+        open.file.cached_attr().is_some_and(|attr| self.atimes.note(open.file.volume(), cred, &attr))
     }
 
     pub(super) async fn create(
@@ -161,7 +161,7 @@ impl State {
     ) -> FsResult<Created> {
         let place = self.inode_ref(parent)?;
         let (cred, asked) = (Cred { umask, ..self.cred(process) }, Instant::now());
-        let (file, attr) = place.volume.create_nameless(&cred, place.ino, permissions(mode)).await?;
+        let (file, attr) = place.volume.create_tmpfile(&cred, place.ino, permissions(mode)).await?;
         let entry = self.entry(&place.volume, attr.clone(), None, asked).await?;
         let opened = self.opened(entry.node, file, &attr, (cred, flags), asked).await;
         Ok(Created { entry, opened })
@@ -183,7 +183,7 @@ impl State {
             self.made(self.sibling(place, attr.ino), &attr);
             attr
         } else {
-            file.last_attr().ok_or(Errno(libc::EIO))?
+            file.cached_attr().ok_or(Errno(libc::EIO))?
         };
         Ok((file, attr))
     }
@@ -199,12 +199,12 @@ impl State {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let end = offset + u64::from(len);
         let expected = self.inodes.begin_read(node, end);
-        let may_be_short = !open.file.is_held() || open.file.last_attr().is_none_or(|attr| attr.size < expected);
+        let may_be_short = !open.file.is_leased() || open.file.cached_attr().is_none_or(|attr| attr.size < expected);
         let _refresh = may_be_short.then(|| self.begin_refresh(node, Some(offset)));
-        let home = open.file.home();
+        let home = open.file.parent();
         let leased = tokio::select! {
             biased;
-            leased = open.file.hold() => leased,
+            leased = open.file.acquire_read_lease() => leased,
             () = self.kernel_cache.pages.bypass_lease(node) => false,
         };
         let bytes = open.file.read_parts(offset, len as usize).await?;
@@ -213,7 +213,7 @@ impl State {
             self.short_read(node, offset, read_end).await;
         }
         // If another client has moved the file, the lease is on its former directory.
-        if !leased || open.file.home() != home {
+        if !leased || open.file.parent() != home {
             self.drop_pages_later(node);
         }
         // The kernel invalidates its cached atime itself after a read.
@@ -232,7 +232,7 @@ impl State {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let len = data.len() as u32;
         if kill_suid {
-            open.file.forgo_privilege();
+            open.file.clear_suid_on_commit();
         }
         // The kernel keeps the pages that a write covers completely.
         let cached = u64::from(len) >= page_size() && !open.direct;
@@ -244,7 +244,7 @@ impl State {
         self.inodes.extend(node, offset + u64::from(len));
         if cached {
             self.inodes.caches_pages(node, unlocked_end(offset, len.into(), page_size()));
-            if !open.file.is_held() {
+            if !open.file.is_leased() {
                 self.drop_pages_later(node);
             }
         }
@@ -292,7 +292,7 @@ impl State {
             self.release_locks(&open.file, LockKind::Range, owner).await;
         }
         // Data may have been written through a mapping after the last close.
-        open.file.leave().await;
+        open.file.release().await;
         self.release_shm(open.node, &open.file).await;
         if open.writable {
             self.inodes.changed(node);

@@ -214,7 +214,7 @@ impl State {
         attr: &Attr,
         asked: Instant,
     ) -> Duration {
-        let ttl = place.volume.sure_of_name(place.ino, attr, asked).min(self.ttl);
+        let ttl = place.volume.entry_cache_ttl(place.ino, attr, asked).min(self.ttl);
         let subject = Subject { volume: place.volume.id(), home: place.ino, ino: attr.ino };
         self.kernel_cache.track(subject, CacheItem::Name(dir, name.clone()), ttl)
     }
@@ -222,7 +222,7 @@ impl State {
     /// The same for attributes.
     pub(super) fn attr_ttl(&self, node: NodeId, volume: &Volume, attr: &Attr, asked: Instant) -> Duration {
         let home = if attr.kind == Kind::Directory { attr.ino } else { attr.parent };
-        let ttl = volume.sure_of(attr, asked).min(self.ttl);
+        let ttl = volume.attr_cache_ttl(attr, asked).min(self.ttl);
         self.kernel_cache.track(Subject { volume: volume.id(), home, ino: attr.ino }, CacheItem::Attributes(node), ttl)
     }
 
@@ -242,7 +242,7 @@ impl State {
         // Track first, then check: either a concurrent invalidation finds the dentry, or the check finds the lease
         // gone.
         let is_kept = !self.kernel_cache.track(subject, CacheItem::Name(dir, name.clone()), self.ttl).is_zero();
-        if is_kept && !place.volume.sure_of_name(place.ino, attr, asked).is_zero() {
+        if is_kept && !place.volume.entry_cache_ttl(place.ino, attr, asked).is_zero() {
             return;
         }
         if let Some(kernel) = self.kernel.get().and_then(Weak::upgrade) {
@@ -278,7 +278,7 @@ impl State {
         let (told, generation) = self.kernel_cache.begin_invalidation(forget.volume, &wanted);
         let open = self.handles.all_files().into_iter().filter(|open| {
             let of_volume = open.file.volume().is_live() && open.file.volume().id() == forget.volume;
-            let is_in_dirs = || open.file.home().is_some_and(|home| wanted.dirs.contains(&home));
+            let is_in_dirs = || open.file.parent().is_some_and(|home| wanted.dirs.contains(&home));
             of_volume && (wanted.changed.contains(&open.file.ino()) || is_in_dirs())
         });
         let mut open: BTreeSet<NodeId> = open.map(|open| open.node).collect();

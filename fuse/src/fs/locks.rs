@@ -19,7 +19,7 @@ impl State {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let Some(lock) = wanted_lock(&wanted) else { return Ok(None) };
         self.claim_shm(open.node, &open.file).await?;
-        Ok(open.file.obstacle(lock).await?.map(|(found, own)| FileLock {
+        Ok(open.file.conflicting_lock(lock).await?.map(|(found, own)| FileLock {
             flock: wanted.flock,
             owner: found.owner,
             first: found.span.start,

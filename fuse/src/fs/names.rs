@@ -180,7 +180,7 @@ impl State {
 /// Follows a junction. Returns the target volume, the attributes of its root, and when they were requested.
 pub(super) async fn cross(cred: &Cred, from: &Volume, slot: SlotRef) -> FsResult<(Volume, Attr, Instant)> {
     let follow = async || -> weft_client::Result<_> {
-        let (volume, asked) = (from.follow(slot).await?, Instant::now());
+        let (volume, asked) = (from.follow_junction(slot).await?, Instant::now());
         let attr = volume.getattr(cred, Ino::ROOT).await?;
         Ok((volume, attr, asked))
     };

@@ -48,20 +48,20 @@ impl State {
         place: &InodeRef<Volume>,
         name: &Name,
     ) -> FsResult<Option<Entry>> {
-        let Some(volume) = place.volume.behind(cred, place.ino, name).await? else { return Ok(None) };
-        let volume = volume.shown_as(self.snapshots.of(volume.id(), volume.epoch())?);
+        let Some(volume) = place.volume.lookup_virtual(cred, place.ino, name).await? else { return Ok(None) };
+        let volume = volume.with_view(self.snapshots.of(volume.id(), volume.epoch())?);
         let asked = Instant::now();
         let attr = volume.getattr(cred, Ino::ROOT).await?;
         let mut entry = self.entry(&volume, attr, Some(parent), asked).await?;
         // This name is never invalidated, so a deleted snapshot may stay visible until the TTL expires.
-        entry.ttl.name = volume.sure_of_name(Ino::ROOT, &entry.attr, asked).min(self.ttl);
+        entry.ttl.name = volume.entry_cache_ttl(Ino::ROOT, &entry.attr, asked).min(self.ttl);
         Ok(Some(entry))
     }
 
     /// The `st_ino` of an entry in a `.snapshot` directory; `None` in any other directory.
     pub(super) fn snapshot_ino(&self, volume: &Volume, entry: &ListedEntry) -> FsResult<Option<u64>> {
         match entry.dirent {
-            Dirent::Inode { ino, .. } if volume.is_snapshot_list() => {
+            Dirent::Inode { ino, .. } if volume.is_snapshot_dir() => {
                 let view = self.snapshots.of(volume.id(), Epoch(ino.0))?;
                 Ok(Some(st_ino(view, Ino::ROOT)))
             }

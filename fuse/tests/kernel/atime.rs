@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::runtime::Handle;
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, Timestamp};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Timestamp};
 use weft_fuse::MountOptions;
 
 use crate::Rig;
@@ -38,7 +38,7 @@ fn read_moves(path: &Path) -> bool {
 
 /// The atime stored on the servers.
 async fn stored(rig: &Rig, path: &str) -> SystemTime {
-    let client = Client::connect(ConnectOptions::new([rig.site.addr()]), ClientParts::real()).await.unwrap();
+    let client = Client::connect(ConnectOptions::new([rig.site.addr()]), ClientEnv::real()).await.unwrap();
     let Timestamp { secs, nanos } = client.resolve(&Cred::root(), path.as_bytes()).await.unwrap().found.atime;
     client.close().await.unwrap();
     SystemTime::UNIX_EPOCH + Duration::new(secs as u64, nanos)

@@ -29,7 +29,7 @@ async fn clone_diverges_and_replaces_its_origin_on_promotion() {
     let (here, there, cred) = (rig.path(0), rig.path(1), Cred::root());
     let (root, other) = (rig.clients[0].volume("root").await.unwrap(), rig.clients[0].volume("other").await.unwrap());
     let slot = SlotRef { space: other.info().space, slot: other.info().slot };
-    root.make_junction(&cred, Ino::ROOT, name("other"), slot).await.unwrap();
+    root.create_junction(&cred, Ino::ROOT, name("other"), slot).await.unwrap();
     fs::create_dir(here.join("other/dir")).unwrap();
     for file in ["a", "b"] {
         fs::write(here.join("other/dir").join(file), "origin").unwrap();

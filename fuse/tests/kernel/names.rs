@@ -219,9 +219,9 @@ async fn a_junction_leads_to_another_volume() {
     fs::create_dir(rig.path(0).join("dir")).unwrap();
     let dir = client.resolve(&Cred::root(), b"/dir").await.unwrap().found.ino;
     let slot = SlotRef { space: other.info().space, slot: other.info().slot };
-    root.make_junction(&Cred::root(), dir, Name::parse("there").unwrap(), slot).await.unwrap();
+    root.create_junction(&Cred::root(), dir, Name::parse("there").unwrap(), slot).await.unwrap();
     let gone = SlotRef { slot: weft_client::SlotId(99), ..slot };
-    root.make_junction(&Cred::root(), dir, Name::parse("gone").unwrap(), gone).await.unwrap();
+    root.create_junction(&Cred::root(), dir, Name::parse("gone").unwrap(), gone).await.unwrap();
 
     let there = rig.path(0).join("dir/there");
     fs::write(there.join("file"), b"in the other volume").unwrap();

@@ -12,7 +12,7 @@ use futures::Stream;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::{Request, Response, Status};
-use weft_client::{Client, ClientParts, ConnectOptions};
+use weft_client::{Client, ClientEnv, ConnectOptions};
 use weft_core::checksum::{block_sums, first_bad_block};
 use weft_core::codec;
 use weft_core::entry::{Caller, Command, Entry};
@@ -21,7 +21,7 @@ use weft_core::limits::{BLOCK, LEASE_MS};
 use weft_core::machine;
 use weft_core::name::Name;
 use weft_core::namespace::clone::{self, Origin};
-use weft_core::namespace::lease::{self, Asker};
+use weft_core::namespace::lease::{self, Requester};
 use weft_core::namespace::lock;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -116,7 +116,7 @@ impl Site {
     /// Connects a client that is suitable for mounts.
     pub(crate) async fn client(&self) -> Client {
         let options = ConnectOptions { read_leases: true, ..ConnectOptions::new([self.addr.clone()]) };
-        Client::connect(options, ClientParts::real()).await.expect("connect")
+        Client::connect(options, ClientEnv::real()).await.expect("connect")
     }
 
     /// Blocks all mutations and queries until the returned guard is dropped.
@@ -154,7 +154,7 @@ impl Site {
 
     fn change(&self, dir: Ino, op: Op) {
         // A mutation without a session does not check for leases, so recall them first.
-        while self.shared.recall_leases(VolumeId(1), dir, Asker::GROUP) {
+        while self.shared.recall_leases(VolumeId(1), dir, Requester::GROUP) {
             std::thread::sleep(Duration::from_millis(2));
         }
         self.shared.apply(None, Command::Op { volume: VolumeId(1), op }).expect("a mutation of the root volume");
@@ -164,7 +164,7 @@ impl Site {
     pub(crate) fn delete(&self, volume: VolumeId) {
         while let Err(refusal) = self.shared.apply(None, Command::Step(Step::DropVolume { volume })) {
             let Refusal::Leased { dir, .. } = refusal else { panic!("{refusal}") };
-            self.shared.recall_leases(volume, dir, Asker::GROUP);
+            self.shared.recall_leases(volume, dir, Requester::GROUP);
             std::thread::sleep(Duration::from_millis(2));
         }
     }
@@ -205,7 +205,7 @@ impl Shared {
     }
 
     /// Applies a mutation as a leader does: as soon as the conflicting leases are released.
-    async fn change(&self, asker: Asker, caller: &Caller, command: &Command) -> Result<Outcome, Refusal> {
+    async fn change(&self, asker: Requester, caller: &Caller, command: &Command) -> Result<Outcome, Refusal> {
         let until = Instant::now() + RECALL_TIMEOUT;
         loop {
             let applied = self.applied.notified();
@@ -228,7 +228,7 @@ impl Shared {
     }
 
     fn log(&self, caller: Option<Caller>, command: Command) -> Result<Outcome, Refusal> {
-        let now = weft_client::parts::Clock::now(&weft_client::parts::SystemClock);
+        let now = weft_client::env::Clock::now(&weft_client::env::SystemClock);
         let mut records = self.records.lock();
         loop {
             let entry = Entry { time: now, caller: caller.clone(), command: command.clone() };
@@ -241,7 +241,7 @@ impl Shared {
                     let step = write(&mut records, &Entry { time: now, caller: None, command: step });
                     if let Err(Refusal::Leased { volume, dir }) = step {
                         drop(records);
-                        self.recall_leases(volume, dir, Asker::GROUP);
+                        self.recall_leases(volume, dir, Requester::GROUP);
                         return Err(Refusal::Busy { retry_after_ms: 5 });
                     }
                 }
@@ -272,19 +272,19 @@ impl Shared {
 
     fn query(&self, volume: VolumeId, envelope: &convert::Envelope, query: &Query) -> Result<Answer, Refusal> {
         let answer = machine::query(&*self.records.lock(), volume, envelope.client, envelope.cred(), query);
-        let asker = Asker { client: Some(envelope.client), changes: false };
+        let asker = Requester { client: Some(envelope.client), changes: false };
         self.recall(volume, asker, answer.expect("a map does not fail"))
     }
 
     /// Recalls the conflicting leases on a directory, and returns whether there are any.
-    fn recall_leases(&self, volume: VolumeId, dir: Ino, asker: Asker) -> bool {
-        let found = lease::in_the_way(&*self.records.lock(), volume, dir, asker).expect("a map does not fail");
+    fn recall_leases(&self, volume: VolumeId, dir: Ino, asker: Requester) -> bool {
+        let found = lease::conflicting_leases(&*self.records.lock(), volume, dir, asker).expect("a map does not fail");
         self.recalled.lock().extend(found.iter().map(|lease| (lease.client, volume, dir)));
         !found.is_empty()
     }
 
     /// Turns a lease or lock conflict into a recall, and tells the caller to retry.
-    fn recall<T>(&self, volume: VolumeId, asker: Asker, answer: Result<T, Refusal>) -> Result<T, Refusal> {
+    fn recall<T>(&self, volume: VolumeId, asker: Requester, answer: Result<T, Refusal>) -> Result<T, Refusal> {
         match answer {
             Err(Refusal::Leased { volume, dir }) => {
                 self.recall_leases(volume, dir, asker);
@@ -363,7 +363,7 @@ impl meta_server::Meta for Node {
     async fn apply(&self, request: Request<pb::ApplyRequest>) -> Result<Response<pb::ApplyReply>, Status> {
         self.0.awake().await;
         let parsed = convert::parse_apply(request.into_inner()).map_err(refuse)?;
-        let asker = Asker { client: Some(parsed.envelope.client), changes: true };
+        let asker = Requester { client: Some(parsed.envelope.client), changes: true };
         let command = Command::Op { volume: parsed.volume, op: parsed.op };
         let outcome = self.0.change(asker, &parsed.envelope.caller(), &command).await;
         self.0.settle();

@@ -113,7 +113,7 @@ async fn each_volume_has_its_own_snapshot_directory() {
     let root = rig.path(0);
     let volumes = (rig.clients[0].volume("root").await.unwrap(), rig.clients[0].volume("other").await.unwrap());
     let slot = SlotRef { space: volumes.1.info().space, slot: volumes.1.info().slot };
-    volumes.0.make_junction(&Cred::root(), Ino::ROOT, name("other"), slot).await.unwrap();
+    volumes.0.create_junction(&Cred::root(), Ino::ROOT, name("other"), slot).await.unwrap();
     fs::write(root.join("other/file"), "text").unwrap();
     take(&rig, "root", "of-root").await;
     take(&rig, "other", "of-other").await;

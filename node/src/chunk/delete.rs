@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use weft_core::ids::{ChunkId, PgEpoch, PgId, ReplicaId, SpaceId};
 use weft_core::refusal::Refusal;
-use weft_core::site::right::Deed;
+use weft_core::site::fencing::ChunkOp;
 use weft_proto::status::from_status;
 use weft_proto::{PROTOCOL, pb};
 
@@ -41,12 +41,12 @@ pub(super) async fn delete(shared: &Shared, request: pb::DeleteRequest) -> Resul
         .map(|chunk| chunk_key(request.pg, chunk.space, &chunk.chunk))
         .collect::<Result<_, _>>()?;
     let (pg, epoch) = (PgId(request.pg), PgEpoch(request.pg_epoch));
-    shared.fence.admit(pg, epoch, Deed::Delete).await?;
+    shared.fence.admit(pg, epoch, ChunkOp::Delete).await?;
     let deleted = match tokio::time::timeout(TIMEOUT, shared.store.delete_many(&keys)).await {
         Ok(deleted) => deleted?,
         Err(_) => return Err(Refusal::Unknown { why: "disk write timed out".into() }),
     };
-    shared.fence.check(pg, epoch, Deed::Delete)?;
+    shared.fence.check(pg, epoch, ChunkOp::Delete)?;
     Ok(deleted)
 }
 

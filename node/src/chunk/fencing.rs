@@ -1,4 +1,4 @@
-//! Fencing: a chunk server acknowledges a write only while its lease from the cluster group is valid, only as a member
+//! Fencing: a chunk server acknowledges a write only while its lease from the system group is valid, only as a member
 //! of the placement group that is not marked down, and only at the epoch that the caller specified.
 //!
 //! The check is repeated once the chunk is durable. A chunk acknowledged at an epoch was therefore on every live member
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId, ReplicaId};
 use weft_core::refusal::Refusal;
-use weft_core::site::right::{Deed, Held, may_acknowledge};
+use weft_core::site::fencing::{ChunkOp, LeaseState, may_acknowledge};
 use weft_core::site::{Pg, PgMember};
 
 use crate::site::map::MapCell;
@@ -53,7 +53,7 @@ impl Fence {
 
     /// Returns the placement group if this server may acknowledge the operation at `epoch`. Waits briefly for a newer
     /// map if the caller has one.
-    pub(crate) async fn admit(&self, pg: PgId, epoch: PgEpoch, deed: Deed) -> Result<Pg, Refusal> {
+    pub(crate) async fn admit(&self, pg: PgId, epoch: PgEpoch, deed: ChunkOp) -> Result<Pg, Refusal> {
         let newer =
             self.map.watch_until(MAP_TIMEOUT, |map| map.pgs.iter().any(|known| known.id == pg && known.epoch >= epoch));
         newer.await;
@@ -61,10 +61,10 @@ impl Fence {
     }
 
     /// Like `admit`, but does not wait.
-    pub(crate) fn check(&self, pg: PgId, epoch: PgEpoch, deed: Deed) -> Result<Pg, Refusal> {
+    pub(crate) fn check(&self, pg: PgId, epoch: PgEpoch, deed: ChunkOp) -> Result<Pg, Refusal> {
         let map = self.map.get();
         let Lease { until, map_version } = *self.lease.lock();
-        let held = Held { runs: until.is_some_and(|until| until > Instant::now()), map_version };
+        let held = LeaseState { runs: until.is_some_and(|until| until > Instant::now()), map_version };
         may_acknowledge(&map, self.replica, held, pg, epoch, deed).cloned()
     }
 

@@ -32,7 +32,7 @@ use crate::parts::Parts;
 use crate::settings::ChunkSettings;
 use crate::site::map::MapCell;
 use crate::site::peers::Peers;
-use crate::trust::Keeper;
+use crate::trust::KeyStore;
 
 /// Stores and serves chunks, backfills missed ones, and repairs corrupt ones.
 pub struct ChunkServer {
@@ -60,7 +60,7 @@ pub(crate) struct Shared {
     /// Rate limit on all copying from other members.
     pub(crate) pace: RateLimiter,
     /// Verifies user capabilities. Unset in a cluster without TLS.
-    pub(crate) keeper: OnceLock<Arc<Keeper>>,
+    pub(crate) keeper: OnceLock<Arc<KeyStore>>,
 }
 
 /// Scrub, repair and backfill statistics since startup.
@@ -163,7 +163,7 @@ impl ChunkServer {
     }
 
     /// Requires capabilities for user requests from now on.
-    pub fn guard(&self, keeper: Arc<Keeper>) {
+    pub fn guard(&self, keeper: Arc<KeyStore>) {
         // Set once, at node startup.
         let _ = self.shared.keeper.set(keeper);
     }
@@ -181,7 +181,7 @@ impl ChunkServer {
         ChunkService(self.shared.clone())
     }
 
-    /// Records a lease from the cluster group: this server may acknowledge until `until`, provided that its cluster map
+    /// Records a lease from the system group: this server may acknowledge until `until`, provided that its cluster map
     /// is at least `map_version`. `until` is measured from when the answered heartbeat was sent.
     pub fn grant(&self, until: Instant, map_version: u64) {
         self.shared.fence.grant(until, map_version);

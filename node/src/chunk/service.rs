@@ -15,8 +15,8 @@ use weft_core::checksum::first_bad_block;
 use weft_core::ids::{ChunkId, ClientId, PgEpoch, PgId, ReplicaId, SpaceId};
 use weft_core::limits::{BLOCK, MAX_CHUNK};
 use weft_core::refusal::Refusal;
-use weft_core::site::right::Deed;
-use weft_core::site::{NodeStatus, Pg, fewest};
+use weft_core::site::fencing::ChunkOp;
+use weft_core::site::{NodeStatus, Pg, min_write_copies};
 use weft_proto::status::to_status;
 use weft_proto::trust::Who;
 use weft_proto::{PROTOCOL, pb};
@@ -30,7 +30,7 @@ use super::index::ChunkKey;
 use super::repair_queue::Defect;
 use super::server::Shared;
 use super::store::{ChunkReader, NewChunk};
-use crate::trust::gate;
+use crate::trust::auth;
 
 /// Bytes per message of a Get response.
 pub(crate) const PIECE: u32 = 1 << 20;
@@ -105,7 +105,7 @@ impl pb::chunk_server::Chunk for ChunkService {
     type GetStream = Pieces;
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutReply>, Status> {
-        let who = gate::who(&request);
+        let who = auth::who(&request);
         let request = request.into_inner();
         authorise(&self.0, &who, &request.envelope, request.space, WRITE)
             .and_then(|()| if who.user().is_some() { check_user_put(&self.0, &request) } else { Ok(()) })
@@ -115,7 +115,7 @@ impl pb::chunk_server::Chunk for ChunkService {
     }
 
     async fn get(&self, request: Request<pb::GetRequest>) -> Result<Response<Pieces>, Status> {
-        let who = gate::who(&request);
+        let who = auth::who(&request);
         let request = request.into_inner();
         authorise(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
         let pieces = get(&self.0, request).await.map_err(|refusal| to_status(&refusal))?;
@@ -123,7 +123,7 @@ impl pb::chunk_server::Chunk for ChunkService {
     }
 
     async fn locate(&self, request: Request<pb::LocateRequest>) -> Result<Response<pb::LocateReply>, Status> {
-        let who = gate::who(&request);
+        let who = auth::who(&request);
         let request = request.into_inner();
         authorise(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
         let reply = locate(&self.0, request).await.map_err(|refusal| to_status(&refusal))?;
@@ -146,7 +146,7 @@ impl pb::chunk_server::Chunk for ChunkService {
     }
 
     async fn suspect(&self, request: Request<pb::SuspectRequest>) -> Result<Response<pb::SuspectReply>, Status> {
-        let who = gate::who(&request);
+        let who = auth::who(&request);
         let request = request.into_inner();
         authorise(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
         let reply = suspect(&self.0, request).map_err(|refusal| to_status(&refusal))?;
@@ -221,7 +221,7 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
         return Err(Refusal::BadSum { what: format!("chunk {} as received: block {block}", key.chunk) });
     }
     let epoch = PgEpoch(request.pg_epoch);
-    let pg = shared.fence.admit(key.pg, epoch, Deed::Store).await?;
+    let pg = shared.fence.admit(key.pg, epoch, ChunkOp::Store).await?;
     if request.forward
         && let Some(refusal) = closed(shared, &pg)
     {
@@ -232,7 +232,7 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
         false => Vec::new(),
     };
     let copies = 1 + others.len() as u32;
-    let fewest = fewest(pg.factor);
+    let fewest = min_write_copies(pg.factor);
     if request.forward && (copies as usize) < fewest {
         let why = format!("placement group {} has {copies} live member, {fewest} are needed", key.pg);
         return Err(Refusal::MayNotAcknowledge { why });
@@ -256,7 +256,7 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
         }
         return Err(refusal);
     }
-    shared.fence.check(key.pg, epoch, Deed::Store)?;
+    shared.fence.check(key.pg, epoch, ChunkOp::Store)?;
     shared.counters.puts.fetch_add(1, Ordering::Relaxed);
     shared.counters.put_bytes.fetch_add(len as u64, Ordering::Relaxed);
     Ok(copies)

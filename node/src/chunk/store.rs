@@ -31,7 +31,7 @@ use super::lifecycle;
 use super::recover::{self, RecoveryReport};
 use super::segment::{self, UnsealedSegment};
 use super::usage::Usage;
-use crate::parts::{Dice, Disk, DiskFile, OpenMode, Outside, Space, WriteDone};
+use crate::parts::{Disk, DiskFile, FileLocation, OpenMode, Rng, Space, WriteDone};
 
 /// Configuration of a [`Store`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,7 +128,7 @@ pub struct Store {
 /// State shared with the store's two tasks: `completion` (indexing and acknowledgement) and `lifecycle` (segments).
 pub(crate) struct Inner {
     pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) dice: Arc<dyn Dice>,
+    pub(crate) dice: Arc<dyn Rng>,
     pub(crate) settings: StoreSettings,
     pub(crate) segments: PathBuf,
     pub(crate) index: Arc<dyn ChunkIndex>,
@@ -251,7 +251,7 @@ impl Store {
     pub async fn open(
         disk: Arc<dyn Disk>,
         indexes: &dyn ChunkIndexes,
-        dice: Arc<dyn Dice>,
+        dice: Arc<dyn Rng>,
         settings: StoreSettings,
     ) -> Result<Store, OpenError> {
         let segments = settings.folder.join("segments");
@@ -821,7 +821,7 @@ impl ChunkReader {
 
     /// For short-circuit reads by other local processes: the segment file, the offset of the chunk's data in it, and
     /// all block checksums.
-    pub fn outside(&self) -> Option<(Outside, u64, Vec<u32>)> {
+    pub fn outside(&self) -> Option<(FileLocation, u64, Vec<u32>)> {
         let at = self.head.place.offset + head_len(self.head.place.len) as u64;
         Some((self.file.outside()?, at, self.head.sums.clone()))
     }

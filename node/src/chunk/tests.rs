@@ -25,7 +25,7 @@ use super::index::{ChunkKey, MemoryIndexes};
 use super::server::ChunkServer;
 use crate::disk::MemDisk;
 use crate::identity::Identity;
-use crate::parts::{Clock, Dice, Parts};
+use crate::parts::{Clock, Parts, Rng};
 use crate::real::Udp;
 use crate::records::{RecordStore, RecordStores};
 use crate::settings::ChunkSettings;
@@ -46,7 +46,7 @@ impl Clock for FixedClock {
     }
 }
 struct TestRng(AtomicU64);
-impl Dice for TestRng {
+impl Rng for TestRng {
     fn roll(&self) -> u64 {
         self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }

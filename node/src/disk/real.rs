@@ -16,7 +16,7 @@ use super::direct::Direct;
 use super::ring::{self, Ring};
 use super::writer::{Job, Writer};
 use super::{sys, within};
-use crate::parts::{Disk, DiskFile, OpenMode, Outside, Space, WriteDone};
+use crate::parts::{Disk, DiskFile, FileLocation, OpenMode, Space, WriteDone};
 
 /// Suffix of a temporary file that is being created. Only a crash leaves one behind, and `list` hides it.
 const TEMP_SUFFIX: &str = ".weft-tmp";
@@ -336,12 +336,12 @@ impl DiskFile for RealFile {
         .await
     }
 
-    fn outside(&self) -> Option<Outside> {
+    fn outside(&self) -> Option<FileLocation> {
         let machine = std::fs::read_to_string(BOOT_ID).ok()?.trim().to_string();
         let about = self.file.metadata().ok()?;
         // The file may have been renamed since it was opened.
         let path = std::fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd())).ok()?;
-        Some(Outside { machine, path, device: about.dev(), inode: about.ino() })
+        Some(FileLocation { machine, path, device: about.dev(), inode: about.ino() })
     }
 
     fn will_read(&self, offset: u64, len: u64) {

@@ -85,7 +85,7 @@ pub(super) fn audit(
         let mut quiet = 0;
         loop {
             let more = out.or_report(audit.step(&*view, PIECE)).await?;
-            let wrong = audit.take_wrong();
+            let wrong = audit.take_findings();
             quiet += 1;
             if !wrong.is_empty() || !more || quiet >= PROGRESS_EVERY {
                 quiet = 0;

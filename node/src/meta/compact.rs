@@ -44,7 +44,7 @@ const MAX_CURSORS: usize = 4096;
 /// An upload session that is idle for this long is ended.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Allocates a client id from the cluster group.
+/// Allocates a client id from the system group.
 pub(crate) type NewClient = Box<dyn Fn() -> BoxFuture<'static, Result<ClientId, Refusal>> + Send + Sync>;
 
 /// Totals moved into chunks since the node started.

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use weft_core::entry::Caller;
 use weft_core::ids::{NodeId, ReplicaId};
 use weft_core::machine;
-use weft_core::namespace::lease::{self, Asker, LeaseInfo};
+use weft_core::namespace::lease::{self, LeaseInfo, Requester};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
 use weft_core::site::NodeStatus;
@@ -139,7 +139,7 @@ async fn recall_write_leases(group: &Group) {
         Err(refusal) => return tracing::warn!(group = %group.id(), %refusal, "failed to read the write leases"),
     };
     let until = Instant::now() + RECALL_TIMEOUT;
-    let recall_dir = |lease: LeaseInfo| group.recall_dir(lease.volume, lease.dir, Asker::READER, until);
+    let recall_dir = |lease: LeaseInfo| group.recall_dir(lease.volume, lease.dir, Requester::READER, until);
     let wanted = leases.into_iter().take(MAX_RECALLS_PER_PASS).map(recall_dir);
     let held = join_all(wanted).await.into_iter().filter(Result::is_err).count();
     if held > 0 {

@@ -5,7 +5,7 @@
 //! decision, a stopped node, and no other metadata node reachable.
 //!
 //! Invariant: a returning node never takes part in a group with its old votes and entries. The survivor gets a new Raft
-//! identity, as after a corrupt log (`log_reset`), and so does every other node: the cluster group records their logs
+//! identity, as after a corrupt log (`log_reset`), and so does every other node: the system group records their logs
 //! as lost, and each discards its log when it learns this. If two or more nodes return together without learning it,
 //! they form a separate cluster (split brain). Only the operator can prevent that.
 
@@ -39,9 +39,9 @@ pub enum RecoveryError {
     /// The data directory is unusable.
     #[error(transparent)]
     Folder(#[from] DataDirError),
-    /// The node has no replica of the cluster group.
+    /// The node has no replica of the system group.
     #[error(
-        "this node has no replica of the cluster group (metadata group 0): run the recovery on a node that \
+        "this node has no replica of the system group (metadata group 0): run the recovery on a node that \
          has one"
     )]
     NoSite,

@@ -15,7 +15,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_COMMAND;
 use weft_core::machine;
 use weft_core::mirror::MirrorStep;
-use weft_core::namespace::lease::Asker;
+use weft_core::namespace::lease::Requester;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
@@ -229,9 +229,9 @@ impl Group {
             // A request for a lease never recalls another client's lease: the caller continues without one.
             Command::Op { op: Op::Lease { .. }, .. } => return Ok(false),
             // A mirror operation affects every client, including the caller.
-            Command::Op { op: Op::Mirror(_), .. } => Asker::GROUP,
-            Command::Op { .. } => Asker { client: caller.as_ref().map(|caller| caller.client), changes: true },
-            _ => Asker::GROUP,
+            Command::Op { op: Op::Mirror(_), .. } => Requester::GROUP,
+            Command::Op { .. } => Requester { client: caller.as_ref().map(|caller| caller.client), changes: true },
+            _ => Requester::GROUP,
         };
         self.recall_for(&mut proposal.claim, command, dir, asker, proposal.deadline).await?;
         Ok(true)
@@ -258,7 +258,7 @@ impl Group {
         loop {
             match self.propose_once(&mut entry, deadline).await {
                 Err(Refusal::Leased { volume, dir }) => {
-                    self.recall_for(claim, &entry.command, (volume, dir), Asker::GROUP, recall_deadline).await?;
+                    self.recall_for(claim, &entry.command, (volume, dir), Requester::GROUP, recall_deadline).await?;
                 }
                 reply => return reply,
             }

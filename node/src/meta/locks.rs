@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::entry::{Command, Entry};
 use weft_core::ids::ClientId;
-use weft_core::namespace::lock::{self, LockSet, Obstacle, Waiting};
+use weft_core::namespace::lock::{self, LockConflict, LockRequest, LockSet};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -29,14 +29,14 @@ const RESERVATION: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct LockQueue {
     next: u64,
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, LockRequest>,
     /// Reservations: waiters that were told their lock is free, each with its expiry.
-    reservations: Vec<(Waiting, Instant)>,
+    reservations: Vec<(LockRequest, Instant)>,
     /// For each file with waiters, notified whenever its locks change.
     notifiers: BTreeMap<InodeKey, Arc<Notify>>,
 }
 
-fn file(wait: &Waiting) -> InodeKey {
+fn file(wait: &LockRequest) -> InodeKey {
     (wait.volume, wait.ino)
 }
 
@@ -47,7 +47,7 @@ impl LockQueue {
         self.notifiers.values().for_each(|notify| notify.notify_waiters());
     }
 
-    fn enter(&mut self, wait: Waiting) -> u64 {
+    fn enter(&mut self, wait: LockRequest) -> u64 {
         self.next += 1;
         self.waiting.insert(self.next, wait);
         self.next
@@ -62,14 +62,14 @@ impl LockQueue {
 
     /// Returns the earlier waiters, and the notifier for the file. Deadlock detection considers only earlier waiters,
     /// so of two that block each other only the later one fails.
-    fn look(&mut self, ticket: u64, wait: &Waiting) -> (Vec<Waiting>, Arc<Notify>) {
+    fn look(&mut self, ticket: u64, wait: &LockRequest) -> (Vec<LockRequest>, Arc<Notify>) {
         let before = self.waiting.range(..ticket).map(|(_, wait)| *wait).collect();
         (before, self.notifiers.entry(file(wait)).or_default().clone())
     }
 
     /// Reserves a free lock for a waiter. Fails with the conflicting reservation if there is one.
-    fn reserve(&mut self, wait: &Waiting, now: Instant) -> Result<(), (Waiting, Instant)> {
-        let who = |wait: &Waiting| (wait.client, wait.lock.owner);
+    fn reserve(&mut self, wait: &LockRequest, now: Instant) -> Result<(), (LockRequest, Instant)> {
+        let who = |wait: &LockRequest| (wait.client, wait.lock.owner);
         self.reservations
             .retain(|(other, until)| now < *until && (file(other) != file(wait) || who(other) != who(wait)));
         match self.reservations.iter().find(|(other, _)| file(other) == file(wait) && other.lock.collides(&wait.lock)) {
@@ -83,7 +83,7 @@ impl LockQueue {
 
     /// The client, if any, that has a reservation conflicting with the locks that `client` wants.
     fn reserved_by(&self, at: InodeKey, client: ClientId, wanted: &LockSet, now: Instant) -> Option<ClientId> {
-        let kept = |(wait, until): &&(Waiting, Instant)| {
+        let kept = |(wait, until): &&(LockRequest, Instant)| {
             let theirs = file(wait) == at && wait.client != client && now < *until;
             theirs && wanted.iter().any(|lock| lock.collides(&wait.lock))
         };
@@ -205,7 +205,7 @@ impl Group {
     ///
     /// # Errors
     /// `Deadlock`; `NotLeader`, `Busy`, `DiskFailed`.
-    pub(super) async fn until_free(&self, wait: Waiting, until: Instant) -> Result<Option<Obstacle>, Refusal> {
+    pub(super) async fn until_free(&self, wait: LockRequest, until: Instant) -> Result<Option<LockConflict>, Refusal> {
         let place = QueueEntry { group: self, ticket: self.locks().lock().enter(wait) };
         loop {
             let (before, notify) = self.locks().lock().look(place.ticket, &wait);
@@ -213,8 +213,8 @@ impl Group {
             tokio::pin!(rings);
             rings.as_mut().enable();
             let look = |view: &dyn View| {
-                let circle = lock::closes_circle(view, &wait, &before)?;
-                Ok((lock::obstacles(view, &wait)?, circle, lock::space_of(view, wait.volume)?))
+                let circle = lock::would_deadlock(view, &wait, &before)?;
+                Ok((lock::conflicting_locks(view, &wait)?, circle, lock::space_of(view, wait.volume)?))
             };
             let (found, circle, space) = self.read(look).await?;
             let mut in_the_way = match found {
@@ -232,11 +232,11 @@ impl Group {
             if in_the_way.is_empty() {
                 let reservations = self.locks().lock().reserve(&wait, now);
                 let Err((first, kept_until)) = reservations else { return Ok(None) };
-                in_the_way.push(Obstacle { client: first.client, lock: first.lock });
+                in_the_way.push(LockConflict { client: first.client, lock: first.lock });
                 wake = wake.min(kept_until);
             } else if let Some(space) = space {
                 let mut ended = false;
-                for Obstacle { client, .. } in in_the_way.iter().filter(|other| other.client != wait.client) {
+                for LockConflict { client, .. } in in_the_way.iter().filter(|other| other.client != wait.client) {
                     match self.check_expired((*client, space), file(&wait), false) {
                         Err(silent_at) => wake = wake.min(silent_at),
                         Ok(()) => {
@@ -280,12 +280,12 @@ mod tests {
 
     const AT: InodeKey = (VolumeId(1), Ino(7));
 
-    fn wait(client: u64, start: u64, write: bool) -> Waiting {
+    fn wait(client: u64, start: u64, write: bool) -> LockRequest {
         let lock = Lock { kind: LockKind::Range, owner: 1, span: Span { start, end: start + 10 }, write, pid: 0 };
-        Waiting { volume: AT.0, ino: AT.1, client: ClientId(client), lock }
+        LockRequest { volume: AT.0, ino: AT.1, client: ClientId(client), lock }
     }
 
-    fn set(wait: &Waiting) -> LockSet {
+    fn set(wait: &LockRequest) -> LockSet {
         LockSet::parse(vec![wait.lock]).unwrap()
     }
 

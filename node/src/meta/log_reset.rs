@@ -23,7 +23,7 @@ use futures::future::join_all;
 use weft_core::ids::{GroupId, NodeId, ReplicaId};
 use weft_core::site::SiteMap;
 use weft_proto::convert::Envelope;
-use weft_proto::trust::Whom;
+use weft_proto::trust::ExpectedPeer;
 use weft_proto::{link, pb};
 
 use super::log::{LogError, LogSettings, LogState, SegmentLog};
@@ -139,7 +139,7 @@ async fn sole_holder(parts: &Parts, records: &Path, node: NodeId, map: &SiteMap)
 /// predate the addition of other replicas.
 async fn is_led_elsewhere(parts: &Parts, me: NodeId, map: &SiteMap, group: GroupId) -> bool {
     let asked = map.nodes.iter().filter(|node| node.meta && node.id != me).map(|node| async move {
-        let mut site = client(link::channel_to(parts.dial.clone(), &node.addr, Whom::Node(node.id)).ok()?);
+        let mut site = client(link::channel_to(parts.dial.clone(), &node.addr, ExpectedPeer::Node(node.id)).ok()?);
         let question = pb::NodeStatusRequest { envelope: Some(Envelope::default().to_wire()) };
         let status = tokio::time::timeout(STATUS_TIMEOUT, site.node_status(question)).await.ok()?.ok()?.into_inner();
         let leads = status.groups.iter().any(|held| held.group == group.0 && held.leader);

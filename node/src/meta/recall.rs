@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use weft_core::entry::{Command, Entry};
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::limits::MAX_LEASES_AT_ONCE;
-use weft_core::namespace::lease::{self, Asker, LeaseInfo};
+use weft_core::namespace::lease::{self, LeaseInfo, Requester};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -28,7 +28,7 @@ impl Group {
         claim: &mut Claim<'_>,
         command: &Command,
         (volume, dir): InodeKey,
-        asker: Asker,
+        asker: Requester,
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let wanted = recall_scope(command, volume, dir);
@@ -37,11 +37,11 @@ impl Group {
             ClaimScope::Dir(..) => self.recall_dir(volume, dir, asker, deadline).await,
             ClaimScope::Volume(volume) => {
                 let leases = self.read_local(|view| lease::leases_in(view, volume))?;
-                self.recall_all(&leases, Asker::GROUP, deadline).await
+                self.recall_all(&leases, Requester::GROUP, deadline).await
             }
             ClaimScope::Writers(volume) => {
                 let leases = self.read_local(|view| lease::write_leases(view, Some(volume)))?;
-                self.recall_all(&leases, Asker::READER, deadline).await
+                self.recall_all(&leases, Requester::READER, deadline).await
             }
         }
     }
@@ -53,7 +53,7 @@ impl Group {
     pub(super) async fn recall_all(
         &self,
         leases: &[LeaseInfo],
-        asker: Asker,
+        asker: Requester,
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let key = |lease: &LeaseInfo| (lease.client, lease.space);
@@ -90,7 +90,7 @@ impl Group {
         &self,
         volume: VolumeId,
         dir: Ino,
-        asker: Asker,
+        asker: Requester,
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let _waits = self.lease_counts().wait();
@@ -101,7 +101,7 @@ impl Group {
                 return Err(Refusal::NotLeader { group: self.id(), leader: self.leader() });
             }
             applied.borrow_and_update();
-            let held = self.read_local(|view| lease::in_the_way(view, volume, dir, asker))?;
+            let held = self.read_local(|view| lease::conflicting_leases(view, volume, dir, asker))?;
             let holders: BTreeSet<SessionKey> = held.iter().map(|lease| (lease.client, lease.space)).collect();
             let (mut silent, mut next) = (Vec::new(), deadline);
             {

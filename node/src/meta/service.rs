@@ -13,8 +13,8 @@ use weft_core::ids::{ClientId, GroupId, Ino, PrincipalId, VolumeId};
 use weft_core::limits::{LEASE_MS, MAX_LEASES};
 use weft_core::machine;
 use weft_core::mirror::MirrorOp;
-use weft_core::namespace::lease::{self, Asker};
-use weft_core::namespace::lock::{self, Waiting};
+use weft_core::namespace::lease::{self, Requester};
+use weft_core::namespace::lock::{self, LockRequest};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
@@ -133,7 +133,7 @@ impl MetaService {
         let taken_out = admit_held(&who, &mut parsed.op);
         self.check_visible(&who, |volume| volume.id == parsed.volume, parsed.volume)?;
         if let (Op::Mirror(MirrorOp::Follow { .. }), Some(user)) = (&parsed.op, who.user())
-            && !user.principal.rules_site()
+            && !user.principal.is_cluster_admin()
         {
             // The source site trusts this site as a whole, regardless of the user who asks here.
             let why = "only a cluster administrator may mirror a volume from another site";
@@ -200,7 +200,7 @@ impl MetaService {
         if let Query::Obstacle { ino, lock, wait: true } = &parsed.query {
             require_session(&parsed.envelope)?;
             let until = Instant::now() + POLL_TIMEOUT.min(limit(&parsed.envelope) / 2);
-            let found = group.until_free(Waiting { volume, ino: *ino, client, lock: *lock }, until).await?;
+            let found = group.until_free(LockRequest { volume, ino: *ino, client, lock: *lock }, until).await?;
             return Ok(convert::query_reply(&Answer::Obstacle(found)));
         }
         // A snapshot is immutable, so any replica that knows it can answer without a read barrier. An error may only
@@ -224,7 +224,7 @@ impl MetaService {
                     }
                 }
                 Err(Refusal::Leased { volume, dir }) => {
-                    let asker = Asker { client: Some(client), changes: false };
+                    let asker = Requester { client: Some(client), changes: false };
                     group.recall_dir(volume, dir, asker, deadline).await?;
                 }
                 Err(Refusal::Locked { ino, client, space, yields: true }) => {
@@ -269,7 +269,7 @@ impl MetaService {
         };
         let ask = group.read(|view| {
             let open = machine::session_of(view, key.0, key.1, envelope.cred.principal)?;
-            let (own, times_lost) = (still(view, &held)?, lease::times_lost(view, key.0, key.1)?);
+            let (own, times_lost) = (still(view, &held)?, lease::revocation_count(view, key.0, key.1)?);
             Ok(open.map(|()| (own, times_lost)))
         });
         let (own, times_lost) = with_timeout(limit, ask).await??;
@@ -296,7 +296,7 @@ impl MetaService {
             // Report recalls also for leases that the client did not list: it may not know that it holds them, and will
             // release them. Skip those that it has released since the recall.
             let (mut recalled, lost_shared) =
-                group.read_local(|view| Ok((still(view, &recalled)?, lease::times_lost(view, key.0, key.1)?)))?;
+                group.read_local(|view| Ok((still(view, &recalled)?, lease::revocation_count(view, key.0, key.1)?)))?;
             recalled.retain(|dir| !lost.contains(dir));
             let left = until.saturating_duration_since(Instant::now());
             let notices = group.notices().open(key.0, watching.volume);

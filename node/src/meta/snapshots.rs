@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use weft_core::entry::{Caller, Command};
 use weft_core::ids::VolumeId;
 use weft_core::namespace::clone;
-use weft_core::namespace::lease::{self, Asker, LeaseInfo};
+use weft_core::namespace::lease::{self, LeaseInfo, Requester};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::snapshot;
@@ -60,7 +60,7 @@ impl Group {
                 // Read leases have no write-back state.
                 let mut leases = self.read_local(|view| lease::write_leases(view, None))?;
                 leases.retain(|lease| volumes.contains(&lease.volume));
-                self.recall_all(&leases, Asker::READER, deadline).await
+                self.recall_all(&leases, Requester::READER, deadline).await
             }
             Op::Lease { dir, .. } if self.claims().blocks_write_leases(*volume) => {
                 // The current holder may get more inode numbers, or it could not finish its batch.

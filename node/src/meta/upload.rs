@@ -6,7 +6,7 @@ use bytes::Bytes;
 use weft_core::checksum::block_sums;
 use weft_core::ids::{ChunkId, ReplicaId, SpaceId};
 use weft_core::refusal::Refusal;
-use weft_core::site::{MemberState, Pg, SiteMap, fewest};
+use weft_core::site::{MemberState, Pg, SiteMap, min_write_copies};
 use weft_proto::status::from_status;
 use weft_proto::{PROTOCOL, pb};
 
@@ -85,7 +85,7 @@ fn healthiest(map: &SiteMap, factor: u8) -> Vec<(&Pg, ReplicaId)> {
     let able = open.filter_map(|pg| {
         let serving = || pg.members.iter().filter(|member| member.state == MemberState::Serving);
         let first = serving().next()?.replica;
-        (serving().count() >= fewest(factor)).then(|| (serving().count(), pg, first))
+        (serving().count() >= min_write_copies(factor)).then(|| (serving().count(), pg, first))
     });
     let able: Vec<_> = able.collect();
     let most = able.iter().map(|(copies, ..)| *copies).max().unwrap_or(0);

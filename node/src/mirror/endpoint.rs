@@ -18,7 +18,9 @@ use weft_proto::convert::Envelope;
 use weft_proto::pb;
 use weft_proto::pb::site_server::Site;
 use weft_proto::status;
-use weft_proto::trust::{BetweenSites, Credential, Distrust, Doorman, Held, NodeName, Now, judge_site, new_key};
+use weft_proto::trust::{
+    Credential, HandshakeObserver, Identity, NodeName, Now, SiteTls, VerifyError, new_key, verify_site,
+};
 
 use super::link::{Link, broken, distrust, unexpected};
 use super::{Mirrors, quic};
@@ -33,7 +35,7 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The QUIC endpoint, and the certificate that it presents.
 pub(crate) struct SiteEndpoint {
     pub(super) endpoint: Endpoint,
-    held: Held,
+    held: Identity,
     /// Expiry of the certificate, in Unix seconds.
     until: i64,
 }
@@ -79,7 +81,7 @@ impl Mirrors {
 
     /// The stateless reset key. It is stable across restarts unless the node's certificate changes. A cluster without
     /// TLS has no persistent secret, so the key is then derived from the incarnation.
-    fn reset_key(&self, held: &Held) -> Key {
+    fn reset_key(&self, held: &Identity) -> Key {
         let replica = self.site.standing.identity.replica();
         let known = match &self.site.keeper {
             Some(_) => Key::new(HMAC_SHA256, &held.key),
@@ -109,8 +111,8 @@ impl Mirrors {
     }
 
     /// TLS settings that offer the protocol of every feature level.
-    fn tls(&self, held: &Held) -> Result<BetweenSites, Distrust> {
-        let mut tls = BetweenSites::new(held, ALPN, self.now())?;
+    fn tls(&self, held: &Identity) -> Result<SiteTls, VerifyError> {
+        let mut tls = SiteTls::new(held, ALPN, self.now())?;
         (tls.client.alpn_protocols, tls.server.alpn_protocols) = (alpn_names(), alpn_names());
         Ok(tls)
     }
@@ -121,11 +123,11 @@ impl Mirrors {
     }
 
     /// Verifies the peer's certificate. On failure, writes an audit entry and closes the connection with the reason.
-    pub(super) fn verify_peer(&self, conn: &Connection) -> Result<NodeName, Distrust> {
+    pub(super) fn verify_peer(&self, conn: &Connection) -> Result<NodeName, VerifyError> {
         let shown = conn.peer_identity().and_then(|shown| shown.downcast::<Vec<CertificateDer<'static>>>().ok());
         let chain = shown.as_deref().map_or(&[][..], Vec::as_slice);
         let known = |site: SiteId| self.peer(site).map(|peer| peer.authorities);
-        judge_site(chain, known, self.clock.now().secs.max(0).unsigned_abs()).inspect_err(|why| {
+        verify_site(chain, known, self.clock.now().secs.max(0).unsigned_abs()).inspect_err(|why| {
             tracing::warn!(from = %conn.remote_address(), %why, "rejected an untrusted node of another site");
             self.audit.refused(Some(conn.remote_address()), why);
             distrust(conn, &why.to_string());
@@ -175,7 +177,7 @@ impl Mirrors {
         };
         let node = self.verify_peer(&conn).map_err(|why| Refusal::from(&why))?;
         if node.site != site {
-            let why = Distrust::WrongSite { found: node.site, expected: site };
+            let why = VerifyError::WrongSite { found: node.site, expected: site };
             distrust(&conn, &why.to_string());
             return Err(Refusal::from(&why));
         }

@@ -41,9 +41,9 @@ use self::endpoint::SiteEndpoint;
 use self::link::Link;
 use crate::chunk::service::ChunkService;
 use crate::meta::{Group, Groups};
-use crate::metrics::{Metrics, MirrorLevels};
+use crate::metrics::{Metrics, MirrorMetrics};
 use crate::node::stopped;
-use crate::parts::{Clock, Datagrams, Dice};
+use crate::parts::{Clock, Datagrams, Rng};
 use crate::site::map::MapCell;
 use crate::site::peers::Peers;
 use crate::site::service::SiteService;
@@ -64,7 +64,7 @@ pub(crate) struct Mirrors {
     pub(crate) site: SiteService,
     pub(crate) audit: Audit,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) dice: Arc<dyn Dice>,
+    pub(crate) dice: Arc<dyn Rng>,
     pub(crate) datagrams: Arc<dyn Datagrams>,
     pub(crate) metrics: Metrics,
     /// The node's listen address. Mirrors use the same port number over UDP.
@@ -172,13 +172,13 @@ fn followed(groups: &Groups) -> Vec<(VolumeId, Arc<Group>, Target)> {
 }
 
 /// Progress metrics of the mirrors that this node drives.
-pub(crate) fn levels(groups: &Groups, map: &SiteMap, now: Timestamp) -> Vec<MirrorLevels> {
+pub(crate) fn levels(groups: &Groups, map: &SiteMap, now: Timestamp) -> Vec<MirrorMetrics> {
     let level = |(id, _, target): (VolumeId, Arc<Group>, Target)| {
         let volume = map.volumes.iter().find(|volume| volume.id == id)?.name.clone();
         let last = target.history.last().map(|done| done.tally);
         let tally = target.transfer.as_ref().map(|transfer| transfer.tally).or(last).unwrap_or_default();
         let (lag_s, lag_snapshots, waiting) = (target.lag_s(now), target.lag_snapshots(), target.trouble.is_some());
-        Some(MirrorLevels { volume, lag_s, lag_snapshots, waiting, sent_bytes: tally.sent_bytes })
+        Some(MirrorMetrics { volume, lag_s, lag_snapshots, waiting, sent_bytes: tally.sent_bytes })
     };
     followed(groups).into_iter().filter(|(.., target)| target.follows()).filter_map(level).collect()
 }

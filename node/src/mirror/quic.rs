@@ -17,7 +17,7 @@ use quinn::{
 use ring::hmac::Key;
 
 use super::congestion::Bbr;
-use crate::parts::{DatagramSocket, Dice, Received};
+use crate::parts::{DatagramSocket, Received, Rng};
 
 /// Idle timeout of a connection.
 const IDLE: Duration = Duration::from_secs(30);
@@ -137,7 +137,7 @@ impl AsyncUdpSocket for Socket {
 
 /// Generates random connection ids. They do not identify the process that issued them, so a restarted node also sends
 /// stateless resets for ids from before the restart.
-struct RandomConnectionIds(Arc<dyn Dice>);
+struct RandomConnectionIds(Arc<dyn Rng>);
 
 impl ConnectionIdGenerator for RandomConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
@@ -156,7 +156,7 @@ impl ConnectionIdGenerator for RandomConnectionIds {
 /// Creates an endpoint, which accepts no connections until it has a server configuration. Packets of unknown
 /// connections get a stateless reset derived from `key`. If the key is stable across restarts, peers learn of a restart
 /// without waiting for a timeout.
-pub(super) fn endpoint(socket: Arc<dyn DatagramSocket>, dice: &Arc<dyn Dice>, key: Key) -> io::Result<Endpoint> {
+pub(super) fn endpoint(socket: Arc<dyn DatagramSocket>, dice: &Arc<dyn Rng>, key: Key) -> io::Result<Endpoint> {
     let (mut config, numbers) = (EndpointConfig::new(Arc::new(key)), dice.clone());
     config.cid_generator(move || -> Box<dyn ConnectionIdGenerator> { Box::new(RandomConnectionIds(numbers.clone())) });
     let mut seed = [0; 32];
@@ -214,11 +214,11 @@ mod tests {
     use tokio::runtime::{Builder, Runtime};
     use weft_core::ids::{Incarnation, NodeId, ReplicaId, SiteId};
     use weft_core::mirror::frame::ALPN;
-    use weft_proto::trust::{BetweenSites, Held, Name, NodeName, new_key};
+    use weft_proto::trust::{Identity, Name, NodeName, SiteTls, new_key};
 
     use super::*;
     use crate::parts::{Clock, Datagrams};
-    use crate::real::{OsDice, RealClock, Udp};
+    use crate::real::{RealClock, SystemRng, Udp};
     use crate::trust::authority;
 
     /// A socket whose send buffer is either free or full.
@@ -279,19 +279,19 @@ mod tests {
     }
 
     /// TLS settings for a node of a test site.
-    fn tls_settings() -> BetweenSites {
+    fn tls_settings() -> SiteTls {
         let (site, now) = (SiteId(1), RealClock.now().secs);
         let signs = authority::make(site, now, None).expect("a CA");
         let key = new_key().expect("a key");
         let node = NodeName { site, replica: ReplicaId { node: NodeId(1), incarnation: Incarnation(1) } };
         let certificate = authority::sign(&signs, &Name::Node(node), &key.public, now, now + 3600);
-        let held = Held {
+        let held = Identity {
             certificate: certificate.expect("a certificate"),
             key: key.private,
             authorities: vec![signs.certificate.to_vec()],
             crosses: Vec::new(),
         };
-        BetweenSites::new(&held, ALPN, Arc::new(move || now.unsigned_abs())).expect("a matching key")
+        SiteTls::new(&held, ALPN, Arc::new(move || now.unsigned_abs())).expect("a matching key")
     }
 
     /// A runtime that stands in for a process: dropping it ends its tasks and sockets.
@@ -300,7 +300,7 @@ mod tests {
     }
 
     async fn open(addr: &str) -> io::Result<Endpoint> {
-        let dice: Arc<dyn Dice> = Arc::new(OsDice);
+        let dice: Arc<dyn Rng> = Arc::new(SystemRng);
         endpoint(Udp.bind(addr).await?, &dice, Key::new(HMAC_SHA256, b"what stays over a restart"))
     }
 

@@ -15,9 +15,9 @@ use weft_core::ids::{ChunkId, Epoch, NodeId, SlotId, SpaceId, VolumeId};
 use weft_core::mirror::copies::{self, Copy};
 use weft_core::mirror::delta::{self, Delta, Page, chunks};
 use weft_core::mirror::frame::{Ask, Offer, Offered, Told};
-use weft_core::mirror::plan::{Planner, Todo, Want};
+use weft_core::mirror::plan::{Action, MissingChunk, Planner};
 use weft_core::mirror::step::{Laid, changed, of_id};
-use weft_core::mirror::verify::{self, Doubt};
+use weft_core::mirror::verify::{self, PendingComparison};
 use weft_core::mirror::{self, Book, Check, MirrorStep, Place, Point, State, Tally, Target, Transfer, check};
 use weft_core::namespace::inode::{Dirent, ExtentBody, SlotRef};
 use weft_core::namespace::outcome::Outcome;
@@ -309,7 +309,7 @@ impl Replicator {
             let ask = Ask::Page { volume: theirs, from: Epoch(0), to: base.epoch, place: at };
             let Told::Page(page) = self.ask_at(target, &ask, &pace).await? else { return Err(unexpected()) };
             let doubts = self.group.read_local(|view| verify::compare(view, (volume, epoch), &page, &mut check))??;
-            for Doubt { ino, bytes, chunk, pg, len, at } in doubts {
+            for PendingComparison { ino, bytes, chunk, pg, len, at } in doubts {
                 let (data, _) = self.mirrors.read(ChunkKey { pg, space, chunk }, len).await?;
                 if data.get(at as usize..at as usize + bytes.len()) != Some(&bytes[..]) {
                     check.differs(format!("inode {ino}"));
@@ -450,17 +450,17 @@ impl Replicator {
             while let Some(todo) = planner.todo() {
                 let (mirrors, there) = (self.mirrors.clone(), link.clone());
                 match todo {
-                    Todo::Publish => {
+                    Action::Publish => {
                         self.link = link;
                         return self.publish(target, transfer).await;
                     }
-                    Todo::Lay => {
+                    Action::Lay => {
                         let Some(here) = pages.front() else { return Err(gone()) };
                         let work = self.prepare(transfer, here, &uploader)?;
                         let (group, volume) = (self.group.clone(), self.volume);
                         under_way.push(Box::pin(async move { Event::Laid(apply_entries(&group, volume, work).await) }));
                     }
-                    Todo::Ask(place) => {
+                    Action::Ask(place) => {
                         let Some(there) = there else { return Err(gone()) };
                         let pace = pace.clone();
                         let page = ahead.page(place, move |ask| {
@@ -469,7 +469,7 @@ impl Replicator {
                         });
                         under_way.push(Box::pin(async move { Event::Page(page.await) }));
                     }
-                    Todo::Fetch(Want { chunk: origin, .. }) => {
+                    Action::Fetch(MissingChunk { chunk: origin, .. }) => {
                         let (Some(there), Some(from)) = (there, sources.get(&origin).copied()) else {
                             return Err(gone());
                         };
@@ -634,7 +634,7 @@ impl Replicator {
         transfer: &Transfer,
         page: &Page,
         sources: &mut BTreeMap<ChunkId, RemoteChunk>,
-    ) -> Result<(Vec<Want>, u64), Refusal> {
+    ) -> Result<(Vec<MissingChunk>, u64), Refusal> {
         let space = self.uploader.as_ref().map(|uploader| uploader.space).unwrap_or_default();
         let origins: BTreeMap<ChunkId, ChunkId> = page.origins.iter().copied().collect();
         let (mut wanted, mut saved, mut seen) = (Vec::new(), 0, BTreeSet::new());
@@ -659,7 +659,7 @@ impl Replicator {
                 }
                 None => {
                     sources.insert(origin, RemoteChunk { volume: transfer.volume, chunk, pg, len });
-                    wanted.push(Want { chunk: origin, len });
+                    wanted.push(MissingChunk { chunk: origin, len });
                 }
             }
         }
@@ -740,7 +740,8 @@ impl Replicator {
     async fn publish(&mut self, target: &Target, transfer: &Transfer) -> Result<(), Refusal> {
         let (seed, mut sum, mut next) = (self.mirrors.dice.roll(), 0u64, Some(Bytes::new()));
         while let Some(after) = next {
-            let (some, more) = self.group.read_local(|view| check::weigh(view, self.volume, seed, &after))??;
+            let (some, more) =
+                self.group.read_local(|view| check::consistency_sum(view, self.volume, seed, &after))??;
             (sum, next) = (sum.wrapping_add(some), more);
             tokio::task::yield_now().await;
         }

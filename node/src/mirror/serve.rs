@@ -14,7 +14,7 @@ use weft_core::limits::{BLOCK, MAX_CHUNK, MAX_COMMIT_EXTENTS};
 use weft_core::machine::{self, ChunkState};
 use weft_core::mirror::delta::{self, Page, Place};
 use weft_core::mirror::frame::{Ask, MAX_ASK, Offer, Offered, PROTOCOL, Told, decode_ask, encode_told};
-use weft_core::mirror::step::{Standing, changed, standing};
+use weft_core::mirror::step::{SourceStatus, changed, source_status};
 use weft_core::mirror::{Follower, MirrorStep, Point, snapshot_name};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -23,7 +23,7 @@ use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::site::Volume;
 use weft_core::site::peers::PeerSite;
-use weft_proto::trust::{Crowd, Doorman, Places, Young};
+use weft_proto::trust::{HandshakeObserver, PendingHandshake, PendingHandshakes, Permits};
 
 use super::compress::{self, pack};
 use super::endpoint::{HANDSHAKE_TIMEOUT, SiteEndpoint};
@@ -54,9 +54,9 @@ const PASSES: usize = 8;
 
 /// Accepts connections from other sites until the endpoint is closed.
 pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<SiteEndpoint>) {
-    let (mut callers, places) = (TaskSet::default(), Places::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_SITE));
+    let (mut callers, places) = (TaskSet::default(), Permits::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_SITE));
     let (mut crowd, doubtful) =
-        (Crowd::new(MAX_HANDSHAKES), Places::new(MAX_UNVALIDATED_HANDSHAKES, MAX_UNVALIDATED_HANDSHAKES));
+        (PendingHandshakes::new(MAX_HANDSHAKES), Permits::new(MAX_UNVALIDATED_HANDSHAKES, MAX_UNVALIDATED_HANDSHAKES));
     while let Some(incoming) = face.endpoint.accept().await {
         let (from, is_there) = (incoming.remote_address(), incoming.remote_address_validated());
         let doubt = if is_there { None } else { doubtful.take(()) };
@@ -69,7 +69,11 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<SiteEndpoint>) {
             let _doubt = doubt;
             tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await
         });
-        let young = Young { handshake: greeted.abort_handle(), from: is_there.then_some(from), spoke: Arc::default() };
+        let young = PendingHandshake {
+            handshake: greeted.abort_handle(),
+            from: is_there.then_some(from),
+            spoke: Arc::default(),
+        };
         if let Some(gone) = crowd.add(young) {
             mirrors.audit.crowded(gone.from);
         }
@@ -308,8 +312,8 @@ impl Mirrors {
 
     /// Takes a snapshot if the volume has changed, and holds it for the requesting mirror.
     async fn offer(&self, peer: &PeerSite, volume: &Volume, group: &Group, offer: Offer) -> Result<Offered, Refusal> {
-        let Standing { base, mut latest, quiet, follows, held } =
-            group.read(|view| standing(view, volume.id, offer.token, &offer.have)).await??;
+        let SourceStatus { base, mut latest, quiet, follows, held } =
+            group.read(|view| source_status(view, volume.id, offer.token, &offer.have)).await??;
         if let Some(target) = &follows {
             if (target.site, &target.volume) == (peer.site, &offer.follower) {
                 let why = format!("{} is itself a mirror of {}:{}", volume.name, peer.name, offer.follower);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use weft_core::view::{Changes, Laid, View, ViewError};
+use weft_core::view::{BorrowedOverlay, Changes, View, ViewError};
 
 use super::RecordStore;
 
@@ -52,7 +52,7 @@ impl<S: RecordStore> WriteBuffer<S> {
     fn read<T>(&self, ask: impl FnOnce(&dyn View) -> T) -> T {
         // Recursive, because a scan callback may read again.
         let gathered = self.gathered.read_recursive();
-        ask(&Laid { base: &self.store, changes: &gathered.changes })
+        ask(&BorrowedOverlay { base: &self.store, changes: &gathered.changes })
     }
 }
 

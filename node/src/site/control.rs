@@ -1,4 +1,4 @@
-//! The control loops of leaders. The leader of the cluster group marks nodes down and up, and assigns members to
+//! The control loops of leaders. The leader of the system group marks nodes down and up, and assigns members to
 //! metadata groups and placement groups as weft-core's planner decides. The leader of every group reconciles its Raft
 //! membership with the cluster map, and creates and deletes the records of volumes.
 
@@ -15,7 +15,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
-use weft_core::site::plan::{Seen, plan};
+use weft_core::site::plan::{self, plan};
 use weft_core::site::{SiteCommand, SiteMap};
 
 use super::failure_detector::{Heartbeat, Liveness};
@@ -33,7 +33,7 @@ const MAX_DROP_STEPS: usize = 64;
 /// Mode of a new volume's root directory: world-writable with the sticky bit.
 const ROOT_MODE: u16 = 0o1777;
 
-/// The control loop of the cluster group. It acts only while this node is the leader.
+/// The control loop of the system group. It acts only while this node is the leader.
 pub async fn run_system(
     route: Arc<Route>,
     lead: Arc<ClusterLeader>,
@@ -219,7 +219,7 @@ async fn next_pass(began: Instant, stop: &mut watch::Receiver<bool>) -> bool {
 }
 
 /// The planner's input: the liveness of each node.
-fn seen(heard: &BTreeMap<NodeId, Liveness>, repair_after: Duration) -> Seen {
+fn seen(heard: &BTreeMap<NodeId, Liveness>, repair_after: Duration) -> plan::Liveness {
     let nodes = heard.iter().map(|(node, heard)| (*node, heard.presence())).collect();
-    Seen { nodes, repair_after_ms: repair_after.as_millis() as u64 }
+    plan::Liveness { nodes, repair_after_ms: repair_after.as_millis() as u64 }
 }

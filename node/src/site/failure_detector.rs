@@ -1,4 +1,4 @@
-//! The failure detector: the soft state that the leader of the cluster group keeps about node heartbeats. It takes the
+//! The failure detector: the soft state that the leader of the system group keeps about node heartbeats. It takes the
 //! time as an argument and does no I/O.
 //!
 //! Invariant: a chunk server's lease, counted from when it sent its heartbeat, has expired before the leader evicts it
@@ -92,7 +92,7 @@ impl Liveness {
     }
 }
 
-/// The failure detector of the cluster group's leader.
+/// The failure detector of the system group's leader.
 #[derive(Debug)]
 pub struct FailureDetector {
     timeout: Duration,

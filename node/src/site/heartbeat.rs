@@ -1,5 +1,5 @@
 //! Node heartbeats and local status. The node periodically reports its liveness and disk state to the leader of the
-//! cluster group, and receives a lease and the latest cluster map.
+//! system group, and receives a lease and the latest cluster map.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -161,7 +161,7 @@ impl NodeState {
             .or_else(|| self.groups.as_ref().and_then(|groups| groups.log_failed().or_else(|| groups.records_failed())))
     }
 
-    /// Number of users whose credential expires soon; 0 without a replica of the cluster group.
+    /// Number of users whose credential expires soon; 0 without a replica of the system group.
     fn users_expiring(&self, now: i64) -> u64 {
         let system = self.groups.as_ref().and_then(|groups| groups.group(GroupId::SYSTEM));
         let users = system.and_then(|group| group.local_view().ok()).and_then(|view| trust::users(&*view).ok());
@@ -194,7 +194,7 @@ impl NodeState {
             levels.chunk_bytes = facts.chunk_bytes;
             levels.chunks = facts.chunks;
             levels.full = facts.full;
-            let mended = chunk.store().mended();
+            let mended = chunk.store().recovery_report();
             (levels.rebuilt_index, levels.set_aside) = (mended.index, mended.set_aside);
             let asked = chunk.counters();
             levels.chunk_puts = asked.puts.load(Ordering::Relaxed);
@@ -203,9 +203,9 @@ impl NodeState {
             levels.chunk_get_bytes = asked.get_bytes.load(Ordering::Relaxed);
             levels.chunks_not_trusted = asked.not_trusted.load(Ordering::Relaxed);
             levels.chunks_fetched = asked.fetched.load(Ordering::Relaxed);
-            levels.bad_sums = chunk.bad_sums();
+            levels.bad_sums = chunk.checksum_errors();
             levels.chunks_orphaned = asked.orphans.load(Ordering::Relaxed) + asked.left.load(Ordering::Relaxed);
-            (levels.chunks_deleted, levels.chunk_bytes_given_back) = chunk.store().given_back();
+            (levels.chunks_deleted, levels.chunk_bytes_given_back) = chunk.store().reclaimed();
             levels.chunk_health = chunk.health();
         }
         levels.disk_failed = self.disk_failed().is_some();
@@ -291,7 +291,7 @@ impl crate::http::Pages for NodeState {
             return Err("no cluster map yet: no other node has responded".into());
         }
         if self.chunk.is_some() && self.lease_left().is_zero() {
-            return Err("no lease: the leader of the cluster group is not responding".into());
+            return Err("no lease: the leader of the system group is not responding".into());
         }
         Ok("ok".into())
     }
@@ -412,7 +412,7 @@ async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refu
     Ok(())
 }
 
-/// Keeps the cluster map up to date with this node's replica of the cluster group, while it has one.
+/// Keeps the cluster map up to date with this node's replica of the system group, while it has one.
 pub async fn follow_group(groups: Arc<Groups>, map: MapCell, mut stop: watch::Receiver<bool>) {
     loop {
         let Some(group) = groups.group(GroupId::SYSTEM) else {

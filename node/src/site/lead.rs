@@ -1,4 +1,4 @@
-//! The request handlers of the cluster group's leader.
+//! The request handlers of the system group's leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::entry::Command;
 use weft_core::ids::{NodeId, ReplicaId, SiteId};
-use weft_core::limits::{MAX_CLIENT_IDS, MAX_CLONED};
+use weft_core::limits::{MAX_CLIENT_IDS, MAX_CLONE_DEPTH};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
 use weft_core::site::{Node, NodeJoin, SiteCommand, SiteMap, SiteOutcome, Volume};
@@ -34,7 +34,7 @@ pub struct Granted {
     pub map: Arc<SiteMap>,
 }
 
-/// The state and request handlers of the cluster group's leader.
+/// The state and request handlers of the system group's leader.
 pub struct ClusterLeader {
     pub(super) map: MapCell,
     lease: Duration,
@@ -56,18 +56,18 @@ impl ClusterLeader {
         self.desk.audit.changed(event, by.cred.principal, what);
     }
 
-    /// Proposes a command to the cluster group and refreshes the cluster map.
+    /// Proposes a command to the system group and refreshes the cluster map.
     ///
     /// # Errors
     /// The state machine's error; `NotLeader`; `Unknown` on timeout.
     pub async fn propose(&self, group: &Group, command: SiteCommand) -> Result<SiteOutcome, Refusal> {
         let outcome = tokio::time::timeout(PROPOSE_TIMEOUT, group.propose(None, Command::Site(command)))
             .await
-            .unwrap_or_else(|_| Err(Refusal::Unknown { why: "the cluster group did not answer in time".into() }))?;
+            .unwrap_or_else(|_| Err(Refusal::Unknown { why: "the system group did not answer in time".into() }))?;
         super::refresh(group, &self.map)?;
         match outcome {
             Outcome::Site(outcome) => Ok(outcome),
-            _ => Err(Refusal::Unknown { why: "unexpected reply from the cluster group".into() }),
+            _ => Err(Refusal::Unknown { why: "unexpected reply from the system group".into() }),
         }
     }
 
@@ -216,7 +216,7 @@ impl ClusterLeader {
         match tokio::time::timeout(VOLUME_READY_TIMEOUT, ready).await {
             Ok(Ok(map)) if find(&map).is_none() => {
                 let why = format!(
-                    "cannot create the clone: its snapshot was deleted meanwhile, or is {MAX_CLONED} clones \
+                    "cannot create the clone: its snapshot was deleted meanwhile, or is {MAX_CLONE_DEPTH} clones \
                      deep (flatten one)"
                 );
                 Err(Refusal::Invalid { why })
@@ -261,7 +261,7 @@ impl ClusterLeader {
 }
 
 fn unexpected(outcome: &SiteOutcome) -> Refusal {
-    Refusal::Unknown { why: format!("unexpected reply from the cluster group: {outcome:?}") }
+    Refusal::Unknown { why: format!("unexpected reply from the system group: {outcome:?}") }
 }
 
 #[deprecated(note = "use `ClusterLeader`")]

@@ -1,6 +1,6 @@
-//! Cluster membership: the cluster map, connections to peers, heartbeats, and the work of the cluster group's leader.
+//! Cluster membership: the cluster map, connections to peers, heartbeats, and the work of the system group's leader.
 //!
-//! Every node answers queries about the cluster map and about itself. A request that needs the leader of the cluster
+//! Every node answers queries about the cluster map and about itself. A request that needs the leader of the system
 //! group is forwarded to it, at most once ([`route`]). The leader detects failures from heartbeats alone
 //! ([`failure_detector`]), asks weft-core's planner what should change, and proposes that ([`control`]). This module
 //! makes no placement decisions itself.
@@ -21,7 +21,7 @@ use weft_core::refusal::Refusal;
 use self::map::MapCell;
 use crate::meta::Group;
 
-/// Updates the cluster map from this node's replica of the cluster group.
+/// Updates the cluster map from this node's replica of the system group.
 ///
 /// # Errors
 /// The replica cannot be read.

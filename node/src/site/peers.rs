@@ -8,7 +8,7 @@ use tonic::transport::Channel;
 use weft_core::ids::NodeId;
 use weft_core::refusal::Refusal;
 use weft_proto::link::{self, Dial};
-use weft_proto::trust::Whom;
+use weft_proto::trust::ExpectedPeer;
 
 use super::map::MapCell;
 
@@ -62,7 +62,7 @@ impl Peers {
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
-        let channel = link::channel_to(self.dial.clone(), addr, node.map_or(Whom::AnyNode, Whom::Node))
+        let channel = link::channel_to(self.dial.clone(), addr, node.map_or(ExpectedPeer::AnyNode, ExpectedPeer::Node))
             .map_err(|error| Refusal::Invalid { why: format!("address {addr}: {error}") })?;
         channels.insert(key, channel.clone());
         Ok(channel)

@@ -1,4 +1,4 @@
-//! Routes requests from any node to the leader of the cluster group.
+//! Routes requests from any node to the leader of the system group.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -33,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A function that makes one RPC on a client.
 pub type Ask<Q, A> = fn(SiteClient<Channel>, Request<Q>) -> BoxFuture<'static, Result<Response<A>, Status>>;
 
-/// Tracks the likely leader of the cluster group, and retries requests until the leader answers.
+/// Tracks the likely leader of the system group, and retries requests until the leader answers.
 pub struct Route {
     own: NodeId,
     groups: Option<Arc<Groups>>,
@@ -53,12 +53,12 @@ impl Route {
         Route { own, groups, map, peers, known, hint: Mutex::new(None), misses: AtomicUsize::new(0) }
     }
 
-    /// This node's replica of the cluster group.
+    /// This node's replica of the system group.
     pub fn group(&self) -> Option<Arc<Group>> {
         self.groups.as_ref()?.group(GroupId::SYSTEM)
     }
 
-    /// This node's replica of the cluster group, if it is the leader.
+    /// This node's replica of the system group, if it is the leader.
     pub fn led(&self) -> Option<Arc<Group>> {
         self.group().filter(|group| group.leading())
     }

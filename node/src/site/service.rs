@@ -19,16 +19,16 @@ use weft_proto::pb;
 use weft_proto::pb::site_server::{Site, SiteServer};
 use weft_proto::status;
 
-use super::beats::Beat;
-use super::heart::Standing;
-use super::lead::Lead;
+use super::failure_detector::Heartbeat;
+use super::heartbeat::NodeState;
+use super::lead::ClusterLeader;
 use super::map::MapCell;
 use super::route::{Ask, PASSED, Route};
 use super::upgrade;
 use crate::level::LevelFence;
 use crate::meta::Group;
 use crate::settings::{check_addr, check_label};
-use crate::trust::{Keeper, desk, gate};
+use crate::trust::{KeyStore, admin, auth};
 
 /// The deadline of a request that sets none, and the cap on any deadline.
 const USUAL_DEADLINE: Duration = Duration::from_secs(5);
@@ -38,12 +38,12 @@ const LONGEST_DEADLINE: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct SiteService {
     pub(crate) route: Arc<Route>,
-    pub(crate) lead: Arc<Lead>,
+    pub(crate) lead: Arc<ClusterLeader>,
     pub(crate) map: MapCell,
-    pub(crate) standing: Arc<Standing>,
+    pub(crate) standing: Arc<NodeState>,
     pub(crate) fence: Arc<LevelFence>,
     /// `None` in a cluster without TLS.
-    pub(crate) keeper: Option<Arc<Keeper>>,
+    pub(crate) keeper: Option<Arc<KeyStore>>,
 }
 
 impl SiteService {
@@ -97,7 +97,7 @@ enveloped!(
 );
 
 /// The leader's handler for a request.
-type Here<Q, A> = for<'a> fn(&'a Lead, &'a Group, Envelope, Q) -> BoxFuture<'a, Result<A, Refusal>>;
+type Here<Q, A> = for<'a> fn(&'a ClusterLeader, &'a Group, Envelope, Q) -> BoxFuture<'a, Result<A, Refusal>>;
 
 impl SiteService {
     /// The gRPC service, with Weft's message size limits.
@@ -114,11 +114,11 @@ impl SiteService {
         there: Ask<Q, A>,
     ) -> Result<Response<A>, Status> {
         let passed = request.metadata().contains_key(PASSED);
-        let who = gate::who(&request);
+        let who = auth::who(&request);
         let mut question = request.into_inner();
         let answer = async {
             // Before forwarding: the next hop sees only this node's certificate.
-            gate::admit(&who, question.envelope_mut())?;
+            auth::admit(&who, question.envelope_mut())?;
             let envelope = parse_envelope(question.envelope())?;
             let time = deadline(&envelope);
             if let Some(group) = self.route.led() {
@@ -147,7 +147,7 @@ fn deadline(envelope: &Envelope) -> Duration {
 /// the leader, so on a connection they always come from that node.
 fn speaks_for_itself<T>(request: &Request<T>, node: u32, incarnation: u64) -> Result<(), Status> {
     let of = ReplicaId { node: NodeId(node), incarnation: Incarnation(incarnation) };
-    match gate::who(request).node() {
+    match auth::who(request).node() {
         Some(name) if name.replica != of => {
             let why = format!("{} sent a request on behalf of {of}", name.replica);
             Err(status::to_status(&Refusal::NotTrusted { why }))
@@ -164,7 +164,7 @@ fn newer(map: &SiteMap, have: u64) -> bytes::Bytes {
 #[tonic::async_trait]
 impl Site for SiteService {
     async fn map(&self, request: Request<pb::MapRequest>) -> Result<Response<pb::MapReply>, Status> {
-        let who = gate::who(&request);
+        let who = auth::who(&request);
         let request = request.into_inner();
         parse_envelope(request.envelope).map_err(|refusal| status::to_status(&refusal))?;
         let mut map = self.map.get();
@@ -259,24 +259,24 @@ impl Site for SiteService {
     }
 
     async fn whoami(&self, request: Request<pb::WhoamiRequest>) -> Result<Response<pb::WhoamiReply>, Status> {
-        let who = gate::who(&request);
+        let who = auth::who(&request);
         parse_envelope(request.into_inner().envelope).map_err(|refusal| status::to_status(&refusal))?;
         let name = match (who.user(), who.node()) {
             (Some(user), _) => user.principal.name.clone(),
             (None, Some(node)) => format!("node {}", node.replica.node),
             (None, None) => String::new(),
         };
-        let principal = who.user().map(|user| desk::principal_to_wire(&user.principal));
+        let principal = who.user().map(|user| admin::principal_to_wire(&user.principal));
         Ok(Response::new(pb::WhoamiReply { name, site: self.standing.identity.site.0, principal }))
     }
 
     async fn trust(&self, request: Request<pb::TrustRequest>) -> Result<Response<pb::TrustReply>, Status> {
-        self.at_leader(request, desk::trust, |mut to, request| Box::pin(async move { to.trust(request).await })).await
+        self.at_leader(request, admin::trust, |mut to, request| Box::pin(async move { to.trust(request).await })).await
     }
 
     async fn renew(&self, request: Request<pb::RenewRequest>) -> Result<Response<pb::RenewReply>, Status> {
         speaks_for_itself(&request, request.get_ref().node, request.get_ref().incarnation)?;
-        self.at_leader(request, desk::renew, |mut to, request| Box::pin(async move { to.renew(request).await })).await
+        self.at_leader(request, admin::renew, |mut to, request| Box::pin(async move { to.renew(request).await })).await
     }
 
     async fn upgrade(&self, request: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradeReply>, Status> {
@@ -286,7 +286,7 @@ impl Site for SiteService {
 }
 
 fn join<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     _: Envelope,
     request: pb::JoinRequest,
@@ -304,10 +304,10 @@ fn join<'a>(
         };
         // Before the token check, which consumes the token.
         upgrade::admit_node(group.cluster_level(), FeatureLevel(request.max_level))?;
-        let certified = desk::check_token(lead, group, &request).await?;
+        let certified = admin::check_token(lead, group, &request).await?;
         let (node, site, site_name) = lead.join(group, join).await?;
         let certificate = match certified {
-            true => Some(desk::certify_joined(lead, group, node, site, &request).await?),
+            true => Some(admin::certify_joined(lead, group, node, site, &request).await?),
             false => None,
         };
         Ok(pb::JoinReply { node: node.0, site: site.0, site_name, certificate, level: group.cluster_level().0 })
@@ -315,7 +315,7 @@ fn join<'a>(
 }
 
 fn heartbeat<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     _: Envelope,
     request: pb::HeartbeatRequest,
@@ -334,7 +334,7 @@ fn heartbeat<'a>(
         upgrade::admit_node(group.cluster_level(), max_level)?;
         let from = ReplicaId { node: NodeId(request.node), incarnation: Incarnation(request.incarnation) };
         let epochs = request.complete_epochs.into_iter().map(PgEpoch);
-        let beat = Beat {
+        let beat = Heartbeat {
             addr: request.addr,
             full: request.full,
             failed: request.failed,
@@ -364,7 +364,7 @@ fn heartbeat<'a>(
 }
 
 fn create_volume<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::CreateVolumeRequest,
@@ -394,7 +394,7 @@ fn create_volume<'a>(
 }
 
 fn delete_volume<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::DeleteVolumeRequest,
@@ -408,7 +408,7 @@ fn delete_volume<'a>(
 }
 
 fn promote_volume<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::PromoteVolumeRequest,
@@ -424,12 +424,12 @@ fn promote_volume<'a>(
 }
 
 /// Finds a volume that the caller may administer.
-fn ruled(lead: &Lead, group: &Group, envelope: &Envelope, id: VolumeId) -> Result<Volume, Refusal> {
+fn ruled(lead: &ClusterLeader, group: &Group, envelope: &Envelope, id: VolumeId) -> Result<Volume, Refusal> {
     super::refresh(group, &lead.map)?;
     let map = lead.map.get();
     let volume = map.volumes.iter().find(|volume| volume.id == id);
     let volume = volume.ok_or_else(|| Refusal::NoVolume { what: id.to_string() })?;
-    tenant::may_rule(envelope.cred.tenant, volume)?;
+    tenant::may_manage(envelope.cred.tenant, volume)?;
     Ok(volume.clone())
 }
 
@@ -445,7 +445,7 @@ fn check_volume_name(name: &str) -> Result<(), Refusal> {
 }
 
 fn client_ids<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     _: Envelope,
     request: pb::ClientIdsRequest,
@@ -457,7 +457,7 @@ fn client_ids<'a>(
 }
 
 fn drain_node<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::DrainNodeRequest,
@@ -471,7 +471,7 @@ fn drain_node<'a>(
 }
 
 fn remove_node<'a>(
-    lead: &'a Lead,
+    lead: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::RemoveNodeRequest,

@@ -1,6 +1,6 @@
 //! Raises the cluster's feature level, and keeps out nodes that do not support it.
 //!
-//! The cluster's level is that of the cluster group. Every node learns it from the log or from a heartbeat reply, and
+//! The cluster's level is that of the system group. Every node learns it from the log or from a heartbeat reply, and
 //! each other group's leader then proposes the same level to its own group ([`catch_up`]).
 
 use futures::future::BoxFuture;

@@ -1,4 +1,4 @@
-//! Security administration on the leader of the cluster group: users, join tokens, keys and certificates.
+//! Security administration on the leader of the system group: users, join tokens, keys and certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -192,13 +192,13 @@ async fn peer_ca(lead: &ClusterLeader, group: &Group) -> Result<Option<Authority
     if trust::record(&*view).map_err(failed)?.is_some() {
         return Ok(None);
     }
-    if let Some(face) = peers::face(&*view).map_err(failed)? {
+    if let Some(face) = peers::plaintext_ca(&*view).map_err(failed)? {
         return Ok(Some(face));
     }
     let made = authority::make(lead.site(), lead.desk.now(), None).map_err(unsigned)?;
     lead.propose(group, SiteCommand::Peer(PeerCommand::Face(made))).await?;
     // Read it back, because a concurrent request may have created one first.
-    peers::face(&*linear(group).await?).map_err(failed)
+    peers::plaintext_ca(&*linear(group).await?).map_err(failed)
 }
 
 /// This site's trust bundle, which other sites import to trust it.
@@ -377,7 +377,7 @@ fn invalid(why: &str) -> Refusal {
 }
 
 fn unexpected() -> Refusal {
-    Refusal::Unknown { why: "unexpected reply from the cluster group".into() }
+    Refusal::Unknown { why: "unexpected reply from the system group".into() }
 }
 
 fn failed(error: ViewError) -> Refusal {

@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Duration, Instant};
 use weft_core::ids::PrincipalId;
 use weft_core::refusal::Refusal;
-use weft_proto::trust::{Distrust, Doorman, Name, Who};
+use weft_proto::trust::{HandshakeObserver, Name, VerifyError, Who};
 
 use crate::node::stopped;
 use crate::parts::{Clock, Disk, DiskFile, OpenMode, write_durable};
@@ -203,8 +203,8 @@ impl Audit {
     }
 }
 
-impl Doorman for Audit {
-    fn refused(&self, from: Option<SocketAddr>, why: &Distrust) {
+impl HandshakeObserver for Audit {
+    fn refused(&self, from: Option<SocketAddr>, why: &VerifyError) {
         self.0.refused.fetch_add(1, Ordering::Relaxed);
         tracing::debug!(?from, %why, "rejected a peer");
         self.log("refused", String::new(), from, String::new(), why.to_string());
@@ -215,7 +215,7 @@ impl Doorman for Audit {
         self.log("crowded", String::new(), from, String::new(), "too many connections".into());
     }
 
-    fn misled(&self, addr: &str, why: &Distrust) {
+    fn misled(&self, addr: &str, why: &VerifyError) {
         self.0.refused.fetch_add(1, Ordering::Relaxed);
         self.log("refused", String::new(), None, format!("who answers at {addr}"), why.to_string());
     }

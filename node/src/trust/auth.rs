@@ -16,7 +16,7 @@ use weft_core::access::door::{Need, need};
 use weft_core::entry::Cred;
 use weft_core::ids::{PrincipalId, TenantId};
 use weft_core::refusal::Refusal;
-use weft_proto::trust::{Name, Peer, Place, Places, Who};
+use weft_proto::trust::{Name, Peer, Permit, Permits, Who};
 use weft_proto::{pb, status};
 
 use super::{Audit, KeyStore};
@@ -42,15 +42,15 @@ struct Authorizer {
     keeper: Option<Arc<KeyStore>>,
     map: MapCell,
     audit: Audit,
-    users: Places<PrincipalId>,
-    unauthenticated: Places<PrincipalId>,
+    users: Permits<PrincipalId>,
+    unauthenticated: Permits<PrincipalId>,
 }
 
 impl AuthLayer {
     /// Without a key store the cluster is plaintext, and every call is allowed.
     pub fn new(keeper: Option<Arc<KeyStore>>, map: MapCell, audit: Audit) -> AuthLayer {
-        let users = Places::new(usize::MAX, MAX_USER_REQUESTS);
-        let unauthenticated = Places::new(MAX_UNAUTHENTICATED_REQUESTS, MAX_UNAUTHENTICATED_REQUESTS);
+        let users = Permits::new(usize::MAX, MAX_USER_REQUESTS);
+        let unauthenticated = Permits::new(MAX_UNAUTHENTICATED_REQUESTS, MAX_UNAUTHENTICATED_REQUESTS);
         AuthLayer(Arc::new(Authorizer { keeper, map, audit, users, unauthenticated }))
     }
 }
@@ -86,7 +86,7 @@ impl Authorizer {
                 Name::User(user) => match needed {
                     Need::Nothing | Need::User => Ok(()),
                     Need::TenantAdmin if user.principal.is_admin() => Ok(()),
-                    Need::Admin if user.principal.rules_site() => Ok(()),
+                    Need::Admin if user.principal.is_cluster_admin() => Ok(()),
                     Need::Admin if user.principal.is_admin() => {
                         let (whom, tenant) = (name.short(), user.principal.tenant);
                         no(format!("{call} needs a cluster administrator, but {whom} administers only tenant {tenant}"))
@@ -101,7 +101,7 @@ impl Authorizer {
     }
 
     /// Takes a concurrency permit for a request. Nodes are not limited.
-    fn place(&self, who: &Who) -> Result<Option<Place<PrincipalId>>, Refusal> {
+    fn place(&self, who: &Who) -> Result<Option<Permit<PrincipalId>>, Refusal> {
         let place = match who {
             Who::Plain => return Ok(None),
             Who::Nobody(_) => self.unauthenticated.take(PrincipalId(0)),

@@ -1,5 +1,5 @@
 //! Bootstraps a cluster's PKI: the first node creates the CA, its own certificate and the administrator's credential.
-//! The CA's key is kept in the data directory only until the cluster group has stored it.
+//! The CA's key is kept in the data directory only until the system group has stored it.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use weft_core::ids::{PrincipalId, TenantId};
 use weft_core::site::SiteCommand;
 use weft_core::site::trust::TrustCommand;
 use weft_core::time::Timestamp;
-use weft_proto::trust::{Credential, Held, Name, NodeName, UserName, new_key};
+use weft_proto::trust::{self, Credential, Name, NodeName, UserName, new_key};
 use zeroize::Zeroize;
 
 use super::admin::random_secret;
@@ -20,7 +20,7 @@ use super::key_store;
 use crate::identity::{DataDirError, Identity, disk_error};
 use crate::parts::{Disk, Parts};
 
-/// The file that holds the cluster group's first trust command until it is committed.
+/// The file that holds the system group's first trust command until it is committed.
 pub const FOUNDING_FILE: &str = "founding";
 
 /// Creates the CA of a new cluster and the certificate of its first node. Returns the administrator's credential, which
@@ -36,7 +36,12 @@ pub async fn create_ca(identity: &Identity, parts: &Parts) -> Result<Credential,
         let key = new_key().map_err(|error| SignError::of(&error))?;
         let certificate = authority::sign(&authority, name, &key.public, now, until)?;
         Ok(Credential {
-            held: Held { certificate, key: key.private, authorities: authorities.clone(), crosses: Vec::new() },
+            held: trust::Identity {
+                certificate,
+                key: key.private,
+                authorities: authorities.clone(),
+                crosses: Vec::new(),
+            },
             until,
         })
     };
@@ -99,7 +104,7 @@ fn wipe(bytes: Bytes) {
     }
 }
 
-/// Deletes the CA's key from the data directory, once the cluster group has stored it.
+/// Deletes the CA's key from the data directory, once the system group has stored it.
 ///
 /// # Errors
 /// The disk failed.

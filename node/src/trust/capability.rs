@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use ring::hmac::{HMAC_SHA256, Key, sign, verify};
-use weft_core::access::capability::{Asked, Capability, GOOD_S};
+use weft_core::access::capability::{Asked, Capability, LIFETIME_S};
 use weft_core::refusal::Refusal;
 use weft_core::site::trust::TrustNews;
 
 /// Issues a capability under the active key; `None` while the node has not received a key.
 pub fn mint(news: &TrustNews, says: Capability, now: i64) -> Option<Bytes> {
     let key = news.key_in_use(now)?;
-    let mut bytes = Capability { key: key.version, until: now + GOOD_S, ..says }.encode();
+    let mut bytes = Capability { key: key.version, until: now + LIFETIME_S, ..says }.encode();
     let sum = sign(&Key::new(HMAC_SHA256, key.secret.bytes()), &bytes);
     bytes.extend_from_slice(sum.as_ref());
     Some(bytes.into())
@@ -41,7 +41,7 @@ pub fn check(news: &TrustNews, shown: &[u8], asked: Asked, now: i64) -> Result<(
 mod tests {
     use weft_core::access::capability::{READ, WRITE};
     use weft_core::ids::{ClientId, PrincipalId, SpaceId};
-    use weft_core::site::trust::{ChunkKey, SETTLED_S, Secret};
+    use weft_core::site::trust::{ChunkKey, KEY_PROPAGATION_S, Secret};
     use weft_core::time::Timestamp;
 
     use super::*;
@@ -69,8 +69,8 @@ mod tests {
     #[test]
     fn a_capability_is_valid_under_its_key_until_it_expires() {
         let shown = minted(&news(&[1]), READ | WRITE);
-        assert_eq!(check(&news(&[1]), &shown, Asked { right: WRITE, ..ASKED }, 1000 + GOOD_S - 1), Ok(()));
-        assert!(check(&news(&[1]), &shown, ASKED, 1000 + GOOD_S).is_err());
+        assert_eq!(check(&news(&[1]), &shown, Asked { right: WRITE, ..ASKED }, 1000 + LIFETIME_S - 1), Ok(()));
+        assert!(check(&news(&[1]), &shown, ASKED, 1000 + LIFETIME_S).is_err());
         assert!(check(&news(&[1]), &shown, Asked { user: PrincipalId(6), ..ASKED }, 1000).is_err());
         assert!(check(&news(&[1]), &[], ASKED, 1000).is_err());
         assert!(mint(&news(&[]), Capability::default(), 0).is_none());
@@ -91,7 +91,7 @@ mod tests {
         let mut news = news(&[1, 2]);
         news.keys[1].made = Timestamp { secs: 1000, nanos: 0 };
         let key_at = |now| Capability::decode(&mint(&news, says(READ), now).unwrap()).unwrap().0.key;
-        assert_eq!([1000, 1000 + SETTLED_S - 1, 1000 + SETTLED_S].map(key_at), [1, 1, 2]);
+        assert_eq!([1000, 1000 + KEY_PROPAGATION_S - 1, 1000 + KEY_PROPAGATION_S].map(key_at), [1, 1, 2]);
         news.keys.remove(0);
         assert!(mint(&news, Capability::default(), 1000).is_some(), "the first key is used immediately");
     }

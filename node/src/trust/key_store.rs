@@ -12,7 +12,7 @@ use weft_core::access::principal::Principal;
 use weft_core::ids::{ClientId, SpaceId};
 use weft_core::refusal::Refusal;
 use weft_core::site::trust::TrustNews;
-use weft_proto::trust::{Credential, Distrust, Fingerprint, Held, Trust, good_until, issued_by};
+use weft_proto::trust::{Credential, Fingerprint, Identity, Trust, VerifyError, good_until, issued_by};
 
 use crate::identity::{DataDirError, disk_error};
 use crate::parts::{Clock, Disk};
@@ -42,7 +42,7 @@ pub enum KeyStoreError {
     Folder(#[from] DataDirError),
     /// The certificate failed verification.
     #[error("this node's certificate is not valid: {0}; join again with a new token, or correct the clock")]
-    Distrust(Distrust),
+    Distrust(VerifyError),
 }
 
 impl KeyStore {
@@ -91,7 +91,7 @@ impl KeyStore {
     }
 
     /// The certificate, its private key and the trusted CAs.
-    pub fn held(&self) -> Held {
+    pub fn held(&self) -> Identity {
         self.now.lock().credential.held.clone()
     }
 
@@ -125,7 +125,7 @@ impl KeyStore {
                 authorities.insert(0, own.clone());
             }
             if (&held.authorities, &held.crosses) != (&authorities, &crosses) {
-                self.replace(Credential { held: Held { authorities, crosses, ..held }, until }).await?;
+                self.replace(Credential { held: Identity { authorities, crosses, ..held }, until }).await?;
             }
         }
         self.now.lock().news = Arc::new(news);
@@ -160,7 +160,7 @@ impl KeyStore {
 }
 
 /// The trusted CA that signed a credential's certificate.
-fn signer(held: &Held) -> Option<&Vec<u8>> {
+fn signer(held: &Identity) -> Option<&Vec<u8>> {
     held.authorities.iter().rev().find(|der| issued_by(&held.certificate, der))
 }
 

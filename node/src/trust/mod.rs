@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - A cluster has a CA from its creation, or never.
-//! - The CA's key is stored only in the records of the cluster group. Any leader can sign, and only metadata nodes can.
+//! - The CA's key is stored only in the records of the system group. Any leader can sign, and only metadata nodes can.
 //! - The private keys of nodes and users never leave the machine that generated them.
 //! - A node learns the trusted CAs and revoked users from heartbeat replies, and applies them without a restart.
 

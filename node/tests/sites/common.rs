@@ -6,10 +6,10 @@ use weft_core::ids::GroupId;
 use weft_core::level::FeatureLevel;
 use weft_node::chunk::index::MemoryIndexes;
 use weft_node::disk::MemDisk;
-use weft_node::identity::Folder;
+use weft_node::identity::DataDir;
 use weft_node::node::Node;
 use weft_node::parts::{Clock, Parts};
-use weft_node::real::{OsDice, RealClock, Udp};
+use weft_node::real::{RealClock, SystemRng, Udp};
 use weft_node::records::RecordStore;
 use weft_node::records::memory::MemoryRecords;
 use weft_node::settings::Settings;
@@ -56,7 +56,7 @@ pub(crate) async fn machine_of_level(
     change(&mut settings);
     let parts = Parts {
         clock,
-        dice: Arc::new(OsDice),
+        dice: Arc::new(SystemRng),
         disk: Arc::new(disk.clone()),
         dial: Arc::new(Tcp),
         listen: Arc::new(Tcp),
@@ -67,7 +67,7 @@ pub(crate) async fn machine_of_level(
     match peer {
         None => {
             let identity = setup::init(&settings, "test", 1, 3, &parts).await.expect("init");
-            Folder(&disk).set_identity_at(&identity, level).await.expect("set the level");
+            DataDir(&disk).set_identity_at(&identity, level).await.expect("set the level");
         }
         Some(peer) => drop(setup::join(&settings, peer, &parts).await.expect("join")),
     }

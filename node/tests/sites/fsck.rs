@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weft_client::fsck::{DamagedChunk, FsckOptions, FsckReport, Verdict, WhatIsWrong};
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, Ino, Name};
+use weft_client::fsck::{DamageKind, DamagedChunk, FsckOptions, FsckReport, Verdict};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Ino, Name};
 use weft_core::ids::{GroupId, SpaceId};
 use weft_core::view::Changes;
 use weft_node::chunk::index::ChunkKey;
@@ -56,12 +56,12 @@ async fn fsck_finds_and_locates_injected_damage() {
     let first = machine_with(None, no_scrub).await;
     let second = machine_with(Some(first.node.addr()), no_scrub).await;
     let third = machine_with(Some(first.node.addr()), no_scrub).await;
-    let client = Client::connect(ConnectOptions::new([first.node.addr()]), ClientParts::real()).await.expect("connect");
+    let client = Client::connect(ConnectOptions::new([first.node.addr()]), ClientEnv::real()).await.expect("connect");
     let since = Instant::now();
     let clean = loop {
         // Wait until the cluster is healthy, because fsck reports a degraded one.
         let report = check(&client, true).await;
-        let map = client.site_map();
+        let map = client.cluster_map();
         let whole = map.groups.iter().all(|group| group.replicas.len() == 3);
         if whole && report.verdict() == Verdict::Clean && map.volumes.iter().any(|volume| volume.ready) {
             break report;
@@ -125,7 +125,7 @@ async fn fsck_finds_and_locates_injected_damage() {
     let report = check(&client, true).await;
     let rotten = one(&report);
     let node = second.node.identity().node;
-    assert_eq!((rotten.what, rotten.node, rotten.whole_on.len()), (WhatIsWrong::Rotten, node, 2), "{rotten:?}");
+    assert_eq!((rotten.what, rotten.node, rotten.whole_on.len()), (DamageKind::Rotten, node, 2), "{rotten:?}");
     assert_eq!(rotten.files[0].paths, [b"/dir/flipped"], "{rotten:?}");
 
     // A chunk deleted directly from a store is found by comparing listings.
@@ -137,7 +137,7 @@ async fn fsck_finds_and_locates_injected_damage() {
     let missing = one(&report);
     assert_eq!(
         (missing.what, missing.chunk, missing.node),
-        (WhatIsWrong::Missing, gone.chunk, third.node.identity().node)
+        (DamageKind::Missing, gone.chunk, third.node.identity().node)
     );
     assert!(missing.files[0].paths[0].starts_with(b"/dir/"), "{missing:?}");
     assert_eq!(check(&client, true).await.damage.len(), 2);
@@ -193,7 +193,7 @@ async fn a_shallow_fsck_reports_corruption_that_servers_already_know_of() {
     let first = machine_with(None, no_scrub).await;
     let second = machine_with(Some(first.node.addr()), no_scrub).await;
     let third = machine_with(Some(first.node.addr()), no_scrub).await;
-    let client = Client::connect(ConnectOptions::new([first.node.addr()]), ClientParts::real()).await.expect("connect");
+    let client = Client::connect(ConnectOptions::new([first.node.addr()]), ClientEnv::real()).await.expect("connect");
     let (volume, cred) = (client.volume("root").await.expect("the root volume"), Cred::root());
     let mut inodes = Vec::new();
     for name in ["kept", "lost"] {
@@ -215,7 +215,7 @@ async fn a_shallow_fsck_reports_corruption_that_servers_already_know_of() {
 
     // A new client has an empty cache, so it tries all servers.
     let options = ConnectOptions { deadline: Duration::from_secs(5), ..ConnectOptions::new([first.node.addr()]) };
-    let reader = Client::connect(options, ClientParts::real()).await.expect("connect");
+    let reader = Client::connect(options, ClientEnv::real()).await.expect("connect");
     let volume = reader.volume("root").await.expect("the root volume");
     let [kept, lost] = inodes[..] else { panic!("two files") };
     let file = volume.open(&cred, kept, true, false).await.expect("open");
@@ -226,7 +226,7 @@ async fn a_shallow_fsck_reports_corruption_that_servers_already_know_of() {
     assert_eq!(report.verdict(), Verdict::Damaged, "{report:?}");
     assert_eq!(report.damage.len(), 3, "{report:?}");
     for damaged in &report.damage {
-        assert_eq!((damaged.what, &damaged.whole_on[..]), (WhatIsWrong::Rotten, &[][..]), "{damaged:?}");
+        assert_eq!((damaged.what, &damaged.whole_on[..]), (DamageKind::Rotten, &[][..]), "{damaged:?}");
         assert_eq!(damaged.files[0].paths, [b"/lost"], "{damaged:?}");
     }
     for machine in [first, second, third] {

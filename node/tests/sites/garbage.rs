@@ -2,7 +2,7 @@
 //! free their disk space.
 
 use bytes::Bytes;
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, Ino, Name};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Ino, Name};
 use weft_core::site::MemberState;
 
 use crate::common::{Machine, machine_with, until};
@@ -20,9 +20,9 @@ async fn deletion_reclaims_space_while_a_node_is_down() {
     let first = node(None).await;
     let second = node(Some(first.node.addr())).await;
     let third = node(Some(first.node.addr())).await;
-    let client = Client::connect(ConnectOptions::new([first.node.addr()]), ClientParts::real()).await.expect("connect");
+    let client = Client::connect(ConnectOptions::new([first.node.addr()]), ClientEnv::real()).await.expect("connect");
     until("a volume on three nodes", async || {
-        let map = client.site_map();
+        let map = client.cluster_map();
         let whole = map.groups.iter().all(|group| group.replicas.len() == 3);
         let factors = map.pgs.iter().any(|pg| pg.factor == 3);
         client.refresh_map().await.is_ok() && whole && factors && map.volumes.iter().any(|volume| volume.ready)

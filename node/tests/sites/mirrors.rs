@@ -13,7 +13,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use weft_client::mirrors::{Done, State, Target, Terms};
 use weft_client::site::peers::PeerSite;
 use weft_client::{
-    Client, ClientParts, ConnectOptions, Cred, Dirent, Error, Ino, Kind, MirrorOp, Name, Refusal, RenameMode, SetAttr,
+    Client, ClientEnv, ConnectOptions, Cred, Dirent, Error, Ino, Kind, MirrorOp, Name, Refusal, RenameMode, SetAttr,
     Timestamp, Volume, XattrMode, XattrName,
 };
 
@@ -22,7 +22,7 @@ use weft_core::mirror::frame::ALPN;
 use weft_node::parts::Clock;
 use weft_node::real::RealClock;
 use weft_node::trust::authority;
-use weft_proto::trust::{BetweenSites, Held, Name as Named, NodeName, new_key};
+use weft_proto::trust::{Identity, Name as Named, NodeName, SiteTls, new_key};
 
 use crate::common::{Machine, machine, machine_at, until};
 
@@ -74,12 +74,12 @@ impl Site {
     /// A site with a custom clock.
     async fn at(name: &'static str, clock: Arc<dyn Clock>) -> Site {
         let machine = machine_at(None, clock, |settings| settings.http = "127.0.0.1:0".into()).await;
-        let client = Client::connect(ConnectOptions::new([machine.node.addr()]), ClientParts::real()).await;
+        let client = Client::connect(ConnectOptions::new([machine.node.addr()]), ClientEnv::real()).await;
         Site { name, client: client.expect("connect"), machine }
     }
 
     async fn card(&self) -> PeerSite {
-        let card = self.client.site_card().await.expect("the site's trust bundle");
+        let card = self.client.trust_bundle().await.expect("the site's trust bundle");
         assert_eq!(card.addrs, [self.machine.node.addr()]);
         PeerSite { name: self.name.into(), ..card }
     }
@@ -110,14 +110,14 @@ impl Site {
 
     async fn follow_by(&self, terms: Terms, volume: &Volume, source: &Site, of: &str, keep: &str) {
         let follow = MirrorOp::Follow {
-            token: volume.new_token(),
-            site: source.client.site_map().site,
+            token: volume.new_mirror_token(),
+            site: source.client.cluster_map().site,
             site_name: source.name.into(),
             volume: of.into(),
             terms,
             keep: name(keep),
         };
-        volume.mirror(follow).await.expect("follow");
+        volume.configure_mirror(follow).await.expect("follow");
     }
 }
 
@@ -129,7 +129,7 @@ async fn two_sites() -> (Site, Site) {
 }
 
 async fn target(volume: &Volume) -> Target {
-    volume.mirrors(&Cred::root()).await.expect("the mirror state").target.expect("a mirror")
+    volume.mirror_state(&Cred::root()).await.expect("the mirror state").target.expect("a mirror")
 }
 
 /// Waits until a mirror has everything that its source has now.
@@ -273,16 +273,16 @@ async fn a_mirror_matches_its_source_and_transfers_only_differences() {
     let second = tree(&source).await;
     assert!(!second.contains_key("/dir/sparse"));
     assert_eq!(tree(&mirror).await, second);
-    mirror.mirror(MirrorOp::Verify).await.expect("ask for a comparison");
+    mirror.configure_mirror(MirrorOp::Verify).await.expect("ask for a comparison");
     until("a comparison", async || target(&mirror).await.check.is_some_and(|check| check.done.is_some())).await;
     let check = target(&mirror).await.check.expect("it was asked for");
     // All inodes, and all names except the root's.
     assert_eq!((check.compared, check.differ), (2 * second.len() as u64 - 2, 0), "{check:?}");
 
     // The source holds nothing for a deleted mirror.
-    let followers = async || source.mirrors(&cred).await.expect("the source's mirror state").followers.len();
+    let followers = async || source.mirror_state(&cred).await.expect("the source's mirror state").followers.len();
     assert_eq!(followers().await, 1);
-    mirror.mirror(MirrorOp::Forget).await.expect("delete the mirror");
+    mirror.configure_mirror(MirrorOp::Forget).await.expect("delete the mirror");
     until("the source to release the mirror", async || followers().await == 0).await;
 }
 
@@ -296,9 +296,9 @@ async fn the_old_source_can_mirror_a_promoted_volume() {
     caught_up(&mirror).await;
 
     // Replication stops, and both volumes are modified.
-    mirror.mirror(MirrorOp::Pause { on: true }).await.expect("pause");
+    mirror.configure_mirror(MirrorOp::Pause { on: true }).await.expect("pause");
     write(&source, Ino::ROOT, "late", &[(0, noise(5, MIB))]).await;
-    mirror.mirror(MirrorOp::Promote).await.expect("promote");
+    mirror.configure_mirror(MirrorOp::Promote).await.expect("promote");
     assert!(matches!(target(&mirror).await.state, State::Promoted(_)));
     let new = write(&mirror, Ino::ROOT, "new", &[(0, noise(6, MIB))]).await;
     assert!(tree(&source).await.values().all(|seen| seen.ino != new), "inode numbers do not collide");
@@ -343,7 +343,7 @@ async fn a_reversed_mirror_rolls_back_even_if_its_source_has_nothing_new() {
     write(&source, Ino::ROOT, "sent", &[(0, noise(10, 1000))]).await;
     south.follow(&mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
-    mirror.mirror(MirrorOp::Promote).await.expect("promote");
+    mirror.configure_mirror(MirrorOp::Promote).await.expect("promote");
     write(&source, Ino::ROOT, "unsent", &[(0, noise(11, 1000))]).await;
 
     north.follow(&source, &south, "data", "kept").await;
@@ -368,8 +368,8 @@ async fn switching_sources_queries_the_new_one_and_releases_the_old_one() {
     west.follow(&last, &south, "data", "empty").await;
     caught_up(&last).await;
 
-    last.mirror(MirrorOp::Promote).await.expect("promote");
-    middle.mirror(MirrorOp::Promote).await.expect("promote");
+    last.configure_mirror(MirrorOp::Promote).await.expect("promote");
+    middle.configure_mirror(MirrorOp::Promote).await.expect("promote");
     write(&first, Ino::ROOT, "north", &[(0, noise(13, 1000))]).await;
     write(&last, Ino::ROOT, "west", &[(0, noise(14, 1000))]).await;
     south.follow(&middle, &west, "data", "kept").await;
@@ -377,7 +377,7 @@ async fn switching_sources_queries_the_new_one_and_releases_the_old_one() {
     let shown = tree(&middle).await;
     assert_eq!(shown.keys().collect::<Vec<_>>(), ["", "/file", "/west"]);
     assert_eq!(shown, tree(&last).await);
-    let followers = async || first.mirrors(&cred).await.expect("the old source's mirror state").followers.len();
+    let followers = async || first.mirror_state(&cred).await.expect("the old source's mirror state").followers.len();
     until("the old source to release the mirror", async || followers().await == 0).await;
 }
 
@@ -400,16 +400,16 @@ async fn a_transfer_resumes_through_a_node_without_a_replica() {
     })
     .await;
     north.trust(&south.card().await).await;
-    let card = north.client.site_card().await.expect("the site's trust bundle");
+    let card = north.client.trust_bundle().await.expect("the site's trust bundle");
     let card = PeerSite { name: "north".into(), addrs: without, ..card };
     south.trust(&card).await;
     south.follow_by(Terms { limit_kbit: 400, ..Terms::default() }, &mirror, &north, "data", "empty").await;
     until("a transfer", async || target(&mirror).await.transfer.is_some()).await;
 
     // This drops all state about the other site, but not the transfer.
-    south.client.forget_site(card.site).await.expect("stop trusting the site");
+    south.client.untrust_site(card.site).await.expect("stop trusting the site");
     tokio::time::sleep(Duration::from_secs(2)).await;
-    mirror.mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the policy");
+    mirror.configure_mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the policy");
     assert!(target(&mirror).await.transfer.is_some());
     south.trust(&card).await;
     caught_up(&mirror).await;
@@ -459,7 +459,7 @@ async fn an_unreachable_source_connects_outbound() {
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
     // Reverse the direction: north is now the destination, and connects as usual.
-    mirror.mirror(MirrorOp::Promote).await.expect("promote");
+    mirror.configure_mirror(MirrorOp::Promote).await.expect("promote");
     write(&mirror, Ino::ROOT, "new", &[(0, noise(21, MIB))]).await;
     north.follow(&source, &south, "copy", "kept").await;
     caught_up(&source).await;
@@ -503,10 +503,10 @@ async fn a_mirror_waits_for_its_time_window_without_blocking_another() {
     caught_up(&one).await;
     let waiting = target(&other).await;
     assert!(waiting.base.id == 0 && waiting.transfer.is_none(), "{waiting:?}");
-    other.mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the policy");
+    other.configure_mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the policy");
     caught_up(&other).await;
     assert_eq!(tree(&other).await, tree(&source).await);
-    assert_eq!(source.mirrors(&Cred::root()).await.expect("the source's mirror state").followers.len(), 2);
+    assert_eq!(source.mirror_state(&Cred::root()).await.expect("the source's mirror state").followers.len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -543,14 +543,15 @@ async fn a_mirror_of_a_mirror_gets_the_same_snapshots() {
     assert_eq!(south.metric("weft_mirror_given_bytes_total").await, given);
 
     // Sources hold only the last common snapshot, and any in transfer.
-    let held = async |volume: &Volume| volume.mirrors(&cred).await.expect("the mirror state").followers[0].held.len();
+    let held =
+        async |volume: &Volume| volume.mirror_state(&cred).await.expect("the mirror state").followers[0].held.len();
     until("old snapshots to be released", async || held(&first).await == 1 && held(&middle).await == 1).await;
 
     // The relay is lost. The last site mirrors the first, starting from their common snapshot.
-    middle.mirror(MirrorOp::Pause { on: true }).await.expect("pause");
+    middle.configure_mirror(MirrorOp::Pause { on: true }).await.expect("pause");
     west.trust(&north.card().await).await;
     north.trust(&west.card().await).await;
-    last.mirror(MirrorOp::Promote).await.expect("promote");
+    last.configure_mirror(MirrorOp::Promote).await.expect("promote");
     write(&first, Ino::ROOT, "new", &[(0, noise(31, MIB))]).await;
     west.follow(&last, &north, "data", "unsent").await;
     until("the new data", async || target(&last).await.history.last().is_some_and(|done| done.tally.chunks > 0)).await;
@@ -572,7 +573,7 @@ async fn chunks_shared_with_a_clone_are_not_sent_again() {
     let taken = source.take_snapshot(&cred, name("taken"), &[]).await.expect("a snapshot");
     let clone = north.client.clone_volume(&source, &taken, "clone", None).await.expect("a clone");
     write(&clone, Ino::ROOT, "more", &[(0, noise(61, MIB))]).await;
-    clone.settle_clone(&cred).await.expect("flatten the clone");
+    clone.flatten_clone(&cred).await.expect("flatten the clone");
     until("the clone to be flattened", async || clone.usage().await.expect("its usage").cloned.is_none()).await;
     let other = south.volume("clone").await;
     south.follow(&other, &north, "clone", "empty").await;
@@ -586,7 +587,7 @@ async fn chunks_shared_with_a_clone_are_not_sent_again() {
     assert_eq!((sent, saved), (MIB as u64, 3 * MIB as u64));
 
     // The second mirror has its own copies, independent of the first.
-    mirror.mirror(MirrorOp::Forget).await.expect("delete the mirror");
+    mirror.configure_mirror(MirrorOp::Forget).await.expect("delete the mirror");
     south.client.delete_volume("data").await.expect("delete the volume");
     assert_eq!(tree(&other).await, tree(&clone).await);
 }
@@ -605,12 +606,12 @@ async fn a_site_that_was_disconnected_for_months_catches_up() {
     let shown = target(&mirror).await.base.id;
 
     // While disconnected, all certificates that the sites have exchanged expire.
-    mirror.mirror(MirrorOp::Pause { on: true }).await.expect("pause");
+    mirror.configure_mirror(MirrorOp::Pause { on: true }).await.expect("pause");
     clock.0.store(100 * 86_400, Ordering::Relaxed);
     write(&source, Ino::ROOT, "meanwhile", &[(0, noise(41, 1000))]).await;
     let own = south.volume("own").await;
     write(&own, Ino::ROOT, "written alone", &[(0, noise(42, 1000))]).await;
-    mirror.mirror(MirrorOp::Pause { on: false }).await.expect("resume");
+    mirror.configure_mirror(MirrorOp::Pause { on: false }).await.expect("resume");
     until("the changes made while paused", async || target(&mirror).await.base.id != shown).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
     assert!(tree(&mirror).await.contains_key("/meanwhile"));
@@ -633,19 +634,19 @@ async fn text_is_compressed_on_a_rate_limited_link() {
 }
 
 /// TLS settings for a node of a made-up site, valid from `from` to `until`, and that site's CA certificate.
-fn foreign_tls(site: SiteId, protocol: &[u8], from: i64, until: i64) -> (BetweenSites, Bytes) {
+fn foreign_tls(site: SiteId, protocol: &[u8], from: i64, until: i64) -> (SiteTls, Bytes) {
     let now = RealClock.now().secs;
     let signs = authority::make(site, now, None).expect("a CA");
     let key = new_key().expect("a key");
     let replica = ReplicaId { node: NodeId(1), incarnation: Incarnation(1) };
     let certificate = authority::sign(&signs, &Named::Node(NodeName { site, replica }), &key.public, from, until);
-    let held = Held {
+    let held = Identity {
         certificate: certificate.expect("a certificate"),
         key: key.private,
         authorities: vec![signs.certificate.to_vec()],
         crosses: Vec::new(),
     };
-    let shown = BetweenSites::new(&held, protocol, Arc::new(move || now.unsigned_abs())).expect("TLS settings");
+    let shown = SiteTls::new(&held, protocol, Arc::new(move || now.unsigned_abs())).expect("TLS settings");
     (shown, signs.certificate)
 }
 
@@ -665,14 +666,14 @@ async fn expect_mirror_error(here: &Site, there: &PeerSite, what: &str) {
     let mirror = here.volume("copy").await;
     here.trust(there).await;
     let follow = MirrorOp::Follow {
-        token: mirror.new_token(),
+        token: mirror.new_mirror_token(),
         site: there.site,
         site_name: there.name.clone(),
         volume: "data".into(),
         terms: Terms::default(),
         keep: name("empty"),
     };
-    mirror.mirror(follow).await.expect("follow");
+    mirror.configure_mirror(follow).await.expect("follow");
     until(what, async || target(&mirror).await.trouble.is_some_and(|trouble| trouble.why.contains(what))).await;
 }
 

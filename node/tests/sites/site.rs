@@ -9,7 +9,7 @@ use weft_node::chunk::index::MemoryIndexes;
 use weft_node::disk::MemDisk;
 use weft_node::node::{Node, StartError};
 use weft_node::parts::Parts;
-use weft_node::real::{OsDice, RealClock, Udp};
+use weft_node::real::{RealClock, SystemRng, Udp};
 use weft_node::records::memory::MemoryRecords;
 use weft_node::settings::Settings;
 use weft_node::site::map::MapCell;
@@ -44,7 +44,7 @@ impl Machine {
         settings.chunks.segment_mib = 8;
         let parts = Parts {
             clock: Arc::new(RealClock),
-            dice: Arc::new(OsDice),
+            dice: Arc::new(SystemRng),
             disk: Arc::new(MemDisk::new()),
             dial: Arc::new(Tcp),
             listen: Arc::new(Tcp),
@@ -236,9 +236,9 @@ async fn a_cluster_recovers_from_a_full_restart() {
         let now = node.map().get();
         assert_eq!((now.site, &now.volumes, &now.groups), (before.site, &before.volumes, &before.groups));
     }
-    // Stop the leader of the cluster group; the others carry on.
+    // Stop the leader of the system group; the others carry on.
     let mut leader = None;
-    until("a leader of the cluster group", async || {
+    until("a leader of the system group", async || {
         let status = status_of(&nodes[0]).await;
         let system = status.groups.iter().find(|group| group.group == 0).map_or(0, |group| group.leader_node);
         leader = nodes.iter().position(|node| node.identity().node.0 == system);

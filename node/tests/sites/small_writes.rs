@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use weft_client::fsck::{FsckOptions, Verdict};
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, File, Ino, Name, Volume};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, File, Ino, Name, Volume};
 use weft_core::ids::ClientId;
 use weft_core::machine;
 use weft_core::namespace::inode::{Extent, ExtentBody};
@@ -17,7 +17,7 @@ async fn node(peer: Option<&str>) -> Machine {
 }
 
 async fn connect(to: &Machine) -> Client {
-    Client::connect(ConnectOptions::new([to.node.addr()]), ClientParts::real()).await.expect("connect")
+    Client::connect(ConnectOptions::new([to.node.addr()]), ClientEnv::real()).await.expect("connect")
 }
 
 fn name(text: &str) -> Name {
@@ -50,7 +50,7 @@ async fn bytes_of_many_small_writes_move_into_chunks() {
     let (writer, reader) = (connect(&first).await, connect(&second).await);
     let cred = Cred::root();
     until("a volume on three nodes", async || {
-        let map = writer.site_map();
+        let map = writer.cluster_map();
         let whole = map.groups.iter().all(|group| group.replicas.len() == 3);
         let factors = map.pgs.iter().any(|pg| pg.factor == 3);
         writer.refresh_map().await.is_ok() && whole && factors && map.volumes.iter().any(|volume| volume.ready)

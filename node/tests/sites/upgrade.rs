@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use weft_client::{Blocker, Client, ClientParts, ConnectOptions, FeatureLevel, NodeId, Refusal};
+use weft_client::{Blocker, Client, ClientEnv, ConnectOptions, FeatureLevel, NodeId, Refusal};
 use weft_core::entry::Command;
 use weft_core::ids::GroupId;
-use weft_node::identity::Folder;
+use weft_node::identity::DataDir;
 use weft_node::real::RealClock;
 use weft_proto::convert::Envelope;
 use weft_proto::link::{self, Tcp};
@@ -16,7 +16,7 @@ use crate::common::{Machine, PATIENCE, machine, machine_of_level, machine_with, 
 use crate::support::free_port;
 
 async fn stored_level(machine: &Machine) -> FeatureLevel {
-    Folder(&machine.disk).level().await.unwrap().unwrap()
+    DataDir(&machine.disk).level().await.unwrap().unwrap()
 }
 
 fn site(machine: &Machine) -> SiteClient<tonic::transport::Channel> {
@@ -92,7 +92,7 @@ async fn an_old_chunk_server_blocks_the_upgrade_and_is_rejected_after_it() {
 
     let mut options = ConnectOptions::new([first.node.addr()]);
     options.deadline = PATIENCE;
-    let client = Client::connect(options, ClientParts::real()).await.unwrap();
+    let client = Client::connect(options, ClientEnv::real()).await.unwrap();
     until("the old node to be removed", async || client.remove_node(NodeId(node), true).await.is_ok()).await;
     until("the upgrade", async || client.upgrade().await.unwrap().blockers.is_empty()).await;
     assert_eq!(stored_level(&first).await, FeatureLevel::MAX);

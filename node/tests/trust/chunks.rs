@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use weft_client::{Client, Cred, Ino, NewUser, Refusal};
-use weft_core::access::capability::{Capability, GOOD_S};
+use weft_core::access::capability::{Capability, LIFETIME_S};
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::namespace::query::{Answer, Query};
@@ -133,7 +133,7 @@ async fn chunk_access_requires_a_capability_for_the_space() {
         assert!(said.contains(expected), "{said}");
     }
     // An expired capability is rejected.
-    machines.iter().for_each(|machine| machine.clock.by(GOOD_S + 1));
+    machines.iter().for_each(|machine| machine.clock.by(LIFETIME_S + 1));
     let said = asker.get(with(client, &capability), space).await.unwrap_err().to_string();
     assert!(said.contains("expired"), "{said}");
     machines.iter().for_each(|machine| machine.clock.by(0));

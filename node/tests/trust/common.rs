@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, Credential, Error, Name, NewUser, Refusal};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Credential, Error, Name, NewUser, Refusal};
 use weft_core::access::principal::IdRanges;
 use weft_core::ids::{ClientId, GroupId, SiteId, SpaceId};
 use weft_core::time::Timestamp;
@@ -13,7 +13,7 @@ use weft_node::chunk::index::MemoryIndexes;
 use weft_node::disk::MemDisk;
 use weft_node::node::Node;
 use weft_node::parts::{Clock, Disk, Parts};
-use weft_node::real::{OsDice, RealClock, Udp};
+use weft_node::real::{RealClock, SystemRng, Udp};
 use weft_node::records::memory::MemoryRecords;
 use weft_node::settings::Settings;
 use weft_node::site::setup;
@@ -67,7 +67,7 @@ impl Machine {
         let clock = OffsetClock::default();
         let parts = Parts {
             clock: Arc::new(clock.clone()),
-            dice: Arc::new(OsDice),
+            dice: Arc::new(SystemRng),
             disk: Arc::new(MemDisk::new()),
             dial: Arc::new(Tcp),
             listen: Arc::new(Tcp),
@@ -102,7 +102,7 @@ pub(crate) async fn connect_with(node: &Node, credential: &Credential, leases: b
     let mut options = ConnectOptions::new([node.addr()]);
     options.deadline = PATIENCE;
     options.write_leases = leases;
-    Client::connect(options, ClientParts::with_credential(credential).expect("a valid credential")).await
+    Client::connect(options, ClientEnv::with_credential(credential).expect("a valid credential")).await
 }
 
 pub(crate) fn not_trusted<T>(result: Result<T, Error>) -> String {
@@ -133,7 +133,8 @@ pub(crate) fn user(name: &str, uids: &str) -> NewUser {
 /// A two-node cluster, with the administrator's client and credential.
 pub(crate) async fn two() -> ([Machine; 2], [Node; 2], Client, Credential) {
     let machines = [Machine::new(), Machine::new()];
-    let (_, admin) = setup::found(&machines[0].settings, "test", 1, 2, &machines[0].parts).await.expect("found");
+    let (_, admin) =
+        setup::init_with_tls(&machines[0].settings, "test", 1, 2, &machines[0].parts).await.expect("found");
     let first = machines[0].start().await;
     let client = connect(&first, &admin).await.expect("connect");
     let token: JoinToken = client.join_token(60).await.expect("a token").parse().expect("a token");
@@ -151,7 +152,7 @@ pub(crate) async fn two() -> ([Machine; 2], [Node; 2], Client, Credential) {
 
 /// A user session opened with raw RPCs, bypassing the client library's own checks.
 pub(crate) struct RawSession {
-    parts: ClientParts,
+    parts: ClientEnv,
     pub(crate) client: ClientId,
     pub(crate) space: SpaceId,
     pub(crate) group: GroupId,
@@ -163,7 +164,7 @@ pub(crate) struct RawSession {
 impl RawSession {
     /// Opens a session of a space in a group, with a new client id.
     pub(crate) async fn open(nodes: &[Node], credential: &Credential, space: SpaceId, group: GroupId) -> RawSession {
-        let parts = ClientParts::with_credential(credential).expect("a valid credential");
+        let parts = ClientEnv::with_credential(credential).expect("a valid credential");
         let channel = link::channel(parts.dial.clone(), nodes[0].addr()).expect("a channel");
         let ask = pb::ClientIdsRequest { envelope: envelope(), count: 1 };
         let ids = SiteClient::new(channel).client_ids(ask).await.expect("a client id").into_inner();

@@ -16,8 +16,8 @@ use weft_core::ids::{Incarnation, NodeId, PrincipalId, ReplicaId, SiteId};
 use weft_core::site::trust::Authority;
 use weft_proto::link::{Accept, Dial, Link};
 use weft_proto::trust::{
-    Distrust, Doorman, Fingerprint, Held, Limits, Name, NodeName, SecureDial, Trust, UserName, Who, Whom, good_until,
-    new_key, secured,
+    ExpectedPeer, Fingerprint, HandshakeObserver, Identity, Limits, Name, NodeName, SecureDial, Trust, UserName,
+    VerifyError, Who, good_until, new_key, secured,
 };
 
 use weft_node::trust::authority;
@@ -55,14 +55,14 @@ impl Accept for Listener {
 #[derive(Default)]
 struct HandshakeEvents(Mutex<Vec<String>>);
 
-impl Doorman for HandshakeEvents {
-    fn refused(&self, _: Option<SocketAddr>, why: &Distrust) {
+impl HandshakeObserver for HandshakeEvents {
+    fn refused(&self, _: Option<SocketAddr>, why: &VerifyError) {
         self.0.lock().push(why.to_string());
     }
     fn crowded(&self, _: Option<SocketAddr>) {
         self.0.lock().push("crowded".into());
     }
-    fn misled(&self, addr: &str, why: &Distrust) {
+    fn misled(&self, addr: &str, why: &VerifyError) {
         self.0.lock().push(format!("{addr}: {why}"));
     }
 }
@@ -78,25 +78,25 @@ fn user(number: u64) -> Name {
 }
 
 /// A certificate from `by`, valid for a day from `from`, with the CAs that its holder trusts.
-fn held(by: &Authority, name: &Name, from: i64, believes: &[&Authority]) -> Held {
+fn held(by: &Authority, name: &Name, from: i64, believes: &[&Authority]) -> Identity {
     let key = new_key().unwrap();
     let certificate = authority::sign(by, name, &key.public, from, from + 86_400).unwrap();
     let authorities = believes.iter().map(|authority| authority.certificate.to_vec()).collect();
     let crosses = believes.iter().map(|authority| authority.cross.to_vec()).filter(|der| !der.is_empty()).collect();
-    Held { certificate, key: key.private, authorities, crosses }
+    Identity { certificate, key: key.private, authorities, crosses }
 }
 
 fn clock(at: i64) -> Arc<dyn Fn() -> u64 + Send + Sync> {
     Arc::new(move || at.unsigned_abs())
 }
 
-fn trust(held: &Held, at: i64) -> Trust {
+fn trust(held: &Identity, at: i64) -> Trust {
     Trust::new(held, clock(at)).unwrap()
 }
 
 /// Connects `client` to `server`. Returns the client's error or the identity that the server saw, and the server's
 /// handshake events.
-async fn handshake(client: &Trust, server: &Trust, whom: Whom) -> (Result<Who, String>, Vec<String>) {
+async fn handshake(client: &Trust, server: &Trust, whom: ExpectedPeer) -> (Result<Who, String>, Vec<String>) {
     let (send, receive) = mpsc::channel(4);
     let heard = Arc::new(HandshakeEvents::default());
     let links = secured(Box::new(Listener(receive)), server.clone(), Limits::default(), heard.clone());
@@ -121,7 +121,7 @@ async fn handshake(client: &Trust, server: &Trust, whom: Whom) -> (Result<Who, S
     (said, heard)
 }
 
-fn rejection_reason(said: Result<Who, String>) -> Distrust {
+fn rejection_reason(said: Result<Who, String>) -> VerifyError {
     match said {
         Ok(Who::Nobody(why)) => (*why).clone(),
         other => panic!("{other:?}"),
@@ -134,7 +134,7 @@ async fn trusted_peers_are_identified_by_name() {
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     for name in [node(2), user(3)] {
         let client = trust(&held(&ours, &name, NOW, &[&ours]), NOW);
-        let (said, heard) = handshake(&client, &server, Whom::Node(NodeId(1))).await;
+        let (said, heard) = handshake(&client, &server, ExpectedPeer::Node(NodeId(1))).await;
         assert!(matches!(said, Ok(Who::Known(known)) if *known == name));
         assert!(heard.is_empty());
     }
@@ -145,8 +145,8 @@ async fn untrusted_peers_are_unauthenticated_with_a_reason() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let theirs = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
-    let meets = async |held: &Held, at: i64| {
-        let (said, heard) = handshake(&trust(held, at), &server, Whom::AnyNode).await;
+    let meets = async |held: &Identity, at: i64| {
+        let (said, heard) = handshake(&trust(held, at), &server, ExpectedPeer::AnyNode).await;
         let why = rejection_reason(said);
         assert_eq!(heard, [why.to_string()], "the listener reports it too");
         why
@@ -154,39 +154,39 @@ async fn untrusted_peers_are_unauthenticated_with_a_reason() {
     // Each client trusts the server, so that only the server's verdict is tested.
     let mut alien = held(&theirs, &user(3), NOW, &[&theirs]);
     alien.authorities.push(ours.certificate.to_vec());
-    assert_eq!(meets(&alien, NOW).await, Distrust::WrongAuthority);
+    assert_eq!(meets(&alien, NOW).await, VerifyError::WrongAuthority);
 
     // A client detects by itself that its certificate is expired or not yet valid.
     let old = held(&ours, &user(3), NOW - 90_000, &[&ours]);
-    assert!(matches!(Trust::new(&old, clock(NOW)).unwrap_err(), Distrust::Expired { .. }), "detected locally");
+    assert!(matches!(Trust::new(&old, clock(NOW)).unwrap_err(), VerifyError::Expired { .. }), "detected locally");
     let early = held(&ours, &user(3), NOW + 90_000, &[&ours]);
-    assert!(matches!(Trust::new(&early, clock(NOW)).unwrap_err(), Distrust::NotYet { .. }));
+    assert!(matches!(Trust::new(&early, clock(NOW)).unwrap_err(), VerifyError::NotYet { .. }));
 
     let elsewhere = Name::User(UserName { site: SiteId(6), ..user_name(3) });
     let six = authority::make(SiteId(6), NOW, None).unwrap();
     // A self-signed client trusts its own certificate.
     let lone = self_signed(&user(3));
     let believes = [lone.certificate.clone(), ours.certificate.to_vec()].to_vec();
-    assert_eq!(meets(&Held { authorities: believes, ..lone }, NOW).await, Distrust::SelfSigned);
+    assert_eq!(meets(&Identity { authorities: believes, ..lone }, NOW).await, VerifyError::SelfSigned);
 
     let refused = Trust::new(&held(&six, &elsewhere, NOW, &[&six, &ours]), clock(NOW)).unwrap();
     // This client trusts only nodes of its own site.
-    let (said, _) = handshake(&refused, &server, Whom::AnyNode).await;
+    let (said, _) = handshake(&refused, &server, ExpectedPeer::AnyNode).await;
     assert!(said.unwrap_err().contains("site 5, this is site 6"));
 
     server.revoke(BTreeSet::from([PrincipalId(3)]));
-    assert_eq!(meets(&held(&ours, &user(3), NOW, &[&ours]), NOW).await, Distrust::Revoked { name: "anna".into() });
-    let (said, _) = handshake(&trust(&held(&ours, &user(4), NOW, &[&ours]), NOW), &server, Whom::AnyNode).await;
+    assert_eq!(meets(&held(&ours, &user(3), NOW, &[&ours]), NOW).await, VerifyError::Revoked { name: "anna".into() });
+    let (said, _) = handshake(&trust(&held(&ours, &user(4), NOW, &[&ours]), NOW), &server, ExpectedPeer::AnyNode).await;
     assert!(matches!(said, Ok(Who::Known(_))), "other users are unaffected");
 }
 
 /// A self-signed certificate.
-pub(crate) fn self_signed(name: &Name) -> Held {
+pub(crate) fn self_signed(name: &Name) -> Identity {
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let mut params = rcgen::CertificateParams::new(Vec::<String>::new()).unwrap();
     params.subject_alt_names = vec![rcgen::SanType::URI(name.to_string().try_into().unwrap())];
     let certificate = params.self_signed(&key).unwrap().der().to_vec();
-    Held { certificate, key: key.serialize_der().into(), authorities: Vec::new(), crosses: Vec::new() }
+    Identity { certificate, key: key.serialize_der().into(), authorities: Vec::new(), crosses: Vec::new() }
 }
 
 fn user_name(number: u64) -> UserName {
@@ -207,15 +207,15 @@ async fn certificate_validity_uses_the_verifiers_clock() {
     let key = new_key().unwrap();
     let certificate = authority::sign(&ours, &node(1), &key.public, NOW - 900_000, NOW + 900_000).unwrap();
     let long =
-        Held { certificate, key: key.private, authorities: vec![ours.certificate.to_vec()], crosses: Vec::new() };
+        Identity { certificate, key: key.private, authorities: vec![ours.certificate.to_vec()], crosses: Vec::new() };
     let server = Trust::new(&long, Arc::new(move || shared.load(Ordering::Relaxed))).unwrap();
     let client = trust(&held(&ours, &user(3), NOW, &[&ours]), NOW);
     time.store((NOW + 86_500).unsigned_abs(), Ordering::Relaxed);
-    let (said, _) = handshake(&client, &server, Whom::AnyNode).await;
-    assert_eq!(rejection_reason(said), Distrust::Expired { whom: "user anna".into(), ago_s: 100 });
+    let (said, _) = handshake(&client, &server, ExpectedPeer::AnyNode).await;
+    assert_eq!(rejection_reason(said), VerifyError::Expired { whom: "user anna".into(), ago_s: 100 });
     time.store((NOW - 400).unsigned_abs(), Ordering::Relaxed);
-    let (said, _) = handshake(&client, &server, Whom::AnyNode).await;
-    assert_eq!(rejection_reason(said), Distrust::NotYet { whom: "user anna".into(), in_s: 100 });
+    let (said, _) = handshake(&client, &server, ExpectedPeer::AnyNode).await;
+    assert_eq!(rejection_reason(said), VerifyError::NotYet { whom: "user anna".into(), in_s: 100 });
 }
 
 /// A connection does not outlive the certificate that it was opened with.
@@ -239,9 +239,11 @@ async fn the_dialler_accepts_only_the_expected_node() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let theirs = authority::make(SITE, NOW, None).unwrap();
     let client = trust(&held(&ours, &node(2), NOW, &[&ours]), NOW);
-    let (said, _) = handshake(&client, &trust(&held(&ours, &node(3), NOW, &[&ours]), NOW), Whom::Node(NodeId(1))).await;
+    let (said, _) =
+        handshake(&client, &trust(&held(&ours, &node(3), NOW, &[&ours]), NOW), ExpectedPeer::Node(NodeId(1))).await;
     assert!(said.unwrap_err().contains("node 3 answers where node 1 should"));
-    let (said, heard) = handshake(&client, &trust(&held(&theirs, &node(1), NOW, &[&theirs]), NOW), Whom::AnyNode).await;
+    let (said, heard) =
+        handshake(&client, &trust(&held(&theirs, &node(1), NOW, &[&theirs]), NOW), ExpectedPeer::AnyNode).await;
     assert!(said.unwrap_err().contains("another authority"));
     assert_eq!(heard.len(), 1, "the listener reports it: {heard:?}");
     // Weft's own listener does not serve with a user's certificate.
@@ -263,7 +265,7 @@ async fn a_user_certificate_is_rejected_as_a_server() {
     let (send, mut receive) = mpsc::channel(1);
     let client = trust(&held(&ours, &node(2), NOW, &[&ours]), NOW);
     let heard = Arc::new(HandshakeEvents::default());
-    let dial = SecureDial::new(Arc::new(Wire(send)), client).telling(heard.clone());
+    let dial = SecureDial::new(Arc::new(Wire(send)), client).with_observer(heard.clone());
     for _ in 0..2 {
         let (dialled, accepted) = tokio::join!(dial.dial("memory:1"), async {
             let link = receive.recv().await.unwrap();
@@ -277,7 +279,7 @@ async fn a_user_certificate_is_rejected_as_a_server() {
 }
 
 /// A TLS server configuration for any certificate.
-pub(crate) fn as_server(held: &Held) -> Arc<rustls::ServerConfig> {
+pub(crate) fn as_server(held: &Identity) -> Arc<rustls::ServerConfig> {
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(held.key.to_vec());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
@@ -392,10 +394,10 @@ async fn a_joining_node_trusts_its_tokens_ca_and_presents_no_certificate() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let joiner = Trust::joining(Fingerprint::of(&ours.certificate), clock(NOW)).unwrap();
-    let (said, heard) = handshake(&joiner, &server, Whom::AnyNode).await;
-    assert_eq!((rejection_reason(said), heard.len()), (Distrust::NoCertificate, 0));
+    let (said, heard) = handshake(&joiner, &server, ExpectedPeer::AnyNode).await;
+    assert_eq!((rejection_reason(said), heard.len()), (VerifyError::NoCertificate, 0));
     let misled = Trust::joining(Fingerprint([1; 32]), clock(NOW)).unwrap();
-    let (said, _) = handshake(&misled, &server, Whom::AnyNode).await;
+    let (said, _) = handshake(&misled, &server, ExpectedPeer::AnyNode).await;
     assert!(said.is_err());
 }
 
@@ -407,17 +409,17 @@ async fn a_new_ca_is_trusted_by_peers_that_know_only_the_previous_one() {
     let server = trust(&held(&second, &node(1), NOW, &[&first, &second]), NOW);
     for name in [user(3), node(2)] {
         let old = trust(&held(&first, &name, NOW, &[&first]), NOW);
-        let (said, _) = handshake(&old, &server, Whom::Node(NodeId(1))).await;
+        let (said, _) = handshake(&old, &server, ExpectedPeer::Node(NodeId(1))).await;
         assert!(matches!(said, Ok(Who::Known(known)) if *known == name));
     }
     let sleeper = trust(&held(&first, &node(2), NOW, &[&first]), NOW);
     let renewed = trust(&held(&second, &node(3), NOW, &[&first, &second]), NOW);
-    let (said, _) = handshake(&renewed, &sleeper, Whom::AnyNode).await;
+    let (said, _) = handshake(&renewed, &sleeper, ExpectedPeer::AnyNode).await;
     assert!(matches!(said, Ok(Who::Known(_))), "{said:?}");
     // Once the first CA is dropped, its certificates are rejected.
     server.replace(&held(&second, &node(1), NOW, &[&second])).unwrap();
-    let (said, _) = handshake(&sleeper, &server, Whom::AnyNode).await;
-    assert_eq!(rejection_reason(said), Distrust::WrongAuthority);
+    let (said, _) = handshake(&sleeper, &server, ExpectedPeer::AnyNode).await;
+    assert_eq!(rejection_reason(said), VerifyError::WrongAuthority);
 }
 
 /// Some peers send nothing and some send garbage, while others are still served.

@@ -9,7 +9,7 @@ use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use weft_client::{ClientParts, Refusal};
+use weft_client::{ClientEnv, Refusal};
 use weft_core::access::principal::Principal;
 use weft_core::ids::{GroupId, PrincipalId, SiteId};
 use weft_core::site::trust::{self, Authority};
@@ -20,7 +20,7 @@ use weft_node::trust::authority;
 use weft_proto::link::{self, Dial, Link, Tcp};
 use weft_proto::pb;
 use weft_proto::pb::site_client::SiteClient;
-use weft_proto::trust::{BetweenSites, Fingerprint, Held, Name, SecureDial, Trust, UserName, new_key};
+use weft_proto::trust::{Fingerprint, Identity, Name, SecureDial, SiteTls, Trust, UserName, new_key};
 
 use crate::common::*;
 use crate::links::{as_server, older_hello, self_signed};
@@ -43,8 +43,8 @@ impl Dial for UnverifiedDial {
     }
 }
 
-fn unverified_dial(held: &Held) -> Arc<dyn Dial> {
-    let shown = BetweenSites::new(held, b"h2", Arc::new(|| now().unsigned_abs())).expect("a matching key");
+fn unverified_dial(held: &Identity) -> Arc<dyn Dial> {
+    let shown = SiteTls::new(held, b"h2", Arc::new(|| now().unsigned_abs())).expect("a matching key");
     Arc::new(UnverifiedDial(Arc::new(shown.client)))
 }
 
@@ -55,14 +55,14 @@ fn authority_of(node: &Node) -> Authority {
 }
 
 /// A certificate for `name`, valid from `from` to `until`.
-fn signed(by: &Authority, name: &Name, from: i64, until: i64) -> Held {
+fn signed(by: &Authority, name: &Name, from: i64, until: i64) -> Identity {
     let key = new_key().unwrap();
     let certificate = authority::sign(by, name, &key.public, from, until).unwrap();
-    Held { certificate, key: key.private, authorities: vec![by.certificate.to_vec()], crosses: Vec::new() }
+    Identity { certificate, key: key.private, authorities: vec![by.certificate.to_vec()], crosses: Vec::new() }
 }
 
 /// A certificate for an arbitrary URI, signed with the cluster CA's key.
-fn signed_for_uri(by: &Authority, site: SiteId, uri: &str) -> Held {
+fn signed_for_uri(by: &Authority, site: SiteId, uri: &str) -> Identity {
     let its_key = PrivatePkcs8KeyDer::from(by.key.bytes());
     let its_key = KeyPair::from_pkcs8_der_and_sign_algo(&its_key, &PKCS_ED25519).unwrap();
     let mut issuer = CertificateParams::new(Vec::<String>::new()).unwrap();
@@ -73,7 +73,7 @@ fn signed_for_uri(by: &Authority, site: SiteId, uri: &str) -> Held {
     let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
     let certificate = params.signed_by(&key, &Issuer::new(issuer, its_key)).unwrap().der().to_vec();
     let authorities = vec![by.certificate.to_vec()];
-    Held { certificate, key: key.serialize_der().into(), authorities, crosses: Vec::new() }
+    Identity { certificate, key: key.serialize_der().into(), authorities, crosses: Vec::new() }
 }
 
 /// Calls `Whoami` on a node.
@@ -94,7 +94,7 @@ async fn a_rejected_peer_is_told_why_and_is_counted_and_audited() {
     assert_eq!(asked(node, &good).await, Ok(()), "a valid test certificate is accepted");
 
     let (_, carl) = admin.add_user(user("carl", "1000")).await.unwrap();
-    let carl = ClientParts::with_credential(&carl).unwrap().dial;
+    let carl = ClientEnv::with_credential(&carl).unwrap().dial;
     assert_eq!(asked(node, &carl).await, Ok(()));
     admin.revoke_user("carl").await.unwrap();
     until("carl to be rejected", async || asked(node, &carl).await.is_err()).await;

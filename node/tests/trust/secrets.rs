@@ -82,7 +82,7 @@ async fn logs_and_audit_files_contain_no_secrets() {
     let _logged = tracing::subscriber::set_default(subscriber);
     let mut secrets = Vec::new();
     let machines = [Machine::new(), Machine::new()];
-    let (_, boss) = setup::found(&machines[0].settings, "test", 1, 2, &machines[0].parts).await.unwrap();
+    let (_, boss) = setup::init_with_tls(&machines[0].settings, "test", 1, 2, &machines[0].parts).await.unwrap();
     let first = machines[0].start().await;
     let admin = connect(&first, &boss).await.unwrap();
     let token: JoinToken = admin.join_token(60).await.unwrap().parse().unwrap();
@@ -107,7 +107,7 @@ async fn logs_and_audit_files_contain_no_secrets() {
     keys_of_site(&first, &mut secrets);
 
     // Rotate all keys once, and provoke some denied requests.
-    admin.rotate_authority().await.unwrap();
+    admin.rotate_ca().await.unwrap();
     admin.replace_keys().await.unwrap();
     let before = secrets.len();
     until("new certificates", async || {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::metadata::MetadataValue;
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, Credential, Error, Ino, NewUser, Refusal, Whoami};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Credential, Error, Ino, NewUser, Refusal, Whoami};
 use weft_core::access::principal::NOBODY;
 use weft_node::identity::Identity;
 use weft_node::node::Node;
@@ -110,7 +110,7 @@ async fn invalid_tokens_add_nothing_to_the_raft_log() {
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_headers_and_messages_are_rejected() {
     let (_machines, nodes, _, credential) = two().await;
-    let parts = ClientParts::with_credential(&credential).unwrap();
+    let parts = ClientEnv::with_credential(&credential).unwrap();
     let mut site = SiteClient::new(link::channel(parts.dial.clone(), nodes[0].addr()).unwrap());
     let mut asked = async |header: usize, message: usize| {
         let capability = vec![7u8; message].into();
@@ -177,7 +177,7 @@ async fn users_act_only_as_their_listed_ids_and_cannot_administer() {
 async fn users_cannot_call_node_rpcs_and_plain_text_is_rejected() {
     let (machines, nodes, admin, _) = two().await;
     let (_, credential) = admin.add_user(user("anna", "1000")).await.unwrap();
-    let parts = ClientParts::with_credential(&credential).unwrap();
+    let parts = ClientEnv::with_credential(&credential).unwrap();
     let channel = || link::channel(parts.dial.clone(), nodes[0].addr()).unwrap();
     let refused = |status: tonic::Status| match status::from_status(&status) {
         Refusal::NotTrusted { why } => why,
@@ -193,14 +193,14 @@ async fn users_cannot_call_node_rpcs_and_plain_text_is_rejected() {
 
     let mut options = ConnectOptions::new([nodes[0].addr()]);
     options.deadline = Duration::from_secs(1);
-    assert!(Client::connect(options, ClientParts::real()).await.is_err(), "plain text");
+    assert!(Client::connect(options, ClientEnv::real()).await.is_err(), "plain text");
 
     // Another cluster with its own CA neither trusts this one nor is trusted by it.
     let alien = Machine::new();
-    let (_, theirs) = setup::found(&alien.settings, "alien", 1, 1, &alien.parts).await.unwrap();
+    let (_, theirs) = setup::init_with_tls(&alien.settings, "alien", 1, 1, &alien.parts).await.unwrap();
     let mut options = ConnectOptions::new([nodes[0].addr()]);
     options.deadline = Duration::from_secs(1);
-    assert!(Client::connect(options, ClientParts::with_credential(&theirs).unwrap()).await.is_err());
+    assert!(Client::connect(options, ClientEnv::with_credential(&theirs).unwrap()).await.is_err());
 
     // The audit log names the user and the denied call, and contains no secret.
     until("the audit log entries", async || {
@@ -218,7 +218,7 @@ async fn users_cannot_call_node_rpcs_and_plain_text_is_rejected() {
 async fn a_node_cannot_act_for_another_node() {
     let (machines, nodes, _, _) = two().await;
     let second = Credential::parse(&read(&*machines[1].parts.disk, "trust").await).expect("its certificate");
-    let parts = ClientParts::with_credential(&second).unwrap();
+    let parts = ClientEnv::with_credential(&second).unwrap();
     let Identity { node, incarnation, .. } = nodes[0].identity().clone();
     for asked in &nodes {
         let mut site = SiteClient::new(link::channel(parts.dial.clone(), asked.addr()).unwrap());
@@ -272,7 +272,7 @@ async fn ca_rotation_causes_no_interruption() {
     let (_machines, nodes, admin, _) = two().await;
     let (_, credential) = admin.add_user(user("anna", "1000")).await.unwrap();
     let anna = connect(&nodes[0], &credential).await.unwrap();
-    admin.rotate_authority().await.unwrap();
+    admin.rotate_ca().await.unwrap();
     // Old credentials keep working, also on new connections, and so do the connections between nodes.
     for _ in 0..20 {
         anna.refresh_map().await.expect("no error during the CA rotation");
@@ -291,10 +291,10 @@ async fn ca_rotation_causes_no_interruption() {
     })
     .await;
     let boss = connect(&nodes[0], &boss).await.unwrap();
-    until("the old CA to be dropped", async || boss.drop_authorities().await.is_ok()).await;
+    until("the old CA to be dropped", async || boss.drop_old_cas().await.is_ok()).await;
     until("the old CA's certificates to be rejected", async || {
         matches!(connect(&nodes[0], &credential).await, Err(Error::Refused(Refusal::NotTrusted { why })) if why.contains("another authority"))
-            || ClientParts::with_credential(&credential).is_err()
+            || ClientEnv::with_credential(&credential).is_err()
     })
     .await;
     connect(&nodes[1], &renewed).await.expect("the new CA's certificates are valid").whoami().await.unwrap();
@@ -305,9 +305,9 @@ async fn ca_rotation_causes_no_interruption() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ca_is_dropped_only_once_no_node_needs_it() {
     let (machines, nodes, admin, _) = two().await;
-    admin.rotate_authority().await.unwrap();
+    admin.rotate_ca().await.unwrap();
     let (_, boss) = admin.renew_user("admin", 0).await.unwrap();
-    until("the old CA to be dropped", async || admin.drop_authorities().await.is_ok()).await;
+    until("the old CA to be dropped", async || admin.drop_old_cas().await.is_ok()).await;
     // Restart, so that no connection verified under the old CA remains.
     drop(admin);
     futures::future::join_all(nodes.map(Node::shutdown)).await;
@@ -325,7 +325,7 @@ async fn a_replaced_credential_file_is_reloaded_only_for_the_same_user() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("credential");
     anna.store(&file).unwrap();
-    let parts = ClientParts::following(&anna, &file).unwrap();
+    let parts = ClientEnv::with_credential_file(&anna, &file).unwrap();
     let client = Client::connect(ConnectOptions::new([nodes[0].addr()]), parts.clone()).await.unwrap();
     let first = parts.dial.shown().unwrap();
     bert.replace(&file).unwrap();

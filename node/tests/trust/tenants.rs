@@ -32,7 +32,7 @@ async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
     // A tenant cannot mirror the volumes that another site exposes to this one.
     let (site, site_name, volume) = (SiteId(7), "other".into(), "data".into());
     let follow = MirrorOp::Follow { token: 1, site, site_name, volume, terms: Terms::default(), keep: name("kept") };
-    assert!(not_trusted(theirs.mirror(follow).await).contains("administrators of the site"));
+    assert!(not_trusted(theirs.configure_mirror(follow).await).contains("administrators of the site"));
 
     // Another tenant finds the volume neither by name nor by id.
     assert!(two.volumes().await.unwrap().iter().all(|volume| volume.name == "root"));
@@ -65,20 +65,20 @@ async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
     assert!(asked.iter().all(|said| matches!(said, Refusal::NoVolume { .. })), "{asked:?}");
 
     // A cluster administrator can create volumes for any tenant, a tenant administrator only for their own.
-    let given = admin.create_volume_of(2, "given", 1, None).await.unwrap();
+    let given = admin.create_tenant_volume(2, "given", 1, None).await.unwrap();
     two.volume("given").await.expect("it is theirs");
     assert!(no_volume(one.volume_by_id(given.id()).await));
-    assert!(not_trusted(one.create_volume_of(2, "other", 1, None).await).contains("tenant 1"));
+    assert!(not_trusted(one.create_tenant_volume(2, "other", 1, None).await).contains("tenant 1"));
 
     // Volumes without a tenant are visible to all, and managed only by cluster administrators.
     let shared = admin.create_volume("shared", 1, None).await.unwrap();
-    shared.set_limits(1 << 30, 0).await.unwrap();
+    shared.set_quota(1 << 30, 0).await.unwrap();
     two.volume("shared").await.expect("visible to all tenants");
     for why in [
         not_trusted(two.delete_volume("shared").await),
         not_trusted(two.add_user(user("bert", "0")).await),
         not_trusted(two.join_token(60).await),
-        not_trusted(two.rotate_authority().await),
+        not_trusted(two.rotate_ca().await),
         not_trusted(two.drain_node(weft_client::NodeId(1), true).await),
     ] {
         assert!(why.contains("tenant 2"), "{why}");
@@ -107,7 +107,7 @@ async fn junctions_to_other_tenants_volumes_are_hidden() {
     let (_machines, nodes, admin, _) = two().await;
     for (tenant, called) in [(2, "first"), (2, "second"), (1, "third"), (0, "zeroth")] {
         let at = format!("/{called}");
-        admin.create_volume_of(tenant, called, 1, Some(at.as_bytes())).await.unwrap();
+        admin.create_tenant_volume(tenant, called, 1, Some(at.as_bytes())).await.unwrap();
     }
     let (_, credential) = admin.add_user(NewUser { tenant: 1, ..user("anna", "*") }).await.unwrap();
     let anna = connect(&nodes[1], &credential).await.unwrap();

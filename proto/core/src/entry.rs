@@ -64,7 +64,7 @@ impl Cred {
 /// Everything that can change a group's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Changes the cluster's state. Valid only in the cluster group.
+    /// Changes the cluster's state. Valid only in the system group.
     Site(SiteCommand),
     /// Opens a session in this group. Idempotent.
     OpenSession {

@@ -21,7 +21,7 @@ id!(
     SiteId(u32)
 );
 id!(
-    /// A `weft node` process. The cluster group assigns these ids from 1 and never reuses them.
+    /// A `weft node` process. The system group assigns these ids from 1 and never reuses them.
     NodeId(u32)
 );
 id!(
@@ -29,7 +29,7 @@ id!(
     Incarnation(u64)
 );
 id!(
-    /// A Raft group of metadata nodes. [`GroupId::SYSTEM`] is the cluster group; volumes are stored in groups 1..n.
+    /// A Raft group of metadata nodes. [`GroupId::SYSTEM`] is the system group; volumes are stored in groups 1..n.
     GroupId(u32)
 );
 id!(
@@ -55,7 +55,7 @@ id!(
     ViewId(u32)
 );
 id!(
-    /// A client process: the cluster's id (24 bits) and a counter of the cluster group (40 bits). Never reused.
+    /// A client process: the cluster's id (24 bits) and a counter of the system group (40 bits). Never reused.
     ClientId(u64)
 );
 id!(
@@ -84,7 +84,7 @@ id!(
 );
 
 impl GroupId {
-    /// The cluster group, which stores nodes, volumes, slots, placement groups and client ids.
+    /// The system group, which stores nodes, volumes, slots, placement groups and client ids.
     pub const SYSTEM: GroupId = GroupId(0);
 }
 
@@ -96,7 +96,7 @@ impl Ino {
 }
 
 impl ClientId {
-    /// Combines a cluster's id with a counter value allocated by its cluster group.
+    /// Combines a cluster's id with a counter value allocated by its system group.
     pub fn new(site: SiteId, counter: u64) -> ClientId {
         assert!(site.0 < 1 << 24 && counter < 1 << 40, "site ids have 24 bits and client counters 40");
         ClientId((u64::from(site.0) << 40) | counter)

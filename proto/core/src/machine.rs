@@ -17,7 +17,7 @@ use crate::namespace::outcome::Outcome;
 use crate::namespace::query::{self, Answer, Query};
 use crate::namespace::records::{self, damaged};
 pub use crate::namespace::recount::recount;
-use crate::namespace::session::{self, Place};
+use crate::namespace::session::{self, Dedup};
 use crate::namespace::step::{self, PendingSteps, Step};
 use crate::namespace::tx::Tx;
 use crate::namespace::{clone, compact, lease, ops, snapshot, volume};
@@ -46,7 +46,7 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
     let (reply, mut out) = match (&entry.command, &entry.caller) {
         (Command::Op { volume, op }, Some(caller)) => apply_called(view, now, *volume, op, caller)?,
         (Command::Announced { volume, op, notice, told }, Some(caller)) => {
-            let beside = lease::Beside { view, told };
+            let beside = lease::WithoutReadLeases { view, told };
             match apply_called(&beside, now, *volume, op, caller)? {
                 (reply, out) if notice.covers(op, &reply) => (reply, Overlay::with(view, out.into_changes())),
                 _ => apply_called(view, now, *volume, op, caller)?,
@@ -79,8 +79,8 @@ fn apply_called<'a>(
     caller: &Caller,
 ) -> Result<Reply<'a>, ViewError> {
     let session = match session::place(view, caller) {
-        Ok(Place::Answered(reply)) => return Ok((reply, Overlay::new(view))),
-        Ok(Place::New(session)) => session,
+        Ok(Dedup::Answered(reply)) => return Ok((reply, Overlay::new(view))),
+        Ok(Dedup::New(session)) => session,
         Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => return Ok((Err(refusal), Overlay::new(view))),
         Err(Fail::View(err)) => return Err(err),
     };
@@ -95,7 +95,7 @@ fn apply_called<'a>(
     let (reply, out) = on_volume(view, now, volume, &caller.cred, Some(caller.client), run)?;
     let unfinished = reply.is_err() && out.is_some();
     let mut out = out.unwrap_or_else(|| Overlay::new(view));
-    if !unfinished && !reply.as_ref().is_err_and(session::is_passing) {
+    if !unfinished && !reply.as_ref().is_err_and(session::is_transient) {
         session::answer(&mut out, caller, &session, &reply);
     }
     Ok((reply, out))
@@ -116,7 +116,7 @@ fn apply_own<'a>(
         Command::OwnSession { client, space, owner } => session::open(&mut out, *client, *space, *owner),
         Command::EndSession { client, space } => session::end(&mut out, *client, *space),
         Command::NameNoneBelow { client, space, counter } => {
-            session::name_none_below(&mut out, *client, *space, *counter)
+            session::raise_reference_watermark(&mut out, *client, *space, *counter)
         }
         Command::AttachVolume(attach) => volume::attach(&mut out, now, attach),
         Command::CloneVolume { volume, from } => clone::make(&mut out, *volume, from),
@@ -138,7 +138,7 @@ fn apply_own<'a>(
             return step_on(view, now, *volume, |tx| step::reap(tx, inos));
         }
         Command::Step(Step::FinishCut { volume, ino }) => {
-            return step_on(view, now, *volume, |tx| step::finish_cut(tx, *ino));
+            return step_on(view, now, *volume, |tx| step::finish_truncation(tx, *ino));
         }
         Command::Step(Step::Compact { volume, ino, chunk, pg, pieces }) => {
             return step_on(view, now, *volume, |tx| compact::swap(tx, *ino, *chunk, *pg, pieces));
@@ -221,8 +221,8 @@ fn raise(out: &mut Overlay<'_>, level: u32) -> Result<Outcome, Fail> {
 /// The store failed; the replica must stop using it.
 pub fn answered(view: &dyn View, caller: &Caller) -> Result<Option<Result<Outcome, Refusal>>, ViewError> {
     match session::place(view, caller) {
-        Ok(Place::Answered(reply)) => Ok(Some(reply)),
-        Ok(Place::New(_)) => Ok(None),
+        Ok(Dedup::Answered(reply)) => Ok(Some(reply)),
+        Ok(Dedup::New(_)) => Ok(None),
         // A session error takes precedence over executing the request.
         Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Ok(Some(Err(refusal))),
         Err(Fail::View(err)) => Err(err),
@@ -445,7 +445,7 @@ pub fn chunk_state(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<Ch
     if let Some(ChunkRef { pg, len, .. }) = records::get(view, &keys::freed(space, chunk))? {
         return Ok(ChunkState::Freed { pg, len });
     }
-    Ok(match session::nameable_from(view, chunk.client, space)? {
+    Ok(match session::reference_watermark(view, chunk.client, space)? {
         None => ChunkState::Unknown,
         Some(from) if chunk.counter < from => ChunkState::Abandoned,
         Some(_) => ChunkState::Open,

@@ -1,4 +1,4 @@
-//! The commands of the cluster group.
+//! The commands of the system group.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use weft_core::machine;
 use weft_core::namespace::clone::Origin;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
-use weft_core::site::plan::{Presence, Report, Seen, plan};
+use weft_core::site::plan::{Liveness, Presence, Report, plan};
 use weft_core::site::trust::{self, Authority, Secret, TrustCommand};
 use weft_core::site::{
     self, Labels, MemberState, NodeJoin, NodeStatus, Pg, PgMember, ROOT_VOLUME, SiteCommand, SiteMap, SiteOutcome,
@@ -297,7 +297,7 @@ fn planner_commands_apply_and_converge() {
     let alive = || Presence::Alive(Report::default());
     let mut settle = |third: Presence| {
         let nodes = [(NodeId(1), alive()), (NodeId(2), alive()), (NodeId(3), third)].into();
-        let seen = Seen { nodes, repair_after_ms: 1000 };
+        let seen = Liveness { nodes, repair_after_ms: 1000 };
         for _ in 0..3 {
             for command in plan(&system.map(), &seen) {
                 assert_eq!(system.ask(command), Ok(SiteOutcome::Done));

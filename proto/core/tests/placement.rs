@@ -14,8 +14,10 @@ use weft_core::entry::{Command, Entry};
 use weft_core::ids::{GroupId, Incarnation, NodeId, PgId, ReplicaId, SiteId};
 use weft_core::limits::MAX_REPLICATION;
 use weft_core::machine;
-use weft_core::site::plan::{Presence, Report, Seen, plan};
-use weft_core::site::{self, Labels, MemberState, Node, NodeJoin, Pg, PgMember, SiteCommand, SiteMap, fewest};
+use weft_core::site::plan::{Liveness, Presence, Report, plan};
+use weft_core::site::{
+    self, Labels, MemberState, Node, NodeJoin, Pg, PgMember, SiteCommand, SiteMap, min_write_copies,
+};
 use weft_core::time::Timestamp;
 
 const REPAIR_AFTER_MS: u64 = 1000;
@@ -212,7 +214,7 @@ impl World {
             let live: Vec<ReplicaId> =
                 pg.members.iter().filter(|member| member.state.is_live()).map(|member| member.replica).collect();
             let mut takes = |replica: &ReplicaId| self.server(*replica).is_some_and(|server| server.takes());
-            if live.len() >= fewest(pg.factor) && live.iter().all(&mut takes) {
+            if live.len() >= min_write_copies(pg.factor) && live.iter().all(&mut takes) {
                 self.next += 1;
                 let chunk = self.next;
                 for replica in live {
@@ -240,7 +242,7 @@ impl World {
         }
     }
 
-    fn seen(&mut self) -> Seen {
+    fn seen(&mut self) -> Liveness {
         let map = self.map();
         let unsure = std::mem::take(&mut self.unsure);
         let presence = |server: &Server| match server.silent_ms {
@@ -262,7 +264,7 @@ impl World {
             }
         };
         let nodes = self.servers.iter().map(|server| (server.replica.node, presence(server))).collect();
-        Seen { nodes, repair_after_ms: REPAIR_AFTER_MS }
+        Liveness { nodes, repair_after_ms: REPAIR_AFTER_MS }
     }
 
     /// Runs one planner round. Returns whether it issued any commands.
@@ -326,7 +328,7 @@ impl World {
             let full = |member: &&PgMember| {
                 self.servers.iter().any(|server| server.replica == member.replica && !server.takes())
             };
-            if self.serving(pg).iter().filter(|server| server.takes()).count() >= fewest(pg.factor) {
+            if self.serving(pg).iter().filter(|server| server.takes()).count() >= min_write_copies(pg.factor) {
                 let stops = pg.members.iter().filter(|member| member.state.is_live()).find(full);
                 assert_eq!(stops, None, "a full disk blocks writes to {pg:?}");
             }

@@ -46,7 +46,7 @@ async fn compare(nodes: &[NodeState]) -> Result<(), String> {
         }
         for (node, server) in servers(nodes, &map, pg)? {
             let place = || format!("chunk {} of {} on node {node}", key.chunk, pg.id);
-            match server.store().reread(key).await {
+            match server.store().verify(key).await {
                 Ok(found) if found == len => {}
                 Ok(found) => return Err(format!("{}: {found} bytes, expected {len}", place())),
                 Err(refusal) => return Err(format!("{}: {refusal}", place())),

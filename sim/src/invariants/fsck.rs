@@ -35,7 +35,7 @@ async fn once() -> Result<(), String> {
     let client = client.map_err(|error| error.to_string())?;
     let options = FsckOptions { deep: true, ..FsckOptions::default() };
     let report = client.fsck(&options, &|_| ()).await.map_err(|error| error.to_string())?;
-    let map = client.site_map();
+    let map = client.cluster_map();
     client.close().await.map_err(|error| error.to_string())?;
     check_report(&report, &map)
 }

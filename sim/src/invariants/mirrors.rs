@@ -164,7 +164,7 @@ pub struct MirrorContents {
 }
 
 async fn target(mirror: &Volume) -> Result<Option<Target>, Error> {
-    Ok(mirror.mirrors(&Cred::root()).await?.target)
+    Ok(mirror.mirror_state(&Cred::root()).await?.target)
 }
 
 /// Reads a mirror; `None` if it advanced to another snapshot meanwhile, or has no source.

@@ -16,7 +16,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use weft_core::ids::GroupId;
 use weft_node::meta::log::{LogError, LogSettings, SegmentLog};
-use weft_node::parts::{Dice, WriteDone};
+use weft_node::parts::{self, WriteDone};
 
 use super::{Tally, broken};
 use crate::disk::{Behaviour, SimDisk};
@@ -36,7 +36,7 @@ const MAX_IN_FLIGHT_BYTES: usize = 80 << 10;
 /// A seeded RNG.
 struct SeededRng(Mutex<SmallRng>);
 
-impl Dice for SeededRng {
+impl parts::Rng for SeededRng {
     fn roll(&self) -> u64 {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).random()
     }
@@ -110,7 +110,7 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
                 }
                 life.act().await?;
                 if life.log.status().broken {
-                    life.log.over().await;
+                    life.log.close().await;
                     break;
                 }
             }

@@ -12,7 +12,7 @@ use rand::{Rng, SeedableRng};
 use weft_client::mirrors::Terms;
 use weft_client::site::peers::PeerSite;
 use weft_client::{
-    Client, ClientParts, ConnectOptions, Cred, Epoch, Error, Ino, MirrorOp, Name, Refusal, RenameMode, Volume,
+    Client, ClientEnv, ConnectOptions, Cred, Epoch, Error, Ino, MirrorOp, Name, Refusal, RenameMode, Volume,
 };
 
 use super::{Outcome, Shared};
@@ -40,7 +40,7 @@ pub struct Endpoint {
     /// Its nodes.
     pub nodes: Vec<NodeState>,
     /// Builds the environment of an administrator's client.
-    pub parts: fn() -> ClientParts,
+    pub parts: fn() -> ClientEnv,
 }
 
 /// The volume at one site.
@@ -184,7 +184,7 @@ impl MirrorWorkload {
     async fn exchange_trust(&self) -> Result<(), StepError> {
         for whom in &self.places {
             let card = self.retry("export a trust bundle", async || -> Result<PeerSite, StepError> {
-                Ok(whom.client.site_card().await?)
+                Ok(whom.client.trust_bundle().await?)
             });
             let card = PeerSite { name: whom.endpoint.name.into(), addrs: whom.endpoint.site.addrs(), ..card.await? };
             for who in self.places.iter().filter(|who| who.endpoint.name != whom.endpoint.name) {
@@ -209,14 +209,15 @@ impl MirrorWorkload {
         let (keep, terms) = (name(&format!("unsent-{}", self.made)), self.terms());
         let (mirror, source) = (&self.places[at].volume, &self.places[of]);
         let follow = MirrorOp::Follow {
-            token: mirror.new_token(),
-            site: source.client.site_map().site,
+            token: mirror.new_mirror_token(),
+            site: source.client.cluster_map().site,
             site_name: source.endpoint.name.into(),
             volume: VOLUME.into(),
             terms,
             keep: keep.clone(),
         };
-        self.retry("follow", async || -> Result<(), StepError> { Ok(mirror.mirror(follow.clone()).await?) }).await?;
+        self.retry("follow", async || -> Result<(), StepError> { Ok(mirror.configure_mirror(follow.clone()).await?) })
+            .await?;
         self.last.remove(&at);
         Ok(keep)
     }
@@ -249,7 +250,7 @@ impl MirrorWorkload {
 
     /// Counts the snapshots that a mirror has published since the last call, from its bounded history.
     async fn count(&mut self, at: usize) -> Result<(), Error> {
-        let book = self.places[at].volume.mirrors(&Cred::root()).await?;
+        let book = self.places[at].volume.mirror_state(&Cred::root()).await?;
         let last = self.counted.entry(at).or_default();
         for done in book.target.iter().flat_map(|target| &target.history) {
             if done.point.epoch > *last {
@@ -263,7 +264,7 @@ impl MirrorWorkload {
     async fn change_terms(&mut self) -> Result<(), StepError> {
         let terms = self.terms();
         let mirror = &self.places[1 - self.source].volume;
-        Ok(mirror.mirror(MirrorOp::Change { terms }).await?)
+        Ok(mirror.configure_mirror(MirrorOp::Change { terms }).await?)
     }
 
     /// Promotes the mirror and reverses the direction. The old source may diverge in between.
@@ -275,8 +276,10 @@ impl MirrorWorkload {
             return Ok(());
         };
         self.count(new).await?;
-        self.retry("promote", async || -> Result<(), StepError> { Ok(mirror.mirror(MirrorOp::Promote).await?) })
-            .await?;
+        self.retry("promote", async || -> Result<(), StepError> {
+            Ok(mirror.configure_mirror(MirrorOp::Promote).await?)
+        })
+        .await?;
         let promoted =
             self.retry("check the promoted volume", async || invariants::promoted(&mirror, &before).await).await?;
         let source = self.places[old].volume.clone();
@@ -333,7 +336,8 @@ impl MirrorWorkload {
         agree(&self.writer.files, &tree.await?)?;
         for (at, _) in self.mirrors() {
             let (mirror, terms) = (&self.places[at].volume, Terms::default());
-            let change = async || -> Result<(), StepError> { Ok(mirror.mirror(MirrorOp::Change { terms }).await?) };
+            let change =
+                async || -> Result<(), StepError> { Ok(mirror.configure_mirror(MirrorOp::Change { terms }).await?) };
             self.retry("remove rate limits", change).await?;
         }
         self.converge(end).await?;
@@ -348,7 +352,7 @@ impl MirrorWorkload {
         for at in self.mirrors().into_iter().map(|(at, _)| at).rev().chain([self.source]) {
             let volume = &self.places[at].volume;
             self.retry("delete mirrors", async || -> Result<(), StepError> {
-                match volume.mirror(MirrorOp::Forget).await {
+                match volume.configure_mirror(MirrorOp::Forget).await {
                     // It has no mirrors left.
                     Ok(()) | Err(Error::Refused(Refusal::Invalid { .. })) => Ok(()),
                     Err(error) => Err(error.into()),
@@ -390,9 +394,12 @@ impl MirrorWorkload {
 
     /// Runs the mirror's own verification against its source.
     async fn verify(&self, mirror: &Volume, end: Duration) -> Result<(), StepError> {
-        self.retry("compare", async || -> Result<(), StepError> { Ok(mirror.mirror(MirrorOp::Verify).await?) }).await?;
+        self.retry("compare", async || -> Result<(), StepError> {
+            Ok(mirror.configure_mirror(MirrorOp::Verify).await?)
+        })
+        .await?;
         while world::now() < end {
-            let book = mirror.mirrors(&Cred::root()).await;
+            let book = mirror.mirror_state(&Cred::root()).await;
             let check = book.ok().and_then(|book| book.target?.check).filter(|check| check.done.is_some());
             match check {
                 Some(check) if check.differ == 0 => return Ok(()),

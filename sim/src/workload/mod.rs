@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::Rng;
 use rand::rngs::SmallRng;
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, Error, Found, Ino, Name, Volume};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Error, Found, Ino, Name, Volume};
 
 use self::leased::Arena;
 use self::shared::CrossReads;
@@ -125,7 +125,7 @@ pub async fn connect_as(id: u64, change: impl Fn(&mut ConnectOptions)) -> Result
 }
 
 async fn connect_with(
-    parts: impl Fn() -> ClientParts,
+    parts: impl Fn() -> ClientEnv,
     change: impl Fn(&mut ConnectOptions),
 ) -> Result<(Client, Volume), Error> {
     let mut options = ConnectOptions::new(world::addrs());

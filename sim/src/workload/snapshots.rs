@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use weft_client::{Client, Cred, Error, How, Ino, Name, Volume};
+use weft_client::{ChangeKind, Client, Cred, Error, Ino, Name, Volume};
 
 use super::{Outcome, Shared, connect, connect_as, directory};
 use crate::invariants::snapshots::{SnapshotFingerprint, fingerprint, has, look};
@@ -145,14 +145,14 @@ impl Worker {
         let then = made.take_snapshot(&cred, other.clone(), &[]).await?;
         made.mkdir(&cred, Ino::ROOT, other.clone(), 0o755).await?;
         let told = made.diff(&cred, &seen.snapshot, None).all().await?;
-        if !matches!(&told[..], [one] if one.how == How::Added && one.path == other.as_bytes()) {
+        if !matches!(&told[..], [one] if one.how == ChangeKind::Added && one.path == other.as_bytes()) {
             let what = format!("{fork} gained {other} since {}, but the diff is {told:?}", seen.snapshot.name);
             let violation = Violation { invariant: "a diff reports exactly the changes", what };
             self.shared.borrow_mut().broken.get_or_insert(violation);
         }
         let back = client.roll_back(&made, &then, &left.to_string(), None).await?;
         self.equals(&back, seen, "a rolled-back volume matches its snapshot").await?;
-        back.settle_clone(&cred).await?;
+        back.flatten_clone(&cred).await?;
         for _ in 0..FLATTEN_POLLS {
             if back.usage().await?.cloned.is_none() {
                 break;

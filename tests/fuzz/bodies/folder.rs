@@ -5,7 +5,7 @@ use std::path::Path;
 use tokio::runtime::{Builder, Runtime};
 use weft_core::ids::{Incarnation, NodeId, SiteId};
 use weft_node::disk::MemDisk;
-use weft_node::identity::{Folder, Identity};
+use weft_node::identity::{DataDir, Identity};
 use weft_node::parts::Disk;
 
 thread_local! {
@@ -24,7 +24,7 @@ pub fn body(data: &[u8]) {
 
 async fn check(bytes: &[u8]) {
     let disk = MemDisk::new();
-    let folder = Folder(&disk);
+    let folder = DataDir(&disk);
     let some = Identity { site: SiteId(1), site_name: "site".into(), node: NodeId(2), incarnation: Incarnation(3) };
     folder.set_identity(&some).await.expect("an in-memory disk cannot fail");
     for file in ["identity", "bootstrap", "log", "joining", "map", "format"] {

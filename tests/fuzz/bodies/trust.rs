@@ -1,7 +1,7 @@
 //! Fuzzes the text formats of credentials, join tokens, trust bundles and certificate names.
 
 use weft_node::trust::token::JoinToken;
-use weft_proto::trust::{Credential, Name, parse_card, print_card};
+use weft_proto::trust::{Credential, Name, parse_bundle, print_bundle};
 
 use super::alloc_limit::with_alloc_limit;
 
@@ -17,11 +17,11 @@ pub fn body(data: &[u8]) {
         assert_eq!(parts(&again), parts(&credential));
         assert!(!credential.held.authorities.is_empty());
     }
-    if let Some(site) = with_alloc_limit(data.len(), || parse_card(text)) {
-        assert_eq!(parse_card(&print_card(&site)), Some(site));
+    if let Some(site) = with_alloc_limit(data.len(), || parse_bundle(text)) {
+        assert_eq!(parse_bundle(&print_bundle(&site)), Some(site));
     }
     if let Ok(token) = text.parse::<JoinToken>() {
-        assert_eq!(token.word().parse(), Ok(token));
+        assert_eq!(token.encode().parse(), Ok(token));
     }
     if let Ok(name) = with_alloc_limit(data.len(), || text.parse::<Name>()) {
         assert_eq!(name.to_string().parse().ok(), Some(name));

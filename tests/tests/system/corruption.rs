@@ -21,7 +21,7 @@ fn check(mount: &Mount) {
     }
 }
 
-/// The leader of the cluster group, where corruption has the most impact.
+/// The leader of the system group, where corruption has the most impact.
 fn leader(cluster: &Cluster) -> usize {
     let mut found = None;
     wait_for("a leader", || {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, Credential, Ino, Name};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Credential, Ino, Name};
 use weft_tests::{Cluster, resident, say, wait_for};
 
 use crate::memory::raise_open_file_limit;
@@ -34,7 +34,7 @@ fn work(cluster: &Cluster, stop: &AtomicBool) -> usize {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let credential = Credential::load(cluster.credential().expect("the cluster uses TLS")).expect("a credential");
     runtime.expect("a runtime").block_on(async {
-        let parts = ClientParts::with_credential(&credential).expect("a valid credential");
+        let parts = ClientEnv::with_credential(&credential).expect("a valid credential");
         let client = Client::connect(ConnectOptions::new([cluster.connect()]), parts).await.expect("connect");
         let volume = client.volume("root").await.expect("the root volume");
         let tasks = (0..4u8).map(|task| {

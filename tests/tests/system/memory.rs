@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use weft_client::{Client, ClientParts, ConnectOptions, Cred};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred};
 use weft_tests::{Cluster, resident, say};
 
 const MAX_NODE_MEMORY: u64 = 512 << 20;
@@ -69,7 +69,7 @@ async fn all_at_once(sessions: &[(Arc<Client>, weft_client::File)]) {
 async fn clients(addrs: Vec<String>, count: usize) -> Vec<(Arc<Client>, weft_client::File)> {
     let mut made = Vec::new();
     for n in 0..count {
-        let client = Client::connect(ConnectOptions::new(addrs.clone()), ClientParts::real()).await.expect("connect");
+        let client = Client::connect(ConnectOptions::new(addrs.clone()), ClientEnv::real()).await.expect("connect");
         let cred = Cred::root();
         let to = client.resolve_parent(&cred, format!("/client{n}").as_bytes()).await.expect("the root");
         let (file, ..) = to.volume.create_file(&cred, to.parent, to.name, 0o644, false).await.expect("create");

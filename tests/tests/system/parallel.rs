@@ -8,13 +8,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, Ino, Name, RenameMode};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Ino, Name, RenameMode};
 use weft_core::entry::{Command, Entry};
 use weft_core::ids::GroupId;
 use weft_core::namespace::op::Op;
 use weft_node::disk::RealDisk;
 use weft_node::meta::read_log;
-use weft_node::real::OsDice;
+use weft_node::real::SystemRng;
 use weft_tests::Cluster;
 
 const CLIENTS: u64 = 16;
@@ -94,7 +94,7 @@ impl Model {
 }
 
 async fn connect(addrs: Vec<String>) -> Client {
-    Client::connect(ConnectOptions::new(addrs), ClientParts::real()).await.expect("connect")
+    Client::connect(ConnectOptions::new(addrs), ClientEnv::real()).await.expect("connect")
 }
 
 fn name(rng: &mut SmallRng) -> Name {
@@ -175,7 +175,7 @@ fn concurrent_clients_match_a_replay_of_the_log() {
 
 /// The entries of a group's log on a stopped node, in order.
 async fn logged(data: &Path, group: GroupId) -> Vec<(u64, Entry)> {
-    read_log(Arc::new(RealDisk::open(data).expect("open the data directory")), Arc::new(OsDice), group)
+    read_log(Arc::new(RealDisk::open(data).expect("open the data directory")), Arc::new(SystemRng), group)
         .await
         .expect("read the log")
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use weft_client::{Client, ClientParts, ConnectOptions, Cred, Credential, Found, Ino, Name};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Credential, Found, Ino, Name};
 use weft_tests::{Cluster, number, say};
 
 /// Minimum throughput with TLS as a fraction of plain text: for bytes, and for files.
@@ -34,9 +34,9 @@ async fn client(cluster: &Cluster) -> Client {
     let parts = match cluster.credential() {
         Some(path) => {
             let credential = Credential::load(path).expect("a credential");
-            ClientParts::with_credential(&credential).expect("a valid credential")
+            ClientEnv::with_credential(&credential).expect("a valid credential")
         }
-        None => ClientParts::real(),
+        None => ClientEnv::real(),
     };
     let addrs = cluster.nodes.iter().map(|node| node.addr.clone());
     Client::connect(ConnectOptions::new(addrs), parts).await.expect("connect")

@@ -55,7 +55,7 @@ pub(crate) async fn promote(to: &ConnectArgs, name: &str, of: Option<String>, js
     let client = connect(to).await?;
     let doing = format!("promote volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
-    let of = match of.or_else(|| client.name_of(volume.info().origin?.volume)) {
+    let of = match of.or_else(|| client.volume_name(volume.info().origin?.volume)) {
         Some(of) if of != name => of,
         Some(_) => return Err(Failure::usage(format!("{doing}: it already has that name"))),
         None => {
@@ -107,7 +107,7 @@ pub(crate) async fn flatten(to: &ConnectArgs, name: &str, no_wait: bool, json: b
     let client = connect(to).await?;
     let doing = format!("flatten volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
-    volume.settle_clone(&system::cred()).await.doing(&doing)?;
+    volume.flatten_clone(&system::cred()).await.doing(&doing)?;
     let mut told = None;
     let alone = loop {
         let Some(cloned) = volume.usage().await.doing(&doing)?.cloned else { break true };

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use weft_client::site::SiteMap;
 use weft_client::{GroupId, NodeId};
-use weft_node::meta::alone::{Alone, Left};
+use weft_node::meta::force_recovery::{ForcedRecovery, SurvivingGroup};
 use zeroize::Zeroizing;
 
 use crate::args::ConnectArgs;
@@ -77,7 +77,7 @@ pub(crate) async fn join(config: PathBuf, peer: String, token: Option<String>) -
 /// Recovers from quorum loss with a stopped, surviving node.
 pub(crate) async fn accept_loss(config: PathBuf, yes: bool) -> Result<(), Failure> {
     let settings = local_node::load(&config)?;
-    let identity = local_node::force_recovery(&settings, async |alone: &Alone| {
+    let identity = local_node::force_recovery(&settings, async |alone: &ForcedRecovery| {
         for line in surviving_groups(alone.map(), alone.identity().node, &alone.left()) {
             output::line(line)?;
         }
@@ -95,7 +95,7 @@ pub(crate) async fn accept_loss(config: PathBuf, yes: bool) -> Result<(), Failur
 }
 
 /// One line per metadata group: its volumes, and how recent the node's replica is, if it has one.
-fn surviving_groups(map: &SiteMap, node: NodeId, left: &[Left]) -> Vec<String> {
+fn surviving_groups(map: &SiteMap, node: NodeId, left: &[SurvivingGroup]) -> Vec<String> {
     let mut lines = Vec::new();
     for group in &map.groups {
         let volumes = map.volumes.iter().filter(|volume| volume.group == group.id).map(|volume| volume.name.as_str());
@@ -104,7 +104,7 @@ fn surviving_groups(map: &SiteMap, node: NodeId, left: &[Left]) -> Vec<String> {
             volumes = "the cluster map".into();
         }
         lines.push(match left.iter().find(|left| left.group == group.id) {
-            Some(Left { last, until, .. }) => {
+            Some(SurvivingGroup { last, until, .. }) => {
                 let until = until.map_or_else(|| "an unknown time".into(), human::time);
                 format!("metadata group {} ({volumes}): node {node} has it up to {until}, entry {last}", group.id)
             }
@@ -127,19 +127,19 @@ pub(crate) async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool) ->
     let client = connect(to).await?;
     let said = match (ca, drop) {
         (true, _) => {
-            client.rotate_authority().await.doing("rotate the CA")?;
+            client.rotate_ca().await.doing("rotate the CA")?;
             "created a new CA; nodes renew their certificates automatically. Once users have new \
              credentials, run: weft cluster rotate --drop"
         }
         (_, true) => {
             if let Some(own) = credential(to)? {
-                let site = client.site_card().await.doing("look up the newest CA")?;
+                let site = client.trust_bundle().await.doing("look up the newest CA")?;
                 if site.authorities.last().is_some_and(|newest| !own.is_signed_by(newest)) {
                     let why = "your credential was signed by an old CA: dropping it would lock you out";
                     return Err(Failure::new(why).hint("renew it first: weft user renew NAME --out FILE --replace"));
                 }
             }
-            client.drop_authorities().await.doing("drop the old CAs")?;
+            client.drop_old_cas().await.doing("drop the old CAs")?;
             "only the newest CA is trusted now"
         }
         _ if now => {
@@ -171,7 +171,7 @@ mod tests {
         let groups = (0..2).map(|id| Group { id: GroupId(id), replicas: Vec::new() }).collect();
         let map = SiteMap { groups, ..SiteMap::default() };
         let until = Some(Timestamp { secs: 1_000_000_000, nanos: 0 });
-        let said = surviving_groups(&map, NodeId(3), &[Left { group: GroupId(0), last: 7, until }]);
+        let said = surviving_groups(&map, NodeId(3), &[SurvivingGroup { group: GroupId(0), last: 7, until }]);
         assert!(said[0].contains("node 3 has it up to 2001-09-09 01:46:40Z, entry 7"), "{said:?}");
         assert!(said[1].contains("IT IS LOST"), "{said:?}");
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
-use weft_client::fsck::{DamagedChunk, FsckOptions, FsckProgress, FsckReport, Verdict, WhatIsWrong};
+use weft_client::fsck::{DamageKind, DamagedChunk, FsckOptions, FsckProgress, FsckReport, Verdict};
 use weft_client::site;
 
 use crate::args::{ConnectArgs, FsckArgs};
@@ -129,21 +129,21 @@ fn bar(quiet: bool) -> ProgressBar {
 }
 
 /// The name of a kind of damage.
-fn kind(what: WhatIsWrong) -> &'static str {
+fn kind(what: DamageKind) -> &'static str {
     match what {
-        WhatIsWrong::Missing => "missing",
-        WhatIsWrong::Rotten => "corrupt",
-        WhatIsWrong::OtherLength => "wrong length",
-        WhatIsWrong::Unreadable => "unreadable",
+        DamageKind::Missing => "missing",
+        DamageKind::Rotten => "corrupt",
+        DamageKind::OtherLength => "wrong length",
+        DamageKind::Unreadable => "unreadable",
     }
 }
 
 /// The released value of the JSON key `what`.
-fn released_kind(what: WhatIsWrong) -> &'static str {
+fn released_kind(what: DamageKind) -> &'static str {
     match what {
-        WhatIsWrong::Rotten => "rotten",
-        WhatIsWrong::OtherLength => "of another length",
-        WhatIsWrong::Missing | WhatIsWrong::Unreadable => kind(what),
+        DamageKind::Rotten => "rotten",
+        DamageKind::OtherLength => "of another length",
+        DamageKind::Missing | DamageKind::Unreadable => kind(what),
     }
 }
 

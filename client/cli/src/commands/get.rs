@@ -151,7 +151,7 @@ async fn resolve_entry(
         (Dirent::Inode { .. }, Some(attr)) => Ok((volume.clone(), attr)),
         (Dirent::Inode { ino, .. }, None) => Ok((volume.clone(), volume.getattr(cred, ino).await?)),
         (Dirent::Junction(slot), _) => {
-            let there = volume.follow(slot).await?;
+            let there = volume.follow_junction(slot).await?;
             let attr = there.getattr(cred, Ino::ROOT).await?;
             Ok((there, attr))
         }

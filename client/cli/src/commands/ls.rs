@@ -136,7 +136,7 @@ async fn line(volume: &Volume, cred: &Cred, entry: ListedEntry) -> weft_client::
             Ok(Line { name, attr: Some(attr), target, junction: None })
         }
         Dirent::Junction(slot) => {
-            let found = match volume.follow(slot).await {
+            let found = match volume.follow_junction(slot).await {
                 Ok(there) => there.getattr(cred, Ino::ROOT).await.map(|attr| (attr, there.info().name.clone())),
                 Err(error) => Err(error),
             };

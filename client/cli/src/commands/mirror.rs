@@ -263,13 +263,13 @@ fn updated_policy(args: PolicyArgs, before: Terms) -> Terms {
 async fn mirror_state(client: &Client, name: &str) -> Result<(Volume, Book), Failure> {
     let doing = format!("look up mirror {name}");
     let volume = client.volume(name).await.doing(&doing)?;
-    let book = volume.mirrors(&system::cred()).await.doing(&doing)?;
+    let book = volume.mirror_state(&system::cred()).await.doing(&doing)?;
     Ok((volume, book))
 }
 
 async fn apply(client: &Client, name: &str, what: &str, op: MirrorOp) -> Result<(), Failure> {
     let doing = format!("{what} mirror {name}");
-    client.volume(name).await.doing(&doing)?.mirror(op).await.doing(&doing)
+    client.volume(name).await.doing(&doing)?.configure_mirror(op).await.doing(&doing)
 }
 
 async fn peer(client: &Client, name: &str) -> Result<PeerSite, Failure> {
@@ -296,7 +296,7 @@ async fn follow(
     what: &str,
 ) -> Result<Name, Failure> {
     let name = &volume.info().name;
-    let token = volume.new_token();
+    let token = volume.new_mirror_token();
     let kept = kept_snapshot_name(what, token)?;
     let op = MirrorOp::Follow {
         token,
@@ -306,7 +306,7 @@ async fn follow(
         terms: updated_policy(terms, DEFAULT_POLICY),
         keep: kept.clone(),
     };
-    volume.mirror(op).await.doing(format!("make volume {name} a mirror of {}:{source}", peer.name))?;
+    volume.configure_mirror(op).await.doing(format!("make volume {name} a mirror of {}:{source}", peer.name))?;
     Ok(kept)
 }
 
@@ -327,7 +327,7 @@ async fn create(
     let volume = match client.volume(to).await {
         Ok(volume) => {
             // A volume that was a mirror, or has mirrors, is not empty.
-            if volume.mirrors(&system::cred()).await.doing(&doing)? != Book::default() {
+            if volume.mirror_state(&system::cred()).await.doing(&doing)? != Book::default() {
                 keep = "unsent";
             }
             volume
@@ -486,7 +486,7 @@ async fn verify(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
 
 /// The volume's mirror state. Fails if it is paused or not a mirror, because waiting would never end.
 async fn active_target(volume: &Volume, name: &str) -> Result<Target, Failure> {
-    let book = volume.mirrors(&system::cred()).await.doing(format!("look up mirror {name}"))?;
+    let book = volume.mirror_state(&system::cred()).await.doing(format!("look up mirror {name}"))?;
     let Some(target) = book.target.filter(Target::follows) else {
         return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
     };
@@ -535,7 +535,8 @@ async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> 
 /// A volume's mirror state, for the listing. A volume that was just deleted or is inaccessible is skipped with a
 /// warning.
 async fn accessible_state(client: &Client, name: &str) -> Result<Option<Book>, Failure> {
-    let asked: weft_client::Result<Book> = async { client.volume(name).await?.mirrors(&system::cred()).await }.await;
+    let asked: weft_client::Result<Book> =
+        async { client.volume(name).await?.mirror_state(&system::cred()).await }.await;
     let is_hidden = matches!(asked, Err(Error::Refused(Refusal::Denied | Refusal::NoVolume { .. })));
     match asked.doing(format!("look up mirror {name}")) {
         Err(failure) if is_hidden => {

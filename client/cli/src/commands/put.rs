@@ -183,7 +183,7 @@ async fn put_dir(
             match volume.lookup(&transfer.cred, *parent, name.clone()).await.doing(doing())? {
                 Found::Inode(attr) if attr.kind == Kind::Directory => (volume.clone(), attr.ino),
                 Found::Inode(_) => return Err(Failure::new(format!("{}: a file with that name exists", doing()))),
-                Found::Junction(slot) => (volume.follow(slot).await.doing(doing())?, Ino::ROOT),
+                Found::Junction(slot) => (volume.follow_junction(slot).await.doing(doing())?, Ino::ROOT),
             }
         }
         Err(error) => return Err(error).doing(doing()),

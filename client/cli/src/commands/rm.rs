@@ -74,7 +74,7 @@ async fn remove(
 
 /// Removes a junction, but only if its volume has been deleted.
 async fn remove_junction(volume: &Volume, parent: Ino, name: Name, slot: SlotRef, doing: &str) -> Result<(), Failure> {
-    match volume.follow(slot).await {
+    match volume.follow_junction(slot).await {
         Ok(there) => {
             let there = &there.info().name;
             return Err(Failure::new(format!("{doing}: it is a junction to a volume"))

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde::Serialize;
 use weft_client::site::peers::PeerSite;
-use weft_proto::trust::{parse_card, print_card};
+use weft_proto::trust::{parse_bundle, print_bundle};
 
 use crate::args::{ConnectArgs, TrustCommand};
 use crate::connect::{close, connect};
@@ -38,8 +38,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), F
     let client = connect(to).await?;
     match command {
         TrustCommand::Export => {
-            let site = client.site_card().await.doing("fetch this site's trust bundle")?;
-            output::bytes(print_card(&site).as_bytes())?;
+            let site = client.trust_bundle().await.doing("fetch this site's trust bundle")?;
+            output::bytes(print_bundle(&site).as_bytes())?;
         }
         TrustCommand::Import { name, at, outbound, only, .. } => {
             let known = client.refresh_map().await.doing("list trusted sites")?;
@@ -64,7 +64,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), F
             let map = client.refresh_map().await.doing("list trusted sites")?;
             let known = map.peers.iter().find(|peer| peer.name == name);
             let known = known.ok_or_else(|| unknown(&name, &map.peers))?;
-            client.forget_site(known.site).await.doing(format!("remove site {name}"))?;
+            client.untrust_site(known.site).await.doing(format!("remove site {name}"))?;
             output::line(format!("site {name} is no longer trusted: mirrors in both directions will stall"))?;
         }
     }
@@ -99,7 +99,7 @@ fn read(path: &Path) -> Result<PeerSite, Failure> {
         false => std::fs::File::open(path).and_then(|file| file.take(MAX_BUNDLE_BYTES).read_to_string(&mut text)),
     };
     read.doing(format!("read {}", path.display()))?;
-    parse_card(&text).ok_or_else(|| {
+    parse_bundle(&text).ok_or_else(|| {
         Failure::new(format!("{} is not a trust bundle", path.display()))
             .hint("create one on the other site: weft site trust export > FILE")
     })

@@ -1,7 +1,9 @@
 //! `weft snapshot create|list|show|diff|rollback|schedule|delete|protect`.
 
 use serde::Serialize;
-use weft_client::{Client, Cred, Difference, Differences, Error, How, Kind, Name, Refusal, Schedule, Snapshot, Volume};
+use weft_client::{
+    ChangeKind, Client, Cred, Difference, Differences, Error, Kind, Name, Refusal, Schedule, Snapshot, Volume,
+};
 
 use super::clone::roll_back;
 use crate::args::{ConnectArgs, Keep, SnapshotCommand, SnapshotName};
@@ -81,7 +83,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand) -> Result<()
 async fn in_use_hint(volume: &Volume, name: &Name) -> Option<&'static str> {
     let cred = system::cred();
     let snapshot = volume.snapshot(&cred, name.clone()).await.ok()?;
-    if let Ok(mirrors) = volume.mirrors(&cred).await {
+    if let Ok(mirrors) = volume.mirror_state(&cred).await {
         let as_source = mirrors.followers.iter().flat_map(|follower| &follower.held);
         let as_destination = mirrors.target.iter().flat_map(|target| target.known.iter().chain([&target.base]));
         if as_source.chain(as_destination).any(|point| point.epoch == snapshot.epoch) {
@@ -188,7 +190,7 @@ async fn show(client: &Client, snapshot: &SnapshotName, json: bool) -> Result<()
     let doing = format!("show snapshot {snapshot}");
     let (volume, cred) = (client.volume(&snapshot.volume).await.doing(&doing)?, system::cred());
     let found = volume.snapshot(&cred, snapshot.name.clone()).await.doing(&doing)?;
-    let only = volume.only_in(&cred, &found).await.doing(&doing)?;
+    let only = volume.snapshot_unique_bytes(&cred, &found).await.doing(&doing)?;
     let all = SnapshotJson { only_bytes: Some(only), ..SnapshotJson::new(&snapshot.volume, &found) };
     if json {
         return output::json(&all);
@@ -260,10 +262,10 @@ struct DifferenceJson {
 impl DifferenceJson {
     fn new(difference: &Difference) -> DifferenceJson {
         let (change, from) = match &difference.how {
-            How::Added => ("added", None),
-            How::Removed => ("removed", None),
-            How::Changed => ("changed", None),
-            How::Renamed { from } => ("renamed", Some(escape(from))),
+            ChangeKind::Added => ("added", None),
+            ChangeKind::Removed => ("removed", None),
+            ChangeKind::Changed => ("changed", None),
+            ChangeKind::Renamed { from } => ("renamed", Some(escape(from))),
         };
         DifferenceJson {
             change,

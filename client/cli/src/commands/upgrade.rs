@@ -28,7 +28,7 @@ struct BlockerJson {
 pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let upgrade = client.upgrade().await.doing("upgrade the cluster")?;
-    let (previous, target, map) = (upgrade.previous.0, upgrade.target.0, client.site_map());
+    let (previous, target, map) = (upgrade.previous.0, upgrade.target.0, client.cluster_map());
     close(&client).await?;
     let blockers: Vec<_> = upgrade.blockers.iter().map(|blocker| blocker_json(&map, blocker)).collect();
     let level = if blockers.is_empty() { target } else { previous };

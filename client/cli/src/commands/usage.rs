@@ -74,7 +74,7 @@ impl UsageJson {
 }
 
 fn name_of(client: &Client, volume: VolumeId) -> String {
-    client.name_of(volume).unwrap_or_else(|| format!("id {volume}"))
+    client.volume_name(volume).unwrap_or_else(|| format!("id {volume}"))
 }
 
 /// Prints a volume's details and, if a snapshot is named, the bytes unique to it.
@@ -86,7 +86,7 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
     let mut used = UsageJson::new(volume.client(), &usage);
     if let Some(name) = without {
         let snapshot = volume.snapshot(&cred, name).await.doing(&doing)?;
-        let freed_bytes = volume.only_in(&cred, &snapshot).await.doing(&doing)?;
+        let freed_bytes = volume.snapshot_unique_bytes(&cred, &snapshot).await.doing(&doing)?;
         used.without = Some(UniqueJson { snapshot: escape(snapshot.name.as_bytes()), freed_bytes });
     }
     let mut all = VolumeJson::from(volume.info());

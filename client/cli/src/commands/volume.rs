@@ -110,7 +110,7 @@ async fn create(
         Some(replication) => replication,
         None => client.volume(site::ROOT_VOLUME).await.doing(&doing)?.info().replication,
     };
-    let made = client.create_volume_of(tenant, name, replication, at.as_ref().map(ClusterPath::as_bytes)).await;
+    let made = client.create_tenant_volume(tenant, name, replication, at.as_ref().map(ClusterPath::as_bytes)).await;
     let volume = with_junction_hint(made, name, &doing)?;
     chown_root(&volume, &system::cred()).await;
     let mut shown = VolumeJson::from(volume.info());
@@ -145,7 +145,9 @@ async fn chown_root(volume: &Volume, maker: &Cred) {
         return;
     }
     let (name, uid) = (&volume.info().name, maker.uid);
-    if let Err(failure) = volume.give(maker).await.doing(format!("change the owner of volume {name} to uid {uid}")) {
+    if let Err(failure) =
+        volume.set_root_owner(maker).await.doing(format!("change the owner of volume {name} to uid {uid}"))
+    {
         let hint = format!(
             "the volume exists, but only root can manage its snapshots; as root on a mount, run: chown {uid} PATH"
         );
@@ -225,11 +227,11 @@ async fn quota(to: &ConnectArgs, name: &str, hard: Quotas, soft: Quotas, json: b
     let now = volume.usage().await.doing(&doing)?;
     if hard != (None, None) {
         let (bytes, inodes) = (hard.0.unwrap_or(now.live.max_bytes), hard.1.unwrap_or(now.live.max_inodes));
-        volume.set_limits(bytes, inodes).await.doing(&doing)?;
+        volume.set_quota(bytes, inodes).await.doing(&doing)?;
     }
     if soft != (None, None) {
         let (bytes, inodes) = (soft.0.unwrap_or(now.soft_bytes), soft.1.unwrap_or(now.soft_inodes));
-        volume.set_soft_limits(bytes, inodes).await.doing(&doing)?;
+        volume.set_soft_quota(bytes, inodes).await.doing(&doing)?;
     }
     usage::show(&volume, None, json).await?;
     close(&client).await

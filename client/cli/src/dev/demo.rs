@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_client::{Client, ClientParts, Cred};
+use weft_client::{Client, ClientEnv, Cred};
 use weft_fuse::{MountOptions, Mounted};
 
 use super::cluster::DevCluster;
@@ -130,7 +130,7 @@ async fn with_files(site: &mut DevCluster, client: &Client, mounted: Option<&Mou
 /// Reads the file with a new client, so that nothing is cached, and compares it.
 async fn compare(site: &DevCluster, expected: &[u8]) -> Result<(), Failure> {
     let since = Instant::now();
-    let client = Client::connect(site.connect_options(), ClientParts::real()).await.doing("connect")?;
+    let client = Client::connect(site.connect_options(), ClientEnv::real()).await.doing("connect")?;
     let mut read = Vec::with_capacity(expected.len());
     let path = format!("/{NAME}");
     client.copy_out(&Cred::root(), path.as_bytes(), &mut read, &mut |_| {}).await.doing("read back")?;

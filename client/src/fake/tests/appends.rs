@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::files::new_file;
 use super::model::run;
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{Client, Cred, File};
 
 /// A record with a header of writer id, sequence number and length, padded with a byte derived from the header.
@@ -52,10 +52,10 @@ async fn content(fake: &Fake, file: &File) -> Bytes {
     file.read_at(0, 1 << 30).await.expect("read")
 }
 
-async fn append_all(fake: &Fake, trouble: Trouble) {
+async fn append_all(fake: &Fake, faults: Faults) {
     const EACH: u16 = 60;
     let (clients, files) = open_in(fake, 3).await;
-    fake.trouble(trouble);
+    fake.faults(faults);
     let writers = files.iter().zip(1..).map(|(file, who)| {
         let file = file.clone();
         tokio::spawn(async move {
@@ -76,7 +76,7 @@ async fn append_all(fake: &Fake, trouble: Trouble) {
     for writer in writers.collect::<Vec<_>>() {
         writer.await.expect("no panic");
     }
-    fake.trouble(Trouble::default());
+    fake.faults(Faults::default());
     let found = records(&content(fake, &files[0]).await);
     let wanted: BTreeMap<u8, Vec<u16>> = (1..=3).map(|who| (who, (0..EACH).collect())).collect();
     assert_eq!(found, wanted, "each writer's records appear once and in order");
@@ -88,14 +88,14 @@ async fn append_all(fake: &Fake, trouble: Trouble) {
 
 #[test]
 fn concurrent_appends_do_not_interleave() {
-    run(async { append_all(&Fake::new(80), Trouble::default()).await });
+    run(async { append_all(&Fake::new(80), Faults::default()).await });
 }
 
 #[test]
 fn concurrent_appends_do_not_interleave_under_faults() {
     run(async {
         for seed in 0..5 {
-            append_all(&Fake::new(seed), Trouble::everywhere()).await;
+            append_all(&Fake::new(seed), Faults::everywhere()).await;
         }
     });
 }

@@ -7,7 +7,7 @@ use weft_core::refusal::errno::{EBUSY, EINVAL, ENOENT};
 
 use super::files::{name, new_file};
 use super::model::run;
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{ChangeKind, Client, Cred, Found, Ino, Volume};
 
 async fn read(volume: &Volume, called: &str) -> Option<Bytes> {
@@ -36,7 +36,7 @@ fn clone_is_isolated_diffed_promoted_and_demoted() {
         for seed in 0..4 {
             let fake = Fake::new(130 + seed);
             if seed > 0 {
-                fake.trouble(Trouble { elections: 20, lost_requests: 20, lost_answers: 60, ..Trouble::default() });
+                fake.faults(Faults { elections: 20, lost_requests: 20, lost_answers: 60, ..Faults::default() });
             }
             let (client, cred) = (fake.client().await, Cred::root());
             let train = client.create_volume("train", 2, Some(b"/train")).await.expect("created");
@@ -64,7 +64,7 @@ fn clone_is_isolated_diffed_promoted_and_demoted() {
             client.promote(&clean, "train").await.expect("promoted");
             assert_eq!(client.volume("train").await.expect("exists").id(), clean.id());
             tokio::time::sleep(Duration::from_secs(2)).await;
-            fake.trouble(Trouble::default());
+            fake.faults(Faults::default());
             for client in [&client, &other] {
                 assert_eq!(at(client, b"/train/new").await.expect("exists"), "new");
                 assert_eq!(at(client, b"/clean/late").await.expect("exists"), "late");

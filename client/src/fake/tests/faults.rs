@@ -7,7 +7,7 @@ use weft_core::refusal::Refusal;
 
 use super::files::{name, new_file};
 use super::model::run;
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{Cred, Error, Found, Ino, RenameMode};
 
 #[test]
@@ -17,12 +17,12 @@ fn mutations_apply_once_when_replies_are_lost() {
             let fake = Fake::new(seed);
             let client = fake.client().await;
             let volume = client.volume("root").await.expect("exists");
-            fake.trouble(Trouble {
+            fake.faults(Faults {
                 lost_answers: 400,
                 lost_requests: 200,
                 elections: 100,
                 busy: 100,
-                ..Trouble::default()
+                ..Faults::default()
             });
             let cred = Cred::root();
             // Each of these would fail if it were applied twice.
@@ -56,7 +56,7 @@ fn many_requests_wait_for_the_window() {
         let fake = Fake::new(40);
         let client = fake.client().await;
         let volume = client.volume("root").await.expect("exists");
-        fake.trouble(Trouble { lost_answers: 300, ..Trouble::default() });
+        fake.faults(Faults { lost_answers: 300, ..Faults::default() });
         let tasks = (0..3000).map(|n| {
             let volume = volume.clone();
             async move { volume.mkdir(&Cred::root(), Ino::ROOT, name(&format!("{n}")), 0o755).await }
@@ -98,7 +98,7 @@ fn outcome_is_unknown_after_the_deadline() {
         file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("written");
         let small = new_file(&volume, "small").await;
         small.write_at(0, Bytes::from_static(b"small")).await.expect("written");
-        fake.trouble(Trouble { lost_answers: 1000, ..Trouble::default() });
+        fake.faults(Faults { lost_answers: 1000, ..Faults::default() });
         let begun = tokio::time::Instant::now();
         let error = volume.mkdir(&Cred::root(), Ino::ROOT, name("dir"), 0o755).await.expect_err("unknown");
         assert!(matches!(error, Error::Unknown { .. }) && error.errno() == 5, "{error}");
@@ -108,7 +108,7 @@ fn outcome_is_unknown_after_the_deadline() {
         assert_eq!(small.read_at(0, 9).await.expect("read")[..], *b"small");
         small.write_at(0, Bytes::from_static(b"S")).await.expect("written");
         // No data was discarded: it is stored once the faults stop.
-        fake.trouble(Trouble::default());
+        fake.faults(Faults::default());
         file.flush().await.expect("flushed");
         assert_eq!(fake.stat(volume.id(), file.ino()).size, 100_000);
         small.flush().await.expect("flushed");
@@ -127,11 +127,11 @@ fn background_upload_failure_is_reported_once_per_handle() {
         let volume = client.volume("root").await.expect("exists");
         let first = new_file(&volume, "failing").await;
         let second = volume.open(&Cred::root(), first.ino(), true, true).await.expect("opened");
-        fake.trouble(Trouble { failed_puts: 1000, ..Trouble::default() });
+        fake.faults(Faults { failed_puts: 1000, ..Faults::default() });
         first.write_at(0, Bytes::from(vec![1; 4 << 20])).await.expect("buffered");
         // Busy servers are retried for up to ten times the deadline.
         tokio::time::sleep(Duration::from_secs(25)).await;
-        fake.trouble(Trouble::default());
+        fake.faults(Faults::default());
         for file in [&first, &second] {
             file.write_at(0, Bytes::from_static(b"x")).await.expect_err("the upload failed");
             file.write_at(0, Bytes::from_static(b"x")).await.expect("reported only once");
@@ -149,14 +149,14 @@ fn full_cluster_fails_fast_with_no_space() {
         let volume = client.volume("root").await.expect("exists");
         let file = new_file(&volume, "full").await;
         fake.fill(&[1, 2, 3]);
-        fake.hear_of_disks();
+        fake.publish_disk_states();
         file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
         let begun = tokio::time::Instant::now();
         let error = file.flush().await.expect_err("no space");
         assert!(matches!(error.refusal(), Some(Refusal::NoSpace { .. })), "{error}");
         assert!(begun.elapsed() < Duration::from_secs(5));
         fake.fill(&[]);
-        fake.hear_of_disks();
+        fake.publish_disk_states();
         file.flush().await.expect("there is space again");
     });
 }
@@ -168,20 +168,20 @@ fn busy_replies_extend_the_deadline_up_to_a_limit() {
         let client = fake.client_with(|options| options.deadline = Duration::from_secs(2)).await;
         let volume = client.volume("root").await.expect("exists");
         let file = new_file(&volume, "queued").await;
-        fake.trouble(Trouble { busy_puts: 1000, ..Trouble::default() });
+        fake.faults(Faults { busy_puts: 1000, ..Faults::default() });
         file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
         let others = async {
             tokio::time::sleep(Duration::from_secs(10)).await;
-            fake.trouble(Trouble::default());
+            fake.faults(Faults::default());
         };
         let (flushed, ()) = tokio::join!(file.flush(), others);
         flushed.expect("stored once the servers are no longer busy");
-        fake.trouble(Trouble { busy_puts: 1000, ..Trouble::default() });
+        fake.faults(Faults { busy_puts: 1000, ..Faults::default() });
         file.write_at(0, Bytes::from(vec![2; 100_000])).await.expect("buffered");
         let begun = tokio::time::Instant::now();
         assert!(matches!(file.flush().await, Err(Error::Unknown { .. })));
         assert!((Duration::from_secs(18)..Duration::from_secs(30)).contains(&begun.elapsed()), "{:?}", begun.elapsed());
-        fake.trouble(Trouble::default());
+        fake.faults(Faults::default());
         file.close().await.expect("eventually stored");
     });
 }
@@ -198,7 +198,7 @@ fn writer_waits_until_a_full_node_leaves_its_placement_groups() {
         file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
         let heard = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            fake.hear_of_disks();
+            fake.publish_disk_states();
         };
         let (flushed, ()) = tokio::join!(file.flush(), heard);
         flushed.expect("two replicas are enough");
@@ -206,12 +206,12 @@ fn writer_waits_until_a_full_node_leaves_its_placement_groups() {
         assert!(tries < 10, "each of {tries} attempts may have left an orphan");
         // A second full disk leaves too few replicas, so the flush fails instead of waiting.
         fake.fill(&[2, 3]);
-        fake.hear_of_disks();
+        fake.publish_disk_states();
         file.write_at(0, Bytes::from(vec![2; 100_000])).await.expect("buffered");
         let error = file.flush().await.expect_err("one disk is left");
         assert!(matches!(error.refusal(), Some(Refusal::NoSpace { .. })), "{error}");
         fake.fill(&[]);
-        fake.hear_of_disks();
+        fake.publish_disk_states();
         file.close().await.expect("there is space again");
     });
 }
@@ -246,7 +246,7 @@ fn corrupt_data_is_reported_to_its_server() {
         file.write_at(0, Bytes::from(vec![9; 100_000])).await.expect("written");
         file.close().await.expect("closed");
         assert!(fake.suspected().is_empty());
-        fake.trouble(Trouble { corrupt_gets: 400, ..Trouble::default() });
+        fake.faults(Faults { corrupt_gets: 400, ..Faults::default() });
         for _ in 0..20 {
             let file = volume.open(&Cred::root(), file.ino(), true, false).await.expect("opened");
             client.shared.cache.clear();

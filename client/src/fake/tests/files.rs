@@ -7,7 +7,7 @@ use weft_core::ids::ClientId;
 use weft_core::namespace::op::{Commit, Op};
 
 use super::model::run;
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{
     Attr, Client, ClientEnv, Cred, Error, File, Found, Ino, Name, RenameMode, SetAttr, SetTime, SlotRef, Timestamp,
     Volume, XattrMode, XattrName,
@@ -198,7 +198,7 @@ fn explicit_mtime_survives_the_commit_of_earlier_writes() {
         let (_client, volume) = root(&fake).await;
         let file = new_file(&volume, "copied").await;
         file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("written");
-        fake.trouble(Trouble { busy_puts: 1000, ..Trouble::default() });
+        fake.faults(Faults { busy_puts: 1000, ..Faults::default() });
         let time = Timestamp { secs: 12345, nanos: 6 };
         let rest = async {
             // While the first write is being uploaded.
@@ -206,7 +206,7 @@ fn explicit_mtime_survives_the_commit_of_earlier_writes() {
             file.write_at(100_000, Bytes::from_static(b"the rest")).await.expect("written");
             let set = SetAttr { mtime: Some(SetTime::To(time)), ..SetAttr::default() };
             volume.setattr(&Cred::root(), file.ino(), set).await.expect("set");
-            fake.trouble(Trouble::default());
+            fake.faults(Faults::default());
         };
         let (flushed, ()) = tokio::join!(file.flush(), rest);
         flushed.expect("flushed");
@@ -458,7 +458,7 @@ fn a_junction_leads_into_another_volume() {
         let (client, volume) = root(&fake).await;
         let cred = Cred::root();
         volume.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("created");
-        fake.trouble(Trouble { lost_answers: 300, ..Trouble::default() });
+        fake.faults(Faults { lost_answers: 300, ..Faults::default() });
         let made = client.create_volume("data", 3, Some(b"/dir/data")).await.expect("created");
         assert_eq!(made.info().replication, 3);
         let file = new_file(&made, "inside").await;

@@ -9,7 +9,7 @@ use weft_core::ids::Ino;
 
 use super::files::name;
 use super::model::run;
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{Client, Cred, Error, Found, Kind, RenameMode, Result, SetAttr, Volume};
 
 const PATHS: [&str; 9] = ["d", "e", "d/a", "d/b", "e/a", "d/s", "d/s/a", "d/s/b", "d/s/t"];
@@ -199,7 +199,7 @@ async fn leasing(fake: &Fake) -> Client {
     fake.client_with(|options| options.write_leases = true).await
 }
 
-fn try_all(seed: u64, trouble: Trouble, calls: Vec<(bool, Call)>) {
+fn try_all(seed: u64, faults: Faults, calls: Vec<(bool, Call)>) {
     run(async {
         let (fake, plain) = (Fake::new(seed), Fake::new(seed));
         // Write leases, read leases, or both.
@@ -213,12 +213,12 @@ fn try_all(seed: u64, trouble: Trouble, calls: Vec<(bool, Call)>) {
             volumes.push(client.volume("root").await.expect("there"));
         }
         let expected = plain.client().await.volume("root").await.expect("there");
-        fake.trouble(trouble);
+        fake.faults(faults);
         for (nth, (second, call)) in calls.iter().enumerate() {
             let seen = make(&volumes[usize::from(*second)], call, nth as u8).await;
             assert_eq!(seen, make(&expected, call, nth as u8).await, "{nth}: {call:?}");
         }
-        fake.trouble(Trouble::default());
+        fake.faults(Faults::default());
         let third = fake.client().await.volume("root").await.expect("there");
         assert_eq!(tree(&third).await, tree(&expected).await, "as a third client sees it");
         for client in clients {
@@ -236,7 +236,7 @@ proptest! {
         seed in any::<u64>(),
         calls in prop::collection::vec((prop::bool::weighted(0.15), call()), 1..60),
     ) {
-        try_all(seed, Trouble::default(), calls);
+        try_all(seed, Faults::default(), calls);
     }
 
     #[test]
@@ -244,7 +244,7 @@ proptest! {
         seed in any::<u64>(),
         calls in prop::collection::vec((prop::bool::weighted(0.15), call()), 1..60),
     ) {
-        try_all(seed, Trouble::everywhere(), calls);
+        try_all(seed, Faults::everywhere(), calls);
     }
 }
 
@@ -362,10 +362,10 @@ fn directory_is_not_leased_while_a_copy_into_it_is_in_flight() {
             volume.unlink(&root, dir, name(&format!("{n}"))).await.expect("removed");
         }
         let before = client.lease_stats().taken;
-        fake.trouble(Trouble { busy: 1000, ..Trouble::default() });
+        fake.faults(Faults { busy: 1000, ..Faults::default() });
         let calm = async {
             tokio::time::sleep(Duration::from_millis(200)).await;
-            fake.trouble(Trouble::default());
+            fake.faults(Faults::default());
         };
         let copy = volume.copy_range(&root, source, 0, &volume, target, 10, 2_000);
         let (copied, removed, ()) = tokio::join!(copy, volume.unlink(&root, dir, name("3")), calm);
@@ -407,20 +407,20 @@ fn write_back_queue_is_bounded_while_the_group_is_unreachable() {
             let changed = tokio::time::timeout(Duration::from_millis(1), volume.setattr(&Cred::root(), ino, set)).await;
             changed.map(|changed| changed.expect("executed locally")).is_ok()
         };
-        let unreachable = Trouble { lost_requests: 1000, ..Trouble::default() };
+        let unreachable = Faults { lost_requests: 1000, ..Faults::default() };
         volume.sync().await.expect("durable");
-        fake.trouble(unreachable);
+        fake.faults(unreachable);
         let mut held = 0;
         while change(held).await {
             held += 1;
         }
         // In addition to the queue, one batch may be in flight.
         assert!((4096..=4096 + 512).contains(&held), "{held}");
-        fake.trouble(Trouble::default());
+        fake.faults(Faults::default());
         volume.sync().await.expect("durable");
         assert_eq!(fake.stat(volume.id(), ino).mode, mode(held - 1), "the blocked mutation was cancelled");
 
-        fake.trouble(unreachable);
+        fake.faults(unreachable);
         // The first mutation is in flight when the second is queued, so the second ages in the queue.
         for nth in 0..2 {
             assert!(change(nth).await);
@@ -428,7 +428,7 @@ fn write_back_queue_is_bounded_while_the_group_is_unreachable() {
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(!change(2).await, "new mutations block while the queue is stale");
-        fake.trouble(Trouble::default());
+        fake.faults(Faults::default());
         volume.sync().await.expect("durable");
         assert_eq!((fake.stat(volume.id(), ino).mode, client.lease_stats().lost), (mode(1), 0));
         client.close().await.expect("closed");
@@ -463,13 +463,13 @@ fn flush_reports_a_write_back_error_once() {
         let dir = new_dir(&volume).await;
         let (file, ..) = volume.create_file(&Cred::root(), dir, name("file"), 0o644, true).await.expect("made");
         fake.fill(&[1, 2, 3]);
-        fake.hear_of_disks();
+        fake.publish_disk_states();
         file.write_at(0, Bytes::from(vec![1; 80_000])).await.expect("taken");
         file.close().await.expect("the upload continues in the background");
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert_eq!(file.flush().await.expect_err("all disks are full").errno(), 28);
         fake.fill(&[]);
-        fake.hear_of_disks();
+        fake.publish_disk_states();
         file.flush().await.expect("the data is stored now");
         assert_eq!(fake.stat(volume.id(), file.ino()).size, 80_000);
         fake.check();
@@ -556,11 +556,11 @@ fn rename_and_link_wait_for_uploads_of_closed_files() {
         let marker = put(&volume, dir, "marker", 10).await.expect("made");
         volume.sync().await.expect("durable");
         for way in ["renamed", "linked"] {
-            fake.trouble(Trouble { busy_puts: 1000, ..Trouble::default() });
+            fake.faults(Faults { busy_puts: 1000, ..Faults::default() });
             put(&volume, dir, &format!("data of the {way}"), 100_000)
                 .await
                 .expect("closed before the upload completes");
-            let naming = async {
+            let uncommitted = async {
                 let (root, new) = (Cred::root(), name(way));
                 let named = match way {
                     "renamed" => {
@@ -575,9 +575,9 @@ fn rename_and_link_wait_for_uploads_of_closed_files() {
             let relief = async {
                 // Longer than the deadline for unresponsive servers; these are only busy.
                 tokio::time::sleep(Duration::from_secs(100)).await;
-                fake.trouble(Trouble::default());
+                fake.faults(Faults::default());
             };
-            assert_eq!(tokio::join!(naming, relief).0, 0, "{way}: all uploads have completed");
+            assert_eq!(tokio::join!(uncommitted, relief).0, 0, "{way}: all uploads have completed");
         }
         client.close().await.expect("closed");
         fake.check();
@@ -632,9 +632,9 @@ fn lost_versions_are_not_confused_with_another_clients() {
             theirs.write_at(0, Bytes::from_static(b"theirs")).await.expect("written");
             theirs.close().await.expect("closed");
         }
-        let before = client.losses();
+        let before = client.write_loss_count();
         assert!(file.flush().await.is_err(), "the writes are lost");
-        assert!(client.losses() > before);
+        assert!(client.write_loss_count() > before);
         assert_eq!(&file.read_at(0, 10).await.expect("read")[..], b"theirs");
         file.write_at(0, Bytes::from_static(b"mine")).await.expect("written");
         file.flush().await.expect("durable");
@@ -693,7 +693,7 @@ fn rename_fails_if_the_upload_of_the_source_failed() {
         let good = found(&volume, dir, name("good")).await.expect("there");
 
         fake.fill(&[1, 2, 3]);
-        fake.hear_of_disks();
+        fake.publish_disk_states();
         let new = put(&volume, dir, "new", 80_000).await.expect("the upload continues in the background");
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert_eq!(rename().await.expect_err("the upload failed").errno(), 28, "no space");
@@ -702,14 +702,14 @@ fn rename_fails_if_the_upload_of_the_source_failed() {
         // A later write to the file also gets the error, once, unless it truncates the file first.
         for whole in [false, true] {
             fake.fill(&[1, 2, 3]);
-            fake.hear_of_disks();
+            fake.publish_disk_states();
             let file = volume.open(&root, new, true, true).await.expect("opened");
             file.write_at(0, Bytes::from(vec![1; 80_000])).await.expect("taken");
             file.close().await.expect("the upload continues in the background");
             drop(file);
             tokio::time::sleep(Duration::from_secs(5)).await;
             fake.fill(&[]);
-            fake.hear_of_disks();
+            fake.publish_disk_states();
             let file = volume.open(&root, new, true, true).await.expect("opened");
             if whole {
                 file.truncate(0).await.expect("emptied");

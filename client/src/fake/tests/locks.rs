@@ -9,7 +9,7 @@ use weft_core::refusal::errno;
 
 use super::files::{name, new_file};
 use super::model::run;
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{Client, Cred, File, Ino, Lock, LockKind, SetAttr, Span, Volume};
 
 const ALL: Span = Span { start: 0, end: u64::MAX };
@@ -122,16 +122,16 @@ async fn count_up(file: File, owner: u64, times: u64) {
     }
 }
 
-async fn count(fake: &Fake, trouble: Trouble) {
+async fn count(fake: &Fake, faults: Faults) {
     let clients = clients(fake, 3).await;
     let files = shared_file(&clients).await;
-    fake.trouble(trouble);
+    fake.faults(faults);
     let counting =
         files.iter().flat_map(|file| (1..=2).map(move |owner| tokio::spawn(count_up(file.clone(), owner, 25))));
     for counted in counting.collect::<Vec<_>>() {
         counted.await.expect("no panic");
     }
-    fake.trouble(Trouble::default());
+    fake.faults(Faults::default());
     files[0].lock(range(9, 0, 8, false), true).await.expect("free");
     assert_eq!(files[0].read_at(0, 8).await.expect("read")[..], 150u64.to_be_bytes());
     for (client, _) in clients {
@@ -142,14 +142,14 @@ async fn count(fake: &Fake, trouble: Trouble) {
 
 #[test]
 fn locks_prevent_lost_updates() {
-    run(async { count(&Fake::new(73), Trouble::default()).await });
+    run(async { count(&Fake::new(73), Faults::default()).await });
 }
 
 #[test]
 fn locks_prevent_lost_updates_under_faults() {
     run(async {
         for seed in 0..10 {
-            count(&Fake::new(seed), Trouble::everywhere()).await;
+            count(&Fake::new(seed), Faults::everywhere()).await;
         }
     });
 }
@@ -168,8 +168,8 @@ fn lock_released_during_an_update_is_held_until_its_data_is_committed() {
             if !comes {
                 theirs.lock(range(1, 50, 60, true), false).await.expect("free");
             }
-            let busy = Trouble { busy_puts: 1000, ..Trouble::default() };
-            fake.trouble(busy);
+            let busy = Faults { busy_puts: 1000, ..Faults::default() };
+            fake.faults(busy);
             mine.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
             let before = fake.counts().commits;
             let state = async {
@@ -186,14 +186,14 @@ fn lock_released_during_an_update_is_held_until_its_data_is_committed() {
             };
             let try_early = async {
                 tokio::time::sleep(Duration::from_millis(200)).await;
-                fake.trouble(Trouble::default());
+                fake.faults(Faults::default());
                 while fake.counts().commits == before {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
-                fake.trouble(busy);
+                fake.faults(busy);
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 let early = theirs.lock(range(1, 0, 8, true), false).await;
-                fake.trouble(Trouble::default());
+                fake.faults(Faults::default());
                 early
             };
             let (stated, let_go, early) = tokio::join!(state, let_go, try_early);

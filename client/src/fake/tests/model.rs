@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use weft_core::limits::MAX_CHUNK;
 
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{AllocateMode, Client, Cred, File, Ino, Name, Volume};
 
 #[derive(Clone, Debug)]
@@ -214,15 +214,15 @@ pub(super) fn run<T>(future: impl Future<Output = T>) -> T {
         .block_on(future)
 }
 
-fn try_all(seed: u64, trouble: Trouble, steps: Vec<Step>) {
+fn try_all(seed: u64, faults: Faults, steps: Vec<Step>) {
     run(async {
         let fake = Fake::new(seed);
         let mut world = World::new(&fake).await;
-        fake.trouble(trouble);
+        fake.faults(faults);
         for step in steps {
             world.step(step.clone()).await.unwrap_or_else(|error| panic!("{step:?}: {error}"));
         }
-        fake.trouble(Trouble::default());
+        fake.faults(Faults::default());
         world.step(Step::Flush).await.expect("flushed");
         world.step(Step::Reopen).await.expect("opened");
         world.step(Step::ReadAll).await.expect("read");
@@ -236,11 +236,11 @@ proptest! {
 
     #[test]
     fn file_matches_a_byte_vector(seed in any::<u64>(), steps in prop::collection::vec(step(), 1..30)) {
-        try_all(seed, Trouble::default(), steps);
+        try_all(seed, Faults::default(), steps);
     }
 
     #[test]
     fn file_matches_a_byte_vector_under_faults(seed in any::<u64>(), steps in prop::collection::vec(step(), 1..30)) {
-        try_all(seed, Trouble::everywhere(), steps);
+        try_all(seed, Faults::everywhere(), steps);
     }
 }

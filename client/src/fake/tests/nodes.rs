@@ -1,7 +1,7 @@
 //! Node commands when replies are lost.
 
 use super::model::run;
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{Error, NodeId};
 
 #[test]
@@ -9,7 +9,7 @@ fn drain_and_remove_succeed_when_replies_are_lost() {
     run(async {
         let fake = Fake::new(11);
         let client = fake.client().await;
-        fake.trouble(Trouble { lost_answers: 700, ..Trouble::default() });
+        fake.faults(Faults { lost_answers: 700, ..Faults::default() });
         for on in [true, false] {
             let map = client.drain_node(NodeId(2), on).await.expect("done");
             assert!(map.nodes.iter().any(|node| node.id == NodeId(2) && node.draining == on));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::files::new_file;
 use super::model::run;
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{Cred, File, Volume};
 
 const MIB: usize = 1 << 20;
@@ -66,10 +66,10 @@ fn truncating_to_zero_clears_earlier_write_errors() {
         write_too_much(&file).await;
         // Dropping the handle starts a background flush, which fails while the truncation is waiting.
         drop(file);
-        fake.trouble(Trouble { busy: 1000, ..Trouble::default() });
+        fake.faults(Faults { busy: 1000, ..Faults::default() });
         let calm = async {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            fake.trouble(Trouble::default());
+            fake.faults(Faults::default());
         };
         let empty = async {
             tokio::time::sleep(Duration::from_millis(10)).await;

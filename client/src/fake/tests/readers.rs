@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use weft_core::ids::Ino;
-use weft_core::limits::{LEASE_MS, MAX_LEASES_AT_ONCE, MAX_SHARERS};
+use weft_core::limits::{LEASE_MS, MAX_LEASES_AT_ONCE, MAX_READ_LEASE_HOLDERS};
 use weft_core::namespace::inode::{Extent, ExtentBody};
 use weft_core::namespace::op::{Commit, Op};
 use weft_core::namespace::outcome::Outcome;
@@ -13,7 +13,7 @@ use weft_core::namespace::outcome::Outcome;
 use super::files::name;
 use super::leases::{at, new_dir, put};
 use super::model::run;
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{Attr, Client, Cred, Kind, Refusal, RenameMode, SetAttr, Volume, XattrMode, XattrName};
 
 async fn reading(fake: &Fake, writes: bool) -> (Client, Volume) {
@@ -159,8 +159,8 @@ fn watcher_invalidates_only_the_affected_inodes_before_the_mutation() {
             volume.readdir(&root, dir, None, 100, true).await.expect("listed");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let (mut forgets, asked) = (client.forgets(), Instant::now());
-        let is_sure = |attr| !volume.sure_of(attr, asked).is_zero();
+        let (mut forgets, asked) = (client.invalidations(), Instant::now());
+        let is_sure = |attr| !volume.attr_cache_ttl(attr, asked).is_zero();
         assert!(is_sure(&goes) && is_sure(&stays));
 
         let removed = tokio::spawn(async move { other.unlink(&Cred::root(), dir, name("goes")).await });
@@ -173,7 +173,7 @@ fn watcher_invalidates_only_the_affected_inodes_before_the_mutation() {
         assert_eq!(fake.stat(volume.id(), goes.ino).nlink, 1, "the mutation waits for the acknowledgement");
         drop(forget);
         removed.await.expect("no panic").expect("removed");
-        assert!(!is_sure(&goes) && is_sure(&stays) && volume.sure_for(dir, asked).is_zero());
+        assert!(!is_sure(&goes) && is_sure(&stays) && volume.cache_ttl(dir, asked).is_zero());
         let before = fake.counts().queries;
         assert_eq!((at_name(&volume, dir, name("stays")).await, fake.counts().queries), (stays.ino, before));
         let gone = volume.lookup(&root, dir, name("goes")).await.expect_err("it is gone");
@@ -338,7 +338,7 @@ fn denied_read_lease_is_requested_once_a_second() {
         let dir = new_dir(&maker).await;
         let file = put(&maker, dir, "file", 10).await.expect("made");
         let mut sharers = Vec::new();
-        for _ in 0..MAX_SHARERS {
+        for _ in 0..MAX_READ_LEASE_HOLDERS {
             let (client, volume) = reading(&fake, false).await;
             volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
             sharers.push(client);
@@ -349,13 +349,13 @@ fn denied_read_lease_is_requested_once_a_second() {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             let before = fake.counts().applies;
             for _ in 0..20 {
-                assert!(!file.hold().await, "the lease has the maximum number of holders");
+                assert!(!file.acquire_read_lease().await, "the lease has the maximum number of holders");
             }
             assert_eq!(fake.counts().applies - before, most);
         }
         sharers.pop().expect("a holder").close().await.expect("closed");
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert!(file.hold().await);
+        assert!(file.acquire_read_lease().await);
         assert_eq!(client.lease_stats().shared, 1);
     });
 }
@@ -405,17 +405,17 @@ fn downstream_cache_is_invalidated_before_a_remote_mutation() {
         let dir = new_dir(&other).await;
         put(&other, dir, "file", 10).await.expect("made");
         let (client, volume) = reading(&fake, false).await;
-        let mut forgets = client.forgets();
-        assert!(volume.sure_for(dir, Instant::now()).is_zero(), "there is no lease");
+        let mut forgets = client.invalidations();
+        assert!(volume.cache_ttl(dir, Instant::now()).is_zero(), "there is no lease");
         let early = Instant::now();
         tokio::time::sleep(Duration::from_millis(1)).await;
         volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
         tokio::time::sleep(Duration::from_millis(100)).await;
-        assert_eq!(volume.sure_for(dir, Instant::now()), Duration::from_secs(1));
+        assert_eq!(volume.cache_ttl(dir, Instant::now()), Duration::from_secs(1));
         let file = volume.getattr(&Cred::root(), at_name(&volume, dir, name("file")).await).await.expect("there");
-        assert_eq!(volume.sure_of_name(dir, &file, Instant::now()), Duration::from_secs(1));
+        assert_eq!(volume.entry_cache_ttl(dir, &file, Instant::now()), Duration::from_secs(1));
         assert!(
-            volume.sure_for(dir, early).is_zero(),
+            volume.cache_ttl(dir, early).is_zero(),
             "another client may have changed it before the lease was granted"
         );
 
@@ -423,7 +423,7 @@ fn downstream_cache_is_invalidated_before_a_remote_mutation() {
         let made = tokio::spawn(async move { put(&other, dir, "new", 10).await });
         let forget = forgets.recv().await.expect("an invalidation");
         assert_eq!((forget.volume, &forget.dirs[..]), (volume.id(), &[dir][..]));
-        assert!(volume.sure_for(dir, start).is_zero(), "no TTL is granted during a recall");
+        assert!(volume.cache_ttl(dir, start).is_zero(), "no TTL is granted during a recall");
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert!(!made.is_finished());
         drop(forget);
@@ -443,7 +443,7 @@ fn sole_reader_upgrades_to_a_write_lease_and_keeps_its_cache() {
             put(&maker, dir, &format!("{file}"), 10).await.expect("made");
         }
         let (client, volume) = reading(&fake, true).await;
-        let mut forgets = client.forgets();
+        let mut forgets = client.invalidations();
         volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
         let before = fake.counts();
         for file in 0..40 {
@@ -451,18 +451,18 @@ fn sole_reader_upgrades_to_a_write_lease_and_keeps_its_cache() {
         }
         assert_eq!((fake.counts().applies - before.applies, fake.counts().queries), (1, before.queries));
         assert_eq!(client.lease_stats().taken, 1);
-        assert!(!volume.sure_for(dir, Instant::now()).is_zero());
+        assert!(!volume.cache_ttl(dir, Instant::now()).is_zero());
 
         // A rename out of the directory downgrades the lease, and invalidates nothing.
         let moved = volume.rename(&Cred::root(), dir, name("45"), Ino::ROOT, name("45"), RenameMode::Replace).await;
         moved.expect("moved");
         assert!(forgets.try_recv().is_err());
-        assert!(!volume.sure_for(dir, Instant::now()).is_zero());
+        assert!(!volume.cache_ttl(dir, Instant::now()).is_zero());
         assert_eq!(fake.stat(volume.id(), dir).size, 9);
 
         // Another client's mutation recalls it.
         put(&maker, dir, "new", 10).await.expect("made");
-        assert!(volume.sure_for(dir, Instant::now()).is_zero());
+        assert!(volume.cache_ttl(dir, Instant::now()).is_zero());
         assert_eq!(volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed").entries.len(), 10);
         client.close().await.expect("closed");
         fake.check();
@@ -480,17 +480,17 @@ fn downgrade_of_a_large_tree_keeps_the_cache() {
             dirs.push(volume.mkdir(&cred, dir, name(&format!("{n}")), 0o755).await.expect("made").ino);
         }
         put(&volume, dir, "file", 10).await.expect("made");
-        let mut forgets = client.forgets();
+        let mut forgets = client.invalidations();
         let moved = volume.rename(&cred, dir, name("file"), Ino::ROOT, name("file"), RenameMode::Replace).await;
         moved.expect("moved");
         assert!(forgets.try_recv().is_err(), "nothing is invalidated");
         let now = Instant::now();
-        assert!(dirs.iter().all(|dir| !volume.sure_for(*dir, now).is_zero()));
+        assert!(dirs.iter().all(|dir| !volume.cache_ttl(*dir, now).is_zero()));
         let stats = client.lease_stats();
         assert_eq!((stats.taken > 0, stats.recalled, stats.lost, stats.expired), (true, 0, 0, 0));
         assert_eq!(fake.stat(volume.id(), dir).size, 3 * MAX_LEASES_AT_ONCE as u64);
         put(&fake.client().await.volume("root").await.expect("there"), dirs[1], "new", 10).await.expect("made");
-        assert!(volume.sure_for(dirs[1], Instant::now()).is_zero());
+        assert!(volume.cache_ttl(dirs[1], Instant::now()).is_zero());
         fake.check();
     });
 }
@@ -555,7 +555,7 @@ fn rmdir_under_a_write_lease_is_visible_to_readers_of_the_parent() {
         for (volume, dir) in [(&volume, top), (&volume, dir), (&other, top)] {
             volume.readdir(&cred, dir, None, 100, true).await.expect("listed");
         }
-        assert!(!other.sure_for(top, Instant::now()).is_zero());
+        assert!(!other.cache_ttl(top, Instant::now()).is_zero());
         remove(&volume, top, "below", 5).await;
         assert!(other.lookup(&cred, top, name("below")).await.is_err());
         assert!(other.readdir(&cred, top, None, 100, true).await.expect("listed").entries.is_empty());
@@ -590,7 +590,7 @@ fn reader_drops_its_cache_when_its_leases_are_revoked() {
 /// Partitions the client from the cluster for `ms`. Before the partition heals, the group revokes the lease on `dir`,
 /// and a file in it is renamed and overwritten.
 async fn cut_off(fake: &Fake, volume: &Volume, dir: Ino, ms: u64) {
-    fake.trouble(Trouble { lost_requests: 1000, ..Trouble::default() });
+    fake.faults(Faults { lost_requests: 1000, ..Faults::default() });
     tokio::time::sleep(Duration::from_millis(ms)).await;
     fake.revoke(volume.id(), dir);
     let (name, new_name, mode) = (name("b"), name("new"), RenameMode::Replace);
@@ -599,7 +599,7 @@ async fn cut_off(fake: &Fake, volume: &Volume, dir: Ino, ms: u64) {
     let extents = vec![Extent { offset: 0, len: 3, body: ExtentBody::Inline("new".into()) }];
     let commit = Commit { ino, extents, size_at_least: 0, mtime: None, set: SetAttr::default(), clear_suid: false };
     fake.as_root(volume.id(), Op::Commit(commit)).expect("written");
-    fake.trouble(Trouble::default());
+    fake.faults(Faults::default());
 }
 
 #[test]
@@ -619,7 +619,7 @@ fn partition_during_lease_upgrade_drops_the_cache() {
             let moved = volume.rename(&cred, dir, name("a"), dir, name("c"), RenameMode::Replace);
             tokio::join!(moved, cut_off(&fake, &volume, dir, ms)).0.expect("moved");
             tokio::time::sleep(Duration::from_millis(100)).await;
-            assert!(volume.sure_for(dir, early).is_zero(), "{ms}");
+            assert!(volume.cache_ttl(dir, early).is_zero(), "{ms}");
             let listed = volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed").entries;
             let names: Vec<&[u8]> = listed.iter().map(|entry| entry.name.as_bytes()).collect();
             assert_eq!(names, [&b"c"[..], b"new"], "{ms}");
@@ -640,11 +640,11 @@ fn partition_during_lease_downgrade_drops_the_cache() {
             put(&volume, dir, "b", 10).await.expect("made");
             volume.sync().await.expect("durable");
             let early = Instant::now();
-            assert!(!volume.sure_for(dir, early).is_zero());
+            assert!(!volume.cache_ttl(dir, early).is_zero());
             let moved = volume.rename(&cred, dir, name("a"), Ino::ROOT, name("a"), RenameMode::Replace);
             tokio::join!(moved, cut_off(&fake, &volume, dir, ms)).0.expect("moved");
             tokio::time::sleep(Duration::from_millis(100)).await;
-            assert!(volume.sure_for(dir, early).is_zero(), "{ms}");
+            assert!(volume.cache_ttl(dir, early).is_zero(), "{ms}");
         }
     });
 }
@@ -659,18 +659,18 @@ fn downstream_cache_is_invalidated_when_the_lease_expires() {
             put(&volume, dir, "file", 10).await.expect("made");
             volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
             volume.sync().await.expect("durable");
-            let mut forgets = client.forgets();
+            let mut forgets = client.invalidations();
             tokio::time::sleep(Duration::from_millis(1_000 + ms)).await;
-            assert!(!volume.sure_for(dir, Instant::now()).is_zero());
-            fake.trouble(Trouble { lost_requests: 1000, ..Trouble::default() });
+            assert!(!volume.cache_ttl(dir, Instant::now()).is_zero());
+            fake.faults(Faults { lost_requests: 1000, ..Faults::default() });
             let term = Duration::from_millis(u64::from(LEASE_MS) + 10);
             let told = tokio::time::timeout(term, forgets.recv()).await.expect("in time").expect("an invalidation");
             assert!(told.dirs.contains(&dir), "{writes} {ms}");
-            fake.trouble(Trouble::default());
+            fake.faults(Faults::default());
             tokio::time::sleep(Duration::from_secs(2)).await;
             volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
             tokio::time::sleep(Duration::from_millis(100)).await;
-            assert!(!volume.sure_for(dir, Instant::now()).is_zero(), "again {writes} {ms}");
+            assert!(!volume.cache_ttl(dir, Instant::now()).is_zero(), "again {writes} {ms}");
         }
     });
 }
@@ -684,18 +684,18 @@ fn results_from_before_a_gap_in_the_lease_get_no_ttl() {
             let (_client, volume) = reading(&fake, true).await;
             let dir = new_dir(&volume).await;
             put(&volume, dir, "file", 10).await.expect("made");
-            fake.trouble(Trouble { busy: 500, lost_answers: 200, ..Trouble::default() });
+            fake.faults(Faults { busy: 500, lost_answers: 200, ..Faults::default() });
             put(&other, dir, "new", 10).await.expect("made");
             let before = Instant::now();
             tokio::time::sleep(Duration::from_millis(1)).await;
             put(&other, dir, "last", 10).await.expect("made");
-            fake.trouble(Trouble::default());
+            fake.faults(Faults::default());
             // Wait out the longest backoff.
             tokio::time::sleep(Duration::from_secs(70)).await;
             volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
             tokio::time::sleep(Duration::from_millis(100)).await;
-            assert!(!volume.sure_for(dir, Instant::now()).is_zero(), "{seed}");
-            assert!(volume.sure_for(dir, before).is_zero(), "{seed}");
+            assert!(!volume.cache_ttl(dir, Instant::now()).is_zero(), "{seed}");
+            assert!(volume.cache_ttl(dir, before).is_zero(), "{seed}");
         }
     });
 }

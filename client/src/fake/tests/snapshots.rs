@@ -8,7 +8,7 @@ use weft_core::refusal::errno::{EBUSY, EEXIST, EINVAL, ENOENT, EPERM, EROFS, EXD
 use super::files::{name, new_file};
 use super::leases::put;
 use super::model::run;
-use crate::fake::{Fake, Trouble};
+use crate::fake::{Fake, Faults};
 use crate::{
     ChangeKind, Cred, File, Found, Ino, Kind, Lock, LockKind, RenameMode, Resolved, SNAPSHOT_DIRECTORY, SetAttr, Span,
     Volume,
@@ -187,7 +187,7 @@ fn snapshot_includes_changes_buffered_under_write_leases() {
         for seed in 0..6 {
             let fake = Fake::new(seed);
             if seed > 0 {
-                fake.trouble(Trouble::everywhere());
+                fake.faults(Faults::everywhere());
             }
             let client = fake.client_with(|options| options.write_leases = true).await;
             let (volume, cred) = (client.volume("root").await.expect("exists"), Cred::root());
@@ -210,7 +210,7 @@ fn snapshot_includes_changes_buffered_under_write_leases() {
                 assert_eq!(read(&old, last.ino).await, vec![19; 3000]);
             }
             client.close().await.expect("closed");
-            fake.trouble(Trouble::default());
+            fake.faults(Faults::default());
             fake.check();
         }
     });

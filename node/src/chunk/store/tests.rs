@@ -17,7 +17,7 @@ const SEGMENT: u64 = 128 << 10;
 /// A deterministic RNG, seeded differently each time a store is opened.
 struct TestRng(AtomicU64);
 
-impl Dice for TestRng {
+impl crate::parts::Rng for TestRng {
     fn roll(&self) -> u64 {
         self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }

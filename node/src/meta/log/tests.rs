@@ -182,17 +182,17 @@ async fn corruption_before_the_durability_mark_is_reported_with_its_position() {
     disk.crash(1);
     // After the segment header, the start record takes 48 bytes and each entry 144.
     for offset in [4096, 4096 + 48, 4096 + 48 + 3 * 144 - 50] {
-        disk.rot(&path, offset, 0x10);
+        disk.corrupt(&path, offset, 0x10);
         let Err(LogError::Damaged { segment, offset: found, .. }) = open(&disk, &dice).await else {
             panic!("corruption at {offset} was not detected")
         };
         assert_eq!(segment, path.display().to_string());
         assert!(found <= offset as u64 && found + 144 > offset as u64 || offset == 4096, "{found} for {offset}");
-        disk.rot(&path, offset, 0x10);
+        disk.corrupt(&path, offset, 0x10);
     }
-    disk.rot(&path, 20, 1);
+    disk.corrupt(&path, 20, 1);
     assert!(matches!(open(&disk, &dice).await, Err(LogError::Damaged { .. })), "a lost header");
-    disk.rot(&path, 20, 1);
+    disk.corrupt(&path, 20, 1);
     let (log, _) = open(&disk, &dice).await.unwrap();
     assert_eq!(indexes(&log.group(GroupId(1))).await, [0, 1, 2, 3]);
 }
@@ -209,7 +209,7 @@ async fn an_idle_log_marks_its_last_records_durable() {
     assert_eq!(before, disk.bytes(&path), "only one mark is written");
     drop(log);
     disk.crash(1);
-    disk.rot(&path, 4096 + 48 + 60, 1);
+    disk.corrupt(&path, 4096 + 48 + 60, 1);
     assert!(matches!(open(&disk, &dice).await, Err(LogError::Damaged { .. })));
 }
 
@@ -231,7 +231,7 @@ async fn corruption_of_an_open_log_is_detected_on_read() {
     let (log, _) = open(&disk, &dice).await.unwrap();
     let path = newest(&disk).await;
     append(&log.group(GroupId(1)), 0..100, 300).await;
-    disk.rot(&path, 4096 + 48 + 60, 1);
+    disk.corrupt(&path, 4096 + 48 + 60, 1);
     let read = log.group(GroupId(1)).read(0..100, usize::MAX).await;
     assert!(matches!(read, Err(LogError::Damaged { offset: 4144, .. })), "{read:?}");
 }
@@ -565,7 +565,7 @@ fn rot(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
         let path = Path::new("log").join(&names[roll as usize % names.len()]);
         let bytes = disk.bytes(&path);
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1);
-        disk.rot(&path, (roll >> 8) as usize % end, mask);
+        disk.corrupt(&path, (roll >> 8) as usize % end, mask);
         match open(&disk, &dice).await {
             Ok((log, _)) => {
                 assert_eq!(content(&log).await, expected, "corruption was not detected");

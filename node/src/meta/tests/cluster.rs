@@ -221,7 +221,7 @@ impl Cluster {
         self.clock.0.fetch_add(secs, Ordering::Relaxed);
     }
 
-    /// Bootstraps the group on the first node and initialises it as the cluster group.
+    /// Bootstraps the group on the first node and initialises it as the system group.
     pub(super) async fn begin(&self) {
         self.groups(0).bootstrap(GROUP).await.expect("a single node elects itself");
         let first =

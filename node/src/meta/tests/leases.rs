@@ -8,10 +8,10 @@ use tokio::time::Instant;
 use weft_core::codec;
 use weft_core::entry::{Command, Cred, Entry};
 use weft_core::ids::{ClientId, Ino};
-use weft_core::limits::MAX_CUT_NOW;
+use weft_core::limits::MAX_TRUNCATE_EXTENTS;
 use weft_core::machine;
 use weft_core::namespace::inode::{Extent, ExtentBody};
-use weft_core::namespace::lease::{self, Asker};
+use weft_core::namespace::lease::{self, Requester};
 use weft_core::namespace::op::{Commit, Op, SetAttr};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
@@ -101,7 +101,7 @@ async fn a_finished_recall_does_not_apply_to_later_leases() {
     assert_eq!(holder.recalls(false).await, Ok(Vec::new()), "the snapshot is taken");
 
     // Nor does a recall whose requester timed out.
-    let wanted = group.recall_dir(VOLUME, dirs[0], Asker::READER, Instant::now()).await;
+    let wanted = group.recall_dir(VOLUME, dirs[0], Requester::READER, Instant::now()).await;
     assert!(matches!(wanted, Err(Refusal::Busy { .. })), "{wanted:?}");
     let given_up = holder.apply(Op::Held { items: Vec::new(), give_up: dirs.into() }).await;
     assert_eq!(given_up, Ok(Outcome::Held { refused: Vec::new() }));
@@ -117,9 +117,9 @@ async fn quiescing_a_volume_keeps_the_recalls_of_other_requests() {
     let writers = group.read_local(|view| lease::write_leases(view, Some(VOLUME))).expect("the records are readable");
     // The holder downgrades to a read lease, which conflicts with a mutation.
     assert_eq!(holder.apply(share(&[dir])).await, shared(&[dir], 0));
-    let wanted = group.recall_dir(VOLUME, dir, Asker::GROUP, Instant::now()).await;
+    let wanted = group.recall_dir(VOLUME, dir, Requester::GROUP, Instant::now()).await;
     assert!(matches!(wanted, Err(Refusal::Busy { .. })), "{wanted:?}");
-    let still = group.recall_all(&writers, Asker::READER, Instant::now() + TIMEOUT).await;
+    let still = group.recall_all(&writers, Requester::READER, Instant::now() + TIMEOUT).await;
     assert_eq!(still, Ok(()), "no write lease is left");
     assert_eq!(group.leases().lock().recalled((holder.client, SPACE)), [(VOLUME, dir)]);
 }
@@ -236,8 +236,8 @@ async fn an_unreleased_lease_does_not_block_other_background_work() {
     let Ok(Outcome::Created { attr: long, .. }) = holder.apply(create).await else { panic!("a new file") };
     // More extents than one entry can truncate.
     for part in 0..3 {
-        let extents = (0..MAX_CUT_NOW as u64).map(|at| Extent {
-            offset: (part * MAX_CUT_NOW as u64 + at) * 10,
+        let extents = (0..MAX_TRUNCATE_EXTENTS as u64).map(|at| Extent {
+            offset: (part * MAX_TRUNCATE_EXTENTS as u64 + at) * 10,
             len: 1,
             body: ExtentBody::Inline(Bytes::from_static(b"x")),
         });

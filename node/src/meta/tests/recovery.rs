@@ -244,7 +244,10 @@ async fn flip_in_log(node: &TestNode, before_end: &[usize]) {
     });
     let (path, end) = ends.max().expect("a segment with records");
     // Flip two bytes, because one may be in a record's padding, which is not checked.
-    before_end.iter().flat_map(|before| [end - before, end - before - 8]).for_each(|at| node.disk.rot(&path, at, 4));
+    before_end
+        .iter()
+        .flat_map(|before| [end - before, end - before - 8])
+        .for_each(|at| node.disk.corrupt(&path, at, 4));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,7 @@
 //! Background snapshot work across leader changes: schedules, and freeing the data of deleted snapshots.
 
 use weft_core::ids::Ino;
-use weft_core::limits::COUNTED_AT_ONCE;
+use weft_core::limits::ORPHAN_COUNT_BATCH;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
@@ -57,7 +57,7 @@ async fn a_snapshot_succeeds_with_more_orphans_than_one_entry_can_count() {
     attach(&cluster).await;
     let client = TestClient::open(&cluster, 1).await;
     // Unlinked files that the client is presumed to have open.
-    for _ in 0..=COUNTED_AT_ONCE {
+    for _ in 0..=ORPHAN_COUNT_BATCH {
         client.apply(Op::Tmpfile { parent: Ino::ROOT, mode: 0o600 }).await.expect("a new file");
     }
     let taken = client.apply(Op::TakeSnapshot { name: name_of("now"), id: 1, also: Vec::new() }).await;

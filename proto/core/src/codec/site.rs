@@ -1,4 +1,4 @@
-//! Encoding of the cluster group's records and commands, and of the cluster map.
+//! Encoding of the system group's records and commands, and of the cluster map.
 
 use super::wire::{code_enum, code_struct};
 use crate::site::peers::{PeerCommand, PeerSite};

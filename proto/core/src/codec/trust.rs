@@ -1,4 +1,4 @@
-//! Encoding of the cluster group's trust records.
+//! Encoding of the system group's trust records.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_new, code_struct};
 use crate::access::principal::{IdRanges, Principal};

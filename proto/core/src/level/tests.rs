@@ -11,7 +11,7 @@ use crate::mirror::delta::Page;
 use crate::mirror::step::Laid;
 use crate::name::Name;
 use crate::namespace::inode::{Extension, Inode};
-use crate::namespace::lease::may_hold;
+use crate::namespace::lease::can_write_back;
 use crate::namespace::query::{Answer, Query};
 use crate::namespace::volume::AttachVolume;
 use crate::time::Timestamp;
@@ -56,7 +56,7 @@ fn a_batch_carries_any_operation_but_a_batch_and_high_tags_need_level_1() {
 /// check the group's level, which `OpenSessionReply` carries.
 #[test]
 fn operations_that_are_written_back_work_at_every_level() {
-    for op in Op::each(&mut Rng::new(1)).into_iter().filter(may_hold) {
+    for op in Op::each(&mut Rng::new(1)).into_iter().filter(can_write_back) {
         assert_eq!(batch(op).level(), BASE);
     }
 }

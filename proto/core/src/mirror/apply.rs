@@ -16,7 +16,7 @@ use crate::namespace::inode::{Extent, Inode, Kind};
 use crate::namespace::map::{self, Progress};
 use crate::namespace::records;
 use crate::namespace::step;
-use crate::namespace::tx::{HeldTx, Tx};
+use crate::namespace::tx::{Tx, WriteBackTx};
 use crate::refusal::Refusal;
 use crate::span::Span;
 
@@ -29,7 +29,7 @@ pub(crate) fn apply(tx: &mut Tx<'_>, deltas: &[Delta], spare: usize) -> Result<b
     deltas.iter().try_for_each(Delta::check)?;
     let pinned = pin(tx, delta::chunks(deltas))?;
     // The reservation is accounted like the earlier operations of a write-back batch.
-    tx.held = Some(HeldTx { new_ino: None, used: pinned.len() + spare });
+    tx.held = Some(WriteBackTx { new_ino: None, used: pinned.len() + spare });
     let mut more = false;
     for delta in deltas {
         if tx.room() < MIN_DELTA_BUDGET || apply_delta(tx, delta)? {
@@ -124,7 +124,7 @@ fn remove_inode(tx: &mut Tx<'_>, ino: Ino) -> Result<bool, Fail> {
     let Some(mut inode) = records::inode_if(&tx.out, tx.volume, ino)? else { return Ok(false) };
     if inode.nlink > 0 {
         inode.nlink = 0;
-        tx.lose_name(ino, &inode, true);
+        tx.make_orphan(ino, &inode, true);
         tx.put_inode(ino, &inode);
     }
     // Removing an extent changes three records.

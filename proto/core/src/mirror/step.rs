@@ -416,7 +416,7 @@ fn undo(tx: &mut Tx<'_>, book: &mut Book) -> Result<Outcome, Fail> {
 /// Fails with `Leased` while any client holds a lease in the volume: caches must be invalidated before the visible
 /// state changes.
 pub(crate) fn require_no_leases(tx: &Tx<'_>) -> Result<(), Fail> {
-    match lease::first_of_all(&tx.out, tx.volume)? {
+    match lease::first_leased(&tx.out, tx.volume)? {
         Some(dir) => Err(Refusal::Leased { volume: tx.volume, dir }.into()),
         None => Ok(()),
     }
@@ -524,7 +524,7 @@ pub(crate) fn changed_since(view: &dyn View, volume: VolumeId, epoch: Epoch) -> 
         changed = true;
         Ok(ControlFlow::Break(()))
     })?;
-    Ok(changed || lease::first_alone(view, volume)?.is_some())
+    Ok(changed || lease::first_write_leased(view, volume)?.is_some())
 }
 
 /// The former name of [`SourceStatus`].

@@ -54,7 +54,7 @@ pub fn freed(view: &dyn View, after: Option<(SpaceId, ChunkId)>, limit: usize) -
         let from = match known {
             Some((of, from)) if of == (space, chunk.client) => from,
             _ if is_gone(view, space)? => u64::MAX,
-            _ => session::nameable_from(view, chunk.client, space)?.unwrap_or(0),
+            _ => session::reference_watermark(view, chunk.client, space)?.unwrap_or(0),
         };
         known = Some(((space, chunk.client), from));
         let ended = chunk.counter < from;

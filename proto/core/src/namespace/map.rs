@@ -237,7 +237,9 @@ fn reference_chunk(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
         None if records::get::<ChunkRef>(&tx.out, &keys::freed(space, chunk))?.is_some() => {
             return not_yours("it was given up");
         }
-        None if session::nameable_from(&tx.out, chunk.client, space)?.is_some_and(|from| chunk.counter < from) => {
+        None if session::reference_watermark(&tx.out, chunk.client, space)?
+            .is_some_and(|from| chunk.counter < from) =>
+        {
             return not_yours("its client said that it would not name it any more");
         }
         None => 1,

@@ -76,6 +76,6 @@ pub enum Outcome {
         /// Whether more work of this kind remains.
         more: bool,
     },
-    /// An outcome of the cluster group.
+    /// An outcome of the system group.
     Site(SiteOutcome),
 }

@@ -26,7 +26,7 @@ use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 
 /// The result of duplicate detection.
-pub(crate) enum Place {
+pub(crate) enum Dedup {
     /// A retry, with the cached reply.
     Answered(Result<Outcome, Refusal>),
     /// A new request, with the updated session.
@@ -35,7 +35,7 @@ pub(crate) enum Place {
 
 /// Checks that the session is open and the caller's, then looks for a cached reply, then checks the sequence number
 /// against the window.
-pub(crate) fn place(view: &dyn View, caller: &Caller) -> Result<Place, Fail> {
+pub(crate) fn place(view: &dyn View, caller: &Caller) -> Result<Dedup, Fail> {
     let Caller { client, space, seq, acked_below, .. } = *caller;
     let Some(session) = find(view, client, space)? else {
         return Err(Refusal::NoSession { client, space }.into());
@@ -53,7 +53,7 @@ pub(crate) fn place(view: &dyn View, caller: &Caller) -> Result<Place, Fail> {
         && !broken::is(Variant::DoneAgain)
     {
         let reply = codec::decode_reply(&stored.reply).map_err(|err| records::damaged(&key, &err))?;
-        return Ok(Place::Answered(reply));
+        return Ok(Dedup::Answered(reply));
     }
     let acked_below = acked_below.max(session.acked_below);
     // A request that acknowledges its own sequence number is invalid, and its watermark is not stored.
@@ -63,7 +63,7 @@ pub(crate) fn place(view: &dyn View, caller: &Caller) -> Result<Place, Fail> {
     if seq.0 - acked_below.0.max(1) >= MAX_WINDOW {
         return Err(Refusal::WindowFull { seq }.into());
     }
-    Ok(Place::New(Session { acked_below, ..session }))
+    Ok(Dedup::New(Session { acked_below, ..session }))
 }
 
 /// Stores a reply and the session's acknowledgement watermark.
@@ -74,7 +74,7 @@ pub(crate) fn answer(out: &mut Overlay<'_>, caller: &Caller, session: &Session, 
 }
 
 /// Whether an error is transient. It is then not cached, so that a retry of the request can still succeed.
-pub(crate) fn is_passing(refusal: &Refusal) -> bool {
+pub(crate) fn is_transient(refusal: &Refusal) -> bool {
     matches!(
         refusal,
         Refusal::CutPending { .. }
@@ -143,7 +143,7 @@ pub(crate) fn end(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) -> Re
 
 /// Raises a session's low watermark: the client will not make a first reference to any chunk below `counter`. It never
 /// decreases.
-pub(crate) fn name_none_below(
+pub(crate) fn raise_reference_watermark(
     out: &mut Overlay<'_>,
     client: ClientId,
     space: SpaceId,
@@ -160,7 +160,7 @@ pub(crate) fn name_none_below(
 
 /// The lowest chunk counter to which a session may still make a first reference; `u64::MAX` once it has ended. `None`
 /// if the session is unknown.
-pub(crate) fn nameable_from(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Option<u64>, ViewError> {
+pub(crate) fn reference_watermark(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Option<u64>, ViewError> {
     Ok(find(view, client, space)?.map(|session| if session.ended { u64::MAX } else { session.named_below }))
 }
 

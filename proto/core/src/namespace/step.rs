@@ -4,7 +4,7 @@ mod drop_volume;
 mod reclaim;
 
 pub(crate) use self::drop_volume::{add_reference, drop_volume, release};
-pub(crate) use self::reclaim::{finish_cut, forget, reap, reap_one};
+pub(crate) use self::reclaim::{finish_truncation, forget, reap, reap_one};
 use super::compact::Piece;
 use crate::ids::{ChunkId, Ino, PgId, SpaceId, VolumeId};
 use crate::mirror::MirrorStep;

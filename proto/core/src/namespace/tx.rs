@@ -37,14 +37,14 @@ pub(crate) struct Tx<'a> {
     /// Its header, which is stored at the end if it changed.
     pub(crate) head: Head,
     /// Set if the operation is part of a write-back batch.
-    pub(crate) held: Option<HeldTx>,
+    pub(crate) held: Option<WriteBackTx>,
     /// Skips the quota check, for a rollback.
     pub(crate) unlimited: bool,
 }
 
 /// The extra state of an operation in a write-back batch.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct HeldTx {
+pub(crate) struct WriteBackTx {
     /// The number already assigned to a new inode.
     pub(crate) new_ino: Option<Ino>,
     /// The number of records changed by earlier mutations of the same log entry.
@@ -289,14 +289,14 @@ impl Tx<'_> {
         inode.nlink = if inode.kind == Kind::Directory { 0 } else { inode.nlink - 1 };
         inode.ctime = self.now;
         if inode.nlink == 0 {
-            self.lose_name(ino, &inode, true);
+            self.make_orphan(ino, &inode, true);
         }
         self.put_inode(ino, &inode);
         self.attr(ino, &inode)
     }
 
     /// Makes an inode an orphan. `named` is false for an `O_TMPFILE` file, which may still be linked.
-    pub(crate) fn lose_name(&mut self, ino: Ino, inode: &Inode, named: bool) {
+    pub(crate) fn make_orphan(&mut self, ino: Ino, inode: &Inode, named: bool) {
         if let Some(nameless) = self.nameless(ino) {
             nameless.inodes += 1;
             nameless.bytes += inode.allocated;

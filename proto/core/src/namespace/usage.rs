@@ -4,7 +4,7 @@ use super::query::VolumeUse;
 use crate::codec::Head;
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
-use crate::limits::MAX_CLONES_TOLD;
+use crate::limits::MAX_CLONES_LISTED;
 use crate::name::Name;
 use crate::namespace::clone::{self, Origin, Settling};
 use crate::namespace::fail::Fail;
@@ -63,7 +63,7 @@ pub(crate) fn of(view: &dyn View, volume: VolumeId, head: &Head) -> Result<Usage
             settling: records::get::<Settling>(view, &keys::settling(volume))?.is_some(),
         }),
     };
-    let clones = clone::resting(view, volume, None, MAX_CLONES_TOLD)?;
+    let clones = clone::resting(view, volume, None, MAX_CLONES_LISTED)?;
     Ok(Usage {
         live: VolumeUse {
             bytes: head.bytes,

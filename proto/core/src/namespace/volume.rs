@@ -78,7 +78,7 @@ pub(crate) fn set_quota(
 ) -> Result<Outcome, Fail> {
     let head = records::head(out, volume)?;
     if (max_bytes, max_inodes) != (0, 0)
-        && let Some(dir) = lease::first_alone(out, volume)?
+        && let Some(dir) = lease::first_write_leased(out, volume)?
     {
         return Err(Refusal::Leased { volume, dir }.into());
     }

@@ -22,7 +22,7 @@ const CLIENTS_END: u64 = 1 << 40;
 /// The exclusive upper bound of view ids, which have 24 bits.
 const VIEWS_END: u32 = 1 << 24;
 
-/// Applies one command to the cluster group's records. On error, the caller must discard any changes in `out`.
+/// Applies one command to the system group's records. On error, the caller must discard any changes in `out`.
 pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand) -> Result<SiteOutcome, Fail> {
     let head = match (records::head(out)?, command) {
         (Some(head), SiteCommand::Init { site, first, .. }) => return init_again(out, &head, *site, first),

@@ -10,7 +10,7 @@ use crate::broken::{self, Variant};
 use crate::ids::{PgEpoch, PgId, ReplicaId};
 use crate::refusal::Refusal;
 
-/// The state of the lease that a chunk server holds from the cluster group's leader.
+/// The state of the lease that a chunk server holds from the system group's leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseState {
     /// Whether the lease is still valid.

@@ -1,4 +1,4 @@
-//! The state of the cluster group: nodes, metadata groups, volumes, spaces, placement groups and client ids.
+//! The state of the system group: nodes, metadata groups, volumes, spaces, placement groups and client ids.
 
 mod apply;
 mod clone;
@@ -21,7 +21,7 @@ use crate::namespace::clone::Origin;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 
-/// A command that changes the cluster group's state.
+/// A command that changes the system group's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SiteCommand {
     /// Initialises a cluster: its id, its first node, its groups (all on that node) and the root volume (not yet

@@ -1,4 +1,4 @@
-//! The cluster group's records, and the cluster map built from them.
+//! The system group's records, and the cluster map built from them.
 
 use std::ops::ControlFlow;
 

@@ -2,7 +2,7 @@
 
 use weft_core::entry::Command;
 use weft_core::ids::Ino;
-use weft_core::limits::{BLOCK, MAX_CHUNK, MAX_CUT_NOW, MAX_EXTENT, STEP_RECORDS};
+use weft_core::limits::{BLOCK, MAX_CHUNK, MAX_EXTENT, MAX_TRUNCATE_EXTENTS, STEP_RECORDS};
 use weft_core::machine;
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::namespace::op::{AllocateMode, Op, SetAttr};
@@ -82,10 +82,10 @@ fn growth_past_a_pending_truncation_waits_for_it() {
 fn truncating_few_extents_needs_no_background_step() {
     let mut group = Group::new();
     let ino = group.create("a").ino;
-    group.scatter(ino, 0, MAX_CUT_NOW as u64, 10);
+    group.scatter(ino, 0, MAX_TRUNCATE_EXTENTS as u64, 10);
     assert!(group.ask(truncate(ino, 0)).is_ok());
     assert_eq!(machine::pending(&group.records, 10).expect("in-memory store").cuts, vec![]);
-    group.scatter(ino, 0, MAX_CUT_NOW as u64, 10);
+    group.scatter(ino, 0, MAX_TRUNCATE_EXTENTS as u64, 10);
     assert!(group.ask(truncate(ino, 5)).is_ok());
     assert_eq!(machine::pending(&group.records, 10).expect("in-memory store").cuts, vec![]);
     assert_eq!(group.map(ino).len(), 1);

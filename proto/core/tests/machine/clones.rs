@@ -3,7 +3,7 @@
 
 use weft_core::entry::{Command, Cred};
 use weft_core::ids::{ClientId, Epoch, Ino, VolumeId};
-use weft_core::limits::{MAX_CHANGES, MAX_CLONED};
+use weft_core::limits::{MAX_CHANGES, MAX_CLONE_DEPTH};
 use weft_core::machine::{self, Applied, ChunkState};
 use weft_core::namespace::audit::Audit;
 use weft_core::namespace::clone::{self, Origin};
@@ -231,17 +231,17 @@ fn clone_depth_is_limited() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     assert!(group.ask(commit(file, vec![piece(0, chunk(CLIENT, 0), 100)])).is_ok());
-    for depth in 1..=MAX_CLONED as u64 {
+    for depth in 1..=MAX_CLONE_DEPTH as u64 {
         let (last, next) = (VolumeId(depth), VolumeId(depth + 1));
         let taken = take(&mut group, last, &depth.to_string());
         assert_eq!(clone_of(&mut group, last, &taken, next).reply, Ok(Outcome::Done), "{depth}");
         assert!(on(&mut group, next, commit(file, vec![piece(depth * 100, chunk(CLIENT, depth), 100)])).reply.is_ok());
     }
     assert_consistent(&group);
-    let last = VolumeId(MAX_CLONED as u64 + 1);
+    let last = VolumeId(MAX_CLONE_DEPTH as u64 + 1);
     let map = Query::Map { ino: file, offset: 0, limit: 100 };
     let Ok(Answer::Map { extents, .. }) = ask(&group, last, map.clone()) else { panic!("no map") };
-    assert_eq!(extents.len(), MAX_CLONED + 1, "one extent from each layer");
+    assert_eq!(extents.len(), MAX_CLONE_DEPTH + 1, "one extent from each layer");
     let taken = take(&mut group, last, "last");
     let deeper = clone_of(&mut group, last, &taken, VolumeId(99)).reply;
     assert!(matches!(deeper, Err(Refusal::Invalid { .. })), "{deeper:?}");

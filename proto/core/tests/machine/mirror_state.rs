@@ -326,7 +326,7 @@ fn delayed_holds_and_releases_keep_the_mirrors_base() {
 
 /// The consistency checksum of all changes since the published snapshot; 0 if they are consistent.
 fn weight(group: &Group) -> u64 {
-    let weighed = check::weigh(&group.records, VOLUME, 4711, &Bytes::new()).expect("in-memory store");
+    let weighed = check::consistency_sum(&group.records, VOLUME, 4711, &Bytes::new()).expect("in-memory store");
     let (sum, more) = weighed.expect("the volume exists");
     assert_eq!(more, None);
     sum

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use weft_core::entry::{Caller, Command, Cred, Entry};
 use weft_core::ids::{ClientId, Ino, Seq};
-use weft_core::limits::{MAX_CUT_NOW, MAX_LEASES_AT_ONCE, MAX_SHARED, MAX_SHARERS};
+use weft_core::limits::{MAX_LEASES_AT_ONCE, MAX_READ_LEASE_HOLDERS, MAX_READ_LEASES, MAX_TRUNCATE_EXTENTS};
 use weft_core::machine;
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::Kind;
@@ -314,18 +314,18 @@ fn holders_per_directory_and_leases_per_session_are_limited() {
         [dir, Ino::ROOT],
         "only directories are leased"
     );
-    for nth in 1..=MAX_SHARERS as u64 {
+    for nth in 1..=MAX_READ_LEASE_HOLDERS as u64 {
         let client = ClientId(1000 + nth);
         group.open(client);
         let mut other = Reader { client, seq: 0, cache: ReadCache::new(VOLUME, SPACE) };
-        assert_eq!(other.share(&mut group, &[dir]).len(), usize::from(nth < MAX_SHARERS as u64));
+        assert_eq!(other.share(&mut group, &[dir]).len(), usize::from(nth < MAX_READ_LEASE_HOLDERS as u64));
     }
     let mut dirs = vec![below];
-    for nth in 0..MAX_SHARED {
+    for nth in 0..MAX_READ_LEASES {
         dirs.push(made(reader.once(&mut group, &mkdir(below, &format!("{nth}")))));
     }
     let shared: usize = dirs.chunks(MAX_LEASES_AT_ONCE).map(|some| reader.share(&mut group, some).len()).sum();
-    assert_eq!(shared + 2, MAX_SHARED as usize);
+    assert_eq!(shared + 2, MAX_READ_LEASES as usize);
     let many = Op::Share { dirs: vec![dir; MAX_LEASES_AT_ONCE + 1] };
     assert!(matches!(reader.once(&mut group, &many), Err(Refusal::TooLarge { .. })));
     group.own(Command::EndSession { client: CLIENT, space: SPACE });
@@ -335,7 +335,7 @@ fn holders_per_directory_and_leases_per_session_are_limited() {
 fn visible_background_steps_recall_read_leases() {
     let (mut group, mut readers, [dir, file, _]) = shared();
     group.seq = readers[0].seq;
-    group.scatter(file, 0, 2 * MAX_CUT_NOW as u64, 2);
+    group.scatter(file, 0, 2 * MAX_TRUNCATE_EXTENTS as u64, 2);
     let cut = Op::Truncate { ino: file, size: 10, set: SetAttr::default(), opened: true };
     assert!(group.ask(cut).is_ok());
     readers[1].share(&mut group, &[dir]);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use weft_core::entry::{Command, Cred};
 use weft_core::ids::{ClientId, Epoch, Ino, SpaceId, VolumeId};
-use weft_core::limits::COUNTED_AT_ONCE;
+use weft_core::limits::ORPHAN_COUNT_BATCH;
 use weft_core::machine::{self, Applied, ChunkState};
 use weft_core::namespace::audit::Audit;
 use weft_core::namespace::op::{Op, RenameMode, SetAttr};
@@ -168,7 +168,7 @@ fn unlinked_open_files_are_excluded_from_the_first_snapshot() {
         |group: &mut Group, text| assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name(text) }).is_ok());
     write(&mut group, "first");
     write(&mut group, "kept");
-    let open: Vec<Ino> = (0..2 * COUNTED_AT_ONCE)
+    let open: Vec<Ino> = (0..2 * ORPHAN_COUNT_BATCH)
         .map(|_| {
             let ino = write(&mut group, "open");
             unlink(&mut group, "open");

@@ -42,10 +42,7 @@ fn session_cannot_access_another_space() {
     let late = Command::OpenSession { client: CLIENT, space: SpaceId(3) };
     assert!(matches!(group.own(late).reply, Err(Refusal::NotServed { .. })));
     let site = Command::Site(SiteCommand::ClientIds { count: 1 });
-    assert!(
-        matches!(group.own(site.clone()).reply, Err(Refusal::NotServed { .. })),
-        "group 1 is not the cluster group"
-    );
+    assert!(matches!(group.own(site.clone()).reply, Err(Refusal::NotServed { .. })), "group 1 is not the system group");
     let entry = weft_core::entry::Entry { time: Default::default(), caller: None, command: site };
     let reply = machine::apply(&group.records, GroupId::SYSTEM, &entry).expect("in-memory store").reply;
     assert!(matches!(reply, Err(Refusal::NotServed { .. })), "the cluster is not initialised: {reply:?}");

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use weft_core::codec;
 use weft_core::entry::{Caller, Command, Cred};
 use weft_core::ids::{ChunkId, ClientId, Ino, PgId, Seq};
-use weft_core::limits::{MAX_HELD, MAX_LEASES};
+use weft_core::limits::{MAX_LEASES, MAX_WRITE_BACK_OPS};
 use weft_core::machine;
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::{Attr, Extent, ExtentBody};
@@ -335,11 +335,12 @@ fn inode_numbers_must_be_reserved_and_unused() {
 fn write_back_batch_is_bounded() {
     let (mut group, mut local, dir) = leased(4096);
     let item = held(&mut local, dir, 5_000, &create(dir, "a")).1;
-    let many = vec![item; MAX_HELD + 1];
+    let many = vec![item; MAX_WRITE_BACK_OPS + 1];
     assert!(matches!(group.ask(Op::Held { items: many, give_up: Vec::new() }), Err(Refusal::TooLarge { .. })));
     // If a batch changes too many records, its last mutations fail and the group stays consistent.
-    let items: Vec<Held> =
-        (0..MAX_HELD).map(|at| held(&mut local, dir, 5_000, &mkdir(dir, &format!("directory {at}"))).1).collect();
+    let items: Vec<Held> = (0..MAX_WRITE_BACK_OPS)
+        .map(|at| held(&mut local, dir, 5_000, &mkdir(dir, &format!("directory {at}"))).1)
+        .collect();
     let Ok(Outcome::Held { refused }) = group.ask(Op::Held { items, give_up: Vec::new() }) else { panic!("made") };
     assert!(refused.iter().all(|(_, refusal)| matches!(refusal, Refusal::TooLarge { .. })), "{refused:?}");
     assert_eq!(machine::recount(&group.records), Ok(Vec::new()));

@@ -165,7 +165,7 @@ impl Destination {
     fn weight(&self) -> u64 {
         let (mut sum, mut next) = (0u64, Some(Bytes::new()));
         while let Some(after) = next {
-            let weighed = check::weigh(&self.records, VOLUME, self.clock, &after).expect("in-memory store");
+            let weighed = check::consistency_sum(&self.records, VOLUME, self.clock, &after).expect("in-memory store");
             let (some, more) = weighed.expect("the volume exists");
             (sum, next) = (sum.wrapping_add(some), more);
         }

@@ -5,7 +5,7 @@ use weft_core::ids::{ClientId, Epoch, GroupId, VolumeId};
 use weft_core::limits::{MAX_MAP, MAX_READDIR, MAX_SNAPSHOTS_LISTED};
 use weft_core::name::{Name, XattrName};
 use weft_core::namespace::inode::{Attr, Dirent, Extent};
-use weft_core::namespace::lock::Obstacle;
+use weft_core::namespace::lock::LockConflict;
 use weft_core::namespace::query::{Answer, Found, ListedEntry, Query};
 use weft_core::refusal::Refusal;
 
@@ -227,7 +227,7 @@ fn parse_answer(wire: pb::QueryReply) -> Result<Answer, Refusal> {
         WireAnswer::OnlyIn(pb::OnlyIn { bytes, next }) => Answer::OnlyIn { bytes, next },
         WireAnswer::Obstacle(pb::Obstacle { client, lock }) => {
             let lock = lock.map(parse_lock).transpose()?;
-            Answer::Obstacle(lock.map(|lock| Obstacle { client: ClientId(client), lock }))
+            Answer::Obstacle(lock.map(|lock| LockConflict { client: ClientId(client), lock }))
         }
         WireAnswer::Done(pb::Done {}) => Answer::Done,
         WireAnswer::Snapshots(pb::Snapshots { snapshots, end }) => {

@@ -10,7 +10,7 @@ use weft_core::limits::{MAX_CHUNK, MAX_COMMIT_EXTENTS, MAX_FILE, MAX_MAP, MAX_RE
 use weft_core::name::{Name, XattrName};
 use weft_core::namespace::atime::Access;
 use weft_core::namespace::inode::{Attr, Digest, Dirent, Extension, Extent, ExtentBody, Kind, SlotRef};
-use weft_core::namespace::lock::{Lock, LockKind, LockSet, Obstacle};
+use weft_core::namespace::lock::{Lock, LockConflict, LockKind, LockSet};
 use weft_core::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, SetTime, XattrMode};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Found, ListedEntry, Query, VolumeUse};
@@ -343,7 +343,7 @@ fn answer() -> impl Strategy<Value = Answer> {
         (changes(), blob()).prop_map(|(changes, next)| Answer::Changes { changes, next }),
         Just(Answer::Done),
         option::of((any::<u64>(), lock_value())).prop_map(|found| Answer::Obstacle(
-            found.map(|(client, lock)| Obstacle { client: ClientId(client), lock })
+            found.map(|(client, lock)| LockConflict { client: ClientId(client), lock })
         )),
     ]
 }

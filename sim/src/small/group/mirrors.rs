@@ -15,7 +15,7 @@ use rand::{Rng, SeedableRng};
 use weft_core::entry::{Command, Cred, Entry};
 use weft_core::ids::{ChunkId, ClientId, Epoch, Ino, SiteId, SpaceId};
 use weft_core::machine;
-use weft_core::mirror::step::{Standing, standing};
+use weft_core::mirror::step::{SourceStatus, source_status};
 use weft_core::mirror::{
     self, Follower, MirrorOp, MirrorStep, PREFIX, Place, Point, Tally as Took, Target, Terms, Transfer,
 };
@@ -253,8 +253,8 @@ impl World<'_> {
         let known = if target.known.is_empty() { slice::from_ref(&target.base) } else { &target.known[..] };
         let have: Vec<u64> = known.iter().map(|point| point.id).filter(|id| *id != 0).collect();
         let found =
-            standing(&self.sides[from].records, VOLUME, target.token, &have).map_err(|error| damaged(&error))?;
-        let Standing { base, mut latest, quiet, .. } = found.map_err(unexpected)?;
+            source_status(&self.sides[from].records, VOLUME, target.token, &have).map_err(|error| damaged(&error))?;
+        let SourceStatus { base, mut latest, quiet, .. } = found.map_err(unexpected)?;
         if base.is_none() && !have.is_empty() {
             return Err(broken(BASE_RETAINED, format!("none of {have:?} is at the source")));
         }

@@ -27,7 +27,7 @@ use rand::{Rng, SeedableRng};
 use weft_core::codec;
 use weft_core::entry::{Command, Cred, Entry};
 use weft_core::ids::{ChunkId, ClientId, Epoch, Ino, SpaceId, VolumeId};
-use weft_core::limits::{MAX_CHANGES, MAX_KEPT, STEP_RECORDS};
+use weft_core::limits::{MAX_CHANGES, MAX_SNAPSHOT_RECORDS, STEP_RECORDS};
 use weft_core::machine::{self, ChunkState};
 use weft_core::name::Name;
 use weft_core::namespace::op::Op;
@@ -484,7 +484,7 @@ impl World<'_> {
         self.tally.fold(&fingerprint.to_be_bytes());
         write(&mut self.truth, changes);
         self.log.push(Logged { bytes, fingerprint });
-        if count > MAX_CHANGES + MAX_KEPT {
+        if count > MAX_CHANGES + MAX_SNAPSHOT_RECORDS {
             return Err(broken("an entry changes a bounded number of records", format!("{count} by {entry:?}")));
         }
         self.obeys_quota(&before)?;

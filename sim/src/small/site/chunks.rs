@@ -58,7 +58,7 @@ impl World<'_> {
                 .filter(|member| member.state.is_live() && member.replica != process.replica)
                 .map(|member| member.replica)
                 .collect();
-            if 1 + live.len() < site::fewest(found.factor) {
+            if 1 + live.len() < site::min_write_copies(found.factor) {
                 self.tally.count("too_few");
                 self.puts.remove(&chunk);
                 return;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId};
 use weft_core::site::SiteMap;
-use weft_node::site::beats::Beat;
+use weft_node::site::failure_detector::Heartbeat;
 
 /// A process, and its boot count at the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(super) enum Event {
     /// A process sends a heartbeat.
     Beat(usize),
     /// A heartbeat reaches a process that may be the leader.
-    BeatAt { from: ProcessRef, to: usize, sent: Instant, beat: Beat },
+    BeatAt { from: ProcessRef, to: usize, sent: Instant, beat: Heartbeat },
     /// That leader's quorum check completes, successfully or not.
     Confirmed { from: ProcessRef, by: ProcessRef, sent: Instant },
     /// The heartbeat's reply arrives.

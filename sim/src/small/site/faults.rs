@@ -99,7 +99,7 @@ impl World<'_> {
         let Some(leader) = self.leader.filter(|leader| self.reachable(*leader)) else { return };
         let leading = &mut self.processes[leader];
         let (now, map) = (leading.clock(self.now), leading.map.clone());
-        if leading.leads == Some(self.term) && leading.beats.condemn(now, &map, &command) {
+        if leading.leads == Some(self.term) && leading.detector.try_evict(now, &map, &command) {
             self.tally.count("removals");
             self.order(command);
         }
@@ -135,7 +135,7 @@ impl World<'_> {
         }
     }
 
-    /// Whether the cluster survives losing this process: the cluster group needs remaining members.
+    /// Whether the cluster survives losing this process: the system group needs remaining members.
     pub(super) fn others_stay(&self, at: usize) -> bool {
         let stays = |process: &&Process| {
             !process.wiped && process.addr != self.processes[at].addr && knows(&self.map, process.replica)

@@ -114,7 +114,7 @@ impl World<'_> {
             }
             if members.clone().any(|member| member.state.is_live() && self.is_full(member.replica)) {
                 let open = serving.filter(|member| current(member.replica) && !self.is_full(member.replica)).count();
-                if open >= site::fewest(pg.factor) {
+                if open >= site::min_write_copies(pg.factor) {
                     return Err(broken("a full disk blocks no group that has enough other members", format!("{pg:?}")));
                 }
                 self.tally.count("full_groups");
@@ -122,7 +122,7 @@ impl World<'_> {
             }
             let gone = members.clone().any(|member| !current(member.replica) && member.state.is_live());
             let live = members.filter(|member| member.state.is_live()).count();
-            if gone || live < site::fewest(pg.factor) {
+            if gone || live < site::min_write_copies(pg.factor) {
                 self.tally.count("short_groups");
                 continue;
             }

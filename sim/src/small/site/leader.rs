@@ -1,4 +1,4 @@
-//! The leader of the cluster group: elections, proposals and their application.
+//! The leader of the system group: elections, proposals and their application.
 
 use super::*;
 
@@ -65,7 +65,7 @@ impl World<'_> {
                 _ => process.duty = None,
             }
         }
-        process.beats.look(now, process.leads);
+        process.detector.tick(now, process.leads);
         if process.leads.is_none() {
             return;
         }
@@ -91,13 +91,13 @@ impl World<'_> {
         };
         let mut command = None;
         while let Some(next) = duty.commands.pop_front() {
-            if process.beats.condemn(now, &duty.map, &next) {
+            if process.detector.try_evict(now, &duty.map, &next) {
                 command = Some(next);
                 break;
             }
             self.tally.count("not_yet");
         }
-        if command.is_none() && process.beats.is_unsettled() {
+        if command.is_none() && process.detector.is_unsettled() {
             command = Some(SiteCommand::NodeStatus { changes: Vec::new() });
         }
         let Some(command) = command else {
@@ -129,7 +129,7 @@ impl World<'_> {
                 if waits.is_some_and(|(of, limit)| of == id && limit > self.now) {
                     match outcome {
                         Some(_) => {
-                            process.beats.settle();
+                            process.detector.settle();
                             self.go_on(who.process);
                         }
                         None => process.duty = None,
@@ -165,8 +165,8 @@ impl World<'_> {
         let leading = &self.processes[leader];
         let there =
             leading.map.nodes.iter().find(|node| node.addr == join.addr && node.incarnation != join.incarnation);
-        let heard = |there: &site::Node| leading.beats.heard(leading.clock(self.now), there.replica());
-        let free = there.is_none_or(|there| matches!(heard(there), Heard::Silent(_)));
+        let heard = |there: &site::Node| leading.detector.heard(leading.clock(self.now), there.replica());
+        let free = there.is_none_or(|there| matches!(heard(there), Liveness::Silent(_)));
         if free {
             self.tally.count("joins");
             self.next += 1;
@@ -175,7 +175,7 @@ impl World<'_> {
         }
     }
 
-    /// Applies a command to the cluster group. Returns `None` if it failed.
+    /// Applies a command to the system group. Returns `None` if it failed.
     pub(super) fn apply(&mut self, command: &SiteCommand) -> Result<Option<SiteOutcome>, Violation> {
         let time = Timestamp::from_nanos(self.now * 1_000_000);
         let entry = Entry { time, caller: None, command: Command::Site(command.clone()) };

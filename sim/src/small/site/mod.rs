@@ -26,10 +26,10 @@ use weft_core::entry::{Command, Entry};
 use weft_core::ids::{GroupId, Incarnation, NodeId, PgEpoch, PgId, ReplicaId, SiteId};
 use weft_core::machine;
 use weft_core::namespace::outcome::Outcome;
-use weft_core::site::plan::{Seen, plan};
+use weft_core::site::plan::{self, plan};
 use weft_core::site::{self, MemberState, NodeJoin, NodeStatus, Pg, SiteCommand, SiteMap, SiteOutcome};
 use weft_core::time::Timestamp;
-use weft_node::site::beats::Heard;
+use weft_node::site::failure_detector::Liveness;
 
 use self::event::{Event, ProcessRef};
 use self::process::{Duty, LEASE, Process, Progress};
@@ -86,7 +86,7 @@ struct World<'a> {
     base: Instant,
     events: BTreeMap<(u64, u64), Event>,
     next: u64,
-    /// The committed records of the cluster group.
+    /// The committed records of the system group.
     records: Records,
     map: Rc<SiteMap>,
     /// Recent maps, which processes and clients may still hold.
@@ -264,7 +264,7 @@ impl World<'_> {
                 if !reachable || by.leads.is_none() || !knows(&by.map, replica) {
                     return Ok(());
                 }
-                by.beats.note(by.clock(self.now), replica, beat);
+                by.detector.note(by.clock(self.now), replica, beat);
                 let (by, delay) = (self.who(to), self.delay());
                 self.at(delay, Event::Confirmed { from, by, sent });
             }
@@ -272,7 +272,7 @@ impl World<'_> {
                 if !self.is(by) || !self.reachable(by.process) || self.leader != Some(by.process) {
                     return Ok(());
                 }
-                let lease = self.processes[by.process].beats.may_grant(self.replica(from));
+                let lease = self.processes[by.process].detector.may_grant(self.replica(from));
                 let map = self.map.clone();
                 self.processes[by.process].offer(&map);
                 let delay = self.delay();
@@ -416,8 +416,8 @@ fn knows(map: &SiteMap, replica: ReplicaId) -> bool {
 }
 
 /// The planner's input from the leader's failure detector.
-fn seen(leader: &Process, map: &SiteMap, now: Instant) -> Seen {
-    let presence = |replica: ReplicaId| leader.beats.heard(now, replica).presence();
+fn seen(leader: &Process, map: &SiteMap, now: Instant) -> plan::Liveness {
+    let presence = |replica: ReplicaId| leader.detector.heard(now, replica).presence();
     let nodes = map.nodes.iter().map(|node| (node.id, presence(node.replica()))).collect();
-    Seen { nodes, repair_after_ms: REPAIR_AFTER }
+    plan::Liveness { nodes, repair_after_ms: REPAIR_AFTER }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId, ReplicaId};
 use weft_core::refusal::Refusal;
-use weft_core::site::right::{Deed, Held, may_acknowledge};
+use weft_core::site::fencing::{ChunkOp, LeaseState, may_acknowledge};
 use weft_core::site::{MemberState, Pg, SiteCommand, SiteMap};
-use weft_node::site::beats::{Beat, Beats};
+use weft_node::site::failure_detector::{FailureDetector, Heartbeat};
 
 pub(super) const LEASE: Duration = Duration::from_millis(3000);
 
@@ -23,7 +23,7 @@ pub(super) struct Progress {
     pub(super) busy_until: u64,
 }
 
-/// The commands that the cluster group's leader is about to propose.
+/// The commands that the system group's leader is about to propose.
 pub(super) struct Duty {
     pub(super) map: Rc<SiteMap>,
     pub(super) commands: VecDeque<SiteCommand>,
@@ -56,7 +56,7 @@ pub(super) struct Process {
     lease: (Option<Instant>, u64),
     pub(super) store: BTreeMap<PgId, BTreeSet<u64>>,
     pub(super) catch_up: BTreeMap<PgId, Progress>,
-    pub(super) beats: Beats,
+    pub(super) detector: FailureDetector,
     /// The term in which it considers itself the leader.
     pub(super) leads: Option<u64>,
     pub(super) duty: Option<Duty>,
@@ -81,7 +81,7 @@ impl Process {
             lease: (None, 0),
             store: BTreeMap::new(),
             catch_up: BTreeMap::new(),
-            beats: Beats::new(LEASE, base),
+            detector: FailureDetector::new(LEASE, base),
             leads: None,
             duty: None,
         }
@@ -99,7 +99,7 @@ impl Process {
         self.map = map;
         self.lease = (None, 0);
         self.catch_up.clear();
-        self.beats = Beats::new(LEASE, self.clock(now));
+        self.detector = FailureDetector::new(LEASE, self.clock(now));
         self.leads = None;
         self.duty = None;
     }
@@ -121,8 +121,8 @@ impl Process {
 
     pub(super) fn may_acknowledge(&self, now: u64, pg: PgId, epoch: PgEpoch) -> Result<&Pg, Refusal> {
         let runs = self.lease.0.is_some_and(|until| until > self.clock(now));
-        let held = Held { runs, map_version: self.lease.1 };
-        may_acknowledge(&self.map, self.replica, held, pg, epoch, Deed::Store)
+        let held = LeaseState { runs, map_version: self.lease.1 };
+        may_acknowledge(&self.map, self.replica, held, pg, epoch, ChunkOp::Store)
     }
 
     /// Its state in `pg`.
@@ -136,19 +136,19 @@ impl Process {
         self.cramped_since = if full || little { self.cramped_since.or(Some(now)) } else { None };
     }
 
-    pub(super) fn beat(&self, now: u64) -> Beat {
+    pub(super) fn beat(&self, now: u64) -> Heartbeat {
         let caught_up = |pg: &Pg| self.catch_up.get(&pg.id).is_some_and(|p| p.complete && p.epoch == pg.epoch);
         let done = |pg: &&Pg| match self.state(pg) {
             Some(MemberState::Behind) => caught_up(pg),
             state => state == Some(MemberState::Leaving),
         };
-        Beat {
+        Heartbeat {
             addr: self.addr.clone(),
             full: self.full,
             cramped_ms: self.cramped_since.map_or(0, |since| (now - since).max(1)),
             complete: self.map.pgs.iter().filter(done).map(|pg| (pg.id, pg.epoch)).collect(),
             adopted: self.map.version,
-            ..Beat::default()
+            ..Heartbeat::default()
         }
     }
 

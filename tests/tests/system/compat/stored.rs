@@ -13,7 +13,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use weft_client::fsck::{FsckOptions, Verdict};
 use weft_client::{
-    Blocker, Client, ClientParts, ConnectOptions, Cred, Credential, Error, FeatureLevel, Ino, Name, NodeId, Refusal,
+    Blocker, Client, ClientEnv, ConnectOptions, Cred, Credential, Error, FeatureLevel, Ino, Name, NodeId, Refusal,
     Timestamp, XattrName,
 };
 use weft_core::entry::Command;
@@ -22,7 +22,7 @@ use weft_core::machine;
 use weft_core::namespace::op::{Held, Op};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::Query;
-use weft_node::identity::{FORMAT, FolderLock};
+use weft_node::identity::{DataDirLock, FORMAT};
 use weft_node::node::Node;
 use weft_node::parts::{Clock, DatagramSocket, Datagrams};
 use weft_node::real::{self, Udp};
@@ -53,7 +53,7 @@ impl Clock for World {
     }
 }
 
-impl weft_client::parts::Clock for World {
+impl weft_client::env::Clock for World {
     fn now(&self) -> Timestamp {
         Clock::now(self)
     }
@@ -92,7 +92,7 @@ struct Stored {
 
 struct Running {
     node: Node,
-    _lock: FolderLock,
+    _lock: DataDirLock,
 }
 
 impl Stored {
@@ -125,7 +125,7 @@ impl Stored {
         let dial = Arc::new(SecureDial::new(self.world.clone(), trust));
         let mut options = ConnectOptions::new([stored_addr(n)]);
         options.deadline = PATIENCE;
-        Client::connect(options, ClientParts { dial, clock: self.world.clone(), ..ClientParts::real() }).await.unwrap()
+        Client::connect(options, ClientEnv { dial, clock: self.world.clone(), ..ClientEnv::real() }).await.unwrap()
     }
 
     fn formats(&self) -> Vec<u32> {

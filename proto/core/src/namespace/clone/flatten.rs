@@ -14,7 +14,7 @@ use super::Origin;
 use crate::codec::{self, Head};
 use crate::ids::{Ino, VolumeId};
 use crate::keys;
-use crate::limits::{COMPACT_FROM, SETTLED_AT_ONCE, STEP_RECORDS};
+use crate::limits::{COMPACT_FROM, FLATTEN_STEP_RECORDS, STEP_RECORDS};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Extent, ExtentBody, Inode};
 use crate::namespace::layers::Layers;
@@ -134,7 +134,7 @@ fn select_batch(
 ) -> Result<CopyBatch, Fail> {
     let (mut copies, mut small) = (Vec::new(), BTreeSet::new());
     let Some(below) = Layers::now(view, volume, head)?.inherited() else { return Ok((copies, small, None)) };
-    let (found, next) = below.read_range(from, end, (SETTLED_AT_ONCE / below.count()).max(1))?;
+    let (found, next) = below.read_range(from, end, (FLATTEN_STEP_RECORDS / below.count()).max(1))?;
     let mut last: Option<(Ino, Option<Inode>)> = None;
     for (key, value) in found {
         let Some(value) = value else { continue };

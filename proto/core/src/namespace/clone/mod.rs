@@ -19,7 +19,7 @@ pub(crate) use self::flatten::{begin, step};
 use crate::codec::{self, Head};
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
-use crate::limits::MAX_CLONED;
+use crate::limits::MAX_CLONE_DEPTH;
 use crate::namespace::fail::Fail;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
@@ -56,8 +56,8 @@ pub(crate) fn make(out: &mut Overlay<'_>, volume: VolumeId, from: &Origin) -> Re
     let named = records::head(out, from.volume)?;
     let (holder, below) = holder(out, from.volume, from.epoch)?;
     let snapshot = snapshot::of_epoch(out, holder, from.epoch)?;
-    if line(out, holder)?.len() > MAX_CLONED {
-        let why = format!("volume {holder} is a clone of a clone, {MAX_CLONED} deep: settle one of them first");
+    if line(out, holder)?.len() > MAX_CLONE_DEPTH {
+        let why = format!("volume {holder} is a clone of a clone, {MAX_CLONE_DEPTH} deep: settle one of them first");
         return Err(Refusal::Invalid { why }.into());
     }
     let origin = Origin { volume: holder, epoch: snapshot.epoch };

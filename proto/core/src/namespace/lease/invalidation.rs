@@ -132,7 +132,7 @@ pub fn announce(
     }
     let (mut leases, mut told) = (Vec::new(), Vec::new());
     loop {
-        let reply = machine::apply(&Beside { view, told: &told }, group, entry)?.reply;
+        let reply = machine::apply(&WithoutReadLeases { view, told: &told }, group, entry)?.reply;
         let Err(Refusal::Leased { volume, dir }) = reply else {
             let notice = Notice::of(op, &reply).filter(|_| !told.is_empty());
             return Ok(notice.map(|notice| Announcement { notice, leases }));
@@ -161,12 +161,12 @@ pub fn may_watch(view: &dyn View, volume: VolumeId, space: SpaceId) -> Result<bo
 
 /// A view that hides the read leases of some clients. Only point lookups are filtered, so it does not suit operations
 /// that scan leases.
-pub(crate) struct Beside<'a> {
+pub(crate) struct WithoutReadLeases<'a> {
     pub(crate) view: &'a dyn View,
     pub(crate) told: &'a [ClientId],
 }
 
-impl View for Beside<'_> {
+impl View for WithoutReadLeases<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         let found = self.view.get(key)?;
         let Some(record) = found.as_ref().filter(|_| keys::is_lease(key)) else { return Ok(found) };

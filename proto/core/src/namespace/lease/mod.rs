@@ -25,23 +25,23 @@ mod write_back;
 use bytes::Bytes;
 
 pub use self::deprecated::*;
-pub(crate) use self::invalidation::Beside;
+pub(crate) use self::invalidation::WithoutReadLeases;
 pub use self::invalidation::{Announcement, Notice, NoticeId, announce, may_watch};
 pub use self::read_cache::{PendingMutation, PendingQuery, ReadCache};
-pub(crate) use self::table::{add_holder, first_alone, first_of_all, holding, remove_holder, writes};
+pub(crate) use self::table::{add_holder, first_leased, first_write_leased, holding, remove_holder, writes};
 pub use self::table::{conflicting_leases, has, lease_list, leases_in, leases_on, revocation_count, write_leases};
 pub use self::write_back::{LocalResult, Route, WriteBackCache};
 use crate::codec::{Head, Holding, Lease};
 use crate::entry::Cred;
 use crate::ids::{ClientId, Epoch, Ino, SpaceId, VolumeId};
 use crate::keys;
-use crate::limits::{MAX_CHANGES, MAX_CUT_NOW};
+use crate::limits::{MAX_CHANGES, MAX_TRUNCATE_EXTENTS};
 use crate::namespace::fail::Fail;
 use crate::namespace::footprint::WriteLeaseRule;
 use crate::namespace::inode::{Attr, Inode, Kind};
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
-use crate::namespace::tx::{HeldTx, Tx, within_quota};
+use crate::namespace::tx::{Tx, WriteBackTx, within_quota};
 use crate::namespace::{ops, records};
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
@@ -224,7 +224,7 @@ impl WriteBackContext<'_> {
             return Err(Refusal::Unsupported { what: "holding this change back".into() }.into());
         }
         let most = match &item.op {
-            Op::Truncate { .. } => MAX_USUAL_CHANGES + 3 * MAX_CUT_NOW,
+            Op::Truncate { .. } => MAX_USUAL_CHANGES + 3 * MAX_TRUNCATE_EXTENTS,
             _ => MAX_USUAL_CHANGES,
         };
         let mut tx = Tx {
@@ -236,7 +236,7 @@ impl WriteBackContext<'_> {
             client: Some(self.client),
             volume: self.volume,
             head: self.head.clone(),
-            held: Some(HeldTx { new_ino: item.new_ino, used: self.used }),
+            held: Some(WriteBackTx { new_ino: item.new_ino, used: self.used }),
             unlimited: false,
         };
         if tx.room() < most {

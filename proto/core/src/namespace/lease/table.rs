@@ -87,12 +87,12 @@ pub fn revocation_count(view: &dyn View, client: ClientId, space: SpaceId) -> Re
 
 /// The first directory in the volume with a write lease. Its holder may have acknowledged changes that the group has
 /// not seen.
-pub(crate) fn first_alone(view: &dyn View, volume: VolumeId) -> Result<Option<Ino>, ViewError> {
+pub(crate) fn first_write_leased(view: &dyn View, volume: VolumeId) -> Result<Option<Ino>, ViewError> {
     first(view, keys::write_leases(Some(volume)))
 }
 
 /// The first directory in the volume with a lease of either kind.
-pub(crate) fn first_of_all(view: &dyn View, volume: VolumeId) -> Result<Option<Ino>, ViewError> {
+pub(crate) fn first_leased(view: &dyn View, volume: VolumeId) -> Result<Option<Ino>, ViewError> {
     first(view, keys::leases_of(volume))
 }
 

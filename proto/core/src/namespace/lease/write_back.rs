@@ -10,7 +10,7 @@ use crate::codec::{self, Head};
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
 use crate::keys;
-use crate::limits::{MAX_HELD_WEIGHT, MAX_LEASES_AT_ONCE};
+use crate::limits::{MAX_LEASES_AT_ONCE, MAX_WRITE_BACK_RECORDS};
 use crate::name::XattrName;
 use crate::namespace::fail::Fail;
 use crate::namespace::footprint::WriteLeaseRule;
@@ -284,7 +284,7 @@ impl WriteBackCache {
         let new_ino = makes.then(|| self.numbers.first().map(|(from, _)| *from)).flatten();
         let item = Held { root, new_ino, time: now, cred: cred.clone(), op: op.clone() };
         // Assume the fullest possible batch, so that anything that fits here also fits when the group applies it.
-        let used = MAX_HELD_WEIGHT + MAX_LEASES_AT_ONCE + 1;
+        let used = MAX_WRITE_BACK_RECORDS + MAX_LEASES_AT_ONCE + 1;
         let here = WriteBackContext {
             view: &self.memory.records,
             volume: self.volume,
@@ -303,7 +303,7 @@ impl WriteBackCache {
             Err(Fail::View(_)) => return LocalResult::Elsewhere,
         };
         let weight = made.changes.len();
-        if weight > MAX_HELD_WEIGHT {
+        if weight > MAX_WRITE_BACK_RECORDS {
             return LocalResult::Elsewhere;
         }
         self.head = made.head;

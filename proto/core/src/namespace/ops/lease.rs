@@ -4,8 +4,8 @@ use crate::codec::Holder;
 use crate::ids::Ino;
 use crate::level::FeatureLevel;
 use crate::limits::{
-    MAX_HELD, MAX_LARGE_LEASED_ENTRIES, MAX_LEASE_NUMBERS, MAX_LEASED_ENTRIES, MAX_LEASES, MAX_LEASES_AT_ONCE,
-    MAX_SHARED, MAX_SHARERS,
+    MAX_LARGE_LEASED_ENTRIES, MAX_LEASE_NUMBERS, MAX_LEASED_ENTRIES, MAX_LEASES, MAX_LEASES_AT_ONCE,
+    MAX_READ_LEASE_HOLDERS, MAX_READ_LEASES, MAX_WRITE_BACK_OPS,
 };
 use crate::machine;
 use crate::namespace::fail::Fail;
@@ -71,8 +71,8 @@ pub(super) fn acquire_read(tx: &mut Tx<'_>, dirs: &[Ino]) -> Result<Outcome, Fai
         let on = lease::leases_on(&tx.out, tx.volume, dir)?;
         let own = on.iter().find(|lease| lease.client == client);
         if own.is_none_or(|own| !own.shared) {
-            let refused = own.is_none() && (on.iter().any(|lease| !lease.shared) || on.len() >= MAX_SHARERS);
-            if refused || lease::holding(&tx.out, client, space)?.shared >= MAX_SHARED {
+            let refused = own.is_none() && (on.iter().any(|lease| !lease.shared) || on.len() >= MAX_READ_LEASE_HOLDERS);
+            if refused || lease::holding(&tx.out, client, space)?.shared >= MAX_READ_LEASES {
                 continue;
             }
             lease::remove_holder(&mut tx.out, tx.volume, dir, client)?;
@@ -109,9 +109,11 @@ pub(super) fn apply_batch(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> R
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "held-back changes outside a session".into() }.into());
     };
-    if items.len() > MAX_HELD || give_up.len() > MAX_LEASES_AT_ONCE {
+    if items.len() > MAX_WRITE_BACK_OPS || give_up.len() > MAX_LEASES_AT_ONCE {
         let size = items.len().max(give_up.len()) as u64;
-        return Err(Refusal::TooLarge { what: "the list of changes".into(), size, limit: MAX_HELD as u64 }.into());
+        return Err(
+            Refusal::TooLarge { what: "the list of changes".into(), size, limit: MAX_WRITE_BACK_OPS as u64 }.into()
+        );
     }
     let mut refused = Vec::new();
     for (at, item) in items.iter().enumerate() {

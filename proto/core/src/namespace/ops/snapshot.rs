@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use crate::codec::{self, Head, Nameless};
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::keys;
-use crate::limits::{COUNTED_AT_ONCE, MAX_SNAPPED};
+use crate::limits::{MAX_SNAPSHOT_VOLUMES, ORPHAN_COUNT_BATCH};
 use crate::name::Name;
 use crate::namespace::clone;
 use crate::namespace::fail::Fail;
@@ -24,13 +24,13 @@ const TRUNCATION_RETRY_MS: u32 = 200;
 
 /// Writes a constant number of records per volume, regardless of its size.
 pub(super) fn take(tx: &mut Tx<'_>, name: &Name, id: u64, also: &[VolumeId]) -> Result<Outcome, Fail> {
-    if also.len() >= MAX_SNAPPED {
-        let (size, limit) = (also.len() as u64 + 1, MAX_SNAPPED as u64);
+    if also.len() >= MAX_SNAPSHOT_VOLUMES {
+        let (size, limit) = (also.len() as u64 + 1, MAX_SNAPSHOT_VOLUMES as u64);
         return Err(Refusal::TooLarge { what: "the list of volumes".into(), size, limit }.into());
     }
     let others: BTreeSet<VolumeId> = also.iter().copied().filter(|volume| *volume != tx.volume).collect();
     // Prepare all volumes before taking any snapshot, so that a partial attempt changes only the orphan totals.
-    let mut left = COUNTED_AT_ONCE;
+    let mut left = ORPHAN_COUNT_BATCH;
     for volume in others.iter().copied().chain([tx.volume]) {
         prepare(tx, volume, name, &mut left)?;
     }
@@ -42,7 +42,7 @@ pub(super) fn take(tx: &mut Tx<'_>, name: &Name, id: u64, also: &[VolumeId]) -> 
 
 /// Takes a snapshot of the transaction's volume only.
 pub(crate) fn take_one(tx: &mut Tx<'_>, name: &Name, id: u64) -> Result<Snapshot, Fail> {
-    let mut left = COUNTED_AT_ONCE;
+    let mut left = ORPHAN_COUNT_BATCH;
     prepare(tx, tx.volume, name, &mut left)?;
     add(tx, tx.volume, name, id)
 }
@@ -69,7 +69,7 @@ fn prepare(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, left: &mut usize) -> 
     let seen = tx.seen(volume)?;
     owner(&seen, volume, tx.cred)?;
     // The snapshot must include acknowledged write-backs, so recall the write leases first.
-    if let Some(dir) = lease::first_alone(&tx.out, volume)? {
+    if let Some(dir) = lease::first_write_leased(&tx.out, volume)? {
         return Err(Refusal::Leased { volume, dir }.into());
     }
     match named(&tx.out, volume, name) {

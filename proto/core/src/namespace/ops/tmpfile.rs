@@ -13,6 +13,6 @@ pub(super) fn tmpfile(tx: &mut Tx<'_>, parent: Ino, mode: u16) -> Result<Outcome
     let (ino, inode) = tx.new_inode(parent, &dir, Kind::File, mode)?;
     let inode = Inode { nlink: 0, ..inode };
     tx.put_inode(ino, &inode);
-    tx.lose_name(ino, &inode, false);
+    tx.make_orphan(ino, &inode, false);
     Ok(Outcome::Created { attr: tx.attr(ino, &inode), fresh: true })
 }

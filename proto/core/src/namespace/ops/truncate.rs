@@ -8,7 +8,7 @@ use crate::access::{self, WRITE};
 use crate::codec;
 use crate::ids::Ino;
 use crate::keys;
-use crate::limits::{MAX_CUT_NOW, MAX_FILE};
+use crate::limits::{MAX_FILE, MAX_TRUNCATE_EXTENTS};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Extent, Inode};
 use crate::namespace::map;
@@ -93,7 +93,7 @@ fn truncate_to(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, size: u64) -> Resul
 fn first_extents_after(tx: &Tx<'_>, ino: Ino, inode: &Inode, offset: u64) -> Result<(Vec<Extent>, bool), Fail> {
     let (mut some, mut more) = (Vec::new(), false);
     records::extents(&tx.out, tx.volume, ino, inode.generation, offset, |extent| {
-        if some.len() == MAX_CUT_NOW {
+        if some.len() == MAX_TRUNCATE_EXTENTS {
             more = true;
             return ControlFlow::Break(());
         }

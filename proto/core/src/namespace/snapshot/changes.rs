@@ -8,7 +8,7 @@ use super::{NONE, of_epoch, owner};
 use crate::entry::Cred;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::keys;
-use crate::limits::MAX_CHANGES_TOLD;
+use crate::limits::MAX_DIFF_MARKERS;
 use crate::name::Name;
 use crate::namespace::clone;
 use crate::namespace::fail::Fail;
@@ -89,7 +89,7 @@ pub(super) fn changes(
             return Err(Refusal::Invalid { why: "the older snapshot must be given first".into() }.into());
         }
     } else if start.is_empty()
-        && let Some(dir) = lease::first_alone(view, volume)?
+        && let Some(dir) = lease::first_write_leased(view, volume)?
     {
         // The diff must include acknowledged write-backs, so recall the write leases first.
         return Err(Refusal::Leased { volume, dir }.into());
@@ -194,7 +194,7 @@ pub(super) fn scan_markers(
     while start < end {
         let (mut over, mut next) = (None, Bytes::new());
         records::scan(view, (start, end.clone()), |mark, _| {
-            if *looked == MAX_CHANGES_TOLD {
+            if *looked == MAX_DIFF_MARKERS {
                 next = Bytes::copy_from_slice(mark);
                 return Ok(ControlFlow::Break(()));
             }

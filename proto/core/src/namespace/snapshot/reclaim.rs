@@ -14,7 +14,7 @@ use crate::broken::{self, Variant};
 use crate::codec::{self, CodecError, Head};
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
-use crate::limits::FREED_AT_ONCE;
+use crate::limits::FREE_STEP_MARKERS;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::ExtentBody;
 use crate::namespace::outcome::Outcome;
@@ -56,7 +56,7 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
     }
     let (mut marks, mut more) = (Vec::new(), false);
     records::scan(out, (from, to), |mark, _| {
-        if marks.len() == FREED_AT_ONCE {
+        if marks.len() == FREE_STEP_MARKERS {
             more = true;
             return Ok(ControlFlow::Break(()));
         }

@@ -23,7 +23,7 @@ pub(crate) fn drop_volume(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Out
     if let Some(head) = records::get::<Head>(out, &keys::head(volume))? {
         clone::guard(out, volume, None)?;
         // Recall all leases, so that no client keeps serving the volume from its cache.
-        if let Some(dir) = lease::first_of_all(out, volume)? {
+        if let Some(dir) = lease::first_leased(out, volume)? {
             return Err(Refusal::Leased { volume, dir }.into());
         }
         // Without its header, the volume is invisible.

@@ -75,7 +75,7 @@ pub(crate) fn reap_one(tx: &mut Tx<'_>, ino: Ino, room: &mut usize) -> Result<bo
 }
 
 /// Removes a batch of truncated extents: first those of older generations, then those past `cut_at`.
-pub(crate) fn finish_cut(tx: &mut Tx<'_>, ino: Ino) -> Result<Outcome, Fail> {
+pub(crate) fn finish_truncation(tx: &mut Tx<'_>, ino: Ino) -> Result<Outcome, Fail> {
     let Some(before) = records::inode_if(&tx.out, tx.volume, ino)? else {
         return Ok(Outcome::Stepped { more: false });
     };
@@ -142,7 +142,7 @@ pub(crate) fn forget(out: &mut Overlay<'_>, space: SpaceId, chunks: &[ChunkId]) 
         }
         // Only the uploader could reference it, and cannot if its session has ended, its watermark has passed the
         // chunk, or the space is deleted.
-        if gone || session::nameable_from(out, chunk.client, space)?.is_some_and(|from| chunk.counter < from) {
+        if gone || session::reference_watermark(out, chunk.client, space)?.is_some_and(|from| chunk.counter < from) {
             out.remove(key);
             copies::forget(out, space, *chunk)?;
         }

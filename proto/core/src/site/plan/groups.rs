@@ -90,7 +90,7 @@ pub(super) fn plan(round: &Round<'_>) -> Vec<SiteCommand> {
     commands
 }
 
-/// Moves one replica from a more loaded node to one that is still no more loaded afterwards. The cluster group moves
+/// Moves one replica from a more loaded node to one that is still no more loaded afterwards. The system group moves
 /// last, because every node and client uses it.
 fn rebalance(round: &Round<'_>, meta: &[&Node], wanted: usize, held: &BTreeMap<NodeId, usize>) -> Option<SiteCommand> {
     let groups = &round.map.groups;

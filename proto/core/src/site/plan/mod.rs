@@ -1,4 +1,4 @@
-//! The placement planner: a pure function from the cluster map and the nodes' liveness to commands. The cluster group's
+//! The placement planner: a pure function from the cluster map and the nodes' liveness to commands. The system group's
 //! leader runs it several times a second and proposes the result, which is empty in a steady state.
 //!
 //! Invariants: a placement group keeps at least one serving member. If all serving members are unresponsive, none is
@@ -33,7 +33,7 @@ const MAX_PGS_PER_COMMAND: usize = 256;
 /// A server has space for more placement groups while at least `1 / MIN_FREE_DIVISOR` of its disk is free.
 const MIN_FREE_DIVISOR: u64 = 8;
 
-/// The nodes' liveness as the cluster group's leader observes it. It comes from heartbeats and is never stored.
+/// The nodes' liveness as the system group's leader observes it. It comes from heartbeats and is never stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Liveness {
     /// The liveness of each node. A missing node counts as [`Presence::Unsure`].

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 
-/// The records of a cluster group.
+/// The records of a system group.
 #[derive(Default)]
 struct Records(BTreeMap<Bytes, Bytes>);
 

@@ -9,7 +9,7 @@ use weft_core::ids::{ChunkId, ClientId, PgId, SlotId, SpaceId};
 use weft_core::limits::MAX_COMMIT_EXTENTS;
 use weft_core::mirror::copies::{self, Copy};
 use weft_core::mirror::delta::{self, Delta, Page, chunks};
-use weft_core::mirror::plan::{Planner, Todo, Want};
+use weft_core::mirror::plan::{Action, MissingChunk, Planner};
 use weft_core::mirror::step::Laid;
 use weft_core::mirror::{MirrorStep, Place, Tally, Transfer};
 use weft_core::namespace::inode::{Dirent, Extent, ExtentBody, SlotRef};
@@ -40,7 +40,7 @@ pub(super) struct Process {
     chunks: u64,
     linked: bool,
     asked: Option<Place>,
-    coming: Vec<Want>,
+    coming: Vec<MissingChunk>,
     pages: VecDeque<ReceivedPage>,
     /// The entries left to apply for the first page, and the attempts made at the first of them.
     entries: VecDeque<Laid>,
@@ -117,8 +117,8 @@ impl World<'_> {
     pub(super) fn get(&mut self, mut process: Process) -> Result<(), Violation> {
         while let Some(todo) = process.planner.todo() {
             match todo {
-                Todo::Ask(place) => process.asked = Some(place),
-                Todo::Fetch(want) => {
+                Action::Ask(place) => process.asked = Some(place),
+                Action::Fetch(want) => {
                     let Sent { times, lost } = self.sent.entry(want.chunk).or_default();
                     *times += 1;
                     if *times > *lost + 1 || self.here(&process, want.chunk)?.is_some() {
@@ -129,12 +129,12 @@ impl World<'_> {
                     }
                     process.coming.push(want);
                 }
-                Todo::Lay => match self.prepare(&process)? {
+                Action::Lay => match self.prepare(&process)? {
                     Some(entries) => (process.entries, process.tried) = (entries, 0),
                     // A chunk that was present has been freed meanwhile: restart from the cursor.
                     None => return self.die(process),
                 },
-                Todo::Publish => return self.publish(&process),
+                Action::Publish => return self.publish(&process),
             }
         }
         match self.rng.random_range(0..3u32) {
@@ -193,12 +193,12 @@ impl World<'_> {
         }
         page.deltas.iter().try_for_each(Delta::check).map_err(unexpected)?;
         let came = ReceivedPage { origins: page.origins.iter().copied().collect(), page };
-        let mut wanted: BTreeMap<ChunkId, Want> = BTreeMap::new();
+        let mut wanted: BTreeMap<ChunkId, MissingChunk> = BTreeMap::new();
         for extent in came.extents() {
             let ExtentBody::Chunk { chunk, chunk_len: len, .. } = extent.body else { continue };
             let origin = came.origin(chunk);
             if self.here(process, origin)?.is_none() {
-                wanted.insert(origin, Want { chunk: origin, len });
+                wanted.insert(origin, MissingChunk { chunk: origin, len });
             }
         }
         process.planner.page(came.page.next.clone(), wanted.into_values().collect());

@@ -14,7 +14,7 @@ const MAX_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_DEADLINES: u32 = 10;
 
 /// The retry state of one operation.
-pub(crate) struct Trial {
+pub(crate) struct Retry {
     started: Instant,
     within: Duration,
     deadline: Instant,
@@ -22,17 +22,17 @@ pub(crate) struct Trial {
     pause: Duration,
 }
 
-impl Trial {
+impl Retry {
     /// Starts now, with the configured deadline.
-    pub(crate) fn new(options: &ConnectOptions) -> Trial {
-        Trial::within(options, options.deadline)
+    pub(crate) fn new(options: &ConnectOptions) -> Retry {
+        Retry::within(options, options.deadline)
     }
 
     /// Starts now, with the given deadline.
-    pub(crate) fn within(options: &ConnectOptions, deadline: Duration) -> Trial {
+    pub(crate) fn within(options: &ConnectOptions, deadline: Duration) -> Retry {
         let started = Instant::now();
         let (within, attempt) = (deadline, options.attempt);
-        Trial { started, within, deadline: started + within, attempt, pause: INITIAL_BACKOFF }
+        Retry { started, within, deadline: started + within, attempt, pause: INITIAL_BACKOFF }
     }
 
     /// Restarts the deadline after a busy reply, up to [`MAX_DEADLINES`]. An overloaded server is worth waiting for
@@ -83,10 +83,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_chunk_timeout_doubles_the_elapsed_time() {
-        let trial = Trial::new(&ConnectOptions::new(["node:7400"]));
+        let retry = Retry::new(&ConnectOptions::new(["node:7400"]));
         for seconds in [6, 6, 12, 24, 12] {
-            assert_eq!(trial.transfer_timeout().as_secs(), seconds);
-            tokio::time::advance(trial.transfer_timeout()).await;
+            assert_eq!(retry.transfer_timeout().as_secs(), seconds);
+            tokio::time::advance(retry.transfer_timeout()).await;
         }
     }
 }
