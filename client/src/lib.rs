@@ -1,24 +1,22 @@
 //! The Weft client library: full access to a cluster without a mount.
 //!
-//! A [`Client`] connects to a cluster through any of its nodes. A [`Volume`] is a file tree in the cluster; its methods
-//! are POSIX operations on inode numbers, each taking the caller's [`Cred`]. A [`File`] is an open file. Writes are
-//! buffered and uploaded in the background, and [`File::flush`] makes them durable and visible.
-//!
 //! ```no_run
-//! # async fn example() -> weft_client::Result<()> {
-//! use bytes::Bytes;
-//! use weft_client::{Client, ClientParts, ConnectOptions, Cred, Ino, Name};
-//!
-//! let client = Client::connect(ConnectOptions::new(["127.0.0.1:7400"]), ClientParts::real()).await?;
-//! let volume = client.volume("root").await?;
-//! let cred = Cred::root();
-//! let name = Name::parse("hello.txt")?;
-//! let (file, _attr, _fresh) = volume.create_file(&cred, Ino::ROOT, name, 0o644, false).await?;
-//! file.write_at(0, Bytes::from_static(b"hello")).await?;
-//! file.close().await?; // durable and visible to everyone from here on
-//! client.close().await
-//! # }
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let fs = weft_client::fs::Fs::connect().await?; // WEFT_CONNECT and WEFT_CREDENTIAL, or a local `weft dev`
+//! fs.write("/hello.txt", "hello, world").await?; // atomic, and durable when it returns
+//! let content = fs.read("/hello.txt").await?;
+//! assert_eq!(content, "hello, world");
+//! fs.client().close().await?;
+//! # Ok(()) }
 //! ```
+//!
+//! | to | use |
+//! |---|---|
+//! | work with files by path | [`fs::Fs`] |
+//! | connect with other addresses, credentials or cache sizes | [`Connector`] |
+//! | manage volumes, nodes, users and mirrors | [`Client`] |
+//! | take snapshots, or make POSIX calls by inode number | [`Volume`], [`File`] |
+//! | monitor or check a cluster | [`health`], [`fsck`] |
 //!
 //! # Guarantees
 //! - A mutation is acknowledged once it is durable, unless [`ConnectOptions::write_leases`] is set. If the reply is
@@ -41,6 +39,7 @@ mod buffers;
 mod chunks;
 mod client;
 mod clone;
+mod connect;
 mod copy;
 mod credential;
 mod deprecated;
@@ -50,6 +49,7 @@ mod error;
 #[cfg(test)]
 mod fake;
 mod file;
+pub mod fs;
 pub mod fsck;
 mod grpc;
 pub mod health;
@@ -73,6 +73,7 @@ mod upgrade;
 mod volume;
 
 pub use client::Client;
+pub use connect::{ConnectError, Connector, CredentialFile, process_cred};
 pub use credential::LoadCredential;
 #[doc(hidden)]
 #[allow(deprecated)]
@@ -86,7 +87,7 @@ pub use mount::{Access, Forget, Invalidation, LeaseStats, allow_blocking};
 pub use options::ConnectOptions;
 pub use path::{Resolved, ResolvedParent};
 pub use status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
-pub use trust::{NewUser, User, Whoami};
+pub use trust::{KeyType, NewUser, User, Whoami};
 pub use upgrade::{Upgrade, cluster_level};
 pub use volume::{Listing, Renamed, Volume};
 

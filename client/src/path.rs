@@ -16,7 +16,15 @@ use crate::error::{Error, Result};
 use crate::volume::Volume;
 
 /// Maximum number of symbolic links followed in one path, as on Linux. More fail with ELOOP.
-const MAX_SYMLINKS: u32 = 40;
+pub(crate) const MAX_SYMLINKS: u32 = 40;
+
+/// What path resolution does at a junction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Junctions {
+    Follow,
+    /// Fail with EXDEV.
+    Refuse,
+}
 
 /// The target of a path.
 #[derive(Clone)]
@@ -62,7 +70,7 @@ impl Client {
     /// # Errors
     /// As [`Client::resolve`].
     pub async fn resolve_in(&self, volume: Volume, cred: &Cred, path: &[u8]) -> Result<Resolved> {
-        self.walk_from(volume, cred, path, true).await
+        self.resolve_below((volume, Ino::ROOT), cred, path, true, Junctions::Follow).await
     }
 
     /// Resolves the parent directory of a path. The last component need not exist.
@@ -70,10 +78,8 @@ impl Client {
     /// # Errors
     /// As [`Client::resolve`]; EINVAL if the path does not end in a name, such as `/` or `a/..`.
     pub async fn resolve_parent(&self, cred: &Cred, path: &[u8]) -> Result<ResolvedParent> {
-        let end = path.iter().rposition(|byte| *byte != b'/').map_or(0, |at| at + 1);
-        let start = path[..end].iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-        let name = Name::parse(Bytes::copy_from_slice(&path[start..end]))?;
-        let at = self.walk(cred, &path[..start], true).await?;
+        let (dir, name) = split_last(path)?;
+        let at = self.walk(cred, dir, true).await?;
         if at.found.kind != Kind::Directory {
             return Err(Error::Refused(Refusal::NotDirectory { ino: at.found.ino }));
         }
@@ -81,12 +87,20 @@ impl Client {
     }
 
     async fn walk(&self, cred: &Cred, path: &[u8], follow_last: bool) -> Result<Resolved> {
-        self.walk_from(self.volume(ROOT_VOLUME).await?, cred, path, follow_last).await
+        let root = (self.volume(ROOT_VOLUME).await?, Ino::ROOT);
+        self.resolve_below(root, cred, path, follow_last, Junctions::Follow).await
     }
 
-    async fn walk_from(&self, volume: Volume, cred: &Cred, path: &[u8], follow_last: bool) -> Result<Resolved> {
-        let root = self.root_of(cred, volume).await?;
-        let mut trail = vec![root];
+    /// Resolves a path with a directory as `/`. `..` retraces the path taken, so it never leads above that directory.
+    pub(crate) async fn resolve_below(
+        &self,
+        (volume, root): (Volume, Ino),
+        cred: &Cred,
+        path: &[u8],
+        follow_last: bool,
+        junctions: Junctions,
+    ) -> Result<Resolved> {
+        let mut trail = vec![Resolved { found: volume.getattr(cred, root).await?, volume }];
         let mut left: VecDeque<Bytes> = components(path);
         let mut followed = 0;
         while let Some(component) = left.pop_front() {
@@ -111,6 +125,7 @@ impl Client {
             }
             let found = match here.volume.lookup(cred, here.found.ino, name).await? {
                 Found::Inode(found) => found,
+                Found::Junction(_) if junctions == Junctions::Refuse => return Err(Refusal::CrossVolume.into()),
                 Found::Junction(slot) => {
                     trail.push(self.root_of(cred, self.follow_junction(slot).await?).await?);
                     continue;
@@ -139,6 +154,13 @@ impl Client {
         let found = volume.getattr(cred, Ino::ROOT).await?;
         Ok(Resolved { volume, found })
     }
+}
+
+/// Splits a path into its directory and its last name. Trailing slashes are ignored.
+pub(crate) fn split_last(path: &[u8]) -> Result<(&[u8], Name), Refusal> {
+    let end = path.iter().rposition(|byte| *byte != b'/').map_or(0, |at| at + 1);
+    let start = path[..end].iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
+    Ok((&path[..start], Name::parse(Bytes::copy_from_slice(&path[start..end]))?))
 }
 
 /// Splits a path. A trailing slash yields an empty last component, which requires the target to be a directory.

@@ -15,11 +15,32 @@ use weft_proto::pb;
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::pb::trust_request::Ask;
 use weft_proto::status::from_status;
-use weft_proto::trust::{Credential, Name, NewKey, new_key};
+use weft_proto::trust::{Credential, Name, NewKey, new_key, new_p256_key};
 
 use crate::client::{Client, Shared};
 use crate::error::{Error, Result};
 use crate::servers::Call;
+
+/// The algorithm of a credential's key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeyType {
+    /// Ed25519.
+    #[default]
+    Ed25519,
+    /// ECDSA P-256, for TLS libraries that cannot sign with Ed25519, such as the one in `grpcio`.
+    P256,
+}
+
+impl KeyType {
+    fn generate(self) -> Result<NewKey> {
+        let key = match self {
+            KeyType::Ed25519 => new_key(),
+            KeyType::P256 => new_p256_key(),
+        };
+        key.map_err(|error| Error::Local { what: "cannot generate a key", why: error.to_string() })
+    }
+}
 
 /// A user to create.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -83,7 +104,12 @@ impl Client {
     /// # Errors
     /// The name is in use, the caller is not an administrator, or the cluster uses plaintext.
     pub async fn add_user(&self, new: NewUser) -> Result<(User, Credential)> {
-        let key = new_key().map_err(|error| Error::Local { what: "cannot generate a key", why: error.to_string() })?;
+        self.add_user_with_key(new, KeyType::default()).await
+    }
+
+    /// As [`Client::add_user`], with a choice of key.
+    pub async fn add_user_with_key(&self, new: NewUser, key: KeyType) -> Result<(User, Credential)> {
+        let key = key.generate()?;
         let principal = pb::Principal {
             id: 0,
             name: new.name,
@@ -103,7 +129,12 @@ impl Client {
     /// # Errors
     /// The user does not exist, or the caller is not an administrator.
     pub async fn renew_user(&self, name: &str, days: u32) -> Result<(User, Credential)> {
-        let key = new_key().map_err(|error| Error::Local { what: "cannot generate a key", why: error.to_string() })?;
+        self.renew_user_with_key(name, days, KeyType::default()).await
+    }
+
+    /// As [`Client::renew_user`], with a choice of key.
+    pub async fn renew_user_with_key(&self, name: &str, days: u32, key: KeyType) -> Result<(User, Credential)> {
+        let key = key.generate()?;
         let principal = pb::Principal { name: name.to_string(), ..pb::Principal::default() };
         let add = pb::AddUser { principal: Some(principal), public_key: key.public.clone().into(), days };
         credential(self.call_trust(Ask::RenewUser(add)).await?, key)

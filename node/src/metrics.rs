@@ -654,6 +654,7 @@ const RPCS: &[&str] = &[
     "Chunk/Locate",
     "Chunk/Put",
     "Chunk/Suspect",
+    "Cluster/GetMap",
     "Fsck/Audit",
     "Fsck/ChunkStates",
     "Fsck/Digest",
@@ -767,9 +768,11 @@ mod tests {
 
     #[test]
     fn every_rpc_has_a_label_and_unknown_paths_share_one() {
-        for schema in
-            [include_str!("../../proto/wire/schema/weft.proto"), include_str!("../../proto/wire/schema/meta.proto")]
-        {
+        for schema in [
+            include_str!("../../proto/wire/schema/cluster.proto"),
+            include_str!("../../proto/wire/schema/weft.proto"),
+            include_str!("../../proto/wire/schema/meta.proto"),
+        ] {
             let mut service = "";
             for line in schema.lines() {
                 if let Some(named) = line.strip_prefix("service ") {

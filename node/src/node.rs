@@ -1,6 +1,7 @@
 //! Assembles, starts and stops a node.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,10 +15,12 @@ use weft_core::ids::GroupId;
 use weft_core::refusal::Refusal;
 use weft_core::site::{NodeJoin, SiteCommand};
 use weft_proto::link;
+use weft_proto::pb::cluster_server::ClusterServer;
 use weft_proto::trust::{self, SecureDial};
 
 use crate::chunk::ChunkServer;
 use crate::fsck::FsckService;
+use crate::health::HealthService;
 use crate::http;
 use crate::identity::{Bootstrap, DataDir, DataDirError, Identity};
 use crate::level::LevelFence;
@@ -37,6 +40,7 @@ use crate::site::service::SiteService;
 use crate::trust::admin::TrustAdmin;
 use crate::trust::auth::AuthLayer;
 use crate::trust::key_store::KeyStoreError;
+use crate::trust::renew;
 use crate::trust::{Audit, KeyStore, bootstrap};
 
 /// How long the first node of a cluster waits to become leader of its groups.
@@ -203,6 +207,10 @@ impl Node {
             .layer(metrics.layer())
             .layer(AuthLayer::new(keeper.clone(), map.clone(), audit.clone()))
             .add_service(site.clone().server())
+            .add_service(ClusterServer::new(site.clone()))
+            .add_service(HealthService::server(standing.clone(), settings.meta, settings.chunk))
+            .add_service(reflection().build_v1().expect("the schema was compiled"))
+            .add_service(reflection().build_v1alpha().expect("the schema was compiled"))
             .add_service(FsckService::new(identity.replica(), groups.clone(), chunk.clone()).server());
         if let Some(groups) = &groups {
             router = router
@@ -238,6 +246,12 @@ impl Node {
         if let Some(writer) = audit_writer {
             // Runs until the server has ended, so that the last requests are logged too.
             tasks.spawn(writer.run(ended.clone()));
+        }
+        if let Some(keeper) = &keeper {
+            let (serve, mut stop) = (renew::serve_stock_clients(site.clone(), keeper.clone()), stop_seen.clone());
+            tasks.spawn(async move {
+                futures::future::select(pin!(stopped(&mut stop)), pin!(serve)).await;
+            });
         }
         let http_addr = web.map(|(accept, bound)| {
             tasks.spawn(http::serve(accept, standing.clone(), stop_seen.clone()));
@@ -389,6 +403,13 @@ impl Drop for Node {
 pub(crate) async fn stopped(stop: &mut watch::Receiver<bool>) {
     // An error means that the sender was dropped, which also means stop.
     let _ = stop.wait_for(|stop| *stop).await;
+}
+
+/// gRPC server reflection. Tools differ in the version of it that they speak, so the node serves both.
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(weft_proto::DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
 async fn listen(parts: &Parts, addr: &str) -> Result<(Box<dyn link::Accept>, String), StartError> {

@@ -6,6 +6,7 @@ mod differences;
 mod example;
 mod faults;
 mod files;
+mod fs;
 mod leases;
 mod local_reads;
 mod locks;

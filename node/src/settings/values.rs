@@ -1,12 +1,10 @@
 //! Parsers for human-readable sizes, durations and addresses, for the settings file and the command line.
 
-use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use bytesize::ByteSize;
 
-/// The port used when an address has none.
-pub const DEFAULT_PORT: u16 = 7400;
+pub use weft_proto::link::{DEFAULT_PORT, with_port};
 
 /// Parses a size in bytes. `G`, `Gi` and `GiB` count in powers of 1024, and `GB` in powers of 1000.
 ///
@@ -35,15 +33,6 @@ pub fn duration(text: &str, unit: Duration) -> Result<Duration, String> {
         Err(_) => humantime::parse_duration(&text.to_lowercase()).ok(),
     };
     parsed.ok_or_else(|| format!("{text:?} is not a duration such as 30s, 5min, 1h30m or \"1 hour\""))
-}
-
-/// Adds `port` to an address that has none. Anything else is only trimmed, and left for the caller to check.
-pub fn with_port(addr: &str, port: u16) -> String {
-    match addr.trim() {
-        addr if addr.parse::<Ipv6Addr>().is_ok() => format!("[{addr}]:{port}"),
-        addr if addr.ends_with(']') || !addr.is_empty() && !addr.contains(':') => format!("{addr}:{port}"),
-        addr => addr.to_string(),
-    }
 }
 
 /// Converts a value with its own unit to the unit that the key's name ends in. `None` for keys without a unit.

@@ -161,12 +161,11 @@ fn newer(map: &SiteMap, have: u64) -> bytes::Bytes {
     if map.version > have { codec::encode_sitemap(map) } else { bytes::Bytes::new() }
 }
 
-#[tonic::async_trait]
-impl Site for SiteService {
-    async fn map(&self, request: Request<pb::MapRequest>) -> Result<Response<pb::MapReply>, Status> {
+impl SiteService {
+    /// The map as the caller may see it: a tenant's user sees only that tenant's volumes, and no other clusters.
+    fn visible_map(&self, request: Request<pb::MapRequest>) -> Result<Arc<SiteMap>, Status> {
         let who = auth::who(&request);
-        let request = request.into_inner();
-        parse_envelope(request.envelope).map_err(|refusal| status::to_status(&refusal))?;
+        parse_envelope(request.into_inner().envelope).map_err(|refusal| status::to_status(&refusal))?;
         let mut map = self.map.get();
         if let Some(user) = who.user().filter(|user| user.principal.tenant.0 != 0) {
             let mut seen = SiteMap::clone(&map);
@@ -178,7 +177,22 @@ impl Site for SiteService {
             // The node has just started and has no map yet.
             return Err(status::to_status(&Refusal::Busy { retry_after_ms: 200 }));
         }
-        Ok(Response::new(pb::MapReply { map: newer(&map, request.have_version) }))
+        Ok(map)
+    }
+}
+
+#[tonic::async_trait]
+impl pb::cluster_server::Cluster for SiteService {
+    async fn get_map(&self, request: Request<pb::MapRequest>) -> Result<Response<pb::ClusterMap>, Status> {
+        Ok(Response::new(weft_proto::convert::cluster_map(&*self.visible_map(request)?)))
+    }
+}
+
+#[tonic::async_trait]
+impl Site for SiteService {
+    async fn map(&self, request: Request<pb::MapRequest>) -> Result<Response<pb::MapReply>, Status> {
+        let have = request.get_ref().have_version;
+        Ok(Response::new(pb::MapReply { map: newer(&*self.visible_map(request)?, have) }))
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {

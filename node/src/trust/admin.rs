@@ -274,7 +274,7 @@ fn until(now: i64, days: u32) -> i64 {
 
 /// Checked before anything is stored, so that an invalid key does not leave a user behind.
 fn check_key(public_key: &[u8]) -> Result<(), Refusal> {
-    if public_key.len() == 32 { Ok(()) } else { Err(invalid("a public key must have 32 bytes")) }
+    authority::key_algorithm(public_key).map(drop).map_err(|error| Refusal::Invalid { why: error.to_string() })
 }
 
 async fn certify_user(
@@ -311,7 +311,10 @@ fn sign(
     until: i64,
 ) -> Result<pb::Certificate, Refusal> {
     let authority = record.authorities.last().ok_or_else(unexpected)?;
-    let own = authority::sign(authority, name, public_key, lead.desk.now(), until).map_err(unsigned)?;
+    let map = lead.map();
+    let node = map.nodes.iter().find(|node| matches!(name, Name::Node(named) if named.replica == node.replica()));
+    let addr = node.map(|node| node.addr.as_str());
+    let own = authority::sign_at(authority, name, public_key, lead.desk.now(), until, addr).map_err(unsigned)?;
     let news = record.news();
     Ok(pb::Certificate {
         own: own.into(),

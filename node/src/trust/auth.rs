@@ -32,7 +32,8 @@ const RETRY_AFTER_MS: u32 = 100;
 /// The reply to users while a node that just started has not received the revocation list yet.
 const NOT_READY: Refusal = Refusal::Busy { retry_after_ms: 200 };
 /// The RPCs served even then: they report status and expose no user data.
-const STATUS_RPCS: [&str; 3] = ["/weft.v1.Site/Map", "/weft.v1.Site/NodeStatus", "/weft.v1.Site/Whoami"];
+const STATUS_RPCS: [&str; 4] =
+    ["/weft.v1.Cluster/GetMap", "/weft.v1.Site/Map", "/weft.v1.Site/NodeStatus", "/weft.v1.Site/Whoami"];
 
 /// Wraps a gRPC server in the auth middleware.
 #[derive(Clone)]

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ED25519, PublicKeyData, SanType, SignatureAlgorithm, string::Ia5String,
+    PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType, SignatureAlgorithm, string::Ia5String,
 };
 use rustls::pki_types::PrivatePkcs8KeyDer;
-use weft_core::ids::SiteId;
+use weft_core::ids::{NodeId, SiteId};
 use weft_core::site::trust::{Authority, Secret};
-use weft_proto::trust::Name;
+use weft_proto::trust::{Name, SERVER_NAME};
 use zeroize::Zeroizing;
 
 /// Lifetime of a CA, in seconds.
@@ -20,8 +20,9 @@ pub const NODE_S: i64 = 90 * 86_400;
 pub const USER_S: i64 = 365 * 86_400;
 /// Tolerated clock skew, in seconds.
 const SKEW_S: i64 = 300;
-/// Bytes of an Ed25519 public key.
-const PUBLIC_KEY: usize = 32;
+/// Lengths of public keys. A P-256 key is an uncompressed point.
+const ED25519_KEY_BYTES: usize = 32;
+const P256_KEY_BYTES: usize = 65;
 
 /// Signing failed: a key is invalid, or a name cannot be encoded in a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -71,18 +72,56 @@ fn issuer(site: SiteId, authority: &Authority) -> Result<Issuer<'static, KeyPair
 /// # Errors
 /// [`SignError`].
 pub fn sign(authority: &Authority, name: &Name, public_key: &[u8], now: i64, until: i64) -> Result<Vec<u8>, SignError> {
-    if public_key.len() != PUBLIC_KEY {
-        return Err(SignError(format!("a public key has {PUBLIC_KEY} bytes")));
+    sign_at(authority, name, public_key, now, until, None)
+}
+
+/// Checks that a public key has the form of a supported algorithm.
+pub(crate) fn key_algorithm(public_key: &[u8]) -> Result<&'static SignatureAlgorithm, SignError> {
+    match public_key {
+        key if key.len() == ED25519_KEY_BYTES => Ok(&PKCS_ED25519),
+        key @ [4, ..] if key.len() == P256_KEY_BYTES => Ok(&PKCS_ECDSA_P256_SHA256),
+        _ => Err(SignError("a public key must be Ed25519 (32 bytes) or uncompressed P-256 (65 bytes)".into())),
     }
+}
+
+/// The names under which stock TLS clients verify a node that advertises `addr`.
+fn host_names(node: NodeId, addr: Option<&str>) -> Vec<SanType> {
+    let host = addr.and_then(|addr| addr.rsplit_once(':')).map(|(host, _)| host.trim_matches(['[', ']']).to_string());
+    let names = [SERVER_NAME.to_string(), format!("node-{node}.{SERVER_NAME}")].into_iter().chain(host);
+    let name = |name: String| match name.parse() {
+        Ok(ip) => Some(SanType::IpAddress(ip)),
+        // No wildcards: a node chooses its own address.
+        Err(_) if name.contains('*') => None,
+        Err(_) => Ia5String::try_from(name).ok().map(SanType::DnsName),
+    };
+    names.filter_map(name).collect()
+}
+
+/// As [`sign`]. A node's P-256 certificate is for stock TLS clients, so it also gets host names, including that of
+/// `addr`. A user's never does, so that it cannot pass for a node.
+pub(crate) fn sign_at(
+    authority: &Authority,
+    name: &Name,
+    public_key: &[u8],
+    now: i64,
+    until: i64,
+    addr: Option<&str>,
+) -> Result<Vec<u8>, SignError> {
+    let key = PublicKey(public_key, key_algorithm(public_key)?);
     let mut params = CertificateParams::new(Vec::<String>::new())?;
     params.not_before = rcgen::date_time_ymd(1970, 1, 1) + since(now - SKEW_S);
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + since(until);
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name.short());
     params.subject_alt_names = vec![SanType::URI(Ia5String::try_from(name.to_string())?)];
+    if let Name::Node(node) = name
+        && public_key.len() == P256_KEY_BYTES
+    {
+        params.subject_alt_names.extend(host_names(node.replica.node, addr));
+    }
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    Ok(params.signed_by(&PublicKey(public_key), &issuer(name.site(), authority)?)?.der().to_vec())
+    Ok(params.signed_by(&key, &issuer(name.site(), authority)?)?.der().to_vec())
 }
 
 fn params(site: SiteId, number: u32, from: i64, until: i64) -> Result<CertificateParams, SignError> {
@@ -101,13 +140,13 @@ fn since(secs: i64) -> Duration {
     Duration::from_secs(secs.max(0).unsigned_abs())
 }
 
-struct PublicKey<'a>(&'a [u8]);
+struct PublicKey<'a>(&'a [u8], &'static SignatureAlgorithm);
 
 impl PublicKeyData for PublicKey<'_> {
     fn der_bytes(&self) -> &[u8] {
         self.0
     }
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &PKCS_ED25519
+        self.1
     }
 }

@@ -1,6 +1,7 @@
 //! Renews a node's certificate well before it expires, and soon after a CA rotation. Existing connections continue; new
 //! ones use the new certificate. Each renewal generates a new private key, which never leaves the node.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -10,8 +11,9 @@ use weft_proto::convert::Envelope;
 use weft_proto::pb;
 use weft_proto::pb::site_server::Site;
 use weft_proto::status;
-use weft_proto::trust::{Credential, new_key};
+use weft_proto::trust::{Credential, NewKey, new_key, new_p256_key};
 
+use super::KeyStore;
 use super::authority::NODE_S;
 use crate::site::service::SiteService;
 
@@ -37,10 +39,36 @@ pub(crate) async fn renew_if_due(service: &SiteService, last: &mut Option<Instan
     }
 }
 
+/// Obtains the certificate for stock TLS clients whenever one of them needs it. Never returns.
+pub(crate) async fn serve_stock_clients(service: SiteService, keeper: Arc<KeyStore>) {
+    loop {
+        keeper.trust.stock_certificate_wanted().await;
+        let obtain = async {
+            let credential = request(&service, new_p256_key().map_err(|error| failed(&error))?).await?;
+            keeper.trust.set_stock_certificate(&credential.held).map_err(|error| failed(&error))
+        };
+        if let Err(refusal) = obtain.await {
+            tracing::warn!(%refusal, "failed to obtain the certificate for stock TLS clients");
+            // Unauthenticated peers cause these requests, so limit their rate.
+            tokio::time::sleep(TIMEOUT).await;
+        }
+    }
+}
+
+fn failed(error: &dyn std::error::Error) -> Refusal {
+    Refusal::Unknown { why: error.to_string() }
+}
+
 async fn renew(service: &SiteService) -> Result<i64, Refusal> {
     let Some(keeper) = &service.keeper else { return Ok(0) };
-    let failed = |error: &dyn std::error::Error| Refusal::Unknown { why: error.to_string() };
-    let key = new_key().map_err(|error| failed(&error))?;
+    let credential = request(service, new_key().map_err(|error| failed(&error))?).await?;
+    let until = credential.until;
+    keeper.renew(credential).await.map_err(|error| failed(&error))?;
+    Ok(until)
+}
+
+/// Has the CA certify a key for this node.
+async fn request(service: &SiteService, key: NewKey) -> Result<Credential, Refusal> {
     let identity = &service.standing.identity;
     let request = pb::RenewRequest {
         envelope: Some(Envelope { deadline_ms: TIMEOUT.as_millis() as u32, ..Envelope::default() }.to_wire()),
@@ -53,7 +81,5 @@ async fn renew(service: &SiteService) -> Result<i64, Refusal> {
     let none = || Refusal::Unknown { why: "the reply contains no certificate".into() };
     let certificate = reply.into_inner().certificate.ok_or_else(none)?;
     let others = certificate.authorities.iter().map(|der| der.to_vec());
-    let credential = Credential::of(certificate.own.to_vec(), key.private, others, certificate.until);
-    keeper.renew(credential).await.map_err(|error| failed(&error))?;
-    Ok(certificate.until)
+    Ok(Credential::of(certificate.own.to_vec(), key.private, others, certificate.until))
 }

@@ -20,3 +20,6 @@ pub mod pb {
 
 /// The protocol version. Every envelope carries it, and any other value is rejected.
 pub const PROTOCOL: u32 = 1;
+
+/// The schema as an encoded `FileDescriptorSet`, for gRPC reflection.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -237,3 +237,15 @@ pub fn incoming(accept: Box<dyn Accept>) -> impl futures::Stream<Item = io::Resu
 
 /// The `max_decoding_message_size` and `max_encoding_message_size` for every generated client and server.
 pub const MESSAGE_LIMIT: usize = MAX_MESSAGE;
+
+/// The port used when an address has none.
+pub const DEFAULT_PORT: u16 = 7400;
+
+/// Adds `port` to an address that has none. Anything else is only trimmed, and left for the caller to check.
+pub fn with_port(addr: &str, port: u16) -> String {
+    match addr.trim() {
+        addr if addr.parse::<std::net::Ipv6Addr>().is_ok() => format!("[{addr}]:{port}"),
+        addr if addr.ends_with(']') || !addr.is_empty() && !addr.contains(':') => format!("{addr}:{port}"),
+        addr => addr.to_string(),
+    }
+}

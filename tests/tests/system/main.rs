@@ -13,6 +13,7 @@ mod flood;
 mod fsck;
 mod full_disks;
 mod garbage;
+mod grpc;
 mod guide;
 mod interrupted;
 mod kills;

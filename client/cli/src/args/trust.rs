@@ -15,6 +15,25 @@ pub(crate) enum Squash {
     None,
 }
 
+/// The algorithm of a credential's key.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(crate) enum KeyType {
+    /// For Weft's own clients
+    Ed25519,
+    /// ECDSA P-256: also works with grpcio and other stock TLS libraries
+    #[value(alias = "p-256")]
+    P256,
+}
+
+impl From<KeyType> for weft_client::KeyType {
+    fn from(key: KeyType) -> weft_client::KeyType {
+        match key {
+            KeyType::Ed25519 => weft_client::KeyType::Ed25519,
+            KeyType::P256 => weft_client::KeyType::P256,
+        }
+    }
+}
+
 /// `weft user`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
@@ -58,6 +77,9 @@ no copy: if it is lost, revoke the user and create another.")]
         /// Lifetime of the credential, in days
         #[arg(long, default_value_t = 365, value_parser = values::days)]
         days: u32,
+        /// The algorithm of the credential's key
+        #[arg(long, value_enum, value_name = "TYPE", default_value_t = KeyType::Ed25519, ignore_case = true)]
+        key_type: KeyType,
         /// Where to write the credential. Default: NAME.credential
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
@@ -78,6 +100,9 @@ Mounts reload their credential file every two seconds, so replacing it with `mv`
         /// Lifetime of the credential, in days
         #[arg(long, default_value_t = 365, value_parser = values::days)]
         days: u32,
+        /// The algorithm of the credential's key
+        #[arg(long, value_enum, value_name = "TYPE", default_value_t = KeyType::Ed25519, ignore_case = true)]
+        key_type: KeyType,
         /// Where to write the credential. Default: NAME.credential
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use serde::Serialize;
-use weft_client::{NewUser, Timestamp, User, Whoami};
+use weft_client::{KeyType, NewUser, Timestamp, User, Whoami};
 use weft_core::access::principal::IdRanges;
 
 use crate::args::{ConnectArgs, Squash, UserCommand};
@@ -52,14 +52,16 @@ impl From<&User> for UserJson {
 /// Runs a `weft user` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: UserCommand) -> Result<(), Failure> {
     match command {
-        UserCommand::Add { name, groups, roles, tenant, uids, gids, squash, qos, days, out, json } => {
+        UserCommand::Add { name, groups, roles, tenant, uids, gids, squash, qos, days, key_type, out, json } => {
             let ids =
                 |text: &str| text.parse().map(|ids| squashed(ids, squash)).map_err(|why: String| Failure::usage(why));
             let gids = ids(gids.as_deref().unwrap_or(&uids))?;
             let new = NewUser { name, groups, roles, tenant, uids: ids(&uids)?, gids, qos, days };
-            add(to, new, out, json).await
+            add(to, new, key_type.into(), out, json).await
         }
-        UserCommand::Renew { name, days, out, replace } => renew(to, &name, days, out, replace).await,
+        UserCommand::Renew { name, days, key_type, out, replace } => {
+            renew(to, &name, days, key_type.into(), out, replace).await
+        }
         UserCommand::List { json } => list(to, json).await,
         UserCommand::Revoke { name } => revoke(to, &name).await,
         UserCommand::Whoami { json } => whoami(to, json).await,
@@ -79,7 +81,7 @@ fn squashed(mut ids: IdRanges, rule: Option<Squash>) -> IdRanges {
     ids
 }
 
-async fn add(to: &ConnectArgs, new: NewUser, out: Option<PathBuf>, json: bool) -> Result<(), Failure> {
+async fn add(to: &ConnectArgs, new: NewUser, key: KeyType, out: Option<PathBuf>, json: bool) -> Result<(), Failure> {
     let path = out.unwrap_or_else(|| PathBuf::from(format!("{}.credential", new.name)));
     // Check before creating the user: a credential that cannot be written is lost.
     if path.symlink_metadata().is_ok() {
@@ -87,7 +89,7 @@ async fn add(to: &ConnectArgs, new: NewUser, out: Option<PathBuf>, json: bool) -
     }
     let client = connect(to).await?;
     let name = new.name.clone();
-    let (user, credential) = client.add_user(new).await.doing(format!("create user {name}"))?;
+    let (user, credential) = client.add_user_with_key(new, key).await.doing(format!("create user {name}"))?;
     if let Err(error) = credential.store(&path) {
         let lost = Failure::new(format!("user {name} was created, but its credential could not be saved: {error}"));
         return Err(lost.hint(format!("run `weft user revoke {name}`, then create the user again with another --out")));
@@ -103,10 +105,17 @@ async fn add(to: &ConnectArgs, new: NewUser, out: Option<PathBuf>, json: bool) -
     close(&client).await
 }
 
-async fn renew(to: &ConnectArgs, name: &str, days: u32, out: Option<PathBuf>, replace: bool) -> Result<(), Failure> {
+async fn renew(
+    to: &ConnectArgs,
+    name: &str,
+    days: u32,
+    key: KeyType,
+    out: Option<PathBuf>,
+    replace: bool,
+) -> Result<(), Failure> {
     let path = out.unwrap_or_else(|| PathBuf::from(format!("{name}.credential")));
     let client = connect(to).await?;
-    let (_, credential) = client.renew_user(name, days).await.doing(format!("renew user {name}"))?;
+    let (_, credential) = client.renew_user_with_key(name, days, key).await.doing(format!("renew user {name}"))?;
     let stored = if replace { credential.replace(&path) } else { credential.store(&path) };
     stored.map_err(|error| {
         let hint = "choose another file with --out, or add --replace; the old credential is still valid";

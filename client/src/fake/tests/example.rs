@@ -5,7 +5,9 @@
 mod hello;
 
 use super::model::run;
+use crate::Cred;
 use crate::fake::Fake;
+use crate::fs::Fs;
 
 #[test]
 fn the_example_reads_what_it_wrote() {
@@ -13,7 +15,7 @@ fn the_example_reads_what_it_wrote() {
         let fake = Fake::new(60);
         let client = fake.client().await;
         for _ in 0..2 {
-            assert_eq!(hello::hello(&client, b"/hello.txt").await.expect("done")[..], *b"hello, world");
+            assert_eq!(hello::hello(&Fs::new(client.clone(), Cred::root())).await.expect("done")[..], *b"hello, world");
         }
         client.close().await.expect("closed");
         fake.check();

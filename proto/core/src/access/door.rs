@@ -17,9 +17,17 @@ pub enum Need {
 
 /// The identity that `/weft.v1.Service/Method` requires.
 pub fn need(path: &str) -> Need {
+    match path {
+        // It reveals no more than `/healthz`, and probes have no credential.
+        "/grpc.health.v1.Health/Check" => return Need::Nothing,
+        "/grpc.health.v1.Health/Watch"
+        | "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+        | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" => return Need::User,
+        _ => {}
+    }
     match path.strip_prefix("/weft.v1.").unwrap_or_default() {
         "Site/Join" => Need::Nothing,
-        "Site/Map" | "Site/ClientIds" | "Site/NodeStatus" | "Site/Whoami" => Need::User,
+        "Cluster/GetMap" | "Site/Map" | "Site/ClientIds" | "Site/NodeStatus" | "Site/Whoami" => Need::User,
         "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" => Need::TenantAdmin,
         "Site/DrainNode" | "Site/RemoveNode" | "Site/Trust" | "Site/Upgrade" => Need::Admin,
         "Meta/Apply" | "Meta/Query" | "Meta/OpenSession" | "Meta/EndSession" | "Meta/KeepAlive" | "Meta/Recalls" => {
@@ -49,7 +57,7 @@ mod tests {
             "/weft.v1.Chunk/Digest",
             "/weft.v1.Meta/Garbage",
             "/weft.v1.Meta/SomethingNew",
-            "/grpc.health.v1.Health/Check",
+            "/grpc.health.v1.Health/List",
             "",
         ] {
             assert_eq!(need(path), Need::Node, "{path}");

@@ -20,6 +20,7 @@ use weft_core::ids::{PrincipalId, SiteId};
 use zeroize::Zeroizing;
 
 use super::names::Name;
+use super::stock::StockCertificate;
 use super::verify::{Fingerprint, KeyPossessionVerifier, NodeVerifier, Roots, VerifyError, good_until, verify_chain};
 
 /// The ALPN protocol id of HTTP/2.
@@ -52,7 +53,7 @@ impl fmt::Debug for Identity {
 pub struct NewKey {
     /// The private key, in PKCS#8.
     pub private: Zeroizing<Vec<u8>>,
-    /// The public key: 32 bytes.
+    /// The public key: 32 bytes for Ed25519, 65 for P-256.
     pub public: Vec<u8>,
 }
 
@@ -73,6 +74,7 @@ pub struct Trust {
     now: Clock,
     state: Arc<RwLock<Arc<State>>>,
     revoked: Arc<RwLock<Arc<BTreeSet<PrincipalId>>>>,
+    pub(super) stock: Arc<StockCertificate>,
 }
 
 pub(super) struct State {
@@ -112,7 +114,7 @@ impl Trust {
     pub fn new(held: &Identity, now: Now) -> Result<Trust, VerifyError> {
         let now = Clock(now);
         let state = state(held, &now)?;
-        Ok(Trust { now, state: Arc::new(RwLock::new(Arc::new(state))), revoked: Arc::default() })
+        Ok(Trust { now, state: Arc::new(RwLock::new(Arc::new(state))), revoked: Arc::default(), stock: Arc::default() })
     }
 
     /// Creates the configuration of a joining node: it has no certificate, and trusts only the CA whose fingerprint is
@@ -125,7 +127,7 @@ impl Trust {
         let roots = Roots::Named(authority);
         let client = client(&roots, None, None, &now)?;
         let state = State { client: Arc::new(client), server: None, roots, site: None, own: None };
-        Ok(Trust { now, state: Arc::new(RwLock::new(Arc::new(state))), revoked: Arc::default() })
+        Ok(Trust { now, state: Arc::new(RwLock::new(Arc::new(state))), revoked: Arc::default(), stock: Arc::default() })
     }
 
     /// Checks that an identity is currently usable, without installing it.
@@ -143,6 +145,21 @@ impl Trust {
     pub fn replace(&self, held: &Identity) -> Result<(), VerifyError> {
         let new = state(held, &self.now)?;
         *self.state.write() = Arc::new(new);
+        self.stock.set(None);
+        Ok(())
+    }
+
+    /// Returns when a stock TLS client is waiting for [`Trust::set_stock_certificate`].
+    pub async fn stock_certificate_wanted(&self) {
+        self.stock.wanted().await;
+    }
+
+    /// Sets the node's certificate for stock TLS clients. It is used until the next [`Trust::replace`].
+    ///
+    /// # Errors
+    /// As [`Trust::new`].
+    pub fn set_stock_certificate(&self, identity: &Identity) -> Result<(), VerifyError> {
+        self.stock.set(state(identity, &self.now)?.server);
         Ok(())
     }
 

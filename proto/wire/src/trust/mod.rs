@@ -17,6 +17,7 @@ mod names;
 mod permits;
 mod secure;
 mod sites;
+mod stock;
 mod verify;
 
 pub use bundle::{parse_bundle, print_bundle};
@@ -27,6 +28,7 @@ pub use names::{Name, NodeName, UserName};
 pub use permits::{Permit, Permits};
 pub use secure::{HandshakeObserver, Limits, SecureDial, secured};
 pub use sites::{SiteTls, verify_site};
+pub use stock::{SERVER_NAME, new_p256_key};
 pub use verify::{Fingerprint, VerifyError, good_until, issued_by};
 
 use std::net::SocketAddr;

@@ -23,6 +23,7 @@ use super::handshakes::{PendingHandshake, PendingHandshakes};
 use super::keys::Trust;
 use super::names::Name;
 use super::permits::{Permit, Permits};
+use super::stock::is_stock_client;
 use super::verify::VerifyError;
 use super::{ExpectedPeer, Peer, Who};
 use crate::link::{Accept, Dial, Link};
@@ -266,7 +267,8 @@ impl Listener {
         let handshake = async {
             let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), link).await?;
             spoke.store(true, Ordering::Relaxed);
-            hello.into_stream(server).await
+            let stock = if is_stock_client(&hello.client_hello()) { self.trust.stock.get().await } else { None };
+            hello.into_stream(stock.unwrap_or(server)).await
         };
         let stream = match tokio::time::timeout(self.limits.handshake, handshake).await {
             Ok(Ok(stream)) => stream,

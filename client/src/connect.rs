@@ -1,0 +1,238 @@
+//! Finding and connecting to a cluster from a real process: the environment, the credential file, and quick failure
+//! when no node listens.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use weft_core::entry::Cred;
+use weft_proto::link::{DEFAULT_PORT, with_port};
+use weft_proto::trust::{Credential, CredentialError};
+
+use crate::client::Client;
+use crate::credential::LoadCredential;
+use crate::env::ClientEnv;
+use crate::options::ConnectOptions;
+
+/// Caps the time to connect: if no node responds, waiting for the full deadline does not help.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Why connecting failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConnectError {
+    /// `WEFT_CONNECT` or the options hold no address, or a malformed one.
+    #[error("{0:?} is not a list of node addresses: expected HOST or HOST:PORT, separated by commas")]
+    Address(String),
+    /// The credential file is unreadable, malformed, or readable by others.
+    #[error(transparent)]
+    CredentialFile(#[from] CredentialError),
+    /// The credential is expired or not yet valid.
+    #[error("credential {}: {why}", path.display())]
+    Credential {
+        /// The file.
+        path: PathBuf,
+        /// The verification error.
+        why: String,
+    },
+    /// No address accepted a connection, or the TLS handshake failed.
+    #[error("connect to {addrs}: {source}")]
+    Unreachable {
+        /// The addresses that were tried.
+        addrs: String,
+        /// The error of the last one.
+        source: io::Error,
+    },
+    /// A node responded, but did not admit the client.
+    #[error("connect to {addrs}: {source}")]
+    Rejected {
+        /// The addresses that were tried.
+        addrs: String,
+        /// The node's error.
+        source: crate::Error,
+    },
+}
+
+/// A credential and the file that it was loaded from.
+#[derive(Clone, Debug)]
+pub struct CredentialFile {
+    path: PathBuf,
+    credential: Credential,
+    load: LoadCredential,
+    /// Whether it was found at the default path, and not named.
+    by_default: bool,
+    reloading: bool,
+}
+
+impl CredentialFile {
+    /// Loads a file that only its owner can read.
+    pub fn load(path: &Path) -> Result<CredentialFile, CredentialError> {
+        CredentialFile::load_with(path, Credential::load, false)
+    }
+
+    /// Loads `named`, or else the file at [`CredentialFile::default_path`] if there is one.
+    pub fn find(named: Option<&Path>, group_readable: bool) -> Result<Option<CredentialFile>, CredentialError> {
+        let load = if group_readable { Credential::load_group_readable } else { Credential::load };
+        let path = named.map(Path::to_path_buf).or_else(|| CredentialFile::default_path().filter(|path| path.exists()));
+        path.map(|path| CredentialFile::load_with(&path, load, named.is_none())).transpose()
+    }
+
+    fn load_with(path: &Path, load: LoadCredential, by_default: bool) -> Result<CredentialFile, CredentialError> {
+        Ok(CredentialFile { path: path.to_path_buf(), credential: load(path)?, load, by_default, reloading: false })
+    }
+
+    /// `~/.config/weft/credential`, following the XDG base directory specification.
+    pub fn default_path() -> Option<PathBuf> {
+        let home = || variable("HOME").map(|home| home.join(".config"));
+        Some(variable("XDG_CONFIG_HOME").or_else(home)?.join("weft/credential"))
+    }
+
+    /// Makes the client reload the file when it is replaced, so that a long-running client survives a renewal.
+    #[must_use]
+    pub fn reloading(self) -> CredentialFile {
+        CredentialFile { reloading: true, ..self }
+    }
+
+    /// Where it was loaded from.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The certificate, its key and the trusted CAs.
+    pub fn credential(&self) -> &Credential {
+        &self.credential
+    }
+
+    fn parts(&self) -> Result<ClientEnv, ConnectError> {
+        let parts = match self.reloading {
+            true => ClientEnv::with_credential_loader(&self.credential, &self.path, self.load),
+            false => ClientEnv::with_credential(&self.credential),
+        };
+        parts.map_err(|why| ConnectError::Credential { path: self.path.clone(), why: why.to_string() })
+    }
+}
+
+/// Where to connect, and as which user.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Connector {
+    /// Addresses, timeouts and cache sizes.
+    pub options: ConnectOptions,
+    /// `None` connects without TLS, which only works on loopback.
+    pub credential: Option<CredentialFile>,
+}
+
+impl Connector {
+    /// Explicit options and credential.
+    pub fn new(options: ConnectOptions, credential: Option<CredentialFile>) -> Connector {
+        Connector { options, credential }
+    }
+
+    /// The defaults of the `weft` command. The credential is reloaded when its file is replaced.
+    ///
+    /// | variable | default |
+    /// |---|---|
+    /// | `WEFT_CONNECT` | `127.0.0.1:7400` |
+    /// | `WEFT_CREDENTIAL` | [`CredentialFile::default_path`], if that file exists |
+    /// | `WEFT_CREDENTIAL_GROUP_READABLE` | off |
+    pub fn from_env() -> Result<Connector, ConnectError> {
+        let text = |name| variable(name).map(|value| value.to_string_lossy().into_owned());
+        let addrs = addresses(&text("WEFT_CONNECT").unwrap_or_else(|| "127.0.0.1".into()))?;
+        let group_readable = text("WEFT_CREDENTIAL_GROUP_READABLE")
+            .is_some_and(|on| ["1", "y", "yes", "t", "true", "on"].contains(&on.to_lowercase().as_str()));
+        let credential = CredentialFile::find(variable("WEFT_CREDENTIAL").as_deref(), group_readable)?;
+        Ok(Connector::new(ConnectOptions::new(addrs), credential.map(CredentialFile::reloading)))
+    }
+
+    /// Connects. Fails at once if no node is listening, and after at most ten seconds if none responds.
+    pub async fn connect(self) -> Result<Client, ConnectError> {
+        let Connector { options, credential } = self;
+        if options.addrs.is_empty() {
+            return Err(ConnectError::Address(String::new()));
+        }
+        let addrs = options.addrs.join(", ");
+        let parts = credential.as_ref().map_or_else(|| Ok(ClientEnv::real()), CredentialFile::parts)?;
+        if let Err(source) = probe_any(&options.addrs, &parts).await {
+            // A credential at the default path must not prevent access to a local `weft dev`, which has no TLS.
+            if credential.is_some_and(|file| file.by_default)
+                && options.addrs.iter().all(|addr| is_local(addr))
+                && probe_any(&options.addrs, &ClientEnv::real()).await.is_ok()
+                && let Ok(Ok(client)) =
+                    tokio::time::timeout(PROBE_TIMEOUT, Client::connect(options, ClientEnv::real())).await
+            {
+                return Ok(client);
+            }
+            return Err(ConnectError::Unreachable { addrs, source });
+        }
+        let timeout = options.deadline.min(CONNECT_TIMEOUT);
+        match tokio::time::timeout(timeout, Client::connect(options, parts)).await {
+            Ok(Ok(client)) => Ok(client),
+            Ok(Err(source)) => Err(ConnectError::Rejected { addrs, source }),
+            Err(_) => Err(ConnectError::Unreachable { addrs, source: timed_out(timeout) }),
+        }
+    }
+}
+
+/// The effective user, groups and umask of this process.
+#[allow(clippy::disallowed_methods, reason = "only a real process calls this")]
+pub fn process_cred() -> Cred {
+    use rustix::process::{getegid, geteuid, getgroups};
+    // umask(2) cannot read the mask without changing it, which would race with other threads.
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let umask = status.lines().find_map(|line| u16::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok());
+    Cred {
+        uid: geteuid().as_raw(),
+        gid: getegid().as_raw(),
+        gids: getgroups().unwrap_or_default().into_iter().map(|gid| gid.as_raw()).collect(),
+        pid: std::process::id(),
+        umask: umask.unwrap_or(0o022),
+        ..Cred::default()
+    }
+}
+
+fn variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+fn addresses(list: &str) -> Result<Vec<String>, ConnectError> {
+    let addrs = list.split(',').map(|addr| with_port(addr, DEFAULT_PORT)).filter(|addr| !addr.is_empty());
+    let addrs: Vec<String> = addrs.collect();
+    let valid = |addr: &String| {
+        addr.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse().is_ok_and(|p: u16| p != 0))
+    };
+    if !addrs.is_empty() && addrs.iter().all(valid) { Ok(addrs) } else { Err(ConnectError::Address(list.into())) }
+}
+
+fn is_local(addr: &str) -> bool {
+    let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+fn timed_out(after: Duration) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", after.as_secs()))
+}
+
+/// Succeeds if any address accepts a connection, including the TLS handshake if there is one.
+async fn probe_any(addrs: &[String], parts: &ClientEnv) -> io::Result<()> {
+    let probe = |addr: &String| {
+        let (addr, dial) = (addr.clone(), parts.dial.clone());
+        Box::pin(async move {
+            tokio::time::timeout(PROBE_TIMEOUT, dial.dial(&addr)).await.map_err(|_| timed_out(PROBE_TIMEOUT))?.map(drop)
+        })
+    };
+    futures::future::select_ok(addrs.iter().map(probe)).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_lists_are_accepted_as_people_type_them() {
+        assert_eq!(addresses(" a, b:1,::1,").expect("valid"), ["a:7400", "b:1", "[::1]:7400"]);
+        for bad in ["", " , ", "a:0", "a:port", ":7400", "a,b:70000"] {
+            assert!(matches!(addresses(bad), Err(ConnectError::Address(_))), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Copying a file within the cluster.
+
+use std::path::Path;
+
+use weft_core::namespace::op::SetAttr;
+use weft_core::refusal::Refusal;
+
+use super::error::at;
+use super::{File, Fs, Result, STEP};
+
+impl Fs {
+    /// Copies a file's content and permission bits, and returns its size. `to` is replaced atomically, as by
+    /// [`Fs::create_atomic`].
+    ///
+    /// Within a volume, and between a volume and its clones, the copy shares the source's chunks, so no data moves.
+    /// From a snapshot or an unrelated volume the data is read and written again. Holes are kept either way.
+    pub async fn copy(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<u64> {
+        self.copy_with_progress(from, to, &mut |_| {}).await
+    }
+
+    /// As [`Fs::copy`], and reports the number of bytes copied so far.
+    pub async fn copy_with_progress(
+        &self,
+        from: impl AsRef<Path>,
+        to: impl AsRef<Path>,
+        progress: &mut (dyn FnMut(u64) + Send),
+    ) -> Result<u64> {
+        let (from, to) = (from.as_ref(), to.as_ref());
+        let mut source = self.open(from).await?;
+        let attr = source.metadata().await?;
+        let mut target = self.create_atomic(to).await?;
+        let mode = |mode| SetAttr { mode: Some(mode), ..SetAttr::default() };
+        // Sharing chunks checks the target's mode, which the umask or a replaced file may have restricted.
+        target.handle().setattr(&self.cred, mode(0o600)).await.map_err(at(to))?;
+        match self.share_chunks(source.handle(), target.handle(), attr.size, progress).await {
+            Err(error) if error.refusal() == Some(&Refusal::CrossVolume) => {
+                copy_data((&mut source, from), &mut target, attr.size, progress).await?;
+            }
+            shared => shared.map_err(at(to))?,
+        }
+        // The file may end in a hole.
+        if target.metadata().await?.size < attr.size {
+            target.set_len(attr.size).await?;
+        }
+        target.handle().setattr(&self.cred, mode(attr.mode & 0o777)).await.map_err(at(to))?;
+        target.close().await?;
+        progress(attr.size);
+        Ok(attr.size)
+    }
+
+    async fn share_chunks(
+        &self,
+        source: &crate::File,
+        target: &crate::File,
+        size: u64,
+        progress: &mut (dyn FnMut(u64) + Send),
+    ) -> crate::Result<()> {
+        let (from, to) = (source.volume(), target.volume());
+        if from.info().space != to.info().space {
+            return Err(Refusal::CrossVolume.into());
+        }
+        let mut offset = 0;
+        while offset < size {
+            match from.copy_range(&self.cred, source.ino(), offset, to, target.ino(), offset, size - offset).await? {
+                (0, _) => break,
+                (len, _) => offset += len,
+            }
+            progress(offset);
+        }
+        Ok(())
+    }
+}
+
+async fn copy_data(
+    (source, from): (&mut File, &Path),
+    target: &mut File,
+    size: u64,
+    progress: &mut (dyn FnMut(u64) + Send),
+) -> Result<()> {
+    let mut offset = 0;
+    while let Some(start) = source.handle().seek_data(offset).await.map_err(at(from))?.filter(|start| *start < size) {
+        let end = source.handle().seek_hole(start).await.map_err(at(from))?.unwrap_or(start).min(size);
+        offset = start;
+        while offset < end {
+            let piece = source.read_at(offset, (end - offset).min(STEP as u64) as usize).await?;
+            if piece.is_empty() {
+                // Truncated meanwhile.
+                return Ok(());
+            }
+            let len = piece.len() as u64;
+            target.write_at(offset, piece).await?;
+            offset += len;
+            progress(offset);
+        }
+    }
+    Ok(())
+}
