@@ -5,6 +5,8 @@ use std::io;
 
 use weft_client::{Error, Refusal};
 
+use crate::path::escape_path;
+
 /// The hint for a deletion that a clone prevents.
 pub(crate) const FLATTEN_HINT: &str = "flatten the clone with `weft volume flatten CLONE`, or delete it";
 
@@ -106,6 +108,13 @@ impl<T> Doing<T> for Result<T, Error> {
                 None => failure,
             }
         })
+    }
+}
+
+/// For a call by path. `what` is only the verb: the error names the path.
+impl<T> Doing<T> for weft_client::fs::Result<T> {
+    fn doing(self, what: impl Display) -> Result<T, Failure> {
+        self.or_else(|error| Err(error.cause).doing(format!("{what} {}", escape_path(&error.path))))
     }
 }
 

@@ -1,8 +1,9 @@
 //! Paths in the cluster's namespace, as given on the command line: `/volume/dir/file`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
 
 /// An absolute path in the cluster, without `.` components or repeated slashes. `..` is kept, because its meaning
 /// depends on symbolic links.
@@ -69,6 +70,17 @@ impl ClusterPath {
         bytes.extend_from_slice(name);
         ClusterPath { bytes, directory: false, dotted: false }
     }
+}
+
+impl AsRef<Path> for ClusterPath {
+    fn as_ref(&self) -> &Path {
+        Path::new(OsStr::from_bytes(&self.bytes))
+    }
+}
+
+/// [`escape`] for a path.
+pub(crate) fn escape_path(path: &Path) -> String {
+    escape(path.as_os_str().as_bytes())
 }
 
 impl fmt::Display for ClusterPath {

@@ -53,12 +53,7 @@ pub(crate) fn now_s() -> i64 {
 
 /// The identity of this process, on whose behalf requests are made.
 pub(crate) fn cred() -> Cred {
-    let mut gids = vec![0; 1024];
-    // SAFETY: getgroups writes at most the given number of groups; the other calls take no pointers.
-    let (uid, gid, held) =
-        unsafe { (libc::geteuid(), libc::getegid(), libc::getgroups(gids.len() as libc::c_int, gids.as_mut_ptr())) };
-    gids.truncate(usize::try_from(held).unwrap_or(0));
-    Cred { uid, gid, gids, pid: std::process::id(), ..Cred::default() }
+    Cred { umask: 0, ..weft_client::process_cred() }
 }
 
 /// The umask of this process.

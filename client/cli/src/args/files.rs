@@ -97,7 +97,7 @@ pub(crate) struct CatArgs {
     pub(crate) paths: Vec<ClusterPath>,
 }
 
-/// Options shared by `put` and `get`.
+/// Options shared by `put`, `get` and `cp`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct TransferArgs {
     /// Copy directories recursively
@@ -141,6 +141,56 @@ pub(crate) struct GetArgs {
     pub(crate) target: PathBuf,
     #[command(flatten)]
     pub(crate) how: TransferArgs,
+}
+
+/// `weft cp`.
+#[derive(Debug, Args)]
+pub(crate) struct CpArgs {
+    /// Files, or with -r directories
+    #[arg(value_name = "SOURCE", required = true, value_parser = path_parser())]
+    pub(crate) sources: Vec<ClusterPath>,
+    /// An existing directory, or the new name
+    #[arg(value_name = "TARGET", value_parser = path_parser())]
+    pub(crate) target: ClusterPath,
+    #[command(flatten)]
+    pub(crate) how: TransferArgs,
+}
+
+/// `weft mv`.
+#[derive(Debug, Args)]
+pub(crate) struct MvArgs {
+    /// Files or directories
+    #[arg(value_name = "SOURCE", required = true, value_parser = path_parser())]
+    pub(crate) sources: Vec<ClusterPath>,
+    /// An existing directory, or the new name
+    #[arg(value_name = "TARGET", value_parser = path_parser())]
+    pub(crate) target: ClusterPath,
+    /// Fail instead of replacing an existing file
+    #[arg(short, long)]
+    pub(crate) no_clobber: bool,
+    /// Print the moves as JSON
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// `weft du`.
+#[derive(Debug, Args)]
+pub(crate) struct DuArgs {
+    /// Directories or files
+    #[arg(value_name = "PATH", default_value = "/", value_parser = path_parser())]
+    pub(crate) paths: Vec<ClusterPath>,
+    /// Show subdirectories down to this depth
+    #[arg(short = 'd', long, value_name = "N", default_value_t = 1)]
+    pub(crate) max_depth: usize,
+    /// Show only the total of each PATH
+    #[arg(short, long, conflicts_with = "max_depth")]
+    pub(crate) summarize: bool,
+    /// Skip the volumes at junctions
+    #[arg(short = 'x', long)]
+    pub(crate) one_volume: bool,
+    /// Print JSON, with exact byte counts
+    #[arg(long)]
+    pub(crate) json: bool,
 }
 
 /// `weft rm`.

@@ -17,7 +17,8 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
 pub(crate) use self::files::{
-    CatArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, PutArgs, RmArgs, StatArgs, TransferArgs,
+    CatArgs, CpArgs, DuArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, MvArgs, PutArgs, RmArgs, StatArgs,
+    TransferArgs,
 };
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
 pub(crate) use self::node::{ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
@@ -158,6 +159,25 @@ pub(crate) enum Command {
     /// Copy files from the cluster to this machine
     #[command(after_help = GET_EXAMPLES)]
     Get(GetArgs),
+    /// Copy files within the cluster
+    ///
+    /// Within a volume, and between a volume and its clones, the copy shares chunks and no data moves. Each file
+    /// appears complete or not at all.
+    #[command(after_help = "\
+Examples:
+  weft cp /data/a.csv /data/b.csv
+  weft cp -r /data/2026 /archive/
+  weft cp -rp /data/.snapshot/monday/reports /data/restored")]
+    Cp(CpArgs),
+    /// Rename or move files and directories within a volume, atomically
+    #[command(after_help = "Examples:\n  weft mv /data/a.csv /data/b.csv\n  weft mv -n /data/x /data/y /data/old/")]
+    Mv(MvArgs),
+    /// Show the space that directories use
+    ///
+    /// Hard links count once. Chunks shared with copies, clones or snapshots count in full, and replicas do not count.
+    /// For a whole volume `weft volume info` is instant.
+    #[command(after_help = "Examples:\n  weft du /data\n  weft du -s /data/a /data/b --json")]
+    Du(DuArgs),
     /// Remove files and directories
     #[command(after_help = "Examples:\n  weft rm /data/a.csv\n  weft rm -r /data/old")]
     Rm(RmArgs),

@@ -7,18 +7,27 @@ use std::task::{Context, Poll};
 use tokio::io::AsyncWrite;
 
 use crate::args::{CatArgs, ConnectArgs};
-use crate::connect::{close, connect};
+use crate::connect::{close, connect_fs};
 use crate::failure::{Doing, Failure};
-use crate::{output, system};
+use crate::output;
+use crate::transfer::BUFFER_BYTES;
 
 /// Concatenates the files to standard output.
 pub(crate) async fn run(to: &ConnectArgs, args: CatArgs) -> Result<(), Failure> {
-    let client = connect(to).await?;
-    let cred = system::cred();
+    let fs = connect_fs(to).await?;
     for path in &args.paths {
-        client.copy_out(&cred, path.as_bytes(), &mut Stdout, &mut |_| {}).await.doing(format!("read {path}"))?;
+        let mut file = fs.open(path).await.doing("read")?;
+        let mut offset = 0;
+        loop {
+            let piece = file.read_at(offset, BUFFER_BYTES).await.doing("read")?;
+            if piece.is_empty() {
+                break;
+            }
+            output::bytes(&piece)?;
+            offset += piece.len() as u64;
+        }
     }
-    close(&client).await
+    close(fs.client()).await
 }
 
 /// Standard output with blocking writes: the process has nothing else to do while its reader is slow.

@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use weft_client::site::SiteMap;
-use weft_client::{GroupId, NodeId};
+use weft_client::{CredentialFile, GroupId, NodeId};
 use weft_node::meta::force_recovery::{ForcedRecovery, SurvivingGroup};
+use weft_proto::trust::issued_by;
 use zeroize::Zeroizing;
 
 use crate::args::ConnectArgs;
-use crate::connect::{close, connect, credential, default_credential};
+use crate::connect::{close, connect, credential};
 use crate::failure::{Doing, Failure};
 use crate::{confirm, human, local_node, output};
 
@@ -27,7 +28,7 @@ pub(crate) async fn init(
         false => {
             let path = match &to.credential {
                 Some(path) => path.clone(),
-                None => default_credential().ok_or_else(|| {
+                None => CredentialFile::default_path().ok_or_else(|| {
                     Failure::new("no home directory in which to store the administrator's credential")
                         .hint("choose a file with --credential FILE")
                 })?,
@@ -134,7 +135,8 @@ pub(crate) async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool) ->
         (_, true) => {
             if let Some(own) = credential(to)? {
                 let site = client.trust_bundle().await.doing("look up the newest CA")?;
-                if site.authorities.last().is_some_and(|newest| !own.is_signed_by(newest)) {
+                if site.authorities.last().is_some_and(|newest| !issued_by(&own.credential().held.certificate, newest))
+                {
                     let why = "your credential was signed by an old CA: dropping it would lock you out";
                     return Err(Failure::new(why).hint("renew it first: weft user renew NAME --out FILE --replace"));
                 }

@@ -1,20 +1,23 @@
 //! `weft ls PATH`.
 
 use std::io::IsTerminal;
+use std::os::unix::ffi::OsStringExt;
 
+use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
-use weft_client::{Attr, Cred, Dirent, Ino, Kind, ListedEntry, Name, Volume};
+use weft_client::fs::{self, DirEntry, Entries, Fs};
+use weft_client::{Attr, Kind};
 
 use super::stat::AttrJson;
 use crate::args::{ConnectArgs, LsArgs};
-use crate::connect::{close, connect};
+use crate::connect::{close, connect_fs};
 use crate::failure::{Doing, Failure};
 use crate::path::escape;
 use crate::table::{Align, Table};
-use crate::{human, output, system};
+use crate::{human, output};
 
-/// Directory entries per request.
-const PAGE: u32 = 1024;
+/// Names per write to standard output.
+const BATCH: usize = 1024;
 
 /// One line of the listing.
 struct Line {
@@ -61,47 +64,40 @@ impl From<&Line> for LineJson {
 
 /// Lists a directory, or shows one line for anything else.
 pub(crate) async fn run(to: &ConnectArgs, args: LsArgs) -> Result<(), Failure> {
-    let client = connect(to).await?;
-    let cred = system::cred();
-    let doing = format!("list {}", args.path);
+    let fs = connect_fs(to).await?;
     let follow = !args.long && !args.directory || args.path.must_be_directory();
-    let at = match follow {
-        true => client.resolve_follow(&cred, args.path.as_bytes()).await.doing(&doing)?,
-        false => client.resolve(&cred, args.path.as_bytes()).await.doing(&doing)?,
-    };
-    let whole = args.long || args.json;
-    if at.found.kind == Kind::Directory && !args.directory {
-        if whole {
-            let lines = read_all(&at.volume, &cred, at.found.ino).await.doing(&doing)?;
-            show(&args, lines)?;
+    let attr = if follow { fs.metadata(&args.path).await } else { fs.symlink_metadata(&args.path).await };
+    let attr = attr.doing("list")?;
+    if attr.kind == Kind::Directory && !args.directory {
+        let entries = fs.read_dir(&args.path).await.doing("list")?;
+        if args.long || args.json {
+            show(&args, entries.and_then(|entry| line(&fs, entry)).try_collect().await.doing("list")?)?;
         } else {
-            stream_names(&at.volume, &cred, at.found.ino, &doing).await?;
+            stream_names(entries).await?;
         }
     } else {
-        let target = target(&at.volume, &cred, &at.found).await.doing(&doing)?;
-        let line = Line { name: args.path.as_bytes().to_vec(), attr: Some(at.found), target, junction: None };
-        show(&args, vec![line])?;
+        let target = match attr.kind {
+            Kind::Symlink => Some(fs.read_link(&args.path).await.doing("list")?.into_os_string().into_vec()),
+            _ => None,
+        };
+        show(&args, vec![Line { name: args.path.as_bytes().to_vec(), attr: Some(attr), target, junction: None }])?;
     }
-    close(&client).await
+    close(fs.client()).await
 }
 
-/// Prints names page by page, because a directory may have millions.
-async fn stream_names(volume: &Volume, cred: &Cred, dir: Ino, doing: &str) -> Result<(), Failure> {
+/// Prints names as they arrive, because a directory may have millions.
+async fn stream_names(entries: Entries) -> Result<(), Failure> {
     let raw = !std::io::stdout().is_terminal();
-    let mut after: Option<Name> = None;
-    loop {
-        let page = volume.readdir(cred, dir, after.take(), PAGE, false).await.doing(doing)?;
+    let mut batches = entries.ready_chunks(BATCH);
+    while let Some(batch) = batches.next().await {
         let mut text = Vec::new();
-        for entry in &page.entries {
-            push_name(&mut text, entry.name.as_bytes(), raw);
+        for entry in batch {
+            push_name(&mut text, entry.doing("list")?.name().as_bytes(), raw);
             text.push(b'\n');
         }
         output::bytes(&text)?;
-        after = page.entries.last().map(|entry| entry.name.clone());
-        if page.end || after.is_none() {
-            return Ok(());
-        }
     }
+    Ok(())
 }
 
 /// Appends a name: raw for a pipe, escaped for a terminal.
@@ -109,55 +105,20 @@ fn push_name(out: &mut Vec<u8>, name: &[u8], raw: bool) {
     if raw { out.extend_from_slice(name) } else { out.extend_from_slice(escape(name).as_bytes()) }
 }
 
-async fn read_all(volume: &Volume, cred: &Cred, dir: Ino) -> weft_client::Result<Vec<Line>> {
-    let mut lines = Vec::new();
-    let mut after: Option<Name> = None;
-    loop {
-        let page = volume.readdir(cred, dir, after.take(), PAGE, true).await?;
-        after = page.entries.last().map(|entry| entry.name.clone());
-        for entry in page.entries {
-            lines.push(line(volume, cred, entry).await?);
-        }
-        if page.end || after.is_none() {
-            return Ok(lines);
-        }
+async fn line(fs: &Fs, entry: DirEntry) -> fs::Result<Line> {
+    let mut line = Line { name: entry.name().as_bytes().to_vec(), attr: None, target: None, junction: None };
+    match entry.metadata().await {
+        // A deleted volume must not fail the whole listing.
+        Err(error) if entry.is_junction() => tracing::debug!(%error, "cannot follow a junction"),
+        attr => line.attr = Some(attr?),
     }
-}
-
-async fn line(volume: &Volume, cred: &Cred, entry: ListedEntry) -> weft_client::Result<Line> {
-    let name = entry.name.as_bytes().to_vec();
-    match entry.dirent {
-        Dirent::Inode { ino, .. } => {
-            let attr = match entry.attr {
-                Some(attr) => attr,
-                None => volume.getattr(cred, ino).await?,
-            };
-            let target = target(volume, cred, &attr).await?;
-            Ok(Line { name, attr: Some(attr), target, junction: None })
-        }
-        Dirent::Junction(slot) => {
-            let found = match volume.follow_junction(slot).await {
-                Ok(there) => there.getattr(cred, Ino::ROOT).await.map(|attr| (attr, there.info().name.clone())),
-                Err(error) => Err(error),
-            };
-            // A deleted volume must not fail the whole listing.
-            let (attr, junction) = match found {
-                Ok((attr, volume)) => (Some(attr), Some(volume)),
-                Err(error) => {
-                    tracing::debug!(?slot, %error, "cannot follow a junction");
-                    (None, None)
-                }
-            };
-            Ok(Line { name, attr, target: None, junction })
-        }
+    if let Some(attr) = line.attr.as_ref().filter(|_| entry.is_junction()) {
+        line.junction = fs.client().volume_by_id(attr.volume).await.ok().map(|volume| volume.info().name.clone());
     }
-}
-
-async fn target(volume: &Volume, cred: &Cred, attr: &Attr) -> weft_client::Result<Option<Vec<u8>>> {
-    match attr.kind {
-        Kind::Symlink => Ok(Some(volume.readlink(cred, attr.ino).await?.to_vec())),
-        _ => Ok(None),
+    if entry.kind() == Kind::Symlink {
+        line.target = Some(entry.read_link().await?.into_os_string().into_vec());
     }
+    Ok(line)
 }
 
 fn show(args: &LsArgs, lines: Vec<Line>) -> Result<(), Failure> {
@@ -210,7 +171,7 @@ fn long(lines: &[Line]) -> Table {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use weft_client::{Timestamp, VolumeId};
+    use weft_client::{Ino, Timestamp, VolumeId};
 
     fn attr(kind: Kind, size: u64) -> Attr {
         Attr {

@@ -4,12 +4,15 @@ mod cat;
 mod clone;
 mod cluster;
 pub(crate) mod completions;
+mod cp;
+mod du;
 mod fsck;
 mod get;
 mod ls;
 mod mirror;
 mod mkdir;
 pub(crate) mod mount;
+mod mv;
 mod node;
 mod node_admin;
 mod put;
@@ -93,6 +96,9 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Cat(args) => until_interrupted(cat::run(&connect, args)).await,
         Command::Put(args) => put::run(&connect, args).await,
         Command::Get(args) => get::run(&connect, args).await,
+        Command::Cp(args) => cp::run(&connect, args).await,
+        Command::Mv(args) => until_interrupted(mv::run(&connect, args)).await,
+        Command::Du(args) => until_interrupted(du::run(&connect, args)).await,
         Command::Rm(args) => until_interrupted(rm::run(&connect, args)).await,
         Command::Mkdir(args) => until_interrupted(mkdir::run(&connect, args)).await,
         Command::Fsck(args) => until_interrupted(fsck::run(&connect, args)).await,

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
-use weft_client::{Client, Kind, LeaseStats, Volume};
+use weft_client::{Client, CredentialFile, Kind, LeaseStats, Volume};
 use weft_fuse::{MountOptions, MountSource, Mounted};
 
 use crate::args::{ConnectArgs, Durability, MountArgs};
-use crate::connect::{CredentialFile, close, connect_with, credential, options as connect_options};
+use crate::connect::{close, connect_with, credential, options as connect_options};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
 use crate::{output, system};

@@ -1,21 +1,21 @@
 //! `weft rm PATH..`.
 
-use weft_client::{Cred, Dirent, Found, Ino, Kind, Name, Refusal, SlotRef, Volume, Whoami};
+use std::path::PathBuf;
+
+use futures::StreamExt;
+use weft_client::fs::{Fs, WalkOptions};
+use weft_client::{Cred, Found, Ino, Kind, Name, Refusal, ResolvedParent, SlotRef, Volume, Whoami};
 
 use crate::args::{ConnectArgs, RmArgs};
-use crate::connect::{close, connect};
+use crate::connect::{close, connect_fs};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::FailureLog;
-use crate::path::ClusterPath;
-use crate::system;
-
-/// Directory entries per request.
-const PAGE: u32 = 1024;
+use crate::path::{ClusterPath, escape_path};
 
 /// Removes each path, continuing after failures.
 pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
-    let client = connect(to).await?;
-    let cred = system::cred();
+    let fs = connect_fs(to).await?;
+    let (client, cred) = (fs.client(), fs.cred());
     let failures = FailureLog::default();
     for path in &args.paths {
         let removed = async {
@@ -24,39 +24,37 @@ pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
                     "remove {path}: the path must end in a name, not in `.`, `..` or the root"
                 )));
             }
-            let at = client.resolve_parent(&cred, path.as_bytes()).await;
+            let at = client.resolve_parent(cred, path.as_bytes()).await;
             let found = match at {
-                Ok(at) => at.volume.lookup(&cred, at.parent, at.name.clone()).await.map(|found| (at, found)),
+                Ok(at) => at.volume.lookup(cred, at.parent, at.name.clone()).await.map(|found| (at, found)),
                 Err(error) => Err(error),
             };
             let (at, found) = match found {
                 Err(error) if args.force && error.refusal() == Some(&Refusal::NoEntry) => return Ok(()),
                 found => found.doing(format!("remove {path}"))?,
             };
-            remove(&at.volume, &cred, at.parent, at.name, found, path, &args, &failures).await
+            remove(&fs, at, found, path, &args, &failures).await
         };
         if let Err(failure) = removed.await {
             failures.report(&failure);
         }
     }
-    close(&client).await?;
+    close(client).await?;
     failures.outcome()
 }
 
-#[allow(clippy::too_many_arguments)]
 async fn remove(
-    volume: &Volume,
-    cred: &Cred,
-    parent: Ino,
-    name: Name,
+    fs: &Fs,
+    ResolvedParent { volume, parent, name }: ResolvedParent,
     found: Found,
     path: &ClusterPath,
     args: &RmArgs,
     failures: &FailureLog,
 ) -> Result<(), Failure> {
+    let cred = fs.cred();
     let doing = || format!("remove {path}");
     let attr = match found {
-        Found::Junction(slot) => return remove_junction(volume, parent, name, slot, &doing()).await,
+        Found::Junction(slot) => return remove_junction(&volume, parent, name, slot, &doing()).await,
         Found::Inode(attr) => attr,
     };
     if attr.kind != Kind::Directory {
@@ -68,7 +66,9 @@ async fn remove(
     if !args.recursive {
         return Err(Failure::new(format!("{}: it is a directory", doing())).hint("-r removes it recursively"));
     }
-    empty(volume, cred, attr.ino, path, failures).await?;
+    if !empty(fs, path, failures).await {
+        return Err(Failure::reported());
+    }
     ignore_missing(volume.rmdir(cred, parent, name).await.map(drop)).doing(doing())
 }
 
@@ -93,73 +93,27 @@ async fn remove_junction(volume: &Volume, parent: Ino, name: Name, slot: SlotRef
     volume.remove_junction(&Cred::root(), parent, name).await.doing(doing)
 }
 
-/// Removes a directory's contents, depth first. Iterative, because a deep tree could overflow the stack.
-async fn empty(
-    volume: &Volume,
-    cred: &Cred,
-    dir: Ino,
-    path: &ClusterPath,
-    failures: &FailureLog,
-) -> Result<(), Failure> {
-    struct Level {
-        dir: Ino,
-        path: ClusterPath,
-        /// Its name in the parent directory.
-        name: Option<Name>,
-        after: Option<Name>,
-        subs: Vec<(Ino, Name)>,
-        end: bool,
-        /// Whether an entry in it could not be removed.
-        kept: bool,
-    }
-    let level = |dir, path, name| Level { dir, path, name, after: None, subs: Vec::new(), end: false, kept: false };
-    let mut levels = vec![level(dir, path.clone(), None)];
-    while let Some(at) = levels.last_mut() {
-        if let Some((ino, name)) = at.subs.pop() {
-            let path = at.path.join(name.as_bytes());
-            levels.push(level(ino, path, Some(name)));
-            continue;
-        }
-        if at.end {
-            let (done, kept) = (levels.pop(), levels.last_mut());
-            if let (Some(done), Some(above)) = (done, kept) {
-                let name = done.name.clone().unwrap_or_else(|| unreachable!("only the first level has no name"));
-                let removed = match done.kept {
-                    true => Err(Failure::reported()),
-                    false => ignore_missing(volume.rmdir(cred, above.dir, name).await.map(drop))
-                        .doing(format!("remove {}", done.path)),
-                };
-                if let Err(failure) = removed {
-                    failures.report(&failure);
-                    above.kept = true;
-                }
-                continue;
+/// Removes a directory's contents, and reports each entry that cannot be removed. Returns whether it is empty now.
+async fn empty(fs: &Fs, path: &ClusterPath, failures: &FailureLog) -> bool {
+    let mut entries = fs.walk_with(path, WalkOptions::default().contents_first(true).same_volume(true));
+    // The last entry that had to stay. Its ancestors are not empty, which needs no further report.
+    let mut kept: Option<PathBuf> = None;
+    while let Some(entry) = entries.next().await {
+        let (at, removed) = match entry {
+            Err(error) => (error.path.clone(), Err(error).doing("list")),
+            Ok(entry) if kept.as_ref().is_some_and(|kept| kept.starts_with(entry.path())) => continue,
+            Ok(entry) if entry.is_junction() => {
+                let why = format!("remove {}: it is a junction to a volume", escape_path(entry.path()));
+                (entry.path().to_path_buf(), Err(Failure::new(why)))
             }
-            return Ok(());
-        }
-        let page = volume.readdir(cred, at.dir, at.after.take(), PAGE, false).await;
-        let page = page.doing(format!("list {}", at.path))?;
-        at.end = page.end || page.entries.is_empty();
-        at.after = page.entries.last().map(|entry| entry.name.clone());
-        for entry in page.entries {
-            let doing = || format!("remove {}", at.path.join(entry.name.as_bytes()));
-            let removed = match entry.dirent {
-                Dirent::Inode { ino, kind: Kind::Directory } => {
-                    at.subs.push((ino, entry.name));
-                    continue;
-                }
-                Dirent::Inode { .. } => {
-                    ignore_missing(volume.unlink(cred, at.dir, entry.name.clone()).await.map(drop)).doing(doing())
-                }
-                Dirent::Junction(_) => Err(Failure::new(format!("{}: it is a junction to a volume", doing()))),
-            };
-            if let Err(failure) = removed {
-                failures.report(&failure);
-                at.kept = true;
-            }
+            Ok(entry) => (entry.path().to_path_buf(), entry.remove().await.doing("remove")),
+        };
+        if let Err(failure) = removed {
+            failures.report(&failure);
+            kept = Some(at);
         }
     }
-    Ok(())
+    kept.is_none()
 }
 
 /// Treats an entry that another client removed first as success.

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_client::ConnectOptions;
+use weft_client::{ConnectOptions, CredentialFile};
 
 use super::children::Children;
 use super::layout::{Layout, NodeDir, check_free};
 use super::record::State;
 use crate::commands::wait;
-use crate::connect::{CredentialFile, close, connect_with};
+use crate::connect::{close, connect_with, load_credential};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
 use crate::local_node::{self, Running};
@@ -50,7 +50,7 @@ impl DevCluster {
     /// The administrator's credential, if the cluster uses TLS.
     pub(crate) fn credential(&self) -> Result<Option<CredentialFile>, Failure> {
         let path = self.layout.credential();
-        if path.exists() { CredentialFile::load(&path).map(Some) } else { Ok(None) }
+        if path.exists() { load_credential(&path).map(Some) } else { Ok(None) }
     }
 
     /// Creates the cluster with its first node.

@@ -9,12 +9,12 @@ mod record;
 
 use std::path::Path;
 
-use weft_client::Client;
+use weft_client::{Client, CredentialFile};
 use weft_fuse::{MountError, MountOptions, Mounted};
 
 use crate::args::DevArgs;
 use crate::commands::mount::mount;
-use crate::connect::{CredentialFile, close, connect_with};
+use crate::connect::{close, connect_with};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
 use crate::output;
