@@ -37,7 +37,7 @@ pub async fn serve(mut accept: Box<dyn Accept>, pages: Arc<dyn Pages>, mut stop:
         let permit = room.clone().acquire_owned().await.expect("the semaphore is never closed");
         let link = tokio::select! {
             biased;
-            () = crate::node::stopped(&mut stop) => return,
+            () = crate::shutdown::stopped(&mut stop) => return,
             link = accept.accept() => link,
         };
         while connections.try_join_next().is_some() {}

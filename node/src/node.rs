@@ -24,17 +24,18 @@ use crate::health::HealthService;
 use crate::http;
 use crate::identity::{Bootstrap, DataDir, DataDirError, Identity};
 use crate::level::LevelFence;
+use crate::map::MapCell;
 use crate::meta::compact::{self, NewClient};
 use crate::meta::{Groups, MetaService, RaftService};
 use crate::metrics::Metrics;
 use crate::mirror::{self, Mirrors};
 use crate::parts::Parts;
+use crate::peers::Peers;
 use crate::settings::{Settings, SettingsError};
+use crate::shutdown::stopped;
 use crate::site::control;
 use crate::site::heartbeat::{self, NodeState};
 use crate::site::lead::ClusterLeader;
-use crate::site::map::MapCell;
-use crate::site::peers::Peers;
 use crate::site::route::Route;
 use crate::site::service::SiteService;
 use crate::trust::admin::TrustAdmin;
@@ -397,12 +398,6 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.server.abort();
     }
-}
-
-/// Returns once the value is true or its sender is gone.
-pub(crate) async fn stopped(stop: &mut watch::Receiver<bool>) {
-    // An error means that the sender was dropped, which also means stop.
-    let _ = stop.wait_for(|stop| *stop).await;
 }
 
 /// gRPC server reflection. Tools differ in the version of it that they speak, so the node serves both.

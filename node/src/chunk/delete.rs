@@ -17,7 +17,7 @@ use super::forward::peer;
 use super::index::ChunkKey;
 use super::server::Shared;
 use super::service::{chunk_key, envelope};
-use crate::site::peers::Peers;
+use crate::peers::Peers;
 
 /// Maximum number of chunks per request.
 const MAX_CHUNKS: usize = 1024;

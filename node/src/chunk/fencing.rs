@@ -14,7 +14,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::fencing::{ChunkOp, LeaseState, may_acknowledge};
 use weft_core::site::{Pg, PgMember};
 
-use crate::site::map::MapCell;
+use crate::map::MapCell;
 
 /// How long a request waits for this node to receive a cluster map that the sender already has.
 const MAP_TIMEOUT: Duration = Duration::from_secs(1);

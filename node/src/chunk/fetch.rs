@@ -21,7 +21,7 @@ use super::forward::peer;
 use super::index::ChunkKey;
 use super::server::Shared;
 use super::store::NewChunk;
-use crate::site::peers::Peers;
+use crate::peers::Peers;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 

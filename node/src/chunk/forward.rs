@@ -11,7 +11,7 @@ use weft_proto::pb::chunk_client::ChunkClient;
 use weft_proto::status::from_status;
 
 use super::admission::FORWARDED;
-use crate::site::peers::Peers;
+use crate::peers::Peers;
 
 /// A client of another node's chunk server.
 pub(crate) fn peer(peers: &Peers, to: ReplicaId) -> Result<ChunkClient<tonic::transport::Channel>, Refusal> {

@@ -28,10 +28,10 @@ use super::scrub::{self, ScrubCounters};
 use super::service::{ChunkService, Counters};
 use super::store::{OpenError, Store, StoreSettings};
 use crate::identity::Identity;
+use crate::map::MapCell;
 use crate::parts::Parts;
+use crate::peers::Peers;
 use crate::settings::ChunkSettings;
-use crate::site::map::MapCell;
-use crate::site::peers::Peers;
 use crate::trust::KeyStore;
 
 /// Stores and serves chunks, backfills missed ones, and repairs corrupt ones.

@@ -25,12 +25,12 @@ use super::index::{ChunkKey, MemoryIndexes};
 use super::server::ChunkServer;
 use crate::disk::MemDisk;
 use crate::identity::Identity;
+use crate::map::MapCell;
 use crate::parts::{Clock, Parts, Rng};
+use crate::peers::Peers;
 use crate::real::Udp;
 use crate::records::{RecordStore, RecordStores};
 use crate::settings::ChunkSettings;
-use crate::site::map::MapCell;
-use crate::site::peers::Peers;
 
 mod catchup;
 mod fake_meta;

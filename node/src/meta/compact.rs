@@ -27,8 +27,8 @@ use weft_core::refusal::Refusal;
 use super::group::Group;
 use super::groups::Groups;
 use super::upload::{Upload, upload};
-use crate::node::stopped;
-use crate::site::peers::Peers;
+use crate::peers::Peers;
+use crate::shutdown::stopped;
 
 /// Interval between passes.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);

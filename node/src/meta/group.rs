@@ -31,8 +31,8 @@ use super::machine::Machine;
 use super::raft::{Consensus, GroupStatus};
 use super::reads::Reads;
 use super::sessions::{InodeKey, SessionTable};
+use crate::map::MapCell;
 use crate::parts::Clock;
-use crate::site::map::MapCell;
 
 /// Maximum proposals in flight. Beyond it callers get `Busy` (backpressure).
 const MAX_IN_FLIGHT: usize = 8192;

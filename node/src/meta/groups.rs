@@ -28,11 +28,11 @@ use super::raft::{self, Consensus, Network, Pacer};
 use super::{snapshots, spool};
 use crate::identity::Identity;
 use crate::level::LevelFence;
+use crate::map::MapCell;
 use crate::parts::{Disk, Parts, Rng};
+use crate::peers::Peers;
 use crate::records::OpenError;
 use crate::settings::{RaftSettings, Settings};
-use crate::site::map::MapCell;
-use crate::site::peers::Peers;
 
 /// Directory of the record stores, relative to the data directory.
 pub(super) const RECORDS_DIR: &str = "records";

@@ -31,9 +31,9 @@ use super::machine::POSITION;
 use super::raft;
 use crate::identity::{DataDir, DataDirError, LogGeneration};
 use crate::parts::{Disk, Parts};
+use crate::peers::client;
 use crate::records::OpenError;
 use crate::settings::RaftSettings;
-use crate::site::route::client;
 
 /// Directory of the shared log, relative to the data directory.
 pub(super) const LOG_DIR: &str = "raft";

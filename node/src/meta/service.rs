@@ -33,7 +33,7 @@ use super::groups::Groups;
 use super::leases::{LeaseTable, POLL_TIMEOUT, PendingRecalls};
 use super::orphans;
 use super::sessions::{InodeKey, SessionKey};
-use crate::site::map::MapCell;
+use crate::map::MapCell;
 use crate::trust::{Audit, KeyStore, auth};
 
 /// Default and maximum timeout of a request.

@@ -12,7 +12,7 @@ use weft_proto::{PROTOCOL, pb};
 
 use crate::chunk::service::ChunkService;
 use crate::parts::Rng;
-use crate::site::peers::Peers;
+use crate::peers::Peers;
 
 /// Timeout of an upload.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -40,12 +40,12 @@ use weft_core::time::Timestamp;
 use self::endpoint::SiteEndpoint;
 use self::link::Link;
 use crate::chunk::service::ChunkService;
+use crate::map::MapCell;
 use crate::meta::{Group, Groups};
 use crate::metrics::{Metrics, MirrorMetrics};
-use crate::node::stopped;
 use crate::parts::{Clock, Datagrams, Rng};
-use crate::site::map::MapCell;
-use crate::site::peers::Peers;
+use crate::peers::Peers;
+use crate::shutdown::stopped;
 use crate::site::service::SiteService;
 use crate::trust::Audit;
 

@@ -213,7 +213,7 @@ async fn drop_records(group: &Group, volume: VolumeId) -> bool {
 async fn next_pass(began: Instant, stop: &mut watch::Receiver<bool>) -> bool {
     tokio::select! {
         biased;
-        () = crate::node::stopped(stop) => false,
+        () = crate::shutdown::stopped(stop) => false,
         () = tokio::time::sleep_until(began + PASS_INTERVAL) => true,
     }
 }

@@ -18,10 +18,10 @@ use weft_proto::pb;
 use weft_proto::pb::site_server::Site;
 use weft_proto::status;
 
-use super::map::MapCell;
 use super::service::SiteService;
 use crate::chunk::{ChunkHealth, ChunkServer};
 use crate::identity::{DataDir, Identity};
+use crate::map::MapCell;
 use crate::meta::Groups;
 use crate::metrics::{GroupMetrics, Metrics, NodeMetrics};
 use crate::mirror;
@@ -323,7 +323,7 @@ pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receive
         }
         tokio::select! {
             biased;
-            () = crate::node::stopped(&mut stop) => return save_map(&standing, &mut remembered).await,
+            () = crate::shutdown::stopped(&mut stop) => return save_map(&standing, &mut remembered).await,
             () = standing.send_now.notified() => {}
             () = tokio::time::sleep_until(sent + every) => {}
         }
@@ -418,7 +418,7 @@ pub async fn follow_group(groups: Arc<Groups>, map: MapCell, mut stop: watch::Re
         let Some(group) = groups.group(GroupId::SYSTEM) else {
             tokio::select! {
                 biased;
-                () = crate::node::stopped(&mut stop) => return,
+                () = crate::shutdown::stopped(&mut stop) => return,
                 () = tokio::time::sleep(Duration::from_millis(100)) => {}
             }
             continue;
@@ -431,7 +431,7 @@ pub async fn follow_group(groups: Arc<Groups>, map: MapCell, mut stop: watch::Re
             }
             tokio::select! {
                 biased;
-                () = crate::node::stopped(&mut stop) => return,
+                () = crate::shutdown::stopped(&mut stop) => return,
                 changed = applied.changed() => {
                     if changed.is_err() {
                         // The replica was closed; it may be reopened.

@@ -17,7 +17,7 @@ use weft_proto::convert::Envelope;
 use weft_proto::trust::Fingerprint;
 
 use super::failure_detector::{FailureDetector, Heartbeat, Liveness};
-use super::map::MapCell;
+use crate::map::MapCell;
 use crate::meta::Group;
 use crate::trust::admin::TrustAdmin;
 

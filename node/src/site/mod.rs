@@ -1,4 +1,4 @@
-//! Cluster membership: the cluster map, connections to peers, heartbeats, and the work of the system group's leader.
+//! Cluster membership: joining, heartbeats, and the work of the system group's leader.
 //!
 //! Every node answers queries about the cluster map and about itself. A request that needs the leader of the system
 //! group is forwarded to it, at most once ([`route`]). The leader detects failures from heartbeats alone
@@ -9,8 +9,6 @@ pub mod control;
 pub mod failure_detector;
 pub mod heartbeat;
 pub mod lead;
-pub mod map;
-pub mod peers;
 pub mod route;
 pub mod service;
 pub mod setup;
@@ -18,8 +16,10 @@ mod upgrade;
 
 use weft_core::refusal::Refusal;
 
-use self::map::MapCell;
+use crate::map::MapCell;
 use crate::meta::Group;
+#[doc(hidden)]
+pub use crate::{map, peers};
 
 /// Updates the cluster map from this node's replica of the system group.
 ///

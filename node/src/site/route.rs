@@ -13,14 +13,14 @@ use weft_core::codec;
 use weft_core::ids::{GroupId, NodeId};
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
-use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb::MapRequest;
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::status;
 
-use super::map::MapCell;
-use super::peers::Peers;
+use crate::map::MapCell;
 use crate::meta::{Group, Groups};
+use crate::peers::Peers;
+pub use crate::peers::client;
 
 /// The gRPC metadata key that marks a forwarded request, which is not forwarded again.
 pub const PASSED: &str = "weft-passed";
@@ -188,9 +188,4 @@ impl Route {
         found.retain(|(_, addr)| seen.insert(addr.clone()));
         found
     }
-}
-
-/// A client for another node's `Site` service.
-pub fn client(channel: Channel) -> SiteClient<Channel> {
-    SiteClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT).max_encoding_message_size(MESSAGE_LIMIT)
 }

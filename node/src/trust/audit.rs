@@ -20,8 +20,8 @@ use weft_core::ids::PrincipalId;
 use weft_core::refusal::Refusal;
 use weft_proto::trust::{HandshakeObserver, Name, VerifyError, Who};
 
-use crate::node::stopped;
 use crate::parts::{Clock, Disk, DiskFile, OpenMode, write_durable};
+use crate::shutdown::stopped;
 
 /// Capacity of each log's write queue, in lines.
 const QUEUE_LINES: usize = 1024;

@@ -20,7 +20,7 @@ use weft_proto::trust::{Name, Peer, Permit, Permits, Who};
 use weft_proto::{pb, status};
 
 use super::{Audit, KeyStore};
-use crate::site::map::MapCell;
+use crate::map::MapCell;
 
 /// Maximum concurrent requests of one user, over all of its connections to this node.
 const MAX_USER_REQUESTS: usize = 4096;

@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
+use crate::codec;
 use crate::codec::wire::Code;
-use crate::codec::{self, ChunkRef, Head, Session, StoredReply};
 use crate::entry::Entry;
 use crate::ids::Epoch;
 use crate::keys;
@@ -15,6 +15,7 @@ use crate::mirror::frame::{Ask, Told};
 use crate::namespace::inode::{Dirent, Extent, Inode};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::snapshot::Snapshot;
+use crate::record::{ChunkRef, Head, Session, StoredReply};
 use crate::refusal::Refusal;
 use crate::site::peers::PeerSite;
 use crate::site::records::SiteHead;

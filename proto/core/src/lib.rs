@@ -20,6 +20,7 @@ pub mod machine;
 pub mod mirror;
 pub mod name;
 pub mod namespace;
+mod record;
 pub mod refusal;
 pub mod site;
 pub mod span;

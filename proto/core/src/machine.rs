@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use crate::codec::{self, ChunkRef, Head, Session};
+use crate::codec;
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::ids::{ChunkId, ClientId, GroupId, Ino, PgId, PrincipalId, Seq, SpaceId, VolumeId};
 use crate::keys;
@@ -21,6 +21,7 @@ use crate::namespace::session::{self, Dedup};
 use crate::namespace::step::{self, PendingSteps, Step};
 use crate::namespace::tx::Tx;
 use crate::namespace::{clone, compact, lease, ops, snapshot, volume};
+use crate::record::{ChunkRef, Head, Session};
 use crate::refusal::Refusal;
 use crate::site;
 use crate::time::Timestamp;

@@ -30,8 +30,8 @@ use super::codec::{self, SnapshotEnd, SnapshotHead, SnapshotPiece, Wire};
 use super::pace::{self, Pacer};
 use super::state_machine::Image;
 use super::types::{Address, Snapshot, TypeConfig, Vote};
-use crate::site::map::MapCell;
-use crate::site::peers::Peers;
+use crate::map::MapCell;
+use crate::peers::Peers;
 
 /// The message types.
 pub(crate) mod kind {

@@ -24,13 +24,13 @@ use super::support::{capture_logs, free_port};
 use crate::chunk::index::MemoryIndexes;
 use crate::disk::MemDisk;
 use crate::identity::Identity;
+use crate::map::MapCell;
 use crate::meta::{Group, Groups, MetaService, RaftService};
 use crate::parts::{Clock, Parts, Rng};
+use crate::peers::Peers;
 use crate::real::Udp;
 use crate::records::{RecordStore, RecordStores};
 use crate::settings::{RaftSettings, Settings};
-use crate::site::map::MapCell;
-use crate::site::peers::Peers;
 
 /// The group under test.
 pub(super) const GROUP: GroupId = GroupId(0);

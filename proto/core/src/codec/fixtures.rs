@@ -19,10 +19,7 @@ use bytes::Bytes;
 use super::record::Rare;
 use super::tests::Rng;
 use super::wire::Code;
-use super::{
-    ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply, decode, encode, encode_born,
-    encode_gone,
-};
+use super::{decode, encode, encode_born, encode_gone};
 use crate::access::Acl;
 use crate::access::capability::Capability;
 use crate::access::principal::Principal;
@@ -45,6 +42,7 @@ use crate::namespace::outcome::Outcome;
 use crate::namespace::snapshot::{Dying, Kept, Schedule, Snapshot};
 use crate::namespace::step::Step;
 use crate::namespace::volume::AttachVolume;
+use crate::record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply};
 use crate::refusal::Refusal;
 use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::records::SiteHead;

@@ -18,7 +18,6 @@ pub(crate) mod wire;
 
 use bytes::Bytes;
 
-pub(crate) use record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply};
 pub(crate) use snapshot::{birth, encode_gone, is_gone};
 pub use wire::CodecError;
 use wire::{Code, Reader, Tagged, Writer};

@@ -6,10 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::wire::{Code, CodecError};
-use super::{
-    ChunkRef, Head, Holder, Holding, Lease, Locks, Session, StoredReply, VERSION, decode, decode_born, encode,
-    encode_born,
-};
+use super::{VERSION, decode, decode_born, encode, encode_born};
 use crate::entry::{Command, Entry};
 use crate::ids::Epoch;
 use crate::mirror::Book;
@@ -18,6 +15,7 @@ use crate::namespace::inode::{Dirent, Extent, Inode};
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::step::Step;
+use crate::record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Session, StoredReply};
 use crate::refusal::Refusal;
 use crate::site::records::SiteHead;
 use crate::site::trust::{Token, TrustCommand, TrustNews, TrustRecord, User};

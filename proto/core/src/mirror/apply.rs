@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::delta::{self, Delta};
-use crate::codec::{self, ChunkRef};
+use crate::codec;
 use crate::ids::{ChunkId, Ino};
 use crate::keys;
 use crate::limits::{MAX_FILE, STEP_RECORDS};
@@ -17,6 +17,7 @@ use crate::namespace::map::{self, Progress};
 use crate::namespace::records;
 use crate::namespace::step;
 use crate::namespace::tx::{Tx, WriteBackTx};
+use crate::record::ChunkRef;
 use crate::refusal::Refusal;
 use crate::span::Span;
 

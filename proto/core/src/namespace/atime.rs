@@ -7,12 +7,13 @@
 
 use std::time::Duration;
 
-use crate::codec::{self, Head};
+use crate::codec;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::keys;
 use crate::namespace::inode::{Attr, Inode};
 use crate::namespace::records;
 use crate::namespace::tx::Tx;
+use crate::record::Head;
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 

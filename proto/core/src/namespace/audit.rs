@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::codec::{self, ChunkRef, Head, Nameless};
+use crate::codec;
 use crate::ids::{ChunkId, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::limits::COMPACT_FROM;
@@ -21,6 +21,7 @@ use crate::namespace::records::{self, damaged};
 use crate::namespace::recount::{check_clone, check_orphan_totals};
 use crate::namespace::snapshot::SnapshotCheck;
 use crate::namespace::tx::is_directory;
+use crate::record::{ChunkRef, Head, Nameless};
 use crate::view::{View, ViewError};
 
 /// The number of inodes, or chunks, in one window.

@@ -12,12 +12,13 @@
 
 use std::ops::ControlFlow;
 
-use crate::codec::{self, ChunkRef, Head};
+use crate::codec;
 use crate::ids::{ChunkId, ClientId, PgId, SpaceId};
 use crate::keys;
 use crate::machine::{ChunkState, chunk_state};
 use crate::namespace::records::{self, damaged};
 use crate::namespace::session;
+use crate::record::{ChunkRef, Head};
 use crate::view::{View, ViewError};
 
 /// A chunk that lost its last reference. Its replicas may be deleted.

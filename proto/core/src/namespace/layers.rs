@@ -10,13 +10,14 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::codec::{self, Head};
+use crate::codec;
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
 use crate::namespace::clone::{self, Origin};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Inode;
 use crate::namespace::records::{self, damaged};
+use crate::record::Head;
 use crate::view::{View, ViewError};
 
 /// The batch size of a scan starts small, because many queries need only one or two records, and then grows.

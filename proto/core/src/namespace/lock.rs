@@ -15,10 +15,11 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::codec::{self, Head, Locks};
+use crate::codec;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::namespace::{records, session};
+use crate::record::{Head, Locks};
 use crate::refusal::Refusal;
 use crate::span::Span;
 use crate::view::{Overlay, View, ViewError};

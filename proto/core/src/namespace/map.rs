@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use crate::broken::{self, Variant};
-use crate::codec::{self, ChunkRef};
+use crate::codec;
 use crate::ids::{ChunkId, Ino, PgId};
 use crate::keys;
 use crate::limits::{MAX_CHUNK, MAX_EXTENT, MAX_FILE, MAX_INLINE};
@@ -20,6 +20,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Extent, ExtentBody, Inode};
 use crate::namespace::tx::Tx;
 use crate::namespace::{compact, records, session};
+use crate::record::ChunkRef;
 use crate::refusal::Refusal;
 use crate::span::Span;
 

@@ -4,13 +4,14 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use crate::codec;
 use crate::codec::wire::{Code, CodecError};
-use crate::codec::{self, ChunkRef, Head};
 use crate::ids::{ChunkId, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::name::{Name, XattrName};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Attr, Dirent, Extent, Inode};
+use crate::record::{ChunkRef, Head};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 

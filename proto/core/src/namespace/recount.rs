@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use crate::codec::wire::Code;
-use crate::codec::{ChunkRef, Head, Nameless};
 use crate::ids::{ChunkId, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::limits::COMPACT_FROM;
@@ -15,6 +14,7 @@ use crate::namespace::map::is_inline;
 use crate::namespace::records::{self, damaged};
 use crate::namespace::snapshot::SnapshotCheck;
 use crate::namespace::tx::is_directory;
+use crate::record::{ChunkRef, Head, Nameless};
 use crate::view::{View, ViewError};
 
 /// Describes each inconsistency in a group's records; empty if there is none. Reads every record and holds most of them

@@ -8,13 +8,14 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::codec::{self, Head};
+use crate::codec;
 use crate::ids::{ChunkId, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::limits::MAX_DEPTH;
 use crate::namespace::inode::{Dirent, Extent, ExtentBody};
 use crate::namespace::layers::Layers;
 use crate::namespace::records::{self, damaged};
+use crate::record::Head;
 use crate::view::{View, ViewError};
 
 /// The maximum number of inodes that one search returns.

@@ -13,7 +13,7 @@
 use std::ops::ControlFlow;
 
 use crate::broken::{self, Variant};
-use crate::codec::{self, Session, StoredReply};
+use crate::codec;
 use crate::entry::Caller;
 use crate::ids::{ClientId, PrincipalId, SpaceId};
 use crate::keys;
@@ -22,6 +22,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
 use crate::namespace::{lease, lock};
+use crate::record::{Session, StoredReply};
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 

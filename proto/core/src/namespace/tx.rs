@@ -1,7 +1,7 @@
 //! The transaction of one operation, and the helpers that most operations share.
 
 use crate::access::{self, EXECUTE, SGID, WRITE};
-use crate::codec::{self, Head, Nameless};
+use crate::codec;
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, VolumeId};
 use crate::keys;
@@ -12,6 +12,7 @@ use crate::namespace::inode::{Attr, Dirent, Inode, Kind};
 use crate::namespace::layers::Layers;
 use crate::namespace::lease::Intent;
 use crate::namespace::{atime, lease, records, snapshot};
+use crate::record::{Head, Nameless};
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{Overlay, View, ViewError};

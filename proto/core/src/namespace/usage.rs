@@ -1,7 +1,6 @@
 //! Space accounting of a volume: live data, snapshots and clones.
 
 use super::query::VolumeUse;
-use crate::codec::Head;
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
 use crate::limits::MAX_CLONES_LISTED;
@@ -10,6 +9,7 @@ use crate::namespace::clone::{self, Origin, Settling};
 use crate::namespace::fail::Fail;
 use crate::namespace::records;
 use crate::namespace::snapshot::{Kept, of_epoch};
+use crate::record::Head;
 use crate::view::View;
 
 /// A breakdown of a volume's usage.

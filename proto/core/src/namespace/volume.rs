@@ -1,6 +1,6 @@
 //! Creates volumes in their metadata group, and sets their quotas.
 
-use crate::codec::{self, Head};
+use crate::codec;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::namespace::fail::Fail;
@@ -10,6 +10,7 @@ use crate::namespace::lease;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
 use crate::namespace::tx::blank;
+use crate::record::Head;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::Overlay;

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::Origin;
-use crate::codec::{self, Head};
+use crate::codec;
 use crate::ids::{Ino, VolumeId};
 use crate::keys;
 use crate::limits::{COMPACT_FROM, FLATTEN_STEP_RECORDS, STEP_RECORDS};
@@ -23,6 +23,7 @@ use crate::namespace::records::{self, damaged};
 use crate::namespace::snapshot::{self, Kept};
 use crate::namespace::step::add_reference;
 use crate::namespace::tx::Tx;
+use crate::record::Head;
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 

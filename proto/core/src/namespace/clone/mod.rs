@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 
 pub use self::flatten::{Settling, settling};
 pub(crate) use self::flatten::{begin, step};
-use crate::codec::{self, Head};
+use crate::codec;
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
 use crate::limits::MAX_CLONE_DEPTH;
@@ -24,6 +24,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
 use crate::namespace::snapshot::{self, Schedule};
+use crate::record::Head;
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 

@@ -14,7 +14,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::{LeaseInfo, Requester, conflicting_leases};
-use crate::codec::{self, Lease};
+use crate::codec;
 use crate::entry::{Caller, Command, Entry};
 use crate::ids::{ClientId, GroupId, Ino, NodeId, SpaceId, VolumeId};
 use crate::namespace::fail::Fail;
@@ -22,6 +22,7 @@ use crate::namespace::inode::Kind;
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
+use crate::record::Lease;
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 use crate::{keys, machine};

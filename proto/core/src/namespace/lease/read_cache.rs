@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::memory::Memory;
 use super::{Notice, from_attr, placeholder_head};
-use crate::codec::{self, Head};
+use crate::codec;
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
 use crate::keys;
@@ -29,6 +29,7 @@ use crate::namespace::ops::acl;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::query::{self, Answer, Found, ListedEntry, Query};
 use crate::namespace::records;
+use crate::record::Head;
 use crate::refusal::Refusal;
 use crate::view::Overlay;
 

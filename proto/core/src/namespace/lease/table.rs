@@ -7,10 +7,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::{LeaseInfo, Requester};
-use crate::codec::{self, Holder, Holding, Lease};
+use crate::codec;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::namespace::records::{self, damaged};
+use crate::record::{Holder, Holding, Lease};
 use crate::view::{Overlay, View, ViewError};
 
 /// The leases on a directory, one for each holder.

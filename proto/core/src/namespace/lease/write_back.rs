@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::memory::Memory;
 use super::{Held, WriteBackContext, from_attr, placeholder_head};
-use crate::codec::{self, Head};
+use crate::codec;
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
 use crate::keys;
@@ -19,6 +19,7 @@ use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::query::{self, Answer, Found, ListedEntry, Query};
 use crate::namespace::records;
+use crate::record::Head;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::ViewError;

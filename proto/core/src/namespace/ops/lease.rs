@@ -1,6 +1,5 @@
 //! Acquires and releases leases, and applies write-back batches.
 
-use crate::codec::Holder;
 use crate::ids::Ino;
 use crate::level::FeatureLevel;
 use crate::limits::{
@@ -16,6 +15,7 @@ use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
 use crate::namespace::snapshot::NONE;
 use crate::namespace::tx::Tx;
+use crate::record::Holder;
 use crate::refusal::Refusal;
 use crate::view::View;
 

@@ -2,7 +2,7 @@
 //!
 //! Permissions are not checked: any caller with the file open may lock it (see [`crate::access`]).
 
-use crate::codec::{self, Locks};
+use crate::codec;
 use crate::ids::Ino;
 use crate::keys;
 use crate::limits::MAX_LOCKS;
@@ -11,6 +11,7 @@ use crate::namespace::lock::{self, LockSet};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
 use crate::namespace::tx::Tx;
+use crate::record::Locks;
 use crate::refusal::Refusal;
 
 pub(super) fn set_locks(tx: &mut Tx<'_>, ino: Ino, held: &LockSet, alone: bool) -> Result<Outcome, Fail> {

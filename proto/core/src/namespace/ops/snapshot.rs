@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use crate::codec::{self, Head, Nameless};
+use crate::codec;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::keys;
 use crate::limits::{MAX_SNAPSHOT_VOLUMES, ORPHAN_COUNT_BATCH};
@@ -15,6 +15,7 @@ use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
 use crate::namespace::snapshot::{Kept, NONE, Schedule, Snapshot, above, named, owner, queue_reclaim};
 use crate::namespace::tx::Tx;
+use crate::record::{Head, Nameless};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 

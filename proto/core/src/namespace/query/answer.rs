@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::{Answer, Found, ListedEntry, Query, VolumeUse};
 use crate::access::{self, EXECUTE, READ, WRITE};
-use crate::codec::Head;
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, VolumeId};
 use crate::keys;
@@ -20,6 +19,7 @@ use crate::namespace::lock::{self, LockRequest};
 use crate::namespace::ops::{acl, xattr};
 use crate::namespace::records::{self, attr};
 use crate::namespace::{atime, snapshot, usage};
+use crate::record::Head;
 use crate::refusal::Refusal;
 use crate::span::Span;
 use crate::view::{View, ViewError};

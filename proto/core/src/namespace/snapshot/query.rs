@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::changes::{changes, scan_markers};
 use super::{Snapshot, above, born, named, of_epoch, schedule};
 use crate::access::{self, EXECUTE, READ, WRITE};
-use crate::codec::{self, Head};
+use crate::codec;
 use crate::entry::Cred;
 use crate::ids::{ClientId, Epoch, Ino, VolumeId};
 use crate::keys;
@@ -21,6 +21,7 @@ use crate::namespace::inode::Dirent;
 use crate::namespace::layers::Layers;
 use crate::namespace::query::{self, Answer, Found, Query, VolumeUse};
 use crate::namespace::records::{self, damaged};
+use crate::record::Head;
 use crate::refusal::Refusal;
 use crate::view::View;
 

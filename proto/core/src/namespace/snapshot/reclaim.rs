@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{Dying, Kept, NONE, above, born, next_reclaiming};
 use crate::broken::{self, Variant};
-use crate::codec::{self, CodecError, Head};
+use crate::codec::{self, CodecError};
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
 use crate::limits::FREE_STEP_MARKERS;
@@ -20,6 +20,7 @@ use crate::namespace::inode::ExtentBody;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
 use crate::namespace::step::release;
+use crate::record::Head;
 use crate::view::{Overlay, View, ViewError};
 
 /// Queues the deleted snapshot of `epoch` for reclamation.

@@ -7,13 +7,14 @@ use bytes::Bytes;
 
 use super::{Kept, NONE, Snapshot, born};
 use crate::broken::{self, Variant};
-use crate::codec::{self, ChunkRef, Head};
+use crate::codec;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::limits::MAX_CHANGES;
 use crate::namespace::inode::{Extent, ExtentBody, Inode};
 use crate::namespace::layers::Layers;
 use crate::namespace::records::{self, damaged};
+use crate::record::{ChunkRef, Head};
 use crate::view::{Overlay, View, ViewError};
 
 /// The maximum number of snapshots to walk back to find one from before an inode was unlinked. Beyond that, the file is

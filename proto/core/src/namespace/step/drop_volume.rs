@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::codec::{self, ChunkRef, Head};
+use crate::codec;
 use crate::ids::{ChunkId, Epoch, SpaceId, VolumeId};
 use crate::keys;
 use crate::limits::STEP_RECORDS;
@@ -15,6 +15,7 @@ use crate::namespace::inode::{Extent, ExtentBody};
 use crate::namespace::lease;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
+use crate::record::{ChunkRef, Head};
 use crate::refusal::Refusal;
 use crate::view::Overlay;
 

@@ -5,7 +5,6 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::codec::ChunkRef;
 use crate::ids::{ChunkId, Ino, SpaceId};
 use crate::keys;
 use crate::limits::{STEP_ORPHANS, STEP_RECORDS};
@@ -21,6 +20,7 @@ use crate::namespace::records::{self, damaged};
 use crate::namespace::session;
 use crate::namespace::snapshot::NONE;
 use crate::namespace::tx::Tx;
+use crate::record::ChunkRef;
 use crate::view::{Overlay, View, ViewError};
 
 /// Removes a batch of the orphans' records, and each inode once its other records are gone.

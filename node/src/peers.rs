@@ -8,9 +8,10 @@ use tonic::transport::Channel;
 use weft_core::ids::NodeId;
 use weft_core::refusal::Refusal;
 use weft_proto::link::{self, Dial};
+use weft_proto::pb::site_client::SiteClient;
 use weft_proto::trust::ExpectedPeer;
 
-use super::map::MapCell;
+use crate::map::MapCell;
 
 /// Keyed by address and expected node.
 type Channels = BTreeMap<(String, Option<NodeId>), Channel>;
@@ -67,4 +68,11 @@ impl Peers {
         channels.insert(key, channel.clone());
         Ok(channel)
     }
+}
+
+/// A client for another node's `Site` service.
+pub fn client(channel: Channel) -> SiteClient<Channel> {
+    SiteClient::new(channel)
+        .max_decoding_message_size(link::MESSAGE_LIMIT)
+        .max_encoding_message_size(link::MESSAGE_LIMIT)
 }
