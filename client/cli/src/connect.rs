@@ -102,7 +102,7 @@ mod tests {
         // An address reserved for documentation. It is rejected before any packet is sent.
         let failure = connect_with(ConnectOptions::new(["192.0.2.7:7400"]), None).await.err().unwrap();
         let (what, next) = (failure.what().unwrap(), failure.next().unwrap());
-        assert!(what.contains("192.0.2.7") && what.contains("plain text"), "{what}");
+        assert!(what.contains("192.0.2.7") && what.contains("would be plaintext"), "{what}");
         assert!(next.contains("--credential"), "{next}");
     }
 }

@@ -185,7 +185,7 @@ fn errors_have_hints_and_distinct_exit_codes() {
     let cluster = Cluster::start();
     let (code, said) = cluster.fails(&["mkdir", &format!("/{}", "x".repeat(256))]);
     assert_eq!(code, 1);
-    assert!(said.contains("longer than 255"), "{said}");
+    assert!(said.contains("name too long"), "{said}");
     let (code, said) = cluster.fails(&["ls", "no/slash"]);
     assert_eq!(code, 2);
     assert!(said.contains("begin with `/`"), "{said}");
@@ -269,7 +269,7 @@ fn snapshots_are_taken_listed_read_and_deleted() {
     assert_eq!(cluster.ok(&["ls", "/.snapshot"]), "monday\ntuesday\n");
     assert!(cluster.ok(&["ls", "-l", "/.snapshot"]).starts_with("dr-xr-xr-x"));
     assert_eq!(cluster.ok(&["cat", "/.snapshot/monday/plan", "/.snapshot/tuesday/plan", "/plan"]), "firstsecondsecond");
-    assert!(cluster.fails(&["rm", "/.snapshot/monday/plan"]).1.contains("can't be changed"));
+    assert!(cluster.fails(&["rm", "/.snapshot/monday/plan"]).1.contains("snapshots are read-only"));
 
     let changed = &cluster.json(&["snapshot", "diff", "root@monday", "root@tuesday", "--json"])[0];
     assert_eq!((&changed["change"], &changed["path"]), (&"changed".into(), &"plan".into()));
@@ -377,13 +377,13 @@ fn volumes_are_cloned_promoted_rolled_back_and_flattened() {
     assert!(cluster.ok(&["volume", "flatten", "train"]).contains("is flattened"));
     assert_eq!(cluster.json(&["volume", "info", "train", "--json"])["used"]["clone"], Value::Null);
     assert_eq!(cluster.ok(&["cat", "/train/plan"]), "second!");
-    assert!(cluster.fails(&["volume", "flatten", "root"]).1.contains("no clone"));
+    assert!(cluster.fails(&["volume", "flatten", "root"]).1.contains("not a clone"));
 
     // If the junction path is taken, the hint says that the volume exists anyway.
     cluster.ok(&["mkdir", "/taken"]);
     let (code, said) = cluster.fails(&["volume", "clone", "root@monday", "taken"]);
     assert_eq!(code, 1);
-    assert!(said.contains("the name is taken") && said.contains("weft mount --volume taken"), "{said}");
+    assert!(said.contains("the name already exists") && said.contains("weft mount --volume taken"), "{said}");
     assert_eq!(cluster.json(&["volume", "info", "taken", "--json"])["name"], "taken");
 }
 

@@ -173,7 +173,7 @@ async fn fsck_finds_and_locates_injected_damage() {
     }
     let report = check(&client, false).await;
     let wrong: Vec<&String> = report.audits.iter().flat_map(|audit| &audit.wrong).collect();
-    assert!(matches!(wrong[..], [wrong] if wrong.ends_with("no count, 1 found")), "{wrong:?}");
+    assert!(matches!(wrong[..], [wrong] if wrong.ends_with("no reference count, but 1 found")), "{wrong:?}");
 
     // With a node down its replicas are not checked, and the report must say so.
     let third_node = third.node.identity().node;

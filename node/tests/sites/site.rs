@@ -194,7 +194,7 @@ async fn a_cluster_grows_to_three_nodes_and_survives_losing_one() {
     let mut twin = Machine::new();
     twin.settings.listen = machines[1].settings.listen.clone();
     let refused = setup::join(&twin.settings, first.addr(), &twin.parts).await.map(|_| ()).unwrap_err();
-    assert!(refused.to_string().contains("node 2 of site test runs at"), "{refused}");
+    assert!(refused.to_string().contains("node 2 of cluster test is running at"), "{refused}");
 
     // One node stops.
     let gone = third.identity().node;
@@ -264,7 +264,7 @@ async fn startup_rejects_an_invalid_data_directory_or_settings() {
     assert!(fresh.to_string().contains("weft cluster join"), "{fresh}");
     setup::init(&machine.settings, "test", 1, 1, &machine.parts).await.expect("init");
     let again = setup::init(&machine.settings, "test", 1, 1, &machine.parts).await.unwrap_err();
-    assert!(again.to_string().contains("already belongs to node 1 of site test"), "{again}");
+    assert!(again.to_string().contains("already belongs to node 1 of cluster test"), "{again}");
     let mut wrong = machine.settings.clone();
     wrong.lease_ms = 1;
     let refused = Node::start(wrong, machine.parts.clone()).await.map(|_| ());

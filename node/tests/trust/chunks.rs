@@ -121,7 +121,7 @@ async fn chunk_access_requires_a_capability_for_the_space() {
     let thief = RawSession::open(&nodes, &bert, space, group).await;
     let stolen = ChunkRequester { hand: &thief, ..asker };
     let said = stolen.get(with(client, &capability), space).await.unwrap_err().to_string();
-    assert!(said.contains("another user's"), "{said}");
+    assert!(said.contains("issued to another user"), "{said}");
 
     // A forged capability permits neither puts nor corruption reports.
     for said in [asker.put(with(client, &forged), true).await, asker.suspect(with(client, &forged)).await] {
@@ -154,7 +154,7 @@ async fn chunk_access_requires_a_capability_for_the_space() {
         [
             "another space",
             "another client",
-            "another user's",
+            "issued to another user",
             "forged",
             "expired",
             "Chunk/Put",
@@ -197,7 +197,7 @@ async fn capability_keys_rotate_without_errors_and_can_be_replaced_at_once() {
     admin.replace_keys().await.unwrap();
     write(2).await;
     until("the first key to be dropped", async || {
-        asker.get(old.clone(), space).await.is_err_and(|said| said.to_string().contains("not good any more"))
+        asker.get(old.clone(), space).await.is_err_and(|said| said.to_string().contains("a key that has been retired"))
     })
     .await;
     write(3).await;

@@ -172,7 +172,7 @@ async fn untrusted_peers_are_unauthenticated_with_a_reason() {
     let refused = Trust::new(&held(&six, &elsewhere, NOW, &[&six, &ours]), clock(NOW)).unwrap();
     // This client trusts only nodes of its own site.
     let (said, _) = handshake(&refused, &server, ExpectedPeer::AnyNode).await;
-    assert!(said.unwrap_err().contains("site 5, this is site 6"));
+    assert!(said.unwrap_err().contains("cluster 5, but this is cluster 6"));
 
     server.revoke(BTreeSet::from([PrincipalId(3)]));
     assert_eq!(meets(&held(&ours, &user(3), NOW, &[&ours]), NOW).await, VerifyError::Revoked { name: "anna".into() });
@@ -241,10 +241,10 @@ async fn the_dialler_accepts_only_the_expected_node() {
     let client = trust(&held(&ours, &node(2), NOW, &[&ours]), NOW);
     let (said, _) =
         handshake(&client, &trust(&held(&ours, &node(3), NOW, &[&ours]), NOW), ExpectedPeer::Node(NodeId(1))).await;
-    assert!(said.unwrap_err().contains("node 3 answers where node 1 should"));
+    assert!(said.unwrap_err().contains("expected node 1, but the peer is node 3"));
     let (said, heard) =
         handshake(&client, &trust(&held(&theirs, &node(1), NOW, &[&theirs]), NOW), ExpectedPeer::AnyNode).await;
-    assert!(said.unwrap_err().contains("another authority"));
+    assert!(said.unwrap_err().contains("not signed by this cluster's CA"));
     assert_eq!(heard.len(), 1, "the listener reports it: {heard:?}");
     // Weft's own listener does not serve with a user's certificate.
     let user = trust(&held(&ours, &user(3), NOW, &[&ours]), NOW);
@@ -272,7 +272,7 @@ async fn a_user_certificate_is_rejected_as_a_server() {
             impostor.accept(link).await.map(drop)
         });
         let said = dialled.map(drop).unwrap_err().to_string();
-        assert!(said.contains("user anna answers where a node should"), "{said}");
+        assert!(said.contains("expected a node's certificate, but the peer presented that of user anna"), "{said}");
         assert!(accepted.is_err(), "the handshake fails before a request is sent");
         assert_eq!(*heard.0.lock(), [format!("memory:1: {said}")], "once");
     }
@@ -335,7 +335,7 @@ async fn tls_1_2_is_rejected() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let (said, heard) = sent(trust(&held(&ours, &node(1), NOW, &[&ours]), NOW), &[&older_hello()]).await;
     assert_eq!((said[0], said[6]), (21, 70), "an alert: protocol_version");
-    assert!(heard.len() == 1 && heard[0].contains("speaks no TLS that is spoken here"), "{heard:?}");
+    assert!(heard.len() == 1 && heard[0].contains("TLS configuration is incompatible"), "{heard:?}");
 }
 
 /// Recorded traffic cannot be replayed.
@@ -359,7 +359,7 @@ async fn a_recorded_connection_cannot_be_replayed() {
     // The ClientHello is accepted, but the records that follow the server's reply are not.
     let (hello, rest) = taken.split_at(5 + usize::from(u16::from_be_bytes([taken[3], taken[4]])));
     let (_, heard) = sent(server, &[hello, rest]).await;
-    assert!(heard.len() == 1 && heard[0].contains("of another connection"), "{heard:?}");
+    assert!(heard.len() == 1 && heard[0].contains("cannot be decrypted with this connection's keys"), "{heard:?}");
 }
 
 /// Records the bytes sent over a link.
@@ -451,7 +451,7 @@ async fn slow_and_malformed_handshakes_do_not_block_others() {
         // All were closed: none outlives the handshake timeout.
         assert!(matches!(link.read(&mut byte).await, Ok(0 | 1) | Err(_)));
     }
-    assert!(heard.0.lock().iter().any(|why| why.contains("does not speak TLS")), "{:?}", heard.0.lock());
+    assert!(heard.0.lock().iter().any(|why| why.contains("does not use TLS")), "{:?}", heard.0.lock());
 }
 
 /// Delays the data sent over a link, like a slow machine or network.

@@ -103,14 +103,17 @@ async fn a_rejected_peer_is_told_why_and_is_counted_and_audited() {
 
     let elsewhere = format!("weft://{}/user/1/admin", site.0 ^ 1);
     let refused: Vec<(Arc<dyn Dial>, &str)> = vec![
-        (unverified_dial(&signed(&theirs, &name, now(), now() + DAY_S)), "another authority"),
+        (unverified_dial(&signed(&theirs, &name, now(), now() + DAY_S)), "not signed by this cluster's CA"),
         (unverified_dial(&signed(&ours, &name, now() - 2 * DAY_S, now() - DAY_S)), "expired"),
-        (unverified_dial(&signed(&ours, &name, now() + DAY_S, now() + 2 * DAY_S)), "is good only in"),
-        (unverified_dial(&signed_for_uri(&ours, site, "https://example.org/")), "names no node and no user"),
-        (unverified_dial(&signed_for_uri(&ours, site, &elsewhere)), "the certificate is of site"),
+        (unverified_dial(&signed(&ours, &name, now() + DAY_S, now() + 2 * DAY_S)), "is not valid for another"),
+        (
+            unverified_dial(&signed_for_uri(&ours, site, "https://example.org/")),
+            "does not identify a Weft node or user",
+        ),
+        (unverified_dial(&signed_for_uri(&ours, site, &elsewhere)), "the certificate is for cluster"),
         (unverified_dial(&self_signed(&name)), "self-signed"),
         (carl, "carl was revoked"),
-        (joiner, "no credential was shown"),
+        (joiner, "no credential was presented"),
     ];
     let counted = async |what: &str| metric(node, &format!("weft_trust_{what}_total")).await;
     for (dial, why) in &refused {
@@ -120,14 +123,14 @@ async fn a_rejected_peer_is_told_why_and_is_counted_and_audited() {
             other => panic!("{why}: {other:?}"),
         }
         // A peer without a certificate may be a joining node, so only its request is denied, not its connection.
-        let shows_one = *why != "no credential was shown";
+        let shows_one = *why != "no credential was presented";
         assert!(counted("refused").await >= before.0 + u64::from(shows_one), "{why}");
         assert!(counted("denied").await > before.1, "{why}");
     }
 
     // A peer that fails the handshake gets at most a TLS alert.
     let (old, plain) = (older_hello(), b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec());
-    for (hello, why) in [(&old, "speaks no TLS that is spoken here"), (&plain, "does not speak TLS")] {
+    for (hello, why) in [(&old, "TLS configuration is incompatible"), (&plain, "does not use TLS")] {
         let before = counted("refused").await;
         let mut stream = TcpStream::connect(node.addr()).await.unwrap();
         stream.write_all(hello).await.unwrap();
@@ -135,8 +138,7 @@ async fn a_rejected_peer_is_told_why_and_is_counted_and_audited() {
         let _ = stream.read_to_end(&mut Vec::new()).await;
         until(why, async || counted("refused").await > before).await;
     }
-    let reasons =
-        refused.iter().map(|(_, why)| *why).chain(["speaks no TLS that is spoken here", "does not speak TLS"]);
+    let reasons = refused.iter().map(|(_, why)| *why).chain(["TLS configuration is incompatible", "does not use TLS"]);
     let reasons: Vec<&str> = reasons.collect();
     until("all reasons to be in the audit log", async || {
         let text = machines[0].audit().await;
@@ -159,7 +161,7 @@ async fn a_listener_that_impersonates_a_node_is_audited() {
         }
     });
     until("the first node to notice", async || {
-        machines[0].audit().await.contains("user anna answers where a node should")
+        machines[0].audit().await.contains("expected a node's certificate, but the peer presented that of user anna")
     })
     .await;
     assert!(metric(&first, "weft_trust_refused_total").await > 0);

@@ -131,7 +131,10 @@ async fn logs_and_audit_files_contain_no_secrets() {
         told.push(("the audit log", machine.audit().await));
         told.push(("the audit log of changes", read(&*machine.parts.disk, "audit/changes").await));
     }
-    assert!(told[0].1.contains("a new certificate") && told[0].1.contains("DEBUG"), "the log was captured");
+    assert!(
+        told[0].1.contains("renewed this node's certificate") && told[0].1.contains("DEBUG"),
+        "the log was captured"
+    );
     assert_eq!(secrets.len(), 14);
     for (what, secret) in &secrets {
         for shape in shapes(secret) {

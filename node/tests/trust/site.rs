@@ -33,16 +33,16 @@ async fn a_node_joins_only_with_a_valid_single_use_token() {
     let token: JoinToken = client.join_token(60).await.unwrap().parse().unwrap();
     let mut forged = token.clone();
     forged.secret[0] ^= 1;
-    assert!(join(Some(&forged)).await.unwrap_err().contains("not of this site"));
+    assert!(join(Some(&forged)).await.unwrap_err().contains("not valid for this cluster"));
     let mut misled = token.clone();
     misled.authority.0[0] ^= 1;
     let said = join(Some(&misled)).await.unwrap_err();
-    assert!(said.contains("another authority"), "{said}");
+    assert!(said.contains("not signed by this cluster's CA"), "{said}");
     assert_eq!(join(Some(&token)).await, Ok(3));
     // Another machine tries the same token.
     let fourth = Machine::new();
     let again = setup::join_with(&fourth.settings, peer, Some(&token), &fourth.parts).await.unwrap_err().to_string();
-    assert!(again.contains("used already"), "{again}");
+    assert!(again.contains("has already been used"), "{again}");
     assert!(client.join_token(0).await.is_err());
 }
 
@@ -97,7 +97,7 @@ async fn invalid_tokens_add_nothing_to_the_raft_log() {
             ..pb::JoinRequest::default()
         };
         let said = refusal(site.join(ask).await).to_string();
-        assert!(said.contains("not of this site"), "{said}");
+        assert!(said.contains("not valid for this cluster"), "{said}");
     }
     assert!(last() - before < 50, "{} entries", last() - before);
     // Oversized requests must not fill a node's memory either.
@@ -184,12 +184,15 @@ async fn users_cannot_call_node_rpcs_and_plain_text_is_rejected() {
         other => panic!("{other}"),
     };
     let vote = RaftClient::new(channel()).call(pb::RaftMessage::default()).await.map(drop);
-    assert!(refused(vote.unwrap_err()).contains("between nodes"));
+    assert!(refused(vote.unwrap_err()).contains("may be called only by nodes"));
     let beat = pb::HeartbeatRequest { envelope: envelope(), node: 2, ..pb::HeartbeatRequest::default() };
     let beat = SiteClient::new(channel()).heartbeat(beat).await.map(drop);
-    assert!(refused(beat.unwrap_err()).contains("between nodes"));
+    assert!(refused(beat.unwrap_err()).contains("may be called only by nodes"));
     let renew = pb::RenewRequest { envelope: envelope(), node: 2, ..pb::RenewRequest::default() };
-    assert!(refused(SiteClient::new(channel()).renew(renew).await.map(drop).unwrap_err()).contains("between nodes"));
+    assert!(
+        refused(SiteClient::new(channel()).renew(renew).await.map(drop).unwrap_err())
+            .contains("may be called only by nodes")
+    );
 
     let mut options = ConnectOptions::new([nodes[0].addr()]);
     options.deadline = Duration::from_secs(1);
@@ -239,7 +242,10 @@ async fn a_node_cannot_act_for_another_node() {
         });
         beat.metadata_mut().insert(PASSED, passed_on);
         for said in [refusal(site.renew(renew).await), refusal(site.heartbeat(beat).await)] {
-            assert!(matches!(&said, Refusal::NotTrusted { why } if why.contains("speaks for")), "{said}");
+            assert!(
+                matches!(&said, Refusal::NotTrusted { why } if why.contains("sent a request on behalf of")),
+                "{said}"
+            );
         }
     }
 }
@@ -293,7 +299,8 @@ async fn ca_rotation_causes_no_interruption() {
     let boss = connect(&nodes[0], &boss).await.unwrap();
     until("the old CA to be dropped", async || boss.drop_old_cas().await.is_ok()).await;
     until("the old CA's certificates to be rejected", async || {
-        matches!(connect(&nodes[0], &credential).await, Err(Error::Refused(Refusal::NotTrusted { why })) if why.contains("another authority"))
+        matches!(connect(&nodes[0], &credential).await, Err(Error::Refused(Refusal::NotTrusted { why }))
+            if why.contains("not signed by this cluster's CA"))
             || ClientEnv::with_credential(&credential).is_err()
     })
     .await;

@@ -32,7 +32,7 @@ async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
     // A tenant cannot mirror the volumes that another site exposes to this one.
     let (site, site_name, volume) = (SiteId(7), "other".into(), "data".into());
     let follow = MirrorOp::Follow { token: 1, site, site_name, volume, terms: Terms::default(), keep: name("kept") };
-    assert!(not_trusted(theirs.configure_mirror(follow).await).contains("administrators of the site"));
+    assert!(not_trusted(theirs.configure_mirror(follow).await).contains("only a cluster administrator"));
 
     // Another tenant finds the volume neither by name nor by id.
     assert!(two.volumes().await.unwrap().iter().all(|volume| volume.name == "root"));

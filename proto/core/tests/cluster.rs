@@ -353,7 +353,7 @@ fn node_is_removed_only_when_empty_or_replicated_elsewhere() {
         system.ask(SiteCommand::SetPgs { pgs: vec![Pg { epoch: PgEpoch(3), members, ..pg(3, 2, vec![]) }] }),
         Ok(SiteOutcome::Done)
     );
-    assert!(why(system.ask(remove(4, true))).contains("1 placement groups are served by node 4 alone"));
+    assert!(why(system.ask(remove(4, true))).contains("node 4 has the only complete copy of 1 placement groups"));
     let copied = Pg { epoch: PgEpoch(4), ..pg(3, 2, serving(&[4, 2])) };
     assert_eq!(system.ask(SiteCommand::SetPgs { pgs: vec![copied] }), Ok(SiteOutcome::Done));
     assert_eq!(system.ask(remove(4, true)), Ok(SiteOutcome::Done), "only unreplicated data is lost");

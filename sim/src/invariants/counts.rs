@@ -59,7 +59,7 @@ mod tests {
         let uncounted = records.keys().filter(|key| {
             let mut without = records.clone();
             without.remove(*key);
-            recount(&without).is_err_and(|what| what.contains("1 inodes, 0 found"))
+            recount(&without).is_err_and(|what| what.contains("inode count is 1, but 0 found"))
         });
         assert_eq!(uncounted.count(), 1, "removing the root inode is detected");
     }

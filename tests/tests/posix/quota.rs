@@ -17,7 +17,7 @@ fn a_new_quota_keeps_acknowledged_writes_and_rejects_excess() {
         fs::write(own.join(format!("{n}")), vec![n as u8; 5000]).expect("write");
     }
     // Some of these files are still in the write-back batch.
-    cluster.weft(&["volume", "limit", "root", "--bytes", "8M"]);
+    cluster.weft(&["volume", "quota", "root", "--bytes", "8M"]);
     for n in 0..100 {
         assert!(fs::read(own.join(format!("{n}"))).expect("read") == vec![n as u8; 5000], "{n}");
     }
@@ -27,7 +27,7 @@ fn a_new_quota_keeps_acknowledged_writes_and_rejects_excess() {
         assert_eq!(file.sync_all().expect_err("over quota").raw_os_error(), Some(libc::EDQUOT));
         file.set_len(0).expect("truncate");
     }
-    cluster.weft(&["volume", "limit", "root", "--bytes", "none"]);
+    cluster.weft(&["volume", "quota", "root", "--bytes", "none"]);
     let mut file = File::create(own.join("large")).expect("create");
     file.write_all(&vec![7; 9 << 20]).expect("write");
     file.sync_all().expect("the quota is lifted");
@@ -60,7 +60,7 @@ fn concurrent_writers_fill_a_quota_exactly() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
     cluster.weft(&["volume", "create", "small"]);
-    cluster.weft(&["volume", "limit", "small", "--bytes", "1M"]);
+    cluster.weft(&["volume", "quota", "small", "--bytes", "1M"]);
     let used = |what: &str| {
         let info: Value = serde_json::from_str(&cluster.weft(&["volume", "info", "small", "--json"])).expect("JSON");
         info["used"][what].as_u64().expect("a number")
@@ -73,7 +73,7 @@ fn concurrent_writers_fill_a_quota_exactly() {
     assert_eq!((written, used("bytes")), ((1 << 20) / LEN, written * LEN));
 
     let most = used("inodes") + 20;
-    cluster.weft(&["volume", "limit", "small", "--bytes", "none", "--files", &most.to_string()]);
+    cluster.weft(&["volume", "quota", "small", "--bytes", "none", "--files", &most.to_string()]);
     let made = fill([&a.path, &b.path], "made", |path| File::create_new(path).map(drop));
     assert_eq!((made, used("inodes")), (20, most));
     a.unmount();

@@ -52,7 +52,7 @@ fn garbage_input_does_not_disturb_a_node() {
     assert_eq!(error.raw_os_error(), Some(libc::ENAMETOOLONG));
     let refused = cluster.try_weft(&["mkdir", &format!("/{long}")]);
     assert_eq!(refused.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("longer than 255"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("name too long"), "{refused:?}");
     fs::write(mount.path.join("still"), b"alive").expect("write after all that");
     assert_eq!(fs::read(mount.path.join("still")).expect("read"), b"alive");
     mount.unmount();
@@ -106,7 +106,7 @@ fn a_node_that_cannot_start_reports_why() {
     let garbled = [&before[..], b"garbage"].concat();
     fs::write(&format, garbled).expect("write the format file");
     let said = refused(&config);
-    assert!(said.contains("format") && said.contains("damaged"), "{said}");
+    assert!(said.contains("format") && said.contains("is corrupt"), "{said}");
     fs::write(&format, before).expect("write the format file");
 
     let empty = cluster.directory().join("empty.toml");

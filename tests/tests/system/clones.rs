@@ -98,7 +98,7 @@ fn a_volume_is_cloned_diffed_promoted_reverted_and_flattened() {
 
     // Promote for good: flatten the clone and delete its origin.
     cluster.weft(&["volume", "promote", "clean"]);
-    cluster.weft(&["volume", "settle", "photos"]);
+    cluster.weft(&["volume", "flatten", "photos"]);
     cluster.weft(&["volume", "delete", "clean", "--yes"]);
     wait_for("the origin to be gone", || {
         let volumes = json(&cluster.weft(&["volume", "list", "--json"]));

@@ -54,7 +54,7 @@ fn nodes_repair_corrupt_logs_records_and_chunks() {
     cluster.wait_healthy();
     assert_eq!(number(&cluster, hurt, "/lost_logs"), 1, "{}", cluster.nodes[hurt].log());
     let text = cluster.weft(&["cluster", "status"]);
-    assert!(text.contains("gave up a damaged Raft log once"), "{text}");
+    assert!(text.contains("discarded a corrupt Raft log once"), "{text}");
     fs::write(mount.path.join("after"), "the log").expect("write");
 
     // Another node's records: they are rebuilt from its log or from the leader.
@@ -66,7 +66,7 @@ fn nodes_repair_corrupt_logs_records_and_chunks() {
     cluster.wait_healthy();
     assert!(number(&cluster, hurt, "/lost_records") > 0, "{}", cluster.nodes[hurt].log());
     assert_eq!(number(&cluster, hurt, "/lost_logs"), 0);
-    assert!(cluster.weft(&["cluster", "status"]).contains("found records of a group damaged"));
+    assert!(cluster.weft(&["cluster", "status"]).contains("found corrupt metadata records"));
 
     // The third node's chunks, while it runs.
     let hurt = (hurt + 1) % 3;
@@ -93,7 +93,7 @@ fn nodes_repair_corrupt_logs_records_and_chunks() {
     cluster.nodes[hurt].start();
     cluster.wait_healthy();
     let text = cluster.weft(&["cluster", "status"]);
-    assert!(text.contains("found its chunk index damaged or lost at its start"), "{text}");
+    assert!(text.contains("rebuilt a corrupt or missing chunk index at startup"), "{text}");
     assert_eq!(number(&cluster, hurt, "/chunk_health/missing"), 0);
     let mut fresh = cluster.mount();
     check(&fresh);

@@ -20,7 +20,7 @@ fn an_edge_node_works_offline_and_catches_up() {
     let mut edge = centre.start_beside_on(None, "role = \"edge\"");
     let relay = Relay::start(&centre.nodes[0].addr, WAN_LINK);
     // The centre cannot reach the edge, so the edge connects outbound. Data flows both ways.
-    trust_by(&edge, &centre, "centre", &["--at", &relay.addr, "--call"]);
+    trust_by(&edge, &centre, "centre", &["--at", &relay.addr, "--outbound"]);
     trust_by(&centre, &edge, "edge", &["--at", NOWHERE]);
     centre.weft(&["volume", "create", "models"]);
     edge.weft(&["volume", "create", "photos"]);

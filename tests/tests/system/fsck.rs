@@ -51,8 +51,8 @@ fn corruption_is_found_and_its_file_is_named() {
     let said = String::from_utf8_lossy(&damaged.stdout);
     assert_eq!(damaged.status.code(), Some(3), "{damaged:?}");
     let named = said.contains("in /some/where/one") || said.contains("in /some/where/two");
-    assert!(named && said.contains("on node 2: rotten") && said.contains("another copy is whole"), "{said}");
-    assert!(!said.contains("NO WHOLE COPY"), "{said}");
+    assert!(named && said.contains("on node 2: corrupt") && said.contains("has an intact replica"), "{said}");
+    assert!(!said.contains("NO INTACT REPLICA"), "{said}");
 
     // A chunk that is corrupt on all nodes cannot be repaired.
     let lost: Vec<u8> = content.iter().map(|byte| byte ^ 0x5a).collect();
@@ -64,7 +64,7 @@ fn corruption_is_found_and_its_file_is_named() {
     let damaged = cluster.try_weft(&["fsck", "--deep"]);
     let said = String::from_utf8_lossy(&damaged.stdout);
     assert_eq!(damaged.status.code(), Some(3), "{damaged:?}");
-    assert!(said.contains("NO WHOLE COPY is left") && said.contains("in /some/where/lost"), "{said}");
+    assert!(said.contains("NO INTACT REPLICA on any serving node") && said.contains("in /some/where/lost"), "{said}");
     cluster.weft(&["rm", "/some/where/lost"]);
 
     // The copies on a node that is down cannot be checked.

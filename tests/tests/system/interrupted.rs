@@ -107,7 +107,7 @@ fn snapshot_and_clone_work_resumes_after_all_nodes_are_killed() {
         interrupt(&mut cluster, &mut rng, &["volume", "delete", draft_name, "--yes"], |cluster| {
             !has_volume(cluster, draft_name)
         });
-        interrupt(&mut cluster, &mut rng, &["volume", "settle", "data", "--no-wait"], |cluster| {
+        interrupt(&mut cluster, &mut rng, &["volume", "flatten", "data", "--no-wait"], |cluster| {
             info(cluster, "data")["used"]["clone"].is_null()
         });
         interrupt(&mut cluster, &mut rng, &["snapshot", "delete", &format!("{fork_name}@then")], |cluster| {

@@ -169,7 +169,7 @@ fn a_mistaken_reverse_or_promote_can_be_undone() {
     // A mistaken promote: the source was not lost after all.
     assert!(south.weft(&["mirror", "promote", "copy"]).contains("weft mirror reverse data"));
     [&source, &mirror].iter().for_each(|root| fs::write(root.join("own"), root.as_os_str().as_bytes()).expect("write"));
-    wait_for("the divergence to be reported", || south.weft(&["mirror", "list"]).contains("both changed"));
+    wait_for("the divergence to be reported", || south.weft(&["mirror", "list"]).contains("diverged"));
     let advice = ["mirror", "reverse", "copy", "--from", "north:data"];
     let said = south.weft(&["mirror", "status", "copy"]);
     assert!(said.contains(&advice.join(" ")) && said.trim_end().ends_with("own"), "{said}");
@@ -193,7 +193,7 @@ fn a_tls_cluster_serves_only_trusted_sites() {
     let trouble = || status(&south, "data")["trouble"].as_str().unwrap_or_default().to_string();
     wait_for("an error", || trouble().contains("weft site trust import"));
     let audit = north.nodes[0].directory.join("data/audit/log");
-    wait_for("an audit record", || fs::read_to_string(&audit).is_ok_and(|lines| lines.contains("is not trusted here")));
+    wait_for("an audit record", || fs::read_to_string(&audit).is_ok_and(|lines| lines.contains("is not trusted")));
 
     trust(&north, &south, "south", &south.nodes[0].addr);
     let status = caught_up(&south, "data");
@@ -208,7 +208,7 @@ fn a_tls_cluster_serves_only_trusted_sites() {
     wait_for("a listing that skips one volume", || {
         let listed = north.try_weft_as(Some(&anna), &["mirror", "list"]);
         let (shown, told) = (String::from_utf8_lossy(&listed.stdout), String::from_utf8_lossy(&listed.stderr));
-        assert!(listed.status.success() && shown.contains("followed"), "{shown}{told}");
+        assert!(listed.status.success() && shown.contains("mirrored"), "{shown}{told}");
         told.contains("closed")
     });
 }

@@ -48,12 +48,15 @@ fn a_drained_node_can_be_removed() {
     let stuck: Value =
         serde_json::from_str(&cluster.weft(&["node", "drain", "3", "--no-wait", "--json"])).expect("JSON");
     assert_eq!(stuck["safe"], false, "{stuck}");
-    assert!(stuck["stalls"].to_string().contains("3 other chunk nodes with room are needed, there are 2"), "{stuck}");
+    assert!(
+        stuck["stalls"].to_string().contains("3 other chunk nodes with free space are needed, 2 available"),
+        "{stuck}"
+    );
     cluster.weft(&["node", "undrain", "3"]);
     // A removed node that returns learns of its removal, and does no harm.
     cluster.nodes[1].start();
     let node = &cluster.nodes[1];
-    wait_for("the removed node to report its removal", || node.log().contains("was removed from this site"));
+    wait_for("the removed node to report its removal", || node.log().contains("was removed from this cluster"));
     compare(&source, &mount);
     mount.unmount();
 }

@@ -21,14 +21,14 @@ fn a_cluster_recovers_from_quorum_loss_with_one_node() {
     };
     assert!(refused(&cluster).contains("in use by another process"), "the node is running");
     cluster.nodes[0].stop();
-    assert!(refused(&cluster).contains("answers at"), "the other nodes are reachable");
+    assert!(refused(&cluster).contains("is reachable at"), "the other nodes are reachable");
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     // The second node's disk is lost; the third node returns later.
     fs::remove_dir_all(cluster.nodes[1].directory.join("data")).expect("remove the data directory");
 
     let said = cluster.weft(&accept);
-    assert!(said.contains("the site itself") && said.contains("(root)") && !said.contains("LOST"), "{said}");
+    assert!(said.contains("the cluster map") && said.contains("(root)") && !said.contains("LOST"), "{said}");
     cluster.nodes[0].start();
     // Everything is readable from the single node.
     wait_for("the cluster to respond", || cluster.try_weft(&["ls", "/tree"]).status.success());
@@ -39,7 +39,7 @@ fn a_cluster_recovers_from_quorum_loss_with_one_node() {
     cluster.nodes[1].start();
     cluster.nodes[2].start();
     cluster.wait_healthy();
-    assert!(cluster.nodes[2].log().contains("has gone on without this node's log"), "{}", cluster.nodes[2].log());
+    assert!(cluster.nodes[2].log().contains("has recorded this node's Raft log as lost"), "{}", cluster.nodes[2].log());
     cluster.weft(&["put", "-r", &source, "/again"]);
     cluster.weft(&["fsck", "--deep"]);
 }

@@ -125,17 +125,17 @@ fn key_rotation_under_load_causes_no_error() {
         // Stop the writers even if something below fails.
         let _stop = StopAtEnd(&stop);
         more();
-        cluster.weft(&["cluster", "rotate", "--authority"]);
+        cluster.weft(&["cluster", "rotate", "--ca"]);
         cluster.weft(&["cluster", "rotate"]);
         wait_for("every node to have a new certificate", || {
-            cluster.nodes.iter().all(|node| node.log().contains("this node has a new certificate"))
+            cluster.nodes.iter().all(|node| node.log().contains("renewed this node's certificate"))
         });
         let early = said(&cluster.try_weft(&["cluster", "rotate", "--drop"]));
-        assert!(early.contains("your own credential"), "{early}");
+        assert!(early.contains("your credential was signed by an old CA"), "{early}");
         let credential =
             cluster.credential().expect("the cluster uses TLS").to_str().expect("a UTF-8 path").to_string();
         cluster.weft(&["user", "renew", "admin", "--out", &credential, "--replace"]);
-        wait_for("the mount to reload its credential", || cluster.mount_log().contains("a new credential is in use"));
+        wait_for("the mount to reload its credential", || cluster.mount_log().contains("reloaded the credential"));
         // The leader learns of new certificates from the next heartbeats.
         wait_for("the old CA to be dropped", || cluster.try_weft(&["cluster", "rotate", "--drop"]).status.success());
         cluster.weft(&["cluster", "rotate", "--now"]);

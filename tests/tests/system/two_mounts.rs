@@ -287,7 +287,7 @@ fn a_frequent_reader_keeps_its_lease_and_sees_each_change() {
     reader.unmount();
     writer.unmount();
     let said = cluster.mount_log();
-    assert!(said.contains("kept over ") && !said.contains("kept over 0 "), "{said}");
+    assert!(said.contains(" invalidations;") && !said.contains(" 0 invalidations;"), "{said}");
 }
 
 #[test]
@@ -334,7 +334,7 @@ fn a_warm_tree_needs_no_request() {
     });
     mount.unmount();
     let said = cluster.mount_log();
-    assert!(said.contains("questions answered without a request"), "{said}");
+    assert!(said.contains("queries served from cache"), "{said}");
 }
 
 #[test]

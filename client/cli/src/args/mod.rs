@@ -318,7 +318,7 @@ mod tests {
         assert!(said(&["dev", "--nodes", "10"]).contains("1..=9"));
         assert!(said(&["volume", "create", "x", "--replication", "4"]).contains("1..=3"));
         assert!(said(&["snapshot", "create", "team"]).contains("VOLUME@NAME"));
-        assert!(said(&["snapshot", "delete", "team@a/b"]).contains("not a name"));
+        assert!(said(&["snapshot", "delete", "team@a/b"]).contains("invalid name"));
     }
 
     #[test]

@@ -193,13 +193,13 @@ fn end_of(inode: &Inode) -> u64 {
 fn total_len(pieces: &[Piece]) -> Result<u32, Fail> {
     let wrong = |why: &str| Err(Refusal::Invalid { why: why.to_owned() }.into());
     if pieces.len() > STEP_RECORDS {
-        return wrong("more stretches than a step may swap");
+        return wrong("too many ranges for one compaction step");
     }
     let mut len = 0u32;
     for piece in pieces {
         match len.checked_add(piece.len).filter(|len| *len <= MAX_CHUNK && piece.len > 0) {
             Some(more) if piece.offset.checked_add(u64::from(piece.len)).is_some() => len = more,
-            _ => return wrong("the stretches are no chunk"),
+            _ => return wrong("the ranges do not form a valid chunk"),
         }
     }
     Ok(len)

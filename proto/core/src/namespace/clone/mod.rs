@@ -58,7 +58,7 @@ pub(crate) fn make(out: &mut Overlay<'_>, volume: VolumeId, from: &Origin) -> Re
     let (holder, below) = holder(out, from.volume, from.epoch)?;
     let snapshot = snapshot::of_epoch(out, holder, from.epoch)?;
     if line(out, holder)?.len() > MAX_CLONE_DEPTH {
-        let why = format!("volume {holder} is a clone of a clone, {MAX_CLONE_DEPTH} deep: settle one of them first");
+        let why = format!("volume {holder} is a clone nested {MAX_CLONE_DEPTH} deep: flatten one of the clones first");
         return Err(Refusal::Invalid { why }.into());
     }
     let origin = Origin { volume: holder, epoch: snapshot.epoch };
