@@ -418,3 +418,77 @@ fn wait_for_exit(child: &mut Child) -> std::process::ExitStatus {
         std::thread::sleep(Duration::from_millis(10));
     }
 }
+
+/// `/src` holds `a` (3 bytes), `sub/b` (100,000 bytes, mode 750) and a symlink `link` to `a`.
+fn cluster_with_a_tree() -> Cluster {
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("sub")).unwrap();
+    std::fs::write(dir.path().join("a"), b"one").unwrap();
+    std::fs::write(dir.path().join("sub/b"), pattern(100_000)).unwrap();
+    std::fs::set_permissions(dir.path().join("sub/b"), std::fs::Permissions::from_mode(0o750)).unwrap();
+    symlink("a", dir.path().join("link")).unwrap();
+    cluster.ok(&["put", "-r", text(dir.path()), "/src"]);
+    cluster
+}
+
+#[test]
+fn cp_copies_trees_and_refuses_to_lose_data() {
+    let cluster = cluster_with_a_tree();
+    let copied = cluster.json(&["cp", "-rp", "--json", "/src", "/new"]);
+    assert_eq!((&copied["files"], &copied["directories"], &copied["symlinks"]), (&2.into(), &2.into(), &1.into()));
+    assert_eq!(cluster.run(&["cat", "/new/sub/b"]).stdout, pattern(100_000));
+    for name in ["sub", "sub/b"] {
+        let [old, new] = ["src", "new"].map(|top| cluster.json(&["stat", "--json", &format!("/{top}/{name}")]));
+        assert_eq!((&old["mode"], &old["mtime"]), (&new["mode"], &new["mtime"]), "{name}");
+    }
+    // Into an existing tree, and into an existing directory.
+    cluster.ok(&["cp", "-r", "/src/.", "/new"]);
+    cluster.ok(&["cp", "/src/link", "/src/a", "/new/sub"]);
+    assert_eq!(cluster.ok(&["ls", "/new"]) + &cluster.ok(&["ls", "/new/sub"]), "a\nlink\nsub\na\nb\nlink\n");
+    assert_eq!(cluster.json(&["stat", "--json", "/new/link"])["target"], "a");
+
+    for (args, why) in [
+        (&["cp", "/src", "/x"][..], "-r copies it"),
+        (&["cp", "-r", "/src", "/src/sub"], "inside it"),
+        (&["cp", "/src/a", "/src/link"], "the target is the source"),
+        (&["cp", "/src/a", "/src/link", "/x"], "weft mkdir -p /x"),
+        (&["cp", "/src/a", "/x/"], "no such directory"),
+        (&["cp", "/src/a", "/new/a", "/new/sub"], "the same name"),
+        (&["cp", "/none", "/x"], "copy /none"),
+    ] {
+        let (code, said) = cluster.fails(args);
+        assert!(code == 1 && said.contains(why), "{args:?}: {said}");
+    }
+    assert_eq!(cluster.ok(&["ls"]) + &cluster.ok(&["ls", "/src/sub"]), "new\nsrc\nb\n");
+}
+
+#[test]
+fn mv_renames_within_a_volume_only() {
+    let cluster = cluster_with_a_tree();
+    cluster.ok(&["volume", "create", "other"]);
+    assert!(cluster.fails(&["mv", "-n", "/src/a", "/src/sub/b"]).1.contains("move /src/a to /src/sub/b"));
+    assert!(cluster.fails(&["mv", "/src/a", "/other"]).1.contains("weft cp -rp"));
+    assert!(cluster.fails(&["mv", "/src/.", "/x"]).1.contains("must end in a name"));
+    assert_eq!(cluster.fails(&["mv", "/src", "/src/sub"]).0, 1);
+    assert_eq!(cluster.json(&["mv", "--json", "/src/a", "/src/link", "/src/sub"])[1]["to"], "/src/sub/link");
+    cluster.ok(&["mv", "/src/sub", "/moved"]);
+    assert_eq!(cluster.ok(&["ls", "/src"]) + &cluster.ok(&["cat", "/moved/link"]), "one");
+}
+
+#[test]
+fn du_adds_up_directories_and_volumes() {
+    let cluster = cluster_with_a_tree();
+    cluster.ok(&["volume", "create", "other"]);
+    cluster.ok(&["cp", "/src/sub/b", "/other"]);
+    let sizes = |args: &[&str]| -> Vec<String> {
+        let rows = cluster.json(&[&["du", "--json"], args].concat());
+        let row = |row: &Value| format!("{} {} {}", row["path"].as_str().unwrap(), row["size"], row["files"]);
+        rows.as_array().unwrap().iter().map(row).collect()
+    };
+    assert_eq!(sizes(&[]), ["/other 100000 1", "/src 100004 3", "/ 200004 4"]);
+    assert_eq!(sizes(&["-x", "-d", "2"]), ["/src/sub 100000 1", "/src 100004 3", "/ 100004 3"]);
+    assert_eq!(sizes(&["-s", "/src", "/src/a"]), ["/src 100004 3", "/src/a 3 1"]);
+    assert!(cluster.ok(&["du", "/other"]).contains("KiB"));
+    assert!(cluster.fails(&["du", "/none"]).1.contains("/none"));
+}
