@@ -82,12 +82,12 @@ fn the_operating_guide_creates_a_cluster_with_a_user() {
     }
     seats.push(Shell::new(directory.path().join("anna")));
     let (mut running, mut tokens, mut at, mut count) = (Running::default(), Vec::<String>::new(), vec![0], 0);
-    for line in block("## A cluster of three machines").lines().filter(|line| !line.is_empty()) {
+    for line in block("## Create a three-node cluster").lines().filter(|line| !line.is_empty()) {
         if let Some(whose) = line.strip_prefix("# ") {
             at = match whose {
                 _ if whose.starts_with("machine 1") => vec![0],
                 _ if whose.starts_with("machines 2 and 3") => vec![1, 2],
-                _ if whose.starts_with("anna's machine, with the file at ~/.config/weft/credential") => vec![3],
+                _ if whose.starts_with("anna's machine: her credential is in ~/.config/weft/credential") => vec![3],
                 _ => panic!("unknown machine: {whose}"),
             };
             if at == [3] {
@@ -132,7 +132,7 @@ fn done(seat: &Shell, line: &str) -> Output {
     wait_for(line, || {
         let output = seat.command(line).output().expect("run it");
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        let passes = ["refused", "no answer", "has no leader", "busy", "unknown outcome"];
+        let passes = ["refused", "no response", "has no leader", "busy", "unknown outcome"];
         assert!(output.status.success() || passes.iter().any(|why| said.contains(why)), "{line}: {said}");
         output.status.success() && last.replace(output).is_none()
     });
@@ -176,7 +176,7 @@ fn the_sites_guide_mirrors_the_files() {
     let next_is_free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", port + 1)).is_ok();
     let port = || std::iter::repeat_with(free_port).find(next_is_free).expect("two free ports").to_string();
     let ports = [port(), port()];
-    let chapter = SITES.split("## Five minutes, one machine").nth(1).expect("the chapter is there");
+    let chapter = SITES.split("## Quick start").nth(1).expect("the chapter is there");
     let chapter = chapter.split("\n## ").next().expect("it begins somewhere");
     let own = |text: &str| {
         let text = text.replace("/tmp/", &format!("{}/", directory.path().display()));
@@ -185,7 +185,7 @@ fn the_sites_guide_mirrors_the_files() {
     };
     let blocks = chapter.split("```sh\n").skip(1).filter_map(|block| block.split("```").next());
     let blocks: Vec<String> = blocks.map(own).collect();
-    assert_eq!(blocks.len(), 4, "the sites, their trust, a mirror, and another name");
+    assert_eq!(blocks.len(), 4, "start the sites, exchange trust bundles, mirror, rename");
 
     let mounts = ["centre-files", "edge-files"].map(|name| directory.path().join(name));
     let mut running = Running::default();
@@ -197,7 +197,7 @@ fn the_sites_guide_mirrors_the_files() {
     let script = format!("{}\ncentre mirror verify photos", blocks[1..].join("\n"));
     let output = seat.shell(&script).output().expect("run the commands");
     let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success() && said.contains("the same"), "{script}\n{said}\n{errors}");
+    assert!(output.status.success() && said.contains("identical"), "{script}\n{said}\n{errors}");
     for mut child in running.0.drain(..) {
         signal(child.id(), libc::SIGTERM);
         assert!(ends(&mut child), "a site did not exit");
