@@ -156,16 +156,16 @@ impl DataDirLock {
     /// # Errors
     /// Another process holds the lock, or the directory cannot be created or written.
     #[allow(clippy::disallowed_methods, reason = "locks a real directory against other processes")]
-    pub fn take(folder: &Path) -> Result<DataDirLock, DataDirError> {
-        let disk = |source| DataDirError::Disk { doing: format!("lock data directory {}", folder.display()), source };
-        std::fs::create_dir_all(folder).map_err(disk)?;
+    pub fn take(dir: &Path) -> Result<DataDirLock, DataDirError> {
+        let disk = |source| DataDirError::Disk { doing: format!("lock data directory {}", dir.display()), source };
+        std::fs::create_dir_all(dir).map_err(disk)?;
         // The directory holds private keys and the data of all users.
-        std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o700)).map_err(disk)?;
-        let path = folder.join(LOCK_FILE);
+        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(disk)?;
+        let path = dir.join(LOCK_FILE);
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(path).map_err(disk)?;
         match file.try_lock() {
             Ok(()) => Ok(DataDirLock(file)),
-            Err(std::fs::TryLockError::WouldBlock) => Err(DataDirError::InUse { folder: folder.display().to_string() }),
+            Err(std::fs::TryLockError::WouldBlock) => Err(DataDirError::InUse { folder: dir.display().to_string() }),
             Err(std::fs::TryLockError::Error(error)) => Err(disk(error)),
         }
     }

@@ -63,7 +63,7 @@ impl MapCell {
 
     /// Records that a node reported its address as `addr`. This overrides the map until the map changes that node's
     /// address.
-    pub(crate) fn heard_at(&self, replica: ReplicaId, addr: &str) {
+    pub(crate) fn note_address(&self, replica: ReplicaId, addr: &str) {
         let Some(node) = self.node(replica.node).filter(|node| node.replica() == replica) else { return };
         let mut moved = self.1.lock();
         match node.addr == addr {

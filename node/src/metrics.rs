@@ -570,7 +570,7 @@ impl Metrics {
     }
 
     /// Counts `bytes` of chunk data sent to a mirror, compressed to `sent` bytes.
-    pub(crate) fn gave(&self, bytes: usize, sent: usize) {
+    pub(crate) fn record_served(&self, bytes: usize, sent: usize) {
         self.0.mirror_given_bytes.inc_by(bytes as u64);
         self.0.mirror_link_bytes.inc_by(sent as u64);
     }
@@ -804,7 +804,7 @@ mod tests {
     fn full_page() -> String {
         let metrics = Metrics::new();
         metrics.record_request("Meta/Apply", "ok", std::time::Duration::ZERO);
-        metrics.gave(1, 0);
+        metrics.record_served(1, 0);
         let node = NodeMetrics {
             authority_left_s: 2,
             bad_sums: 3,

@@ -92,7 +92,7 @@ pub struct Node {
     addr: String,
     http_addr: Option<String>,
     map: MapCell,
-    standing: Arc<NodeState>,
+    node_state: Arc<NodeState>,
     stop: watch::Sender<bool>,
     server: JoinHandle<()>,
     ended: watch::Receiver<bool>,
@@ -112,11 +112,11 @@ impl Node {
 
     async fn start_unboxed(mut settings: Settings, mut parts: Parts) -> Result<Node, StartError> {
         settings.check("settings")?;
-        let folder = DataDir(&*parts.disk);
-        let identity = folder.identity().await?.ok_or(DataDirError::Fresh)?;
-        let bootstrap = folder.bootstrap().await?;
+        let data_dir = DataDir(&*parts.disk);
+        let identity = data_dir.identity().await?.ok_or(DataDirError::Fresh)?;
+        let bootstrap = data_dir.bootstrap().await?;
         let map = MapCell::default();
-        if let Some(last) = folder.last_map().await.and_then(|bytes| codec::decode_sitemap(&bytes).ok()) {
+        if let Some(last) = data_dir.last_map().await.and_then(|bytes| codec::decode_sitemap(&bytes).ok()) {
             map.offer(last);
         }
         if let Some(record) = map.node(identity.node).filter(|record| record.incarnation == identity.incarnation)
@@ -124,11 +124,11 @@ impl Node {
         {
             return Err(StartError::Roles { meta: record.meta, chunk: record.chunk });
         }
-        let keeper = KeyStore::open(parts.disk.clone(), parts.clock.clone()).await?;
-        let (audit, audit_writer) = match &keeper {
-            Some(keeper) => {
+        let key_store = KeyStore::open(parts.disk.clone(), parts.clock.clone()).await?;
+        let (audit, audit_writer) = match &key_store {
+            Some(key_store) => {
                 let (audit, writer) = Audit::new(parts.clock.clone(), parts.disk.clone());
-                let dial = SecureDial::new(parts.dial.clone(), keeper.trust.clone());
+                let dial = SecureDial::new(parts.dial.clone(), key_store.trust.clone());
                 parts.dial = Arc::new(dial.with_observer(Arc::new(audit.clone())));
                 (audit, Some(writer))
             }
@@ -170,19 +170,19 @@ impl Node {
         let lease = Duration::from_millis(settings.lease_ms);
         let known = settings.peers.iter().filter(|peer| **peer != addr).cloned().collect();
         let route = Arc::new(Route::new(identity.node, groups.clone(), map.clone(), peers.clone(), known));
-        let desk = TrustAdmin {
+        let trust_admin = TrustAdmin {
             clock: parts.clock.clone(),
             dice: parts.dice.clone(),
             audit: audit.clone(),
-            keeper: keeper.clone(),
+            keeper: key_store.clone(),
         };
-        let lead = Arc::new(ClusterLeader::new(
+        let leader = Arc::new(ClusterLeader::new(
             map.clone(),
             lease,
             Duration::from_secs(settings.repair_after_s),
-            desk.clone(),
+            trust_admin.clone(),
         ));
-        let standing = Arc::new(NodeState::new(
+        let node_state = Arc::new(NodeState::new(
             identity.clone(),
             (addr.clone(), settings.labels_at(&addr)),
             groups.clone(),
@@ -191,14 +191,14 @@ impl Node {
             parts.disk.clone(),
             metrics.clone(),
         ));
-        standing.shows_trust(desk);
+        node_state.set_trust_admin(trust_admin);
         let site = SiteService {
             route: route.clone(),
-            lead: lead.clone(),
+            leader: leader.clone(),
             map: map.clone(),
-            standing: standing.clone(),
+            node_state: node_state.clone(),
             fence,
-            keeper: keeper.clone(),
+            key_store: key_store.clone(),
         };
 
         let (stop, stop_seen) = watch::channel(false);
@@ -206,32 +206,32 @@ impl Node {
             .max_concurrent_streams(MAX_STREAMS)
             .concurrency_limit_per_connection(settings.requests_per_connection)
             .layer(metrics.layer())
-            .layer(AuthLayer::new(keeper.clone(), map.clone(), audit.clone()))
+            .layer(AuthLayer::new(key_store.clone(), map.clone(), audit.clone()))
             .add_service(site.clone().server())
             .add_service(ClusterServer::new(site.clone()))
-            .add_service(HealthService::server(standing.clone(), settings.meta, settings.chunk))
+            .add_service(HealthService::server(node_state.clone(), settings.meta, settings.chunk))
             .add_service(reflection().build_v1().expect("the schema was compiled"))
             .add_service(reflection().build_v1alpha().expect("the schema was compiled"))
             .add_service(FsckService::new(identity.replica(), groups.clone(), chunk.clone()).server());
         if let Some(groups) = &groups {
             router = router
                 .add_service(
-                    MetaService::new(groups.clone()).guarded(keeper.clone(), map.clone(), audit.clone()).server(),
+                    MetaService::new(groups.clone()).guarded(key_store.clone(), map.clone(), audit.clone()).server(),
                 )
                 .add_service(RaftService::new(groups.clone()).server());
         }
-        if let (Some(chunk), Some(keeper)) = (&chunk, &keeper) {
-            chunk.guard(keeper.clone());
+        if let (Some(chunk), Some(key_store)) = (&chunk, &key_store) {
+            chunk.guard(key_store.clone());
         }
         if let Some(chunk) = &chunk {
             router = router.add_service(chunk.service());
         }
         let mut until = stop_seen.clone();
         let (ending, ended) = watch::channel(false);
-        let links = match &keeper {
-            Some(keeper) => {
-                let doorman = Arc::new(audit.clone());
-                Either::Left(trust::secured(accept, keeper.trust.clone(), trust::Limits::default(), doorman))
+        let links = match &key_store {
+            Some(key_store) => {
+                let observer = Arc::new(audit.clone());
+                Either::Left(trust::secured(accept, key_store.trust.clone(), trust::Limits::default(), observer))
             }
             None => Either::Right(link::incoming(accept)),
         };
@@ -248,19 +248,19 @@ impl Node {
             // Runs until the server has ended, so that the last requests are logged too.
             tasks.spawn(writer.run(ended.clone()));
         }
-        if let Some(keeper) = &keeper {
-            let (serve, mut stop) = (renew::serve_stock_clients(site.clone(), keeper.clone()), stop_seen.clone());
+        if let Some(key_store) = &key_store {
+            let (serve, mut stop) = (renew::serve_stock_clients(site.clone(), key_store.clone()), stop_seen.clone());
             tasks.spawn(async move {
                 futures::future::select(pin!(stopped(&mut stop)), pin!(serve)).await;
             });
         }
         let http_addr = web.map(|(accept, bound)| {
-            tasks.spawn(http::serve(accept, standing.clone(), stop_seen.clone()));
+            tasks.spawn(http::serve(accept, node_state.clone(), stop_seen.clone()));
             bound
         });
         if let Some(groups) = &groups {
             tasks.spawn(heartbeat::follow_group(groups.clone(), map.clone(), stop_seen.clone()));
-            tasks.spawn(control::run_groups(groups.clone(), standing.clone(), stop_seen.clone()));
+            tasks.spawn(control::run_groups(groups.clone(), node_state.clone(), stop_seen.clone()));
             let asked = site.clone();
             let client: NewClient = Box::new(move || {
                 let asked = asked.clone();
@@ -271,27 +271,27 @@ impl Node {
                 groups: groups.clone(),
                 map: map.clone(),
                 peers: peers.clone(),
-                chunks: standing.chunk.as_ref().map(|chunk| chunk.own_service()),
+                chunks: node_state.chunk.as_ref().map(|chunk| chunk.own_service()),
                 site: site.clone(),
                 audit: audit.clone(),
                 clock: parts.clock.clone(),
-                dice: parts.dice.clone(),
+                rng: parts.dice.clone(),
                 datagrams: parts.datagrams.clone(),
                 metrics: metrics.clone(),
                 bound: bound.clone(),
-                face: Mutex::default(),
+                site_endpoint: Mutex::default(),
                 callers: Mutex::default(),
             };
             tasks.spawn(mirror::run(Arc::new(mirrors), stop_seen.clone()));
-            tasks.spawn(control::run_system(route, lead.clone(), standing.clone(), stop_seen.clone()));
+            tasks.spawn(control::run_system(route, leader.clone(), node_state.clone(), stop_seen.clone()));
         }
-        let node = Node { identity, addr, http_addr, map, standing, stop, server, ended, tasks };
+        let node = Node { identity, addr, http_addr, map, node_state, stop, server, ended, tasks };
         if let Some(mark) = bootstrap {
-            if let Err(refusal) = node.begin_site(&settings, &lead, mark).await {
+            if let Err(refusal) = node.begin_site(&settings, &leader, mark).await {
                 node.shutdown().await;
                 return Err(StartError::Bootstrap(refusal));
             }
-            if let Err(error) = folder.set_bootstrap(None).await {
+            if let Err(error) = data_dir.set_bootstrap(None).await {
                 node.shutdown().await;
                 return Err(error.into());
             }
@@ -323,12 +323,12 @@ impl Node {
 
     /// Its metadata groups, if it has that role.
     pub fn groups(&self) -> Option<&Arc<Groups>> {
-        self.standing.groups.as_ref()
+        self.node_state.groups.as_ref()
     }
 
     /// Its chunk server, if it has one.
     pub fn chunk(&self) -> Option<&Arc<ChunkServer>> {
-        self.standing.chunk.as_ref()
+        self.node_state.chunk.as_ref()
     }
 
     /// Returns once the node has stopped serving.
@@ -348,12 +348,12 @@ impl Node {
         if tokio::time::timeout(DRAIN, async { while self.tasks.join_next().await.is_some() {} }).await.is_err() {
             self.tasks.shutdown().await;
         }
-        close(&self.standing.groups, &self.standing.chunk).await;
+        close(&self.node_state.groups, &self.node_state.chunk).await;
     }
 
     /// Writes the first log entries of a new cluster. Idempotent, so it can be repeated after a crash at any point.
-    async fn begin_site(&self, settings: &Settings, lead: &ClusterLeader, mark: Bootstrap) -> Result<(), Refusal> {
-        let groups = self.standing.groups.as_ref().ok_or_else(|| Refusal::NotServed { what: "metadata".into() })?;
+    async fn begin_site(&self, settings: &Settings, leader: &ClusterLeader, mark: Bootstrap) -> Result<(), Refusal> {
+        let groups = self.node_state.groups.as_ref().ok_or_else(|| Refusal::NotServed { what: "metadata".into() })?;
         groups.bootstrap(GroupId::SYSTEM).await?;
         let system =
             groups.group(GroupId::SYSTEM).ok_or_else(|| Refusal::NotServed { what: "the system group".into() })?;
@@ -371,7 +371,7 @@ impl Node {
         };
         let end = Instant::now() + BOOTSTRAP;
         loop {
-            let refusal = match lead.propose(&system, init.clone()).await {
+            let refusal = match leader.propose(&system, init.clone()).await {
                 Ok(_) => break,
                 Err(refusal) => refusal,
             };
@@ -381,11 +381,11 @@ impl Node {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let disk = &*self.standing.disk;
-        let folder = |error: DataDirError| Refusal::DiskFailed { why: error.to_string() };
-        if let Some(founding) = bootstrap::pending_command(disk).await.map_err(folder)? {
-            lead.propose(&system, founding).await?;
-            bootstrap::finish(disk).await.map_err(folder)?;
+        let disk = &*self.node_state.disk;
+        let data_dir = |error: DataDirError| Refusal::DiskFailed { why: error.to_string() };
+        if let Some(founding) = bootstrap::pending_command(disk).await.map_err(data_dir)? {
+            leader.propose(&system, founding).await?;
+            bootstrap::finish(disk).await.map_err(data_dir)?;
         }
         for group in 1..=mark.groups {
             groups.bootstrap(GroupId(group)).await?;

@@ -139,9 +139,9 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens a file.
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
     /// The sorted names in a directory; empty if the directory is missing.
-    async fn list(&self, folder: &Path) -> io::Result<Vec<String>>;
+    async fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     /// Creates a directory and its parents, durably.
-    async fn make_folder(&self, folder: &Path) -> io::Result<()>;
+    async fn make_folder(&self, dir: &Path) -> io::Result<()>;
     /// Renames a file over another, durably.
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file, durably.

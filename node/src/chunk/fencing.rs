@@ -53,19 +53,19 @@ impl Fence {
 
     /// Returns the placement group if this server may acknowledge the operation at `epoch`. Waits briefly for a newer
     /// map if the caller has one.
-    pub(crate) async fn admit(&self, pg: PgId, epoch: PgEpoch, deed: ChunkOp) -> Result<Pg, Refusal> {
+    pub(crate) async fn admit(&self, pg: PgId, epoch: PgEpoch, op: ChunkOp) -> Result<Pg, Refusal> {
         let newer =
             self.map.watch_until(MAP_TIMEOUT, |map| map.pgs.iter().any(|known| known.id == pg && known.epoch >= epoch));
         newer.await;
-        self.check(pg, epoch, deed)
+        self.check(pg, epoch, op)
     }
 
     /// Like `admit`, but does not wait.
-    pub(crate) fn check(&self, pg: PgId, epoch: PgEpoch, deed: ChunkOp) -> Result<Pg, Refusal> {
+    pub(crate) fn check(&self, pg: PgId, epoch: PgEpoch, op: ChunkOp) -> Result<Pg, Refusal> {
         let map = self.map.get();
         let Lease { until, map_version } = *self.lease.lock();
         let held = LeaseState { runs: until.is_some_and(|until| until > Instant::now()), map_version };
-        may_acknowledge(&map, self.replica, held, pg, epoch, deed).cloned()
+        may_acknowledge(&map, self.replica, held, pg, epoch, op).cloned()
     }
 
     /// Whether the local map is current: the lease is valid, and was granted for this map or an older one.

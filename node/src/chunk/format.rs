@@ -240,15 +240,15 @@ impl Record {
 
     /// Encodes the header and checksums of a record at `offset`.
     pub(crate) fn encode(&self, instance: SegmentInstance, offset: u64) -> Bytes {
-        let nobody = Target { instance: SegmentInstance { segment: 0, generation: 0 }, offset: 0 };
+        let no_target = Target { instance: SegmentInstance { segment: 0, generation: 0 }, offset: 0 };
         let none = Vec::new();
         let (kind, uploader, len, stored, sums, target) = match &self.body {
-            Body::Put { uploader, len, sums, replaces: None } => (KIND_PUT, *uploader, *len, *len, sums, nobody),
+            Body::Put { uploader, len, sums, replaces: None } => (KIND_PUT, *uploader, *len, *len, sums, no_target),
             Body::Put { uploader, len, sums, replaces: Some(target) } => {
                 (KIND_REPLACE, *uploader, *len, *len, sums, *target)
             }
             Body::Delete { target, len } => (KIND_DELETE, ClientId(0), *len, 0, &none, *target),
-            Body::DeleteMany(voided) => (KIND_DELETE_MANY, ClientId(0), voided.len() as u32, 0, &none, nobody),
+            Body::DeleteMany(voided) => (KIND_DELETE_MANY, ClientId(0), voided.len() as u32, 0, &none, no_target),
         };
         let mut tail = Vec::new();
         sums.iter().for_each(|sum| tail.put_u32(*sum));
@@ -430,8 +430,8 @@ impl Trailer {
 pub(crate) fn encode_table(entries: &[Entry], instance: SegmentInstance, offset: u64) -> (Bytes, u32) {
     let mut out = Vec::with_capacity(entries.len() * ENTRY);
     for entry in entries {
-        let nobody = Target { instance: SegmentInstance { segment: 0, generation: 0 }, offset: 0 };
-        let target = entry.supersedes.unwrap_or(nobody);
+        let no_target = Target { instance: SegmentInstance { segment: 0, generation: 0 }, offset: 0 };
+        let target = entry.supersedes.unwrap_or(no_target);
         let kind = match (entry.put, entry.supersedes) {
             (true, None) => KIND_PUT,
             (true, Some(_)) => KIND_REPLACE,

@@ -170,8 +170,8 @@ async fn try_one(shared: &Shared, key: ChunkKey, defect: Defect) {
         }
         Outcome::NotNeeded => healer.list.lock().done(key),
         Outcome::Failed { no_intact_copy, why } => {
-            let tell = healer.list.lock().failed(key, no_intact_copy, healer.now());
-            if tell {
+            let should_report = healer.list.lock().failed(key, no_intact_copy, healer.now());
+            if should_report {
                 tracing::error!(chunk = %key.chunk, space = %key.space, pg = %key.pg, %why,
                     "cannot repair chunk: no member has an intact copy; any local copy is kept");
             } else {

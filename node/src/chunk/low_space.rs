@@ -44,16 +44,16 @@ mod tests {
             space: Space { total_bytes: 3200, free_bytes },
             ..StoreFacts::default()
         };
-        let mut cramped = LowSpace::default();
-        assert_eq!(cramped.look(&facts(false, 0), 50, at(0)), None, "it was never full");
-        assert_eq!(cramped.look(&facts(true, 0), 50, at(1)), Some(Duration::ZERO));
+        let mut low_space = LowSpace::default();
+        assert_eq!(low_space.look(&facts(false, 0), 50, at(0)), None, "it was never full");
+        assert_eq!(low_space.look(&facts(true, 0), 50, at(1)), Some(Duration::ZERO));
         assert_eq!(
-            cramped.look(&facts(false, 149), 50, at(3)),
+            low_space.look(&facts(false, 149), 50, at(3)),
             Some(Duration::from_secs(2)),
             "just below the threshold"
         );
-        assert_eq!(cramped.look(&facts(true, 149), 50, at(4)), Some(Duration::from_secs(3)));
-        assert_eq!(cramped.look(&facts(false, 150), 50, at(5)), None);
-        assert_eq!(cramped.look(&facts(false, 0), 50, at(6)), None, "filling up, but still accepting chunks");
+        assert_eq!(low_space.look(&facts(true, 149), 50, at(4)), Some(Duration::from_secs(3)));
+        assert_eq!(low_space.look(&facts(false, 150), 50, at(5)), None);
+        assert_eq!(low_space.look(&facts(false, 0), 50, at(6)), None, "filling up, but still accepting chunks");
     }
 }

@@ -20,7 +20,7 @@ use super::format::{
 use super::index::{ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError, SegmentCheckpoint};
 use super::lifecycle::{read_table, read_trailer};
 use super::segment::{self, UnsealedSegment};
-use super::store::{OpenError, SegmentState, Spare, State, index_folder};
+use super::store::{OpenError, SegmentState, Spare, State, index_dir};
 use super::usage::{Usage, chunk_hash};
 use crate::parts::{Disk, DiskFile, OpenMode, write, write_durable};
 
@@ -28,7 +28,7 @@ use crate::parts::{Disk, DiskFile, OpenMode, write, write_durable};
 pub(crate) struct Recovered {
     pub(crate) index: Arc<dyn ChunkIndex>,
     pub(crate) state: State,
-    pub(crate) mended: RecoveryReport,
+    pub(crate) recovery: RecoveryReport,
 }
 
 /// Corruption found in a store at startup.
@@ -42,8 +42,8 @@ pub struct RecoveryReport {
 }
 
 /// Path of the dirty marker. While it exists the index is untrusted: recovery was interrupted, or the index failed.
-pub(crate) fn marker(folder: &Path) -> PathBuf {
-    folder.join("index-untrusted")
+pub(crate) fn marker(dir: &Path) -> PathBuf {
+    dir.join("index-untrusted")
 }
 
 /// A segment found on disk.
@@ -73,18 +73,18 @@ type Duplicates = BTreeSet<(u64, u64)>;
 pub(crate) async fn recover(
     disk: &dyn Disk,
     indexes: &dyn ChunkIndexes,
-    folder: &Path,
-    segments_folder: &Path,
+    dir: &Path,
+    segments_dir: &Path,
 ) -> Result<Recovered, OpenError> {
     let failed = |what: &str| {
         let what = what.to_string();
         move |error| OpenError::Disk { what, error }
     };
-    disk.make_folder(segments_folder).await.map_err(failed("create the segment directory"))?;
-    let mut mended = RecoveryReport::default();
-    let mut opened = open_index(disk, indexes, folder, &mut mended).await?;
+    disk.make_folder(segments_dir).await.map_err(failed("create the segment directory"))?;
+    let mut recovery = RecoveryReport::default();
+    let mut opened = open_index(disk, indexes, dir, &mut recovery).await?;
     let mut state = State { next_sequence: SegmentHeader::FREE + 1, ..State::default() };
-    let mut segments = find_segments(disk, segments_folder, &mut state, &mut mended).await?;
+    let mut segments = find_segments(disk, segments_dir, &mut state, &mut recovery).await?;
 
     let covered = |found: &Opened, header: &SegmentHeader| {
         let covered = found.covered.iter().find(|covered| covered.segment == header.instance.segment);
@@ -106,7 +106,7 @@ pub(crate) async fn recover(
 
     if expected.chunks > 0 && opened.usage.chunks == 0 && opened.covered.is_empty() {
         tracing::warn!(held = expected.chunks, "chunk index is missing; rebuilding it from the segments");
-        mended.index = true;
+        recovery.index = true;
     }
     let mut replay = Replay::new(&opened, &deleted);
     for segment in &segments {
@@ -120,8 +120,8 @@ pub(crate) async fn recover(
             held = expected.chunks,
             "chunk index does not match the segments; rebuilding it"
         );
-        mended.index = true;
-        opened = opened.start_over(indexes, folder).await?;
+        recovery.index = true;
+        opened = opened.start_over(indexes, dir).await?;
         for segment in &mut segments {
             segment.check_table().await?;
         }
@@ -139,11 +139,11 @@ pub(crate) async fn recover(
         }
     }
     opened.index.persist()?;
-    if let Err(error) = disk.remove(&marker(folder)).await {
+    if let Err(error) = disk.remove(&marker(dir)).await {
         return Err(failed("remove the index's dirty marker")(error));
     }
     resume_unsealed(segments, &mut state, usage);
-    Ok(Recovered { index: opened.index, state, mended })
+    Ok(Recovered { index: opened.index, state, recovery })
 }
 
 /// An index that has been opened and fully scanned.
@@ -161,30 +161,30 @@ impl Opened {
         Ok(Opened { index, usage, covered })
     }
 
-    async fn start_over(self, indexes: &dyn ChunkIndexes, folder: &Path) -> Result<Opened, IndexError> {
+    async fn start_over(self, indexes: &dyn ChunkIndexes, dir: &Path) -> Result<Opened, IndexError> {
         drop(self);
-        let folder = index_folder(folder);
-        indexes.wipe(&folder).await?;
-        Opened::read(indexes.open(&folder).await?)
+        let dir = index_dir(dir);
+        indexes.wipe(&dir).await?;
+        Opened::read(indexes.open(&dir).await?)
     }
 }
 
 async fn open_index(
     disk: &dyn Disk,
     indexes: &dyn ChunkIndexes,
-    folder: &Path,
-    mended: &mut RecoveryReport,
+    dir: &Path,
+    recovery: &mut RecoveryReport,
 ) -> Result<Opened, OpenError> {
-    let path = index_folder(folder);
+    let path = index_dir(dir);
     let failed = |error| OpenError::Disk { what: "set the index's dirty marker".into(), error };
-    match disk.read_small(&marker(folder)).await {
+    match disk.read_small(&marker(dir)).await {
         Ok(_) => {
             tracing::warn!("chunk index is marked as untrusted; rebuilding it");
-            mended.index = true;
+            recovery.index = true;
             indexes.wipe(&path).await?;
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            disk.write_small(&marker(folder), b"being opened").await.map_err(failed)?;
+            disk.write_small(&marker(dir), b"being opened").await.map_err(failed)?;
         }
         Err(error) => return Err(failed(error)),
     }
@@ -192,7 +192,7 @@ async fn open_index(
         Ok(opened) => Ok(opened),
         Err(error) => {
             tracing::warn!(%error, "chunk index is corrupt; rebuilding it");
-            mended.index = true;
+            recovery.index = true;
             indexes.wipe(&path).await?;
             Ok(Opened::read(indexes.open(&path).await?)?)
         }
@@ -206,16 +206,16 @@ fn newer(segment: u64, version: u16) -> OpenError {
 /// Returns all segments in activation order. Free segments are added to the spares instead.
 async fn find_segments(
     disk: &dyn Disk,
-    folder: &Path,
+    dir: &Path,
     state: &mut State,
-    mended: &mut RecoveryReport,
+    recovery: &mut RecoveryReport,
 ) -> Result<Vec<Segment>, OpenError> {
     let failed = |what: String| move |error| OpenError::Disk { what, error };
     let mut segments = Vec::new();
-    for name in disk.list(folder).await.map_err(failed("list segments".into()))? {
+    for name in disk.list(dir).await.map_err(failed("list segments".into()))? {
         let Some(number) = segment::number(&name) else { continue };
         state.next_number = state.next_number.max(number + 1);
-        let path = segment::path(folder, number);
+        let path = segment::path(dir, number);
         let file = disk.open(&path, OpenMode::Write).await.map_err(failed(format!("open segment {name}")))?;
         if file.len() < FIRST_RECORD + 2 * PAGE {
             // Its allocation was interrupted, so it was never used.
@@ -227,7 +227,7 @@ async fn find_segments(
             Ok(start) => start,
             Err(error) => {
                 tracing::error!(%error, segment = name, "cannot read segment; quarantining it");
-                mended.set_aside += 1;
+                recovery.set_aside += 1;
                 continue;
             }
         };
@@ -251,7 +251,7 @@ async fn find_segments(
             Decoded::Invalid if start.iter().all(|byte| *byte == 0) => state.spares.push_back(Spare { number, file }),
             _ => {
                 tracing::error!(segment = name, "segment header is corrupt; quarantining the segment");
-                mended.set_aside += 1;
+                recovery.set_aside += 1;
             }
         }
     }

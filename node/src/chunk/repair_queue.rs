@@ -77,12 +77,12 @@ impl RepairQueue {
         true
     }
 
-    /// Takes up to `most` due chunks, most overdue first. The caller must finish each with `done` or `failed`.
-    pub(crate) fn take_due(&mut self, most: usize, now: Duration) -> Vec<(ChunkKey, Defect)> {
+    /// Takes up to `limit` due chunks, most overdue first. The caller must finish each with `done` or `failed`.
+    pub(crate) fn take_due(&mut self, limit: usize, now: Duration) -> Vec<(ChunkKey, Defect)> {
         let mut due: Vec<(Duration, ChunkKey)> =
             self.entries.iter().filter_map(|(key, case)| Some((case.due.filter(|due| *due <= now)?, *key))).collect();
         due.sort_unstable();
-        let taken = due.into_iter().take(most);
+        let taken = due.into_iter().take(limit);
         taken.filter_map(|(_, key)| self.entries.get_mut(&key).map(|case| (key, take(case)))).collect()
     }
 

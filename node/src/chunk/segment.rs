@@ -87,8 +87,8 @@ pub(crate) fn largest_record(len: u64, entries: usize) -> u64 {
 }
 
 /// The path of a segment file.
-pub(crate) fn path(folder: &Path, number: u64) -> PathBuf {
-    folder.join(format!("{number:016x}"))
+pub(crate) fn path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{number:016x}"))
 }
 
 /// Parses a segment number from a file name.

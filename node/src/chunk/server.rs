@@ -50,7 +50,7 @@ pub(crate) struct Shared {
     pub(crate) admission: AdmissionControl,
     pub(crate) counters: Counters,
     pub(crate) catch_up: CatchUp,
-    pub(crate) cramped: Mutex<LowSpace>,
+    pub(crate) low_space: Mutex<LowSpace>,
     /// Bytes of the disk that chunks may not use.
     pub(crate) reserve_bytes: u64,
     /// Placement groups that this server has left and whose chunks are being deleted.
@@ -60,7 +60,7 @@ pub(crate) struct Shared {
     /// Rate limit on all copying from other members.
     pub(crate) pace: RateLimiter,
     /// Verifies user capabilities. Unset in a cluster without TLS.
-    pub(crate) keeper: OnceLock<Arc<KeyStore>>,
+    pub(crate) key_store: OnceLock<Arc<KeyStore>>,
 }
 
 /// Scrub, repair and backfill statistics since startup.
@@ -139,13 +139,13 @@ impl ChunkServer {
             admission: AdmissionControl::new(settings),
             counters: Counters::default(),
             catch_up: CatchUp::default(),
-            cramped: Mutex::default(),
+            low_space: Mutex::default(),
             reserve_bytes: settings.reserve_mib << 20,
             leaving: Mutex::default(),
             healer: Healer::new(),
             reread: ScrubCounters::default(),
             pace: RateLimiter::new(settings.catch_up_mib_s << 20),
-            keeper: OnceLock::new(),
+            key_store: OnceLock::new(),
         });
         let seconds = Duration::from_secs;
         let compare = compare::run(shared.clone(), seconds(settings.compare_s), seconds(settings.missing_s));
@@ -163,9 +163,9 @@ impl ChunkServer {
     }
 
     /// Requires capabilities for user requests from now on.
-    pub fn guard(&self, keeper: Arc<KeyStore>) {
+    pub fn guard(&self, key_store: Arc<KeyStore>) {
         // Set once, at node startup.
-        let _ = self.shared.keeper.set(keeper);
+        let _ = self.shared.key_store.set(key_store);
     }
 
     /// The gRPC service.
@@ -207,7 +207,7 @@ impl ChunkServer {
             }
         };
         let complete = map.pgs.iter().filter(done);
-        let cramped = self.shared.cramped.lock().look(&store, self.shared.reserve_bytes, Instant::now());
+        let low_space = self.shared.low_space.lock().look(&store, self.shared.reserve_bytes, Instant::now());
         HeartbeatFacts {
             total_bytes: store.space.total_bytes,
             free_bytes: store.space.free_bytes,
@@ -215,7 +215,7 @@ impl ChunkServer {
             chunks: store.chunks,
             full: store.full,
             failed: store.failed,
-            cramped,
+            cramped: low_space,
             complete: complete.map(|pg| (pg.id, pg.epoch)).collect(),
             adopted_map: map.version,
         }

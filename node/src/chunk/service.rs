@@ -163,10 +163,10 @@ fn authorise(
     space: u64,
     right: u8,
 ) -> Result<(), Refusal> {
-    let (Some(keeper), Some(user)) = (shared.keeper.get(), who.user()) else { return Ok(()) };
+    let (Some(key_store), Some(user)) = (shared.key_store.get(), who.user()) else { return Ok(()) };
     let envelope = self::envelope(envelope)?;
     let asked = Asked { user: user.principal.id, client: ClientId(envelope.client), space: SpaceId(space), right };
-    keeper.check_capability(&envelope.capability, asked).inspect_err(|refusal| count_denial(shared, refusal))
+    key_store.check_capability(&envelope.capability, asked).inspect_err(|refusal| count_denial(shared, refusal))
 }
 
 /// Checks that a user's put goes to all members and uses the client's own chunk id. A chunk stored under another

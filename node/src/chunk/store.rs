@@ -128,7 +128,7 @@ pub struct Store {
 /// State shared with the store's two tasks: `completion` (indexing and acknowledgement) and `lifecycle` (segments).
 pub(crate) struct Inner {
     pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) dice: Arc<dyn Rng>,
+    pub(crate) rng: Arc<dyn Rng>,
     pub(crate) settings: StoreSettings,
     pub(crate) segments: PathBuf,
     pub(crate) index: Arc<dyn ChunkIndex>,
@@ -146,7 +146,7 @@ pub(crate) struct Inner {
     /// Bytes returned to the file system by punching holes and removing segments.
     pub(crate) given_back: AtomicU64,
     pub(crate) closed: AtomicBool,
-    pub(crate) mended: RecoveryReport,
+    pub(crate) recovery: RecoveryReport,
 }
 
 #[derive(Default)]
@@ -251,7 +251,7 @@ impl Store {
     pub async fn open(
         disk: Arc<dyn Disk>,
         indexes: &dyn ChunkIndexes,
-        dice: Arc<dyn Rng>,
+        rng: Arc<dyn Rng>,
         settings: StoreSettings,
     ) -> Result<Store, OpenError> {
         let segments = settings.folder.join("segments");
@@ -259,7 +259,7 @@ impl Store {
         let (landed, landings) = mpsc::unbounded_channel();
         let inner = Arc::new(Inner {
             disk,
-            dice,
+            rng,
             heads: HeaderCache::new(settings.head_cache_bytes),
             settings,
             segments,
@@ -273,7 +273,7 @@ impl Store {
             deleted: AtomicU64::new(0),
             given_back: AtomicU64::new(0),
             closed: AtomicBool::new(false),
-            mended: recovered.mended,
+            recovery: recovered.recovery,
         });
         let tasks =
             vec![tokio::spawn(completion::run(inner.clone(), landings)), tokio::spawn(lifecycle::run(inner.clone()))];
@@ -489,7 +489,7 @@ impl Store {
 
     /// The corruption found at startup.
     pub fn recovery_report(&self) -> RecoveryReport {
-        self.inner.mended
+        self.inner.recovery
     }
 
     /// Former name of [`Self::recovery_report`].
@@ -688,7 +688,7 @@ impl Inner {
     /// header.
     fn activate(&self, state: &mut State, spare: Spare) {
         let generation = loop {
-            match self.dice.roll() {
+            match self.rng.roll() {
                 0 => {}
                 generation => break generation,
             }
@@ -860,8 +860,8 @@ pub(crate) fn disk_failed(what: &str, error: &std::io::Error) -> Refusal {
 }
 
 /// The index directory.
-pub(crate) fn index_folder(folder: &Path) -> PathBuf {
-    folder.join("index")
+pub(crate) fn index_dir(dir: &Path) -> PathBuf {
+    dir.join("index")
 }
 
 #[cfg(test)]

@@ -511,8 +511,8 @@ async fn deletes_are_fenced_by_membership_and_epoch() {
     assert!(three.has(0, 0) && !three.has(1, 0) && three.has(1, 200));
     let refused = three.delete(0, old.clone()).await;
     assert!(matches!(refused, Err(Refusal::WrongRecipient { .. })), "{refused:?}");
-    let nobody = pb::DeleteRequest { to_node: 0, to_incarnation: 0, ..old.clone() };
-    assert!(matches!(three.delete(0, nobody).await, Err(Refusal::WrongRecipient { .. })));
+    let unaddressed = pb::DeleteRequest { to_node: 0, to_incarnation: 0, ..old.clone() };
+    assert!(matches!(three.delete(0, unaddressed).await, Err(Refusal::WrongRecipient { .. })));
     three.members([Serving, Serving, Away]);
     let refused = three.delete(1, pb::DeleteRequest { chunks: three.deletion(1, 200..300).chunks, ..old }).await;
     assert_eq!(refused, Err(Refusal::StalePlacement { pg: PG, epoch: PgEpoch(2) }));

@@ -158,8 +158,8 @@ mod tests {
 
     #[test]
     fn direct_writes_are_visible_to_buffered_reads() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(folder.path().join("f")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let file = OpenOptions::new().read(true).write(true).create_new(true).open(dir.path().join("f")).unwrap();
         let bytes: Vec<u8> = (0..BUFFER_BYTES * 2 + 8 * ALIGN).map(|at| (at / 7 % 251) as u8).collect();
         file.write_all_at(&[9; 3 * ALIGN], 0).unwrap();
         let mut direct = Direct::default();

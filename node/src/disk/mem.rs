@@ -27,7 +27,7 @@ struct Inner {
     /// Incremented by every crash, which invalidates the files opened before it.
     incarnation: u64,
     files: BTreeMap<PathBuf, File>,
-    folders: BTreeSet<PathBuf>,
+    dirs: BTreeSet<PathBuf>,
     /// The last file number. Handles refer to files by number, so that they survive a rename.
     next: u64,
     held: Option<VecDeque<DelayedWrite>>,
@@ -225,11 +225,11 @@ impl Disk for MemDisk {
         Ok(Arc::new(MemFile { inner: self.inner.clone(), number, incarnation, readonly: mode == OpenMode::Read }))
     }
 
-    async fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
+    async fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let inner = self.inner.lock();
         let mut names = BTreeSet::new();
-        for path in inner.files.keys().chain(&inner.folders) {
-            if let Ok(rest) = path.strip_prefix(folder)
+        for path in inner.files.keys().chain(&inner.dirs) {
+            if let Ok(rest) = path.strip_prefix(dir)
                 && let Some(name) = rest.iter().next()
             {
                 names.insert(name.to_string_lossy().into_owned());
@@ -238,8 +238,8 @@ impl Disk for MemDisk {
         Ok(names.into_iter().collect())
     }
 
-    async fn make_folder(&self, folder: &Path) -> io::Result<()> {
-        self.inner.lock().folders.insert(folder.to_path_buf());
+    async fn make_folder(&self, dir: &Path) -> io::Result<()> {
+        self.inner.lock().dirs.insert(dir.to_path_buf());
         Ok(())
     }
 

@@ -44,7 +44,7 @@ impl RealDisk {
     /// # Errors
     /// The directory cannot be created.
     pub fn open(root: &Path) -> io::Result<RealDisk> {
-        make_folders(root)?;
+        create_dirs(root)?;
         let root = root.canonicalize().map_err(|error| named(root, error))?;
         Ok(RealDisk { root, replacing: Arc::default(), ring: Arc::default() })
     }
@@ -78,13 +78,13 @@ impl Disk for RealDisk {
         .await
     }
 
-    async fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
-        let folder = within(&self.root, folder)?;
+    async fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let dir = within(&self.root, dir)?;
         blocking(move || {
             let mut names = Vec::new();
-            let entries = match std::fs::read_dir(&folder) {
+            let entries = match std::fs::read_dir(&dir) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(names),
-                entries => entries.map_err(|error| named(&folder, error))?,
+                entries => entries.map_err(|error| named(&dir, error))?,
             };
             for entry in entries {
                 // Weft creates only UTF-8 names.
@@ -100,9 +100,9 @@ impl Disk for RealDisk {
         .await
     }
 
-    async fn make_folder(&self, folder: &Path) -> io::Result<()> {
-        let folder = within(&self.root, folder)?;
-        blocking(move || make_folders(&folder)).await
+    async fn make_folder(&self, dir: &Path) -> io::Result<()> {
+        let dir = within(&self.root, dir)?;
+        blocking(move || create_dirs(&dir)).await
     }
 
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -158,19 +158,19 @@ fn named(path: &Path, error: io::Error) -> io::Error {
 }
 
 /// Creates a directory and its parents, and syncs the parent of each.
-fn make_folders(folder: &Path) -> io::Result<()> {
-    match std::fs::create_dir(folder) {
-        Ok(()) => sync_parent(folder),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && folder.is_dir() => Ok(()),
+fn create_dirs(dir: &Path) -> io::Result<()> {
+    match std::fs::create_dir(dir) {
+        Ok(()) => sync_parent(dir),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let Some(parent) = folder.parent() else { return Err(named(folder, error)) };
-            make_folders(parent)?;
-            match std::fs::create_dir(folder) {
-                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(named(folder, error)),
-                _ => sync_parent(folder),
+            let Some(parent) = dir.parent() else { return Err(named(dir, error)) };
+            create_dirs(parent)?;
+            match std::fs::create_dir(dir) {
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(named(dir, error)),
+                _ => sync_parent(dir),
             }
         }
-        Err(error) => Err(named(folder, error)),
+        Err(error) => Err(named(dir, error)),
     }
 }
 
@@ -180,7 +180,7 @@ fn sync_parent(path: &Path) -> io::Result<()> {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
-    File::open(parent).and_then(|folder| folder.sync_all()).map_err(|error| named(parent, error))
+    File::open(parent).and_then(|dir| dir.sync_all()).map_err(|error| named(parent, error))
 }
 
 /// Creates or replaces a file atomically: fills and syncs a temporary file, then renames it. A crash leaves the old

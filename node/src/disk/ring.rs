@@ -76,11 +76,11 @@ impl Ring {
         let event_fd = File::from(unsafe { OwnedFd::from_raw_fd(event_fd) });
         ring.submitter().register_eventfd(event_fd.as_raw_fd())?;
         // SAFETY: the file owns its descriptor, and is neither replaced nor closed while it is registered.
-        let heard = unsafe { AsyncFd::register(event_fd.try_clone()?)? };
+        let readiness = unsafe { AsyncFd::register(event_fd.try_clone()?)? };
         let free = (0..SLOTS as usize).rev().collect();
         let slots = (0..SLOTS).map(|_| None).collect();
         let shared = Arc::new(Shared { ring, event_fd, state: Mutex::new(State { slots, free, broken: false }) });
-        tokio::spawn(listen(Listener(Arc::downgrade(&shared)), heard));
+        tokio::spawn(listen(Listener(Arc::downgrade(&shared)), readiness));
         Ok(Ring(shared))
     }
 
@@ -229,17 +229,17 @@ mod tests {
     use super::*;
 
     fn file(bytes: &[u8]) -> (tempfile::TempDir, Arc<File>) {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut options = std::fs::OpenOptions::new();
-        let file = options.read(true).write(true).create_new(true).open(folder.path().join("f")).unwrap();
+        let file = options.read(true).write(true).create_new(true).open(dir.path().join("f")).unwrap();
         file.write_all_at(bytes, 0).unwrap();
-        (folder, Arc::new(file))
+        (dir, Arc::new(file))
     }
 
     #[tokio::test]
     async fn concurrent_reads_each_get_their_own_data() {
         let bytes: Vec<u8> = (0..1 << 20).map(|at| (at / 4096) as u8).collect();
-        let (_folder, file) = file(&bytes);
+        let (_dir, file) = file(&bytes);
         let Some(ring) = Ring::open() else { return };
         for _ in 0..3 {
             let reads = (0..256u64).map(|block| {
@@ -266,7 +266,7 @@ mod tests {
 
     #[tokio::test]
     async fn reads_append_to_the_buffer_and_return_zero_at_eof() {
-        let (_folder, file) = file(b"0123456789");
+        let (_dir, file) = file(b"0123456789");
         let Some(ring) = Ring::open() else { return };
         let mut buffer = BytesMut::with_capacity(64);
         buffer.extend_from_slice(b"ab");

@@ -9,9 +9,9 @@ use super::{MemDisk, RealDisk};
 use crate::parts::{Disk, OpenMode, write_durable};
 
 fn real() -> (tempfile::TempDir, Arc<dyn Disk>) {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Arc::new(RealDisk::open(&folder.path().join("a/b")).unwrap());
-    (folder, disk)
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(RealDisk::open(&dir.path().join("a/b")).unwrap());
+    (dir, disk)
 }
 
 /// The contract that both disks must meet.
@@ -94,7 +94,7 @@ async fn check_contract(disk: Arc<dyn Disk>) {
 
 #[tokio::test]
 async fn the_real_disk_meets_the_contract() {
-    let (_folder, disk) = real();
+    let (_dir, disk) = real();
     check_contract(disk).await;
 }
 
@@ -105,8 +105,8 @@ async fn the_memory_disk_meets_the_contract() {
 
 #[tokio::test]
 async fn temporary_files_are_not_listed_and_are_overwritten() {
-    let (folder, disk) = real();
-    let root = folder.path().join("a/b");
+    let (dir, disk) = real();
+    let root = dir.path().join("a/b");
     std::fs::write(root.join("segment.weft-tmp"), b"left by a crash").unwrap();
     assert_eq!(disk.list(Path::new("")).await.unwrap(), Vec::<String>::new());
     let file = disk.open(Path::new("segment"), OpenMode::Create { len: 8 }).await.unwrap();
@@ -151,7 +151,7 @@ async fn after_a_failed_flush_the_file_keeps_failing() {
 #[tokio::test]
 async fn unaligned_log_appends_are_read_back_intact() {
     const LEN: usize = (3 << 20) + 100;
-    let (_folder, disk) = real();
+    let (_dir, disk) = real();
     let path = Path::new("log");
     let former = disk.open(path, OpenMode::Create { len: LEN as u64 }).await.unwrap();
     assert!(former.read(0, LEN).await.unwrap() == vec![0; LEN]);

@@ -155,7 +155,7 @@ impl FsckService {
         Ok(pb::VerifyReply { chunks: verify(chunk.store(), &wanted, until).await })
     }
 
-    fn list_sick(&self, request: pb::SickRequest) -> Result<pb::SickReply, Refusal> {
+    fn list_damaged(&self, request: pb::SickRequest) -> Result<pb::SickReply, Refusal> {
         convert::parse_envelope(request.envelope)?;
         let sick = self.chunk_server(request.to_node, request.to_incarnation)?.pending_repairs().into_iter();
         let chunks = sick.map(|ChunkKey { pg, space, chunk }| pb::SickChunk {
@@ -242,6 +242,6 @@ impl Fsck for FsckService {
     }
 
     async fn sick(&self, request: Request<pb::SickRequest>) -> Result<Response<pb::SickReply>, Status> {
-        answer(self.list_sick(request.into_inner()))
+        answer(self.list_damaged(request.into_inner()))
     }
 }

@@ -48,57 +48,57 @@ fn test_identity() -> Identity {
 #[tokio::test]
 async fn identity_and_markers_round_trip() {
     let disk = SmallFiles::default();
-    let folder = DataDir(&disk);
-    folder.must_be_fresh().await.unwrap();
-    assert_eq!(folder.identity().await.unwrap(), None);
-    assert_eq!(folder.joining(5).await.unwrap(), folder.joining(6).await.unwrap());
-    folder.must_be_fresh().await.unwrap();
-    folder.set_identity(&test_identity()).await.unwrap();
-    assert_eq!(folder.identity().await.unwrap(), Some(test_identity()));
-    assert!(matches!(folder.must_be_fresh().await, Err(DataDirError::Taken { node: NodeId(3), .. })));
+    let data_dir = DataDir(&disk);
+    data_dir.must_be_fresh().await.unwrap();
+    assert_eq!(data_dir.identity().await.unwrap(), None);
+    assert_eq!(data_dir.joining(5).await.unwrap(), data_dir.joining(6).await.unwrap());
+    data_dir.must_be_fresh().await.unwrap();
+    data_dir.set_identity(&test_identity()).await.unwrap();
+    assert_eq!(data_dir.identity().await.unwrap(), Some(test_identity()));
+    assert!(matches!(data_dir.must_be_fresh().await, Err(DataDirError::Taken { node: NodeId(3), .. })));
     let mark = Bootstrap { groups: 2, replication: 3 };
-    folder.set_bootstrap(Some(mark)).await.unwrap();
-    assert_eq!(folder.bootstrap().await.unwrap(), Some(mark));
-    folder.set_bootstrap(None).await.unwrap();
-    folder.set_bootstrap(None).await.unwrap();
-    assert_eq!(folder.bootstrap().await.unwrap(), None);
-    folder.set_last_map(b"map").await.unwrap();
-    assert_eq!(folder.last_map().await.as_deref(), Some(&b"map"[..]));
+    data_dir.set_bootstrap(Some(mark)).await.unwrap();
+    assert_eq!(data_dir.bootstrap().await.unwrap(), Some(mark));
+    data_dir.set_bootstrap(None).await.unwrap();
+    data_dir.set_bootstrap(None).await.unwrap();
+    assert_eq!(data_dir.bootstrap().await.unwrap(), None);
+    data_dir.set_last_map(b"map").await.unwrap();
+    assert_eq!(data_dir.last_map().await.as_deref(), Some(&b"map"[..]));
 }
 
 #[tokio::test]
 async fn an_unsupported_format_is_rejected_with_a_remedy() {
     let disk = SmallFiles::default();
-    let folder = DataDir(&disk);
-    folder.set_identity(&test_identity()).await.unwrap();
+    let data_dir = DataDir(&disk);
+    data_dir.set_identity(&test_identity()).await.unwrap();
     for other in [OLDEST_FORMAT - 1, FORMAT + 1] {
-        folder.write(FORMAT_FILE, &[("format", other.to_string())]).await.unwrap();
-        let error = folder.identity().await.unwrap_err().to_string();
+        data_dir.write(FORMAT_FILE, &[("format", other.to_string())]).await.unwrap();
+        let error = data_dir.identity().await.unwrap_err().to_string();
         assert!(error.contains(&format!("format {other}")) && error.contains("version that wrote it"), "{error}");
-        assert!(folder.must_be_fresh().await.is_err());
+        assert!(data_dir.must_be_fresh().await.is_err());
     }
 }
 
 #[tokio::test]
 async fn corruption_of_any_byte_is_detected() {
     let disk = SmallFiles::default();
-    let folder = DataDir(&disk);
-    folder.set_identity(&test_identity()).await.unwrap();
-    folder.set_last_map(b"map").await.unwrap();
+    let data_dir = DataDir(&disk);
+    data_dir.set_identity(&test_identity()).await.unwrap();
+    data_dir.set_last_map(b"map").await.unwrap();
     for file in [IDENTITY_FILE, FORMAT_FILE] {
         let good = disk.read_small(Path::new(file)).await.unwrap();
         for at in 0..good.len() - 1 {
             let mut bad = good.to_vec();
             bad[at] ^= 0x15;
             disk.write_small(Path::new(file), &bad).await.unwrap();
-            assert!(matches!(folder.identity().await, Err(DataDirError::Damaged { .. })), "{file} byte {at}");
+            assert!(matches!(data_dir.identity().await, Err(DataDirError::Damaged { .. })), "{file} byte {at}");
             disk.write_small(Path::new(file), &good[..at]).await.unwrap();
-            assert!(matches!(folder.identity().await, Err(DataDirError::Damaged { .. })), "{file} truncated at {at}");
+            assert!(matches!(data_dir.identity().await, Err(DataDirError::Damaged { .. })), "{file} truncated at {at}");
         }
         disk.write_small(Path::new(file), &good).await.unwrap();
     }
     disk.write_small(Path::new(MAP_FILE), b"mop\0\0\0\0").await.unwrap();
-    assert_eq!(folder.last_map().await, None);
+    assert_eq!(data_dir.last_map().await, None);
 }
 
 #[tokio::test]
@@ -110,9 +110,9 @@ async fn a_directory_with_unrelated_files_is_rejected() {
 
 #[test]
 fn the_directory_lock_is_exclusive() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = DataDirLock::take(folder.path()).unwrap();
-    assert!(matches!(DataDirLock::take(folder.path()), Err(DataDirError::InUse { .. })));
+    let data_dir = tempfile::tempdir().unwrap();
+    let first = DataDirLock::take(data_dir.path()).unwrap();
+    assert!(matches!(DataDirLock::take(data_dir.path()), Err(DataDirError::InUse { .. })));
     drop(first);
-    DataDirLock::take(folder.path()).unwrap();
+    DataDirLock::take(data_dir.path()).unwrap();
 }

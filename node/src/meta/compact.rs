@@ -178,7 +178,7 @@ impl Compactor<'_> {
         let (space, factor) = (known.space, known.replication);
         let chunk = self.next_chunk(space).await?;
         let what = Upload { space, chunk, factor, data: gathered.bytes.clone() };
-        let pg = upload(self.peers, None, &map, self.groups.dice(), what).await?;
+        let pg = upload(self.peers, None, &map, self.groups.rng(), what).await?;
         let swapped = self.step(volume, ino, chunk, pg, gathered.pieces.clone()).await;
         if matches!(swapped, Err(Refusal::SessionEnded { .. } | Refusal::NoSession { .. })) {
             self.table.uploaders.remove(&space);

@@ -101,9 +101,9 @@ impl ForcedRecovery {
     /// # Errors
     /// Recovery is not possible, or not needed.
     pub async fn inspect(settings: &Settings, parts: &Parts) -> Result<ForcedRecovery, RecoveryError> {
-        let folder = DataDir(&*parts.disk);
-        let identity = folder.identity().await?.ok_or(DataDirError::Fresh)?;
-        let life = folder.log_life().await?.filter(|life| life.begun).ok_or(RecoveryError::NoSite)?;
+        let data_dir = DataDir(&*parts.disk);
+        let identity = data_dir.identity().await?.ok_or(DataDirError::Fresh)?;
+        let life = data_dir.log_life().await?.filter(|life| life.begun).ok_or(RecoveryError::NoSite)?;
         let opened = log_reset::open_log(parts, &settings.raft).await;
         let (log, states) = opened.map_err(|error| RecoveryError::Log(error.to_string()))?;
         let records = settings.data.join(RECORDS_DIR);

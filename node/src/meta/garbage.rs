@@ -76,7 +76,7 @@ pub(crate) struct Due {
     /// Chunks to delete, by placement group.
     pub(crate) delete: BTreeMap<PgId, Vec<Freed>>,
     /// Chunks that are deleted everywhere and can no longer be referenced: their tombstones can be removed.
-    pub(crate) forget: BTreeMap<SpaceId, Vec<ChunkId>>,
+    pub(crate) expired: BTreeMap<SpaceId, Vec<ChunkId>>,
     /// For each uploader, the lowest counter that is deleted everywhere but still needs its tombstone.
     pub(crate) kept: BTreeMap<(SpaceId, ClientId), u64>,
 }
@@ -88,7 +88,7 @@ impl GarbageTable {
         for freed in page {
             if self.is_deleted(freed) {
                 match freed.ended {
-                    true => due.forget.entry(freed.space).or_default().push(freed.chunk),
+                    true => due.expired.entry(freed.space).or_default().push(freed.chunk),
                     // The page is in key order, so the lowest counter comes first.
                     false => {
                         due.kept.entry((freed.space, freed.chunk.client)).or_insert(freed.chunk.counter);
@@ -214,7 +214,7 @@ async fn run_pass(groups: &Groups, group: &Group, table: &mut GarbageTable) -> R
         table.cursor = page.last().filter(|_| page.len() == PAGE).map(|last| (last.space, last.chunk));
         let due = table.due(&page, Instant::now(), groups.keep_freed());
         due.delete.into_iter().for_each(|(pg, chunks)| all.delete.entry(pg).or_default().extend(chunks));
-        due.forget.into_iter().for_each(|(space, chunks)| all.forget.entry(space).or_default().extend(chunks));
+        due.expired.into_iter().for_each(|(space, chunks)| all.expired.entry(space).or_default().extend(chunks));
         for (of, lowest) in due.kept {
             all.kept.entry(of).or_insert(lowest);
         }
@@ -245,11 +245,11 @@ async fn run_pass(groups: &Groups, group: &Group, table: &mut GarbageTable) -> R
         for freed in &part {
             table.deleted(freed);
             if freed.ended {
-                all.forget.entry(freed.space).or_default().push(freed.chunk);
+                all.expired.entry(freed.space).or_default().push(freed.chunk);
             }
         }
     }
-    for (space, chunks) in all.forget {
+    for (space, chunks) in all.expired {
         for part in chunks.chunks(STEP_RECORDS) {
             let step = Step::ForgetFreed { space, chunks: part.to_vec() };
             group.propose(None, Command::Step(step)).await?;
@@ -306,7 +306,7 @@ mod tests {
         assert_eq!(table.due(&page, start, KEEP), Due::default());
         assert_eq!(table.due(&page, start + KEEP / 2, KEEP), Due::default());
         let due = table.due(&page, start + KEEP, KEEP);
-        assert_eq!((due.delete[&PgId(0)].len(), due.delete[&PgId(1)].len(), due.forget.len()), (5, 5, 0));
+        assert_eq!((due.delete[&PgId(0)].len(), due.delete[&PgId(1)].len(), due.expired.len()), (5, 5, 0));
         assert!(due.kept.is_empty(), "not deleted yet");
         table.unconfirmed(&page[4], start + KEEP);
         let due = table.due(&page, start + KEEP + RETRY_DELAY / 2, KEEP);
@@ -318,7 +318,7 @@ mod tests {
         let ended: Vec<Freed> = (0..10).map(|counter| freed(counter, true)).collect();
         let due = table.due(&ended, start + 2 * KEEP, KEEP);
         let all_but_one: Vec<ChunkId> = ended.iter().map(|freed| freed.chunk).filter(|c| c.counter != 4).collect();
-        assert_eq!(due.forget, BTreeMap::from([(SpaceId(1), all_but_one)]));
+        assert_eq!(due.expired, BTreeMap::from([(SpaceId(1), all_but_one)]));
     }
 
     #[test]

@@ -297,7 +297,7 @@ impl Groups {
         &*self.parts.disk
     }
 
-    pub(crate) fn dice(&self) -> &dyn Rng {
+    pub(crate) fn rng(&self) -> &dyn Rng {
         &*self.parts.dice
     }
 
@@ -421,7 +421,7 @@ impl Groups {
 
     /// Opens a group that is not open. The caller holds `opening`.
     async fn open_locked(self: &Arc<Self>, id: GroupId) -> io::Result<Arc<Group>> {
-        spool::clear(&*self.parts.disk, &spool_folder(id)).await?;
+        spool::clear(&*self.parts.disk, &spool_dir(id)).await?;
         let (machine, position) = self.open_machine(id).await?;
         let network = Network {
             site: self.identity.site,
@@ -496,7 +496,7 @@ impl SnapshotPermit {
     /// # Errors
     /// The disk failed.
     pub(crate) async fn begin(&self) -> io::Result<spool::SpoolWriter> {
-        spool::SpoolWriter::begin(self.groups.parts.disk.clone(), spool_folder(self.id)).await
+        spool::SpoolWriter::begin(self.groups.parts.disk.clone(), spool_dir(self.id)).await
     }
 }
 
@@ -506,6 +506,6 @@ impl Drop for SnapshotPermit {
     }
 }
 
-fn spool_folder(id: GroupId) -> PathBuf {
+fn spool_dir(id: GroupId) -> PathBuf {
     Path::new(SPOOL_DIR).join(format!("group-{id}"))
 }

@@ -21,8 +21,8 @@ const READ_BYTES: usize = 4 << 20;
 ///
 /// # Errors
 /// The log cannot be opened or read.
-pub async fn read_log(disk: Arc<dyn Disk>, dice: Arc<dyn Rng>, group: GroupId) -> io::Result<Vec<(u64, Entry)>> {
-    let (log, states) = SegmentLog::open(disk, Path::new(LOG_DIR), dice).await.map_err(io::Error::other)?;
+pub async fn read_log(disk: Arc<dyn Disk>, rng: Arc<dyn Rng>, group: GroupId) -> io::Result<Vec<(u64, Entry)>> {
+    let (log, states) = SegmentLog::open(disk, Path::new(LOG_DIR), rng).await.map_err(io::Error::other)?;
     let Some(last) = states.get(&group).and_then(|state| state.last) else { return Ok(Vec::new()) };
     let mut next = states.get(&group).and_then(|state| state.first).unwrap_or(0);
     let part = log.group(group);

@@ -100,7 +100,7 @@ impl LeaseCounts {
 
 #[derive(Default)]
 struct Holder {
-    heard: Option<Instant>,
+    last_seen: Option<Instant>,
     recalled: BTreeSet<InodeKey>,
     /// The leases that are being revoked.
     revoking: BTreeSet<InodeKey>,
@@ -131,7 +131,7 @@ impl LeaseTable {
     pub fn heard(&mut self, key: SessionKey, at: Instant) {
         if self.since.is_some() {
             let holder = self.holders.entry(key).or_default();
-            holder.heard = holder.heard.max(Some(at));
+            holder.last_seen = holder.last_seen.max(Some(at));
         }
     }
 
@@ -149,7 +149,7 @@ impl LeaseTable {
     pub(crate) fn silent(&mut self, key: SessionKey, dir: InodeKey, now: Instant) -> Result<(), Instant> {
         let since = self.since.unwrap_or(now);
         let holder = self.holders.entry(key).or_default();
-        let mut silent_at = holder.heard.unwrap_or(since).max(since) + EXPIRY;
+        let mut silent_at = holder.last_seen.unwrap_or(since).max(since) + EXPIRY;
         let is_new = now < since + EXPIRY;
         if broken::is(Variant::TermCutShort) || is_new && broken::is(Variant::GraceSkipped) {
             silent_at = now;
@@ -239,8 +239,8 @@ mod tests {
         let mut table = LeaseTable::default();
         table.lead(Some(start));
         table.heard(A, start + Duration::from_secs(2));
-        let heard_late = start + Duration::from_secs(1);
-        table.heard(A, heard_late);
+        let seen_late = start + Duration::from_secs(1);
+        table.heard(A, seen_late);
         let silent_at = start + Duration::from_secs(2) + EXPIRY;
         assert_eq!(table.recall(A, DIR, start + Duration::from_secs(3)), Err(silent_at));
         assert_eq!((table.wanted(A).recalled, table.wanted(A).revoking), (vec![DIR], vec![]));

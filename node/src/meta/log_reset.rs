@@ -68,9 +68,9 @@ pub(super) async fn open(
     me: ReplicaId,
     map: &SiteMap,
 ) -> io::Result<Opened> {
-    let folder = DataDir(&*parts.disk);
+    let data_dir = DataDir(&*parts.disk);
     let there = parts.disk.list(Path::new(LOG_DIR)).await?.iter().any(|name| name.starts_with("segment-"));
-    let mut life = match folder.log_life().await.map_err(unusable)? {
+    let mut life = match data_dir.log_life().await.map_err(unusable)? {
         Some(life) => life,
         None => LogGeneration { lost: 0, begun: there },
     };
@@ -104,10 +104,10 @@ pub(super) async fn open(
         }
         life = LogGeneration { lost: life.lost.saturating_add(1), begun: false };
     }
-    folder.set_log_life(life).await.map_err(unusable)?;
+    data_dir.set_log_life(life).await.map_err(unusable)?;
     quarantine(&*parts.disk, life.lost).await?;
     let (log, groups) = open_log(parts, settings).await?;
-    folder.set_log_life(LogGeneration { begun: true, ..life }).await.map_err(unusable)?;
+    data_dir.set_log_life(LogGeneration { begun: true, ..life }).await.map_err(unusable)?;
     Ok(Opened { log, groups, lost: life.lost })
 }
 

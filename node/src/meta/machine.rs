@@ -44,7 +44,7 @@ pub(crate) type Reply = Option<Result<Outcome, Refusal>>;
 pub(crate) struct Machine {
     group: GroupId,
     stores: Arc<dyn RecordStores>,
-    folder: PathBuf,
+    dir: PathBuf,
     fence: Arc<LevelFence>,
     store: RwLock<Arc<dyn RecordStore>>,
     /// Whether something was written since the last persist began.
@@ -71,22 +71,22 @@ impl Machine {
     pub(crate) async fn open(
         group: GroupId,
         stores: Arc<dyn RecordStores>,
-        folder: PathBuf,
+        dir: PathBuf,
         fence: Arc<LevelFence>,
         sole_copy: Option<GroupId>,
     ) -> Result<(Arc<Machine>, Option<Bytes>), OpenError> {
         let unavailable = |error: &dyn std::fmt::Display| {
-            OpenError::Unavailable(format!("{}: {error}; fix the cause and start the node again", folder.display()))
+            OpenError::Unavailable(format!("{}: {error}; fix the cause and start the node again", dir.display()))
         };
-        let (store, lost) = match stores.try_open(&folder, group).await {
+        let (store, lost) = match stores.try_open(&dir, group).await {
             Ok(store) => (store, false),
             Err(OpenError::Poisoned) => return Err(OpenError::Poisoned),
             Err(OpenError::Unavailable(why)) => return Err(unavailable(&why)),
             Err(OpenError::Corrupt(why)) => {
-                refuse_loss(&folder, &why, sole_copy).map_err(OpenError::Corrupt)?;
+                refuse_loss(&dir, &why, sole_copy).map_err(OpenError::Corrupt)?;
                 tracing::error!(%group, why, "the record store is corrupt; rebuilding it");
-                stores.set_aside(&folder, group).await.map_err(|error| unavailable(&error))?;
-                (stores.try_open(&folder, group).await?, true)
+                stores.set_aside(&dir, group).await.map_err(|error| unavailable(&error))?;
+                (stores.try_open(&dir, group).await?, true)
             }
         };
         let position = store.get(POSITION).map_err(|error| unavailable(&error))?;
@@ -97,7 +97,7 @@ impl Machine {
         let machine = Machine {
             group,
             stores,
-            folder,
+            dir,
             fence,
             store: RwLock::new(store),
             dirty: AtomicBool::new(false),
@@ -116,8 +116,8 @@ impl Machine {
     /// # Errors
     /// The store failed.
     pub(crate) async fn wipe(&self) -> io::Result<()> {
-        self.stores.wipe(&self.folder, self.group).await.map_err(failed)?;
-        let fresh = self.stores.open(&self.folder, self.group).await.map_err(failed)?;
+        self.stores.wipe(&self.dir, self.group).await.map_err(failed)?;
+        let fresh = self.stores.open(&self.dir, self.group).await.map_err(failed)?;
         *self.store.write() = fresh;
         Ok(())
     }
@@ -128,10 +128,10 @@ impl Machine {
     /// # Errors
     /// The database holds the only copy of a group; the store failed.
     pub(crate) async fn discard(&self, why: &str, keep: bool) -> io::Result<()> {
-        refuse_loss(&self.folder, why, self.sole_copy).map_err(io::Error::other)?;
+        refuse_loss(&self.dir, why, self.sole_copy).map_err(io::Error::other)?;
         self.lost.store(true, Ordering::Relaxed);
         if keep {
-            self.stores.set_aside(&self.folder, self.group).await.map_err(failed)?;
+            self.stores.set_aside(&self.dir, self.group).await.map_err(failed)?;
         }
         self.wipe().await
     }
@@ -325,12 +325,12 @@ fn failed(error: ViewError) -> io::Error {
     io::Error::other(error)
 }
 
-fn refuse_loss(folder: &std::path::Path, why: &str, sole_copy: Option<GroupId>) -> Result<(), String> {
+fn refuse_loss(dir: &std::path::Path, why: &str, sole_copy: Option<GroupId>) -> Result<(), String> {
     let Some(group) = sole_copy else { return Ok(()) };
     Err(format!(
         "the records in {} are corrupt or incomplete ({why}), and no other node holds metadata group {group}; they were \
          left as they are: restore the data directory from a backup",
-        folder.display()
+        dir.display()
     ))
 }
 

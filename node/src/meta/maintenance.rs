@@ -40,7 +40,7 @@ pub(super) async fn persist(node: Weak<Groups>) {
         tokio::time::sleep(PERSIST_INTERVAL).await;
         let Some(groups) = node.upgrade() else { return };
         for group in groups.all() {
-            group.machine().marks().forget();
+            group.machine().marks().drop_expired();
             match group.machine().persist_if_dirty().await {
                 Ok(()) if group.machine().failure().is_none() => groups.note_records_work(group.id()),
                 Ok(()) => {}
@@ -106,8 +106,8 @@ async fn run_pass(group: &Arc<Group>) -> Result<(), Refusal> {
     run_concurrently(group, batch_orphans(due.reap), CONCURRENCY / STEP_ORPHANS).await
 }
 
-async fn run_concurrently(group: &Group, steps: impl Iterator<Item = Step>, most: usize) -> Result<(), Refusal> {
-    let mut steps = futures::stream::iter(steps.map(|step| take(group, step))).buffer_unordered(most);
+async fn run_concurrently(group: &Group, steps: impl Iterator<Item = Step>, limit: usize) -> Result<(), Refusal> {
+    let mut steps = futures::stream::iter(steps.map(|step| take(group, step))).buffer_unordered(limit);
     while let Some(taken) = steps.next().await {
         taken?;
     }
@@ -128,12 +128,12 @@ fn batch_orphans(orphans: Vec<(VolumeId, Ino)>) -> impl Iterator<Item = Step> {
 }
 
 async fn take(group: &Group, step: Step) -> Result<(), Refusal> {
-    let most = match &step {
+    let limit = match &step {
         Step::ReapOrphans { inos, .. } => MAX_STEPS_PER_INODE * inos.len(),
         _ => MAX_STEPS_PER_INODE,
     };
     let mut claim = group.claims().begin();
-    for _ in 0..most {
+    for _ in 0..limit {
         match group.background_step(&mut claim, step.clone()).await {
             Ok(Outcome::Stepped { more: true }) => {}
             Ok(_) => return Ok(()),

@@ -45,7 +45,7 @@ impl Marks {
     }
 
     /// Drops expired snapshots. Readers that hold one are unaffected.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn drop_expired(&self) {
         self.0.lock().retain(|marked| marked.since.elapsed() < RETENTION);
     }
 }
@@ -66,7 +66,7 @@ mod tests {
         }
         assert_eq!([1, 2, 3].map(|mark| marks.view(mark).is_some()), [false, true, true]);
         tokio::time::advance(RETENTION).await;
-        marks.forget();
+        marks.drop_expired();
         assert!(marks.view(3).is_none());
     }
 }

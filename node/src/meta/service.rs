@@ -58,7 +58,7 @@ pub struct MetaService {
 /// The state needed to authorise users.
 #[derive(Clone)]
 struct Guard {
-    keeper: Arc<KeyStore>,
+    key_store: Arc<KeyStore>,
     /// Maps volumes to tenants.
     map: MapCell,
     audit: Audit,
@@ -73,8 +73,8 @@ impl MetaService {
     /// Enables authorisation in a cluster with TLS: users see only their tenant's volumes, and get capabilities for
     /// their chunks.
     #[must_use]
-    pub fn guarded(self, keeper: Option<Arc<KeyStore>>, map: MapCell, audit: Audit) -> MetaService {
-        MetaService { guard: keeper.map(|keeper| Guard { keeper, map, audit }), ..self }
+    pub fn guarded(self, key_store: Option<Arc<KeyStore>>, map: MapCell, audit: Audit) -> MetaService {
+        MetaService { guard: key_store.map(|key_store| Guard { key_store, map, audit }), ..self }
     }
 
     /// Rejects access to another tenant's volume as if the volume did not exist.
@@ -110,8 +110,8 @@ impl MetaService {
 
     fn capability(&self, who: &Who, envelope: &Envelope) -> Bytes {
         match (&self.guard, who.user()) {
-            (Some(Guard { keeper, .. }), Some(user)) => {
-                keeper.capability(&user.principal, envelope.client, envelope.space)
+            (Some(Guard { key_store, .. }), Some(user)) => {
+                key_store.capability(&user.principal, envelope.client, envelope.space)
             }
             _ => Bytes::new(),
         }
@@ -135,7 +135,7 @@ impl MetaService {
         if let (Op::Mirror(MirrorOp::Follow { .. }), Some(user)) = (&parsed.op, who.user())
             && !user.principal.is_cluster_admin()
         {
-            // The source site trusts this site as a whole, regardless of the user who asks here.
+            // The source site trusts this site as a whole, regardless of the requesting user.
             let why = "only a cluster administrator may mirror a volume from another site";
             return Err(Refusal::NotTrusted { why: why.into() });
         }
@@ -255,8 +255,8 @@ impl MetaService {
         // Renew before reading the records: from here on nothing expires, and the reply reports any earlier revocation.
         renew_session(&group, group.leases(), key, envelope.cred.principal)?;
         let watching = convert::parse_watching(wire.watching.unwrap_or_default())?;
-        let heeded: Vec<_> = watching.open.iter().filter(|(_, heeded)| *heeded).map(|(id, _)| *id).collect();
-        group.notices().acknowledge(key.0, &heeded);
+        let acked: Vec<_> = watching.open.iter().filter(|(_, acked)| *acked).map(|(id, _)| *id).collect();
+        group.notices().acknowledge(key.0, &acked);
         let failed = group.notices().failed();
         let still = |view: &dyn View, list: &[InodeKey]| -> Result<Vec<InodeKey>, ViewError> {
             let mut own = Vec::new();

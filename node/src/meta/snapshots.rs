@@ -99,8 +99,8 @@ pub(super) async fn run(node: Weak<Groups>) {
 async fn work(group: &Group, has_room: bool) -> Result<bool, Refusal> {
     let dying = group.read_local(|view| snapshot::unfinished(view, MAX_VOLUMES))?;
     // Flattening adds records, so it needs free space.
-    let most = if has_room { MAX_VOLUMES } else { 0 };
-    let settling = group.read_local(|view| clone::settling(view, most))?;
+    let limit = if has_room { MAX_VOLUMES } else { 0 };
+    let settling = group.read_local(|view| clone::settling(view, limit))?;
     let free = dying.into_iter().map(|volume| Step::FreePast { volume });
     let mut steps: Vec<Step> = free.chain(settling.into_iter().map(|volume| Step::Settle { volume })).collect();
     let until = Instant::now() + TIME_SLICE;
@@ -127,7 +127,7 @@ pub(super) async fn run_schedules(node: Weak<Groups>) {
         tokio::time::sleep(SCHEDULE_INTERVAL).await;
         let Some(groups) = node.upgrade() else { return };
         for group in groups.all().into_iter().filter(|group| group.leading()) {
-            match run_due(&group, groups.dice(), !groups.is_packed()).await {
+            match run_due(&group, groups.rng(), !groups.is_packed()).await {
                 Ok(()) | Err(Refusal::NotLeader { .. }) => {}
                 Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "failed to run snapshot schedules"),
             }
@@ -137,11 +137,11 @@ pub(super) async fn run_schedules(node: Weak<Groups>) {
 
 /// Runs one group's schedules. A failure in one volume does not block the others. No snapshots are taken on a
 /// critically full disk, because they would pin the data that users delete to free space.
-async fn run_due(group: &Group, dice: &dyn Rng, has_room: bool) -> Result<(), Refusal> {
+async fn run_due(group: &Group, rng: &dyn Rng, has_room: bool) -> Result<(), Refusal> {
     let now = group.stamp();
     for (volume, due) in group.read_local(|view| snapshot::due(view, now))? {
         let take = due.take.filter(|_| has_room);
-        let take = take.map(|name| Op::TakeSnapshot { name, id: dice.roll(), also: Vec::new() });
+        let take = take.map(|name| Op::TakeSnapshot { name, id: rng.roll(), also: Vec::new() });
         let delete = due.delete.into_iter().map(|name| Op::DropSnapshot { name });
         for op in take.into_iter().chain(delete) {
             match group.propose(None, Command::Op { volume, op }).await {

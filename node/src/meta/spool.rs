@@ -13,21 +13,21 @@ use crate::parts::Disk;
 /// A snapshot being received.
 pub(crate) struct SpoolWriter {
     disk: Arc<dyn Disk>,
-    folder: PathBuf,
+    dir: PathBuf,
     pieces: u64,
     records: u64,
     sum: crc32fast::Hasher,
 }
 
 impl SpoolWriter {
-    /// Starts an empty spool in `folder`, removing any previous contents.
+    /// Starts an empty spool in `dir`, removing any previous contents.
     ///
     /// # Errors
     /// The disk failed.
-    pub(crate) async fn begin(disk: Arc<dyn Disk>, folder: PathBuf) -> io::Result<SpoolWriter> {
-        clear(&*disk, &folder).await?;
-        disk.make_folder(&folder).await?;
-        Ok(SpoolWriter { disk, folder, pieces: 0, records: 0, sum: crc32fast::Hasher::new() })
+    pub(crate) async fn begin(disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<SpoolWriter> {
+        clear(&*disk, &dir).await?;
+        disk.make_folder(&dir).await?;
+        Ok(SpoolWriter { disk, dir, pieces: 0, records: 0, sum: crc32fast::Hasher::new() })
     }
 
     /// Stores the next encoded piece.
@@ -38,7 +38,7 @@ impl SpoolWriter {
         let piece: SnapshotPiece = codec::decode(body.clone())?;
         self.records += piece.records.len() as u64;
         self.sum.update(&body);
-        self.disk.write_small(&piece_path(&self.folder, self.pieces), &body).await?;
+        self.disk.write_small(&piece_path(&self.dir, self.pieces), &body).await?;
         self.pieces += 1;
         Ok(())
     }
@@ -54,14 +54,14 @@ impl SpoolWriter {
                 "the received snapshot does not match its record count or checksum",
             ));
         }
-        Ok(Spool { disk: self.disk, folder: self.folder, pieces: self.pieces })
+        Ok(Spool { disk: self.disk, dir: self.dir, pieces: self.pieces })
     }
 }
 
 /// A completely received snapshot.
 pub(crate) struct Spool {
     disk: Arc<dyn Disk>,
-    folder: PathBuf,
+    dir: PathBuf,
     pieces: u64,
 }
 
@@ -76,15 +76,15 @@ impl Spool {
     /// # Errors
     /// The disk failed, or the piece is corrupt.
     pub(crate) async fn read(&self, at: u64) -> io::Result<Vec<(Bytes, Bytes)>> {
-        let body = self.disk.read_small(&piece_path(&self.folder, at)).await?;
+        let body = self.disk.read_small(&piece_path(&self.dir, at)).await?;
         let piece: SnapshotPiece = codec::decode(body)?;
         Ok(piece.records)
     }
 
     /// Deletes the spool's files.
     pub(crate) async fn remove(self) {
-        if let Err(error) = clear(&*self.disk, &self.folder).await {
-            tracing::warn!(%error, folder = %self.folder.display(), "failed to delete the files of an installed snapshot");
+        if let Err(error) = clear(&*self.disk, &self.dir).await {
+            tracing::warn!(%error, folder = %self.dir.display(), "failed to delete the files of an installed snapshot");
         }
     }
 }
@@ -93,13 +93,13 @@ impl Spool {
 ///
 /// # Errors
 /// The disk failed.
-pub(crate) async fn clear(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
-    for name in disk.list(folder).await? {
-        disk.remove(&folder.join(name)).await?;
+pub(crate) async fn clear(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    for name in disk.list(dir).await? {
+        disk.remove(&dir.join(name)).await?;
     }
     Ok(())
 }
 
-fn piece_path(folder: &Path, at: u64) -> PathBuf {
-    folder.join(format!("{at:08}"))
+fn piece_path(dir: &Path, at: u64) -> PathBuf {
+    dir.join(format!("{at:08}"))
 }

@@ -35,11 +35,11 @@ pub(crate) async fn upload(
     peers: &Peers,
     own: Option<&ChunkService>,
     map: &SiteMap,
-    dice: &dyn Rng,
+    rng: &dyn Rng,
     what: Upload,
 ) -> Result<u32, Refusal> {
     let groups = healthiest(map, what.factor);
-    let Some((pg, to)) = groups.get((dice.roll() % groups.len().max(1) as u64) as usize).copied() else {
+    let Some((pg, to)) = groups.get((rng.roll() % groups.len().max(1) as u64) as usize).copied() else {
         return Err(Refusal::Unknown {
             why: format!("no placement group with replication factor {} is writable", what.factor),
         });
@@ -88,8 +88,8 @@ fn healthiest(map: &SiteMap, factor: u8) -> Vec<(&Pg, ReplicaId)> {
         (serving().count() >= min_write_copies(factor)).then(|| (serving().count(), pg, first))
     });
     let able: Vec<_> = able.collect();
-    let most = able.iter().map(|(copies, ..)| *copies).max().unwrap_or(0);
-    able.into_iter().filter(|(copies, ..)| *copies == most).map(|(_, pg, first)| (pg, first)).collect()
+    let max_copies = able.iter().map(|(copies, ..)| *copies).max().unwrap_or(0);
+    able.into_iter().filter(|(copies, ..)| *copies == max_copies).map(|(_, pg, first)| (pg, first)).collect()
 }
 
 #[cfg(test)]

@@ -122,7 +122,7 @@ impl Mirrors {
             let chunk = uploader.next();
             let map = self.map.get();
             let what = Upload { space: uploader.space, chunk, factor: uploader.factor, data: data.clone() };
-            match upload(&self.peers, self.chunks.as_ref(), &map, &*self.dice, what).await {
+            match upload(&self.peers, self.chunks.as_ref(), &map, &*self.rng, what).await {
                 Ok(pg) => return Ok(Copy { chunk, pg: PgId(pg), len }),
                 Err(refusal) => {
                     uploader.settle(chunk);

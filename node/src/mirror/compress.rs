@@ -21,8 +21,8 @@ const COMPRESSED_FLAG: u32 = 1 << 31;
 
 /// Whether compression is worthwhile, judged from a prefix.
 pub(super) fn is_compressible(data: &[u8]) -> bool {
-    let trial = &data[..data.len().min(SAMPLE_BYTES)];
-    compress_block(trial).is_some_and(|packed| packed.len() <= trial.len() - trial.len() / MIN_SAVING_DIVISOR)
+    let sample = &data[..data.len().min(SAMPLE_BYTES)];
+    compress_block(sample).is_some_and(|packed| packed.len() <= sample.len() - sample.len() / MIN_SAVING_DIVISOR)
 }
 
 /// Encodes a block as its header and its payload.
@@ -128,11 +128,11 @@ mod tests {
     /// Repetitive text followed by incompressible noise.
     fn mixed(words: usize, noise: usize) -> Bytes {
         let mut state = 1u64;
-        let dice = std::iter::repeat_with(move || {
+        let rng = std::iter::repeat_with(move || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (state >> 56) as u8
         });
-        b"weft and warp ".iter().copied().cycle().take(words).chain(dice.take(noise)).collect()
+        b"weft and warp ".iter().copied().cycle().take(words).chain(rng.take(noise)).collect()
     }
 
     #[test]

@@ -198,9 +198,9 @@ mod tests {
                     self.free = self.free.max(self.now) + each;
                     self.flying.push_back((self.now, self.free + Duration::from_millis(trip_ms)));
                 }
-                let (sent, heard) = self.flying.pop_front().expect("the window is never zero");
-                self.now = self.now.max(heard);
-                (passed, longest) = (passed + 1, longest.max((heard - sent).as_millis()));
+                let (sent, acked_at) = self.flying.pop_front().expect("the window is never zero");
+                self.now = self.now.max(acked_at);
+                (passed, longest) = (passed + 1, longest.max((acked_at - sent).as_millis()));
                 match passed % 100 {
                     0 => self.window.on_congestion_event(self.now, sent, false, MTU.into()),
                     _ => self.window.acked(self.now, sent, MTU.into(), false),

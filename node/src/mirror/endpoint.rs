@@ -51,12 +51,16 @@ impl Mirrors {
     /// Opens the endpoint if necessary, and installs the node's current certificate. Returns the endpoint only if it
     /// was just opened.
     pub(super) async fn refresh_endpoint(&self) -> Result<Option<Arc<SiteEndpoint>>, Refusal> {
-        let known = self.face.lock().clone();
+        let known = self.site_endpoint.lock().clone();
         let now = self.clock.now().secs;
-        let (held, until) = match (&self.site.keeper, &known) {
-            (Some(keeper), Some(face)) if keeper.held().certificate == face.held.certificate => return Ok(None),
-            (Some(keeper), _) => (keeper.held(), keeper.until()),
-            (None, Some(face)) if face.until - now > NODE_S / 3 => return Ok(None),
+        let (held, until) = match (&self.site.key_store, &known) {
+            (Some(key_store), Some(site_endpoint))
+                if key_store.held().certificate == site_endpoint.held.certificate =>
+            {
+                return Ok(None);
+            }
+            (Some(key_store), _) => (key_store.held(), key_store.until()),
+            (None, Some(site_endpoint)) if site_endpoint.until - now > NODE_S / 3 => return Ok(None),
             (None, _) => {
                 let credential = self.request_certificate().await?;
                 (credential.held, credential.until)
@@ -66,24 +70,24 @@ impl Mirrors {
             why: format!("listen for other sites on {}: {error}", self.bound),
         };
         let endpoint = match &known {
-            Some(face) => face.endpoint.clone(),
+            Some(site_endpoint) => site_endpoint.endpoint.clone(),
             None => {
                 let socket = self.datagrams.bind(&self.bound).await.map_err(failed)?;
-                quic::endpoint(socket, &self.dice, self.reset_key(&held)).map_err(failed)?
+                quic::endpoint(socket, &self.rng, self.reset_key(&held)).map_err(failed)?
             }
         };
         let shown = self.tls(&held).map_err(|why| Refusal::from(&why))?;
         endpoint.set_server_config(Some(quic::server(shown.server).map_err(failed)?));
-        let face = Arc::new(SiteEndpoint { endpoint, held, until });
-        *self.face.lock() = Some(face.clone());
-        Ok(known.is_none().then_some(face))
+        let site_endpoint = Arc::new(SiteEndpoint { endpoint, held, until });
+        *self.site_endpoint.lock() = Some(site_endpoint.clone());
+        Ok(known.is_none().then_some(site_endpoint))
     }
 
     /// The stateless reset key. It is stable across restarts unless the node's certificate changes. A cluster without
     /// TLS has no persistent secret, so the key is then derived from the incarnation.
     fn reset_key(&self, held: &Identity) -> Key {
-        let replica = self.site.standing.identity.replica();
-        let known = match &self.site.keeper {
+        let replica = self.site.node_state.identity.replica();
+        let known = match &self.site.key_store {
             Some(_) => Key::new(HMAC_SHA256, &held.key),
             None => Key::new(HMAC_SHA256, &replica.incarnation.0.to_be_bytes()),
         };
@@ -94,7 +98,7 @@ impl Mirrors {
     async fn request_certificate(&self) -> Result<Credential, Refusal> {
         let failed = |why: &dyn std::fmt::Display| Refusal::Unknown { why: why.to_string() };
         let key = new_key().map_err(|why| failed(&why))?;
-        let identity = &self.site.standing.identity;
+        let identity = &self.site.node_state.identity;
         let request = pb::RenewRequest {
             envelope: Some(Envelope { deadline_ms: RENEW_TIMEOUT.as_millis() as u32, ..Envelope::default() }.to_wire()),
             node: identity.node.0,
@@ -136,23 +140,23 @@ impl Mirrors {
 
     pub(super) fn hello(&self, serves: bool) -> Hello {
         let map = self.map.get();
-        let (node, addr) = (self.site.standing.identity.node, self.site.standing.addr.clone());
+        let (node, addr) = (self.site.node_state.identity.node, self.site.node_state.addr.clone());
         Hello { protocol: PROTOCOL, site: map.site, name: map.name.clone(), node, addr, serves }
     }
 
     /// The endpoint and address for a connection to `addr`: the listening socket if that can reach one of its addresses,
     /// otherwise a new socket that lasts as long as the connection.
-    async fn route_to(&self, face: &SiteEndpoint, addr: &str) -> std::io::Result<(Endpoint, SocketAddr)> {
-        let (local, found) = (face.endpoint.local_addr()?, self.datagrams.find_all(addr).await?);
+    async fn route_to(&self, site_endpoint: &SiteEndpoint, addr: &str) -> std::io::Result<(Endpoint, SocketAddr)> {
+        let (local, found) = (site_endpoint.endpoint.local_addr()?, self.datagrams.find_all(addr).await?);
         let reaches =
             |to: &&SocketAddr| to.is_ipv4() == local.is_ipv4() && (to.ip().is_loopback() || !local.ip().is_loopback());
         if let Some(to) = found.iter().find(reaches) {
-            return Ok((face.endpoint.clone(), *to));
+            return Ok((site_endpoint.endpoint.clone(), *to));
         }
         let to = found.iter().min_by_key(|to| to.is_ipv4() != local.is_ipv4());
         let to = *to.ok_or_else(|| std::io::Error::other("the name has no address"))?;
         let socket = self.datagrams.bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
-        Ok((quic::endpoint(socket, &self.dice, self.reset_key(&face.held))?, to))
+        Ok((quic::endpoint(socket, &self.rng, self.reset_key(&site_endpoint.held))?, to))
     }
 
     /// Connects to a node of another site, with windows sized for `bytes_per_s`. With `serves`, this node also answers
@@ -165,10 +169,13 @@ impl Mirrors {
         serves: bool,
     ) -> Result<Link, Refusal> {
         let unreachable = |why: &dyn std::fmt::Display| Refusal::Unknown { why: format!("connect to {addr}: {why}") };
-        let face =
-            self.face.lock().clone().ok_or_else(|| unreachable(&"this node has no certificate for other sites yet"))?;
-        let (endpoint, to) = self.route_to(&face, addr).await.map_err(|error| unreachable(&error))?;
-        let shown = self.tls(&face.held).map_err(|why| unreachable(&why))?;
+        let site_endpoint = self
+            .site_endpoint
+            .lock()
+            .clone()
+            .ok_or_else(|| unreachable(&"this node has no certificate for other sites yet"))?;
+        let (endpoint, to) = self.route_to(&site_endpoint, addr).await.map_err(|error| unreachable(&error))?;
+        let shown = self.tls(&site_endpoint.held).map_err(|why| unreachable(&why))?;
         let config = quic::client(shown.client, bytes_per_s).map_err(|error| unreachable(&error))?;
         let connecting = endpoint.connect_with(config, to, SERVER_NAME).map_err(|error| unreachable(&error))?;
         let conn = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {

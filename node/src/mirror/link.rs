@@ -115,7 +115,7 @@ impl Link {
             }
             bytes.extend_from_slice(&piece);
         }
-        told(&bytes)
+        decode_response(&bytes)
     }
 
     /// Sends a request on a new stream, and returns the response side.
@@ -134,14 +134,14 @@ impl Link {
         pace: &RateLimiter,
         (within, longest): (Duration, Duration),
     ) -> Result<Option<Bytes>, Refusal> {
-        let (mut heard, mut waited) = (None, Duration::ZERO);
+        let (mut last_frames, mut waited) = (None, Duration::ZERO);
         let piece = loop {
             if let Ok(piece) = tokio::time::timeout(within / 2, receive.read_chunk(PIECE, true)).await {
                 break piece.map_err(|error| self.lost(error))?;
             }
             waited += within / 2;
             let frames = Some(self.conn.stats().frame_rx.stream);
-            if std::mem::replace(&mut heard, frames) == frames || waited >= longest {
+            if std::mem::replace(&mut last_frames, frames) == frames || waited >= longest {
                 return Err(timed_out());
             }
         };
@@ -201,7 +201,9 @@ impl Link {
                 if head.len() < end {
                     continue;
                 }
-                let Told::Chunk { sums: said, packed } = told(&head[4..end])? else { return Err(unexpected()) };
+                let Told::Chunk { sums: said, packed } = decode_response(&head[4..end])? else {
+                    return Err(unexpected());
+                };
                 *sums = said;
                 unpacker = packed.then(Decompressor::default);
                 head.advance(end);
@@ -231,22 +233,22 @@ fn too_large(size: usize, limit: usize) -> Refusal {
     Refusal::TooLarge { what: "a response".into(), size: size as u64, limit: limit as u64 }
 }
 
-fn told(bytes: &[u8]) -> Result<Told, Refusal> {
+fn decode_response(bytes: &[u8]) -> Result<Told, Refusal> {
     let parse = |bytes: &[u8]| {
         decode_told(bytes)
             .map_err(|error| Refusal::Invalid { why: format!("invalid response from the other site: {error}") })
     };
-    let told = match parse(bytes)? {
+    let response = match parse(bytes)? {
         Told::Packed { len, pieces } => parse(&unpack(&pieces, len)?)?,
-        told => told,
+        response => response,
     };
-    match told {
+    match response {
         Told::Refused(refusal) => Err(refusal),
         // Nested compression is not allowed.
         Told::Packed { .. } => Err(unexpected()),
-        Told::Page(ref page) => page.deltas.iter().try_for_each(Delta::check).and(Ok(told)),
-        Told::Later { ref page, .. } => page.deltas.iter().try_for_each(Delta::check).and(Ok(told)),
-        told => Ok(told),
+        Told::Page(ref page) => page.deltas.iter().try_for_each(Delta::check).and(Ok(response)),
+        Told::Later { ref page, .. } => page.deltas.iter().try_for_each(Delta::check).and(Ok(response)),
+        response => Ok(response),
     }
 }
 
@@ -268,25 +270,25 @@ mod tests {
     fn invalid_deltas_are_rejected_on_receipt() {
         let page = |ino| Told::Page(Page { deltas: vec![Delta::Gone { ino }], ..Page::default() });
         let (good, bad) = (page(Ino(7)), page(Ino::ROOT));
-        assert_eq!(told(&encode_told(&good)), Ok(good));
-        assert!(matches!(told(&encode_told(&bad)), Err(Refusal::Invalid { .. })));
+        assert_eq!(decode_response(&encode_told(&good)), Ok(good));
+        assert!(matches!(decode_response(&encode_told(&bad)), Err(Refusal::Invalid { .. })));
         let Told::Page(page) = bad else { unreachable!("it was built as a page") };
         let later = Told::Later { at: Default::default(), page: page.into() };
-        assert!(matches!(told(&encode_told(&later)), Err(Refusal::Invalid { .. })));
+        assert!(matches!(decode_response(&encode_told(&later)), Err(Refusal::Invalid { .. })));
     }
 
     #[test]
     fn nested_compression_is_rejected() {
         let deltas = (100..2000).map(|ino| Delta::Gone { ino: Ino(ino) }).collect();
         let page = Told::Page(Page { deltas, ..Page::default() });
-        let packed = |told: &Told| {
-            let bytes = encode_told(told);
+        let packed = |response: &Told| {
+            let bytes = encode_told(response);
             Told::Packed { len: bytes.len() as u32, pieces: pack(bytes).expect("compressible") }
         };
         let once = packed(&page);
-        assert_eq!(told(&encode_told(&once)), Ok(page));
+        assert_eq!(decode_response(&encode_told(&once)), Ok(page));
         let sums = Told::Chunk { sums: vec![7; 10_000], packed: false };
         let twice = packed(&Told::Packed { len: 7, pieces: encode_told(&sums) });
-        assert!(matches!(told(&encode_told(&twice)), Err(Refusal::Invalid { .. })));
+        assert!(matches!(decode_response(&encode_told(&twice)), Err(Refusal::Invalid { .. })));
     }
 }

@@ -64,13 +64,13 @@ pub(crate) struct Mirrors {
     pub(crate) site: SiteService,
     pub(crate) audit: Audit,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) dice: Arc<dyn Rng>,
+    pub(crate) rng: Arc<dyn Rng>,
     pub(crate) datagrams: Arc<dyn Datagrams>,
     pub(crate) metrics: Metrics,
     /// The node's listen address. Mirrors use the same port number over UDP.
     pub(crate) bound: String,
     /// The QUIC endpoint and its certificate, once opened.
-    pub(crate) face: Mutex<Option<Arc<SiteEndpoint>>>,
+    pub(crate) site_endpoint: Mutex<Option<Arc<SiteEndpoint>>>,
     /// Inbound connections from nodes of other sites that serve requests over them.
     pub(crate) callers: Mutex<BTreeMap<(SiteId, NodeId), Link>>,
 }
@@ -89,17 +89,19 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
     let work = async {
         let mut running: BTreeMap<VolumeId, Task> = BTreeMap::new();
         let mut called: BTreeMap<(SiteId, String), Task> = BTreeMap::new();
-        let mut doors = Vec::new();
+        let mut listeners = Vec::new();
         loop {
             rest(&mirrors.groups).await;
             let map = mirrors.map.get();
             if map.peers.is_empty() {
-                (running, called, doors) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+                (running, called, listeners) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
                 mirrors.shut();
                 continue;
             }
             match mirrors.refresh_endpoint().await {
-                Ok(Some(face)) => doors.push(Task(tokio::spawn(serve::accept(mirrors.clone(), face)))),
+                Ok(Some(site_endpoint)) => {
+                    listeners.push(Task(tokio::spawn(serve::accept(mirrors.clone(), site_endpoint))))
+                }
                 Ok(None) => {}
                 Err(why) => {
                     tracing::warn!(%why, "cannot listen for other sites");
@@ -164,8 +166,8 @@ fn followed(groups: &Groups) -> Vec<(VolumeId, Arc<Group>, Target)> {
     let mut found = Vec::new();
     for group in groups.all().into_iter().filter(|group| group.leading()) {
         // Read errors are reported elsewhere.
-        for (volume, book) in group.read_local(mirror::books).unwrap_or_default() {
-            found.extend(book.target.map(|target| (volume, group.clone(), target)));
+        for (volume, state) in group.read_local(mirror::books).unwrap_or_default() {
+            found.extend(state.target.map(|target| (volume, group.clone(), target)));
         }
     }
     found
@@ -186,9 +188,9 @@ pub(crate) fn levels(groups: &Groups, map: &SiteMap, now: Timestamp) -> Vec<Mirr
 impl Mirrors {
     /// Closes all connections and stops listening.
     fn shut(&self) {
-        let face = self.face.lock().take();
-        if let Some(face) = face {
-            face.close();
+        let site_endpoint = self.site_endpoint.lock().take();
+        if let Some(site_endpoint) = site_endpoint {
+            site_endpoint.close();
         }
     }
 

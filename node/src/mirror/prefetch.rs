@@ -28,16 +28,21 @@ pub(super) type Difference = (VolumeId, Epoch, Epoch);
 /// Prefetches the pages after the current one. Dropping it cancels the requests.
 pub(super) struct Prefetcher {
     of: Difference,
-    most: u32,
+    max_ahead: u32,
     /// Whether several pages are expected. Most diffs fit in one.
     is_long: bool,
     asked: VecDeque<RemoteHandle<Result<Told, Refusal>>>,
 }
 
 impl Prefetcher {
-    /// Prefetches `most` pages, capped by the protocol's limit.
-    pub(super) fn new(of: Difference, most: u64) -> Prefetcher {
-        Prefetcher { of, most: most.min(MAX_SKIP.into()) as u32, is_long: of.1 == Epoch(0), asked: VecDeque::new() }
+    /// Prefetches `max_ahead` pages, capped by the protocol's limit.
+    pub(super) fn new(of: Difference, max_ahead: u64) -> Prefetcher {
+        Prefetcher {
+            of,
+            max_ahead: max_ahead.min(MAX_SKIP.into()) as u32,
+            is_long: of.1 == Epoch(0),
+            asked: VecDeque::new(),
+        }
     }
 
     /// Returns the page at a cursor: the prefetched one if it matches, otherwise through `ask`.
@@ -48,7 +53,7 @@ impl Prefetcher {
     {
         let ((volume, from, to), early) = (self.of, self.asked.pop_front());
         if std::mem::replace(&mut self.is_long, true) {
-            for skip in self.asked.len() as u32 + 1..=self.most {
+            for skip in self.asked.len() as u32 + 1..=self.max_ahead {
                 let (asking, answer) = ask(Ask::Later { volume, from, to, place: place.clone(), skip }).remote_handle();
                 // Read the response as it arrives. Left unread, it would use up the flow control window of the awaited
                 // page.
@@ -155,7 +160,7 @@ mod tests {
                 std::future::ready(Ok(Page { deltas, next, ..Page::default() }))
             };
             async move {
-                let told = match ask {
+                let response = match ask {
                     Ask::Page { place, .. } => {
                         ends.page(OF, (place, 0), gather).await?.map(|(_, page)| Told::Page(page))
                     }
@@ -166,7 +171,7 @@ mod tests {
                     _ => return Err(Refusal::Invalid { why: "unknown request".into() }),
                 };
                 tokio::time::sleep(TRIP).await;
-                Ok(told.unwrap_or(Told::Done))
+                Ok(response.unwrap_or(Told::Done))
             }
         };
         let (mut ahead, began) = (Prefetcher::new(OF, u64::MAX), tokio::time::Instant::now());

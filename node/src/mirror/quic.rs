@@ -50,7 +50,7 @@ struct Socket {
 struct Writers(Mutex<Vec<Waker>>);
 
 impl Writers {
-    fn forget(&self, task: &Waker) {
+    fn unregister(&self, task: &Waker) {
         self.0.lock().retain(|waiting| !waiting.will_wake(task));
     }
 }
@@ -67,13 +67,13 @@ struct Writable(Arc<Socket>);
 impl UdpPoller for Writable {
     fn poll_writable(self: Pin<&mut Self>, cx: &mut Context) -> Poll<io::Result<()>> {
         let writers = &self.0.writers;
-        writers.forget(cx.waker());
+        writers.unregister(cx.waker());
         writers.0.lock().push(cx.waker().clone());
         let all = Waker::from(writers.clone());
         let ready = self.0.inner.poll_send_ready(&mut Context::from_waker(&all));
         if ready.is_ready() {
             // This is polled before every datagram, so do not leave a waker behind.
-            writers.forget(cx.waker());
+            writers.unregister(cx.waker());
         }
         ready
     }
@@ -156,12 +156,12 @@ impl ConnectionIdGenerator for RandomConnectionIds {
 /// Creates an endpoint, which accepts no connections until it has a server configuration. Packets of unknown
 /// connections get a stateless reset derived from `key`. If the key is stable across restarts, peers learn of a restart
 /// without waiting for a timeout.
-pub(super) fn endpoint(socket: Arc<dyn DatagramSocket>, dice: &Arc<dyn Rng>, key: Key) -> io::Result<Endpoint> {
-    let (mut config, numbers) = (EndpointConfig::new(Arc::new(key)), dice.clone());
+pub(super) fn endpoint(socket: Arc<dyn DatagramSocket>, rng: &Arc<dyn Rng>, key: Key) -> io::Result<Endpoint> {
+    let (mut config, numbers) = (EndpointConfig::new(Arc::new(key)), rng.clone());
     config.cid_generator(move || -> Box<dyn ConnectionIdGenerator> { Box::new(RandomConnectionIds(numbers.clone())) });
     let mut seed = [0; 32];
     for part in seed.chunks_exact_mut(8) {
-        part.copy_from_slice(&dice.roll().to_be_bytes());
+        part.copy_from_slice(&rng.roll().to_be_bytes());
     }
     config.rng_seed(Some(seed));
     config.max_udp_payload_size(LARGEST_DATAGRAM).map_err(io::Error::other)?;
@@ -300,8 +300,8 @@ mod tests {
     }
 
     async fn open(addr: &str) -> io::Result<Endpoint> {
-        let dice: Arc<dyn Rng> = Arc::new(SystemRng);
-        endpoint(Udp.bind(addr).await?, &dice, Key::new(HMAC_SHA256, b"what stays over a restart"))
+        let rng: Arc<dyn Rng> = Arc::new(SystemRng);
+        endpoint(Udp.bind(addr).await?, &rng, Key::new(HMAC_SHA256, b"what stays over a restart"))
     }
 
     #[test]

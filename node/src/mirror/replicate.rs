@@ -65,7 +65,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
         group,
         volume,
         link: None,
-        lead: None,
+        leader: None,
         uploader: None,
         polled_at: None,
         reported_at: None,
@@ -148,7 +148,7 @@ struct Replicator {
     volume: VolumeId,
     link: Option<Link>,
     /// The last known leader of the source's group, and its address.
-    lead: Option<(NodeId, String)>,
+    leader: Option<(NodeId, String)>,
     uploader: Option<Arc<Uploader>>,
     /// When the source was last polled.
     polled_at: Option<Instant>,
@@ -169,8 +169,8 @@ impl Replicator {
     /// Whether the former source now mirrors this volume, or might. It then releases its snapshots itself. A release
     /// that arrived after the two had swapped roles again would drop their common snapshot.
     fn is_followed_by(&self, former: &Target) -> bool {
-        let book = self.group.read_local(|view| mirror::book(view, self.volume));
-        book.map_or(true, |book| book.followers.iter().any(|follower| former.is(follower)))
+        let state = self.group.read_local(|view| mirror::book(view, self.volume));
+        state.map_or(true, |state| state.followers.iter().any(|follower| former.is(follower)))
     }
 
     /// Handles a switch to another source, or a new mirror of the same source. Discards all state about the former one.
@@ -180,11 +180,11 @@ impl Replicator {
             // If the source is unreachable, the operator can run `weft mirror delete` there.
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, self.release(former, 0)).await;
         }
-        (self.link, self.lead, self.polled_at, self.reported_at) = (None, None, None, None);
+        (self.link, self.leader, self.polled_at, self.reported_at) = (None, None, None, None);
     }
 
-    async fn record_status(&self, current: Option<Timestamp>, trouble: String) -> Result<(), Refusal> {
-        step(&self.group, self.volume, MirrorStep::Say { current, trouble }).await.map(drop)
+    async fn record_status(&self, current: Option<Timestamp>, last_error: String) -> Result<(), Refusal> {
+        step(&self.group, self.volume, MirrorStep::Say { current, trouble: last_error }).await.map(drop)
     }
 
     /// Records an error in the mirror's state, unless it is already there.
@@ -401,22 +401,22 @@ impl Replicator {
         for _ in 0..MAX_REDIRECTS {
             let link = match self.link.take().filter(|link| !link.is_closed()) {
                 Some(link) => link,
-                None => connect(&self.mirrors, target, self.lead.as_ref()).await?,
+                None => connect(&self.mirrors, target, self.leader.as_ref()).await?,
             };
             match link.ask_at(ask, pace).await {
                 Ok(Told::Elsewhere { node, addr }) => {
                     // If the source connects to this site, its leader may have an inbound connection too.
                     let called = self.mirrors.callers.lock().get(&(target.site, node)).cloned();
                     self.link = called.filter(|link| !link.is_closed());
-                    self.lead = Some((node, addr));
+                    self.leader = Some((node, addr));
                 }
-                told => {
+                response => {
                     // A node that answers instead of the known leader has replaced it.
-                    if told.is_ok() && self.lead.as_ref().is_some_and(|(node, _)| *node != link.node) {
-                        self.lead = None;
+                    if response.is_ok() && self.leader.as_ref().is_some_and(|(node, _)| *node != link.node) {
+                        self.leader = None;
                     }
                     self.link = Some(link);
-                    return told;
+                    return response;
                 }
             }
         }
@@ -433,8 +433,8 @@ impl Replicator {
             planner = planner.within(rate.saturating_mul(AHEAD_S));
         }
         // On a rate-limited link, prefetch one second's worth of pages.
-        let most = target.terms.bytes_per_s().map_or(u64::MAX, |rate| rate / BYTES as u64);
-        let mut ahead = Prefetcher::new((transfer.volume, transfer.from, transfer.to.epoch), most);
+        let max_ahead = target.terms.bytes_per_s().map_or(u64::MAX, |rate| rate / BYTES as u64);
+        let mut ahead = Prefetcher::new((transfer.volume, transfer.from, transfer.to.epoch), max_ahead);
         let neighbours = self.neighbours(target);
         let mut pages: VecDeque<ReceivedPage> = VecDeque::new();
         let mut sources: BTreeMap<ChunkId, RemoteChunk> = BTreeMap::new();
@@ -529,7 +529,7 @@ impl Replicator {
                 Event::Page(Ok(Told::Elsewhere { node, addr })) => {
                     planner.no_page();
                     ahead.clear();
-                    self.lead = Some((node, addr));
+                    self.leader = Some((node, addr));
                     Some(Refusal::Unknown { why: "redirected to another node that holds the volume's records".into() })
                 }
                 Event::Page(Ok(_)) => return Err(unexpected()),
@@ -583,10 +583,10 @@ impl Replicator {
     }
 
     fn reconnect(&self, target: &Target, pause: Duration) -> BoxFuture<'static, Event> {
-        let (mirrors, target, lead) = (self.mirrors.clone(), target.clone(), self.lead.clone());
+        let (mirrors, target, leader) = (self.mirrors.clone(), target.clone(), self.leader.clone());
         Box::pin(async move {
             tokio::time::sleep(pause).await;
-            Event::Link(connect(&mirrors, &target, lead.as_ref()).await)
+            Event::Link(connect(&mirrors, &target, leader.as_ref()).await)
         })
     }
 
@@ -608,7 +608,7 @@ impl Replicator {
     fn neighbours(&self, target: &Target) -> Vec<(Arc<Group>, SpaceId)> {
         let map = self.mirrors.map.get();
         let Some(own) = map.volumes.iter().find(|volume| volume.id == self.volume) else { return Vec::new() };
-        let is_near = |book: Book| book.target.is_some_and(|other| other.follows() && other.site == target.site);
+        let is_near = |state: Book| state.target.is_some_and(|other| other.follows() && other.site == target.site);
         let mut found: BTreeMap<SpaceId, Arc<Group>> = BTreeMap::new();
         for volume in map.volumes.iter().filter(|volume| volume.space != own.space && volume.tenant == own.tenant) {
             // Skip groups without a local replica; their chunks are transferred instead.
@@ -738,7 +738,7 @@ impl Replicator {
 
     /// Checks the consistency of the applied records, then publishes the snapshot.
     async fn publish(&mut self, target: &Target, transfer: &Transfer) -> Result<(), Refusal> {
-        let (seed, mut sum, mut next) = (self.mirrors.dice.roll(), 0u64, Some(Bytes::new()));
+        let (seed, mut sum, mut next) = (self.mirrors.rng.roll(), 0u64, Some(Bytes::new()));
         while let Some(after) = next {
             let (some, more) =
                 self.group.read_local(|view| check::consistency_sum(view, self.volume, seed, &after))??;
@@ -824,18 +824,18 @@ async fn apply_entries(group: &Group, volume: VolumeId, entries: Vec<Laid>) -> R
 }
 
 /// Connects to a node of the source site, preferring the leader if it is known and reachable.
-async fn connect(mirrors: &Arc<Mirrors>, target: &Target, lead: Option<&(NodeId, String)>) -> Result<Link, Refusal> {
+async fn connect(mirrors: &Arc<Mirrors>, target: &Target, leader: Option<&(NodeId, String)>) -> Result<Link, Refusal> {
     let name = &target.site_name;
     let strange =
         || Refusal::NotTrusted { why: format!("site {name} is no longer trusted; run `weft site trust import`") };
     let peer = mirrors.peer(target.site).ok_or_else(strange)?;
     // Compare node ids, because the node may have a different address here than in its own site.
-    let leads = |link: &Link| lead.is_none_or(|(node, _)| link.node == *node);
+    let leads = |link: &Link| leader.is_none_or(|(node, _)| link.node == *node);
     let mut last =
         Refusal::Unknown { why: format!("waiting for site {name} to connect; this mirror does not connect outbound") };
     let mut other = None;
     if !target.terms.waits {
-        let first = lead.map(|(_, addr)| addr.as_str());
+        let first = leader.map(|(_, addr)| addr.as_str());
         let addrs = first.into_iter().chain(peer.addrs.iter().map(String::as_str).filter(|addr| Some(*addr) != first));
         for addr in addrs {
             match mirrors.dial(target.site, addr, target.terms.bytes_per_s(), false).await {

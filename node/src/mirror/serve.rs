@@ -53,11 +53,11 @@ const RECORDS: usize = MAX_COMMIT_EXTENTS;
 const PASSES: usize = 8;
 
 /// Accepts connections from other sites until the endpoint is closed.
-pub(super) async fn accept(mirrors: Arc<Mirrors>, face: Arc<SiteEndpoint>) {
+pub(super) async fn accept(mirrors: Arc<Mirrors>, site_endpoint: Arc<SiteEndpoint>) {
     let (mut callers, places) = (TaskSet::default(), Permits::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_SITE));
     let (mut crowd, doubtful) =
         (PendingHandshakes::new(MAX_HANDSHAKES), Permits::new(MAX_UNVALIDATED_HANDSHAKES, MAX_UNVALIDATED_HANDSHAKES));
-    while let Some(incoming) = face.endpoint.accept().await {
+    while let Some(incoming) = site_endpoint.endpoint.accept().await {
         let (from, is_there) = (incoming.remote_address(), incoming.remote_address_validated());
         let doubt = if is_there { None } else { doubtful.take(()) };
         if !is_there && doubt.is_none() {
@@ -140,22 +140,22 @@ async fn answer(
     }
     // Held until the whole response is sent.
     let Ok(_held) = bytes.acquire_many(weight).await else { return };
-    let told = match asked {
+    let response = match asked {
         Ok(ask) => match mirrors.answer(link, ends, ask).await {
             Ok(answer) => answer,
             Err(refusal) => (Told::Refused(refusal), Bytes::new()),
         },
         Err(error) => (Told::Refused(Refusal::Invalid { why: format!("invalid request: {error}") }), Bytes::new()),
     };
-    let (told, data) = (told.0.for_level(link.level()), told.1);
-    let mut head = encode_told(&told);
+    let (response, data) = (response.0.for_level(link.level()), response.1);
+    let mut head = encode_told(&response);
     // Names and attributes compress well, and they make up most of the traffic for a volume of many small files.
-    if let Told::Page(_) | Told::Later { .. } = told
+    if let Told::Page(_) | Told::Later { .. } = response
         && let Some(pieces) = pack(head.clone())
     {
         head = encode_told(&Told::Packed { len: head.len() as u32, pieces });
     }
-    let packed = matches!(told, Told::Chunk { packed: true, .. });
+    let packed = matches!(response, Told::Chunk { packed: true, .. });
     let sent = async {
         // A chunk response always starts with a length-prefixed header, even for an error.
         if of_chunk {
@@ -178,7 +178,7 @@ impl Mirrors {
             let piece = data.split_to(data.len().min(compress::PIECE));
             let len = piece.len();
             let parts = if packed { compress::piece(piece).to_vec() } else { vec![piece] };
-            self.metrics.gave(len, parts.iter().map(Bytes::len).sum());
+            self.metrics.record_served(len, parts.iter().map(Bytes::len).sum());
             for part in parts {
                 send.write_chunk(part).await?;
             }
@@ -191,7 +191,7 @@ impl Mirrors {
     async fn answer(&self, link: &Link, ends: &PageEnds, ask: Ask) -> Result<(Told, Bytes), Refusal> {
         let strange = || Refusal::NotTrusted { why: "this site no longer trusts yours".into() };
         let peer = self.peer(link.site).ok_or_else(strange)?;
-        let told = match ask {
+        let response = match ask {
             Ask::Hello(hello) if hello.protocol != PROTOCOL => {
                 return Err(Refusal::WrongVersion { theirs: hello.protocol, ours: PROTOCOL });
             }
@@ -246,7 +246,7 @@ impl Mirrors {
                 }
             }
         };
-        Ok((told, Bytes::new()))
+        Ok((response, Bytes::new()))
     }
 
     /// The page a given number of pages after a cursor.
@@ -297,7 +297,7 @@ impl Mirrors {
         {
             return Ok(group.clone());
         }
-        let own = self.site.standing.identity.node;
+        let own = self.site.node_state.identity.node;
         let known = group.ok().and_then(|group| group.leader());
         // A node without a replica does not know the leader, so it redirects to a replica.
         let map = self.map.get();
@@ -326,7 +326,7 @@ impl Mirrors {
             }
         }
         if !quiet {
-            let id = self.dice.roll().max(1);
+            let id = self.rng.roll().max(1);
             let name = snapshot_name(self.clock.now(), id);
             let op = Op::TakeSnapshot { name, id, also: Vec::new() };
             match group.propose(None, Command::Op { volume: volume.id, op }).await? {

@@ -162,12 +162,12 @@ fn verify(db: &Db, keyspace: &Keyspace) -> Result<(), OpenError> {
 
 #[async_trait::async_trait]
 impl RecordStores for FjallRecords {
-    async fn open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError> {
-        Ok(self.try_open(folder, group).await?)
+    async fn open(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError> {
+        Ok(self.try_open(dir, group).await?)
     }
 
-    async fn try_open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
-        let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
+    async fn try_open(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
+        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
         let memtable_bytes = self.memtable_bytes;
         let open = move || {
             let db = database(&open, &path, cache_bytes)?;
@@ -180,13 +180,13 @@ impl RecordStores for FjallRecords {
         Ok(CachedStore::before(Arc::new(WriteBuffer::before(store)), self.hot_bytes))
     }
 
-    async fn wipe(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
-        let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
+    async fn wipe(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
+        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
         blocking(move || delete_keyspace(&*database(&open, &path, cache_bytes)?, group)).await
     }
 
-    async fn set_aside(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
-        let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
+    async fn set_aside(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
+        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
         blocking(move || match database(&open, &path, cache_bytes) {
             Err(OpenError::Corrupt(_)) => quarantine::move_database(&path),
             db => {
@@ -383,8 +383,8 @@ mod tests {
     #[tokio::test]
     async fn a_full_memtable_is_flushed_to_tables() {
         const BOUND: u64 = 64 << 10;
-        let folder = tempfile::tempdir().unwrap();
-        let db = database(&Mutex::default(), folder.path(), 1 << 20).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = database(&Mutex::default(), dir.path(), 1 << 20).unwrap();
         let keyspace = keyspace(&db, GroupId(1)).unwrap();
         let store = FjallStore {
             keyspace,
@@ -406,14 +406,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_dropped_store_releases_the_database() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         for life in 0..20 {
             let stores = FjallRecords::new(1 << 20, 1 << 20).with_memtable_bytes(64 << 10);
-            let store = stores.open(folder.path(), GroupId(1)).await.unwrap();
+            let store = stores.open(dir.path(), GroupId(1)).await.unwrap();
             (0..80).for_each(|n| store.write(&change(life * 80 + n)).unwrap());
             drop(store);
             // This fails if the database is still open.
-            drop(Database::builder(folder.path()).open().unwrap());
+            drop(Database::builder(dir.path()).open().unwrap());
         }
     }
 }

@@ -105,19 +105,19 @@ impl From<OpenError> for ViewError {
 /// All groups' stores of one node: one database for all of them.
 #[async_trait::async_trait]
 pub trait RecordStores: Send + Sync + 'static {
-    /// Opens or creates a group's store, and verifies its checksums. `folder` is the directory of the whole database.
-    async fn open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError>;
+    /// Opens or creates a group's store, and verifies its checksums. `dir` is the directory of the whole database.
+    async fn open(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError>;
     /// Like `open`, with a typed error. A file-backed store must override this to distinguish the causes.
-    async fn try_open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
-        self.open(folder, group).await.map_err(|ViewError(why)| OpenError::Corrupt(why))
+    async fn try_open(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
+        self.open(dir, group).await.map_err(|ViewError(why)| OpenError::Corrupt(why))
     }
     /// Quarantines a group's corrupt store and leaves it empty. A file-backed store keeps the files in a directory
-    /// beside `folder`. If the whole database is corrupt, the records of all groups move there.
-    async fn set_aside(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
-        self.wipe(folder, group).await
+    /// beside `dir`. If the whole database is corrupt, the records of all groups move there.
+    async fn set_aside(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
+        self.wipe(dir, group).await
     }
     /// Deletes a group's records.
-    async fn wipe(&self, folder: &Path, group: GroupId) -> Result<(), ViewError>;
+    async fn wipe(&self, dir: &Path, group: GroupId) -> Result<(), ViewError>;
     /// Makes everything written to the store before this call durable, off the caller's thread.
     async fn persist(&self, store: Arc<dyn RecordStore>) -> Result<(), ViewError>;
     /// Reclaims the disk space of deleted records, off the caller's thread. Meant for idle stores, because concurrent

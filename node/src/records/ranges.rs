@@ -164,11 +164,11 @@ mod tests {
         [(vec![key].into(), len.map(|len| vec![key; len].into()))].into()
     }
 
-    fn first(view: &dyn View, from: u8, to: u8, most: usize) -> Vec<(Vec<u8>, Bytes)> {
+    fn first(view: &dyn View, from: u8, to: u8, limit: usize) -> Vec<(Vec<u8>, Bytes)> {
         let mut found = Vec::new();
         let mut each = |key: &[u8], value: &Bytes| {
             found.push((key.to_vec(), value.clone()));
-            if found.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
         view.scan(&[from], &[to], &mut each).unwrap();
         found
@@ -193,9 +193,9 @@ mod tests {
             steps in prop::collection::vec((0..32u8, prop::option::of(0..700usize), 0..24u8, 1..4u8, 1..30usize), 0..400),
         ) {
             let (store, hot) = stores(bytes);
-            for (key, len, from, to, most) in steps {
+            for (key, len, from, to, limit) in steps {
                 hot.write(&change(key, len)).unwrap();
-                prop_assert_eq!(first(&*hot, from, 10 * to, most), first(&*store, from, 10 * to, most));
+                prop_assert_eq!(first(&*hot, from, 10 * to, limit), first(&*store, from, 10 * to, limit));
                 prop_assert_eq!(hot.get(&[from]).unwrap(), store.get(&[from]).unwrap());
             }
         }

@@ -98,12 +98,12 @@ fn verify(tree: &::sled::Tree) -> Result<(), OpenError> {
 
 #[async_trait::async_trait]
 impl RecordStores for SledRecords {
-    async fn open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError> {
-        Ok(self.try_open(folder, group).await?)
+    async fn open(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError> {
+        Ok(self.try_open(dir, group).await?)
     }
 
-    async fn try_open(&self, folder: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
-        let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
+    async fn try_open(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
+        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
         let open = move || {
             let db = database(&open, &path, cache_bytes)?;
             let tree = open_step("open a tree", || db.0.open_tree(name(group)))?;
@@ -114,13 +114,13 @@ impl RecordStores for SledRecords {
         Ok(CachedStore::before(Arc::new(store), self.hot_bytes))
     }
 
-    async fn wipe(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
-        let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
+    async fn wipe(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
+        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
         blocking(move || drop_tree(&*database(&open, &path, cache_bytes)?, group)).await
     }
 
-    async fn set_aside(&self, folder: &Path, group: GroupId) -> Result<(), ViewError> {
-        let (path, open, cache_bytes) = (folder.to_path_buf(), self.open.clone(), self.cache_bytes);
+    async fn set_aside(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
+        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
         blocking(move || match database(&open, &path, cache_bytes) {
             Err(OpenError::Corrupt(_)) => quarantine::move_database(&path),
             db => {

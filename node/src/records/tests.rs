@@ -20,35 +20,35 @@ const GROUP: GroupId = GroupId(1);
 struct Kind {
     name: &'static str,
     again: Box<dyn Fn() -> Arc<dyn RecordStores>>,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 fn kinds() -> Vec<Kind> {
     let memory = MemoryRecords::new();
-    let folder = || tempfile::tempdir().unwrap();
+    let dir = || tempfile::tempdir().unwrap();
     // The record caches are too small for the test data, so that both hits and misses occur.
     vec![
-        Kind { name: "memory", again: Box::new(move || Arc::new(memory.clone())), folder: folder() },
-        Kind { name: "fjall", again: Box::new(|| Arc::new(FjallRecords::new(8 << 20, 8 << 10))), folder: folder() },
-        Kind { name: "sled", again: Box::new(|| Arc::new(SledRecords::new(64 << 20, 8 << 10))), folder: folder() },
+        Kind { name: "memory", again: Box::new(move || Arc::new(memory.clone())), dir: dir() },
+        Kind { name: "fjall", again: Box::new(|| Arc::new(FjallRecords::new(8 << 20, 8 << 10))), dir: dir() },
+        Kind { name: "sled", again: Box::new(|| Arc::new(SledRecords::new(64 << 20, 8 << 10))), dir: dir() },
     ]
 }
 
 /// A node's stores, as its process opens them after each start.
 struct Stores {
     stores: Arc<dyn RecordStores>,
-    folder: std::path::PathBuf,
+    dir: std::path::PathBuf,
 }
 
 impl Kind {
     fn start(&self) -> Stores {
-        Stores { stores: (self.again)(), folder: self.folder.path().join("meta/records") }
+        Stores { stores: (self.again)(), dir: self.dir.path().join("meta/records") }
     }
 }
 
 impl Stores {
     async fn open(&self, group: GroupId) -> Arc<dyn RecordStore> {
-        self.stores.open(&self.folder, group).await.unwrap()
+        self.stores.open(&self.dir, group).await.unwrap()
     }
 
     async fn persist(&self, store: &Arc<dyn RecordStore>) {
@@ -56,12 +56,12 @@ impl Stores {
     }
 
     async fn set_aside(&self, group: GroupId) {
-        self.stores.set_aside(&self.folder, group).await.unwrap();
-        assert!(self.folder.with_file_name("records-damaged/1").read_dir().unwrap().count() > 0, "the files are kept");
+        self.stores.set_aside(&self.dir, group).await.unwrap();
+        assert!(self.dir.with_file_name("records-damaged/1").read_dir().unwrap().count() > 0, "the files are kept");
     }
 
     async fn wipe(&self, group: GroupId) {
-        self.stores.wipe(&self.folder, group).await.unwrap();
+        self.stores.wipe(&self.dir, group).await.unwrap();
     }
 }
 
@@ -197,14 +197,14 @@ async fn corrupt_files(kind: &Kind) -> (usize, usize) {
         stores.persist(&store).await;
     }
     let pristine = tempfile::tempdir().unwrap();
-    copy_folder(kind.folder.path(), pristine.path());
+    copy_dir(kind.dir.path(), pristine.path());
     let mut files = Vec::new();
-    list_files(kind.folder.path(), &mut files);
+    list_files(kind.dir.path(), &mut files);
     // Corrupt the values, which only their checksums protect.
     let (mut good, mut bad) = (0, 0);
     for round in 0..ROUNDS {
-        std::fs::remove_dir_all(kind.folder.path()).unwrap();
-        copy_folder(pristine.path(), kind.folder.path());
+        std::fs::remove_dir_all(kind.dir.path()).unwrap();
+        copy_dir(pristine.path(), kind.dir.path());
         for file in &files {
             let mut bytes = std::fs::read(file).unwrap();
             let places: Vec<usize> =
@@ -215,7 +215,7 @@ async fn corrupt_files(kind: &Kind) -> (usize, usize) {
             }
         }
         let stores = kind.start();
-        let read = match stores.stores.open(&stores.folder, GROUP).await {
+        let read = match stores.stores.open(&stores.dir, GROUP).await {
             Ok(store) => collect(&*store, b"", usize::MAX),
             Err(error) => Err(error),
         };
@@ -239,21 +239,21 @@ async fn corrupt_files(kind: &Kind) -> (usize, usize) {
     (good, bad)
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let target = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy_folder(&entry.path(), &target);
+            copy_dir(&entry.path(), &target);
         } else {
             std::fs::copy(entry.path(), target).unwrap();
         }
     }
 }
 
-fn list_files(folder: &Path, out: &mut Vec<std::path::PathBuf>) {
-    for entry in std::fs::read_dir(folder).unwrap() {
+fn list_files(dir: &Path, out: &mut Vec<std::path::PathBuf>) {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
         if entry.file_type().unwrap().is_dir() { list_files(&entry.path(), out) } else { out.push(entry.path()) }
     }
@@ -296,9 +296,9 @@ async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_bat
         stores.persist(&store).await;
     }
     let pristine = tempfile::tempdir().unwrap();
-    copy_folder(kind.folder.path(), pristine.path());
+    copy_dir(kind.dir.path(), pristine.path());
     let mut files = Vec::new();
-    list_files(kind.folder.path(), &mut files);
+    list_files(kind.dir.path(), &mut files);
     let mut models: Vec<BTreeMap<Bytes, Bytes>> = vec![BTreeMap::new()];
     for n in 0..BATCHES {
         let mut model = models.last().unwrap().clone();
@@ -313,8 +313,8 @@ async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_bat
     let mut rng = rand::rngs::SmallRng::seed_from_u64(11);
     let mut noticed = 0;
     for place in 0..PLACES {
-        std::fs::remove_dir_all(kind.folder.path()).unwrap();
-        copy_folder(pristine.path(), kind.folder.path());
+        std::fs::remove_dir_all(kind.dir.path()).unwrap();
+        copy_dir(pristine.path(), kind.dir.path());
         // Each file in turn, including the small ones, but not the unwritten tail.
         let file = &files[place % files.len()];
         let mut bytes = std::fs::read(file).unwrap();
@@ -323,9 +323,9 @@ async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_bat
         bytes[at] ^= 1 << rng.random_range(0..8);
         std::fs::write(file, bytes).unwrap();
         let stores = kind.start();
-        let Ok(store) = stores.stores.open(&stores.folder, GROUP).await else {
+        let Ok(store) = stores.stores.open(&stores.dir, GROUP).await else {
             noticed += 1;
-            let refused = stores.stores.try_open(&stores.folder, GROUP).await.err();
+            let refused = stores.stores.try_open(&stores.dir, GROUP).await.err();
             assert!(matches!(refused, Some(OpenError::Corrupt(_))), "{} at {at}: {refused:?}", file.display());
             stores.set_aside(GROUP).await;
             assert_eq!(all(&*stores.open(GROUP).await), []);
@@ -346,25 +346,25 @@ async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_bat
 #[tokio::test]
 async fn corruption_that_the_database_misses_is_an_error() {
     // Write directly to the database, to simulate it returning the wrong page.
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let stores = FjallRecords::new(8 << 20, 1 << 20);
-    let store = stores.open(folder.path(), GROUP).await.unwrap();
+    let store = stores.open(dir.path(), GROUP).await.unwrap();
     store.write(&changes([("d", Some("good"))])).unwrap();
     stores.persist(store.clone()).await.unwrap();
     drop(store);
     {
-        let db = fjall::Database::builder(folder.path()).open().unwrap();
+        let db = fjall::Database::builder(dir.path()).open().unwrap();
         let keyspace = db.keyspace("group-1", fjall::KeyspaceCreateOptions::default).unwrap();
         keyspace.insert("b", super::checksums::seal(b"c", b"of another key")).unwrap();
     }
-    let error = stores.open(folder.path(), GROUP).await.err().unwrap();
+    let error = stores.open(dir.path(), GROUP).await.err().unwrap();
     assert!(error.to_string().contains("the record of key b is corrupt"), "{error}");
 }
 
 #[tokio::test]
 async fn corruption_in_an_open_store_is_an_error_on_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let db = ::sled::Config::new().path(folder.path()).open().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let db = ::sled::Config::new().path(dir.path()).open().unwrap();
     let tree = db.open_tree("group-1").unwrap();
     let store = super::sled::over(db, tree.clone());
     store.write(&changes([("a", Some("1")), ("d", Some("good"))])).unwrap();
@@ -382,7 +382,7 @@ async fn a_crash_of_the_memory_store_loses_a_suffix_of_whole_batches() {
     let mut kept = std::collections::BTreeSet::new();
     for roll in 0..50 {
         let records = MemoryRecords::new();
-        let stores = Stores { stores: Arc::new(records.clone()), folder: "".into() };
+        let stores = Stores { stores: Arc::new(records.clone()), dir: "".into() };
         let store = stores.open(GROUP).await;
         let write = |n: u32| {
             let value = n.to_string();
@@ -498,8 +498,8 @@ proptest! {
 }
 
 /// Total size of the tables under a directory, excluding the journals.
-fn tables(folder: &Path) -> u64 {
-    let entries = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+fn tables(dir: &Path) -> u64 {
+    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let len = |path: std::path::PathBuf| match path.is_dir() {
         true => tables(&path),
         false if path.extension().is_some_and(|extension| extension == "jnl") => 0,
@@ -510,9 +510,8 @@ fn tables(folder: &Path) -> u64 {
 
 #[tokio::test]
 async fn the_space_of_deleted_records_is_reclaimed() {
-    let folder = tempfile::tempdir().unwrap();
-    let stores =
-        Stores { stores: Arc::new(FjallRecords::new(8 << 20, 8 << 10)), folder: folder.path().join("records") };
+    let dir = tempfile::tempdir().unwrap();
+    let stores = Stores { stores: Arc::new(FjallRecords::new(8 << 20, 8 << 10)), dir: dir.path().join("records") };
     let store = stores.open(GROUP).await;
     // Pseudo-random values, so that compression does not shrink them.
     let value =
@@ -526,13 +525,13 @@ async fn the_space_of_deleted_records_is_reclaimed() {
     }
     store.write(&change(0..8000, false)).unwrap();
     stores.stores.tidy(store.clone()).await.unwrap();
-    let full = tables(&stores.folder);
+    let full = tables(&stores.dir);
     assert!(full > 1 << 20, "{full} bytes: the records to delete next are in tables");
     for part in 8..20 {
         store.write(&change(part * 1000..part * 1000 + 999, false)).unwrap();
     }
     stores.stores.tidy(store.clone()).await.unwrap();
-    let left = tables(&stores.folder);
+    let left = tables(&stores.dir);
     assert!(left < full / 20, "{left} of {full} bytes are left");
     assert_eq!(collect(&*store, b"", 100).unwrap().len(), 12);
     drop(store);
@@ -546,9 +545,9 @@ async fn a_locked_database_is_unavailable_and_left_unchanged() {
         let store = holder.open(GROUP).await;
         store.write(&changes([("a", Some("1"))])).unwrap();
         holder.persist(&store).await;
-        let refused = other.stores.try_open(&other.folder, GROUP).await.err();
+        let refused = other.stores.try_open(&other.dir, GROUP).await.err();
         assert!(matches!(refused, Some(OpenError::Unavailable(_))), "{}: {refused:?}", kind.name);
-        assert!(other.stores.wipe(&other.folder, GROUP).await.is_err(), "{}", kind.name);
+        assert!(other.stores.wipe(&other.dir, GROUP).await.is_err(), "{}", kind.name);
         drop(store);
         assert_eq!(all(&*other.open(GROUP).await), pairs([("a", "1")]), "{}", kind.name);
     }

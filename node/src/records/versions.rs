@@ -39,7 +39,7 @@ pub(super) struct Versions<P> {
 struct Shared<P> {
     plain: P,
     /// Held shared by every read of the store, and exclusively by a write.
-    gate: RwLock<LiveSnapshots>,
+    live_snapshots: RwLock<LiveSnapshots>,
 }
 
 #[derive(Default)]
@@ -51,17 +51,17 @@ struct LiveSnapshots {
 
 impl<P: PlainStore> Versions<P> {
     pub(super) fn new(plain: P) -> Versions<P> {
-        Versions { shared: Arc::new(Shared { plain, gate: RwLock::default() }) }
+        Versions { shared: Arc::new(Shared { plain, live_snapshots: RwLock::default() }) }
     }
 
     fn view(&self) -> Version<P> {
         {
-            let held = self.shared.gate.read();
+            let held = self.shared.live_snapshots.read();
             if let Some(replaced) = held.latest.upgrade() {
                 return Version { shared: self.shared.clone(), replaced };
             }
         }
-        let mut held = self.shared.gate.write();
+        let mut held = self.shared.live_snapshots.write();
         let replaced = held.latest.upgrade().unwrap_or_else(|| {
             let replaced = Arc::new(UndoMap::default());
             held.latest = Arc::downgrade(&replaced);
@@ -75,7 +75,7 @@ impl<P: PlainStore> Versions<P> {
 
 impl<P: PlainStore> View for Versions<P> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        let _read = self.shared.gate.read();
+        let _read = self.shared.live_snapshots.read();
         self.shared.plain.get(key)
     }
 
@@ -91,7 +91,7 @@ impl<P: PlainStore> View for Versions<P> {
 
 impl<P: PlainStore> RecordStore for Versions<P> {
     fn write(&self, changes: &Changes) -> Result<(), ViewError> {
-        let mut held = self.shared.gate.write();
+        let mut held = self.shared.live_snapshots.write();
         held.latest = Weak::new();
         held.views.retain(|view| view.strong_count() > 0);
         let views: Vec<_> = held.views.iter().filter_map(Weak::upgrade).collect();
@@ -124,7 +124,7 @@ struct Version<P> {
 impl<P: PlainStore> Version<P> {
     /// The first records of a key range in this snapshot, and the key after which there may be more.
     fn read_range(&self, from: Bound<&[u8]>, to: &[u8]) -> Result<(Vec<Record>, Option<Bytes>), ViewError> {
-        let _read = self.shared.gate.read();
+        let _read = self.shared.live_snapshots.read();
         let now = self.shared.plain.read_range(from, to, SCAN_STEP)?;
         let more = if now.len() == SCAN_STEP { now.last().map(|(key, _)| key.clone()) } else { None };
         // Apply the undo map only up to the last key read from the store.
@@ -150,7 +150,7 @@ impl<P: PlainStore> Version<P> {
 
 impl<P: PlainStore> View for Version<P> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        let _read = self.shared.gate.read();
+        let _read = self.shared.live_snapshots.read();
         if let Some(before) = self.replaced.lock().get(key) {
             return Ok(before.clone());
         }

@@ -36,16 +36,16 @@ const ROOT_MODE: u16 = 0o1777;
 /// The control loop of the system group. It acts only while this node is the leader.
 pub async fn run_system(
     route: Arc<Route>,
-    lead: Arc<ClusterLeader>,
-    standing: Arc<NodeState>,
+    leader: Arc<ClusterLeader>,
+    node_state: Arc<NodeState>,
     mut stop: watch::Receiver<bool>,
 ) {
     loop {
         let began = Instant::now();
         let led = route.led();
-        lead.beats.lock().tick(began, led.as_ref().and_then(|group| group.led_term()));
+        leader.beats.lock().tick(began, led.as_ref().and_then(|group| group.led_term()));
         if let Some(group) = led
-            && let Err(refusal) = run_system_pass(&lead, &group, &standing).await
+            && let Err(refusal) = run_system_pass(&leader, &group, &node_state).await
         {
             tracing::debug!(%refusal, "a pass of the cluster control loop failed");
         }
@@ -55,39 +55,39 @@ pub async fn run_system(
     }
 }
 
-async fn run_system_pass(lead: &ClusterLeader, group: &Group, standing: &NodeState) -> Result<(), Refusal> {
-    super::refresh(group, &standing.map)?;
-    let map = standing.map.get();
+async fn run_system_pass(leader: &ClusterLeader, group: &Group, node_state: &NodeState) -> Result<(), Refusal> {
+    super::refresh(group, &node_state.map)?;
+    let map = node_state.map.get();
     if map.version == 0 {
         // The cluster's first entry has not been applied yet.
         return Ok(());
     }
-    for command in wanted(lead, &map) {
-        if !lead.beats.lock().try_evict(Instant::now(), &map, &command) {
+    for command in wanted(leader, &map) {
+        if !leader.beats.lock().try_evict(Instant::now(), &map, &command) {
             continue;
         }
         tracing::info!(?command, "updating the cluster map");
-        lead.propose(group, command).await?;
-        lead.beats.lock().settle();
+        leader.propose(group, command).await?;
+        leader.beats.lock().settle();
     }
-    if lead.beats.lock().is_unsettled() {
+    if leader.beats.lock().is_unsettled() {
         // A no-op entry as a barrier: once it is applied, the outcome of all earlier entries is known.
-        lead.propose(group, SiteCommand::NodeStatus { changes: Vec::new() }).await?;
-        lead.beats.lock().settle();
+        leader.propose(group, SiteCommand::NodeStatus { changes: Vec::new() }).await?;
+        leader.beats.lock().settle();
     }
     Ok(())
 }
 
 /// The commands to propose, given the liveness of the nodes.
-fn wanted(lead: &ClusterLeader, map: &SiteMap) -> Vec<SiteCommand> {
+fn wanted(leader: &ClusterLeader, map: &SiteMap) -> Vec<SiteCommand> {
     let now = Instant::now();
-    let heard: BTreeMap<_, Liveness> = {
-        let beats = lead.beats.lock();
+    let liveness: BTreeMap<_, Liveness> = {
+        let beats = leader.beats.lock();
         map.nodes.iter().map(|node| (node.id, beats.heard(now, node.replica()))).collect()
     };
-    let alive: BTreeMap<_, &Heartbeat> = heard
+    let alive: BTreeMap<_, &Heartbeat> = liveness
         .iter()
-        .filter_map(|(node, heard)| match heard {
+        .filter_map(|(node, liveness)| match liveness {
             Liveness::Alive(beat) => Some((*node, beat)),
             Liveness::Silent(_) | Liveness::Unsure => None,
         })
@@ -108,32 +108,32 @@ fn wanted(lead: &ClusterLeader, map: &SiteMap) -> Vec<SiteCommand> {
         // Record failure domains before anything is placed on the nodes.
         return commands;
     }
-    commands.extend(lead.attached(map, alive.values().map(|beat| (*beat).clone())));
-    commands.extend(lead.dropped(map, alive.values().map(|beat| (*beat).clone())));
-    commands.extend(plan(map, &seen(&heard, lead.repair_after)));
+    commands.extend(leader.attached(map, alive.values().map(|beat| (*beat).clone())));
+    commands.extend(leader.dropped(map, alive.values().map(|beat| (*beat).clone())));
+    commands.extend(plan(map, &seen(&liveness, leader.repair_after)));
     commands
 }
 
 /// The control loop of the metadata groups that this node leads.
-pub async fn run_groups(groups: Arc<Groups>, standing: Arc<NodeState>, mut stop: watch::Receiver<bool>) {
+pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut stop: watch::Receiver<bool>) {
     let mut steps: BTreeMap<GroupId, JoinHandle<()>> = BTreeMap::new();
     loop {
         let began = Instant::now();
-        let map = standing.map.get();
+        let map = node_state.map.get();
         for record in &map.groups {
             if steps.get(&record.id).is_some_and(|step| !step.is_finished()) {
                 continue;
             }
             let Some(group) = groups.group(record.id).filter(|group| group.leading()) else { continue };
-            let (map, standing) = (map.clone(), standing.clone());
-            steps.insert(record.id, tokio::spawn(async move { run_group_pass(&group, &map, &standing).await }));
+            let (map, node_state) = (map.clone(), node_state.clone());
+            steps.insert(record.id, tokio::spawn(async move { run_group_pass(&group, &map, &node_state).await }));
         }
         let is_news = |new: &SiteMap| new.version > map.version && new.volumes.iter().any(|volume| !volume.ready);
         let goes_on = tokio::select! {
             biased;
             goes_on = next_pass(began, &mut stop) => goes_on,
             // Wake early, because a client is waiting for the new volume.
-            true = standing.map.watch_until(PASS_INTERVAL, is_news) => true,
+            true = node_state.map.watch_until(PASS_INTERVAL, is_news) => true,
         };
         if !goes_on {
             return steps.values().for_each(JoinHandle::abort);
@@ -141,12 +141,12 @@ pub async fn run_groups(groups: Arc<Groups>, standing: Arc<NodeState>, mut stop:
     }
 }
 
-async fn run_group_pass(group: &Group, map: &SiteMap, standing: &NodeState) {
+async fn run_group_pass(group: &Group, map: &SiteMap, node_state: &NodeState) {
     if let Err(refusal) = super::upgrade::catch_up(group).await {
         tracing::debug!(group = %group.id(), %refusal, "failed to raise the group's feature level");
     }
     for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && !volume.ready) {
-        if standing.has_attached(volume.id) || standing.has_dropped(volume.id) {
+        if node_state.has_attached(volume.id) || node_state.has_dropped(volume.id) {
             continue;
         }
         let command = match volume.origin {
@@ -160,14 +160,14 @@ async fn run_group_pass(group: &Group, map: &SiteMap, standing: &NodeState) {
             }),
         };
         match tokio::time::timeout(PROPOSE_TIMEOUT, group.propose(None, command)).await {
-            Ok(Ok(_)) => standing.attached(volume.id),
+            Ok(Ok(_)) => node_state.attached(volume.id),
             Ok(Err(refusal @ (Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. } | Refusal::Invalid { .. })))
                 if volume.origin.is_some() =>
             {
                 tracing::info!(volume = %volume.id, %refusal, "cannot create the clone");
                 // This also stops any entry still in flight from creating it.
                 if drop_records(group, volume.id).await {
-                    standing.dropped(volume.id);
+                    node_state.dropped(volume.id);
                 }
             }
             Ok(Err(refusal)) => tracing::debug!(volume = %volume.id, %refusal, "failed to create the volume's records"),
@@ -175,8 +175,8 @@ async fn run_group_pass(group: &Group, map: &SiteMap, standing: &NodeState) {
         }
     }
     for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && volume.deleting) {
-        if !standing.has_dropped(volume.id) && drop_records(group, volume.id).await {
-            standing.dropped(volume.id);
+        if !node_state.has_dropped(volume.id) && drop_records(group, volume.id).await {
+            node_state.dropped(volume.id);
         }
     }
     let Some(record) = map.groups.iter().find(|record| record.id == group.id()) else { return };
@@ -219,7 +219,7 @@ async fn next_pass(began: Instant, stop: &mut watch::Receiver<bool>) -> bool {
 }
 
 /// The planner's input: the liveness of each node.
-fn seen(heard: &BTreeMap<NodeId, Liveness>, repair_after: Duration) -> plan::Liveness {
-    let nodes = heard.iter().map(|(node, heard)| (*node, heard.presence())).collect();
+fn seen(liveness: &BTreeMap<NodeId, Liveness>, repair_after: Duration) -> plan::Liveness {
+    let nodes = liveness.iter().map(|(node, liveness)| (*node, liveness.presence())).collect();
     plan::Liveness { nodes, repair_after_ms: repair_after.as_millis() as u64 }
 }

@@ -101,7 +101,7 @@ pub struct FailureDetector {
     /// The start of its uninterrupted leadership; `None` while it is not the leader.
     since: Option<Instant>,
     last_tick: Instant,
-    heard: BTreeMap<ReplicaId, (Instant, Heartbeat)>,
+    latest: BTreeMap<ReplicaId, (Instant, Heartbeat)>,
     /// Nodes that an in-flight entry evicts. They get no lease.
     evicting: BTreeSet<ReplicaId>,
 }
@@ -114,7 +114,7 @@ impl FailureDetector {
             term: None,
             since: None,
             last_tick: now,
-            heard: BTreeMap::new(),
+            latest: BTreeMap::new(),
             evicting: BTreeSet::new(),
         }
     }
@@ -136,13 +136,13 @@ impl FailureDetector {
             // Within the same term, proposed evictions may still be in flight, so they stay pending.
             self.term = Some(term);
             self.since = Some(now);
-            self.heard.clear();
+            self.latest.clear();
         }
     }
 
     /// Records a heartbeat.
     pub fn note(&mut self, now: Instant, from: ReplicaId, beat: Heartbeat) {
-        self.heard.insert(from, (now, beat));
+        self.latest.insert(from, (now, beat));
     }
 
     /// Whether the heartbeat may be answered with a lease.
@@ -152,7 +152,7 @@ impl FailureDetector {
 
     /// The liveness of a node.
     pub fn heard(&self, now: Instant, of: ReplicaId) -> Liveness {
-        match (&self.heard.get(&of), self.since) {
+        match (&self.latest.get(&of), self.since) {
             (Some((at, beat)), _) if now.duration_since(*at) <= self.timeout => Liveness::Alive(beat.clone()),
             (last, Some(since)) if now.duration_since(since) > self.timeout => {
                 Liveness::Silent(now.duration_since(last.map_or(since, |(at, _)| *at)))
@@ -348,17 +348,17 @@ mod tests {
         let both = map(pg(1, vec![serving, member(2, MemberState::Serving)]));
         assert!(!beats.try_evict(now, &both, &set(pg(2, vec![serving]))), "it is not marked as leaving");
         assert!(beats.try_evict(now, &both, &set(leaving.clone())), "marking it as leaving is not an eviction");
-        let (told, gone) = (map(leaving), set(pg(3, vec![serving])));
-        assert!(!beats.try_evict(now, &told, &gone), "it has not reported the epoch");
+        let (draining_map, gone) = (map(leaving), set(pg(3, vec![serving])));
+        assert!(!beats.try_evict(now, &draining_map, &gone), "it has not reported the epoch");
         let beat = |epoch| Heartbeat { complete: vec![(PgId(1), PgEpoch(epoch))], ..Heartbeat::default() };
         beats.note(now, replica(2), beat(1));
-        assert!(!beats.try_evict(now, &told, &gone), "it reported an older epoch");
+        assert!(!beats.try_evict(now, &draining_map, &gone), "it reported an older epoch");
         beats.note(now, replica(2), beat(2));
-        assert!(beats.try_evict(now, &told, &gone));
+        assert!(beats.try_evict(now, &draining_map, &gone));
         assert!(beats.may_grant(replica(2)), "it keeps its lease for its other placement groups");
         // A leaving member that reports nothing is removed only after its lease expires.
         tick_until(&mut beats, start, 4000, 7400);
-        assert!(beats.try_evict(at(start, 7400), &told, &gone));
+        assert!(beats.try_evict(at(start, 7400), &draining_map, &gone));
         assert!(!beats.may_grant(replica(2)));
     }
 

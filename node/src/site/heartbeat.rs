@@ -87,9 +87,9 @@ impl NodeState {
     }
 
     /// Enables the security metrics.
-    pub(crate) fn shows_trust(&self, desk: TrustAdmin) {
+    pub(crate) fn set_trust_admin(&self, trust_admin: TrustAdmin) {
         // Set once, at startup.
-        let _ = self.trust.set(desk);
+        let _ = self.trust.set(trust_admin);
     }
 
     /// The remaining time of the node's lease.
@@ -194,8 +194,8 @@ impl NodeState {
             levels.chunk_bytes = facts.chunk_bytes;
             levels.chunks = facts.chunks;
             levels.full = facts.full;
-            let mended = chunk.store().recovery_report();
-            (levels.rebuilt_index, levels.set_aside) = (mended.index, mended.set_aside);
+            let recovery = chunk.store().recovery_report();
+            (levels.rebuilt_index, levels.set_aside) = (recovery.index, recovery.set_aside);
             let asked = chunk.counters();
             levels.chunk_puts = asked.puts.load(Ordering::Relaxed);
             levels.chunk_put_bytes = asked.put_bytes.load(Ordering::Relaxed);
@@ -214,15 +214,15 @@ impl NodeState {
             levels.bytes_compacted = groups.compacted().bytes.load(Ordering::Relaxed);
             groups.all().iter().for_each(|group| group.lease_counts().add_to(&mut levels.leases));
         }
-        if let Some(desk) = self.trust.get() {
-            let tally = desk.audit.tally();
+        if let Some(trust_admin) = self.trust.get() {
+            let tally = trust_admin.audit.tally();
             (levels.trust_denied, levels.trust_refused) = (tally.denied, tally.refused);
             (levels.trust_forbidden, levels.trust_crowded) = (tally.forbidden, tally.crowded);
-            let now = desk.clock.now().secs;
-            if let Some(keeper) = &desk.keeper {
+            let now = trust_admin.clock.now().secs;
+            if let Some(key_store) = &trust_admin.keeper {
                 let left = |until: i64| u64::try_from(until - now).unwrap_or(0);
-                levels.certificate_left_s = left(keeper.until());
-                levels.authority_left_s = left(keeper.authority_until());
+                levels.certificate_left_s = left(key_store.until());
+                levels.authority_left_s = left(key_store.authority_until());
                 levels.users_expiring = self.users_expiring(now);
             }
         }
@@ -276,7 +276,7 @@ impl crate::http::Pages for NodeState {
                 })
                 .collect();
             let mirrors = match (&self.groups, self.trust.get()) {
-                (Some(groups), Some(desk)) => mirror::levels(groups, &self.map.get(), desk.clock.now()),
+                (Some(groups), Some(trust_admin)) => mirror::levels(groups, &self.map.get(), trust_admin.clock.now()),
                 _ => Vec::new(),
             };
             self.metrics.page(levels, &groups, &mirrors)
@@ -299,7 +299,7 @@ impl crate::http::Pages for NodeState {
 
 /// Sends heartbeats until `stop` is true or its sender is dropped.
 pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receiver<bool>) {
-    let standing = service.standing.clone();
+    let node_state = service.node_state.clone();
     let mut remembered = (0, Instant::now() - MAP_SAVE_INTERVAL);
     let mut unwelcome = None;
     let mut renewal = None;
@@ -319,22 +319,22 @@ pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receive
         }
         crate::trust::renew::renew_if_due(&service, &mut renewal).await;
         if remembered.1.elapsed() >= MAP_SAVE_INTERVAL {
-            save_map(&standing, &mut remembered).await;
+            save_map(&node_state, &mut remembered).await;
         }
         tokio::select! {
             biased;
-            () = crate::shutdown::stopped(&mut stop) => return save_map(&standing, &mut remembered).await,
-            () = standing.send_now.notified() => {}
+            () = crate::shutdown::stopped(&mut stop) => return save_map(&node_state, &mut remembered).await,
+            () = node_state.send_now.notified() => {}
             () = tokio::time::sleep_until(sent + every) => {}
         }
     }
 }
 
 /// Saves the cluster map to the data directory if it is newer than the saved one.
-async fn save_map(standing: &NodeState, last: &mut (u64, Instant)) {
-    let map = standing.map.get();
+async fn save_map(node_state: &NodeState, last: &mut (u64, Instant)) {
+    let map = node_state.map.get();
     if map.version > last.0 {
-        match DataDir(&*standing.disk).set_last_map(&codec::encode_sitemap(&map)).await {
+        match DataDir(&*node_state.disk).set_last_map(&codec::encode_sitemap(&map)).await {
             Ok(()) => *last = (map.version, Instant::now()),
             Err(error) => tracing::warn!(%error, "failed to save the cluster map"),
         }
@@ -342,34 +342,34 @@ async fn save_map(standing: &NodeState, last: &mut (u64, Instant)) {
 }
 
 async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refusal> {
-    let standing = &service.standing;
-    let map = standing.map.get();
-    standing
+    let node_state = &service.node_state;
+    let map = node_state.map.get();
+    node_state
         .attached
         .lock()
         .retain(|volume| map.volumes.iter().any(|known| known.id == *volume && !known.ready) || map.version == 0);
-    standing.dropped.lock().retain(|volume| map.volumes.iter().any(|known| known.id == *volume));
+    node_state.dropped.lock().retain(|volume| map.volumes.iter().any(|known| known.id == *volume));
     let mut request = pb::HeartbeatRequest {
         envelope: Some(Envelope { deadline_ms: HEARTBEAT_TIMEOUT.as_millis() as u32, ..Envelope::default() }.to_wire()),
-        node: standing.identity.node.0,
-        incarnation: standing.identity.incarnation.0,
-        addr: standing.addr.clone(),
-        host: standing.labels.host.clone(),
-        rack: standing.labels.rack.clone(),
-        zone: standing.labels.zone.clone(),
+        node: node_state.identity.node.0,
+        incarnation: node_state.identity.incarnation.0,
+        addr: node_state.addr.clone(),
+        host: node_state.labels.host.clone(),
+        rack: node_state.labels.rack.clone(),
+        zone: node_state.labels.zone.clone(),
         have_map: map.version,
         adopted_map: map.version,
-        have_trust: service.keeper.as_ref().map_or(0, |keeper| keeper.news().version),
-        authority: service.keeper.as_ref().map(|keeper| keeper.signed_by()).unwrap_or_default(),
-        attached: standing.attached.lock().iter().map(|volume| volume.0).collect(),
-        dropped: standing.dropped.lock().iter().map(|volume| volume.0).collect(),
-        lost_logs: standing.groups.as_ref().map_or(0, |groups| groups.lost_logs()),
-        packed: standing.groups.as_ref().is_some_and(|groups| groups.is_packed()),
-        log_failed_ms: standing.groups.as_ref().map_or(0, |groups| groups.log_failed_ms()),
+        have_trust: service.key_store.as_ref().map_or(0, |key_store| key_store.news().version),
+        authority: service.key_store.as_ref().map(|key_store| key_store.signed_by()).unwrap_or_default(),
+        attached: node_state.attached.lock().iter().map(|volume| volume.0).collect(),
+        dropped: node_state.dropped.lock().iter().map(|volume| volume.0).collect(),
+        lost_logs: node_state.groups.as_ref().map_or(0, |groups| groups.lost_logs()),
+        packed: node_state.groups.as_ref().is_some_and(|groups| groups.is_packed()),
+        log_failed_ms: node_state.groups.as_ref().map_or(0, |groups| groups.log_failed_ms()),
         max_level: FeatureLevel::MAX.0,
         ..pb::HeartbeatRequest::default()
     };
-    if let Some(chunk) = &standing.chunk {
+    if let Some(chunk) = &node_state.chunk {
         let facts = chunk.heartbeat_facts();
         request.total_bytes = facts.total_bytes;
         request.free_bytes = facts.free_bytes;
@@ -393,20 +393,20 @@ async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refu
     if !reply.map.is_empty() {
         let newest = codec::decode_sitemap(&reply.map)
             .map_err(|error| Refusal::Invalid { why: format!("malformed cluster map from the leader: {error}") })?;
-        standing.map.offer(newest);
+        node_state.map.offer(newest);
     }
-    if let (Some(keeper), false) = (&service.keeper, reply.trust.is_empty()) {
+    if let (Some(key_store), false) = (&service.key_store, reply.trust.is_empty()) {
         let news = codec::decode_trust(&reply.trust)
             .map_err(|error| Refusal::Invalid { why: format!("malformed trust update from the leader: {error}") })?;
-        if let Err(error) = keeper.apply_update(news).await {
+        if let Err(error) = key_store.apply_update(news).await {
             tracing::error!(%error, "failed to apply a trust update");
         }
     }
     if reply.lease_ms > 0 {
         let until = sent + Duration::from_millis(u64::from(reply.lease_ms));
-        *standing.lease_until.lock() = Some(until);
-        if let Some(chunk) = &standing.chunk {
-            chunk.grant(until, standing.map.get().version);
+        *node_state.lease_until.lock() = Some(until);
+        if let Some(chunk) = &node_state.chunk {
+            chunk.grant(until, node_state.map.get().version);
         }
     }
     Ok(())

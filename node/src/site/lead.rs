@@ -42,18 +42,24 @@ pub struct ClusterLeader {
     pub(super) repair_after: Duration,
     pub(super) beats: Mutex<FailureDetector>,
     /// The context for security administration requests.
-    pub(crate) desk: TrustAdmin,
+    pub(crate) trust_admin: TrustAdmin,
 }
 
 impl ClusterLeader {
     /// Creates the state, with an empty failure detector.
-    pub fn new(map: MapCell, lease: Duration, repair_after: Duration, desk: TrustAdmin) -> ClusterLeader {
-        ClusterLeader { map, lease, repair_after, desk, beats: Mutex::new(FailureDetector::new(lease, Instant::now())) }
+    pub fn new(map: MapCell, lease: Duration, repair_after: Duration, trust_admin: TrustAdmin) -> ClusterLeader {
+        ClusterLeader {
+            map,
+            lease,
+            repair_after,
+            trust_admin,
+            beats: Mutex::new(FailureDetector::new(lease, Instant::now())),
+        }
     }
 
     /// Writes an administrative change to the audit log.
     pub(super) fn note(&self, event: &'static str, by: &Envelope, what: String) {
-        self.desk.audit.changed(event, by.cred.principal, what);
+        self.trust_admin.audit.changed(event, by.cred.principal, what);
     }
 
     /// Proposes a command to the system group and refreshes the cluster map.
@@ -240,8 +246,8 @@ impl ClusterLeader {
 
     /// The commands that remove volumes from the map whose records are reported as deleted: volumes being deleted, and
     /// clones whose snapshot is gone.
-    pub(super) fn dropped(&self, map: &SiteMap, heard: impl Iterator<Item = Heartbeat>) -> Vec<SiteCommand> {
-        let said: BTreeSet<_> = heard.flat_map(|beat| beat.dropped).collect();
+    pub(super) fn dropped(&self, map: &SiteMap, heartbeats: impl Iterator<Item = Heartbeat>) -> Vec<SiteCommand> {
+        let said: BTreeSet<_> = heartbeats.flat_map(|beat| beat.dropped).collect();
         map.volumes
             .iter()
             .filter(|volume| (volume.deleting || !volume.ready) && said.contains(&volume.id))
@@ -250,8 +256,8 @@ impl ClusterLeader {
     }
 
     /// The commands that mark volumes as ready whose records are reported as created.
-    pub(super) fn attached(&self, map: &SiteMap, heard: impl Iterator<Item = Heartbeat>) -> Vec<SiteCommand> {
-        let said: BTreeSet<_> = heard.flat_map(|beat| beat.attached).collect();
+    pub(super) fn attached(&self, map: &SiteMap, heartbeats: impl Iterator<Item = Heartbeat>) -> Vec<SiteCommand> {
+        let said: BTreeSet<_> = heartbeats.flat_map(|beat| beat.attached).collect();
         map.volumes
             .iter()
             .filter(|volume| !volume.ready && said.contains(&volume.id))

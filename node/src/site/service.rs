@@ -38,12 +38,12 @@ const LONGEST_DEADLINE: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct SiteService {
     pub(crate) route: Arc<Route>,
-    pub(crate) lead: Arc<ClusterLeader>,
+    pub(crate) leader: Arc<ClusterLeader>,
     pub(crate) map: MapCell,
-    pub(crate) standing: Arc<NodeState>,
+    pub(crate) node_state: Arc<NodeState>,
     pub(crate) fence: Arc<LevelFence>,
     /// `None` in a cluster without TLS.
-    pub(crate) keeper: Option<Arc<KeyStore>>,
+    pub(crate) key_store: Option<Arc<KeyStore>>,
 }
 
 impl SiteService {
@@ -122,7 +122,7 @@ impl SiteService {
             let envelope = parse_envelope(question.envelope())?;
             let time = deadline(&envelope);
             if let Some(group) = self.route.led() {
-                match here(&self.lead, &group, envelope, question.clone()).await {
+                match here(&self.leader, &group, envelope, question.clone()).await {
                     Err(Refusal::NotLeader { .. }) if !passed => {}
                     answer => return answer,
                 }
@@ -204,7 +204,7 @@ impl Site for SiteService {
         // A node that finds no leader tries every address that it knows, so nodes that have moved find each other.
         let beat = request.get_ref();
         if check_addr(&beat.addr).is_ok() {
-            self.map.heard_at(
+            self.map.note_address(
                 ReplicaId { node: NodeId(beat.node), incarnation: Incarnation(beat.incarnation) },
                 &beat.addr,
             );
@@ -265,9 +265,9 @@ impl Site for SiteService {
         request: Request<pb::NodeStatusRequest>,
     ) -> Result<Response<pb::NodeStatusReply>, Status> {
         parse_envelope(request.into_inner().envelope).map_err(|refusal| status::to_status(&refusal))?;
-        let mut report = pb::NodeStatusReply { level: self.fence.level().0, ..self.standing.report().await };
-        if let Some(keeper) = &self.keeper {
-            (report.certificate_until, report.authority_until) = (keeper.until(), keeper.authority_until());
+        let mut report = pb::NodeStatusReply { level: self.fence.level().0, ..self.node_state.report().await };
+        if let Some(key_store) = &self.key_store {
+            (report.certificate_until, report.authority_until) = (key_store.until(), key_store.authority_until());
         }
         Ok(Response::new(report))
     }
@@ -281,7 +281,7 @@ impl Site for SiteService {
             (None, None) => String::new(),
         };
         let principal = who.user().map(|user| admin::principal_to_wire(&user.principal));
-        Ok(Response::new(pb::WhoamiReply { name, site: self.standing.identity.site.0, principal }))
+        Ok(Response::new(pb::WhoamiReply { name, site: self.node_state.identity.site.0, principal }))
     }
 
     async fn trust(&self, request: Request<pb::TrustRequest>) -> Result<Response<pb::TrustReply>, Status> {
@@ -300,7 +300,7 @@ impl Site for SiteService {
 }
 
 fn join<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     _: Envelope,
     request: pb::JoinRequest,
@@ -318,10 +318,10 @@ fn join<'a>(
         };
         // Before the token check, which consumes the token.
         upgrade::admit_node(group.cluster_level(), FeatureLevel(request.max_level))?;
-        let certified = admin::check_token(lead, group, &request).await?;
-        let (node, site, site_name) = lead.join(group, join).await?;
+        let certified = admin::check_token(leader, group, &request).await?;
+        let (node, site, site_name) = leader.join(group, join).await?;
         let certificate = match certified {
-            true => Some(admin::certify_joined(lead, group, node, site, &request).await?),
+            true => Some(admin::certify_joined(leader, group, node, site, &request).await?),
             false => None,
         };
         Ok(pb::JoinReply { node: node.0, site: site.0, site_name, certificate, level: group.cluster_level().0 })
@@ -329,7 +329,7 @@ fn join<'a>(
 }
 
 fn heartbeat<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     _: Envelope,
     request: pb::HeartbeatRequest,
@@ -367,7 +367,7 @@ fn heartbeat<'a>(
             authority: request.authority,
             max_level,
         };
-        let granted = lead.heartbeat(group, from, beat).await?;
+        let granted = leader.heartbeat(group, from, beat).await?;
         let lease_ms = u32::try_from(granted.lease.as_millis()).unwrap_or(u32::MAX);
         let failed = |error: weft_core::view::ViewError| Refusal::DiskFailed { why: error.to_string() };
         let news = trust::news(&*group.local_view()?).map_err(failed)?;
@@ -378,7 +378,7 @@ fn heartbeat<'a>(
 }
 
 fn create_volume<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::CreateVolumeRequest,
@@ -392,12 +392,12 @@ fn create_volume<'a>(
             SiteCommand::CreateVolume { name, replication, token, tenant }
         } else {
             let from = Origin { volume: VolumeId(request.from_volume), epoch: Epoch(request.from_epoch) };
-            ruled(lead, group, &envelope, from.volume)?;
+            ruled(leader, group, &envelope, from.volume)?;
             SiteCommand::CloneVolume { name, from, token }
         };
-        let volume = lead.create_volume(group, command).await?;
+        let volume = leader.create_volume(group, command).await?;
         let Volume { id, name, tenant, .. } = &volume;
-        lead.note("volume made", &envelope, format!("volume {name} ({id}) of tenant {tenant}"));
+        leader.note("volume made", &envelope, format!("volume {name} ({id}) of tenant {tenant}"));
         Ok(pb::CreateVolumeReply {
             volume: volume.id.0,
             space: volume.space.0,
@@ -408,39 +408,43 @@ fn create_volume<'a>(
 }
 
 fn delete_volume<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::DeleteVolumeRequest,
 ) -> BoxFuture<'a, Result<pb::DeleteVolumeReply, Refusal>> {
     Box::pin(async move {
-        let volume = ruled(lead, group, &envelope, VolumeId(request.volume))?;
-        lead.propose(group, SiteCommand::DeleteVolume { volume: volume.id }).await?;
-        lead.note("volume deleted", &envelope, format!("volume {} ({})", volume.name, volume.id));
+        let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
+        leader.propose(group, SiteCommand::DeleteVolume { volume: volume.id }).await?;
+        leader.note("volume deleted", &envelope, format!("volume {} ({})", volume.name, volume.id));
         Ok(pb::DeleteVolumeReply {})
     })
 }
 
 fn promote_volume<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::PromoteVolumeRequest,
 ) -> BoxFuture<'a, Result<pb::PromoteVolumeReply, Refusal>> {
     Box::pin(async move {
         // The other volume is in the same space, and so has the same tenant.
-        let volume = ruled(lead, group, &envelope, VolumeId(request.volume))?;
+        let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
         let name = request.name;
-        lead.propose(group, SiteCommand::PromoteVolume { volume: volume.id, name: name.clone() }).await?;
-        lead.note("volume promoted", &envelope, format!("volume {} ({}) is now named {name}", volume.name, volume.id));
+        leader.propose(group, SiteCommand::PromoteVolume { volume: volume.id, name: name.clone() }).await?;
+        leader.note(
+            "volume promoted",
+            &envelope,
+            format!("volume {} ({}) is now named {name}", volume.name, volume.id),
+        );
         Ok(pb::PromoteVolumeReply {})
     })
 }
 
 /// Finds a volume that the caller may administer.
-fn ruled(lead: &ClusterLeader, group: &Group, envelope: &Envelope, id: VolumeId) -> Result<Volume, Refusal> {
-    super::refresh(group, &lead.map)?;
-    let map = lead.map.get();
+fn ruled(leader: &ClusterLeader, group: &Group, envelope: &Envelope, id: VolumeId) -> Result<Volume, Refusal> {
+    super::refresh(group, &leader.map)?;
+    let map = leader.map.get();
     let volume = map.volumes.iter().find(|volume| volume.id == id);
     let volume = volume.ok_or_else(|| Refusal::NoVolume { what: id.to_string() })?;
     tenant::may_manage(envelope.cred.tenant, volume)?;
@@ -459,41 +463,41 @@ fn check_volume_name(name: &str) -> Result<(), Refusal> {
 }
 
 fn client_ids<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     _: Envelope,
     request: pb::ClientIdsRequest,
 ) -> BoxFuture<'a, Result<pb::ClientIdsReply, Refusal>> {
     Box::pin(async move {
-        let (site, first, count) = lead.client_ids(group, request.count).await?;
+        let (site, first, count) = leader.client_ids(group, request.count).await?;
         Ok(pb::ClientIdsReply { site: site.0, first, count })
     })
 }
 
 fn drain_node<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::DrainNodeRequest,
 ) -> BoxFuture<'a, Result<pb::DrainNodeReply, Refusal>> {
     Box::pin(async move {
-        let map = lead.drain_node(group, NodeId(request.node), request.on).await?;
+        let map = leader.drain_node(group, NodeId(request.node), request.on).await?;
         let event = if request.on { "node drained" } else { "node takes part again" };
-        lead.note(event, &envelope, format!("node {}", request.node));
+        leader.note(event, &envelope, format!("node {}", request.node));
         Ok(pb::DrainNodeReply { map: newer(&map, 0) })
     })
 }
 
 fn remove_node<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::RemoveNodeRequest,
 ) -> BoxFuture<'a, Result<pb::RemoveNodeReply, Refusal>> {
     Box::pin(async move {
-        let map = lead.remove_node(group, NodeId(request.node), request.force).await?;
+        let map = leader.remove_node(group, NodeId(request.node), request.force).await?;
         let force = if request.force { ", by force" } else { "" };
-        lead.note("node removed", &envelope, format!("node {}{force}", request.node));
+        leader.note("node removed", &envelope, format!("node {}{force}", request.node));
         Ok(pb::RemoveNodeReply { map: newer(&map, 0) })
     })
 }

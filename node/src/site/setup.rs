@@ -104,15 +104,15 @@ async fn prepare(
     if !settings.meta {
         return Err(SetupError::Invalid("the first node of a cluster must hold metadata: set meta = true".into()));
     }
-    let folder = DataDir(&*parts.disk);
-    folder.must_be_fresh().await?;
+    let data_dir = DataDir(&*parts.disk);
+    data_dir.must_be_fresh().await?;
     let identity = Identity {
         site: SiteId(site_id(&*parts.dice)),
         site_name: name.to_string(),
         node: NodeId(1),
         incarnation: Incarnation(new_incarnation(&settings.advertise, parts)),
     };
-    folder.set_bootstrap(Some(Bootstrap { groups, replication })).await?;
+    data_dir.set_bootstrap(Some(Bootstrap { groups, replication })).await?;
     Ok(identity)
 }
 
@@ -142,9 +142,9 @@ fn new_incarnation(addr: &str, parts: &Parts) -> u64 {
     }
 }
 
-fn site_id(dice: &dyn Rng) -> u32 {
+fn site_id(rng: &dyn Rng) -> u32 {
     loop {
-        let id = (dice.roll() & 0xff_ffff) as u32;
+        let id = (rng.roll() & 0xff_ffff) as u32;
         if id != 0 {
             return id;
         }
@@ -175,9 +175,9 @@ pub async fn join_with(
             "other nodes cannot connect to {addr}: set a port in listen or advertise"
         )));
     }
-    let folder = DataDir(&*parts.disk);
-    folder.must_be_fresh().await?;
-    let incarnation = folder.joining(new_incarnation(&addr, parts)).await?;
+    let data_dir = DataDir(&*parts.disk);
+    data_dir.must_be_fresh().await?;
+    let incarnation = data_dir.joining(new_incarnation(&addr, parts)).await?;
     let refused = |refusal| SetupError::Refused { peer: peer.to_string(), refusal };
     let key = new_key().map_err(|error| BootstrapError::Sign(SignError::of(&error)))?;
     let dial: Arc<dyn Dial> = match token {
@@ -247,19 +247,21 @@ pub async fn join_with(
     let question = pb::MapRequest { envelope: Some(envelope), have_version: 0 };
     let channel = match KeyStore::open(parts.disk.clone(), parts.clock.clone()).await {
         Ok(None) => channel,
-        Ok(Some(keeper)) => link::channel(Arc::new(SecureDial::new(parts.dial.clone(), keeper.trust.clone())), peer)
-            .map_err(|error| SetupError::Invalid(format!("address {peer}: {error}")))?,
+        Ok(Some(key_store)) => {
+            link::channel(Arc::new(SecureDial::new(parts.dial.clone(), key_store.trust.clone())), peer)
+                .map_err(|error| SetupError::Invalid(format!("address {peer}: {error}")))?
+        }
         Err(error) => return Err(SetupError::Invalid(error.to_string())),
     };
     match tokio::time::timeout(ATTEMPT_TIMEOUT, client(channel).map(Request::new(question))).await {
         Ok(Ok(reply)) if codec::decode_sitemap(&reply.get_ref().map).is_ok() => {
-            folder.set_last_map(&reply.get_ref().map).await?;
+            data_dir.set_last_map(&reply.get_ref().map).await?;
         }
         Ok(Ok(_)) => tracing::warn!(peer, "malformed cluster map from the peer"),
         Ok(Err(status)) => tracing::warn!(peer, %status, "failed to fetch the cluster map"),
         Err(_) => tracing::warn!(peer, "timed out fetching the cluster map"),
     }
-    folder.set_identity_at(&identity, FeatureLevel(reply.level)).await?;
+    data_dir.set_identity_at(&identity, FeatureLevel(reply.level)).await?;
     Ok(identity)
 }
 

@@ -17,7 +17,7 @@ use crate::meta::Group;
 
 /// Raises the level if every node of the map supports it, chunk-only nodes included. Otherwise names those that do not.
 pub(super) fn upgrade<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::UpgradeRequest,
@@ -28,10 +28,10 @@ pub(super) fn upgrade<'a>(
         if target <= current {
             return Ok(pb::UpgradeReply { level: current.0, blockers: Vec::new() });
         }
-        super::refresh(group, &lead.map)?;
+        super::refresh(group, &leader.map)?;
         let mut reported = Vec::new();
-        for node in &lead.map().nodes {
-            reported.push(match lead.beats.lock().heard(Instant::now(), node.replica()) {
+        for node in &leader.map().nodes {
+            reported.push(match leader.beats.lock().heard(Instant::now(), node.replica()) {
                 Liveness::Alive(beat) => (node.id, Some(beat.max_level)),
                 Liveness::Silent(_) => (node.id, None),
                 // A new leader has not had a heartbeat from every node yet.
@@ -43,7 +43,7 @@ pub(super) fn upgrade<'a>(
             return Ok(pb::UpgradeReply { level: current.0, blockers: blockers.into_iter().map(Into::into).collect() });
         }
         group.propose_within(None, Command::RaiseFeatureLevel(target.0), PROPOSE_TIMEOUT).await?;
-        lead.note("cluster upgraded", &envelope, format!("feature level {current} to {target}"));
+        leader.note("cluster upgraded", &envelope, format!("feature level {current} to {target}"));
         Ok(pb::UpgradeReply { level: target.0, blockers: Vec::new() })
     })
 }

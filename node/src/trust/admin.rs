@@ -54,17 +54,17 @@ impl TrustAdmin {
 }
 
 /// 32 random bytes.
-pub(super) fn random_secret(dice: &dyn Rng) -> Secret {
+pub(super) fn random_secret(rng: &dyn Rng) -> Secret {
     let mut key = Zeroizing::new([0; 32]);
     for part in key.chunks_exact_mut(8) {
-        part.copy_from_slice(&dice.roll().to_be_bytes());
+        part.copy_from_slice(&rng.roll().to_be_bytes());
     }
     Secret::new(&key[..])
 }
 
 /// Handles a request about users, join tokens, keys, CAs or trusted sites.
 pub(crate) fn trust<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     envelope: Envelope,
     request: pb::TrustRequest,
@@ -73,27 +73,37 @@ pub(crate) fn trust<'a>(
         use pb::trust_request::Ask;
         let by = envelope.cred.principal;
         let ask = request.ask.ok_or_else(|| invalid("the request is empty"))?;
-        let desk = &lead.desk;
-        let note = |event, what: String| desk.audit.changed(event, by, what);
+        let trust_admin = &leader.trust_admin;
+        let note = |event, what: String| trust_admin.audit.changed(event, by, what);
         match ask {
             Ask::AddUser(add) => {
-                let reply = add_user(lead, group, add).await?;
-                let whom = reply.users.first().and_then(|user| user.principal.as_ref());
-                note("user added", whom.map(|whom| format!("user {} ({})", whom.name, whom.id)).unwrap_or_default());
+                let reply = add_user(leader, group, add).await?;
+                let principal = reply.users.first().and_then(|user| user.principal.as_ref());
+                note(
+                    "user added",
+                    principal
+                        .map(|principal| format!("user {} ({})", principal.name, principal.id))
+                        .unwrap_or_default(),
+                );
                 Ok(reply)
             }
             Ask::RenewUser(add) => {
                 let name = add.principal.unwrap_or_default().name;
-                let until = until(desk.now(), add.days);
+                let until = until(trust_admin.now(), add.days);
                 check_key(&add.public_key)?;
                 let command = TrustCommand::RenewUser { name, until };
-                let reply = certify_user(lead, group, command, &add.public_key, until).await?;
-                let whom = reply.users.first().and_then(|user| user.principal.as_ref());
-                note("user renewed", whom.map(|whom| format!("user {} ({})", whom.name, whom.id)).unwrap_or_default());
+                let reply = certify_user(leader, group, command, &add.public_key, until).await?;
+                let principal = reply.users.first().and_then(|user| user.principal.as_ref());
+                note(
+                    "user renewed",
+                    principal
+                        .map(|principal| format!("user {} ({})", principal.name, principal.id))
+                        .unwrap_or_default(),
+                );
                 Ok(reply)
             }
             Ask::RevokeUser(name) => {
-                let TrustOutcome::User(user) = change(lead, group, TrustCommand::RevokeUser { name }).await? else {
+                let TrustOutcome::User(user) = change(leader, group, TrustCommand::RevokeUser { name }).await? else {
                     return Err(unexpected());
                 };
                 note("user revoked", format!("user {} ({})", user.principal.name, user.principal.id));
@@ -105,60 +115,60 @@ pub(crate) fn trust<'a>(
                 Ok(pb::TrustReply { users: users.iter().map(user_to_wire).collect(), ..pb::TrustReply::default() })
             }
             Ask::AddTokenS(seconds) => {
-                let token = add_token(lead, group, seconds).await?;
+                let token = add_token(leader, group, seconds).await?;
                 note("join token made", format!("{token:?}"));
                 Ok(pb::TrustReply { token: token.encode().to_string(), ..pb::TrustReply::default() })
             }
             Ask::RotateKeys(_) => {
-                record(group).await?.may_add_key(desk.now())?;
-                change(lead, group, TrustCommand::AddKey { secret: random_secret(&*desk.dice) }).await?;
+                record(group).await?.may_add_key(trust_admin.now())?;
+                change(leader, group, TrustCommand::AddKey { secret: random_secret(&*trust_admin.dice) }).await?;
                 note("key of capabilities made", String::new());
                 Ok(pb::TrustReply::default())
             }
             Ask::ReplaceKeys(_) => {
                 for _ in 0..trust::LIVE_KEYS {
-                    change(lead, group, TrustCommand::AddKey { secret: random_secret(&*desk.dice) }).await?;
+                    change(leader, group, TrustCommand::AddKey { secret: random_secret(&*trust_admin.dice) }).await?;
                 }
                 note("keys of capabilities replaced", String::new());
                 Ok(pb::TrustReply::default())
             }
             Ask::RotateAuthority(_) => {
                 let record = record(group).await?;
-                let site = lead.site();
-                let made = authority::make(site, desk.now(), record.authorities.last()).map_err(unsigned)?;
+                let site = leader.site();
+                let made = authority::make(site, trust_admin.now(), record.authorities.last()).map_err(unsigned)?;
                 note("authority made", format!("authority {}", made.number));
-                change(lead, group, TrustCommand::AddAuthority(made)).await?;
+                change(leader, group, TrustCommand::AddAuthority(made)).await?;
                 Ok(pb::TrustReply::default())
             }
             Ask::ShowSite(_) => {
-                let site = codec::encode_peer(&trust_bundle(lead, group).await?);
+                let site = codec::encode_peer(&trust_bundle(leader, group).await?);
                 Ok(pb::TrustReply { site, ..pb::TrustReply::default() })
             }
             Ask::TrustSite(peer) => {
                 let peer = codec::decode_peer(&peer)
                     .map_err(|error| invalid(&format!("malformed trust bundle of the other site: {error}")))?;
                 // Make sure that this site has a CA with which to authenticate itself to the other.
-                peer_ca(lead, group).await?;
+                peer_ca(leader, group).await?;
                 let what = format!("site {} ({}) at {}", peer.name, peer.site, peer.addrs.join(", "));
-                lead.propose(group, SiteCommand::Peer(PeerCommand::Trust(peer))).await?;
+                leader.propose(group, SiteCommand::Peer(PeerCommand::Trust(peer))).await?;
                 note("site trusted", what);
                 Ok(pb::TrustReply::default())
             }
             Ask::ForgetSite(site) => {
-                lead.propose(group, SiteCommand::Peer(PeerCommand::Forget(SiteId(site)))).await?;
+                leader.propose(group, SiteCommand::Peer(PeerCommand::Forget(SiteId(site)))).await?;
                 note("site trusted no more", format!("site {site}"));
                 Ok(pb::TrustReply::default())
             }
             Ask::DropAuthorities(_) => {
                 let record = record(group).await?;
                 let newest = record.authorities.last().ok_or_else(unexpected)?;
-                if let Some(node) = lead.not_signed_by(Fingerprint::of(&newest.certificate)) {
+                if let Some(node) = leader.not_signed_by(Fingerprint::of(&newest.certificate)) {
                     return Err(invalid(&format!(
                         "node {node} has no certificate from the newest CA yet, and would no longer be trusted: \
                          it renews within seconds, or its log says why it cannot"
                     )));
                 }
-                change(lead, group, TrustCommand::DropAuthorities).await?;
+                change(leader, group, TrustCommand::DropAuthorities).await?;
                 note("former authorities dropped", String::new());
                 Ok(pb::TrustReply::default())
             }
@@ -168,53 +178,53 @@ pub(crate) fn trust<'a>(
 
 /// Issues a renewed node certificate.
 pub(crate) fn renew<'a>(
-    lead: &'a ClusterLeader,
+    leader: &'a ClusterLeader,
     group: &'a Group,
     _: Envelope,
     request: pb::RenewRequest,
 ) -> BoxFuture<'a, Result<pb::RenewReply, Refusal>> {
     Box::pin(async move {
         let replica = ReplicaId { node: NodeId(request.node), incarnation: Incarnation(request.incarnation) };
-        lead.known(replica)?;
-        let record = match peer_ca(lead, group).await? {
-            Some(face) => TrustRecord { authorities: vec![face], ..TrustRecord::default() },
+        leader.known(replica)?;
+        let record = match peer_ca(leader, group).await? {
+            Some(ca) => TrustRecord { authorities: vec![ca], ..TrustRecord::default() },
             None => record(group).await?,
         };
-        let certificate = certify(lead, &record, replica, lead.site(), &request.public_key)?;
+        let certificate = certify(leader, &record, replica, leader.site(), &request.public_key)?;
         Ok(pb::RenewReply { certificate: Some(certificate) })
     })
 }
 
 /// The CA with which a plaintext cluster authenticates itself to other sites, created on first use. `None` for a TLS
 /// cluster, which uses its own CA.
-async fn peer_ca(lead: &ClusterLeader, group: &Group) -> Result<Option<Authority>, Refusal> {
+async fn peer_ca(leader: &ClusterLeader, group: &Group) -> Result<Option<Authority>, Refusal> {
     let view = linear(group).await?;
     if trust::record(&*view).map_err(failed)?.is_some() {
         return Ok(None);
     }
-    if let Some(face) = peers::plaintext_ca(&*view).map_err(failed)? {
-        return Ok(Some(face));
+    if let Some(ca) = peers::plaintext_ca(&*view).map_err(failed)? {
+        return Ok(Some(ca));
     }
-    let made = authority::make(lead.site(), lead.desk.now(), None).map_err(unsigned)?;
-    lead.propose(group, SiteCommand::Peer(PeerCommand::Face(made))).await?;
+    let made = authority::make(leader.site(), leader.trust_admin.now(), None).map_err(unsigned)?;
+    leader.propose(group, SiteCommand::Peer(PeerCommand::Face(made))).await?;
     // Read it back, because a concurrent request may have created one first.
     peers::plaintext_ca(&*linear(group).await?).map_err(failed)
 }
 
 /// This site's trust bundle, which other sites import to trust it.
-async fn trust_bundle(lead: &ClusterLeader, group: &Group) -> Result<PeerSite, Refusal> {
-    let authorities = match peer_ca(lead, group).await? {
-        Some(face) => vec![face.certificate],
+async fn trust_bundle(leader: &ClusterLeader, group: &Group) -> Result<PeerSite, Refusal> {
+    let authorities = match peer_ca(leader, group).await? {
+        Some(ca) => vec![ca.certificate],
         None => record(group).await?.news().authorities,
     };
-    let map = lead.map();
+    let map = leader.map();
     let addrs = map.nodes.iter().filter(|node| node.meta).map(|node| node.addr.clone()).collect();
     Ok(PeerSite { site: map.site, name: map.name.clone(), authorities, addrs, ..PeerSite::default() })
 }
 
 /// Verifies and consumes a joining node's token, if the cluster has a CA. Returns whether it has one.
 pub(crate) async fn check_token(
-    lead: &ClusterLeader,
+    leader: &ClusterLeader,
     group: &Group,
     request: &pb::JoinRequest,
 ) -> Result<bool, Refusal> {
@@ -228,41 +238,41 @@ pub(crate) async fn check_token(
         return Err(Refusal::NotTrusted { why: why.into() });
     }
     let (id, hash) = (request.token, token::hash(&request.token_secret));
-    trust::check_token(&*view, lead.desk.now(), id, &hash, incarnation).map_err(failed)??;
-    change(lead, group, TrustCommand::UseToken { id, hash, incarnation }).await?;
+    trust::check_token(&*view, leader.trust_admin.now(), id, &hash, incarnation).map_err(failed)??;
+    change(leader, group, TrustCommand::UseToken { id, hash, incarnation }).await?;
     Ok(true)
 }
 
 /// Issues the certificate of a node that has joined.
 pub(crate) async fn certify_joined(
-    lead: &ClusterLeader,
+    leader: &ClusterLeader,
     group: &Group,
     node: NodeId,
     site: SiteId,
     request: &pb::JoinRequest,
 ) -> Result<pb::Certificate, Refusal> {
     let replica = ReplicaId { node, incarnation: Incarnation(request.incarnation) };
-    let certificate = certify(lead, &record(group).await?, replica, site, &request.public_key)?;
-    lead.desk.audit.changed("node joined", PrincipalId(0), format!("node {node} at {}", request.addr));
+    let certificate = certify(leader, &record(group).await?, replica, site, &request.public_key)?;
+    leader.trust_admin.audit.changed("node joined", PrincipalId(0), format!("node {node} at {}", request.addr));
     Ok(certificate)
 }
 
 fn certify(
-    lead: &ClusterLeader,
+    leader: &ClusterLeader,
     record: &TrustRecord,
     replica: ReplicaId,
     site: SiteId,
     public_key: &[u8],
 ) -> Result<pb::Certificate, Refusal> {
-    let until = lead.desk.now() + NODE_S;
-    sign(lead, record, &Name::Node(NodeName { site, replica }), public_key, until)
+    let until = leader.trust_admin.now() + NODE_S;
+    sign(leader, record, &Name::Node(NodeName { site, replica }), public_key, until)
 }
 
-async fn add_user(lead: &ClusterLeader, group: &Group, add: pb::AddUser) -> Result<pb::TrustReply, Refusal> {
+async fn add_user(leader: &ClusterLeader, group: &Group, add: pb::AddUser) -> Result<pb::TrustReply, Refusal> {
     let principal = parse_principal(add.principal.unwrap_or_default())?;
-    let until = until(lead.desk.now(), add.days);
+    let until = until(leader.trust_admin.now(), add.days);
     check_key(&add.public_key)?;
-    certify_user(lead, group, TrustCommand::AddUser { principal, until }, &add.public_key, until).await
+    certify_user(leader, group, TrustCommand::AddUser { principal, until }, &add.public_key, until).await
 }
 
 fn until(now: i64, days: u32) -> i64 {
@@ -278,43 +288,44 @@ fn check_key(public_key: &[u8]) -> Result<(), Refusal> {
 }
 
 async fn certify_user(
-    lead: &ClusterLeader,
+    leader: &ClusterLeader,
     group: &Group,
     command: TrustCommand,
     public_key: &[u8],
     until: i64,
 ) -> Result<pb::TrustReply, Refusal> {
-    let TrustOutcome::User(user) = change(lead, group, command).await? else { return Err(unexpected()) };
-    let name = Name::User(UserName { site: lead.site(), principal: user.principal.clone() });
-    let certificate = sign(lead, &record(group).await?, &name, public_key, until)?;
+    let TrustOutcome::User(user) = change(leader, group, command).await? else { return Err(unexpected()) };
+    let name = Name::User(UserName { site: leader.site(), principal: user.principal.clone() });
+    let certificate = sign(leader, &record(group).await?, &name, public_key, until)?;
     Ok(pb::TrustReply { certificate: Some(certificate), users: vec![user_to_wire(&user)], ..pb::TrustReply::default() })
 }
 
-async fn add_token(lead: &ClusterLeader, group: &Group, seconds: u32) -> Result<JoinToken, Refusal> {
+async fn add_token(leader: &ClusterLeader, group: &Group, seconds: u32) -> Result<JoinToken, Refusal> {
     if !(1..=MAX_TOKEN_LIFETIME_S).contains(&seconds) {
         return Err(invalid("the lifetime of a join token must be between 1 second and 30 days"));
     }
     let record = record(group).await?;
     let authority = record.authorities.last().ok_or_else(unexpected)?;
-    let token = JoinToken::roll(&*lead.desk.dice, Fingerprint::of(&authority.certificate));
-    let until = lead.desk.now() + i64::from(seconds);
+    let token = JoinToken::roll(&*leader.trust_admin.dice, Fingerprint::of(&authority.certificate));
+    let until = leader.trust_admin.now() + i64::from(seconds);
     let hash = token::hash(&token.secret[..]);
-    change(lead, group, TrustCommand::AddToken(Token { id: token.id, hash, until, used: None })).await?;
+    change(leader, group, TrustCommand::AddToken(Token { id: token.id, hash, until, used: None })).await?;
     Ok(token)
 }
 
 fn sign(
-    lead: &ClusterLeader,
+    leader: &ClusterLeader,
     record: &TrustRecord,
     name: &Name,
     public_key: &[u8],
     until: i64,
 ) -> Result<pb::Certificate, Refusal> {
     let authority = record.authorities.last().ok_or_else(unexpected)?;
-    let map = lead.map();
+    let map = leader.map();
     let node = map.nodes.iter().find(|node| matches!(name, Name::Node(named) if named.replica == node.replica()));
     let addr = node.map(|node| node.addr.as_str());
-    let own = authority::sign_at(authority, name, public_key, lead.desk.now(), until, addr).map_err(unsigned)?;
+    let own =
+        authority::sign_at(authority, name, public_key, leader.trust_admin.now(), until, addr).map_err(unsigned)?;
     let news = record.news();
     Ok(pb::Certificate {
         own: own.into(),
@@ -335,8 +346,8 @@ async fn record(group: &Group) -> Result<TrustRecord, Refusal> {
     trust::record(&*view).map_err(failed)?.ok_or_else(none)
 }
 
-async fn change(lead: &ClusterLeader, group: &Group, command: TrustCommand) -> Result<TrustOutcome, Refusal> {
-    match lead.propose(group, SiteCommand::Trust(command)).await? {
+async fn change(leader: &ClusterLeader, group: &Group, command: TrustCommand) -> Result<TrustOutcome, Refusal> {
+    match leader.propose(group, SiteCommand::Trust(command)).await? {
         SiteOutcome::Trust(outcome) => Ok(outcome),
         _ => Err(unexpected()),
     }

@@ -111,8 +111,8 @@ impl Audit {
     /// Creates a handle that counts events and queues them for the returned writer.
     pub fn new(clock: Arc<dyn Clock>, disk: Arc<dyn Disk>) -> (Audit, Writer) {
         let ((log, log_lines), (changes, change_lines)) = (mpsc::channel(QUEUE_LINES), mpsc::channel(QUEUE_LINES));
-        let book = |name, lines| AuditFile { name, disk: disk.clone(), lines, full: FILE_BYTES };
-        let writer = Writer { log: book("log", log_lines), changes: book("changes", change_lines) };
+        let audit_file = |name, lines| AuditFile { name, disk: disk.clone(), lines, full: FILE_BYTES };
+        let writer = Writer { log: audit_file("log", log_lines), changes: audit_file("changes", change_lines) };
         (Audit::with(clock, Some(Queues { log, changes })), writer)
     }
 
@@ -384,8 +384,8 @@ mod tests {
         let (audit, writer) = Audit::new(Arc::new(RealClock), Arc::new(disk.clone()));
         audit.denied(&Who::Plain, None, &"é".repeat(16 << 10), &Refusal::NotTrusted { why: "forged".into() });
         writer.run(watch::channel(true).1).await;
-        let told = lines(&disk, "log").await;
-        assert_eq!(told[0]["what"].as_str().map(|what| what.chars().count()), Some(MAX_FIELD_CHARS));
+        let logged = lines(&disk, "log").await;
+        assert_eq!(logged[0]["what"].as_str().map(|what| what.chars().count()), Some(MAX_FIELD_CHARS));
     }
 
     #[tokio::test(start_paused = true)]
@@ -418,9 +418,9 @@ mod tests {
         audit.denied(&Who::Plain, None, "Get", &forged);
         drop(audit);
         written.await.expect("the writer ends when the last handle is dropped");
-        let told = lines(&disk, "log").await;
-        let of = |event: &str| told.iter().filter(|line| line["event"] == event).count() as u64;
-        let left_out: u64 = told.iter().filter_map(|line| line["left_out"].as_u64()).sum();
+        let logged = lines(&disk, "log").await;
+        let of = |event: &str| logged.iter().filter(|line| line["event"] == event).count() as u64;
+        let left_out: u64 = logged.iter().filter_map(|line| line["left_out"].as_u64()).sum();
         // The wall clock may have advanced a few seconds meanwhile.
         assert!((1..=200).contains(&of("forbidden")), "{}", of("forbidden"));
         assert_eq!(of("forbidden") + of("denied") + left_out, 6001, "each denial is logged or counted");

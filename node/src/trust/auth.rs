@@ -40,7 +40,7 @@ const STATUS_RPCS: [&str; 4] =
 pub struct AuthLayer(Arc<Authorizer>);
 
 struct Authorizer {
-    keeper: Option<Arc<KeyStore>>,
+    key_store: Option<Arc<KeyStore>>,
     map: MapCell,
     audit: Audit,
     users: Permits<PrincipalId>,
@@ -49,17 +49,17 @@ struct Authorizer {
 
 impl AuthLayer {
     /// Without a key store the cluster is plaintext, and every call is allowed.
-    pub fn new(keeper: Option<Arc<KeyStore>>, map: MapCell, audit: Audit) -> AuthLayer {
+    pub fn new(key_store: Option<Arc<KeyStore>>, map: MapCell, audit: Audit) -> AuthLayer {
         let users = Permits::new(usize::MAX, MAX_USER_REQUESTS);
         let unauthenticated = Permits::new(MAX_UNAUTHENTICATED_REQUESTS, MAX_UNAUTHENTICATED_REQUESTS);
-        AuthLayer(Arc::new(Authorizer { keeper, map, audit, users, unauthenticated }))
+        AuthLayer(Arc::new(Authorizer { key_store, map, audit, users, unauthenticated }))
     }
 }
 
 impl Authorizer {
     /// Whether the peer may make this call.
     fn authorize(&self, who: &Who, path: &str) -> Result<(), Refusal> {
-        let Some(keeper) = &self.keeper else { return Ok(()) };
+        let Some(key_store) = &self.key_store else { return Ok(()) };
         let needed = need(path);
         let no = |why: String| Err(Refusal::NotTrusted { why });
         let call = path.rsplit('.').next().unwrap_or(path);
@@ -80,17 +80,19 @@ impl Authorizer {
                         }
                     }
                 }
-                Name::User(user) if keeper.trust.is_revoked(user.principal.id) => {
+                Name::User(user) if key_store.trust.is_revoked(user.principal.id) => {
                     no(format!("the credential of user {} was revoked", user.principal.name))
                 }
-                Name::User(_) if !STATUS_RPCS.contains(&path) && keeper.news().version == 0 => Err(NOT_READY),
+                Name::User(_) if !STATUS_RPCS.contains(&path) && key_store.news().version == 0 => Err(NOT_READY),
                 Name::User(user) => match needed {
                     Need::Nothing | Need::User => Ok(()),
                     Need::TenantAdmin if user.principal.is_admin() => Ok(()),
                     Need::Admin if user.principal.is_cluster_admin() => Ok(()),
                     Need::Admin if user.principal.is_admin() => {
-                        let (whom, tenant) = (name.short(), user.principal.tenant);
-                        no(format!("{call} needs a cluster administrator, but {whom} administers only tenant {tenant}"))
+                        let (user_name, tenant) = (name.short(), user.principal.tenant);
+                        no(format!(
+                            "{call} needs a cluster administrator, but {user_name} administers only tenant {tenant}"
+                        ))
                     }
                     Need::TenantAdmin | Need::Admin => {
                         no(format!("{call} needs the role admin, which {} does not have", name.short()))
@@ -263,16 +265,16 @@ mod tests {
         let audit = Audit::silent(Arc::new(RealClock));
         let layer = AuthLayer::new(None, MapCell::default(), audit.clone());
         let busy = tower::service_fn(|_| std::future::pending::<Result<http::Response<Body>, ()>>());
-        let mut gate = layer.layer(busy);
-        let mut under_way: Vec<_> = (0..MAX_USER_REQUESTS).map(|_| gate.call(request(user(1)))).collect();
-        let refused = gate.call(request(user(1))).await.expect("an answer");
+        let mut service = layer.layer(busy);
+        let mut under_way: Vec<_> = (0..MAX_USER_REQUESTS).map(|_| service.call(request(user(1)))).collect();
+        let refused = service.call(request(user(1))).await.expect("an answer");
         assert_eq!(code(&refused), Some(&b"8"[..]), "the caller is told to retry");
         assert_eq!(audit.tally().crowded, 1);
         for other in [user(2), node()] {
-            assert!(gate.call(request(other)).now_or_never().is_none(), "the request is admitted");
+            assert!(service.call(request(other)).now_or_never().is_none(), "the request is admitted");
         }
         under_way.pop();
-        assert!(gate.call(request(user(1))).now_or_never().is_none());
+        assert!(service.call(request(user(1))).now_or_never().is_none());
     }
 
     /// The key store of a node that just started.
@@ -292,18 +294,18 @@ mod tests {
 
     #[tokio::test]
     async fn users_are_deferred_until_the_revocation_list_arrives() {
-        let (keeper, audit) = (fresh().await, Audit::silent(Arc::new(RealClock)));
-        let layer = AuthLayer::new(Some(keeper.clone()), MapCell::default(), audit.clone());
+        let (key_store, audit) = (fresh().await, Audit::silent(Arc::new(RealClock)));
+        let layer = AuthLayer::new(Some(key_store.clone()), MapCell::default(), audit.clone());
         let work = tower::service_fn(|_| ready(Ok::<_, ()>(http::Response::new(Body::empty()))));
-        let mut gate = layer.layer(work);
+        let mut service = layer.layer(work);
         let mut asks = async |name: Name| {
-            let answer = gate.call(request(name)).await.expect("an answer");
+            let answer = service.call(request(name)).await.expect("an answer");
             code(&answer).map(<[u8]>::to_vec)
         };
         assert_eq!(asks(user(1)).await.as_deref(), Some(&b"8"[..]), "the user is told to retry");
         assert_eq!(asks(node()).await, None, "nodes are admitted");
         let news = TrustNews { version: 1, revoked: vec![PrincipalId(2)], ..TrustNews::default() };
-        keeper.apply_update(news).await.expect("heard");
+        key_store.apply_update(news).await.expect("heard");
         assert_eq!(asks(user(1)).await, None);
         assert!(asks(user(2)).await.is_some());
         assert_eq!((audit.tally().crowded, audit.tally().denied), (0, 1));

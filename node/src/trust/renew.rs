@@ -23,9 +23,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Renews the certificate if it is due. `last` is the time of the last failed attempt.
 pub(crate) async fn renew_if_due(service: &SiteService, last: &mut Option<Instant>) {
-    let Some(keeper) = &service.keeper else { return };
-    let now = service.lead.desk.clock.now().secs;
-    if !keeper.is_old(now, NODE_S / 3) || last.is_some_and(|last| last.elapsed() < RETRY_DELAY) {
+    let Some(key_store) = &service.key_store else { return };
+    let now = service.leader.trust_admin.clock.now().secs;
+    if !key_store.is_old(now, NODE_S / 3) || last.is_some_and(|last| last.elapsed() < RETRY_DELAY) {
         return;
     }
     *last = Some(Instant::now());
@@ -40,12 +40,12 @@ pub(crate) async fn renew_if_due(service: &SiteService, last: &mut Option<Instan
 }
 
 /// Obtains the certificate for stock TLS clients whenever one of them needs it. Never returns.
-pub(crate) async fn serve_stock_clients(service: SiteService, keeper: Arc<KeyStore>) {
+pub(crate) async fn serve_stock_clients(service: SiteService, key_store: Arc<KeyStore>) {
     loop {
-        keeper.trust.stock_certificate_wanted().await;
+        key_store.trust.stock_certificate_wanted().await;
         let obtain = async {
             let credential = request(&service, new_p256_key().map_err(|error| failed(&error))?).await?;
-            keeper.trust.set_stock_certificate(&credential.held).map_err(|error| failed(&error))
+            key_store.trust.set_stock_certificate(&credential.held).map_err(|error| failed(&error))
         };
         if let Err(refusal) = obtain.await {
             tracing::warn!(%refusal, "failed to obtain the certificate for stock TLS clients");
@@ -60,16 +60,16 @@ fn failed(error: &dyn std::error::Error) -> Refusal {
 }
 
 async fn renew(service: &SiteService) -> Result<i64, Refusal> {
-    let Some(keeper) = &service.keeper else { return Ok(0) };
+    let Some(key_store) = &service.key_store else { return Ok(0) };
     let credential = request(service, new_key().map_err(|error| failed(&error))?).await?;
     let until = credential.until;
-    keeper.renew(credential).await.map_err(|error| failed(&error))?;
+    key_store.renew(credential).await.map_err(|error| failed(&error))?;
     Ok(until)
 }
 
 /// Has the CA certify a key for this node.
 async fn request(service: &SiteService, key: NewKey) -> Result<Credential, Refusal> {
-    let identity = &service.standing.identity;
+    let identity = &service.node_state.identity;
     let request = pb::RenewRequest {
         envelope: Some(Envelope { deadline_ms: TIMEOUT.as_millis() as u32, ..Envelope::default() }.to_wire()),
         node: identity.node.0,

@@ -26,11 +26,11 @@ pub struct JoinToken {
 
 impl JoinToken {
     /// Generates a random token.
-    pub fn roll(dice: &dyn Rng, authority: Fingerprint) -> JoinToken {
+    pub fn roll(rng: &dyn Rng, authority: Fingerprint) -> JoinToken {
         let mut secret = Zeroizing::new([0; 16]);
-        secret[..8].copy_from_slice(&dice.roll().to_be_bytes());
-        secret[8..].copy_from_slice(&dice.roll().to_be_bytes());
-        JoinToken { id: dice.roll(), secret, authority }
+        secret[..8].copy_from_slice(&rng.roll().to_be_bytes());
+        secret[8..].copy_from_slice(&rng.roll().to_be_bytes());
+        JoinToken { id: rng.roll(), secret, authority }
     }
 
     /// The token's text form, zeroed on drop.

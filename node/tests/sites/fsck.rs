@@ -123,14 +123,18 @@ async fn fsck_finds_and_locates_injected_damage() {
     corrupt(&second, "flipped").await;
     assert_eq!(check(&client, false).await.verdict(), Verdict::Clean);
     let report = check(&client, true).await;
-    let rotten = one(&report);
+    let corrupted = one(&report);
     let node = second.node.identity().node;
-    assert_eq!((rotten.what, rotten.node, rotten.whole_on.len()), (DamageKind::Rotten, node, 2), "{rotten:?}");
-    assert_eq!(rotten.files[0].paths, [b"/dir/flipped"], "{rotten:?}");
+    assert_eq!(
+        (corrupted.what, corrupted.node, corrupted.whole_on.len()),
+        (DamageKind::Rotten, node, 2),
+        "{corrupted:?}"
+    );
+    assert_eq!(corrupted.files[0].paths, [b"/dir/flipped"], "{corrupted:?}");
 
     // A chunk deleted directly from a store is found by comparing listings.
-    let rotten = (rotten.space, rotten.chunk);
-    let another = |key: &ChunkKey| key.space == rotten.0 && key.chunk != rotten.1;
+    let corrupted = (corrupted.space, corrupted.chunk);
+    let another = |key: &ChunkKey| key.space == corrupted.0 && key.chunk != corrupted.1;
     let (gone, _) = held(&third).into_iter().find(|(key, _)| another(key)).expect("another chunk");
     assert!(third.node.chunk().expect("a chunk server").store().delete(gone).await.expect("delete"));
     let report = check(&client, false).await;
@@ -180,8 +184,8 @@ async fn fsck_finds_and_locates_injected_damage() {
     third.node.shutdown().await;
     let options = FsckOptions { volumes: vec!["root".into()], ..FsckOptions::default() };
     let report = client.fsck(&options, &|_| ()).await.expect("run fsck");
-    let told = report.unseen.iter().any(|what| what.contains(&format!("node {third_node}")));
-    assert!(told || report.degraded.iter().any(|pg| pg.lacking.contains(&third_node)), "{report:?}");
+    let reported = report.unseen.iter().any(|what| what.contains(&format!("node {third_node}")));
+    assert!(reported || report.degraded.iter().any(|pg| pg.lacking.contains(&third_node)), "{report:?}");
     assert!(client.close().await.is_err(), "data was written to a deleted file");
     for machine in [first, second] {
         machine.node.shutdown().await;

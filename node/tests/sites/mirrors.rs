@@ -78,14 +78,14 @@ impl Site {
         Site { name, client: client.expect("connect"), machine }
     }
 
-    async fn card(&self) -> PeerSite {
-        let card = self.client.trust_bundle().await.expect("the site's trust bundle");
-        assert_eq!(card.addrs, [self.machine.node.addr()]);
-        PeerSite { name: self.name.into(), ..card }
+    async fn bundle(&self) -> PeerSite {
+        let bundle = self.client.trust_bundle().await.expect("the site's trust bundle");
+        assert_eq!(bundle.addrs, [self.machine.node.addr()]);
+        PeerSite { name: self.name.into(), ..bundle }
     }
 
-    async fn trust(&self, card: &PeerSite) {
-        self.client.trust_site(card).await.expect("trust a site");
+    async fn trust(&self, bundle: &PeerSite) {
+        self.client.trust_site(bundle).await.expect("trust a site");
     }
 
     /// Reads a metric from the HTTP endpoint.
@@ -108,13 +108,13 @@ impl Site {
         self.follow_by(Terms::default(), volume, source, of, keep).await;
     }
 
-    async fn follow_by(&self, terms: Terms, volume: &Volume, source: &Site, of: &str, keep: &str) {
+    async fn follow_by(&self, policy: Terms, volume: &Volume, source: &Site, of: &str, keep: &str) {
         let follow = MirrorOp::Follow {
             token: volume.new_mirror_token(),
             site: source.client.cluster_map().site,
             site_name: source.name.into(),
             volume: of.into(),
-            terms,
+            terms: policy,
             keep: name(keep),
         };
         volume.configure_mirror(follow).await.expect("follow");
@@ -123,8 +123,8 @@ impl Site {
 
 async fn two_sites() -> (Site, Site) {
     let (north, south) = (Site::new("north").await, Site::new("south").await);
-    north.trust(&south.card().await).await;
-    south.trust(&north.card().await).await;
+    north.trust(&south.bundle().await).await;
+    south.trust(&north.bundle().await).await;
     (north, south)
 }
 
@@ -303,7 +303,7 @@ async fn the_old_source_can_mirror_a_promoted_volume() {
     let new = write(&mirror, Ino::ROOT, "new", &[(0, noise(6, MIB))]).await;
     assert!(tree(&source).await.values().all(|seen| seen.ino != new), "inode numbers do not collide");
     until("the divergence to be reported", async || {
-        target(&mirror).await.trouble.is_some_and(|trouble| trouble.why.contains("has also changed"))
+        target(&mirror).await.trouble.is_some_and(|error| error.why.contains("has also changed"))
     })
     .await;
     // Diffing against the snapshot named in the message shows each side's own changes.
@@ -358,8 +358,8 @@ async fn switching_sources_queries_the_new_one_and_releases_the_old_one() {
     let cred = Cred::root();
     let (north, south) = two_sites().await;
     let west = Site::new("west").await;
-    south.trust(&west.card().await).await;
-    west.trust(&south.card().await).await;
+    south.trust(&west.bundle().await).await;
+    west.trust(&south.bundle().await).await;
     // All volumes have the same name, so that a request to the wrong site would also get an answer.
     let (first, middle, last) = (north.volume("data").await, south.volume("data").await, west.volume("data").await);
     write(&first, Ino::ROOT, "file", &[(0, noise(12, 1000))]).await;
@@ -399,19 +399,19 @@ async fn a_transfer_resumes_through_a_node_without_a_replica() {
         group.replicas.len() == 3 && without.len() == 1
     })
     .await;
-    north.trust(&south.card().await).await;
-    let card = north.client.trust_bundle().await.expect("the site's trust bundle");
-    let card = PeerSite { name: "north".into(), addrs: without, ..card };
-    south.trust(&card).await;
+    north.trust(&south.bundle().await).await;
+    let bundle = north.client.trust_bundle().await.expect("the site's trust bundle");
+    let bundle = PeerSite { name: "north".into(), addrs: without, ..bundle };
+    south.trust(&bundle).await;
     south.follow_by(Terms { limit_kbit: 400, ..Terms::default() }, &mirror, &north, "data", "empty").await;
     until("a transfer", async || target(&mirror).await.transfer.is_some()).await;
 
     // This drops all state about the other site, but not the transfer.
-    south.client.untrust_site(card.site).await.expect("stop trusting the site");
+    south.client.untrust_site(bundle.site).await.expect("stop trusting the site");
     tokio::time::sleep(Duration::from_secs(2)).await;
     mirror.configure_mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the policy");
     assert!(target(&mirror).await.transfer.is_some());
-    south.trust(&card).await;
+    south.trust(&bundle).await;
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
 }
@@ -422,26 +422,26 @@ async fn an_untrusted_site_is_told_why() {
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     write(&source, Ino::ROOT, "file", &[(0, noise(8, 1000))]).await;
     // North listens for other sites, but does not trust south.
-    north.trust(&west.card().await).await;
-    south.trust(&north.card().await).await;
+    north.trust(&west.bundle().await).await;
+    south.trust(&north.bundle().await).await;
     south.follow(&mirror, &north, "data", "empty").await;
-    let trouble = async |what: &str| {
-        let why = async || target(&mirror).await.trouble.map_or(String::new(), |trouble| trouble.why);
+    let wait_for_error = async |what: &str| {
+        let why = async || target(&mirror).await.trouble.map_or(String::new(), |error| error.why);
         until(what, async || why().await.contains(what)).await;
     };
-    trouble("the other site says").await;
+    wait_for_error("the other site says").await;
 
     // A certificate from another CA is rejected.
-    let card = south.card().await;
-    north.trust(&PeerSite { authorities: west.card().await.authorities, ..card.clone() }).await;
-    trouble("authority").await;
+    let bundle = south.bundle().await;
+    north.trust(&PeerSite { authorities: west.bundle().await.authorities, ..bundle.clone() }).await;
+    wait_for_error("authority").await;
     assert_eq!(target(&mirror).await.base.id, 0, "nothing was transferred");
 
     // Access is limited to other volumes.
-    north.trust(&PeerSite { only: vec!["other".into()], ..card.clone() }).await;
-    trouble("data of site").await;
+    north.trust(&PeerSite { only: vec!["other".into()], ..bundle.clone() }).await;
+    wait_for_error("data of site").await;
 
-    north.trust(&card).await;
+    north.trust(&bundle).await;
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
 }
@@ -452,10 +452,10 @@ async fn an_unreachable_source_connects_outbound() {
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     write(&source, Ino::ROOT, "file", &[(0, noise(20, MIB))]).await;
     // South trusts north, but has no address for it.
-    south.trust(&PeerSite { addrs: Vec::new(), ..north.card().await }).await;
-    north.trust(&PeerSite { call: true, ..south.card().await }).await;
-    let terms = Terms { waits: true, ..Terms::default() };
-    south.follow_by(terms, &mirror, &north, "data", "empty").await;
+    south.trust(&PeerSite { addrs: Vec::new(), ..north.bundle().await }).await;
+    north.trust(&PeerSite { call: true, ..south.bundle().await }).await;
+    let policy = Terms { waits: true, ..Terms::default() };
+    south.follow_by(policy, &mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
     // Reverse the direction: north is now the destination, and connects as usual.
@@ -514,8 +514,8 @@ async fn a_mirror_of_a_mirror_gets_the_same_snapshots() {
     let cred = Cred::root();
     let (north, south) = two_sites().await;
     let west = Site::new("west").await;
-    south.trust(&west.card().await).await;
-    west.trust(&south.card().await).await;
+    south.trust(&west.bundle().await).await;
+    west.trust(&south.bundle().await).await;
     let (first, middle, last) = (north.volume("data").await, south.volume("relay").await, west.volume("copy").await);
     let file = write(&first, Ino::ROOT, "file", &[(0, noise(30, 3 * MIB))]).await;
     // West starts polling before the relay has any data.
@@ -549,8 +549,8 @@ async fn a_mirror_of_a_mirror_gets_the_same_snapshots() {
 
     // The relay is lost. The last site mirrors the first, starting from their common snapshot.
     middle.configure_mirror(MirrorOp::Pause { on: true }).await.expect("pause");
-    west.trust(&north.card().await).await;
-    north.trust(&west.card().await).await;
+    west.trust(&north.bundle().await).await;
+    north.trust(&west.bundle().await).await;
     last.configure_mirror(MirrorOp::Promote).await.expect("promote");
     write(&first, Ino::ROOT, "new", &[(0, noise(31, MIB))]).await;
     west.follow(&last, &north, "data", "unsent").await;
@@ -597,8 +597,8 @@ async fn a_site_that_was_disconnected_for_months_catches_up() {
     let clock = OffsetClock::default();
     let north = Site::at("north", Arc::new(clock.clone())).await;
     let south = Site::at("south", Arc::new(clock.clone())).await;
-    north.trust(&south.card().await).await;
-    south.trust(&north.card().await).await;
+    north.trust(&south.bundle().await).await;
+    south.trust(&north.bundle().await).await;
     let (source, mirror) = (north.volume("data").await, south.volume("data").await);
     write(&source, Ino::ROOT, "before", &[(0, noise(40, 1000))]).await;
     south.follow(&mirror, &north, "data", "empty").await;
@@ -674,21 +674,21 @@ async fn expect_mirror_error(here: &Site, there: &PeerSite, what: &str) {
         keep: name("empty"),
     };
     mirror.configure_mirror(follow).await.expect("follow");
-    until(what, async || target(&mirror).await.trouble.is_some_and(|trouble| trouble.why.contains(what))).await;
+    until(what, async || target(&mirror).await.trouble.is_some_and(|error| error.why.contains(what))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_incompatible_protocol_version_is_reported() {
     let south = Site::new("south").await;
     let now = RealClock.now().secs;
-    let (endpoint, card) = foreign_site(b"weft-mirror/99", now, now + 3600);
-    let door = tokio::spawn(async move {
+    let (endpoint, bundle) = foreign_site(b"weft-mirror/99", now, now + 3600);
+    let server = tokio::spawn(async move {
         while let Some(incoming) = endpoint.accept().await {
             assert!(incoming.await.is_err(), "no protocol in common");
         }
     });
-    expect_mirror_error(&south, &card, "incompatible protocol version").await;
-    assert!(!door.is_finished());
+    expect_mirror_error(&south, &bundle, "incompatible protocol version").await;
+    assert!(!server.is_finished());
 }
 
 /// Starts handshakes and never completes them. Each goes to a silent socket, and only its first packet is forwarded to
@@ -700,12 +700,12 @@ async fn start_half_open_handshakes(to: SocketAddr, begun: Arc<AtomicUsize>) {
     let config = quinn::ClientConfig::new(Arc::new(crypto));
     let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
     let endpoint = quinn::Endpoint::client(any).expect("a port");
-    let (nobody, silent) = (UdpSocket::bind(any).await.expect("a port"), UdpSocket::bind(any).await.expect("a port"));
-    let (meant_for, mut seen, mut datagram) = (nobody.local_addr().expect("an address"), BTreeSet::new(), [0; 2048]);
+    let (receiver, silent) = (UdpSocket::bind(any).await.expect("a port"), UdpSocket::bind(any).await.expect("a port"));
+    let (meant_for, mut seen, mut datagram) = (receiver.local_addr().expect("an address"), BTreeSet::new(), [0; 2048]);
     loop {
         let _call = endpoint.connect_with(config.clone(), meant_for, "weft.invalid").expect("start connecting");
         let first = loop {
-            let len = nobody.recv(&mut datagram).await.expect("a datagram");
+            let len = receiver.recv(&mut datagram).await.expect("a datagram");
             // The destination connection id follows the header's flags and version.
             if seen.insert(datagram[6..6 + usize::from(datagram[5])].to_vec()) {
                 break &datagram[..len];
@@ -723,8 +723,8 @@ async fn half_open_handshakes_do_not_lock_out_a_site() {
     let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
     write(&source, Ino::ROOT, "file", &[(0, noise(60, 1000))]).await;
     let begun = Arc::new(AtomicUsize::new(0));
-    let door = north.machine.node.addr().parse().expect("an address");
-    let crowd = tokio::spawn(start_half_open_handshakes(door, begun.clone()));
+    let addr = north.machine.node.addr().parse().expect("an address");
+    let crowd = tokio::spawn(start_half_open_handshakes(addr, begun.clone()));
     until("many half-open handshakes", async || begun.load(Ordering::Relaxed) > 4000).await;
     south.follow(&mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
@@ -737,8 +737,8 @@ async fn half_open_handshakes_do_not_lock_out_a_site() {
 async fn an_expired_certificate_is_rejected_and_both_sites_learn_why() {
     let south = Site::new("south").await;
     let now = RealClock.now().secs;
-    let (endpoint, card) = foreign_site(ALPN, now - 7200, now - 3600);
-    let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
+    let (endpoint, bundle) = foreign_site(ALPN, now - 7200, now - 3600);
+    let (reason_tx, mut reason_rx) = tokio::sync::mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Some(incoming) = endpoint.accept().await {
             let over = match incoming.await {
@@ -746,9 +746,10 @@ async fn an_expired_certificate_is_rejected_and_both_sites_learn_why() {
                 Err(error) => error,
             };
             // The test may be over.
-            let _ = tell.send(over.to_string());
+            let _ = reason_tx.send(over.to_string());
         }
     });
-    expect_mirror_error(&south, &card, "expired").await;
-    until("the other site to get the reason", async || told.try_recv().is_ok_and(|why| why.contains("expired"))).await;
+    expect_mirror_error(&south, &bundle, "expired").await;
+    until("the other site to get the reason", async || reason_rx.try_recv().is_ok_and(|why| why.contains("expired")))
+        .await;
 }

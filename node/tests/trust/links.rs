@@ -98,8 +98,8 @@ fn trust(held: &Identity, at: i64) -> Trust {
 /// handshake events.
 async fn handshake(client: &Trust, server: &Trust, whom: ExpectedPeer) -> (Result<Who, String>, Vec<String>) {
     let (send, receive) = mpsc::channel(4);
-    let heard = Arc::new(HandshakeEvents::default());
-    let links = secured(Box::new(Listener(receive)), server.clone(), Limits::default(), heard.clone());
+    let events = Arc::new(HandshakeEvents::default());
+    let links = secured(Box::new(Listener(receive)), server.clone(), Limits::default(), events.clone());
     tokio::pin!(links);
     let dial = SecureDial::new(Arc::new(Wire(send)), client.clone());
     let (dialled, accepted) = tokio::join!(dial.dial_to("memory:1", whom), async {
@@ -117,8 +117,8 @@ async fn handshake(client: &Trust, server: &Trust, whom: ExpectedPeer) -> (Resul
             Ok(far.peer().who.clone())
         }
     };
-    let heard = heard.0.lock().clone();
-    (said, heard)
+    let events = events.0.lock().clone();
+    (said, events)
 }
 
 fn rejection_reason(said: Result<Who, String>) -> VerifyError {
@@ -134,9 +134,9 @@ async fn trusted_peers_are_identified_by_name() {
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     for name in [node(2), user(3)] {
         let client = trust(&held(&ours, &name, NOW, &[&ours]), NOW);
-        let (said, heard) = handshake(&client, &server, ExpectedPeer::Node(NodeId(1))).await;
+        let (said, events) = handshake(&client, &server, ExpectedPeer::Node(NodeId(1))).await;
         assert!(matches!(said, Ok(Who::Known(known)) if *known == name));
-        assert!(heard.is_empty());
+        assert!(events.is_empty());
     }
 }
 
@@ -146,9 +146,9 @@ async fn untrusted_peers_are_unauthenticated_with_a_reason() {
     let theirs = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let meets = async |held: &Identity, at: i64| {
-        let (said, heard) = handshake(&trust(held, at), &server, ExpectedPeer::AnyNode).await;
+        let (said, events) = handshake(&trust(held, at), &server, ExpectedPeer::AnyNode).await;
         let why = rejection_reason(said);
-        assert_eq!(heard, [why.to_string()], "the listener reports it too");
+        assert_eq!(events, [why.to_string()], "the listener reports it too");
         why
     };
     // Each client trusts the server, so that only the server's verdict is tested.
@@ -242,15 +242,15 @@ async fn the_dialler_accepts_only_the_expected_node() {
     let (said, _) =
         handshake(&client, &trust(&held(&ours, &node(3), NOW, &[&ours]), NOW), ExpectedPeer::Node(NodeId(1))).await;
     assert!(said.unwrap_err().contains("expected node 1, but the peer is node 3"));
-    let (said, heard) =
+    let (said, events) =
         handshake(&client, &trust(&held(&theirs, &node(1), NOW, &[&theirs]), NOW), ExpectedPeer::AnyNode).await;
     assert!(said.unwrap_err().contains("not signed by this cluster's CA"));
-    assert_eq!(heard.len(), 1, "the listener reports it: {heard:?}");
+    assert_eq!(events.len(), 1, "the listener reports it: {events:?}");
     // Weft's own listener does not serve with a user's certificate.
     let user = trust(&held(&ours, &user(3), NOW, &[&ours]), NOW);
     let (send, receive) = mpsc::channel(1);
-    let heard = Arc::new(HandshakeEvents::default());
-    let links = secured(Box::new(Listener(receive)), user, Limits::default(), heard);
+    let events = Arc::new(HandshakeEvents::default());
+    let links = secured(Box::new(Listener(receive)), user, Limits::default(), events);
     tokio::pin!(links);
     let dial = SecureDial::new(Arc::new(Wire(send)), client);
     let (dialled, _) = tokio::join!(dial.dial("memory:1"), tokio::time::timeout(Duration::from_secs(1), links.next()));
@@ -264,8 +264,8 @@ async fn a_user_certificate_is_rejected_as_a_server() {
     let impostor = tokio_rustls::TlsAcceptor::from(as_server(&held(&ours, &user(3), NOW, &[&ours])));
     let (send, mut receive) = mpsc::channel(1);
     let client = trust(&held(&ours, &node(2), NOW, &[&ours]), NOW);
-    let heard = Arc::new(HandshakeEvents::default());
-    let dial = SecureDial::new(Arc::new(Wire(send)), client).with_observer(heard.clone());
+    let events = Arc::new(HandshakeEvents::default());
+    let dial = SecureDial::new(Arc::new(Wire(send)), client).with_observer(events.clone());
     for _ in 0..2 {
         let (dialled, accepted) = tokio::join!(dial.dial("memory:1"), async {
             let link = receive.recv().await.unwrap();
@@ -274,7 +274,7 @@ async fn a_user_certificate_is_rejected_as_a_server() {
         let said = dialled.map(drop).unwrap_err().to_string();
         assert!(said.contains("expected a node's certificate, but the peer presented that of user anna"), "{said}");
         assert!(accepted.is_err(), "the handshake fails before a request is sent");
-        assert_eq!(*heard.0.lock(), [format!("memory:1: {said}")], "once");
+        assert_eq!(*events.0.lock(), [format!("memory:1: {said}")], "once");
     }
 }
 
@@ -295,8 +295,8 @@ pub(crate) fn as_server(held: &Identity) -> Arc<rustls::ServerConfig> {
 /// Sends raw parts to a listener. Returns its response bytes and its handshake events.
 async fn sent(server: Trust, parts: &[&[u8]]) -> (Vec<u8>, Vec<String>) {
     let (send, receive) = mpsc::channel(1);
-    let heard = Arc::new(HandshakeEvents::default());
-    let links = secured(Box::new(Listener(receive)), server, Limits::default(), heard.clone());
+    let events = Arc::new(HandshakeEvents::default());
+    let links = secured(Box::new(Listener(receive)), server, Limits::default(), events.clone());
     tokio::pin!(links);
     let mut link = Wire(send).dial("memory:1").await.unwrap();
     let mut said = Vec::new();
@@ -310,8 +310,8 @@ async fn sent(server: Trust, parts: &[&[u8]]) -> (Vec<u8>, Vec<String>) {
         let _ = link.read_to_end(&mut said).await;
     });
     assert!(came.is_err(), "no connection is accepted");
-    let heard = heard.0.lock().clone();
-    (said, heard)
+    let events = events.0.lock().clone();
+    (said, events)
 }
 
 /// A TLS 1.2 ClientHello: random bytes, no session, two cipher suites, no compression, groups and signature algorithms.
@@ -333,9 +333,9 @@ pub(crate) fn older_hello() -> Vec<u8> {
 #[tokio::test(start_paused = true)]
 async fn tls_1_2_is_rejected() {
     let ours = authority::make(SITE, NOW, None).unwrap();
-    let (said, heard) = sent(trust(&held(&ours, &node(1), NOW, &[&ours]), NOW), &[&older_hello()]).await;
+    let (said, events) = sent(trust(&held(&ours, &node(1), NOW, &[&ours]), NOW), &[&older_hello()]).await;
     assert_eq!((said[0], said[6]), (21, 70), "an alert: protocol_version");
-    assert!(heard.len() == 1 && heard[0].contains("TLS configuration is incompatible"), "{heard:?}");
+    assert!(events.len() == 1 && events[0].contains("TLS configuration is incompatible"), "{events:?}");
 }
 
 /// Recorded traffic cannot be replayed.
@@ -358,8 +358,8 @@ async fn a_recorded_connection_cannot_be_replayed() {
     assert!(taken.len() > 500, "{} bytes", taken.len());
     // The ClientHello is accepted, but the records that follow the server's reply are not.
     let (hello, rest) = taken.split_at(5 + usize::from(u16::from_be_bytes([taken[3], taken[4]])));
-    let (_, heard) = sent(server, &[hello, rest]).await;
-    assert!(heard.len() == 1 && heard[0].contains("cannot be decrypted with this connection's keys"), "{heard:?}");
+    let (_, events) = sent(server, &[hello, rest]).await;
+    assert!(events.len() == 1 && events[0].contains("cannot be decrypted with this connection's keys"), "{events:?}");
 }
 
 /// Records the bytes sent over a link.
@@ -394,8 +394,8 @@ async fn a_joining_node_trusts_its_tokens_ca_and_presents_no_certificate() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let joiner = Trust::joining(Fingerprint::of(&ours.certificate), clock(NOW)).unwrap();
-    let (said, heard) = handshake(&joiner, &server, ExpectedPeer::AnyNode).await;
-    assert_eq!((rejection_reason(said), heard.len()), (VerifyError::NoCertificate, 0));
+    let (said, events) = handshake(&joiner, &server, ExpectedPeer::AnyNode).await;
+    assert_eq!((rejection_reason(said), events.len()), (VerifyError::NoCertificate, 0));
     let misled = Trust::joining(Fingerprint([1; 32]), clock(NOW)).unwrap();
     let (said, _) = handshake(&misled, &server, ExpectedPeer::AnyNode).await;
     assert!(said.is_err());
@@ -428,9 +428,9 @@ async fn slow_and_malformed_handshakes_do_not_block_others() {
     let ours = authority::make(SITE, NOW, None).unwrap();
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let (send, receive) = mpsc::channel(4);
-    let heard = Arc::new(HandshakeEvents::default());
+    let events = Arc::new(HandshakeEvents::default());
     let limits = Limits { handshakes: 8, ..Limits::default() };
-    let links = secured(Box::new(Listener(receive)), server, limits, heard.clone());
+    let links = secured(Box::new(Listener(receive)), server, limits, events.clone());
     tokio::pin!(links);
     let wire = Arc::new(Wire(send));
     let mut slow = Vec::new();
@@ -451,7 +451,7 @@ async fn slow_and_malformed_handshakes_do_not_block_others() {
         // All were closed: none outlives the handshake timeout.
         assert!(matches!(link.read(&mut byte).await, Ok(0 | 1) | Err(_)));
     }
-    assert!(heard.0.lock().iter().any(|why| why.contains("does not use TLS")), "{:?}", heard.0.lock());
+    assert!(events.0.lock().iter().any(|why| why.contains("does not use TLS")), "{:?}", events.0.lock());
 }
 
 /// Delays the data sent over a link, like a slow machine or network.
@@ -512,9 +512,9 @@ async fn unauthenticated_connections_are_capped_and_time_out() {
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let joiner = Trust::joining(Fingerprint::of(&ours.certificate), clock(NOW)).unwrap();
     let (send, receive) = mpsc::channel(4);
-    let heard = Arc::new(HandshakeEvents::default());
+    let events = Arc::new(HandshakeEvents::default());
     let limits = Limits { strangers: 2, ..Limits::default() };
-    let links = secured(Box::new(Listener(receive)), server, limits, heard.clone());
+    let links = secured(Box::new(Listener(receive)), server, limits, events.clone());
     tokio::pin!(links);
     let dial = SecureDial::new(Arc::new(Wire(send)), joiner);
     let (mut near, mut far) = (Vec::new(), Vec::new());
@@ -527,7 +527,7 @@ async fn unauthenticated_connections_are_capped_and_time_out() {
     let came = tokio::time::timeout(Duration::from_secs(1), links.next()).await;
     assert!(came.is_err(), "the third is closed");
     drop(third);
-    assert_eq!(*heard.0.lock(), ["crowded"]);
+    assert_eq!(*events.0.lock(), ["crowded"]);
     let mut byte = [0];
     let began = tokio::time::Instant::now();
     assert_eq!(far[0].read(&mut byte).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
@@ -541,8 +541,8 @@ async fn connection_limits_are_separate_for_nodes_and_per_user() {
     let server = trust(&held(&ours, &node(1), NOW, &[&ours]), NOW);
     let (send, receive) = mpsc::channel(4);
     let limits = Limits { nodes: 2, users: 3, one_user: 2, ..Limits::default() };
-    let heard = Arc::new(HandshakeEvents::default());
-    let links = secured(Box::new(Listener(receive)), server, limits, heard.clone());
+    let events = Arc::new(HandshakeEvents::default());
+    let links = secured(Box::new(Listener(receive)), server, limits, events.clone());
     tokio::pin!(links);
     let wire = Arc::new(Wire(send));
     let mut open = Vec::new();
@@ -558,7 +558,7 @@ async fn connection_limits_are_separate_for_nodes_and_per_user() {
     assert!(comes(user(4)).await);
     assert!(!comes(user(5)).await, "the limit for all users is three");
     assert!(comes(node(2)).await && comes(node(3)).await, "nodes have their own limit");
-    assert_eq!(*heard.0.lock(), ["crowded", "crowded"]);
+    assert_eq!(*events.0.lock(), ["crowded", "crowded"]);
 }
 
 #[test]

@@ -123,8 +123,8 @@ async fn a_rejected_peer_is_told_why_and_is_counted_and_audited() {
             other => panic!("{why}: {other:?}"),
         }
         // A peer without a certificate may be a joining node, so only its request is denied, not its connection.
-        let shows_one = *why != "no credential was presented";
-        assert!(counted("refused").await >= before.0 + u64::from(shows_one), "{why}");
+        let has_credential = *why != "no credential was presented";
+        assert!(counted("refused").await >= before.0 + u64::from(has_credential), "{why}");
         assert!(counted("denied").await > before.1, "{why}");
     }
 
@@ -152,10 +152,10 @@ async fn a_listener_that_impersonates_a_node_is_audited() {
     let (machines, [first, second], admin, _) = two().await;
     let (_, anna) = admin.add_user(user("anna", "1000")).await.unwrap();
     second.shutdown().await;
-    let door = TcpListener::bind(&machines[1].settings.listen).await.expect("its port is free");
+    let listener = TcpListener::bind(&machines[1].settings.listen).await.expect("its port is free");
     let impostor = TlsAcceptor::from(as_server(&anna.held));
     let answers = tokio::spawn(async move {
-        while let Ok((stream, _)) = door.accept().await {
+        while let Ok((stream, _)) = listener.accept().await {
             // The dialler aborts the handshake.
             let _ = impostor.accept(stream).await;
         }

@@ -126,19 +126,19 @@ async fn logs_and_audit_files_contain_no_secrets() {
     assert!(volume.mkdir(&as_uid(1000), locked, name("no"), 0o700).await.is_err());
     theirs.close().await.unwrap();
 
-    let mut told = vec![("the log", String::from_utf8_lossy(&log.0.lock()).into_owned())];
+    let mut outputs = vec![("the log", String::from_utf8_lossy(&log.0.lock()).into_owned())];
     for machine in &machines {
-        told.push(("the audit log", machine.audit().await));
-        told.push(("the audit log of changes", read(&*machine.parts.disk, "audit/changes").await));
+        outputs.push(("the audit log", machine.audit().await));
+        outputs.push(("the audit log of changes", read(&*machine.parts.disk, "audit/changes").await));
     }
     assert!(
-        told[0].1.contains("renewed this node's certificate") && told[0].1.contains("DEBUG"),
+        outputs[0].1.contains("renewed this node's certificate") && outputs[0].1.contains("DEBUG"),
         "the log was captured"
     );
     assert_eq!(secrets.len(), 14);
     for (what, secret) in &secrets {
         for shape in shapes(secret) {
-            let found = told.iter().find(|(_, text)| text.contains(&shape));
+            let found = outputs.iter().find(|(_, text)| text.contains(&shape));
             assert!(found.is_none(), "{what} is in {}", found.unwrap().0);
         }
     }

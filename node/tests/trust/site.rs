@@ -329,8 +329,8 @@ async fn a_replaced_credential_file_is_reloaded_only_for_the_same_user() {
     let (_machines, nodes, admin, _) = two().await;
     let (_, anna) = admin.add_user(user("anna", "1000")).await.unwrap();
     let (_, bert) = admin.add_user(user("bert", "0")).await.unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("credential");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("credential");
     anna.store(&file).unwrap();
     let parts = ClientEnv::with_credential_file(&anna, &file).unwrap();
     let client = Client::connect(ConnectOptions::new([nodes[0].addr()]), parts.clone()).await.unwrap();

@@ -107,17 +107,17 @@ pub trait ChunkIndex: Send + Sync + 'static {
 /// Opens chunk indexes.
 #[async_trait::async_trait]
 pub trait ChunkIndexes: Send + Sync + 'static {
-    /// Opens or creates the index in `folder`, relative to the node's data directory.
+    /// Opens or creates the index in `dir`, relative to the node's data directory.
     ///
     /// # Errors
     /// The index is corrupt and must be wiped.
-    async fn open(&self, folder: &Path) -> Result<Arc<dyn ChunkIndex>, IndexError>;
+    async fn open(&self, dir: &Path) -> Result<Arc<dyn ChunkIndex>, IndexError>;
 
     /// Deletes the index, which must not be open.
     ///
     /// # Errors
     /// The disk failed.
-    async fn wipe(&self, folder: &Path) -> Result<(), IndexError>;
+    async fn wipe(&self, dir: &Path) -> Result<(), IndexError>;
 }
 
 /// Former name of [`ChunkLocation`].

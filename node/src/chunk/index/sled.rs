@@ -28,16 +28,16 @@ impl SledIndexes {
 
 #[async_trait::async_trait]
 impl ChunkIndexes for SledIndexes {
-    async fn open(&self, folder: &Path) -> Result<Arc<dyn ChunkIndex>, IndexError> {
-        let path = self.root.join(folder);
+    async fn open(&self, dir: &Path) -> Result<Arc<dyn ChunkIndex>, IndexError> {
+        let path = self.root.join(dir);
         let db = guarded(|| {
             ::sled::Config::new().path(&path).cache_capacity(self.cache_bytes).flush_every_ms(Some(500)).open()
         })?;
         Ok(Arc::new(SledIndex { db }))
     }
 
-    async fn wipe(&self, folder: &Path) -> Result<(), IndexError> {
-        match std::fs::remove_dir_all(self.root.join(folder)) {
+    async fn wipe(&self, dir: &Path) -> Result<(), IndexError> {
+        match std::fs::remove_dir_all(self.root.join(dir)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(IndexError(error.to_string())),
             _ => Ok(()),
         }

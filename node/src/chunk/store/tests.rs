@@ -29,8 +29,8 @@ fn settings() -> StoreSettings {
 
 async fn open(disk: &Arc<dyn Disk>, indexes: &dyn ChunkIndexes) -> Result<Store, OpenError> {
     static LIVES: AtomicU64 = AtomicU64::new(1);
-    let dice = Arc::new(TestRng(AtomicU64::new(LIVES.fetch_add(1 << 20, Ordering::Relaxed))));
-    Store::open(disk.clone(), indexes, dice, settings()).await
+    let rng = Arc::new(TestRng(AtomicU64::new(LIVES.fetch_add(1 << 20, Ordering::Relaxed))));
+    Store::open(disk.clone(), indexes, rng, settings()).await
 }
 
 fn mem() -> (MemDisk, Arc<dyn Disk>) {
@@ -313,7 +313,7 @@ async fn a_corrupt_acknowledged_chunk_is_not_mistaken_for_a_torn_write() {
 async fn dead_segments_are_reused_without_resurrecting_records() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
-    let mut most = 0;
+    let mut max_segments = 0;
     for round in 0..30u64 {
         for n in 0..12 {
             store.put(chunk(round * 100 + n, 9000)).await.unwrap();
@@ -324,9 +324,9 @@ async fn dead_segments_are_reused_without_resurrecting_records() {
         }
         store.put(chunk(1_000_000, 9000)).await.unwrap();
         tokio::task::yield_now().await;
-        most = most.max(segment_paths(&mem).await.len());
+        max_segments = max_segments.max(segment_paths(&mem).await.len());
     }
-    assert!(most < 12, "{most} segments, although the data fits in one");
+    assert!(max_segments < 12, "{max_segments} segments, although the data fits in one");
     assert_eq!(store.facts().chunks, 1);
     drop(store);
     let store = open(&disk, &MemoryIndexes).await.unwrap();
@@ -353,11 +353,11 @@ impl Disk for SmallDisk {
         }
         self.disk.open(path, mode).await
     }
-    async fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
-        self.disk.list(folder).await
+    async fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.disk.list(dir).await
     }
-    async fn make_folder(&self, folder: &Path) -> io::Result<()> {
-        self.disk.make_folder(folder).await
+    async fn make_folder(&self, dir: &Path) -> io::Result<()> {
+        self.disk.make_folder(dir).await
     }
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.disk.rename(from, to).await
@@ -442,9 +442,9 @@ async fn a_full_disk_accepts_deletions_and_then_chunks_again() {
     // Three segments for chunks, plus the reserve.
     let small = Arc::new(SmallDisk { disk: MemDisk::new(), free: AtomicU64::new(4 * SEGMENT) });
     let disk: Arc<dyn Disk> = small.clone();
-    let dice = Arc::new(TestRng(AtomicU64::new(3)));
+    let rng = Arc::new(TestRng(AtomicU64::new(3)));
     let reserving = StoreSettings { reserve_bytes: SEGMENT, ..settings() };
-    let store = Store::open(disk, &MemoryIndexes, dice, reserving).await.unwrap();
+    let store = Store::open(disk, &MemoryIndexes, rng, reserving).await.unwrap();
     let mut stored = 0;
     // Fill until not even the smallest chunk fits.
     for len in [9000, 1] {

@@ -102,7 +102,7 @@ impl Maintainer {
             return self.make_spare(&log).await;
         }
         if let Some(name) = surplus {
-            if let Err(error) = log.disk.remove(&name.path(&log.folder)).await {
+            if let Err(error) = log.disk.remove(&name.path(&log.dir)).await {
                 tracing::warn!(%error, "failed to delete a free log segment");
             }
             return Progress::Again;

@@ -155,8 +155,8 @@ pub struct SegmentLog {
 
 struct Shared {
     disk: Arc<dyn Disk>,
-    folder: PathBuf,
-    dice: Arc<dyn Rng>,
+    dir: PathBuf,
+    rng: Arc<dyn Rng>,
     settings: LogSettings,
     state: Mutex<SharedState>,
     /// Wakes the maintenance task.
@@ -168,16 +168,16 @@ struct Shared {
 }
 
 impl SegmentLog {
-    /// Opens or creates the log in `folder` with the default settings, and spawns its maintenance task.
+    /// Opens or creates the log in `dir` with the default settings, and spawns its maintenance task.
     ///
     /// # Errors
     /// [`LogError::Damaged`] if durable data is lost, otherwise an I/O error.
     pub async fn open(
         disk: Arc<dyn Disk>,
-        folder: &Path,
-        dice: Arc<dyn Rng>,
+        dir: &Path,
+        rng: Arc<dyn Rng>,
     ) -> Result<(Arc<SegmentLog>, BTreeMap<GroupId, LogState>), LogError> {
-        SegmentLog::open_with(disk, folder, dice, LogSettings::default()).await
+        SegmentLog::open_with(disk, dir, rng, LogSettings::default()).await
     }
 
     /// [`SegmentLog::open`] with explicit settings. The segment size may change between runs.
@@ -189,8 +189,8 @@ impl SegmentLog {
     /// If the segment size is below 8 KiB or above 1 GiB.
     pub async fn open_with(
         disk: Arc<dyn Disk>,
-        folder: &Path,
-        dice: Arc<dyn Rng>,
+        dir: &Path,
+        rng: Arc<dyn Rng>,
         settings: LogSettings,
     ) -> Result<(Arc<SegmentLog>, BTreeMap<GroupId, LogState>), LogError> {
         let len = settings.segment_bytes;
@@ -198,8 +198,8 @@ impl SegmentLog {
             (8 << 10..=1 << 30).contains(&len),
             "the log segment size must be between 8 KiB and 1 GiB, not {len} bytes"
         );
-        disk.make_folder(folder).await.map_err(disk_error("create the directory"))?;
-        let found = recover::recover(&*disk, folder).await?;
+        disk.make_folder(dir).await.map_err(disk_error("create the directory"))?;
+        let found = recover::recover(&*disk, dir).await?;
         let mut state = SharedState::new(len, settings.cache_bytes, found.next, found.end);
         state.free = found.free;
         for (segment, end) in found.live {
@@ -215,8 +215,8 @@ impl SegmentLog {
         let (tending, maintenance_done) = watch::channel(());
         let shared = Shared {
             disk,
-            folder: folder.to_path_buf(),
-            dice,
+            dir: dir.to_path_buf(),
+            rng,
             settings,
             state: Mutex::new(state),
             work: Arc::new(Notify::new()),
@@ -332,10 +332,10 @@ impl Shared {
             // 2^32 segments of 64 MiB outlast every disk.
             state.next_segment = number.checked_add(1).expect("segment numbers do not run out");
             // Odd, so that no stamp is zero.
-            let salt = if broken::is(Variant::SegmentUnsalted) { 1 } else { self.dice.roll() | 1 };
+            let salt = if broken::is(Variant::SegmentUnsalted) { 1 } else { self.rng.roll() | 1 };
             (state.free.pop(), Header { segment: number, salt })
         };
-        let made = segment::prepare(&*self.disk, &self.folder, free, header, self.settings.segment_bytes).await;
+        let made = segment::prepare(&*self.disk, &self.dir, free, header, self.settings.segment_bytes).await;
         if let (Err(_), Some(free)) = (&made, free) {
             self.state.lock().free.push(free);
         }

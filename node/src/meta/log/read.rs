@@ -48,7 +48,7 @@ impl Shared {
                     let stored = &stored[bad];
                     if tries == MAX_ATTEMPTS || self.still_at(group, stored.index, stored.at) {
                         let damaged = LogError::Damaged {
-                            segment: Name::Segment(stored.at.segment()).path(&self.folder).display().to_string(),
+                            segment: Name::Segment(stored.at.segment()).path(&self.dir).display().to_string(),
                             offset: u64::from(stored.at.offset()),
                             what: format!("entry {} of group {group} does not decode", stored.index),
                         };

@@ -41,21 +41,21 @@ pub(super) struct RecoveredGroup {
     pub(super) entries: BTreeMap<u64, (Position, u32)>,
 }
 
-fn damaged(folder: &Path, at: Position, what: &str) -> LogError {
+fn damaged(dir: &Path, at: Position, what: &str) -> LogError {
     LogError::Damaged {
-        segment: Name::Segment(at.segment()).path(folder).display().to_string(),
+        segment: Name::Segment(at.segment()).path(dir).display().to_string(),
         offset: u64::from(at.offset()),
         what: what.to_string(),
     }
 }
 
-/// Recovers the log in `folder`. Renames files that turn out to be free, and rewrites records not known to be durable.
-pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Recovered, LogError> {
+/// Recovers the log in `dir`. Renames files that turn out to be free, and rewrites records not known to be durable.
+pub(super) async fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, LogError> {
     let mut free = Vec::new();
     let mut scans = BTreeMap::new();
     let mut headless = Vec::new();
     let mut next = 1;
-    for name in disk.list(folder).await.map_err(disk_error("list the segments"))? {
+    for name in disk.list(dir).await.map_err(disk_error("list the segments"))? {
         let Some(name) = Name::parse(&name) else {
             tracing::warn!(file = name, "ignoring an unknown file in the Raft log directory");
             continue;
@@ -66,7 +66,7 @@ pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Recovered,
             continue;
         };
         let doing = || disk_error(format!("read segment {number:08x}"));
-        let file = disk.open(&name.path(folder), OpenMode::Write).await.map_err(doing())?;
+        let file = disk.open(&name.path(dir), OpenMode::Write).await.map_err(doing())?;
         match Segment::read_header(&*file).await.map_err(doing())? {
             Some(header) if header.segment == number && file.len() <= MAX_SEGMENT => {
                 let segment = Segment { number, salt: header.salt, file };
@@ -81,9 +81,9 @@ pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Recovered,
     let mark = scans.values().map(|scan| scan.mark).max().unwrap_or_default();
     rewrite_tail(&mut scans, mark).await?;
     let chain = chain(&scans, mark);
-    let (taken, end, tail) = valid_prefix(folder, &scans, &chain, mark)?;
+    let (taken, end, tail) = valid_prefix(dir, &scans, &chain, mark)?;
     if let Some(number) = headless.iter().find(|number| **number >= tail) {
-        return Err(damaged(folder, Position::new(*number, 0), "the segment has no header"));
+        return Err(damaged(dir, Position::new(*number, 0), "the segment has no header"));
     }
 
     let mut live = Vec::new();
@@ -99,7 +99,7 @@ pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Recovered,
         // Close the file before renaming it.
         drop(scan);
         if number >= tail {
-            let (from, to) = (Name::Segment(number).path(folder), Name::Free(number).path(folder));
+            let (from, to) = (Name::Segment(number).path(dir), Name::Free(number).path(dir));
             disk.rename(&from, &to).await.map_err(disk_error("free a segment"))?;
             free.push(Name::Free(number));
         } else {
@@ -109,10 +109,10 @@ pub(super) async fn recover(disk: &dyn Disk, folder: &Path) -> Result<Recovered,
     free.extend(headless.into_iter().map(Name::Segment));
     let mut groups = BTreeMap::new();
     for (segment, end) in &live {
-        replay(folder, segment, *end, &mut groups).await?;
+        replay(dir, segment, *end, &mut groups).await?;
     }
     for (group, found) in &groups {
-        check_gaps(folder, *group, found)?;
+        check_gaps(dir, *group, found)?;
     }
     Ok(Recovered { live, free, end, next, groups })
 }
@@ -170,7 +170,7 @@ fn chain(scans: &BTreeMap<u32, Scan>, mark: Position) -> Vec<u32> {
 
 /// Finds the valid prefix of the chain. Returns its segments, the end of the log, and the oldest live segment.
 fn valid_prefix(
-    folder: &Path,
+    dir: &Path,
     scans: &BTreeMap<u32, Scan>,
     chain: &[u32],
     mark: Position,
@@ -200,25 +200,25 @@ fn valid_prefix(
             Some(origin) => origin,
             None => end.unwrap_or(Position(u64::MAX)),
         };
-        let told = scan.tails.iter().filter(|(at, _)| *at < limit).map(|(_, tail)| *tail);
-        tail = told.fold(tail, u32::max);
+        let recorded_tails = scan.tails.iter().filter(|(at, _)| *at < limit).map(|(_, tail)| *tail);
+        tail = recorded_tails.fold(tail, u32::max);
     }
     if let Some(hole) = holes.iter().find(|hole| hole.segment() >= tail) {
-        return Err(damaged(folder, *hole, "a durable record does not decode"));
+        return Err(damaged(dir, *hole, "a durable record does not decode"));
     }
     let Some(end) = end else {
-        return Err(damaged(folder, Position::new(mark.segment(), 0), "a durable segment has no start record"));
+        return Err(damaged(dir, Position::new(mark.segment(), 0), "a durable segment has no start record"));
     };
     let taken: Vec<u32> = chain[..taken].iter().map(|scan| scan.segment.number).collect();
     if !taken.contains(&tail) {
-        return Err(damaged(folder, Position::new(tail, 0), "the segment is missing"));
+        return Err(damaged(dir, Position::new(tail, 0), "the segment is missing"));
     }
     Ok((taken, end, tail))
 }
 
 /// Replays one segment's records into the group states.
 async fn replay(
-    folder: &Path,
+    dir: &Path,
     segment: &Segment,
     end: Position,
     groups: &mut BTreeMap<u32, RecoveredGroup>,
@@ -228,7 +228,7 @@ async fn replay(
     while at < end {
         let doing = || disk_error(format!("read segment {:08x}", segment.number));
         let Some((head, payload)) = segment.record_at(&mut window, at.offset()).await.map_err(doing())? else {
-            return Err(damaged(folder, at, "a record that decoded earlier no longer does"));
+            return Err(damaged(dir, at, "a record that decoded earlier no longer does"));
         };
         let bytes = size(payload.len()).unwrap_or(HEAD_BYTES);
         replay_record(&head, payload, at, groups);
@@ -270,12 +270,12 @@ fn replay_record(head: &Head, payload: Bytes, at: Position, groups: &mut BTreeMa
 }
 
 /// Checks that a group's entries are consecutive and follow its purge marker.
-fn check_gaps(folder: &Path, group: u32, found: &RecoveredGroup) -> Result<(), LogError> {
+fn check_gaps(dir: &Path, group: u32, found: &RecoveredGroup) -> Result<(), LogError> {
     let mut before = found.purge.as_ref().map(|(index, ..)| *index);
     for (index, (at, _)) in &found.entries {
         if before.is_some_and(|before| before.checked_add(1) != Some(*index)) {
             let what = format!("group {group} is missing entries before {index}");
-            return Err(damaged(folder, *at, &what));
+            return Err(damaged(dir, *at, &what));
         }
         before = Some(*index);
     }

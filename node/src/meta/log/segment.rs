@@ -47,8 +47,8 @@ impl Name {
         }
     }
 
-    pub(super) fn path(self, folder: &Path) -> PathBuf {
-        folder.join(match self {
+    pub(super) fn path(self, dir: &Path) -> PathBuf {
+        dir.join(match self {
             Name::Segment(number) => format!("segment-{number:08x}"),
             Name::Free(number) => format!("free-{number:08x}"),
         })
@@ -59,17 +59,17 @@ impl Name {
 /// rename, so a file with a segment's name always has a header.
 pub(super) async fn prepare(
     disk: &dyn Disk,
-    folder: &Path,
+    dir: &Path,
     free: Option<Name>,
     header: Header,
     len: u32,
 ) -> io::Result<Segment> {
     // A new file is named as free until it has its header, so a crash leaves it to be recycled.
-    let from = free.unwrap_or(Name::Free(header.segment)).path(folder);
+    let from = free.unwrap_or(Name::Free(header.segment)).path(dir);
     let file = disk.open(&from, OpenMode::Create { len: u64::from(len) }).await?;
     write_durable(&*file, 0, vec![header.encode()]).await?;
     drop(file);
-    let path = Name::Segment(header.segment).path(folder);
+    let path = Name::Segment(header.segment).path(dir);
     disk.rename(&from, &path).await?;
     let file = disk.open(&path, OpenMode::Append).await?;
     Ok(Segment { number: header.segment, salt: header.salt, file })

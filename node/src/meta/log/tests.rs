@@ -31,8 +31,8 @@ fn small() -> LogSettings {
 
 type Opened = (Arc<SegmentLog>, BTreeMap<GroupId, LogState>);
 
-async fn open(disk: &MemDisk, dice: &Arc<Counting>) -> Result<Opened, LogError> {
-    SegmentLog::open_with(Arc::new(disk.clone()), Path::new("log"), dice.clone(), small()).await
+async fn open(disk: &MemDisk, rng: &Arc<Counting>) -> Result<Opened, LogError> {
+    SegmentLog::open_with(Arc::new(disk.clone()), Path::new("log"), rng.clone(), small()).await
 }
 
 fn done() -> (WriteDone, oneshot::Receiver<io::Result<()>>) {
@@ -79,8 +79,8 @@ async fn newest(disk: &MemDisk) -> PathBuf {
 
 #[tokio::test(start_paused = true)]
 async fn appended_entries_survive_a_restart() {
-    let (disk, dice) = (MemDisk::new(), Arc::default());
-    let (log, groups) = open(&disk, &dice).await.unwrap();
+    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let (log, groups) = open(&disk, &rng).await.unwrap();
     assert!(groups.is_empty());
     let (one, two) = (log.group(GroupId(1)), log.group(GroupId(2)));
     append(&one, 0..10, 100).await;
@@ -99,7 +99,7 @@ async fn appended_entries_survive_a_restart() {
     assert_eq!(one.state(), expected);
     drop((log, one, two));
     disk.crash(1);
-    let (log, groups) = open(&disk, &dice).await.unwrap();
+    let (log, groups) = open(&disk, &rng).await.unwrap();
     assert_eq!(groups[&GroupId(1)], expected);
     assert_eq!(indexes(&log.group(GroupId(1))).await, [4, 5, 6, 7, 8]);
     assert_eq!(log.group(GroupId(1)).read(6..7, 1).await.unwrap(), [(6, payload(6, 100))]);
@@ -117,8 +117,8 @@ async fn appended_entries_survive_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn segments_are_recycled_and_an_idle_groups_records_are_relocated() {
-    let (disk, dice) = (MemDisk::new(), Arc::default());
-    let (log, _) = open(&disk, &dice).await.unwrap();
+    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let (log, _) = open(&disk, &rng).await.unwrap();
     let (busy, quiet) = (log.group(GroupId(1)), log.group(GroupId(9)));
     append(&quiet, 0..5, 50).await;
     purge(&quiet, 1).await;
@@ -135,7 +135,7 @@ async fn segments_are_recycled_and_an_idle_groups_records_are_relocated() {
     assert_eq!(indexes(&quiet).await, [2, 3, 4]);
     drop((log, busy, quiet));
     disk.crash(7);
-    let (log, groups) = open(&disk, &dice).await.unwrap();
+    let (log, groups) = open(&disk, &rng).await.unwrap();
     assert_eq!(groups[&GroupId(9)].vote, Some(Bytes::from("kept")));
     assert_eq!(groups[&GroupId(9)].purge, Some((1, Bytes::from("purged 1"))));
     let entries = log.group(GroupId(9)).read(0..10, usize::MAX).await.unwrap();
@@ -145,9 +145,9 @@ async fn segments_are_recycled_and_an_idle_groups_records_are_relocated() {
 
 #[tokio::test(start_paused = true)]
 async fn a_torn_tail_is_truncated_identically_on_every_recovery() {
-    let (disk, dice) = (MemDisk::new(), Arc::default());
+    let (disk, rng) = (MemDisk::new(), Arc::default());
     for seed in 0..40 {
-        let (log, _) = open(&disk, &dice).await.unwrap();
+        let (log, _) = open(&disk, &rng).await.unwrap();
         let group = log.group(GroupId(1));
         let next = group.state().last.map_or(0, |last| last + 1);
         append(&group, next..next + 2, 300).await;
@@ -158,13 +158,13 @@ async fn a_torn_tail_is_truncated_identically_on_every_recovery() {
         }
         drop((log, group));
         disk.crash(seed);
-        let (log, _) = open(&disk, &dice).await.unwrap();
+        let (log, _) = open(&disk, &rng).await.unwrap();
         let found = indexes(&log.group(GroupId(1))).await;
         let last = *found.last().unwrap();
         assert!((next + 1..next + 6).contains(&last), "acknowledged {}, found {found:?}", next + 1);
         drop(log);
         disk.crash(seed);
-        let (log, _) = open(&disk, &dice).await.unwrap();
+        let (log, _) = open(&disk, &rng).await.unwrap();
         assert_eq!(indexes(&log.group(GroupId(1))).await, found, "seed {seed}");
         purge(&log.group(GroupId(1)), last.saturating_sub(2)).await;
     }
@@ -172,8 +172,8 @@ async fn a_torn_tail_is_truncated_identically_on_every_recovery() {
 
 #[tokio::test(start_paused = true)]
 async fn corruption_before_the_durability_mark_is_reported_with_its_position() {
-    let (disk, dice) = (MemDisk::new(), Arc::default());
-    let (log, _) = open(&disk, &dice).await.unwrap();
+    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let (log, _) = open(&disk, &rng).await.unwrap();
     let group = log.group(GroupId(1));
     append(&group, 0..3, 100).await;
     append(&group, 3..4, 100).await;
@@ -183,7 +183,7 @@ async fn corruption_before_the_durability_mark_is_reported_with_its_position() {
     // After the segment header, the start record takes 48 bytes and each entry 144.
     for offset in [4096, 4096 + 48, 4096 + 48 + 3 * 144 - 50] {
         disk.corrupt(&path, offset, 0x10);
-        let Err(LogError::Damaged { segment, offset: found, .. }) = open(&disk, &dice).await else {
+        let Err(LogError::Damaged { segment, offset: found, .. }) = open(&disk, &rng).await else {
             panic!("corruption at {offset} was not detected")
         };
         assert_eq!(segment, path.display().to_string());
@@ -191,16 +191,16 @@ async fn corruption_before_the_durability_mark_is_reported_with_its_position() {
         disk.corrupt(&path, offset, 0x10);
     }
     disk.corrupt(&path, 20, 1);
-    assert!(matches!(open(&disk, &dice).await, Err(LogError::Damaged { .. })), "a lost header");
+    assert!(matches!(open(&disk, &rng).await, Err(LogError::Damaged { .. })), "a lost header");
     disk.corrupt(&path, 20, 1);
-    let (log, _) = open(&disk, &dice).await.unwrap();
+    let (log, _) = open(&disk, &rng).await.unwrap();
     assert_eq!(indexes(&log.group(GroupId(1))).await, [0, 1, 2, 3]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_log_marks_its_last_records_durable() {
-    let (disk, dice) = (MemDisk::new(), Arc::default());
-    let (log, _) = open(&disk, &dice).await.unwrap();
+    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let (log, _) = open(&disk, &rng).await.unwrap();
     append(&log.group(GroupId(1)), 0..1, 100).await;
     let path = newest(&disk).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -210,25 +210,25 @@ async fn an_idle_log_marks_its_last_records_durable() {
     drop(log);
     disk.crash(1);
     disk.corrupt(&path, 4096 + 48 + 60, 1);
-    assert!(matches!(open(&disk, &dice).await, Err(LogError::Damaged { .. })));
+    assert!(matches!(open(&disk, &rng).await, Err(LogError::Damaged { .. })));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_missing_segment_is_corruption() {
-    let (disk, dice) = (MemDisk::new(), Arc::default());
-    let (log, _) = open(&disk, &dice).await.unwrap();
+    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let (log, _) = open(&disk, &rng).await.unwrap();
     append(&log.group(GroupId(1)), 0..80, 300).await;
     assert!(log.status().segments > 3);
     drop(log);
     let names = disk.list(Path::new("log")).await.unwrap();
     disk.remove(&Path::new("log").join(&names[1])).await.unwrap();
-    assert!(matches!(open(&disk, &dice).await, Err(LogError::Damaged { .. })));
+    assert!(matches!(open(&disk, &rng).await, Err(LogError::Damaged { .. })));
 }
 
 #[tokio::test(start_paused = true)]
 async fn corruption_of_an_open_log_is_detected_on_read() {
-    let (disk, dice) = (MemDisk::new(), Arc::default());
-    let (log, _) = open(&disk, &dice).await.unwrap();
+    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let (log, _) = open(&disk, &rng).await.unwrap();
     let path = newest(&disk).await;
     append(&log.group(GroupId(1)), 0..100, 300).await;
     disk.corrupt(&path, 4096 + 48 + 60, 1);
@@ -238,8 +238,8 @@ async fn corruption_of_an_open_log_is_detected_on_read() {
 
 #[tokio::test(start_paused = true)]
 async fn all_writes_fail_after_a_write_error() {
-    let (disk, dice) = (MemDisk::new(), Arc::default());
-    let (log, _) = open(&disk, &dice).await.unwrap();
+    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let (log, _) = open(&disk, &rng).await.unwrap();
     let group = log.group(GroupId(1));
     append(&group, 0..1, 10).await;
     disk.fail_writes(Some(io::ErrorKind::StorageFull));
@@ -252,7 +252,7 @@ async fn all_writes_fail_after_a_write_error() {
     assert_eq!(wait.await.unwrap().unwrap_err().kind(), io::ErrorKind::StorageFull);
     drop((log, group));
     disk.crash(0);
-    let (log, _) = open(&disk, &dice).await.unwrap();
+    let (log, _) = open(&disk, &rng).await.unwrap();
     assert_eq!(indexes(&log.group(GroupId(1))).await, [0]);
 }
 
@@ -261,8 +261,8 @@ async fn all_writes_fail_after_a_write_error() {
 #[tokio::test(start_paused = true)]
 async fn recovered_data_survives_the_next_crash() {
     for seed in 0..20 {
-        let (disk, dice) = (MemDisk::new(), Arc::default());
-        let (log, _) = open(&disk, &dice).await.unwrap();
+        let (disk, rng) = (MemDisk::new(), Arc::default());
+        let (log, _) = open(&disk, &rng).await.unwrap();
         let group = log.group(GroupId(1));
         append(&group, 0..3, 700).await;
         disk.hold(true);
@@ -277,23 +277,23 @@ async fn recovered_data_survives_the_next_crash() {
         log.close().await;
         drop((log, group));
         disk.fail_flushes(false);
-        let (log, groups) = open(&disk, &dice).await.unwrap();
+        let (log, groups) = open(&disk, &rng).await.unwrap();
         let found = indexes(&log.group(GroupId(1))).await;
         assert!(found.len() >= 3, "{found:?}");
         drop(log);
         disk.crash(seed);
-        let (log, again) = open(&disk, &dice).await.unwrap();
+        let (log, again) = open(&disk, &rng).await.unwrap();
         assert_eq!((again, indexes(&log.group(GroupId(1))).await), (groups, found), "seed {seed}");
     }
 }
 
 #[tokio::test]
 async fn concurrent_appends_on_a_real_disk_complete_in_order() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = || Arc::new(RealDisk::open(folder.path()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let disk = || Arc::new(RealDisk::open(dir.path()).unwrap());
     let settings = LogSettings { segment_bytes: 64 << 10, cache_bytes: 16 << 10, ..LogSettings::default() };
-    let dice = Arc::new(Counting::default());
-    let (log, _) = SegmentLog::open_with(disk(), Path::new("log"), dice.clone(), settings).await.unwrap();
+    let rng = Arc::new(Counting::default());
+    let (log, _) = SegmentLog::open_with(disk(), Path::new("log"), rng.clone(), settings).await.unwrap();
     let order = Arc::new(parking_lot::Mutex::new(BTreeMap::<u32, Vec<u64>>::new()));
     let mut waits = Vec::new();
     for index in 0..500 {
@@ -319,7 +319,7 @@ async fn concurrent_appends_on_a_real_disk_complete_in_order() {
     log.flush().await.unwrap();
     // Otherwise the maintenance task may still be creating a segment in the directory that is reopened.
     log.close().await;
-    let (log, groups) = SegmentLog::open_with(disk(), Path::new("log"), dice, settings).await.unwrap();
+    let (log, groups) = SegmentLog::open_with(disk(), Path::new("log"), rng, settings).await.unwrap();
     assert_eq!(groups.len(), 4);
     let entries = log.group(GroupId(2)).read(0..500, usize::MAX).await.unwrap();
     assert_eq!(entries, (0..500).map(|index| (index, payload(index, 100))).collect::<Vec<_>>());
@@ -507,7 +507,7 @@ impl Run {
 }
 
 fn run(acts: &[Act]) {
-    let (disk, dice) = (MemDisk::new(), Arc::new(Counting::default()));
+    let (disk, rng) = (MemDisk::new(), Arc::new(Counting::default()));
     let mut acts = acts.iter();
     let mut history = vec![Model::default()];
     let mut acked = 0;
@@ -516,7 +516,7 @@ fn run(acts: &[Act]) {
         // One runtime per run, so that dropping it ends that run's tasks.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let crash = runtime.block_on(async {
-            let (log, _) = open(&disk, &dice).await.unwrap();
+            let (log, _) = open(&disk, &rng).await.unwrap();
             let found = content(&log).await;
             let possible = &history[acked..];
             assert!(
@@ -546,11 +546,11 @@ fn run(acts: &[Act]) {
 
 /// Flips bits in one byte of a cleanly closed log, which must then open with all its contents or fail to open.
 /// Corruption in two places could hit both the last record and its mark, which is indistinguishable from a crash.
-fn rot(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
-    let (disk, dice) = (MemDisk::new(), Arc::new(Counting::default()));
+fn corrupt_and_reopen(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
+    let (disk, rng) = (MemDisk::new(), Arc::new(Counting::default()));
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let expected = runtime().block_on(async {
-        let (log, _) = open(&disk, &dice).await.unwrap();
+        let (log, _) = open(&disk, &rng).await.unwrap();
         let mut life = Run { log, history: vec![Model::default()], acked: Arc::default(), content: 0 };
         for act in acts.iter().filter(|act| !matches!(act, Act::Crash { .. })).chain([&Act::Flush]) {
             life.act(act, &disk).await;
@@ -566,7 +566,7 @@ fn rot(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
         let bytes = disk.bytes(&path);
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1);
         disk.corrupt(&path, (roll >> 8) as usize % end, mask);
-        match open(&disk, &dice).await {
+        match open(&disk, &rng).await {
             Ok((log, _)) => {
                 assert_eq!(content(&log).await, expected, "corruption was not detected");
                 false
@@ -580,7 +580,7 @@ fn rot(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
 #[test]
 fn most_flipped_bits_are_detected() {
     let acts: Vec<Act> = (0..60).map(|n| Act::Append { group: n % 3, count: 3, len: 300 }).collect();
-    let noticed = (0..100u64).filter(|n| rot(&acts, (n.wrapping_mul(0x9e37_79b9_7f4a_7c15), 1))).count();
+    let noticed = (0..100u64).filter(|n| corrupt_and_reopen(&acts, (n.wrapping_mul(0x9e37_79b9_7f4a_7c15), 1))).count();
     // The other flips hit dead data.
     assert!(noticed > 30, "{noticed} of 100");
 }
@@ -598,6 +598,6 @@ proptest! {
         acts in prop::collection::vec(acts(), 1..60),
         flip in (any::<u64>(), 1..=255u8),
     ) {
-        rot(&acts, flip);
+        corrupt_and_reopen(&acts, flip);
     }
 }

@@ -680,7 +680,7 @@ mod tests {
     fn regaining_leadership_between_observations_is_a_change() {
         let mut seen = None;
         let looks = [None, Some(3), Some(3), Some(5), None, None, Some(6)];
-        let told: Vec<bool> = looks.into_iter().filter_map(|led| leadership_change(&mut seen, led)).collect();
-        assert_eq!(told, [false, true, true, false, true]);
+        let changes: Vec<bool> = looks.into_iter().filter_map(|led| leadership_change(&mut seen, led)).collect();
+        assert_eq!(changes, [false, true, true, false, true]);
     }
 }

@@ -132,7 +132,7 @@ pub(super) fn feed<S>(input: S, to: ReplicaId, pace: Arc<Pacer>) -> impl Stream<
 where
     S: Stream<Item = Request> + Send + Unpin + 'static,
 {
-    let feed = Feed { input: input.fuse(), to, pace, last_sent: None, told: None };
+    let feed = Feed { input: input.fuse(), to, pace, last_sent: None, commit_sent: None };
     futures::stream::unfold(feed, |mut feed| async move { Some((feed.next().await?, feed)) })
 }
 
@@ -143,7 +143,7 @@ struct Feed<S> {
     /// When the last request was sent; `None` while the follower is catching up.
     last_sent: Option<Instant>,
     /// When the commit index was last sent, and its value.
-    told: Option<(Instant, Option<LogId>)>,
+    commit_sent: Option<(Instant, Option<LogId>)>,
 }
 
 impl<S: Stream<Item = Request> + Unpin> Feed<S> {
@@ -158,7 +158,7 @@ impl<S: Stream<Item = Request> + Unpin> Feed<S> {
         // openraft sends an empty request after each commit. Wait for the next entry, which carries the same
         // information. The first request of a stream is not delayed, because it may be a probe.
         let due = Instant::now() + COMMIT_INTERVAL;
-        while request.entries.is_empty() && self.told.is_some() {
+        while request.entries.is_empty() && self.commit_sent.is_some() {
             match tokio::time::timeout_at(due, self.input.next()).await {
                 Ok(Some(next)) => request = next,
                 Ok(None) | Err(_) => break,
@@ -166,10 +166,10 @@ impl<S: Stream<Item = Request> + Unpin> Feed<S> {
         }
         let now = Instant::now();
         // openraft sends another request when the last of these entries commits, so the update is only deferred.
-        let more_to_tell = request.entries.last().is_some_and(|last| request.leader_commit < Some(last.log_id));
-        match self.told {
-            Some((at, commit)) if more_to_tell && now < at + COMMIT_INTERVAL => request.leader_commit = commit,
-            _ => self.told = Some((now, request.leader_commit)),
+        let commit_will_advance = request.entries.last().is_some_and(|last| request.leader_commit < Some(last.log_id));
+        match self.commit_sent {
+            Some((at, commit)) if commit_will_advance && now < at + COMMIT_INTERVAL => request.leader_commit = commit,
+            _ => self.commit_sent = Some((now, request.leader_commit)),
         }
         self.last_sent = (request.entries.len() <= CATCH_UP_ENTRIES).then_some(now);
         Some(request)

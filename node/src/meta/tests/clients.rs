@@ -316,9 +316,9 @@ async fn an_ended_session_is_rejected() {
     client.until_known(|mut at| async move { at.end_session(end()).await }).await.expect("it ends");
     assert!(matches!(client.create("b").await, Err(Refusal::SessionEnded { .. })));
     assert!(matches!(client.keep_alive(&[]).await, Err(Refusal::SessionEnded { .. })));
-    let stranger = TestClient { client: ClientId::new(SiteId(1), 77), seq: AtomicU64::new(1), ..client };
-    assert!(matches!(stranger.create("b").await, Err(Refusal::NoSession { .. })));
-    assert!(matches!(stranger.keep_alive(&[]).await, Err(Refusal::NoSession { .. })));
+    let unknown_client = TestClient { client: ClientId::new(SiteId(1), 77), seq: AtomicU64::new(1), ..client };
+    assert!(matches!(unknown_client.create("b").await, Err(Refusal::NoSession { .. })));
+    assert!(matches!(unknown_client.keep_alive(&[]).await, Err(Refusal::NoSession { .. })));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -366,9 +366,9 @@ async fn a_denied_snapshot_recalls_no_leases() {
     let Ok(Outcome::Created { attr: dir, .. }) = holder.apply(mkdir).await else { panic!("no directory") };
     holder.apply(Op::Lease { dir: dir.ino, numbers: 1 }).await.expect("the directory is not leased");
     let cred = Cred { uid: 1000, gid: 1000, ..Cred::default() };
-    let stranger = TestClient { cred, ..TestClient::open(&cluster, 2).await };
+    let unknown_client = TestClient { cred, ..TestClient::open(&cluster, 2).await };
     let take = Op::TakeSnapshot { name: name_of("a"), id: 1, also: Vec::new() };
-    assert_eq!(stranger.apply(take).await, Err(Refusal::NotPermitted));
+    assert_eq!(unknown_client.apply(take).await, Err(Refusal::NotPermitted));
     eventually("the lease to be found", || async {
         let group = cluster.group(cluster.leader().await);
         let held = group.read_local(|view| lease::leases_on(view, VOLUME, dir.ino)).expect("the records are readable");
@@ -414,7 +414,7 @@ async fn one_of_two_deadlocked_waiters_gets_an_error() {
     for (client, at) in [(&one, 0), (&other, 1)] {
         client.lock(ino, &[byte(at)], false).await.expect("free");
     }
-    let told = loop {
+    let outcome = loop {
         let (one, other) = tokio::join!(one.waits(ino, byte(1)), other.waits(ino, byte(0)));
         // Retry if the two waits did not overlap.
         if one != other {
@@ -422,7 +422,7 @@ async fn one_of_two_deadlocked_waiters_gets_an_error() {
         }
         assert_eq!(one, Ok(false), "neither lock is free");
     };
-    assert!(told.contains(&Err(Refusal::Deadlock)) && told.contains(&Ok(false)), "{told:?}");
+    assert!(outcome.contains(&Err(Refusal::Deadlock)) && outcome.contains(&Ok(false)), "{outcome:?}");
     // A waiter is woken as soon as its lock is free.
     let let_go = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -453,15 +453,15 @@ async fn another_user_cannot_renew_a_session() {
         cred: Cred { principal: PrincipalId(user), ..Cred::root() },
         seq: AtomicU64::new(1),
     };
-    let (holder, stranger) = (of_user(7), of_user(8));
+    let (holder, unknown_client) = (of_user(7), of_user(8));
     let own = Command::OwnSession { client: holder.client, space: SPACE, owner: holder.cred.principal };
     cluster.group(cluster.leader().await).propose(None, own).await.expect("a session opens");
     let dir = holder.lease("dir").await;
     // From here on the holder stops responding.
     let pretend = async {
         for _ in 0..400 {
-            assert!(matches!(stranger.recalls(false).await, Err(Refusal::NotTrusted { .. })));
-            let lease = stranger.apply(Op::Lease { dir, numbers: 8 }).await;
+            assert!(matches!(unknown_client.recalls(false).await, Err(Refusal::NotTrusted { .. })));
+            let lease = unknown_client.apply(Op::Lease { dir, numbers: 8 }).await;
             assert!(matches!(lease, Err(Refusal::NotTrusted { .. })), "{lease:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -496,6 +496,6 @@ async fn a_mutation_waits_for_read_leases_to_be_released_or_to_expire() {
     let (made, given_up) = tokio::join!(writer.apply(create), gives_up);
     assert!(matches!(made, Ok(Outcome::Created { .. })), "{made:?}");
     assert_eq!(given_up, Ok(Outcome::Held { refused: Vec::new() }));
-    let told = silent.apply(Op::Share { dirs: Vec::new() }).await;
-    assert_eq!(told, Ok(Outcome::Shared { dirs: Vec::new(), lost: 1 }));
+    let outcome = silent.apply(Op::Share { dirs: Vec::new() }).await;
+    assert_eq!(outcome, Ok(Outcome::Shared { dirs: Vec::new(), lost: 1 }));
 }

@@ -258,11 +258,11 @@ impl Cluster {
             router.serve_with_incoming_shutdown(link::incoming(accept), stopped).await.expect("serves until the end");
         });
         node.running = Some(Running { groups, stop, server });
-        self.tell_map();
+        self.publish_map();
     }
 
     /// Publishes a cluster map with the current state of all nodes.
-    pub(super) fn tell_map(&self) {
+    pub(super) fn publish_map(&self) {
         let nodes = self.nodes.iter().map(|node| Node {
             id: node.identity.node,
             incarnation: node.identity.incarnation,
@@ -277,7 +277,7 @@ impl Cluster {
     }
 
     /// Publishes the given cluster map.
-    pub(super) fn tell(&self, map: SiteMap) {
+    pub(super) fn publish(&self, map: SiteMap) {
         let version = map.version.max(self.map.get().version + 1);
         self.map.offer(SiteMap { version, ..map });
     }

@@ -53,10 +53,10 @@ async fn the_survivor_continues_alone_and_returning_nodes_rejoin_as_new_members(
 
     // A lost node returns with its data directory, and learns from the map that its log is void.
     cluster.start(1).await;
-    cluster.tell(map);
+    cluster.publish(map);
     eventually("the returning node to discard its log", || async { (cluster.groups(1).lost_logs() > 1).then_some(()) })
         .await;
-    cluster.tell_map();
+    cluster.publish_map();
     cluster.members(&[0, 1]).await;
     cluster.take(1).await;
     cluster.settle().await;

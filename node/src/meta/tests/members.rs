@@ -80,8 +80,8 @@ async fn leadership_transfers_only_to_a_voter() {
     let to = cluster.replica(next).node;
     let elsewhere = cluster.group(next).transfer_lead(to).await;
     assert!(matches!(elsewhere, Err(Refusal::NotLeader { .. })), "{elsewhere:?}");
-    let nobody = cluster.group(leader).transfer_lead(NodeId(77)).await;
-    assert!(matches!(nobody, Err(Refusal::Invalid { .. })), "{nobody:?}");
+    let unknown_node = cluster.group(leader).transfer_lead(NodeId(77)).await;
+    assert!(matches!(unknown_node, Err(Refusal::Invalid { .. })), "{unknown_node:?}");
     // A transfer to itself is a no-op.
     let itself = cluster.replica(leader).node;
     let asked = cluster.group(leader).transfer_lead(itself).await;

@@ -169,12 +169,12 @@ async fn a_replica_recovers_from_a_transient_disk_failure() {
         let cluster = Cluster::three(quick()).await;
         cluster.take(1).await;
         let leader = cluster.leader().await;
-        let sick = if leads { leader } else { (leader + 1) % 3 };
-        cluster.nodes[sick].disk.fail_writes(Some(std::io::ErrorKind::StorageFull));
+        let faulty = if leads { leader } else { (leader + 1) % 3 };
+        cluster.nodes[faulty].disk.fail_writes(Some(std::io::ErrorKind::StorageFull));
         for _ in 0..10 {
             cluster.take(1).await;
         }
-        cluster.nodes[sick].disk.fail_writes(None);
+        cluster.nodes[faulty].disk.fail_writes(None);
         cluster.take(1).await;
         cluster.settle().await;
     }
@@ -184,16 +184,16 @@ async fn a_replica_recovers_from_a_transient_disk_failure() {
 async fn no_replica_starts_on_a_failed_log() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
-    let sick = (cluster.leader().await + 1) % 3;
-    cluster.nodes[sick].disk.fail_writes(Some(std::io::ErrorKind::StorageFull));
+    let faulty = (cluster.leader().await + 1) % 3;
+    cluster.nodes[faulty].disk.fail_writes(Some(std::io::ErrorKind::StorageFull));
     cluster.take(1).await;
     // The entries appended meanwhile exist only in memory.
-    eventually("the replica to be closed", || async { cluster.groups(sick).group(GROUP).is_none().then_some(()) })
+    eventually("the replica to be closed", || async { cluster.groups(faulty).group(GROUP).is_none().then_some(()) })
         .await;
-    let opened = cluster.groups(sick).ensure(GROUP).await;
+    let opened = cluster.groups(faulty).ensure(GROUP).await;
     assert!(opened.is_err(), "a message from the leader must not open it");
-    cluster.nodes[sick].disk.fail_writes(None);
-    cluster.groups(sick).ensure(GROUP).await.expect("the log is reopened from disk");
+    cluster.nodes[faulty].disk.fail_writes(None);
+    cluster.groups(faulty).ensure(GROUP).await.expect("the log is reopened from disk");
     cluster.take(1).await;
     cluster.settle().await;
 }
@@ -217,28 +217,28 @@ async fn an_exceeded_disk_quota_is_not_a_failed_disk() {
 async fn the_duration_of_a_log_failure_is_reported_until_it_ends() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
-    let sick = (cluster.leader().await + 1) % 3;
-    assert_eq!(cluster.groups(sick).log_failed_ms(), 0);
-    cluster.nodes[sick].disk.fail_writes(Some(std::io::ErrorKind::Other));
+    let faulty = (cluster.leader().await + 1) % 3;
+    assert_eq!(cluster.groups(faulty).log_failed_ms(), 0);
+    cluster.nodes[faulty].disk.fail_writes(Some(std::io::ErrorKind::Other));
     for least in [1, 500] {
         eventually("the log to be reported as failed", || async {
             cluster.take(1).await;
-            (cluster.groups(sick).log_failed_ms() >= least).then_some(())
+            (cluster.groups(faulty).log_failed_ms() >= least).then_some(())
         })
         .await;
     }
-    cluster.nodes[sick].disk.fail_writes(None);
-    eventually("the log to recover", || async { (cluster.groups(sick).log_failed_ms() == 0).then_some(()) }).await;
+    cluster.nodes[faulty].disk.fail_writes(None);
+    eventually("the log to recover", || async { (cluster.groups(faulty).log_failed_ms() == 0).then_some(()) }).await;
     cluster.take(1).await;
     cluster.settle().await;
 }
 
 /// Flips bits at the given distances before the end of the data in the log's last segment.
 async fn flip_in_log(node: &TestNode, before_end: &[usize]) {
-    let folder = Path::new(log_reset::LOG_DIR);
-    let names = node.disk.list(folder).await.expect("the log directory");
+    let dir = Path::new(log_reset::LOG_DIR);
+    let names = node.disk.list(dir).await.expect("the log directory");
     let ends = names.iter().filter_map(|name| {
-        let path = folder.join(name);
+        let path = dir.join(name);
         let end = node.disk.bytes(&path)[4096..].iter().rposition(|byte| *byte != 0)?;
         Some((path, 4096 + end))
     });

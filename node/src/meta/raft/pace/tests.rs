@@ -60,7 +60,7 @@ struct Log {
     last: u64,
     committed: u64,
     sent: u64,
-    told: u64,
+    commit_sent: u64,
     ended: bool,
     waker: Option<Waker>,
 }
@@ -79,7 +79,7 @@ impl Stream for Requests {
     type Item = Request;
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Request>> {
         let mut log = self.0.lock();
-        if log.sent == log.last && log.told == log.committed {
+        if log.sent == log.last && log.commit_sent == log.committed {
             log.waker = Some(cx.waker().clone());
             return if log.ended { Poll::Ready(None) } else { Poll::Pending };
         }
@@ -90,7 +90,7 @@ impl Stream for Requests {
             entries: entries.collect(),
             leader_commit: Some(id(log.committed)),
         };
-        (log.sent, log.told) = (log.last, log.committed);
+        (log.sent, log.commit_sent) = (log.last, log.committed);
         Poll::Ready(Some(request))
     }
 }
@@ -165,8 +165,8 @@ proptest! {
             let arrived = got.iter().find(|(_, upto, ..)| *upto >= last);
             prop_assert!(last == 0 || arrived.is_some_and(|(when, ..)| *when <= at + late), "{last} at {at:?}: {got:?}");
         }
-        let told = got.iter().find(|(.., upto)| *upto == last);
-        prop_assert!(told.is_some_and(|(when, ..)| *when <= at + BATCH_INTERVAL + COMMIT_INTERVAL + MS * 2), "{last} at {at:?}: {got:?}");
+        let commit_sent = got.iter().find(|(.., upto)| *upto == last);
+        prop_assert!(commit_sent.is_some_and(|(when, ..)| *when <= at + BATCH_INTERVAL + COMMIT_INTERVAL + MS * 2), "{last} at {at:?}: {got:?}");
         prop_assert!(got.is_sorted_by_key(|(.., commit)| *commit), "the commit index is monotonic: {got:?}");
     }
 }
