@@ -112,9 +112,9 @@ impl Host {
 
     /// Imports another site's trust bundle.
     fn trust(&self, other: &Host) {
-        let card = self.directory.join(format!("{}.site", other.name));
-        fs::write(&card, other.weft(&["site", "trust", "export"])).expect("write the trust bundle");
-        self.weft(&["site", "trust", "import", text_of(&card)]);
+        let bundle = self.directory.join(format!("{}.site", other.name));
+        fs::write(&bundle, other.weft(&["site", "trust", "export"])).expect("write the trust bundle");
+        self.weft(&["site", "trust", "import", text_of(&bundle)]);
     }
 }
 
@@ -275,9 +275,9 @@ fn beside(mib: u64) -> (f64, f64) {
     let mut north = Cluster::start(1);
     let south = north.start_beside();
     for (here, there, name) in [(&south, &north, "north"), (&north, &south, "south")] {
-        let card = here.directory().join(format!("{name}.site"));
-        fs::write(&card, there.weft(&["site", "trust", "export"])).expect("write the trust bundle");
-        here.weft(&["site", "trust", "import", text_of(&card), "--as", name]);
+        let bundle = here.directory().join(format!("{name}.site"));
+        fs::write(&bundle, there.weft(&["site", "trust", "export"])).expect("write the trust bundle");
+        here.weft(&["site", "trust", "import", text_of(&bundle), "--as", name]);
     }
     north.weft(&["volume", "create", "data"]);
     let mount = north.mount();

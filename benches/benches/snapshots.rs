@@ -240,8 +240,8 @@ fn diffing(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
         b.iter(|| {
             let (mut start, mut found) = (Bytes::new(), 0);
             loop {
-                let told = group.ask(LARGE, &Query::Changes { from: base, to: Epoch(0), start });
-                let Answer::Changes { changes, next } = told else { panic!("{told:?}") };
+                let answer = group.ask(LARGE, &Query::Changes { from: base, to: Epoch(0), start });
+                let Answer::Changes { changes, next } = answer else { panic!("{answer:?}") };
                 found += changes.inodes.len();
                 if next.is_empty() {
                     break;

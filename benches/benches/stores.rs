@@ -125,8 +125,8 @@ fn namespace(bench: &mut Criterion) {
 
 async fn append(log: &GroupLog, index: u64) {
     let (done, wait) = oneshot::channel();
-    let told = Box::new(move |result| drop(done.send(result)));
-    log.append(vec![(index, Bytes::from_static(&[3; 256]))], told);
+    let on_done = Box::new(move |result| drop(done.send(result)));
+    log.append(vec![(index, Bytes::from_static(&[3; 256]))], on_done);
     wait.await.expect("answered").expect("a durable append");
 }
 

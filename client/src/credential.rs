@@ -50,11 +50,13 @@ impl ClientEnv {
 }
 
 async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file: PathBuf, load: LoadCredential) {
-    let (mut seen, mut told) = (None, None::<Instant>);
+    let (mut seen, mut last_warning) = (None, None::<Instant>);
     while used.strong_count() > 0 {
         let now = SystemClock.now().secs;
-        if expires_soon(held.until, now) && told.is_none_or(|told| told.elapsed() >= WARN_INTERVAL) {
-            told = Some(Instant::now());
+        if expires_soon(held.until, now)
+            && last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARN_INTERVAL)
+        {
+            last_warning = Some(Instant::now());
             let (file, days) = (file.display(), (held.until - now).div_euclid(DAY_S));
             tracing::warn!(%file, days, "the credential expires soon: request a new one (weft user renew)");
         }
@@ -66,7 +68,7 @@ async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, 
                     Ok(None) => {}
                     Ok(Some(new)) => {
                         tracing::info!(file = %file.display(), until = new.until, "reloaded the credential");
-                        (held, told) = (new, None);
+                        (held, last_warning) = (new, None);
                     }
                     Err(why) => tracing::warn!(file = %file.display(), why, "ignoring the changed credential file"),
                 }

@@ -71,7 +71,7 @@ impl Volume {
             names: RenameDetector::default(),
             changed: BTreeSet::new(),
             found: Vec::new(),
-            told: 0,
+            returned: 0,
         }
     }
 }
@@ -89,7 +89,7 @@ pub struct Differences {
     /// Differences not yet returned.
     found: Vec<Unresolved>,
     /// The number of differences returned so far.
-    told: usize,
+    returned: usize,
 }
 
 impl Differences {
@@ -104,7 +104,7 @@ impl Differences {
             self.fetch(start).await?;
             // Resolving paths requires listing directories, so pages grow geometrically: the first arrives quickly, and
             // a large directory is not listed once for every reply.
-            if self.found.len() > self.told {
+            if self.found.len() > self.returned {
                 break;
             }
         }
@@ -127,7 +127,7 @@ impl Differences {
         self.is.find(&self.cred, new, &files).await?;
         let mut page: Vec<Difference> = self.found.drain(..).map(|found| found.resolve(&self.was, &self.is)).collect();
         page.sort_by(in_order);
-        self.told += page.len();
+        self.returned += page.len();
         Ok(Some(page))
     }
 
@@ -390,8 +390,8 @@ impl Paths {
                 let (volume, cred) = (self.volume.clone(), cred.clone());
                 async move { (dir, volume.getattr(&cred, dir).await) }
             });
-            let told: Vec<_> = futures::stream::iter(asked).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
-            for (dir, attr) in told {
+            let replies: Vec<_> = futures::stream::iter(asked).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
+            for (dir, attr) in replies {
                 if let Some(attr) = if_accessible(attr)? {
                     wanted.entry(attr.parent).or_default().insert(dir);
                     above.push(attr.parent);
@@ -400,8 +400,8 @@ impl Paths {
             climb = above;
         }
         let asked = wanted.into_iter().map(|(dir, inos)| names(self.volume.clone(), cred.clone(), dir, inos));
-        let told: Vec<_> = futures::stream::iter(asked).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
-        for names in told {
+        let replies: Vec<_> = futures::stream::iter(asked).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
+        for names in replies {
             self.known.extend(names?);
         }
         Ok(())

@@ -56,17 +56,17 @@ impl Retry {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Sleeps before the next attempt, for at least `least` but not beyond the deadline.
+    /// Sleeps before the next attempt, for at least `min_delay` but not beyond the deadline.
     ///
     /// # Errors
     /// [`Error::Unknown`] once the deadline has passed.
-    pub(crate) async fn pause(&mut self, dice: &dyn Rng, least: Duration, why: &str) -> Result<()> {
+    pub(crate) async fn pause(&mut self, rng: &dyn Rng, min_delay: Duration, why: &str) -> Result<()> {
         if self.left().is_zero() {
             return Err(self.over(why));
         }
         let half = self.pause / 2;
-        let jitter = Duration::from_micros(dice.roll() % (half.as_micros() as u64 + 1));
-        tokio::time::sleep((half + jitter).max(least).min(self.left())).await;
+        let jitter = Duration::from_micros(rng.roll() % (half.as_micros() as u64 + 1));
+        tokio::time::sleep((half + jitter).max(min_delay).min(self.left())).await;
         self.pause = (self.pause * 2).min(MAX_BACKOFF);
         Ok(())
     }

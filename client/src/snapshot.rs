@@ -81,7 +81,7 @@ impl Volume {
     /// root (EPERM).
     pub async fn delete_snapshot(&self, cred: &Cred, name: Name) -> Result<()> {
         let deleted = self.apply(cred, Op::DropSnapshot { name }).await;
-        self.client.shared.snapshot_cache.forget(self.info.id);
+        self.client.shared.snapshot_cache.invalidate(self.info.id);
         deleted.map(drop).map_err(|error| self.client.with_clone_name(error))
     }
 

@@ -193,7 +193,7 @@ impl SnapshotCache {
     }
 
     /// Drops the caches of all snapshots of a volume, after one was deleted or not found.
-    pub(crate) fn forget(&self, volume: VolumeId) {
+    pub(crate) fn invalidate(&self, volume: VolumeId) {
         self.0.lock().retain(|(of, _), _| *of != volume);
     }
 }
@@ -231,7 +231,7 @@ impl Shared {
         match &answer {
             Ok(answer) => self.snapshot_cache.learn(key, session.space, asked, query, answer),
             Err(Error::Refused(Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. })) => {
-                self.snapshot_cache.forget(volume)
+                self.snapshot_cache.invalidate(volume)
             }
             Err(_) => {}
         }

@@ -138,12 +138,12 @@ mod tests {
     #[tokio::test]
     async fn invalidation_is_sent_before_the_call_returns() {
         let (invalidator, waiting) = Invalidator::new();
-        let told = Arc::new(Recorder::default());
-        waiting.start(told.clone()).unwrap();
+        let recorder = Arc::new(Recorder::default());
+        waiting.start(recorder.clone()).unwrap();
         invalidator.drop_attributes(NodeId(5)).await;
         assert!(!invalidator.drop_pages_if(NodeId(7), |_| false).await);
         invalidator.drop_pages(NodeId(6)).await;
-        assert_eq!(*told.0.lock(), [(5, false), (6, true)]);
+        assert_eq!(*recorder.0.lock(), [(5, false), (6, true)]);
     }
 
     #[tokio::test]

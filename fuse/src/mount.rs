@@ -176,9 +176,9 @@ pub fn mount_source(
 ) -> Result<Mounted, MountError> {
     let (invalidator, waiting) = Invalidator::new();
     let fs = Arc::new(FileSystem::new(volume, source.root, &options, invalidator, runtime.clone()));
-    let forgets = client.invalidations();
+    let invalidations = client.invalidations();
     let attached = Attached::new(fs.clone(), path, (&options, source), waiting, Box::new(client), runtime.clone())?;
-    fs.forward_invalidations(forgets, attached.kernel.clone(), &runtime);
+    fs.forward_invalidations(invalidations, attached.kernel.clone(), &runtime);
     tracing::debug!(path = %attached.path.display(), ?options, "mounted");
     Ok(Mounted { attached, fs })
 }
@@ -248,7 +248,7 @@ impl Attached {
         };
         let kernel = session.notifier();
         waiting.start(kernel.clone()).map_err(io("start the invalidation thread for"))?;
-        let (tell, ended) = watch::channel(None);
+        let (sender, ended) = watch::channel(None);
         std::thread::Builder::new()
             .name("weft-mount".into())
             .spawn(move || {
@@ -264,7 +264,7 @@ impl Attached {
                     tracing::warn!(error, "the FUSE session failed");
                 }
                 drop(kept);
-                let _ = tell.send(Some(result));
+                let _ = sender.send(Some(result));
             })
             .map_err(io("start the threads for"))?;
         if root {
@@ -326,8 +326,8 @@ fn check_device() -> Result<(), MountError> {
 
 fn helper_installed() -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).chain(["/sbin", "/bin", "/usr/bin"].map(PathBuf::from));
-    folders.into_iter().any(|folder| folder.join("fusermount3").exists())
+    let dirs = std::env::split_paths(&path).chain(["/sbin", "/bin", "/usr/bin"].map(PathBuf::from));
+    dirs.into_iter().any(|dir| dir.join("fusermount3").exists())
 }
 
 fn is_root() -> bool {
@@ -448,19 +448,19 @@ mod tests {
         if !mountable() {
             return;
         }
-        let folder = tempfile::tempdir().unwrap();
-        let attached = attach(folder.path()).unwrap();
-        let found = std::fs::metadata(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let attached = attach(dir.path()).unwrap();
+        let found = std::fs::metadata(dir.path()).unwrap();
         use std::os::unix::fs::MetadataExt;
         assert_eq!((found.ino(), found.mode() & 0o7777), (77, 0o755));
         assert_eq!((found.atime(), found.atime_nsec(), found.mtime_nsec()), (-3, 500_000_000, 7));
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
-        assert_eq!(std::fs::read(folder.path().join("x")).unwrap_err().kind(), io::ErrorKind::NotFound);
-        let again = attach(folder.path()).err().map(|error| error.to_string()).unwrap_or_default();
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+        assert_eq!(std::fs::read(dir.path().join("x")).unwrap_err().kind(), io::ErrorKind::NotFound);
+        let again = attach(dir.path()).err().map(|error| error.to_string()).unwrap_or_default();
         assert!(again.contains("already"), "{again}");
-        let open = std::fs::File::open(folder.path()).unwrap();
+        let open = std::fs::File::open(dir.path()).unwrap();
         attached.detach().await.unwrap();
-        assert_ne!(std::fs::metadata(folder.path()).unwrap().ino(), 77, "detached immediately");
+        assert_ne!(std::fs::metadata(dir.path()).unwrap().ino(), 77, "detached immediately");
         drop(open);
         attached.ended().await.unwrap();
     }
@@ -470,12 +470,12 @@ mod tests {
         if !mountable() {
             return;
         }
-        let folder = tempfile::tempdir().unwrap();
-        let attached = attach(folder.path()).unwrap();
-        assert_eq!(detach(folder.path()).unwrap(), Detach::Gone);
+        let dir = tempfile::tempdir().unwrap();
+        let attached = attach(dir.path()).unwrap();
+        assert_eq!(detach(dir.path()).unwrap(), Detach::Gone);
         attached.ended().await.unwrap();
         attached.detach().await.unwrap();
-        assert_eq!(detach(folder.path()).unwrap(), Detach::Gone, "detach is idempotent");
+        assert_eq!(detach(dir.path()).unwrap(), Detach::Gone, "detach is idempotent");
     }
 
     #[test]
@@ -483,8 +483,8 @@ mod tests {
         let (options, source) = (MountOptions::default(), MountSource::default());
         assert!(config(&options, &source, true).allow_other);
         assert!(!config(&options, &source, false).allow_other);
-        let told = MountOptions { allow_other: Some(true), ..options };
-        let config = config(&told, &source, false);
+        let invalidation = MountOptions { allow_other: Some(true), ..options };
+        let config = config(&invalidation, &source, false);
         assert!(config.allow_other);
         let refused = io::Error::other("fusermount3: option allow_other only allowed if 'user_allow_other' is set");
         assert!(matches!(explain(refused, Path::new("/mnt"), &config), MountError::AllowOther));

@@ -111,8 +111,8 @@ mod tests {
     #[test]
     fn unusable_mount_point_gives_an_actionable_error() {
         let dir = tempfile::tempdir().unwrap();
-        let told = prepare(&dir.path().join("missing")).unwrap_err().to_string();
-        assert!(told.contains("mkdir -p"), "{told}");
+        let message = prepare(&dir.path().join("missing")).unwrap_err().to_string();
+        assert!(message.contains("mkdir -p"), "{message}");
         let file = dir.path().join("file");
         std::fs::write(&file, "").unwrap();
         assert!(matches!(prepare(&file), Err(MountError::NotDirectory { .. })));

@@ -185,14 +185,14 @@ pub struct FileLock {
 /// Reports that a request's caller received a signal, so that an unbounded wait can be abandoned.
 #[derive(Clone, Debug, Default)]
 pub struct Interrupted {
-    told: Arc<Notify>,
+    notify: Arc<Notify>,
     freed: Arc<Notify>,
 }
 
 impl Interrupted {
     /// Waits for a signal.
     pub async fn wait(&self) {
-        self.told.notified().await;
+        self.notify.notified().await;
     }
 
     /// Waits until the signal's grace period has passed, after which even a wait for the server must be abandoned.
@@ -202,7 +202,7 @@ impl Interrupted {
 
     /// Reports a signal.
     pub fn tell(&self) {
-        self.told.notify_one();
+        self.notify.notify_one();
     }
 
     /// Reports the end of the grace period.

@@ -188,7 +188,7 @@ struct Tally {
     done: u64,
     failed: Vec<String>,
     faults: run::Faults,
-    told: Duration,
+    last_report: Duration,
 }
 
 fn run_many(runs: &[Vec<String>], minutes: Option<u64>, jobs: Option<usize>) -> ExitCode {
@@ -219,11 +219,11 @@ fn run_many(runs: &[Vec<String>], minutes: Option<u64>, jobs: Option<usize>) -> 
                         println!("replay with: weft-sim {again}");
                         tally.failed.push(again);
                     }
-                    if started.elapsed() >= tally.told + PROGRESS {
-                        tally.told = started.elapsed();
+                    if started.elapsed() >= tally.last_report + PROGRESS {
+                        tally.last_report = started.elapsed();
                         let (done, failed) = (tally.done, tally.failed.len());
                         let of = runs.len();
-                        println!("{done} of {of} seeds in {} s, {failed} failed", tally.told.as_secs());
+                        println!("{done} of {of} seeds in {} s, {failed} failed", tally.last_report.as_secs());
                     }
                 }
             });

@@ -338,10 +338,10 @@ impl SimDisk {
         locked(&self.0).behaviour = behaviour;
     }
 
-    /// Tries to flip a bit in a random file below `folder`. Returns whether it did.
-    pub fn flip_bit(&self, folder: &Path) -> bool {
+    /// Tries to flip a bit in a random file below `dir`. Returns whether it did.
+    pub fn flip_bit(&self, dir: &Path) -> bool {
         let state = &mut *locked(&self.0);
-        let files: Vec<_> = state.files.iter().filter(|(path, _)| path.starts_with(folder)).collect();
+        let files: Vec<_> = state.files.iter().filter(|(path, _)| path.starts_with(dir)).collect();
         if files.is_empty() {
             return false;
         }
@@ -448,13 +448,13 @@ impl Disk for SimDisk {
         Ok(Arc::new(SimFile { disk: self.clone(), file, queue: Arc::default() }))
     }
 
-    async fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
+    async fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         self.works()?;
         let state = locked(&self.0);
         let mut names: Vec<String> = state
             .files
             .keys()
-            .filter_map(|path| path.strip_prefix(folder).ok()?.components().next())
+            .filter_map(|path| path.strip_prefix(dir).ok()?.components().next())
             .map(|first| first.as_os_str().to_string_lossy().into_owned())
             .collect();
         names.dedup();

@@ -173,9 +173,9 @@ impl Nemesis {
         operator: Orders,
         until: Duration,
     ) -> Nemesis {
-        let most = rng.random_bool(0.3);
+        let most_kinds = rng.random_bool(0.3);
         let mut kinds: Vec<Kind> =
-            KINDS.into_iter().filter(|_| rng.random_bool(if most { 0.9 } else { 0.4 })).collect();
+            KINDS.into_iter().filter(|_| rng.random_bool(if most_kinds { 0.9 } else { 0.4 })).collect();
         if !only.is_empty() {
             kinds = only.to_vec();
         }
@@ -320,10 +320,10 @@ impl Nemesis {
         (self.late.is_none() || node + 1 < self.nodes.len()) && !self.node_faults[node].removed
     }
 
-    /// A random duration between `least` and `most` milliseconds, capped at a fraction of the run.
-    fn lasts(&mut self, least: u64, most: u64) -> Duration {
-        let most = most.min(self.until.mul_f64(MAX_FAULT_FRACTION).as_millis() as u64).max(least + 1);
-        Duration::from_millis(self.rng.random_range(least..most))
+    /// A random duration between `min` and `max` milliseconds, capped at a fraction of the run.
+    fn lasts(&mut self, min: u64, max: u64) -> Duration {
+        let max = max.min(self.until.mul_f64(MAX_FAULT_FRACTION).as_millis() as u64).max(min + 1);
+        Duration::from_millis(self.rng.random_range(min..max))
     }
 
     /// Injects the opening fault once the cluster is healthy. Returns true if it is still pending or was just injected.
@@ -383,11 +383,11 @@ impl Nemesis {
             }
             Kind::Clock => {
                 let (nodes, far) = (&self.nodes, self.rng.random_bool(0.2));
-                let most = if far { 600_000_000_000 } else { 3_000_000_000 };
+                let max = if far { 600_000_000_000 } else { 3_000_000_000 };
                 // Sites authenticate to each other with certificates, even if they use plain text internally.
                 let trusts = self.site.secure || !self.outside.is_empty();
-                let most = if trusts { MAX_SKEW_WITH_TLS_NS.min(most) } else { most };
-                let ahead = self.rng.random_range(-most..most);
+                let max = if trusts { MAX_SKEW_WITH_TLS_NS.min(max) } else { max };
+                let ahead = self.rng.random_range(-max..max);
                 tracing::info!(node = a, ahead, "nemesis: clock jump");
                 self.faults.clock_jumps += 1;
                 nodes[a].clock.set_ahead(ahead);

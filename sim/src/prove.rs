@@ -83,11 +83,11 @@ struct Case {
     /// The first seed, chosen because it finds the bug, so that one run is usually enough.
     first: u64,
     /// Maximum number of seeds. Code changes alter which seeds find the bug.
-    most: u64,
+    max_seeds: u64,
 }
 
-const fn case(variant: Variant, by: FoundBy, first: u64, most: u64) -> Case {
-    Case { variant: SeededBug::Code(variant), by, first, most }
+const fn case(variant: Variant, by: FoundBy, first: u64, max_seeds: u64) -> Case {
+    Case { variant: SeededBug::Code(variant), by, first, max_seeds }
 }
 
 /// Slowest first, so that parallel jobs finish together.
@@ -100,7 +100,7 @@ const CASES: &[Case] = &[
     case(Variant::ChunkUnflushed, FoundBy::Cluster("crash", 6), 17, 20),
     case(Variant::ExtentFirst, FoundBy::Cluster("crash", 6), 10, 20),
     case(Variant::RepliesForgotten, FoundBy::Cluster("wipe,crash", 12), 12, 60),
-    Case { variant: SeededBug::Disks, by: FoundBy::Cluster("crash", 6), first: 11, most: 20 },
+    Case { variant: SeededBug::Disks, by: FoundBy::Cluster("crash", 6), first: 11, max_seeds: 20 },
     case(Variant::ReadAlone, FoundBy::Cluster("isolate", 10), 10, 30),
     case(Variant::TermCutShort, FoundBy::Cluster("cut-client", 12), 41, 60),
     case(Variant::GrantAfterRecall, FoundBy::Cluster("crash", 12), 10, 60),
@@ -141,17 +141,18 @@ impl Case {
     /// Runs seeds with the bug until an invariant fails, and prints the result. Returns whether it was found, and the
     /// seeds tried.
     fn prove(&self) -> (bool, RangeInclusive<u64>) {
-        let (started, variant, most) = (Instant::now(), self.variant, self.most);
+        let (started, variant, max_seeds) = (Instant::now(), self.variant, self.max_seeds);
         let found =
-            (self.first..self.first + most).find_map(|seed| Some((seed, passed(&self.broken_args(seed)).err()?)));
+            (self.first..self.first + max_seeds).find_map(|seed| Some((seed, passed(&self.broken_args(seed)).err()?)));
         let Some((seed, what)) = found else {
-            println!("{variant}: NOT FOUND in {most} seeds from {}", self.first);
-            return (false, self.first..=self.first + most - 1);
+            println!("{variant}: NOT FOUND in {max_seeds} seeds from {}", self.first);
+            return (false, self.first..=self.first + max_seeds - 1);
         };
         let (tried, seconds) = (seed - self.first + 1, started.elapsed().as_secs_f64());
         let line = self.broken_args(seed).join(" ");
         println!(
-            "{variant}: found after {tried} of at most {most} seeds, in {seconds:.1} s: {what}\n    weft-sim {line}"
+            "{variant}: found after {tried} of at most {max_seeds} seeds, \
+             in {seconds:.1} s: {what}\n    weft-sim {line}"
         );
         (true, self.first..=seed)
     }
@@ -237,16 +238,16 @@ mod tests {
 
     #[test]
     fn every_variant_has_one_case_and_is_documented() {
-        let book = include_str!("../../docs/internals/simulation.md");
+        let doc = include_str!("../../docs/internals/simulation.md");
         for broken in Variant::ALL.iter().copied().map(SeededBug::Code).chain([SeededBug::Disks]) {
             let cases: Vec<&Case> = CASES.iter().filter(|case| case.variant == broken).collect();
             let [case] = cases[..] else { panic!("{broken} has {} cases", cases.len()) };
-            let line = book.lines().find(|line| line.starts_with(&format!("| `{broken}` |")));
+            let line = doc.lines().find(|line| line.starts_with(&format!("| `{broken}` |")));
             let line = line.unwrap_or_else(|| panic!("{broken} is not in docs/internals/simulation.md"));
             assert!(
-                line.contains(&format!(" | {} | ", case.most)),
+                line.contains(&format!(" | {} | ", case.max_seeds)),
                 "the table must show a limit of {} seeds: {line}",
-                case.most
+                case.max_seeds
             );
         }
     }

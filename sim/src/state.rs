@@ -135,11 +135,11 @@ impl NodeState {
 
     /// Registers a started node, and returns its channel of orders.
     pub fn listen(&self, node: &Node) -> mpsc::UnboundedReceiver<Order> {
-        let (orders, heard) = mpsc::unbounded_channel();
+        let (orders, receiver) = mpsc::unbounded_channel();
         let groups = node.groups().map(Arc::downgrade).unwrap_or_default();
         let chunks = node.chunk().map(Arc::downgrade).unwrap_or_default();
         *locked(&self.running) = Some(Running { orders, groups, chunks });
-        heard
+        receiver
     }
 
     /// Sends an order to the node. Returns false if it is not running.

@@ -118,8 +118,8 @@ impl Ballast {
         let name = CString::new(directory.as_os_str().as_bytes()).expect("a UTF-8 path");
         let mut stat = MaybeUninit::<libc::statvfs>::zeroed();
         // SAFETY: the name ends with NUL, `stat` is large enough, and every bit pattern of it is valid.
-        let (told, stat) = unsafe { (libc::statvfs(name.as_ptr(), stat.as_mut_ptr()), stat.assume_init()) };
-        assert_eq!(told, 0, "statvfs {}", directory.display());
+        let (status, stat) = unsafe { (libc::statvfs(name.as_ptr(), stat.as_mut_ptr()), stat.assume_init()) };
+        assert_eq!(status, 0, "statvfs {}", directory.display());
         let free = stat.f_bavail * stat.f_frsize;
         let len = free.checked_sub(mib << 20).filter(|len| *len > 0);
         let len = len.unwrap_or_else(|| panic!("only {} MiB are free on {}", free >> 20, directory.display()));

@@ -401,9 +401,9 @@ fn access_samples() -> Vec<Vec<u8>> {
         }
         value
     };
-    let nobody = u32::MAX;
-    let base = [(1, 7, nobody), (4, 5, nobody), (32, 4, nobody)];
-    let named = [(1, 6, nobody), (2, 6, 7), (4, 4, nobody), (8, 2, 9), (16, 6, nobody), (32, 0, nobody)];
+    let no_id = u32::MAX;
+    let base = [(1, 7, no_id), (4, 5, no_id), (32, 4, no_id)];
+    let named = [(1, 6, no_id), (2, 6, 7), (4, 4, no_id), (8, 2, 9), (16, 6, no_id), (32, 0, no_id)];
     let right = Capability { client: ClientId(1), space: SpaceId(2), rights: 3, until: 100, ..Capability::default() };
     let right = [&right.encode()[..], &[7; 32]].concat();
     vec![list(&base), list(&named), list(&named[..2]), right, b"0, 1000-1999,*".to_vec()]

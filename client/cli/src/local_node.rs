@@ -45,7 +45,7 @@ pub(crate) fn load(config: &Path) -> Result<Settings, Failure> {
 
 /// Starts a node.
 pub(crate) async fn start(settings: Settings) -> Result<Running, Failure> {
-    let folder = settings.data.display().to_string();
+    let data_dir = settings.data.display().to_string();
     let (mut parts, lock) = parts(&settings)?;
     let secure = key_store::read(&*parts.disk).await.map_err(|error| Failure::new(error.to_string()))?.is_some();
     if !secure {
@@ -53,7 +53,7 @@ pub(crate) async fn start(settings: Settings) -> Result<Running, Failure> {
         parts.dial = Arc::new(Loopback);
     }
     let node = Node::start(settings, parts).await;
-    let node = node.map_err(|error| Failure::new(format!("start the node in {folder}: {error}")))?;
+    let node = node.map_err(|error| Failure::new(format!("start the node in {data_dir}: {error}")))?;
     Ok(Running { node, _lock: lock })
 }
 
@@ -174,8 +174,8 @@ mod tests {
 
     #[tokio::test]
     async fn joining_a_remote_cluster_requires_tls() {
-        let folder = tempfile::tempdir().unwrap();
-        let settings = Settings { data: folder.path().join("data"), ..Settings::default() };
+        let data_dir = tempfile::tempdir().unwrap();
+        let settings = Settings { data: data_dir.path().join("data"), ..Settings::default() };
         // An address reserved for documentation. It is rejected before any packet is sent.
         let failure = join(&settings, "192.0.2.7:7400", None).await.err().unwrap();
         let (what, next) = (failure.what().unwrap(), failure.next().unwrap());

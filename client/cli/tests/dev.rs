@@ -104,22 +104,22 @@ fn signal(pid: i64, signal: i32) {
 
 #[test]
 fn a_tls_cluster_requires_a_credential() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     // The second node joins with a token.
-    let dev = Dev::start(&folder.path().join("tls"), &["--port", "0", "--nodes", "2", "--tls"]);
+    let dev = Dev::start(&dir.path().join("tls"), &["--port", "0", "--nodes", "2", "--tls"]);
     let credential = dev.dir.join("credential");
     let who = dev.ok(&["user", "whoami", "--credential", credential.to_str().unwrap()]);
     assert!(String::from_utf8_lossy(&who).contains("user admin"), "{who:?}");
-    let nobody = dev.weft(&["--timeout", "5", "ls", "/"]);
-    assert!(!nobody.status.success(), "{nobody:?}");
+    let output = dev.weft(&["--timeout", "5", "ls", "/"]);
+    assert!(!output.status.success(), "{output:?}");
     dev.stop();
 }
 
 #[test]
 fn a_single_node_keeps_its_files_across_restarts() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("one");
-    let file = folder.path().join("file");
+    let directory = tempfile::tempdir().unwrap();
+    let dir = directory.path().join("one");
+    let file = directory.path().join("file");
     let bytes: Vec<u8> = (0..300_000u32).flat_map(u32::to_le_bytes).collect();
     std::fs::write(&file, &bytes).unwrap();
 
@@ -131,7 +131,7 @@ fn a_single_node_keeps_its_files_across_restarts() {
     assert!(String::from_utf8_lossy(&again.stderr).contains("another weft dev is running"));
     let addr = dev.record().unwrap()["nodes"][0]["addr"].clone();
     let port = addr.as_str().unwrap().rsplit_once(':').unwrap().1;
-    let other = folder.path().join("other");
+    let other = directory.path().join("other");
     let taken = Command::new(env!("CARGO_BIN_EXE_weft")).args(["dev", "--port", port, "--dir"]).arg(&other).output();
     let taken = taken.unwrap();
     assert_eq!(taken.status.code(), Some(1));
@@ -155,8 +155,8 @@ fn a_single_node_keeps_its_files_across_restarts() {
 
 #[test]
 fn three_nodes_survive_a_kill_and_stop_together() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("three");
+    let directory = tempfile::tempdir().unwrap();
+    let dir = directory.path().join("three");
     let mut dev = Dev::start(&dir, &["--port", "0", "--nodes", "3"]);
     dev.ok(&["volume", "create", "team"]);
     dev.ok(&["mkdir", "/team/dir"]);
@@ -191,8 +191,8 @@ fn three_nodes_survive_a_kill_and_stop_together() {
 
 #[test]
 fn it_stops_cleanly_after_an_external_unmount() {
-    let folder = tempfile::tempdir().unwrap();
-    let (dir, mount) = (folder.path().join("one"), folder.path().join("mnt"));
+    let directory = tempfile::tempdir().unwrap();
+    let (dir, mount) = (directory.path().join("one"), directory.path().join("mnt"));
     std::fs::create_dir(&mount).unwrap();
     // SAFETY: geteuid has no preconditions.
     if unsafe { libc::geteuid() } != 0 || !Path::new("/dev/fuse").exists() {

@@ -155,13 +155,14 @@ impl Shared {
                 }
                 let first = serving.first()?;
                 let node = map.nodes.iter().find(|node| node.id == first.replica.node)?;
-                let ill = serving.iter().filter(|member| self.topology.failed_recently(member.replica.node)).count();
+                let failing =
+                    serving.iter().filter(|member| self.topology.failed_recently(member.replica.node)).count();
                 // Penalties, worst first: a full disk (the upload fails), an unresponsive first member (a timeout), a
                 // missing replica (less redundancy), another unresponsive member (a delay).
                 let closed = usize::from(map.closed_member(pg).is_some());
                 let missing = usize::from(factor) - serving.len().min(usize::from(factor));
                 let first_up = if self.topology.appears_up(node) { 0 } else { 100 };
-                let rank = closed * 1000 + first_up + missing * 10 + ill;
+                let rank = closed * 1000 + first_up + missing * 10 + failing;
                 Some((rank, pg, first.replica, &node.addr))
             })
             .collect();

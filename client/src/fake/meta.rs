@@ -258,10 +258,10 @@ impl Fake {
         let recalled = own.map(|(_, volume, dir, _)| (*volume, *dir)).collect();
         let lease = Duration::from_millis(LEASE_MS.into());
         state.watched.insert((call.client, watching.volume), watching.clone());
-        let is_told = |open: &&Announced| {
+        let is_notified = |open: &&Announced| {
             open.volume == watching.volume && open.plan.leases.iter().any(|lease| lease.client == call.client)
         };
-        let open = state.announced.values().filter(is_told).map(|open| (open.id, open.plan.notice.clone()));
+        let open = state.announced.values().filter(is_notified).map(|open| (open.id, open.plan.notice.clone()));
         let notices = open.collect::<BTreeMap<_, _>>().into_iter().collect();
         state.answer(Ok(Recalls { lease, recalled, lost, lost_shared, notices }))
     }

@@ -40,7 +40,7 @@ pub(crate) struct Fake {
 
 struct State {
     faults: Faults,
-    dice: u64,
+    rng_state: u64,
     map: SiteMap,
     leader: u32,
     records: BTreeMap<Bytes, Bytes>,
@@ -109,8 +109,8 @@ fn mix(seed: u64) -> u64 {
 
 impl State {
     fn roll(&mut self) -> u64 {
-        self.dice = self.dice.wrapping_add(1);
-        mix(self.dice)
+        self.rng_state = self.rng_state.wrapping_add(1);
+        mix(self.rng_state)
     }
 
     /// Returns true with the configured probability, in thousandths.
@@ -154,7 +154,7 @@ impl Fake {
         let fake = Fake {
             state: Arc::new(Mutex::new(State {
                 faults: Faults::default(),
-                dice: seed.wrapping_mul(1_000_003),
+                rng_state: seed.wrapping_mul(1_000_003),
                 map,
                 leader: 1,
                 records: BTreeMap::new(),
@@ -201,10 +201,10 @@ impl Fake {
     }
 
     /// Also writes all chunks to files, and reports them as being on `machine`.
-    pub(crate) fn export_chunks(&self, folder: &Path, machine: &str) {
+    pub(crate) fn export_chunks(&self, dir: &Path, machine: &str) {
         let state = &mut *self.state.lock();
         for ((node, chunk), bytes) in &state.chunks {
-            let path = folder.join(format!("{node} {chunk}"));
+            let path = dir.join(format!("{node} {chunk}"));
             // Use a non-zero offset, as in a segment file.
             std::fs::write(&path, [&[7; 100], &bytes[..]].concat()).expect("written");
             let about = std::fs::metadata(&path).expect("exists");

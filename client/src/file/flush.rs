@@ -279,10 +279,10 @@ impl FileState {
                         inner.sole_writer_since = attr.version;
                     }
                     match attr.version {
-                        version if version < known => inner.map.forget(),
+                        version if version < known => inner.map.invalidate(),
                         _ if size == 0 => inner.map = Map::empty(),
                         version if version == known + 1 => inner.map.cut(size),
-                        _ => inner.map.forget(),
+                        _ => inner.map.invalidate(),
                     }
                     inner.checked = Some(asked);
                     newest(inner, attr.clone());
@@ -393,7 +393,7 @@ fn committed(inner: &mut Inner, asked: Instant, attr: Attr, extents: Vec<Extent>
     if attr.version > known {
         // A commit without data does not bump the version, so a higher version means another client wrote.
         if attr.version != known + 1 || extents.is_empty() {
-            inner.map.forget();
+            inner.map.invalidate();
             inner.sole_writer_since = attr.version;
         }
         extents.into_iter().for_each(|extent| inner.map.overlay(extent));

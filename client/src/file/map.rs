@@ -27,14 +27,14 @@ impl Map {
     }
 
     /// Invalidates the whole cache.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn invalidate(&mut self) {
         *self = Map::default();
     }
 
     /// Records that `span` contains exactly these extents.
     pub(super) fn learn(&mut self, span: Span, extents: Vec<Extent>) {
         if self.extents.len() > MAX_CACHED_EXTENTS {
-            self.forget();
+            self.invalidate();
         }
         self.clear(span);
         self.know(span);

@@ -37,7 +37,7 @@ pub(super) struct Reader {
 impl Reader {
     /// Records a read of `span` in a file of `size` bytes. Returns whether to fetch full pieces, and the readahead
     /// window.
-    fn note(&mut self, span: Span, size: u64, most: u64) -> (bool, u64) {
+    fn note(&mut self, span: Span, size: u64, limit: u64) -> (bool, u64) {
         let near = SEQUENTIAL_SLACK.max(2 * span.len());
         if span.start > self.expect + near || span.start + near < self.expect {
             *self = Reader { expect: span.end, sequential_reads: 0, window: 0 };
@@ -48,7 +48,7 @@ impl Reader {
         if self.sequential_reads == 1 {
             return (span.len() >= MIN_SEQUENTIAL_READ || size <= u64::from(PIECE_BYTES), 0);
         }
-        self.window = (self.window * 2).max(u64::from(PIECE_BYTES)).min(most);
+        self.window = (self.window * 2).max(u64::from(PIECE_BYTES)).min(limit);
         (true, self.window)
     }
 }
@@ -120,7 +120,7 @@ impl FileState {
             match self.gather(parts, must_exist).await {
                 Err(Error::Refused(Refusal::NoChunk)) if !must_exist => {
                     // The cached map is stale and its chunk was deleted. The chunks of a fresh map must exist.
-                    self.lock().map.forget();
+                    self.lock().map.invalidate();
                     must_exist = true;
                 }
                 result => return result.map(buffers::bounded),

@@ -187,7 +187,7 @@ impl Inner {
                 return;
             }
             if attr.version != known.version || attr.generation != known.generation {
-                self.map.forget();
+                self.map.invalidate();
                 self.sole_writer_since = attr.version;
             } else if attr.ctime < known.ctime {
                 // The contents are the same, but the reply predates a cached attribute change.
@@ -228,7 +228,7 @@ impl Inner {
         self.committing.clear_all();
         self.pending = Pending::default();
         self.committing_pending = Pending::default();
-        self.map.forget();
+        self.map.invalidate();
         self.errors.losses += 1;
         self.fail(error);
     }
@@ -462,7 +462,7 @@ impl FileState {
     /// other contents.
     pub(crate) fn distrust(&self) {
         let mut inner = self.lock();
-        inner.map.forget();
+        inner.map.invalidate();
         inner.checked = None;
         inner.sole_writer_since = u64::MAX;
         if let Some(attr) = &mut inner.attr {

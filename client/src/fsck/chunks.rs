@@ -201,9 +201,9 @@ impl Comparison<'_> {
         let used = self.used.iter().filter_map(|pg| self.pgs.get(pg));
         let servers: BTreeSet<ReplicaId> = used.flat_map(serving).collect();
         for on in servers.into_iter().filter(|on| !self.gone.iter().any(|(_, gone)| gone == on)) {
-            match self.rpc.sick(on).await {
-                Ok(sick) => {
-                    let here = sick.into_iter().filter(|((space, _), _)| self.scope.spaces.contains_key(space));
+            match self.rpc.damaged_chunks(on).await {
+                Ok(damaged) => {
+                    let here = damaged.into_iter().filter(|((space, _), _)| self.scope.spaces.contains_key(space));
                     here.for_each(|(key, pg)| self.suspects.add(Suspect { key, pg, on }));
                 }
                 Err(refusal) => {
@@ -267,8 +267,8 @@ impl Comparison<'_> {
     }
 }
 
-fn count(surplus: &mut Surplus, standing: pb::Standing) {
-    match standing {
+fn count(surplus: &mut Surplus, status: pb::Standing) {
+    match status {
         // Referenced since it was listed.
         pb::Standing::Named => {}
         pb::Standing::Freed => surplus.freed += 1,

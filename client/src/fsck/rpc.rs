@@ -211,7 +211,7 @@ impl Rpc {
     }
 
     /// The damaged chunks awaiting repair on a server, each with its placement group.
-    pub(super) async fn sick(&self, on: ReplicaId) -> Result<Vec<(Key, PgId)>, Refusal> {
+    pub(super) async fn damaged_chunks(&self, on: ReplicaId) -> Result<Vec<(Key, PgId)>, Refusal> {
         let wait = self.shared.options.attempt;
         let request =
             pb::SickRequest { envelope: self.envelope(wait), to_node: on.node.0, to_incarnation: on.incarnation.0 };
@@ -220,8 +220,10 @@ impl Rpc {
             Ok(async move { client.sick(request).await })
         };
         let reply: pb::SickReply = self.server(wait, ask).await?;
-        let sick = reply.chunks.into_iter();
-        sick.map(|sick| Ok(((SpaceId(sick.space), convert::parse_chunk_ref(sick.chunk)?), PgId(sick.pg)))).collect()
+        let damaged = reply.chunks.into_iter();
+        damaged
+            .map(|damaged| Ok(((SpaceId(damaged.space), convert::parse_chunk_ref(damaged.chunk)?), PgId(damaged.pg))))
+            .collect()
     }
 
     pub(super) fn node(&self, id: NodeId) -> Option<String> {

@@ -29,7 +29,7 @@ pub struct Forget {
     pub changed: Vec<Ino>,
     /// The subset of `changed` whose directory entries must be invalidated too.
     pub unnamed: Vec<Ino>,
-    _forgotten: oneshot::Sender<()>,
+    _ack: oneshot::Sender<()>,
 }
 
 /// The subscribers to invalidations.
@@ -65,19 +65,18 @@ impl Listeners {
     }
 
     fn send(&self, volume: VolumeId, lists: [&[Ino]; 4]) -> Option<impl Future<Output = ()> + Send + use<>> {
-        let mut told = Vec::new();
+        let mut acks = Vec::new();
         self.0.lock().retain(|listener| {
-            let (forgotten, wait) = oneshot::channel();
+            let (invalidated, wait) = oneshot::channel();
             let [dirs, removed, changed, unnamed] = lists.map(<[Ino]>::to_vec);
-            let listens =
-                listener.send(Forget { volume, dirs, removed, changed, unnamed, _forgotten: forgotten }).is_ok();
+            let listens = listener.send(Forget { volume, dirs, removed, changed, unnamed, _ack: invalidated }).is_ok();
             if listens {
-                told.push(wait);
+                acks.push(wait);
             }
             listens
         });
-        (!told.is_empty()).then_some(async move {
-            let _ = tokio::time::timeout(MAX_TTL + SLACK, join_all(told)).await;
+        (!acks.is_empty()).then_some(async move {
+            let _ = tokio::time::timeout(MAX_TTL + SLACK, join_all(acks)).await;
         })
     }
 }
@@ -96,7 +95,7 @@ mod tests {
         assert!(listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).is_none());
         let (mut quick, mut slow) = (listeners.listen(), listeners.listen());
         let start = Instant::now();
-        let told = listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).expect("two subscribers");
+        let acks = listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).expect("two subscribers");
         let (first, second) =
             (quick.recv().await.expect("an invalidation"), slow.recv().await.expect("an invalidation"));
         assert_eq!((first.volume, &first.dirs[..]), (VolumeId(1), &DIRS[..]));
@@ -105,11 +104,11 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(300)).await;
             drop(second);
         });
-        told.await;
+        acks.await;
         assert_eq!(start.elapsed(), Duration::from_millis(300));
 
-        let told = listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).expect("two subscribers");
-        told.await;
+        let acks = listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).expect("two subscribers");
+        acks.await;
         assert!(
             start.elapsed() >= Duration::from_millis(300) + MAX_TTL,
             "without acknowledgements it waits for the TTL"

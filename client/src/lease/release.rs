@@ -158,22 +158,23 @@ impl Inner {
 impl VolumeLeases {
     /// Sends the pending invalidations to downstream caches, and closes the affected leases once they are acknowledged.
     pub(super) fn send_invalidations(self: &Arc<Self>) {
-        let (dirs, told, removed) = {
+        let (dirs, to_invalidate, removed) = {
             let mut inner = self.inner.lock();
             let dirs = std::mem::take(&mut inner.to_invalidate);
             if dirs.is_empty() {
                 return;
             }
             let below = dirs.iter().flat_map(|dir| inner.local.dirs_under(*dir));
-            let told: BTreeSet<Ino> = below.chain(dirs.iter().copied()).collect();
-            let removed: Vec<Ino> = told.iter().copied().filter(|dir| inner.writes.removed.contains_key(dir)).collect();
-            (dirs, told.into_iter().collect::<Vec<Ino>>(), removed)
+            let to_invalidate: BTreeSet<Ino> = below.chain(dirs.iter().copied()).collect();
+            let removed: Vec<Ino> =
+                to_invalidate.iter().copied().filter(|dir| inner.writes.removed.contains_key(dir)).collect();
+            (dirs, to_invalidate.into_iter().collect::<Vec<Ino>>(), removed)
         };
-        match self.listeners.invalidate_dirs(self.volume, &told, &removed) {
-            Some(forgotten) => {
+        match self.listeners.invalidate_dirs(self.volume, &to_invalidate, &removed) {
+            Some(invalidated) => {
                 let leases = self.clone();
                 tokio::spawn(async move {
-                    forgotten.await;
+                    invalidated.await;
                     leases.on_invalidated(&dirs);
                 });
             }

@@ -50,17 +50,17 @@ impl VolumeLeases {
     async fn remove_under_lease(self: Arc<Self>, cred: Cred, op: Op, dir: Ino) -> Result<Option<Outcome>, Failed> {
         let _direct = self.direct.read().await;
         let Some(_busy) = self.mark_busy(&[dir]) else { return Ok(None) };
-        let (attr, change, told) = {
+        let (attr, change, receiver) = {
             let (mut inner, now) = (self.inner.lock(), Instant::now());
             let Some(attr) = inner.local.empty(dir) else { return Ok(None) };
             let (change, time) = (inner.reads.seen.begin(&op), inner.clock.time(now));
-            let (waiter, told) = oneshot::channel();
+            let (waiter, receiver) = oneshot::channel();
             inner.queue.push(Held { root: dir, new_ino: None, time, cred, op: op.clone() }, WEIGHT, Some(waiter), now);
             inner.queue.request_flush();
-            (Attr { nlink: 0, ctime: time, ..attr }, change, told)
+            (Attr { nlink: 0, ctime: time, ..attr }, change, receiver)
         };
         self.wake_write_back.notify_one();
-        let verdict = told.await.unwrap_or_else(|_| Err(self.session.end_error()));
+        let verdict = receiver.await.unwrap_or_else(|_| Err(self.session.end_error()));
         let mut inner = self.inner.lock();
         match verdict {
             Ok(None) => {

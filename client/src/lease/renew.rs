@@ -44,10 +44,10 @@ impl VolumeLeases {
             (new, differ)
         };
         for (id, notice) in new {
-            let (leases, forgotten) = (self.clone(), self.listeners.invalidate_inodes(self.volume, &notice));
+            let (leases, invalidated) = (self.clone(), self.listeners.invalidate_inodes(self.volume, &notice));
             tokio::spawn(async move {
-                if let Some(forgotten) = forgotten {
-                    forgotten.await;
+                if let Some(invalidated) = invalidated {
+                    invalidated.await;
                 }
                 leases.inner.lock().watches.acknowledge(id);
                 leases.wake_renewal.notify_one();

@@ -95,7 +95,7 @@ impl VolumeLeases {
                             wrong.extend(roots.get(*at as usize));
                         }
                         match waits {
-                            Some(tell) => drop(tell.send(Ok(Some(refusal.clone())))),
+                            Some(sender) => drop(sender.send(Ok(Some(refusal.clone())))),
                             None => {
                                 let file = files.get(*at as usize).copied().flatten();
                                 lost.push((file, Error::Refused(refusal.clone())));
@@ -110,8 +110,8 @@ impl VolumeLeases {
                     inner.abandon_each(&roots);
                 }
             }
-            for tell in awaited.into_values() {
-                let _ = tell.send(refused.as_ref().map(|_| None).map_err(Error::clone));
+            for sender in awaited.into_values() {
+                let _ = sender.send(refused.as_ref().map(|_| None).map_err(Error::clone));
             }
             if let Some((_, error)) = lost.first() {
                 tracing::error!(volume = %self.volume, lost = lost.len(), %error, "write-back failed; mutations queued under a write lease are lost");
@@ -150,12 +150,12 @@ impl VolumeLeases {
             inner.finish_release(root);
         }
         inner.abandon_reads();
-        let told = std::mem::take(&mut inner.to_invalidate);
+        let to_invalidate = std::mem::take(&mut inner.to_invalidate);
         inner.states = LeaseStates::default();
         inner.writes.removed.clear();
         drop(inner);
         // Do not wait for the acknowledgements.
-        drop(self.listeners.invalidate_dirs(self.volume, &told, &[]));
+        drop(self.listeners.invalidate_dirs(self.volume, &to_invalidate, &[]));
         self.changed.notify_waiters();
     }
 }

@@ -376,14 +376,14 @@ impl FileLocks {
 
     async fn unlock(self: &Arc<Self>, shared: &Arc<Shared>, kind: LockKind, owner: u64, span: Span) -> Result<()> {
         self.session.check()?;
-        let told = {
+        let recorded = {
             let mut inner = self.inner.lock();
             inner.used = Instant::now();
             inner.held.clear(kind, owner, span);
             inner.is_in_sync() && !inner.recalling
         };
         self.changed.notify_waiters();
-        if !told && let Err(error) = self.update(shared, None).await {
+        if !recorded && let Err(error) = self.update(shared, None).await {
             // The background task retries the update, which then wakes the waiters.
             tracing::debug!(volume = %self.volume, ino = %self.ino, %error, "failed to send a lock release");
             self.session.check()?;
@@ -409,19 +409,19 @@ impl FileLocks {
     /// Sends a lock update with the held locks plus `wanted`, and returns whether it was sent. If the future is
     /// dropped, the update still completes but grants nothing.
     async fn update(self: &Arc<Self>, shared: &Arc<Shared>, wanted: Option<Lock>) -> Result<bool> {
-        let (tell, told) = oneshot::channel();
+        let (sender, granted) = oneshot::channel();
         let (file, shared) = (self.clone(), shared.clone());
-        tokio::spawn(async move { file.update_task(&shared, wanted, tell).await });
-        let mut waiting = GrantGuard { file: self, wanted, told };
+        tokio::spawn(async move { file.update_task(&shared, wanted, sender).await });
+        let mut waiting = GrantGuard { file: self, wanted, granted };
         // The sender is dropped only with the runtime.
-        (&mut waiting.told).await.unwrap_or(Err(Error::Closed)).map(|before| before.is_some())
+        (&mut waiting.granted).await.unwrap_or(Err(Error::Closed)).map(|before| before.is_some())
     }
 
     async fn update_task(
         &self,
         shared: &Arc<Shared>,
         wanted: Option<Lock>,
-        tell: oneshot::Sender<Result<PreviousLocks>>,
+        sender: oneshot::Sender<Result<PreviousLocks>>,
     ) {
         let _alone = self.updating.lock().await;
         // Capture the lock set before the flush. If data is written and its lock released meanwhile, both the data and
@@ -431,14 +431,14 @@ impl FileLocks {
             let mut next = inner.held.clone();
             let free = wanted.is_none_or(|lock| next.first_conflict(&lock).is_none());
             if inner.delegated || !free || wanted.is_none() && inner.is_in_sync() {
-                let _ = tell.send(Ok(None));
+                let _ = sender.send(Ok(None));
                 return;
             }
             wanted.into_iter().for_each(|lock| next.set(lock));
             (next, inner.contended.is_none_or(|came| came.elapsed() >= CONTENTION_COOLDOWN))
         };
         if !self.write_back(shared).await {
-            let _ = tell.send(Err(Error::Refused(self.locked())));
+            let _ = sender.send(Err(Error::Refused(self.locked())));
             return;
         }
         let asked = Instant::now();
@@ -454,7 +454,7 @@ impl FileLocks {
                 inner.since = Some(Instant::now());
                 let before = wanted.map(|lock| of_owner(&inner.held, &lock)).unwrap_or_default();
                 // Grant the lock only if the caller is still waiting.
-                if tell.send(Ok(Some(before))).is_ok() {
+                if sender.send(Ok(Some(before))).is_ok() {
                     wanted.iter().for_each(|lock| inner.grant(lock));
                 }
             }
@@ -462,7 +462,7 @@ impl FileLocks {
                 if is_ambiguous(&failed) {
                     inner.at_group = None;
                 }
-                let _ = tell.send(Err(failed.error));
+                let _ = sender.send(Err(failed.error));
             }
         }
         drop(inner);
@@ -527,13 +527,13 @@ impl FileLocks {
             (inner.may_append() || !inner.is_in_sync(), inner.kept())
         };
         if due && self.write_back(shared).await {
-            let told = self.send_update(shared, &held, false).await;
+            let result = self.send_update(shared, &held, false).await;
             let mut inner = self.inner.lock();
             inner.contended = inner.contended.max(wanted.then(Instant::now));
-            if !matches!(&told, Err(failed) if !is_ambiguous(failed)) {
+            if !matches!(&result, Err(failed) if !is_ambiguous(failed)) {
                 inner.held = inner.kept();
             }
-            match told {
+            match result {
                 Ok((_, alone)) => (inner.delegated, inner.at_group) = (alone, Some(held)),
                 Err(failed) => {
                     let error = &failed.error;
@@ -591,14 +591,14 @@ fn of_owner(held: &LockSet, lock: &Lock) -> Vec<Lock> {
 struct GrantGuard<'a> {
     file: &'a FileLocks,
     wanted: Option<Lock>,
-    told: oneshot::Receiver<Result<PreviousLocks>>,
+    granted: oneshot::Receiver<Result<PreviousLocks>>,
 }
 
 impl Drop for GrantGuard<'_> {
     fn drop(&mut self) {
-        self.told.close();
+        self.granted.close();
         // The channel is empty if the waiter received the grant.
-        if let (Some(lock), Ok(Ok(Some(before)))) = (self.wanted, self.told.try_recv()) {
+        if let (Some(lock), Ok(Ok(Some(before)))) = (self.wanted, self.granted.try_recv()) {
             let mut inner = self.file.inner.lock();
             inner.held.clear(lock.kind, lock.owner, Span { start: 0, end: u64::MAX });
             before.into_iter().for_each(|lock| inner.held.set(lock));

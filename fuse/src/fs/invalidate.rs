@@ -76,18 +76,18 @@ struct Scope {
 #[derive(Default)]
 struct DentryOwners {
     since: Option<Instant>,
-    lately: [HashSet<(VolumeId, Ino)>; 2],
+    periods: [HashSet<(VolumeId, Ino)>; 2],
 }
 
 impl DentryOwners {
     fn at(&mut self, now: Instant) -> &mut [HashSet<(VolumeId, Ino)>; 2] {
         let age = now.saturating_duration_since(*self.since.get_or_insert(now));
         if age > TRACKING_PERIOD {
-            let last = std::mem::take(&mut self.lately[0]);
-            self.lately[1] = if age > 2 * TRACKING_PERIOD { HashSet::new() } else { last };
+            let last = std::mem::take(&mut self.periods[0]);
+            self.periods[1] = if age > 2 * TRACKING_PERIOD { HashSet::new() } else { last };
             self.since = Some(now);
         }
-        &mut self.lately
+        &mut self.periods
     }
 }
 
@@ -268,21 +268,21 @@ impl State {
     }
 
     /// Invalidates the kernel's cache of the inodes that another client is about to change.
-    pub(super) async fn invalidate(self: Arc<Self>, forget: Forget, kernel: Arc<dyn Invalidate>) {
+    pub(super) async fn invalidate(self: Arc<Self>, invalidation: Forget, kernel: Arc<dyn Invalidate>) {
         let wanted = Scope {
-            dirs: forget.dirs.iter().copied().collect(),
-            removed: forget.removed.clone(),
-            changed: forget.changed.clone(),
-            unnamed: forget.unnamed.clone(),
+            dirs: invalidation.dirs.iter().copied().collect(),
+            removed: invalidation.removed.clone(),
+            changed: invalidation.changed.clone(),
+            unnamed: invalidation.unnamed.clone(),
         };
-        let (told, generation) = self.kernel_cache.begin_invalidation(forget.volume, &wanted);
+        let (items, generation) = self.kernel_cache.begin_invalidation(invalidation.volume, &wanted);
         let open = self.handles.all_files().into_iter().filter(|open| {
-            let of_volume = open.file.volume().is_live() && open.file.volume().id() == forget.volume;
+            let of_volume = open.file.volume().is_live() && open.file.volume().id() == invalidation.volume;
             let is_in_dirs = || open.file.parent().is_some_and(|home| wanted.dirs.contains(&home));
             of_volume && (wanted.changed.contains(&open.file.ino()) || is_in_dirs())
         });
         let mut open: BTreeSet<NodeId> = open.map(|open| open.node).collect();
-        if told.is_empty() && open.is_empty() {
+        if items.is_empty() && open.is_empty() {
             return;
         }
         self.after_refreshes(open.iter().copied()).await;
@@ -301,9 +301,9 @@ impl State {
                 let drop_below = || if page == 0 { kernel.attributes(node) } else { kernel.range(node, 0, page) };
                 warn(self.kernel_cache.pages.drop_all(node, drop_below), &node);
             }
-            send_invalidations(&*kernel, &self.kernel_cache.pages, &told, &open);
-            self.kernel_cache.finish_invalidation(forget.volume, &wanted, generation);
-            drop(forget);
+            send_invalidations(&*kernel, &self.kernel_cache.pages, &items, &open);
+            self.kernel_cache.finish_invalidation(invalidation.volume, &wanted, generation);
+            drop(invalidation);
         });
         let _ = done.await;
     }
@@ -317,10 +317,10 @@ fn warn(result: std::io::Result<()>, what: &dyn std::fmt::Debug) {
 
 /// Sends the invalidations. Dentries come last: the kernel may block them on a request that is itself waiting for
 /// another client.
-fn send_invalidations(kernel: &dyn Invalidate, pages: &Pages, told: &[(Instant, CacheItem)], open: &BTreeSet<NodeId>) {
+fn send_invalidations(kernel: &dyn Invalidate, pages: &Pages, items: &[(Instant, CacheItem)], open: &BTreeSet<NodeId>) {
     let started = Instant::now();
     let mut done = BTreeSet::new();
-    for (_, what) in told {
+    for (_, what) in items {
         // Deduplicate: where dentries get no TTL, every path lookup has recorded the attributes again.
         if let CacheItem::Attributes(node) = what
             && done.insert(*node)
@@ -332,7 +332,7 @@ fn send_invalidations(kernel: &dyn Invalidate, pages: &Pages, told: &[(Instant, 
         warn(pages.drop_all(*node, || kernel.inode(*node)), node);
     }
     let names = |since: Option<Instant>| {
-        let some = told.iter().filter(move |(at, _)| since.is_none_or(|since| *at >= since));
+        let some = items.iter().filter(move |(at, _)| since.is_none_or(|since| *at >= since));
         some.filter_map(|(_, what)| match what {
             CacheItem::Name(dir, name) => Some((*dir, name)),
             CacheItem::Attributes(_) => None,
@@ -368,83 +368,83 @@ mod tests {
     }
 
     /// Begins and completes an invalidation.
-    fn forget(told: &KernelCache, volume: VolumeId, wanted: &Scope) -> Vec<(Instant, CacheItem)> {
-        let (found, generation) = told.begin_invalidation(volume, wanted);
-        told.finish_invalidation(volume, wanted, generation);
+    fn invalidate_now(cache: &KernelCache, volume: VolumeId, wanted: &Scope) -> Vec<(Instant, CacheItem)> {
+        let (found, generation) = cache.begin_invalidation(volume, wanted);
+        cache.finish_invalidation(volume, wanted, generation);
         found
     }
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_invalidations_of_an_entry_both_wait_for_it() {
-        let (told, now) = (KernelCache::default(), Instant::now());
+        let (cache, now) = (KernelCache::default(), Instant::now());
         let (name_of, all) = (Scope { unnamed: vec![HOME.ino], ..Scope::default() }, [HOME.home].into());
         let all = Scope { dirs: all, ..Scope::default() };
-        told.track(HOME, name("old"), TTL);
-        let (_, generation) = told.begin_invalidation(HOME.volume, &name_of);
-        assert_eq!(told.begin_invalidation(HOME.volume, &all).0, [(now, name("old"))]);
-        told.track(HOME, name("new"), TTL);
-        told.finish_invalidation(HOME.volume, &name_of, generation);
-        assert_eq!(told.begin_invalidation(HOME.volume, &all).0, [(now, name("new"))]);
+        cache.track(HOME, name("old"), TTL);
+        let (_, generation) = cache.begin_invalidation(HOME.volume, &name_of);
+        assert_eq!(cache.begin_invalidation(HOME.volume, &all).0, [(now, name("old"))]);
+        cache.track(HOME, name("new"), TTL);
+        cache.finish_invalidation(HOME.volume, &name_of, generation);
+        assert_eq!(cache.begin_invalidation(HOME.volume, &all).0, [(now, name("new"))]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn invalidation_finds_recent_entries_and_clears_the_ttl_of_replies_in_flight() {
-        let told = KernelCache::default();
-        assert_eq!(told.track(HOME, name("old"), TTL), TTL);
+        let cache = KernelCache::default();
+        assert_eq!(cache.track(HOME, name("old"), TTL), TTL);
         tokio::time::sleep(TRACKING_PERIOD * 2).await;
-        assert_eq!(told.track(HOME, name("new"), TTL), TTL);
-        assert_eq!(told.track(HOME, name("unsure"), Duration::ZERO), Duration::ZERO);
-        assert_eq!(told.track(Subject { home: Ino(6), ..HOME }, CacheItem::Attributes(NodeId(6)), TTL), TTL);
-        let (early, dirs) = (told.begin(), Scope { dirs: [Ino(5)].into(), ..Scope::default() });
-        assert!(forget(&told, VolumeId(2), &dirs).is_empty());
-        assert_eq!(forget(&told, VolumeId(1), &dirs), [(Instant::now(), name("new"))]);
-        assert!(forget(&told, VolumeId(1), &dirs).is_empty(), "once");
-        told.send(early, |sure| assert!(!sure));
-        told.send(told.begin(), |sure| assert!(sure));
-        let long = told.begin();
+        assert_eq!(cache.track(HOME, name("new"), TTL), TTL);
+        assert_eq!(cache.track(HOME, name("unsure"), Duration::ZERO), Duration::ZERO);
+        assert_eq!(cache.track(Subject { home: Ino(6), ..HOME }, CacheItem::Attributes(NodeId(6)), TTL), TTL);
+        let (early, dirs) = (cache.begin(), Scope { dirs: [Ino(5)].into(), ..Scope::default() });
+        assert!(invalidate_now(&cache, VolumeId(2), &dirs).is_empty());
+        assert_eq!(invalidate_now(&cache, VolumeId(1), &dirs), [(Instant::now(), name("new"))]);
+        assert!(invalidate_now(&cache, VolumeId(1), &dirs).is_empty(), "once");
+        cache.send(early, |sure| assert!(!sure));
+        cache.send(cache.begin(), |sure| assert!(sure));
+        let long = cache.begin();
         tokio::time::sleep(TRACKING_PERIOD - TTL).await;
-        told.send(long, |sure| assert!(!sure, "the TTL would outlast the tracking"));
-        assert_eq!(told.recent.lock().len(), 1);
+        cache.send(long, |sure| assert!(!sure, "the TTL would outlast the tracking"));
+        assert_eq!(cache.recent.lock().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn dentries_of_a_removed_directory_are_not_invalidated() {
-        let (told, dirs) =
+        let (cache, dirs) =
             (KernelCache::default(), Scope { dirs: [Ino(5)].into(), removed: vec![Ino(5)], ..Scope::default() });
         let attributes = CacheItem::Attributes(NodeId(6));
         for what in [name("a"), attributes.clone(), name("b")] {
-            told.track(HOME, what, TTL);
+            cache.track(HOME, what, TTL);
         }
-        assert_eq!(forget(&told, VolumeId(1), &dirs), [(Instant::now(), attributes)]);
-        assert!(told.recent.lock().is_empty());
+        assert_eq!(invalidate_now(&cache, VolumeId(1), &dirs), [(Instant::now(), attributes)]);
+        assert!(cache.recent.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn inode_invalidation_affects_only_the_listed_inodes() {
-        let (told, attributes, now) = (KernelCache::default(), CacheItem::Attributes(NodeId(7)), Instant::now());
-        told.track(HOME, name("file"), TTL);
-        told.track(HOME, attributes.clone(), TTL);
-        told.track(Subject { ino: Ino(8), ..HOME }, name("other"), TTL);
+        let (cache, attributes, now) = (KernelCache::default(), CacheItem::Attributes(NodeId(7)), Instant::now());
+        cache.track(HOME, name("file"), TTL);
+        cache.track(HOME, attributes.clone(), TTL);
+        cache.track(Subject { ino: Ino(8), ..HOME }, name("other"), TTL);
         let changed = Scope { changed: vec![HOME.home, HOME.ino], ..Scope::default() };
-        assert_eq!(forget(&told, HOME.volume, &changed), [(now, attributes)]);
+        assert_eq!(invalidate_now(&cache, HOME.volume, &changed), [(now, attributes)]);
         let unnamed = Scope { unnamed: vec![HOME.ino], ..changed };
-        assert_eq!(forget(&told, HOME.volume, &unnamed), [(now, name("file"))]);
-        assert_eq!(told.recent.lock().len(), 1);
+        assert_eq!(invalidate_now(&cache, HOME.volume, &unnamed), [(now, name("file"))]);
+        assert_eq!(cache.recent.lock().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn inodes_with_cached_dentries_are_tracked() {
-        let told = KernelCache::default();
-        told.track(HOME, CacheItem::Attributes(NodeId(7)), TTL);
-        assert!(!told.is_named(HOME.volume, HOME.ino));
+        let cache = KernelCache::default();
+        cache.track(HOME, CacheItem::Attributes(NodeId(7)), TTL);
+        assert!(!cache.is_named(HOME.volume, HOME.ino));
         for before in [Duration::ZERO, TTL, TRACKING_PERIOD] {
             tokio::time::sleep(before).await;
-            told.track(HOME, name("file"), TTL);
+            cache.track(HOME, name("file"), TTL);
             tokio::time::sleep(TRACKING_PERIOD).await;
-            assert!(told.is_named(HOME.volume, HOME.ino));
+            assert!(cache.is_named(HOME.volume, HOME.ino));
         }
         tokio::time::sleep(2 * TRACKING_PERIOD).await;
-        assert!(!told.is_named(HOME.volume, HOME.ino));
+        assert!(!cache.is_named(HOME.volume, HOME.ino));
     }
 
     #[derive(Default)]
@@ -473,8 +473,8 @@ mod tests {
         let (kernel, now) = (Kernel::default(), Instant::now());
         let before = now.checked_sub(Duration::from_millis(500)).expect("the uptime exceeds 500 ms");
         let attributes = (now, CacheItem::Attributes(NodeId(7)));
-        let told = [(before, name("old")), (now, name("new")), attributes.clone(), attributes];
-        send_invalidations(&kernel, &Pages::default(), &told, &BTreeSet::from([NodeId(8)]));
+        let items = [(before, name("old")), (now, name("new")), attributes.clone(), attributes];
+        send_invalidations(&kernel, &Pages::default(), &items, &BTreeSet::from([NodeId(8)]));
         assert_eq!(*kernel.0.lock(), ["attributes 7", "pages 8", "old in 5", "new in 5", "new in 5"]);
     }
 }

@@ -121,17 +121,17 @@ impl FileSystem {
     /// Starts forwarding the client's invalidations to the kernel.
     pub(crate) fn forward_invalidations(
         &self,
-        mut forgets: UnboundedReceiver<Forget>,
+        mut invalidations: UnboundedReceiver<Forget>,
         kernel: Arc<dyn Invalidate>,
         runtime: &Handle,
     ) {
         self.state.kernel.get_or_init(|| Arc::downgrade(&kernel));
         let state = Arc::downgrade(&self.state);
         let task = runtime.spawn(async move {
-            while let Some(forget) = forgets.recv().await {
+            while let Some(invalidation) = invalidations.recv().await {
                 let (Some(state), kernel) = (state.upgrade(), kernel.clone()) else { return };
                 // Run them concurrently: in sequence, one could wait for a kernel lock that depends on a later one.
-                tokio::spawn(async move { state.invalidate(forget, kernel).await });
+                tokio::spawn(async move { state.invalidate(invalidation, kernel).await });
             }
         });
         *self.invalidation_task.lock() = Some(task.abort_handle());

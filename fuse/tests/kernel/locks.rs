@@ -127,11 +127,11 @@ sys.stdin.read()
             .spawn()
             .unwrap();
         let mut out = waiting.stdout.take().unwrap();
-        let heard = tokio::task::spawn_blocking(move || {
+        let received = tokio::task::spawn_blocking(move || {
             let mut line = [0; 5];
             io::Read::read_exact(&mut out, &mut line).map(|()| line)
         });
-        assert_eq!(&heard.await.unwrap().unwrap(), b"rang\n");
+        assert_eq!(&received.await.unwrap().unwrap(), b"rang\n");
         drop(holder);
         // The interrupted process still has the file open.
         let other = open(&rig.path(1).join("file"));

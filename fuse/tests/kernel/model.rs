@@ -66,13 +66,13 @@ async fn random_file_operations_match_a_byte_array() {
     let open = || OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).unwrap();
     for seed in 0..12 {
         let mut rng = Rng(seed);
-        let most = [20_000, 300_000, 9 << 20][seed as usize % 3];
+        let max = [20_000, 300_000, 9 << 20][seed as usize % 3];
         let mut file = open();
         file.set_len(0).unwrap();
         let mut model: Vec<u8> = Vec::new();
         for step in 0..120 {
-            let at = rng.below(most);
-            let largest = [100, 5000, 70_000, 2 << 20][rng.below(4)].min(most / 4);
+            let at = rng.below(max);
+            let largest = [100, 5000, 70_000, 2 << 20][rng.below(4)].min(max / 4);
             let len = 1 + rng.below(largest);
             let kind = rng.below(14);
             let after = format!("seed {seed} step {step} kind {kind} at {at} len {len}");

@@ -17,14 +17,14 @@ async fn overlayfs_upper_layer_works_on_the_mount() {
     let outside = tempfile::tempdir().unwrap();
     let (lower, union) = (outside.path().join("lower"), outside.path().join("union"));
     let (upper, work) = (rig.path(0).join("upper"), rig.path(0).join("work"));
-    for folder in [&lower.join("dir"), &union, &upper, &work] {
-        fs::create_dir_all(folder).unwrap();
+    for dir in [&lower.join("dir"), &union, &upper, &work] {
+        fs::create_dir_all(dir).unwrap();
     }
     fs::write(lower.join("removed"), b"from below").unwrap();
     fs::write(lower.join("dir/moved"), b"from below").unwrap();
-    let folders = format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
+    let dirs = format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
     let mount = |program: &str, args: &[&str]| Command::new(program).args(args).arg(&union).status().unwrap().success();
-    assert!(mount("mount", &["-t", "overlay", "overlay", "-o", &folders]));
+    assert!(mount("mount", &["-t", "overlay", "overlay", "-o", &dirs]));
 
     fs::remove_file(union.join("removed")).unwrap();
     fs::rename(union.join("dir/moved"), union.join("dir/here")).unwrap();

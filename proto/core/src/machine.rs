@@ -46,8 +46,8 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
     let now = entry.time.max(last.unwrap_or(entry.time));
     let (reply, mut out) = match (&entry.command, &entry.caller) {
         (Command::Op { volume, op }, Some(caller)) => apply_called(view, now, *volume, op, caller)?,
-        (Command::Announced { volume, op, notice, told }, Some(caller)) => {
-            let beside = lease::WithoutReadLeases { view, told };
+        (Command::Announced { volume, op, notice, told: notified }, Some(caller)) => {
+            let beside = lease::WithoutReadLeases { view, told: notified };
             match apply_called(&beside, now, *volume, op, caller)? {
                 (reply, out) if notice.covers(op, &reply) => (reply, Overlay::with(view, out.into_changes())),
                 _ => apply_called(view, now, *volume, op, caller)?,

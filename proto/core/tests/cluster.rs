@@ -181,8 +181,11 @@ fn quorum_loss_recovery_changes_members_and_skips_counters_ahead() {
     let before = system.map();
     let survivor = before.nodes[0].replica();
     let accept = |survivor| SiteCommand::AcceptLoss { survivor, lost_logs: 5 };
-    for stranger in [ReplicaId { node: NodeId(9), ..survivor }, before.nodes[2].replica()] {
-        assert!(matches!(system.ask(accept(stranger)), Err(Refusal::Invalid { .. })), "{stranger} holds no metadata");
+    for non_member in [ReplicaId { node: NodeId(9), ..survivor }, before.nodes[2].replica()] {
+        assert!(
+            matches!(system.ask(accept(non_member)), Err(Refusal::Invalid { .. })),
+            "{non_member} holds no metadata"
+        );
     }
     assert_eq!(system.map(), before);
 
@@ -284,8 +287,8 @@ fn placement_groups_change_atomically_one_epoch_at_a_time() {
     let late = SiteCommand::SetPgs { pgs: vec![pg(1, 2), pg(2, 1)] };
     assert_eq!(system.ask(late), Err(Refusal::StalePlacement { pg: PgId(2), epoch: PgEpoch(1) }));
     assert_eq!(system.map().pgs, [pg(1, 1), pg(2, 1)]);
-    let nobody = Pg { members: vec![], ..pg(1, 2) };
-    assert!(matches!(system.ask(SiteCommand::SetPgs { pgs: vec![nobody] }), Err(Refusal::Invalid { .. })));
+    let empty = Pg { members: vec![], ..pg(1, 2) };
+    assert!(matches!(system.ask(SiteCommand::SetPgs { pgs: vec![empty] }), Err(Refusal::Invalid { .. })));
 }
 
 #[test]

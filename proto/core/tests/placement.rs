@@ -360,9 +360,9 @@ impl World {
         let nobodys = map.pgs.iter().any(|pg| self.serving(pg).is_empty());
         for factor in 1..=MAX_REPLICATION {
             let of = |node: &&Node| held.get(&(factor, node.id)).copied().unwrap_or(0);
-            let (least, most) = (able.iter().map(of).min().unwrap_or(0), able.iter().map(of).max().unwrap_or(0));
+            let (min, max) = (able.iter().map(of).min().unwrap_or(0), able.iter().map(of).max().unwrap_or(0));
             if self.racks == 0 && able.len() >= usize::from(MAX_REPLICATION) && !nobodys {
-                assert!(most <= least + 1, "factor {factor} is unbalanced: {least} to {most} groups per node");
+                assert!(max <= min + 1, "factor {factor} is unbalanced: {min} to {max} groups per node");
             }
         }
     }

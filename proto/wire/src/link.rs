@@ -25,10 +25,10 @@ pub trait Dial: Send + Sync + 'static {
     /// Connects to `addr`.
     async fn dial(&self, addr: &str) -> io::Result<Link>;
 
-    /// Connects to `addr` and verifies that the peer is `whom`. A plaintext connection cannot verify this, and accepts
-    /// any peer.
-    async fn dial_to(&self, addr: &str, whom: ExpectedPeer) -> io::Result<Link> {
-        let _ = whom;
+    /// Connects to `addr` and verifies that the peer is `expected`. A plaintext connection cannot verify this, and
+    /// accepts any peer.
+    async fn dial_to(&self, addr: &str, expected: ExpectedPeer) -> io::Result<Link> {
+        let _ = expected;
         self.dial(addr).await
     }
 
@@ -187,24 +187,22 @@ pub fn channel(dial: Arc<dyn Dial>, addr: &str) -> Result<Channel, tonic::transp
     channel_to(dial, addr, ExpectedPeer::AnyNode)
 }
 
-/// Like [`channel`], but verifies that the peer is `whom`.
-pub fn channel_to(dial: Arc<dyn Dial>, addr: &str, whom: ExpectedPeer) -> Result<Channel, tonic::transport::Error> {
+/// Like [`channel`], but verifies that the peer is `expected`.
+pub fn channel_to(dial: Arc<dyn Dial>, addr: &str, expected: ExpectedPeer) -> Result<Channel, tonic::transport::Error> {
     let addr = addr.to_string();
-    Ok(
-        Endpoint::from_shared(format!("http://{addr}"))?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .http2_keep_alive_interval(KEEPALIVE_EVERY)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
-            .connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
-                let (dial, addr) = (dial.clone(), addr.clone());
-                async move {
-                    Ok::<_, io::Error>(hyper_util::rt::TokioIo::new(Corked::new(dial.dial_to(&addr, whom).await?)))
-                }
-            })),
-    )
+    Ok(Endpoint::from_shared(format!("http://{addr}"))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .http2_keep_alive_interval(KEEPALIVE_EVERY)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_while_idle(true)
+        .connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
+            let (dial, addr) = (dial.clone(), addr.clone());
+            async move {
+                Ok::<_, io::Error>(hyper_util::rt::TokioIo::new(Corked::new(dial.dial_to(&addr, expected).await?)))
+            }
+        })))
 }
 
 /// A gRPC server with the same windows and keep-alive settings, and a frame size tuned for chunks.

@@ -38,13 +38,13 @@ pub fn check(view: &dyn View, volume: VolumeId) -> Result<usize, String> {
     let (Some(first), Some(last)) = (epochs().min(), epochs().max()) else { return Ok(0) };
     let (was, then, is) =
         (State::of(view, volume, Some(first))?, State::of(view, volume, Some(last))?, State::of(view, volume, None)?);
-    let mut told = 0;
+    let mut reported = 0;
     for (from, was, to, is) in [(first, &was, last, &then), (first, &was, Epoch(0), &is), (last, &then, Epoch(0), &is)]
     {
-        told += check_diff(view, volume, (from, was), (to, is))
+        reported += check_diff(view, volume, (from, was), (to, is))
             .map_err(|what| format!("{volume}, {from} to {to}: {what}"))?;
     }
-    Ok(told)
+    Ok(reported)
 }
 
 /// Applies the reported diff to one state and compares the result with the other.
@@ -54,13 +54,13 @@ fn check_diff(
     (from, was): (Epoch, &State),
     (to, is): (Epoch, &State),
 ) -> Result<usize, String> {
-    let (mut now, mut start, mut told) = (was.clone(), Bytes::new(), 0);
+    let (mut now, mut start, mut reported) = (was.clone(), Bytes::new(), 0);
     loop {
         let answer = ask(view, volume, None, Query::Changes { from, to, start })?;
         let Answer::Changes { changes, next } = answer else {
             return Err(format!("unexpected answer to a diff query: {answer:?}"));
         };
-        told += changes.names.len() + changes.inodes.len();
+        reported += changes.names.len() + changes.inodes.len();
         now.change(changes, was, is)?;
         if next.is_empty() {
             break;
@@ -69,7 +69,7 @@ fn check_diff(
     }
     equal(&now.names, &is.names)?;
     equal(&now.inodes, &is.inodes)?;
-    Ok(told)
+    Ok(reported)
 }
 
 impl State {

@@ -20,7 +20,7 @@ pub enum Op {
         name: NameId,
         /// The inode number returned to the caller, even if that result was later invalidated: if the file was created
         /// at all, it has this number.
-        told: Option<u64>,
+        returned: Option<u64>,
     },
     /// Create a hard link.
     Link {
@@ -110,8 +110,8 @@ impl Directory {
     fn turn(&mut self, op: &Op) -> Answer {
         match *op {
             Op::Create { name, .. } | Op::Link { name, .. } if self.names.contains_key(&name) => Answer::Exists,
-            Op::Create { call, name, told } => {
-                if let Some(ino) = told {
+            Op::Create { call, name, returned } => {
+                if let Some(ino) = returned {
                     self.is(call, ino);
                 }
                 self.names.insert(name, call);
@@ -221,8 +221,8 @@ mod tests {
     }
 
     fn create(call: u64, name: NameId, answer: Answer) -> (Op, Option<Answer>) {
-        let told = if let Inode(ino) = answer { Some(ino) } else { None };
-        (Op::Create { call, name, told }, Some(answer))
+        let returned = if let Inode(ino) = answer { Some(ino) } else { None };
+        (Op::Create { call, name, returned }, Some(answer))
     }
 
     fn lookup(name: NameId, answer: Answer) -> (Op, Option<Answer>) {
@@ -282,7 +282,7 @@ mod tests {
 
     #[test]
     fn unknown_create_may_appear_late_but_has_one_inode() {
-        let unknown = (Op::Create { call: 0, name: 1, told: None }, None);
+        let unknown = (Op::Create { call: 0, name: 1, returned: None }, None);
         let mut calls = vec![unknown, lookup(1, NoEntry), lookup(1, Inode(10)), lookup(1, Inode(10))];
         assert_eq!(verdict(&calls), Verdict::Linearizable);
         calls[3] = lookup(1, Inode(11));
@@ -293,9 +293,9 @@ mod tests {
     /// to it.
     #[test]
     fn link_to_a_file_of_an_unknown_create_may_have_been_applied() {
-        let lost = |told| (Op::Create { call: 0, name: 1, told }, None);
+        let lost = |returned| (Op::Create { call: 0, name: 1, returned }, None);
         let link = (Op::Link { ino: 10, name: 2 }, None);
-        let calls = |told| [lost(told), link.clone(), rename(Mode::NoReplace, Exists), lookup(2, Inode(10))];
+        let calls = |returned| [lost(returned), link.clone(), rename(Mode::NoReplace, Exists), lookup(2, Inode(10))];
         assert_eq!(verdict(&calls(Some(10))), Verdict::Linearizable);
         assert_eq!(verdict(&calls(Some(11))), Verdict::Broken { call: 2 });
     }

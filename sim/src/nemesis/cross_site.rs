@@ -26,7 +26,7 @@ struct RemoteSite {
     /// When it restarts.
     down: Option<Duration>,
     /// When its disk recovers.
-    sick: Option<Duration>,
+    disk_fault_until: Option<Duration>,
     /// Its disk has been full since it started: it may reject chunks until it is restarted.
     tainted: bool,
 }
@@ -67,7 +67,7 @@ impl CrossSiteNemesis {
         if !wanted || others.is_empty() {
             kinds.clear();
         }
-        let remote = |(host, state)| RemoteSite { host, state, down: None, sick: None, tainted: false };
+        let remote = |(host, state)| RemoteSite { host, state, down: None, disk_fault_until: None, tainted: false };
         CrossSiteNemesis {
             rng,
             kinds,
@@ -118,9 +118,9 @@ impl CrossSiteNemesis {
             self.datagrams.turn(DatagramFaults::default());
         }
         for site in &mut self.remote {
-            if due(site.sick) {
+            if due(site.disk_fault_until) {
                 tracing::info!(host = site.host, "nemesis: disk of a remote site recovered");
-                site.sick = None;
+                site.disk_fault_until = None;
                 site.state.disk.behave(Behaviour::default());
                 if site.tainted && site.down.is_none() {
                     sim.crash(site.host.as_str());
@@ -129,7 +129,7 @@ impl CrossSiteNemesis {
             }
             if due(site.down) {
                 tracing::info!(host = site.host, "nemesis: boot a remote site");
-                (site.down, site.tainted) = (None, site.sick.is_some() && site.tainted);
+                (site.down, site.tainted) = (None, site.disk_fault_until.is_some() && site.tainted);
                 sim.bounce(site.host.as_str());
             }
         }
@@ -142,9 +142,9 @@ impl CrossSiteNemesis {
         }
     }
 
-    fn lasts(&mut self, least: u64, most: u64) -> Duration {
-        let most = most.min(self.until.mul_f64(MAX_FAULT_FRACTION).as_millis() as u64).max(least + 1);
-        Duration::from_millis(self.rng.random_range(least..most))
+    fn lasts(&mut self, min: u64, max: u64) -> Duration {
+        let max = max.min(self.until.mul_f64(MAX_FAULT_FRACTION).as_millis() as u64).max(min + 1);
+        Duration::from_millis(self.rng.random_range(min..max))
     }
 
     fn act(&mut self, sim: &mut Sim<'_>, now: Duration) {
@@ -181,8 +181,8 @@ impl CrossSiteNemesis {
                     Damage::Holed | Damage::Empty => self.faults.lost_indexes += 1,
                 }
             }
-            Kind::SlowDisk | Kind::FullDisk if self.remote[at].sick.is_none() => {
-                let well = now + self.lasts(50, 5000);
+            Kind::SlowDisk | Kind::FullDisk if self.remote[at].disk_fault_until.is_none() => {
+                let recovers_at = now + self.lasts(50, 5000);
                 let behaviour = match kind {
                     Kind::FullDisk => Behaviour { full: true, ..Behaviour::default() },
                     _ => {
@@ -200,7 +200,7 @@ impl CrossSiteNemesis {
                 tracing::info!(host = site.host, ?kind, "nemesis: disk fault at a remote site");
                 self.faults.sick_disks += 1;
                 site.tainted |= kind == Kind::FullDisk;
-                site.sick = Some(well);
+                site.disk_fault_until = Some(recovers_at);
                 site.state.disk.behave(behaviour);
             }
             _ => {}

@@ -80,7 +80,7 @@ struct LogRun<'a> {
 pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
     let mut rng = SmallRng::seed_from_u64(seed ^ 0x106);
     let disk = SimDisk::new(rng.random(), Behaviour::default());
-    let dice = Arc::new(SeededRng(Mutex::new(SmallRng::seed_from_u64(rng.random()))));
+    let seeded_rng = Arc::new(SeededRng(Mutex::new(SmallRng::seed_from_u64(rng.random()))));
     let settings = LogSettings { segment_bytes: SEGMENT, cache_bytes: 2 << 10, quiet: Duration::from_millis(20) };
     let mut history = vec![Content::new()];
     let (mut acked, mut written) = (0, 0);
@@ -89,7 +89,8 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.map_err(|error| broken("the simulator works", error.to_string()))?;
         (history, acked) = runtime.block_on(async {
-            let opened = SegmentLog::open_with(Arc::new(disk.clone()), Path::new(DIRECTORY), dice.clone(), settings);
+            let opened =
+                SegmentLog::open_with(Arc::new(disk.clone()), Path::new(DIRECTORY), seeded_rng.clone(), settings);
             let (log, _) = opened.await.map_err(damaged)?;
             let found = content(&log).await.map_err(damaged)?;
             if !history[acked..].contains(&found) {

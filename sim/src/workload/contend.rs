@@ -47,7 +47,7 @@ pub async fn step(rng: &mut SmallRng, volume: &Volume, place: Location, shared: 
     let name = rng.random_range(0..NAMES);
     let target = (name + rng.random_range(1..NAMES)) % NAMES;
     let op = match rng.random_range(0..20) {
-        0..5 => Op::Create { call: 0, name, told: None },
+        0..5 => Op::Create { call: 0, name, returned: None },
         5..8 => {
             let (call, answer) = record(volume, place, shared, Op::Lookup { name }).await;
             calls.push(call);
@@ -95,8 +95,8 @@ async fn record(volume: &Volume, place: Location, shared: &Shared, mut op: Op) -
     tracing::debug!(?op, ?answer, start, end, "contended call");
     let mut memory = shared.borrow_mut();
     let call = &mut place.history(&mut memory)[at];
-    if let (Op::Create { told, .. }, Answer::Inode(ino)) = (&mut call.op, &answer) {
-        *told = Some(*ino);
+    if let (Op::Create { returned, .. }, Answer::Inode(ino)) = (&mut call.op, &answer) {
+        *returned = Some(*ino);
     }
     call.end = Some((end, answer.clone()));
     drop(memory);

@@ -148,7 +148,7 @@ impl MirrorWorkload {
                     Ok(())
                 }
                 60..92 => self.look().await,
-                92..96 => self.change_terms().await,
+                92..96 => self.change_policy().await,
                 _ => self.promote_and_reverse().await,
             };
             match done {
@@ -182,14 +182,15 @@ impl MirrorWorkload {
 
     /// Exchanges trust bundles between all sites.
     async fn exchange_trust(&self) -> Result<(), StepError> {
-        for whom in &self.places {
-            let card = self.retry("export a trust bundle", async || -> Result<PeerSite, StepError> {
-                Ok(whom.client.trust_bundle().await?)
+        for peer in &self.places {
+            let bundle = self.retry("export a trust bundle", async || -> Result<PeerSite, StepError> {
+                Ok(peer.client.trust_bundle().await?)
             });
-            let card = PeerSite { name: whom.endpoint.name.into(), addrs: whom.endpoint.site.addrs(), ..card.await? };
-            for who in self.places.iter().filter(|who| who.endpoint.name != whom.endpoint.name) {
+            let bundle =
+                PeerSite { name: peer.endpoint.name.into(), addrs: peer.endpoint.site.addrs(), ..bundle.await? };
+            for who in self.places.iter().filter(|who| who.endpoint.name != peer.endpoint.name) {
                 self.retry("trust a site", async || -> Result<(), StepError> {
-                    Ok(who.client.trust_site(&card).await?)
+                    Ok(who.client.trust_site(&bundle).await?)
                 })
                 .await?;
             }
@@ -197,7 +198,7 @@ impl MirrorWorkload {
         Ok(())
     }
 
-    fn terms(&mut self) -> Terms {
+    fn random_policy(&mut self) -> Terms {
         let limit_kbit = [0, 0, 1000, 8000][self.rng.random_range(0..4)];
         Terms { limit_kbit, every_s: self.rng.random_range(0..2), ..Terms::default() }
     }
@@ -206,14 +207,14 @@ impl MirrorWorkload {
     /// changes.
     async fn follow(&mut self, at: usize, of: usize) -> Result<Name, StepError> {
         self.made += 1;
-        let (keep, terms) = (name(&format!("unsent-{}", self.made)), self.terms());
+        let (keep, policy) = (name(&format!("unsent-{}", self.made)), self.random_policy());
         let (mirror, source) = (&self.places[at].volume, &self.places[of]);
         let follow = MirrorOp::Follow {
             token: mirror.new_mirror_token(),
             site: source.client.cluster_map().site,
             site_name: source.endpoint.name.into(),
             volume: VOLUME.into(),
-            terms,
+            terms: policy,
             keep: keep.clone(),
         };
         self.retry("follow", async || -> Result<(), StepError> { Ok(mirror.configure_mirror(follow.clone()).await?) })
@@ -250,9 +251,9 @@ impl MirrorWorkload {
 
     /// Counts the snapshots that a mirror has published since the last call, from its bounded history.
     async fn count(&mut self, at: usize) -> Result<(), Error> {
-        let book = self.places[at].volume.mirror_state(&Cred::root()).await?;
+        let state = self.places[at].volume.mirror_state(&Cred::root()).await?;
         let last = self.counted.entry(at).or_default();
-        for done in book.target.iter().flat_map(|target| &target.history) {
+        for done in state.target.iter().flat_map(|target| &target.history) {
             if done.point.epoch > *last {
                 *last = done.point.epoch;
                 self.shared.borrow_mut().faults.published += 1;
@@ -261,10 +262,10 @@ impl MirrorWorkload {
         Ok(())
     }
 
-    async fn change_terms(&mut self) -> Result<(), StepError> {
-        let terms = self.terms();
+    async fn change_policy(&mut self) -> Result<(), StepError> {
+        let policy = self.random_policy();
         let mirror = &self.places[1 - self.source].volume;
-        Ok(mirror.configure_mirror(MirrorOp::Change { terms }).await?)
+        Ok(mirror.configure_mirror(MirrorOp::Change { terms: policy }).await?)
     }
 
     /// Promotes the mirror and reverses the direction. The old source may diverge in between.
@@ -335,9 +336,10 @@ impl MirrorWorkload {
             self.retry("read the source", async || -> Result<Tree, StepError> { Ok(invariants::tree(&source).await?) });
         agree(&self.writer.files, &tree.await?)?;
         for (at, _) in self.mirrors() {
-            let (mirror, terms) = (&self.places[at].volume, Terms::default());
-            let change =
-                async || -> Result<(), StepError> { Ok(mirror.configure_mirror(MirrorOp::Change { terms }).await?) };
+            let (mirror, policy) = (&self.places[at].volume, Terms::default());
+            let change = async || -> Result<(), StepError> {
+                Ok(mirror.configure_mirror(MirrorOp::Change { terms: policy }).await?)
+            };
             self.retry("remove rate limits", change).await?;
         }
         self.converge(end).await?;
@@ -399,8 +401,8 @@ impl MirrorWorkload {
         })
         .await?;
         while world::now() < end {
-            let book = mirror.mirror_state(&Cred::root()).await;
-            let check = book.ok().and_then(|book| book.target?.check).filter(|check| check.done.is_some());
+            let state = mirror.mirror_state(&Cred::root()).await;
+            let check = state.ok().and_then(|state| state.target?.check).filter(|check| check.done.is_some());
             match check {
                 Some(check) if check.differ == 0 => return Ok(()),
                 Some(check) => {

@@ -144,9 +144,9 @@ impl Worker {
         self.equals(&made, seen, "a new clone matches its snapshot").await?;
         let then = made.take_snapshot(&cred, other.clone(), &[]).await?;
         made.mkdir(&cred, Ino::ROOT, other.clone(), 0o755).await?;
-        let told = made.diff(&cred, &seen.snapshot, None).all().await?;
-        if !matches!(&told[..], [one] if one.how == ChangeKind::Added && one.path == other.as_bytes()) {
-            let what = format!("{fork} gained {other} since {}, but the diff is {told:?}", seen.snapshot.name);
+        let diff = made.diff(&cred, &seen.snapshot, None).all().await?;
+        if !matches!(&diff[..], [one] if one.how == ChangeKind::Added && one.path == other.as_bytes()) {
+            let what = format!("{fork} gained {other} since {}, but the diff is {diff:?}", seen.snapshot.name);
             let violation = Violation { invariant: "a diff reports exactly the changes", what };
             self.shared.borrow_mut().broken.get_or_insert(violation);
         }

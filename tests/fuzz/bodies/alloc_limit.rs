@@ -15,7 +15,7 @@ fn count(bytes: isize) {
     // The thread-locals are gone while a thread exits.
     let _ = USED.try_with(|used| {
         used.set(used.get() + bytes);
-        let _ = PEAK.try_with(|most| most.set(most.get().max(used.get())));
+        let _ = PEAK.try_with(|peak| peak.set(peak.get().max(used.get())));
     });
 }
 

@@ -24,32 +24,32 @@ pub fn body(data: &[u8]) {
 
 async fn check(bytes: &[u8]) {
     let disk = MemDisk::new();
-    let folder = DataDir(&disk);
+    let data_dir = DataDir(&disk);
     let some = Identity { site: SiteId(1), site_name: "site".into(), node: NodeId(2), incarnation: Incarnation(3) };
-    folder.set_identity(&some).await.expect("an in-memory disk cannot fail");
+    data_dir.set_identity(&some).await.expect("an in-memory disk cannot fail");
     for file in ["identity", "bootstrap", "log", "joining", "map", "format"] {
         disk.write_small(Path::new(file), bytes).await.expect("an in-memory disk cannot fail");
     }
-    if let Ok(mark) = folder.bootstrap().await {
-        folder.set_bootstrap(mark).await.expect("an in-memory disk cannot fail");
-        assert_eq!(folder.bootstrap().await.expect("read it back"), mark);
+    if let Ok(mark) = data_dir.bootstrap().await {
+        data_dir.set_bootstrap(mark).await.expect("an in-memory disk cannot fail");
+        assert_eq!(data_dir.bootstrap().await.expect("read it back"), mark);
     }
-    if let Ok(Some(life)) = folder.log_life().await {
-        folder.set_log_life(life).await.expect("an in-memory disk cannot fail");
-        assert_eq!(folder.log_life().await.expect("read it back"), Some(life));
+    if let Ok(Some(life)) = data_dir.log_life().await {
+        data_dir.set_log_life(life).await.expect("an in-memory disk cannot fail");
+        assert_eq!(data_dir.log_life().await.expect("read it back"), Some(life));
     }
-    if let Ok(incarnation) = folder.joining(7).await {
-        assert_eq!(folder.joining(8).await.expect("read it back"), incarnation);
+    if let Ok(incarnation) = data_dir.joining(7).await {
+        assert_eq!(data_dir.joining(8).await.expect("read it back"), incarnation);
     }
-    if let Some(map) = folder.last_map().await {
+    if let Some(map) = data_dir.last_map().await {
         assert_eq!(map.len() + 4, bytes.len());
     }
     // A newer format is rejected before anything else is read, so test again with only the identity corrupt.
-    drop(folder.identity().await);
-    folder.set_identity(&some).await.expect("an in-memory disk cannot fail");
+    drop(data_dir.identity().await);
+    data_dir.set_identity(&some).await.expect("an in-memory disk cannot fail");
     disk.write_small(Path::new("identity"), bytes).await.expect("an in-memory disk cannot fail");
-    if let Ok(Some(identity)) = folder.identity().await {
-        folder.set_identity(&identity).await.expect("an in-memory disk cannot fail");
-        assert_eq!(folder.identity().await.expect("read it back"), Some(identity));
+    if let Ok(Some(identity)) = data_dir.identity().await {
+        data_dir.set_identity(&identity).await.expect("an in-memory disk cannot fail");
+        assert_eq!(data_dir.identity().await.expect("read it back"), Some(identity));
     }
 }

@@ -72,10 +72,10 @@ fn concurrent_writers_fill_a_quota_exactly() {
     });
     assert_eq!((written, used("bytes")), ((1 << 20) / LEN, written * LEN));
 
-    let most = used("inodes") + 20;
-    cluster.weft(&["volume", "quota", "small", "--bytes", "none", "--files", &most.to_string()]);
+    let max = used("inodes") + 20;
+    cluster.weft(&["volume", "quota", "small", "--bytes", "none", "--files", &max.to_string()]);
     let made = fill([&a.path, &b.path], "made", |path| File::create_new(path).map(drop));
-    assert_eq!((made, used("inodes")), (20, most));
+    assert_eq!((made, used("inodes")), (20, max));
     a.unmount();
     b.unmount();
 }

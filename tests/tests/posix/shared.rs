@@ -79,9 +79,9 @@ fn cargo_builds_on_one_mount_while_the_tree_is_searched_on_the_other() {
 }
 
 /// Starts SQLite inserting rows, one transaction each, with each row counting all rows before it. Acknowledgements go
-/// to the local file `told`.
-fn insert(base: &Path, who: usize, rows: usize, told: &Path) -> Child {
-    let script = told.with_extension("sql");
+/// to the local file `output`.
+fn insert(base: &Path, who: usize, rows: usize, output: &Path) -> Child {
+    let script = output.with_extension("sql");
     let mut out = File::create(&script).expect("make a script");
     // Removing the journal is the commit, and must be durable.
     writeln!(out, ".timeout 600000\n.bail on\nPRAGMA synchronous = EXTRA;").expect("write the script");
@@ -91,7 +91,7 @@ fn insert(base: &Path, who: usize, rows: usize, told: &Path) -> Child {
     }
     let mut command = Command::new("stdbuf");
     command.args(["-oL", "sqlite3"]).arg(base).stdin(File::open(&script).expect("open the script"));
-    command.stdout(File::create(told).expect("make a file")).stderr(Stdio::null()).spawn().expect("run sqlite3")
+    command.stdout(File::create(output).expect("make a file")).stderr(Stdio::null()).spawn().expect("run sqlite3")
 }
 
 /// `WEFT_TRANSACTIONS=200` for more of them.
@@ -102,11 +102,11 @@ fn a_database_on_two_mounts_survives_a_kill_of_one() {
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
     let [here, there] = [&a, &b].map(|mount| mount.path.join("base.db"));
     run("sqlite3", &[text(&here), "CREATE TABLE t (who INTEGER, n INTEGER, sum INTEGER);"]);
-    let told: Vec<PathBuf> = (0..4).map(|who| cluster.directory().join(format!("told{who}"))).collect();
+    let output: Vec<PathBuf> = (0..4).map(|who| cluster.directory().join(format!("told{who}"))).collect();
     let bases = [&here, &there, &here, &there];
-    let mut writers: Vec<Child> = (0..4).map(|who| insert(bases[who], who, rows, &told[who])).collect();
+    let mut writers: Vec<Child> = (0..4).map(|who| insert(bases[who], who, rows, &output[who])).collect();
     let done = || -> Vec<usize> {
-        told.iter().map(|told| fs::read_to_string(told).expect("read").matches("done\n").count()).collect()
+        output.iter().map(|output| fs::read_to_string(output).expect("read").matches("done\n").count()).collect()
     };
     wait_for("half of the rows", || done().iter().sum::<usize>() >= 2 * rows);
     signal(a.child().expect("a process").id(), libc::SIGKILL);

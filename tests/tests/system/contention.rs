@@ -49,11 +49,12 @@ impl Worker {
     /// `work` makes some calls, and reports each to its argument first.
     fn start(stop: &Arc<AtomicBool>, mut work: impl FnMut(&dyn Fn(String)) + Send + 'static) -> Worker {
         let call: Call = Arc::new(Mutex::new((Instant::now(), String::new())));
-        let (told, stop) = (call.clone(), stop.clone());
+        let (current_call, stop) = (call.clone(), stop.clone());
         let thread = std::thread::spawn(move || {
-            let tell = |what| *told.lock().unwrap_or_else(PoisonError::into_inner) = (Instant::now(), what);
+            let record_call =
+                |what| *current_call.lock().unwrap_or_else(PoisonError::into_inner) = (Instant::now(), what);
             while !stop.load(Ordering::Relaxed) {
-                work(&tell);
+                work(&record_call);
             }
         });
         Worker { thread, call }
@@ -74,12 +75,12 @@ impl Worker {
 /// Renames random files and directories below `root`.
 fn rename_all(root: PathBuf, seed: u64) -> impl FnMut(&dyn Fn(String)) + Send + 'static {
     let mut rng = SmallRng::seed_from_u64(seed);
-    move |tell: &dyn Fn(String)| {
+    move |record_call: &dyn Fn(String)| {
         let (is_box, flags) = (rng.random_bool(0.2), [libc::RENAME_NOREPLACE, libc::RENAME_EXCHANGE]);
         let [source, target] = [(); 2].map(|()| place(&mut rng, is_box));
         let flags = flags[rng.random_range(0..flags.len())];
         let what = format!("rename {source} to {target} below {}", root.display());
-        tell(what.clone());
+        record_call(what.clone());
         if let Err(error) = rename(&root.join(source), &root.join(target), flags) {
             assert!(error.raw_os_error().is_some_and(|errno| EXPECTED_ERRNOS.contains(&errno)), "{what}: {error}");
         }
@@ -89,15 +90,15 @@ fn rename_all(root: PathBuf, seed: u64) -> impl FnMut(&dyn Fn(String)) + Send + 
 /// Replaces a file through one mount and reads it through the other, alternating between them.
 fn replace_and_look(directories: [PathBuf; 2]) -> impl FnMut(&dyn Fn(String)) + Send + 'static {
     let mut round = 0usize;
-    move |tell: &dyn Fn(String)| {
+    move |record_call: &dyn Fn(String)| {
         round += 1;
         let (here, there) = (&directories[round % 2], &directories[(round + 1) % 2]);
         let text = format!("round {round}");
-        tell(format!("write a new file below {}", here.display()));
+        record_call(format!("write a new file below {}", here.display()));
         fs::write(here.join("new"), &text).expect("write");
-        tell(format!("rename it below {}", here.display()));
+        record_call(format!("rename it below {}", here.display()));
         fs::rename(here.join("new"), here.join("file")).expect("rename over");
-        tell(format!("read it below {}", there.display()));
+        record_call(format!("read it below {}", there.display()));
         assert_eq!(fs::read_to_string(there.join("file")).expect("read"), text, "below {}", there.display());
         assert!(!there.join("new").exists(), "{text}: it was renamed");
     }

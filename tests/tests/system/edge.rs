@@ -62,6 +62,6 @@ fn an_edge_node_works_offline_and_catches_up() {
         assert!(since.elapsed() < PATIENCE, "the idle node uses {} MiB of memory", takes() / MIB);
         std::thread::sleep(Duration::from_secs(1));
     }
-    let (now, most) = resident(pid);
-    say(&format!("edge node: {} MiB, peak {} MiB", now / MIB, most / MIB));
+    let (now, peak) = resident(pid);
+    say(&format!("edge node: {} MiB, peak {} MiB", now / MIB, peak / MIB));
 }

@@ -63,10 +63,10 @@ fn work(cluster: &Cluster, stop: &AtomicBool) -> usize {
 
 /// Opens `senseless` connections that send garbage and `silent` idle ones, over the time `spread`.
 fn flood(addr: &str, senseless: usize, silent: usize, spread: Duration) -> Vec<TcpStream> {
-    let (began, mut standing) = (Instant::now(), Vec::new());
+    let (began, mut idle) = (Instant::now(), Vec::new());
     for n in 0..senseless.max(silent) {
         if n < silent {
-            standing.push(TcpStream::connect(addr).expect("connect"));
+            idle.push(TcpStream::connect(addr).expect("connect"));
         }
         if n < senseless
             && let Ok(mut stream) = TcpStream::connect(addr)
@@ -77,7 +77,7 @@ fn flood(addr: &str, senseless: usize, silent: usize, spread: Duration) -> Vec<T
         let due = spread.mul_f64(n as f64 / senseless.max(silent) as f64);
         std::thread::sleep(due.saturating_sub(began.elapsed()));
     }
-    standing
+    idle
 }
 
 #[test]
@@ -100,29 +100,29 @@ fn a_connection_flood_blocks_no_client_and_uses_bounded_resources() {
     });
 
     let spread = if full { MEASURED } else { Duration::ZERO };
-    let (stop, most_open) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let (stop, peak_open) = (AtomicBool::new(false), AtomicUsize::new(0));
     let done = std::thread::scope(|scope| {
         let working = scope.spawn(|| work(&cluster, &stop));
         let crowding = scope.spawn(|| flood(&addr, senseless, silent, spread));
         while !crowding.is_finished() {
             let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the node runs").count();
-            most_open.fetch_max(open, Ordering::Relaxed);
+            peak_open.fetch_max(open, Ordering::Relaxed);
             std::thread::sleep(Duration::from_millis(20));
         }
-        let standing = crowding.join().expect("the flood finishes");
+        let idle = crowding.join().expect("the flood finishes");
         stop.store(true, Ordering::Relaxed);
         let done = working.join().expect("work without an error");
-        drop(standing);
+        drop(idle);
         done
     });
     wait_for("most connections to be counted", || {
         let count = |name: &str| cluster.metric(0, name).unwrap_or(0) as usize;
         count("weft_trust_refused_total") + count("weft_trust_crowded_total") > (senseless + silent) / 2
     });
-    let (open, (_, most)) = (most_open.load(Ordering::Relaxed), resident(pid));
-    say(&format!("peak: {open} open descriptors, {} MiB", most >> 20));
+    let (open, (_, peak)) = (peak_open.load(Ordering::Relaxed), resident(pid));
+    say(&format!("peak: {open} open descriptors, {} MiB", peak >> 20));
     assert!(open < MAX_OPEN_FDS, "{open} descriptors were open");
-    assert!(most < MAX_NODE_MEMORY, "the node used {} MiB", most >> 20);
+    assert!(peak < MAX_NODE_MEMORY, "the node used {} MiB", peak >> 20);
     if let Some(alone) = alone {
         let left = done as f64 / alone as f64;
         say(&format!("throughput under the flood: {left:.2} of {alone} files in {MEASURED:?}"));

@@ -119,9 +119,9 @@ fn locks_survive_node_failures_and_are_released_with_their_mount() {
     // A deadlock across two mounts: one process gets EDEADLK, and the other proceeds.
     let mut lockers = [Locker::start(&here, &["1", "2"]), Locker::start(&there, &["2", "1"])];
     lockers.iter_mut().for_each(Locker::go_on);
-    let mut heard: Vec<String> = lockers.iter_mut().map(Locker::says).collect();
-    heard.sort();
-    assert_eq!(heard, ["EDEADLK", "got"]);
+    let mut received: Vec<String> = lockers.iter_mut().map(Locker::says).collect();
+    received.sort();
+    assert_eq!(received, ["EDEADLK", "got"]);
     lockers.iter_mut().for_each(|locker| assert!(ends(&mut locker.child)));
 
     a.child().expect("a process").kill().expect("kill the mount");

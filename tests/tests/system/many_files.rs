@@ -56,15 +56,15 @@ fn measure(cluster: &Cluster, what: &str, work: impl FnOnce()) {
         done.store(true, Ordering::Relaxed);
         asker.join().expect("the node answers")
     });
-    let (now, most) = resident(cluster.nodes[0].pid().expect("the node runs"));
+    let (now, peak) = resident(cluster.nodes[0].pid().expect("the node runs"));
     let mib = |bytes: u64| bytes >> 20;
     say(&format!(
         "{what}: {:.1?}; slowest concurrent request {longest:.1?}; the node uses {} MiB, peak {} MiB",
         began.elapsed(),
         mib(now),
-        mib(most)
+        mib(peak)
     ));
-    assert!(most < MAX_MEMORY, "{what}: the node used {most} bytes of memory");
+    assert!(peak < MAX_MEMORY, "{what}: the node used {peak} bytes of memory");
 }
 
 #[test]

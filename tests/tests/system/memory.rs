@@ -113,14 +113,14 @@ fn memory_is_bounded_under_many_open_files_and_clients() {
     }
     let mib = |bytes: u64| bytes >> 20;
     for (n, node) in cluster.nodes.iter().enumerate() {
-        let (now, most) = resident(node.pid().expect("the process is running"));
-        say(&format!("node {}: {} MiB, peak {} MiB", n + 1, mib(now), mib(most)));
-        assert!(most < MAX_NODE_MEMORY, "node {} used {} MiB", n + 1, mib(most));
+        let (now, peak) = resident(node.pid().expect("the process is running"));
+        say(&format!("node {}: {} MiB, peak {} MiB", n + 1, mib(now), mib(peak)));
+        assert!(peak < MAX_NODE_MEMORY, "node {} used {} MiB", n + 1, mib(peak));
     }
     let pid = mount.child().expect("the process is running").id();
-    let (now, most) = resident(pid);
-    say(&format!("mount: {} MiB, peak {} MiB, {files} files open, {count} clients", mib(now), mib(most)));
-    assert!(most < MAX_MOUNT_MEMORY, "the mount used {} MiB", mib(most));
+    let (now, peak) = resident(pid);
+    say(&format!("mount: {} MiB, peak {} MiB, {files} files open, {count} clients", mib(now), mib(peak)));
+    assert!(peak < MAX_MOUNT_MEMORY, "the mount used {} MiB", mib(peak));
     runtime.block_on(async {
         for (client, file) in sessions {
             file.close().await.expect("close");

@@ -29,10 +29,10 @@ pub(crate) fn trust(here: &Cluster, there: &Cluster, name: &str, at: &str) {
 
 /// Imports the trust bundle of `there` into `here`, with extra arguments.
 pub(crate) fn trust_by(here: &Cluster, there: &Cluster, name: &str, args: &[&str]) {
-    let card = here.directory().join(format!("{name}.site"));
-    fs::write(&card, there.weft(&["site", "trust", "export"])).expect("write the trust bundle");
-    let card = card.to_str().expect("a UTF-8 path");
-    here.weft(&[&["site", "trust", "import", card, "--as", name][..], args].concat());
+    let bundle = here.directory().join(format!("{name}.site"));
+    fs::write(&bundle, there.weft(&["site", "trust", "export"])).expect("write the trust bundle");
+    let bundle = bundle.to_str().expect("a UTF-8 path");
+    here.weft(&[&["site", "trust", "import", bundle, "--as", name][..], args].concat());
 }
 
 /// A tree's listing by `find`, without inode numbers.
@@ -190,8 +190,8 @@ fn a_tls_cluster_serves_only_trusted_sites() {
     trust(&north, &west, "west", &west.nodes[0].addr);
     drop(west);
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "data", "--continuous"]);
-    let trouble = || status(&south, "data")["trouble"].as_str().unwrap_or_default().to_string();
-    wait_for("an error", || trouble().contains("weft site trust import"));
+    let last_error = || status(&south, "data")["trouble"].as_str().unwrap_or_default().to_string();
+    wait_for("an error", || last_error().contains("weft site trust import"));
     let audit = north.nodes[0].directory.join("data/audit/log");
     wait_for("an audit record", || fs::read_to_string(&audit).is_ok_and(|lines| lines.contains("is not trusted")));
 
@@ -207,8 +207,8 @@ fn a_tls_cluster_serves_only_trusted_sites() {
     north.weft(&["user", "add", "anna", "--uids", "1000", "--out", anna.to_str().expect("a UTF-8 path")]);
     wait_for("a listing that skips one volume", || {
         let listed = north.try_weft_as(Some(&anna), &["mirror", "list"]);
-        let (shown, told) = (String::from_utf8_lossy(&listed.stdout), String::from_utf8_lossy(&listed.stderr));
-        assert!(listed.status.success() && shown.contains("mirrored"), "{shown}{told}");
-        told.contains("closed")
+        let (shown, stderr) = (String::from_utf8_lossy(&listed.stdout), String::from_utf8_lossy(&listed.stderr));
+        assert!(listed.status.success() && shown.contains("mirrored"), "{shown}{stderr}");
+        stderr.contains("closed")
     });
 }

@@ -113,7 +113,7 @@ fn a_node_on_loopback_mirrors_from_a_second_address_of_a_wildcard_socket() {
     ip("address add 10.77.0.9/24 dev edge");
     ip("link set edge up");
     let target = source.start_beside();
-    let edge_card = target.weft(&["site", "trust", "export"]);
+    let edge_bundle = target.weft(&["site", "trust", "export"]);
 
     cloud.enter();
     ip("address add 10.77.0.1/24 dev cloud");
@@ -129,13 +129,13 @@ fn a_node_on_loopback_mirrors_from_a_second_address_of_a_wildcard_socket() {
     source.wait_healthy();
     source.weft(&["volume", "create", "data", "--at", "/data"]);
     source.weft(&["mkdir", "/data/mirrored"]);
-    let card = source.directory().join("card");
-    fs::write(&card, edge_card).unwrap();
-    source.weft(&["site", "trust", "import", card.to_str().unwrap(), "--as", "edge"]);
-    fs::write(&card, source.weft(&["site", "trust", "export"])).unwrap();
+    let bundle = source.directory().join("card");
+    fs::write(&bundle, edge_bundle).unwrap();
+    source.weft(&["site", "trust", "import", bundle.to_str().unwrap(), "--as", "edge"]);
+    fs::write(&bundle, source.weft(&["site", "trust", "export"])).unwrap();
 
     edge.enter();
-    target.weft(&["site", "trust", "import", card.to_str().unwrap(), "--as", "cloud"]);
+    target.weft(&["site", "trust", "import", bundle.to_str().unwrap(), "--as", "cloud"]);
     target.weft(&["volume", "create", "copy", "--at", "/copy"]);
     target.weft(&["mirror", "create", "--from", "cloud:data", "--to", "copy", "--continuous"]);
     caught_up(&target, "copy");

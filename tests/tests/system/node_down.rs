@@ -48,8 +48,8 @@ fn any_one_node_may_be_down() {
             groups.iter().all(|group| {
                 let replicas = group["members"].as_array().expect("members");
                 let applied = |of: u64| replicas.iter().find(|r| r["node"] == of).and_then(|r| r["applied"].as_u64());
-                let most = replicas.iter().filter_map(|r| r["applied"].as_u64()).max();
-                applied(id).is_some() && applied(id) == most
+                let max = replicas.iter().filter_map(|r| r["applied"].as_u64()).max();
+                applied(id).is_some() && applied(id) == max
             })
         });
     }

@@ -104,7 +104,7 @@ const CALLS: [(&str, Call); 7] = [
 
 #[test]
 fn the_first_call_after_a_remote_change_has_the_new_size() {
-    let (a, b, _fabric) = two_mounts();
+    let (a, b, _cluster) = two_mounts();
     let mut wrong = Vec::new();
     for (change, make) in CHANGES {
         for ((call, check), cached) in CALLS.into_iter().flat_map(|call| [(call, false), (call, true)]) {
@@ -127,7 +127,7 @@ fn the_first_call_after_a_remote_change_has_the_new_size() {
 /// A read that ends below the old size is not preceded by a GETATTR, and the kernel splits it into concurrent requests.
 #[test]
 fn a_long_read_after_a_remote_truncate_ends_at_the_new_size() {
-    let (a, b, _fabric) = two_mounts();
+    let (a, b, _cluster) = two_mounts();
     for n in 0..20 {
         let (here, mut bytes) = (open(&a.path.join(n.to_string())), vec![0; 900_000]);
         here.write_all_at(&vec![1; 1 << 20], 0).and_then(|()| here.sync_all()).unwrap();
@@ -139,7 +139,7 @@ fn a_long_read_after_a_remote_truncate_ends_at_the_new_size() {
 
 #[test]
 fn descriptors_on_two_mounts_follow_one_model() {
-    let (a, b, _fabric) = two_mounts();
+    let (a, b, _cluster) = two_mounts();
     let seed = number("WEFT_SEED", 1);
     let (mut rng, mut model) = (SmallRng::seed_from_u64(seed), Vec::new());
     fs::create_dir(a.path.join("dir")).unwrap();
@@ -166,7 +166,7 @@ fn descriptors_on_two_mounts_follow_one_model() {
 
 #[test]
 fn vectored_appends_of_two_mounts_are_not_torn() {
-    let (a, b, _fabric) = two_mounts();
+    let (a, b, _cluster) = two_mounts();
     for (parts, len, records) in [(600, 50, 400), (200, 5000, 8)] {
         let name = format!("log-{parts}");
         File::create(a.path.join(&name)).unwrap();
@@ -203,7 +203,7 @@ fn a_large_direct_append_keeps_its_order() {
 
 #[test]
 fn a_reader_follows_a_writer_that_never_pauses_or_closes() {
-    let (a, b, _fabric) = two_mounts();
+    let (a, b, _cluster) = two_mounts();
     let (mut writer, stop) = (appender(&a.path.join("log")), AtomicBool::new(false));
     let (mut reader, start) = (File::open(b.path.join("log")).unwrap(), Instant::now());
     let (mut text, mut lags) = (String::new(), Vec::new());

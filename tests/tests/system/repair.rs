@@ -34,7 +34,7 @@ fn work(path: &Path, end: impl Fn() -> bool) -> Vec<Duration> {
     took
 }
 
-fn told(what: &str, took: &[Duration]) {
+fn report(what: &str, took: &[Duration]) {
     let at = |part: f64| took.get((took.len() as f64 * part) as usize).copied().unwrap_or_default();
     say(&format!("{what}: {} writes, median {:?}, p99 {:?}", took.len(), at(0.5), at(0.99)));
 }
@@ -80,7 +80,7 @@ fn a_lost_copy_is_repaired_within_the_rate_limit() {
     let path = mount.path.join("work");
     if measured.is_some() {
         let began = Instant::now();
-        told("before", &work(&path, || began.elapsed() > Duration::from_secs(10)));
+        report("before", &work(&path, || began.elapsed() > Duration::from_secs(10)));
     }
     cluster.wait_healthy();
     cluster.wipe(2);
@@ -89,7 +89,7 @@ fn a_lost_copy_is_repaired_within_the_rate_limit() {
         let worker = scope.spawn(|| work(&path, || done.load(Ordering::Relaxed)));
         let looks = follow(&cluster, 2, (limit > 0).then_some(limit << 20));
         done.store(true, Ordering::Relaxed);
-        told("meanwhile", &worker.join().expect("the writer"));
+        report("meanwhile", &worker.join().expect("the writer"));
         assert!(!OPTIMISED || limit == 0 || looks > 0, "no progress was ever reported");
     });
     let took = began.elapsed();

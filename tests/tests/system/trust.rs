@@ -22,8 +22,8 @@ fn a_tls_cluster_authenticates_and_authorises_users() {
     assert_eq!(anna.metadata().expect("the credential").permissions().mode() & 0o777, 0o600);
 
     // No credential, a user's credential, and an operation that the user may not perform.
-    let nobody = said(&cluster.try_weft_as(None, &["--timeout", "5", "ls", "/"]));
-    assert!(nobody.contains("--credential"), "{nobody}");
+    let anonymous = said(&cluster.try_weft_as(None, &["--timeout", "5", "ls", "/"]));
+    assert!(anonymous.contains("--credential"), "{anonymous}");
     let listed = cluster.try_weft_as(Some(&anna), &["ls", "/"]);
     assert!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr));
     let refused = said(&cluster.try_weft_as(Some(&anna), &["volume", "create", "mine"]));
@@ -40,9 +40,9 @@ fn a_tls_cluster_authenticates_and_authorises_users() {
     let soon = cluster.directory().join("bert.credential");
     let soon_path = soon.to_str().expect("a UTF-8 path");
     cluster.weft(&["user", "add", "bert", "--uids", "1001", "--days", "10", "--out", soon_path]);
-    let told = cluster.try_weft_as(Some(&soon), &["ls", "/"]);
-    let told = String::from_utf8_lossy(&told.stderr);
-    assert!(told.contains("expires in") && told.contains("weft user renew"), "{told}");
+    let warning = cluster.try_weft_as(Some(&soon), &["ls", "/"]);
+    let warning = String::from_utf8_lossy(&warning.stderr);
+    assert!(warning.contains("expires in") && warning.contains("weft user renew"), "{warning}");
     let status = cluster.weft(&["cluster", "status"]);
     assert!(status.contains("the credential of user bert expires in"), "{status}");
 

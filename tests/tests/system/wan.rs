@@ -125,20 +125,20 @@ fn small_changes_send_small_deltas() {
         let done =
             after["history"].as_array().expect("a list").iter().rev().take_while(|done| Some(*done) != before.as_ref());
         let count = |of: &serde_json::Value, name: &str| of[name].as_u64().expect("a number");
-        let (told, sent) =
-            done.fold((0, 0), |(told, sent), done| (told + count(done, "changes"), sent + count(done, "sent_bytes")));
-        say(&format!("{what}: {told} deltas, {sent} bytes of files, {took:?}"));
-        (told, sent)
+        let (deltas, sent) = done
+            .fold((0, 0), |(deltas, sent), done| (deltas + count(done, "changes"), sent + count(done, "sent_bytes")));
+        say(&format!("{what}: {deltas} deltas, {sent} bytes of files, {took:?}"));
+        (deltas, sent)
     };
     let changed = files / 100;
-    let (told, _) = takes(&format!("{changed} of {files} files changed"), &|| {
+    let (deltas, _) = takes(&format!("{changed} of {files} files changed"), &|| {
         (0..files).step_by(100).for_each(|n| fs::write(path(n), b"another content").expect("write"));
     });
-    assert!(told >= changed && told <= 8 * changed + 50, "{told} deltas for {changed} files");
-    let (told, sent) = takes("a directory was renamed", &|| {
+    assert!(deltas >= changed && deltas <= 8 * changed + 50, "{deltas} deltas for {changed} files");
+    let (deltas, sent) = takes("a directory was renamed", &|| {
         fs::rename(root.join("d0"), root.join("renamed")).expect("rename");
     });
-    assert!(told < 50 && sent == 0, "{told} deltas and {sent} bytes for a rename");
+    assert!(deltas < 50 && sent == 0, "{deltas} deltas and {sent} bytes for a rename");
     south.weft(&["mirror", "verify", "copy"]);
 }
 
@@ -263,8 +263,8 @@ fn a_mirror_reports_a_full_disk_and_resumes() {
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "copy", "--continuous", "--wait"]);
     let ballast = Ballast::leave(&south.nodes[0].directory, 390);
     (1..4).for_each(|n| noise(file(n), n, 8 * MIB));
-    let trouble = || status(&south, "copy")["trouble"].as_str().unwrap_or_default().to_string();
-    wait_for("the full disk to be reported", || trouble().contains("no space left"));
+    let last_error = || status(&south, "copy")["trouble"].as_str().unwrap_or_default().to_string();
+    wait_for("the full disk to be reported", || last_error().contains("no space left"));
     assert_eq!(status(&south, "copy")["state"], "running");
     drop(ballast);
     let status = caught_up(&south, "copy");

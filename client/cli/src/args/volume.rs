@@ -180,7 +180,7 @@ the volume in which they were opened.";
 fn inode_quota(text: &str) -> Result<u64, String> {
     match text.parse() {
         Ok(0) | Err(_) if text != "none" => Err("expected a positive number, or `none`".into()),
-        most => Ok(most.unwrap_or(0)),
+        limit => Ok(limit.unwrap_or(0)),
     }
 }
 

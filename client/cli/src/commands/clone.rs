@@ -108,15 +108,15 @@ pub(crate) async fn flatten(to: &ConnectArgs, name: &str, no_wait: bool, json: b
     let doing = format!("flatten volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
     volume.flatten_clone(&system::cred()).await.doing(&doing)?;
-    let mut told = None;
+    let mut last_reported = None;
     let alone = loop {
         let Some(cloned) = volume.usage().await.doing(&doing)?.cloned else { break true };
         if no_wait {
             break false;
         }
-        if !json && told != Some(cloned.own_bytes) {
+        if !json && last_reported != Some(cloned.own_bytes) {
             output::note(format!("{} no longer depend on the origin", human::bytes(cloned.own_bytes)));
-            told = Some(cloned.own_bytes);
+            last_reported = Some(cloned.own_bytes);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };

@@ -87,11 +87,11 @@ async fn get(transfer: &Transfer, first: Item) -> Result<(), Failure> {
     let mut files = JoinSet::new();
     let mut waiting = vec![first];
     // Directories get their modes and times after their contents are copied.
-    let mut folders = Vec::new();
+    let mut dirs = Vec::new();
     while let Some(item) = waiting.pop() {
         match item.attr.kind {
             Kind::Directory => match get_dir(transfer, &item, &mut waiting).await {
-                Ok(()) => folders.push((item.local, item.attr)),
+                Ok(()) => dirs.push((item.local, item.attr)),
                 Err(failure) => transfer.report(&failure),
             },
             Kind::File | Kind::Symlink => {
@@ -105,9 +105,9 @@ async fn get(transfer: &Transfer, first: Item) -> Result<(), Failure> {
         }
     }
     while files.join_next().await.is_some() {}
-    for (folder, attr) in folders.into_iter().rev() {
-        let finished = finish_local(transfer, &folder, &attr);
-        if let Err(failure) = finished.doing(format!("set the mode of {}", folder.display())) {
+    for (dir, attr) in dirs.into_iter().rev() {
+        let finished = finish_local(transfer, &dir, &attr);
+        if let Err(failure) = finished.doing(format!("set the mode of {}", dir.display())) {
             transfer.report(&failure);
         }
     }
@@ -160,8 +160,8 @@ async fn resolve_entry(
 
 /// Writes a file or link under a temporary name, and renames it when it is complete.
 async fn get_file(transfer: &Transfer, item: Item) -> Result<(), Failure> {
-    let folder = item.local.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let half_path = folder.join(temporary("get"));
+    let dir = item.local.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let half_path = dir.join(temporary("get"));
     let half = transfer.track_partial(PartialFile::Local(half_path.clone()));
     let writing = || format!("write {}", item.local.display());
     if item.local.is_dir() && !item.local.is_symlink() {
@@ -245,15 +245,15 @@ mod tests {
 
     #[test]
     fn the_target_is_a_directory_or_a_new_name() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let site = |text: &str| ClusterPath::parse(text.into()).unwrap();
-        let file = folder.path().join("file");
+        let file = dir.path().join("file");
         std::fs::write(&file, b"x").unwrap();
-        assert_eq!(local_destination(folder.path(), &site("/a/b")).unwrap(), folder.path().join("b"));
-        assert_eq!(local_destination(folder.path(), &site("/")).unwrap(), folder.path());
+        assert_eq!(local_destination(dir.path(), &site("/a/b")).unwrap(), dir.path().join("b"));
+        assert_eq!(local_destination(dir.path(), &site("/")).unwrap(), dir.path());
         assert_eq!(local_destination(&file, &site("/a/b")).unwrap(), file);
-        assert_eq!(local_destination(&folder.path().join("new"), &site("/a/b")).unwrap(), folder.path().join("new"));
-        let missing = local_destination(&folder.path().join("no/new"), &site("/a/b")).unwrap_err();
+        assert_eq!(local_destination(&dir.path().join("new"), &site("/a/b")).unwrap(), dir.path().join("new"));
+        let missing = local_destination(&dir.path().join("no/new"), &site("/a/b")).unwrap_err();
         assert!(missing.next().unwrap().contains("mkdir -p"));
     }
 

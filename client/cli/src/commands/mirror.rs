@@ -105,25 +105,25 @@ fn now() -> Timestamp {
 }
 
 /// The daily transfer window, if the mirror has one.
-fn window(terms: &Terms) -> Option<String> {
-    let (from, until) = terms.window;
+fn window(policy: &Terms) -> Option<String> {
+    let (from, until) = policy.window;
     let clock = |minute: u16| format!("{:02}:{:02}", minute / 60, minute % 60);
     (from != until).then(|| format!("{}-{}", clock(from), clock(until)))
 }
 
 /// Describes a mirror's policy.
-fn describe_policy(terms: &Terms) -> String {
-    let mut words = match terms.every_s {
+fn describe_policy(policy: &Terms) -> String {
+    let mut words = match policy.every_s {
         0 => "continuously".to_string(),
         every => format!("every {}", human::millis(u64::from(every) * 1000)),
     };
-    if let Some(window) = window(terms) {
+    if let Some(window) = window(policy) {
         words += &format!(", during {window} UTC");
     }
-    if terms.limit_kbit > 0 {
-        words += &format!(", limited to {} kbit/s", terms.limit_kbit);
+    if policy.limit_kbit > 0 {
+        words += &format!(", limited to {} kbit/s", policy.limit_kbit);
     }
-    if terms.waits {
+    if policy.waits {
         words += ", when the source has connected";
     }
     words
@@ -134,7 +134,7 @@ fn stall_reason(target: &Target) -> Option<String> {
     let closed = target.follows() && target.state == State::Running && !target.terms.open(now());
     match window(&target.terms) {
         Some(window) if closed => Some(format!("outside the transfer window {window} UTC")),
-        _ => target.trouble.as_ref().map(|trouble| trouble.why.clone()),
+        _ => target.trouble.as_ref().map(|error| error.why.clone()),
     }
 }
 
@@ -203,8 +203,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
     let client = connect(to).await?;
     let asked = now();
     match command {
-        MirrorCommand::Create { from, to, terms, replication, wait, json } => {
-            create(&client, &from, &to, terms, replication).await?;
+        MirrorCommand::Create { from, to, terms: policy, replication, wait, json } => {
+            create(&client, &from, &to, policy, replication).await?;
             if wait {
                 wait_until_caught_up(&client, &to, asked).await?;
             }
@@ -232,14 +232,14 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
                 wait_until_caught_up(&client, &volume, asked).await?;
             }
         }
-        MirrorCommand::Change { volume, terms } => {
+        MirrorCommand::Change { volume, terms: policy } => {
             let before = mirror_state(&client, &volume).await?.1.target.map_or(DEFAULT_POLICY, |target| target.terms);
-            apply(&client, &volume, "change", MirrorOp::Change { terms: updated_policy(terms, before) }).await?;
+            apply(&client, &volume, "change", MirrorOp::Change { terms: updated_policy(policy, before) }).await?;
             output::line(format!("updated mirror {volume}"))?;
         }
         MirrorCommand::Promote { volume } => promote(&client, &volume).await?,
-        MirrorCommand::Reverse { volume, from, clone, terms, wait } => {
-            reverse(&client, &volume, from, terms, clone.as_deref()).await?;
+        MirrorCommand::Reverse { volume, from, clone, terms: policy, wait } => {
+            reverse(&client, &volume, from, policy, clone.as_deref()).await?;
             if wait {
                 wait_until_caught_up(&client, &volume, asked).await?;
             }
@@ -263,8 +263,8 @@ fn updated_policy(args: PolicyArgs, before: Terms) -> Terms {
 async fn mirror_state(client: &Client, name: &str) -> Result<(Volume, Book), Failure> {
     let doing = format!("look up mirror {name}");
     let volume = client.volume(name).await.doing(&doing)?;
-    let book = volume.mirror_state(&system::cred()).await.doing(&doing)?;
-    Ok((volume, book))
+    let state = volume.mirror_state(&system::cred()).await.doing(&doing)?;
+    Ok((volume, state))
 }
 
 async fn apply(client: &Client, name: &str, what: &str, op: MirrorOp) -> Result<(), Failure> {
@@ -292,7 +292,7 @@ async fn follow(
     volume: &Volume,
     peer: &PeerSite,
     source: String,
-    terms: PolicyArgs,
+    policy: PolicyArgs,
     what: &str,
 ) -> Result<Name, Failure> {
     let name = &volume.info().name;
@@ -303,7 +303,7 @@ async fn follow(
         site: peer.site,
         site_name: peer.name.clone(),
         volume: source.clone(),
-        terms: updated_policy(terms, DEFAULT_POLICY),
+        terms: updated_policy(policy, DEFAULT_POLICY),
         keep: kept.clone(),
     };
     volume.configure_mirror(op).await.doing(format!("make volume {name} a mirror of {}:{source}", peer.name))?;
@@ -314,11 +314,11 @@ async fn create(
     client: &Client,
     from: &RemoteVolume,
     to: &str,
-    terms: PolicyArgs,
+    policy: PolicyArgs,
     replication: Option<u8>,
 ) -> Result<(), Failure> {
     let peer = peer(client, &from.site).await?;
-    if !terms.push && peer.addrs.is_empty() {
+    if !policy.push && peer.addrs.is_empty() {
         return Err(Failure::new(format!("no address is known for site {}", from.site))
             .hint("use --push to have it connect, or import it again with --at HOST:PORT"));
     }
@@ -342,21 +342,21 @@ async fn create(
         }
         Err(error) => return Err(error).doing(&doing),
     };
-    follow(&volume, &peer, from.volume.clone(), terms, keep).await.map(drop)
+    follow(&volume, &peer, from.volume.clone(), policy, keep).await.map(drop)
 }
 
 async fn reverse(
     client: &Client,
     name: &str,
     wanted: Option<RemoteVolume>,
-    terms: PolicyArgs,
+    policy: PolicyArgs,
     clone: Option<&str>,
 ) -> Result<(), Failure> {
     // Validate the clone's name before changing anything.
     let clone = clone.map(|clone| default_junction(clone).map(|at| (clone, at))).transpose()?;
-    let (volume, book) = mirror_state(client, name).await?;
-    let source = reverse_source(name, &book, wanted)?;
-    let kept = follow(&volume, &peer(client, &source.site).await?, source.volume.clone(), terms, "unsent").await?;
+    let (volume, state) = mirror_state(client, name).await?;
+    let source = reverse_source(name, &state, wanted)?;
+    let kept = follow(&volume, &peer(client, &source.site).await?, source.volume.clone(), policy, "unsent").await?;
     output::line(format!(
         "volume {name} now mirrors {source}; any unreplicated changes are in its snapshot unsent-..: weft \
          snapshot list {name}"
@@ -369,8 +369,8 @@ async fn reverse(
 
 /// The new source of a reversed volume: its former destination. A promoted volume is reversed only if `wanted` names
 /// its source, because the command may have been meant for the other site.
-fn reverse_source(name: &str, book: &Book, wanted: Option<RemoteVolume>) -> Result<RemoteVolume, Failure> {
-    match book.target.as_ref().map(|target| (target.follows(), from(target))) {
+fn reverse_source(name: &str, state: &Book, wanted: Option<RemoteVolume>) -> Result<RemoteVolume, Failure> {
+    match state.target.as_ref().map(|target| (target.follows(), from(target))) {
         Some((true, source)) => return Err(Failure::new(format!("{name} already mirrors {source}"))),
         Some((false, source)) if wanted.as_ref() == Some(&source) => return Ok(source),
         Some((false, source)) => {
@@ -385,16 +385,16 @@ fn reverse_source(name: &str, book: &Book, wanted: Option<RemoteVolume>) -> Resu
         None => {}
     }
     let fits = |follower: &RemoteVolume| wanted.as_ref().is_none_or(|wanted| wanted == follower);
-    match &book.followers.iter().map(to).filter(fits).collect::<Vec<_>>()[..] {
+    match &state.followers.iter().map(to).filter(fits).collect::<Vec<_>>()[..] {
         [follower] => Ok(follower.clone()),
-        _ => Err(Failure::new(format!("cannot choose a source for {name}: {}", followers(book)))
+        _ => Err(Failure::new(format!("cannot choose a source for {name}: {}", followers(state)))
             .hint("name it with --from SITE:VOLUME, or create a new mirror with `weft mirror create`")),
     }
 }
 
 /// Describes a volume's destinations.
-fn followers(book: &Book) -> String {
-    let names: Vec<String> = book.followers.iter().map(|follower| to(follower).to_string()).collect();
+fn followers(state: &Book) -> String {
+    let names: Vec<String> = state.followers.iter().map(|follower| to(follower).to_string()).collect();
     if names.is_empty() {
         "no other site has a mirror of it".into()
     } else {
@@ -428,20 +428,20 @@ async fn delete(client: &Client, name: &str, only: Option<RemoteVolume>, all: bo
 
 /// The operation for `delete`. A mirror that its source has forgotten cannot resume, so removing several relationships
 /// requires `--all`.
-fn delete_op(name: &str, book: &Book, only: Option<&RemoteVolume>, all: bool) -> Result<MirrorOp, Failure> {
+fn delete_op(name: &str, state: &Book, only: Option<&RemoteVolume>, all: bool) -> Result<MirrorOp, Failure> {
     if let Some(only) = only {
-        return match book.followers.iter().find(|follower| to(follower) == *only) {
+        return match state.followers.iter().find(|follower| to(follower) == *only) {
             Some(follower) => Ok(MirrorOp::Dismiss { site: follower.site, volume: follower.volume.clone() }),
-            None => Err(Failure::new(format!("{only} is not a mirror of {name}: {}", followers(book)))),
+            None => Err(Failure::new(format!("{only} is not a mirror of {name}: {}", followers(state)))),
         };
     }
-    let follows = book.target.as_ref().is_some_and(Target::follows);
-    if all || book.followers.len() + usize::from(follows) <= 1 {
+    let follows = state.target.as_ref().is_some_and(Target::follows);
+    if all || state.followers.len() + usize::from(follows) <= 1 {
         return Ok(MirrorOp::Forget);
     }
     let own =
         if follows { format!("; `weft mirror promote {name}` only stops replication into it") } else { String::new() };
-    Err(Failure::new(format!("{name} has several mirror relationships: {}", followers(book)))
+    Err(Failure::new(format!("{name} has several mirror relationships: {}", followers(state)))
         .hint(format!("choose one with --to SITE:VOLUME, or all with --all{own}")))
 }
 
@@ -462,12 +462,12 @@ async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: 
 async fn verify(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
     apply(client, name, "verify", MirrorOp::Verify).await?;
     let (volume, _) = mirror_state(client, name).await?;
-    let (mut told, progress) = (None, Progress::new(false));
+    let (mut last_reported, progress) = (None, Progress::new(false));
     let check = loop {
         let target = active_target(&volume, name).await?;
         match target.check {
             Some(check) if check.done.is_some() => break check,
-            _ => report_stall(name, stall_reason(&target), &mut told, &progress),
+            _ => report_stall(name, stall_reason(&target), &mut last_reported, &progress),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
@@ -486,8 +486,8 @@ async fn verify(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
 
 /// The volume's mirror state. Fails if it is paused or not a mirror, because waiting would never end.
 async fn active_target(volume: &Volume, name: &str) -> Result<Target, Failure> {
-    let book = volume.mirror_state(&system::cred()).await.doing(format!("look up mirror {name}"))?;
-    let Some(target) = book.target.filter(Target::follows) else {
+    let state = volume.mirror_state(&system::cred()).await.doing(format!("look up mirror {name}"))?;
+    let Some(target) = state.target.filter(Target::follows) else {
         return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
     };
     if target.state == State::Paused {
@@ -496,12 +496,12 @@ async fn active_target(volume: &Volume, name: &str) -> Result<Target, Failure> {
     Ok(target)
 }
 
-fn report_stall(name: &str, trouble: Option<String>, told: &mut Option<String>, progress: &Progress) {
-    if trouble != *told {
-        if let Some(why) = &trouble {
+fn report_stall(name: &str, error: Option<String>, last_reported: &mut Option<String>, progress: &Progress) {
+    if error != *last_reported {
+        if let Some(why) = &error {
             progress.suspend(|| output::note(format!("{name} is waiting: {why}")));
         }
-        *told = trouble;
+        *last_reported = error;
     }
 }
 
@@ -509,7 +509,7 @@ fn report_stall(name: &str, trouble: Option<String>, told: &mut Option<String>, 
 async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> Result<(), Failure> {
     let (volume, _) = mirror_state(client, name).await?;
     let progress = Progress::new(false);
-    let (mut told, mut shown, mut all) = (None, 0, 0);
+    let (mut last_reported, mut shown, mut all) = (None, 0, 0);
     loop {
         let target = active_target(&volume, name).await?;
         if target.base.id != 0 && target.transfer.is_none() && target.current >= asked {
@@ -527,7 +527,7 @@ async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> 
                 shown = came;
             }
         }
-        report_stall(name, stall_reason(&target), &mut told, &progress);
+        report_stall(name, stall_reason(&target), &mut last_reported, &progress);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -543,7 +543,7 @@ async fn accessible_state(client: &Client, name: &str) -> Result<Option<Book>, F
             output::warning(&failure);
             Ok(None)
         }
-        book => book.map(Some),
+        state => state.map(Some),
     }
 }
 
@@ -551,9 +551,9 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
     let mut all = ListJson { mirrors: Vec::new(), followers: Vec::new() };
     for known in client.volumes().await.doing("list volumes")?.iter().filter(|volume| volume.ready && !volume.deleting)
     {
-        let Some(book) = accessible_state(client, &known.name).await? else { continue };
-        all.mirrors.extend(book.target.iter().map(|target| MirrorJson::new(&known.name, target)));
-        all.followers.extend(book.followers.iter().map(|follower| DestinationJson {
+        let Some(mirror_info) = accessible_state(client, &known.name).await? else { continue };
+        all.mirrors.extend(mirror_info.target.iter().map(|target| MirrorJson::new(&known.name, target)));
+        all.followers.extend(mirror_info.followers.iter().map(|follower| DestinationJson {
             volume: known.name.clone(),
             to: to(follower).to_string(),
             heard: follower.heard.secs,
@@ -581,8 +581,8 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
 }
 
 async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
-    let (volume, book) = mirror_state(client, name).await?;
-    let Some(target) = book.target else {
+    let (volume, state) = mirror_state(client, name).await?;
+    let Some(target) = state.target else {
         return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
     };
     let mirror = MirrorJson::new(name, &target);
@@ -615,7 +615,7 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
         row("transfer", format!("{} changes, {sent} sent ({rate}/s), {saved} already present{left}", transfer.changes));
     }
     if let Some(why) = mirror.trouble {
-        let since = target.trouble.as_ref().filter(|trouble| trouble.why == why).map(|trouble| trouble.since);
+        let since = target.trouble.as_ref().filter(|error| error.why == why).map(|error| error.since);
         let since = since.map(|since| format!("since {}: ", human::time(since))).unwrap_or_default();
         row(if target.follows() { "waiting" } else { "warning" }, format!("{since}{why}"));
     }
@@ -662,15 +662,15 @@ mod tests {
             held: Vec::new(),
             heard: Timestamp::default(),
         };
-        let (mut book, lost) = (Book { followers: vec![follower("lost")], ..Book::default() }, follower("lost"));
-        assert_eq!(delete_op("data", &book, None, false).ok(), Some(MirrorOp::Forget));
-        assert_eq!(reverse_source("data", &book, None).ok(), Some(to(&lost)));
-        book.followers.push(follower("alive"));
-        assert!(delete_op("data", &book, None, false).is_err() && reverse_source("data", &book, None).is_err());
-        assert!(delete_op("data", &book, Some(&to(&follower("other"))), false).is_err());
-        assert_eq!(delete_op("data", &book, None, true).ok(), Some(MirrorOp::Forget));
-        assert_eq!(reverse_source("data", &book, Some(to(&lost))).ok(), Some(to(&lost)));
-        let one = delete_op("data", &book, Some(&to(&lost)), false).ok();
+        let (mut state, lost) = (Book { followers: vec![follower("lost")], ..Book::default() }, follower("lost"));
+        assert_eq!(delete_op("data", &state, None, false).ok(), Some(MirrorOp::Forget));
+        assert_eq!(reverse_source("data", &state, None).ok(), Some(to(&lost)));
+        state.followers.push(follower("alive"));
+        assert!(delete_op("data", &state, None, false).is_err() && reverse_source("data", &state, None).is_err());
+        assert!(delete_op("data", &state, Some(&to(&follower("other"))), false).is_err());
+        assert_eq!(delete_op("data", &state, None, true).ok(), Some(MirrorOp::Forget));
+        assert_eq!(reverse_source("data", &state, Some(to(&lost))).ok(), Some(to(&lost)));
+        let one = delete_op("data", &state, Some(&to(&lost)), false).ok();
         assert_eq!(one, Some(MirrorOp::Dismiss { site: lost.site, volume: lost.volume }));
     }
 

@@ -43,7 +43,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: MountArgs) -> Result<(), Failure
 
 async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) -> Result<(), Failure> {
     let mut interrupts = Interrupts::take()?;
-    let standing = async {
+    let ready = async {
         let mut connecting = connect_options(to);
         connecting.write_leases = args.durability == Durability::Relaxed;
         connecting.read_leases = true;
@@ -62,7 +62,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
     let (client, mounted) = tokio::select! {
         biased;
         () = interrupts.next() => return Err(Failure::interrupted()),
-        mounted = standing => mounted?,
+        mounted = ready => mounted?,
     };
     if notify_parent {
         output::line(READY)?;
@@ -200,14 +200,14 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
 
 /// `~/.local/state/weft/mount-PATH.log`, following the XDG base directory specification.
 fn default_log(path: &Path) -> Result<PathBuf, Failure> {
-    let state = std::env::var_os("XDG_STATE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
+    let state = std::env::var_os("XDG_STATE_HOME").filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/state"));
-    let folder = state.or_else(home).unwrap_or_else(std::env::temp_dir).join("weft");
-    std::fs::create_dir_all(&folder)
-        .doing(format!("create the log directory {}", folder.display()))
+    let dir = state.or_else(home).unwrap_or_else(std::env::temp_dir).join("weft");
+    std::fs::create_dir_all(&dir)
+        .doing(format!("create the log directory {}", dir.display()))
         .map_err(|failure| failure.hint("choose another location with --log FILE"))?;
     let absolute = std::path::absolute(path).doing("find the mount point")?;
-    Ok(folder.join(log_name(&absolute)))
+    Ok(dir.join(log_name(&absolute)))
 }
 
 fn log_name(path: &Path) -> String {

@@ -312,11 +312,11 @@ async fn diff(client: &Client, from: &SnapshotName, to: Option<&SnapshotName>, j
 }
 
 /// Prints the differences page by page.
-pub(super) async fn show_differences(mut told: Differences, doing: &str, json: bool) -> Result<(), Failure> {
+pub(super) async fn show_differences(mut diff: Differences, doing: &str, json: bool) -> Result<(), Failure> {
     let mut array = output::JsonArray::new();
     let mut table =
         Table::new([("CHANGE", Align::Left), ("BEFORE", Align::Right), ("SIZE", Align::Right), ("PATH", Align::Left)]);
-    while let Some(page) = told.page().await.doing(doing)? {
+    while let Some(page) = diff.page().await.doing(doing)? {
         let page: Vec<_> = page.iter().map(DifferenceJson::new).collect();
         if json {
             array.add(&page)?;

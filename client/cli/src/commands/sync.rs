@@ -10,10 +10,10 @@ pub(crate) async fn run(path: PathBuf) -> Result<(), Failure> {
     let doing = format!("make {} durable", path.display());
     let synced = tokio::task::spawn_blocking(move || {
         // For a file, also sync its directory, which covers all other changes.
-        let folder = if path.is_dir() { path.clone() } else { path.parent().unwrap_or(&path).to_path_buf() };
-        let folder = if folder.as_os_str().is_empty() { PathBuf::from(".") } else { folder };
+        let dir = if path.is_dir() { path.clone() } else { path.parent().unwrap_or(&path).to_path_buf() };
+        let dir = if dir.as_os_str().is_empty() { PathBuf::from(".") } else { dir };
         File::open(&path)?.sync_all()?;
-        File::open(folder)?.sync_all()
+        File::open(dir)?.sync_all()
     });
     synced.await.map_err(|error| Failure::new(format!("{doing}: {error}")))?.doing(doing)
 }

@@ -130,8 +130,8 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
 }
 
 /// Formats usage against quotas: `5 GiB, quota 10 GiB; over the soft quota of 4 GiB`.
-fn with_quotas(now: u64, most: Option<u64>, soft: Option<u64>, text: impl Fn(u64) -> String) -> String {
-    let hard = most.map_or_else(|| "no quota".into(), |most| format!("quota {}", text(most)));
+fn with_quotas(now: u64, limit: Option<u64>, soft: Option<u64>, text: impl Fn(u64) -> String) -> String {
+    let hard = limit.map_or_else(|| "no quota".into(), |limit| format!("quota {}", text(limit)));
     let soft = match soft {
         Some(soft) if now > soft => format!("; over the soft quota of {}", text(soft)),
         Some(soft) => format!("; soft quota {}", text(soft)),
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn formats_usage_with_quotas() {
-        let text = |now, most, soft| with_quotas(now, most, soft, |count| count.to_string());
+        let text = |now, limit, soft| with_quotas(now, limit, soft, |count| count.to_string());
         assert_eq!(text(5, None, None), "5, no quota");
         assert_eq!(text(5, Some(9), Some(5)), "5, quota 9; soft quota 5");
         assert_eq!(text(6, None, Some(5)), "6, no quota; over the soft quota of 5");

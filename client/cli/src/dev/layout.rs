@@ -173,13 +173,13 @@ fn fresh(dir: &Path, nodes: u32, port: u16) -> Result<Vec<NodeRecord>, Failure> 
         }
     };
     let node = |(ports, number): (&[u16], u32)| {
-        let folder = dir.join(format!("n{number}"));
+        let node_dir = dir.join(format!("n{number}"));
         NodeRecord {
             number,
             addr: format!("127.0.0.1:{}", ports[0]),
             http: format!("127.0.0.1:{}", ports[1]),
-            config: folder.join("node.toml"),
-            folder,
+            config: node_dir.join("node.toml"),
+            folder: node_dir,
             pid: None,
         }
     };
@@ -214,9 +214,9 @@ fn threads_each(nodes: usize) -> usize {
 /// Loads a node's settings, and writes its configuration file if that is missing or out of date.
 fn place(dir: &Path, node: &NodeRecord, record: &Record) -> Result<NodeDir, Failure> {
     // Ignore the path in the record: the cluster directory may have been moved.
-    let folder = dir.join(format!("n{}", node.number));
-    let config = folder.join("node.toml");
-    let data = folder.join("data");
+    let node_dir = dir.join(format!("n{}", node.number));
+    let config = node_dir.join("node.toml");
+    let data = node_dir.join("data");
     let known = config.exists();
     let mut settings = match known {
         true => local_node::load(&config)?,
@@ -230,10 +230,10 @@ fn place(dir: &Path, node: &NodeRecord, record: &Record) -> Result<NodeDir, Fail
     };
     if settings.data != data || !known {
         settings.data = data;
-        std::fs::create_dir_all(&folder).doing(format!("create directory {}", folder.display()))?;
+        std::fs::create_dir_all(&node_dir).doing(format!("create directory {}", node_dir.display()))?;
         std::fs::write(&config, settings.documented_toml()).doing(format!("write {}", config.display()))?;
     }
-    Ok(NodeDir { number: node.number, folder, settings })
+    Ok(NodeDir { number: node.number, folder: node_dir, settings })
 }
 
 #[cfg(test)]

@@ -68,10 +68,10 @@ async fn change(volume: &Volume, step: &Step) -> crate::Result<()> {
     let dirs: Vec<Ino> = std::iter::once(Ino::ROOT)
         .chain(all.iter().filter(|entry| entry.attr.kind == Kind::Directory).map(|entry| entry.attr.ino))
         .collect();
-    let dir = |dice: u8| dirs[usize::from(dice) % dirs.len()];
+    let dir = |choice: u8| dirs[usize::from(choice) % dirs.len()];
     // Use few names, so that entries often replace each other.
-    let called = |dice: u8| name(["a", "b", "c", "d"][usize::from(dice) % 4]);
-    let entry = |dice: u8| all.get(usize::from(dice) % all.len().max(1));
+    let called = |choice: u8| name(["a", "b", "c", "d"][usize::from(choice) % 4]);
+    let entry = |choice: u8| all.get(usize::from(choice) % all.len().max(1));
     match *step {
         Step::Make(at, as_what) => volume.mkdir(&cred, dir(at), called(as_what), 0o755).await.map(drop),
         Step::Write(at, as_what, fill) => {
@@ -123,8 +123,8 @@ async fn tree(volume: &Volume) -> Tree {
 }
 
 /// Applies a diff to a tree. Added and changed entries are copied from `to`.
-fn apply_diff(mut tree: Tree, told: &[Difference], to: &Tree) -> Tree {
-    for gone in told.iter().filter(|one| one.how == ChangeKind::Removed) {
+fn apply_diff(mut tree: Tree, diff: &[Difference], to: &Tree) -> Tree {
+    for gone in diff.iter().filter(|one| one.how == ChangeKind::Removed) {
         assert!(tree.remove(&gone.path).is_some(), "{gone:?} did not exist");
     }
     // Apply all renames at once, because two entries may be swapped. Go deepest first, because an entry may have moved
@@ -133,7 +133,7 @@ fn apply_diff(mut tree: Tree, told: &[Difference], to: &Tree) -> Tree {
         ChangeKind::Renamed { from } => Some((from.clone(), one.path.clone())),
         _ => None,
     };
-    let mut moves: Vec<(Vec<u8>, Vec<u8>)> = told.iter().filter_map(moved).collect();
+    let mut moves: Vec<(Vec<u8>, Vec<u8>)> = diff.iter().filter_map(moved).collect();
     moves.sort_by_key(|(from, _)| Reverse(from.len()));
     let mut taken = Vec::new();
     for (from, path) in moves {
@@ -148,7 +148,7 @@ fn apply_diff(mut tree: Tree, told: &[Difference], to: &Tree) -> Tree {
         }
     }
     tree.extend(taken);
-    for new in told.iter().filter(|one| matches!(one.how, ChangeKind::Added | ChangeKind::Changed) && one.path != b".")
+    for new in diff.iter().filter(|one| matches!(one.how, ChangeKind::Added | ChangeKind::Changed) && one.path != b".")
     {
         let what = to.get(&new.path).unwrap_or_else(|| panic!("{new:?} does not exist"));
         tree.insert(new.path.clone(), what.clone());
@@ -179,8 +179,8 @@ proptest! {
             }
             let is = tree(&volume.at(&states[2])).await;
             for from in &states[..2] {
-                let told = volume.diff(&cred, from, Some(&states[2])).all().await.expect("compared");
-                assert_eq!(apply_diff(tree(&volume.at(from)).await, &told, &is), is, "{told:?}");
+                let diff = volume.diff(&cred, from, Some(&states[2])).all().await.expect("compared");
+                assert_eq!(apply_diff(tree(&volume.at(from)).await, &diff, &is), is, "{diff:?}");
             }
             client.close().await.expect("closed");
         });

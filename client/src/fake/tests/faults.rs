@@ -196,11 +196,11 @@ fn writer_waits_until_a_full_node_leaves_its_placement_groups() {
         let file = new_file(&volume, "waits").await;
         fake.fill(&[2]);
         file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("buffered");
-        let heard = async {
+        let received = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             fake.publish_disk_states();
         };
-        let (flushed, ()) = tokio::join!(file.flush(), heard);
+        let (flushed, ()) = tokio::join!(file.flush(), received);
         flushed.expect("two replicas are enough");
         let tries = fake.counts().puts;
         assert!(tries < 10, "each of {tries} attempts may have left an orphan");

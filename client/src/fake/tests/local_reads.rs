@@ -20,12 +20,12 @@ fn byte(at: usize) -> u8 {
 
 /// Writes a file, lets `prepare` export its chunks to a directory, and opens the file with another client.
 async fn open_after(prepare: impl FnOnce(&Fake, &Path)) -> (Fake, TempDir, File) {
-    let (fake, folder) = (Fake::new(5), tempfile::tempdir().expect("a temporary directory"));
+    let (fake, dir) = (Fake::new(5), tempfile::tempdir().expect("a temporary directory"));
     let client = fake.client().await;
     let file = new_file(&client.volume("root").await.expect("exists"), "file").await;
     file.write_at(0, (0..LEN).map(byte).collect::<Vec<u8>>().into()).await.expect("written");
     file.flush().await.expect("flushed");
-    prepare(&fake, folder.path());
+    prepare(&fake, dir.path());
 
     let reader = fake.client_with(|options| options.read_near = true).await;
     let volume = reader.volume("root").await.expect("exists");
@@ -33,12 +33,12 @@ async fn open_after(prepare: impl FnOnce(&Fake, &Path)) -> (Fake, TempDir, File)
         panic!("expected a file");
     };
     let file = volume.open(&Cred::root(), attr.ino, true, false).await.expect("opened");
-    (fake, folder, file)
+    (fake, dir, file)
 }
 
 /// Like `open_after`, then reads parts of the file. Returns the request counts and the nodes reported for corruption.
 async fn read_after(prepare: impl FnOnce(&Fake, &Path)) -> (Counts, BTreeSet<u32>) {
-    let (fake, _folder, file) = open_after(prepare).await;
+    let (fake, _dir, file) = open_after(prepare).await;
     let before = fake.counts();
     let check = |at: usize, bytes: Bytes, len: usize| {
         assert_eq!(bytes.len(), len.min(LEN - at));
@@ -67,7 +67,7 @@ fn this_machine() -> String {
 #[test]
 fn local_chunks_are_read_without_get_requests() {
     run(async {
-        let (cost, blamed) = read_after(|fake, folder| fake.export_chunks(folder, &this_machine())).await;
+        let (cost, blamed) = read_after(|fake, dir| fake.export_chunks(dir, &this_machine())).await;
         assert_eq!((cost.gets, cost.locates), (0, 2), "each of two chunks is located once");
         assert!(blamed.is_empty());
     });
@@ -76,22 +76,22 @@ fn local_chunks_are_read_without_get_requests() {
 #[test]
 fn remote_corrupt_or_deleted_files_fall_back_to_the_server() {
     run(async {
-        let (cost, _) = read_after(|fake, folder| fake.export_chunks(folder, "another machine")).await;
+        let (cost, _) = read_after(|fake, dir| fake.export_chunks(dir, "another machine")).await;
         assert!(cost.gets >= 5 && cost.locates <= 3, "{cost:?}");
-        let (cost, blamed) = read_after(|fake, folder| {
-            fake.export_chunks(folder, &this_machine());
-            for file in std::fs::read_dir(folder).expect("listed") {
+        let (cost, blamed) = read_after(|fake, dir| {
+            fake.export_chunks(dir, &this_machine());
+            for file in std::fs::read_dir(dir).expect("listed") {
                 let path = file.expect("a file").path();
-                let rotten: Vec<u8> = std::fs::read(&path).expect("read").iter().map(|byte| byte ^ 1).collect();
-                std::fs::write(path, rotten).expect("written");
+                let corrupt: Vec<u8> = std::fs::read(&path).expect("read").iter().map(|byte| byte ^ 1).collect();
+                std::fs::write(path, corrupt).expect("written");
             }
         })
         .await;
         assert!(cost.gets >= 5 && (1..=2).contains(&cost.locates), "{cost:?}");
         assert!(!blamed.is_empty(), "the corruption is reported to the server");
-        let (cost, blamed) = read_after(|fake, folder| {
-            fake.export_chunks(folder, &this_machine());
-            std::fs::remove_dir_all(folder).expect("removed");
+        let (cost, blamed) = read_after(|fake, dir| {
+            fake.export_chunks(dir, &this_machine());
+            std::fs::remove_dir_all(dir).expect("removed");
         })
         .await;
         assert!(cost.gets >= 5 && blamed.is_empty(), "{cost:?}");
@@ -103,7 +103,7 @@ fn hung_local_disk_falls_back_to_the_server() {
     // Disk reads need the only blocking thread, so occupying it simulates a hung disk.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
     runtime.expect("a runtime").block_on(async {
-        let (fake, _folder, file) = open_after(|fake, folder| fake.export_chunks(folder, &this_machine())).await;
+        let (fake, _dir, file) = open_after(|fake, dir| fake.export_chunks(dir, &this_machine())).await;
         let read = async |at: usize| {
             let read = tokio::time::timeout(Duration::from_secs(20), file.read_at(at as u64, 100_000)).await;
             let read = read.expect("the read falls back to the server").expect("read");

@@ -159,19 +159,19 @@ fn watcher_invalidates_only_the_affected_inodes_before_the_mutation() {
             volume.readdir(&root, dir, None, 100, true).await.expect("listed");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let (mut forgets, asked) = (client.invalidations(), Instant::now());
+        let (mut invalidations, asked) = (client.invalidations(), Instant::now());
         let is_sure = |attr| !volume.attr_cache_ttl(attr, asked).is_zero();
         assert!(is_sure(&goes) && is_sure(&stays));
 
         let removed = tokio::spawn(async move { other.unlink(&Cred::root(), dir, name("goes")).await });
-        let forget = forgets.recv().await.expect("an invalidation");
+        let invalidation = invalidations.recv().await.expect("an invalidation");
         assert_eq!(
-            (&forget.dirs[..], &forget.changed[..], &forget.unnamed[..]),
+            (&invalidation.dirs[..], &invalidation.changed[..], &invalidation.unnamed[..]),
             (&[][..], &[dir, goes.ino][..], &[goes.ino][..])
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
         assert_eq!(fake.stat(volume.id(), goes.ino).nlink, 1, "the mutation waits for the acknowledgement");
-        drop(forget);
+        drop(invalidation);
         removed.await.expect("no panic").expect("removed");
         assert!(!is_sure(&goes) && is_sure(&stays) && volume.cache_ttl(dir, asked).is_zero());
         let before = fake.counts().queries;
@@ -345,13 +345,13 @@ fn denied_read_lease_is_requested_once_a_second() {
         }
         let (client, volume) = reading(&fake, false).await;
         let file = volume.open(&Cred::root(), file, true, false).await.expect("opened");
-        for (most, seconds) in [(2, 0), (1, 1), (1, 1)] {
+        for (max, seconds) in [(2, 0), (1, 1), (1, 1)] {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             let before = fake.counts().applies;
             for _ in 0..20 {
                 assert!(!file.acquire_read_lease().await, "the lease has the maximum number of holders");
             }
-            assert_eq!(fake.counts().applies - before, most);
+            assert_eq!(fake.counts().applies - before, max);
         }
         sharers.pop().expect("a holder").close().await.expect("closed");
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -405,7 +405,7 @@ fn downstream_cache_is_invalidated_before_a_remote_mutation() {
         let dir = new_dir(&other).await;
         put(&other, dir, "file", 10).await.expect("made");
         let (client, volume) = reading(&fake, false).await;
-        let mut forgets = client.invalidations();
+        let mut invalidations = client.invalidations();
         assert!(volume.cache_ttl(dir, Instant::now()).is_zero(), "there is no lease");
         let early = Instant::now();
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -421,12 +421,12 @@ fn downstream_cache_is_invalidated_before_a_remote_mutation() {
 
         let start = Instant::now();
         let made = tokio::spawn(async move { put(&other, dir, "new", 10).await });
-        let forget = forgets.recv().await.expect("an invalidation");
-        assert_eq!((forget.volume, &forget.dirs[..]), (volume.id(), &[dir][..]));
+        let invalidation = invalidations.recv().await.expect("an invalidation");
+        assert_eq!((invalidation.volume, &invalidation.dirs[..]), (volume.id(), &[dir][..]));
         assert!(volume.cache_ttl(dir, start).is_zero(), "no TTL is granted during a recall");
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert!(!made.is_finished());
-        drop(forget);
+        drop(invalidation);
         made.await.expect("no panic").expect("made");
         assert!(at(&volume, "dir/new").await.is_ok());
         fake.check();
@@ -443,7 +443,7 @@ fn sole_reader_upgrades_to_a_write_lease_and_keeps_its_cache() {
             put(&maker, dir, &format!("{file}"), 10).await.expect("made");
         }
         let (client, volume) = reading(&fake, true).await;
-        let mut forgets = client.invalidations();
+        let mut invalidations = client.invalidations();
         volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
         let before = fake.counts();
         for file in 0..40 {
@@ -456,7 +456,7 @@ fn sole_reader_upgrades_to_a_write_lease_and_keeps_its_cache() {
         // A rename out of the directory downgrades the lease, and invalidates nothing.
         let moved = volume.rename(&Cred::root(), dir, name("45"), Ino::ROOT, name("45"), RenameMode::Replace).await;
         moved.expect("moved");
-        assert!(forgets.try_recv().is_err());
+        assert!(invalidations.try_recv().is_err());
         assert!(!volume.cache_ttl(dir, Instant::now()).is_zero());
         assert_eq!(fake.stat(volume.id(), dir).size, 9);
 
@@ -480,10 +480,10 @@ fn downgrade_of_a_large_tree_keeps_the_cache() {
             dirs.push(volume.mkdir(&cred, dir, name(&format!("{n}")), 0o755).await.expect("made").ino);
         }
         put(&volume, dir, "file", 10).await.expect("made");
-        let mut forgets = client.invalidations();
+        let mut invalidations = client.invalidations();
         let moved = volume.rename(&cred, dir, name("file"), Ino::ROOT, name("file"), RenameMode::Replace).await;
         moved.expect("moved");
-        assert!(forgets.try_recv().is_err(), "nothing is invalidated");
+        assert!(invalidations.try_recv().is_err(), "nothing is invalidated");
         let now = Instant::now();
         assert!(dirs.iter().all(|dir| !volume.cache_ttl(*dir, now).is_zero()));
         let stats = client.lease_stats();
@@ -659,13 +659,14 @@ fn downstream_cache_is_invalidated_when_the_lease_expires() {
             put(&volume, dir, "file", 10).await.expect("made");
             volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
             volume.sync().await.expect("durable");
-            let mut forgets = client.invalidations();
+            let mut invalidations = client.invalidations();
             tokio::time::sleep(Duration::from_millis(1_000 + ms)).await;
             assert!(!volume.cache_ttl(dir, Instant::now()).is_zero());
             fake.faults(Faults { lost_requests: 1000, ..Faults::default() });
             let term = Duration::from_millis(u64::from(LEASE_MS) + 10);
-            let told = tokio::time::timeout(term, forgets.recv()).await.expect("in time").expect("an invalidation");
-            assert!(told.dirs.contains(&dir), "{writes} {ms}");
+            let invalidation =
+                tokio::time::timeout(term, invalidations.recv()).await.expect("in time").expect("an invalidation");
+            assert!(invalidation.dirs.contains(&dir), "{writes} {ms}");
             fake.faults(Faults::default());
             tokio::time::sleep(Duration::from_secs(2)).await;
             volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");

@@ -306,8 +306,8 @@ fn diff_is_streamed_in_pages() {
             volume.mkdir(&cred, Ino::ROOT, name(&format!("new{nth:04}")), 0o755).await.expect("created");
         }
 
-        let (mut told, mut pages) = (volume.diff(&cred, &before, None), Vec::new());
-        while let Some(page) = told.page().await.expect("compared") {
+        let (mut diff, mut pages) = (volume.diff(&cred, &before, None), Vec::new());
+        while let Some(page) = diff.page().await.expect("compared") {
             assert!(page.is_sorted_by_key(|one| &one.path));
             pages.push(page);
         }
@@ -323,10 +323,10 @@ fn diff_is_streamed_in_pages() {
         assert_eq!(all.into_iter().map(|one| one.path).collect::<Vec<_>>(), expected, "each addition appears once");
 
         // The first page is returned before the later ones are requested.
-        let mut told = volume.diff(&cred, &before, None);
-        assert!(told.page().await.expect("compared").is_some());
+        let mut diff = volume.diff(&cred, &before, None);
+        assert!(diff.page().await.expect("compared").is_some());
         volume.delete_snapshot(&cred, name("before")).await.expect("deleted");
-        assert_eq!(told.page().await.expect_err("the snapshot was deleted").errno(), ENOENT);
+        assert_eq!(diff.page().await.expect_err("the snapshot was deleted").errno(), ENOENT);
         client.close().await.expect("closed");
     });
 }

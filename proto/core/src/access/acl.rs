@@ -123,16 +123,16 @@ impl Acl {
 
     /// The permissions in `mask` that the ACL does not grant to the caller, who must not be the owner.
     pub(super) fn missing(&self, cred: &Cred, owning_group: u32, mask: u8) -> u8 {
-        let most = self.rights(Who::Mask).unwrap_or(7);
+        let max = self.rights(Who::Mask).unwrap_or(7);
         if let Some(rights) = self.rights(Who::User(cred.uid)) {
-            return mask & !(rights & most);
+            return mask & !(rights & max);
         }
         let mine = |who: &Who| match who {
             Who::OwningGroup => in_group(cred, owning_group),
             Who::Group(gid) => in_group(cred, *gid),
             _ => false,
         };
-        let groups = self.0.iter().filter(|(who, _)| mine(who)).map(|(_, rights)| mask & !(rights & most));
+        let groups = self.0.iter().filter(|(who, _)| mine(who)).map(|(_, rights)| mask & !(rights & max));
         // A single group entry must grant all permissions. The others entry applies only if no group entry matches.
         groups.min_by_key(|missing| missing.count_ones()).unwrap_or(mask & !self.rights(Who::Others).unwrap_or(0))
     }

@@ -130,8 +130,8 @@ pub fn decode_mirror(bytes: &[u8]) -> Result<MirrorOp, CodecError> {
 }
 
 /// Encodes a volume's mirror state.
-pub fn encode_book(book: &Book) -> Bytes {
-    encode(book)
+pub fn encode_book(state: &Book) -> Bytes {
+    encode(state)
 }
 
 /// Decodes a volume's mirror state.

@@ -51,8 +51,8 @@ impl Rng {
         }
     }
 
-    pub(crate) fn bytes(&mut self, most: u64) -> Bytes {
-        (0..self.below(most + 1)).map(|_| self.next() as u8).collect()
+    pub(crate) fn bytes(&mut self, max: u64) -> Bytes {
+        (0..self.below(max + 1)).map(|_| self.next() as u8).collect()
     }
 }
 

@@ -95,25 +95,25 @@ pub(crate) fn without_local_fields(inode: &Inode) -> Inode {
     Inode { allocated: 0, small: 0, generation: 0, cut_at: None, version: 0, ..inode.clone() }
 }
 
-fn apply_inode(tx: &mut Tx<'_>, ino: Ino, told: &Inode) -> Result<bool, Fail> {
+fn apply_inode(tx: &mut Tx<'_>, ino: Ino, incoming: &Inode) -> Result<bool, Fail> {
     let mut own = records::inode_if(&tx.out, tx.volume, ino)?;
-    let version = own.as_ref().map_or(told.version, |own| own.version.max(told.version) + 1);
+    let version = own.as_ref().map_or(incoming.version, |own| own.version.max(incoming.version) + 1);
     // The number belongs to a different file, because the two sites diverged, or to an unlinked one. The sender treats
     // that inode as absent and sends no deltas for its contents.
-    if own.as_ref().is_some_and(|own| own.kind != told.kind || own.nlink == 0) {
+    if own.as_ref().is_some_and(|own| own.kind != incoming.kind || own.nlink == 0) {
         if remove_inode(tx, ino)? {
             return Ok(true);
         }
         own = None;
     }
-    let mut inode = Inode { version, ..without_local_fields(told) };
+    let mut inode = Inode { version, ..without_local_fields(incoming) };
     match own {
         Some(Inode { allocated, small, generation, .. }) => inode = Inode { allocated, small, generation, ..inode },
         None => tx.head.inodes += 1,
     }
     tx.head.next_ino = tx.head.next_ino.max(Ino(ino.0 + 1));
     let mut more = false;
-    if let Some(cut) = told.cut_at.filter(|cut| told.kind == Kind::File && *cut < MAX_FILE) {
+    if let Some(cut) = incoming.cut_at.filter(|cut| incoming.kind == Kind::File && *cut < MAX_FILE) {
         more = map::clear(tx, ino, &mut inode, Span { start: cut, end: MAX_FILE })? != Progress::Done;
     }
     tx.put_inode(ino, &inode);

@@ -117,7 +117,7 @@ impl Page {
     }
 }
 
-/// One page, of about `most` records, of the difference between two snapshots. With `from` 0 it is a full transfer.
+/// One page, of about `limit` records, of the difference between two snapshots. With `from` 0 it is a full transfer.
 ///
 /// # Errors
 /// The store failed. The inner error: a snapshot does not exist, or the cursor is invalid.
@@ -126,9 +126,9 @@ pub fn page(
     volume: VolumeId,
     (from, to): (Epoch, Epoch),
     place: &Place,
-    most: usize,
+    limit: usize,
 ) -> Result<Result<Page, Refusal>, ViewError> {
-    let told = (|| {
+    let result = (|| {
         let head = records::head(view, volume)?;
         snapshot::of_epoch(view, volume, to)?;
         if from > NONE {
@@ -137,11 +137,11 @@ pub fn page(
         let (was, is) = (Layers::at(view, volume, from)?, Layers::at(view, volume, to)?);
         let was = (from > NONE).then_some((&was as &dyn View, from));
         let between = Differ { volume, view, was, is: &is, until: Some(to) };
-        let (deltas, next) = between.next_page(place, most)?;
+        let (deltas, next) = between.next_page(place, limit)?;
         let origins = copies::origins(view, head.space, &chunks(&deltas))?;
         Ok(Page { deltas, origins, next })
     })();
-    match told {
+    match result {
         Ok(page) => Ok(Ok(page)),
         Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Ok(Err(refusal)),
         Err(Fail::View(err)) => Err(err),
@@ -278,16 +278,16 @@ impl PageBuilder {
 }
 
 impl Differ<'_> {
-    /// Emits the deltas of about `most` records from the cursor `place` on, and returns them with the next cursor.
-    pub(crate) fn next_page(&self, place: &Place, most: usize) -> Result<(Vec<Delta>, Option<Place>), Fail> {
-        let mut page = PageBuilder { deltas: Vec::new(), left: most.max(1), bytes: 0, known: None, last_range: None };
+    /// Emits the deltas of about `limit` records from the cursor `place` on, and returns them with the next cursor.
+    pub(crate) fn next_page(&self, place: &Place, limit: usize) -> Result<(Vec<Delta>, Option<Place>), Fail> {
+        let mut page = PageBuilder { deltas: Vec::new(), left: limit.max(1), bytes: 0, known: None, last_range: None };
         if place.part != Part::Nothing {
             let ino = self.inode_at(&place.key)?;
             if let Some(part) = self.emit_contents(ino, place.part.clone(), &mut page)? {
                 return Ok((page.deltas, Some(Place { key: place.key.clone(), part })));
             }
         }
-        let (records, more) = self.records_after(&place.key, most.max(1))?;
+        let (records, more) = self.records_after(&place.key, limit.max(1))?;
         let mut last = place.key.clone();
         for (at, record) in records {
             if page.is_full() {
@@ -332,7 +332,7 @@ impl Differ<'_> {
     }
 
     /// The next records after a cursor, as pairs of cursor key and record key, and whether more follow.
-    fn records_after(&self, place: &Bytes, most: usize) -> Result<(Vec<(Bytes, Bytes)>, bool), ViewError> {
+    fn records_after(&self, place: &Bytes, limit: usize) -> Result<(Vec<(Bytes, Bytes)>, bool), ViewError> {
         let (mut from, to) = self.bounds();
         if !place.is_empty() {
             from = from.max([&place[..], &[0]].concat().into());
@@ -343,7 +343,7 @@ impl Differ<'_> {
         }
         let marks = self.was.is_some();
         records::scan(if marks { self.view } else { self.is }, (from, to), |key, _| {
-            if found.len() == most {
+            if found.len() == limit {
                 more = true;
                 return Ok(ControlFlow::Break(()));
             }

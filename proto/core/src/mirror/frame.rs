@@ -215,8 +215,8 @@ pub fn decode_ask(bytes: &[u8]) -> Result<Ask, CodecError> {
 }
 
 /// Encodes a response.
-pub fn encode_told(told: &Told) -> Bytes {
-    codec::encode(told)
+pub fn encode_told(message: &Told) -> Bytes {
+    codec::encode(message)
 }
 
 /// Decodes a response.

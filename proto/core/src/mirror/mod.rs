@@ -245,8 +245,8 @@ impl Target {
 impl Book {
     /// Whether any mirror needs the snapshot of `epoch`.
     fn needs(&self, epoch: Epoch) -> bool {
-        let most = if broken::is(Variant::BaseReleased) { 1 } else { usize::MAX };
-        let mut held = self.followers.iter().flat_map(|follower| follower.held.iter().rev().take(most));
+        let limit = if broken::is(Variant::BaseReleased) { 1 } else { usize::MAX };
+        let mut held = self.followers.iter().flat_map(|follower| follower.held.iter().rev().take(limit));
         let held = held.any(|point| point.epoch == epoch);
         let of_target =
             |target: &Target| target.base.epoch == epoch || target.known.iter().any(|point| point.epoch == epoch);

@@ -72,7 +72,7 @@ pub enum MirrorOp {
 
 /// Rejects operations that would modify a mirror's destination. Locks always succeed without being recorded:
 /// applications request them, and read-only data needs none.
-pub(crate) fn gate(tx: &mut Tx<'_>, op: &Op) -> Result<Option<Outcome>, Fail> {
+pub(crate) fn intercept(tx: &mut Tx<'_>, op: &Op) -> Result<Option<Outcome>, Fail> {
     match op {
         _ if tx.head.shown == NONE => Ok(None),
         // Read leases are allowed; they are recalled before the next snapshot is published.
@@ -99,16 +99,16 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
     if tx.cred.uid != 0 {
         return Err(Refusal::NotPermitted.into());
     }
-    let mut book = book(&tx.out, tx.volume)?;
-    let before = book.clone();
+    let mut state = book(&tx.out, tx.volume)?;
+    let before = state.clone();
     let done = match op {
-        MirrorOp::Follow { token, site, site_name, volume, terms, keep } => {
+        MirrorOp::Follow { token, site, site_name, volume, terms: policy, keep } => {
             let target = Target {
                 token: *token,
                 site: *site,
                 site_name: site_name.clone(),
                 volume: volume.clone(),
-                terms: *terms,
+                terms: *policy,
                 state: State::Running,
                 known: Vec::new(),
                 base: Point::default(),
@@ -118,9 +118,9 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
                 history: Vec::new(),
                 check: None,
             };
-            follow(tx, &mut book, target, keep)
+            follow(tx, &mut state, target, keep)
         }
-        MirrorOp::Pause { on } => match mirror(&mut book)? {
+        MirrorOp::Pause { on } => match mirror(&mut state)? {
             Target { state: State::Ending, .. } => Err(Refusal::Undoing { volume: tx.volume }.into()),
             target => {
                 target.state = if *on { State::Paused } else { State::Running };
@@ -128,11 +128,11 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
                 Ok(())
             }
         },
-        MirrorOp::Change { terms } => {
-            mirror(&mut book)?.terms = validated(*terms)?;
+        MirrorOp::Change { terms: policy } => {
+            mirror(&mut state)?.terms = validated(*policy)?;
             Ok(())
         }
-        MirrorOp::Verify => match mirror(&mut book)? {
+        MirrorOp::Verify => match mirror(&mut state)? {
             Target { base: Point { id: 0, .. }, .. } => {
                 Err(Refusal::Invalid { why: "nothing has arrived whole yet".into() }.into())
             }
@@ -141,8 +141,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
                 Ok(())
             }
         },
-        MirrorOp::Promote => match &mut book.target {
-            Some(target) if !target.known.is_empty() => cancel_follow(tx, &mut book),
+        MirrorOp::Promote => match &mut state.target {
+            Some(target) if !target.known.is_empty() => cancel_follow(tx, &mut state),
             Some(target) if target.base.id == 0 && target.follows() => {
                 let why = "nothing has arrived whole yet: `weft mirror delete` makes it a volume of its own";
                 Err(Refusal::Invalid { why: why.into() }.into())
@@ -150,28 +150,28 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             Some(target) => end(tx, target),
             None => Err(not_a_mirror()),
         },
-        MirrorOp::Forget => match &mut book.target {
-            None if book.followers.is_empty() => Err(not_a_mirror()),
+        MirrorOp::Forget => match &mut state.target {
+            None if state.followers.is_empty() => Err(not_a_mirror()),
             Some(target) => end(tx, target),
             None => Ok(()),
         },
         MirrorOp::Dismiss { site, volume } => {
-            book.followers.retain(|follower| (follower.site, &follower.volume) != (*site, volume));
+            state.followers.retain(|follower| (follower.site, &follower.volume) != (*site, volume));
             Ok(())
         }
     };
     match &done {
         Ok(()) => {
             if *op == MirrorOp::Forget {
-                book = Book { made: book.made, ..Book::default() };
+                state = Book { made: state.made, ..Book::default() };
             }
-            delete_unneeded_snapshots(tx, &mut book)?;
+            delete_unneeded_snapshots(tx, &mut state)?;
         }
         // Keep the state change: the rollback runs before the operation is retried.
         Err(Fail::Unfinished(_)) => {}
         Err(_) => return done.map(|()| Outcome::Done),
     }
-    write(tx, &before, &book);
+    write(tx, &before, &state);
     done.map(|()| Outcome::Done)
 }
 
@@ -179,12 +179,12 @@ fn not_a_mirror() -> Fail {
     Refusal::Invalid { why: "the volume is no mirror: `weft mirror list` shows those there are".into() }.into()
 }
 
-fn mirror(book: &mut Book) -> Result<&mut Target, Fail> {
-    book.target.as_mut().filter(|target| target.follows()).ok_or_else(not_a_mirror)
+fn mirror(state: &mut Book) -> Result<&mut Target, Fail> {
+    state.target.as_mut().filter(|target| target.follows()).ok_or_else(not_a_mirror)
 }
 
-fn validated(terms: Terms) -> Result<Terms, Fail> {
-    if terms.is_valid() { Ok(terms) } else { Err(Refusal::Invalid { why: "a day has 24 hours".into() }.into()) }
+fn validated(policy: Terms) -> Result<Terms, Fail> {
+    if policy.is_valid() { Ok(policy) } else { Err(Refusal::Invalid { why: "a day has 24 hours".into() }.into()) }
 }
 
 /// Promotes a mirror if its head equals the published snapshot, and otherwise starts the rollback to it.
@@ -206,22 +206,22 @@ fn end(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> {
 }
 
 /// Cancels a mirror that has not changed anything yet, keeping the snapshots that the volume shares with other sites.
-fn cancel_follow(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
-    let Some(mut target) = book.target.take() else { return Err(not_a_mirror()) };
+fn cancel_follow(tx: &mut Tx<'_>, state: &mut Book) -> Result<(), Fail> {
+    let Some(mut target) = state.target.take() else { return Err(not_a_mirror()) };
     promote(tx, &mut target)?;
     // The volume becomes the other one's source again, or returns to being a promoted mirror.
-    if !book.followers.iter().any(|follower| target.is(follower)) {
+    if !state.followers.iter().any(|follower| target.is(follower)) {
         target.base = target.known.drain(..).max_by_key(|point| point.epoch).unwrap_or_default();
-        book.target = Some(target);
+        state.target = Some(target);
     }
     Ok(())
 }
 
 /// The existing snapshots that this volume shares with its destinations and its former source. `only` restricts the
 /// result to one remote volume.
-fn shared(tx: &Tx<'_>, book: &Book, only: Option<(SiteId, &String)>) -> Result<Vec<Point>, Fail> {
-    let followers = book.followers.iter().map(|known| ((known.site, &known.volume), &known.held[..]));
-    let former = book.target.iter().filter(|known| known.base.id != 0);
+fn shared(tx: &Tx<'_>, state: &Book, only: Option<(SiteId, &String)>) -> Result<Vec<Point>, Fail> {
+    let followers = state.followers.iter().map(|known| ((known.site, &known.volume), &known.held[..]));
+    let former = state.target.iter().filter(|known| known.base.id != 0);
     let former = former.map(|known| ((known.site, &known.volume), std::slice::from_ref(&known.base)));
     let mut points: Vec<Point> = Vec::new();
     for (_, held) in followers.chain(former).filter(|(whose, _)| only.is_none_or(|only| only == *whose)) {
@@ -238,11 +238,11 @@ fn shared(tx: &Tx<'_>, book: &Book, only: Option<(SiteId, &String)>) -> Result<V
     Ok(points)
 }
 
-fn follow(tx: &mut Tx<'_>, book: &mut Book, mut target: Target, keep: &Name) -> Result<(), Fail> {
+fn follow(tx: &mut Tx<'_>, state: &mut Book, mut target: Target, keep: &Name) -> Result<(), Fail> {
     let volume = tx.volume;
     super::require_flattened(&tx.head)?;
     target.terms = validated(target.terms)?;
-    match &book.target {
+    match &state.target {
         Some(known) if known.token == target.token => return Ok(()),
         Some(known) if known.follows() => {
             let Target { site_name, volume, .. } = known;
@@ -263,11 +263,11 @@ fn follow(tx: &mut Tx<'_>, book: &mut Book, mut target: Target, keep: &Name) -> 
     }
     let root = records::named_inode(&tx.out, volume, Ino::ROOT)?;
     let empty = tx.head.inodes == 1 && root.size == 0;
-    let mut known = shared(tx, book, Some((target.site, &target.volume)))?;
+    let mut known = shared(tx, state, Some((target.site, &target.volume)))?;
     // The two volumes never mirrored each other, but may share a snapshot through a third one. This reconnects a chain
     // of mirrors whose middle site is lost.
     if known.is_empty() && !empty {
-        known = shared(tx, book, None)?;
+        known = shared(tx, state, None)?;
     }
     if known.is_empty() && !empty {
         let (site, volume) = (&target.site_name, &target.volume);
@@ -284,10 +284,10 @@ fn follow(tx: &mut Tx<'_>, book: &mut Book, mut target: Target, keep: &Name) -> 
         _ => ops::snapshot::take_one(tx, keep, 0)?.epoch,
     };
     if known.is_empty() {
-        book.made.push(tx.head.shown);
+        state.made.push(tx.head.shown);
         target.base.epoch = tx.head.shown;
     }
     target.known = known;
-    book.target = Some(target);
+    state.target = Some(target);
     Ok(())
 }

@@ -230,8 +230,8 @@ mod tests {
         }
 
         /// Delivers one random event.
-        fn act(&mut self, planner: &mut Planner, dice: u8) {
-            match dice {
+        fn act(&mut self, planner: &mut Planner, choice: u8) {
+            match choice {
                 0..20 if !self.lost => {
                     self.lost = true;
                     self.breaks += 1;
@@ -260,7 +260,7 @@ mod tests {
                     planner.page((self.came < self.pages.len()).then(|| place(self.came)), lacking);
                 }
                 90..180 if !self.fetches.is_empty() => {
-                    let number = self.fetches.remove(usize::from(dice) % self.fetches.len());
+                    let number = self.fetches.remove(usize::from(choice) % self.fetches.len());
                     self.here.insert(number);
                     planner.stored(want(number).chunk);
                 }
@@ -279,7 +279,7 @@ mod tests {
         fn pages_are_applied_in_order_and_chunks_are_fetched_once(
             pages in prop::collection::vec(prop::collection::btree_set(any::<u8>(), 0..20), 1..12),
             here in prop::collection::btree_set(any::<u8>(), 0..40),
-            dice in prop::collection::vec(any::<u8>(), 200),
+            choice in prop::collection::vec(any::<u8>(), 200),
         ) {
             let mut world = Model {
                 pages, here, came: 0, laid: 0, asked: None, fetches: Vec::new(), laying: false, lost: true,
@@ -287,16 +287,16 @@ mod tests {
             };
             let mut planner = Planner::new(Some(place(0)));
             world.run_actions(&mut planner);
-            for dice in dice {
-                world.act(&mut planner, dice);
+            for choice in choice {
+                world.act(&mut planner, choice);
                 world.run_actions(&mut planner);
             }
             // Without further link failures the transfer must finish.
-            for dice in (20..=255u8).cycle().take(200_000) {
+            for choice in (20..=255u8).cycle().take(200_000) {
                 if world.published {
                     break;
                 }
-                world.act(&mut planner, dice);
+                world.act(&mut planner, choice);
                 world.run_actions(&mut planner);
             }
             prop_assert!(world.published);

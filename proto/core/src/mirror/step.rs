@@ -107,49 +107,49 @@ pub struct Laid {
 
 /// Applies one step.
 pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> {
-    let mut book = book(&tx.out, tx.volume)?;
-    let before = book.clone();
+    let mut state = book(&tx.out, tx.volume)?;
+    let before = state.clone();
     let outcome = match step {
-        MirrorStep::Hold(follower) => hold(tx, &mut book, follower)?,
+        MirrorStep::Hold(follower) => hold(tx, &mut state, follower)?,
         MirrorStep::Release { token, keep } => {
-            for follower in book.followers.iter_mut().filter(|follower| follower.token == *token) {
+            for follower in state.followers.iter_mut().filter(|follower| follower.token == *token) {
                 let earlier = follower.held.iter().rposition(|point| point.id == *keep);
                 follower.held.drain(..earlier.unwrap_or(0));
                 follower.heard = tx.now;
             }
-            book.followers.retain(|follower| follower.token != *token || *keep != 0);
+            state.followers.retain(|follower| follower.token != *token || *keep != 0);
             Outcome::Done
         }
-        MirrorStep::Undo => undo(tx, &mut book)?,
+        MirrorStep::Undo => undo(tx, &mut state)?,
         _ => {
             // A promoted mirror still has a status.
             let says = matches!(step, MirrorStep::Say { .. });
-            let Some(target) = book.target.as_mut().filter(|target| target.follows() || says) else {
+            let Some(target) = state.target.as_mut().filter(|target| target.follows() || says) else {
                 return Err(invalid("the volume is not a mirror destination"));
             };
             if let MirrorStep::Agree { .. } = step {
                 // The direction was reversed: the former destination is now the source, and the common snapshot is the
                 // base.
-                book.followers.retain(|follower| !target.is(follower));
+                state.followers.retain(|follower| !target.is(follower));
             }
-            follow(tx, target, &mut book.made, step)?
+            follow(tx, target, &mut state.made, step)?
         }
     };
-    delete_unneeded_snapshots(tx, &mut book)?;
-    write(tx, &before, &book);
+    delete_unneeded_snapshots(tx, &mut state)?;
+    write(tx, &before, &state);
     Ok(outcome)
 }
 
 /// Writes the mirror state back if it changed.
-pub(crate) fn write(tx: &mut Tx<'_>, before: &Book, book: &Book) {
-    if book == before {
+pub(crate) fn write(tx: &mut Tx<'_>, before: &Book, state: &Book) {
+    if state == before {
         return;
     }
     let key = keys::mirror(tx.volume);
-    if *book == Book::default() {
+    if *state == Book::default() {
         tx.out.remove(key);
     } else {
-        tx.out.put(key, codec::encode(book));
+        tx.out.put(key, codec::encode(state));
     }
 }
 
@@ -157,29 +157,29 @@ fn invalid(why: &str) -> Fail {
     Refusal::Invalid { why: why.to_owned() }.into()
 }
 
-fn hold(tx: &mut Tx<'_>, book: &mut Book, follower: &Follower) -> Result<Outcome, Fail> {
+fn hold(tx: &mut Tx<'_>, state: &mut Book, follower: &Follower) -> Result<Outcome, Fail> {
     for point in &follower.held {
         let snapshot = of_epoch(&tx.out, tx.volume, point.epoch)?;
-        if snapshot.name.as_bytes().starts_with(PREFIX.as_bytes()) && !book.made.contains(&point.epoch) {
-            book.made.push(point.epoch);
+        if snapshot.name.as_bytes().starts_with(PREFIX.as_bytes()) && !state.made.contains(&point.epoch) {
+            state.made.push(point.epoch);
         }
         protect(tx, snapshot, true);
     }
     let oldest = follower.held.iter().map(|point| point.epoch).min().unwrap_or(NONE);
-    adopt(tx, book, oldest)?;
+    adopt(tx, state, oldest)?;
     // A promoted volume whose former source now mirrors it stops being a destination. The check of the base rejects a
     // request delayed since an earlier reversal, which would release the current common snapshot.
     let followed =
         |target: &Target| target.is(follower) && follower.held.iter().any(|point| point.id == target.base.id);
-    if book.target.as_ref().is_some_and(|target| !target.follows() && followed(target)) {
-        book.target = None;
+    if state.target.as_ref().is_some_and(|target| !target.follows() && followed(target)) {
+        state.target = None;
     }
     // A volume is the destination of one mirror at a time. Tokens are unordered, so a new token inherits the holds of
     // the old one.
     let same = |known: &Follower| {
         known.token == follower.token || (known.site, &known.volume) == (follower.site, &follower.volume)
     };
-    let before = book.followers.iter().filter(|known| same(known)).flat_map(|known| &known.held);
+    let before = state.followers.iter().filter(|known| same(known)).flat_map(|known| &known.held);
     let mut held: Vec<Point> = before.chain(&follower.held).copied().collect();
     held.sort_by_key(|point| point.epoch);
     held.dedup();
@@ -187,26 +187,26 @@ fn hold(tx: &mut Tx<'_>, book: &mut Book, follower: &Follower) -> Result<Outcome
         // The destination has one of the oldest and is receiving one of the newest.
         held.drain(MAX_RETAINED / 2..held.len() - MAX_RETAINED / 2);
     }
-    book.followers.retain(|known| !same(known));
-    if book.followers.len() >= MAX_FOLLOWERS {
+    state.followers.retain(|known| !same(known));
+    if state.followers.len() >= MAX_FOLLOWERS {
         return Err(
             Refusal::NoSpace { why: format!("the volume already has the maximum of {MAX_FOLLOWERS} mirrors") }.into()
         );
     }
-    book.followers.push(Follower { held, heard: tx.now, ..follower.clone() });
+    state.followers.push(Follower { held, heard: tx.now, ..follower.clone() });
     Ok(Outcome::Done)
 }
 
 /// Adds to `made`, for garbage collection, the mirror snapshots that were never held because a node crashed after
 /// taking them. Only those older than `oldest` qualify: a later one may be about to be held for another mirror.
-fn adopt(tx: &Tx<'_>, book: &mut Book, oldest: Epoch) -> Result<(), ViewError> {
+fn adopt(tx: &Tx<'_>, state: &mut Book, oldest: Epoch) -> Result<(), ViewError> {
     records::scan(&tx.out, keys::snapshots(tx.volume, NONE), |key, value| {
         let snapshot: Snapshot = codec::decode(value).map_err(|err| damaged(key, &err))?;
         if snapshot.epoch >= oldest {
             return Ok(ControlFlow::Break(()));
         }
-        if !snapshot.protected && super::is_for_mirrors(&snapshot) && !book.made.contains(&snapshot.epoch) {
-            book.made.push(snapshot.epoch);
+        if !snapshot.protected && super::is_for_mirrors(&snapshot) && !state.made.contains(&snapshot.epoch) {
+            state.made.push(snapshot.epoch);
         }
         Ok(ControlFlow::Continue(()))
     })
@@ -220,10 +220,10 @@ fn protect(tx: &mut Tx<'_>, snapshot: Snapshot, on: bool) {
 }
 
 /// Deletes the mirror snapshots that no mirror needs any more.
-pub(crate) fn delete_unneeded_snapshots(tx: &mut Tx<'_>, book: &mut Book) -> Result<(), Fail> {
+pub(crate) fn delete_unneeded_snapshots(tx: &mut Tx<'_>, state: &mut Book) -> Result<(), Fail> {
     let shown = tx.head.shown;
-    let is_done = |epoch: &Epoch| *epoch != shown && !book.needs(*epoch);
-    let done: Vec<Epoch> = book.made.iter().copied().filter(is_done).collect();
+    let is_done = |epoch: &Epoch| *epoch != shown && !state.needs(*epoch);
+    let done: Vec<Epoch> = state.made.iter().copied().filter(is_done).collect();
     let mut goes = Vec::new();
     for epoch in done {
         // A snapshot is kept while a clone depends on it.
@@ -232,7 +232,7 @@ pub(crate) fn delete_unneeded_snapshots(tx: &mut Tx<'_>, book: &mut Book) -> Res
         }
     }
     for epoch in goes {
-        book.made.retain(|made| *made != epoch);
+        state.made.retain(|made| *made != epoch);
         match of_epoch(&tx.out, tx.volume, epoch) {
             Ok(snapshot) => {
                 protect(tx, snapshot.clone(), false);
@@ -309,15 +309,15 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
             }
             Ok(Outcome::Done)
         }
-        MirrorStep::Say { current, trouble } => {
+        MirrorStep::Say { current, trouble: error } => {
             if let Some(asked) = current {
                 publish_base(tx, target, made, *asked)?;
             }
             target.current = target.current.max(current.unwrap_or_default());
             target.trouble = match &target.trouble {
-                _ if trouble.is_empty() => None,
-                Some(known) if known.why == *trouble => Some(known.clone()),
-                _ => Some(Trouble { since: tx.now, why: trouble.clone() }),
+                _ if error.is_empty() => None,
+                Some(known) if known.why == *error => Some(known.clone()),
+                _ => Some(Trouble { since: tx.now, why: error.clone() }),
             };
             Ok(Outcome::Done)
         }
@@ -381,9 +381,9 @@ impl Transfer {
 
 /// Rolls back part of the head, and promotes the volume at the end if the mirror is ending. Quotas are ignored: the old
 /// state fitted once, and a quota lowered since must not block a promotion.
-fn undo(tx: &mut Tx<'_>, book: &mut Book) -> Result<Outcome, Fail> {
+fn undo(tx: &mut Tx<'_>, state: &mut Book) -> Result<Outcome, Fail> {
     tx.unlimited = true;
-    let Some(target) = book.target.as_mut().filter(|target| target.follows()) else {
+    let Some(target) = state.target.as_mut().filter(|target| target.follows()) else {
         return Ok(Outcome::Stepped { more: false });
     };
     if let Some(transfer) = &mut target.transfer {
@@ -461,7 +461,7 @@ pub fn source_status(
     let found = (|| {
         let head = records::head(view, volume)?;
         super::require_flattened(&head)?;
-        let book = book(view, volume)?;
+        let state = book(view, volume)?;
         let (mut base, mut latest) = (None, None);
         let mut from = NONE;
         while let Some(snapshot) = crate::namespace::snapshot::above(view, volume, from)? {
@@ -469,11 +469,11 @@ pub fn source_status(
             if snapshot.id != 0 && have.contains(&snapshot.id) {
                 base = Some(snapshot.clone());
             }
-            if book.made.contains(&snapshot.epoch) || snapshot.epoch == head.shown {
+            if state.made.contains(&snapshot.epoch) || snapshot.epoch == head.shown {
                 latest = Some(snapshot);
             }
         }
-        let follows = book.target.filter(Target::follows);
+        let follows = state.target.filter(Target::follows);
         if let Some(target) = &follows {
             latest = latest.filter(|latest| latest.epoch == target.base.epoch && target.base.id != 0);
         }
@@ -482,7 +482,7 @@ pub fn source_status(
             Some(latest) => !changed_since(view, volume, latest.epoch)?,
             None => false,
         };
-        let held = book.followers.into_iter().find(|follower| follower.token == token).map(|follower| follower.held);
+        let held = state.followers.into_iter().find(|follower| follower.token == token).map(|follower| follower.held);
         Ok(SourceStatus { base, latest, quiet, follows, held: held.unwrap_or_default() })
     })();
     match found {

@@ -87,13 +87,13 @@ impl<'a> Layers<'a> {
         self.layers.len()
     }
 
-    /// Merges a range of versioned records. Reads about `most` records at most from each layer.
-    pub(crate) fn read_range(&self, from: &[u8], to: &[u8], most: usize) -> Result<RangePage, ViewError> {
+    /// Merges a range of versioned records. Reads about `limit` records at most from each layer.
+    pub(crate) fn read_range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<RangePage, ViewError> {
         let (mut all, mut next) = (BTreeMap::new(), None::<Bytes>);
         for layer in &self.layers {
             let until = next.as_deref().unwrap_or(to);
             let (from, until) = (keys::moved(from, layer.volume), keys::moved(until, layer.volume));
-            let (found, more) = layer.read_range(self.view, &from, &until, most)?;
+            let (found, more) = layer.read_range(self.view, &from, &until, limit)?;
             for (key, value) in found {
                 if let Entry::Vacant(place) = all.entry(keys::moved(&key, self.volume)) {
                     place.insert(layer.visible(&key, value)?);
@@ -131,9 +131,9 @@ impl View for Layers<'_> {
         if self.plain || from >= to || !keys::is_versioned(self.volume, from) {
             return self.view.scan(from, to, each);
         }
-        let (mut from, mut most) = (Bytes::copy_from_slice(from), MIN_SCAN_BATCH);
+        let (mut from, mut limit) = (Bytes::copy_from_slice(from), MIN_SCAN_BATCH);
         loop {
-            let (found, next) = self.read_range(&from, to, most)?;
+            let (found, next) = self.read_range(&from, to, limit)?;
             for (key, value) in &found {
                 if let Some(value) = value
                     && each(key, value).is_break()
@@ -143,7 +143,7 @@ impl View for Layers<'_> {
             }
             let Some(next) = next else { return Ok(()) };
             from = next;
-            most = (4 * most).min(MAX_SCAN_BATCH);
+            limit = (4 * limit).min(MAX_SCAN_BATCH);
         }
     }
 }
@@ -173,10 +173,10 @@ impl Layer {
         view: &dyn View,
         from: &Bytes,
         to: &Bytes,
-        most: usize,
+        limit: usize,
     ) -> Result<(BTreeMap<Bytes, Bytes>, Option<Bytes>), ViewError> {
         let (mut found, mut next) = (BTreeMap::new(), None);
-        let mut left = most;
+        let mut left = limit;
         records::scan(view, (from.clone(), to.clone()), |key, value| {
             if left == 0 {
                 next = Some(Bytes::copy_from_slice(key));
@@ -194,7 +194,7 @@ impl Layer {
         })?;
         let Some(epoch) = self.at else { return Ok((found, next)) };
         let to = next.clone().unwrap_or_else(|| to.clone());
-        let mut left = most;
+        let mut left = limit;
         // The last key scanned, whether its version for this snapshot is resolved, and how many of its versions were
         // skipped.
         let (mut last, mut settled, mut passed) = (Bytes::new(), false, 0);

@@ -47,7 +47,7 @@ pub struct Cloned {
 impl Usage {
     /// Whether a soft quota is exceeded.
     pub fn is_over(&self) -> bool {
-        let over = |now: u64, most: u64| most != 0 && now > most;
+        let over = |now: u64, limit: u64| limit != 0 && now > limit;
         over(self.live.bytes, self.soft_bytes) || over(self.live.inodes, self.soft_inodes)
     }
 }

@@ -39,8 +39,8 @@ fn only_chunks_that_can_never_be_referenced_are_garbage() {
     let late = group.ask(commit(file, vec![piece(0, all[3], 100)]));
     assert!(matches!(late, Err(Refusal::SessionEnded { .. })), "{late:?}");
 
-    let strangers = [chunk(ClientId(4711), 1)];
-    assert_eq!(garbage(&group.records, SPACE, &strangers), Ok(vec![]), "unknown session");
+    let foreign = [chunk(ClientId(4711), 1)];
+    assert_eq!(garbage(&group.records, SPACE, &foreign), Ok(vec![]), "unknown session");
     assert_eq!(garbage(&group.records, SpaceId(99), &all), Ok(vec![]), "unknown space");
 }
 
@@ -92,8 +92,8 @@ fn watermark_of_an_open_session_releases_unreferenced_chunks() {
     // The watermark never decreases, and survives other requests of the session.
     group.own(say(1)).reply.expect("the watermark is accepted");
     assert!(matches!(group.ask(commit(file, vec![piece(0, all[1], 100)])), Err(Refusal::ChunkNotYours { .. })));
-    let nobody = Command::NameNoneBelow { client: ClientId(4711), space: SPACE, counter: 1 };
-    assert!(matches!(group.own(nobody).reply, Err(Refusal::NoSession { .. })));
+    let unknown_client = Command::NameNoneBelow { client: ClientId(4711), space: SPACE, counter: 1 };
+    assert!(matches!(group.own(unknown_client).reply, Err(Refusal::NoSession { .. })));
     group.own(Command::EndSession { client: CLIENT, space: SPACE }).reply.expect("ended");
     group.own(say(9)).reply.expect("raising the watermark of an ended session is harmless");
     let late = group.ask(commit(file, vec![piece(0, chunk(CLIENT, 10), 100)]));

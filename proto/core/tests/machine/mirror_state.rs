@@ -53,8 +53,8 @@ fn ask(group: &mut Group, op: &MirrorOp) -> Result<Outcome, Refusal> {
 
 /// Makes the volume a mirror of the volume `data` on the other site.
 fn follow(group: &mut Group) -> Result<Outcome, Refusal> {
-    let (site_name, volume, terms) = ("other".into(), "data".into(), Terms::default());
-    ask(group, &MirrorOp::Follow { token: 7, site: OTHER, site_name, volume, terms, keep: name("unsent") })
+    let (site_name, volume, policy) = ("other".into(), "data".into(), Terms::default());
+    ask(group, &MirrorOp::Follow { token: 7, site: OTHER, site_name, volume, terms: policy, keep: name("unsent") })
 }
 
 fn take(group: &mut Group, text: &str, id: u64) -> Point {
@@ -73,8 +73,8 @@ fn snapshots(group: &Group) -> Vec<String> {
 
 /// Holds these snapshots for a destination on the other site.
 fn hold(group: &mut Group, token: u64, volume: &str, held: &[Point]) {
-    let (site_name, volume, heard) = ("other".into(), volume.into(), Timestamp::default());
-    let follower = Follower { token, site: OTHER, site_name, volume, held: held.to_vec(), heard };
+    let (site_name, volume, last_seen) = ("other".into(), volume.into(), Timestamp::default());
+    let follower = Follower { token, site: OTHER, site_name, volume, held: held.to_vec(), heard: last_seen };
     assert_eq!(step(group, MirrorStep::Hold(Box::new(follower))), Ok(Outcome::Done));
 }
 
@@ -247,8 +247,8 @@ fn promoting_again_after_a_resync_attempt_keeps_the_common_base() {
     publish(&mut group, common, "mirror-5");
     assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));
     let base = target(&group).base;
-    let (site_name, volume, terms) = ("other".into(), "data".into(), Terms::default());
-    let again = MirrorOp::Follow { token: 8, site: OTHER, site_name, volume, terms, keep: name("unsent") };
+    let (site_name, volume, policy) = ("other".into(), "data".into(), Terms::default());
+    let again = MirrorOp::Follow { token: 8, site: OTHER, site_name, volume, terms: policy, keep: name("unsent") };
     assert_eq!(ask(&mut group, &again), Ok(Outcome::Done));
     assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));
     assert_eq!((target(&group).follows(), target(&group).base), (false, base));
@@ -338,12 +338,13 @@ fn inconsistent_delta_is_detected_before_publishing() {
     let file = source.create("file").ino;
     source.create("other");
     let first = take(&mut source, "first", 1);
-    let told = page(&source.records, VOLUME, (Epoch(0), first.epoch), &Place::default(), 100).expect("in-memory store");
+    let response =
+        page(&source.records, VOLUME, (Epoch(0), first.epoch), &Place::default(), 100).expect("in-memory store");
 
     let mut group = Group::new();
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
     begin(&mut group, first, at(1));
-    let mut deltas = told.expect("the snapshot exists").deltas;
+    let mut deltas = response.expect("the snapshot exists").deltas;
     let last = deltas.split_off(deltas.len() - 1);
     lay(&mut group, first, deltas.clone());
     assert_ne!(weight(&group), 0, "the initial transfer lacks a directory entry");

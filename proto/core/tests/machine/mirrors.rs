@@ -77,13 +77,13 @@ fn get(group: &mut Group, from: Option<&Snapshot>, to: &Snapshot) {
     assert_eq!(step(group, MIRROR, begin), Ok(Outcome::Done));
     let mut next = Some(Place::default());
     while let Some(place) = next {
-        let told = page(&group.records, VOLUME, (after, to.epoch), &place, 100).expect("in-memory store");
-        let told = told.expect("the snapshot exists");
-        next = told.next;
+        let response = page(&group.records, VOLUME, (after, to.epoch), &place, 100).expect("in-memory store");
+        let response = response.expect("the snapshot exists");
+        next = response.next;
         let laid = Laid {
             to: to.id,
             uploader: CLIENT,
-            deltas: told.deltas,
+            deltas: response.deltas,
             copies: Vec::new(),
             place: next.clone(),
             complete: next.is_none(),
@@ -286,12 +286,12 @@ fn delayed_request_of_a_former_mirror_keeps_the_common_snapshot() {
     finish_resync(&mut group, &both);
     let promote = Command::Op { volume: VOLUME, op: Op::Mirror(MirrorOp::Promote) };
     assert_eq!(group.own(promote).reply, Ok(Outcome::Done));
-    let book = |group: &Group| mirror::book(&group.records, VOLUME).expect("in-memory store");
+    let state = |group: &Group| mirror::book(&group.records, VOLUME).expect("in-memory store");
 
     assert_eq!(step(&mut group, VOLUME, hold(3, &former)), Ok(Outcome::Done));
-    assert_eq!(book(&group).target.map(|target| target.base.id), Some(both.id));
+    assert_eq!(state(&group).target.map(|target| target.base.id), Some(both.id));
     assert_eq!(step(&mut group, VOLUME, hold(9, &both)), Ok(Outcome::Done));
-    assert_eq!(book(&group).target, None, "it is the source now");
+    assert_eq!(state(&group).target, None, "it is the source now");
 }
 
 #[test]

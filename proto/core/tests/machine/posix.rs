@@ -307,18 +307,18 @@ fn xattr_names_are_limited_to_the_size_of_a_listing() {
     let mut group = Group::new();
     let ino = group.create("f").ino;
     // Each name has the maximum length, plus a NUL in the list.
-    let most = MAX_XATTR_LIST / (MAX_XATTR_NAME + 1);
+    let max = MAX_XATTR_LIST / (MAX_XATTR_NAME + 1);
     let set = |n: usize| {
         let name = XattrName::parse(format!("user.{n:0>250}")).expect("a name");
         assert_eq!(name.as_bytes().len(), MAX_XATTR_NAME);
         Op::SetXattr { ino, name, value: "x".into(), mode: XattrMode::Set }
     };
-    for n in 0..most {
+    for n in 0..max {
         assert!(group.ask(set(n)).is_ok());
     }
-    assert_eq!(group.ask(set(most)).map_err(|refusal| refusal.errno()), Err(errno::ENOSPC));
+    assert_eq!(group.ask(set(max)).map_err(|refusal| refusal.errno()), Err(errno::ENOSPC));
     assert!(group.ask(set(0)).is_ok(), "an existing xattr can still be replaced");
-    assert_eq!(group.query(Query::ListXattr { ino }).map(names), Ok(most));
+    assert_eq!(group.query(Query::ListXattr { ino }).map(names), Ok(max));
     group.check();
 }
 

@@ -114,9 +114,9 @@ fn make(group: &mut Group, readers: &mut [Reader], who: usize, op: &Op) -> Resul
 
 /// Delivers an invalidation. Returns the index and the token of each reader that received it.
 fn invalidate(readers: &mut [Reader], plan: &Announcement) -> Vec<(usize, PendingMutation)> {
-    let is_told = |reader: &Reader| plan.leases.iter().any(|lease| lease.client == reader.client);
-    let told = readers.iter_mut().enumerate().filter(|(_, reader)| is_told(reader));
-    told.map(|(who, reader)| (who, reader.cache.invalidate(&plan.notice))).collect()
+    let is_notified = |reader: &Reader| plan.leases.iter().any(|lease| lease.client == reader.client);
+    let notified = readers.iter_mut().enumerate().filter(|(_, reader)| is_notified(reader));
+    notified.map(|(who, reader)| (who, reader.cache.invalidate(&plan.notice))).collect()
 }
 
 fn made(reply: Result<Outcome, Refusal>) -> Ino {
@@ -491,17 +491,17 @@ fn answer_from_before_a_directory_rename_is_not_cached() {
     assert_eq!(readers[0].ask(&group, &stat).0, Ok(new));
 }
 
-fn queries(dirs: &[Ino], files: &[Ino], dice: u8) -> Vec<Query> {
-    let dir = dirs[usize::from(dice) % dirs.len()];
+fn queries(dirs: &[Ino], files: &[Ino], choice: u8) -> Vec<Query> {
+    let dir = dirs[usize::from(choice) % dirs.len()];
     let mut all = vec![
-        Query::Readdir { dir, after: None, limit: 1 + u32::from(dice % 8), with_attrs: dice & 1 == 0 },
-        Query::Readdir { dir, after: None, limit: 100, with_attrs: dice & 2 == 0 },
+        Query::Readdir { dir, after: None, limit: 1 + u32::from(choice % 8), with_attrs: choice & 1 == 0 },
+        Query::Readdir { dir, after: None, limit: 100, with_attrs: choice & 2 == 0 },
         Query::Getattr { ino: dir },
         Query::Contents { dir, after: None },
     ];
     all.extend(["a", "b", "c", "d"].map(|of| Query::Lookup { parent: dir, name: name(of) }));
     if !files.is_empty() {
-        let ino = files[usize::from(dice / 2) % files.len()];
+        let ino = files[usize::from(choice / 2) % files.len()];
         all.extend([
             Query::Getattr { ino },
             Query::Open { ino, read: true, write: false },
@@ -527,20 +527,22 @@ proptest! {
         let (mut plain, mut others, _) = shared();
         let (mut dirs, mut files) = (vec![Ino::ROOT, dir, below], vec![file]);
         let (mut from_memory, mut late): (usize, Vec<DelayedReply>) = (0, Vec::new());
-        for (at, (seed, who, looks, dice)) in seeds.iter().enumerate() {
+        for (at, (seed, who, looks, choice)) in seeds.iter().enumerate() {
             let time = 1_000_000 + 1_000 * at as u64;
             (group.time, plain.time) = (time, time);
-            if dice & 3 == 0 {
-                readers[*looks].share(&mut group, &[dirs[usize::from(*dice) % dirs.len()], dir]);
+            if choice & 3 == 0 {
+                readers[*looks].share(&mut group, &[dirs[usize::from(*choice) % dirs.len()], dir]);
             }
             let asked = op(seed, &dirs, &files, at as u64);
             let expected = others[*who].once(&mut plain, &asked);
             let begun = readers[*who].cache.begin(&asked);
-            let reply = match readers[*who].plan(&group, &asked).filter(|_| dice & 32 == 0) {
+            let reply = match readers[*who].plan(&group, &asked).filter(|_| choice & 32 == 0) {
                 Some(plan) => {
-                    for (told, change) in invalidate(&mut readers, &plan) {
-                        queries(&dirs, &files, *dice).iter().for_each(|query| drop(readers[told].ask(&group, query)));
-                        late.push(Box::new(move |readers| readers[told].cache.end_invalidation(change)));
+                    for (notified, change) in invalidate(&mut readers, &plan) {
+                        queries(&dirs, &files, *choice)
+                            .iter()
+                            .for_each(|query| drop(readers[notified].ask(&group, query)));
+                        late.push(Box::new(move |readers| readers[notified].cache.end_invalidation(change)));
                     }
                     readers[*who].announced(&mut group, &asked, &plan)
                 }
@@ -549,15 +551,15 @@ proptest! {
             prop_assert_eq!(&reply, &expected, "{:?}", asked);
             let (who, made, outcome) = (*who, asked.clone(), reply.clone().ok());
             late.push(Box::new(move |readers| readers[who].cache.end(begun, &made, outcome.as_ref())));
-            if dice & 8 == 0 {
+            if choice & 8 == 0 {
                 late.drain(..).for_each(|arrive| arrive(&mut readers));
-            } else if dice & 16 == 0 {
-                late.swap_remove(usize::from(*dice) % late.len())(&mut readers);
+            } else if choice & 16 == 0 {
+                late.swap_remove(usize::from(*choice) % late.len())(&mut readers);
             }
             if let Ok(Outcome::Created { attr, fresh: true }) = reply {
                 if attr.kind == Kind::Directory { dirs.push(attr.ino) } else { files.push(attr.ino) }
             }
-            for query in queries(&dirs, &files, *dice) {
+            for query in queries(&dirs, &files, *choice) {
                 let (answer, known) = readers[*looks].ask(&group, &query);
                 from_memory += usize::from(known);
                 prop_assert_eq!(answer, plain.query(query.clone()), "{:?} after {:?}", query, asked);

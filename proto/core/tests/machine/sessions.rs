@@ -76,10 +76,10 @@ fn reply_cache_is_bounded() {
 #[test]
 fn requests_need_an_open_session_and_an_ended_one_cannot_reopen() {
     let mut group = Group::new();
-    let stranger = weft_core::entry::Caller { client: weft_core::ids::ClientId(5), ..group.caller(1) };
-    let unknown = Refusal::NoSession { client: stranger.client, space: SPACE };
-    assert_eq!(group.apply(&group.request(stranger.clone(), create("a"))).reply, Err(unknown.clone()));
-    assert_eq!(machine::session(&group.records, stranger.client, SPACE), Ok(Err(unknown)));
+    let unknown_caller = weft_core::entry::Caller { client: weft_core::ids::ClientId(5), ..group.caller(1) };
+    let unknown = Refusal::NoSession { client: unknown_caller.client, space: SPACE };
+    assert_eq!(group.apply(&group.request(unknown_caller.clone(), create("a"))).reply, Err(unknown.clone()));
+    assert_eq!(machine::session(&group.records, unknown_caller.client, SPACE), Ok(Err(unknown)));
 
     let answered = group.request(group.caller(1), create("a"));
     assert!(group.apply(&answered).reply.is_ok());

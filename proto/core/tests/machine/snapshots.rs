@@ -557,14 +557,14 @@ fn file_replaced_during_a_paginated_diff_is_reported() {
     for nth in 0..1500 {
         group.create(&format!("more{nth}"));
     }
-    let (mut told, mut start) = (false, Bytes::new());
+    let (mut reported, mut start) = (false, Bytes::new());
     for answers in 0.. {
         let answer = group.query(Query::Changes { from: snapshot.epoch, to: Epoch(0), start });
         let Ok(Answer::Changes { changes, next }) = answer else { panic!("{answer:?}") };
-        told |= changes.names.iter().any(|changed| changed.name == name("file"));
-        told |= changes.inodes.iter().any(|changed| changed.is.ino == file);
+        reported |= changes.names.iter().any(|changed| changed.name == name("file"));
+        reported |= changes.inodes.iter().any(|changed| changed.is.ino == file);
         if answers == 0 {
-            assert!(!told && !next.is_empty(), "its entry is unchanged, and inodes come on a later page");
+            assert!(!reported && !next.is_empty(), "its entry is unchanged, and inodes come on a later page");
             let rename = Op::Rename {
                 parent: Ino::ROOT,
                 name: name("more7"),
@@ -579,7 +579,7 @@ fn file_replaced_during_a_paginated_diff_is_reported() {
         }
         start = next;
     }
-    assert!(told);
+    assert!(reported);
 }
 
 #[test]

@@ -451,8 +451,8 @@ pub(crate) fn seed() -> impl Strategy<Value = OpSeed> {
 }
 
 pub(crate) fn op(seed: &OpSeed, dirs: &[Ino], files: &[Ino], chunk: u64) -> Op {
-    let of = |list: &[Ino], dice: u8| list[usize::from(dice) % list.len()];
-    let called = |dice: u8| name(["a", "b", "c", "d"][usize::from(dice) % 4]);
+    let of = |list: &[Ino], choice: u8| list[usize::from(choice) % list.len()];
+    let called = |choice: u8| name(["a", "b", "c", "d"][usize::from(choice) % 4]);
     let (parent, other_parent) = (of(dirs, seed.at[0]), of(dirs, seed.at[1]));
     let ino = if files.is_empty() || seed.bits & 64 != 0 { parent } else { of(files, seed.at[1]) };
     let file = if files.is_empty() { parent } else { of(files, seed.at[1]) };

@@ -75,8 +75,8 @@ impl World {
         World { pair, volumes: [(VOLUME, first)].into(), snapshots: BTreeMap::new(), made: 100 }
     }
 
-    fn pick(&self, dice: u8) -> VolumeId {
-        *self.volumes.keys().nth(usize::from(dice) % self.volumes.len()).expect("at least one volume exists")
+    fn pick(&self, choice: u8) -> VolumeId {
+        *self.volumes.keys().nth(usize::from(choice) % self.volumes.len()).expect("at least one volume exists")
     }
 
     fn act(&mut self, act: &Action) {
@@ -90,8 +90,8 @@ impl World {
                 self.pair.gathered = None;
             }
             Action::Take(at) => self.take(self.pick(*at)),
-            Action::DeleteSnapshot(dice) => {
-                let nth = usize::from(*dice) % self.snapshots.len().max(1);
+            Action::DeleteSnapshot(choice) => {
+                let nth = usize::from(*choice) % self.snapshots.len().max(1);
                 if let Some(taken) = self.snapshots.keys().nth(nth).copied() {
                     self.delete_snapshot(taken);
                 }
@@ -242,7 +242,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
-    fn clones_diverge_independently_and_leak_nothing(acts in prop::collection::vec(act(), 1..160), dice in any::<[u8; 8]>()) {
+    fn clones_diverge_independently_and_leak_nothing(
+        acts in prop::collection::vec(act(), 1..160),
+        choice in any::<[u8; 8]>(),
+    ) {
         let mut world = World::new();
         for (nth, act) in acts.iter().enumerate() {
             world.act(act);
@@ -252,8 +255,8 @@ proptest! {
         }
         world.assert_consistent();
         // Delete some volumes, flatten the rest, and delete all snapshots.
-        for dice in dice {
-            world.act(&Action::Drop(dice));
+        for choice in choice {
+            world.act(&Action::Drop(choice));
         }
         for volume in world.volumes.keys().copied().collect::<Vec<_>>() {
             if world.volumes[&volume].on.is_some() {

@@ -223,30 +223,35 @@ impl Harness {
     }
 
     /// Usually an existing inode, and occasionally a missing one.
-    fn known(&self, dice: u8) -> Ino {
+    fn known(&self, choice: u8) -> Ino {
         let inos: Vec<u64> = self.tree.nodes.keys().copied().chain([9999]).collect();
-        Ino(inos[usize::from(dice) % inos.len()])
+        Ino(inos[usize::from(choice) % inos.len()])
     }
 
     /// Usually a directory.
-    fn dir(&self, dice: u8) -> Ino {
-        if dice >= 240 {
-            return self.known(dice);
+    fn dir(&self, choice: u8) -> Ino {
+        if choice >= 240 {
+            return self.known(choice);
         }
         let dirs: Vec<u64> =
             self.tree.nodes.iter().filter(|(_, node)| node.kind == Kind::Directory).map(|(ino, _)| *ino).collect();
-        Ino(dirs[usize::from(dice) % dirs.len()])
+        Ino(dirs[usize::from(choice) % dirs.len()])
     }
 
     /// Usually a regular file.
-    fn file(&self, dice: u8) -> Ino {
+    fn file(&self, choice: u8) -> Ino {
         let files: Vec<u64> =
             self.tree.nodes.iter().filter(|(_, node)| node.kind == Kind::File).map(|(ino, _)| *ino).collect();
-        if dice >= 240 || files.is_empty() { self.known(dice) } else { Ino(files[usize::from(dice) % files.len()]) }
+        if choice >= 240 || files.is_empty() {
+            self.known(choice)
+        } else {
+            Ino(files[usize::from(choice) % files.len()])
+        }
     }
 
     fn op(&mut self, seed: &OpSeed) -> Op {
-        let name = |dice: u8| Name::parse(vec![b'a' + dice % 4; 1 + usize::from(dice / 64)]).expect("a valid name");
+        let name =
+            |choice: u8| Name::parse(vec![b'a' + choice % 4; 1 + usize::from(choice / 64)]).expect("a valid name");
         let (parent, name, new_name) = (self.dir(seed.inodes[0]), name(seed.names[0]), name(seed.names[1]));
         let mode = seed.mode & 0o7777 | if seed.bits & 0x8000 == 0 { 0o700 } else { 0 };
         let (ino, file) = (self.known(seed.inodes[1]), self.file(seed.inodes[1]));

@@ -46,7 +46,7 @@ fn act() -> impl Strategy<Value = Action> {
         14 => seed().prop_map(Action::Change),
         1 => Just(Action::Take),
         2 => any::<u8>().prop_map(Action::Mirror),
-        1 => any::<(u8, u8, bool)>().prop_map(|(most, steps, back)| Action::Begin(most, steps, back)),
+        1 => any::<(u8, u8, bool)>().prop_map(|(max, steps, back)| Action::Begin(max, steps, back)),
     ]
 }
 
@@ -126,17 +126,17 @@ impl Destination {
     }
 
     /// Applies pages until the transfer is complete, or `steps` of them.
-    fn get(&mut self, source: &Harness, most: usize, steps: usize) {
+    fn get(&mut self, source: &Harness, max: usize, steps: usize) {
         for _ in 0..steps {
             let Some((to, tree, place)) = self.begun.take() else { return };
             let from = self.base.as_ref().map_or(Epoch(0), |(base, _)| base.epoch);
-            let told = page(&source.records, VOLUME, (from, to.epoch), &place, most).expect("in-memory store");
-            let mut page = told.expect("both snapshots exist");
+            let response = page(&source.records, VOLUME, (from, to.epoch), &place, max).expect("in-memory store");
+            let mut page = response.expect("both snapshots exist");
             let copies = self.adopt(&mut page);
             // Round-trip through the wire encoding.
-            let told = weft_core::mirror::frame::Told::Page(page.clone());
-            let bytes = weft_core::mirror::frame::encode_told(&told);
-            assert_eq!(weft_core::mirror::frame::decode_told(&bytes), Ok(told));
+            let response = weft_core::mirror::frame::Told::Page(page.clone());
+            let bytes = weft_core::mirror::frame::encode_told(&response);
+            assert_eq!(weft_core::mirror::frame::decode_told(&bytes), Ok(response));
             let laid = Laid {
                 to: to.id,
                 uploader: UPLOADER,
@@ -174,12 +174,12 @@ impl Destination {
 
     /// Checks that verification finds no difference, and that it detects an injected one.
     fn verify(&self, source: &Harness, to: Epoch) {
-        let book = mirror::book(&self.records, VOLUME).expect("in-memory store");
-        let own = (VOLUME, book.target.expect("it is a mirror destination").base.epoch);
+        let state = mirror::book(&self.records, VOLUME).expect("in-memory store");
+        let own = (VOLUME, state.target.expect("it is a mirror destination").base.epoch);
         let (mut check, mut next) = (Check::default(), Some(Place::default()));
         while let Some(place) = next {
-            let told = page(&source.records, VOLUME, (Epoch(0), to), &place, 40).expect("in-memory store");
-            let mut page = told.expect("the snapshot exists");
+            let response = page(&source.records, VOLUME, (Epoch(0), to), &place, 40).expect("in-memory store");
+            let mut page = response.expect("the snapshot exists");
             assert_eq!(verify::compare(&self.records, own, &page, &mut check), Ok(Ok(Vec::new())));
             assert_eq!(check.differ, 0, "{}", check.first);
             if let Some(Delta::Name { is, .. }) = page.deltas.last_mut() {
@@ -322,14 +322,14 @@ impl World {
         match act {
             Action::Change(seed) => return self.source.step(seed),
             Action::Take => drop(self.take("s")),
-            Action::Mirror(most) => {
+            Action::Mirror(max) => {
                 self.offer();
-                self.destination.get(&self.source, usize::from(*most) / 8 + 1, usize::MAX);
+                self.destination.get(&self.source, usize::from(*max) / 8 + 1, usize::MAX);
                 self.release();
             }
-            Action::Begin(most, steps, back) => {
+            Action::Begin(max, steps, back) => {
                 self.offer();
-                self.destination.get(&self.source, usize::from(*most) / 16 + 1, usize::from(*steps) / 16);
+                self.destination.get(&self.source, usize::from(*max) / 16 + 1, usize::from(*steps) / 16);
                 if *back {
                     self.destination.undo();
                 }

@@ -79,8 +79,8 @@ impl World {
                 let Outcome::Snapshot(made) = self.ask(op) else { panic!("no snapshot") };
                 self.copies.push(Taken { epoch: made.epoch, name, tree: self.pair.tree.clone() });
             }
-            Action::Delete(dice) if !self.copies.is_empty() => {
-                let Taken { name, .. } = self.copies.remove(usize::from(*dice) % self.copies.len());
+            Action::Delete(choice) if !self.copies.is_empty() => {
+                let Taken { name, .. } = self.copies.remove(usize::from(*choice) % self.copies.len());
                 assert_eq!(self.ask(Op::DropSnapshot { name }), Outcome::Done);
             }
             Action::Delete(_) => {}
@@ -129,13 +129,13 @@ pub(crate) fn compare_changes(
     assert!(next.is_empty(), "the diff fits in one page");
     let named = |tree: &Tree, ino: u64| tree.nodes.get(&ino).is_some_and(|node| node.names > 0);
     // Created and deleted inodes are reported through their names.
-    let mut told: BTreeSet<u64> = changes.inodes.iter().map(|inode| inode.is.ino.0).collect();
+    let mut reported: BTreeSet<u64> = changes.inodes.iter().map(|inode| inode.is.ino.0).collect();
     let mut ino = |target: Option<Target>, own: &Tree, other: &Tree| {
         let Target { dirent, size, in_both } = target?;
         let Dirent::Inode { ino, .. } = dirent else { panic!("unexpected junction") };
         assert_eq!((size, in_both), (own.attr(ino.0).size, named(other, ino.0)), "inode {ino}");
         if !in_both {
-            told.insert(ino.0);
+            reported.insert(ino.0);
         }
         Some(ino.0)
     };
@@ -162,7 +162,7 @@ pub(crate) fn compare_changes(
     };
     for ino in was.nodes.keys().chain(is.nodes.keys()) {
         assert!(
-            told.contains(ino) || state(was, *ino) == state(is, *ino),
+            reported.contains(ino) || state(was, *ino) == state(is, *ino),
             "inode {ino} differs but is not in the diff"
         );
     }
@@ -179,11 +179,11 @@ proptest! {
         let mut world = World::new();
         acts.iter().for_each(|act| world.act(act));
         world.assert_consistent();
-        for (dice, free) in order.into_iter().cycle() {
+        for (choice, free) in order.into_iter().cycle() {
             if world.copies.is_empty() {
                 break;
             }
-            world.act(&Action::Delete(dice));
+            world.act(&Action::Delete(choice));
             if free {
                 world.free();
             }

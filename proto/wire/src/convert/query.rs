@@ -183,7 +183,7 @@ pub fn query_reply(answer: &Answer) -> pb::QueryReply {
         }
         Answer::Schedule(of) => WireAnswer::Schedule(schedule(*of)),
         Answer::Changes { changes: found, next } => WireAnswer::Changes(changes(found, next)),
-        Answer::Mirrors(book) => WireAnswer::Mirrors(codec::encode_book(book)),
+        Answer::Mirrors(state) => WireAnswer::Mirrors(codec::encode_book(state)),
     };
     pb::QueryReply { answer: Some(answer) }
 }
@@ -235,10 +235,10 @@ fn parse_answer(wire: pb::QueryReply) -> Result<Answer, Refusal> {
         }
         WireAnswer::Schedule(of) => Answer::Schedule(parse_schedule(of)),
         WireAnswer::Changes(found) => parse_changes(found)?,
-        WireAnswer::Mirrors(book) => {
-            let book =
-                codec::decode_book(&book).map_err(|error| invalid(format!("malformed mirror state: {error}")))?;
-            Answer::Mirrors(Box::new(book))
+        WireAnswer::Mirrors(state) => {
+            let state =
+                codec::decode_book(&state).map_err(|error| invalid(format!("malformed mirror state: {error}")))?;
+            Answer::Mirrors(Box::new(state))
         }
     })
 }

@@ -98,8 +98,8 @@ impl Credential {
     /// The file exists or cannot be written.
     pub fn store(&self, path: &Path) -> Result<(), CredentialError> {
         let failed = |source| CredentialError::File { path: path.display().to_string(), source };
-        if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-            std::fs::create_dir_all(folder).map_err(failed)?;
+        if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+            std::fs::create_dir_all(dir).map_err(failed)?;
         }
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(failed)?;
         file.write_all(self.print().as_bytes()).and_then(|()| file.sync_all()).map_err(failed)
@@ -183,8 +183,8 @@ mod tests {
 
     #[test]
     fn credential_round_trips_through_an_owner_only_file() {
-        let folder = std::env::temp_dir().join(format!("weft-credential-{}", std::process::id()));
-        let path = folder.join("deep/credential");
+        let dir = std::env::temp_dir().join(format!("weft-credential-{}", std::process::id()));
+        let path = dir.join("deep/credential");
         some().store(&path).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         let read = Credential::load(&path).unwrap();
@@ -202,7 +202,7 @@ mod tests {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
             assert_eq!(Credential::load_group_readable(&path).is_ok(), usable, "{mode:o}");
         }
-        std::fs::remove_dir_all(&folder).unwrap();
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]

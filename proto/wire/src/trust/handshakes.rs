@@ -48,8 +48,8 @@ impl PendingHandshakes {
         for pending in &self.pending {
             *by.entry(pending.from.map(network)).or_default() += 1;
         }
-        let most = by.values().max().copied();
-        let greedy = |pending: &PendingHandshake| by.get(&pending.from.map(network)).copied() == most;
+        let max = by.values().max().copied();
+        let greedy = |pending: &PendingHandshake| by.get(&pending.from.map(network)).copied() == max;
         let silent = self.pending.iter().position(|pending| greedy(pending) && !pending.spoke.load(Ordering::Relaxed));
         let gone = self.pending.remove(silent.or_else(|| self.pending.iter().position(greedy))?)?;
         gone.handshake.abort();

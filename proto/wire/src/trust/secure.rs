@@ -61,7 +61,7 @@ impl SecureDial {
         self.with_observer(observer)
     }
 
-    async fn connect(&self, addr: &str, whom: ExpectedPeer) -> io::Result<Link> {
+    async fn connect(&self, addr: &str, expected_peer: ExpectedPeer) -> io::Result<Link> {
         let link = self.inner.dial(addr).await?;
         let state = self.trust.state();
         let server = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
@@ -72,7 +72,7 @@ impl SecureDial {
             .map_err(|error| distrusted(describe_client_error(&error)))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let name = self.trust.verify_chain(&state, chain).map_err(distrusted)?;
-        match (&name, whom) {
+        match (&name, expected_peer) {
             (Name::Node(node), ExpectedPeer::Node(expected)) if node.replica.node != expected => {
                 Err(distrusted(VerifyError::WrongNode { found: node.replica.node, expected }))
             }
@@ -81,8 +81,8 @@ impl SecureDial {
         }
     }
 
-    fn note(&self, addr: &str, whom: ExpectedPeer, failure: Option<&VerifyError>) {
-        let place = match whom {
+    fn note(&self, addr: &str, expected: ExpectedPeer, failure: Option<&VerifyError>) {
+        let place = match expected {
             ExpectedPeer::AnyNode => (addr.to_string(), None),
             ExpectedPeer::Node(node) => (addr.to_string(), Some(node)),
         };
@@ -109,14 +109,14 @@ impl Dial for SecureDial {
         self.dial_to(addr, ExpectedPeer::AnyNode).await
     }
 
-    async fn dial_to(&self, addr: &str, whom: ExpectedPeer) -> io::Result<Link> {
-        let result = self.connect(addr, whom).await;
+    async fn dial_to(&self, addr: &str, expected: ExpectedPeer) -> io::Result<Link> {
+        let result = self.connect(addr, expected).await;
         match &result {
-            Ok(_) => self.note(addr, whom, None),
+            Ok(_) => self.note(addr, expected, None),
             // A failure to connect is not a verification failure.
             Err(error) => match error.get_ref().and_then(|why| why.downcast_ref::<VerifyError>()) {
-                Some(distrust) => self.note(addr, whom, Some(distrust)),
-                None => self.note(addr, whom, None),
+                Some(distrust) => self.note(addr, expected, Some(distrust)),
+                None => self.note(addr, expected, None),
             },
         }
         result
@@ -250,8 +250,8 @@ async fn accept_all(mut accept: Box<dyn Accept>, listener: Arc<Listener>) {
             tokio::task::yield_now().await;
         }
         let (greeter, from, spoke) = (listener.clone(), link.peer().from, Arc::new(AtomicBool::new(false)));
-        let told = spoke.clone();
-        let handshake = tokio::spawn(async move { greeter.authenticate(link, &told).await }).abort_handle();
+        let has_spoken = spoke.clone();
+        let handshake = tokio::spawn(async move { greeter.authenticate(link, &has_spoken).await }).abort_handle();
         if let Some(gone) = handshakes.add(PendingHandshake { handshake, from, spoke }) {
             listener.observer.crowded(gone.from);
         }

@@ -168,11 +168,11 @@ pub(super) fn verify_chain(
         Roots::These(_) => None,
         Roots::Named(fingerprint) => others.iter().find(|other| Fingerprint::of(other) == *fingerprint),
     };
-    let believed = match roots {
+    let trusted = match roots {
         Roots::These(roots) => roots.iter().collect::<Vec<_>>(),
         Roots::Named(_) => named.into_iter().collect(),
     };
-    let anchors = believed
+    let anchors = trusted
         .into_iter()
         .map(|root| webpki::anchor_from_trusted_cert(root))
         .collect::<Result<Vec<_>, _>>()
@@ -180,15 +180,15 @@ pub(super) fn verify_chain(
     let usage = webpki::KeyUsage::client_auth();
     let checked =
         certificate.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &anchors, others, now, usage, None, None).map(drop);
-    let whom = || name.as_ref().map_or("an unknown subject".to_string(), Name::short);
+    let subject = || name.as_ref().map_or("an unknown subject".to_string(), Name::short);
     let since = |then: UnixTime| now.as_secs().abs_diff(then.as_secs());
     match checked {
         Ok(()) => {}
         Err(webpki::Error::CertExpired { not_after, .. }) => {
-            return Err(VerifyError::Expired { whom: whom(), ago_s: since(not_after) });
+            return Err(VerifyError::Expired { whom: subject(), ago_s: since(not_after) });
         }
         Err(webpki::Error::CertNotValidYet { not_before, .. }) => {
-            return Err(VerifyError::NotYet { whom: whom(), in_s: since(not_before) });
+            return Err(VerifyError::NotYet { whom: subject(), in_s: since(not_before) });
         }
         Err(webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey) => {
             return Err(match certificate.issuer() == certificate.subject() {

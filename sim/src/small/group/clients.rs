@@ -40,7 +40,7 @@ pub(super) struct Client {
     pub(super) space: SpaceId,
     next: u64,
     open: BTreeMap<u64, Request>,
-    heard: BTreeMap<u64, Reply>,
+    replies: BTreeMap<u64, Reply>,
     /// Number of chunks it has uploaded.
     pub(super) chunks: u64,
     /// It has learnt that its session ended.
@@ -49,7 +49,7 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(id: ClientId, space: SpaceId) -> Client {
-        Client { id, space, next: 1, open: BTreeMap::new(), heard: BTreeMap::new(), chunks: 0, over: false }
+        Client { id, space, next: 1, open: BTreeMap::new(), replies: BTreeMap::new(), chunks: 0, over: false }
     }
 
     pub(super) fn may_ask(&self) -> bool {
@@ -101,7 +101,7 @@ impl Client {
     }
 
     /// Handles a reply.
-    pub(super) fn hear(&mut self, seq: u64, reply: Reply) -> Result<(), Violation> {
+    pub(super) fn receive(&mut self, seq: u64, reply: Reply) -> Result<(), Violation> {
         if matches!(reply, Err(Refusal::SessionEnded { .. })) {
             self.over = true;
             self.open.clear();
@@ -118,15 +118,15 @@ impl Client {
             return Ok(());
         }
         self.open.remove(&seq);
-        if let Some(before) = self.heard.get(&seq)
+        if let Some(before) = self.replies.get(&seq)
             && *before != reply
         {
             let what = format!("client {} got {before:?} for request {seq}, then {reply:?}", self.id);
             return Err(broken("exactly once", what));
         }
-        self.heard.insert(seq, reply);
-        if self.heard.len() > REMEMBERED {
-            self.heard.pop_first();
+        self.replies.insert(seq, reply);
+        if self.replies.len() > REMEMBERED {
+            self.replies.pop_first();
         }
         Ok(())
     }

@@ -194,7 +194,7 @@ impl World<'_> {
         let reply = self.apply(self.source, message.entry)?;
         self.known.learn(&mut self.rng, VOLUME, &reply);
         match message.from {
-            Some((_, seq)) => self.sides[self.source].client.hear(seq, reply),
+            Some((_, seq)) => self.sides[self.source].client.receive(seq, reply),
             None => Ok(()),
         }
     }

@@ -187,8 +187,8 @@ impl World<'_> {
             36..=57 => self.deliver(),
             58..=77 => return self.take_proposals(),
             78..=88 => {
-                let (at, most) = (self.rng.random_range(0..REPLICAS), self.rng.random_range(1..40));
-                self.tally.steps += self.replicas[at].advance(&self.log, most)?;
+                let (at, max) = (self.rng.random_range(0..REPLICAS), self.rng.random_range(1..40));
+                self.tally.steps += self.replicas[at].advance(&self.log, max)?;
             }
             89..=93 => return self.answer(),
             94 => self.replica_fault(),
@@ -275,16 +275,16 @@ impl World<'_> {
                 0 => self.tally.count("not_taken"),
                 1 => {
                     self.tally.count("taken_twice");
-                    self.commit_and_tell(message.clone(), term)?;
-                    self.commit_and_tell(message, term)?;
+                    self.commit_and_reply(message.clone(), term)?;
+                    self.commit_and_reply(message, term)?;
                 }
-                _ => self.commit_and_tell(message, term)?,
+                _ => self.commit_and_reply(message, term)?,
             }
         }
         Ok(())
     }
 
-    fn commit_and_tell(&mut self, message: Message, term: u64) -> Result<(), Violation> {
+    fn commit_and_reply(&mut self, message: Message, term: u64) -> Result<(), Violation> {
         let from = message.from;
         let reply = self.commit(message)?;
         // Only the proposing leader can reply, and it may have been deposed.
@@ -305,7 +305,7 @@ impl World<'_> {
             let at = self.rng.random_range(0..self.answers.len());
             let PendingReply { client, seq, reply } = self.answers.swap_remove(at);
             if let Some(client) = self.clients.iter_mut().find(|known| known.id == client) {
-                client.hear(seq, reply)?;
+                client.receive(seq, reply)?;
             }
         }
         Ok(())
@@ -520,7 +520,7 @@ impl World<'_> {
             }
             _ => {
                 self.sessions.note(&entry, &reply);
-                self.tell_tree(&entry.command);
+                self.apply_to_tree(&entry.command);
                 self.note_snapshots(&entry.command, &reply)?;
                 self.note_clones(&entry.command, &reply, shown)?;
             }
@@ -529,7 +529,7 @@ impl World<'_> {
     }
 
     /// Applies a leader's command to the reference model.
-    fn tell_tree(&mut self, command: &Command) {
+    fn apply_to_tree(&mut self, command: &Command) {
         let Some(tree) = &mut self.tree else { return };
         match command {
             Command::SetQuota { max_bytes, max_inodes, .. } => {
@@ -628,7 +628,7 @@ impl World<'_> {
             self.propose(message);
         }
         for Proposal { message, term } in std::mem::take(&mut self.proposals) {
-            self.commit_and_tell(message, term)?;
+            self.commit_and_reply(message, term)?;
         }
         let open: Vec<Message> = self.clients.iter().flat_map(Client::ask_all_again).collect();
         for message in open {

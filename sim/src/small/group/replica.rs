@@ -53,9 +53,9 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    /// Applies the next entries, at most `most`, in one batch.
-    pub(super) fn advance(&mut self, log: &[Logged], most: usize) -> Result<u64, Violation> {
-        let end = log.len().min(self.applied.saturating_add(most));
+    /// Applies the next entries, at most `max`, in one batch.
+    pub(super) fn advance(&mut self, log: &[Logged], max: usize) -> Result<u64, Violation> {
+        let end = log.len().min(self.applied.saturating_add(max));
         let mut overlay = Overlay::new(&self.records);
         for (at, logged) in log.iter().enumerate().take(end).skip(self.applied) {
             let entry = codec::decode_entry(&logged.bytes).map_err(|error| broken("codec", error.to_string()))?;

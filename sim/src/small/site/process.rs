@@ -48,7 +48,7 @@ pub(super) struct Process {
     /// Its disk is full.
     pub(super) full: bool,
     /// Since when it has been full or low on space.
-    pub(super) cramped_since: Option<u64>,
+    pub(super) low_space_since: Option<u64>,
     /// Its clock's rate relative to true time, in thousandths.
     rate: u64,
     base: Instant,
@@ -74,7 +74,7 @@ impl Process {
             cut: false,
             paused_until: 0,
             full: false,
-            cramped_since: None,
+            low_space_since: None,
             rate,
             base,
             map: Rc::default(),
@@ -133,7 +133,7 @@ impl Process {
     /// Sets its disk to full, low on space (`little`), or neither.
     pub(super) fn fill(&mut self, now: u64, full: bool, little: bool) {
         self.full = full;
-        self.cramped_since = if full || little { self.cramped_since.or(Some(now)) } else { None };
+        self.low_space_since = if full || little { self.low_space_since.or(Some(now)) } else { None };
     }
 
     pub(super) fn beat(&self, now: u64) -> Heartbeat {
@@ -145,7 +145,7 @@ impl Process {
         Heartbeat {
             addr: self.addr.clone(),
             full: self.full,
-            cramped_ms: self.cramped_since.map_or(0, |since| (now - since).max(1)),
+            cramped_ms: self.low_space_since.map_or(0, |since| (now - since).max(1)),
             complete: self.map.pgs.iter().filter(done).map(|pg| (pg.id, pg.epoch)).collect(),
             adopted: self.map.version,
             ..Heartbeat::default()

@@ -108,8 +108,8 @@ pub struct Announcement {
 impl Announcement {
     /// The command to propose once all holders have acknowledged the invalidation.
     pub fn command(&self, volume: VolumeId, op: &Op) -> Command {
-        let told = self.leases.iter().map(|lease| lease.client).collect();
-        Command::Announced { volume, op: Box::new(op.clone()), notice: self.notice.clone(), told }
+        let notified = self.leases.iter().map(|lease| lease.client).collect();
+        Command::Announced { volume, op: Box::new(op.clone()), notice: self.notice.clone(), told: notified }
     }
 }
 
@@ -131,19 +131,19 @@ pub fn announce(
     if !op.footprint().invalidates {
         return Ok(None);
     }
-    let (mut leases, mut told) = (Vec::new(), Vec::new());
+    let (mut leases, mut notified) = (Vec::new(), Vec::new());
     loop {
-        let reply = machine::apply(&WithoutReadLeases { view, told: &told }, group, entry)?.reply;
+        let reply = machine::apply(&WithoutReadLeases { view, told: &notified }, group, entry)?.reply;
         let Err(Refusal::Leased { volume, dir }) = reply else {
-            let notice = Notice::of(op, &reply).filter(|_| !told.is_empty());
+            let notice = Notice::of(op, &reply).filter(|_| !notified.is_empty());
             return Ok(notice.map(|notice| Announcement { notice, leases }));
         };
         let mut more = conflicting_leases(view, volume, dir, Requester { client: Some(*client), changes: true })?;
-        more.retain(|lease| !(lease.shared && told.contains(&lease.client)));
+        more.retain(|lease| !(lease.shared && notified.contains(&lease.client)));
         if more.is_empty() || !more.iter().all(|lease| lease.shared && watches(lease)) {
             return Ok(None);
         }
-        told.extend(more.iter().map(|lease| lease.client));
+        notified.extend(more.iter().map(|lease| lease.client));
         leases.extend(more);
     }
 }

@@ -223,7 +223,7 @@ impl WriteBackContext<'_> {
         if !can_write_back(&item.op) {
             return Err(Refusal::Unsupported { what: "holding this change back".into() }.into());
         }
-        let most = match &item.op {
+        let max = match &item.op {
             Op::Truncate { .. } => MAX_USUAL_CHANGES + 3 * MAX_TRUNCATE_EXTENTS,
             _ => MAX_USUAL_CHANGES,
         };
@@ -239,7 +239,7 @@ impl WriteBackContext<'_> {
             held: Some(WriteBackTx { new_ino: item.new_ino, used: self.used }),
             unlimited: false,
         };
-        if tx.room() < most {
+        if tx.room() < max {
             let (size, limit) = (self.used as u64, MAX_CHANGES as u64);
             return Err(Refusal::TooLarge { what: "the list of changes".into(), size, limit }.into());
         }

@@ -164,12 +164,12 @@ impl ReadCache {
         self.memory.bytes
     }
 
-    /// Up to `most` of the least recently used directories.
-    pub fn oldest(&self, most: usize) -> Vec<Ino> {
+    /// Up to `limit` of the least recently used directories.
+    pub fn oldest(&self, limit: usize) -> Vec<Ino> {
         let mut all: Vec<(u64, Ino)> = self.dirs.iter().map(|(ino, dir)| (dir.used, *ino)).collect();
-        if all.len() > most {
-            all.select_nth_unstable(most);
-            all.truncate(most);
+        if all.len() > limit {
+            all.select_nth_unstable(limit);
+            all.truncate(limit);
         }
         all.into_iter().map(|(_, ino)| ino).collect()
     }
@@ -218,8 +218,8 @@ impl ReadCache {
     /// Drops a lease and everything cached under it.
     pub fn release(&mut self, dir: Ino) {
         let Some(Dir { files, subdirs, .. }) = self.dirs.remove(&dir) else { return };
-        files.into_iter().for_each(|file| self.forget_file(file));
-        self.forget_above(dir, subdirs);
+        files.into_iter().for_each(|file| self.invalidate_file(file));
+        self.invalidate_parent_links(dir, subdirs);
         self.memory.remove_all(keys::dirents(self.volume, dir, None));
         self.memory.put(keys::inode(self.volume, dir), None);
     }
@@ -369,8 +369,8 @@ impl ReadCache {
         let about = dirs.chain(notice.files.iter().map(|file| Subject::Inode(*file))).collect();
         self.begin_change(&about);
         for file in notice.unnamed() {
-            self.forget_file(*file);
-            notice.dirs.iter().for_each(|dir| self.forget_names(*dir, *file));
+            self.invalidate_file(*file);
+            notice.dirs.iter().for_each(|dir| self.invalidate_names(*dir, *file));
         }
         PendingMutation { about, saved: None, asked: None }
     }
@@ -403,7 +403,7 @@ impl ReadCache {
             }
             if *subject == Subject::Inode(ino) {
                 self.memory.put(keys::inode(self.volume, ino), None);
-                self.forget_map(ino);
+                self.invalidate_map(ino);
             }
         }
         self.mark_stale(about);
@@ -450,7 +450,7 @@ impl ReadCache {
                 if let Some(dir) = self.dirs.get_mut(&dir) {
                     dir.subdirs.remove(&attr.ino);
                 }
-                self.forget_file(attr.ino);
+                self.invalidate_file(attr.ino);
                 inode.size = inode.size.saturating_sub(1);
                 inode.nlink = inode.nlink.saturating_sub(u32::from(attr.kind == Kind::Directory));
                 touch(&mut inode, attr);
@@ -528,7 +528,7 @@ impl ReadCache {
             && let Some(known) = self.dirs.get_mut(&dir)
         {
             let before = std::mem::take(&mut known.subdirs);
-            self.forget_above(dir, before);
+            self.invalidate_parent_links(dir, before);
         }
         for ListedEntry { name, dirent, attr } in entries {
             self.put_name(dir, name, *dirent);
@@ -552,7 +552,7 @@ impl ReadCache {
     }
 
     /// Forgets that `subdirs` are children of `dir`.
-    fn forget_above(&mut self, dir: Ino, subdirs: BTreeSet<Ino>) {
+    fn invalidate_parent_links(&mut self, dir: Ino, subdirs: BTreeSet<Ino>) {
         for subdir in subdirs {
             if self.above.get(&subdir) == Some(&dir) {
                 self.above.remove(&subdir);
@@ -587,7 +587,7 @@ impl ReadCache {
         let known = self.files.get(&attr.ino).copied();
         let own = attr.nlink == 1 && under.or(known.map(|(dir, _)| dir)) == Some(attr.parent);
         let Some(dir) = self.dirs.get_mut(&attr.parent).filter(|_| own) else {
-            return self.forget_file(attr.ino);
+            return self.invalidate_file(attr.ino);
         };
         dir.files.insert(attr.ino);
         let mut inode = from_attr(attr);
@@ -596,7 +596,7 @@ impl ReadCache {
                 inode.target = known.target;
             }
             _ => {
-                self.forget_map(attr.ino);
+                self.invalidate_map(attr.ino);
                 let whole = !matches!(attr.kind, Kind::File | Kind::Symlink);
                 self.files.insert(attr.ino, (attr.parent, whole));
             }
@@ -622,7 +622,7 @@ impl ReadCache {
         self.memory.put(keys::inode(self.volume, ino), Some(codec::encode_born(self.head.epoch, inode)));
     }
 
-    fn forget_file(&mut self, ino: Ino) {
+    fn invalidate_file(&mut self, ino: Ino) {
         let Some((dir, _)) = self.files.remove(&ino) else { return };
         if let Some(dir) = self.dirs.get_mut(&dir) {
             dir.files.remove(&ino);
@@ -632,7 +632,7 @@ impl ReadCache {
     }
 
     /// Evicts a file's entries in a directory.
-    fn forget_names(&mut self, dir: Ino, file: Ino) {
+    fn invalidate_names(&mut self, dir: Ino, file: Ino) {
         let (from, to) = keys::dirents(self.volume, dir, None);
         let is_other = |key: &Bytes, record: &Bytes| match records::born(key, record) {
             Ok(Dirent::Inode { ino, .. }) => ino != file,
@@ -645,7 +645,7 @@ impl ReadCache {
         }
     }
 
-    fn forget_map(&mut self, ino: Ino) {
+    fn invalidate_map(&mut self, ino: Ino) {
         if let Some((_, whole)) = self.files.get_mut(&ino)
             && std::mem::take(whole)
         {

@@ -183,7 +183,7 @@ impl WriteBackCache {
         self.roots.remove(&root);
         self.adopted.remove(&root);
         for ino in self.members.remove(&root).unwrap_or_default() {
-            self.forget_map(ino);
+            self.invalidate_map(ino);
             self.under.remove(&ino);
             for bounds in [keys::dirents(self.volume, ino, None), keys::xattrs(self.volume, ino)] {
                 self.memory.remove_all(bounds);
@@ -200,7 +200,7 @@ impl WriteBackCache {
         };
         let gone: Vec<Ino> = self.under.iter().filter_map(known).collect();
         for ino in gone {
-            self.forget_map(ino);
+            self.invalidate_map(ino);
         }
     }
 
@@ -369,7 +369,7 @@ impl WriteBackCache {
         if !self.under.contains_key(&attr.ino) || attr.kind != Kind::File {
             return;
         }
-        self.forget_map(attr.ino);
+        self.invalidate_map(attr.ino);
         // A write-through changes the content, so the server has dropped the file's capabilities.
         self.memory.put(keys::xattr(self.volume, attr.ino, &XattrName::capability()), None);
         if matches!(records::inode_if(&self.memory.records, self.volume, attr.ino), Ok(Some(_))) {
@@ -423,7 +423,7 @@ impl WriteBackCache {
         self.under.insert(ino, under);
     }
 
-    fn forget_map(&mut self, ino: Ino) {
+    fn invalidate_map(&mut self, ino: Ino) {
         let Some(under) = self.under.get_mut(&ino) else { return };
         if !std::mem::take(&mut under.map) {
             return;

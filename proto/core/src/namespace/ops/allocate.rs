@@ -74,7 +74,7 @@ fn zero(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) -> Result<Prog
 
 fn fill_holes(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) -> Result<Progress, Fail> {
     // Stop scanning once there are more holes than one command can fill.
-    let most = tx.room();
+    let limit = tx.room();
     let (mut holes, mut at) = (Vec::new(), span.start);
     records::extents(&tx.out, tx.volume, ino, inode.generation, span.start, |extent| {
         let there = extent.span();
@@ -82,12 +82,12 @@ fn fill_holes(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) -> Resul
             holes.push(Span { start: at, end: there.start.min(span.end) });
         }
         at = there.end;
-        if at < span.end && holes.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if at < span.end && holes.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
-    if at < span.end && holes.len() < most {
+    if at < span.end && holes.len() < limit {
         holes.push(Span { start: at, end: span.end });
     }
-    let cut_short = holes.len() >= most;
+    let cut_short = holes.len() >= limit;
     for hole in holes {
         if let Progress::UpTo(reached) = zero(tx, ino, inode, hole)? {
             return Ok(Progress::UpTo(reached));

@@ -31,7 +31,7 @@ use crate::namespace::tx::Tx;
 
 /// Runs an operation, accumulating its changes in `tx`.
 pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
-    if let Some(outcome) = mirror::op::gate(tx, op)? {
+    if let Some(outcome) = mirror::op::intercept(tx, op)? {
         return Ok(outcome);
     }
     match op {

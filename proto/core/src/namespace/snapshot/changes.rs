@@ -166,8 +166,8 @@ fn changed_records(
             let next = scan_markers(view, (start, end), &mut looked, |_, epoch, key| {
                 // Within an epoch, markers sort as inodes, then entries, then extents and xattrs. The last two are
                 // skipped, because their inodes changed too.
-                let told = if part == Phase::Inodes { keys::is_inode(&key) } else { keys::is_dirent(&key) };
-                if told {
+                let relevant = if part == Phase::Inodes { keys::is_inode(&key) } else { keys::is_dirent(&key) };
+                if relevant {
                     found.push(keys::moved(&key, volume));
                     return Ok(None);
                 }

@@ -122,7 +122,7 @@ fn list_mirrored(
     query: &Query,
     limit: u32,
 ) -> Result<Answer, Fail> {
-    let most = limit.clamp(1, MAX_READDIR) as usize;
+    let max = limit.clamp(1, MAX_READDIR) as usize;
     let mut query = query.clone();
     loop {
         let mut answer = at(view, volume, cred, epoch, &query)?;
@@ -134,8 +134,8 @@ fn list_mirrored(
         entries.retain(|entry| matches!(entry.dirent, Dirent::Inode { .. }));
         // The last entry is the caller's cursor, so only the final page may be empty.
         if *end || !entries.is_empty() {
-            *end &= entries.len() <= most;
-            entries.truncate(most);
+            *end &= entries.len() <= max;
+            entries.truncate(max);
             return Ok(answer);
         }
         // Use full pages to skip a long run of junctions, however small the caller's limit.

@@ -112,11 +112,11 @@ pub(crate) fn finish_truncation(tx: &mut Tx<'_>, ino: Ino) -> Result<Outcome, Fa
 
 type ExtentBatch = Vec<(u32, Extent)>;
 
-/// Up to `most` extents in a key range, with their generations, and whether there are more.
-fn extent_batch(tx: &Tx<'_>, bounds: (Bytes, Bytes), most: usize) -> Result<(ExtentBatch, bool), ViewError> {
+/// Up to `limit` extents in a key range, with their generations, and whether there are more.
+fn extent_batch(tx: &Tx<'_>, bounds: (Bytes, Bytes), limit: usize) -> Result<(ExtentBatch, bool), ViewError> {
     let (mut found, mut more) = (ExtentBatch::new(), false);
     records::scan(&tx.out, bounds, |key, value| {
-        if found.len() >= most {
+        if found.len() >= limit {
             more = true;
             return Ok(ControlFlow::Break(()));
         }

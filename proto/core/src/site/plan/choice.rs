@@ -86,8 +86,8 @@ impl Loads {
             let close = domain_overlap(round, kept.iter().copied().chain([node.id]));
             // Better separation is worth waiting for. Among equals, prefer a server that can start now, then one whose
             // disk is not nearly full, whatever fills it.
-            let cramped = !round.has_ample_space(node.id);
-            (close, busy(node), cramped, self.share(pg.factor, node.id, 1), Reverse(free(node.id)), node.id)
+            let low_on_space = !round.has_ample_space(node.id);
+            (close, busy(node), low_on_space, self.share(pg.factor, node.id, 1), Reverse(free(node.id)), node.id)
         });
         best.filter(|node| !busy(node)).map(|node| node.id)
     }
@@ -127,8 +127,8 @@ fn weights(round: &Round<'_>) -> BTreeMap<NodeId, u64> {
     let servers = round.nodes.iter().filter(|node| node.chunk);
     let sizes: BTreeMap<NodeId, u64> =
         servers.filter_map(|node| Some((node.id, round.report(node.id)?.total_bytes >> 30))).collect();
-    let (least, most) = (sizes.values().min().copied().unwrap_or(0), sizes.values().max().copied().unwrap_or(0));
-    if least == 0 || most <= WEIGHTING_RATIO * least { BTreeMap::new() } else { sizes }
+    let (min, max) = (sizes.values().min().copied().unwrap_or(0), sizes.values().max().copied().unwrap_or(0));
+    if min == 0 || max <= WEIGHTING_RATIO * min { BTreeMap::new() } else { sizes }
 }
 
 /// The number of new members that are backfilling.

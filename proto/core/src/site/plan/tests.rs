@@ -131,8 +131,8 @@ fn groups_get_an_odd_number_of_voters_and_each_factor_gets_placement_groups() {
         }
         for factor in 1..=factors {
             let held: Vec<usize> = (1..=nodes).map(|node| states(&map, factor, node).len()).collect();
-            let (least, most) = (held.iter().min().copied(), held.iter().max().copied());
-            assert!(least.zip(most).is_some_and(|(least, most)| most <= least + 1), "{nodes} nodes: {held:?}");
+            let (min, max) = (held.iter().min().copied(), held.iter().max().copied());
+            assert!(min.zip(max).is_some_and(|(min, max)| max <= min + 1), "{nodes} nodes: {held:?}");
         }
     }
 }

@@ -37,12 +37,12 @@ pub(super) fn fingerprint(
                 return Err(format!("{ino} has no entries"));
             };
             if entries.is_empty() || end {
-                sum.update(told(dir).as_bytes());
+                sum.update(describe(dir).as_bytes());
             }
             for entry in &entries {
                 // Junctions are local to a site.
                 let (Dirent::Inode { ino, kind }, Some(attr)) = (entry.dirent, entry.attr.clone()) else { continue };
-                sum.update(format!("{} {ino} {}", entry.name, told(attr)).as_bytes());
+                sum.update(format!("{} {ino} {}", entry.name, describe(attr)).as_bytes());
                 match kind {
                     Kind::Directory => dirs.push_back(ino),
                     Kind::Symlink => sum.update(format!("{:?}", ask(Query::Readlink { ino })?).as_bytes()),
@@ -67,7 +67,7 @@ pub(super) fn fingerprint(
 }
 
 /// The attributes that are mirrored. `allocated` is omitted: it includes extents whose truncation is still pending.
-fn told(attr: Attr) -> String {
+fn describe(attr: Attr) -> String {
     format!("{:?}", Attr { volume: VolumeId(0), generation: 0, version: 0, allocated: 0, ..attr })
 }
 

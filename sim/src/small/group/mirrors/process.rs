@@ -177,11 +177,11 @@ impl World<'_> {
     fn page(&mut self, process: &mut Process) -> Result<(), Violation> {
         let Some(mut place) = process.asked.take() else { return Ok(()) };
         let between = (process.transfer.from, process.transfer.to.epoch);
-        let most = if self.rng.random() { MAX_COMMIT_EXTENTS } else { self.rng.random_range(1..60) };
+        let max = if self.rng.random() { MAX_COMMIT_EXTENTS } else { self.rng.random_range(1..60) };
         let mut page = Page::default();
         for _ in 0..self.rng.random_range(1..=TURNS) {
             let records = &self.sides[self.source].records;
-            let some = delta::page(records, VOLUME, between, &place, most).map_err(|error| damaged(&error))?;
+            let some = delta::page(records, VOLUME, between, &place, max).map_err(|error| damaged(&error))?;
             let some = some.map_err(|refusal| broken(BASE_RETAINED, refusal.to_string()))?;
             page.deltas.extend(some.deltas);
             page.origins.extend(some.origins);
