@@ -1,6 +1,6 @@
 //! The client's cache of snapshot metadata.
 //!
-//! Snapshots are immutable, so replies are cached as if under read leases that are never recalled ([`Seen`]), and
+//! Snapshots are immutable, so replies are cached as if under read leases that are never recalled ([`ReadCache`]), and
 //! neighbouring entries are prefetched. Only the snapshot's existence can change. Every successful reply confirms it
 //! for [`EXISTENCE_TTL`].
 

@@ -62,7 +62,7 @@ fn require_loopback(settings: &Settings) -> Result<(), Failure> {
     match settings.beyond_loopback() {
         None => Ok(()),
         Some(addr) => Err(Failure::new(format!(
-            "{addr} is reachable from other machines, but the cluster would use plain text, which can be \
+            "{addr} is reachable from other machines, but the cluster would use plaintext, which can be \
              read and modified in transit"
         ))
         .hint("create the cluster without --plain, or listen and advertise on 127.0.0.1")),
@@ -179,7 +179,7 @@ mod tests {
         // An address reserved for documentation. It is rejected before any packet is sent.
         let failure = join(&settings, "192.0.2.7:7400", None).await.err().unwrap();
         let (what, next) = (failure.what().unwrap(), failure.next().unwrap());
-        assert!(what.contains("192.0.2.7") && what.contains("plain text"), "{what}");
+        assert!(what.contains("192.0.2.7") && what.contains("plaintext"), "{what}");
         assert!(next.contains("--token"), "{next}");
         assert!(!settings.data.exists());
     }

@@ -419,9 +419,11 @@ fn wait_for_exit(child: &mut Child) -> std::process::ExitStatus {
     }
 }
 
-/// `/src` holds `a` (3 bytes), `sub/b` (100,000 bytes, mode 750) and a symlink `link` to `a`.
+/// `/src` holds `a` (3 bytes), `sub/b` (100,000 bytes, mode 750) and a symlink `link` to `a`. `/other` is an empty volume.
 fn cluster_with_a_tree() -> Cluster {
     let cluster = Cluster::start();
+    cluster.ok(&["snapshot", "create", "root@empty"]);
+    cluster.ok(&["volume", "clone", "root@empty", "other"]);
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("sub")).unwrap();
     std::fs::write(dir.path().join("a"), b"one").unwrap();
@@ -460,13 +462,12 @@ fn cp_copies_trees_and_refuses_to_lose_data() {
         let (code, said) = cluster.fails(args);
         assert!(code == 1 && said.contains(why), "{args:?}: {said}");
     }
-    assert_eq!(cluster.ok(&["ls"]) + &cluster.ok(&["ls", "/src/sub"]), "new\nsrc\nb\n");
+    assert_eq!(cluster.ok(&["ls"]) + &cluster.ok(&["ls", "/src/sub"]), "new\nother\nsrc\nb\n");
 }
 
 #[test]
 fn mv_renames_within_a_volume_only() {
     let cluster = cluster_with_a_tree();
-    cluster.ok(&["volume", "create", "other"]);
     assert!(cluster.fails(&["mv", "-n", "/src/a", "/src/sub/b"]).1.contains("move /src/a to /src/sub/b"));
     assert!(cluster.fails(&["mv", "/src/a", "/other"]).1.contains("weft cp -rp"));
     assert!(cluster.fails(&["mv", "/src/.", "/x"]).1.contains("must end in a name"));
@@ -479,7 +480,6 @@ fn mv_renames_within_a_volume_only() {
 #[test]
 fn du_adds_up_directories_and_volumes() {
     let cluster = cluster_with_a_tree();
-    cluster.ok(&["volume", "create", "other"]);
     cluster.ok(&["cp", "/src/sub/b", "/other"]);
     let sizes = |args: &[&str]| -> Vec<String> {
         let rows = cluster.json(&[&["du", "--json"], args].concat());

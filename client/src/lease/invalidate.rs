@@ -14,7 +14,7 @@ pub(crate) const MAX_TTL: Duration = Duration::from_secs(1);
 /// Allowance for the delay between granting a TTL and the cache starting to count it.
 const SLACK: Duration = Duration::from_millis(20);
 
-/// An invalidation request for a cache of this client's results; see [`crate::Client::forgets`]. Drop it to
+/// An invalidation request for a cache of this client's results; see [`crate::Client::invalidations`]. Drop it to
 /// acknowledge. After a second it counts as acknowledged, because every TTL has expired by then.
 #[derive(Debug)]
 pub struct Forget {

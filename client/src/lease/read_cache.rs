@@ -1,7 +1,7 @@
 //! Read leases: the metadata cache, its TTLs, and prefetching.
 //!
 //! The client acquires a read lease on a directory that it reads repeatedly, and on its siblings when it is traversing
-//! them. Query results obtained under the lease are cached in [`Seen`], and the results likely to be needed next are
+//! them. Query results obtained under the lease are cached in [`ReadCache`], and the results likely to be needed next are
 //! prefetched. One log entry acquires or releases many leases.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

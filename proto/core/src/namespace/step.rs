@@ -56,7 +56,7 @@ pub enum Step {
         pieces: Vec<Piece>,
     },
     /// Reclaims old versions that only deleted snapshots could see ([`super::snapshot`]). Processes up to
-    /// [`crate::limits::FREED_AT_ONCE`] change markers.
+    /// [`crate::limits::FREE_STEP_MARKERS`] change markers.
     FreePast {
         /// The snapshots' volume.
         volume: VolumeId,

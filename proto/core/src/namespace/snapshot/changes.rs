@@ -183,7 +183,7 @@ fn changed_records(
     Ok((found, Bytes::new()))
 }
 
-/// Visits change markers, with their epoch and record key, until `looked` reaches [`MAX_CHANGES_TOLD`]. Returns the
+/// Visits change markers, with their epoch and record key, until `looked` reaches [`MAX_DIFF_MARKERS`]. Returns the
 /// cursor, which is empty at the end. `each` may return a key to skip ahead to.
 pub(super) fn scan_markers(
     view: &dyn View,
