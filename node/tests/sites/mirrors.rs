@@ -434,7 +434,7 @@ async fn an_untrusted_site_is_told_why() {
     // A certificate from another CA is rejected.
     let bundle = south.bundle().await;
     north.trust(&PeerSite { authorities: west.bundle().await.authorities, ..bundle.clone() }).await;
-    wait_for_error("authority").await;
+    wait_for_error("not signed by").await;
     assert_eq!(target(&mirror).await.base.id, 0, "nothing was transferred");
 
     // Access is limited to other volumes.

@@ -110,7 +110,7 @@ async fn chunk_access_requires_a_capability_for_the_space() {
         (with(client, &[]), space, "no capability"),
         (with(client, &capability), SpaceId(space.0 + 1), "another space"),
         (with(ClientId(client.0 + 1), &capability), space, "another client"),
-        (with(client, &capability[..10]), space, "no capability"),
+        (with(client, &capability[..10]), space, "malformed"),
         (with(client, &forged), space, "forged"),
     ] {
         let said = asker.get(envelope.clone(), space).await.unwrap_err();

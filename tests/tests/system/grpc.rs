@@ -87,7 +87,7 @@ fn python_writes_and_reads_a_file_over_tls() {
     python(&script(0, ["get", "from-cli", "back-too"]));
     assert!(std::fs::read(dir.join("back-too")).expect("the copy") == content);
 
-    let other = Cluster::start_secure(1);
+    let other = cluster.start_beside();
     python(&["-c", STANDARD_SERVICES, nodes[0], text(&credential), text(other.credential().expect("a credential"))]);
 
     // Stock clients must still verify the nodes after the CA has changed.

@@ -174,6 +174,6 @@ fn plain_text_is_restricted_to_loopback() {
         .output()
         .expect("run weft");
     let said = said(&init);
-    assert!(said.contains("plain text") && said.contains("--plain"), "{said}");
+    assert!(said.contains("plaintext") && said.contains("--plain"), "{said}");
     assert!(!data.join("identity").exists());
 }

@@ -42,7 +42,7 @@ fn prints_a_healthy_cluster() {
     let (text, json) = outputs(&cluster());
     assert!(text.starts_with("cluster lab (abcdef): healthy\n"), "{text}");
     assert!(text.contains("   1  n1:7400  meta, chunk  up       1m 1s  0.1.0 "), "{text}");
-    assert!(text.contains("0 (cluster)       1  1 2 3        2       1000  3 by 990"), "{text}");
+    assert!(text.contains("0 (system)       1  1 2 3        2       1000  3 by 990"), "{text}");
 
     assert_eq!((&json["healthy"], &json["problems"], &json["findings"]), (&json!(true), &json!([]), &json!([])));
     assert_eq!((&json["site"], &json["cluster_id"]), (&json!("abcdef"), &json!("abcdef")));

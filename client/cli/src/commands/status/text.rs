@@ -122,7 +122,7 @@ fn group_table(state: &ClusterState) -> Table {
             .map(|(node, replica)| format!("{node} by {}", committed - replica.applied))
             .collect();
         table.row([
-            if group.id == GroupId::SYSTEM { "0 (cluster)".into() } else { group.id.to_string() },
+            if group.id == GroupId::SYSTEM { "0 (system)".into() } else { group.id.to_string() },
             leader.map_or_else(|| "none".into(), |(node, _)| node.to_string()),
             assigned.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
             leader.map_or_else(|| "?".into(), |(_, leader)| leader.term.to_string()),

@@ -11,9 +11,8 @@
 //!   only through the leased directory. The holder's cache is [`WriteBackCache`]. It runs the same code as the group
 //!   does later, with inode numbers reserved with the lease, so both reach the same result.
 //! - A *read lease* is shared. Its holders may cache the directory, its entries and its files ([`ReadCache`]). It
-//! conflicts
-//!   only with mutations by other clients, and not even with those if the holder has acknowledged an invalidation
-//!   ([`Notice`]).
+//!   conflicts only with mutations by other clients, and not even with those if the holder has acknowledged an
+//!   invalidation ([`Notice`]).
 
 mod deprecated;
 mod invalidation;
