@@ -44,7 +44,12 @@ pub(crate) async fn serve_stock_clients(service: SiteService, key_store: Arc<Key
     loop {
         key_store.trust.stock_certificate_wanted().await;
         let obtain = async {
+            let before = key_store.held().authorities;
             let credential = request(&service, new_p256_key().map_err(|error| failed(&error))?).await?;
+            if key_store.held().authorities != before {
+                // The CA changed meanwhile, so the old one may have signed this. The next client asks again.
+                return Ok(());
+            }
             key_store.trust.set_stock_certificate(&credential.held).map_err(|error| failed(&error))
         };
         if let Err(refusal) = obtain.await {
