@@ -145,26 +145,35 @@ impl Connector {
         Ok(Connector::new(ConnectOptions::new(addrs), credential.map(CredentialFile::reloading)))
     }
 
-    /// Connects. Fails at once if no node is listening, and after at most ten seconds if none responds.
+    /// Connects. Fails at once if no node is listening, and within 15 seconds if none responds.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let Connector { options, credential } = self;
         if options.addrs.is_empty() {
             return Err(ConnectError::Address(String::new()));
         }
         let addrs = options.addrs.join(", ");
-        let parts = credential.as_ref().map_or_else(|| Ok(ClientEnv::real()), CredentialFile::parts)?;
-        if let Err(source) = probe_any(&options.addrs, &parts).await {
-            // A credential at the default path must not prevent access to a local `weft dev`, which has no TLS.
-            if credential.is_some_and(|file| file.by_default)
-                && options.addrs.iter().all(|addr| is_local(addr))
-                && probe_any(&options.addrs, &ClientEnv::real()).await.is_ok()
-                && let Ok(Ok(client)) =
-                    tokio::time::timeout(PROBE_TIMEOUT, Client::connect(options, ClientEnv::real())).await
-            {
-                return Ok(client);
+        let reachable = match credential.as_ref().map_or_else(|| Ok(ClientEnv::real()), CredentialFile::parts) {
+            Ok(parts) => match probe_any(&options.addrs, &parts).await {
+                Ok(()) => Ok(parts),
+                Err(source) => Err(ConnectError::Unreachable { addrs: addrs.clone(), source }),
+            },
+            Err(error) => Err(error),
+        };
+        let parts = match reachable {
+            Ok(parts) => parts,
+            Err(error) => {
+                // A credential at the default path must not prevent access to a local `weft dev`, which has no TLS.
+                if credential.is_some_and(|file| file.by_default)
+                    && options.addrs.iter().all(|addr| is_local(addr))
+                    && probe_any(&options.addrs, &ClientEnv::real()).await.is_ok()
+                    && let Ok(Ok(client)) =
+                        tokio::time::timeout(PROBE_TIMEOUT, Client::connect(options, ClientEnv::real())).await
+                {
+                    return Ok(client);
+                }
+                return Err(error);
             }
-            return Err(ConnectError::Unreachable { addrs, source });
-        }
+        };
         let timeout = options.deadline.min(CONNECT_TIMEOUT);
         match tokio::time::timeout(timeout, Client::connect(options, parts)).await {
             Ok(Ok(client)) => Ok(client),

@@ -492,3 +492,21 @@ fn du_adds_up_directories_and_volumes() {
     assert!(cluster.ok(&["du", "/other"]).contains("KiB"));
     assert!(cluster.fails(&["du", "/none"]).1.contains("/none"));
 }
+
+#[test]
+fn symlinks_and_modes_do_not_make_cp_mv_or_rm_destroy_or_expose_data() {
+    let cluster = cluster_with_a_tree();
+    let dir = tempfile::tempdir().unwrap();
+    symlink("/src/a", dir.path().join("a")).unwrap();
+    symlink("/other", dir.path().join("sub")).unwrap();
+    cluster.ok(&["put", "-r", text(dir.path()), "/links"]);
+
+    assert!(cluster.fails(&["mv", "/src/link", "/src/a"]).1.contains("the same file"));
+    assert!(cluster.fails(&["cp", "-r", "/links/.", "/src"]).1.contains("the same file"));
+    assert!(cluster.fails(&["cp", "-r", "/src/.", "/links"]).1.contains("create directory /links/sub"));
+    assert_eq!(cluster.ok(&["cat", "/src/a"]) + &cluster.ok(&["ls", "/other"]), "one");
+    assert_eq!(cluster.ok(&["ls", "/src/sub"]), "b\n");
+    cluster.ok(&["cp", "/src/a", "/src/sub/b"]);
+    assert_eq!(cluster.json(&["stat", "--json", "/src/sub/b"])["mode"], "0750");
+    assert!(cluster.fails(&["rm", "-rf", "/.snapshot/empty"]).1.contains("weft snapshot delete"));
+}

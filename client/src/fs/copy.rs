@@ -8,26 +8,42 @@ use weft_core::refusal::Refusal;
 use super::error::at;
 use super::{File, Fs, Result, STEP};
 
+/// The permission bits that a copy gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CopyMode {
+    /// Those of the source, as with `tokio::fs::copy` and `cp -p`.
+    Source,
+    /// Those of the file that it replaces, or else the source's less the umask, as with `cp`.
+    Target,
+}
+
 impl Fs {
     /// Copies a file's content and permission bits, and returns its size. `to` is replaced atomically, as by
     /// [`Fs::create_atomic`].
     ///
     /// Within a volume, and between a volume and its clones, the copy shares the source's chunks, so no data moves.
     /// From a snapshot or an unrelated volume the data is read and written again. Holes are kept either way.
+    ///
+    /// The copy is not a point in time if the source is being written. It fails if the source is truncated.
     pub async fn copy(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<u64> {
-        self.copy_with_progress(from, to, &mut |_| {}).await
+        self.copy_with(from, to, CopyMode::Source, &mut |_| {}).await
     }
 
-    /// As [`Fs::copy`], and reports the number of bytes copied so far.
-    pub async fn copy_with_progress(
+    /// As [`Fs::copy`], with a choice of mode. Reports the number of bytes copied so far.
+    pub async fn copy_with(
         &self,
         from: impl AsRef<Path>,
         to: impl AsRef<Path>,
+        mode: CopyMode,
         progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<u64> {
         let (from, to) = (from.as_ref(), to.as_ref());
         let mut source = self.open(from).await?;
         let attr = source.metadata().await?;
+        let final_mode = match mode {
+            CopyMode::Source => attr.mode,
+            CopyMode::Target => self.metadata(to).await.map_or(attr.mode & !self.cred.umask, |replaced| replaced.mode),
+        };
         let mut target = self.create_atomic(to).await?;
         let mode = |mode| SetAttr { mode: Some(mode), ..SetAttr::default() };
         // Sharing chunks checks the target's mode, which the umask or a replaced file may have restricted.
@@ -38,11 +54,18 @@ impl Fs {
             }
             shared => shared.map_err(at(to))?,
         }
-        // The file may end in a hole.
+        // Either the source ends in a hole, or it was truncated meanwhile.
         if target.metadata().await?.size < attr.size {
+            let now = source.handle().volume().getattr(&self.cred, attr.ino).await.map_err(at(from))?;
+            if now.size < attr.size || now.generation != attr.generation {
+                return Err(at(from)(crate::Error::Local {
+                    what: "cannot copy",
+                    why: "it was truncated meanwhile".into(),
+                }));
+            }
             target.set_len(attr.size).await?;
         }
-        target.handle().setattr(&self.cred, mode(attr.mode & 0o777)).await.map_err(at(to))?;
+        target.handle().setattr(&self.cred, mode(final_mode & 0o777)).await.map_err(at(to))?;
         target.close().await?;
         progress(attr.size);
         Ok(attr.size)

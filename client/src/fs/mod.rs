@@ -42,6 +42,7 @@ use weft_core::refusal::Refusal;
 use crate::client::Client;
 use crate::connect::{ConnectError, Connector, process_cred};
 use crate::volume::Volume;
+pub use copy::CopyMode;
 pub use dir::{DirEntry, Entries};
 use error::at;
 pub use error::{Error, Result};
@@ -75,7 +76,8 @@ impl Fs {
     /// A view whose root is the directory at `path`, as with `chroot`.
     ///
     /// `..` in the root is the root, and absolute symlink targets start there. Junctions are listed, but entering one
-    /// fails with EXDEV. The view follows the directory if it is renamed.
+    /// fails with EXDEV. The view follows the directory if it is renamed. If it is the root of a volume, that volume's
+    /// snapshots are inside it, at `.snapshot`.
     pub async fn confine(&self, path: impl AsRef<Path>) -> Result<Fs> {
         let path = path.as_ref();
         let root = self.resolve_dir(path).await.map_err(at(path))?;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use futures::{StreamExt, TryFutureExt, stream};
 use weft_core::ids::{Ino, VolumeId};
 use weft_core::namespace::inode::Kind;
+use weft_core::refusal::Refusal;
 
 use super::error::at;
 use super::{DirEntry, Entries, Fs, Result};
@@ -17,6 +18,7 @@ use crate::volume::Volume;
 pub struct WalkOptions {
     contents_first: bool,
     same_volume: bool,
+    no_follow: bool,
 }
 
 impl WalkOptions {
@@ -28,6 +30,11 @@ impl WalkOptions {
     /// Returns junctions without entering them. A confined [`Fs`] never enters them.
     pub fn same_volume(self, same_volume: bool) -> WalkOptions {
         WalkOptions { same_volume, ..self }
+    }
+
+    /// Fails with ENOTDIR if the starting path is a symlink, instead of following it.
+    pub fn no_follow(self, no_follow: bool) -> WalkOptions {
+        WalkOptions { no_follow, ..self }
     }
 }
 
@@ -42,7 +49,10 @@ impl Fs {
     pub fn walk_with(&self, path: impl AsRef<Path>, options: WalkOptions) -> Entries {
         let (fs, path) = (self.clone(), path.as_ref().to_path_buf());
         let start = async move {
-            let dir = fs.resolve_dir(&path).await.map_err(at(&path))?;
+            let dir = fs.resolve(&path, !options.no_follow).await.map_err(at(&path))?;
+            if dir.found.kind != Kind::Directory {
+                return Err(at(&path)(Refusal::NotDirectory { ino: dir.found.ino }));
+            }
             Ok(fs.walk_inode(dir.volume, dir.found.ino, path, options))
         };
         start.try_flatten_stream().boxed()

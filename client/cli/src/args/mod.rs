@@ -162,7 +162,7 @@ pub(crate) enum Command {
     /// Copy files within the cluster
     ///
     /// Within a volume, and between a volume and its clones, the copy shares chunks and no data moves. Each file
-    /// appears complete or not at all.
+    /// appears complete or not at all. Owners, ACLs, extended attributes and hard links are not kept.
     #[command(after_help = "\
 Examples:
   weft cp /data/a.csv /data/b.csv

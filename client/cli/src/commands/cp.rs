@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use futures::StreamExt;
 use tokio::task::JoinSet;
-use weft_client::fs::{self, DirEntry, Fs};
+use weft_client::fs::{self, CopyMode, DirEntry, Fs};
 use weft_client::{Attr, Kind, Resolved, SetAttr, SetTime};
 
 use crate::args::{ConnectArgs, CpArgs};
@@ -58,6 +58,20 @@ impl Target {
     }
 }
 
+/// Fails if `link` leads to the file at `to`: replacing that file with the link would destroy it.
+pub(super) async fn check_link_target(fs: &Fs, verb: &str, link: &Path, to: &Path) -> Result<(), Failure> {
+    if let Ok(existing) = fs.symlink_metadata(to).await
+        && fs.metadata(link).await.is_ok_and(|file| (file.volume, file.ino) == (existing.volume, existing.ino))
+    {
+        return Err(Failure::new(format!(
+            "{verb} {} to {}: they are the same file",
+            escape_path(link),
+            escape_path(to)
+        )));
+    }
+    Ok(())
+}
+
 /// Copies each source, continuing after failures.
 pub(crate) async fn run(to: &ConnectArgs, args: CpArgs) -> Result<(), Failure> {
     let fs = until_interrupted(connect_fs(to)).await?;
@@ -68,6 +82,10 @@ pub(crate) async fn run(to: &ConnectArgs, args: CpArgs) -> Result<(), Failure> {
         for source in &args.sources {
             if let Err(failure) = copy.source(source, &mut target).await {
                 transfer.report(&failure);
+            }
+            // The contents of several directories may go to one place. The last source wins, as with `cp`.
+            if source.name().is_none() || source.ends_in_dot() {
+                while copy.files.join_next().await.is_some() {}
             }
         }
         while copy.files.join_next().await.is_some() {}
@@ -102,11 +120,15 @@ impl Copier {
         if self.is_within(&to, &resolved).await {
             return Err(Failure::new(format!("copy {source} to {to}: the target is the source, or inside it")));
         }
+        if source.name().is_none() || source.ends_in_dot() {
+            while self.files.join_next().await.is_some() {}
+        }
+        let is_named_target = to == target.path;
         let (from, to): (&Path, &Path) = (source.as_ref(), to.as_ref());
         if attr.kind != Kind::Directory {
             return self.file(from.into(), to.into(), attr).await;
         }
-        self.dir(to, &attr).await?;
+        self.dir(to, &attr, is_named_target).await?;
         let mut entries = self.fs.walk(from);
         // A directory that could not be created. Its contents are skipped.
         let mut failed: Option<PathBuf> = None;
@@ -150,9 +172,10 @@ impl Copier {
     async fn entry(&mut self, entry: &DirEntry, to: PathBuf) -> Result<(), Failure> {
         let attr = entry.metadata().await.doing("copy")?;
         match attr.kind {
-            Kind::Directory => self.dir(&to, &attr).await,
+            Kind::Directory => self.dir(&to, &attr, false).await,
             Kind::Symlink => {
                 let target = entry.read_link().await.doing("copy")?;
+                check_link_target(&self.fs, "copy", entry.path(), &to).await?;
                 replace_with_symlink(&self.fs, &target, &to).await.doing("create link")?;
                 self.transfer.progress.count(|totals| totals.symlinks += 1);
                 Ok(())
@@ -161,12 +184,17 @@ impl Copier {
         }
     }
 
-    async fn dir(&mut self, to: &Path, attr: &Attr) -> Result<(), Failure> {
+    /// Creates a directory, or accepts an existing one. A symlink to one counts only with `follow`, because copying
+    /// through it would write outside the target.
+    async fn dir(&mut self, to: &Path, attr: &Attr, follow: bool) -> Result<(), Failure> {
         // The owner can write to it until it is filled.
         let created = self.fs.create_dir_with(to, attr.mode | 0o700).await;
         let is_new = created.is_ok();
-        if !is_new && !self.fs.metadata(to).await.is_ok_and(|existing| existing.kind == Kind::Directory) {
-            return created.doing("create directory");
+        if !is_new {
+            let existing = if follow { self.fs.metadata(to).await } else { self.fs.symlink_metadata(to).await };
+            if !existing.is_ok_and(|existing| existing.kind == Kind::Directory) {
+                return created.doing("create directory");
+            }
         }
         if self.transfer.preserve {
             self.dirs.push((to.into(), SetAttr { mode: Some(attr.mode), ..times(attr) }));
@@ -188,7 +216,8 @@ impl Copier {
             progress.begin(&shown, attr.size);
             let mut before = 0;
             let mut advance = |done: u64| progress.advance(done - std::mem::replace(&mut before, done));
-            let size = fs.copy_with_progress(&from, &to, &mut advance).await.doing("copy")?;
+            let mode = if preserve { CopyMode::Source } else { CopyMode::Target };
+            let size = fs.copy_with(&from, &to, mode, &mut advance).await.doing("copy")?;
             if preserve {
                 fs.set_metadata(&to, times(&attr)).await.doing("set the times of")?;
             }

@@ -3,7 +3,7 @@
 use weft_client::fs::Fs;
 use weft_client::{Kind, Refusal, RenameMode};
 
-use super::cp::Target;
+use super::cp::{Target, check_link_target};
 use crate::args::{ConnectArgs, MvArgs};
 use crate::connect::{close, connect_fs};
 use crate::failure::{Doing, Failure};
@@ -34,13 +34,17 @@ async fn rename(fs: &Fs, from: &ClusterPath, target: &mut Target, mode: RenameMo
     if from.name().is_none() || from.ends_in_dot() {
         return Err(Failure::new(format!("move {from}: the path must end in a name, not in `.`, `..` or the root")));
     }
-    let is_directory = fs.symlink_metadata(from).await.doing("move")?.kind == Kind::Directory;
-    let to = target.path_for(from, is_directory)?;
+    let kind = fs.symlink_metadata(from).await.doing("move")?.kind;
+    let to = target.path_for(from, kind == Kind::Directory)?;
+    if kind == Kind::Symlink {
+        check_link_target(fs, "move", from.as_ref(), to.as_ref()).await?;
+    }
     let Err(error) = fs.rename_with(from, &to, mode).await else { return Ok(to) };
     let doing = format!("move {from} to {to}");
     match error.cause.refusal() {
-        Some(Refusal::CrossVolume) => Err(Failure::new(format!("{doing}: they are in different volumes"))
-            .hint("only a copy can cross volumes: use `weft cp -rp`, then `weft rm -r`")),
+        Some(Refusal::CrossVolume) => Err(Failure::new(format!("{doing}: they are in different volumes")).hint(
+            "only a copy can cross volumes: `weft cp -rp`, or `mv` on a mount, which also keeps owners and ACLs",
+        )),
         _ => Err(error.cause).doing(doing),
     }
 }

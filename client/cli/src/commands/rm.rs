@@ -26,6 +26,10 @@ pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
             }
             let at = client.resolve_parent(cred, path.as_bytes()).await;
             let found = match at {
+                Ok(at) if at.volume.is_snapshot_dir() => {
+                    return Err(Failure::new(format!("remove {path}: snapshots are read-only"))
+                        .hint("`weft snapshot delete VOLUME@NAME` deletes one"));
+                }
                 Ok(at) => at.volume.lookup(cred, at.parent, at.name.clone()).await.map(|found| (at, found)),
                 Err(error) => Err(error),
             };
@@ -95,7 +99,7 @@ async fn remove_junction(volume: &Volume, parent: Ino, name: Name, slot: SlotRef
 
 /// Removes a directory's contents, and reports each entry that cannot be removed. Returns whether it is empty now.
 async fn empty(fs: &Fs, path: &ClusterPath, failures: &FailureLog) -> bool {
-    let mut entries = fs.walk_with(path, WalkOptions::default().contents_first(true).same_volume(true));
+    let mut entries = fs.walk_with(path, WalkOptions::default().contents_first(true).same_volume(true).no_follow(true));
     // The last entry that had to stay. Its ancestors are not empty, which needs no further report.
     let mut kept: Option<PathBuf> = None;
     while let Some(entry) = entries.next().await {

@@ -9,7 +9,7 @@ use weft_core::refusal::errno::{EACCES, EBUSY, EEXIST, EINVAL, EISDIR, ELOOP, EN
 
 use super::model::run;
 use crate::fake::{Fake, Faults};
-use crate::fs::{self, Entries, Fs, OpenOptions, WalkOptions};
+use crate::fs::{self, CopyMode, Entries, Fs, OpenOptions, WalkOptions};
 use crate::{Cred, Name, SetAttr};
 
 async fn start(seed: u64) -> (Fake, Fs) {
@@ -180,6 +180,7 @@ fn listings_span_pages_and_walks_have_a_fixed_order() {
         assert_eq!(paths(fs.walk("t")).await, ["t/a", "t/a/b", "t/a/f", "t/link", "t/vol", "t/vol/x"]);
         let options = WalkOptions::default().contents_first(true).same_volume(true);
         assert_eq!(paths(fs.walk_with("t", options)).await, ["t/a/b", "t/a/f", "t/a", "t/link", "t/vol"]);
+        assert_eq!(errno(fs.walk_with("t/link", options.no_follow(true)).try_next().await), ENOTDIR);
         assert_eq!(errno(fs.rename("t/a/f", "t/vol/f").await), EXDEV);
 
         for unnamed in ["/", "big/.", "t/a/.."] {
@@ -253,5 +254,26 @@ fn copy_shares_chunks_where_it_can_and_keeps_holes() {
         assert_eq!(paths(fs.walk("vol/.snapshot")).await, ["vol/.snapshot/s", "vol/.snapshot/s/moved"]);
         fs.client().close().await.unwrap();
         fake.check();
+    });
+}
+
+#[test]
+fn a_copy_is_never_padded_when_the_source_is_truncated() {
+    run(async {
+        let (fake, fs) = start(908).await;
+        let other = Fs::new(fake.client().await, Cred::root());
+        fs.client().create_volume("other", 3, Some(b"/vol")).await.unwrap();
+        fs.write("f", pattern(40 << 20)).await.unwrap();
+        fs.write("vol/f", "kept").await.unwrap();
+        let started = tokio::sync::Notify::new();
+        let mut progress = |_| started.notify_one();
+        let truncate = async {
+            started.notified().await;
+            other.create("f").await.unwrap();
+        };
+        let (copied, ()) = tokio::join!(fs.copy_with("f", "vol/f", CopyMode::Source, &mut progress), truncate);
+        // The copy may also finish from the extents that it had already read.
+        let expected = if copied.is_ok() { pattern(40 << 20) } else { b"kept".to_vec() };
+        assert!(fs.read("vol/f").await.unwrap() == expected, "{copied:?}");
     });
 }
