@@ -19,7 +19,7 @@ const MAX_TRANSIENT_BACKOFF: Duration = Duration::from_secs(30);
 const NO_COPY_BACKOFF: Duration = Duration::from_secs(30);
 const MAX_NO_COPY_BACKOFF: Duration = Duration::from_secs(1800);
 
-/// What is wrong with a chunk.
+/// The kind of damage that a chunk has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Defect {
     /// Reported as corrupt, but not verified yet.
