@@ -50,9 +50,9 @@ impl ClusterPath {
         self.directory
     }
 
-    /// Whether its last component was written as `.`.
-    pub(crate) fn ends_in_dot(&self) -> bool {
-        self.dotted
+    /// Whether it was written with a name at its end, and not as the root or with a final `.` or `..`.
+    pub(crate) fn ends_in_name(&self) -> bool {
+        self.name().is_some() && !self.dotted
     }
 
     /// The last name; `None` for `/` and for paths that end in `..`.

@@ -48,7 +48,7 @@ impl Target {
     /// Where a source goes. `dir/.` stands for the contents of `dir`.
     pub(super) fn path_for(&mut self, source: &ClusterPath, is_directory: bool) -> Result<ClusterPath, Failure> {
         let fail = |why: &str| Err(Failure::new(format!("{} {source}: {why}", self.verb)));
-        match source.name().filter(|_| !source.ends_in_dot()) {
+        match source.name().filter(|_| source.ends_in_name()) {
             _ if source.must_be_directory() && !is_directory => fail("it is not a directory"),
             Some(name) if self.is_directory && self.taken.insert(name.to_vec()) => Ok(self.path.join(name)),
             Some(_) if self.is_directory => fail("an earlier source has the same name, and would be overwritten"),
@@ -84,7 +84,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: CpArgs) -> Result<(), Failure> {
                 transfer.report(&failure);
             }
             // The contents of several directories may go to one place. The last source wins, as with `cp`.
-            if source.name().is_none() || source.ends_in_dot() {
+            if !source.ends_in_name() {
                 while copy.files.join_next().await.is_some() {}
             }
         }
@@ -120,7 +120,7 @@ impl Copier {
         if self.is_within(&to, &resolved).await {
             return Err(Failure::new(format!("copy {source} to {to}: the target is the source, or inside it")));
         }
-        if source.name().is_none() || source.ends_in_dot() {
+        if !source.ends_in_name() {
             while self.files.join_next().await.is_some() {}
         }
         let is_named_target = to == target.path;

@@ -31,7 +31,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: MvArgs) -> Result<(), Failure> {
 }
 
 async fn rename(fs: &Fs, from: &ClusterPath, target: &mut Target, mode: RenameMode) -> Result<ClusterPath, Failure> {
-    if from.name().is_none() || from.ends_in_dot() {
+    if !from.ends_in_name() {
         return Err(Failure::new(format!("move {from}: the path must end in a name, not in `.`, `..` or the root")));
     }
     let kind = fs.symlink_metadata(from).await.doing("move")?.kind;

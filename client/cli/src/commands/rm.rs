@@ -19,7 +19,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
     let failures = FailureLog::default();
     for path in &args.paths {
         let removed = async {
-            if path.name().is_none() || path.ends_in_dot() {
+            if !path.ends_in_name() {
                 return Err(Failure::new(format!(
                     "remove {path}: the path must end in a name, not in `.`, `..` or the root"
                 )));
