@@ -42,7 +42,10 @@ impl Fs {
         let attr = source.metadata().await?;
         let final_mode = match mode {
             CopyMode::Source => attr.mode,
-            CopyMode::Target => self.metadata(to).await.map_or(attr.mode & !self.cred.umask, |replaced| replaced.mode),
+            CopyMode::Target => match self.metadata(to).await {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => attr.mode & !self.cred.umask,
+                replaced => replaced?.mode,
+            },
         };
         let mut target = self.create_atomic(to).await?;
         let mode = |mode| SetAttr { mode: Some(mode), ..SetAttr::default() };

@@ -58,10 +58,33 @@ impl Target {
     }
 }
 
+/// Resolves a path for a safety check. `None` if the cluster says that it leads nowhere. Without a definite reply
+/// the check fails, so that a timeout cannot pass it.
+async fn probe(fs: &Fs, path: &Path, follow: bool) -> Result<Option<Resolved>, Failure> {
+    let (client, bytes) = (fs.client(), path.as_os_str().as_encoded_bytes());
+    let found =
+        if follow { client.resolve_follow(fs.cred(), bytes).await } else { client.resolve(fs.cred(), bytes).await };
+    match found {
+        Err(error)
+            if matches!(
+                error.errno(),
+                libc::ENOENT | libc::ENOTDIR | libc::ELOOP | libc::EACCES | libc::ENAMETOOLONG
+            ) =>
+        {
+            Ok(None)
+        }
+        found => found.map(Some).doing(format!("look up {}", escape_path(path))),
+    }
+}
+
+fn is_same(a: &Resolved, b: &Resolved) -> bool {
+    a.volume.is_same(&b.volume) && a.found.ino == b.found.ino
+}
+
 /// Fails if `link` leads to the file at `to`: replacing that file with the link would destroy it.
 pub(super) async fn check_link_target(fs: &Fs, verb: &str, link: &Path, to: &Path) -> Result<(), Failure> {
-    if let Ok(existing) = fs.symlink_metadata(to).await
-        && fs.metadata(link).await.is_ok_and(|file| (file.volume, file.ino) == (existing.volume, existing.ino))
+    if let Some(existing) = probe(fs, to, false).await?
+        && probe(fs, link, true).await?.is_some_and(|file| is_same(&file, &existing))
     {
         return Err(Failure::new(format!(
             "{verb} {} to {}: they are the same file",
@@ -117,7 +140,7 @@ impl Copier {
             return Err(Failure::new(format!("copy {source}: it is a directory")).hint("-r copies it recursively"));
         }
         let to = target.path_for(source, attr.kind == Kind::Directory)?;
-        if self.is_within(&to, &resolved).await {
+        if self.is_within(&to, &resolved).await? {
             return Err(Failure::new(format!("copy {source} to {to}: the target is the source, or inside it")));
         }
         if !source.ends_in_name() {
@@ -149,24 +172,20 @@ impl Copier {
     }
 
     /// Whether `path` is the source, or lies below it. It need not exist.
-    async fn is_within(&self, path: &ClusterPath, source: &Resolved) -> bool {
-        let same = |a: &Resolved, b: &Resolved| a.volume.is_same(&b.volume) && a.found.ino == b.found.ino;
-        let resolve = async |path: &Path| {
-            self.fs.client().resolve_follow(self.fs.cred(), path.as_os_str().as_encoded_bytes()).await.ok()
-        };
+    async fn is_within(&self, path: &ClusterPath, source: &Resolved) -> Result<bool, Failure> {
         let mut path = path.as_ref().to_path_buf();
-        let mut at = resolve(&path).await;
+        let mut at = probe(&self.fs, &path, true).await?;
         if at.is_none() && path.pop() {
-            at = resolve(&path).await;
+            at = probe(&self.fs, &path, true).await?;
         }
         while let Some(here) = at {
-            if same(&here, source) {
-                return true;
+            if is_same(&here, source) {
+                return Ok(true);
             }
             path.push("..");
-            at = resolve(&path).await.filter(|parent| !same(parent, &here));
+            at = probe(&self.fs, &path, true).await?.filter(|parent| !is_same(parent, &here));
         }
-        false
+        Ok(false)
     }
 
     async fn entry(&mut self, entry: &DirEntry, to: PathBuf) -> Result<(), Failure> {
