@@ -18,7 +18,7 @@ use weft_core::view::{Changes, View, ViewError};
 use super::cache::CachedStore;
 use super::checksums::{seal, unseal};
 use super::write_buffer::WriteBuffer;
-use super::{OpenError, RecordStore, RecordStores, blocking, guarded, quarantine};
+use super::{OpenError, RecordStore, RecordStores, blocking, fjall_manifest, guarded, quarantine};
 
 /// Default memtable size at which a group flushes. A busy group can briefly use up to five times this.
 /// [`FjallStore::flush_if_full`] triggers the flush; fjall's own limit is never reached.
@@ -116,6 +116,7 @@ fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes:
         db.database.persist(PersistMode::Buffer).map_err(|_| OpenError::Poisoned)?;
         return Ok(db);
     }
+    fjall_manifest::verify(path)?;
     let mut tries = 0;
     let db = loop {
         let opened = guarded(|| {

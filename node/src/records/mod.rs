@@ -11,6 +11,7 @@
 mod cache;
 mod checksums;
 pub mod fjall;
+mod fjall_manifest;
 pub mod memory;
 mod quarantine;
 mod ranges;

@@ -252,11 +252,13 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
+/// Sorted, so that a seed picks the same files on every file system.
 fn list_files(dir: &Path, out: &mut Vec<std::path::PathBuf>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
         if entry.file_type().unwrap().is_dir() { list_files(&entry.path(), out) } else { out.push(entry.path()) }
     }
+    out.sort();
 }
 
 #[tokio::test]
@@ -341,6 +343,27 @@ async fn a_byte_flipped_anywhere_gives_an_error_or_the_records_of_an_earlier_bat
         }
     }
     assert!(noticed > 0);
+}
+
+#[tokio::test]
+async fn every_flipped_byte_of_a_manifest_is_reported_as_corruption() {
+    let kind = kinds().into_iter().find(|kind| kind.name == "fjall").unwrap();
+    kind.start().open(GROUP).await.write(&changes([("a", Some("1"))])).unwrap();
+    let stores = kind.start();
+    for tree in ["keyspaces/0", "keyspaces/1"].map(|tree| stores.dir.join(tree)) {
+        let current = std::fs::read(tree.join("current")).unwrap();
+        let manifest = tree.join(format!("v{}", u64::from_le_bytes(current[..8].try_into().unwrap())));
+        let intact = std::fs::read(&manifest).unwrap();
+        for at in 0..intact.len() {
+            let mut bytes = intact.clone();
+            bytes[at] ^= 1;
+            std::fs::write(&manifest, bytes).unwrap();
+            let refused = stores.stores.try_open(&stores.dir, GROUP).await.err();
+            assert!(matches!(refused, Some(OpenError::Corrupt(_))), "{} at {at}: {refused:?}", manifest.display());
+        }
+        std::fs::write(&manifest, intact).unwrap();
+    }
+    assert_eq!(all(&*stores.open(GROUP).await), pairs([("a", "1")]));
 }
 
 #[tokio::test]
