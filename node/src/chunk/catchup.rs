@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId, ReplicaId};
 use weft_core::refusal::Refusal;
-use weft_core::site::{MemberState, Pg, SiteMap};
+use weft_core::site::{MemberState, Pg, PgMember, SiteMap};
 
 use super::compare::{self, Page};
 use super::digest::SortKey;
@@ -216,8 +216,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     let mut maps = shared.map.watch();
     loop {
         let map = maps.borrow_and_update().clone();
-        let state = |pg: &Pg| pg.members.iter().find(|member| member.replica == shared.replica).map(|m| m.state);
-        let behind: Vec<&Pg> = map.pgs.iter().filter(|pg| state(pg) == Some(MemberState::Behind)).collect();
+        let behind = to_backfill(&map, shared.replica, &shared.catch_up);
         shared.catch_up.begin(&behind);
         let again = if backfill_all(&shared, &map, &behind).await { RECHECK_INTERVAL } else { RETRY_INTERVAL };
         tokio::select! {
@@ -230,6 +229,18 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             () = tokio::time::sleep(again) => {}
         }
     }
+}
+
+/// The groups that `replica` must backfill. A group whose serving members have all lost their data has no source, so its
+/// backfill could never end; `weft cluster status` reports that loss instead. One that is complete already stays, because
+/// the server must go on reporting that it has the only copy.
+fn to_backfill<'a>(map: &'a SiteMap, replica: ReplicaId, catch_up: &CatchUp) -> Vec<&'a Pg> {
+    let is_behind = |member: &PgMember| member.replica == replica && member.state == MemberState::Behind;
+    let is_source = |member: &PgMember| {
+        member.state == MemberState::Serving && map.nodes.iter().any(|node| node.replica() == member.replica)
+    };
+    let can_end = |pg: &Pg| pg.members.iter().any(is_source) || catch_up.is_complete(pg.id, pg.epoch);
+    map.pgs.iter().filter(|pg| pg.members.iter().any(is_behind) && can_end(pg)).collect()
 }
 
 /// Compares all groups, then fetches their missing chunks group by group. Returns true if all are complete. Returns
@@ -385,4 +396,36 @@ async fn fetch_missing(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
         }
     }
     failed.map_or(Ok(left), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_core::ids::{Incarnation, NodeId};
+    use weft_core::site::{Node, NodeStatus};
+
+    use super::*;
+
+    #[test]
+    fn a_backfill_ends_when_its_only_source_is_wiped_but_not_when_it_is_down() {
+        let [own, source] = [1, 2].map(|id| Node { id: NodeId(id), incarnation: Incarnation(7), ..Node::default() });
+        let (replica, catch_up) = (own.replica(), CatchUp::default());
+        let members = vec![
+            PgMember { replica: source.replica(), state: MemberState::Serving },
+            PgMember { replica, state: MemberState::Behind },
+        ];
+        let pg = Pg { id: PgId(1), factor: 1, epoch: PgEpoch(5), members };
+        let mut map = SiteMap { nodes: vec![own, source], pgs: vec![pg], ..SiteMap::default() };
+        assert_eq!(to_backfill(&map, replica, &catch_up).len(), 1);
+        map.nodes[1].status = NodeStatus::Away;
+        assert_eq!(to_backfill(&map, replica, &catch_up).len(), 1, "a node that is down may return");
+        map.nodes[1].incarnation = Incarnation(8);
+        assert_eq!(to_backfill(&map, replica, &catch_up).len(), 0, "a wiped node has no chunks");
+        map.nodes.pop();
+        assert_eq!(to_backfill(&map, replica, &catch_up).len(), 0, "nor has a removed one");
+
+        catch_up.begin(&[&map.pgs[0]]);
+        catch_up.with_progress(&map.pgs[0], |progress| progress.complete = true);
+        catch_up.begin(&to_backfill(&map, replica, &catch_up));
+        assert!(catch_up.is_complete(PgId(1), PgEpoch(5)), "a copy that was finished in time is still reported");
+    }
 }
