@@ -84,6 +84,14 @@ pub enum Whoami {
 }
 
 impl Client {
+    /// The ids under which the cluster runs requests that are made with `cred`. A credential may map them to others.
+    ///
+    /// # Errors
+    /// The credential does not allow these ids.
+    pub fn effective_cred(&self, cred: &Cred) -> Result<Cred> {
+        Ok(self.shared.speak(cred)?.into_owned())
+    }
+
     /// This client's identity, as the cluster sees it.
     ///
     /// # Errors

@@ -444,7 +444,7 @@ impl Volume {
     }
 
     /// Commits this client's writes to an inode, and reports any that were lost.
-    async fn settle(&self, ino: Ino) -> Result<()> {
+    pub(crate) async fn settle(&self, ino: Ino) -> Result<()> {
         if let Some(state) = self.open_state(ino) {
             state.settle().await?;
         }
@@ -472,7 +472,7 @@ impl Volume {
         }
     }
 
-    async fn attr(&self, cred: &Cred, op: Op) -> Result<Attr> {
+    pub(crate) async fn attr(&self, cred: &Cred, op: Op) -> Result<Attr> {
         match self.apply(cred, op).await? {
             Outcome::Attr(attr) => Ok(self.merged(attr)),
             _ => Err(Error::unexpected("an attribute change")),
@@ -487,7 +487,7 @@ impl Volume {
     }
 
     /// Overlays this client's uncommitted changes on attributes from the server.
-    fn merged(&self, attr: Attr) -> Attr {
+    pub(crate) fn merged(&self, attr: Attr) -> Attr {
         match self.open_state(attr.ino) {
             Some(state) => state.observe(attr),
             None => attr,

@@ -373,6 +373,7 @@ fn is_permanent(error: &Error) -> bool {
                 | Refusal::SessionEnded { .. }
                 | Refusal::NoSession { .. }
                 | Refusal::ChunkNotYours { .. }
+                | Refusal::Sealed
         )
     )
 }

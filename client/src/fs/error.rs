@@ -18,6 +18,11 @@ pub struct Error {
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
+    /// An error at `path`.
+    pub fn new(path: impl Into<PathBuf>, cause: impl Into<crate::Error>) -> Error {
+        Error { path: path.into(), cause: cause.into() }
+    }
+
     /// The Linux errno.
     pub fn errno(&self) -> i32 {
         self.cause.errno()

@@ -41,6 +41,7 @@ use weft_core::refusal::Refusal;
 
 use crate::client::Client;
 use crate::connect::{ConnectError, Connector, process_cred};
+use crate::path::Resolved;
 use crate::volume::Volume;
 pub use copy::CopyMode;
 pub use dir::{DirEntry, Entries};
@@ -92,6 +93,12 @@ impl Fs {
     /// The user on whose behalf calls are made.
     pub fn cred(&self) -> &Cred {
         &self.cred
+    }
+
+    /// The volume and inode at a path, for the API by inode number. Follows symlinks.
+    pub async fn locate(&self, path: impl AsRef<Path>) -> Result<Resolved> {
+        let path = path.as_ref();
+        self.resolve(path, true).await.map_err(at(path))
     }
 
     /// The attributes of a file or directory. Follows symlinks.

@@ -228,8 +228,7 @@ impl Group {
         let asker = match command {
             // A request for a lease never recalls another client's lease: the caller continues without one.
             Command::Op { op: Op::Lease { .. }, .. } => return Ok(false),
-            // A mirror operation affects every client, including the caller.
-            Command::Op { op: Op::Mirror(_), .. } => Requester::GROUP,
+            Command::Op { op, .. } if op.recalls_own_leases() => Requester::GROUP,
             Command::Op { .. } => Requester { client: caller.as_ref().map(|caller| caller.client), changes: true },
             _ => Requester::GROUP,
         };

@@ -233,7 +233,9 @@ fn recall_scope(command: &Command, volume: VolumeId, dir: Ino) -> ClaimScope {
             ClaimScope::Volume(volume)
         }
         // Write-back batches must be applied first.
-        Command::Op { op: Op::TakeSnapshot { .. }, .. } | Command::SetQuota { .. } => ClaimScope::Writers(volume),
+        Command::Op { op: Op::TakeSnapshot { .. } | Op::Pin { .. }, .. } | Command::SetQuota { .. } => {
+            ClaimScope::Writers(volume)
+        }
         _ => ClaimScope::Dir(volume, dir),
     }
 }

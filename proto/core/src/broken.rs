@@ -87,6 +87,10 @@ variants! {
     RotUnhealed = "rot-unhealed",
     /// A chunk server acknowledges deletions without deleting.
     DeletionFeigned = "deletion-feigned",
+    /// A conditional rename ignores its condition.
+    SwitchUnchecked = "switch-unchecked",
+    /// Sealing a directory counts its files, but leaves them writable.
+    FileUnsealed = "file-unsealed",
     /// A server that is down or draining is never replaced in its placement groups.
     PlaceEmpty = "place-empty",
 }

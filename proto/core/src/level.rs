@@ -32,8 +32,10 @@ impl FeatureLevel {
     pub const EXTENSIONS: FeatureLevel = FeatureLevel(1);
     /// Write leases on directories of up to [`crate::limits::MAX_LARGE_LEASED_ENTRIES`] entries.
     pub const LARGE_LEASES: FeatureLevel = FeatureLevel(2);
+    /// Conditional renames, seals, ledgers and pins.
+    pub const RELEASES: FeatureLevel = FeatureLevel(3);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::LARGE_LEASES;
+    pub const MAX: FeatureLevel = FeatureLevel::RELEASES;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///
@@ -98,6 +100,13 @@ impl Op {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Op::Held { items, .. } => highest(items.iter().map(Held::level)),
+            Op::Switch(_)
+            | Op::Seal { .. }
+            | Op::Discard { .. }
+            | Op::BeginLedger { .. }
+            | Op::EndLedger { .. }
+            | Op::Pin { .. }
+            | Op::Unpin { .. } => FeatureLevel::RELEASES,
             Op::Mkdir { .. }
             | Op::Create { .. }
             | Op::Tmpfile { .. }
@@ -179,7 +188,14 @@ impl MirrorStep {
 impl Delta {
     fn level(&self) -> FeatureLevel {
         match self {
-            Delta::Inode { inode, .. } if inode.extension.is_some() => FeatureLevel::EXTENSIONS,
+            // An older cluster would neither enforce a flag nor drop a digest.
+            Delta::Inode { inode, .. } if let Some(extension) = &inode.extension => {
+                if extension.flags != 0 || extension.digest.is_some() {
+                    FeatureLevel::RELEASES
+                } else {
+                    FeatureLevel::EXTENSIONS
+                }
+            }
             Delta::Inode { .. }
             | Delta::Gone { .. }
             | Delta::Name { .. }
@@ -235,7 +251,11 @@ impl Refusal {
             Refusal::UpgradeRequired { .. } if peer < FeatureLevel::EXTENSIONS => {
                 Refusal::Unsupported { what: self.to_string() }
             }
+            Refusal::Sealed if peer < FeatureLevel::RELEASES => Refusal::NotPermitted,
+            Refusal::Changed if peer < FeatureLevel::RELEASES => Refusal::InUse { why: self.to_string() },
             Refusal::UpgradeRequired { .. }
+            | Refusal::Sealed
+            | Refusal::Changed
             | Refusal::NoEntry
             | Refusal::NoInode { .. }
             | Refusal::Exists { .. }

@@ -6,6 +6,12 @@ pub const MAX_CHUNK: u32 = 4 << 20;
 pub const BLOCK: u32 = 4096;
 /// Maximum bytes of file data stored inline in an extent record. Larger data goes into a chunk.
 pub const MAX_INLINE: u32 = 4096;
+/// Maximum extended attributes that one `Switch` sets.
+pub const MAX_SWITCH_XATTRS: usize = 8;
+/// Maximum entries that one `Seal` command seals.
+pub const MAX_SEAL_ENTRIES: usize = 1024;
+/// Maximum directories above a ledger in its volume; `ELOOP` beyond it.
+pub const MAX_LEDGER_DEPTH: u32 = 256;
 /// Maximum length of an extent. Longer ranges are split, which bounds the search for the extents that overlap a span.
 pub const MAX_EXTENT: u64 = MAX_CHUNK as u64;
 /// Maximum length of a file name in bytes; `ENAMETOOLONG` beyond it.

@@ -78,6 +78,12 @@ pub enum Refusal {
     /// EPERM: the operation requires the owner or the superuser.
     #[error("operation not permitted")]
     NotPermitted,
+    /// EPERM: the inode is sealed, or the operation would change or move a ledger without its history.
+    #[error("operation not permitted: published releases and their history are immutable")]
+    Sealed,
+    /// EBUSY: the condition of a `Switch` or `Seal` does not hold. Nothing was changed.
+    #[error("it was changed concurrently")]
+    Changed,
     /// EFBIG.
     #[error("a file of {size} bytes is too large")]
     FileTooBig {
@@ -398,6 +404,11 @@ pub mod errno {
 }
 
 impl Refusal {
+    /// [`Refusal::TooLarge`] if `size` exceeds `limit`.
+    pub fn check_size(what: &str, size: u64, limit: u64) -> Result<(), Refusal> {
+        if size <= limit { Ok(()) } else { Err(Refusal::TooLarge { what: what.into(), size, limit }) }
+    }
+
     /// The errno that a mount returns to the kernel. The match has no wildcard, so a new variant must choose one.
     pub fn errno(&self) -> i32 {
         use errno::*;
@@ -417,7 +428,7 @@ impl Refusal {
             Refusal::TooManyLinks { .. } => EMLINK,
             Refusal::NameTooLong { .. } => ENAMETOOLONG,
             Refusal::Denied | Refusal::NotTrusted { .. } => EACCES,
-            Refusal::NotPermitted => EPERM,
+            Refusal::NotPermitted | Refusal::Sealed => EPERM,
             Refusal::FileTooBig { .. } => EFBIG,
             Refusal::Unsupported { .. } | Refusal::UpgradeRequired { .. } => EOPNOTSUPP,
             Refusal::NoXattr => ENODATA,
@@ -426,7 +437,7 @@ impl Refusal {
             Refusal::TooManyXattrs { .. } | Refusal::NoSpace { .. } => ENOSPC,
             Refusal::QuotaExceeded => EDQUOT,
             Refusal::CrossVolume => EXDEV,
-            Refusal::InUse { .. } | Refusal::Cloned { .. } => EBUSY,
+            Refusal::InUse { .. } | Refusal::Cloned { .. } | Refusal::Changed => EBUSY,
             Refusal::CutPending { .. }
             | Refusal::Undoing { .. }
             | Refusal::Leased { .. }

@@ -111,6 +111,8 @@ fn code(refusal: &Refusal) -> Code {
         | Refusal::Cloned { .. }
         | Refusal::Mirrored
         | Refusal::InUse { .. }
+        | Refusal::Sealed
+        | Refusal::Changed
         | Refusal::SessionEnded { .. }
         | Refusal::NoSession { .. }
         | Refusal::NoLease { .. }

@@ -15,6 +15,7 @@ use crate::namespace::lease::Notice;
 use crate::namespace::lock::{Lock, LockKind, LockSet};
 use crate::namespace::op::{AllocateMode, Commit, Held, Op, RenameMode, SetAttr, SetTime, XattrMode};
 use crate::namespace::step::Step;
+use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use crate::namespace::volume::AttachVolume;
 use crate::span::Span;
 use crate::time::Timestamp;
@@ -152,8 +153,27 @@ code_enum!(Op {
     122 => ProtectSnapshot { name, on },
     123 => ScheduleSnapshots { schedule },
     130 => SettleClone,
+    150 => Switch(switch),
+    151 => Seal { dir, entries },
+    152 => Discard { dir },
+    153 => BeginLedger { dir, note },
+    154 => EndLedger { dir },
+    155 => Pin { id },
+    156 => Unpin { uid, id },
     200 => Mirror(op),
 });
+code_struct!(Switch { parent, name, expect, source, note });
+code_enum!(Expect { 1 => Any, 2 => Absent, 3 => Entry(revision), 4 => Directory(revision) });
+code_enum!(Source {
+    1 => Nothing,
+    2 => Entry { parent, name },
+    3 => Unnamed { ino, metadata },
+    4 => Inline { data, mode, metadata },
+    5 => Symlink { target },
+});
+code_struct!(FileMetadata { digest, xattrs });
+code_struct!(Revision { ino, version });
+
 impl Code for Held {
     fn put(&self, out: &mut Writer) {
         let Held { root, new_ino, time, cred, op } = self;

@@ -41,6 +41,7 @@ use crate::namespace::op::{AllocateMode, Commit, Held, Op, RenameMode, SetAttr, 
 use crate::namespace::outcome::Outcome;
 use crate::namespace::snapshot::{Dying, Kept, Schedule, Snapshot};
 use crate::namespace::step::Step;
+use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use crate::namespace::volume::AttachVolume;
 use crate::record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply};
 use crate::refusal::Refusal;
@@ -92,7 +93,7 @@ fn formats() -> Vec<Format> {
         PgPast Piece Place Point Principal Rare Refusal RenameMode ReplicaId Reply Schedule Secret Session SetAttr
         SetTime Settling SiteCommand SiteHead SiteMap SiteOutcome SlotRef Snapshot Span State Step StoredReply Tally
         Target Terms Timestamp Token Told Transfer Trouble TrustCommand TrustNews TrustOutcome TrustRecord User
-        Volume XattrMode XattrName
+        Volume XattrMode XattrName Expect FileMetadata Revision Source Switch
     }
 }
 

@@ -108,6 +108,8 @@ code_enum!(Refusal {
     122 => ReadOnly,
     130 => Cloned { clone },
     140 => UpgradeRequired { needed, current },
+    150 => Sealed,
+    151 => Changed,
     200 => Mirrored,
     201 => Undoing { volume },
 });

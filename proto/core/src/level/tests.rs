@@ -20,7 +20,7 @@ use crate::{keys, machine};
 const UPGRADE: Refusal = Refusal::UpgradeRequired { needed: FeatureLevel(1), current: BASE };
 
 fn inode(extended: bool) -> Delta {
-    let extension = extended.then(|| Box::new(Extension { flags: 1, ..Extension::default() }));
+    let extension = extended.then(|| Box::new(Extension { labels: vec!["pii".into()], ..Extension::default() }));
     Delta::Inode { ino: Ino(2), inode: Inode { extension, ..Code::any(&mut Rng::new(1)) }.into() }
 }
 
@@ -62,13 +62,16 @@ fn operations_that_are_written_back_work_at_every_level() {
 }
 
 #[test]
-fn mirroring_an_extended_inode_needs_level_1_on_the_destination() {
+fn mirroring_an_extended_inode_needs_its_level_on_the_destination() {
     let lay = |delta| {
         let laid = Laid { deltas: vec![Delta::Gone { ino: Ino(3) }, delta], ..Code::any(&mut Rng::new(1)) };
         Command::Step(Step::Mirror { volume: VolumeId(1), step: Box::new(MirrorStep::Lay(laid.into())) })
     };
     assert_eq!(lay(inode(false)).level(), BASE);
     assert_eq!(lay(inode(true)).level(), FeatureLevel::EXTENSIONS);
+    let extension = Some(Box::new(Extension { flags: 1, ..Extension::default() }));
+    let sealed = Delta::Inode { ino: Ino(2), inode: Inode { extension, ..Code::any(&mut Rng::new(1)) }.into() };
+    assert_eq!(lay(sealed).level(), FeatureLevel::RELEASES);
 }
 
 #[test]
@@ -131,7 +134,7 @@ fn an_extension_survives_mutations_and_snapshots_and_prevents_write_leases() {
     for new in ["extended", "plain"] {
         apply(records, op(Op::Mkdir { parent: Ino::ROOT, name: name(new), mode: 0o755 })).unwrap();
     }
-    let extension = Some(Box::new(Extension { flags: 1, ..Extension::default() }));
+    let extension = Some(Box::new(Extension { labels: vec!["pii".into()], ..Extension::default() }));
     let (born, plain) = codec::decode_born::<Inode>(&records[&keys::inode(volume, dir)]).unwrap();
     records
         .insert(keys::inode(volume, dir), codec::encode_born(born, &Inode { extension: extension.clone(), ..plain }));

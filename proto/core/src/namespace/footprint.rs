@@ -4,6 +4,7 @@
 //! leader's invalidations ([`super::lease::Notice`]) all derive their behaviour from [`Op::footprint`].
 
 use super::op::{Commit, Op, RenameMode};
+use super::switch::Source;
 use crate::ids::{Ino, VolumeId};
 use crate::name::Name;
 
@@ -105,6 +106,21 @@ impl Op {
                 let unlinks = [Some((*parent, name)), Some((*new_parent, new_name))];
                 Footprint { dirs: [Some(*parent), Some(*new_parent)], unlinks, write_lease, invalidates, ..none }
             }
+            Op::Switch(switch) => {
+                let target = removal(&switch.parent, &switch.name, Release);
+                match &switch.source {
+                    Source::Entry { parent, name } => Footprint {
+                        dirs: [target.dirs[0], Some(*parent)],
+                        unlinks: [target.unlinks[0], Some((*parent, name))],
+                        ..target
+                    },
+                    Source::Unnamed { ino, .. } => Footprint { changes: Some(*ino), ..target },
+                    Source::Nothing | Source::Inline { .. } | Source::Symlink { .. } => target,
+                }
+            }
+            Op::Seal { dir, .. } | Op::Discard { dir } | Op::BeginLedger { dir, .. } | Op::EndLedger { dir } => {
+                entry(dir, Release)
+            }
             Op::MakeJunction { parent, .. } => entry(parent, Release),
             Op::RemoveJunction { parent, name } => removal(parent, name, Release),
             Op::Setattr { ino, .. } => Footprint { invalidates: true, ..attributes(ino, WriteBack) },
@@ -128,6 +144,8 @@ impl Op {
             | Op::DropSnapshot { .. }
             | Op::ProtectSnapshot { .. }
             | Op::ScheduleSnapshots { .. }
+            | Op::Pin { .. }
+            | Op::Unpin { .. }
             | Op::SettleClone
             | Op::Mirror(_) => none,
         }

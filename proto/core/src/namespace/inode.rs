@@ -77,11 +77,10 @@ pub struct Inode {
     pub extension: Option<Box<Extension>>,
 }
 
-/// The optional fields of an inode. They are stored, snapshotted, cloned and mirrored with it. No operation sets them at
-/// feature level 1.
+/// The optional fields of an inode. They are stored, snapshotted, cloned and mirrored with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Extension {
-    /// Bit flags.
+    /// See [`super::flags::Flags`].
     pub flags: u32,
     /// Names of access policies: at most [`MAX_LABELS`], each of 1 to [`MAX_NAME`] bytes.
     pub labels: Vec<String>,

@@ -7,6 +7,7 @@ use super::inode::{Extent, Kind, SlotRef};
 pub use super::lease::Held;
 use super::lock::LockSet;
 use super::snapshot::Schedule;
+use super::switch::{Revision, Source, Switch};
 use crate::ids::{Ino, VolumeId};
 pub use crate::mirror::MirrorOp;
 use crate::name::{Name, XattrName};
@@ -80,6 +81,24 @@ pub enum Op {
     ScheduleSnapshots { schedule: Schedule },
     /// Starts, changes or stops the mirroring of a remote volume into this one. `Done`.
     Mirror(MirrorOp),
+    /// Changes a name if a condition holds. `Renamed`, or `Removed` if the name is removed.
+    Switch(Box<Switch>),
+    /// Makes a directory's list of entries immutable, and with it up to [`crate::limits::MAX_SEAL_ENTRIES`] of those
+    /// entries, which must have the given revisions. Subdirectories must be sealed throughout already. Owner only.
+    /// `Attr`, of the directory.
+    Seal { dir: Ino, entries: Vec<(Name, Revision)> },
+    /// Allows a sealed directory and its entries to be removed. They stay immutable. `Attr`.
+    Discard { dir: Ino },
+    /// Makes a directory a ledger, with a first history record. All its names must begin with a dot. `Attr`.
+    BeginLedger { dir: Ino, note: String },
+    /// Makes a ledger an ordinary directory, and discards its history. All its names must begin with a dot. Owner only.
+    /// `Attr`.
+    EndLedger { dir: Ino },
+    /// Takes a protected snapshot, named by [`super::snapshot::pin_name`]. Any user who may list the volume's root may
+    /// do so. `Snapshot`.
+    Pin { id: u64 },
+    /// Deletes the snapshot that the user `uid` took with [`Op::Pin`]. That user or the volume's owner only. `Done`.
+    Unpin { uid: u32, id: u64 },
 }
 
 impl Op {
@@ -99,7 +118,10 @@ impl Op {
             | Op::MakeJunction { .. }
             | Op::Lease { .. }
             | Op::TakeSnapshot { .. }
+            | Op::BeginLedger { .. }
+            | Op::Pin { .. }
             | Op::SettleClone => true,
+            Op::Switch(switch) => !matches!(switch.source, Source::Nothing | Source::Entry { .. }),
             Op::Commit(commit) => !commit.extents.is_empty(),
             Op::Allocate { mode, .. } => *mode != AllocateMode::PunchHole,
             Op::Unlink { .. }
@@ -115,8 +137,26 @@ impl Op {
             | Op::DropSnapshot { .. }
             | Op::ProtectSnapshot { .. }
             | Op::ScheduleSnapshots { .. }
+            | Op::Seal { .. }
+            | Op::Discard { .. }
+            | Op::EndLedger { .. }
+            | Op::Unpin { .. }
             | Op::Mirror(_) => false,
         }
+    }
+
+    /// Whether the operation changes more than its [footprint](Op::footprint), so that the leader recalls the caller's
+    /// own read leases too.
+    pub fn recalls_own_leases(&self) -> bool {
+        matches!(
+            self,
+            Op::Mirror(_)
+                | Op::Switch(_)
+                | Op::Seal { .. }
+                | Op::Discard { .. }
+                | Op::BeginLedger { .. }
+                | Op::EndLedger { .. }
+        )
     }
 }
 

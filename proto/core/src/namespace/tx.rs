@@ -8,6 +8,7 @@ use crate::keys;
 use crate::limits::MAX_CHANGES;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
+use crate::namespace::flags::Flags;
 use crate::namespace::inode::{Attr, Dirent, Inode, Kind};
 use crate::namespace::layers::Layers;
 use crate::namespace::lease::Intent;
@@ -39,7 +40,7 @@ pub(crate) struct Tx<'a> {
     pub(crate) head: Head,
     /// Set if the operation is part of a write-back batch.
     pub(crate) held: Option<WriteBackTx>,
-    /// Skips the quota check, for a rollback.
+    /// Skips the quota check, for a rollback or a ledger's record of a removal.
     pub(crate) unlimited: bool,
 }
 
@@ -101,8 +102,15 @@ impl Tx<'_> {
         self.head.nameless.as_mut().filter(|nameless| ino < nameless.below)
     }
 
-    /// Reads an inode for update. Fails on a lease conflict.
+    /// Reads an inode for update. Fails if it is sealed, or on a lease conflict.
     pub(crate) fn inode(&self, ino: Ino) -> Result<Inode, Fail> {
+        let inode = self.any_inode(ino)?;
+        check_unsealed(&inode)?;
+        Ok(inode)
+    }
+
+    /// As [`Tx::inode`], but it may be sealed.
+    fn any_inode(&self, ino: Ino) -> Result<Inode, Fail> {
         let inode = records::inode(&self.out, self.volume, ino)?;
         self.guard(ino, &inode)?;
         Ok(self.with_atime(ino, inode)?)
@@ -133,6 +141,14 @@ impl Tx<'_> {
         }
     }
 
+    /// Fails on any lease of a directory, even a read lease of the caller: for changes that its cache cannot follow.
+    pub(crate) fn guard_every_lease(&self, dir: Ino) -> Result<(), Fail> {
+        match lease::leases_on(&self.out, self.volume, dir)?.is_empty() {
+            true => Ok(()),
+            false => Err(Refusal::Leased { volume: self.volume, dir }.into()),
+        }
+    }
+
     /// As [`Tx::guard`], for an entry of a directory that has already been checked.
     fn guard_in(&self, dir: Ino, ino: Ino, inode: &Inode) -> Result<(), Fail> {
         if lease::is_covered(dir, inode) { Ok(()) } else { self.guard(ino, inode) }
@@ -156,9 +172,22 @@ impl Tx<'_> {
         records::attr(self.volume, ino, inode)
     }
 
-    /// Reads a directory for update. Fails if it has been removed.
+    /// Reads a directory to change its entries. Fails if it has been removed, is sealed or is a ledger.
     pub(crate) fn directory(&self, ino: Ino) -> Result<Inode, Fail> {
-        let inode = self.inode(ino)?;
+        let dir = self.any_directory(ino)?;
+        check_unsealed(&dir)?;
+        if dir.flags().has(Flags::LEDGER) { Err(Refusal::Sealed.into()) } else { Ok(dir) }
+    }
+
+    /// As [`Tx::any_directory`], with the check of [`Tx::guard_every_lease`].
+    pub(crate) fn unleased_directory(&self, ino: Ino) -> Result<Inode, Fail> {
+        self.guard_every_lease(ino)?;
+        self.any_directory(ino)
+    }
+
+    /// As [`Tx::directory`], but it may be sealed or a ledger.
+    pub(crate) fn any_directory(&self, ino: Ino) -> Result<Inode, Fail> {
+        let inode = self.any_inode(ino)?;
         if inode.kind != Kind::Directory {
             return Err(Refusal::NotDirectory { ino }.into());
         }
@@ -168,12 +197,17 @@ impl Tx<'_> {
         Ok(inode)
     }
 
-    /// Reads a regular file for update, even if it is unlinked.
+    /// Reads a regular file to change its content, even if it is unlinked, and drops its digest. Fails if it is sealed.
     pub(crate) fn file(&self, ino: Ino) -> Result<Inode, Fail> {
-        self.file_for(ino, true)
+        let mut inode = self.file_for(ino, true)?;
+        check_unsealed(&inode)?;
+        if inode.extension.is_some() {
+            inode.extend(|extension| extension.digest = None);
+        }
+        Ok(inode)
     }
 
-    /// As [`Tx::file`]. Clear `changes` if the operation changes nothing that read leases cover.
+    /// Reads a regular file, sealed or not. Clear `changes` if the operation changes nothing that read leases cover.
     pub(crate) fn file_for(&self, ino: Ino, changes: bool) -> Result<Inode, Fail> {
         let inode = records::inode(&self.out, self.volume, ino)?;
         self.guard_for(ino, &inode, changes)?;
@@ -200,8 +234,23 @@ impl Tx<'_> {
         Ok(dir)
     }
 
-    /// Looks up an existing entry and reads its inode for update. A junction fails with `EBUSY`.
-    pub(crate) fn existing_entry(&self, parent: Ino, dir: &Inode, name: &Name) -> Result<(Ino, Inode), Fail> {
+    /// Reads an entry to unlink it, and checks that the caller may. A discarded tree needs only search permission.
+    pub(crate) fn removable_entry(&self, parent: Ino, name: &Name) -> Result<(Ino, Inode), Fail> {
+        let dir = self.any_directory(parent)?;
+        let (ino, inode) = self.entry(parent, &dir, name)?;
+        let discarded = |inode: &Inode| inode.flags().has(Flags::DISCARDED);
+        if !discarded(&dir) {
+            let locked = |inode: &Inode| inode.flags().has(Flags::SEALED) || inode.flags().has(Flags::LEDGER);
+            if locked(&dir) || locked(&inode) && !discarded(&inode) {
+                return Err(Refusal::Sealed.into());
+            }
+            access::may_remove(self.cred, &dir, &inode)?;
+        }
+        Ok((ino, inode))
+    }
+
+    /// Looks up an existing entry and reads its inode, which may be sealed. A junction fails with `EBUSY`.
+    pub(crate) fn entry(&self, parent: Ino, dir: &Inode, name: &Name) -> Result<(Ino, Inode), Fail> {
         match self.look(parent, dir, name)? {
             None => Err(Refusal::NoEntry.into()),
             Some(Dirent::Junction(_)) => Err(junction_busy().into()),
@@ -350,6 +399,11 @@ impl Tx<'_> {
         }
         Ok(())
     }
+}
+
+/// Fails if an inode is sealed.
+pub(crate) fn check_unsealed(inode: &Inode) -> Result<(), Refusal> {
+    if inode.flags().has(Flags::SEALED) { Err(Refusal::Sealed) } else { Ok(()) }
 }
 
 /// Fails if a change increases usage and the result exceeds the volume's quota.

@@ -13,6 +13,7 @@ mod mirror_state;
 mod mirrors;
 mod posix;
 mod read_leases;
+mod releases;
 mod search;
 mod sessions;
 mod snapshots;

@@ -19,6 +19,7 @@ use super::extent::{extent, parse_extent};
 use super::ids::parse_ino;
 use super::lock::{lock, parse_lock_set};
 use super::snapshot::{parse_schedule, parse_snapshot, schedule, snapshot};
+use super::switch::{parse_note, parse_seal_entries, parse_switch, seal_entries, switch};
 use super::{garbled, invalid, need};
 use crate::pb::{self, apply_reply::Outcome as WireOutcome, apply_request::Op as WireOp};
 
@@ -216,6 +217,13 @@ fn wire_op(op: &Op) -> WireOp {
         }
         Op::ScheduleSnapshots { schedule: of } => WireOp::ScheduleSnapshots(schedule(*of)),
         Op::SettleClone => WireOp::SettleClone(pb::SettleClone {}),
+        Op::Switch(of) => WireOp::Switch(switch(of)),
+        Op::Seal { dir, entries } => WireOp::Seal(pb::Seal { dir: dir.0, entries: seal_entries(entries) }),
+        Op::Discard { dir } => WireOp::Discard(pb::Discard { dir: dir.0 }),
+        Op::BeginLedger { dir, note } => WireOp::BeginLedger(pb::BeginLedger { dir: dir.0, note: note.clone() }),
+        Op::EndLedger { dir } => WireOp::EndLedger(pb::EndLedger { dir: dir.0 }),
+        Op::Pin { id } => WireOp::Pin(pb::Pin { id: *id }),
+        Op::Unpin { uid, id } => WireOp::Unpin(pb::Unpin { uid: *uid, id: *id }),
         Op::Mirror(op) => WireOp::Mirror(codec::encode_mirror(op)),
     }
 }
@@ -313,6 +321,17 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
         }
         WireOp::ScheduleSnapshots(of) => Op::ScheduleSnapshots { schedule: parse_schedule(of) },
         WireOp::SettleClone(pb::SettleClone {}) => Op::SettleClone,
+        WireOp::Switch(of) => Op::Switch(Box::new(parse_switch(of)?)),
+        WireOp::Seal(pb::Seal { dir, entries }) => {
+            Op::Seal { dir: parse_ino(dir)?, entries: parse_seal_entries(entries)? }
+        }
+        WireOp::Discard(pb::Discard { dir }) => Op::Discard { dir: parse_ino(dir)? },
+        WireOp::BeginLedger(pb::BeginLedger { dir, note }) => {
+            Op::BeginLedger { dir: parse_ino(dir)?, note: parse_note(note)? }
+        }
+        WireOp::EndLedger(pb::EndLedger { dir }) => Op::EndLedger { dir: parse_ino(dir)? },
+        WireOp::Pin(pb::Pin { id }) => Op::Pin { id },
+        WireOp::Unpin(pb::Unpin { uid, id }) => Op::Unpin { uid, id },
         WireOp::Mirror(op) => Op::Mirror(
             codec::decode_mirror(&op).map_err(|error| invalid(format!("malformed mirror operation: {error}")))?,
         ),
@@ -353,7 +372,7 @@ fn parse_size(size: u64) -> Result<u64, Refusal> {
     if size > MAX_FILE { Err(Refusal::FileTooBig { size }) } else { Ok(size) }
 }
 
-fn parse_target(target: Bytes) -> Result<Bytes, Refusal> {
+pub(super) fn parse_target(target: Bytes) -> Result<Bytes, Refusal> {
     if target.is_empty() || target.contains(&0) {
         return Err(invalid("a symbolic link's target must not be empty or contain NUL"));
     }

@@ -70,16 +70,13 @@ pub fn parse_attr(wire: Option<pb::Attr>) -> Result<Attr, Refusal> {
 }
 
 fn extension(extension: &Extension) -> Box<pb::InodeExtension> {
-    let sha256 = extension.digest.map(|Digest::Sha256(sum)| sum.to_vec().into()).unwrap_or_default();
+    let sha256 = digest(extension.digest);
     Box::new(pb::InodeExtension { flags: extension.flags, labels: extension.labels.clone(), sha256 })
 }
 
 /// An extension that has only fields from a newer version is empty here, and counts as absent.
 fn parse_extension(wire: pb::InodeExtension) -> Result<Option<Box<Extension>>, Refusal> {
-    let digest = match &wire.sha256[..] {
-        [] => None,
-        sum => Some(Digest::Sha256(sum.try_into().map_err(|_| invalid("a SHA-256 digest must be 32 bytes long"))?)),
-    };
+    let digest = parse_digest(&wire.sha256)?;
     match (Extension { flags: wire.flags, labels: wire.labels, digest }) {
         extension if extension.is_empty() => Ok(None),
         extension if extension.is_valid() => Ok(Some(Box::new(extension))),
@@ -130,6 +127,17 @@ pub(super) fn parse_kind(wire: i32) -> Result<Kind, Refusal> {
         Ok(pb::Kind::BlockDevice) => Ok(Kind::BlockDevice),
         Ok(pb::Kind::Unspecified) | Err(_) => Err(invalid(format!("unknown file type {wire}"))),
     }
+}
+
+pub(super) fn digest(digest: Option<Digest>) -> bytes::Bytes {
+    digest.map(|Digest::Sha256(sum)| sum.to_vec().into()).unwrap_or_default()
+}
+
+pub(super) fn parse_digest(sha256: &[u8]) -> Result<Option<Digest>, Refusal> {
+    Ok(match sha256 {
+        [] => None,
+        sum => Some(Digest::Sha256(sum.try_into().map_err(|_| invalid("a SHA-256 digest must be 32 bytes long"))?)),
+    })
 }
 
 pub(super) fn parse_mode(mode: u32) -> Result<u16, Refusal> {

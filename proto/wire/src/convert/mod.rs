@@ -16,6 +16,7 @@ mod map;
 mod notice;
 mod query;
 mod snapshot;
+mod switch;
 #[cfg(test)]
 mod tests;
 mod usage;

@@ -15,6 +15,7 @@ use weft_core::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, Se
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Found, ListedEntry, Query, VolumeUse};
 use weft_core::namespace::snapshot::{ChangedInode, ChangedName, Changes, Schedule, Snapshot, Target};
+use weft_core::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use weft_core::namespace::usage::{Cloned, Usage};
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteOutcome;
@@ -209,10 +210,54 @@ fn op() -> impl Strategy<Value = Op> {
         (name(), any::<bool>()).prop_map(|(name, on)| Op::ProtectSnapshot { name, on }),
         schedule().prop_map(|schedule| Op::ScheduleSnapshots { schedule }),
         Just(Op::SettleClone),
+        switch().prop_map(|switch| Op::Switch(Box::new(switch))),
+        (ino(), vec((name(), revision()), 0..3)).prop_map(|(dir, entries)| Op::Seal { dir, entries }),
+        ino().prop_map(|dir| Op::Discard { dir }),
+        (ino(), ".{0,9}").prop_map(|(dir, note)| Op::BeginLedger { dir, note }),
+        ino().prop_map(|dir| Op::EndLedger { dir }),
+        any::<u64>().prop_map(|id| Op::Pin { id }),
+        any::<(u32, u64)>().prop_map(|(uid, id)| Op::Unpin { uid, id }),
         vec((ino(), timestamp(), timestamp()).prop_map(|(ino, was, time)| Access { ino, was, time }), 0..3)
             .prop_map(|reads| Op::Accessed { reads }),
         vec(ino(), 0..4).prop_map(|dirs| Op::Share { dirs }),
     ]
+}
+
+fn revision() -> impl Strategy<Value = Revision> {
+    (ino(), any::<u64>()).prop_map(|(ino, version)| Revision { ino, version })
+}
+
+fn switch() -> impl Strategy<Value = Switch> {
+    let metadata = || {
+        (any::<Option<[u8; 32]>>(), vec(vec(any::<u8>(), 0..9), 0..3)).prop_map(|(sum, values)| FileMetadata {
+            digest: sum.map(Digest::Sha256),
+            xattrs: values.into_iter().map(|value| (XattrName::capability(), value.into())).collect(),
+        })
+    };
+    let expect = prop_oneof![
+        Just(Expect::Any),
+        Just(Expect::Absent),
+        revision().prop_map(Expect::Entry),
+        revision().prop_map(Expect::Directory)
+    ];
+    let source = prop_oneof![
+        Just(Source::Nothing),
+        (ino(), name()).prop_map(|(parent, name)| Source::Entry { parent, name }),
+        (ino(), metadata()).prop_map(|(ino, metadata)| Source::Unnamed { ino, metadata }),
+        (vec(any::<u8>(), 0..9), 0..0o7777u16, metadata()).prop_map(|(data, mode, metadata)| Source::Inline {
+            data: data.into(),
+            mode,
+            metadata
+        }),
+        name().prop_map(|name| Source::Symlink { target: name.to_bytes() }),
+    ];
+    (ino(), name(), expect, source, ".{0,9}").prop_map(|(parent, name, expect, source, note)| Switch {
+        parent,
+        name,
+        expect,
+        source,
+        note,
+    })
 }
 
 fn outcome() -> impl Strategy<Value = Outcome> {

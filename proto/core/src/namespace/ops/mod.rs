@@ -8,14 +8,17 @@ mod copy_range;
 mod create;
 mod junction;
 mod lease;
+mod ledger;
 mod link;
 mod lock;
 mod mkdir;
 mod mknod;
 mod rename;
 mod rmdir;
+mod seal;
 mod setattr;
 pub(crate) mod snapshot;
+mod switch;
 mod symlink;
 mod tmpfile;
 mod truncate;
@@ -69,5 +72,12 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::ScheduleSnapshots { schedule } => snapshot::schedule(tx, *schedule),
         Op::SettleClone => clone::begin(tx),
         Op::Mirror(op) => mirror::op::run(tx, op),
+        Op::Switch(switch) => switch::switch(tx, switch),
+        Op::Seal { dir, entries } => seal::seal(tx, *dir, entries),
+        Op::Discard { dir } => seal::discard(tx, *dir),
+        Op::BeginLedger { dir, note } => ledger::begin(tx, *dir, note),
+        Op::EndLedger { dir } => ledger::end(tx, *dir),
+        Op::Pin { id } => snapshot::pin(tx, *id),
+        Op::Unpin { uid, id } => snapshot::unpin(tx, *uid, *id),
     }
 }

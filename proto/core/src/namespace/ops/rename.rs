@@ -7,7 +7,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Attr, Dirent, Inode, Kind};
 use crate::namespace::op::RenameMode;
 use crate::namespace::outcome::Outcome;
-use crate::namespace::tx::{Tx, exists, junction_busy};
+use crate::namespace::tx::{Tx, check_unsealed, exists, junction_busy};
 use crate::refusal::Refusal;
 
 pub(super) fn rename(
@@ -18,7 +18,8 @@ pub(super) fn rename(
 ) -> Result<Outcome, Fail> {
     let source_dir = tx.directory(source.0)?;
     let target_dir = tx.directory(target.0)?;
-    let (ino, inode) = tx.existing_entry(source.0, &source_dir, source.1)?;
+    let (ino, inode) = tx.entry(source.0, &source_dir, source.1)?;
+    check_unsealed(&inode)?;
     let replaced = match (tx.look(target.0, &target_dir, target.1)?, mode) {
         (Some(taken), RenameMode::NoReplace | RenameMode::WhiteoutNoReplace) => return Err(exists(taken).into()),
         (Some(Dirent::Junction(_)), _) => return Err(junction_busy().into()),
@@ -27,6 +28,9 @@ pub(super) fn rename(
         (None, _) => None,
     };
     let exchange = mode == RenameMode::Exchange;
+    if inode.flags().holds_ledger() || replaced.as_ref().is_some_and(|(_, there)| there.flags().holds_ledger()) {
+        return Err(Refusal::Sealed.into());
+    }
     let other = replaced.as_ref().map(|(other, _)| *other);
     if inode.kind == Kind::Directory && other != Some(ino) && tx.is_ancestor(ino, target.0)? {
         return Err(Refusal::Loop { ino }.into());
@@ -94,7 +98,7 @@ fn may_replace(inode: &Inode, other: Ino, there: &Inode) -> Result<(), Refusal> 
 }
 
 /// Updates a moved inode. It cannot be one of the two parents, so this does not overwrite their updates.
-fn moved_to(tx: &mut Tx<'_>, ino: Ino, mut inode: Inode, parent: Ino) -> Attr {
+pub(super) fn moved_to(tx: &mut Tx<'_>, ino: Ino, mut inode: Inode, parent: Ino) -> Attr {
     inode.ctime = tx.now;
     inode.parent = parent;
     tx.put_inode(ino, &inode);

@@ -1,9 +1,11 @@
-//! Takes, deletes and protects snapshots. The caller must own the volume's root directory.
+//! Takes, deletes and protects snapshots. Except for pins, the caller must own the volume's root directory.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use crate::access::{self, EXECUTE, READ};
 use crate::codec;
+use crate::entry::Cred;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::keys;
 use crate::limits::{MAX_SNAPSHOT_VOLUMES, ORPHAN_COUNT_BATCH};
@@ -13,7 +15,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::lease;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
-use crate::namespace::snapshot::{Kept, NONE, Schedule, Snapshot, above, named, owner, queue_reclaim};
+use crate::namespace::snapshot::{Kept, NONE, Schedule, Snapshot, above, named, owner, pin_name, queue_reclaim};
 use crate::namespace::tx::Tx;
 use crate::record::{Head, Nameless};
 use crate::refusal::Refusal;
@@ -33,7 +35,7 @@ pub(super) fn take(tx: &mut Tx<'_>, name: &Name, id: u64, also: &[VolumeId]) -> 
     // Prepare all volumes before taking any snapshot, so that a partial attempt changes only the orphan totals.
     let mut left = ORPHAN_COUNT_BATCH;
     for volume in others.iter().copied().chain([tx.volume]) {
-        prepare(tx, volume, name, &mut left)?;
+        prepare(tx, volume, name, &mut left, owner)?;
     }
     for volume in others {
         add(tx, volume, name, id)?;
@@ -44,9 +46,32 @@ pub(super) fn take(tx: &mut Tx<'_>, name: &Name, id: u64, also: &[VolumeId]) -> 
 /// Takes a snapshot of the transaction's volume only.
 pub(crate) fn take_one(tx: &mut Tx<'_>, name: &Name, id: u64) -> Result<Snapshot, Fail> {
     let mut left = ORPHAN_COUNT_BATCH;
-    prepare(tx, tx.volume, name, &mut left)?;
+    prepare(tx, tx.volume, name, &mut left, owner)?;
     add(tx, tx.volume, name, id)
 }
+
+/// Takes a protected snapshot for a user who need not own the volume.
+pub(super) fn pin(tx: &mut Tx<'_>, id: u64) -> Result<Outcome, Fail> {
+    let (name, mut left) = (pin_name(tx.cred.uid, id), ORPHAN_COUNT_BATCH);
+    prepare(tx, tx.volume, &name, &mut left, |view, volume, cred| {
+        Ok(access::may(cred, &records::inode(view, volume, Ino::ROOT)?, READ | EXECUTE)?)
+    })?;
+    let taken = Snapshot { protected: true, ..add(tx, tx.volume, &name, id)? };
+    tx.out.put(keys::snapshot(tx.volume, taken.epoch), codec::encode(&taken));
+    Ok(Outcome::Snapshot(Box::new(taken)))
+}
+
+pub(super) fn unpin(tx: &mut Tx<'_>, uid: u32, id: u64) -> Result<Outcome, Fail> {
+    if tx.cred.uid != uid {
+        owner(&tx.out, tx.volume, tx.cred)?;
+    }
+    let name = pin_name(uid, id);
+    let gone = own(tx, &name)?;
+    delete(tx, &gone)
+}
+
+/// The permission check for taking a snapshot.
+type Permission = fn(&dyn View, VolumeId, &Cred) -> Result<(), Fail>;
 
 fn head_of(tx: &Tx<'_>, volume: VolumeId) -> Result<Head, Fail> {
     if volume == tx.volume { Ok(tx.head.clone()) } else { records::head(&tx.out, volume) }
@@ -61,14 +86,14 @@ fn put_head(tx: &mut Tx<'_>, volume: VolumeId, head: Head) {
 }
 
 /// Checks that the snapshot can be taken now, and starts accounting for unlinked inodes, which snapshots exclude.
-fn prepare(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, left: &mut usize) -> Result<(), Fail> {
+fn prepare(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, left: &mut usize, may: Permission) -> Result<(), Fail> {
     let head = head_of(tx, volume)?;
     // The mirror check in the dispatcher covers only the first volume.
     if volume != tx.volume && head.shown > NONE {
         return Err(Refusal::Mirrored.into());
     }
     let seen = tx.seen(volume)?;
-    owner(&seen, volume, tx.cred)?;
+    may(&seen, volume, tx.cred)?;
     // The snapshot must include acknowledged write-backs, so recall the write leases first.
     if let Some(dir) = lease::first_write_leased(&tx.out, volume)? {
         return Err(Refusal::Leased { volume, dir }.into());
@@ -167,14 +192,18 @@ fn own(tx: &Tx<'_>, name: &Name) -> Result<Snapshot, Fail> {
     Err(Refusal::InUse { why }.into())
 }
 
-/// Makes the snapshot unreadable and frees its name immediately. Its unique records are reclaimed in the background.
 pub(crate) fn remove(tx: &mut Tx<'_>, name: &Name) -> Result<Outcome, Fail> {
     owner(&tx.out, tx.volume, tx.cred)?;
-    let volume = tx.volume;
     let gone = own(tx, name)?;
     if gone.protected {
         return Err(Refusal::InUse { why: format!("snapshot {name} is protected") }.into());
     }
+    delete(tx, &gone)
+}
+
+/// Makes the snapshot unreadable and frees its name immediately. Its unique records are reclaimed in the background.
+fn delete(tx: &mut Tx<'_>, gone: &Snapshot) -> Result<Outcome, Fail> {
+    let (volume, name) = (tx.volume, &gone.name);
     clone::guard(&tx.out, volume, Some(gone.epoch))?;
     let mut kept: Kept = records::get(&tx.out, &keys::kept(volume))?.unwrap_or_default();
     kept.snapshots -= 1;

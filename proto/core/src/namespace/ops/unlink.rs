@@ -1,6 +1,5 @@
 //! Removes a directory entry that is not a directory.
 
-use crate::access;
 use crate::ids::Ino;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
@@ -10,9 +9,7 @@ use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 
 pub(super) fn unlink(tx: &mut Tx<'_>, parent: Ino, name: &Name) -> Result<Outcome, Fail> {
-    let dir = tx.directory(parent)?;
-    let (ino, inode) = tx.existing_entry(parent, &dir, name)?;
-    access::may_remove(tx.cred, &dir, &inode)?;
+    let (ino, inode) = tx.removable_entry(parent, name)?;
     if inode.kind == Kind::Directory {
         return Err(Refusal::IsDirectory { ino }.into());
     }

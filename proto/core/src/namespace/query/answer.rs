@@ -18,6 +18,7 @@ use crate::namespace::lease::{self, Intent};
 use crate::namespace::lock::{self, LockRequest};
 use crate::namespace::ops::{acl, xattr};
 use crate::namespace::records::{self, attr};
+use crate::namespace::tx::check_unsealed;
 use crate::namespace::{atime, snapshot, usage};
 use crate::record::Head;
 use crate::refusal::Refusal;
@@ -80,7 +81,7 @@ fn answer_by(ask: &QueryContext<'_>, head: &Head, query: &Query) -> Result<Answe
             max_inodes: head.max_inodes,
         })),
         Query::Access { ino, mask } => {
-            access::may(cred, &ask.inode(*ino)?, *mask)?;
+            may(cred, &ask.inode(*ino)?, *mask)?;
             Ok(Answer::Done)
         }
         Query::Obstacle { ino, lock, .. } => {
@@ -162,7 +163,7 @@ impl QueryContext<'_> {
 
     fn open(&self, ino: Ino, read: bool, write: bool) -> Result<Answer, Fail> {
         let inode = self.inode(ino)?;
-        access::may(self.cred, &inode, if read { READ } else { 0 } | if write { WRITE } else { 0 })?;
+        may(self.cred, &inode, if read { READ } else { 0 } | if write { WRITE } else { 0 })?;
         if inode.kind == Kind::Directory && write {
             return Err(Refusal::IsDirectory { ino }.into());
         }
@@ -294,6 +295,14 @@ impl QueryContext<'_> {
         }
         Ok(Answer::Names(names))
     }
+}
+
+/// Checks the permissions in `mask`. A sealed inode is not writable, whatever its mode.
+fn may(cred: &Cred, inode: &Inode, mask: u8) -> Result<(), Refusal> {
+    if mask & WRITE != 0 {
+        check_unsealed(inode)?;
+    }
+    access::may(cred, inode, mask)
 }
 
 /// The approximate size in an answer of a file's extent map and attributes.

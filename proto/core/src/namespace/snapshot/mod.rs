@@ -148,6 +148,11 @@ pub fn unfinished(view: &dyn View, limit: usize) -> Result<Vec<VolumeId>, ViewEr
     Ok(found)
 }
 
+/// The name of the snapshot that the user `uid` takes with [`Op::Pin`](super::op::Op::Pin).
+pub fn pin_name(uid: u32, id: u64) -> Name {
+    Name::parse(format!("pin-{uid}-{id:016x}").into_bytes()).expect("letters, digits and dashes are a valid name")
+}
+
 /// Fails unless the caller owns the volume's root directory.
 pub(crate) fn owner(view: &dyn View, volume: VolumeId, cred: &Cred) -> Result<(), Fail> {
     let root = records::named_inode(view, volume, Ino::ROOT)?;
