@@ -109,6 +109,9 @@ const CASES: &[Case] = &[
     case(Variant::HeldReordered, FoundBy::Cluster("crash", 6), 7, 30),
     // The lock workload runs in the first of these seeds, and in two of every ten after it.
     case(Variant::LocksKept, FoundBy::Cluster("crash", 6), 4, 13),
+    // The release workload runs in one seed of every ten.
+    case(Variant::SwitchUnchecked, FoundBy::Cluster("crash", 6), 2, 21),
+    case(Variant::FileUnsealed, FoundBy::Cluster("crash", 6), 2, 21),
     case(Variant::WipedVotes, FoundBy::Cluster("wipe", 6), 9, 10),
     case(Variant::CursorFirst, FoundBy::Small, 1, 40),
     case(Variant::TornTail, FoundBy::Small, 1, 20),

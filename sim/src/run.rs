@@ -144,6 +144,10 @@ counters! {
         secured,
         /// Durable increments under a lock.
         turns,
+        /// Sealed trees published.
+        releases,
+        /// Increments by a conditional switch.
+        switches,
         /// Snapshots taken and fingerprinted.
         snapshots,
         /// Clones compared with their origin, modified, rolled back and deleted.

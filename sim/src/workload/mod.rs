@@ -6,6 +6,7 @@ pub mod files;
 pub mod leased;
 pub mod locked;
 pub mod mirrors;
+pub mod releases;
 pub mod shared;
 pub mod snapshots;
 
@@ -36,6 +37,7 @@ pub(crate) fn start(sim: &mut turmoil::Sim<'_>, names: &[String], seed: u64, unt
             _ if id % 4 == 3 && matches!(seed % 10, 4 | 6) => {
                 sim.client(name.as_str(), locked::client(id, seed, until, shared));
             }
+            _ if id % 4 == 3 && seed % 10 == 2 => sim.client(name.as_str(), releases::client(id, seed, until, shared)),
             _ => sim.client(name.as_str(), leased::client(id, seed, until, shared)),
         }
     }
