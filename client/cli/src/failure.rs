@@ -118,6 +118,18 @@ impl<T> Doing<T> for weft_client::fs::Result<T> {
     }
 }
 
+/// The library's messages name their object, so `what` is only the verb.
+impl<T> Doing<T> for weft_dataops::Result<T> {
+    fn doing(self, what: impl Display) -> Result<T, Failure> {
+        self.or_else(|error| match error {
+            weft_dataops::Error::Cluster(error) => {
+                Err(error.cause).doing(format!("{what}: {}", escape_path(&error.path)))
+            }
+            error => Err(Failure::new(format!("{what}: {error}"))),
+        })
+    }
+}
+
 impl<T> Doing<T> for io::Result<T> {
     fn doing(self, what: impl Display) -> Result<T, Failure> {
         self.map_err(|error| Failure::new(format!("{what}: {error}")))
@@ -162,6 +174,9 @@ fn hint_for(error: &Error) -> Option<String> {
             Refusal::NotPermitted => {
                 "only root and the owner may do this (see `weft stat PATH`); for snapshots, the owner of the \
                  volume's root directory"
+            }
+            Refusal::Sealed => {
+                "publish a new version, or use `retire` and `delete` of `weft model`, `dataset`, `env` or `report`"
             }
             Refusal::NotTrusted { .. } => {
                 "`weft user whoami` shows your identity; --credential selects another credential"

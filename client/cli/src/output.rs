@@ -31,6 +31,11 @@ pub(crate) fn json(value: &impl Serialize) -> Result<(), Failure> {
     line(format!("{value:#}"))
 }
 
+/// As [`json`], with no keys added: for output that has users' own keys.
+pub(crate) fn exact_json(value: &impl Serialize) -> Result<(), Failure> {
+    line(serde_json::to_string_pretty(value).map_err(|error| Failure::new(format!("write JSON: {error}")))?)
+}
+
 /// A JSON array that is streamed to standard output, formatted as if it had been written at once.
 pub(crate) struct JsonArray {
     empty: bool,

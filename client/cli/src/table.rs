@@ -2,7 +2,7 @@
 
 /// A table being filled.
 pub(crate) struct Table {
-    head: Vec<(&'static str, Align)>,
+    head: Vec<(String, Align)>,
     rows: Vec<Vec<String>>,
     /// The column widths of the rows already rendered, if any.
     taken: Option<Vec<usize>>,
@@ -19,8 +19,12 @@ pub(crate) enum Align {
 
 impl Table {
     /// A table with these columns. If all names are empty, it has no header.
-    pub(crate) fn new(head: impl IntoIterator<Item = (&'static str, Align)>) -> Table {
-        Table { head: head.into_iter().collect(), rows: Vec::new(), taken: None }
+    pub(crate) fn new(head: impl IntoIterator<Item = (impl Into<String>, Align)>) -> Table {
+        Table {
+            head: head.into_iter().map(|(name, align)| (name.into(), align)).collect(),
+            rows: Vec::new(),
+            taken: None,
+        }
     }
 
     /// Adds a row, one cell for each column.

@@ -4,6 +4,7 @@ mod files;
 mod mirror;
 mod mount_helper;
 mod node;
+mod release;
 mod snapshot;
 mod trust;
 mod values;
@@ -22,6 +23,10 @@ pub(crate) use self::files::{
 };
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
 pub(crate) use self::node::{ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
+pub(crate) use self::release::{
+    DatasetCommand, EnvCommand, KindArgs, LineageArgs, LineageFormat, ModelCommand, PublishArgs, ReleaseCommand,
+    ReportCommand, ServeArgs,
+};
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
 pub(crate) use self::volume::VolumeCommand;
@@ -31,13 +36,14 @@ Try it:
   weft dev --nodes 3 --mount /tmp/weft    run and mount three local nodes; Ctrl-C stops them
   weft ls -l /                            list the root directory
   weft put -r src /                       copy a directory tree into the cluster
+  weft model publish out /models/churn    publish a directory as the next version of a model
   weft cluster status                     show the cluster's health
 
 Run any command with --help for details.
 Exit codes: 0 success, 1 failure, 2 usage error, 130 interrupted; `weft fsck` has two more.
 WEFT_LOG sets the log level on standard error: error, warn, info, debug, weft_node=debug.";
 
-/// Weft: a distributed file system.
+/// Weft: a distributed file system and data platform.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version, after_help = TOP_EXAMPLES, max_term_width = 110, arg_required_else_help = true)]
 pub(crate) struct Cli {
@@ -129,6 +135,24 @@ pub(crate) enum Command {
         /// A file or directory in the mount
         path: PathBuf,
     },
+    /// Publish, promote, roll back and serve versioned models
+    #[command(arg_required_else_help = true)]
+    Model(KindArgs<ModelCommand>),
+    /// Publish and manage versioned datasets
+    #[command(arg_required_else_help = true)]
+    Dataset(KindArgs<DatasetCommand>),
+    /// Publish versioned environments, and run commands in them
+    #[command(arg_required_else_help = true)]
+    Env(KindArgs<EnvCommand>),
+    /// Publish and manage versioned reports
+    #[command(arg_required_else_help = true)]
+    Report(KindArgs<ReportCommand>),
+    /// Show the data and environment that made a release, or what was made from it
+    #[command(after_help = "\
+Examples:
+  weft lineage /models/churn@champion
+  weft lineage /datasets/sales@3 --downstream --format dot | dot -Tsvg > sales.svg")]
+    Lineage(LineageArgs),
     /// Create and manage volumes, clones and quotas
     #[command(subcommand, arg_required_else_help = true)]
     Volume(VolumeCommand),

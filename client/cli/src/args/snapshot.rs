@@ -86,6 +86,9 @@ The root volume cannot be rolled back: copy what you need from /.snapshot.")]
         /// Print JSON
         #[arg(long)]
         json: bool,
+        /// Go ahead although the volume holds published releases
+        #[arg(long)]
+        discard_releases: bool,
     },
     /// Delete snapshots. Their space is reclaimed in the background
     #[command(after_help = "Example:\n  weft snapshot delete team@monday team@tuesday")]

@@ -70,6 +70,9 @@ world-writable, like /tmp.")]
         /// Print JSON
         #[arg(long)]
         json: bool,
+        /// Go ahead although the volume that is replaced holds published releases
+        #[arg(long)]
+        discard_releases: bool,
     },
     /// Make a clone independent of its origin, so that the origin can be deleted
     #[command(after_help = "\
@@ -108,6 +111,9 @@ flatten or delete them first. `weft volume info NAME` lists them.")]
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
+        /// Go ahead although the volume holds published releases
+        #[arg(long)]
+        discard_releases: bool,
     },
     /// Set a volume's quotas
     #[command(after_help = "\

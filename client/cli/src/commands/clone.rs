@@ -6,7 +6,7 @@ use serde::Serialize;
 use weft_client::{Client, Timestamp};
 
 use super::usage;
-use super::volume::{VolumeJson, default_junction, with_junction_hint};
+use super::volume::{VolumeJson, default_junction, guard_releases, with_junction_hint};
 use crate::args::{ConnectArgs, SnapshotName};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
@@ -51,7 +51,13 @@ struct SwapJson {
 }
 
 /// Swaps a volume with `of`, by default its origin.
-pub(crate) async fn promote(to: &ConnectArgs, name: &str, of: Option<String>, json: bool) -> Result<(), Failure> {
+pub(crate) async fn promote(
+    to: &ConnectArgs,
+    name: &str,
+    of: Option<String>,
+    discard_releases: bool,
+    json: bool,
+) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("promote volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
@@ -63,6 +69,7 @@ pub(crate) async fn promote(to: &ConnectArgs, name: &str, of: Option<String>, js
             return Err(failure.hint(format!("name the volume to swap with: weft volume promote {name} --as OTHER")));
         }
     };
+    guard_releases(&client.volume(&of).await.doing(&doing)?, discard_releases, &doing).await?;
     client.promote(&volume, &of).await.doing(&doing)?;
     report_swap(&client, &of, name, json).await?;
     close(&client).await
@@ -73,6 +80,7 @@ pub(crate) async fn roll_back(
     client: &Client,
     snapshot: &SnapshotName,
     keep: Option<String>,
+    discard_releases: bool,
     json: bool,
 ) -> Result<(), Failure> {
     let (doing, name) = (format!("roll back to {snapshot}"), &snapshot.volume);
@@ -80,6 +88,7 @@ pub(crate) async fn roll_back(
     let at = default_junction(&kept)?;
     let volume = client.volume(name).await.doing(&doing)?;
     let then = volume.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
+    guard_releases(&volume, discard_releases, &doing).await?;
     with_junction_hint(client.roll_back(&volume, &then, &kept, Some(at.as_bytes())).await, &kept, &doing)?;
     report_swap(client, name, &kept, json).await
 }

@@ -16,6 +16,7 @@ mod mv;
 mod node;
 mod node_admin;
 mod put;
+mod release;
 mod rm;
 mod site;
 mod snapshot;
@@ -28,9 +29,12 @@ mod user;
 mod volume;
 pub(crate) mod wait;
 
+use weft_dataops::release::Kind;
 use weft_node::settings::Role;
 
-use crate::args::{Cli, ClusterCommand, Command, NodeArgs, SiteCommand};
+use crate::args::{
+    Cli, ClusterCommand, Command, EnvCommand, KindArgs, ModelCommand, NodeArgs, ReportCommand, SiteCommand,
+};
 use crate::dev;
 use crate::failure::Failure;
 use crate::interrupt::until_interrupted;
@@ -87,6 +91,22 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Mount(args) => mount::run(&connect, args).await,
         Command::Unmount { path } => until_interrupted(mount::unmount(path)).await,
         Command::Sync { path } => until_interrupted(sync::run(path)).await,
+        Command::Model(KindArgs { command, json }) => match command {
+            ModelCommand::Common(command) => release::common(&connect, Kind::Model, command, json).await,
+            ModelCommand::Serve(args) => release::serve(&connect, args, json).await,
+        },
+        Command::Dataset(KindArgs { command, json }) => release::common(&connect, Kind::Dataset, command, json).await,
+        Command::Env(KindArgs { command, json }) => match command {
+            EnvCommand::Common(command) => release::common(&connect, Kind::Env, command, json).await,
+            EnvCommand::Run { env, command } => release::env_run(&connect, &env, &command).await,
+        },
+        Command::Report(KindArgs { command, json }) => match command {
+            ReportCommand::Publish { publish, execute } => {
+                release::publish(&connect, Kind::Report, *publish, execute, json).await
+            }
+            ReportCommand::Other(command) => release::other(&connect, Kind::Report, command, json).await,
+        },
+        Command::Lineage(args) => until_interrupted(release::lineage(&connect, args)).await,
         Command::Volume(command) => until_interrupted(volume::run(&connect, command)).await,
         Command::Snapshot(command) => until_interrupted(snapshot::run(&connect, command)).await,
         Command::Mirror(command) => until_interrupted(mirror::run(&connect, command)).await,

@@ -57,7 +57,9 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand) -> Result<()
         SnapshotCommand::List { volume, json } => list(&client, volume, json).await?,
         SnapshotCommand::Show { snapshot, json } => show(&client, &snapshot, json).await?,
         SnapshotCommand::Diff { from, to, json } => diff(&client, &from, to.as_ref(), json).await?,
-        SnapshotCommand::Rollback { snapshot, keep, json } => roll_back(&client, &snapshot, keep, json).await?,
+        SnapshotCommand::Rollback { snapshot, keep, json, discard_releases } => {
+            roll_back(&client, &snapshot, keep, discard_releases, json).await?
+        }
         SnapshotCommand::Schedule { volume, keep, off, json } => schedule(&client, &volume, &keep, off, json).await?,
         SnapshotCommand::Delete { snapshots } => {
             for snapshot in &snapshots {

@@ -65,9 +65,11 @@ pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand) -> Result<(), 
             let at = junction(&name, at, no_junction)?;
             clone::clone(to, &snapshot, &name, at, json).await
         }
-        VolumeCommand::Promote { name, of, json } => clone::promote(to, &name, of, json).await,
+        VolumeCommand::Promote { name, of, json, discard_releases } => {
+            clone::promote(to, &name, of, discard_releases, json).await
+        }
         VolumeCommand::Flatten { name, no_wait, json } => clone::flatten(to, &name, no_wait, json).await,
-        VolumeCommand::Delete { name, yes } => delete(to, &name, yes).await,
+        VolumeCommand::Delete { name, yes, discard_releases } => delete(to, &name, yes, discard_releases).await,
         VolumeCommand::List { json } => list(to, json).await,
         VolumeCommand::Quota { name, bytes, files, soft_bytes, soft_files, json } => {
             quota(to, &name, (bytes, files), (soft_bytes, soft_files), json).await
@@ -192,11 +194,23 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     close(&client).await
 }
 
-async fn delete(to: &ConnectArgs, name: &str, yes: bool) -> Result<(), Failure> {
+/// Seals bind only within a volume, so replacing or deleting one that holds releases needs an explicit option.
+pub(super) async fn guard_releases(volume: &weft_client::Volume, discard: bool, doing: &str) -> Result<(), Failure> {
+    if discard || !volume.holds_releases(&system::cred()).await.doing(doing)? {
+        return Ok(());
+    }
+    let failure = Failure::new(format!("{doing}: volume {} holds published releases", volume.info().name));
+    Err(failure.hint("add --discard-releases to go ahead; their paths then lose versions, aliases and history"))
+}
+
+async fn delete(to: &ConnectArgs, name: &str, yes: bool, discard_releases: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("delete volume {name}");
+    let volume = client.volume(name).await.doing(&doing)?;
+    if name != weft_client::site::ROOT_VOLUME {
+        guard_releases(&volume, discard_releases, &doing).await?;
+    }
     if !yes {
-        let volume = client.volume(name).await.doing(&doing)?;
         let used = volume.statfs(&system::cred()).await.doing(&doing)?;
         let snapshots = match volume.usage().await.doing(&doing)?.snapshots {
             0 => String::new(),

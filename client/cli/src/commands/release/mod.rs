@@ -1,0 +1,187 @@
+//! `weft model`, `dataset`, `env`, `report` and `lineage`.
+
+mod run;
+mod text;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde_json::json;
+use weft_dataops::release::{Git, Kind, PublishOptions, Ref, Reference, Release, Releases, Source};
+use weft_dataops::{Error, report};
+
+pub(crate) use self::run::{env_run, serve};
+use crate::args::{ConnectArgs, DatasetCommand, LineageArgs, LineageFormat, PublishArgs, ReleaseCommand};
+use crate::connect::{close, connect_fs};
+use crate::failure::{Doing, Failure};
+use crate::interrupt::until_interrupted;
+use crate::output;
+use crate::progress::Progress;
+
+/// How long an interrupted publisher tries to remove its staged files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs a command that all kinds have.
+pub(crate) async fn common(to: &ConnectArgs, kind: Kind, command: DatasetCommand, json: bool) -> Result<(), Failure> {
+    match command {
+        DatasetCommand::Publish(args) => publish(to, kind, *args, false, json).await,
+        DatasetCommand::Other(command) => other(to, kind, command, json).await,
+    }
+}
+
+pub(crate) async fn publish(
+    to: &ConnectArgs,
+    kind: Kind,
+    args: PublishArgs,
+    execute: bool,
+    json: bool,
+) -> Result<(), Failure> {
+    let PublishArgs { source, path, inputs, env, params, metrics, tags, alias, message } = args;
+    let (params, metrics) = (unique("--param", params)?, unique("--metric", metrics)?);
+    let (message, git) = (message.unwrap_or_default(), Git::of(".".as_ref()).await);
+    let options = PublishOptions { inputs, env, params, metrics, tags, alias, message, git };
+    let source = Source::parse(source).doing("publish")?;
+    let releases = Releases::new(connect_fs(to).await?, kind);
+    let published = until_interrupted(async {
+        let releases = releases.clone().with_progress(Arc::new(Progress::new(json || execute)));
+        match execute {
+            true => report::execute(&releases, &source, &path, &options).await.doing("publish"),
+            false => releases.publish(&source, &path, &options).await.doing("publish"),
+        }
+    });
+    let published = published.await;
+    if published == Err(Failure::interrupted()) {
+        // What remains is removed by the next publish.
+        let _ = tokio::time::timeout(CLEANUP_TIMEOUT, releases.reclaim(&path)).await;
+    }
+    let shown = published.and_then(|published| {
+        warn(&published.warnings);
+        print(json, &published, || text::published(&published))
+    });
+    shown.and(until_interrupted(close(releases.fs().client())).await)
+}
+
+fn unique<T>(option: &str, pairs: Vec<(String, T)>) -> Result<BTreeMap<String, T>, Failure> {
+    let mut map = BTreeMap::new();
+    for (name, value) in pairs {
+        if map.insert(name.clone(), value).is_some() {
+            return Err(Failure::usage(format!("{option} {name} is given twice")));
+        }
+    }
+    Ok(map)
+}
+
+pub(crate) async fn other(to: &ConnectArgs, kind: Kind, command: ReleaseCommand, json: bool) -> Result<(), Failure> {
+    until_interrupted(async {
+        let releases = Releases::new(connect_fs(to).await?, kind);
+        let done = dispatch(&releases, command, json).await;
+        done.and(close(releases.fs().client()).await)
+    })
+    .await
+}
+
+async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> Result<(), Failure> {
+    let with_bar = || releases.clone().with_progress(Arc::new(Progress::new(json)));
+    match command {
+        ReleaseCommand::List { path, sort } => list(releases, &path, sort, json).await,
+        ReleaseCommand::Show { release } => {
+            let release = releases.show(&release).await.doing("show")?;
+            print(json, &release, || text::release(&release))
+        }
+        ReleaseCommand::History { path } => {
+            let events = releases.history(&path).await.doing("read the history")?;
+            print(json, &events, || text::history(&events))
+        }
+        ReleaseCommand::Diff { from, to } => {
+            let diff = releases.diff(&from, &to).await.doing("compare")?;
+            print(json, &diff, || text::diff(&diff))
+        }
+        ReleaseCommand::Get { release, dir } => {
+            let release = releases.show(&release).await.doing("get")?;
+            with_bar().get(&release, &dir).await.doing("get")?;
+            let shown = json!({ "path": release.path, "version": release.info.version, "digest": release.info.digest, "dir": dir.to_string_lossy() });
+            print(json, &shown, || format!("copied {release} to {}: {}\n", dir.display(), text::size(&release)))
+        }
+        ReleaseCommand::Verify { release, dir } => {
+            let release = releases.show(&release).await.doing("verify")?;
+            let found = with_bar().verify(&release, dir.as_deref()).await.doing("verify")?;
+            let shown = json!({ "path": release.path, "version": release.info.version, "ok": found.is_empty(), "mismatches": found });
+            print(json, &shown, || text::verified(&release, &found))?;
+            let what = dir.map_or_else(|| release.directory(), |dir| dir.display().to_string());
+            if found.is_empty() {
+                Ok(())
+            } else {
+                Err(Failure::new(format!("{what} does not match the manifest of {release}")))
+            }
+        }
+        ReleaseCommand::Alias { path, name, version, expect, remove: _ } => {
+            let version = match version {
+                None => None,
+                Some(Ref::Version(version)) => Some(version),
+                Some(at) => Some(
+                    releases.show(&Reference { path: path.clone(), at }).await.doing("set the alias")?.info.version,
+                ),
+            };
+            let change = releases.alias(&path, &name, version, expect).await.doing("change the alias")?;
+            print(json, &change, || text::alias(&change))
+        }
+        ReleaseCommand::Rollback { path, name } => {
+            let change = releases.rollback(&path, &name).await.doing("roll back")?;
+            print(json, &change, || text::alias(&change))
+        }
+        ReleaseCommand::Retire { release: (path, version) } => {
+            let warnings = releases.retire(&path, version).await.doing("retire")?;
+            warn(&warnings);
+            print(json, &json!({ "path": path, "version": version, "warnings": warnings }), || {
+                format!("retired {path}@{version}\n")
+            })
+        }
+        ReleaseCommand::Delete { path } => {
+            let warnings = releases.delete(&path).await.doing("delete")?;
+            warn(&warnings);
+            print(json, &json!({ "path": path, "warnings": warnings }), || format!("deleted {path}\n"))
+        }
+    }
+}
+
+async fn list(releases: &Releases, path: &str, sort: Option<String>, json: bool) -> Result<(), Failure> {
+    let mut versions = match releases.versions(path).await {
+        Err(Error::NotFound(_)) => {
+            let found = releases.find(path).await.doing("list")?;
+            return print(json, &found, || text::summaries(&found));
+        }
+        versions => versions.doing("list")?,
+    };
+    if let Some(metric) = sort {
+        let value = |release: &Release| release.info.metrics.get(&metric).copied().unwrap_or(f64::NEG_INFINITY);
+        if !versions.iter().any(|release| value(release).is_finite()) {
+            return Err(Failure::new(format!("no version of {path} has the metric {metric}")));
+        }
+        versions.sort_by(|a, b| value(b).total_cmp(&value(a)));
+    }
+    print(json, &versions, || text::versions(&versions))
+}
+
+pub(crate) async fn lineage(to: &ConnectArgs, args: LineageArgs) -> Result<(), Failure> {
+    let fs = connect_fs(to).await?;
+    let graph = weft_dataops::lineage::lineage(&fs, &args.release, args.downstream).await.doing("trace the lineage")?;
+    match if args.json { LineageFormat::Json } else { args.format } {
+        LineageFormat::Tree => output::bytes(graph.tree().as_bytes())?,
+        LineageFormat::Json => output::exact_json(&graph)?,
+        LineageFormat::Dot => output::bytes(graph.dot().as_bytes())?,
+        LineageFormat::Openlineage => {
+            graph.openlineage().iter().try_for_each(|event| output::line(event.to_string()))?
+        }
+    }
+    close(fs.client()).await
+}
+
+fn print(json: bool, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
+    if json { output::exact_json(value) } else { output::bytes(text().as_bytes()) }
+}
+
+fn warn(warnings: &[String]) {
+    warnings.iter().for_each(|warning| output::warning(&Failure::new(warning)));
+}

@@ -1,0 +1,36 @@
+//! This machine's cache of releases and environments. Any entry can be deleted while it is not in use.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use crate::error::{At, Error, Result, blocking};
+
+/// A directory of the cache: below `WEFT_CACHE_DIR`, or else `~/.cache/weft`.
+pub(crate) fn dir(name: &str) -> Result<PathBuf> {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let base = || variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
+    let root = variable("WEFT_CACHE_DIR").or_else(|| Some(base()?.join("weft")));
+    let dir = root.ok_or_else(|| Error::Invalid("there is no cache directory: set WEFT_CACHE_DIR or HOME".into()))?;
+    let dir = std::path::absolute(dir.join(name)).at(&dir)?;
+    std::fs::create_dir_all(&dir).at(&dir)?;
+    Ok(dir)
+}
+
+/// Excludes other processes from an entry until the returned file is dropped.
+pub(crate) async fn lock(entry: &Path) -> Result<File> {
+    let path = entry.with_extension("lock");
+    blocking(move || {
+        let file = File::create(&path).at(&path)?;
+        file.lock().at(&path)?;
+        Ok(file)
+    })
+    .await
+}
+
+/// Removes an entry, if it exists.
+pub(crate) async fn remove(entry: &Path) -> Result<()> {
+    match tokio::fs::remove_dir_all(entry).await {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.at(entry),
+    }
+}

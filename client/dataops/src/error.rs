@@ -1,0 +1,103 @@
+//! The crate's error type.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
+use weft_client::{Refusal, fs};
+
+/// Why a call failed. Messages name the cause and, where there is one, the remedy.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The cluster refused a request, or did not reply.
+    #[error(transparent)]
+    Cluster(#[from] fs::Error),
+    /// A file or program on this machine could not be used.
+    #[error("{}: {source}", path.display())]
+    Local {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// An argument or the input is unacceptable.
+    #[error("{0}")]
+    Invalid(String),
+    /// No such release, version or alias.
+    #[error("{0}")]
+    NotFound(String),
+    /// A condition does not hold, or something still depends on the object.
+    #[error("{0}")]
+    Conflict(String),
+    /// Data does not match its manifest, or cannot be parsed.
+    #[error("{0}")]
+    Corrupt(String),
+    /// Another program failed.
+    #[error("{0}")]
+    Program(String),
+}
+
+/// The result type of this crate.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+impl Error {
+    /// The closest Linux errno.
+    pub fn errno(&self) -> i32 {
+        let errno = match self {
+            Error::Cluster(error) => return error.errno(),
+            Error::Local { source, .. } => Errno::from_io_error(source).unwrap_or(Errno::IO),
+            Error::Invalid(_) => Errno::INVAL,
+            Error::NotFound(_) => Errno::NOENT,
+            Error::Conflict(_) => Errno::BUSY,
+            Error::Corrupt(_) | Error::Program(_) => Errno::IO,
+        };
+        errno.raw_os_error()
+    }
+
+    pub(crate) fn refusal(&self) -> Option<&Refusal> {
+        match self {
+            Error::Cluster(error) => error.cause.refusal(),
+            _ => None,
+        }
+    }
+
+    /// Whether the object does not exist, or was removed after it had been looked up.
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(self, Error::NotFound(_)) || matches!(self.refusal(), Some(Refusal::NoEntry | Refusal::NoInode { .. }))
+    }
+}
+
+/// Adds a path to an error.
+pub(crate) trait At<T> {
+    fn at(self, path: impl AsRef<Path>) -> Result<T>;
+}
+
+impl<T> At<T> for weft_client::Result<T> {
+    fn at(self, path: impl AsRef<Path>) -> Result<T> {
+        self.map_err(|cause| fs::Error::new(path.as_ref(), cause).into())
+    }
+}
+
+impl<T> At<T> for io::Result<T> {
+    fn at(self, path: impl AsRef<Path>) -> Result<T> {
+        self.map_err(|source| Error::Local { path: path.as_ref().into(), source })
+    }
+}
+
+/// `None` if the object does not exist.
+pub(crate) fn optional<T>(result: Result<T, impl Into<Error>>) -> Result<Option<T>> {
+    match result.map_err(Into::into) {
+        Err(error) if error.is_gone() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Runs file I/O or hashing outside the async threads.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        Err(_) => Err(Error::Program("the process is shutting down".into())),
+    }
+}

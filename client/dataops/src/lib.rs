@@ -1,0 +1,27 @@
+//! The DataOps conventions of Weft, on top of [`weft_client`]. The `weft` command is a thin front over this crate.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! use weft_dataops::release::{Kind, PublishOptions, Releases, Source};
+//!
+//! let models = Releases::new(weft_client::fs::Fs::connect().await?, Kind::Model);
+//! let options = PublishOptions { inputs: vec!["/datasets/sales@latest".into()], ..Default::default() };
+//! let published = models.publish(&Source::Local("out".into()), "/models/churn", &options).await?;
+//! models.alias("/models/churn", "champion", Some(published.release.info.version), None).await?;
+//! # Ok(()) }
+//! ```
+//!
+//! `docs/internals/releases.md` describes the layout, and which rules the server enforces.
+
+mod cache;
+pub mod env;
+mod error;
+pub mod lineage;
+mod path;
+mod progress;
+pub mod release;
+pub mod report;
+pub mod serve;
+
+pub use error::{Error, Result};
+pub use progress::Progress;

@@ -1,0 +1,78 @@
+//! Cluster paths as text, as manifests store them.
+
+use std::collections::VecDeque;
+
+use weft_client::fs::Fs;
+use weft_client::{Kind, Name, Refusal};
+
+use crate::error::{At, Error, Result};
+
+const MAX_SYMLINKS: u32 = 40;
+
+/// An absolute path without a `weft:` prefix, `.` components, or repeated or trailing slashes.
+pub(crate) fn normalize(given: &str) -> Result<String> {
+    let path = given.strip_prefix("weft:").unwrap_or(given);
+    if !path.starts_with('/') {
+        return Err(Error::Invalid(format!("{given:?} does not begin with `/`: paths in the cluster are absolute")));
+    }
+    Ok(format!("/{}", components(path).collect::<Vec<_>>().join("/")))
+}
+
+fn components(path: &str) -> impl DoubleEndedIterator<Item = &str> {
+    path.split('/').filter(|part| !matches!(*part, "" | "."))
+}
+
+pub(crate) fn join(dir: &str, name: impl std::fmt::Display) -> String {
+    format!("{}/{name}", dir.trim_end_matches('/'))
+}
+
+/// The directory and the last component. The directory of a name without a slash is empty.
+pub(crate) fn split(path: &str) -> (&str, &str) {
+    path.rsplit_once('/').unwrap_or(("", path))
+}
+
+pub(crate) fn name(text: &str) -> Result<Name> {
+    Name::parse(text.as_bytes().to_vec()).map_err(weft_client::Error::from).at(text)
+}
+
+/// The path without symlinks and `..`, as `realpath` gives it.
+pub(crate) async fn canonicalize(fs: &Fs, path: &str) -> Result<String> {
+    let mut left: VecDeque<String> = components(path).map(String::from).collect();
+    let (mut done, mut followed) = (String::new(), 0);
+    while let Some(part) = left.pop_front() {
+        if part == ".." {
+            done.truncate(split(&done).0.len());
+            continue;
+        }
+        let next = join(&done, part);
+        if fs.symlink_metadata(&next).await.map_err(|error| error.cause).at(path)?.kind != Kind::Symlink {
+            done = next;
+            continue;
+        }
+        followed += 1;
+        if followed > MAX_SYMLINKS {
+            return Err(weft_client::Error::from(Refusal::TooDeep)).at(path);
+        }
+        let target = fs.read_link(&next).await?;
+        let target = target.to_str().ok_or_else(|| Error::Invalid(format!("the target of {next} is not UTF-8")))?;
+        if target.starts_with('/') {
+            done.clear();
+        }
+        components(target).rev().for_each(|part| left.push_front(part.into()));
+    }
+    Ok(if done.is_empty() { "/".into() } else { done })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_accepted_as_people_type_them() {
+        for given in ["/a/b", "/a//b/", "/./a/b/.", "weft:/a/b", "weft:///a/b"] {
+            assert_eq!(normalize(given).unwrap(), "/a/b");
+        }
+        assert_eq!(normalize("//").unwrap(), "/");
+        assert!(normalize("a/b").unwrap_err().to_string().contains("absolute"));
+    }
+}

@@ -1,0 +1,97 @@
+//! Moving aliases, and rolling them back.
+
+use futures::TryStreamExt;
+use serde::Serialize;
+use weft_client::Expect;
+
+use super::history::{ROLLBACK, Undo, note};
+use super::ledger::{Ledger, lost_race, user_name};
+use super::reference::{LATEST, parse_alias};
+use super::{Ref, Releases};
+use crate::error::{Error, Result};
+
+/// The result of changing an alias.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct AliasChange {
+    /// The path that holds the alias.
+    pub path: String,
+    /// The alias.
+    pub alias: String,
+    /// Its version now; `None` if it was removed.
+    pub version: Option<u64>,
+    /// Its version before; `None` if it is new.
+    pub previous: Option<u64>,
+}
+
+impl Releases {
+    /// Points an alias to a version, or removes it. With `expect`, only if it points to that version now; 0 means that
+    /// it must not exist.
+    pub async fn alias(&self, path: &str, alias: &str, to: Option<u64>, expect: Option<u64>) -> Result<AliasChange> {
+        let (ledger, alias) = (self.ledger(path).await?, check_name(alias)?);
+        let note = note("alias", &user_name(&self.fs).await?);
+        loop {
+            let revision = ledger.revision().await?;
+            let previous = ledger.alias(alias).await?;
+            if let Some(expected) = expect.filter(|expected| *expected != previous.unwrap_or(0)) {
+                let state = |version| if version == 0 { "absent".into() } else { format!("at version {version}") };
+                let (now, expected) = (state(previous.unwrap_or(0)), state(expected));
+                return Err(Error::Conflict(format!("{path}@{alias} is {now}, not {expected}: it was left unchanged")));
+            }
+            ledger.resolve(&to.map_or_else(|| Ref::Alias(alias.into()), Ref::Version)).await?;
+            let moved = match to == previous {
+                true => Ok(()),
+                false => ledger.set_alias(alias, to, Expect::Directory(revision), note.clone()).await,
+            };
+            if !lost_race(&moved) {
+                return moved.map(|()| AliasChange { path: ledger.path, alias: alias.into(), version: to, previous });
+            }
+        }
+    }
+
+    /// Undoes the last change of an alias. Another rollback undoes the change before that.
+    pub async fn rollback(&self, path: &str, alias: &str) -> Result<AliasChange> {
+        let (ledger, alias) = (self.ledger(path).await?, check_name(alias)?);
+        let note = note(ROLLBACK, &user_name(&self.fs).await?);
+        let mut seen = None;
+        loop {
+            let revision = ledger.revision().await?;
+            let previous = ledger.alias(alias).await?;
+            // Two operators who roll back at once mean one step, not two.
+            if *seen.get_or_insert(previous) != previous {
+                return Err(Error::Conflict(format!("{path}@{alias} was moved meanwhile: check its history first")));
+            }
+            let Some(to) = undo_target(&ledger, alias).await? else {
+                ledger.resolve(&Ref::Alias(alias.into())).await?;
+                return Err(Error::NotFound(format!("{path}@{alias} has no earlier version to return to")));
+            };
+            ledger.resolve(&Ref::Version(to)).await?;
+            let moved = ledger.set_alias(alias, Some(to), Expect::Directory(revision), note.clone()).await;
+            if !lost_race(&moved) {
+                return moved.map(|()| AliasChange {
+                    path: ledger.path,
+                    alias: alias.into(),
+                    version: Some(to),
+                    previous,
+                });
+            }
+        }
+    }
+}
+
+/// An alias that users may set.
+pub(super) fn check_name(given: &str) -> Result<&str> {
+    match parse_alias(given)? {
+        LATEST => Err(Error::Invalid("`latest` always points to the newest version: choose another name".into())),
+        name => Ok(name),
+    }
+}
+
+async fn undo_target(ledger: &Ledger, alias: &str) -> Result<Option<u64>> {
+    let (mut events, mut undo) = (ledger.events().await?, Undo::default());
+    while let Some(event) = events.try_next().await? {
+        if undo.is_next(alias, &event) {
+            return Ok(event.previous);
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,161 @@
+//! The records of a ledger's history, and what follows from them. Pure.
+
+use serde::{Deserialize, Serialize};
+
+use super::reference::{LATEST, parse_version};
+
+/// What a history record did.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    /// The path was created.
+    Create,
+    /// A version was published.
+    Publish,
+    /// An alias was set or removed.
+    Alias,
+    /// An alias was rolled back.
+    Rollback,
+    /// A version was retired.
+    Retire,
+}
+
+/// One change of a path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Event {
+    /// The number of its record in `.history`.
+    pub number: u64,
+    /// In RFC 3339, by the cluster's clock.
+    pub time: String,
+    /// The user's name, as the client gave it.
+    pub user: String,
+    /// The id of the user's credential, as the cluster verified it; 0 without TLS.
+    pub user_id: u64,
+    /// The user id of the process.
+    pub uid: u32,
+    /// What happened.
+    pub action: Action,
+    /// The alias that changed.
+    pub alias: Option<String>,
+    /// The version that was published or retired, or the alias's new version.
+    pub version: Option<u64>,
+    /// The alias's previous version.
+    pub previous: Option<u64>,
+}
+
+/// A record as the server writes it.
+#[derive(Deserialize)]
+pub(super) struct Record {
+    time: String,
+    uid: u32,
+    user: u64,
+    name: Option<String>,
+    old: Option<Target>,
+    new: Option<Target>,
+    note: String,
+}
+
+#[derive(Deserialize)]
+struct Target {
+    symlink: Option<String>,
+}
+
+pub(super) const ROLLBACK: &str = "rollback";
+
+/// The note of a record: a verb, or the kind in the first record, and the user's name.
+pub(super) fn note(verb: &str, user: &str) -> String {
+    format!("{verb} by {user}")
+}
+
+impl Record {
+    /// The verb and the user of the note.
+    pub(super) fn note(&self) -> (&str, &str) {
+        self.note.split_once(" by ").unwrap_or((&self.note, ""))
+    }
+
+    pub(super) fn event(&self, number: u64) -> Event {
+        let (verb, user) = self.note();
+        let target = |target: &Option<Target>| parse_version(target.as_ref()?.symlink.as_ref()?.as_bytes());
+        let alias = self.name.as_deref().and_then(|name| name.strip_prefix('@'));
+        let (action, version) = match (&self.name, alias) {
+            (None, _) => (Action::Create, None),
+            (_, Some(_)) => (if verb == ROLLBACK { Action::Rollback } else { Action::Alias }, target(&self.new)),
+            (Some(name), None) if self.new.is_some() => (Action::Publish, parse_version(name.as_bytes())),
+            (Some(name), None) => (Action::Retire, parse_version(name.as_bytes())),
+        };
+        Event {
+            number,
+            time: self.time.clone(),
+            user: user.into(),
+            user_id: self.user,
+            uid: self.uid,
+            action,
+            alias: alias.map(String::from),
+            version,
+            previous: target(&self.old),
+        }
+    }
+}
+
+impl Event {
+    /// Whether it only follows a publication or a retirement.
+    pub(super) fn is_of_latest(&self) -> bool {
+        self.alias.as_deref() == Some(LATEST)
+    }
+}
+
+/// Finds the change that a rollback undoes. Rollbacks work like an undo stack, so a second one goes further back, and
+/// never returns to the version that the first one left.
+#[derive(Default)]
+pub(super) struct Undo {
+    undone: u64,
+}
+
+impl Undo {
+    /// Takes the events from the newest to the oldest, and returns true for the one to undo.
+    pub(super) fn is_next(&mut self, alias: &str, event: &Event) -> bool {
+        match (event.alias.as_deref() == Some(alias), event.action, self.undone) {
+            (false, ..) => return false,
+            (true, Action::Rollback, _) => self.undone += 1,
+            (true, _, 0) => return true,
+            (true, ..) => self.undone -= 1,
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn event(verb: &str, alias: &str, old: Option<u64>, new: u64) -> Event {
+        let old = old.map_or("null".into(), |old| format!(r#"{{"symlink":"{old}"}}"#));
+        let text = format!(
+            r#"{{"time":"","uid":0,"user":0,"name":"@{alias}","old":{old},"new":{{"symlink":"{new}"}},"note":"{verb} by a"}}"#
+        );
+        serde_json::from_str::<Record>(&text).unwrap().event(1)
+    }
+
+    proptest! {
+        #[test]
+        fn rollback_pops_a_stack(steps in proptest::collection::vec(proptest::option::of(1..9u64), 0..30)) {
+            let (mut stack, mut events) = (Vec::new(), Vec::new());
+            for step in steps {
+                events.push(event("alias", "other", None, 1));
+                let mut undo = Undo::default();
+                let found = events.iter().rev().find(|event| undo.is_next("a", event)).and_then(|event| event.previous);
+                prop_assert_eq!(found, stack.iter().rev().nth(1).copied());
+                match (step, found) {
+                    (Some(version), _) => {
+                        events.push(event("alias", "a", stack.last().copied(), version));
+                        stack.push(version);
+                    }
+                    (None, Some(version)) => events.push(event(ROLLBACK, "a", stack.pop(), version)),
+                    (None, None) => {}
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! What a release depends on: other releases, and snapshots that pin ordinary files.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use futures::TryStreamExt;
+use serde::{Deserialize, Serialize};
+use weft_client::fs::Fs;
+use weft_client::{Flags, Ino, Refusal};
+use weft_core::namespace::snapshot::pin_name;
+
+use super::content::sha256;
+use super::ledger::{DEPENDENTS, Ledger};
+use super::{Info, Kind, Ref, Reference};
+use crate::error::{At, Error, Result, optional};
+use crate::path::{self, join, name, split};
+
+/// One version, identified for good.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseId {
+    /// The path that holds all versions.
+    pub path: String,
+    /// What it is.
+    pub kind: Kind,
+    /// Its number.
+    pub version: u64,
+    /// The digest of its content.
+    pub digest: String,
+}
+
+/// Data that a release was made from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+pub enum Input {
+    /// Another release.
+    Release(ReleaseId),
+    /// An ordinary file or directory, as a protected snapshot keeps it.
+    Snapshot {
+        /// Where it was.
+        path: String,
+        /// Where it can be read as it was.
+        snapshot_path: String,
+        /// The name of its volume.
+        volume: String,
+        /// The name of the snapshot.
+        snapshot: String,
+    },
+}
+
+impl fmt::Display for ReleaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.path, self.version)
+    }
+}
+
+impl Info {
+    /// The releases among the inputs, and the environment.
+    pub(crate) fn dependencies(&self) -> impl Iterator<Item = &ReleaseId> {
+        let releases = self.inputs.iter().filter_map(|input| match input {
+            Input::Release(id) => Some(id),
+            Input::Snapshot { .. } => None,
+        });
+        releases.chain(&self.environment)
+    }
+}
+
+/// Finds what `--input` names. A snapshot is only named here; [`pin`] takes it.
+pub(super) async fn resolve(fs: &Fs, given: &str, pin_name: &str) -> Result<Input> {
+    let given = path::normalize(given)?;
+    let Some(path) = optional(path::canonicalize(fs, &given).await)? else {
+        if !split(&given).1.contains('@') {
+            return Err(Error::NotFound(format!("the input {given} does not exist in the cluster")));
+        }
+        let Reference { path, at } = given.parse()?;
+        return release(fs, &path, &at).await;
+    };
+    // Go up to the root of the volume, unless the path is in a release.
+    let (mut dir, mut below) = (path.as_str(), None);
+    let root = loop {
+        let found = fs.locate(dir).await?;
+        if found.found.flags().has(Flags::LEDGER) && found.volume.is_live() {
+            return release(fs, dir, &below.map_or(Ok(Ref::latest()), str::parse)?).await;
+        }
+        if found.found.ino == Ino::ROOT {
+            break found.volume;
+        }
+        let (above, last) = split(dir);
+        (dir, below) = (above, Some(last));
+    };
+    let volume = root.info().name.clone();
+    if root.is_live() {
+        let snapshot_path = path::normalize(&format!("{dir}/.snapshot/{pin_name}/{}", &path[dir.len()..]))?;
+        return Ok(Input::Snapshot { path, snapshot_path, volume, snapshot: pin_name.into() });
+    }
+    match split(dir).1 {
+        snapshot if root.is_snapshot_dir() || parse_pin(snapshot).is_some() => Err(Error::Invalid(format!(
+            "{path} cannot be an input, because its snapshot may be deleted: publish it as a dataset, with the source weft:{path}"
+        ))),
+        snapshot => Ok(Input::Snapshot { snapshot_path: path.clone(), volume, snapshot: snapshot.into(), path }),
+    }
+}
+
+async fn release(fs: &Fs, path: &str, at: &Ref) -> Result<Input> {
+    Ok(Input::Release(Ledger::open(fs, path).await?.release(at).await?.id()))
+}
+
+/// A new name for the snapshots of one publication.
+pub(super) fn new_pin_name(uid: u32) -> String {
+    pin_name(uid, rand::random()).to_string()
+}
+
+fn parse_pin(snapshot: &str) -> Option<(u32, u64)> {
+    let (uid, id) = snapshot.strip_prefix("pin-")?.split_once('-')?;
+    Some((uid.parse().ok()?, u64::from_str_radix(id, 16).ok()?))
+}
+
+/// The volumes and snapshots of the inputs, each once.
+fn snapshots(inputs: &[Input]) -> BTreeSet<(&str, &str)> {
+    let snapshots = inputs.iter().filter_map(|input| match input {
+        Input::Snapshot { volume, snapshot, .. } => Some((volume.as_str(), snapshot.as_str())),
+        Input::Release(_) => None,
+    });
+    snapshots.collect()
+}
+
+/// Takes the inputs' snapshots, and protects those that exist.
+pub(super) async fn pin(fs: &Fs, inputs: &[Input]) -> Result<()> {
+    for (volume, snapshot) in snapshots(inputs) {
+        let what = format!("the snapshot of input volume {volume}");
+        let (handle, cred) = (fs.client().volume(volume).await.at(&what)?, fs.cred());
+        let pinned = match parse_pin(snapshot) {
+            Some((_, id)) => handle.pin(cred, id).await.map(drop),
+            None if handle.snapshot(cred, name(snapshot)?).await.at(&what)?.protected => Ok(()),
+            None => handle.protect_snapshot(cred, name(snapshot)?, true).await,
+        };
+        if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
+            return Err(Error::Invalid(format!(
+                "volume {volume} is a mirror, so its files cannot be pinned: publish them as a dataset, and name that as the input"
+            )));
+        }
+        pinned.at(&what)?;
+    }
+    for input in inputs {
+        if let Input::Snapshot { snapshot_path, .. } = input {
+            fs.metadata(snapshot_path).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the snapshots that `owner` took for these inputs. Returns a warning for each one that has to stay.
+pub(super) async fn unpin(fs: &Fs, inputs: &[Input], owner: u32) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    for (volume, snapshot) in snapshots(inputs) {
+        // A manifest that names another user's pin is forged.
+        let Some((uid, id)) = parse_pin(snapshot).filter(|(uid, _)| *uid == owner) else { continue };
+        let unpinned = async { fs.client().volume(volume).await?.unpin(fs.cred(), uid, id).await }.await;
+        match unpinned.as_ref().err().and_then(weft_client::Error::refusal) {
+            Some(Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. }) => {}
+            Some(refusal) => warnings.push(format!(
+                "the snapshot {volume}@{snapshot} was kept ({refusal}): the volume's owner can unprotect and delete it"
+            )),
+            None => unpinned.at(volume)?,
+        }
+    }
+    Ok(warnings)
+}
+
+/// Tells each dependency that `info` is about to be published at `path`. Returns a warning for each read-only one.
+pub(super) async fn register(fs: &Fs, path: &str, info: &Info) -> Result<Vec<String>> {
+    let (dependent, mut warnings) = (format!("{path}@{}", info.version), Vec::new());
+    for id in info.dependencies() {
+        let link = join(&join(&id.path, DEPENDENTS), format!("{}-{}", id.version, &sha256(&dependent)[..32]));
+        match fs.symlink(&dependent, link).await {
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
+            Err(error) if error.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
+                warnings.push(format!("{id} is read-only here, so it can be retired although {dependent} uses it"));
+            }
+            made => made?,
+        }
+        Ledger::open(fs, &id.path).await?.resolve(&Ref::Version(id.version)).await?;
+    }
+    Ok(warnings)
+}
+
+impl Ledger {
+    /// The existing releases that depend on a version. One that this user may not read counts too.
+    pub(crate) async fn dependents(&self, version: u64) -> Result<Vec<Reference>> {
+        let (prefix, mut found) = (format!("{version}-"), Vec::new());
+        let mut links = self.fs.read_dir(join(&self.path, DEPENDENTS)).await?;
+        while let Some(link) = links.try_next().await? {
+            if link.kind() != weft_client::Kind::Symlink || !link.name().as_bytes().starts_with(prefix.as_bytes()) {
+                continue;
+            }
+            let Ok(dependent) = link.read_link().await?.to_string_lossy().parse::<Reference>() else { continue };
+            let depends = match Info::read(&self.fs, &join(&dependent.path, &dependent.at)).await {
+                Ok(info) => info.dependencies().any(|id| id.path == self.path && id.version == version),
+                Err(error) if error.refusal() == Some(&Refusal::Denied) => true,
+                // Any user can add a link, so one that leads to no release must not block this one.
+                Err(Error::Corrupt(_)) => false,
+                Err(error) if error.is_gone() || is_bad_path(&error) => false,
+                Err(error) => return Err(error),
+            };
+            found.extend(depends.then_some(dependent));
+        }
+        found.sort_by_key(Reference::to_string);
+        Ok(found)
+    }
+}
+
+fn is_bad_path(error: &Error) -> bool {
+    use Refusal::{BadName, IsDirectory, NameTooLong, NoSlot, NoSnapshot, NotDirectory, TooDeep};
+    matches!(
+        error.refusal(),
+        Some(
+            BadName
+                | IsDirectory { .. }
+                | NameTooLong { .. }
+                | NoSlot { .. }
+                | NoSnapshot { .. }
+                | NotDirectory { .. }
+                | TooDeep
+        )
+    )
+}

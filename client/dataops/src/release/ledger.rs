@@ -1,0 +1,268 @@
+//! The directory that holds the versions, aliases and history of one path.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use weft_client::fs::{self, Fs};
+use weft_client::{
+    Attr, Expect, Flags, Found, Ino, Lock, LockKind, Refusal, Revision, SetAttr, Source, Span, Switch, Volume, Whoami,
+};
+use weft_core::namespace::flags::{HISTORY, record_name};
+
+use super::history::{self, Action, Event, Record};
+use super::reference::parse_version;
+use super::{Info, Kind, Ref, Release};
+use crate::error::{At, Error, Result, optional};
+use crate::path::{self, join, name};
+
+/// Holds the trees that are being published or removed.
+pub(super) const STAGING: &str = ".staging";
+/// Holds a symlink for each release that depends on a version. Any user may add one.
+pub(super) const DEPENDENTS: &str = ".dependents";
+/// Requests in flight when many small files are read or written.
+pub(super) const CONCURRENCY: usize = 16;
+
+/// An open ledger.
+#[derive(Clone)]
+pub(crate) struct Ledger {
+    pub(super) fs: Fs,
+    /// Without symlinks.
+    pub(crate) path: String,
+    pub(super) volume: Volume,
+    pub(super) ino: Ino,
+    pub(super) kind: Kind,
+}
+
+/// The names of a ledger.
+#[derive(Default)]
+pub(super) struct Names {
+    pub(super) versions: BTreeSet<u64>,
+    pub(super) aliases: BTreeMap<String, u64>,
+}
+
+impl Names {
+    pub(super) fn aliases_of(&self, version: u64) -> Vec<String> {
+        self.aliases.iter().filter(|(_, target)| **target == version).map(|(name, _)| name.clone()).collect()
+    }
+}
+
+impl Ledger {
+    pub(crate) async fn open(fs: &Fs, path: &str) -> Result<Ledger> {
+        let given = path::normalize(path)?;
+        let nothing = || Error::NotFound(format!("nothing is published at {given}"));
+        let path = optional(path::canonicalize(fs, &given).await)?.ok_or_else(nothing)?;
+        let dir = fs.locate(&path).await?;
+        if !dir.found.flags().has(Flags::LEDGER) {
+            return Err(nothing());
+        }
+        let first = read_record(fs, &path, 1).await?;
+        let kind = Kind::parse(first.note().0).ok_or_else(nothing)?;
+        Ok(Ledger { fs: fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind })
+    }
+
+    pub(super) fn of_kind(self, kind: Kind) -> Result<Ledger> {
+        let (path, actual) = (&self.path, self.kind);
+        if actual == kind {
+            return Ok(self);
+        }
+        Err(Error::Invalid(format!(
+            "{path} holds {actual} releases, not {kind} releases: use `weft {actual}`, or another path"
+        )))
+    }
+
+    /// Opens a ledger, and creates it and its parents if necessary. Concurrent callers all succeed.
+    pub(super) async fn create(fs: &Fs, path: &str, kind: Kind, user: &str) -> Result<Ledger> {
+        if let Some(ledger) = optional(Ledger::open(fs, path).await)? {
+            return ledger.of_kind(kind);
+        }
+        let created = begin(fs, path, history::note(kind.name(), user)).await;
+        match optional(Ledger::open(fs, path).await)? {
+            Some(ledger) => ledger.of_kind(kind),
+            None => Err(created.err().unwrap_or_else(|| Error::Conflict(format!("{path} was deleted meanwhile")))),
+        }
+    }
+
+    /// Changes whenever a name does. Read it first, to make a change depend on everything that is read afterwards.
+    pub(super) async fn revision(&self) -> Result<Revision> {
+        Ok((&self.volume.getattr(self.fs.cred(), self.ino).await.at(&self.path)?).into())
+    }
+
+    async fn lookup(&self, entry: &str) -> Result<Option<Attr>> {
+        match optional(self.volume.lookup(self.fs.cred(), self.ino, name(entry)?).await.at(&self.path))? {
+            Some(Found::Inode(attr)) => Ok(Some(attr)),
+            Some(Found::Junction(_)) | None => Ok(None),
+        }
+    }
+
+    pub(super) async fn names(&self) -> Result<Names> {
+        let (mut names, mut entries) = (Names::default(), self.fs.read_dir(&self.path).await?);
+        while let Some(entry) = entries.try_next().await? {
+            names.versions.extend(parse_version(entry.name().as_bytes()));
+            if let Some(alias) = entry.name().to_string().strip_prefix('@')
+                && let Some(version) = self.alias(alias).await?
+            {
+                names.aliases.insert(alias.into(), version);
+            }
+        }
+        Ok(names)
+    }
+
+    /// The version that an alias points to.
+    pub(super) async fn alias(&self, alias: &str) -> Result<Option<u64>> {
+        while let Some(link) = self.lookup(&format!("@{alias}")).await? {
+            // A symlink that has been replaced may be reclaimed between the two requests.
+            if let Some(target) = optional(self.volume.readlink(self.fs.cred(), link.ino).await.at(&self.path))? {
+                return Ok(parse_version(&target));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The number of an existing version.
+    pub(crate) async fn resolve(&self, at: &Ref) -> Result<u64> {
+        let (path, kind) = (&self.path, self.kind);
+        let missing = match at {
+            Ref::Version(version) if self.lookup(&version.to_string()).await?.is_some() => return Ok(*version),
+            Ref::Version(version) if (1..=self.last_published().await?).contains(version) => {
+                return Err(Error::NotFound(format!("{path}@{version} has been retired")));
+            }
+            Ref::Version(version) => format!("version {version}"),
+            Ref::Alias(alias) => match self.alias(alias).await? {
+                Some(version) => return Ok(version),
+                None => format!("alias {alias}"),
+            },
+        };
+        Err(Error::NotFound(format!("{path} has no {missing}: `weft {kind} list {path}` shows what it has")))
+    }
+
+    pub(crate) async fn release(&self, at: &Ref) -> Result<Release> {
+        let version = self.resolve(at).await?;
+        self.read_release(version, self.names().await?.aliases_of(version)).await
+    }
+
+    pub(super) async fn read_release(&self, version: u64, aliases: Vec<String>) -> Result<Release> {
+        let info = Info::read(&self.fs, &join(&self.path, version)).await?;
+        Ok(Release { path: self.path.clone(), aliases, info: Info { version, ..info } })
+    }
+
+    /// The history, newest first.
+    pub(super) async fn events(&self) -> Result<impl Stream<Item = Result<Event>> + Unpin> {
+        let count = self.fs.metadata(join(&self.path, HISTORY)).await?.size;
+        let records = self.fs.confine(&self.path).await?;
+        let read = move |number| {
+            let fs = records.clone();
+            async move { Ok(read_record(&fs, "/", number).await?.event(number)) }
+        };
+        Ok(stream::iter((1..=count).rev()).map(read).buffered(CONCURRENCY).boxed())
+    }
+
+    pub(super) async fn history(&self) -> Result<Vec<Event>> {
+        let mut events: Vec<Event> = self.events().await?.try_collect().await?;
+        events.retain(|event| !event.is_of_latest());
+        events.reverse();
+        Ok(events)
+    }
+
+    /// The highest version so far, retired or not; 0 if there was none.
+    pub(super) async fn last_published(&self) -> Result<u64> {
+        let mut events = self.events().await?;
+        while let Some(event) = events.try_next().await? {
+            if let (Action::Publish, Some(version)) = (event.action, event.version) {
+                return Ok(version);
+            }
+        }
+        Ok(0)
+    }
+
+    /// Sets or removes an alias.
+    pub(super) async fn set_alias(&self, alias: &str, to: Option<u64>, expect: Expect, note: String) -> Result<()> {
+        let source = to.map_or(Source::Nothing, |version| Source::Symlink { target: version.to_string().into() });
+        let switch = Switch { parent: self.ino, name: name(&format!("@{alias}"))?, expect, source, note };
+        self.volume.switch(self.fs.cred(), switch).await.at(&self.path).map(drop)
+    }
+
+    /// Serialises numbering, `@latest` and the start of staging. The lock of a client that died is freed within seconds.
+    pub(super) async fn lock(&self) -> Result<FileLock> {
+        let path = record_path(&self.path, 1);
+        let lock = FileLock::new(self.fs.open(&path).await?.handle().clone());
+        lock.acquire(true).await.at(&self.path)?;
+        Ok(lock)
+    }
+}
+
+async fn begin(fs: &Fs, path: &str, note: String) -> Result<()> {
+    fs.create_dir_all(path).await?;
+    let mut entries = fs.read_dir(path).await?;
+    while let Some(entry) = entries.try_next().await? {
+        if ![STAGING, DEPENDENTS].contains(&entry.name().to_string().as_str()) {
+            let why = format!("{path} already holds other files, such as {}: publish to a new path", entry.name());
+            return Err(Error::Invalid(why));
+        }
+    }
+    for hidden in [STAGING, DEPENDENTS] {
+        fs.create_dir_all(join(path, hidden)).await?;
+    }
+    fs.set_metadata(join(path, DEPENDENTS), SetAttr { mode: Some(0o1777), ..SetAttr::default() }).await?;
+    let dir = fs.locate(path).await?;
+    let begun = dir.volume.begin_ledger(fs.cred(), dir.found.ino, note).await.at(path).map(drop);
+    if begun.is_err() && !fs.metadata(path).await?.flags().has(Flags::LEDGER) {
+        for hidden in [STAGING, DEPENDENTS] {
+            fs.remove_dir(join(path, hidden)).await?;
+        }
+    }
+    begun
+}
+
+fn record_path(ledger: &str, number: u64) -> String {
+    join(&join(ledger, HISTORY), record_name(number))
+}
+
+async fn read_record(fs: &Fs, ledger: &str, number: u64) -> Result<Record> {
+    let path = record_path(ledger, number);
+    serde_json::from_slice(&fs.read(&path).await?).map_err(|error| Error::Corrupt(format!("{path}: {error}")))
+}
+
+/// The name that the history and manifests show for this user.
+pub(super) async fn user_name(fs: &Fs) -> Result<String> {
+    Ok(match fs.client().whoami().await.map_err(|cause| fs::Error::new("/", cause))? {
+        Whoami::User(user) => user.name,
+        Whoami::Plain => std::env::var("USER").unwrap_or_else(|_| format!("uid {}", fs.cred().uid)),
+    })
+}
+
+/// Whether a conditional change lost a race, and can be decided again.
+pub(super) fn lost_race<T>(result: &Result<T>) -> bool {
+    result.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Changed))
+}
+
+/// An exclusive lock on a file. It is released when dropped.
+pub(super) struct FileLock {
+    file: weft_client::File,
+    owner: u64,
+}
+
+const WHOLE_FILE: Span = Span { start: 0, end: u64::MAX };
+
+impl FileLock {
+    /// Not acquired yet.
+    pub(super) fn new(file: weft_client::File) -> FileLock {
+        FileLock { file, owner: rand::random() }
+    }
+
+    /// Without `wait`, fails with EAGAIN if it is held.
+    pub(super) async fn acquire(&self, wait: bool) -> weft_client::Result<()> {
+        let lock =
+            Lock { kind: LockKind::Whole, owner: self.owner, span: WHOLE_FILE, write: true, pid: std::process::id() };
+        self.file.lock(lock, wait).await.map(drop)
+    }
+}
+
+impl Drop for FileLock {
+    fn drop(&mut self) {
+        let (file, owner) = (self.file.clone(), self.owner);
+        // Unlocking fails only if the session has ended, which releases the lock too.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move { file.unlock(LockKind::Whole, owner, WHOLE_FILE).await });
+        }
+    }
+}

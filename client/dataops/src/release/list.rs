@@ -1,0 +1,104 @@
+//! Listing the versions of a path, and finding the paths that hold releases.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+use weft_client::{Attr, Flags, Kind, Refusal, VolumeId};
+
+use super::ledger::CONCURRENCY;
+use super::{Ledger, Release, Releases};
+use crate::error::{At, Error, Result, optional};
+use crate::path;
+
+/// The most directories without releases that are searched for junctions to volumes with releases.
+const MAX_SEARCHED_DIRS: usize = 1000;
+
+/// A path that holds releases.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Summary {
+    /// The path.
+    pub path: String,
+    /// Its versions that are not retired.
+    pub versions: Vec<u64>,
+    /// Its aliases, including `latest`.
+    pub aliases: BTreeMap<String, u64>,
+}
+
+impl Releases {
+    /// The versions of a path that are not retired, oldest first.
+    pub async fn versions(&self, path: &str) -> Result<Vec<Release>> {
+        let ledger = self.ledger(path).await?;
+        let names = ledger.names().await?;
+        let reads =
+            stream::iter(&names.versions).map(|version| ledger.read_release(*version, names.aliases_of(*version)));
+        reads.buffered(CONCURRENCY).filter_map(async |read| optional(read).transpose()).try_collect().await
+    }
+
+    /// The paths below `dir` that hold releases of this kind, and that this user can read.
+    pub async fn find(&self, dir: &str) -> Result<Vec<Summary>> {
+        let dir = path::normalize(dir)?;
+        let top = self.fs.metadata(&dir).await?;
+        // Directories know whether there is a ledger below them, but not whether there is a junction.
+        let mut unreached = self.volumes_with_releases().await?;
+        let (mut marked, mut plain) = (vec![(dir, top)], VecDeque::new());
+        let (mut found, mut visited, mut budget) = (Vec::new(), HashSet::new(), 0..MAX_SEARCHED_DIRS);
+        while let Some((dir, attr)) =
+            marked.pop().or_else(|| budget.next().filter(|_| !unreached.is_empty()).and_then(|_| plain.pop_front()))
+        {
+            unreached.remove(&attr.volume);
+            if !visited.insert((attr.volume, attr.ino)) {
+                continue;
+            } else if attr.flags().has(Flags::LEDGER) {
+                found.extend(visible(self.summary(&dir).await)?.flatten());
+                continue;
+            }
+            for (dir, attr) in visible(self.subdirectories(&dir).await)?.unwrap_or_default() {
+                if attr.flags().holds_ledger() {
+                    marked.push((dir, attr));
+                } else if attr.nlink > 2 && plain.len() < MAX_SEARCHED_DIRS {
+                    plain.push_back((dir, attr));
+                }
+            }
+        }
+        found.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(found)
+    }
+
+    async fn volumes_with_releases(&self) -> Result<HashSet<VolumeId>> {
+        let (client, mut found) = (self.fs.client(), HashSet::new());
+        for volume in client.volumes().await.at("/")?.iter().filter(|volume| volume.ready && !volume.deleting) {
+            let holds = async { client.volume_by_id(volume.id).await?.holds_releases(self.fs.cred()).await };
+            found.extend(visible(holds.await.at(&volume.name))?.filter(|holds| *holds).map(|_| volume.id));
+        }
+        Ok(found)
+    }
+
+    async fn subdirectories(&self, dir: &str) -> Result<Vec<(String, Attr)>> {
+        let (mut entries, mut found) = (self.fs.read_dir(dir).await?, Vec::new());
+        while let Some(entry) = entries.try_next().await? {
+            if let (Kind::Directory, Some(path)) = (entry.kind(), entry.path().to_str()) {
+                found
+                    .extend(visible(entry.metadata().await.map_err(Error::from))?.map(|attr| (path.to_string(), attr)));
+            }
+        }
+        Ok(found)
+    }
+
+    async fn summary(&self, path: &str) -> Result<Option<Summary>> {
+        let ledger = Ledger::open(&self.fs, path).await?;
+        if ledger.kind != self.kind {
+            return Ok(None);
+        }
+        let names = ledger.names().await?;
+        Ok(Some(Summary { path: ledger.path, versions: names.versions.into_iter().collect(), aliases: names.aliases }))
+    }
+}
+
+/// `None` if this user may not see the object, or it has gone.
+fn visible<T>(result: Result<T>) -> Result<Option<T>> {
+    match result.as_ref().err().and_then(Error::refusal) {
+        Some(Refusal::Denied | Refusal::NoSlot { .. } | Refusal::NoVolume { .. }) => Ok(None),
+        _ => optional(result),
+    }
+}

@@ -1,0 +1,140 @@
+//! Copies of a version on this machine, and checking any copy against the manifest.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+use tokio::io::AsyncWriteExt;
+
+use super::content::{Reader, sha256};
+use super::source::Listing;
+use super::{Content, Entry, MANIFEST, Manifest, Release, Releases, Source};
+use crate::cache;
+use crate::error::{At, Error, Result};
+use crate::path::join;
+
+/// Files read at once. Each has its own readahead, which must fit into the client's cache.
+const CONCURRENT_READS: usize = 8;
+
+/// An entry of a copy that does not match the manifest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Mismatch {
+    /// Relative to the version's directory.
+    pub path: String,
+    /// `missing`, `changed` or `unexpected`.
+    pub problem: &'static str,
+}
+
+impl Releases {
+    /// Copies a version to `dir`, which must be new or empty, or hold this version already. Every file is verified
+    /// before any appears.
+    pub async fn get(&self, release: &Release, dir: &Path) -> Result<()> {
+        let exists = match std::fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
+            Ok(false) if self.verify(release, Some(dir)).await?.is_empty() => return Ok(()),
+            Ok(false) => return Err(Error::Invalid(format!("{} is not empty: name a new directory", dir.display()))),
+            empty => empty.at(dir)?,
+        };
+        let manifest = Manifest::read(&self.fs, &release.directory()).await?;
+        // An existing directory may be a mount point or the working directory, so it is filled and not replaced.
+        let near = if exists { dir } else { dir.parent().unwrap_or(dir) };
+        std::fs::create_dir_all(near).at(near)?;
+        let mode = std::fs::Permissions::from_mode(0o777);
+        let partial = tempfile::Builder::new().prefix(".weft-get-").permissions(mode).tempdir_in(near).at(dir)?;
+        self.download(release, &manifest, partial.path()).await?;
+        if !exists {
+            return std::fs::rename(partial.path(), dir).at(dir);
+        }
+        for entry in std::fs::read_dir(partial.path()).at(dir)? {
+            let entry = entry.at(dir)?;
+            std::fs::rename(entry.path(), dir.join(entry.file_name())).at(dir)?;
+        }
+        Ok(())
+    }
+
+    /// A verified copy in this machine's cache. A copy that has been modified is fetched again.
+    pub async fn cached(&self, release: &Release) -> Result<PathBuf> {
+        let key = sha256(serde_json::to_vec(&release.info).expect("the keys are strings"));
+        let dir = cache::dir("releases")?.join(&key[..32]);
+        let _lock = cache::lock(&dir).await?;
+        if dir.exists() {
+            // Python writes bytecode beside the code that it imports.
+            let harmless = |found: &Mismatch| found.problem == UNEXPECTED && found.path.contains("__pycache__");
+            if self.verify(release, Some(&dir)).await?.iter().all(harmless) {
+                return Ok(dir);
+            }
+            cache::remove(&dir).await?;
+        }
+        self.get(release, &dir).await.map(|()| dir)
+    }
+
+    /// Reads every file of a version, in the cluster or in a local copy, and compares it with the manifest.
+    pub async fn verify(&self, release: &Release, copy: Option<&Path>) -> Result<Vec<Mismatch>> {
+        let files = self.files(release).await?;
+        let source = copy.map_or_else(|| Source::Cluster(release.directory()), |dir| Source::Local(dir.into()));
+        let Listing { root, entries } = Listing::of(&self.fs, &source, &[]).await?;
+        let mut found: BTreeMap<String, Content> =
+            entries.into_iter().map(|entry| (entry.path, entry.content)).collect();
+        self.progress.expect(release.info.size);
+        let checks = stream::iter(files).map(|entry| self.check(&root, found.remove(&entry.path), entry));
+        let checked: Vec<Option<Mismatch>> = checks.buffered(CONCURRENT_READS).try_collect().await?;
+        let unexpected = found.into_keys().map(|path| Mismatch { path, problem: UNEXPECTED });
+        Ok(checked.into_iter().flatten().chain(unexpected).collect())
+    }
+
+    async fn check(&self, root: &Source, found: Option<Content>, entry: Entry) -> Result<Option<Mismatch>> {
+        let Entry { path, content } = entry;
+        let same = match (&content, found) {
+            (_, None) => return Ok(Some(Mismatch { path, problem: "missing" })),
+            (Content::File { size, sha256, .. }, Some(Content::File { .. })) => {
+                let mut reader = match root {
+                    Source::Local(root) => Reader::local(&root.join(&path), *size),
+                    Source::Cluster(root) => Reader::cluster(&self.fs, &join(root, &path), *size).await?,
+                };
+                while let Some((_, piece)) = reader.next().await? {
+                    self.progress.advance(piece.len() as u64);
+                }
+                reader.finish().await?.as_ref() == Some(sha256)
+            }
+            (_, Some(found)) => found == content,
+        };
+        Ok((!same).then_some(Mismatch { path, problem: "changed" }))
+    }
+
+    async fn download(&self, release: &Release, manifest: &Manifest, dir: &Path) -> Result<()> {
+        self.progress.expect(release.info.size);
+        for Entry { path, content } in &manifest.files {
+            let local = dir.join(path);
+            match content {
+                Content::Directory => std::fs::create_dir(&local).at(&local)?,
+                Content::Symlink { target } => std::os::unix::fs::symlink(target, &local).at(&local)?,
+                Content::File { .. } => {}
+            }
+        }
+        let files = stream::iter(&manifest.files).map(Ok);
+        files.try_for_each_concurrent(CONCURRENT_READS, |entry| self.download_file(release, entry, dir)).await?;
+        std::fs::write(dir.join(MANIFEST), manifest.encode()).at(dir)
+    }
+
+    async fn download_file(&self, release: &Release, entry: &Entry, dir: &Path) -> Result<()> {
+        let Content::File { size, sha256, executable } = &entry.content else { return Ok(()) };
+        let (remote, local) = (join(&release.directory(), &entry.path), dir.join(&entry.path));
+        let mut reader = Reader::cluster(&self.fs, &remote, *size).await?;
+        let mode = if *executable { 0o777 } else { 0o666 };
+        let mut file =
+            tokio::fs::File::options().write(true).create_new(true).mode(mode).open(&local).await.at(&local)?;
+        while let Some((_, piece)) = reader.next().await? {
+            file.write_all(&piece).await.at(&local)?;
+            self.progress.advance(piece.len() as u64);
+        }
+        file.flush().await.at(&local)?;
+        if reader.finish().await?.as_ref() != Some(sha256) {
+            return Err(Error::Corrupt(format!("{remote} does not match the SHA-256 in its manifest")));
+        }
+        Ok(())
+    }
+}
+
+const UNEXPECTED: &str = "unexpected";

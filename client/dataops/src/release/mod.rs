@@ -1,0 +1,151 @@
+//! Releases: numbered, immutable versions of models, datasets, environments and reports.
+
+mod alias;
+pub(crate) mod content;
+mod diff;
+mod history;
+mod inputs;
+mod ledger;
+mod list;
+mod local;
+mod manifest;
+mod publish;
+mod reference;
+mod retire;
+mod source;
+mod staging;
+mod tree;
+mod upload;
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use weft_client::fs::Fs;
+
+pub use self::alias::AliasChange;
+pub use self::diff::{Diff, FileChange, ValueChange};
+pub use self::history::{Action, Event};
+pub use self::inputs::{Input, ReleaseId};
+pub(crate) use self::ledger::Ledger;
+pub use self::list::Summary;
+pub use self::local::Mismatch;
+pub use self::manifest::{Content, Entry, Git, Info, MANIFEST, Manifest, Publisher};
+pub use self::publish::{PublishOptions, Published};
+pub use self::reference::{Ref, Reference};
+pub use self::source::Source;
+use crate::error::Result;
+use crate::progress::Progress;
+
+/// What a release is. All kinds work alike, and a path holds one kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// A trained model.
+    Model,
+    /// A dataset.
+    Dataset,
+    /// A Python lock file or an OCI image layout.
+    Env,
+    /// HTML, Markdown or an executed notebook.
+    Report,
+}
+
+impl Kind {
+    /// The name of the kind, which is also that of its command.
+    pub fn name(self) -> &'static str {
+        match self {
+            Kind::Model => "model",
+            Kind::Dataset => "dataset",
+            Kind::Env => "env",
+            Kind::Report => "report",
+        }
+    }
+
+    /// The kind with this name.
+    pub fn parse(name: &str) -> Option<Kind> {
+        [Kind::Model, Kind::Dataset, Kind::Env, Kind::Report].into_iter().find(|kind| kind.name() == name)
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// One version.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Release {
+    /// The path that holds all versions.
+    pub path: String,
+    /// The aliases that point to it, including `latest`.
+    pub aliases: Vec<String>,
+    /// Its manifest, without the list of files.
+    #[serde(flatten)]
+    pub info: Info,
+}
+
+impl Release {
+    /// The version's directory in the cluster.
+    pub fn directory(&self) -> String {
+        crate::path::join(&self.path, self.info.version)
+    }
+
+    /// What another release records to depend on this one.
+    pub fn id(&self) -> ReleaseId {
+        let Info { kind, version, digest, .. } = &self.info;
+        ReleaseId { path: self.path.clone(), kind: *kind, version: *version, digest: digest.clone() }
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.path, self.info.version)
+    }
+}
+
+/// The releases of one kind, as one user sees them. Cloning is cheap.
+#[derive(Clone)]
+pub struct Releases {
+    fs: Fs,
+    kind: Kind,
+    progress: Arc<dyn Progress>,
+}
+
+impl Releases {
+    /// The releases of `kind` in a namespace.
+    pub fn new(fs: Fs, kind: Kind) -> Releases {
+        Releases { fs, kind, progress: Arc::new(()) }
+    }
+
+    /// Reports the bytes that are published, fetched or verified.
+    #[must_use]
+    pub fn with_progress(self, progress: Arc<dyn Progress>) -> Releases {
+        Releases { progress, ..self }
+    }
+
+    /// The namespace.
+    pub fn fs(&self) -> &Fs {
+        &self.fs
+    }
+
+    /// The version that a reference names now.
+    pub async fn show(&self, reference: &Reference) -> Result<Release> {
+        self.ledger(&reference.path).await?.release(&reference.at).await
+    }
+
+    /// The files of a version, in order of their paths.
+    pub async fn files(&self, release: &Release) -> Result<Vec<Entry>> {
+        Ok(Manifest::read(&self.fs, &release.directory()).await?.files)
+    }
+
+    /// Everything that happened to a path, oldest first.
+    pub async fn history(&self, path: &str) -> Result<Vec<Event>> {
+        self.ledger(path).await?.history().await
+    }
+
+    pub(crate) async fn ledger(&self, path: &str) -> Result<Ledger> {
+        Ledger::open(&self.fs, path).await?.of_kind(self.kind)
+    }
+}

@@ -1,0 +1,112 @@
+//! Retiring versions, and deleting a path.
+
+use weft_client::{Expect, Flags, Refusal};
+use weft_core::namespace::flags::HISTORY;
+
+use super::history::note;
+use super::ledger::{DEPENDENTS, Ledger, STAGING, lost_race, user_name};
+use super::reference::LATEST;
+use super::staging::remove_tree;
+use super::{Ref, Releases};
+use crate::error::{At, Error, Result, optional};
+use crate::path::{self, join};
+
+impl Releases {
+    /// Removes a version's files, and the snapshots that pinned its inputs. Its number is not used again. Returns
+    /// warnings.
+    ///
+    /// Fails while an alias other than `latest`, or a known release, depends on the version.
+    pub async fn retire(&self, path: &str, version: u64) -> Result<Vec<String>> {
+        let (ledger, note) = (self.ledger(path).await?, note("retire", &user_name(&self.fs).await?));
+        let lock = ledger.lock().await?;
+        loop {
+            let retired = try_retire(&ledger, version, &note).await;
+            if !lost_race(&retired) && retired? {
+                break;
+            }
+        }
+        ledger.trash_abandoned().await?;
+        drop(lock);
+        let mut warnings = ledger.empty_trash().await?;
+        let _lock = ledger.lock().await?;
+        let names = ledger.names().await?;
+        if let (None, Some(newest)) = (names.aliases.get(LATEST), names.versions.last())
+            && let Err(error) = ledger.set_alias(LATEST, Some(*newest), Expect::Any, note).await
+        {
+            warnings.push(format!("@{LATEST} is missing until the next publish: {error}"));
+        }
+        Ok(warnings)
+    }
+
+    /// Removes what publishers that were interrupted have left in a path. `publish` and `retire` do so too.
+    pub async fn reclaim(&self, path: &str) -> Result<Vec<String>> {
+        let ledger = self.ledger(path).await?;
+        let lock = ledger.lock().await?;
+        ledger.trash_abandoned().await?;
+        drop(lock);
+        ledger.empty_trash().await
+    }
+
+    /// Removes a path whose versions are all retired, with its history.
+    pub async fn delete(&self, path: &str) -> Result<Vec<String>> {
+        let path = path::normalize(path)?;
+        let history = optional(self.fs.metadata(join(&path, HISTORY)).await)?;
+        let interrupted = history.is_some_and(|history| history.flags().has(Flags::DISCARDED));
+        let warnings = if interrupted { Vec::new() } else { self.end_ledger(&path).await? };
+        // The history goes last, since it marks an interrupted deletion.
+        for hidden in [STAGING, DEPENDENTS, HISTORY] {
+            optional(remove_tree(&self.fs, &join(&path, hidden)).await)?;
+        }
+        if self.fs.metadata(&path).await?.ino != weft_client::Ino::ROOT {
+            self.fs.remove_dir(path::canonicalize(&self.fs, &path).await?).await?;
+        }
+        Ok(warnings)
+    }
+
+    async fn end_ledger(&self, path: &str) -> Result<Vec<String>> {
+        let ledger = self.ledger(path).await?;
+        let versions = ledger.names().await?.versions;
+        if let Some(oldest) = versions.first() {
+            let (count, kind) = (versions.len(), self.kind);
+            let why = format!("retire them first, for example with `weft {kind} retire {path}@{oldest}`");
+            return Err(Error::Conflict(format!("{path} still has versions ({count}): {why}")));
+        }
+        let warnings = self.reclaim(path).await?;
+        let _lock = ledger.lock().await?;
+        if !ledger.staged(false).await?.is_empty() {
+            return Err(Error::Conflict(format!("a version of {path} is being published")));
+        }
+        ledger.volume.end_ledger(self.fs.cred(), ledger.ino).await.at(path)?;
+        Ok(warnings)
+    }
+}
+
+/// Takes one step. Returns whether the version is retired.
+async fn try_retire(ledger: &Ledger, version: u64, note: &str) -> Result<bool> {
+    let (path, kind) = (&ledger.path, ledger.kind);
+    let expect = Expect::Directory(ledger.revision().await?);
+    ledger.resolve(&Ref::Version(version)).await?;
+    let names = ledger.names().await?;
+    let aliases = names.aliases_of(version);
+    if let Some(alias) = aliases.iter().find(|alias| *alias != LATEST) {
+        let remedy = format!("move it, or remove it with `weft {kind} alias {path} {alias} --remove`");
+        return Err(Error::Conflict(format!("the alias {alias} points to {path}@{version}: {remedy}")));
+    }
+    let dependents: Vec<String> = ledger.dependents(version).await?.iter().map(ToString::to_string).collect();
+    if !dependents.is_empty() {
+        let dependents = dependents.join(", ");
+        return Err(Error::Conflict(format!("{path}@{version} is used by {dependents}: retire those first")));
+    }
+    if aliases.is_empty() {
+        return ledger.trash((ledger.ino, &version.to_string()), expect, note.into()).await.map(|()| true);
+    }
+    let newest = names.versions.iter().rev().copied().find(|other| *other != version);
+    match ledger.set_alias(LATEST, newest, expect, note.into()).await {
+        // Only removals are exempt from the quota. The caller sets the alias again once there is room.
+        Err(error) if error.refusal() == Some(&Refusal::QuotaExceeded) => {
+            ledger.set_alias(LATEST, None, expect, note.into()).await?;
+        }
+        moved => moved?,
+    }
+    Ok(false)
+}

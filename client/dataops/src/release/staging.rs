@@ -1,0 +1,167 @@
+//! The trees in `.staging`: versions that are being published, and trash.
+//!
+//! A publisher holds a lock on its tree's manifest, which names the snapshots that it pins before it takes them. Any
+//! client can therefore tell that a tree is abandoned, and release everything that belongs to it. A tree is renamed
+//! to trash first, so that a publisher that was only paused cannot publish it afterwards.
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use weft_client::fs::Fs;
+use weft_client::{Attr, Expect, Flags, Ino, Kind, Refusal, Revision, Source, Switch};
+
+use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING};
+use super::{Info, MANIFEST, Manifest, inputs, manifest};
+use crate::error::{At, Error, Result, optional};
+use crate::path::{join, name};
+
+const TRASH: &str = "trash-";
+
+/// A version that is being published.
+pub(super) struct Staged {
+    pub(super) ledger: Ledger,
+    pub(super) path: String,
+    pub(super) ino: Ino,
+    staging: Ino,
+    name: String,
+    manifest: weft_client::File,
+    _lock: FileLock,
+}
+
+impl Staged {
+    /// Creates a tree that holds only a manifest. Also turns abandoned trees into trash.
+    pub(super) async fn begin(ledger: &Ledger, draft: &Manifest) -> Result<Staged> {
+        let (Ledger { fs, volume, .. }, _ledger_lock) = (ledger, ledger.lock().await?);
+        ledger.trash_abandoned().await?;
+        // Model servers take a directory whose name begins with a digit for a version.
+        let tree = format!("new-{:016x}", rand::random::<u64>());
+        let (staging, path) = (ledger.staging().await?, join(&ledger.staging_path(), &tree));
+        let ino = volume.mkdir(fs.cred(), staging, name(&tree)?, 0o777).await.at(&ledger.path)?.ino;
+        let (manifest, ..) = volume.create_file(fs.cred(), ino, name(MANIFEST)?, 0o666, true).await.at(&ledger.path)?;
+        let lock = FileLock::new(manifest.clone());
+        lock.acquire(false).await.at(&path)?;
+        let staged = Staged { ledger: ledger.clone(), path, ino, staging, name: tree, manifest, _lock: lock };
+        staged.write_manifest(draft).await?;
+        Ok(staged)
+    }
+
+    /// Overwrites the manifest.
+    pub(super) async fn write_manifest(&self, manifest: &Manifest) -> Result<Revision> {
+        let bytes = Bytes::from(manifest.encode());
+        if bytes.len() as u64 > manifest::MAX_BYTES {
+            return Err(Error::Invalid("the list of files is too long: pack them into archives".into()));
+        }
+        let write = async {
+            for start in (0..bytes.len()).step_by(1 << 20) {
+                self.manifest.write_at(start as u64, bytes.slice(start..bytes.len().min(start + (1 << 20)))).await?;
+            }
+            self.manifest.flush().await?;
+            self.manifest.truncate(bytes.len() as u64).await
+        };
+        Ok((&write.await.at(&self.ledger.path)?).into())
+    }
+
+    /// Moves the sealed tree into the ledger.
+    pub(super) async fn publish(&self, version: u64, note: String) -> Result<()> {
+        let Ledger { fs, volume, ino, path, .. } = &self.ledger;
+        let source = Source::Entry { parent: self.staging, name: name(&self.name)? };
+        let switch = Switch { parent: *ino, name: name(&version.to_string())?, expect: Expect::Absent, source, note };
+        volume.switch(fs.cred(), switch).await.at(path).map(drop)
+    }
+
+    /// Gives up the tree, unless it has been published.
+    pub(super) async fn abandon(self) -> Result<()> {
+        optional(self.ledger.trash((self.staging, &self.name), Expect::Absent, String::new()).await)?;
+        self.ledger.empty_trash().await.map(drop)
+    }
+}
+
+impl Ledger {
+    fn staging_path(&self) -> String {
+        join(&self.path, STAGING)
+    }
+
+    async fn staging(&self) -> Result<Ino> {
+        Ok(self.fs.metadata(self.staging_path()).await?.ino)
+    }
+
+    /// The names of the trees in `.staging` that are trash, or that are not.
+    pub(super) async fn staged(&self, trash: bool) -> Result<Vec<String>> {
+        let entries = self.fs.read_dir(self.staging_path()).await?;
+        let entries: Vec<_> = entries.try_collect().await?;
+        let dirs = entries.iter().filter(|entry| entry.kind() == Kind::Directory);
+        Ok(dirs.map(|entry| entry.name().to_string()).filter(|tree| tree.starts_with(TRASH) == trash).collect())
+    }
+
+    /// Turns a staged tree or a version into trash.
+    pub(super) async fn trash(&self, (parent, tree): (Ino, &str), expect: Expect, note: String) -> Result<()> {
+        let (source, trash) =
+            (Source::Entry { parent, name: name(tree)? }, format!("{TRASH}{:016x}", rand::random::<u64>()));
+        let switch = Switch { parent: self.staging().await?, name: name(&trash)?, expect, source, note };
+        self.volume.switch(self.fs.cred(), switch).await.at(&self.path).map(drop)
+    }
+
+    /// Turns the trees of dead publishers into trash. The caller holds the ledger's lock, so no tree is half created.
+    pub(super) async fn trash_abandoned(&self) -> Result<()> {
+        for tree in self.staged(false).await? {
+            let trashed = async {
+                let manifest = join(&join(&self.staging_path(), &tree), MANIFEST);
+                if let Some(file) = optional(self.fs.open(&manifest).await)? {
+                    FileLock::new(file.handle().clone()).acquire(false).await.at(&manifest)?;
+                }
+                self.trash((self.staging().await?, &tree), Expect::Absent, String::new()).await
+            };
+            match trashed.await {
+                Err(error) if is_of_another(&error) || matches!(error.refusal(), Some(Refusal::Locked { .. })) => {}
+                trashed => trashed?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the trash and its pins. Returns warnings.
+    pub(super) async fn empty_trash(&self) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        for tree in self.staged(true).await? {
+            let path = join(&self.staging_path(), tree);
+            let removed = async {
+                let owner = self.fs.metadata(&path).await?.uid;
+                match Info::read(&self.fs, &path).await {
+                    Ok(info) => warnings.extend(inputs::unpin(&self.fs, &info.inputs, owner).await?),
+                    // Nothing is pinned before the manifest is written, or after it is removed.
+                    Err(error) if error.is_gone() || matches!(error, Error::Corrupt(_)) => {}
+                    Err(error) => return Err(error),
+                }
+                remove_tree(&self.fs, &path).await
+            };
+            match removed.await {
+                Err(error) if is_of_another(&error) => {}
+                removed => removed?,
+            }
+        }
+        Ok(warnings)
+    }
+}
+
+/// Whether another client is removing the tree, or only its owner may.
+fn is_of_another(error: &Error) -> bool {
+    error.is_gone() || matches!(error.refusal(), Some(Refusal::Denied | Refusal::NotPermitted))
+}
+
+/// Removes a tree that may be sealed, wholly or in part.
+pub(super) async fn remove_tree(fs: &Fs, path: &str) -> Result<()> {
+    let top = fs.locate(path).await?;
+    let volume = &top.volume;
+    let discard = move |dir: Attr| async move {
+        let locked = dir.flags().has(Flags::SEALED) && !dir.flags().has(Flags::DISCARDED);
+        if locked { volume.discard(fs.cred(), dir.ino).await.at(path) } else { Ok(()) }
+    };
+    discard(top.found.clone()).await?;
+    let files = fs.walk(path).err_into().try_filter_map(|entry| async move {
+        match entry.kind() {
+            Kind::Directory => discard(entry.metadata().await?).await.map(|()| None),
+            _ => Ok(Some(entry)),
+        }
+    });
+    files.try_for_each_concurrent(CONCURRENCY, |file| async move { Ok(file.remove().await?) }).await?;
+    Ok(fs.remove_dir_all(path).await?)
+}

@@ -1,0 +1,227 @@
+//! Fills a staged tree from a source, and seals it below its root.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use weft_client::fs::{self, Fs};
+use weft_client::{Attr, Expect, FileMetadata, Ino, Name, Revision, Switch, Volume};
+use weft_core::limits::MAX_INLINE;
+
+use super::content::{Reader, changed};
+use super::ledger::CONCURRENCY;
+use super::staging::Staged;
+use super::{Content, Entry, Source};
+use crate::error::{At, Result, optional};
+use crate::path::{join, name, split};
+use crate::progress::Progress;
+
+/// The files of an earlier version, whose chunks a new one can share.
+#[derive(Default)]
+pub(super) struct Previous {
+    dir: String,
+    paths_by_hash: HashMap<String, String>,
+    sizes: HashSet<u64>,
+}
+
+impl Previous {
+    pub(super) fn new(dir: String, files: Vec<Entry>) -> Previous {
+        let mut previous = Previous { dir, ..Previous::default() };
+        for Entry { path, content } in files {
+            if let Content::File { size, sha256, .. } = content {
+                previous.sizes.insert(size);
+                previous.paths_by_hash.insert(sha256, path);
+            }
+        }
+        previous
+    }
+}
+
+/// One upload.
+pub(super) struct Upload<'a> {
+    pub(super) staged: &'a Staged,
+    pub(super) root: &'a Source,
+    pub(super) previous: Previous,
+    pub(super) progress: &'a dyn Progress,
+    /// The bytes that were sent, as opposed to shared.
+    pub(super) uploaded: AtomicU64,
+}
+
+/// The entries of a directory, as they were written.
+pub(super) type Written = Vec<(Name, Revision)>;
+
+impl Upload<'_> {
+    /// Writes the entries and fills in their hashes. Returns the entries of the root, which is not sealed yet.
+    pub(super) async fn run(&self, entries: &mut [Entry]) -> Result<Written> {
+        self.progress.expect(entries.iter().map(Entry::size).sum());
+        let mut levels: BTreeMap<usize, Vec<String>> = BTreeMap::new();
+        for entry in entries.iter().filter(|entry| entry.content == Content::Directory) {
+            levels.entry(entry.path.matches('/').count()).or_default().push(entry.path.clone());
+        }
+        let mut dirs = HashMap::from([("", self.staged.ino)]);
+        for level in levels.values() {
+            let made = stream::iter(level).map(|dir| self.make_dir(dirs[split(dir).0], dir));
+            let made: Vec<Ino> = made.buffered(CONCURRENCY).try_collect().await?;
+            dirs.extend(level.iter().map(String::as_str).zip(made));
+        }
+        let mut written: HashMap<Ino, Written> = HashMap::new();
+        let mut files = stream::iter(entries.iter_mut().filter(|entry| entry.content != Content::Directory))
+            .map(|entry| self.write(dirs[split(&entry.path).0], entry))
+            .buffer_unordered(CONCURRENCY);
+        while let Some((dir, entry)) = files.try_next().await? {
+            written.entry(dir).or_default().push(entry);
+        }
+        for level in levels.values().rev() {
+            let sealed = stream::iter(level).map(|dir| {
+                let ino = dirs[dir.as_str()];
+                self.seal(ino, written.remove(&ino).unwrap_or_default())
+            });
+            let sealed: Vec<Attr> = sealed.buffered(CONCURRENCY).try_collect().await?;
+            for (dir, attr) in level.iter().zip(sealed) {
+                let (parent, last) = split(dir);
+                written.entry(dirs[parent]).or_default().push((name(last)?, (&attr).into()));
+            }
+        }
+        Ok(written.remove(&self.staged.ino).unwrap_or_default())
+    }
+
+    /// Fails if an entry is not as it was written.
+    pub(super) async fn seal(&self, dir: Ino, entries: Written) -> Result<Attr> {
+        self.volume().seal(self.fs().cred(), dir, &entries).await.at(&self.staged.path)
+    }
+
+    fn fs(&self) -> &Fs {
+        &self.staged.ledger.fs
+    }
+
+    fn volume(&self) -> &Volume {
+        &self.staged.ledger.volume
+    }
+
+    /// How errors name an entry: users do not know the staging directory.
+    fn shown(&self, path: &str) -> String {
+        format!("{} ({path})", self.staged.ledger.path)
+    }
+
+    async fn make_dir(&self, parent: Ino, path: &str) -> Result<Ino> {
+        Ok(self.volume().mkdir(self.fs().cred(), parent, name(split(path).1)?, 0o777).await.at(self.shown(path))?.ino)
+    }
+
+    async fn write(&self, dir: Ino, entry: &mut Entry) -> Result<(Ino, (Name, Revision))> {
+        let (path, last) = (entry.path.as_str(), name(split(&entry.path).1)?);
+        let attr = match &mut entry.content {
+            Content::File { size, sha256, executable } => {
+                let file = NewFile {
+                    dir,
+                    name: last.clone(),
+                    path,
+                    size: *size,
+                    mode: if *executable { 0o777 } else { 0o666 },
+                };
+                let (attr, hash) = match *size <= MAX_INLINE.into() {
+                    true => self.write_inline(file).await?,
+                    false => self.write_chunks(file).await?,
+                };
+                *sha256 = hash;
+                attr
+            }
+            Content::Symlink { target } => {
+                let made = self.volume().symlink(self.fs().cred(), dir, last.clone(), target.clone().into());
+                made.await.at(self.shown(path))?
+            }
+            Content::Directory => unreachable!("directories are created first"),
+        };
+        Ok((dir, (last, (&attr).into())))
+    }
+
+    async fn read(&self, file: &NewFile<'_>) -> Result<Reader> {
+        match self.root {
+            Source::Local(root) => Ok(Reader::local(&root.join(file.path), file.size)),
+            Source::Cluster(root) => Reader::cluster(self.fs(), &join(root, file.path), file.size).await,
+        }
+    }
+
+    /// One log entry.
+    async fn write_inline(&self, file: NewFile<'_>) -> Result<(Attr, String)> {
+        let mut reader = self.read(&file).await?;
+        let (_, data) = reader.next().await?.unwrap_or_default();
+        let hash = reader.finish_source().await?;
+        let source = weft_client::Source::Inline { data, mode: file.mode, metadata: FileMetadata::default() };
+        let switch = Switch { parent: file.dir, name: file.name, expect: Expect::Absent, source, note: String::new() };
+        let attr = self.volume().switch(self.fs().cred(), switch).await.at(self.shown(file.path))?;
+        self.sent(file.size);
+        Ok((attr, hash))
+    }
+
+    async fn write_chunks(&self, file: NewFile<'_>) -> Result<(Attr, String)> {
+        let shown = self.shown(file.path);
+        let created = self.volume().create_file(self.fs().cred(), file.dir, file.name.clone(), file.mode, true);
+        let (target, ..) = created.await.at(&shown)?;
+        if let Some(shared) = self.share(&file, &target).await? {
+            self.progress.advance(file.size);
+            return Ok(shared);
+        }
+        let mut reader = self.read(&file).await?;
+        while let Some((offset, piece)) = reader.next().await? {
+            let len = piece.len() as u64;
+            target.write_at(offset, piece).await.at(&shown)?;
+            self.sent(len);
+        }
+        let hash = reader.finish_source().await?;
+        target.flush().await.at(&shown)?;
+        Ok((target.attr().await.at(&shown)?, hash))
+    }
+
+    /// Shares the chunks of the source, or of an equal file of the previous version, if it can.
+    async fn share(&self, file: &NewFile<'_>, target: &weft_client::File) -> Result<Option<(Attr, String)>> {
+        if let Source::Cluster(root) = self.root {
+            let source = self.fs().open(join(root, file.path)).await?;
+            let volume = source.handle().volume();
+            if volume.is_live() && volume.info().space == self.volume().info().space {
+                let attr = self.reflink(&source, file, target).await?;
+                // Hash the copy, which cannot change unnoticed.
+                let copy = Reader::cluster(self.fs(), &join(&self.staged.path, file.path), file.size).await?;
+                return Ok(Some((attr, copy.finish_source().await?)));
+            }
+        }
+        // Only a file of a known size is read twice.
+        if !self.previous.sizes.contains(&file.size) {
+            return Ok(None);
+        }
+        let hash = self.read(file).await?.finish_source().await?;
+        let Some(same) = self.previous.paths_by_hash.get(&hash) else { return Ok(None) };
+        // That version may have been retired meanwhile.
+        let Some(source) = optional(self.fs().open(join(&self.previous.dir, same)).await)? else { return Ok(None) };
+        Ok(Some((self.reflink(&source, file, target).await?, hash)))
+    }
+
+    async fn reflink(&self, source: &fs::File, file: &NewFile<'_>, target: &weft_client::File) -> Result<Attr> {
+        let (source, cred, mut offset) = (source.handle(), self.fs().cred(), 0);
+        loop {
+            // Asking for one more byte shows whether the source has grown.
+            let left = file.size - offset + 1;
+            let copied =
+                source.volume().copy_range(cred, source.ino(), offset, self.volume(), target.ino(), offset, left);
+            let (len, attr) = copied.await.at(self.shown(file.path))?;
+            offset += len;
+            if offset == file.size {
+                return Ok(attr);
+            } else if len == 0 || offset > file.size {
+                return Err(changed(file.path.as_ref()));
+            }
+        }
+    }
+
+    fn sent(&self, bytes: u64) {
+        self.uploaded.fetch_add(bytes, Ordering::Relaxed);
+        self.progress.advance(bytes);
+    }
+}
+
+struct NewFile<'a> {
+    dir: Ino,
+    name: Name,
+    path: &'a str,
+    size: u64,
+    mode: u16,
+}
