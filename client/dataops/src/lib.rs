@@ -19,6 +19,7 @@ mod error;
 pub mod lineage;
 mod path;
 mod progress;
+mod random;
 pub mod release;
 pub mod report;
 pub mod serve;

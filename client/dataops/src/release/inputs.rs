@@ -14,6 +14,7 @@ use super::ledger::{DEPENDENTS, Ledger};
 use super::{Info, Kind, Ref, Reference};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join, name, split};
+use crate::random;
 
 /// One version, identified for good.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +107,7 @@ async fn release(fs: &Fs, path: &str, at: &Ref) -> Result<Input> {
 
 /// A new name for the snapshots of one publication.
 pub(super) fn new_pin_name(uid: u32) -> String {
-    pin_name(uid, rand::random()).to_string()
+    pin_name(uid, random::unique()).to_string()
 }
 
 fn parse_pin(snapshot: &str) -> Option<(u32, u64)> {

@@ -14,6 +14,7 @@ use super::reference::parse_version;
 use super::{Info, Kind, Ref, Release};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join, name};
+use crate::random;
 
 /// Holds the trees that are being published or removed.
 pub(super) const STAGING: &str = ".staging";
@@ -246,7 +247,7 @@ const WHOLE_FILE: Span = Span { start: 0, end: u64::MAX };
 impl FileLock {
     /// Not acquired yet.
     pub(super) fn new(file: weft_client::File) -> FileLock {
-        FileLock { file, owner: rand::random() }
+        FileLock { file, owner: random::unique() }
     }
 
     /// Without `wait`, fails with EAGAIN if it is held.

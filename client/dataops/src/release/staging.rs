@@ -13,6 +13,7 @@ use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING};
 use super::{Info, MANIFEST, Manifest, inputs, manifest};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{join, name};
+use crate::random;
 
 const TRASH: &str = "trash-";
 
@@ -33,7 +34,7 @@ impl Staged {
         let (Ledger { fs, volume, .. }, _ledger_lock) = (ledger, ledger.lock().await?);
         ledger.trash_abandoned().await?;
         // Model servers take a directory whose name begins with a digit for a version.
-        let tree = format!("new-{:016x}", rand::random::<u64>());
+        let tree = format!("new-{:016x}", random::unique());
         let (staging, path) = (ledger.staging().await?, join(&ledger.staging_path(), &tree));
         let ino = volume.mkdir(fs.cred(), staging, name(&tree)?, 0o777).await.at(&ledger.path)?.ino;
         let (manifest, ..) = volume.create_file(fs.cred(), ino, name(MANIFEST)?, 0o666, true).await.at(&ledger.path)?;
@@ -95,7 +96,7 @@ impl Ledger {
     /// Turns a staged tree or a version into trash.
     pub(super) async fn trash(&self, (parent, tree): (Ino, &str), expect: Expect, note: String) -> Result<()> {
         let (source, trash) =
-            (Source::Entry { parent, name: name(tree)? }, format!("{TRASH}{:016x}", rand::random::<u64>()));
+            (Source::Entry { parent, name: name(tree)? }, format!("{TRASH}{:016x}", random::unique()));
         let switch = Switch { parent: self.staging().await?, name: name(&trash)?, expect, source, note };
         self.volume.switch(self.fs.cred(), switch).await.at(&self.path).map(drop)
     }
