@@ -1,2 +1,46 @@
-//! Benchmarks: `cargo bench --profile dist -p weft-benches`. They are in `benches/`; this library is empty and exists
-//! only because a package needs a target.
+//! Helpers of the benchmarks in `benches/`: `cargo bench --profile dist -p weft-benches`.
+
+use std::path::Path;
+use std::time::Instant;
+
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+use weft_tests::Shell;
+
+/// What a command took.
+pub struct Measured {
+    /// Wall-clock time.
+    pub seconds: f64,
+    /// Its largest resident set.
+    pub peak_mib: u64,
+}
+
+/// Runs one command under GNU time.
+///
+/// # Panics
+/// It fails.
+pub fn measure(shell: &Shell, command: &str) -> Measured {
+    let started = Instant::now();
+    let peak_kib = shell.run(&format!("command time -f %M -o .peak {command} >/dev/null; cat .peak"));
+    Measured { seconds: started.elapsed().as_secs_f64(), peak_mib: peak_kib.parse::<u64>().expect("a number") >> 10 }
+}
+
+/// The median of some measurements.
+pub fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+/// Writes files of random bytes, 500 to a directory.
+///
+/// # Panics
+/// The disk fails.
+pub fn write_files(root: &Path, count: u64, size: u64, seed: u64) {
+    let (mut rng, mut bytes) = (SmallRng::seed_from_u64(seed), vec![0; size as usize]);
+    for file in 0..count {
+        let dir = root.join((file / 500).to_string());
+        std::fs::create_dir_all(&dir).expect("create a directory");
+        rng.fill_bytes(&mut bytes);
+        std::fs::write(dir.join(file.to_string()), &bytes).expect("write a file");
+    }
+}

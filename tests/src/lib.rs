@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 mod faulty_disk;
 mod files;
 mod relay;
+mod shell;
 mod support;
 
 pub use faulty_disk::FaultyDisk;
 pub use files::{Ballast, evict, flip, resident, resident_own, used};
 pub use relay::{LinkProfile, Relay};
+pub use shell::{Shell, guide_code};
 pub use support::{PATIENCE, capture_logs, free_port, until};
 
 #[path = "../fuzz/bodies/mod.rs"]

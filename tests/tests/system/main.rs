@@ -31,6 +31,7 @@ mod point_in_time;
 mod put_get;
 mod quorum_loss;
 mod records;
+mod releases;
 mod repair;
 mod snapshots;
 mod tls;

@@ -1,0 +1,237 @@
+//! `weft model serve`.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::process::Child;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use weft_tests::{Cluster, LinkProfile, Relay, Shell, ends, free_port, guide_code, signal, wait_for};
+
+use super::Site;
+use super::environments::with_uv;
+use crate::mirrors::{WAN_LINK, caught_up, trust};
+
+/// Answers with the content of `answer` and the request's body. `/slow` waits for the file that the body names.
+const SERVER: &str = r#"
+import http.server, os, sys, time
+answer = open(sys.argv[1] + "/answer", "rb").read()
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if self.path == "/exit":
+            os._exit(1)
+        if self.path == "/slow":
+            open(body + b".waits", "w")
+            while not os.path.exists(body):
+                time.sleep(0.02)
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(answer + body)
+    do_GET = do_POST
+    def log_message(self, *args):
+        pass
+http.server.ThreadingHTTPServer(("127.0.0.1", int(sys.argv[2])), Handler).serve_forever()
+"#;
+const COMMAND: &str = "--ready /ping -- python3 {dir}/server.py {dir} {port}";
+
+fn publish(shell: &Shell, path: &str, versions: u32) {
+    std::fs::create_dir_all(shell.directory.join("out")).unwrap();
+    std::fs::write(shell.directory.join("out/server.py"), SERVER).unwrap();
+    shell.run(&format!("for n in $(seq {versions}); do echo -n v$n: >out/answer; weft model publish out {path}; done"));
+    shell.run(&format!("weft model alias {path} champion 1"));
+}
+
+struct Endpoint {
+    port: u16,
+    process: Child,
+}
+
+struct Response {
+    status: u16,
+    version: u64,
+    body: String,
+}
+
+impl Endpoint {
+    fn start(shell: &Shell, path: &str, args: &str) -> Endpoint {
+        let port = free_port();
+        let process =
+            shell.command(&format!("exec weft model serve {path} --listen :{port} {args} >serve.log")).spawn();
+        let mut endpoint = Endpoint { port, process: process.unwrap() };
+        wait_for("the endpoint", || {
+            assert!(endpoint.process.try_wait().unwrap().is_none(), "serve exited");
+            TcpStream::connect(("127.0.0.1", port)).is_ok()
+        });
+        endpoint
+    }
+
+    fn post(&self, path: &str, headers: &str, body: &str) -> Response {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
+        let head = format!("Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
+        write!(stream, "POST {path} HTTP/1.0\r\n{headers}{head}\r\n\r\n{body}").unwrap();
+        let mut text = String::new();
+        stream.read_to_string(&mut text).unwrap();
+        let (head, body) = text.split_once("\r\n\r\n").expect("a response");
+        let version = head.lines().find_map(|line| line.strip_prefix("Weft-Model-Version: ")?.parse().ok());
+        Response { status: head[9..12].parse().unwrap(), version: version.unwrap_or(0), body: body.into() }
+    }
+
+    fn wait_for_version(&self, (path, body): (&str, &str), version: u64) {
+        wait_for(
+            &format!("version {version}"),
+            || matches!(self.post(path, "", body), Response { status: 200, version: found, .. } if found == version),
+        );
+    }
+
+    /// Runs `change` under 20 requests a second, all of which must succeed. Returns the bodies by version.
+    fn under_load(&self, (path, body): (&str, &str), change: impl FnOnce() + Send) -> BTreeMap<u64, String> {
+        let (loading, mut bodies) = (AtomicBool::new(true), BTreeMap::new());
+        std::thread::scope(|scope| {
+            let changing = scope.spawn(|| (change(), loading.store(false, Ordering::Relaxed)));
+            let mut requests = Vec::new();
+            while loading.load(Ordering::Relaxed) && !changing.is_finished() {
+                requests.push(scope.spawn(|| self.post(path, "", body)));
+                std::thread::sleep(Duration::from_millis(50));
+            }
+            for response in requests.into_iter().map(|request| request.join().unwrap()) {
+                assert_eq!(response.status, 200, "{}", response.body);
+                assert_eq!(*bodies.entry(response.version).or_insert(response.body.clone()), response.body);
+            }
+        });
+        bodies
+    }
+
+    fn assert_90_to_10(&self, request: (&str, &str)) {
+        (1..=2).for_each(|version| self.wait_for_version(request, version));
+        let versions: Vec<u64> = (0..1000).map(|_| self.post(request.0, "", request.1).version).collect();
+        let count = |version| versions.iter().filter(|found| **found == version).count();
+        assert!((850..=950).contains(&count(1)) && count(1) + count(2) == 1000, "{} and {}", count(1), count(2));
+        weft_tests::say(&format!("a 90/10 route: {} and {}", count(1), count(2)));
+    }
+}
+
+impl Drop for Endpoint {
+    fn drop(&mut self) {
+        if self.process.try_wait().unwrap().is_none() {
+            signal(self.process.id(), libc::SIGTERM);
+            assert!(ends(&mut self.process) || std::thread::panicking(), "serve did not stop");
+        }
+    }
+}
+
+const ECHO: (&str, &str) = ("/predict", "x");
+
+#[test]
+fn traffic_follows_an_alias_without_a_failed_request() {
+    let cluster = Cluster::start(3);
+    let shell = &cluster.shell();
+    publish(shell, "/m", 2);
+    shell.run("rm out/answer; weft model publish out /m");
+    let endpoint = &Endpoint::start(shell, "/m", COMMAND);
+    endpoint.wait_for_version(ECHO, 1);
+    let gate = shell.directory.join("gate").display().to_string();
+    let bodies = endpoint.under_load(ECHO, || {
+        std::thread::scope(|scope| {
+            let slow = scope.spawn(|| endpoint.post("/slow", "", &gate));
+            wait_for("the slow request", || shell.directory.join("gate.waits").exists());
+            shell.run("weft model alias /m champion 2");
+            endpoint.wait_for_version(ECHO, 2);
+            shell.run("touch gate");
+            assert_eq!(slow.join().unwrap().body, format!("v1:{gate}"), "the old version is drained");
+        });
+        // Version 3 does not start.
+        shell.run("weft model alias /m champion 3");
+        wait_for("the report", || shell.run("cat serve.log").contains("version 3 failed"));
+        assert_eq!(endpoint.post("/", "", "").version, 2);
+        shell.run("weft model rollback /m champion; weft model rollback /m champion");
+        endpoint.wait_for_version(ECHO, 1);
+    });
+    assert_eq!(bodies, BTreeMap::from([(1, "v1:x".into()), (2, "v2:x".into())]));
+
+    assert_eq!(endpoint.post("/exit", "", "").status, 502);
+    endpoint.wait_for_version(ECHO, 1);
+    let metrics = endpoint.post("/metrics", "", "").body;
+    for line in
+        ["errors_total{version=\"2\"} 0", "server_failures_total{version=\"1\"} 1", "seconds_count{version=\"2\"}"]
+    {
+        assert!(metrics.contains(line), "{line}: {metrics}");
+    }
+    wait_for("the copies of old versions to go", || shell.run("ls .cache/serve").lines().count() == 1);
+    shell.fails("weft model serve /m --listen :0", "no MLmodel file");
+    shell.fails("weft model serve /m --listen :0 --route none", "has no alias none");
+    shell.fails("weft model serve /m --listen :0 --start-timeout 1 -- sleep 99", "did not answer /ping");
+}
+
+#[test]
+fn routes_share_requests_by_weight_and_keep_a_caller_on_one_arm() {
+    let cluster = Cluster::start(1);
+    let shell = &cluster.shell();
+    publish(shell, "/m", 2);
+    shell.run("weft model alias /m challenger latest");
+    let endpoint = Endpoint::start(shell, "/m", &format!("--route champion=90,challenger=10 {COMMAND}"));
+    endpoint.assert_90_to_10(ECHO);
+    let arms =
+        || (0..50).map(|key| endpoint.post("/", &format!("Weft-Route-Key: {key}\r\n"), "").version).collect::<Vec<_>>();
+    let first = arms();
+    assert!(first.contains(&1) && first.contains(&2));
+    assert_eq!(arms(), first);
+    drop(endpoint);
+    assert_eq!(shell.run("ls .cache/serve; grep -ls \"$WEFT_CACHE_DIR/[s]erve\" /proc/[0-9]*/cmdline || true"), "");
+}
+
+#[test]
+fn a_mirror_has_sealed_releases_and_serves_them_while_the_link_is_down() {
+    let cloud = Cluster::start(1);
+    let mut edge = cloud.start_beside();
+    let relay = Relay::start(&cloud.nodes[0].addr, WAN_LINK);
+    trust(&edge, &cloud, "cloud", &relay.addr);
+    trust(&cloud, &edge, "edge", &edge.nodes[0].addr);
+    let mount = edge.mount();
+    let (there, here) = (cloud.shell(), edge.shell().with("A", &mount.path));
+    there.run("weft volume create models");
+    publish(&there, "/models/m", 2);
+    here.run("weft mirror create --from cloud:models --to models --continuous --wait");
+    let endpoint = Endpoint::start(&here, "/models/m", COMMAND);
+    endpoint.wait_for_version(ECHO, 1);
+    endpoint.under_load(ECHO, || {
+        there.run("weft model alias /models/m champion 2");
+        endpoint.wait_for_version(ECHO, 2);
+    });
+    caught_up(&edge, "models");
+    assert_eq!(here.run("weft model history /models/m"), there.run("weft model history /models/m"));
+
+    relay.set(LinkProfile { cut: true, ..WAN_LINK });
+    assert_eq!(endpoint.post("/", "", "").body, "v2:");
+    drop(endpoint);
+    Endpoint::start(&here, "/models/m", COMMAND).wait_for_version(ECHO, 2);
+    here.fails("weft model rollback /models/m champion", "read-only mirror");
+    // Once the volume is writable, only the seals protect it.
+    here.run("weft mirror promote models; weft model verify /models/m@1; weft model rollback /models/m champion");
+    for change in ["echo x >1/answer", "rm .history/0000000002", "rm @champion"] {
+        here.fails(&format!("cd $A/models/m; {change}"), "Operation not permitted");
+    }
+}
+
+#[test]
+#[ignore = "long tier: installs MLflow and scikit-learn"]
+fn the_guide_serves_an_mlflow_model_through_a_move_and_a_rollback() {
+    let site = Site::start();
+    let shell = &with_uv(site.shell.clone());
+    let guide = include_str!("../../../../docs/guide/serving.md");
+    std::fs::write(shell.directory.join("train.py"), guide_code(guide, "python", &site.a.path)).unwrap();
+    shell.run(&guide_code(guide, "sh", &site.a.path));
+    let request = ("/invocations", r#"{"inputs": [[6.5, 3.0, 5.8, 2.2]]}"#);
+    let endpoint = Endpoint::start(shell, "/models/iris", "");
+    endpoint.wait_for_version(request, 1);
+    let bodies = endpoint.under_load(request, || {
+        shell.run("weft model alias /models/iris champion 2");
+        endpoint.wait_for_version(request, 2);
+        shell.run("weft model rollback /models/iris champion");
+        endpoint.wait_for_version(request, 1);
+    });
+    assert_eq!(bodies, BTreeMap::from([(1, r#"{"predictions": [1]}"#.into()), (2, r#"{"predictions": [2]}"#.into())]));
+    drop(endpoint);
+    Endpoint::start(shell, "/models/iris", "--route champion=90,challenger=10").assert_90_to_10(request);
+}
