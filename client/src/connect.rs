@@ -137,11 +137,16 @@ impl Connector {
     /// | `WEFT_CREDENTIAL` | [`CredentialFile::default_path`], if that file exists |
     /// | `WEFT_CREDENTIAL_GROUP_READABLE` | off |
     pub fn from_env() -> Result<Connector, ConnectError> {
+        Connector::from_env_or(None, None)
+    }
+
+    /// As [`Connector::from_env`], but a list of addresses or a credential file that is given takes precedence.
+    pub fn from_env_or(addrs: Option<&str>, credential: Option<&Path>) -> Result<Connector, ConnectError> {
         let text = |name| variable(name).map(|value| value.to_string_lossy().into_owned());
-        let addrs = addresses(&text("WEFT_CONNECT").unwrap_or_else(|| "127.0.0.1".into()))?;
+        let addrs = addresses(addrs.or(text("WEFT_CONNECT").as_deref()).unwrap_or("127.0.0.1"))?;
         let group_readable = text("WEFT_CREDENTIAL_GROUP_READABLE")
             .is_some_and(|on| ["1", "y", "yes", "t", "true", "on"].contains(&on.to_lowercase().as_str()));
-        let credential = CredentialFile::find(variable("WEFT_CREDENTIAL").as_deref(), group_readable)?;
+        let credential = CredentialFile::find(credential.or(variable("WEFT_CREDENTIAL").as_deref()), group_readable)?;
         Ok(Connector::new(ConnectOptions::new(addrs), credential.map(CredentialFile::reloading)))
     }
 

@@ -1,5 +1,6 @@
 //! Conditional renames, seals, ledgers and pins. They need [`crate::FeatureLevel::RELEASES`].
 
+use bytes::Bytes;
 use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::limits::MAX_SEAL_ENTRIES;
@@ -29,6 +30,14 @@ impl Volume {
             Outcome::Renamed { attr, .. } | Outcome::Removed { attr } => Ok(self.merged(attr)),
             _ => Err(Error::unexpected("a switch")),
         }
+    }
+
+    /// Creates or replaces up to 256 files of at most 4 KiB with one log entry, all or none.
+    ///
+    /// # Errors
+    /// As [`Volume::switch`]; E2BIG beyond the limits.
+    pub async fn put_files(&self, cred: &Cred, dir: Ino, mode: u16, files: Vec<(Name, Bytes)>) -> Result<()> {
+        self.apply(cred, Op::PutFiles { dir, mode, files }).await.map(drop)
     }
 
     /// Makes a directory and these entries of it immutable, also for root. Seal subdirectories first. Writes that are

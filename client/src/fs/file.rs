@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 use weft_core::namespace::inode::Attr;
 
 use super::error::at;
-use super::{Error, Fs, Result, STEP};
-use crate::path::ResolvedParent;
+use super::open::Destination;
+use super::{Error, Result, STEP};
 
 /// An open file: [`AsyncRead`], [`AsyncWrite`] and [`AsyncSeek`].
 ///
@@ -33,7 +33,7 @@ pub struct File {
     /// At most one change is in flight. It is a task, so it completes even if the caller stops polling.
     task: Option<(Change, JoinHandle<crate::Result<Option<u64>>>)>,
     /// For an atomic file: where it appears when it is closed.
-    destination: Option<(Fs, ResolvedParent)>,
+    destination: Option<Destination>,
     /// The first failure of a change to an atomic file, which must then never appear.
     failure: Option<Error>,
     atomic: bool,
@@ -47,12 +47,7 @@ enum Change {
 }
 
 impl File {
-    pub(super) fn new(
-        inner: crate::File,
-        path: &Path,
-        append: bool,
-        destination: Option<(Fs, ResolvedParent)>,
-    ) -> File {
+    pub(super) fn new(inner: crate::File, path: &Path, append: bool, destination: Option<Destination>) -> File {
         File {
             inner,
             path: path.to_path_buf(),
@@ -142,8 +137,8 @@ impl File {
             let (inner, destination) = (self.inner.clone(), self.destination.take());
             let close = async move {
                 inner.close().await?;
-                if let Some((fs, entry)) = destination {
-                    fs.publish(inner.ino(), entry).await?;
+                if let Some(destination) = destination {
+                    destination.publish(inner.ino()).await?;
                 }
                 Ok(None)
             };

@@ -144,20 +144,54 @@ impl Fs {
             if let Some(replaced) = replaced {
                 inner.setattr(&self.cred, SetAttr { mode: Some(replaced.mode & 0o777), ..SetAttr::default() }).await?;
             }
-            Ok::<_, crate::Error>(File::new(inner, path, false, Some((self.clone(), entry))))
+            Ok::<_, crate::Error>(File::new(
+                inner,
+                path,
+                false,
+                Some(Destination { fs: self.clone(), entry, replace: true }),
+            ))
         };
         create.await.map_err(at(path))
     }
 
-    /// Links an unlinked file at `entry`, replacing what is there.
-    pub(super) async fn publish(&self, ino: Ino, entry: ResolvedParent) -> crate::Result<()> {
-        let (cred, ResolvedParent { volume, parent, name }) = (&self.cred, entry);
+    /// As [`Fs::create_atomic`], but fails with EEXIST if the name exists, now or when the file is closed.
+    pub async fn create_atomic_new(&self, path: impl AsRef<Path>) -> Result<File> {
+        let path = path.as_ref();
+        let create = async {
+            let (entry, existing) = self.resolve_for_write(path).await?;
+            if let Some(existing) = existing {
+                return Err(Refusal::Exists { ino: existing.ino }.into());
+            }
+            let (inner, _) = entry.volume.create_tmpfile(&self.cred, entry.parent, DEFAULT_MODE).await?;
+            Ok::<_, crate::Error>(File::new(
+                inner,
+                path,
+                false,
+                Some(Destination { fs: self.clone(), entry, replace: false }),
+            ))
+        };
+        create.await.map_err(at(path))
+    }
+}
+
+/// Where an atomic file appears when it is closed.
+pub(super) struct Destination {
+    fs: Fs,
+    entry: ResolvedParent,
+    replace: bool,
+}
+
+impl Destination {
+    /// Links an unlinked file here.
+    pub(super) async fn publish(self, ino: Ino) -> crate::Result<()> {
+        let (cred, ResolvedParent { volume, parent, name }) = (&self.fs.cred, self.entry);
         match volume.link(cred, ino, parent, name.clone()).await {
-            Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => {}
+            Err(error) if self.replace && matches!(error.refusal(), Some(Refusal::Exists { .. })) => {}
             linked => return linked.map(drop),
         }
         // `link` cannot replace, so go through a temporary name. A crash between the two steps leaves that name behind.
-        let temporary = Name::parse(format!(".weft-write-{:016x}", self.client.shared.parts.dice.roll()).into_bytes())?;
+        let temporary =
+            Name::parse(format!(".weft-write-{:016x}", self.fs.client.shared.parts.dice.roll()).into_bytes())?;
         volume.link(cred, ino, parent, temporary.clone()).await?;
         let renamed = volume.rename(cred, parent, temporary.clone(), parent, name, RenameMode::Replace).await;
         if renamed.is_err()

@@ -101,6 +101,7 @@ impl Op {
         match self {
             Op::Held { items, .. } => highest(items.iter().map(Held::level)),
             Op::Switch(_)
+            | Op::PutFiles { .. }
             | Op::Seal { .. }
             | Op::Discard { .. }
             | Op::BeginLedger { .. }

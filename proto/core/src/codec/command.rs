@@ -160,6 +160,7 @@ code_enum!(Op {
     154 => EndLedger { dir },
     155 => Pin { id },
     156 => Unpin { uid, id },
+    157 => PutFiles { dir, mode, files },
     200 => Mirror(op),
 });
 code_struct!(Switch { parent, name, expect, source, note });

@@ -118,9 +118,11 @@ impl Op {
                     Source::Nothing | Source::Inline { .. } | Source::Symlink { .. } => target,
                 }
             }
-            Op::Seal { dir, .. } | Op::Discard { dir } | Op::BeginLedger { dir, .. } | Op::EndLedger { dir } => {
-                entry(dir, Release)
-            }
+            Op::PutFiles { dir, .. }
+            | Op::Seal { dir, .. }
+            | Op::Discard { dir }
+            | Op::BeginLedger { dir, .. }
+            | Op::EndLedger { dir } => entry(dir, Release),
             Op::MakeJunction { parent, .. } => entry(parent, Release),
             Op::RemoveJunction { parent, name } => removal(parent, name, Release),
             Op::Setattr { ino, .. } => Footprint { invalidates: true, ..attributes(ino, WriteBack) },

@@ -83,6 +83,9 @@ pub enum Op {
     Mirror(MirrorOp),
     /// Changes a name if a condition holds. `Renamed`, or `Removed` if the name is removed.
     Switch(Box<Switch>),
+    /// Creates or replaces up to [`crate::limits::MAX_PUT_FILES`] files of at most [`crate::limits::MAX_INLINE`] bytes,
+    /// all or none. `Done`.
+    PutFiles { dir: Ino, mode: u16, files: Vec<(Name, Bytes)> },
     /// Makes a directory's list of entries immutable, and with it up to [`crate::limits::MAX_SEAL_ENTRIES`] of those
     /// entries, which must have the given revisions. Subdirectories must be sealed throughout already. Owner only.
     /// `Attr`, of the directory.
@@ -118,6 +121,7 @@ impl Op {
             | Op::MakeJunction { .. }
             | Op::Lease { .. }
             | Op::TakeSnapshot { .. }
+            | Op::PutFiles { .. }
             | Op::BeginLedger { .. }
             | Op::Pin { .. }
             | Op::SettleClone => true,
@@ -152,6 +156,7 @@ impl Op {
             self,
             Op::Mirror(_)
                 | Op::Switch(_)
+                | Op::PutFiles { .. }
                 | Op::Seal { .. }
                 | Op::Discard { .. }
                 | Op::BeginLedger { .. }

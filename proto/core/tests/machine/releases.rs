@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use weft_core::entry::{Caller, Command, Cred};
 use weft_core::ids::Ino;
-use weft_core::limits::MAX_SEAL_ENTRIES;
+use weft_core::limits::{MAX_PUT_FILES, MAX_SEAL_ENTRIES};
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::{Attr, Digest, ExtentBody, Kind};
 use weft_core::namespace::op::{AllocateMode, Op, RenameMode, SetAttr, XattrMode};
@@ -146,6 +146,24 @@ fn a_switch_checks_permissions_and_never_replaces_a_directory() {
     assert_eq!(group.ask(switch(dir, "a", Expect::Any, moved(ROOT, "dir"))), Err(Refusal::Loop { ino: dir }));
     let large = Source::Inline { data: vec![0; 4097].into(), mode: 0, metadata: FileMetadata::default() };
     assert!(matches!(group.ask(switch(ROOT, "a", Expect::Any, large)), Err(Refusal::TooLarge { .. })));
+}
+
+#[test]
+fn a_batch_of_files_is_written_whole_or_not_at_all() {
+    let mut group = Group::new();
+    let batch = |data: &'static str, count| {
+        let files = (0..count).map(|n: usize| (name(&n.to_string()), Bytes::from(data))).collect();
+        Op::PutFiles { dir: ROOT, mode: 0o644, files }
+    };
+    for data in ["old", "new"] {
+        assert_eq!(group.ask(batch(data, MAX_PUT_FILES)), Ok(Outcome::Done));
+    }
+    assert!(matches!(group.ask(batch("x", MAX_PUT_FILES + 1)), Err(Refusal::TooLarge { .. })));
+    assert!(group.ask(Op::Unlink { parent: ROOT, name: name("9") }).is_ok());
+    let ino = group.directory(ROOT, "9");
+    assert_eq!(group.ask(batch("x", 10)), Err(Refusal::IsDirectory { ino }));
+    assert_eq!([group.text(ROOT, "0"), group.text(ROOT, "255")], ["new", "new"]);
+    group.check();
 }
 
 #[test]

@@ -199,7 +199,12 @@ impl Tree {
             Op::Lease { .. } | Op::Share { .. } | Op::Held { .. } | Op::Lock { .. } | Op::Accessed { .. } => {
                 panic!("leases, locks and atimes have their own tests")
             }
-            Op::Switch(_) | Op::Seal { .. } | Op::Discard { .. } | Op::BeginLedger { .. } | Op::EndLedger { .. } => {
+            Op::Switch(_)
+            | Op::PutFiles { .. }
+            | Op::Seal { .. }
+            | Op::Discard { .. }
+            | Op::BeginLedger { .. }
+            | Op::EndLedger { .. } => {
                 panic!("switches, seals and ledgers have their own tests")
             }
             Op::TakeSnapshot { .. }

@@ -19,7 +19,7 @@ use super::extent::{extent, parse_extent};
 use super::ids::parse_ino;
 use super::lock::{lock, parse_lock_set};
 use super::snapshot::{parse_schedule, parse_snapshot, schedule, snapshot};
-use super::switch::{parse_note, parse_seal_entries, parse_switch, seal_entries, switch};
+use super::switch::{files, parse_files, parse_note, parse_seal_entries, parse_switch, seal_entries, switch};
 use super::{garbled, invalid, need};
 use crate::pb::{self, apply_reply::Outcome as WireOutcome, apply_request::Op as WireOp};
 
@@ -219,6 +219,9 @@ fn wire_op(op: &Op) -> WireOp {
         Op::SettleClone => WireOp::SettleClone(pb::SettleClone {}),
         Op::Switch(of) => WireOp::Switch(switch(of)),
         Op::Seal { dir, entries } => WireOp::Seal(pb::Seal { dir: dir.0, entries: seal_entries(entries) }),
+        Op::PutFiles { dir, mode, files: of } => {
+            WireOp::PutFiles(pb::PutFiles { dir: dir.0, mode: (*mode).into(), files: files(of) })
+        }
         Op::Discard { dir } => WireOp::Discard(pb::Discard { dir: dir.0 }),
         Op::BeginLedger { dir, note } => WireOp::BeginLedger(pb::BeginLedger { dir: dir.0, note: note.clone() }),
         Op::EndLedger { dir } => WireOp::EndLedger(pb::EndLedger { dir: dir.0 }),
@@ -324,6 +327,9 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
         WireOp::Switch(of) => Op::Switch(Box::new(parse_switch(of)?)),
         WireOp::Seal(pb::Seal { dir, entries }) => {
             Op::Seal { dir: parse_ino(dir)?, entries: parse_seal_entries(entries)? }
+        }
+        WireOp::PutFiles(pb::PutFiles { dir, mode, files }) => {
+            Op::PutFiles { dir: parse_ino(dir)?, mode: parse_mode(mode)?, files: parse_files(files)? }
         }
         WireOp::Discard(pb::Discard { dir }) => Op::Discard { dir: parse_ino(dir)? },
         WireOp::BeginLedger(pb::BeginLedger { dir, note }) => {

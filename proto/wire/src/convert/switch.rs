@@ -1,6 +1,7 @@
 //! Conversions of conditional renames and seals.
 
-use weft_core::limits::{MAX_INLINE, MAX_SEAL_ENTRIES, MAX_SWITCH_XATTRS, MAX_XATTR_VALUE};
+use bytes::Bytes;
+use weft_core::limits::{MAX_INLINE, MAX_PUT_FILES, MAX_SEAL_ENTRIES, MAX_SWITCH_XATTRS, MAX_XATTR_VALUE};
 use weft_core::name::{Name, XattrName};
 use weft_core::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use weft_core::refusal::Refusal;
@@ -71,6 +72,19 @@ pub(super) fn parse_seal_entries(wire: Vec<pb::SealEntry>) -> Result<Vec<(Name, 
     check_len("the list of entries", wire.len(), MAX_SEAL_ENTRIES)?;
     let parse =
         |entry: pb::SealEntry| Ok((Name::parse(entry.name)?, parse_revision(need(entry.revision, "a revision")?)?));
+    wire.into_iter().map(parse).collect()
+}
+
+pub(super) fn files(files: &[(Name, Bytes)]) -> Vec<pb::NamedContent> {
+    files.iter().map(|(name, data)| pb::NamedContent { name: name.to_bytes(), data: data.clone() }).collect()
+}
+
+pub(super) fn parse_files(wire: Vec<pb::NamedContent>) -> Result<Vec<(Name, Bytes)>, Refusal> {
+    check_len("the list of files", wire.len(), MAX_PUT_FILES)?;
+    let parse = |file: pb::NamedContent| {
+        check_len("the inline content", file.data.len(), MAX_INLINE as usize)?;
+        Ok((Name::parse(file.name)?, file.data))
+    };
     wire.into_iter().map(parse).collect()
 }
 

@@ -212,6 +212,8 @@ fn op() -> impl Strategy<Value = Op> {
         Just(Op::SettleClone),
         switch().prop_map(|switch| Op::Switch(Box::new(switch))),
         (ino(), vec((name(), revision()), 0..3)).prop_map(|(dir, entries)| Op::Seal { dir, entries }),
+        (ino(), 0..0o7777u16, vec((name(), name().prop_map(|data| data.to_bytes())), 0..3))
+            .prop_map(|(dir, mode, files)| Op::PutFiles { dir, mode, files }),
         ino().prop_map(|dir| Op::Discard { dir }),
         (ino(), ".{0,9}").prop_map(|(dir, note)| Op::BeginLedger { dir, note }),
         ino().prop_map(|dir| Op::EndLedger { dir }),

@@ -73,6 +73,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::SettleClone => clone::begin(tx),
         Op::Mirror(op) => mirror::op::run(tx, op),
         Op::Switch(switch) => switch::switch(tx, switch),
+        Op::PutFiles { dir, mode, files } => switch::put_files(tx, *dir, *mode, files),
         Op::Seal { dir, entries } => seal::seal(tx, *dir, entries),
         Op::Discard { dir } => seal::discard(tx, *dir),
         Op::BeginLedger { dir, note } => ledger::begin(tx, *dir, note),

@@ -7,7 +7,7 @@ use super::{rename, symlink, xattr};
 use crate::access::{self, EXECUTE, WRITE};
 use crate::broken::{self, Variant};
 use crate::ids::Ino;
-use crate::limits::{MAX_INLINE, MAX_SWITCH_XATTRS};
+use crate::limits::{MAX_INLINE, MAX_PUT_FILES, MAX_SWITCH_XATTRS};
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
@@ -70,6 +70,17 @@ pub(super) fn switch(tx: &mut Tx<'_>, switch: &Switch) -> Result<Outcome, Fail> 
         attr = tx.attr(ino, &tx.inode(ino)?);
     }
     Ok(Outcome::Renamed { attr, replaced: replaced.map(Box::new) })
+}
+
+/// A batch of unconditional switches to inline files.
+pub(super) fn put_files(tx: &mut Tx<'_>, parent: Ino, mode: u16, files: &[(Name, Bytes)]) -> Result<Outcome, Fail> {
+    Refusal::check_size("the list of files", files.len() as u64, MAX_PUT_FILES as u64)?;
+    tx.guard_every_lease(parent)?;
+    for (name, data) in files {
+        let source = Source::Inline { data: data.clone(), mode, metadata: FileMetadata::default() };
+        switch(tx, &Switch { parent, name: name.clone(), expect: Expect::Any, source, note: String::new() })?;
+    }
+    Ok(Outcome::Done)
 }
 
 /// Reads a directory in which a switch may change `name`.
