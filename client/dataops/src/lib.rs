@@ -23,6 +23,7 @@ mod random;
 pub mod release;
 pub mod report;
 pub mod serve;
+pub mod table;
 
 pub use error::{Error, Result};
 pub use progress::Progress;

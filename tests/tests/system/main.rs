@@ -34,6 +34,7 @@ mod records;
 mod releases;
 mod repair;
 mod snapshots;
+mod tables;
 mod tls;
 mod tree;
 mod trust;

@@ -6,6 +6,7 @@ mod mount_helper;
 mod node;
 mod release;
 mod snapshot;
+mod table;
 mod trust;
 mod values;
 mod volume;
@@ -24,10 +25,11 @@ pub(crate) use self::files::{
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
 pub(crate) use self::node::{ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
 pub(crate) use self::release::{
-    DatasetCommand, EnvCommand, KindArgs, LineageArgs, LineageFormat, ModelCommand, PublishArgs, ReleaseCommand,
-    ReportCommand, ServeArgs,
+    DatasetCommand, EnvCommand, LineageArgs, LineageFormat, ModelCommand, PublishArgs, ReleaseCommand, ReportCommand,
+    ServeArgs,
 };
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
+pub(crate) use self::table::TableCommand;
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
 pub(crate) use self::volume::VolumeCommand;
 
@@ -71,6 +73,16 @@ pub(crate) struct ConnectArgs {
     #[arg(long, global = true, env = "WEFT_CREDENTIAL_GROUP_READABLE", help_heading = "Connection")]
     #[arg(value_parser = BoolishValueParser::new())]
     pub(crate) credential_group_readable: bool,
+}
+
+/// A group of commands that all have `--json`.
+#[derive(Debug, Args)]
+pub(crate) struct WithJson<C: Subcommand> {
+    #[command(subcommand)]
+    pub(crate) command: C,
+    /// Print JSON
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
 }
 
 /// This process's arguments, translated if it runs as a mount helper. Exits on a usage error.
@@ -137,22 +149,25 @@ pub(crate) enum Command {
     },
     /// Publish, promote, roll back and serve versioned models
     #[command(arg_required_else_help = true)]
-    Model(KindArgs<ModelCommand>),
+    Model(WithJson<ModelCommand>),
     /// Publish and manage versioned datasets
     #[command(arg_required_else_help = true)]
-    Dataset(KindArgs<DatasetCommand>),
+    Dataset(WithJson<DatasetCommand>),
     /// Publish versioned environments, and run commands in them
     #[command(arg_required_else_help = true)]
-    Env(KindArgs<EnvCommand>),
+    Env(WithJson<EnvCommand>),
     /// Publish and manage versioned reports
     #[command(arg_required_else_help = true)]
-    Report(KindArgs<ReportCommand>),
+    Report(WithJson<ReportCommand>),
     /// Show the data and environment that made a release, or what was made from it
     #[command(after_help = "\
 Examples:
   weft lineage /models/churn@champion
   weft lineage /datasets/sales@3 --downstream --format dot | dot -Tsvg > sales.svg")]
     Lineage(LineageArgs),
+    /// Store JSON documents by key, with conditional writes and range scans
+    #[command(arg_required_else_help = true)]
+    Table(WithJson<TableCommand>),
     /// Create and manage volumes, clones and quotas
     #[command(subcommand, arg_required_else_help = true)]
     Volume(VolumeCommand),

@@ -8,16 +8,6 @@ use clap::{Args, Subcommand, ValueEnum};
 use weft_dataops::release::{Ref, Reference};
 use weft_dataops::serve::Routes;
 
-/// The options that all kinds share.
-#[derive(Debug, Args)]
-pub(crate) struct KindArgs<C: Subcommand> {
-    #[command(subcommand)]
-    pub(crate) command: C,
-    /// Print JSON
-    #[arg(long, global = true)]
-    pub(crate) json: bool,
-}
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum ModelCommand {
     #[command(flatten)]
@@ -265,12 +255,8 @@ fn metric(text: &str) -> Result<(String, f64), String> {
     }
 }
 
-/// Retiring is final, so it takes no alias that may have moved.
-fn exact_version(text: &str) -> Result<(String, u64), String> {
-    match text.parse::<Reference>().map_err(|error| error.to_string())? {
-        Reference { path, at: Ref::Version(version) } => Ok((path, version)),
-        Reference { path, .. } => Err(format!("name the version by its number, such as {path}@3")),
-    }
+fn exact_version(text: &str) -> weft_dataops::Result<(String, u64)> {
+    text.parse::<Reference>()?.exact()
 }
 
 fn listen_address(text: &str) -> Result<String, String> {

@@ -23,6 +23,7 @@ mod snapshot;
 mod stat;
 mod status;
 mod sync;
+mod table;
 mod upgrade;
 mod usage;
 mod user;
@@ -33,7 +34,7 @@ use weft_dataops::release::Kind;
 use weft_node::settings::Role;
 
 use crate::args::{
-    Cli, ClusterCommand, Command, EnvCommand, KindArgs, ModelCommand, NodeArgs, ReportCommand, SiteCommand,
+    Cli, ClusterCommand, Command, EnvCommand, ModelCommand, NodeArgs, ReportCommand, SiteCommand, WithJson,
 };
 use crate::dev;
 use crate::failure::Failure;
@@ -91,22 +92,23 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Mount(args) => mount::run(&connect, args).await,
         Command::Unmount { path } => until_interrupted(mount::unmount(path)).await,
         Command::Sync { path } => until_interrupted(sync::run(path)).await,
-        Command::Model(KindArgs { command, json }) => match command {
+        Command::Model(WithJson { command, json }) => match command {
             ModelCommand::Common(command) => release::common(&connect, Kind::Model, command, json).await,
             ModelCommand::Serve(args) => release::serve(&connect, args, json).await,
         },
-        Command::Dataset(KindArgs { command, json }) => release::common(&connect, Kind::Dataset, command, json).await,
-        Command::Env(KindArgs { command, json }) => match command {
+        Command::Dataset(WithJson { command, json }) => release::common(&connect, Kind::Dataset, command, json).await,
+        Command::Env(WithJson { command, json }) => match command {
             EnvCommand::Common(command) => release::common(&connect, Kind::Env, command, json).await,
             EnvCommand::Run { env, command } => release::env_run(&connect, &env, &command).await,
         },
-        Command::Report(KindArgs { command, json }) => match command {
+        Command::Report(WithJson { command, json }) => match command {
             ReportCommand::Publish { publish, execute } => {
                 release::publish(&connect, Kind::Report, *publish, execute, json).await
             }
             ReportCommand::Other(command) => release::other(&connect, Kind::Report, command, json).await,
         },
         Command::Lineage(args) => until_interrupted(release::lineage(&connect, args)).await,
+        Command::Table(WithJson { command, json }) => until_interrupted(table::run(&connect, command, json)).await,
         Command::Volume(command) => until_interrupted(volume::run(&connect, command)).await,
         Command::Snapshot(command) => until_interrupted(snapshot::run(&connect, command)).await,
         Command::Mirror(command) => until_interrupted(mirror::run(&connect, command)).await,

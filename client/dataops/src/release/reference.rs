@@ -35,6 +35,16 @@ impl Ref {
     }
 }
 
+impl Reference {
+    /// The path and the number, for a step that is final and so takes no alias that may have moved.
+    pub fn exact(self) -> Result<(String, u64)> {
+        match self.at {
+            Ref::Version(version) => Ok((self.path, version)),
+            Ref::Alias(_) => Err(Error::Invalid(format!("name the version by its number, such as {}@3", self.path))),
+        }
+    }
+}
+
 /// An alias without its optional `@`. It begins with a letter, so that it is never taken for a version.
 pub(super) fn parse_alias(given: &str) -> Result<&str> {
     let name = given.strip_prefix('@').unwrap_or(given);

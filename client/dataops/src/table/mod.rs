@@ -1,0 +1,185 @@
+//! Document tables: a directory with one JSON file for each key, so that any tool can read it.
+
+mod import;
+mod json;
+mod key;
+mod records;
+mod scan;
+
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use serde::{Serialize, Serializer};
+use weft_client::fs::{Fs, OpenOptions};
+use weft_client::{Expect, FileMetadata, Found, Ino, Refusal, Revision, Source, Switch, Volume};
+use weft_core::limits::MAX_INLINE;
+
+pub use self::import::Imported;
+pub use self::json::{Json, MAX_DEPTH, MAX_DOCUMENT_BYTES};
+pub use self::key::MAX_KEY_BYTES;
+pub use self::scan::Range;
+use crate::error::{At, Error, Result, optional};
+use crate::path::{self, join};
+
+/// An empty file that makes a directory a table.
+const MARKER: &str = ".weft-table";
+const MODE: u16 = 0o666;
+/// Documents read or written at once.
+const CONCURRENCY: usize = 8;
+
+/// An open table. Cloning is cheap.
+#[derive(Clone)]
+pub struct Table {
+    fs: Fs,
+    path: String,
+    volume: Volume,
+    dir: Ino,
+}
+
+/// A key with its value.
+#[derive(Clone, Debug, Serialize)]
+pub struct Document {
+    /// The key.
+    pub key: String,
+    /// For a conditional change.
+    pub version: Version,
+    /// The value.
+    pub value: Json,
+}
+
+/// One state of a document. Every write gives a new one, also a write through a mount. Compare it only for equality.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Version(Revision);
+
+/// What a change requires of the document.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// Nothing.
+    Any,
+    /// It does not exist. Otherwise EEXIST.
+    Absent,
+    /// It has this version. Otherwise [`Error::Conflict`].
+    Version(Version),
+}
+
+impl Table {
+    /// Creates a table and its parents, or opens it if it exists.
+    pub async fn create(fs: &Fs, path: &str) -> Result<Table> {
+        let path = path::normalize(path)?;
+        fs.create_dir_all(&path).await?;
+        let (marker, first) = (join(&path, MARKER), fs.read_dir(&path).await?.try_next().await?);
+        if !fs.try_exists(&marker).await? {
+            if let Some(entry) = first {
+                return Err(Error::Invalid(format!("{path} already holds other files, such as {}", entry.name())));
+            }
+            fs.open_with(marker, OpenOptions::new().write(true).create(true)).await?;
+        }
+        Table::open(fs, &path).await
+    }
+
+    /// Opens a table, which may be in a snapshot.
+    pub async fn open(fs: &Fs, path: &str) -> Result<Table> {
+        let path = path::normalize(path)?;
+        if !fs.try_exists(join(&path, MARKER)).await? {
+            return Err(Error::NotFound(format!(
+                "there is no table at {path}: `weft table create {path}` creates one"
+            )));
+        }
+        let dir = fs.locate(&path).await?;
+        Ok(Table { fs: fs.clone(), path, volume: dir.volume, dir: dir.found.ino })
+    }
+
+    /// The table's directory.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
+    /// The document with this key.
+    pub async fn get(&self, key: &str) -> Result<Option<Document>> {
+        loop {
+            let found = self.volume.lookup(self.fs.cred(), self.dir, key::file_name(key)?).await.at(&self.path);
+            let Some(Found::Inode(attr)) = optional(found)? else { return Ok(None) };
+            if let Some(document) = self.read(key, attr.ino).await? {
+                return Ok(Some(document));
+            }
+        }
+    }
+
+    /// `None` if the file has been replaced and reclaimed.
+    async fn read(&self, key: &str, ino: Ino) -> Result<Option<Document>> {
+        let read = async {
+            let file = self.volume.open(self.fs.cred(), ino, true, false).await?;
+            let attr = file.attr().await?;
+            Ok((file.read_at(0, (attr.size as usize).min(MAX_DOCUMENT_BYTES + 1)).await?, attr))
+        };
+        let read: weft_client::Result<_> = read.await;
+        let shown = join(&self.path, key::file_name(key)?);
+        let Some((text, attr)) = optional(read.at(&shown))?.filter(|(_, attr)| attr.nlink > 0) else { return Ok(None) };
+        let value = Json::parse(&text).map_err(|why| Error::Corrupt(format!("{shown} is not a document: {why}")))?;
+        Ok(Some(Document { key: key.into(), version: Version((&attr).into()), value }))
+    }
+
+    /// Writes a document atomically and durably. Up to 4 KiB take one log entry.
+    pub async fn put(&self, key: &str, value: &Json, condition: Condition) -> Result<Version> {
+        let (data, metadata) = (Bytes::from(value.as_str().to_string()), FileMetadata::default());
+        if data.len() <= MAX_INLINE as usize {
+            return self.switch(key, Source::Inline { data, mode: MODE, metadata }, condition).await;
+        }
+        let (file, _) = self.volume.create_tmpfile(self.fs.cred(), self.dir, MODE).await.at(&self.path)?;
+        file.write_at(0, data).await.at(&self.path)?;
+        self.switch(key, Source::Unnamed { ino: file.ino(), metadata }, condition).await
+    }
+
+    /// Removes a document. Fails with [`Error::NotFound`] if there is none.
+    pub async fn delete(&self, key: &str, condition: Condition) -> Result<()> {
+        optional(self.switch(key, Source::Nothing, condition).await)?.map(drop).ok_or_else(|| self.missing(key))
+    }
+
+    /// The error for a key that has no document.
+    pub fn missing(&self, key: &str) -> Error {
+        Error::NotFound(format!("{} has no document {key:?}", self.path))
+    }
+
+    async fn switch(&self, key: &str, source: Source, condition: Condition) -> Result<Version> {
+        let expect = match condition {
+            Condition::Any => Expect::Any,
+            Condition::Absent => Expect::Absent,
+            Condition::Version(Version(revision)) => Expect::Entry(revision),
+        };
+        let switch = Switch { parent: self.dir, name: key::file_name(key)?, expect, source, note: String::new() };
+        match (self.volume.switch(self.fs.cred(), switch).await, condition) {
+            (Err(weft_client::Error::Refused(Refusal::Changed)), Condition::Version(version)) => Err(Error::Conflict(
+                format!("{key:?} in {} does not have version {version}: read it again, and retry", self.path),
+            )),
+            (switched, _) => Ok(Version((&switched.at(format!("{} ({key:?})", self.path))?).into())),
+        }
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.0.ino.0, self.0.version)
+    }
+}
+
+impl FromStr for Version {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Version> {
+        let parse = |(ino, version): (&str, &str)| {
+            let ino = ino.parse().ok().map(Ino).filter(|ino| (Ino::ROOT..=Ino::MAX).contains(ino))?;
+            Some(Version(Revision { ino, version: version.parse().ok()? }))
+        };
+        let invalid =
+            || Error::Invalid(format!("{text:?} is not a version: take one from `put`, `scan` or `get --json`"));
+        text.trim().trim_matches('"').split_once('-').and_then(parse).ok_or_else(invalid)
+    }
+}
+
+impl Serialize for Version {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
